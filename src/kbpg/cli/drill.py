@@ -17,6 +17,7 @@ from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.opening import working
 from kbpg.cli.options import command_group
 from kbpg.cli.output import table
+from kbpg.cli.soak import RESTORES, run_soak
 from kbpg.drills import figures, undo
 from kbpg.drills import run as running
 from kbpg.drills.catalogue import ALL, Drill
@@ -25,7 +26,7 @@ from kbpg.drills.observer import Ground, links_to
 from kbpg.drills.run import Order, allowed, left_out, sequence
 from kbpg.drills.undo import perform
 from kbpg.drills.workload import Access, Crowd
-from kbpg.errors import Exit, KbpgError, Refused
+from kbpg.errors import Exit, KbpgError, Refused, UsageError
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.prediction import spoken
@@ -44,7 +45,9 @@ def drill(
     ctx: typer.Context,
     names: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[DRILL...]", help="Which, or all, or random; without one they are listed."),
+        typer.Argument(
+            metavar="[DRILL...]", help="Which, or all, random or soak; without one they are listed."
+        ),
     ] = None,
     times: Annotated[int, typer.Option("--times", metavar="N", min=1, max=100, help="How often each.")] = 1,
     report: Annotated[
@@ -66,27 +69,48 @@ def drill(
             metavar="N",
             min=0.1,
             max=1440,
-            help="How long a random order goes on (10), or repository-away lasts (1).",
+            help="How long random or soak runs (10), or repository-away lasts (1).",
         ),
     ] = None,
     seed: Annotated[
-        int | None, typer.Option("--seed", metavar="N", help="Of a random order, to repeat it.")
+        int | None, typer.Option("--seed", metavar="N", help="Repeats the order of random or soak.")
     ] = None,
     clients: Annotated[
         int, typer.Option("--clients", metavar="N", min=2, max=200, help="Clients that write through 6432.")
-    ] = 12,
+    ] = Crowd.pooled,
+    events: Annotated[
+        int | None,
+        typer.Option("--events", metavar="N", min=1, max=100_000, help="soak: stop after N events."),
+    ] = None,
+    restores: Annotated[
+        int | None,
+        typer.Option(
+            "--restores",
+            metavar="N",
+            min=1,
+            max=1000,
+            help=f"soak: verification restores, including latest ({RESTORES}).",
+        ),
+    ] = None,
 ) -> None:
     """Break the cluster on purpose, while clients write and read, and say what they saw.
 
     Each drill ends with the cluster whole again. Clients connect from this machine to the proxies, as applications
     do, and work in a database of their own, which is dropped. Exit code 1 when an acknowledged row is lost or the
     cluster does not recover.
-    """
-    from kbpg.drills.run import Order
 
+    soak mixes faults, backups, password rotations and restores on a cluster without user data, then compares
+    restores to random targets with the commits that clients saw.
+    """
+    order = Order(tuple(names or ()), times, minutes, seed)
+    if "soak" in order.names:
+        if len(order.names) > 1 or times != 1 or report or clients != Crowd.pooled:
+            raise UsageError("soak cannot be combined with other drills, --times, --report or --clients")
+        raise typer.Exit(run_soak(ctx.obj, order, i_mean_it, events, restores))
+    if events or restores:
+        raise UsageError("--events and --restores apply only to kbpg drill soak")
     if not names:
         raise typer.Exit(list_drills(ctx.obj))
-    order = Order(tuple(names), times, minutes, seed)
     raise typer.Exit(run_drills(ctx.obj, order, report, i_mean_it, clients))
 
 
@@ -104,7 +128,12 @@ def list_drills(options: Options) -> int:
             width = max(len(drill.name) for drill in ALL)
             console.result([Line(f"{drill.name:<{width}}  {_described(drill)}") for drill in ALL])
             console.say(
-                [Line("kbpg drill NAME..., kbpg drill all, kbpg drill random --minutes 10", Style.HINT)]
+                [
+                    Line(
+                        "kbpg drill NAME..., kbpg drill all, kbpg drill random --minutes 10, kbpg drill soak",
+                        Style.HINT,
+                    )
+                ]
             )
     return int(Exit.OK)
 

@@ -215,13 +215,13 @@ def await_whole(ground: Ground, observer: Observer | None = None, seconds: float
         with Observer(ground.context, ground.links, time.monotonic) as own:
             return await_whole(ground, own, seconds)
     for _ in poll(seconds, WAIT_INTERVAL):
-        missing = observer.lacking() or _unserved(ground) or _apart(ground)
+        missing = observer.lacking() or routing_problem(ground) or raft_problem(ground)
         if not missing:
             return observer.leader
     raise NotConverged(f"not whole again within {seconds:g} s: {missing}", hint="kbpg diagnose")
 
 
-def _unserved(ground: Ground) -> str:
+def routing_problem(ground: Ground) -> str:
     """Return which way in does not lead to the drill's database, "" where all do."""
     ports = ground.context.inventory.ports
     for proxy in ground.context.inventory.proxies:
@@ -234,7 +234,7 @@ def _unserved(ground: Ground) -> str:
     return ""
 
 
-def _apart(ground: Ground) -> str:
+def raft_problem(ground: Ground) -> str:
     """Return which member of Raft is without a partner, "" where all are connected: two alone elect nobody."""
     try:
         return "; ".join(raft_members.look(ground.site).apart)

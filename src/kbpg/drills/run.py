@@ -63,12 +63,8 @@ class Order:
         return RANDOM in self.names
 
 
-def allowed(order: Order, inventory: Inventory, i_mean_it: str) -> tuple[Drill, ...]:
-    """Return the drills that are asked for and may be run on this inventory's hosts. No host is contacted.
-
-    Raises `UsageError` where the hosts are not a lab's and the cluster's name was not given, and for a drill that
-    does not exist, that is for a lab only, or that the inventory does not enable.
-    """
+def require_permission(inventory: Inventory, i_mean_it: str) -> bool:
+    """Return whether the hosts are a lab's. For others, raise `UsageError` unless the cluster's name was given."""
     lab = machines.of_a_lab(inventory)
     if not lab and i_mean_it != inventory.cluster.name:
         raise UsageError(
@@ -76,6 +72,16 @@ def allowed(order: Order, inventory: Inventory, i_mean_it: str) -> tuple[Drill, 
             hint=f"--i-mean-it {inventory.cluster.name} says that this cluster may be broken; "
             "kbpg lab up makes one for it",
         )
+    return lab
+
+
+def allowed(order: Order, inventory: Inventory, i_mean_it: str) -> tuple[Drill, ...]:
+    """Return the drills that are asked for and may be run on this inventory's hosts. No host is contacted.
+
+    Raises `UsageError` where the hosts are not a lab's and the cluster's name was not given, and for a drill that
+    does not exist, that is for a lab only, or that the inventory does not enable.
+    """
+    lab = require_permission(inventory, i_mean_it)
     everything = bool({EVERYTHING, RANDOM} & set(order.names))
     chosen = ALL if everything else tuple(named(name) for name in order.names)
     found = [
@@ -204,7 +210,7 @@ def run(ground: Ground, drill: Drill, crowd: Crowd, state: Path) -> Drilled:
     undo = drill.undo(ground.context, target)
     note.write(state, note.UndoNote(drill.name, target, (*undo, *BETWEEN.undo)))
     drill.prepare(ground, target)
-    _fresh_table(ground)
+    fresh_table(ground)
     found = Drilled(drill, target, datetime.now(UTC))
     clock = monotonic_since(time.monotonic())
     workload = Workload(ground.context, crowd, clock)
@@ -311,7 +317,8 @@ def make_database(ground: Ground) -> None:
     ground.links.ask(leader, lambda host: sql.execute(host, ground.context.superuser(), drop, create))
 
 
-def _fresh_table(ground: Ground) -> None:
+def fresh_table(ground: Ground) -> None:
+    """Create the empty table that clients write to. Raises `KbpgError`."""
     table, user = Identifier(TABLE), Identifier(ground.context.credentials.app_user)
     statements = (
         SQL("drop table if exists {}").format(table),

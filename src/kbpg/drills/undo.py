@@ -29,7 +29,7 @@ from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.local import Options, replace_file
 from kbpg.operations.patroni_pause import CONTINUE
 from kbpg.records import dataclass
-from kbpg.services.layout import HAPROXY, OWNER, PATRONI, PGBOUNCER, layout
+from kbpg.services.layout import HAPROXY, OWNER, PATRONI, PGBACKREST, PGBOUNCER, layout
 from kbpg.unfinished import Opening, Unfinished
 
 
@@ -42,6 +42,7 @@ class UndoKind(StrEnum):
     RECEIVE = "receive-again"
     REJOIN = "rejoin-network"
     REPOSITORY = "reach-repository"
+    REPOSITORY_SERVER = "start-repository"
     BEFORE = "data-of-before"
     RAFT = "start-with-raft"
     DISK = "free-disk"
@@ -69,6 +70,7 @@ TEXTS: Mapping[UndoKind, str] = {
     UndoKind.RECEIVE: "{host} receives what the leader writes again",
     UndoKind.REJOIN: "{host} gets its network back",
     UndoKind.REPOSITORY: "{host} reaches the repository of backups again",
+    UndoKind.REPOSITORY_SERVER: "the repository server on {host} is started",
     UndoKind.BEFORE: "the data that {host} led with before the drill's restore serves",
     UndoKind.RAFT: "Patroni on {host} is started without its Raft log",
     UndoKind.DISK: "the disk of {host} has room again",
@@ -118,6 +120,10 @@ def _start(context: Context, host: Writer) -> None:
     host.run(["docker", "start", *((PATRONI,) if db else (HAPROXY, PGBOUNCER))])
 
 
+def _start_repository(context: Context, host: Writer) -> None:
+    host.run(["docker", "start", PGBACKREST])
+
+
 def _go_on(context: Context, host: Writer) -> None:
     name = PATRONI if host.name in context.db_names else PGBOUNCER
     host.run(["docker", "exec", name, "sh", "-c", CONTINUE])
@@ -145,6 +151,7 @@ _ON_HOST: Mapping[UndoKind, Callable[[Context, Writer], None]] = {
     UndoKind.RECEIVE: _receive,
     UndoKind.REJOIN: _rejoin,
     UndoKind.REPOSITORY: _rejoin,
+    UndoKind.REPOSITORY_SERVER: _start_repository,
     UndoKind.RAFT: _raft,
     UndoKind.DISK: _room,
 }

@@ -1,0 +1,1 @@
+"""`kbpg drill soak`: random faults and operations, then restores that are compared with a ledger of commits."""

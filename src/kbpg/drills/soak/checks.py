@@ -1,0 +1,98 @@
+"""What the soak test verifies: rows, passwords and the recovery window. Each check raises `KbpgError`."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from datetime import datetime
+from math import inf
+from typing import Any
+
+from psycopg.sql import SQL, Identifier
+
+from kbpg.credentials.rotation import KINDS
+from kbpg.drills.soak import cluster
+from kbpg.drills.soak.ledger import timestamp
+from kbpg.drills.soak.state import Soak
+from kbpg.drills.workload import TABLE
+from kbpg.errors import KbpgError, NotConverged
+from kbpg.inventory.types import DRILL_DATABASE
+from kbpg.local import poll
+from kbpg.operations import password_rotation
+
+UPLOAD_TIMEOUT = 120.0
+"""Seconds for the nodes to upload the WAL that they kept during an outage."""
+LIST_INTERVAL = 2.0
+
+
+def check_live_rows(soak: Soak) -> None:
+    """Compare the table on the primary with the ledger, while clients write."""
+    since = soak.now()
+    rows = cluster.read_rows(soak.ground)
+    until = soak.now()  # commits that were in flight during the query are in the ledger now
+    if mismatches := soak.ledger().mismatches(rows, since, until):
+        raise KbpgError(f"table public.{TABLE} on the primary does not match the ledger", detail=mismatches)
+
+
+def check_restore(soak: Soak, target: float) -> int:
+    """Restore the table to a target, compare it with the ledger and return its row count. Clients have stopped."""
+    table = ("--database", DRILL_DATABASE, "--table", f"public.{TABLE}")
+    result = soak.kbpg("restore", "--to", target_text(target), *table)
+    rows = cluster.read_rows(soak.ground, result["schema"])
+    if mismatches := soak.ledger().mismatches(rows, target, target):
+        raise KbpgError(
+            f"restored table {result['schema']}.{TABLE} does not match the ledger",
+            detail=[*mismatches, f"kbpg restore reported: {result}"],
+        )
+    cluster.query(soak.ground, SQL("drop schema {} cascade").format(Identifier(result["schema"])))
+    return len(rows)
+
+
+def target_text(target: float) -> str:
+    """Return the argument of `restore --to`."""
+    return "latest" if target == inf else timestamp(target)
+
+
+def check_passwords(soak: Soak, restored_to: float) -> None:
+    """Check that the current passwords work, and that those revoked since `restored_to` do not."""
+    context = soak.ground.context
+    former = next((old for at, old in soak.revoked if at >= restored_to), context.credentials)
+    current, revoked = context.credentials.values(), former.values()
+    names = [name for kind, name in KINDS.items() if kind == "app" or current[name] != revoked[name]]
+    try:
+        password_rotation.prove(replace(soak.ground, context=replace(context, former=former)).site, names)
+    except NotConverged as error:
+        raise KbpgError(
+            "the current passwords are not in effect after the cutover", detail=error.detail
+        ) from error
+
+
+def check_window(soak: Soak) -> None:
+    """Check that the recovery window covers the whole test."""
+    for _ in poll(UPLOAD_TIMEOUT, LIST_INTERVAL):
+        if not (problems := window_problems(soak.kbpg("backup", "list"), soak.start, soak.old_gaps)):
+            return
+    raise KbpgError(f"the recovery window still has a gap after {UPLOAD_TIMEOUT:g} s", detail=problems)
+
+
+def window(listing: Mapping[str, Any]) -> list[tuple[float, float]]:
+    """Return the ranges of the recovery window in the output of `backup list`, in order; `inf` is the present."""
+    ranges = listing.get("window", [{"from": listing["earliest"], "to": None}])
+    return sorted((_unix_time(each["from"]), _unix_time(each["to"])) for each in ranges)
+
+
+def window_problems(listing: Mapping[str, Any], start: float, old_gaps: Collection[str]) -> list[str]:
+    """Return the new gaps in the archive, and the first time from `start` on that cannot be restored."""
+    gaps = [gap for gap in listing.get("gaps", ()) if gap["first"] not in old_gaps]
+    problems = [f"the archive lacks WAL segments {gap['first']} to {gap['last']}" for gap in gaps]
+    covered = start
+    for since, until in window(listing):
+        if since <= covered:
+            covered = max(covered, until)
+    if covered < inf:
+        problems.append(f"the window does not continue after {timestamp(covered)}")
+    return problems
+
+
+def _unix_time(text: str | None) -> float:
+    return datetime.fromisoformat(text).timestamp() if text else inf

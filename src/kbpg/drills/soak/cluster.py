@@ -1,0 +1,101 @@
+"""Queries of the cluster under test: its health, its rows, and whether it holds user data."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import psycopg
+from psycopg.sql import SQL, Composed, Identifier
+
+from kbpg.drills.observer import Ground, raft_problem, routing_problem
+from kbpg.drills.soak.ledger import Row
+from kbpg.drills.workload import TABLE
+from kbpg.engine.facts import NotKnown
+from kbpg.errors import HostError, NotConverged, Refused
+from kbpg.handover.replicas import SYNCHRONOUS
+from kbpg.hosts import sql
+from kbpg.inventory.types import DRILL_DATABASE
+from kbpg.local import poll
+from kbpg.services.patroni import NodeFact, leader_of, streaming_of, synchronous_mode
+
+RECOVERY_TIMEOUT = 300.0
+"""Seconds for the cluster to become healthy. A former primary may first wait for a repository that is down."""
+POLL_INTERVAL = 0.5
+
+_DATABASES = SQL("select datname from pg_database where datname not in ('template0', {}) order by 1")
+_USER_DATA = SQL("""
+select c.oid::regclass::text from pg_class c
+ where relkind in ('r', 'p', 'm', 'S') and relpersistence <> 't'
+   and relnamespace not in ('pg_catalog'::regnamespace, 'information_schema'::regnamespace)
+   and not exists (select from pg_depend where classid = 'pg_class'::regclass and objid = c.oid and deptype = 'e')
+union select 'large objects' from pg_largeobject_metadata
+order by 1 limit 5
+""")
+
+
+def query(ground: Ground, statement: SQL | Composed, database: str = DRILL_DATABASE) -> list[tuple[Any, ...]]:
+    """Run a statement on the primary as the superuser, and return its rows. Raises `KbpgError`."""
+    primary, login = ground.leader(), ground.context.superuser(database)
+    try:
+        with sql.connect(ground.links.connected[primary], login, catalog=True) as connection:
+            cursor = connection.execute(statement)
+            return cursor.fetchall() if cursor.description else []
+    except (OSError, psycopg.Error) as error:
+        raise HostError(primary, f"query in database {database} failed: {sql.short(error)}") from error
+
+
+def read_rows(ground: Ground, schema: str = "public") -> list[Row]:
+    """Return the rows of the clients' table, or of a restored copy of it. Raises `KbpgError`."""
+    return query(ground, SQL("select client, n from {}").format(Identifier(schema, TABLE)))
+
+
+def refuse_user_data(ground: Ground) -> None:
+    """Raise `Refused` if any database but the drill's holds user data."""
+    found = [
+        f"database {database}: {', '.join(name for (name,) in names)}"
+        for (database,) in query(ground, _DATABASES.format(DRILL_DATABASE), "postgres")
+        if (names := query(ground, _USER_DATA, database))
+    ]
+    if found:
+        raise Refused(
+            "the cluster holds user data, and the soak test rolls back commits and rotates passwords",
+            detail=found,
+            hint="run it on an empty cluster; kbpg lab up creates hosts for one",
+        )
+
+
+def health_problem(ground: Ground) -> str:
+    """Return why the cluster is not healthy, or "". The cheapest check comes first."""
+    try:
+        _, lost = ground.links.now()
+        for name in lost:
+            ground.links.ask(name, lambda host: None)
+        return _replication_problem(ground) or raft_problem(ground) or routing_problem(ground)
+    except (HostError, NotKnown) as error:
+        return str(error)
+
+
+def await_healthy(ground: Ground) -> None:
+    """Wait until the cluster is healthy. Raises `NotConverged`."""
+    for _ in poll(RECOVERY_TIMEOUT, POLL_INTERVAL):
+        if not (problem := health_problem(ground)):
+            return
+    raise NotConverged(f"the cluster did not recover within {RECOVERY_TIMEOUT:g} s: {problem}")
+
+
+def _replication_problem(ground: Ground) -> str:
+    inventory, names = ground.context.inventory, ground.context.db_names
+    node = NodeFact(inventory.ports.patroni)
+    facts = ground.site.look(dict.fromkeys(names, (node,)))
+    primary = leader_of(facts, node, names)
+    replicas = streaming_of(facts, node, primary, names)
+    for name in names:
+        status = facts.get(node, name)
+        if status.paused:
+            return f"Patroni is paused on {name}"
+        if name != primary and not (status.runs and name in replicas):
+            return f"{name} is not streaming from {primary} (state: {status.state})"
+    enough = all if synchronous_mode(inventory) == "quorum" else any
+    if not enough(replica.sync_state in SYNCHRONOUS for replica in replicas.values()):
+        return "too few replicas are synchronous"
+    return ""

@@ -1,0 +1,93 @@
+"""Run kbpg's commands as subprocesses, as a user would. Each takes the host lock itself."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from tempfile import TemporaryFile
+from typing import Any
+
+from kbpg.ask import SUDO_PASSWORD_VARIABLE
+from kbpg.errors import Exit, KbpgError, Refused
+from kbpg.inventory.model import Inventory
+from kbpg.local import Options
+
+PROGRAM = (sys.executable, "-m", "kbpg")
+TIMEOUT = 900.0
+"""Seconds for a command; the cluster holds almost no data."""
+INTERRUPT_TIMEOUT = 30.0
+"""Seconds for an interrupted command to clean up."""
+
+
+class Commands:
+    """Runs commands with the global options of this one. With `--verbose`, `log` receives their standard error."""
+
+    def __init__(self, options: Options, inventory: Inventory, log: Callable[[str], None]) -> None:
+        self._log = log if options.verbose else lambda line: None
+        self._argv = [*PROGRAM, "--inventory", str(options.inventory), "--json", "--yes"]
+        self._argv += ["--verbose"] * options.verbose
+        self._argv += ["--accept-new-host-keys"] * options.accept_new_host_keys
+        self._environment = dict(os.environ)
+        user = inventory.ssh_for(inventory.db[0]).user or ""
+        if password := options.passwords.given or options.passwords.of(user):
+            self._environment[SUDO_PASSWORD_VARIABLE] = password.reveal()
+
+    def __call__(self, *words: str) -> Any:
+        """Run a command and return its JSON output.
+
+        Raises `Refused` if it exits with code 1, an ordinary error message and no result, otherwise `KbpgError`.
+        """
+        code, output, errors = self._execute(words)
+        command, lines = shlex.join(("kbpg", *words)), errors.splitlines()
+        if code == Exit.OK:
+            for line in lines:
+                self._log(line)
+            try:
+                return json.loads(output)
+            except ValueError:
+                raise KbpgError(
+                    f"`{command}` printed no JSON", detail=[*lines, *output.splitlines()]
+                ) from None
+        if code is None:
+            raise KbpgError(f"`{command}` timed out after {TIMEOUT:g} s", detail=lines)
+        ordinary = any(
+            line.startswith("error: ") and not line.startswith("error: unexpected ") for line in lines
+        )
+        kind = Refused if code == Exit.FAILED and ordinary and not output else KbpgError
+        raise kind(f"`{command}` exited with code {code}", detail=[*lines, *output.splitlines()])
+
+    def _execute(self, words: Sequence[str]) -> tuple[int | None, str, str]:
+        # With files instead of pipes, the command can finish if this process is killed
+        with TemporaryFile("w+", errors="replace") as output, TemporaryFile("w+", errors="replace") as errors:
+            process = subprocess.Popen(
+                [*self._argv, *words],
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=errors,
+                env=self._environment,
+                start_new_session=True,  # Ctrl-C reaches it only once, from here
+            )
+            try:
+                code = process.wait(TIMEOUT)
+            except subprocess.TimeoutExpired:
+                code = None
+            finally:
+                _interrupt(process)
+            output.seek(0)
+            errors.seek(0)
+            return code, output.read(), errors.read()
+
+
+def _interrupt(process: subprocess.Popen[bytes]) -> None:
+    """Stop the process if it is still running."""
+    process.send_signal(signal.SIGINT)
+    with suppress(subprocess.TimeoutExpired):
+        process.wait(INTERRUPT_TIMEOUT)
+    process.kill()
+    process.wait()

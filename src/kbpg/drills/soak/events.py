@@ -1,0 +1,171 @@
+"""The soak test's events. To add one, write its function and add a row to `EVENTS`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from random import Random
+
+from psycopg.sql import SQL
+
+from kbpg.drills import machines
+from kbpg.drills.backups import ports
+from kbpg.drills.soak import checks, cluster
+from kbpg.drills.soak.ledger import Cutover, timestamp
+from kbpg.drills.soak.state import Soak
+from kbpg.errors import KbpgError, Refused
+from kbpg.inventory.model import Inventory
+from kbpg.records import dataclass
+
+SERVICE_PASSWORDS = ("superuser", "replication", "rewind", "pgbouncer")
+"""The passwords besides the application's that PostgreSQL stores, and that a restore could therefore roll back."""
+
+
+@dataclass(frozen=True)
+class Event:
+    """A fault or an operation. `run` returns a short description of what it did.
+
+    `count`: how often it occurs in each round. `needs_healthy`: it always waits for a healthy cluster.
+    `needs_repository`: it is never scheduled during an outage. `unavailable` is given the inventory and whether it is
+    a lab's, and returns why the event cannot run there, or "".
+    """
+
+    name: str
+    run: Callable[[Soak, Random], str]
+    count: int = 1
+    needs_healthy: bool = False
+    needs_repository: bool = False
+    unavailable: Callable[[Inventory, bool], str] = lambda inventory, lab: ""
+
+
+def _switch_wal(soak: Soak, random: Random) -> str:
+    return str(cluster.query(soak.ground, SQL("select pg_walfile_name(pg_switch_wal())"))[0][0])
+
+
+def _failover(soak: Soak, random: Random) -> str:
+    primary = soak.ground.leader()
+    soak.faults.power_off(primary)
+    soak.clients.await_commits()
+    soak.faults.power_on()
+    return primary
+
+
+def _crash(soak: Soak, random: Random) -> str:
+    primary = soak.ground.leader()
+    soak.ground.links.ask(primary, machines.crash_postmaster)
+    return primary
+
+
+def _power_loss(soak: Soak, random: Random) -> str:
+    # A timeline that ends at a segment boundary is a special case for the archive
+    detail = f"after switching from {_switch_wal(soak, random)}" if random.random() < 0.5 else ""
+    soak.faults.power_off(*(host.name for host in soak.ground.context.inventory.hosts))
+    soak.faults.power_on()
+    return detail
+
+
+def _stop_repository(soak: Soak, random: Random) -> str:
+    soak.faults.stop_repository()
+    return ""
+
+
+def _start_repository(soak: Soak, random: Random) -> str:
+    soak.outage_end = soak.now()
+    soak.faults.start_repository()
+    return ""
+
+
+def _switchover(soak: Soak, random: Random) -> str:
+    return f"to {soak.kbpg('switchover')['leader']}"
+
+
+def _backup(soak: Soak, random: Random) -> str:
+    return str(soak.kbpg("backup", *(["--full"] if random.random() < 0.25 else []))["backup"])
+
+
+def _reinit(soak: Soak, random: Random) -> str:
+    primary = soak.ground.leader()
+    replica = random.choice([name for name in soak.ground.context.db_names if name != primary])
+    soak.kbpg("reinit", replica)
+    return replica
+
+
+def _rotate_passwords(soak: Soak, random: Random) -> str:
+    kinds = ["app", *(kind for kind in SERVICE_PASSWORDS if random.random() < 0.5)]
+    revoked = soak.now(), soak.ground.context.credentials
+    try:
+        soak.kbpg("credentials", "rotate", *kinds)
+    except Refused as error:
+        soak.reload()
+        if soak.ground.context.former:
+            raise KbpgError(
+                f"{error.message} and left the rotation unfinished", detail=error.detail
+            ) from error
+        raise
+    soak.reload()
+    soak.revoked.append(revoked)
+    return ", ".join(kinds)
+
+
+def _rotate_certificates(soak: Soak, random: Random) -> str:
+    soak.kbpg("credentials", "renew-tls")
+    soak.reload()
+    return ""
+
+
+def _restore(soak: Soak, random: Random) -> str:
+    """Restore the cluster to a point before the last password rotation."""
+    if soak.cutovers:
+        soak.kbpg("restore", "--discard")  # a long test would fill the disks
+    checks.check_window(soak)
+    until = soak.revoked[-1][0] if soak.revoked else soak.now()
+    target = soak.ledger().random_target(random, soak.start, until)
+    _cut_over(soak, target)
+    return f"to {timestamp(target)}"
+
+
+def _undo(soak: Soak, random: Random) -> str:
+    detail = ""
+    if soak.ground.leader() == soak.undo_host:  # `restore --undo` requires that host to be a replica
+        detail = f"after a switchover {_switchover(soak, random)}"
+        cluster.await_healthy(soak.ground)
+    _cut_over(soak, None)
+    return detail
+
+
+def _cut_over(soak: Soak, target: float | None) -> None:
+    before, primary = soak.clients.await_commits(), soak.ground.leader()
+    soak.kbpg("restore", *(["--undo"] if target is None else ["--to", timestamp(target)]))
+    checks.check_passwords(soak, soak.cutovers[-1].started if target is None else target)
+    soak.cutovers.append(Cutover(before.at, before.timeline, target))
+    soak.undo_host = primary
+    checks.check_live_rows(soak)
+
+
+def _no_power_control(inventory: Inventory, lab: bool) -> str:
+    configured = lab or (inventory.drills.power_off and inventory.drills.power_on)
+    return "" if configured else "the inventory does not set drills.power_off and drills.power_on"
+
+
+def _no_server(inventory: Inventory, lab: bool) -> str:
+    return "" if ports(inventory) else "the repository is a directory, which has no server to stop"
+
+
+def _own_certificates(inventory: Inventory, lab: bool) -> str:
+    return "kbpg does not issue this cluster's certificates" if inventory.own_certificates_path else ""
+
+
+EVENTS = (
+    Event("wal-switch", _switch_wal, count=5),
+    Event("failover", _failover, needs_healthy=True, unavailable=_no_power_control),
+    Event("crash", _crash),
+    Event("switchover", _switchover, count=2),
+    Event("power-loss", _power_loss, unavailable=_no_power_control),
+    Event("repository-down", _stop_repository, unavailable=_no_server),
+    Event("repository-up", _start_repository, unavailable=_no_server),
+    Event("backup", _backup, count=2, needs_repository=True),
+    Event("password-rotation", _rotate_passwords, count=2, needs_healthy=True),
+    Event("certificate-rotation", _rotate_certificates, needs_healthy=True, unavailable=_own_certificates),
+    Event("reinit", _reinit),
+    Event("restore", _restore, needs_healthy=True, needs_repository=True),
+    Event("undo", _undo, needs_healthy=True, needs_repository=True),
+)

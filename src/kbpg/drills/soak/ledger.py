@@ -1,0 +1,149 @@
+"""The ledger: which rows the cluster held at any point in time, across restores and undos.
+
+All times are Unix times of the server's clock, which is the clock that recovery targets refer to.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from datetime import UTC, datetime
+from math import inf
+from random import Random
+
+from kbpg.drills.workload import Attempt, AttemptOutcome
+from kbpg.errors import KbpgError
+from kbpg.records import dataclass
+
+Row = tuple[int, int]
+"""A client's number and its sequence number."""
+ROUNDING = 1e-5
+"""Seconds by which a time may change between a float and PostgreSQL's microseconds."""
+
+
+def timestamp(at: float) -> str:
+    """Return a time as `restore --to` accepts it."""
+    return datetime.fromtimestamp(at, UTC).isoformat(timespec="microseconds")
+
+
+@dataclass(frozen=True)
+class Commit:
+    """A row that committed between `earliest` and `latest`. Without a `timeline`, the outcome is unknown."""
+
+    row: Row
+    earliest: float
+    latest: float = inf
+    timeline: int | None = None
+
+
+def commits_of(attempts: Iterable[Attempt]) -> Iterator[Commit]:
+    """Yield the commits among one client's attempts, which are in order.
+
+    The server reports the time of the INSERT. The commit follows it within the duration of the attempt.
+    """
+    previous = -inf
+    for attempt in attempts:
+        rows = [(attempt.client, n) for n in attempt.numbers]
+        if attempt.outcome is AttemptOutcome.ACKNOWLEDGED:
+            previous, latest = attempt.at, attempt.at + (attempt.ended - attempt.begun)
+            yield from (Commit(row, attempt.at, latest, attempt.timeline) for row in rows)
+        elif attempt.outcome is AttemptOutcome.UNKNOWN:
+            yield from (Commit(row, previous) for row in rows)
+
+
+@dataclass(frozen=True)
+class Cutover:
+    """A restore to `target` that was `started` while clients wrote on `timeline`.
+
+    Without a target it is an undo, which returns to the data that the previous cutover replaced.
+    """
+
+    started: float
+    timeline: int
+    target: float | None
+
+
+@dataclass(frozen=True)
+class Branch:
+    """The acknowledged commits between two cutovers, in order.
+
+    `origin` is the point in time whose data they were added to: `-inf` for the empty table, and `inf` after an undo,
+    which continues the branch before the previous one from its end.
+    """
+
+    origin: float
+    commits: Sequence[Commit]
+
+    @property
+    def first(self) -> float:
+        """Return the earliest time at which this branch is known to have served clients."""
+        return self.commits[0].earliest
+
+    @property
+    def last(self) -> float:
+        """Return the latest time at which this branch is known to have served clients."""
+        return self.commits[-1].earliest
+
+
+class Ledger:
+    """A snapshot of what clients were told. Raises `KbpgError` unless they have committed after each cutover."""
+
+    def __init__(self, commits: Iterable[Commit], cutovers: Sequence[Cutover] = ()) -> None:
+        ordered = sorted(commits, key=lambda commit: commit.earliest)
+        self._unknown = [commit for commit in ordered if commit.timeline is None]
+        self._acknowledged = rest = [commit for commit in ordered if commit.timeline is not None]
+        self._branches: list[Branch] = []
+        origin = -inf
+        for cutover in cutovers:
+            split = _first_after(cutover, rest)
+            self._branches.append(Branch(origin, rest[:split]))
+            origin, rest = inf if cutover.target is None else cutover.target, rest[split:]
+        self._branches.append(Branch(origin, rest))
+
+    def expected(self, at: float) -> tuple[set[Row], set[Row]]:
+        """Return the rows that must exist at a point in time, and all that may. `inf` is the latest data."""
+        required, allowed = set[Row](), {each.row for each in self._unknown if each.earliest <= at}
+        index = self._serving(at)
+        while at > -inf:
+            branch = self._branches[index]
+            required.update(each.row for each in branch.commits if each.latest < at - ROUNDING)
+            allowed.update(each.row for each in branch.commits if each.earliest <= at + ROUNDING)
+            at = branch.origin
+            index = index - 2 if at == inf else self._serving(at)
+        return required, allowed
+
+    def mismatches(self, rows: Sequence[Row], since: float, until: float) -> list[str]:
+        """Return how `rows` differ from the data at some time between `since` and `until`, both on one branch."""
+        (required, _), (_, allowed) = self.expected(since), self.expected(until)
+        wrong = {
+            "lost": required.difference(rows),
+            "extra": set(rows) - allowed,
+            "duplicate": {row for row, copies in Counter(rows).items() if copies > 1},
+        }
+        return [f"{kind} rows: {self._describe(found)}" for kind, found in wrong.items() if found]
+
+    def random_target(self, random: Random, since: float, until: float) -> float:
+        """Return a recovery target in this range, but not during a cutover, when either branch would be correct."""
+        spans = [(max(since, branch.first), min(until, branch.last)) for branch in self._branches]
+        spans = [(start, end) for start, end in spans if start < end]
+        ((start, end),) = random.choices(spans, [end - start for start, end in spans])
+        return random.uniform(start, end)
+
+    def _serving(self, at: float) -> int:
+        return sum(branch.first <= at for branch in self._branches[1:])
+
+    def _describe(self, rows: Collection[Row]) -> str:
+        text = f"{len(rows)}, such as (client, n) = {min(rows)}"
+        if known := [commit for commit in self._acknowledged if commit.row in rows]:
+            first, last = (
+                f"{timestamp(each.earliest)} (timeline {each.timeline})" for each in (known[0], known[-1])
+            )
+            text += f", written from {first} to {last}"
+        return text
+
+
+def _first_after(cutover: Cutover, commits: Sequence[Commit]) -> int:
+    for index, commit in enumerate(commits):
+        if commit.earliest > cutover.started and commit.timeline != cutover.timeline:
+            return index
+    raise KbpgError(f"clients still write on timeline {cutover.timeline} after the cutover")

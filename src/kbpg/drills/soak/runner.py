@@ -1,0 +1,190 @@
+"""Run a soak test: set up, run the events, verify restores, clean up."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import field
+from itertools import islice
+from math import inf
+from pathlib import Path
+from random import Random
+from typing import Literal
+
+from kbpg.drills import undo
+from kbpg.drills.backups import restorable
+from kbpg.drills.run import fresh_table, make_database
+from kbpg.drills.soak import checks, cluster
+from kbpg.drills.soak.events import Event
+from kbpg.drills.soak.schedule import Step, schedule
+from kbpg.drills.soak.state import Soak
+from kbpg.engine.lock import explained
+from kbpg.errors import KbpgError, Refused
+from kbpg.local import poll
+from kbpg.records import dataclass
+
+WINDOW_DELAY = 10.0
+"""Seconds after a backup by which the recovery window must have begun; pgBackRest records whole seconds."""
+
+
+@dataclass(frozen=True)
+class Plan:
+    """No event starts after `minutes` or beyond `max_events`; None is no limit."""
+
+    seed: int
+    events: Sequence[Event]
+    minutes: float | None
+    max_events: int | None
+    restores: int
+
+
+@dataclass
+class Record:
+    """An event or a verification restore; docs/json.md describes the fields."""
+
+    number: int
+    name: str
+    at: float
+    outcome: Literal["ok", "refused", "failed"] = "failed"
+    detail: str = ""
+    degraded: str = ""
+    waited: float = 0.0
+    seconds: float = 0.0
+
+
+@dataclass
+class Result:
+    """What a soak test did. It passed if there are no `problems`."""
+
+    events: list[Record] = field(default_factory=list)
+    restores: list[Record] = field(default_factory=list)
+    problems: list[str] = field(default_factory=list)
+    acknowledged: int = 0
+    seconds: float = 0.0
+
+
+class Runner:
+    """One soak test. `state` is the directory of drill.json; `report` receives each record when it is complete."""
+
+    def __init__(self, soak: Soak, plan: Plan, state: Path, report: Callable[[Record], None]) -> None:
+        self._soak, self._plan, self._state, self._report = soak, plan, state, report
+        self._result, self._began = Result(), time.monotonic()
+
+    def run(self) -> Result:
+        """Run until the first failure, which keeps the data. Raises `KbpgError` if the cluster is not suitable."""
+        soak, result = self._soak, self._result
+        cluster.refuse_user_data(soak.ground)
+        restorable(soak.ground)
+        try:
+            self._set_up()
+            self._run_events()
+            self._verify()
+            self._clean_up()
+        except Exception as error:  # noqa: BLE001 (any failure is reported with the events that led to it)
+            result.problems += explained(error).lines()
+        finally:
+            self._stop()
+        if not soak.faults.active:
+            undo.forget(self._state)
+        result.acknowledged = sum(commit.timeline is not None for commit in soak.clients.commits())
+        result.seconds = self._elapsed()
+        return result
+
+    def _set_up(self) -> None:
+        soak = self._soak
+        soak.faults.record()
+        make_database(soak.ground)
+        fresh_table(soak.ground)
+        cluster.await_healthy(soak.ground)
+        soak.clients.start()
+        soak.kbpg("backup")
+        listing = soak.kbpg("backup", "list")
+        soak.old_gaps = {gap["first"] for gap in listing.get("gaps", ())}
+        for _ in poll(WINDOW_DELAY, 0):
+            soak.start = soak.now()
+            if not (problems := checks.window_problems(listing, soak.start, soak.old_gaps)):
+                soak.ground.say(f"setup and first backup took {self._elapsed():.1f} s")
+                return
+        raise KbpgError("the recovery window does not include the present after a backup", detail=problems)
+
+    def _run_events(self) -> None:
+        plan = self._plan
+        deadline = inf if plan.minutes is None else time.monotonic() + plan.minutes * 60
+        for step in islice(schedule(plan.seed, plan.events), plan.max_events):
+            with self._recorded(self._result.events, step.event.name) as record:
+                self._run_step(step, record)
+            if time.monotonic() >= deadline:
+                break
+
+    def _run_step(self, step: Step, record: Record) -> None:
+        soak = self._soak
+        if step.waits:
+            record.detail = "before it started"
+            cluster.await_healthy(soak.ground)
+            checks.check_live_rows(soak)
+        if soak.faults.active:
+            record.degraded = "the repository is down"
+        elif not step.waits:
+            record.degraded = cluster.health_problem(soak.ground)
+        record.detail, record.waited = "", self._elapsed(record.at)
+        refused = False
+        try:
+            record.detail = step.event.run(soak, Random(step.seed))  # noqa: S311 (repeatable, not secret)
+        except Refused as error:
+            if not record.degraded:
+                raise
+            refused = True
+            record.detail = next((line for line in error.detail if line.startswith("error: ")), error.message)
+        soak.clients.await_commits()
+        record.outcome = "refused" if refused else "ok"
+
+    def _verify(self) -> None:
+        soak, began = self._soak, self._elapsed()
+        soak.faults.clear()
+        cluster.await_healthy(soak.ground)
+        checks.check_live_rows(soak)
+        soak.clients.stop()
+        checks.check_window(soak)
+        soak.ground.say(f"healthy and no gap in the recovery window after {self._elapsed(began):.1f} s")
+        for target in islice(self._targets(), self._plan.restores):
+            with self._recorded(self._result.restores, "verify") as record:
+                record.detail = checks.target_text(target)
+                record.detail += f": {checks.check_restore(soak, target)} rows"
+                record.outcome = "ok"
+
+    def _targets(self) -> Iterator[float]:
+        soak = self._soak
+        yield inf
+        if soak.outage_end:
+            yield soak.outage_end  # needs all WAL of the outage, which a later backup would skip
+        ledger, random = soak.ledger(), Random(self._plan.seed)  # noqa: S311 (repeatable, not secret)
+        while True:
+            yield ledger.random_target(random, soak.start, inf)
+
+    def _clean_up(self) -> None:
+        ground = self._soak.ground
+        if self._soak.cutovers:
+            self._soak.kbpg("restore", "--discard")
+        undo.perform(undo.Undo(undo.UndoKind.DATABASE), ground.context, ground.links, ground.controller)
+
+    def _stop(self) -> None:
+        try:
+            self._soak.faults.clear()
+        except KbpgError as error:
+            self._soak.ground.say(f"could not undo a fault: {error.message}; kbpg apply-all tries again")
+        finally:
+            self._soak.clients.stop()
+
+    @contextmanager
+    def _recorded(self, records: list[Record], name: str) -> Iterator[Record]:
+        record = Record(len(records) + 1, name, self._elapsed())
+        records.append(record)
+        try:
+            yield record
+        finally:
+            record.seconds = self._elapsed(record.at)
+            self._report(record)
+
+    def _elapsed(self, since: float = 0.0) -> float:
+        return round(max(0.0, time.monotonic() - self._began - since), 1)

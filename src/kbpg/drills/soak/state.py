@@ -1,0 +1,46 @@
+"""The state of a running soak test, which events and checks share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+from kbpg.credentials.model import Credentials
+from kbpg.drills.observer import Ground
+from kbpg.drills.soak.clients import Clients
+from kbpg.drills.soak.faults import Faults
+from kbpg.drills.soak.ledger import Cutover, Ledger
+from kbpg.engine.context import Context
+
+
+class Soak:
+    """`kbpg` runs a command and returns its JSON output; `read_context` reads the credentials again."""
+
+    def __init__(
+        self, ground: Ground, faults: Faults, kbpg: Callable[..., Any], read_context: Callable[[], Context]
+    ) -> None:
+        self.ground, self.faults, self.kbpg, self._read_context = ground, faults, kbpg, read_context
+        self.clients = Clients(lambda: self.ground.context)
+        self.start = 0.0
+        """The earliest recovery target. Like all times here, by the server's clock."""
+        self.old_gaps: set[str] = set()
+        """The first segment of each gap that the archive had before the test."""
+        self.cutovers: list[Cutover] = []
+        self.undo_host = ""
+        """The host with the data that the last cutover replaced."""
+        self.revoked: list[tuple[float, Credentials]] = []
+        """When each password rotation began, and the credentials until then."""
+        self.outage_end: float | None = None
+
+    def now(self) -> float:
+        """Return the server's time, once every client has committed again. Raises `NotConverged`."""
+        return self.clients.await_commits().at
+
+    def ledger(self) -> Ledger:
+        """Return the ledger as of now."""
+        return Ledger(self.clients.commits(), self.cutovers)
+
+    def reload(self) -> None:
+        """Use the passwords and certificates that a command has written."""
+        self.ground = replace(self.ground, context=self._read_context())
