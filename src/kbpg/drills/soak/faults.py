@@ -110,7 +110,7 @@ class Faults:
         for act in self._outage:
             if act.host in names:
                 fault = self._stop_server if act.kind is UndoKind.REPOSITORY_SERVER else self._drop_packets
-                self._ground.links.within(act.host, undo.ANSWERS, fault)
+                self._ground.links.within(act.host, BOOT, fault)
 
     def _stop_server(self, host: Writer) -> None:
         argv = ["setsid", "--wait", "sh", "-c", _SERVER_GUARD, "kbpg-drill", PGBACKREST]

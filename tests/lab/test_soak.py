@@ -1,0 +1,75 @@
+"""`kbpg drill soak` on lab hosts."""
+
+import json
+import signal
+from itertools import count
+
+import pytest
+from tests.lab.conftest import DB, killed_at_end
+
+from kbpg.drills.soak.events import EVENTS
+from kbpg.drills.soak.schedule import schedule
+
+pytestmark = [pytest.mark.lab, pytest.mark.drills, pytest.mark.timeout(1800)]
+
+
+@pytest.fixture(scope="module")
+def empty(lab, request):
+    """The inventory of a new cluster with backups; other tests leave tables behind."""
+    lab.wipe()
+    return request.getfixturevalue("backed")
+
+
+def assert_clean(lab):
+    assert lab.one("haproxy-01", 5432, "select count(*) from pg_database where datname = 'kbpg_drill'") == 0
+    assert not (lab.directory / ".kbpg" / "drill.json").exists()
+    assert "pgdata.before" not in str(lab.everywhere("ls /opt/keybuzz/postgres/data", DB))
+    assert repository_runs(lab)
+
+
+def repository_runs(lab):
+    return lab.sh("haproxy-02", "docker inspect --format '{{.State.Running}}' pgbackrest").strip() == "true"
+
+
+def test_a_cluster_with_user_data_is_refused(lab, empty):
+    with lab.connect("haproxy-01", 5432) as connection:
+        connection.execute("create table public.orders as select 1 as id")
+        try:
+            ran = lab.kbpg("drill", "soak", "--events", "1", "--yes", inventory=empty)
+        finally:
+            connection.execute("drop table public.orders")
+    assert ran.code == 1, ran.everything
+    assert "database keybuzz: public.orders" in ran.err
+    assert_clean(lab)
+
+
+@pytest.mark.parametrize(("stop", "code"), [(signal.SIGINT, 130), (signal.SIGKILL, -signal.SIGKILL)])
+def test_an_outage_ends_with_kbpg(lab, empty, stop, code):
+    start = ("repository-down", "wal-switch", "wal-switch", "wal-switch", "wal-switch")
+    seed = next(
+        n for n in count() if all(a == b.event.name for a, b in zip(start, schedule(n, EVENTS), strict=False))
+    )
+    with killed_at_end(lab.start("drill", "soak", "--seed", str(seed), inventory=empty)) as process:
+        assert any("repository-down" in line for line in process.stderr)
+        assert not repository_runs(lab)
+        process.send_signal(stop)
+        assert process.wait(120) == code
+    lab.until(lambda: repository_runs(lab), 60, "the repository server runs again")
+    lab.await_whole(180)
+    lab.apply(empty)
+    assert_clean(lab)
+
+
+@pytest.mark.parametrize("seed", [1, 2])
+def test_restores_match_the_ledger(lab, empty, seed):
+    events = str(sum(event.count for event in EVENTS))
+    ran = lab.kbpg(
+        "drill", "soak", "--seed", str(seed), "--events", events, "--json", inventory=empty, timeout=1500
+    )
+    print(ran.err)
+    assert ran.code == 0, ran.everything
+    result = json.loads(ran.out)
+    assert {each["name"] for each in result["events"]} == {event.name for event in EVENTS}
+    assert [each["outcome"] for each in result["restores"]] == ["ok"] * 5
+    assert result["acknowledged"] > 0
+    assert_clean(lab)

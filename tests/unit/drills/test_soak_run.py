@@ -1,0 +1,208 @@
+"""`kbpg drill soak` against a simulated cluster, with and without the defects that it has to find."""
+
+import json
+import threading
+import time
+from contextlib import nullcontext
+from dataclasses import replace
+from datetime import datetime
+from math import inf
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+from tests.unit.cli.test_json_document import tables
+from tests.worlds.small_cluster import HOSTS, context
+
+from kbpg.__main__ import run
+from kbpg.credentials.model import generate_password
+from kbpg.drills import undo
+from kbpg.drills.soak.checks import window_problems
+from kbpg.drills.soak.ledger import timestamp
+from kbpg.errors import NotConverged, Refused
+from kbpg.hosts.links import Links
+
+BACKUP = "backup: {repositories: [{type: host}]}\n"
+
+
+class Cluster:
+    """The table and its history, kbpg's commands, the hosts, and a client's connection."""
+
+    closed = False
+
+    def __init__(self):
+        self.context, self.lock, self.defect = context(BACKUP), threading.Lock(), ""
+        self.rows, self.kept, self.copy, self.history, self.timeline = (), None, (), [], 1
+        self.outage, self.gaps, self.off, self.dropped = False, [], set(), False
+
+    def add_notice_handler(self, handler):
+        pass
+
+    def execute(self, statement, row):
+        with self.lock:
+            answer = time.time(), self.timeline
+            self.rows += (row,)
+            self.history.append((answer[0], self.rows))
+        return SimpleNamespace(fetchone=lambda: answer)
+
+    def rows_at(self, text):
+        target = inf if text == "latest" else datetime.fromisoformat(text).timestamp()
+        return next(rows for at, rows in reversed(self.history) if at <= target)
+
+    def kbpg(self, *words):
+        with self.lock:
+            match words:
+                case ("backup", "list"):
+                    return listing([(0, None)], self.gaps)
+                case ("restore", "--discard"):
+                    self.kept = None
+                case ("restore", "--undo"):
+                    self.rows, self.kept = self.rows if self.defect == "undo" else self.kept, self.rows
+                    self.timeline += 1
+                case ("restore", "--to", target):
+                    self.rows, self.kept = self.rows_at(target), self.rows
+                    self.timeline += 1
+                case ("restore", "--to", target, *_):
+                    self.copy = self.rows_at(target)[: -1 if self.defect == "short" else None]
+                case ("credentials", "rotate", *_):
+                    credentials = replace(self.context.credentials, app_password=generate_password())
+                    self.context = replace(self.context, credentials=credentials)
+                case ("switchover" | "reinit", *_) if self.outage or self.defect == "refusal":
+                    raise Refused("exited with code 1", detail=["error: not now"])
+        return {"leader": "db-1", "backup": "label", "schema": "restored"}
+
+    def prove(self, site, names):
+        assert site.context.credentials == self.context.credentials
+        assert site.context.former.app_password != self.context.credentials.app_password
+        if self.defect == "password":
+            raise NotConverged("", detail=["the old password is still let in"])
+
+    def power_off(self, context, controller, *names):
+        self.off.update(names)
+        if self.defect == "interrupt" and self.outage:
+            raise KeyboardInterrupt
+        if self.defect == "gap" and self.outage:
+            self.gaps = [{"first": "A", "last": "B"}]
+
+    def hold(self, argv, **more):
+        self.outage = True
+        return Mock()
+
+    def run(self, argv):
+        if argv == ["docker", "start", "pgbackrest"]:
+            self.outage = False
+
+    def close(self):
+        pass
+
+
+def listing(window, gaps=()):
+    ranges = [{"from": timestamp(since), "to": until and timestamp(until)} for since, until in window]
+    return {"earliest": None, "window": ranges, "gaps": gaps}
+
+
+@pytest.fixture
+def cluster(monkeypatch, tmp_path):
+    fake = Cluster()
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "inventory.yaml").write_text(f"cluster: {{name: kb}}\n{BACKUP}{HOSTS}")
+    for name, value in {
+        "cli.soak.working": lambda *_: nullcontext(Mock(context=fake.context)),
+        "cli.soak.links_to": lambda *_: Links(lambda name: fake, {}),
+        "cli.soak.read_context": lambda *_, **__: (fake.context, None),
+        "cli.soak.Commands": lambda *_: fake.kbpg,
+        "drills.machines.of_a_lab": lambda _: True,
+        "drills.machines.commands": lambda *_, **__: (["true"], ["true"]),
+        "drills.machines.off": fake.power_off,
+        "drills.machines.on": lambda _, __, *names: fake.off.difference_update(names),
+        "drills.observer.leader": lambda _: "db-1",
+        "drills.undo._drop": lambda *_: setattr(fake, "dropped", True),
+        "drills.soak.runner.restorable": Mock(),
+        "drills.soak.runner.make_database": Mock(),
+        "drills.soak.runner.fresh_table": Mock(),
+        "drills.soak.cluster.refuse_user_data": Mock(),
+        "drills.soak.cluster.health_problem": lambda _: "",
+        "drills.soak.cluster.query": lambda *_: [("segment",)],
+        "drills.soak.cluster.read_rows": lambda _, schema="": fake.copy if schema else fake.rows,
+        "drills.soak.clients.through_proxies": lambda *_: nullcontext(fake),
+        "drills.soak.clients.PAUSE": 0.005,
+        "drills.soak.checks.UPLOAD_TIMEOUT": 0,
+        "operations.password_rotation.prove": fake.prove,
+    }.items():
+        monkeypatch.setattr(f"kbpg.{name}", value)
+    return fake
+
+
+def soak(*words):
+    return run(["drill", "soak", "--seed", "1", *words])
+
+
+def test_a_correct_cluster_passes_and_is_cleaned_up(cluster, capsys, tmp_path):
+    assert soak("--events", "60", "--restores", "30", "--json") == 0
+    result = json.loads(capsys.readouterr().out)
+    assert [set(result), set(result["events"][0])] == tables("kbpg drill soak --json")
+    assert (len(result["events"]), len(result["restores"])) == (60, 30)
+    assert result["restores"][0]["detail"] == f"latest: {len(cluster.rows)} rows"
+    assert result["acknowledged"] == len(cluster.history)
+    refusals = {(each["detail"], each["degraded"]) for each in result["events"] if each["outcome"] != "ok"}
+    assert refusals == {("error: not now", "the repository is down")}
+    assert (cluster.dropped, cluster.kept, undo.read(tmp_path / ".kbpg")) == (True, None, None)
+
+
+@pytest.mark.parametrize(
+    ("defect", "message"),
+    [
+        ("short", "lost rows: 1,"),
+        ("undo", "extra rows"),
+        ("gap", "lacks WAL segments A to B"),
+        ("password", "the old password is still let in"),
+        ("refusal", "exited with code 1\n  error: not now"),
+    ],
+)
+def test_a_defect_fails_the_test_and_keeps_the_data(cluster, capsys, tmp_path, defect, message):
+    cluster.defect = defect
+    assert soak("--events", "20") == 1
+    output = capsys.readouterr()
+    assert output.out.startswith("seed 1 failed")
+    assert message in output.err
+    assert (cluster.dropped, cluster.outage, undo.read(tmp_path / ".kbpg")) == (False, False, None)
+
+
+def test_ctrl_c_ends_all_faults(cluster, tmp_path):
+    cluster.defect = "interrupt"
+    assert soak("--events", "20") == 130
+    assert (cluster.off, cluster.outage) == (set(), False)
+    assert undo.read(tmp_path / ".kbpg").undo == (undo.Undo(undo.UndoKind.DATABASE),)
+
+
+@pytest.mark.parametrize(
+    ("settings", "words", "message"),
+    [
+        ("}\n" + BACKUP, "soak --yes", "--i-mean-it kb"),
+        ("}\n", "soak --i-mean-it kb", "no `backup:`"),
+        (", synchronous: 'off'}\n" + BACKUP, "soak --i-mean-it kb", "cluster.synchronous is off"),
+        ("}\n", "soak switchover", "cannot be combined"),
+        ("}\n", "--events 3", "only to kbpg drill soak"),
+    ],
+)
+def test_usage_errors(cluster, monkeypatch, capsys, tmp_path, settings, words, message):
+    monkeypatch.setattr("kbpg.drills.machines.of_a_lab", lambda _: False)
+    (tmp_path / "inventory.yaml").write_text(f"cluster: {{name: kb{settings}{HOSTS}")
+    assert run(["drill", *words.split()]) == 2
+    assert message in capsys.readouterr().err
+    assert not cluster.history
+
+
+@pytest.mark.parametrize(
+    ("window", "complete"),
+    [
+        ([(1, 2), (5, None)], True),
+        ([(20, None), (5, 20)], True),
+        ([(5, 20), (21, None)], False),
+        ([(5, 20)], False),
+        ([(11, None)], False),
+        ([], False),
+    ],
+)
+def test_the_window_must_cover_the_test_but_not_earlier_gaps(window, complete):
+    assert (not window_problems(listing(window, [{"first": "A", "last": "B"}]), 10, {"A"})) is complete
