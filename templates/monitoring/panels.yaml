@@ -264,8 +264,8 @@ backups:
       queries:
         "{{host}}": max by (host) (pg_stat_archiver_last_archive_age{$here} and on (host) patroni_primary{$here} == 1)
     - title: Files of WAL archived, and failed attempts
-      about: Per second, of 16 MB each.
+      about: Segments of 16 MB per second, on the primary.
       unit: ops
       queries:
-        archived: sum(rate(pg_stat_archiver_archived_count{$here}[$__rate_interval]))
-        failed: sum(rate(pg_stat_archiver_failed_count{$here}[$__rate_interval]))
+        archived: sum(rate(pg_stat_archiver_archived_count{$here}[$__rate_interval]) and on (host) patroni_primary{$here} == 1)
+        failed: sum(rate(pg_stat_archiver_failed_count{$here}[$__rate_interval]) and on (host) patroni_primary{$here} == 1)

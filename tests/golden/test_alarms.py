@@ -72,6 +72,7 @@ def healthy() -> dict[str, str]:
         found |= series("pg_settings_max_connections", name, 330)
         found |= transaction(name, 2)
         found |= series("pg_stat_archiver_last_archive_age", name, 30)
+        found |= series("pg_up", name, 1)
         found |= series("pg_database_wraparound_age_datfrozenxid_seconds", name, 1e6, datname="kb")
     found |= proxies("haproxy_backend_active_servers", 1, proxy="primary")
     found |= proxies("haproxy_backend_active_servers", 2, proxy="replicas")
@@ -113,6 +114,8 @@ def off(*names: str) -> Series:
 NO_LEADER = proxies("haproxy_backend_active_servers", 0, proxy="primary")
 STANDS = series("pg_stat_archiver_last_archive_age", "db-1", f"0+{LOOK}x{LOOKS}")
 """Nothing is archived any more."""
+NEVER = " ".join(["NaN"] * (LOOKS + 1))
+"""The archive age of a node that has never archived."""
 SOME = f"0+6e6x20 {20 * 6e6}x{LOOKS}"
 """Positions while something is written for ten minutes, and then no more."""
 
@@ -150,7 +153,10 @@ FAULTS: Mapping[str, tuple[Series, tuple[str, ...]]] = {
         },
         ("ReplicaMissing db-2",),
     ),
-    "a replica's PostgreSQL does not start": (member("db-3", "s" * LOOKS), ("ReplicaMissing db-3",)),
+    "a replica's PostgreSQL does not start": (
+        {**member("db-3", "s" * LOOKS), **series("pg_up", "db-3", 0)},
+        ("ReplicaMissing db-3",),
+    ),
     "no replica keeps up": (
         {**member("db-2", "s" * LOOKS), **member("db-3", "s" * LOOKS)},
         ("NoSyncStandby", "ReplicaMissing db-2", "ReplicaMissing db-3"),
@@ -188,6 +194,21 @@ FAULTS: Mapping[str, tuple[Series, tuple[str, ...]]] = {
         {**STANDS, **series("patroni_xlog_location", "db-1", SOME)},
         ("WalNotArchived db-1",),
     ),
+    "the primary writes and has never archived": (
+        {
+            **series("pg_stat_archiver_last_archive_age", "db-1", NEVER),
+            **series("patroni_xlog_location", "db-1", SOME),
+        },
+        ("WalNotArchived db-1",),
+    ),
+    "an idle primary fails to archive its first segment": (
+        {
+            **series("pg_stat_archiver_last_archive_age", "db-1", NEVER),
+            **series("pg_stat_archiver_failed_count", "db-1", f"0+1x{LOOKS}"),
+        },
+        ("WalNotArchived db-1",),
+    ),
+    "the exporter cannot log in": (series("pg_up", "db-1", 0), ("ExporterCannotConnect db-1",)),
     "a finding": (finding(), ("KbpgFinding db-2",)),
     "the same finding from both proxies": (finding() | finding("px-2"), ("KbpgFinding db-2",)),
 }
@@ -203,7 +224,7 @@ PEACE: Mapping[str, Series] = {
         **proxies("pgbouncer_pools_client_maxwait_seconds", "0x99 9 0x50", database="kb"),
         # kbpg has looked just then, and again after five minutes
         **proxies("kbpg_finding", "_x98 1x9 stale", id="no-leader", severity="critical", on="cluster"),
-        # A replica archives nothing before it leads
+        # A replica's archive age does not count
         **series("pg_stat_archiver_last_archive_age", "db-2", f"0+{LOOK}x100 1x50"),
     },
     "each node is restarted": {
@@ -216,6 +237,14 @@ PEACE: Mapping[str, Series] = {
         **series("pgbouncer_up", "px-1", "1x129 0 1x20", job="pgbouncer"),
     },
     "nobody writes, so that nothing is archived": STANDS,
+    "an idle primary has had nothing to archive yet": series(
+        "pg_stat_archiver_last_archive_age", "db-1", NEVER
+    ),
+    "a replica's archiver fails": {
+        **series("pg_stat_archiver_last_archive_age", "db-2", NEVER),
+        **series("pg_stat_archiver_failed_count", "db-2", f"0+1x{LOOKS}"),
+    },
+    "the exporter reconnects": series("pg_up", "db-1", "1x99 0x2 1x50"),
     "nobody ever runs the check": {key: "_" for key in healthy() if key.startswith("kbpg_")},
     "an old file of findings on a proxy that was away": {
         **finding("px-2"),

@@ -220,6 +220,16 @@ ALWAYS = (
         "kbpg apply-all --limit {{ $labels.host }}",
     ),
     Alarm(
+        "ExporterCannotConnect",
+        5 * MINUTE,
+        WARNING,
+        "min by (host) (pg_up{$here}) == 0 and on (host) patroni_postgres_running{$here} == 1",
+        "The exporter on {{ $labels.host }} cannot connect to PostgreSQL",
+        "its login is rejected, or PostgreSQL has no free connections; alerts on archiving, connections and "
+        "transactions cannot fire",
+        "kbpg diagnose",
+    ),
+    Alarm(
         "CertificateEnds",
         10 * MINUTE,
         WARNING,
@@ -280,20 +290,23 @@ def _of_replication(inventory: Inventory) -> Iterator[Alarm]:
 def _of_backups(inventory: Inventory) -> Iterator[Alarm]:
     backup = inventory.backup
     if backup or inventory.postgresql.parameters.get("archive_mode") in ("on", "always", True):
-        # Where nothing is written nothing is archived: it begins with a segment that was filled since, and lasts
-        # until one is archived, though the writes may have ended
+        # An idle primary archives nothing, so the alert needs a filled segment or a failed attempt; it then lasts
+        # until a segment is archived. The age is NaN before the first one, and only NaN differs from itself.
         yield Alarm(
             "WalNotArchived",
             5 * MINUTE,
             WARNING,
             """
-            max by (host) (pg_stat_archiver_last_archive_age{$here}) > 300 and on (host) patroni_primary{$here} == 1
+            group by (host) (pg_stat_archiver_last_archive_age{$here} > 300
+            or pg_stat_archiver_last_archive_age{$here} != pg_stat_archiver_last_archive_age{$here})
+            and on (host) patroni_primary{$here} == 1
             and on (host) (patroni_xlog_location{$here} - patroni_xlog_location{$here} offset 10m >= $segment
+            or increase(pg_stat_archiver_failed_count{$here}[5m]) > 0
             or ALERTS{$here, alertname="WalNotArchived"})
             """,
-            "{{ $labels.host }} has archived no WAL for {{ $value | humanizeDuration }}",
-            "the archive cannot be reached, is full, or refuses the login; WAL waits on the leader's disk until that "
-            "is full, and no later moment can be restored",
+            "{{ $labels.host }} has archived no WAL for more than 5 minutes",
+            "the repository is unreachable, full, or rejects the login; WAL accumulates on the data disk, and the "
+            "recovery window ends at the last archived segment",
             "kbpg backup check" if backup else "kbpg logs {{ $labels.host }} patroni",
             {"segment": SEGMENT},
         )
