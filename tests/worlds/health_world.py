@@ -27,6 +27,7 @@ from kbpg.health.questions import (
     LogsFact,
     NeighboursFact,
     Questions,
+    RepositorySpaceFact,
     SwappedFact,
     UnknownStatementsFact,
     Usage,
@@ -47,6 +48,8 @@ from kbpg.resources.repository import StanzasFact
 from kbpg.resources.system import SysctlFact
 from kbpg.resources.userlist import OwnLogin, UserlistFact
 from kbpg.secret import Secret
+from kbpg.services.archiver import Archiver, ArchiverFact
+from kbpg.services.backup_state import BackupState, BackupStateFact
 from kbpg.services.data import DataFact, DataState, record_path
 from kbpg.services.docker import (
     DB_EXPORTERS,
@@ -73,7 +76,7 @@ from kbpg.services.machine import (
     SystemFact,
 )
 from kbpg.services.patroni import Member, NodeStatus, StreamingReplica
-from kbpg.services.pgbackrest import BackupState, BackupStateFact, SeenBackup, Stanza, configured
+from kbpg.services.pgbackrest import SeenBackup, Stanza, configured
 from kbpg.services.pgbouncer import Pooler
 from kbpg.services.raft import RaftStatus
 from kbpg.services.sql_facts import RowsFact
@@ -353,6 +356,8 @@ class World:
             UnitFact: Unit(systemd=False),
             MetricsFact: True,
             StanzasFact: {},
+            ArchiverFact: Archiver(),
+            RepositorySpaceFact: 80 * GB,
             SafeFact: Safe(40.0, 0.3),
             StoredFact: Stored(self.context.inventory.pki_path, self.context.pki.files()),
         }
@@ -441,7 +446,6 @@ class World:
             views.rules.key: (("host", "all", "all", "192.0.2.11", "scram-sha-256", ""),),
             views.available.key: (("vector", "0.8.1", False),),
             views.connections.key: ((9,),),
-            views.archiver.key: (("off", False, None, None, 0),),
             views.versions.key: (("16.11", "0.8.1", "900", SYSTEM_ID, f"{SYSTEM_ID} 16.11/0.8.1@700"),),
             views.plugins.key: (),
             **{fact.key: () for fact in (*views.indexes, *views.held)},

@@ -270,6 +270,8 @@ def _facts(status: ClusterStatus) -> Iterable[tuple[str, str]]:
         yield "predicted", _predicted(status.predicted)
     if status.backups:
         yield "backups", _backups(status.backups, status.at)
+        if status.backups.newest:
+            yield "recovery", _recovery_window(status.backups, stuck=bool(status.archive_problem))
         if status.backups.surviving:
             yield (
                 "safe",
@@ -307,17 +309,20 @@ def _notes(status: ClusterStatus) -> list[str]:
 
 
 def _backups(found: BackupSummary, now: datetime) -> str:
-    if found.newest is None or found.earliest is None:
+    if found.newest is None:
         return found.problem or "none yet"
-    proof = "not proven yet"
+    test = "no restore test yet"
     if found.proven:
-        proof = f"proven {ago(found.proven, now)}, ready in {found.recovery_seconds or 0:.0f} s"
-    parts = [
-        f"the last {ago(found.newest, now)}",
-        f"any moment since {found.earliest[:16].replace('T', ' ')}",
-        proof,
-    ]
-    return ", ".join([*parts, *([found.problem] if found.problem else [])])
+        test = f"restore tested {ago(found.proven, now)} in {found.recovery_seconds or 0:.0f} s"
+    return ", ".join(filter(None, (f"the last {ago(found.newest, now)}", test, found.problem)))
+
+
+def _recovery_window(found: BackupSummary, *, stuck: bool) -> str:
+    if found.earliest is None:
+        return "ends at a gap in the WAL archive: kbpg backup list" if found.gaps else "not checked yet"
+    start = f"{found.earliest[:19].replace('T', ' ')} UTC"
+    window = f"from {start} until archiving stopped" if stuck else f"any point since {start}"
+    return f"{window}; gaps: kbpg backup list" if found.gaps else window
 
 
 def ago(moment: str, now: datetime) -> str:

@@ -14,6 +14,7 @@ from kbpg.health.batch import DEADLINE, QueryBatch
 from kbpg.health.check import CONTAINER_FAULT, Check
 from kbpg.health.checks import (
     alarms,
+    archive,
     backups,
     clients,
     containers,
@@ -49,7 +50,7 @@ ALL: tuple[Check, ...] = (
     *patroni.SETTINGS_CHECKS,
     *replication.STREAMING_CHECKS,
     *replication.REPLICATION_CHECKS,
-    *replication.ARCHIVE_CHECKS,
+    *archive.ARCHIVE_CHECKS,
     *backups.BACKUP_CHECKS,
     *postgres.POSTGRES_CHECKS,
     *postgres.PGVECTOR_CHECKS,

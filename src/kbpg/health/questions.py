@@ -18,11 +18,12 @@ from kbpg.resources.adoption import Proof
 from kbpg.resources.databases import DISTANCE, extensions
 from kbpg.resources.live_restore import DaemonFileFact
 from kbpg.resources.versions import versions_fact
-from kbpg.services import pgbouncer
+from kbpg.services import pgbackrest, pgbouncer
+from kbpg.services.archiver import ArchiverFact
 from kbpg.services.docker import DB_CONTAINERS, PROXY_CONTAINERS, ImagesFact
 from kbpg.services.files import FileFact
 from kbpg.services.haproxy import HaproxyFact
-from kbpg.services.layout import PATRONI, PGBACKREST, POOLER_USER
+from kbpg.services.layout import PATRONI, PGBACKREST, PGBACKREST_BACKUP, POOLER_USER
 from kbpg.services.machine import ClockFact, HardwareFact, SystemFact
 from kbpg.services.patroni import ClusterFact, ConfigFact, NodeFact
 from kbpg.services.pgbouncer import PoolerFact
@@ -85,7 +86,7 @@ class Neighbour:
 
 @dataclass(frozen=True)
 class NeighboursFact(ShellFact[tuple[Neighbour, ...]]):
-    """The running containers but those called `ours`, and that of backups, which has the data for its work."""
+    """The running containers but those called `ours`, and the backup containers, which also mount the data."""
 
     ours: tuple[str, ...]
     asks_docker = True
@@ -103,7 +104,7 @@ class NeighboursFact(ShellFact[tuple[Neighbour, ...]]):
         return tuple(
             Neighbour(name, image, tuple(mount for mount in mounts.split(",") if mount))
             for name, image, mounts in parts
-            if name not in (*self.ours, PGBACKREST)
+            if name not in (*self.ours, PGBACKREST, PGBACKREST_BACKUP)
         )
 
 
@@ -149,6 +150,37 @@ class UsageFact(ShellFact[tuple[Usage, ...]]):
         if not found:
             raise NotKnown(f"{', '.join(self.paths)}: {output.stderr.strip()}")
         return tuple(found.values())
+
+
+@dataclass(frozen=True)
+class RepositorySpaceFact(ShellFact[int]):
+    """The free bytes on the file system of a backup repository."""
+
+    path: str
+
+    @property
+    def script(self) -> str:
+        """Return the fragment. The timeout keeps an unresponsive NFS server from blocking the other queries."""
+        return f"timeout -s KILL 2 stat -f -c '%a %S' -- {shlex.quote(self.path)}"
+
+    def parse(self, output: Output) -> int:
+        """Read the answer."""
+        if not output.ok:
+            raise NotKnown(f"{self.path}: {output.stderr.strip() or 'timed out'}")
+        blocks, size = output.stdout.split()
+        return int(blocks) * int(size)
+
+
+def repository_space(context: Context, host: str) -> dict[int, RepositorySpaceFact]:
+    """Return the free-space queries for the repositories that the host mounts, by repository number."""
+    backup, server = context.inventory.backup, context.inventory.repository_host
+    found = {}
+    for number, each in enumerate(backup.repositories if backup else (), 1):
+        if each.type == "host" and server and server.name == host:
+            found[number] = RepositorySpaceFact(pgbackrest.repository_path(context))
+        elif each.type == "directory" and each.path and host in context.db_names:
+            found[number] = RepositorySpaceFact(each.path)
+    return found
 
 
 @dataclass(frozen=True)
@@ -228,12 +260,6 @@ _OVERRIDDEN = """
 select f.name, f.setting, s.context from pg_catalog.pg_file_settings f join pg_catalog.pg_settings s using (name)
  where f.sourcefile like '%/postgresql.auto.conf'
 """
-_ARCHIVER = """
-select current_setting('archive_mode'), coalesce(last_failed_time > coalesce(last_archived_time, '-infinity'), false),
-       last_failed_wal, last_archived_wal,
-       (select count(*) from pg_catalog.pg_ls_archive_statusdir() where name like '%.ready')
-  from pg_catalog.pg_stat_archiver
-"""
 _CONNECTIONS = "select count(*) from pg_catalog.pg_stat_activity where backend_type = 'client backend'"
 _INDEXES = """
 select n.nspname, c.relname, k.kind, pg_snapshot_xmax(pg_current_snapshot())::text::bigint - age(c.xmin)
@@ -284,7 +310,7 @@ class Views:
     rules: RowsFact
     available: RowsFact
     connections: RowsFact
-    archiver: RowsFact
+    archiver: ArchiverFact
     versions: RowsFact
     indexes: tuple[RowsFact, ...]
     held: tuple[RowsFact, ...]
@@ -295,7 +321,7 @@ class Views:
     vector: RowsFact
     lookup: RowsFact
 
-    def on_db(self) -> Sequence[RowsFact]:
+    def on_db(self) -> Sequence[Fact[object]]:
         """Return those for db hosts."""
         return (
             self.node,
@@ -346,7 +372,7 @@ def views(context: Context) -> Views:
         rules=local("rules", _RULES),
         available=local("available", _AVAILABLE),
         connections=local("connections", _CONNECTIONS),
-        archiver=local("archiver", _ARCHIVER),
+        archiver=ArchiverFact(own),
         versions=versions_fact(context),
         indexes=everywhere("indexes", _INDEXES),
         held=everywhere("held", _HELD),
@@ -454,4 +480,5 @@ def _common(context: Context, host: str, ask: Questions) -> Iterable[Fact[object
         HardwareFact(),
         ask.clock,
         ask.usage_of(context, host),
+        *repository_space(context, host).values(),
     )

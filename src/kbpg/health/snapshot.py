@@ -17,6 +17,7 @@ from kbpg.health.batch import DEADLINE, QueryBatch, look
 from kbpg.health.questions import Items, LogsFact, Questions, placed, wanted
 from kbpg.hosts.host import Reader, ssh_command
 from kbpg.local import DEFAULT_INVENTORY
+from kbpg.services.backup_state import BackupState, BackupStateFact
 from kbpg.services.docker import DB_CONTAINERS, PROXY_CONTAINERS, ContainersFact
 from kbpg.services.haproxy import Server
 from kbpg.services.layout import layout
@@ -133,6 +134,12 @@ class Snapshot:
     def pooler(self, proxy: str) -> Pooler | None:
         """Return PgBouncer's console on this proxy."""
         return self.facts.known(self.ask.pooler, proxy)
+
+    def backup_state(self, host: str | None) -> BackupState | None:
+        """Return what the host's backup agent reports; None if unknown or backups are not configured."""
+        if self.inventory.backup is None or host is None:
+            return None
+        return self.facts.known(BackupStateFact(self.paths.base), host)
 
     def containers_fact(self, host: str) -> ContainersFact:
         """Return the question for kbpg's own containers on the host."""

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import field, replace
 from datetime import UTC, datetime
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from kbpg.engine.facts import CallFact, Fact, Facts, Late, NotKnown
 from kbpg.health.batch import look
@@ -18,9 +18,10 @@ from kbpg.inventory.prediction import recovery_times
 from kbpg.inventory.types import read_name
 from kbpg.records import dataclass
 from kbpg.services import pgbouncer as pooler
+from kbpg.services.archiver import ArchiverFact
+from kbpg.services.backup_state import ArchiveGap, BackupState, BackupStateFact
 from kbpg.services.haproxy import HaproxyFact, Server
 from kbpg.services.patroni import LEADER_ROLES, ClusterFact, NodeFact, NodeStatus, member_name, streaming_of
-from kbpg.services.pgbackrest import BackupState, BackupStateFact
 from kbpg.services.pgbouncer import Pooler, PoolerFact
 from kbpg.services.raft import Consensus, RaftFact, addresses, member_fact
 from kbpg.services.restore_point import earliest
@@ -30,6 +31,8 @@ if TYPE_CHECKING:
     from kbpg.engine.context import Context
     from kbpg.errors import HostError
     from kbpg.inventory.model import Host
+
+T = TypeVar("T")
 
 
 # --- What the status screen asks: whether ports are open, and every program's own view of how it stands ---
@@ -139,12 +142,14 @@ class StatusQuestions:
     pooler: PoolerFact | None
     backups: BackupStateFact | None = None
     safe: SafeFact | None = None
+    archiver: ArchiverFact | None = None
 
     @classmethod
     def of(cls, context: Context, missing: Collection[str]) -> StatusQuestions:
         """Return the questions for this inventory, and passwords but the `missing` ones (names of the file)."""
         ports = context.inventory.ports
         postgres, raft = PostgresFact(context.superuser()), member_fact(context)
+        archives = context.inventory.backup or "archive_mode" in context.inventory.postgresql.parameters
         return cls(
             NodeFact(ports.patroni),
             ClusterFact(ports.patroni),
@@ -158,11 +163,12 @@ class StatusQuestions:
             None
             if context.inventory.backup is None or "POSTGRES_SUPERPASS" in missing
             else SafeFact(context.superuser()),
+            ArchiverFact(context.superuser()) if archives and "POSTGRES_SUPERPASS" not in missing else None,
         )
 
     def on_db(self) -> list[Fact[Any]]:
         """Return those for a db host."""
-        asked = (self.node, self.cluster, self.postgres, self.raft, self.backups, self.safe)
+        asked = (self.node, self.cluster, self.postgres, self.raft, self.backups, self.safe, self.archiver)
         return [fact for fact in asked if fact]
 
     def on_proxy(self) -> list[Fact[Any]]:
@@ -309,8 +315,8 @@ class Prediction:
 class BackupSummary:
     """What there is to restore from, as the leader's host saw it last; times in ISO 8601, None without a backup.
 
-    `recovery_seconds` is how long the last proof took until the restored data was ready. `surviving` is the newest
-    moment that could be had if all db hosts were lost now.
+    `earliest` starts the recovery window that no gap interrupts; None without one. `recovery_seconds` is how long
+    the last restore test took. `surviving` is the latest recovery target if all db hosts were lost now.
     """
 
     newest: str | None = None
@@ -319,6 +325,7 @@ class BackupSummary:
     recovery_seconds: float | None = None
     problem: str | None = None
     surviving: str | None = None
+    gaps: tuple[ArchiveGap, ...] = ()
 
     @classmethod
     def of(cls, state: BackupState) -> BackupSummary:
@@ -327,14 +334,16 @@ class BackupSummary:
         good = [each for each in own.backups if each.usable] if own else []
         problem = state.error or "; ".join(own.problems if own else ()) or None
         if not good:
-            return cls(problem=problem)
+            return cls(problem=problem, gaps=state.gaps)
+        continuous = [each for each in good if state.continuous_since(each)]
         proven = [each for each in good if each.proven]
         return cls(
             good[-1].ended.isoformat(),
-            earliest(good).isoformat(),
+            earliest(continuous).isoformat() if continuous else None,
             proven[-1].proven.isoformat() if proven and proven[-1].proven else None,
             proven[-1].proof_seconds if proven else None,
             problem,
+            gaps=state.gaps,
         )
 
 
@@ -384,6 +393,10 @@ def problems(status: ClusterStatus) -> Iterable[StatusProblem]:
     for proxy in status.proxies:
         yield from _of_haproxy(proxy, status.leader)
         yield from _of_pgbouncer(proxy)
+    if status.archive_problem:
+        yield StatusProblem("WAL archiving is stuck", status.archive_problem)
+    if status.backups and (gaps := [str(gap) for gap in status.backups.gaps if not gap.covered]):
+        yield StatusProblem("WAL archive has a gap", "; ".join(gaps))
 
 
 def _of_member(member: MemberStatus, status: ClusterStatus) -> Iterable[StatusProblem]:
@@ -501,7 +514,7 @@ class ClusterStatus:
     `leader` is the one node that says that it leads, or of which others say so while it is late; `problem` is why
     there is none. `rpo_zero` is whether every acknowledged commit is on a replica too; `synchronous` whether the
     inventory wants that. `paused` is Patroni's pause, `max_lag` the bytes a replica may be behind, `notes` what is
-    no problem.
+    no problem. `archive_problem` is how WAL archiving on the primary is stuck.
     """
 
     cluster: str
@@ -519,6 +532,7 @@ class ClusterStatus:
     predicted: tuple[Prediction, ...] = ()
     notes: tuple[str, ...] = ()
     backups: BackupSummary | None = None
+    archive_problem: str | None = None
     problems: tuple[StatusProblem, ...] = field(init=False)
 
     def __post_init__(self) -> None:
@@ -608,6 +622,7 @@ class _Answers:
         notes = (
             () if asked else ("passwords are missing in the credentials file, so not everything was asked",)
         )
+        agent = self._on_primary(self._ask.backups)
         return ClusterStatus(
             inventory.cluster.name,
             datetime.now(UTC),
@@ -633,21 +648,27 @@ class _Answers:
                 for each in recovery_times(inventory)
             ),
             notes,
-            self._backups(),
+            self._backups(agent) if agent else None,
+            self._archive_problem(agent) or None,
         )
 
-    def _backups(self) -> BackupSummary | None:
-        """Return what the leader's host saw; None where the inventory wants no backups, or nothing was seen."""
-        if self._ask.backups is None or self._leader is None:
-            return None
-        state = self._facts.known(self._ask.backups, self._leader)
-        safe = self._facts.known(self._ask.safe, self._leader) if self._ask.safe else None
-        until = safe.until(datetime.now(UTC)) if safe else None
-        return (
-            replace(BackupSummary.of(state), surviving=until.isoformat() if until else None)
-            if state
-            else None
-        )
+    def _on_primary(self, fact: Fact[T] | None) -> T | None:
+        return self._facts.known(fact, self._leader) if fact and self._leader else None
+
+    def _backups(self, state: BackupState) -> BackupSummary:
+        summary, safe = BackupSummary.of(state), self._on_primary(self._ask.safe)
+        if safe is None or (summary.gaps and not summary.earliest) or state.archive.discarding:
+            return summary
+        if state.archive.spooled:  # PostgreSQL counts these segments as archived
+            safe = replace(safe, archived=None)
+        until = safe.until(datetime.now(UTC))
+        return replace(summary, surviving=until.isoformat() if until else None)
+
+    def _archive_problem(self, state: BackupState | None) -> str:
+        if state and state.archive.conflicts:
+            return str(state.archive.conflicts[0])
+        archiver = self._on_primary(self._ask.archiver)
+        return archiver.stuck(state) if archiver else ""
 
     # --- db hosts ------------------------------------------------------------------------------------
 

@@ -13,9 +13,9 @@ from kbpg.records import dataclass
 from kbpg.secret import Secret
 from kbpg.services import wal_stream
 from kbpg.services.former_logs import READ
-from kbpg.services.layout import HAPROXY, OWNER, PATRONI, PGBACKREST, PGBOUNCER, WAL_STREAM
+from kbpg.services.layout import HAPROXY, OWNER, PATRONI, PGBACKREST, PGBACKREST_BACKUP, PGBOUNCER, WAL_STREAM
 
-COMPONENTS = (PATRONI, HAPROXY, PGBOUNCER, PGBACKREST, WAL_STREAM)
+COMPONENTS = (PATRONI, HAPROXY, PGBOUNCER, PGBACKREST, PGBACKREST_BACKUP, WAL_STREAM)
 LINES = 100
 """Lines that are shown where nobody said since when."""
 LONGEST = 1 << 16
@@ -56,7 +56,9 @@ def container_of(context: Context, host: str, component: str) -> str:
         others = [
             each.name for each in context.inventory.hosts if component in _components(context, each.name)
         ]
-        runs = f"runs on {', '.join(others)}" if others else "runs nowhere: the inventory has no `backup:`"
+        lacks = "postgresql.mounts" if component == PGBACKREST_BACKUP else "backup.stream_wal"
+        lacks = lacks if context.inventory.backup else "backup:"
+        runs = f"runs on {', '.join(others)}" if others else f"runs nowhere: the inventory has no `{lacks}`"
         raise UsageError(
             f"{host} has no {component}", hint=f"{component} {runs}; {host} has {' and '.join(there)}"
         )
@@ -72,6 +74,8 @@ def _components(context: Context, host: str) -> tuple[str, ...]:
     keeps = keeper is not None and keeper.name == host
     if inventory.backup and (host in context.db_names or keeps):
         there = (*there, PGBACKREST)
+    if inventory.backup and inventory.postgresql.mounts and host in context.db_names:
+        there = (*there, PGBACKREST_BACKUP)
     return (*there, WAL_STREAM) if keeps and wal_stream.wanted(context) else there
 
 

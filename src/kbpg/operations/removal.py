@@ -49,6 +49,7 @@ from kbpg.services.layout import (
     HOST_METRICS,
     PATRONI_STOP,
     PGBACKREST,
+    PGBACKREST_BACKUP,
     POOLER_USER,
     REPLICATION_USER,
     layout,
@@ -104,7 +105,7 @@ def _questions(context: Context, name: str) -> tuple[Fact[object], ...]:
 def _optional(context: Context, name: str) -> tuple[ContainersFact, ...]:
     """Return the questions for containers that not every cluster has: an earlier inventory may have wanted them."""
     if _is_db(context, name):
-        return BACKUP_CONTAINER, DB_EXPORTERS
+        return BACKUP_CONTAINER, ContainersFact((PGBACKREST_BACKUP,)), DB_EXPORTERS
     return BACKUP_CONTAINER, STREAM_CONTAINER, PROXY_EXPORTERS, PROMETHEUS_CONTAINERS
 
 
@@ -192,6 +193,7 @@ def _container(context: Context, container: Mapping[str, Any]) -> str | None:
     """Return why this is no container of kbpg's for this base_dir, or None."""
     name = str(container["Name"]).lstrip("/")
     ours = [f"{layout(context).base}/", *(f"{path}:" for path in _mounted(context))]
+    ours += [f"{path}{end}" for path in _copy_tablespaces(context) for end in ":/"]
     ours += ["/:"] if name == HOST_METRICS else []  # it sees how full every disk is
     if LABEL_SPEC not in (container["Config"].get("Labels") or {}):
         return f"the container {name} was not started by kbpg"
@@ -201,6 +203,11 @@ def _container(context: Context, container: Mapping[str, Any]) -> str | None:
     if elsewhere:
         return f"the container {name} works on {', '.join(elsewhere)}, not below {ours[0]}"
     return None
+
+
+def _copy_tablespaces(context: Context) -> list[str]:
+    """Return the directories that hold the tablespaces of restored copies."""
+    return [f"{mount}/.kbpg" for mount in context.inventory.postgresql.mounts]
 
 
 def _mounted(context: Context) -> list[str]:
@@ -314,7 +321,8 @@ done
 """
 # The directory of the data may be a link to a larger disk, where other things may lie too
 _EMPTY_LINKED = (
-    '[ -L "$1" ] || exit 0; find "$1/" -xdev -mindepth 1 -maxdepth 1 -name "pgdata*" -exec rm -rf {} +'
+    '[ -L "$1" ] || exit 0; find "$1/" -xdev -mindepth 1 -maxdepth 1 '
+    r'\( -name "pgdata*" -o -name "copy-restored*" -o -name "copy-proof*" -o -name .archive \) -exec rm -rf {} +'
 )
 # Backups stay, whatever else goes
 _BUT_BACKUPS = (
@@ -451,7 +459,7 @@ def _files(site: Site, name: str, removed: RemovedItems, *, with_data: bool) -> 
         removed.note(name, "configuration")
     elif with_data:
         _run(host.run, _EMPTY_LINKED, paths.data)
-        _run(host.run, _EMPTY, paths.data, paths.postgres)
+        _run(host.run, _EMPTY, paths.data, paths.postgres, *_copy_tablespaces(site.context))
         removed.note(name, "data")
         _run(host.run, _EMPTY, paths.patroni, paths.own)
         removed.note(name, "configuration")

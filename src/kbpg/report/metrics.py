@@ -6,7 +6,6 @@ from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
 
 from kbpg.drills.figures import Measured
-from kbpg.health.checks.backups import state
 from kbpg.health.checks.hosts import certificate_ends
 from kbpg.health.diagnose import Diagnosis
 from kbpg.health.snapshot import Snapshot
@@ -102,7 +101,7 @@ def of_diagnosis(
 
 
 def _of_backups(snapshot: Snapshot) -> Iterator[Metric]:
-    seen = state(snapshot)
+    seen = snapshot.backup_state(snapshot.leader)
     found = BackupSummary.of(seen) if seen else BackupSummary()
     newest = (
         {each.repository: each.ended for each in seen.own.backups if each.usable} if seen and seen.own else {}

@@ -14,6 +14,8 @@ PATRONI = "patroni"
 HAPROXY = "haproxy"
 PGBOUNCER = "pgbouncer"
 PGBACKREST = "pgbackrest"
+PGBACKREST_BACKUP = "pgbackrest-backup"
+"""A second backup container on the db hosts, only with `postgresql.mounts`."""
 WAL_STREAM = "kbpg-wal-stream"
 HOST_METRICS = "kbpg-host-metrics"
 POSTGRESQL_METRICS = "kbpg-postgresql-metrics"
@@ -66,6 +68,11 @@ class Layout:
     def pgdata(self) -> str:
         """PostgreSQL's data directory."""
         return f"{self.data}/pgdata"
+
+    @property
+    def restored_copy(self) -> str:
+        """The copy that a restore makes next to the data directory."""
+        return f"{self.data}/copy-restored"
 
     @property
     def raft(self) -> str:

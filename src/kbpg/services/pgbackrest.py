@@ -9,8 +9,7 @@ import json
 import math
 import re
 import shlex
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import field
+from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
@@ -262,57 +261,3 @@ def _backup(info: Mapping[str, Any]) -> SeenBackup:
         proof_seconds=float(proof.get("seconds") or 0),
         damaged=str(notes.get(FAILED) or ""),
     )
-
-
-# --- What a db host saw last ---
-
-
-@dataclass(frozen=True)
-class BackupState:
-    """What the container on a db host wrote down: when, whether it led, why it saw nothing, and what there is.
-
-    `configuration` is the one that it looked with.
-    """
-
-    at: datetime
-    leads: bool
-    error: str
-    stanza: str
-    stanzas: Sequence[Stanza] = field(default=())
-    configuration: str = ""
-
-    @property
-    def own(self) -> Stanza | None:
-        """What there is of this cluster; None where there is nothing yet."""
-        return next((each for each in self.stanzas if each.name == self.stanza), None)
-
-
-@dataclass(frozen=True)
-class BackupStateFact(ShellFact[BackupState | None]):
-    """That, from its file below `base`; None where there is none."""
-
-    base: str
-    live = True
-
-    @property
-    def script(self) -> str:
-        """Return the fragment."""
-        path = shlex.quote(f"{Layout(self.base).backup}/state/state.json")
-        return f"[ -e {path} ] || exit {NOTHING_THERE}; cat {path}"
-
-    def parse(self, output: Output) -> BackupState | None:
-        """Read the answer."""
-        if output.status == NOTHING_THERE:
-            return None
-        try:
-            found = json.loads(output.stdout)
-            return BackupState(
-                datetime.fromisoformat(found["at"]),
-                bool(found["leads"]),
-                str(found["error"]),
-                str(found["stanza"]),
-                stanzas(found["info"]),
-                str(found.get("configuration", "")),
-            )
-        except (ValueError, KeyError, TypeError) as error:
-            raise NotKnown(f"what was written down of the backups cannot be read: {error}") from None

@@ -12,6 +12,7 @@ from kbpg.hosts.sql import Login
 from kbpg.inventory.types import STREAM_ROLE
 from kbpg.records import dataclass
 from kbpg.services import pgbackrest
+from kbpg.services.archiver import PRIMARY_SINCE
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context
@@ -75,7 +76,10 @@ class Safe:
 
 @dataclass(frozen=True)
 class SafeFact(SqlFact[Safe]):
-    """That, as a leader knows it; other nodes archive nothing, and nobody receives from them.
+    """That, as the primary knows it.
+
+    What a node counted as archived while it was a standby may only be spooled, so it is ignored. Timeline history
+    files are archived ahead of older segments, so they show no progress.
 
     A segment's file in archive_status is made when the segment is complete, and only renamed when it is archived. If
     none waits, nothing older than `archive_timeout` is missing: by then a segment ends in which something was written
@@ -90,9 +94,10 @@ class SafeFact(SqlFact[Safe]):
         """Return the query. The clock of `reply_time` is the receiver's."""
         return f"""
 with files as (select name, modification from pg_catalog.pg_ls_archive_statusdir())
-select case when last_archived_wal is not null then least(
-         extract(epoch from clock_timestamp() - coalesce(
-           (select modification from files where name = last_archived_wal || '.done'), last_archived_time)),
+select case when not pg_is_in_recovery() and last_archived_wal is not null then least(
+         case when last_archived_wal not like '%.history' and last_archived_time >= {PRIMARY_SINCE}
+              then extract(epoch from clock_timestamp() - coalesce(
+                (select modification from files where name = last_archived_wal || '.done'), last_archived_time)) end,
          case when not exists (select from files where name like '%.ready')
               then extract(epoch from current_setting('archive_timeout')::interval) end)::float8 end,
        (select greatest(extract(epoch from coalesce(write_lag, '0') + clock_timestamp() - reply_time), 0)::float8

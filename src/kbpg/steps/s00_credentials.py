@@ -17,11 +17,12 @@ from kbpg.inventory.model import Host
 from kbpg.inventory.types import CA
 from kbpg.records import dataclass
 from kbpg.resources.files import DirectoryFact
+from kbpg.services.backup_state import BackupStateFact
 from kbpg.services.data import record_path
 from kbpg.services.docker import DB_CONTAINERS, LABEL_SPEC, PROXY_CONTAINERS
 from kbpg.services.files import FileFact
 from kbpg.services.layout import PATRONI, layout
-from kbpg.services.pgbackrest import CONFIGURATION, OTHER_KEY, BackupStateFact, SecretsFact
+from kbpg.services.pgbackrest import CONFIGURATION, OTHER_KEY, SecretsFact
 from kbpg.steps import s05_pgvector
 
 # --- The part of step 00 that is about certificates: kept fresh, and no authority made for a cluster that has one ---

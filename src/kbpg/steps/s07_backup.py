@@ -36,12 +36,12 @@ from kbpg.resources.image import Images
 from kbpg.resources.probe import Probe
 from kbpg.resources.repository import NoBackupsElsewhere, ReadableBackups
 from kbpg.services import pgbackrest
+from kbpg.services.backup_state import BackupStateFact
 from kbpg.services.docker import BACKUP_CONTAINER, signalled
 from kbpg.services.files import FileFact, combined
 from kbpg.services.former_logs import taken_away
 from kbpg.services.layout import DATA_INSIDE, OWNER, PGBACKREST, layout
 from kbpg.services.patroni import NodeFact, leader_of
-from kbpg.services.pgbackrest import BackupStateFact
 from kbpg.steps import wal_stream
 from kbpg.steps.images import patroni_image
 from kbpg.steps.node import certificate_files, certificates

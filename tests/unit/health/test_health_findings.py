@@ -35,13 +35,14 @@ from kbpg.health.questions import (
 from kbpg.resources.files import DataDirectory, DataDirectoryFact
 from kbpg.resources.live_restore import DaemonFileFact
 from kbpg.resources.preflight import ListeningSocket, PortsFact, data_fact, record_fact
+from kbpg.services.archiver import Archiver
+from kbpg.services.backup_state import BackupStateFact
 from kbpg.services.data import DataFact
 from kbpg.services.docker import BACKUP_CONTAINER, DB_EXPORTERS, LABEL_SPEC, STREAM_CONTAINER, ImagesFact
 from kbpg.services.files import FileFact, FileState
 from kbpg.services.layout import REPLICATION_USER
 from kbpg.services.machine import ClockFact, Daemon, Hardware, HardwareFact, Offset, SystemFact
 from kbpg.services.patroni import LEADER_ROLES
-from kbpg.services.pgbackrest import BackupStateFact
 from kbpg.services.postgres import UNLISTED_CONNECTIONS
 from kbpg.services.raft import RaftStatus, rebuild_note
 from kbpg.services.restore_note import CHANGING, COPYING, Change, restore_note
@@ -582,9 +583,9 @@ def test_a_damaged_raft_log_beside_a_host_that_is_away_is_no_reason_to_rebuild()
 
 def archive_fails(world: World) -> None:
     segment = "0000000100000000000000A7"
-    world.say("db-1", world.ask.views.archiver, (("on", True, segment, None, 3),))
-    # A replica archives nothing, whatever it says of before
-    world.say("db-2", world.ask.views.archiver, (("on", True, segment, None, 9),))
+    world.say("db-1", world.ask.views.archiver, Archiver(None, segment, 3, 20, 20, 900))
+    # Only the primary's archiver counts
+    world.say("db-2", world.ask.views.archiver, Archiver(None, segment, 9, 20, 20, 900))
 
 
 def backups(**values: Any) -> Break:
@@ -1426,6 +1427,8 @@ def test_every_kind_of_finding_is_tried() -> None:
         "postgres-down", "raft-deprecated", "haproxy-silent", "haproxy-unusable", "haproxy-replica-down",
         "reads-on-leader", "unmanaged",
         "exporter-container", "prometheus-container",  # with `monitoring:`, tried on lab hosts
+        "archive-conflict", "archive-discarded", "backup-failed", "backup-gap", "backup-page-errors",
+        "backup-repository-space", "backup-test-failed",  # in test_backup_health.py
     }  # fmt: skip
     assert {check.id for check in diagnose.ALL} == tried | here | left
 

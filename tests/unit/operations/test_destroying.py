@@ -185,6 +185,22 @@ def test_data_on_a_disk_that_is_linked_goes_and_nothing_else_there(world: World,
     assert not world.base("db-1").exists()
 
 
+@pytest.mark.parametrize("linked", [False, True])
+@pytest.mark.parametrize("with_data", [False, True])
+def test_spooled_wal_and_restored_copies_are_data(world: World, linked: bool, with_data: bool) -> None:
+    world.context = context("prepare: {sysctls: report}\npostgresql: {mounts: [/opt/fast]}\n")
+    data, mount = world.base("db-1") / "postgres/data", world.root / "db-1/opt/fast"
+    if linked:
+        data.symlink_to(data.rename(world.root / "disk"))
+    ours = [data.resolve() / ".archive", data.resolve() / "copy-restored", mount / ".kbpg"]
+    for directory in (*ours, mount / "other"):
+        directory.mkdir(parents=True)
+        (directory / "file").write_text("1")
+    destroy(world.site(), before(), RemovalOptions(with_data=with_data))
+    assert [each.exists() for each in ours] == [not with_data] * 3
+    assert (mount / "other/file").exists()
+
+
 def test_passwords_of_a_container_of_before_do_not_stay(world: World) -> None:
     old = world.base("db-1") / "kbpg/before-adoption"
     old.mkdir()

@@ -13,7 +13,7 @@ from kbpg.drills.figures import Measured
 from kbpg.health.diagnose import judge
 from kbpg.inventory.monitoring import Monitoring
 from kbpg.report.metrics import Metric, of_diagnosis, text
-from kbpg.services.pgbackrest import BackupStateFact
+from kbpg.services.backup_state import BackupStateFact
 
 SAMPLE = re.compile(r'(\w+)(?:\{((?:\w+="(?:[^"\\\n]|\\[\\"n])*",?)*)\})? (\S+)')
 

@@ -16,8 +16,9 @@ from kbpg.engine.model import Change
 from kbpg.hosts.host import Output
 from kbpg.resources.repository import HEAD, PLAIN, ReadableBackups, StanzasFact, readable
 from kbpg.secret import Secret
+from kbpg.services.backup_state import BackupState, BackupStateFact
 from kbpg.services.layout import layout
-from kbpg.services.pgbackrest import OTHER_KEY, BackupState, BackupStateFact, SecretsFact
+from kbpg.services.pgbackrest import OTHER_KEY, SecretsFact
 from kbpg.steps.s00_credentials import SameBackupKey
 from kbpg.steps.s07_backup import stages
 

@@ -1,4 +1,4 @@
-"""Backups: that there are some, that they are made, and that they were proven to be good."""
+"""Backups: they exist, run on schedule, fit into their repositories and pass restore tests."""
 
 from __future__ import annotations
 
@@ -8,27 +8,26 @@ from datetime import UTC, datetime, timedelta
 from kbpg.engine.model import CLUSTER
 from kbpg.health.check import LEADERLESS, Check, Observation
 from kbpg.health.finding import Action, Repair, Severity
+from kbpg.health.questions import repository_space
 from kbpg.health.snapshot import Snapshot
 from kbpg.resources.container import Container
 from kbpg.services import wal_stream
-from kbpg.services.layout import PGBACKREST, WAL_STREAM
-from kbpg.services.pgbackrest import BackupState, BackupStateFact, SeenBackup, Stanza
+from kbpg.services.layout import PGBACKREST, PGBACKREST_BACKUP, WAL_STREAM
+from kbpg.services.pgbackrest import SeenBackup, Stanza
 from kbpg.services.restore_point import shown
 from kbpg.services.wal_stream import SafeFact
 
 GRACE = timedelta(hours=6)
-"""For a backup to be made after its time of the day."""
-
-
-def state(snapshot: Snapshot) -> BackupState | None:
-    """Return what the leader's host saw last; None where that is not known, or no backups are wanted."""
-    if snapshot.inventory.backup is None or snapshot.leader is None:
-        return None
-    return snapshot.facts.known(BackupStateFact(snapshot.inventory.cluster.base_dir), snapshot.leader)
+"""Time allowed for a scheduled backup to complete."""
+MB = 1 << 20
+HEADROOM = 1.5
+"""Free space that a repository needs, in full backups: the extra half is for WAL and growth."""
+MIN_FREE = 32 * MB
+"""Two uncompressed WAL segments."""
 
 
 def none_at_all(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield that the inventory wants no backups."""
+    """Yield the cluster if backups are not configured."""
     if (
         snapshot.inventory.backup is None
         and "archive_command" not in snapshot.inventory.postgresql.parameters
@@ -36,30 +35,29 @@ def none_at_all(snapshot: Snapshot) -> Iterable[Observation]:
         yield Observation(CLUSTER, "the inventory has no `backup:`, and archives no WAL")
 
 
-def programs(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the hosts whose container for backups is missing, stopped, or another one than the inventory says."""
+def containers(snapshot: Snapshot) -> Iterable[Observation]:
+    """Yield the backup containers that are missing, stopped, or differ from the inventory."""
     for _, found in snapshot.differing(Container):
-        if found.change and found.placed.resource.id == f"container:{PGBACKREST}":
-            host = found.placed.place
-            will = f"start the container {PGBACKREST} on {host} as the inventory says"
+        host, name = found.placed.place, found.placed.resource.id.removeprefix("container:")
+        if found.change and name in (PGBACKREST, PGBACKREST_BACKUP):
+            will = f"start the container {name} on {host} as configured in the inventory"
             repair = Repair(Action.APPLY_STEP, host, will, parameters={"step": "07"})
             lines = tuple(found.change.lines())
-            yield Observation(
-                host, f"the container {PGBACKREST} is not as wanted: {lines[0]}", lines, repair=repair
-            )
+            seen = f"the container {name} is not in the expected state: {lines[0]}"
+            yield Observation(host, seen, lines, repair=repair, subject="" if name == PGBACKREST else name)
 
 
 def not_streamed(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield that the proxy with the repository does not receive WAL, or late, where the inventory wants it to."""
+    """Yield the repository host if backup.stream_wal is on and its stream is down or lagging."""
     keeper, leader = snapshot.inventory.repository_host, snapshot.leader
     if keeper is None or not wal_stream.wanted(snapshot.context):
         return
     for _, found in snapshot.differing(Container):
         if found.change and found.placed.resource.id == f"container:{WAL_STREAM}":
             lines = tuple(found.change.lines())
-            will = f"start the container {WAL_STREAM} on {keeper.name} as the inventory says"
+            will = f"start the container {WAL_STREAM} on {keeper.name} as configured in the inventory"
             repair = Repair(Action.APPLY_STEP, keeper.name, will, parameters={"step": "07"})
-            seen = f"the container {WAL_STREAM} is not as wanted: {lines[0]}"
+            seen = f"the container {WAL_STREAM} is not in the expected state: {lines[0]}"
             yield Observation(
                 keeper.name, seen, lines, f"{{kbpg}} step 07 --limit {keeper.name}", repair=repair
             )
@@ -71,27 +69,27 @@ def not_streamed(snapshot: Snapshot) -> Iterable[Observation]:
         yield Observation(keeper.name, f"it lacks the last {safe.streamed:.0f} s of changes")
 
 
-def away(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the repositories that the leader does not reach."""
-    found = state(snapshot)
+def unavailable(snapshot: Snapshot) -> Iterable[Observation]:
+    """Yield the repositories that the primary cannot read."""
+    found = snapshot.backup_state(snapshot.leader)
     if found is None:
         return
     if found.error:
-        yield Observation(snapshot.leader or CLUSTER, f"pgBackRest says: {found.error}")
+        yield Observation(snapshot.leader or CLUSTER, f"pgBackRest reports: {found.error}")
     for problem in found.own.problems if found.own else ():
         yield Observation(snapshot.leader or CLUSTER, problem, subject=problem)
 
 
 def first(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the repositories into which no backup was made so far."""
+    """Yield the repositories that have no backup yet."""
     for name, ended in _newest(snapshot):
         if ended is None:
-            yield Observation(CLUSTER, f"{name} holds none of this cluster", subject=name)
+            yield Observation(CLUSTER, f"{name} has no backup of this cluster", subject=name)
 
 
 def _newest(snapshot: Snapshot) -> Iterator[tuple[str, datetime | None]]:
     """Yield each repository whose backups are known, and when the newest one ended."""
-    backup, found = snapshot.inventory.backup, state(snapshot)
+    backup, found = snapshot.inventory.backup, snapshot.backup_state(snapshot.leader)
     if backup is None or found is None or found.error:
         return
     own = found.own or Stanza(found.stanza)
@@ -108,7 +106,9 @@ def late(snapshot: Snapshot) -> Iterable[Observation]:
         age = datetime.now(UTC) - ended if ended else timedelta()
         if backup and ended and age > _longest_gap(backup.at) + GRACE:
             hours = f"{age.total_seconds() / 3600:.0f} hours ago"
-            yield Observation(CLUSTER, f"the newest in {name} is of {shown(ended)}, {hours}", subject=name)
+            yield Observation(
+                CLUSTER, f"the newest backup in {name} finished at {shown(ended)}, {hours}", subject=name
+            )
 
 
 def _longest_gap(at: tuple[str, ...]) -> timedelta:
@@ -119,8 +119,8 @@ def _longest_gap(at: tuple[str, ...]) -> timedelta:
 
 
 def damaged(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the backups whose proof failed, until a later one in the same repository needs none of them."""
-    found = state(snapshot)
+    """Yield the backups that failed a restore test, until their repository has a later full backup."""
+    found = snapshot.backup_state(snapshot.leader)
     backups = found.own.backups if found and found.own else ()
     for each in backups:
         if each.damaged and not any(_replaces(later, each) for later in backups):
@@ -138,38 +138,96 @@ def _replaces(later: SeenBackup, damaged: SeenBackup) -> bool:
     )
 
 
+def page_errors(snapshot: Snapshot) -> Iterable[Observation]:
+    """Yield the relations in which the newest backups found page checksum errors."""
+    found = snapshot.backup_state(snapshot.leader)
+    for relation in dict.fromkeys(found.corrupt if found else ()):
+        yield Observation(CLUSTER, relation, subject=relation)
+
+
+def failed(snapshot: Snapshot) -> Iterable[Observation]:
+    """Yield the primary if its last scheduled backup failed."""
+    found = snapshot.backup_state(snapshot.leader)
+    if found and found.backup_error:
+        yield Observation(snapshot.leader or CLUSTER, found.backup_error)
+
+
+def untested(snapshot: Snapshot) -> Iterable[Observation]:
+    """Yield the hosts whose last restore test failed for a local reason, until a later test passes on any host."""
+    primary = snapshot.backup_state(snapshot.leader)
+    backups = primary.own.backups if primary and primary.own else ()
+    for host in snapshot.db:
+        found = snapshot.backup_state(host)
+        test = found.failed_test if found else None
+        if test and not any(each.proven and each.proven > test.at for each in backups):
+            yield Observation(host, test.error)
+
+
+def low_space(snapshot: Snapshot) -> Iterable[Observation]:
+    """Yield the `host` and `directory` repositories that may be too full for the next full backup."""
+    found = snapshot.backup_state(snapshot.leader)
+    backups = found.own.backups if found and found.own else ()
+    for host in (*snapshot.leaders[:1], *snapshot.proxies):
+        for number, fact in repository_space(snapshot.context, host).items():
+            free = snapshot.facts.known(fact, host)
+            full = _next_full_size([each for each in backups if each.repository == number])
+            needed = max(int(full * HEADROOM), MIN_FREE)
+            if free is not None and free < needed:
+                yield Observation(
+                    host,
+                    f"repository {number} has {free // MB} MB free at {fact.path}; "
+                    f"the next full backup and WAL need an estimated {needed // MB} MB",
+                    subject=f"repository {number}",
+                )
+
+
+def _next_full_size(backups: list[SeenBackup]) -> int:
+    """Estimate the stored size of a full backup: the newest database size at the last full backup's compression."""
+    full = [each for each in backups if each.kind == "full" and each.size]
+    return backups[-1].size * full[-1].stored // full[-1].size if full else 0
+
+
 BACKUP_CHECKS = (
     Check(
         "backup-none",
         "there are no backups",
         Severity.NOTICE,
-        "a replica is none: what is deleted on the leader is gone on it a moment later",
-        "write into the inventory where backups go (docs/backup.md), then {kbpg} apply-all",
+        "replicas are not backups: data deleted on the primary is deleted on them too",
+        "add a backup repository to the inventory (docs/backup.md), then {kbpg} apply-all",
         none_at_all,
     ),
     Check(
         "backup-container",
-        "the program that makes backups does not run as it should",
+        "a backup container is not running as configured",
         Severity.WARNING,
-        "on a db host no backup is made while it leads; on the proxy with the repository nothing is archived",
+        "without it, a db host takes no backups and uploads no missing WAL, and a repository host accepts no WAL",
         "{kbpg} step 07 --limit {host}",
-        programs,
+        containers,
     ),
     Check(
         "backup-repository",
-        "a repository of backups does not answer",
+        "a backup repository is unavailable",
         Severity.CRITICAL,
-        "WAL waits on the leader's disk until it is archived, and nothing new can be restored",
-        "mend the way to it, then {kbpg} backup check",
-        away,
+        "WAL accumulates on the db hosts until it is archived, and this repository cannot be used for restores",
+        "fix access to the repository, then {kbpg} backup check",
+        unavailable,
         explained_by=(*LEADERLESS, "backup-container"),
     ),
     Check(
-        "backup-stream",
-        "WAL is not streamed to the proxy with the repository",
+        "backup-repository-space",
+        "a backup repository is running out of disk space",
         Severity.WARNING,
-        "were all db hosts lost now, what is not archived yet would be too: up to backup.archive_timeout",
-        "{kbpg} logs {host} kbpg-wal-stream, which says what is in its way",
+        "old backups expire only after a new one completes, and a full repository accepts neither backups nor WAL; "
+        "add disk space, lower backup.keep, or expire more backups with --keep-full N",
+        "{kbpg} backup expire",
+        low_space,
+    ),
+    Check(
+        "backup-stream",
+        "WAL is not streaming to the repository host",
+        Severity.WARNING,
+        "losing all db hosts now would lose the unarchived commits, up to backup.archive_timeout of them",
+        "{kbpg} logs {host} kbpg-wal-stream",
         not_streamed,
         explained_by=(*LEADERLESS, "host-unreachable"),
     ),
@@ -177,26 +235,53 @@ BACKUP_CHECKS = (
         "backup-first",
         "there is no backup yet",
         Severity.NOTICE,
-        "the first one is made by itself as soon as a repository answers; nothing can be restored before",
-        "{kbpg} backup makes one now, or says what is in its way",
+        "nothing can be restored until the first backup, which starts as soon as a repository is available",
+        "{kbpg} backup",
         first,
-        explained_by=(*LEADERLESS, "backup-repository"),
+        explained_by=(*LEADERLESS, "backup-repository", "backup-page-errors"),
+    ),
+    Check(
+        "backup-failed",
+        "the last scheduled backup failed",
+        Severity.WARNING,
+        "until a backup succeeds, restores depend on an older one and on all WAL archived since",
+        "{kbpg} backup",
+        failed,
+        explained_by=(*LEADERLESS, "backup-repository", "archive-conflict", "backup-page-errors"),
     ),
     Check(
         "backup-late",
         "the newest backup is too old",
         Severity.WARNING,
-        "a restore has to replay all WAL since then, and takes the longer for it",
-        "{kbpg} backup, which says what is in its way",
+        "a restore takes longer, because it must replay all WAL written since that backup",
+        "{kbpg} backup",
         late,
-        explained_by=(*LEADERLESS, "backup-repository"),
+        explained_by=(*LEADERLESS, "backup-repository", "backup-page-errors"),
+    ),
+    Check(
+        "backup-page-errors",
+        "a backup found page checksum errors",
+        Severity.CRITICAL,
+        "data is corrupt on the host that took the backup, and restores skip that backup without --allow-damaged; "
+        "a replica or an earlier backup may have the intact pages",
+        "switch over to an intact replica and reinit the damaged host, or restore the table; "
+        "then {kbpg} backup --full",
+        page_errors,
     ),
     Check(
         "backup-damaged",
         "a backup cannot be restored",
         Severity.CRITICAL,
-        "it was restored as a proof, and that failed: those that need it are lost too",
-        "{kbpg} backup --full makes one that needs no other; look at the repository's disk",
+        "it failed a restore test, and incremental backups that depend on it are unusable too",
+        "check the repository's storage, then {kbpg} backup --full",
         damaged,
+    ),
+    Check(
+        "backup-test-failed",
+        "a restore test could not be completed",
+        Severity.WARNING,
+        "the backup remains usable but unverified: the cause lies elsewhere, such as low disk space on this host",
+        "{kbpg} logs {host} pgbackrest",
+        untested,
     ),
 )

@@ -443,10 +443,14 @@ def restore(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def restored_copy(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the copy that a restore has made beside the living data, whether it still goes on or was killed."""
+    """Yield the hosts on which a restored copy is kept or being made, unless its cutover has begun."""
     change = broken_off(noted(snapshot.context, snapshot.facts, snapshot.db))
     if change and change.stage == COPYING:
-        yield Observation(change.to, f"a restore began to make it at {change.stamp}")
+        yield Observation(change.to, f"a restore started making it at {change.stamp}")
+    for host in snapshot.db:
+        state = snapshot.backup_state(host)
+        if state and state.restored_copy and not (change and change.to == host):
+            yield Observation(host, f"{snapshot.paths.restored_copy} exists")
 
 
 def unfinished_adoption(snapshot: Snapshot) -> Iterable[Observation]:
@@ -505,10 +509,10 @@ UNFINISHED_CHECKS = (
     ),
     Check(
         "restore-copy",
-        "a restored copy is beside the data",
+        "a restored copy is kept or being made",
         Severity.NOTICE,
-        "it takes room, and until it is removed this host proves no backup",
-        "{kbpg} apply-all removes it, unless that restore still goes on",
+        "it uses disk space until the restore finishes or is discarded; a restore to the same target reuses it",
+        "rerun the restore command, or {kbpg} restore --discard",
         restored_copy,
     ),
     Check(

@@ -6,8 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from kbpg.engine.model import CLUSTER
-from kbpg.health.check import CONTAINER_FAULT, HOST_FAULT, LEADERLESS, NODE_FAULT, Check, Observation
-from kbpg.health.checks.containers import last_lines
+from kbpg.health.check import CONTAINER_FAULT, HOST_FAULT, LEADERLESS, Check, Observation
 from kbpg.health.checks.remedies import BrokenReplica, clone, psql, replica, slot_name
 from kbpg.health.finding import Action, Repair, Severity
 from kbpg.health.snapshot import Snapshot
@@ -16,37 +15,6 @@ from kbpg.resources.patroni import DynamicConfig
 from kbpg.services.layout import PATRONI
 from kbpg.services.patroni import CREATING, hosts_by_member
 from kbpg.services.templates import sql_literal
-
-# --- Archived WAL: what the inventory's `archive_command` does not take away stays on the leader's disk ---
-
-
-def failing(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield that the leader's last attempt to archive a segment failed."""
-    leader = snapshot.leader
-    rows = snapshot.facts.known(snapshot.ask.views.archiver, leader) if leader else None
-    for mode, failed, segment, archived, waiting in rows or ():
-        if leader and mode != "off" and failed:
-            last = f"the last one archived is {archived}" if archived else "none was ever archived"
-            yield Observation(
-                leader,
-                f"archive_command fails for {segment}; {waiting} segments wait, {last}",
-                last_lines(snapshot, leader, PATRONI),
-                f"{{kbpg}} logs {leader} patroni",
-            )
-
-
-ARCHIVE_CHECKS = (
-    Check(
-        "archive-failing",
-        "WAL is not archived",
-        Severity.WARNING,
-        "what is not archived is kept until the disk is full, and backups end where the archive does",
-        "{kbpg} logs HOST patroni",
-        failing,
-        explained_by=(*NODE_FAULT, "disk-full"),
-    ),
-)
-
 
 # --- Replicas keep up and acknowledge commits, and slots keep WAL for somebody ---
 
@@ -227,7 +195,7 @@ def because(cause: str) -> Callable[[Snapshot], Iterable[Observation]]:
     def examine(snapshot: Snapshot) -> Iterable[Observation]:
         for host in snapshot.db:
             found = replica(snapshot, host)
-            if found and found.cause == cause:
+            if found and found.cause == cause and not _catching_up(snapshot, host):
                 leader = snapshot.leader or ""
                 full = no_room(snapshot, leader) if cause == "replica-slot-missing" else None
                 yield Observation(
@@ -239,6 +207,31 @@ def because(cause: str) -> Callable[[Snapshot], Iterable[Observation]]:
                 )
 
     return examine
+
+
+def _catching_up(snapshot: Snapshot, host: str) -> bool:
+    """Return whether the backup agent is fetching archived WAL for this replica.
+
+    Its log then looks like that of a broken replica, but a re-clone or restart would only set it back.
+    """
+    state = snapshot.backup_state(host)
+    return state is not None and state.archive.catching_up
+
+
+def wal_removed(snapshot: Snapshot) -> Iterable[Observation]:
+    """Yield the replicas that need WAL which the primary has removed."""
+    yield from because("replica-wal-removed")(snapshot)
+    for host in snapshot.db:
+        found = replica(snapshot, host)
+        if found and _catching_up(snapshot, host):
+            yield Observation(
+                host,
+                "is catching up from the WAL archive",
+                found.evidence,
+                "{kbpg} status --watch",
+                why="it cannot take over until it has caught up; streaming then resumes automatically",
+                severity=Severity.WARNING,
+            )
 
 
 def no_room(snapshot: Snapshot, leader: str) -> tuple[str, str] | None:
@@ -288,7 +281,7 @@ def not_streaming(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the replicas that do not stream for a reason that their log does not tell."""
     for host in snapshot.db:
         found, node = replica(snapshot, host), snapshot.node(host)
-        if found is None or node is None or found.cause in NAMED:
+        if found is None or node is None or found.cause in NAMED or _catching_up(snapshot, host):
             continue
         if node.state == CREATING:
             seen = "is being cloned from the leader"
@@ -339,11 +332,12 @@ STREAMING_CHECKS = (
     ),
     Check(
         "replica-wal-removed",
-        "the leader has removed the log that the replica needs",
+        "the primary has removed WAL that this replica needs",
         Severity.CRITICAL,
-        "the replica was away too long to catch up; it needs a new copy",
+        "with backups configured, the replica catches up from the WAL archive automatically; without them, or if "
+        "the archive lacks that WAL too, it must be cloned again",
         REPAIR,
-        because("replica-wal-removed"),
+        wal_removed,
         explained_by=(*EXPLAINED, *LEADERLESS),
     ),
     Check(

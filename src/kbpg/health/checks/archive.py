@@ -1,0 +1,109 @@
+"""The WAL archive: every segment reaches it, and none is missing."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from kbpg.engine.model import CLUSTER
+from kbpg.health.check import NODE_FAULT, Check, Observation
+from kbpg.health.checks.containers import last_lines
+from kbpg.health.finding import Severity
+from kbpg.health.snapshot import Snapshot
+from kbpg.services.layout import PATRONI
+
+
+def conflicts(snapshot: Snapshot) -> Iterable[Observation]:
+    """Yield the hosts with segments that differ from the archived ones."""
+    for host in snapshot.db:
+        state = snapshot.backup_state(host)
+        if state and state.archive.conflicts:
+            first, *others = map(str, state.archive.conflicts)
+            yield Observation(host, first, tuple(others))
+
+
+def failing(snapshot: Snapshot) -> Iterable[Observation]:
+    """Yield the primary if its archive_command fails or hangs."""
+    primary = snapshot.leader
+    archiver = snapshot.facts.known(snapshot.ask.views.archiver, primary) if primary else None
+    if primary is None or archiver is None:
+        return
+    state = snapshot.backup_state(primary)
+    if reason := archiver.stuck(state):
+        waiting = archiver.waiting + (state.archive.spooled if state else 0)
+        yield Observation(
+            primary,
+            f"{reason} (files waiting: {waiting}, last archived: {archiver.last_archived or 'none'})",
+            (*(state.archive.errors if state else ()), *last_lines(snapshot, primary, PATRONI)),
+        )
+
+
+def gaps(snapshot: Snapshot) -> Iterable[Observation]:
+    """Yield the gaps in the archive."""
+    state = snapshot.backup_state(snapshot.leader)
+    for gap in state.gaps if state else ():
+        subject = f"repository {gap.repository}: {gap.first}"
+        if gap.covered:
+            yield Observation(
+                CLUSTER,
+                f"{gap}; a later backup exists",
+                remedy="{kbpg} backup list",
+                why="this repository cannot restore to a point between the gap and the next backup",
+                severity=Severity.NOTICE,
+                subject=subject,
+            )
+        else:
+            yield Observation(CLUSTER, f"{gap}, and has no later backup", subject=subject)
+
+
+def discarded(snapshot: Snapshot) -> Iterable[Observation]:
+    """Yield the hosts that discarded unarchived WAL in the last 24 hours."""
+    for host in snapshot.db:
+        state = snapshot.backup_state(host)
+        if state is None or not state.archive.discarded:
+            continue
+        seen = f"WAL segments discarded in the last 24 hours: {state.archive.discarded}"
+        if state.archive.discarding:
+            severity = Severity.CRITICAL if host == snapshot.leader else Severity.WARNING
+            yield Observation(host, seen, state.archive.errors, severity=severity)
+        else:
+            yield Observation(host, seen, remedy="{kbpg} backup list", severity=Severity.NOTICE)
+
+
+ARCHIVE_CHECKS = (
+    Check(
+        "archive-conflict",
+        "a WAL segment differs from its archived copy",
+        Severity.CRITICAL,
+        "archiving stops at this segment, and a restore could replay the wrong WAL; first make sure that no other "
+        "cluster writes to the repository",
+        "{kbpg} backup repair --yes",
+        conflicts,
+    ),
+    Check(
+        "archive-failing",
+        "WAL archiving is stuck",
+        Severity.WARNING,
+        "unarchived WAL accumulates on the data disk, and the recovery window ends at the last archived segment",
+        "{kbpg} logs {host} patroni",
+        failing,
+        explained_by=(*NODE_FAULT, "disk-full", "archive-conflict"),
+    ),
+    Check(
+        "archive-discarded",
+        "WAL was discarded without being archived",
+        Severity.CRITICAL,
+        "archiving failed and free disk space fell below backup.disk_reserve, so WAL was discarded to keep "
+        "PostgreSQL running, which can leave a gap in the archive; this becomes a notice once archiving works again",
+        "fix the repository, then {kbpg} backup",
+        discarded,
+    ),
+    Check(
+        "backup-gap",
+        "the WAL archive has a gap",
+        Severity.CRITICAL,
+        "recovery cannot pass a missing segment, so this repository cannot restore later commits; a backup starts "
+        "automatically, and this becomes a notice when it completes",
+        "{kbpg} backup",
+        gaps,
+    ),
+)

@@ -1,0 +1,240 @@
+"""From the backup agent's state files, read by a real shell, to findings and `kbpg status`."""
+
+import json
+import os
+import subprocess
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from tests.unit.health.test_status_answers import POOLER, QueryBatch
+from tests.worlds.health_world import INVENTORY, World
+from tests.worlds.small_cluster import context
+
+from kbpg.cli.status import document, lines
+from kbpg.engine.facts import NotKnown
+from kbpg.errors import UsageError
+from kbpg.health.questions import NeighboursFact, RepositorySpaceFact, repository_space
+from kbpg.hosts.host import Output
+from kbpg.operations.attach import container_of
+from kbpg.report.status import html
+from kbpg.services.archiver import Archiver
+from kbpg.services.backup_state import ArchiveState, BackupStateFact
+from kbpg.services.wal_stream import Safe
+
+FACT = BackupStateFact("/opt/keybuzz")
+BACKUP = "backup: {repositories: [{type: host}]}\n"
+MB = 1 << 20
+
+
+def ago(seconds):
+    return (datetime.now(UTC) - timedelta(seconds=seconds)).isoformat()
+
+
+def segment(number):
+    return f"00000001{number:016X}"
+
+
+def backup(first, repository=1, **more):
+    """Return pgBackRest's record of a backup that spans two segments."""
+    ended = int(datetime.now(UTC).timestamp()) - 3600 + first * 60
+    return {
+        "label": f"{first}F",
+        "type": "full",
+        "timestamp": {"start": ended - 5, "stop": ended},
+        "archive": {"start": segment(first), "stop": segment(first + 1)},
+        "lsn": {"stop": f"0/{first + 1:X}000100"},
+        "info": {"size": 1000 * MB, "repository": {"delta": 200 * MB}},
+        "database": {"repo-key": repository},
+    } | more
+
+
+def gap(covered):
+    return [{"repository": 1, "first": segment(5), "last": segment(6), "covered": covered}]
+
+
+CONFLICT = {"conflicts": [{"repository": 1, "segment": segment(9)}]}
+DISCARDING = {"discarded": 4, "errors": {"1": "no space left"}}
+WORKING = Archiver(segment(8), primary_for=900)
+FAILING = replace(WORKING, last_failed=segment(9), waiting=1, waiting_for=20, failing_for=20)
+
+
+def read(fact):
+    done = subprocess.run(["sh", "-c", fact.script], capture_output=True, text=True, check=False)
+    return fact.parse(Output(done.returncode, done.stdout, done.stderr))
+
+
+@pytest.fixture
+def agent(tmp_path):
+    def write(archive=None, test=None, backups=None, **state):
+        directory = tmp_path / "backup/state"
+        directory.mkdir(parents=True, exist_ok=True)
+        info = [{"name": "kb-7", "backup": backups or [backup(2)]}]
+        state = {"leads": True, "error": "", "stanza": "kb-7", "info": info} | state
+        for name, content in {"state": state, "archive": archive, "restore-test": test}.items():
+            if content is not None:
+                text = content if isinstance(content, str) else json.dumps({"at": ago(0)} | content)
+                (directory / f"{name}.json").write_text(text)
+        return read(BackupStateFact(str(tmp_path)))
+
+    return write
+
+
+def findings(state, host="db-1", world=None):
+    world = world or World()
+    world.say(host, FACT, state)
+    related = ("archive", "backup", "restore", "replica", "check")
+    return [each for each in world.diagnose().findings if each.id.startswith(related)]
+
+
+def status(state, archiver=WORKING):
+    answers = QueryBatch(BACKUP)
+    for proxy in ("px-1", "px-2"):
+        answers.put(proxy, pooler=replace(POOLER, pools=()))
+    answers.put("db-1", backups=state, archiver=archiver, safe=Safe(10.0, None))
+    return answers.status()
+
+
+def screen(found):
+    return "\n".join(line.text for line in lines(found))
+
+
+def test_absent_and_malformed_state(agent, tmp_path):
+    assert read(BackupStateFact(str(tmp_path))) is None
+    with pytest.raises(NotKnown, match="backup state file"):
+        agent(gaps=[1])
+
+
+@pytest.mark.parametrize("text", [None, "", "{", "[]", '{"at": 1}'])
+def test_optional_files_may_be_absent_or_malformed(agent, text):
+    state = agent(archive=text, test=text)
+    assert (state.archive, state.failed_test, len(state.own.backups)) == (ArchiveState(), None, 1)
+
+
+@pytest.mark.parametrize(("age", "discarded"), [(600, 4), (90000, 0)])
+def test_stale_archive_state_is_ignored(agent, age, discarded):
+    state = agent(CONFLICT | DISCARDING | {"at": ago(age), "catching_up": True})
+    assert state.archive == ArchiveState(discarded=discarded)
+
+
+@pytest.mark.parametrize(
+    ("files", "host", "expected", "seen", "remedy"),
+    [
+        ({"archive": CONFLICT}, "db-1", "archive-conflict critical", segment(9), "backup repair --yes"),
+        ({"archive": DISCARDING}, "db-2", "archive-discarded warning", ": 4", "kbpg backup"),
+        ({"archive": {"discarded": 4}}, "db-1", "archive-discarded notice", ": 4", "backup list"),
+        ({"gaps": gap(False)}, "db-1", "backup-gap critical", segment(5), "kbpg backup"),
+        ({"gaps": gap(True)}, "db-1", "backup-gap notice", segment(6), "backup list"),
+        ({"corrupt": ["public.orders"]}, "db-1", "backup-page-errors critical", "orders", "--full"),
+        ({"backup_error": "timeout"}, "db-1", "backup-failed warning", "timeout", "kbpg backup"),
+        ({"test": {"error": "no space"}}, "db-3", "backup-test-failed warning", "space", "db-3 pgbackrest"),
+    ],
+)
+def test_findings(agent, files, host, expected, seen, remedy):
+    (found,) = findings(agent(**files), host)
+    assert f"{found.id} {found.severity}" == expected
+    assert seen in found.seen
+    assert found.remedy.endswith(remedy)
+
+
+def test_a_later_restore_test_clears_a_failed_one(agent):
+    tested = backup(2, annotation={"proven": json.dumps({"at": ago(10)})})
+    assert not findings(agent(test={"at": ago(600), "error": "no space"}, backups=[tested]))
+
+
+def test_a_kept_copy_is_reported(agent, tmp_path):
+    (tmp_path / "postgres/data/copy-restored").mkdir(parents=True)
+    (found,) = findings(agent(), "db-2")
+    assert (found.id, found.host) == ("restore-copy", "db-2")
+    assert found.remedy.endswith("kbpg restore --discard")
+
+
+@pytest.mark.parametrize("host", ["db-1", "proxy-2"])
+@pytest.mark.parametrize("free", [599, 600])
+def test_repository_space_allows_for_growth(agent, host, free):
+    world = World(INVENTORY if host == "db-1" else INVENTORY.replace("directory, path: /srv/backup", "host"))
+    world.say(host, repository_space(world.context, host)[1], free * MB)
+    doubled = backup(4, type="incr", info={"size": 2000 * MB})
+    found = findings(agent(backups=[backup(2), doubled]), world=world)
+    expected = [("backup-repository-space", host, "kbpg backup expire")] if free < 600 else []
+    assert [(each.id, each.host, each.remedy) for each in found] == expected
+
+
+def test_repository_space_is_read(tmp_path):
+    assert read(RepositorySpaceFact(str(tmp_path))) > 0
+    with pytest.raises(NotKnown):
+        read(RepositorySpaceFact(str(tmp_path / "absent")))
+
+
+@pytest.mark.parametrize("log", ["", f"ERROR:  requested WAL segment {segment(3)} has already been removed"])
+def test_a_replica_that_is_catching_up_is_left_alone(agent, log):
+    world = World()
+    world.lost("db-2")
+    world.log("db-2", "patroni", log)
+    assert findings(agent(), "db-2", world)[0].repair
+    (found,) = findings(agent({"catching_up": True}), "db-2", world)
+    assert (found.id, found.repair, found.remedy) == ("replica-wal-removed", None, "kbpg status --watch")
+
+
+@pytest.mark.parametrize(
+    ("archiver", "archive", "expected"),
+    [
+        (WORKING, {}, []),
+        (replace(FAILING, failing_for=14), {}, []),
+        (FAILING, {}, ["archive-failing"]),
+        (replace(WORKING, waiting=1, waiting_for=59), {}, []),
+        (replace(WORKING, waiting=1, waiting_for=61), {}, ["archive-failing"]),
+        (WORKING, {"spooled": 1, "oldest_spooled": 500}, ["archive-failing"]),
+        (replace(WORKING, primary_for=5), {"spooled": 1, "oldest_spooled": 500}, []),
+        (WORKING, CONFLICT, ["archive-conflict"]),
+        (FAILING, CONFLICT, ["archive-conflict"]),
+        (WORKING, DISCARDING, ["archive-discarded", "archive-failing"]),
+    ],
+)
+def test_status_and_diagnose_agree_on_a_stuck_archive(agent, archiver, archive, expected):
+    state, world = agent(archive), World()
+    world.say("db-1", world.ask.views.archiver, archiver)
+    assert [each.id for each in findings(state, world=world)] == expected
+    found = status(state, archiver)
+    assert (document(found)["status"], found.serves) == ("degraded" if expected else "healthy", True)
+    assert ("WAL archiving is stuck" in html(found, [])) == bool(expected)
+    assert ("any point since" in screen(found)) == (not expected)
+
+
+def test_a_new_installation_has_time_for_its_first_segment(agent, tmp_path):
+    never = replace(FAILING, last_archived=None, waiting_for=200, failing_for=200)
+    assert status(agent(), never).verdict == "degraded"
+    settings = tmp_path / "backup/backup.json"
+    settings.touch()
+    assert status(agent(), never).verdict == "healthy"
+    os.utime(settings, (0, 0))
+    assert status(agent(), never).verdict == "degraded"
+
+
+def test_an_uncovered_gap_ends_the_recovery_window(agent):
+    found = status(agent(gaps=gap(False)))
+    assert (found.verdict, found.backups.earliest, found.backups.surviving) == ("degraded", None, None)
+    assert list(document(found)["backups"]["gaps"]) == gap(False)
+    assert "ends at a gap" in screen(found)
+
+
+@pytest.mark.parametrize(("repository", "start"), [(1, 2), (2, 0)])
+def test_the_window_starts_after_the_last_gap_in_a_repository(agent, repository, start):
+    state = agent(gaps=gap(True), backups=[backup(2, repository), backup(6), backup(9), backup(12)])
+    found = status(state)
+    assert found.verdict == "healthy"
+    assert found.backups.earliest == (state.own.backups[start].ended + timedelta(seconds=1)).isoformat()
+
+
+def test_a_new_primary_promises_no_window_before_it_has_checked(agent):
+    found = status(agent(leads=False))
+    assert (found.verdict, found.backups.earliest) == ("healthy", None)
+
+
+def test_the_second_backup_container_is_known():
+    name = "pgbackrest-backup"
+    assert NeighboursFact(()).parse(Output(0, f"{name}\timage\t/opt/keybuzz/postgres/data\n")) == ()
+    assert container_of(context(BACKUP + "postgresql: {mounts: [/srv/fast]}\n"), "db-1", name) == name
+    with pytest.raises(UsageError) as caught:
+        container_of(context(BACKUP), "db-1", name)
+    assert "postgresql.mounts" in caught.value.hint
