@@ -23,6 +23,7 @@ from kbpg.ask import Asking, SudoPasswords
 from kbpg.records import dataclass
 
 if TYPE_CHECKING:
+    from kbpg.engine.context import InitialData
     from kbpg.engine.journal import Journal
 
 
@@ -147,8 +148,8 @@ class Options:
 
     `limit` names hosts, nothing being all of them. `patience` are the seconds that a host may take to let kbpg
     in, where that is less than the inventory allows. `adopt` is the consent to take over a cluster that runs
-    and that kbpg did not start; `revive` lets the first data come from a backup, of the cluster `revived` if several
-    have some; `renew_tls` issues every host's certificate anew. `mask` hides the secrets that are known so far.
+    and that kbpg did not start; `initial_data` is the backup that a new cluster starts from;
+    `renew_tls` issues every host's certificate anew. `mask` hides the secrets that are known so far.
     `words` is the command line, without what may be a secret; `journals` are told how it ended, and `ending` why, in
     words, where it did not end well. `passwords` are those that sudo wanted so far.
     """
@@ -162,8 +163,7 @@ class Options:
     color: bool = True
     patience: float | None = None
     adopt: bool = False
-    revive: bool = False
-    revived: str = ""
+    initial_data: InitialData | None = None
     renew_tls: bool = False
     mask: Callable[[str], str] = field(default=_unmasked, repr=False)
     words: tuple[str, ...] = ()

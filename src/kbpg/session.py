@@ -296,8 +296,7 @@ def _read(
         inventory,
         credentials,
         adopting=options.adopt,
-        reviving=options.revive,
-        revived=options.revived,
+        initial_data=options.initial_data,
         limit=options.limit,
         pki=pki,
     )

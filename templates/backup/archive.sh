@@ -1,11 +1,118 @@
-# Written by kbpg. PostgreSQL calls it in its data directory, with the path of each segment of WAL that is complete.
+#!/bin/sh
+# Written by kbpg. archive_command on every node: archive.sh PATH CLUSTER
 #
-# A stanza has the system identifier in its name, the first 8 bytes of pg_control: another cluster of the same name
-# never meets this one's backups.
-#
-# A copy that has taken the place of the data, and does not lead yet, archives nothing: were it taken back, its timeline
-# would stand in the archive beside the one that serves (backup.py, HOLD).
-[ ! -e archive.hold ] || exit 1
-identifier=$(od -An -tu8 -N8 global/pg_control | tr -d ' ') || exit 1
-# A repository that hangs must not keep WAL from the others for long: it is given up after nine times as many seconds.
-exec pgbackrest --stanza="$2-$identifier" --pg1-path="$PWD" --io-timeout=15 archive-push "$1"
+# It succeeds, and so lets PostgreSQL remove the file, only if every repository or this host's spool has it. The
+# exception is an almost full disk (backup.disk_reserve). Under .archive/SYSTEM_IDENTIFIER, next to PGDATA:
+#   spool/      files that the backup agent uploads if the archive lacks them
+#   stored/     NAME.N: the agent has seen this file in repository N
+#   set-aside/  leftover segments that are not in the cluster's history
+#   discarded/  the names of segments that were dropped to keep the disk from filling
+set -u
+umask 077
+config=$(dirname "$0")
+# shellcheck source=/dev/null
+. "$config/archive.env" # REPOSITORIES, RESERVE_PERCENT, RESERVE_BYTES
+cd "$PGDATA" || exit 1  # before a rewind, Patroni runs this from another directory
+file=$1
+name=${file##*/}
+# The stanza's name includes the system identifier, so a rebuilt cluster never mixes with its predecessor's backups.
+identifier=$(od -An -tu8 -N8 global/pg_control) || exit 1
+identifier=${identifier##* }
+stanza=$2-$identifier
+root=${PGDATA%/*}/.archive/$identifier
+failed=${TMPDIR:-/tmp}/archive-failed
+
+running() { grep -qs -e '^ready' -e '^standby' postmaster.pid; }
+older_than_a_minute() { [ -z "$(find "$1" -mmin -1 2> /dev/null)" ]; }
+stored() { [ -e "$root/stored/$name.$1" ]; }
+
+stored_everywhere() {
+    for repository in $REPOSITORIES; do stored "$repository" || return 1; done
+}
+
+on_current_timeline() {
+    newest=00000001
+    for history in pg_wal/*.history; do [ ! -e "$history" ] || newest=$history; done
+    newest=${newest##*/}
+    [ "${name#"${newest%.history}"}" != "$name" ]
+}
+
+# Only if several segments wait: otherwise it is not the archive that fills the disk.
+must_discard() {
+    [ "$RESERVE_PERCENT" -gt 0 ] && [ ${#name} -eq 24 ] || return 1
+    # shellcheck disable=SC2046
+    set -- $(stat -f -c '%a %b %S' pg_wal/)
+    [ $(($1 * 100)) -lt $(($2 * RESERVE_PERCENT)) ] || [ $(($1 * $3)) -lt "$RESERVE_BYTES" ] || return 1
+    [ "$(find pg_wal/archive_status "$root/spool" -name '*.ready' -o -size +1000 2> /dev/null | wc -l)" -ge 4 ]
+}
+
+discard() {
+    echo "WARNING: the disk is almost full: discarding WAL segment $name, which may not be archived" >&2
+    mkdir -p "$root/discarded" && touch "$root/discarded/$name"
+    exit 0
+}
+
+spool() {
+    ! must_discard || discard
+    mkdir -p "$root/spool" "$root/set-aside" || exit 1
+    target=$root/spool/$name
+    [ ! -e "$target" ] || cmp -s "$file" "$target" || target=$root/set-aside/$name.$(date +%s%N)
+    new=$root/spool/new-$$
+    cp --sparse=always "$file" "$new" && sync "$new" && mv "$new" "$target" && sync "${target%/*}" && exit 0
+    rm -f "$new"
+    exit 1
+}
+
+# An unreachable repository must not hold up a shutdown or switchover: the push gets 5 s more, then it is stopped.
+push() {
+    (
+        exec 9< "$config/repo$1.conf"
+        flock 9 # the agent's uploads take the same lock
+        exec pgbackrest --config="$config/repo$1.conf" --stanza="$stanza" --pg1-path="$PGDATA" --io-timeout=15 \
+            archive-push "$file"
+    ) &
+    upload=$!
+    (
+        while sleep 0.5 && running; do :; done
+        [ -e "$failed.$1" ] || sleep 4
+        kill -KILL "$upload"
+    ) > /dev/null 2>&1 &
+    timer=$!
+    wait "$upload"
+    result=$?
+    kill "$timer" 2> /dev/null
+    return "$result"
+}
+
+# A restored copy archives nothing before its cutover: if that is rolled back, its timeline must leave no trace.
+while [ -e archive.hold ]; do
+    running || exit 1
+    sleep 0.5
+done
+
+# A replica keeps each segment until the primary has archived it. Waiting for that saves a copy.
+while [ -e standby.signal ] && on_current_timeline; do
+    ! stored_everywhere || exit 0
+    if ! running || older_than_a_minute "pg_wal/archive_status/$name.ready" || must_discard; then spool; fi
+    sleep 0.5
+done
+
+# Other nodes may hold the same file, or a leftover of that name: the agent decides what to upload.
+# Patroni passes an absolute path, PostgreSQL a relative one.
+if [ "${file#/}" != "$file" ] || ! on_current_timeline; then spool; fi
+
+status=0
+for repository in $REPOSITORIES; do
+    if stored "$repository"; then
+        rm -f "$failed.$repository"
+    elif ! older_than_a_minute "$failed.$repository" && { ! running || must_discard; }; then
+        status=1 # no time to wait for another failure
+    elif push "$repository"; then
+        rm -f "$failed.$repository"
+    else
+        touch "$failed.$repository"
+        status=1
+    fi
+done
+[ "$status" -eq 0 ] || ! must_discard || discard
+exit "$status"

@@ -202,7 +202,8 @@ def logs(
     component: Annotated[
         str,
         typer.Argument(
-            metavar="COMPONENT", help="patroni (PostgreSQL too), haproxy, pgbouncer or pgbackrest."
+            metavar="COMPONENT",
+            help="patroni (PostgreSQL too), haproxy, pgbouncer, pgbackrest or pgbackrest-backup.",
         ),
     ],
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on until Ctrl-C.")] = False,

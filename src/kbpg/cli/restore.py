@@ -1,12 +1,13 @@
-"""`kbpg restore`: the cluster as it was at a moment, in place, and the way back."""
+"""`kbpg restore`: point-in-time recovery, partial restores, disaster recovery and clones."""
 
 from __future__ import annotations
 
-import re
 import sys
-from collections.abc import Sequence
-from datetime import UTC, datetime, timedelta
-from typing import Annotated
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Annotated, Any
 
 import typer
 
@@ -16,21 +17,24 @@ from kbpg.cli.install import apply_steps
 from kbpg.cli.opening import working, workplace
 from kbpg.cli.options import command_group
 from kbpg.cli.output import count
+from kbpg.cli.recovery_target import parse_target
+from kbpg.engine.context import Context, InitialData
 from kbpg.engine.model import Site
-from kbpg.errors import Exit, Refused, UsageError
+from kbpg.errors import ConnectionLost, KbpgError, Refused, UsageError
 from kbpg.local import Options
-from kbpg.operations import backups, restore
-from kbpg.operations.reinit import now
-from kbpg.operations.restore import COPY, ChangedOver
-from kbpg.operations.restore_room import Ground, choose_ground, held
-from kbpg.services.restore_note import Change
-from kbpg.services.restore_point import RestorePoint, of_backup, points, shown
+from kbpg.operations import backups, restore, restore_copy
+from kbpg.operations.restore import ChangedOver
+from kbpg.operations.restore_copy import CopyRequest, RestoredCopy
+from kbpg.operations.restore_room import Ground
+from kbpg.services.agent import describe_recovery
+from kbpg.services.pgbackrest import repository_path
 from kbpg.session import HAND_OVER, read_context
 from kbpg.steps import ALL
 
 app = command_group()
-LATEST = "latest"
-_UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
+COPY_KEPT = (
+    "the copy stays on its host: a restore with the same --to reuses it, kbpg restore --discard removes it"
+)
 
 
 @app.command("restore")
@@ -41,285 +45,268 @@ def restore_cluster(
         typer.Option(
             "--to",
             metavar="WHEN",
-            help="The moment, such as '2026-12-24 08:30' (UTC), 10m (ago), latest, or the name of a backup.",
+            help="Recovery target: '2026-12-24 08:30' (UTC), 10m (ago), latest, a backup's name, lsn:0/5A000060, "
+            "xid:7421 or name:RESTORE_POINT.",
         ),
     ] = None,
+    exclusive: Annotated[
+        bool, typer.Option("--exclusive", help="Stop just before an lsn: or xid: target, not after it.")
+    ] = False,
     show: Annotated[
-        str | None,
-        typer.Option("--show", metavar="SQL", help="Ask the restored copy this before anything changes."),
+        str | None, typer.Option("--show", metavar="SQL", help="Run this query on the restored copy first.")
     ] = None,
     table: Annotated[
         str | None,
-        typer.Option("--table", metavar="SCHEMA.TABLE", help="Only this table, back beside the living one."),
+        typer.Option("--table", metavar="SCHEMA.TABLE", help="Restore one table into a new schema."),
     ] = None,
     schema: Annotated[
-        str | None,
-        typer.Option("--schema", metavar="SCHEMA", help="Only this schema, back beside the living one."),
+        str | None, typer.Option("--schema", metavar="SCHEMA", help="Restore one schema under a new name.")
     ] = None,
     database: Annotated[
         str | None,
         typer.Option(
             "--database",
             metavar="NAME",
-            help="Only this database, as a new one; or where --table or --schema are, if not the application's.",
+            help="Restore one database under a new name. With --table or --schema: the database they are in.",
         ),
     ] = None,
     from_nothing: Annotated[
         bool,
-        typer.Option(
-            "--from-nothing",
-            help="All db hosts are empty: build the cluster from the newest backup there is.",
-        ),
+        typer.Option("--from-nothing", help="Disaster recovery: rebuild this cluster on empty db hosts."),
     ] = False,
+    source: Annotated[
+        Path | None,
+        typer.Option(
+            "--from", metavar="INVENTORY", help="Clone another cluster from its backups onto empty db hosts."
+        ),
+    ] = None,
     cluster: Annotated[
         str | None,
         typer.Option(
             "--cluster",
             metavar="ID",
-            help="With --from-nothing: the system identifier of the lost cluster, if several have backups.",
+            help="With --from-nothing or --from: the system identifier to restore, if several have backups.",
         ),
     ] = None,
     undo: Annotated[
-        bool, typer.Option("--undo", help="Go back to the data of before the last restore.")
+        bool, typer.Option("--undo", help="Return to the data that the last restore replaced.")
     ] = False,
     discard: Annotated[
-        bool, typer.Option("--discard", help="Remove the data that is kept of before restores.")
+        bool, typer.Option("--discard", help="Remove the data kept for --undo, and any unused copy.")
     ] = False,
     make_room: Annotated[
         bool,
-        typer.Option(
-            "--make-room",
-            help="Where no disk has room for the data twice: remove a replica's first, and have one less meanwhile.",
-        ),
+        typer.Option("--make-room", help="If no disk has space for a copy, remove one replica's data first."),
+    ] = False,
+    allow_damaged: Annotated[
+        bool, typer.Option("--allow-damaged", help="Also use backups that contain corrupt pages.")
     ] = False,
 ) -> None:
-    """Bring the whole cluster back to a moment, while it serves; clients wait for about two seconds.
+    """Restore the cluster, or part of it, to a point in time.
 
-    What was written after the moment is kept aside, until --discard. With --table, --schema or --database nothing
-    changes for clients: what was asked for comes back under another name.
+    A copy is restored while the cluster keeps serving; clients wait about two seconds at the cutover. The replaced
+    data is kept until --discard. With --table, --schema or --database there is no cutover: that part is loaded into
+    the live cluster under a new name.
     """
     options: Options = ctx.obj
-    part = table or schema
-    if [bool(to), undo, discard, from_nothing].count(True) != 1:
+    part, new_cluster = table or schema or "", from_nothing or source is not None
+    if [bool(to) and not new_cluster, undo, discard, from_nothing, source is not None].count(True) != 1:
         raise UsageError(
-            "wanted one of --to WHEN, --from-nothing, --undo and --discard",
-            hint="kbpg backup list shows what there is",
+            "expected one of --to WHEN, --from-nothing, --from INVENTORY, --undo and --discard",
+            hint="kbpg backup list shows the recovery window",
         )
-    if (part or database or show is not None) and not to:
-        raise UsageError("wanted --to WHEN: the moment to go back to")
-    if make_room and not to:
-        raise UsageError("--make-room goes with --to WHEN")
-    if cluster and not from_nothing:
-        raise UsageError("--cluster ID goes with --from-nothing")
-    if from_nothing:
-        raise typer.Exit(_revive(options, cluster or ""))
-    if table and schema:
-        raise UsageError("wanted --table or --schema, not both: a schema has all its tables")
-    if table and "." not in table:
-        raise UsageError(f"--table: wanted SCHEMA.TABLE, got {table}", hint=f"such as public.{table}")
-    if table and '"' not in table and table.count(".") > 1:
-        database, _, inside = table.partition(".")
+    if (part or database or show is not None or make_room) and (new_cluster or not to):
         raise UsageError(
-            f"--table: wanted SCHEMA.TABLE, got {table}", hint=f"--database {database} --table {inside}"
+            "--table, --schema, --database, --show and --make-room require --to WHEN on a live cluster"
         )
-    with (
-        Console.of(options) as console,
-        working(options, console, "restore", HAND_OVER) as session,
-    ):
+    if cluster and not new_cluster:
+        raise UsageError("--cluster ID requires --from-nothing or --from")
+    _check_part(table, schema)
+    text = (to or "latest").strip()
+    target = parse_target(text, exclusive=exclusive, allow_damaged=allow_damaged)
+    if new_cluster:
+        raise typer.Exit(_build_cluster(options, InitialData(text, target, cluster or ""), source))
+    with Console.of(options) as console, working(options, console, "restore", HAND_OVER) as session:
         site = workplace(session, console)
         backups.require_backups(site)
         missing = [host.name for host in site.context.inventory.hosts if host.name not in site.hosts]
         if missing and not (discard or part or database):
-            raise Refused(
-                f"nothing is restored while {', '.join(missing)} cannot be reached", hint="kbpg diagnose"
-            )
+            raise Refused(f"cannot restore while {', '.join(missing)} is unreachable", hint="kbpg diagnose")
         if discard:
             _discard(options, console, site)
         elif undo:
-            _undo(options, console, site)
-        elif part or database:
-            _bring(options, console, site, str(to), part or "", database, make_room=make_room)
+            require_consent(options, console, "return to the data that the last restore replaced?")
+            done = restore.change_over(site, restore.prepare_undo(site))
+            _report_cutover(options, console, done, "the last restore is undone", {})
         else:
-            _restore(options, console, site, str(to), show, make_room=make_room)
-    raise typer.Exit(int(Exit.OK))
+            where = database or (site.context.inventory.cluster.database if part else "")
+            _restore(
+                options, console, site, CopyRequest(text, target, where, part), show, make_room=make_room
+            )
 
 
-def _revive(options: Options, cluster: str) -> int:
-    """Build the cluster on empty hosts, its data from the newest backup, and return the exit code.
+def _check_part(table: str | None, schema: str | None) -> None:
+    if table and schema:
+        raise UsageError("--table and --schema cannot be combined")
+    if table and "." not in table:
+        raise UsageError(f"--table: expected SCHEMA.TABLE, got {table}", hint=f"such as public.{table}")
+    if table and '"' not in table and table.count(".") > 1:
+        database, _, inside = table.partition(".")
+        raise UsageError(
+            f"--table: expected SCHEMA.TABLE, got {table}", hint=f"--database {database} --table {inside}"
+        )
 
-    `cluster` is the system identifier of the lost one, "" where only one has backups.
-    """
-    context, _ = read_context(options, credentials_exist=True)
+
+def _build_cluster(options: Options, initial: InitialData, source: Path | None) -> int:
+    """Install the cluster on empty hosts with restored data, and return the exit code."""
+    context, _ = read_context(options, credentials_exist=source is None)
     if context.inventory.backup is None:
+        hint = "a clone needs a repository of its own" if source else "add the lost cluster's repository"
+        raise UsageError("the inventory has no `backup:`", hint=hint)
+    if source:
+        other, _ = read_context(Options(chosen=source), credentials_exist=True)
+        _check_clone(context, other, source)
+        initial = replace(initial, source=other)
+    options.initial_data = initial
+    return apply_steps(options, ALL, doing="restore --from" if source else "restore --from-nothing")
+
+
+def _check_clone(clone: Context, source: Context, path: Path) -> None:
+    if source.inventory.backup is None:
+        raise UsageError(f"{path} has no `backup:`, so there is nothing to clone from")
+    if clone.credentials.superuser_password == source.credentials.superuser_password:
         raise UsageError(
-            "the inventory has no `backup:`, so there is no repository to restore from",
-            hint="write the one of the lost cluster into it",
+            f"this inventory has the same passwords as {path}",
+            hint="put the clone's inventory in a directory of its own; kbpg generates its credentials",
         )
-    options.revive, options.revived = True, cluster
-    return apply_steps(options, ALL, doing="restore --from-nothing")
+    if _repository_locations(clone) & _repository_locations(source):
+        raise UsageError(
+            f"this inventory shares a backup repository with {path}",
+            hint="give the clone another host, bucket or path",
+        )
 
 
-def moment(text: str, now: datetime) -> datetime:
-    """Return the moment that a person means: a time, UTC if without a zone, or how long ago. Raises `UsageError`."""
+def _repository_locations(context: Context) -> set[tuple[object, ...]]:
+    inventory, server = context.inventory, context.inventory.repository_host
+    return {
+        (server.address, repository_path(context))
+        if server and each.type == "host"
+        else (
+            each.type,
+            each.address,
+            each.user,
+            each.account,
+            each.bucket,
+            each.path or f"/{inventory.cluster.name}",
+        )
+        for each in (inventory.backup.repositories if inventory.backup else ())
+    }
+
+
+@contextmanager
+def _copy_survives(console: Console, *errors: type[KbpgError]) -> Iterator[None]:
+    """Tell the user that the copy is kept after these errors, and after Ctrl-C."""
     try:
-        if ago := re.fullmatch(r"(\d+)\s*([smhd])(\s+ago)?", text.strip()):
-            return now - timedelta(**{_UNITS[ago[2]]: int(ago[1])})
-        found = datetime.fromisoformat(text.strip())
-        found = found.replace(tzinfo=UTC) if found.tzinfo is None else found.astimezone(UTC)
-    except (ValueError, OverflowError):  # no time at all, or one before the year 1
-        raise UsageError(
-            f"--to: not a moment: {text}",
-            hint="such as '2026-12-24 08:30:00', '2026-12-24T08:30+01:00', 10m, latest, or a name of a backup",
-        ) from None
-    if found > now:
-        raise UsageError(f"--to: {shown(found)} is still to come: it is {shown(now)}")
-    return found
-
-
-def _points(site: Site, text: str) -> list[RestorePoint]:
-    """Return where a restore to what was asked for may begin. Raises `UsageError`, `Refused`."""
-    found = backups.holdings(site)
-    if exactly := of_backup(found.own.backups, text.strip()):
-        return [exactly]
-    wanted = None if text.strip().lower() == LATEST else moment(text, datetime.now(UTC))
-    return points(found.own.backups, found.timelines, wanted, found.timeline)
-
-
-def _copy(
-    options: Options, console: Console, site: Site, text: str, *, clients: bool, make_room: bool
-) -> tuple[Change, str]:
-    """Restore a copy on a replica's host; return the change-over to it, and the copy's moment in words.
-
-    `clients` are to have it.
-    """
-    candidates = _points(site, text)
-    leading, timeline = restore.leading_now(site)
-    ground = choose_ground(site, leading, candidates[0].backup.size, clients=clients)
-    if ground.tight and not make_room:
-        _agree_to_less(options, console, ground)
-    restore.archive_up_to_now(site, leading)
-    change = Change(leading, ground.host, COPY, now(), timeline)
-    with restore.given_up_on_error(site, ground.host):
-        restore.make_room(site, change, ground)
-        doing = f"restoring a copy on {ground.host}"
-        console.busy(doing)
-        point = restore.restore_copy(site, ground.host, candidates, progress(console, doing))
-    console.rest()
-    when = shown(point.moment) if point.moment else "the newest there is"
-    ready = f"a copy as of {when} is ready on {ground.host}; {leading} serves meanwhile"
-    console.say([Line(ready, Style.GOOD)])
-    return change, when
-
-
-def _agree_to_less(options: Options, console: Console, ground: Ground) -> None:
-    """Ask whether there may be a replica less. Raises `Refused` where nobody agrees; --yes alone is not enough."""
-    lines = ["no disk has room for the data twice"]
-    if ground.vacated:
-        lines.append(
-            f"the replica's data on {ground.host} would be removed first, and the copy take its place"
-        )
-    if ground.full:
-        lines.append(f"{ground.full} would keep the data of before, and be no replica until --discard")
-    console.rest()
-    if not options.yes and sys.stdin.isatty():
-        console.say([Line(line, Style.WARNING) for line in lines])
-        if console.ask("have a replica less meanwhile?"):
-            return
-    raise Refused(lines[0], detail=lines[1:], hint="--make-room agrees to that")
+        yield
+    except errors as error:
+        error.detail = (*error.detail, COPY_KEPT)
+        raise
+    except KeyboardInterrupt:
+        console.say([Line(COPY_KEPT, Style.HINT)])
+        raise
 
 
 def _restore(
-    options: Options, console: Console, site: Site, text: str, show: str | None, *, make_room: bool
+    options: Options, console: Console, site: Site, request: CopyRequest, show: str | None, *, make_room: bool
 ) -> None:
-    change, when = _copy(options, console, site, text, clients=True, make_room=make_room)
-    with restore.given_up_on_error(site, change.to):
-        if show:
-            answer = restore.query(site, change.to, show, site.context.inventory.cluster.database)
-            console.say([Line(line) for line in answer.splitlines()])
-        question = (
-            "let all clients change over to it? what was written since is kept aside, and no longer served"
-        )
-        require_consent(options, console, question)
-        backups.ask(site.hosts[change.to], "stop", COPY, timeout=600)
-    _say(options, console, restore.change_over(site, change), f"the cluster is as of {when}")
+    def confirm(ground: Ground) -> None:
+        if not make_room:
+            _confirm_fewer_replicas(options, console, ground)
 
-
-def _bring(
-    options: Options,
-    console: Console,
-    site: Site,
-    text: str,
-    part: str,
-    database: str | None,
-    *,
-    make_room: bool,
-) -> None:
-    """Bring a part of the cluster back under another name, and say which."""
-    change, when = _copy(options, console, site, text, clients=False, make_room=make_room)
-    stamp = now().lower()[:15]
-    target = f"restored_{stamp}" if part else f"{database}_{stamp}"
-    where = database or site.context.inventory.cluster.database
-    try:
-        console.busy(f"bringing back {part or database}")
-        tables, rows = restore.bring(site, change.to, where, part, target)
-    finally:
-        restore.give_up(site, change.to)
+    with _copy_survives(console, ConnectionLost):
+        copy = restore_copy.make_copy(site, request, confirm, progress(console, "restore"))
     console.rest()
+    ready = f"a copy as of {copy.target} is ready on {copy.change.to}"
+    console.say([Line(ready, Style.GOOD), *map(Line, describe_recovery(copy.recovered))])
+    if copy.earlier and copy.target.kind == "latest":
+        console.say([Line("this copy was started earlier, and lacks the commits since then", Style.WARNING)])
+    with _copy_survives(console, KbpgError):
+        if show and not copy.earlier.get("selection"):
+            database = request.database or site.context.inventory.cluster.database
+            console.say([Line(line) for line in restore_copy.query(site, copy, show, database).splitlines()])
+        if request.database:
+            _load(options, console, site, copy, request)
+            return
+        require_consent(
+            options, console, "cut over to this copy? later writes are kept for --undo, but not served"
+        )
+    done = restore.change_over(site, copy.change)
+    _report_cutover(options, console, done, f"the cluster is restored to {copy.target}", _document(copy))
+
+
+def _document(copy: RestoredCopy) -> dict[str, Any]:
+    return {"reused": bool(copy.earlier), "recovered": dict(copy.recovered)}
+
+
+def _confirm_fewer_replicas(options: Options, console: Console, ground: Ground) -> None:
+    """Raise `Refused` unless the user agrees; --yes alone is not enough."""
+    lines = ["no disk has space for a second copy of the data"]
+    if ground.vacated:
+        lines.append(f"the replica's data on {ground.host} would be removed first")
+    if ground.full:
+        lines.append(f"{ground.full} would keep the replaced data, and not be a replica until --discard")
+    console.rest()
+    if not options.yes and sys.stdin.isatty():
+        console.say([Line(line, Style.WARNING) for line in lines])
+        if console.ask("continue with one replica fewer?"):
+            return
+    raise Refused(lines[0], detail=lines[1:], hint="--make-room allows that")
+
+
+def _load(options: Options, console: Console, site: Site, copy: RestoredCopy, request: CopyRequest) -> None:
+    part, database = request.part, request.database
+    console.busy(f"loading {part or database} into the primary")
+    loaded = restore_copy.load_part(site, copy, request)
+    restore.discard_copy(site, copy.change.to)
+    console.rest()
+    target, rows = loaded["target"], loaded["rows"]
     if options.json:
-        console.data(
-            {"database": where if part else target, "schema": target if part else None, "rows": rows}
-        )
+        names = {"database": database if part else target, "schema": target if part else None}
+        console.data({**names, "rows": rows, **_document(copy)})
         return
-    place = f"schema {target} of {where}" if part else f"database {target}"
-    lines = [
-        Line(
-            f"{part or database} as of {when} is in the {place}: {count(tables, 'table')}, {rows} rows",
-            Style.GOOD,
-        )
-    ]
+    place = f"schema {target} of {database}" if part else f"database {target}"
+    counts = f"{count(loaded['tables'], 'table')}, {count(rows, 'row')}"
+    lines = [Line(f"restored {part or database} into {place}: {counts}", Style.GOOD)]
     if "." in part:
-        name = part.partition(".")[2]
-        lines.append(
-            Line(
-                f"to have it back where it was: alter table {target}.{name} set schema {part.partition('.')[0]}",
-                Style.HINT,
-            )
-        )
+        schema, _, name = part.partition(".")
+        lines.append(Line(f"to move it back: alter table {target}.{name} set schema {schema}", Style.HINT))
     console.result(lines)
 
 
-def _undo(options: Options, console: Console, site: Site) -> None:
-    require_consent(options, console, "go back to the data of before the last restore?")
-    done = restore.change_over(site, restore.prepare_undo(site))
-    _say(options, console, done, "the cluster has the data of before the restore")
-
-
 def _discard(options: Options, console: Console, site: Site) -> None:
-    found = restore.kept(site)
-    if not found and not held(site):
-        console.result([Line("nothing is kept of before a restore")])
-        return
-    what = "; ".join(f"{len(stamps)} on {name}" for name, stamps in found.items())
-    if found:
-        require_consent(options, console, f"remove the data of before restores ({what})? --undo needs it")
+    if found := restore.kept(site):
+        what = "; ".join(f"{len(stamps)} on {name}" for name, stamps in found.items())
+        require_consent(options, console, f"remove the data that restores replaced ({what})? --undo needs it")
     removed = restore.discard(site)
     if options.json:
         console.data({"removed": removed})
     else:
-        console.result(
-            [Line(f"{name}: removed {', '.join(each)}", Style.GOOD) for name, each in removed.items()]
-        )
+        lines = [Line(f"{name}: removed {', '.join(each)}", Style.GOOD) for name, each in removed.items()]
+        console.result(lines or [Line("no data is kept from a restore")])
 
 
-def _say(options: Options, console: Console, done: ChangedOver, what: str) -> None:
+def _report_cutover(
+    options: Options, console: Console, done: ChangedOver, what: str, more: dict[str, Any]
+) -> None:
     console.rest()
-    longest = max(done.waited.values(), default=0.0)
     if options.json:
-        console.data({"leader": done.leader, "waited": done.waited, "problems": done.problems})
+        console.data({"leader": done.leader, "waited": done.waited, "problems": done.problems, **more})
         return
-    lines: Sequence[Line] = [
-        Line(f"{what}; {done.leader} leads, clients waited {longest:.1f} s at most", Style.GOOD),
-        *(Line(f"{name}: {text}", Style.WARNING) for name, text in done.problems.items()),
-        Line("kbpg restore --undo goes back, --discard removes what is kept for that", Style.HINT),
-    ]
-    console.result(lines)
+    waited = f", clients waited up to {max(done.waited.values()):.1f} s" if done.waited else ""
+    console.result(
+        [
+            Line(f"{what}; {done.leader} is the primary{waited}", Style.GOOD),
+            *(Line(f"{name}: {text}", Style.WARNING) for name, text in done.problems.items()),
+            Line("kbpg restore --undo returns to the replaced data, --discard removes it", Style.HINT),
+        ]
+    )

@@ -244,9 +244,10 @@ def leaf(
     issuer: x509.Certificate,
     issuer_key: PrivateKey,
     now: datetime,
+    life: timedelta = LEAF_LIFE,
 ) -> x509.Certificate:
     """Return a certificate for `key`; it ends with its issuer's at the latest."""
-    end = min(now - BACKDATED + LEAF_LIFE, issuer.not_valid_after_utc)
+    end = min(now - BACKDATED + life, issuer.not_valid_after_utc)
     builder = (
         _begun(_name(common_name), issuer.subject, key.public_key(), now, end)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
@@ -262,6 +263,16 @@ def leaf(
     if general:
         builder = builder.add_extension(x509.SubjectAlternativeName(general), critical=False)
     return builder.sign(issuer_key, SHA256())
+
+
+def temporary_client(pki: Pki, name: str) -> Leaf | None:
+    """Issue a client certificate that is valid for a week; None without the CA's key."""
+    if pki.ca_key is None:
+        return None
+    key, purpose = new_key(), Purpose(names=Names((), ()), usages=(CLIENT_USAGE,))
+    issuer, issuer_key = parse_certificates(pki.ca)[0], private_key(pki.ca_key)
+    certificate = leaf(key, name, purpose, issuer, issuer_key, datetime.now(UTC), timedelta(days=7))
+    return Leaf(certificate_pem(certificate), key_pem(key))
 
 
 def _begun(

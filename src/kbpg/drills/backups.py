@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
 
 import psycopg
 
+from kbpg.backup_agent.planner import Target
 from kbpg.drills import machines
 from kbpg.drills.observer import Ground, Scene
 from kbpg.drills.workload import TABLE, Access, Attempt, AttemptOutcome
@@ -21,13 +21,10 @@ from kbpg.health.diagnose import examine
 from kbpg.hosts import sql
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import DRILL_DATABASE
-from kbpg.operations import backups, restore
-from kbpg.operations.reinit import now
-from kbpg.operations.restore_room import choose_ground
+from kbpg.operations import backups, restore, restore_copy
 from kbpg.records import dataclass
 from kbpg.services.layout import PGBACKREST
 from kbpg.services.restore_note import Change
-from kbpg.services.restore_point import points
 
 # --- The repository cannot be reached ---
 
@@ -84,7 +81,10 @@ def _diagnosed(ground: Ground) -> str:
 def await_archive(scene: Scene) -> None:
     """Wait until all WAL is archived that there is now. Raises `KbpgError` where it is not."""
     began = scene.clock()
-    restore.archive_up_to_now(scene.ground.site, scene.ground.leader(), ARCHIVED_WITHIN)
+    site, primary = scene.ground.site, scene.ground.leader()
+    restore_copy.await_archived(
+        site, primary, restore_copy.mark_wal(site, primary)["segment"], ARCHIVED_WITHIN
+    )
     scene.happened("archived", f"all WAL is archived, {scene.clock() - began:.1f} s after it was mended")
 
 
@@ -107,6 +107,11 @@ def restorable(ground: Ground) -> str:
             f"data of before a restore is kept on {', '.join(found)}, and the drill makes such data too",
             hint="kbpg restore --undo goes back to it, --discard removes it",
         )
+    if pending := restore.pending(ground.site):
+        raise Refused(
+            f"{pending.to} holds the copy of an unfinished restore, which the drill would remove",
+            hint="repeat that restore, or: kbpg restore --discard",
+        )
     return ground.leader()
 
 
@@ -114,7 +119,7 @@ def have_backup(ground: Ground, target: str) -> None:
     """Make a backup where there is none to restore from. Raises `KbpgError`."""
     if not any(each.usable for each in backups.holdings(ground.site).own.backups):
         ground.say("there is no backup yet: one is made")
-        backups.back_up(ground.site, lambda percent: None)
+        backups.back_up(ground.site, lambda *_: None)
 
 
 def there_and_back(scene: Scene) -> None:
@@ -147,17 +152,12 @@ def _moment(scene: Scene) -> Moment:
 
 def _restore_copy(site: Site, moment: datetime) -> Change:
     """Restore a copy as of the moment on a replica's host, and return the change-over to it. Raises `KbpgError`."""
-    found, (leading, timeline) = backups.holdings(site), restore.leading_now(site)
-    candidates = points(found.own.backups, found.timelines, moment, found.timeline)
-    ground = choose_ground(site, leading, candidates[0].backup.size)
-    if ground.tight:
-        raise Refused("no disk has room for the data twice, and a drill makes none")
-    host = ground.host
-    restore.archive_up_to_now(site, leading)
-    site.say(f"a copy is restored on {host}")
-    restore.restore_copy(site, host, candidates, lambda percent: None)
-    backups.ask(site.hosts[host], "stop", restore.COPY, timeout=600)
-    return Change(leading, host, restore.COPY, now(), timeline)
+
+    def refuse(ground: object) -> None:
+        raise Refused("no disk has space for a second copy of the data, and a drill removes no replica")
+
+    request = restore_copy.CopyRequest(moment.isoformat(), Target("time", moment.isoformat()))
+    return restore_copy.make_copy(site, request, refuse, lambda *_: None).change
 
 
 def _rows(ground: Ground, name: str) -> tuple[int, set[tuple[int, int]]]:
@@ -229,6 +229,3 @@ def bring_back(site: Site, target: str) -> None:
         site.hosts[target].run(["docker", "restart", "--time", "2", PGBACKREST], timeout=60)
         go_back(site)
     restore.discard(site)
-    for name in site.context.db_names:
-        with suppress(HostError):  # the next restore removes it too
-            backups.ask(site.hosts[name], "remove", restore.COPY, timeout=600)

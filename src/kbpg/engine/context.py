@@ -10,9 +10,23 @@ from kbpg.hosts.trust import TlsState
 from kbpg.records import dataclass
 
 if TYPE_CHECKING:
+    from kbpg.backup_agent.planner import Target
     from kbpg.credentials.authority import Pki
     from kbpg.credentials.model import Credentials
     from kbpg.inventory.model import Inventory
+
+
+@dataclass(frozen=True)
+class InitialData:
+    """The backup that a new cluster starts from: its own, or with `source` another cluster's.
+
+    `text` is `target` as the user wrote it. `identifier` chooses among several clusters of the same name.
+    """
+
+    text: str
+    target: Target
+    identifier: str = ""
+    source: Context | None = None
 
 
 @dataclass(frozen=True)
@@ -20,10 +34,10 @@ class Context:
     """The inventory, the credentials and the certificates: all that decides what must be.
 
     `between`: everything accepts connections with TLS and without, on the way to the inventory's mode.
-    `adopting`: a cluster that is provably this one, and that kbpg did not start, is taken over. `reviving`: the first
-    data is the newest that a repository of backups has, of the cluster with the system identifier `revived`, if it is
-    not the only one. `former` are the credentials of before, while a rotation of them is not ended: each password in
-    force is this or that one. `limit` are the hosts that `--limit` names; empty: all.
+    `adopting`: a cluster that is provably this one, and that kbpg did not start, is taken over. `initial_data`: a
+    new cluster starts from a backup. `former` are the previous credentials during an unfinished rotation. `limit` are
+    the hosts that `--limit` names; empty: all. `future_primary`: roles and databases are applied on this host, which
+    runs a restored copy, instead of on the primary.
     """
 
     inventory: Inventory
@@ -32,8 +46,8 @@ class Context:
     between: bool = False
     former: Credentials | None = None
     limit: frozenset[str] = frozenset()
-    reviving: bool = False
-    revived: str = ""
+    initial_data: InitialData | None = None
+    future_primary: str = ""
     pki: Pki = field(kw_only=True)
 
     @property

@@ -24,7 +24,6 @@ from kbpg.services.haproxy import HaproxyFact, Server
 from kbpg.services.patroni import LEADER_ROLES, ClusterFact, NodeFact, NodeStatus, member_name, streaming_of
 from kbpg.services.pgbouncer import Pooler, PoolerFact
 from kbpg.services.raft import Consensus, RaftFact, addresses, member_fact
-from kbpg.services.restore_point import earliest
 from kbpg.services.wal_stream import SafeFact
 
 if TYPE_CHECKING:
@@ -339,7 +338,7 @@ class BackupSummary:
         proven = [each for each in good if each.proven]
         return cls(
             good[-1].ended.isoformat(),
-            earliest(continuous).isoformat() if continuous else None,
+            min(each.earliest for each in continuous).isoformat() if continuous else None,
             proven[-1].proven.isoformat() if proven and proven[-1].proven else None,
             proven[-1].proof_seconds if proven else None,
             problem,

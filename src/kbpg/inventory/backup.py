@@ -177,6 +177,13 @@ class Backup(Section):
         description="seconds after which WAL is archived though its file is not full: no more is lost with all db "
         "hosts",
     )
+    disk_reserve: int = Field(
+        5,
+        ge=0,
+        le=50,
+        description="percent of the data disk (256 MB at least) that unarchived WAL may not fill: beyond that it is "
+        "discarded, which leaves a gap in the recovery window; 0: never discard, PostgreSQL stops on a full disk",
+    )
     stream_wal: bool = Field(
         False,
         description="whether the proxy with the repository of type host receives WAL as it is written, so that no "

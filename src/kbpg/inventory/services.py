@@ -202,6 +202,9 @@ class Versions(Section):
     pgvector: Release = Field(
         "0.8.1", description="pgvector's version; the shipped inventory names a newer one"
     )
+    pgbackrest: Release = Field(
+        "2.55.1", description="pgBackRest's version, which the base image's package sources must have"
+    )
     python: PythonRelease = Field(
         "3.12", description="Python in the Patroni image; in quotes, 3.10 would be 3.1"
     )

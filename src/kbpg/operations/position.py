@@ -6,11 +6,11 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from kbpg.backup_agent.wal import parse_lsn
 from kbpg.engine.context import Context
 from kbpg.errors import KbpgError
 from kbpg.hosts.host import Writer
 from kbpg.resources.container import THROW_AWAY
-from kbpg.services.data import parse_lsn
 from kbpg.services.layout import OWNER, layout
 from kbpg.steps.images import patroni_image
 

@@ -19,34 +19,33 @@ from dataclasses import field, replace
 from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.gather import site_of
-from kbpg.engine.model import Site
+from kbpg.engine.model import Site, Status, Step
+from kbpg.engine.run import Run
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.handover.patroni_change import change_by_rest
 from kbpg.handover.pooler_pause import LENIENT, bound, pause_clients
 from kbpg.handover.replicas import leader
 from kbpg.handover.switchover import Search, checkpoint, keep_waking
 from kbpg.hosts.controller import LocalHost
-from kbpg.hosts.host import Holding, Writer
-from kbpg.local import Options
+from kbpg.hosts.host import Holding
+from kbpg.local import Options, at_once
 from kbpg.operations import patroni_pause
-from kbpg.operations.backups import LONGEST, ask, shown
 from kbpg.operations.reinit import CLONE_START, await_streaming, now, reinitialize
 from kbpg.operations.restore_room import (
-    Ground,
     give_place,
     held,
     hold_where_full,
     holds,
     room_on,
-    vacate,
     while_stopped,
 )
 from kbpg.records import dataclass
-from kbpg.services.layout import PATRONI, PATRONI_STOP, PGBACKREST, layout
+from kbpg.services.agent import LONGEST, call, login_roles
+from kbpg.services.layout import PATRONI, PATRONI_STOP, layout
 from kbpg.services.patroni import NodeFact, leader_of
-from kbpg.services.restore_note import COPYING, SERVING, Change, broken_off, noted, restore_note
-from kbpg.services.restore_point import RestorePoint
-from kbpg.services.sql_facts import RowsFact
+from kbpg.services.restore_note import CHANGING, COPYING, SERVING, Change, broken_off, noted, restore_note
+from kbpg.services.sql_facts import RolesFact, RowsFact
+from kbpg.steps.restored import LOGINS_STEP, ROLES_STEP
 from kbpg.unfinished import Opening, Unfinished
 
 COPY = "restored"
@@ -65,48 +64,34 @@ STOP = [
 # --- The copy, beside the living data ---
 
 
-def archive_up_to_now(site: Site, leading: str, seconds: float = 120.0) -> None:
-    """Let the archive hold a commit that is later than any moment asked for: recovery stops before one.
-
-    Raises `NotConverged` where WAL does not get there within `seconds`.
-    """
-    login = site.context.superuser()
-    # Two transactions: the first is to be in the segment that the second one closes
-    mark = RowsFact(login, "a commit", "select pg_current_xact_id()::text", live=True)
-    switch = RowsFact(login, "a segment", "select pg_walfile_name(pg_switch_wal())", live=True)
-    site.look({leading: (mark,)})
-    segment = str(site.look({leading: (switch,)}).get(switch, leading)[0][0])
-    done = RowsFact(login, "archived", "select last_archived_wal from pg_stat_archiver", live=True)
-    for _ in site.poll(seconds, each=[leading]):
-        rows = site.look({leading: (done,)}).known(done, leading)
-        if rows and str(rows[0][0] or "")[:24] >= segment:  # a segment's name begins with its timeline
-            return
-    raise NotConverged(
-        f"{leading} does not archive its WAL, so what was written last cannot be restored",
-        hint="kbpg backup check",
-    )
+def current_primary(site: Site) -> tuple[str, int]:
+    """Return the primary and its timeline; ("", 0) if there is none. Raises `Refused` if there are several."""
+    node = NodeFact(site.context.inventory.ports.patroni)
+    try:
+        primary = leader(site)
+    except Refused:
+        if any((found := site.facts.known(node, name)) and found.leads for name in site.context.db_names):
+            raise
+        return "", 0
+    return primary, site.facts.get(node, primary).timeline
 
 
-def leading_now(site: Site) -> tuple[str, int]:
-    """Return who leads now, and on which timeline. Raises `Refused` without a leader."""
-    leading = leader(site)
-    return leading, site.facts.get(NodeFact(site.context.inventory.ports.patroni), leading).timeline
+def discard_pending_copy(site: Site) -> str:
+    """Remove the copy that an earlier command left, at the user's request. Return its host, or ""."""
+    change = pending(site)
+    if change is None or change.stage != COPYING or change.to not in site.hosts:
+        return ""
+    site.say(f"{change.to}: removing the copy of the restore that began at {change.stamp}")
+    vacated = holds(site, change.to)
+    call(site.hosts[change.to], "remove", COPY, "--force", timeout=LONGEST)
+    discard_copy(site, change.to)
+    if vacated:
+        _await_replicas(site)
+    return change.to
 
 
-def make_room(site: Site, change: Change, ground: Ground) -> None:
-    """Note that a copy is made, and let a replica's data give way to it, where it has to.
-
-    Should this kbpg be killed, the next one removes the copy, and makes its host a replica again. Raises `Refused`,
-    `HostError`.
-    """
-    write(site, change if ground.vacated else replace(change, stage=COPYING))
-    if ground.vacated:
-        vacate(site, ground.host)
-
-
-def give_up(site: Site, host: str) -> None:
+def discard_copy(site: Site, host: str) -> None:
     """Remove the copy. Its host becomes a replica again, where its data gave way. Raises `HostError`."""
-    _interrupt(site.hosts[host])
     removed = _remove_copy(site, host)
     if holds(site, host):
         give_place(site, host)
@@ -122,78 +107,9 @@ def _remove_copy(site: Site, name: str) -> bool:
     with suppress(HostError):
         for _ in site.poll(ELECTED, each=[name]):
             with suppress(HostError):
-                ask(site.hosts[name], "remove", COPY, timeout=LONGEST)
+                call(site.hosts[name], "remove", COPY, timeout=LONGEST)
                 return True
     return False
-
-
-@contextmanager
-def given_up_on_error(site: Site, host: str) -> Iterator[None]:
-    """Give the copy up where what is done with it fails."""
-    try:
-        yield
-    except BaseException as error:
-        try:
-            give_up(site, host)
-        except KbpgError as problem:
-            left = f"the copy on {host} is still there: the next kbpg that changes something removes it"
-            if isinstance(error, KbpgError):
-                error.detail = (*error.detail, left, problem.message)
-            else:  # Ctrl-C has closed the connections
-                site.say(left)
-        raise
-
-
-def _interrupt(remote: Writer) -> None:
-    """End whatever works on a copy, such as a restore whose kbpg was killed."""
-    remote.run(["docker", "restart", "--time", "2", PGBACKREST], timeout=60)
-
-
-def restore_copy(
-    site: Site, host: str, points: Sequence[RestorePoint], say: Callable[[float], None]
-) -> RestorePoint:
-    """Restore a copy on `host`, let it recover, and return how that was done. Raises `HostError`.
-
-    Where recovery ends before the moment, the next point is tried. Leftovers of a restore that was broken off go
-    first, with whatever still works on them.
-    """
-    remote = site.hosts[host]
-    _interrupt(remote)
-    problem: HostError | None = None
-    for point in points:
-        ask(remote, "remove", COPY)
-        try:
-            shown(remote, say, "restore", COPY, "--", *point.words())
-        except HostError as error:
-            problem = problem or error
-            if "recovery ended before" not in error.reason:
-                raise
-        else:
-            return point
-    assert problem is not None  # noqa: S101 (there is a point)
-    raise problem
-
-
-def query(site: Site, host: str, statement: str, database: str) -> str:
-    """Return what the copy answers, as psql prints it. Raises `HostError`."""
-    superuser = site.context.credentials.superuser
-    words = ["psql", "-X", "-v", "ON_ERROR_STOP=1", "-h", "/run/postgresql", "-U", superuser, "-d", database]
-    output = site.hosts[host].run(
-        ["docker", "exec", "-i", PGBACKREST, *words], stdin=statement.encode(), timeout=3600, check=False
-    )
-    if not output.ok:
-        raise HostError(host, f"the copy answers: {output.stderr.strip()}")
-    return output.stdout
-
-
-def bring(site: Site, host: str, database: str, part: str, target: str) -> tuple[int, int]:
-    """Bring a table, a schema or all of a database of the copy back beside the living one, as `target`.
-
-    Returns how many tables and rows came. Raises `HostError` with the reason; nothing came then.
-    """
-    address = str(site.context.inventory.host(leader(site)).address)
-    found = ask(site.hosts[host], "bring", database, part, target, address, timeout=LONGEST)
-    return int(found["tables"]), int(found["rows"])
 
 
 # --- Clients change over ---
@@ -235,14 +151,18 @@ def change_over(site: Site, change: Change) -> ChangedOver:
     A note on the db hosts says so until all is done: the next kbpg, from wherever, ends what is left. Raises
     `KbpgError`; the old leader goes on then, or the copy leads already.
     """
+    change = _prepare(site, change)
     _pause(site, change)
     done = ChangedOver(change.to)
     site.say(f"{change.to}: the copy takes the place of its data")
     with _guarded(site, change) as guard:
         try:
             _start_copy(site, change)
-            checkpoint(site, change.leaving)
-            _take_lead(site, change, done)
+            done.problems |= _apply(site, replace(site.context, future_primary=change.to), ROLES_STEP)
+            if change.leaving:
+                checkpoint(site, change.leaving)
+                _take_lead(site, change, done)
+            _require_lock(site, change, done)
         except BaseException as error:
             # Once clients go on, the copy has commits of theirs
             if _take_back(site, replace(change, stage=SERVING) if done.waited else change):
@@ -253,8 +173,27 @@ def change_over(site: Site, change: Change) -> ChangedOver:
             raise
         finally:
             guard.send(b"d")
+    done.problems |= _apply(site, site.context, LOGINS_STEP)
     finish(site, change)
     return done
+
+
+def _prepare(site: Site, change: Change) -> Change:
+    """Give the copy the current passwords and stop it. Raises `HostError`."""
+    fact = RolesFact(site.context.superuser())
+    live = site.look({change.leaving: (fact,)}).known(fact, change.leaving) if change.leaving else None
+    roles = login_roles(site.context.credentials, live or {})
+    timeline = call(site.hosts[change.to], "prepare-cutover", change.name, data=roles, timeout=LONGEST)
+    return replace(change, stage=CHANGING, new_timeline=timeline)
+
+
+def _apply(site: Site, context: Context, step: Step) -> dict[str, str]:
+    """Apply a step and return what failed. A grant that does not fit the restored data must not stop a restore."""
+    report = Run(context, site.hosts, site.controller, watched=False).apply([step])
+    return {
+        each.resource: f"{each.error.message if each.error else 'not applied'}; run kbpg apply-all"
+        for each in report.of(Status.FAILED)
+    }
 
 
 def _pause(site: Site, change: Change) -> None:
@@ -273,7 +212,7 @@ def _pause(site: Site, change: Change) -> None:
             if paused:
                 patroni_pause.resume(site)
             if change.name == COPY:
-                give_up(site, change.to)
+                discard_copy(site, change.to)
             else:
                 forget(site, change.to)
         except KbpgError as problem:
@@ -287,13 +226,13 @@ def _require_same_leader(site: Site, change: Change) -> None:
     The copy may have the number of the new timeline for its own. Patroni would rewind nobody then, and the archive
     would have two files of one name.
     """
-    leading, timeline = leading_now(site)
+    leading, timeline = current_primary(site)
     if (leading, timeline) != (change.leaving, change.timeline):
         raise Refused(
             "the leader has changed since the copy was made, so clients do not change over to it",
             detail=[
-                f"before: {change.leaving}, timeline {change.timeline}",
-                f"now: {leading}, timeline {timeline}",
+                f"before: {change.leaving or 'no primary'}, timeline {change.timeline}",
+                f"now: {leading or 'no primary'}, timeline {timeline}",
             ],
             hint="run the same command again",
         )
@@ -337,7 +276,7 @@ def place_command(site: Site, change: Change) -> str:
     """Return the shell's command that says where the copy is, on the host that it is for.
 
     `beside` the host's own data; `instead` of it; or it `led` there: then it has had the leader's lock, for which
-    `archive.hold` was removed (templates/backup/backup.py, `HOLD`). Nothing, where it is on its way.
+    `archive.hold` was removed (`backup_agent.host.HOLD`). Nothing, where it is on its way.
     """
     paths = layout(site.context)
     beside = f"{paths.data}/copy-{COPY}" if change.name == COPY else f"{paths.pgdata}.{change.name}"
@@ -355,8 +294,8 @@ def _place(site: Site, change: Change) -> str:
 def _start_copy(site: Site, change: Change) -> None:
     """Let the copy run in place of the replica's data, without the leader's lock. Raises `HostError`."""
     host = site.hosts[change.to]
-    host.run(STOP, timeout=PATRONI_STOP + 30, check=not holds(site, change.to))
-    ask(host, "take-place", change.name, change.stamp)
+    host.run(STOP, timeout=PATRONI_STOP + 30, check=bool(change.leaving) and not holds(site, change.to))
+    call(host, "take-place", change.name, change.stamp, timeout=LONGEST)
     change_by_rest(site.context, host, "POST", "/restart", {"timeout": 600}, 660.0)
     writable = RowsFact(site.context.superuser(), "writable", "select not pg_is_in_recovery()", live=True)
     for _ in site.poll(60.0, each=[change.to]):
@@ -403,7 +342,10 @@ def _take_lead(site: Site, change: Change, done: ChangedOver) -> None:
         # when it looks again after `loop_wait`
         keep_waking(site, (change.leaving, change.to), clients, ends, pause=0.1)
         late = search.run(list(clients.each), ends)
-    done.problems = {name: search.missed(name) for name in late} | clients.problems
+    done.problems |= {name: search.missed(name) for name in late} | clients.problems
+
+
+def _require_lock(site: Site, change: Change, done: ChangedOver) -> None:
     if not _leads(site, change.to, 30.0):
         raise NotConverged(f"{change.to} has not got the leader's lock", hint="kbpg status")
     for name, seconds in done.waited.items():
@@ -430,15 +372,15 @@ def _take_back(site: Site, change: Change) -> bool:
     if change.stage == SERVING or (place := _place(site, change)) == "led":
         return False
     if place != "beside":
-        if ask(host, "holds-lock", timeout=30):
+        if call(host, "holds-lock", timeout=30):
             return False
         host.run(STOP, timeout=PATRONI_STOP + 30, check=False)
-        ask(host, "give-back", change.name, change.stamp)
+        call(host, "give-back", change.name, change.stamp, timeout=LONGEST)
     with suppress(HostError):  # it may have lost its power: then it gets a clone, and this is kept beside
         _bring_back(site, change)
     patroni_pause.resume(site)
     if change.name == COPY:
-        give_up(site, change.to)
+        discard_copy(site, change.to)
     return True
 
 
@@ -451,7 +393,7 @@ def _bring_back(site: Site, change: Change) -> None:
     node = NodeFact(site.context.inventory.ports.patroni)
     found = site.look({change.leaving: (node,)}).known(node, change.leaving)
     if found and found.paused:
-        ask(leaving, "bring-back", change.stamp)
+        call(leaving, "bring-back", change.stamp)
     else:  # Patroni may be cloning, and removes what it finds where that fails
         while_stopped(site, change.leaving, "bring-back", change.stamp)
 
@@ -484,7 +426,7 @@ def _serving(site: Site, change: Change) -> str:
     """
     host, node = site.hosts[change.to], NodeFact(site.context.inventory.ports.patroni)
     for _ in site.poll(ELECTED, each=[change.to]):
-        if ask(host, "holds-lock", timeout=30):
+        if call(host, "holds-lock", timeout=30):
             return change.to
         with suppress(Refused):
             if (leading := leader(site)) != change.to:
@@ -498,7 +440,27 @@ def _serving(site: Site, change: Change) -> str:
 def finish(site: Site, change: Change) -> None:
     """Do what is left once the copy has led: the others follow it, and what is not needed goes. May be done twice."""
     _note_serving(site, change)
-    ask(site.hosts[change.to], "let-archive")
+    call(site.hosts[change.to], "let-archive")
+    if change.leaving:
+        _retire_old_primary(site, change)
+    else:
+        _keep_for_undo(site, change, change.to)
+    patroni_pause.resume(site)
+    _await_replicas(site)
+    call(site.hosts[change.to], "discard", "pgdata.replica", timeout=LONGEST)
+    forget(site, change.to)
+
+
+def _keep_for_undo(site: Site, change: Change, name: str) -> None:
+    """Finish setting the replaced data on `name` aside, and record where it ended. Raises `HostError`."""
+    if not change.new_timeline:  # begun by an older version, whose agent is still installed
+        return
+    marker = call(site.hosts[name], "keep-for-undo", change.stamp, str(change.new_timeline), timeout=LONGEST)
+    if marker:  # on every host: the next restore needs it even if the repository is read-only
+        at_once(lambda each: call(site.hosts[each], "record-cutover", marker), _copy_first(site, change.to))
+
+
+def _retire_old_primary(site: Site, change: Change) -> None:
     leaving = site.hosts.get(change.leaving)
     if leaving is None:
         raise HostError(
@@ -512,12 +474,9 @@ def finish(site: Site, change: Change) -> None:
     if not leaving.run(["sh", "-c", cloned], check=False).ok:
         leaving.run(STOP, timeout=PATRONI_STOP + 30, check=False)
         leaving.run(set_aside_command(pgdata, change.stamp))
+        _keep_for_undo(site, change, change.leaving)
         if hold_where_full(site, change.leaving, change.to):
             site.say(f"{change.leaving} has no room for a clone beside the data of before: it is no replica")
-    patroni_pause.resume(site)
-    _await_replicas(site)
-    ask(site.hosts[change.to], "discard", "pgdata.replica", timeout=LONGEST)
-    forget(site, change.to)
 
 
 REWINDING = 60.0
@@ -528,19 +487,26 @@ def _await_replicas(site: Site) -> None:
     """Wait until all follow whose data's place is not held. Raises `Refused`, `NotConverged`, `HostError`."""
     leading = leader(site)
     size, idle = room_on(site, leading).data, held(site)
-    node = NodeFact(site.context.inventory.ports.patroni)
     for name in (name for name in site.context.db_names if name != leading and name in site.hosts):
         if name in idle:
             continue
-        with suppress(NotConverged):
-            await_streaming(site, name, seconds=REWINDING)
-            continue
-        found = site.facts.known(node, name)
-        if found and (found.state == "start failed" or _waits_in_vain(site, name)):
+        if _cannot_follow(site, name):
             site.say(f"{name}: it cannot be rewound")
             reinitialize(site, name)
         else:
             await_streaming(site, name, clone=size, seconds=CLONE_START)
+
+
+def _cannot_follow(site: Site, name: str) -> bool:
+    """Give Patroni time to rewind a replica, and return whether it needs a new clone instead."""
+    for waited in range(5, int(REWINDING) + 1, 5):
+        with suppress(NotConverged):
+            await_streaming(site, name, seconds=5)
+            return False
+        if _logged(site, name, ("Failed to rewind from healthy primary",), waited + 10):
+            return True
+    found = site.facts.known(NodeFact(site.context.inventory.ports.patroni), name)
+    return bool(found and (found.state in ("start failed", "crashed") or _waits_in_vain(site, name)))
 
 
 NOT_TO_HAVE = (
@@ -557,8 +523,12 @@ def _waits_in_vain(site: Site, host: str) -> bool:
     pg_rewind could not help it, as where the WAL from before a clone is missing. One that has much to replay is in
     its start too, and is left alone.
     """
-    log = site.hosts[host].run(["docker", "logs", "--since", "15s", PATRONI], check=False)
-    return any(text in log.stdout + log.stderr for text in NOT_TO_HAVE)
+    return _logged(site, host, NOT_TO_HAVE, 15)
+
+
+def _logged(site: Site, host: str, texts: Sequence[str], seconds: float) -> bool:
+    log = site.hosts[host].run(["docker", "logs", "--since", f"{seconds:g}s", PATRONI], check=False)
+    return any(text in log.stdout + log.stderr for text in texts)
 
 
 # --- What is kept of before ---
@@ -582,10 +552,12 @@ def discard(site: Site) -> dict[str, list[str]]:
 
     Raises `Refused` without a leader, `HostError`, `NotConverged`.
     """
-    leader(site)
-    removed = {
-        name: ask(site.hosts[name], "discard", "pgdata.before", timeout=LONGEST) for name in kept(site)
-    }
+    removed = {host: [f"copy-{COPY}"]} if (host := discard_pending_copy(site)) else {}
+    for name in kept(site):
+        leader(site)
+        removed.setdefault(name, []).extend(
+            call(site.hosts[name], "discard", "pgdata.before", timeout=LONGEST)
+        )
     if idle := held(site):
         for name in idle:
             give_place(site, name)
@@ -594,7 +566,7 @@ def discard(site: Site) -> dict[str, list[str]]:
 
 
 def prepare_undo(site: Site) -> Change:
-    """Make the data of before the last restore ready to lead again, and return the change-over to it.
+    """Return the cutover to the data that the last restore replaced.
 
     Raises `Refused` where there is none, or where its host leads.
     """
@@ -602,15 +574,13 @@ def prepare_undo(site: Site) -> Change:
     if not found:
         raise Refused("nothing is kept of before a restore", hint="kbpg restore --to goes to any moment")
     host = max(found, key=lambda name: found[name][-1])
-    leading, timeline = leading_now(site)
+    leading, timeline = current_primary(site)
     if leading == host:
         raise Refused(
             f"the data of before is on {host}, which leads now", hint="kbpg switchover, then this again"
         )
-    name = f"before-{found[host][-1]}"
-    ask(site.hosts[host], "promote", name, timeout=LONGEST)
-    ask(site.hosts[host], "stop", name, timeout=600)
-    return Change(leading, host, name, now(), timeline)
+    discard_pending_copy(site)
+    return Change(leading, host, f"before-{found[host][-1]}", now(), timeline)
 
 
 # --- A note on the db hosts, for whoever comes next where kbpg is killed meanwhile ---
@@ -649,6 +619,16 @@ def _copy_first(site: Site, copy_on: str) -> list[str]:
     return sorted(names, key=lambda name: name != copy_on)
 
 
+def _state_files(site: Site) -> dict[str, Change | None]:
+    names = [name for name in site.context.db_names if name in site.hosts]
+    return noted(site.context, site.look(dict.fromkeys(names, (restore_note(site.context),))), names)
+
+
+def pending(site: Site) -> Change | None:
+    """Return the restore that has begun and not finished, if any."""
+    return broken_off(_state_files(site))
+
+
 class LeftRestore(Unfinished):
     """A restore that had begun when kbpg was killed; the db hosts know of it."""
 
@@ -663,9 +643,7 @@ class LeftRestore(Unfinished):
 
 def end_broken_off(site: Site) -> None:
     """End a restore that was broken off, if there is one, one way or the other. Raises `KbpgError`."""
-    names = [name for name in site.context.db_names if name in site.hosts]
-    facts = site.look(dict.fromkeys(names, (restore_note(site.context),)))
-    found = noted(site.context, facts, names)
+    found = _state_files(site)
     change = broken_off(found)
     if change is None:
         if any(found.values()):
@@ -681,8 +659,7 @@ def end_broken_off(site: Site) -> None:
 
 
 def _end(site: Site, change: Change, say: Callable[[str], None]) -> None:
-    if change.stage == COPYING:
-        _remove_left_copy(site, change.to)
+    if change.stage == COPYING:  # the copy stays, for the same command or --discard
         return
     host = site.hosts.get(change.to)
     if host is None:
@@ -690,26 +667,12 @@ def _end(site: Site, change: Change, say: Callable[[str], None]) -> None:
     if not _may_have_led(site, change) and _take_back(site, change):
         forget(site, change.to)
         say("a restore was broken off: the data of before serves, and nothing was restored")
-        ask(host, "holds-lock", timeout=30)  # It waits until somebody leads
+        call(host, "holds-lock", timeout=30)  # It waits until somebody leads
         _await_replicas(site)
     else:
         serving = _serving(site, change)
         say(f"a restore was broken off: the restored data serves, on {serving}; what was left is done now")
         finish(site, change)
-
-
-def _remove_left_copy(site: Site, name: str) -> None:
-    """Remove a copy whose kbpg is gone. Where that fails now, the note stays, and nobody is kept from other work."""
-    if name not in site.hosts:
-        return
-    try:
-        _interrupt(site.hosts[name])
-        ask(site.hosts[name], "remove", COPY, timeout=LONGEST)
-        forget(site, name)
-    except HostError as error:
-        site.say(f"{name}: the copy of a restore that was broken off is still there: {error.reason}")
-    else:
-        site.say(f"{name}: the copy of a restore that was broken off is removed")
 
 
 def unfinished(context: Context, options: Options) -> Unfinished:

@@ -2,7 +2,7 @@
 
 Such a replica's data is removed while a leader and another replica serve. And a leader that gives way keeps its data
 until `kbpg restore --discard`: where its disk has no room for a clone besides, it is no replica until then. In both
-cases the place of the data is held (templates/backup/backup.py, `hold_place`): Patroni goes on as a member of Raft,
+cases the place of the data is held (`backup_agent.datadirs.add_placeholder`): Patroni goes on as a member of Raft,
 and clones nothing.
 """
 
@@ -14,9 +14,9 @@ from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, Refused
 from kbpg.handover.replicas import ReplicaQuestions, RoomFact, candidates, needed
-from kbpg.operations.backups import LONGEST, argv, ask
 from kbpg.operations.reinit import allow_away, allowed
 from kbpg.records import dataclass
+from kbpg.services.agent import LONGEST, argv, call
 from kbpg.services.data import DataFact
 from kbpg.services.layout import PATRONI, PATRONI_STOP, layout
 
@@ -55,7 +55,7 @@ def choose(rooms: Mapping[str, Room], leading: str, wanted: int, *, clients: boo
     replicas = {name: room for name, room in rooms.items() if name != leading}
     full = leading if clients and rooms[leading].free < wanted else ""
     if beside := [name for name, room in replicas.items() if room.free >= wanted]:
-        return Ground(max(beside, key=lambda name: rooms[name].free), full=full)
+        return Ground(max(beside, key=lambda name: (rooms[name].free, name)), full=full)
     instead = [name for name, room in replicas.items() if room.data + room.free >= wanted]
     if not instead or len(replicas) == 1:
         return None
@@ -63,20 +63,26 @@ def choose(rooms: Mapping[str, Room], leading: str, wanted: int, *, clients: boo
     return Ground(best, vacated=True, full=full)
 
 
-def choose_ground(site: Site, leading: str, size: int, *, clients: bool = True) -> Ground:
-    """Look, and return where a copy of `size` bytes is made. Raises `Refused` where there is no room."""
+def replica_rooms(site: Site, leading: str) -> dict[str, Room]:
+    """Return the disk space of the primary and of the streaming replicas. Raises `Refused` if there are none."""
     fit = [
         each.name
         for each in candidates(site, leading)
         if each.state == "streaming" and each.name in site.hosts
     ]
     if not fit:
-        raise Refused("no replica streams, on whose host a copy could be made", hint="kbpg status")
-    rooms = rooms_on(site, [*fit, leading])
+        raise Refused(
+            "there is no streaming replica on whose host a copy could be restored", hint="kbpg status"
+        )
+    return rooms_on(site, [*fit, leading])
+
+
+def choose_ground(rooms: Mapping[str, Room], leading: str, size: int, *, clients: bool = True) -> Ground:
+    """Return where a copy of `size` bytes is made. Raises `Refused` if no disk has the space."""
     found = choose(rooms, leading, needed(size), clients=clients)
     if found is None:
         raise Refused(
-            f"no room: {needed(size) >> 20} MB are needed on a replica's host",
+            f"not enough disk space: {needed(size) >> 20} MB are needed on a replica's host",
             detail=shown(rooms),
             hint="kbpg restore --discard removes what is kept of an earlier restore",
         )
@@ -114,9 +120,9 @@ def vacate(site: Site, host: str) -> None:
     site.say(f"{host}: the replica's data is removed, to make room for the copy")
     while_stopped(site, host, "hold-place", "--vacate")
     # It waits until Patroni here knows who leads, as the removal has to
-    ask(remote, "holds-lock", timeout=30)
+    call(remote, "holds-lock", timeout=30)
     allowed(site, watch, host)
-    ask(remote, "remove", "vacated", timeout=LONGEST)
+    call(remote, "remove", "vacated", timeout=LONGEST)
 
 
 def hold_where_full(site: Site, host: str, like: str) -> bool:
@@ -168,6 +174,6 @@ def _held_on(site: Site, names: Sequence[str]) -> list[str]:
 def give_place(site: Site, host: str) -> None:
     """Let Patroni clone the data into its place again. Raises `HostError`."""
     site.hosts[host].run(["docker", "start", PATRONI])
-    ask(site.hosts[host], "holds-lock", timeout=30)
-    ask(site.hosts[host], "give-place", timeout=LONGEST)
+    call(site.hosts[host], "holds-lock", timeout=30)
+    call(site.hosts[host], "give-place", timeout=LONGEST)
     site.say(f"{host}: it becomes a replica again, by a clone of the leader's data")

@@ -35,7 +35,8 @@ class OnLeader(Resource):
 
     def __init__(self, context: Context, database: str = "postgres") -> None:
         self._node = NodeFact(context.inventory.ports.patroni)
-        self._hosts = context.db_names
+        self._future_primary = context.future_primary
+        self._hosts = [self._future_primary] if self._future_primary else context.db_names
         self._login = context.superuser(database)
 
     def asks(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
@@ -44,7 +45,7 @@ class OnLeader(Resource):
 
     def leader(self, facts: Facts) -> str:
         """Return the host that leads. Raises `NotKnown`."""
-        return leader_of(facts, self._node, self._hosts)
+        return self._future_primary or leader_of(facts, self._node, self._hosts)
 
     def found_now(self, site: Site, fact: RowsFact) -> Sequence[tuple[Any, ...]]:
         """Return what the leader answers to a question that only a fix has. Raises `NotKnown`."""

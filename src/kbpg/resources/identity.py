@@ -16,7 +16,6 @@ from kbpg.engine.facts import Fact, Facts, NotKnown
 from kbpg.engine.model import ABSENT, Change, Resource, Site, Want
 from kbpg.errors import Refused
 from kbpg.inventory.model import Inventory
-from kbpg.resources.repository import LostClustersFact
 from kbpg.services.data import DataFact, Ownership, read_record, record_path
 from kbpg.services.files import FileFact
 from kbpg.services.layout import Layout
@@ -57,7 +56,7 @@ def born(context: Context, facts: Facts) -> bool:
 def restores(context: Context, facts: Facts) -> str:
     """Return the system identifier of the lost cluster whose backup becomes the first data; "" for a new cluster.
 
-    The db hosts record it, so that every later run goes on with that restore.
+    The first db host records it, so that every later run goes on with that restore.
     """
     record, _ = _facts(context.inventory.cluster.base_dir)
     records = (facts.known(record, name) for name in context.db_names)
@@ -141,7 +140,7 @@ def fixed_ports(inventory: Inventory) -> dict[str, int]:
     return {"postgresql": ports.postgresql, "patroni": ports.patroni, "raft": ports.raft}
 
 
-class _Record(Resource):
+class ClusterRecord(Resource):
     """The record on one db host."""
 
     def __init__(self, context: Context) -> None:
@@ -202,7 +201,7 @@ class PlaceNotHeld(Resource):
         raise Refused("a host keeps the data of before a restore", hint="kbpg restore --discard")
 
 
-class Claimed(_Record):
+class Claimed(ClusterRecord):
     """The host belongs to this cluster. A claim is written once, where the preflight found no data."""
 
     id = "identity:claimed"
@@ -222,60 +221,7 @@ class Claimed(_Record):
         self._write(site, "")
 
 
-class ClaimedToRestore(_Record):
-    """The host belongs to this cluster, whose first data is a backup of a lost one."""
-
-    id = "identity:claimed"
-
-    def __init__(self, context: Context, lost: LostClustersFact) -> None:
-        super().__init__(context)
-        self._chosen, self._asked, self._lost = context.revived, context.db_names[0], lost
-
-    def asks(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
-        """Ask the record here, and one host for the backups."""
-        return [(place, self._fact), (self._asked, self._lost)]
-
-    def _possible(self, facts: Facts) -> list[str]:
-        """Return which lost clusters may be meant: the one that was named, now or when this restore began."""
-        lost, chosen = facts.get(self._lost, self._asked), self._chosen or self._read(facts).get("restores")
-        return [each for each in lost if not chosen or each == chosen]
-
-    def want(self, facts: Facts) -> Want:
-        """Return the cluster's name, and which lost one has the data. Raises `NotKnown` where no repository tells."""
-        return {"cluster": self._name, "restores": " or ".join(self._possible(facts)) or "no backup"}
-
-    def have(self, facts: Facts) -> Want:
-        """Return what is recorded."""
-        record = self._read(facts)
-        if "cluster" not in record:
-            return ABSENT
-        return {"cluster": str(record["cluster"]), "restores": str(record.get("restores") or "nothing")}
-
-    def fix(self, site: Site, change: Change) -> None:
-        """Write the claim.
-
-        Raises `Refused` where another cluster's record stands, several have backups, or none has.
-        """
-        self._require_own(change)
-        possible, lost = self._possible(site.facts), site.facts.get(self._lost, self._asked)
-        if len(possible) != 1:
-            shown = [
-                f"{each}: its newest backup is of {at:%Y-%m-%d %H:%M:%S} UTC" for each, at in lost.items()
-            ]
-            if not possible:
-                what = f"cluster {self._name}" + (
-                    f" with the system identifier {self._chosen}" * bool(self._chosen)
-                )
-                raise Refused(f"no repository has a good backup of a {what}", detail=shown)
-            raise Refused(
-                f"{len(possible)} clusters that were called {self._name} have backups",
-                detail=shown,
-                hint=f"name the one that is to come back: --cluster {possible[-1]}",
-            )
-        self._write(site, "", restores=possible[0])
-
-
-class Identified(_Record):
+class Identified(ClusterRecord):
     """The record holds the system identifier of the cluster that the leader leads, and the ports it was born with."""
 
     id = "identity:recorded"

@@ -3,23 +3,19 @@
 from __future__ import annotations
 
 import hashlib
-import json
 import shlex
 from collections.abc import Iterable, Mapping
-from datetime import UTC, datetime
 
+from kbpg.backup_agent.catalog import OTHER_KEY
 from kbpg.credentials.model import BACKUP_KEY
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Fact, Facts, NotKnown, ShellFact
+from kbpg.engine.facts import Fact, Facts, ShellFact
 from kbpg.engine.model import Change, Resource, Site, Want
 from kbpg.errors import Refused
 from kbpg.hosts.host import Output
 from kbpg.records import dataclass
-from kbpg.resources.container import THROW_AWAY_WITH_NETWORK
 from kbpg.secret import Secret
 from kbpg.services.files import NOTHING_THERE
-from kbpg.services.layout import OWNER
-from kbpg.services.pgbackrest import INSIDE, OTHER_KEY, PROGRAM
 
 PLAIN = b"[backrest]"
 """How each list of backups begins (`infoSave`, info/info.c), where it is not encrypted."""
@@ -69,35 +65,6 @@ class StanzasFact(ShellFact[Mapping[str, bytes]]):
             words[0]: bytes.fromhex(words[1])
             for words in found
             if len(words) == 2 and words[0].removeprefix(f"{self.cluster}-").isdigit()
-        }
-
-
-@dataclass(frozen=True)
-class LostClustersFact(ShellFact[Mapping[str, datetime]]):
-    """The clusters of this name with good backups, by their system identifiers, and when the newest of each ended.
-
-    Asked before the cluster is born, on a host that has its `image` and the configuration of backups alone.
-    """
-
-    image: str
-    mounts: tuple[str, ...]
-    live = True
-
-    @property
-    def script(self) -> str:
-        """Return the fragment."""
-        volumes = [word for mount in self.mounts for word in ("--volume", mount)]
-        run = ["docker", "run", "--pull", "never", *THROW_AWAY_WITH_NETWORK, "--tmpfs", "/tmp"]  # noqa: S108 (its own)
-        program = ["--entrypoint", "python3", self.image, f"{INSIDE}/{PROGRAM}", "lost"]
-        return shlex.join([*run, "--user", OWNER, *volumes, *program])
-
-    def parse(self, output: Output) -> Mapping[str, datetime]:
-        """Read the answer. Raises `NotKnown` where no repository answers."""
-        if not output.ok:
-            raise NotKnown(f"the backups are not known: {output.stderr.strip()}")
-        found = json.loads(output.stdout).items()
-        return {
-            number: datetime.fromtimestamp(at, UTC) for number, at in sorted(found, key=lambda each: each[1])
         }
 
 

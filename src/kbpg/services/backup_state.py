@@ -9,12 +9,13 @@ from dataclasses import field
 from datetime import UTC, datetime
 from typing import Any
 
+from kbpg.backup_agent.catalog import SeenBackup
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.hosts.host import Output
 from kbpg.records import dataclass
 from kbpg.services.files import NOTHING_THERE
 from kbpg.services.layout import Layout
-from kbpg.services.pgbackrest import SCHEDULE, SeenBackup, Stanza, stanzas
+from kbpg.services.pgbackrest import SCHEDULE, Stanza, stanzas
 
 STALE_AFTER = 300
 """Seconds after which archive.json is ignored. An unresponsive repository can block the agent for two minutes."""

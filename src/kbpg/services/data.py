@@ -51,7 +51,7 @@ class DataState:
 
     @property
     def held(self) -> bool:
-        """Return whether there is no data, and its place is held (templates/backup/backup.py, `hold_place`)."""
+        """Return whether there is no data, and a placeholder stands in for it (`backup_agent.datadirs`)."""
         return bool(self.system_identifier) and not self.version
 
 
@@ -178,9 +178,3 @@ def odd_one_out(here: str, identifiers: dict[str, frozenset[str]]) -> str | None
         f"{'/'.join(sorted(each))} on {name}" for name, each in identifiers.items() if each and name != here
     )
     return f"system identifier {'/'.join(sorted(mine))} here" + (f", {others}" if others else "")
-
-
-def parse_lsn(text: str) -> int:
-    """Return a position in the WAL as a number: 1/2A is 0x10000002A."""
-    high, low = text.split("/")
-    return (int(high, 16) << 32) + int(low, 16)

@@ -1,18 +1,22 @@
-"""pgBackRest: what it reads on each host, and what it says of the backups there are.
-
-It is behind this module, the step 07 and the program in templates/backup alone: another one could take its place.
-"""
+"""The backup files on each host, and the stanzas that `pgbackrest info` lists."""
 
 from __future__ import annotations
 
+import functools
+import io
 import json
 import math
 import re
 import shlex
+import zipfile
 from collections.abc import Iterable, Mapping
-from datetime import UTC, datetime
+from dataclasses import asdict
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from kbpg import backup_agent
+from kbpg.backup_agent.catalog import SeenBackup
+from kbpg.backup_agent.host import SMALLEST_RESERVE, AgentSettings
 from kbpg.credentials.model import BACKUP_KEY
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.errors import CredentialsError
@@ -20,9 +24,8 @@ from kbpg.hosts.host import Output
 from kbpg.inventory.backup import DAY
 from kbpg.records import dataclass
 from kbpg.secret import Secret
-from kbpg.services.data import parse_lsn
 from kbpg.services.files import NOTHING_THERE, combined
-from kbpg.services.layout import Layout, layout
+from kbpg.services.layout import PGBACKREST, PGBACKREST_BACKUP, Layout, layout
 from kbpg.services.templates import render, templates_directory
 
 if TYPE_CHECKING:
@@ -36,17 +39,26 @@ if TYPE_CHECKING:
 INSIDE = "/etc/pgbackrest"
 """Where containers have the directory `Layout.backup`."""
 CONFIGURATION = "pgbackrest.conf"
-PROGRAM = "backup.py"
-"""Keeps the schedule and restores copies: see its first lines."""
+PROGRAM, AGENT = "backup.py", "agent.zip"
+"""The backup agent's launcher and its code."""
 SCHEDULE = "backup.json"
-PUBLIC = frozenset({"archive.sh", PROGRAM, SCHEDULE})
-"""Files without a secret, so that a difference may be shown."""
+PUBLIC = frozenset({"archive.sh", "archive.env", PROGRAM, SCHEDULE})
+"""Text files without a secret, so that a difference may be shown."""
 REPOSITORY = "/repository"
 """Where the container on a proxy has the repository that is on its disk."""
-PROVEN, FAILED = "proven", "proof-failed"
-"""Annotations of a backup, written by PROGRAM."""
-OTHER_KEY = "are encrypted with another key than BACKUP_KEY"
-"""What PROGRAM says of backups in a repository that it cannot read."""
+
+
+def tablespace_mounts(context: Context) -> list[str]:
+    """Return the directories that may hold tablespaces: `postgresql.mounts`, except a repository."""
+    inventory = context.inventory
+    repositories = inventory.backup.repositories if inventory.backup else ()
+    shared = {each.path for each in repositories if each.type == "directory"}
+    return [path for path in inventory.postgresql.mounts if path not in shared]
+
+
+def backup_container(context: Context) -> str:
+    """Return the container that takes backups. Copies run in another one if there may be tablespaces."""
+    return PGBACKREST_BACKUP if tablespace_mounts(context) else PGBACKREST
 
 
 def mounts(context: Context) -> tuple[str, ...]:
@@ -65,32 +77,61 @@ def repository_path(context: Context) -> str:
     return (found[0] if found else None) or f"{layout(context).backup}/repository"
 
 
-def files(context: Context, host: Host) -> dict[str, bytes]:
-    """Return what is in `Layout.backup` on a host, by name; all but `PUBLIC` is secret. Raises `CredentialsError`."""
+def files(context: Context, host: Host, restoring_into: Context | None = None) -> dict[str, bytes]:
+    """Return the files in `Layout.backup` on a host, in the order to write them. Raises `CredentialsError`.
+
+    `restoring_into` is the cluster whose host gets them, if that is another one.
+    """
     backup, inventory = context.inventory.backup, context.inventory
     assert backup is not None  # noqa: S101 (only asked where the inventory has it)
-    text = render(
-        "backup/pgbackrest.conf.j2",
-        host=host,
-        backup=backup,
-        cluster=inventory.cluster.name,
-        days=math.ceil(backup.keep / DAY),
-        secrets=context.credentials.backup,
-        server=inventory.repository_host,
-        port=inventory.ports.backup,
-        clients=_common_names(context) if host.role == "proxy" else (),
-    )
-    found = {CONFIGURATION: text.encode()}
+    numbers = range(1, len(backup.repositories) + 1)
+
+    def configuration(only: int = 0) -> bytes:
+        return render(
+            "backup/pgbackrest.conf.j2",
+            host=host,
+            backup=backup,
+            only=only,
+            cluster=inventory.cluster.name,
+            days=math.ceil(backup.keep / DAY),
+            secrets=context.credentials.backup,
+            server=inventory.repository_host,
+            port=inventory.ports.backup,
+            clients=_common_names(context) if host.role == "proxy" else (),
+        ).encode()
+
+    found = {CONFIGURATION: configuration()}
     if host.role == "proxy":
         return found
     for each in backup.repositories:
         for key, name in ((each.key, _KEYS.get(each.type, "")), (each.ca, f"{each.type}-ca.crt")):
             if key:
                 found[name] = _read(context, key)
-    templates = templates_directory() / "backup"
-    version = combined(found.values())
-    found |= {name: (templates / name).read_bytes() for name in ("archive.sh", PROGRAM)}
-    return found | {SCHEDULE: _schedule(context, version)}
+    # archive-push writes to every repository that it knows, so each also has a file of its own
+    found |= {f"repo{number}.conf": configuration(number) for number in numbers}
+    found[SCHEDULE] = _schedule(
+        context, combined(found.values()), tablespace_mounts(restoring_into or context)
+    )
+    found[AGENT] = _agent_zip()
+    found |= {
+        name: (templates_directory() / "backup" / name).read_bytes() for name in (PROGRAM, "archive.sh")
+    }
+    found["archive.env"] = (
+        f"REPOSITORIES='{' '.join(map(str, numbers))}'\n"
+        f"RESERVE_PERCENT={backup.disk_reserve}\nRESERVE_BYTES={SMALLEST_RESERVE}\n"
+    ).encode()
+    return found
+
+
+@functools.cache
+def _agent_zip() -> bytes:
+    """Return the agent as one file, so that it is replaced atomically. The same source gives the same bytes."""
+    content = io.BytesIO()
+    with zipfile.ZipFile(content, "w") as archive:
+        archive.writestr(zipfile.ZipInfo("kbpg/__init__.py"), b"")
+        for path in sorted(Path(backup_agent.__file__).parent.glob("*.py")):
+            archive.writestr(zipfile.ZipInfo(f"kbpg/backup_agent/{path.name}"), path.read_bytes())
+    return content.getvalue()
 
 
 def configured(context: Context, host: Host) -> str:
@@ -101,23 +142,27 @@ def configured(context: Context, host: Host) -> str:
 _KEYS = {"sftp": "sftp.key", "gcs": "gcs.json"}
 
 
-def _schedule(context: Context, version: str) -> bytes:
+def _schedule(context: Context, version: str, mounts: Iterable[str]) -> bytes:
     inventory = context.inventory
     backup = inventory.backup
     assert backup is not None  # noqa: S101 (see `files`)
-    found = {
-        "cluster": inventory.cluster.name,
-        "superuser": inventory.cluster.superuser,
-        "port": inventory.ports.postgresql,
-        "tls": context.tls.mode == "require",
-        "at": backup.at,
-        "full_every": backup.full_every,
-        "prove_every": backup.prove_every,
-        "repositories": len(backup.repositories),
-        "streamed": next((n for n, each in enumerate(backup.repositories, 1) if each.type == "host"), 0),
-        "configuration": version,
-    }
-    return (json.dumps(found, indent=1) + "\n").encode()
+    settings = AgentSettings(
+        cluster=inventory.cluster.name,
+        superuser=inventory.cluster.superuser,
+        port=inventory.ports.postgresql,
+        tls=context.tls.mode == "require",
+        at=backup.at,
+        full_every=backup.full_every,
+        prove_every=backup.prove_every,
+        repositories=len(backup.repositories),
+        streamed=next((n for n, each in enumerate(backup.repositories, 1) if each.type == "host"), 0),
+        configuration=version,
+        postgresql=inventory.versions.postgresql,
+        keep=backup.keep,
+        disk_reserve=backup.disk_reserve,
+        mounts=tuple(mounts),
+    )
+    return (json.dumps(asdict(settings), indent=1) + "\n").encode()
 
 
 def _common_names(context: Context) -> list[str]:
@@ -186,34 +231,6 @@ class SecretsFact(ShellFact[Mapping[str, Secret]]):
 
 
 @dataclass(frozen=True)
-class SeenBackup:
-    """One backup. Sizes in bytes: of the data, and of what the repository holds for this one alone.
-
-    `proven` is when it was restored and checked, and `proof_seconds` how long it took to be ready; `damaged` is what
-    was wrong with it.
-    """
-
-    label: str
-    kind: str
-    started: datetime
-    ended: datetime
-    timeline: int
-    stop_lsn: int
-    size: int
-    stored: int
-    repository: int = 1
-    error: bool = False
-    proven: datetime | None = None
-    proof_seconds: float = 0.0
-    damaged: str = ""
-
-    @property
-    def usable(self) -> bool:
-        """Return whether nothing is known to be wrong with it."""
-        return not self.error and not self.damaged
-
-
-@dataclass(frozen=True)
 class Stanza:
     """What the repositories hold of one cluster: `name` has its system identifier.
 
@@ -237,27 +254,5 @@ def _stanza(info: Mapping[str, Any]) -> Stanza:
         for each in info.get("repo") or ()
         if each["status"]["code"] not in (0, 2)  # 2: no backups yet
     }
-    found = sorted((_backup(each) for each in info.get("backup") or ()), key=lambda each: each.ended)
+    found = sorted((SeenBackup.parse(each) for each in info.get("backup") or ()), key=lambda each: each.ended)
     return Stanza(str(info["name"]), tuple(found), tuple(problems.values()), tuple(problems))
-
-
-def _backup(info: Mapping[str, Any]) -> SeenBackup:
-    notes, proof = info.get("annotation") or {}, dict[str, Any]()
-    if notes.get(PROVEN):
-        proof = json.loads(notes[PROVEN])
-    stored = info["info"].get("repository") or {}
-    return SeenBackup(
-        label=str(info["label"]),
-        kind="incremental" if info["type"] == "incr" else str(info["type"]),
-        started=datetime.fromtimestamp(info["timestamp"]["start"], UTC),
-        ended=datetime.fromtimestamp(info["timestamp"]["stop"], UTC),
-        timeline=int(str(info["archive"]["stop"])[:8], 16),
-        stop_lsn=parse_lsn(info["lsn"]["stop"]),
-        size=int(info["info"]["size"]),
-        stored=int(stored.get("delta") or 0),
-        repository=int(info["database"].get("repo-key") or 1),
-        error=bool(info.get("error")),
-        proven=datetime.fromisoformat(proof["at"]) if proof else None,
-        proof_seconds=float(proof.get("seconds") or 0),
-        damaged=str(notes.get(FAILED) or ""),
-    )

@@ -136,11 +136,13 @@ def _archiving(inventory: Inventory) -> dict[str, Parameter]:
     """Return what lets PostgreSQL archive its WAL; nothing without backups."""
     if inventory.backup is None:
         return {}
-    # Until step 07 has been there the command fails, and WAL waits
+    # Until step 07 has run, the command fails and WAL waits. A script without archive.env is an older version's,
+    # which must not run on a replica
     script = "/etc/pgbackrest/archive.sh"
+    installed = f"test -e /etc/pgbackrest/archive.env -o -e {script} -a ! -e standby.signal"
     return {
-        "archive_mode": "on",
-        "archive_command": f"test -e {script} && sh {script} %p {inventory.cluster.name}",
+        "archive_mode": "always",
+        "archive_command": f"{installed} && sh {script} %p {inventory.cluster.name}",
         "archive_timeout": _time(inventory.backup.archive_timeout),
     }
 

@@ -25,7 +25,8 @@ COPYING, CHANGING, SERVING = "copying", "changing", "serving"
 class Change:
     """A change-over: from which leader, to the data `name` on which host; `stamp` is in the names of what is kept.
 
-    `timeline` is the leader's from before the copy was made, 0 where it is not known.
+    `timeline` is the leader's from before the copy was made, 0 where it is not known. `leaving` is "" if the cluster
+    has no primary. `new_timeline` is the copy's, once it is ready for the cutover.
     """
 
     leaving: str
@@ -34,6 +35,7 @@ class Change:
     stamp: str
     timeline: int = 0
     stage: str = CHANGING
+    new_timeline: int = 0
 
     def text(self) -> str:
         """Return the note."""
@@ -87,4 +89,4 @@ def broken_off(noted: dict[str, Change | None]) -> Change | None:
 
 def _same(one: Change, other: Change) -> bool:
     """Return whether these are notes of one restore, however far it was."""
-    return replace(one, stage=other.stage) == other
+    return replace(one, stage=other.stage, new_timeline=other.new_timeline) == other

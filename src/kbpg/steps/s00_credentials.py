@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
+from kbpg.backup_agent.catalog import OTHER_KEY
 from kbpg.credentials import file
 from kbpg.credentials.authority import Stored, certificate_file, key_file, load, write
 from kbpg.credentials.file import Found
@@ -22,7 +23,7 @@ from kbpg.services.data import record_path
 from kbpg.services.docker import DB_CONTAINERS, LABEL_SPEC, PROXY_CONTAINERS
 from kbpg.services.files import FileFact
 from kbpg.services.layout import PATRONI, layout
-from kbpg.services.pgbackrest import CONFIGURATION, OTHER_KEY, SecretsFact
+from kbpg.services.pgbackrest import CONFIGURATION, SecretsFact
 from kbpg.steps import s05_pgvector
 
 # --- The part of step 00 that is about certificates: kept fresh, and no authority made for a cluster that has one ---

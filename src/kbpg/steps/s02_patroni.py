@@ -7,7 +7,7 @@ from functools import partial
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import CLUSTER, CONTROLLER, Placed, Resource, Stage
+from kbpg.engine.model import CLUSTER, CONTROLLER, Placed, Stage
 from kbpg.inventory.model import Host
 from kbpg.resources.adoption import Adopted, AdoptionDone, AdoptionOrder, HandoverFirst, KeptAside
 from kbpg.resources.checked_names import CheckedNames
@@ -15,7 +15,6 @@ from kbpg.resources.databases import Role
 from kbpg.resources.files import File
 from kbpg.resources.identity import (
     Claimed,
-    ClaimedToRestore,
     Identified,
     PlaceNotHeld,
     RemovedFile,
@@ -25,6 +24,7 @@ from kbpg.resources.identity import (
     signs,
 )
 from kbpg.resources.image import Images
+from kbpg.resources.initial_restore import NoInterruptedRestore
 from kbpg.resources.locales import ImageLocales
 from kbpg.resources.locales import wanted as wanted_locales
 from kbpg.resources.patroni import (
@@ -36,11 +36,9 @@ from kbpg.resources.patroni import (
     host_facts,
     wanted_configuration,
 )
-from kbpg.resources.repository import LostClustersFact
 from kbpg.resources.roles import RewindRights, SuperuserAccess
 from kbpg.resources.rolling import OneNodeAtATime, RestartOrder
 from kbpg.resources.versions import VersionsBefore, VersionsNoted
-from kbpg.services import pgbackrest
 from kbpg.services.layout import OWNER, PATRONI, REPLICATION_USER, REWIND_USER, layout
 from kbpg.services.patroni import NodeFact
 from kbpg.services.templates import render
@@ -69,14 +67,14 @@ def stages(context: Context) -> Sequence[Stage]:
         Stage(NO_REBUILD_LEFT, tuple(Placed(n, NoRebuildLeft(context)) for n in names), requirement=True),
         Stage(REPLICAS, tuple(Placed(name, PlaceNotHeld(context)) for name in names), requirement=True),
         Stage(RAFT_PASSWORD, tuple(Placed(n, SameRaftPassword(context)) for n in names), requirement=True),
-        *(_empty(context) if context.reviving else ()),
+        *([_empty(context)] if context.inventory.backup else ()),
         Stage("image", (Placed(CONTROLLER, Images(PATRONI, [image], [*names, *keepers])),)),
         *(
             [Stage("locales", (Placed(names[0], ImageLocales(image.name, image.inputs, needed)),))]
             if needed
             else ()
         ),
-        *(s07_backup.sources(context) if context.reviving else ()),
+        *(s07_backup.initial_restore(context, context.initial_data) if context.initial_data else ()),
         *(_adopting(context) if context.adopting else _claiming(context)),
         Stage(FORMED, (Placed(CLUSTER, formed(context)),)),
         Stage("identity", tuple(Placed(name, Identified(context, node)) for name in names)),
@@ -92,11 +90,14 @@ def stages(context: Context) -> Sequence[Stage]:
     )
 
 
-def _empty(context: Context) -> Sequence[Stage]:
-    """Return the gate of a restore onto empty hosts."""
-    return (
-        Stage("nothing there", tuple(Placed(n, Unborn(context)) for n in context.db_names), requirement=True),
-    )
+def _empty(context: Context) -> Stage:
+    """Return the requirement of an initial restore, empty db hosts; or that none was interrupted."""
+    if context.initial_data:
+        return Stage(
+            "nothing there", tuple(Placed(n, Unborn(context)) for n in context.db_names), requirement=True
+        )
+    first = context.inventory.first_db.name
+    return Stage("no interrupted restore", (Placed(first, NoInterruptedRestore(context)),), requirement=True)
 
 
 def _claiming(context: Context) -> Sequence[Stage]:
@@ -107,21 +108,12 @@ def _claiming(context: Context) -> Sequence[Stage]:
     return (
         Stage("names", tuple(Placed(name, _names(context)) for name in context.proxy_names)),
         Stage("files", files),
-        Stage("claim", tuple(Placed(host.name, _claim(context)) for host in hosts)),
+        Stage("claim", tuple(Placed(host.name, Claimed(context)) for host in hosts)),
         Stage("birth", (Placed(context.inventory.first_db.name, _bootstrap(context)),)),
         Stage("versions before", (Placed(CLUSTER, VersionsBefore(context)),)),
         Stage("ahead", tuple(ahead_of(context, host) for host in hosts)),
         Stage(NODES, nodes, OneNodeAtATime(context)),
     )
-
-
-def _claim(context: Context) -> Resource:
-    """Return that a host is this cluster's, before it has any data."""
-    if not context.reviving:
-        return Claimed(context)
-    mounts = (f"{layout(context).patroni}:/etc/patroni:ro", *pgbackrest.mounts(context))
-    lost = LostClustersFact(patroni_image(context).name, mounts)
-    return ClaimedToRestore(context, lost)
 
 
 def _names(context: Context) -> CheckedNames:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 
-from kbpg.engine.context import Context
+from kbpg.backup_agent.host import LIVE_MOUNTS, MAX_REPOSITORIES, STATE
+from kbpg.engine.context import Context, InitialData
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import (
     ABSENT,
@@ -28,19 +30,21 @@ from kbpg.resources.container import (
     Configuration,
     ContainerSpec,
     Loaded,
+    RemovedContainers,
     log_lines,
     memory,
 )
 from kbpg.resources.files import Directory, File
 from kbpg.resources.image import Images
+from kbpg.resources.initial_restore import RestoredData, source_directory
 from kbpg.resources.probe import Probe
 from kbpg.resources.repository import NoBackupsElsewhere, ReadableBackups
 from kbpg.services import pgbackrest
 from kbpg.services.backup_state import BackupStateFact
-from kbpg.services.docker import BACKUP_CONTAINER, signalled
+from kbpg.services.docker import BACKUP_CONTAINER, ContainersFact, signalled
 from kbpg.services.files import FileFact, combined
 from kbpg.services.former_logs import taken_away
-from kbpg.services.layout import DATA_INSIDE, OWNER, PGBACKREST, layout
+from kbpg.services.layout import DATA_INSIDE, OWNER, PGBACKREST, PGBACKREST_BACKUP, layout
 from kbpg.services.patroni import NodeFact, leader_of
 from kbpg.steps import wal_stream
 from kbpg.steps.images import patroni_image
@@ -101,15 +105,28 @@ def _former_backups(context: Context, keeper: Host | None) -> list[Stage]:
     return found
 
 
-def sources(context: Context) -> Sequence[Stage]:
-    """Return what has to be there before the first data can come from a backup: repository and configuration."""
-    everything = [stage for stage in stages(context) if stage.title in ("image", "repository")]
-    files = tuple(
-        Placed(host.name, file)
-        for host in context.inventory.db
-        for file in _files(context, pgbackrest.files(context, host))
-    )
-    return [*everything, Stage("configuration of backups", files)]
+def initial_restore(context: Context, initial: InitialData) -> Sequence[Stage]:
+    """Return the stages that restore a new cluster's first data, before Patroni starts."""
+    source, directory = initial.source or context, source_directory(context)
+    files = pgbackrest.files(source, source.inventory.first_db, context)
+    if source.inventory.repository_host:
+        files |= {f"{DIRECTORY}/{name}": text for name, text in _client_certificate(source).items()}
+    shared = [mount.removesuffix("rw") + "ro" for mount in pgbackrest.mounts(source)[1:]]
+    mounts = (f"{directory}:{pgbackrest.INSIDE}:ro", f"{directory}:/etc/patroni:ro", *shared)
+    # No scheduler: nothing in this container writes to the source's repositories
+    container = replace(_agent_container(context, PGBACKREST, mounts), command=("sleep", "infinity"))
+    restored = Placed(context.inventory.first_db.name, RestoredData(context, initial, container, files))
+    server = [stage for stage in stages(context) if stage.title in ("image", "repository")]
+    return [*server, Stage("restore", (restored,))]
+
+
+def _client_certificate(source: Context) -> Mapping[str, bytes]:
+    """Return TLS files for the source's repository server: valid for a week, if kbpg holds the CA's key."""
+    from kbpg.credentials.certificates import temporary_client
+
+    host = source.inventory.first_db
+    leaf = temporary_client(source.pki, host.name) or source.pki.hosts[host.name]
+    return certificate_files(replace(source, pki=replace(source.pki, hosts={host.name: leaf})), host)
 
 
 def _repository(context: Context, host: Host) -> list[Resource]:
@@ -152,53 +169,73 @@ def _reload(site: Site) -> None:
     site.host.run(signalled(PGBACKREST, "HUP"))
 
 
-def _db_host(context: Context, host: Host) -> list[Resource]:
-    """Return what backs up from this host while it leads, and restores copies of the data."""
-    paths, image = layout(context), patroni_image(context)
-    state, marker = f"{paths.backup}/state", paths.marker(PGBACKREST)
-    contents = pgbackrest.files(context, host)
-    # Only the program is read once; all else each time that something is done
-    config = Configuration(PGBACKREST, marker, combined([contents[pgbackrest.PROGRAM]]))
-    spec = ContainerSpec(
-        name=PGBACKREST,
+def _agent_container(context: Context, name: str, configuration: Sequence[str]) -> ContainerSpec:
+    """Return a container of the backup agent; `configuration` are the mounts that lead it to the repositories.
+
+    Backups need the live tablespaces at their real paths, and copies must not find them there. So with
+    `postgresql.mounts`, backups get a container of their own.
+    """
+    paths, image, tablespaces = layout(context), patroni_image(context), pgbackrest.tablespace_mounts(context)
+    tmpfs = [memory("/run/postgresql", 16, "0755"), memory("/tmp", 256, "1777")]  # noqa: S108
+    if name == PGBACKREST_BACKUP:
+        part, mounts = ["backups"], [f"{path}:{path}:ro" for path in tablespaces]
+    else:
+        part, mounts = (
+            ["rest"] * bool(tablespaces),
+            [f"{path}:{LIVE_MOUNTS}{path}:rw" for path in tablespaces],
+        )
+        tmpfs += [memory(path, 1) for path in tablespaces]
+    return ContainerSpec(
+        name=name,
         image=image.name,
         inputs=image.inputs,
-        command=("python3", f"{pgbackrest.INSIDE}/{pgbackrest.PROGRAM}", "serve"),
+        command=("python3", f"{pgbackrest.INSIDE}/{pgbackrest.PROGRAM}", "serve", *part),
         mounts=(
             f"{paths.data}:{DATA_INSIDE}:rw",
-            f"{paths.patroni}:/etc/patroni:ro",
-            f"{state}:/var/lib/pgbackrest:rw",
-            *pgbackrest.mounts(context),
+            f"{paths.backup}/state:{STATE}:rw",
+            *configuration,
+            *mounts,
         ),
         stop_timeout=STOP_TIMEOUT,
         shm_size=1 << 30,
-        tmpfs=(memory("/run/postgresql", 16, "0755"), memory("/tmp", 256, "1777")),  # noqa: S108
+        tmpfs=tuple(tmpfs),
         user=OWNER,
         read_only=True,
         cap_drop=ALL,
         pids_limit=SMALL,
         cpu_shares=GIVES_WAY,
     )
-    files = _files(context, contents)
+
+
+def _db_host(context: Context, host: Host) -> list[Resource]:
+    """Return the backup agent on a db host."""
+    paths, contents = layout(context), pgbackrest.files(context, host)
+    mounts = (f"{paths.patroni}:/etc/patroni:ro", *pgbackrest.mounts(context))
+    # The agent loads its code once; it reads all other files whenever it needs them
+    code = combined([contents[pgbackrest.PROGRAM], contents[pgbackrest.AGENT]])
+    containers: list[Resource] = []
+    for name in dict.fromkeys((PGBACKREST, pgbackrest.backup_container(context))):
+        spec = replace(_agent_container(context, name, mounts), restart_for=code[:12])
+        containers.append(
+            BackgroundContainer(spec, ContainersFact((name,)), Configuration(name, paths.marker(name), code))
+        )
+    unused = (f"repo{number + 1}.conf" for number in range(MAX_REPOSITORIES))
     return [
-        Directory(state, owner=OWNER, mode=0o700),
-        *files,
-        BackgroundContainer(spec, BACKUP_CONTAINER, config),
-        Loaded(config, BACKUP_CONTAINER, _restart, [file for file in files if file.marker]),
+        Directory(f"{paths.backup}/state", owner=OWNER, mode=0o700),
+        *(_file(context, name, content) for name, content in contents.items()),
+        *(
+            File(f"{paths.backup}/{name}", b"", secret=True, absent=lambda facts: True)
+            for name in unused
+            if name not in contents
+        ),
+        *([_no_backup_container(context)] if len(containers) == 1 else []),
+        *containers,
     ]
 
 
-def _restart(site: Site) -> None:
-    """Let the program read itself anew. A backup that it was making is made again."""
-    site.host.run(["docker", "restart", "--time", str(STOP_TIMEOUT), PGBACKREST], timeout=STOP_TIMEOUT + 60)
-
-
-def _files(context: Context, contents: Mapping[str, bytes]) -> list[File]:
-    marker = layout(context).marker(PGBACKREST)
-    return [
-        _file(context, name, content, marker if name == pgbackrest.PROGRAM else None)
-        for name, content in contents.items()
-    ]
+def _no_backup_container(context: Context) -> Resource:
+    marker = layout(context).marker(PGBACKREST_BACKUP)
+    return RemovedContainers(f"container:{PGBACKREST_BACKUP}", {PGBACKREST_BACKUP: marker}, ())
 
 
 def _file(context: Context, name: str, content: bytes, marker: str | None = None) -> File:
@@ -257,5 +294,6 @@ class Removed(Resource):
     def fix(self, site: Site, change: Change) -> None:
         """Remove it. The marker goes last: a run that dies before goes on."""
         with taken_away(site, PGBACKREST, STOP_TIMEOUT):
-            site.host.run(["rm", "-f", f"{self._paths.backup}/{pgbackrest.CONFIGURATION}"])
-        site.host.run(["rm", "-f", self._marker.path])
+            site.host.run(["docker", "rm", "--force", PGBACKREST_BACKUP], check=False)
+            site.host.run(["sh", "-c", 'rm -f "$0"/*.conf', self._paths.backup])
+        site.host.run(["rm", "-f", self._paths.marker(PGBACKREST_BACKUP), self._marker.path])

@@ -9,6 +9,7 @@ from pathlib import Path
 SOURCE = Path(__file__).parents[3] / "src" / "kbpg"
 ROOMS = (
     {"__version__", "errors", "secret", "ask", "local", "records", "unfinished"},
+    {"backup_agent"},
     {"inventory"},
     {"credentials"},
     {"hosts"},

@@ -5,10 +5,10 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from kbpg.services.restore_point import Timeline, earliest, of_backup, points
 
 from kbpg.errors import Refused
 from kbpg.services.pgbackrest import SeenBackup
-from kbpg.services.restore_point import Timeline, earliest, of_backup, points
 
 NOON = datetime(2026, 12, 24, 12, tzinfo=UTC)
 

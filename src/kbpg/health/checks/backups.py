@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 
+from kbpg.backup_agent.catalog import SeenBackup, format_time
 from kbpg.engine.model import CLUSTER
 from kbpg.health.check import LEADERLESS, Check, Observation
 from kbpg.health.finding import Action, Repair, Severity
@@ -13,8 +14,7 @@ from kbpg.health.snapshot import Snapshot
 from kbpg.resources.container import Container
 from kbpg.services import wal_stream
 from kbpg.services.layout import PGBACKREST, PGBACKREST_BACKUP, WAL_STREAM
-from kbpg.services.pgbackrest import SeenBackup, Stanza
-from kbpg.services.restore_point import shown
+from kbpg.services.pgbackrest import Stanza
 from kbpg.services.wal_stream import SafeFact
 
 GRACE = timedelta(hours=6)
@@ -107,7 +107,9 @@ def late(snapshot: Snapshot) -> Iterable[Observation]:
         if backup and ended and age > _longest_gap(backup.at) + GRACE:
             hours = f"{age.total_seconds() / 3600:.0f} hours ago"
             yield Observation(
-                CLUSTER, f"the newest backup in {name} finished at {shown(ended)}, {hours}", subject=name
+                CLUSTER,
+                f"the newest backup in {name} finished at {format_time(ended)}, {hours}",
+                subject=name,
             )
 
 

@@ -1,0 +1,50 @@
+"""Parse the argument of `kbpg restore --to`."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+
+from kbpg.backup_agent.catalog import format_time
+from kbpg.backup_agent.planner import Target
+from kbpg.errors import UsageError
+
+_UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
+_EXAMPLES = (
+    "'2026-12-24 08:30:00', 10m, latest, a backup's name, lsn:0/5A000060, xid:7421 or name:RESTORE_POINT"
+)
+
+
+def parse_target(text: str, *, exclusive: bool = False, allow_damaged: bool = False) -> Target:
+    """Return the recovery target that `text` names. Raises `UsageError`."""
+    text = text.strip()
+    if text.lower() == "latest":
+        target = Target()
+    elif re.fullmatch(r"\d{8}-\d{6}F(_\d{8}-\d{6}[DI])?", text):
+        target = Target("backup", text)
+    elif found := re.fullmatch(r"lsn:\s*([0-9a-f]{1,8}/[0-9a-f]{1,8})", text, re.IGNORECASE):
+        target = Target("lsn", found[1].upper())
+    elif found := re.fullmatch(r"xid:\s*([1-9][0-9]{0,19})", text, re.IGNORECASE):
+        target = Target("xid", found[1])
+    elif found := re.fullmatch(r"name:(.+)", text, re.IGNORECASE):
+        target = Target("name", found[1])
+    else:
+        target = Target("time", parse_time(text, datetime.now(UTC)).isoformat())
+    if exclusive and target.kind not in ("lsn", "xid"):
+        raise UsageError("--exclusive requires an lsn: or xid: target")
+    return replace(target, exclusive=exclusive, allow_damaged=allow_damaged)
+
+
+def parse_time(text: str, now: datetime) -> datetime:
+    """Return a time, which is UTC unless it has a zone, or an age such as `10m`. Raises `UsageError`."""
+    try:
+        if ago := re.fullmatch(r"(\d+)\s*([smhd])(\s+ago)?", text.strip()):
+            return now - timedelta(**{_UNITS[ago[2]]: int(ago[1])})
+        found = datetime.fromisoformat(text.strip().removesuffix(" UTC"))  # as kbpg prints times
+        found = found.replace(tzinfo=UTC) if found.tzinfo is None else found.astimezone(UTC)
+    except (ValueError, OverflowError):
+        raise UsageError(f"--to: not a recovery target: {text}", hint=f"such as {_EXAMPLES}") from None
+    if found > now:
+        raise UsageError(f"--to: {format_time(found)} is in the future: it is {format_time(now)}")
+    return found
