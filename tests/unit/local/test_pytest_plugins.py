@@ -1,0 +1,56 @@
+"""The plugins in tests/plugins, run by a real pytest on small test files."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+CONFIG = Path(__file__).parents[3] / "pyproject.toml"
+STEPS = """
+def test_one(): pass
+def test_two(): {}
+def test_three(): pass
+def test_four(): pass
+"""
+
+
+def run(directory: Path, source: str, *args: str) -> tuple[int, str]:
+    (directory / "test_sample.py").write_text(f"import pytest\n{source}")
+    options = ["-q", "-c", str(CONFIG), "--rootdir=.", "--confcutdir=.", "-p", "pytest_timeout"]
+    done = subprocess.run(
+        [sys.executable, "-B", "-m", "pytest", *options, "--results=results", "test_sample.py", *args],
+        cwd=directory,
+        env={**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    return done.returncode, done.stdout + done.stderr
+
+
+@pytest.mark.parametrize(("fault", "left"), [("assert False", 1), ("raise KeyboardInterrupt", 3)])
+def test_a_resumed_run_repeats_only_what_did_not_pass(tmp_path: Path, fault: str, left: int) -> None:
+    assert run(tmp_path, STEPS.format(fault))[0] != 0
+    assert f"{left} passed, {4 - left} deselected" in run(tmp_path, STEPS.format("pass"))[1]
+    code, output = run(tmp_path, STEPS.format("pass"))
+    assert code == 0
+    assert "skipped 4: passed before" in output
+
+
+def test_ordered_steps_stop_at_a_failure_and_resume_from_the_first(tmp_path: Path) -> None:
+    steps = f"pytestmark = pytest.mark.ordered\n{STEPS}"
+    code, output = run(tmp_path, steps.format("raise OSError('disk full')"))
+    assert code == 1
+    assert output.count("skipped 2: depends on test_two, which failed") == 1
+    assert "disk full" in (tmp_path / "results" / "failures.log").read_text()
+    assert "4 passed" in run(tmp_path, steps.format("pass"))[1]
+
+
+def test_speed_limits_apply_only_to_benchmark_runs(tmp_path: Path) -> None:
+    source = "def test_slow(speed_limit): speed_limit(2, 1)\ndef test_other(): pass"
+    assert "1 failed, 1 deselected" in run(tmp_path, source, "--benchmarks")[1]
+    assert "2 passed" in run(tmp_path, source)[1]
