@@ -10,6 +10,7 @@ from collections.abc import Iterator
 import pytest
 from tests.lab import by_hand
 from tests.lab.conftest import DB, HOSTS, Lab, killed_at_end
+from tests.plugins.benchmarks import SpeedLimit
 
 pytestmark = [pytest.mark.lab, pytest.mark.faults]
 
@@ -82,7 +83,9 @@ def switchover_by_hand(lab: Lab) -> None:
     lab.await_whole(deadline=90, synchronous=False)
 
 
-def test_a_cluster_started_by_hand_is_adopted(hand_made: Lab, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_cluster_started_by_hand_is_adopted(
+    hand_made: Lab, capsys: pytest.CaptureFixture[str], speed_limit: SpeedLimit
+) -> None:
     lab = hand_made
     started = lab.started()
     client = by_hand.Writer(lab)
@@ -112,7 +115,7 @@ def test_a_cluster_started_by_hand_is_adopted(hand_made: Lab, capsys: pytest.Cap
     assert client.lost() == set()
     assert client.together_away() == []
     # no longer than the usual switchover of this cluster, with a margin for two shared cores
-    assert client.longest_gap < usual + 3
+    speed_limit(client.longest_gap, usual + 3)
     found_values = values(lab)
     assert found_values["RAFT_PASS"] == by_hand.RAFT
     assert found_values["POSTGRES_REPLICATION_PASS"] == by_hand.REPLICATION

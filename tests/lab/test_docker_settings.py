@@ -9,6 +9,7 @@ from collections.abc import Iterator
 import pytest
 from tests.lab.conftest import DB, HOSTS, PROXIES, Lab
 from tests.lab.load import writing
+from tests.plugins.benchmarks import SpeedLimit
 
 pytestmark = [pytest.mark.lab, pytest.mark.faults]
 
@@ -94,7 +95,9 @@ def test_a_host_with_settings_of_its_own_is_installed_and_then_left_alone(settle
     assert lab.kbpg("diagnose").code == 0
 
 
-def test_all_dockers_restart_at_one_moment_and_nobody_notices(converged: Lab) -> None:
+def test_all_dockers_restart_at_one_moment_and_nobody_notices(
+    converged: Lab, speed_limit: SpeedLimit
+) -> None:
     lab = converged
     assert set(lab.everywhere(LIVE).values()) == {"true\n"}
     started = lab.started()
@@ -106,7 +109,7 @@ def test_all_dockers_restart_at_one_moment_and_nobody_notices(converged: Lab) ->
         seen = load.stop()
     print(seen)
     assert (seen.errors, seen.lost) == ((), 0), str(seen)
-    assert seen.worst < 1, str(seen)
+    speed_limit(seen.worst, 1)
     assert lab.started() == started
     assert lab.kbpg("diagnose").code == 0
 

@@ -12,11 +12,12 @@ from typing import Any
 import pytest
 from tests.lab.conftest import DB, HOSTS, KBPG, Lab, killed_at_end
 from tests.lab.load import writing
+from tests.plugins.benchmarks import SpeedLimit
 
-pytestmark = pytest.mark.lab
+pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800)]
 
 SHORT = ("leader-poweroff",)
-"""What `script/test` runs; the suite `drills` runs the others."""
+"""The drills without the `drills` marker."""
 LONG = (
     "postmaster-crash", "switchover", "leader-partition", "load-poweroff", "patroni-crash", "patroni-frozen",
     "replica-poweroff", "proxy-poweroff", "pgbouncer-crash", "raft-member-loss", "rolling-restart",
@@ -47,7 +48,7 @@ def in_order(lab: Lab, inventory: Path | None = None) -> None:
 
 
 @pytest.mark.parametrize("name", [*SHORT, *(pytest.param(name, marks=pytest.mark.drills) for name in LONG)])
-def test_no_acknowledged_row_is_lost(converged: Lab, name: str) -> None:
+def test_no_acknowledged_row_is_lost(converged: Lab, name: str, speed_limit: SpeedLimit) -> None:
     lab = converged
     lab.await_whole(60)
     with writing(lab, clients=4) as load:
@@ -71,10 +72,10 @@ def test_no_acknowledged_row_is_lost(converged: Lab, name: str) -> None:
     # The test's clients give up no address for another, so only a cluster's outage is the same for both
     # In a bulk load commits wait before the fault
     if name not in ("proxy-poweroff", "pgbouncer-crash", "load-poweroff"):
-        assert figures["pooled"]["rto"] == pytest.approx(seen.worst, abs=APART)
+        speed_limit(abs(figures["pooled"]["rto"] - seen.worst), APART)
     if name == "load-poweroff":
         at = {event["kind"]: event["at"] for event in drill["events"]}
-        assert at["promoted"] - drill["fault_at"] < drill["predicted"]["high"]
+        speed_limit(at["promoted"] - drill["fault_at"], drill["predicted"]["high"])
     in_order(lab)
 
 

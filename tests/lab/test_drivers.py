@@ -19,6 +19,7 @@ from typing import Any
 
 import pytest
 from tests.lab.conftest import Lab
+from tests.plugins.benchmarks import SpeedLimit
 
 pytestmark = [pytest.mark.lab, pytest.mark.faults, pytest.mark.timeout(1800)]
 
@@ -255,6 +256,7 @@ def test_a_driver_goes_on_through_a_switchover(
     lab: Lab,
     programs: tuple[dict[str, Ready], dict[str, str]],
     name: str,
+    speed_limit: SpeedLimit,
 ) -> None:
     if name in programs[1]:
         pytest.skip(f"{name} cannot be installed: {programs[1][name]}")
@@ -262,7 +264,7 @@ def test_a_driver_goes_on_through_a_switchover(
     assert "failed" not in result, result
     assert result["cancelled"], result
     assert result["written"] > SECONDS, result
-    assert result["longest"] < LONGEST, result
+    speed_limit(result["longest"], LONGEST)
     if way == "pooled":
         assert result["errors"] == 0, result  # PgBouncer lets its clients wait
     if not way.startswith("read"):

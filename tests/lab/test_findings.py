@@ -15,6 +15,7 @@ from tests.lab import faults_patroni as p
 from tests.lab import faults_table as table
 from tests.lab.conftest import DB, Lab, Ran
 from tests.lab.faults import Fault, back, on, on_leader
+from tests.plugins.benchmarks import SpeedLimit
 
 pytestmark = [pytest.mark.lab, pytest.mark.faults]
 
@@ -718,7 +719,9 @@ def power(host: str, what: str) -> None:
 
 
 @pytest.mark.parametrize("off", ["haproxy-02", "db-slave-02"])
-def test_a_host_without_power_does_not_hide_the_others(healthy: Lab, row: str, off: str) -> None:
+def test_a_host_without_power_does_not_hide_the_others(
+    healthy: Lab, row: str, off: str, speed_limit: SpeedLimit
+) -> None:
     healthy.sh("haproxy-01", "docker stop -t 1 pgbouncer")
     power(off, "kill")
     try:
@@ -727,7 +730,7 @@ def test_a_host_without_power_does_not_hide_the_others(healthy: Lab, row: str, o
         power(off, "start")
     print(f"\n{off} off: {ran.seconds:.1f} s, {serious(document)}")
     assert ran.code == 1
-    assert ran.seconds <= 10
+    speed_limit(ran.seconds, 10)
     found = {finding[:2] for finding in serious(document)}
     assert {("host-unreachable", off), ("container-stopped", "haproxy-01")} <= found
     assert healthy.kbpg("diagnose", "--repair", "--yes").out
@@ -735,7 +738,7 @@ def test_a_host_without_power_does_not_hide_the_others(healthy: Lab, row: str, o
     assert_kept(healthy, row)
 
 
-def test_a_healthy_cluster_is_healthy_twenty_times(healthy: Lab) -> None:
+def test_a_healthy_cluster_is_healthy_twenty_times(healthy: Lab, speed_limit: SpeedLimit) -> None:
     seconds = []
     for _ in range(20):
         ran, document = diagnose(healthy)
@@ -745,4 +748,4 @@ def test_a_healthy_cluster_is_healthy_twenty_times(healthy: Lab) -> None:
         assert not document["unreachable"]
     shown = f"min {min(seconds):.2f}, median {statistics.median(seconds):.2f}, max {max(seconds):.2f} s"
     print(f"\ndiagnose, healthy, 20 runs: {shown}")
-    assert statistics.median(seconds) <= 3, shown
+    speed_limit(statistics.median(seconds), 3)

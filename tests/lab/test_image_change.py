@@ -18,6 +18,7 @@ import pytest
 from tests.lab.conftest import DB, Lab
 from tests.lab.load import Load, Seen
 from tests.lab.watching import Watch, watching
+from tests.plugins.benchmarks import SpeedLimit
 
 pytestmark = [pytest.mark.lab, pytest.mark.faults]
 
@@ -83,7 +84,9 @@ def roll(lab: Lab, load: Load, inventory: Path) -> tuple[Watch, Seen, float]:
 
 
 @pytest.mark.timeout(900)
-def test_another_image_comes_node_by_node_and_goes_again(converged: Lab, inventory: Path, load: Load) -> None:
+def test_another_image_comes_node_by_node_and_goes_again(
+    converged: Lab, inventory: Path, load: Load, speed_limit: SpeedLimit
+) -> None:
     lab, original, beside = converged, images(converged), others(converged)
     for wanted in (inventory, lab.inventory):
         lab.await_whole(60)
@@ -100,7 +103,7 @@ def test_another_image_comes_node_by_node_and_goes_again(converged: Lab, invento
         assert len(images(lab)) == 1
         assert (images(lab) == original) == (wanted == lab.inventory)
         assert not seen.errors, seen
-        assert seen.worst <= LONGEST, seen
+        speed_limit(seen.worst, LONGEST)
     assert others(lab) == beside
     assert lab.kbpg("plan").code == 0
     assert load.stop().lost == 0

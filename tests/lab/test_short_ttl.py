@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from tests.lab.conftest import DB, Lab
 from tests.lab.load import writing
+from tests.plugins.benchmarks import SpeedLimit
 
 pytestmark = [pytest.mark.lab, pytest.mark.faults]
 
@@ -48,7 +49,7 @@ def older(converged: Lab, instant: Path) -> Iterator[str]:
 
 @pytest.mark.timeout(600)
 def test_a_node_with_an_image_of_before_leads_and_dies_and_nothing_is_lost(
-    converged: Lab, instant: Path, older: str
+    converged: Lab, instant: Path, older: str, speed_limit: SpeedLimit
 ) -> None:
     lab = converged
     assert "can't be smaller than 20, adjusting" in lab.sh(older, "docker logs patroni 2>&1")
@@ -66,4 +67,5 @@ def test_a_node_with_an_image_of_before_leads_and_dies_and_nothing_is_lost(
     assert drill["target"] == older
     assert drill["figures"]["lost"] == 0
     # Its lock lives for 20 s, and the others wait for that
-    assert 18 < drill["figures"]["pooled"]["rto"] < 26
+    assert drill["figures"]["pooled"]["rto"] > 18
+    speed_limit(drill["figures"]["pooled"]["rto"], 26)

@@ -14,11 +14,12 @@ from typing import Any
 import pytest
 from tests.lab.conftest import DB, PROXIES, Lab, killed_at_end
 from tests.lab.faults import undone
+from tests.plugins.benchmarks import SpeedLimit
 
 pytestmark = pytest.mark.lab
 
 QUICK = 2.0
-"""Seconds for a healthy cluster (issue 3)."""
+"""Seconds for a healthy cluster."""
 BOUNDED = 8.0
 """Seconds for one with hosts or ports that hang: 2.5 for logins, 2 for answers, the rest for a busy machine."""
 
@@ -125,7 +126,7 @@ def test_a_stopped_haproxy(cluster: Lab) -> None:
     awaited(cluster, lambda found: found["status"] == "healthy", 20, "healthy after the start")
 
 
-def test_programs_that_hang_hold_up_nobody(cluster: Lab) -> None:
+def test_programs_that_hang_hold_up_nobody(cluster: Lab, speed_limit: SpeedLimit) -> None:
     cluster.await_whole(30)
     replica = next(name for name in DB if name != cluster.leader())
     frozen = [(replica, "patroni"), (PROXIES[0], "haproxy"), (PROXIES[0], "pgbouncer")]
@@ -137,13 +138,13 @@ def test_programs_that_hang_hold_up_nobody(cluster: Lab) -> None:
         for host, name in frozen:
             cluster.sh(host, f"docker unpause {name}")
     assert ran.code == 0, ran.everything
-    assert ran.seconds <= BOUNDED
+    speed_limit(ran.seconds, BOUNDED)
     for said in (f"{replica} did not answer", f"HAProxy on {PROXIES[0]}", f"PgBouncer on {PROXIES[0]}"):
         assert said in ran.out
     cluster.await_whole(60)
 
 
-def test_a_host_behind_a_cut_cable(cluster: Lab) -> None:
+def test_a_host_behind_a_cut_cable(cluster: Lab, speed_limit: SpeedLimit) -> None:
     cluster.await_whole(30)
     replica = next(name for name in DB if name != cluster.leader())
     drop = "iptables -I INPUT -i eth0 -j DROP; iptables -I OUTPUT -o eth0 -j DROP"
@@ -151,12 +152,12 @@ def test_a_host_behind_a_cut_cable(cluster: Lab) -> None:
     with undone(cluster, replica, drop, back):
         ran = cluster.kbpg("status")
     assert ran.code == 0, ran.everything
-    assert ran.seconds <= BOUNDED
+    speed_limit(ran.seconds, BOUNDED)
     assert f"{replica} unreachable" in ran.out.splitlines()[0]
     cluster.await_whole(60)
 
 
-def test_without_a_leader(cluster: Lab) -> None:
+def test_without_a_leader(cluster: Lab, speed_limit: SpeedLimit) -> None:
     try:
         cluster.everywhere("docker stop -t 30 patroni", DB)
         ran = cluster.kbpg("status")
@@ -164,7 +165,7 @@ def test_without_a_leader(cluster: Lab) -> None:
         cluster.everywhere("docker start patroni", DB)
     assert ran.code == 1, ran.everything
     assert ran.out.startswith("down: no leader, Patroni answered on no host")
-    assert ran.seconds <= BOUNDED
+    speed_limit(ran.seconds, BOUNDED)
     cluster.await_whole(90)
 
 

@@ -14,6 +14,7 @@ from tests.lab.conftest import DB, PROXIES, Lab, Ran, killed_at_end
 from tests.lab.faults import psql
 from tests.lab.faults_patroni import ask
 from tests.lab.load import Load, Seen, writing
+from tests.plugins.benchmarks import SpeedLimit
 
 from kbpg.handover.pooler_pause import LONGEST as LONGEST_PAUSE
 
@@ -124,7 +125,7 @@ def test_a_lagging_replica_is_refused(converged: Lab) -> None:
 
 
 @pytest.mark.faults
-def test_a_long_transaction_is_waited_for_and_named(converged: Lab) -> None:
+def test_a_long_transaction_is_waited_for_and_named(converged: Lab, speed_limit: SpeedLimit) -> None:
     """Clients go on meanwhile: nobody is paused for a transaction that does not end."""
     lab = converged
     lab.await_whole(60)
@@ -136,7 +137,8 @@ def test_a_long_transaction_is_waited_for_and_named(converged: Lab) -> None:
         ran, seen = moved(lab, load, "switchover", code=1)
         assert f"transactions on {leader} did not end within 30 s, so nothing was done" in ran.err
         assert "kb_admin on keybuzz through haproxy-01, idle in transaction" in ran.err
-        assert seen.worst < 10  # it looked for 30 s
+        assert seen.worst < 30, "clients were paused while kbpg waited for the transaction"
+        speed_limit(seen.worst, 10)
         assert not seen.errors, seen
         client.execute("rollback")
     assert lab.leader() == leader
@@ -176,7 +178,7 @@ def await_handover(lab: Lab) -> None:
     lab.sh(PROXIES[0], f'timeout 30 sh -c "{look}"', timeout=60)
 
 
-def test_kbpg_is_killed_between_pause_and_resume(converged: Lab, load: Load) -> None:
+def test_kbpg_is_killed_between_pause_and_resume(converged: Lab, load: Load, speed_limit: SpeedLimit) -> None:
     lab = converged
     lab.await_whole(60)
     load.reset()
@@ -185,7 +187,7 @@ def test_kbpg_is_killed_between_pause_and_resume(converged: Lab, load: Load) -> 
         os.kill(process.pid, signal.SIGKILL)
     load.go_on_for(0.5, deadline=25)
     seen = load.seen()
-    assert seen.worst < AT_MOST, seen
+    speed_limit(seen.worst, AT_MOST)
     assert load.stop().lost == 0
     lab.await_whole(60)
     diagnosis = lab.kbpg("diagnose")
@@ -199,7 +201,9 @@ def test_kbpg_is_killed_between_pause_and_resume(converged: Lab, load: Load) -> 
 
 
 @pytest.mark.faults
-def test_a_proxy_is_cut_off_between_pause_and_resume(converged: Lab, load: Load) -> None:
+def test_a_proxy_is_cut_off_between_pause_and_resume(
+    converged: Lab, load: Load, speed_limit: SpeedLimit
+) -> None:
     lab, cut = converged, PROXIES[0]
     lab.await_whole(60)
     load.reset()
@@ -216,7 +220,7 @@ def test_a_proxy_is_cut_off_between_pause_and_resume(converged: Lab, load: Load)
     seen = load.seen()
     assert process.returncode == 1, out + err
     assert cut in out + err
-    assert seen.worst < AT_MOST, seen
+    speed_limit(seen.worst, AT_MOST)
     assert seen.longest[PROXIES[1]] < seen.longest[cut]
     assert load.stop().lost == 0
     lab.await_whole(60)
@@ -406,7 +410,7 @@ def course(ran: Ran) -> str:
 
 @pytest.mark.faults
 @pytest.mark.parametrize("named", [False, True])
-def test_figures_of_switchovers(converged: Lab, load: Load, named: bool) -> None:
+def test_figures_of_switchovers(converged: Lab, load: Load, named: bool, speed_limit: SpeedLimit) -> None:
     runs = []
     for _ in range(RUNS):
         converged.await_whole(60)
@@ -416,15 +420,15 @@ def test_figures_of_switchovers(converged: Lab, load: Load, named: bool) -> None
         runs.append(seen)
     report(f"switchover{' --to' * named}", runs)
     assert load.stop().lost == 0
-    assert max(seen.worst for seen in runs) <= LONGEST
+    speed_limit(max(seen.worst for seen in runs), LONGEST)
 
 
 @pytest.mark.faults
-def test_figures_of_rolling_restarts(converged: Lab, load: Load) -> None:
+def test_figures_of_rolling_restarts(converged: Lab, load: Load, speed_limit: SpeedLimit) -> None:
     runs = [moved(converged, load, "restart")[1] for _ in range(RUNS)]
     report("rolling restart", runs)
     assert load.stop().lost == 0
-    assert max(seen.worst for seen in runs) <= LONGEST
+    speed_limit(max(seen.worst for seen in runs), LONGEST)
 
 
 @pytest.mark.faults

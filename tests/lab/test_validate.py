@@ -11,6 +11,7 @@ from xml.etree import ElementTree as Tree
 
 import pytest
 from tests.lab.conftest import DB, Lab, Ran
+from tests.plugins.benchmarks import SpeedLimit
 
 pytestmark = pytest.mark.lab
 
@@ -26,7 +27,7 @@ def tables(lab: Lab) -> int:
     return int(lab.one("haproxy-01", 5432, query, admin=True))
 
 
-def test_everything_passes_and_nothing_is_left(cluster: Lab, tmp_path: Path) -> None:
+def test_everything_passes_and_nothing_is_left(cluster: Lab, tmp_path: Path, speed_limit: SpeedLimit) -> None:
     cluster.await_whole(deadline=30)
     before = cluster.started()
     ran = cluster.kbpg("validate", "--json", "--report", str(tmp_path))
@@ -40,7 +41,8 @@ def test_everything_passes_and_nothing_is_left(cluster: Lab, tmp_path: Path) -> 
     replicas = [name for name in DB if name != leader]
     measured = checks["replicated"]["milliseconds"]
     assert {f"visible on {n}, written through {p}" for n in replicas for p in (5432, 6432)} == set(measured)
-    assert all(0 < ms < 5000 for ms in measured.values())
+    assert min(measured.values()) > 0
+    speed_limit(max(measured.values()) / 1000, 5)
     assert any("Index Scan using kbpg_validate_" in line for line in checks["vector"]["evidence"])
     assert len(checks["cancel"]["milliseconds"]) == 4  # each proxy's query, from each proxy
     assert len(checks["cancel-reads"]["milliseconds"]) == 6  # three by keybuzz_ro of each proxy

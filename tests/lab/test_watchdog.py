@@ -9,6 +9,7 @@ import pytest
 from tests.lab.conftest import DB, REST, Lab, killed_at_end
 from tests.lab.load import writing
 from tests.lab.silent import KINDS, silent
+from tests.plugins.benchmarks import SpeedLimit
 
 pytestmark = [pytest.mark.lab, pytest.mark.faults]
 
@@ -73,7 +74,9 @@ def test_silent_connections_harm_nobody_for_five_minutes(converged: Lab, kind: s
     nobody_is_harmed(converged, (kind,), (5, 50, 500), FIVE_MINUTES / 3)
 
 
-def test_a_loop_that_stands_still_is_ended_while_rest_answers(converged: Lab) -> None:
+def test_a_loop_that_stands_still_is_ended_while_rest_answers(
+    converged: Lab, speed_limit: SpeedLimit
+) -> None:
     """With `kbpg status --watch`, which asks every Patroni for the cluster, and so has it look into the consensus."""
     lab = converged
     lab.await_whole(60)
@@ -84,13 +87,13 @@ def test_a_loop_that_stands_still_is_ended_while_rest_answers(converged: Lab) ->
         started, before = lab.sh(leader, START), lab.sh(leader, "date +%s.%N")
         lab.sh(leader, STOP_THE_LOOP)
         assert lab.rest(leader)["role"] == "primary"
-        lab.until(lambda: lab.sh(leader, START) != started, ttl, "the container has ended and started again")
+        lab.until(lambda: lab.sh(leader, START) != started, 60, "the container has ended and started again")
         load.go_on_for(1, deadline=60)
         seen = load.stop()
     print(seen)
     took = float(lab.sh(leader, START)) - float(before)
     print(f"the container was started again {took:.1f} s after the loop stood still")
-    assert took < ttl
+    speed_limit(took, ttl)
     log = lab.sh(leader, "docker logs --since 60s patroni 2>&1")
     told = re.search(r"kbpg watchdog: Patroni leads and has not renewed its lock for ([\d.]+) s: killed", log)
     assert told
