@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
+import sys
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+from tests.lab import areas
 
-COMMON = Path(__file__).parents[3] / "script" / "_common.sh"
+ROOT = Path(__file__).parents[3]
+COMMON = ROOT / "script" / "_common.sh"
 REFUSED = (
     "permission denied while trying to connect to the Docker daemon socket at unix:///var/run/docker.sock"
 )
@@ -183,3 +187,72 @@ def test_what_is_there_is_not_installed(machine: Machine) -> None:
     machine.has("ssh")
     ran = machine.run("need_test_programs", before="has_sshd() { true; }; has_systemd() { false; }")
     assert (ran.code, ran.said, apt(ran)) == (0, [], [])
+
+
+# --- script/test ---
+
+
+@pytest.fixture
+def checkout(machine: Machine) -> Machine:
+    """A copy of script/test whose pytest, kbpg and lint are stubs."""
+    script = machine.directory / "script"
+    script.mkdir()
+    shutil.copy(COMMON.with_name("test"), script)
+    stubs = "make_venv() { :; }; need_docker() { :; }; need_test_programs() { :; }"
+    (script / "_common.sh").write_text(f"{COMMON.read_text()}\n{stubs}\n")
+    (script / "lint").symlink_to("../bin/lint")
+    (machine.directory / ".venv").symlink_to(".")
+    for name in ("lint", "pytest", "kbpg"):
+        machine.has(name)
+    machine.has("python", f'[ "$2" = tests.lab.areas ] || exit 0; cd "{ROOT}"; exec "{sys.executable}" "$@"')
+    for name in ("dirname", "tr"):
+        (machine.directory / "bin" / name).symlink_to(shutil.which(name))
+    return machine
+
+
+def script_test(checkout: Machine, arguments: str, lab: str = "") -> Ran:
+    return checkout.run(f"KBPG_LAB={lab} {checkout.directory}/script/test {arguments}")
+
+
+def test_every_lab_test_file_belongs_to_one_area() -> None:
+    assigned = sorted(path.name for area in areas.AREAS for path in areas.files(area))
+    existing = sorted(path.name for path in ROOT.glob("tests/lab/test_*.py"))
+    assert assigned == existing, "update tests/lab/areas.py"
+
+
+def test_an_unknown_area_lists_the_areas_and_starts_no_lab(checkout: Machine) -> None:
+    ran = script_test(checkout, "lab bakup")
+    assert ran.code == 1
+    assert ran.said == ["error: unknown area: bakup", f"hint: the areas are {', '.join(areas.AREAS)}"]
+    assert [line.split()[0] for line in ran.called] == ["python"]
+
+
+def test_areas_select_files_and_a_given_lab_keeps_running(checkout: Machine) -> None:
+    ran = script_test(checkout, "lab journey drills -k backup", lab="mine")
+    assert ran.code == 0
+    assert ran.called[-1].endswith("tests/lab/test_journey.py tests/lab/test_drills.py -k backup")
+    assert not [line for line in ran.called if line.startswith("kbpg lab")]
+
+
+def test_a_unit_test_failure_stops_the_default_suite(checkout: Machine) -> None:
+    checkout.has("pytest", "exit 1")
+    ran = script_test(checkout, "")
+    assert ran.code == 1
+    assert [line.split()[0] for line in ran.called] == ["python", "lint", "pytest"]
+
+
+@pytest.mark.parametrize("suite", ["", "full", "docker", "lab", "faults", "drills", "figures"])
+def test_a_lab_failure_fails_the_suite_and_the_lab_is_removed(checkout: Machine, suite: str) -> None:
+    checkout.has("pytest", 'case "$*" in *--results*) exit 1 ;; esac')
+    ran = script_test(checkout, suite)
+    assert ran.code == 1
+    assert ran.called[-1].startswith("kbpg lab down")
+
+
+def test_only_resume_keeps_earlier_results(checkout: Machine) -> None:
+    results = checkout.directory / ".test-results" / "full"
+    results.mkdir(parents=True)
+    assert "python -m tests.lab.recovery" in script_test(checkout, "full --resume", lab="mine").called
+    assert results.exists()
+    script_test(checkout, "full", lab="mine")
+    assert not results.exists()

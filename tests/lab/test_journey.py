@@ -1,0 +1,281 @@
+"""One cluster from installation to removal, using every capability once. `script/test` runs this.
+
+Each step builds on the previous ones. Steps check exit codes, JSON and data: not message text, not elapsed time.
+"""
+
+from __future__ import annotations
+
+import json
+import socket
+import ssl
+import urllib.parse
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import pytest
+from tests.lab.conftest import DB, HOSTS, PROXIES, REST, STATISTICS, Lab
+from tests.lab.faults import psql
+from tests.lab.load import writing
+
+from kbpg.inventory.load import load
+from kbpg.services.monitoring import targets
+
+pytestmark = [pytest.mark.lab, pytest.mark.journey, pytest.mark.ordered, pytest.mark.timeout(1200)]
+
+TIMEOUT = 180
+"""Seconds to wait for a condition before the cluster counts as stuck."""
+POOLED, DIRECT, READ_ONLY = 6432, 5432, 5433
+ORDERS = [1, 2, 3]
+
+
+@pytest.fixture(scope="module")
+def cluster(lab: Lab) -> Iterator[Lab]:
+    """Bare hosts and an inventory with backups and monitoring, which the steps may edit."""
+    settings = {
+        "failover": "fast",  # with `instant`, a busy machine can cause a failover by itself
+        "backup": {"repositories": [{"type": "host"}], "prove_every": 0},
+        "monitoring": {"server": PROXIES[0]},
+    }
+    lab.wipe()
+    path = lab.edited(lab.directory / "journey.yaml", lambda inventory: inventory.update(settings))
+    yield Lab(lab.directory, path)
+    lab.wipe()
+    path.unlink()
+
+
+def kbpg(lab: Lab, *args: str, code: int = 0) -> Any:
+    """Run a command, check its exit code, and return its JSON."""
+    ran = lab.kbpg(*args, "--json", timeout=1100)
+    assert ran.code == code, ran.everything
+    return json.loads(ran.out)
+
+
+def execute(lab: Lab, statements: str) -> None:
+    with lab.connect(PROXIES[0], POOLED) as connection:
+        connection.execute(statements.encode())
+
+
+def orders(lab: Lab) -> list[int]:
+    return lab.one(PROXIES[1], POOLED, "select array_agg(id order by id) from public.orders")
+
+
+def await_orders_on_every_node(lab: Lab, expected: list[int]) -> None:
+    query = "select json_agg(id order by id) from public.orders"
+    lab.await_whole(TIMEOUT)
+    lab.until(
+        lambda: all(json.loads(psql(lab, host, query, "keybuzz")) == expected for host in DB),
+        TIMEOUT,
+        f"orders {expected} on every node",
+    )
+
+
+def recovery_target(lab: Lab) -> str:
+    """Return a whole second that is later than every write and backup so far, once it has passed."""
+    target = lab.one(PROXIES[0], DIRECT, "select (date_trunc('second', now()) + '2 s')::text")
+    execute(lab, f"select pg_sleep_until('{target}'::timestamptz + '1 s')")
+    return target
+
+
+@contextmanager
+def undisturbed_clients(lab: Lab) -> Iterator[None]:
+    """Write through both PgBouncers during the block, and check that no write failed or was lost."""
+    lab.await_whole(TIMEOUT)
+    with writing(lab, clients=2) as clients:
+        yield
+        clients.go_on_for(0, deadline=TIMEOUT)
+        seen = clients.stop()
+    assert (seen.errors, seen.lost) == ((), 0)
+
+
+def served_certificates(lab: Lab) -> set[str]:
+    addresses = [(lab.addresses[host], REST if host in DB else STATISTICS) for host in HOSTS]
+    return {ssl.get_server_certificate(each, ca_certs=str(lab.ca), timeout=TIMEOUT) for each in addresses}
+
+
+def test_plan_on_bare_hosts(cluster: Lab) -> None:
+    assert kbpg(cluster, "inventory", "check")["db"] == list(DB)
+    changes = kbpg(cluster, "plan", code=3)["changes"]
+    assert {each["place"] for each in changes if each["resource"] == "container:patroni"} == set(DB)
+    assert cluster.started() == {}
+
+
+def test_install(cluster: Lab) -> None:
+    assert not kbpg(cluster, "apply-all")["failed"]
+    cluster.await_whole(TIMEOUT)
+    execute(cluster, "create table public.orders as select generate_series(1, 3) as id")
+    for proxy in PROXIES:
+        assert cluster.one(proxy, DIRECT, "select pg_is_in_recovery()") is False
+        cluster.until(
+            lambda proxy=proxy: cluster.one(proxy, READ_ONLY, "select pg_is_in_recovery()"),
+            TIMEOUT,
+            f"{proxy} routes reads to a replica",
+        )
+    cluster.until(lambda: kbpg(cluster, "backup", "list")["backups"], TIMEOUT, "the first backup")
+
+
+def test_second_apply_changes_nothing(cluster: Lab) -> None:
+    before = cluster.started()
+    assert set(kbpg(cluster, "apply-all")["counts"]) == {"ok"}
+    assert cluster.started() == before
+
+
+def test_application_database(cluster: Lab) -> None:
+    assert kbpg(cluster, "app", "shop", "--yes")["written"]
+    uri = kbpg(cluster, "app", "shop", "--format", "libpq")["uri"]
+    with psycopg.connect(uri, autocommit=True) as connection:
+        assert (connection.info.port, connection.pgconn.ssl_in_use) == (POOLED, True)
+        assert connection.execute("select current_user, current_database()").fetchone() == ("shop", "shop")
+        connection.execute("create table items (id int)")
+
+
+def test_pgvector_through_pgbouncer(cluster: Lab) -> None:
+    with psycopg.connect(kbpg(cluster, "uri", "--show-password")["uri"], autocommit=True) as connection:
+        assert connection.info.port == POOLED
+        connection.execute("create table items (id int, v vector(2))")
+        connection.execute("create index on items using hnsw (v vector_l2_ops)")
+        connection.execute("insert into items values (1, '[0,0]'), (2, '[5,5]')")
+        assert connection.execute("select id from items order by v <-> '[4,4]' limit 1").fetchone() == (2,)
+
+
+def test_status_diagnose_and_validate(cluster: Lab, tmp_path: Path) -> None:
+    status = kbpg(cluster, "status")
+    assert (status["serves"], status["leader"]) == (True, cluster.leader())
+    assert kbpg(cluster, "raft", "status")["quorum"]
+    assert kbpg(cluster, "diagnose")["healthy"]
+    checks = kbpg(cluster, "validate", "--report", str(tmp_path))["checks"]
+    assert {check["outcome"] for check in checks} == {"passed"}
+    assert json.loads((tmp_path / "report.json").read_text())["passed"]
+
+
+def test_inspection_commands(cluster: Lab) -> None:
+    with cluster.connect(PROXIES[0], POOLED) as connection, connection.transaction():
+        (pid,) = connection.execute("select pg_backend_pid()").fetchone()
+        assert pid in {each["pid"] for each in kbpg(cluster, "top")["sessions"]}
+    assert kbpg(cluster, "queries")["statements"]
+    assert "validate" in {run["command"] for run in kbpg(cluster, "journal")["runs"]}
+    ran = cluster.kbpg("psql", "--", "-At", "-c", "select 6 * 7")
+    assert (ran.code, ran.out.strip()) == (0, "42"), ran.everything
+    ran = cluster.kbpg("logs", DB[0], "patroni")
+    assert (ran.code, bool(ran.out)) == (0, True), ran.everything
+
+
+def test_prometheus_scrapes_every_target(cluster: Lab) -> None:
+    def count(query: str) -> int:
+        url = f"http://127.0.0.1:9090/api/v1/query?query={urllib.parse.quote(query)}"
+        return len(json.loads(cluster.sh(PROXIES[0], f"curl -sf '{url}'"))["data"]["result"])
+
+    expected = {
+        "up == 1": len([*targets(load(cluster.inventory))]),
+        "pg_up == 1": len(DB),
+        "pgbouncer_up == 1": len(PROXIES),
+    }
+    cluster.until(lambda: {query: count(query) for query in expected} == expected, TIMEOUT, str(expected))
+
+
+def test_config_change_with_rolling_restart(cluster: Lab) -> None:
+    with undisturbed_clients(cluster):
+        assert kbpg(cluster, "config", "set", "work_mem=12MB", "shared_buffers=200MB", "--yes")["written"]
+    for host in DB:
+        assert psql(cluster, host, "show work_mem; show shared_buffers").split() == ["12MB", "200MB"]
+    assert kbpg(cluster, "config", "show")["agrees"]
+
+
+def test_switchover(cluster: Lab) -> None:
+    candidate = next(host for host in DB if host != cluster.leader())
+    with undisturbed_clients(cluster):
+        assert kbpg(cluster, "switchover", "--to", candidate)["leader"] == candidate
+    assert cluster.leader() == candidate
+
+
+def test_failover_after_power_loss(cluster: Lab) -> None:
+    cluster.await_whole(TIMEOUT)
+    primary = cluster.leader()
+    with writing(cluster, clients=2) as clients:
+        (drill,) = kbpg(cluster, "drill", "leader-poweroff")["drills"]
+        clients.go_on_for(0, deadline=TIMEOUT)
+        assert clients.stop().lost == 0
+    assert (drill["target"], drill["figures"]["lost"]) == (primary, 0)
+    await_orders_on_every_node(cluster, ORDERS)
+    assert cluster.leader() != primary
+
+
+def test_password_rotation(cluster: Lab) -> None:
+    old_uri = kbpg(cluster, "uri", "--show-password")["uri"]
+    with undisturbed_clients(cluster):
+        assert kbpg(cluster, "credentials", "rotate", "app")["rotated"] == ["app"]
+    assert orders(cluster) == ORDERS
+    with pytest.raises(psycopg.OperationalError, match="authentication failed"):
+        psycopg.connect(old_uri)
+
+
+def test_certificate_rotation(cluster: Lab) -> None:
+    before = served_certificates(cluster)
+    with undisturbed_clients(cluster):
+        kbpg(cluster, "credentials", "renew-tls")
+    cluster.until(lambda: not before & served_certificates(cluster), TIMEOUT, "new certificates are served")
+    assert cluster.one(PROXIES[0], POOLED, "select 1", sslmode="verify-full", sslrootcert=str(cluster.ca))
+
+
+def test_firewall(cluster: Lab) -> None:
+    """This machine is not in the inventory, so the firewall treats it as any other client."""
+    postgresql = (cluster.addresses[DB[0]], DIRECT)
+    managed = cluster.edited(
+        cluster.directory / "firewalled.yaml", lambda settings: settings["prepare"].update(firewall="managed")
+    )
+    cluster.apply(managed)
+    managed.unlink()
+    with pytest.raises(TimeoutError):
+        socket.create_connection(postgresql, timeout=2).close()
+    assert orders(cluster) == ORDERS
+    cluster.apply()
+    socket.create_connection(postgresql, timeout=TIMEOUT).close()
+
+
+def test_backup(cluster: Lab) -> None:
+    label = kbpg(cluster, "backup")["backup"]
+    found = kbpg(cluster, "backup", "list")
+    assert label in {each["backup"] for each in found["backups"] if each["usable"]}
+    assert found["problems"] == []
+
+
+def test_table_restore(cluster: Lab) -> None:
+    target = recovery_target(cluster)
+    execute(cluster, "drop table public.orders")
+    restored = kbpg(cluster, "restore", "--to", target, "--table", "public.orders")
+    assert restored["rows"] == len(ORDERS)
+    execute(cluster, f"alter table {restored['schema']}.orders set schema public")
+    assert orders(cluster) == ORDERS
+
+
+def test_point_in_time_recovery(cluster: Lab) -> None:
+    target = recovery_target(cluster)
+    execute(cluster, "insert into public.orders values (4)")
+    assert kbpg(cluster, "restore", "--to", target, "--yes")["leader"] == cluster.leader()
+    assert orders(cluster) == ORDERS
+    await_orders_on_every_node(cluster, ORDERS)
+
+
+def test_undo_of_the_recovery(cluster: Lab) -> None:
+    kbpg(cluster, "restore", "--undo", "--yes")
+    assert orders(cluster) == [*ORDERS, 4]
+    await_orders_on_every_node(cluster, [*ORDERS, 4])
+    assert kbpg(cluster, "restore", "--discard", "--yes")["removed"]
+
+
+def test_repair(cluster: Lab) -> None:
+    cluster.sh(PROXIES[1], "docker stop -t 1 pgbouncer")
+    repairs = kbpg(cluster, "diagnose", "--repair", "--yes")["repairs"]
+    verdicts = {(each["host"], each["finding"]): each["verdict"] for each in repairs}
+    assert verdicts[PROXIES[1], "container-stopped"] == "mended"
+    assert orders(cluster) == [*ORDERS, 4]
+    assert kbpg(cluster, "plan")["changes"] == []
+
+
+def test_destroy(cluster: Lab) -> None:
+    destroyed = kbpg(cluster, "destroy", "--with-data", "--confirm", "keybuzz", "--keep-images")
+    assert destroyed["data"] == "removed"
+    assert cluster.started() == {}
+    cluster.everywhere("test ! -e /opt/keybuzz/postgres", DB)
