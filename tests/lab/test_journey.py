@@ -35,7 +35,10 @@ ORDERS = [1, 2, 3]
 def cluster(lab: Lab) -> Iterator[Lab]:
     """Bare hosts and an inventory with backups and monitoring, which the steps may edit."""
     settings = {
-        "failover": "fast",  # with `instant`, a busy machine can cause a failover by itself
+        # With shorter timeouts, a busy machine makes HAProxy or Patroni give up on a healthy primary
+        "failover": "balanced",
+        "haproxy": {"check_interval": 2000},
+        "timers": {"loop_wait": 2},
         "backup": {"repositories": [{"type": "host"}], "prove_every": 0},
         "monitoring": {"server": PROXIES[0]},
     }
@@ -123,8 +126,7 @@ def test_second_apply_changes_nothing(cluster: Lab) -> None:
 
 
 def test_application_database(cluster: Lab) -> None:
-    assert kbpg(cluster, "app", "shop", "--yes")["written"]
-    uri = kbpg(cluster, "app", "shop", "--format", "libpq")["uri"]
+    uri = kbpg(cluster, "app", "shop", "--yes", "--format", "libpq")["uri"]
     with psycopg.connect(uri, autocommit=True) as connection:
         assert (connection.info.port, connection.pgconn.ssl_in_use) == (POOLED, True)
         assert connection.execute("select current_user, current_database()").fetchone() == ("shop", "shop")
