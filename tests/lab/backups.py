@@ -316,6 +316,7 @@ def shared_cluster(lab: Lab) -> Cluster:
             if any(lab.everywhere(f"ls {DATA} | grep -vx pgdata || true", DB).values()):
                 cluster.ok("restore", "--discard", "--yes")
             cluster.ok("apply-all")
+            cluster.await_primary()
             cluster.back_up()
             return cluster
         except AssertionError as error:

@@ -5,6 +5,7 @@ from contextlib import contextmanager
 from psycopg.conninfo import make_conninfo
 from tests.lab.backups import DATA, MARKS, shared_cluster, unique, until
 from tests.lab.conftest import DB, killed_at_end
+from tests.lab.faults_patroni import configured
 
 pytestmark = MARKS
 
@@ -94,6 +95,7 @@ def test_copy_runs_no_subscription(lab):
         password=lab.credentials["POSTGRES_SUPERPASS"],
     )
     with cluster.broken_on_failure():
+        configured({"ignore_slots": [{"name": name}]})(lab)  # or Patroni drops the slot
         cluster.sql(f"create database {name}")
         cluster.sql(f"create table {table} (n int); create publication {name} for table {table}", name)
         cluster.sql(f"select pg_create_logical_replication_slot('{name}', 'pgoutput')", name)
@@ -114,3 +116,4 @@ def test_copy_runs_no_subscription(lab):
         until(lambda: cluster.rows(table) == [1, 2], 30, "the live subscriber to get the second row")
         cluster.sql(f"drop subscription {name}")
         cluster.sql(f"drop database {name} with (force)")
+        configured({"ignore_slots": None})(lab)
