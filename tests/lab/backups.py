@@ -19,8 +19,7 @@ from tests.lab.faults import psql
 
 MARKS = [pytest.mark.lab, pytest.mark.faults, pytest.mark.timeout(900)]
 PROXY, REPOSITORY_HOST = "haproxy-01", "haproxy-02"
-REPOSITORY = "/opt/keybuzz/repository"
-"""Not the default path: the `backed` fixture expects to find that one empty."""
+REPOSITORY = "/opt/keybuzz/backup/repository"
 DATA = "/opt/keybuzz/postgres/data"
 DATA_INSIDE = "/var/lib/postgresql/data"
 WAL = f"{DATA}/pgdata/pg_wal"
@@ -33,7 +32,7 @@ Change = Callable[[dict[str, Any]], None]
 
 def write_inventory(lab: Lab, *changes: Change) -> Path:
     def edit(settings):
-        repository = {"type": "host", "host": REPOSITORY_HOST, "path": REPOSITORY}
+        repository = {"type": "host", "host": REPOSITORY_HOST}
         settings["backup"] = {"repositories": [repository], "prove_every": 0}
         settings["postgresql"]["parameters"] = {
             "wal_level": "logical",
