@@ -1,10 +1,24 @@
-"""Start the backup agent (src/kbpg/backup_agent) from the zip file next to this one."""
+"""Start the backup agent (src/kbpg/backup_agent) from the zip file next to this one.
 
+It is unpacked once per container, because Python caches no bytecode for a zip file.
+"""
+
+import contextlib
+import shutil
 import sys
+import tempfile
+import zlib
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).with_name("agent.zip")))
+archive = Path(__file__).with_name("agent.zip")
+unpacked = Path(tempfile.gettempdir(), f"kbpg-agent-{zlib.crc32(archive.read_bytes()):08x}")
+if not unpacked.exists():
+    with tempfile.TemporaryDirectory() as directory:
+        shutil.unpack_archive(archive, new := Path(directory, "agent"))
+        with contextlib.suppress(OSError):  # another process was faster
+            new.rename(unpacked)
+sys.path.insert(0, str(unpacked))
 
-from kbpg.backup_agent.commands import main
+from kbpg.backup_agent.commands import main  # noqa: E402
 
 sys.exit(main())
