@@ -12,11 +12,12 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
+from tests.worlds.clock import clock  # noqa: F401 (a fixture)
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.local import poll
 
-DEADLINE = 10.0
-"""Seconds an sshd may take to listen."""
+SSHD = shutil.which("sshd", path=f"{os.environ['PATH']}:/usr/sbin:/usr/local/sbin")
 
 
 @dataclass(frozen=True)
@@ -29,7 +30,7 @@ class Settings:
     host: str | None = "127.0.0.1"
     user: str | None = "root"
     jump: str | None = None
-    connect_timeout: float = 5.0
+    connect_timeout: float = HANG_TIMEOUT
     sudo: bool = True
     fingerprints: tuple[str, ...] = ()
     jump_fingerprints: tuple[str, ...] = ()
@@ -59,7 +60,7 @@ class Sshd:
 
     def session(self) -> int:
         """Return the process of its only session, once that of whoever looked whether sshd runs has ended."""
-        for _ in poll(10, 0.05):
+        for _ in poll(HANG_TIMEOUT, 0.05):
             if len(found := self.children()) == 1:
                 return found[0]
         raise AssertionError(f"not one session, but {len(found)}")
@@ -78,6 +79,7 @@ def free_port() -> int:
 
 def make_key(path: Path, *options: str) -> Path:
     """Make an ed25519 key without a passphrase, unless `options` say otherwise."""
+    require_sshd()
     command = ["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(path), *options]
     subprocess.run(command, check=True, capture_output=True)
     return path
@@ -85,6 +87,7 @@ def make_key(path: Path, *options: str) -> Path:
 
 def start_sshd(directory: Path, *lines: str, port: int | None = None) -> Sshd:
     """Start an sshd on 127.0.0.1 with its own keys in `directory`, and wait until it listens."""
+    program = require_sshd()
     port = port or free_port()
     for name in ("host_key", "id"):
         if not (directory / name).exists():
@@ -106,8 +109,6 @@ def start_sshd(directory: Path, *lines: str, port: int | None = None) -> Sshd:
         "SetEnv": "SHLVL=2",
     }
     config.write_text("".join(f"{line}\n" for line in (*lines, *(f"{k} {v}" for k, v in options.items()))))
-    program = shutil.which("sshd", path=f"{os.environ['PATH']}:/usr/sbin:/usr/local/sbin")
-    assert program is not None
     Path("/run/sshd").mkdir(mode=0o755, exist_ok=True)
     log = (directory / "sshd.log").open("ab")
     with log:
@@ -119,7 +120,7 @@ def start_sshd(directory: Path, *lines: str, port: int | None = None) -> Sshd:
 
 def wait_for(process: subprocess.Popen[bytes], port: int, directory: Path) -> None:
     """Wait until the port is listened on; fail the test with the log in `directory` where that does not come."""
-    deadline = time.monotonic() + DEADLINE
+    deadline = time.monotonic() + HANG_TIMEOUT
     while time.monotonic() < deadline and process.poll() is None:
         with socket.socket() as probe:
             if probe.connect_ex(("127.0.0.1", port)) == 0:
@@ -133,7 +134,7 @@ def wait_for(process: subprocess.Popen[bytes], port: int, directory: Path) -> No
 def stop(process: subprocess.Popen[bytes]) -> None:
     """End an sshd."""
     process.terminate()
-    process.wait(DEADLINE)
+    process.wait(HANG_TIMEOUT)
 
 
 @pytest.fixture(autouse=True)
@@ -146,20 +147,16 @@ def own_home(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
     return home
 
 
-def missing() -> str | None:
-    """Return why no sshd can be started here, or None."""
-    if os.geteuid() != 0:
-        return "only root can start an sshd that logs root in"
-    if not shutil.which("sshd", path=f"{os.environ['PATH']}:/usr/sbin:/usr/local/sbin"):
-        return "no sshd: install openssh-server"
-    return None
+def require_sshd() -> str:
+    """Return the path of sshd; skip the test where none can be started that logs root in."""
+    if os.geteuid() != 0 or not SSHD or not shutil.which("ssh-keygen"):
+        pytest.skip("needs root and an SSH server (openssh-server)")
+    return SSHD
 
 
 @pytest.fixture(scope="session")
 def shared_sshd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sshd]:
     """One sshd for all tests that leave it as it is."""
-    if reason := missing():
-        pytest.skip(reason)
     sshd = start_sshd(tmp_path_factory.mktemp("sshd"))
     yield sshd
     stop(sshd.process)
@@ -176,8 +173,6 @@ def sshd(shared_sshd: Sshd) -> Sshd:
 @pytest.fixture
 def new_sshd(tmp_path: Path) -> Iterator[Sshd]:
     """An sshd of the test's own, whose key nobody knows."""
-    if reason := missing():
-        pytest.skip(reason)
     directory = tmp_path / "sshd"
     directory.mkdir()
     sshd = start_sshd(directory)

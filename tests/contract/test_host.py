@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 from tests.worlds.fake_host import FakeHost
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.engine.lock import Locks
 from kbpg.errors import CommandFailed, LockHeld
@@ -245,7 +246,7 @@ def service(host: Any, kind: str) -> Iterator[int]:
         thread.start()
         yield port
         server.shutdown(socket.SHUT_RDWR)
-        thread.join(5)
+        thread.join(HANG_TIMEOUT)
 
 
 def _shout(server: socket.socket) -> None:
@@ -274,11 +275,11 @@ def test_dial_where_nobody_listens_is_refused(host: Writer) -> None:
 def test_forward_passes_connections_on(host: Writer, service: int) -> None:
     with host.forward(service) as port:
         for word in (b"one", b"two"):
-            with socket.create_connection(("127.0.0.1", port), timeout=5) as stream:
+            with socket.create_connection(("127.0.0.1", port), timeout=HANG_TIMEOUT) as stream:
                 stream.sendall(word)
                 assert stream.recv(100) == word.upper()
     with pytest.raises(ConnectionRefusedError):
-        socket.create_connection(("127.0.0.1", port), timeout=5)
+        socket.create_connection(("127.0.0.1", port), timeout=HANG_TIMEOUT)
 
 
 def test_forward_to_where_nobody_listens_closes_the_connection(host: Writer) -> None:
@@ -286,7 +287,7 @@ def test_forward_to_where_nobody_listens_closes_the_connection(host: Writer) -> 
     with (
         host.forward(1) as port,
         pytest.raises(ConnectionResetError),
-        socket.create_connection(("127.0.0.1", port), timeout=5) as stream,
+        socket.create_connection(("127.0.0.1", port), timeout=HANG_TIMEOUT) as stream,
     ):
         stream.recv(100)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import hashlib
 import http.client
 import http.server
@@ -10,7 +11,6 @@ import os
 import signal
 import socket
 import threading
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -20,6 +20,8 @@ from typing import Any
 import paramiko
 import pytest
 from tests.contract.conftest import Sshd, start_sshd, stop
+from tests.worlds.clock import Clock
+from tests.worlds.waiting import HANG_TIMEOUT, until
 
 from kbpg.engine.journal import Journal, Redactor
 from kbpg.errors import CommandFailed, CommandTimeout, ConnectionLost, HostError
@@ -41,12 +43,36 @@ def host(sshd: Sshd) -> Iterator[SshHost]:
         yield host
 
 
-def eventually(condition: Callable[[], bool], what: str, *, within: float = 5.0) -> None:
-    deadline = time.monotonic() + within
-    while not condition():
-        if time.monotonic() > deadline:
-            pytest.fail(f"not within {within} s: {what}")
-        time.sleep(0.02)
+class Blocker:
+    """A command that runs until the test releases it."""
+
+    def __init__(self, directory: Path) -> None:
+        self.started, self.finished = directory / "started", directory / "finished"
+        self._lock = (directory / "lock").open("w")
+        fcntl.flock(self._lock, fcntl.LOCK_EX)
+        script = directory / "block"
+        script.write_text(
+            f"#!/bin/sh\ncd {directory}; : >started; flock -w {HANG_TIMEOUT} lock true; : >finished\n"
+        )
+        script.chmod(0o755)
+        self.command = str(script)
+
+    def once_started(self, action: Callable[[], object]) -> None:
+        def wait() -> None:
+            until(self.started.exists, "the command to start")
+            action()
+
+        threading.Thread(target=wait, daemon=True).start()
+
+    def release(self) -> None:
+        self._lock.close()
+
+
+@pytest.fixture
+def blocker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Blocker]:
+    found = Blocker(tmp_path_factory.mktemp("block"))
+    yield found
+    found.release()
 
 
 def runs(marker: str) -> bool:
@@ -105,18 +131,20 @@ def test_much_output_of_many_questions(host: SshHost) -> None:
         assert answers[f"q{number}"].stdout == answers[f"q{number}"].stderr == lines
 
 
-def test_the_question_that_hangs_is_named(host: SshHost) -> None:
-    marker = f"61.{os.getpid()}"
+def test_the_question_that_hangs_is_named(host: SshHost, blocker: Blocker, clock: Clock) -> None:
+    marker = f"300.{os.getpid()}"
+    # The script's parent is timeout(1), for which SIGALRM means that the time is up
+    slow = f"sleep {marker} & {blocker.command}; grep -qzx 90 /proc/$PPID/cmdline && kill -ALRM $PPID && wait"
+    blocker.once_started(lambda: (clock.sleep(90), blocker.release()))
     with pytest.raises(CommandTimeout) as caught:
-        host.read([Ask("quick", "true"), Ask("slow", f"sleep {marker}"), Ask("x", "true")], timeout=0.5)
-    assert str(caught.value) == "db-1: `slow` did not end within 0.5 s"
-    assert not runs(marker)
+        host.read([Ask("quick", "true"), Ask("slow", slow), Ask("x", "true")], timeout=90)
+    assert str(caught.value) == "db-1: `slow` did not end within 90 s"
+    until(lambda: not runs(marker), "the question's process to exit")
 
 
-def test_what_a_question_leaves_running_does_not_hold_up_the_answers(host: SshHost) -> None:
-    started = time.monotonic()
-    assert host.read([Ask("a", "sleep 3 & echo started")])["a"].stdout == "started\n"
-    assert time.monotonic() - started < 2.5
+def test_what_a_question_leaves_running_does_not_hold_up_the_answers(blocker: Blocker, host: SshHost) -> None:
+    assert host.read([Ask("a", f"{blocker.command} & echo started")])["a"].stdout == "started\n"
+    assert not blocker.finished.exists()
 
 
 def test_a_script_that_is_killed_says_where(host: SshHost) -> None:
@@ -198,10 +226,9 @@ def test_a_failure_shows_the_last_of_what_was_said(host: SshHost) -> None:
     ]
 
 
-def test_a_daemon_that_a_command_starts_does_not_hold_it_up(host: SshHost) -> None:
-    started = time.monotonic()
-    assert host.run(["sh", "-c", "sleep 20 & echo started"]).stdout == "started\n"
-    assert time.monotonic() - started < 4
+def test_a_daemon_that_a_command_starts_does_not_hold_it_up(blocker: Blocker, host: SshHost) -> None:
+    assert host.run(["sh", "-c", f"{blocker.command} & echo started"]).stdout == "started\n"
+    assert not blocker.finished.exists()
 
 
 def test_more_commands_at_once_than_sshd_has_sessions(host: SshHost) -> None:
@@ -305,7 +332,7 @@ def test_http_through_a_stream(host: SshHost) -> None:
             pass
 
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
-        thread = threading.Thread(target=server.serve_forever)
+        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
         client = http.client.HTTPConnection("127.0.0.1", server.server_port)
         client.sock = host.dial(server.server_port)
@@ -314,7 +341,7 @@ def test_http_through_a_stream(host: SshHost) -> None:
         client.close()
         assert response.read() == b"/patroni" * 10_000
         server.shutdown()
-        thread.join(5)
+        thread.join(HANG_TIMEOUT)
 
 
 def test_a_stream_times_out(host: SshHost, sshd: Sshd) -> None:
@@ -358,7 +385,7 @@ class Gate:
     def wait(self, seconds: float) -> bool:
         if threading.current_thread().name == "late":
             self.reached.set()
-            assert self.open.wait(10)
+            assert self.open.wait(HANG_TIMEOUT)
         return self._real.wait(seconds)
 
 
@@ -376,7 +403,7 @@ def test_nothing_follows_the_end_of_a_channel(host: SshHost, late: str, *, next_
         }
         thread = threading.Thread(target=send[late], name="late")
         thread.start()
-        assert gate.reached.wait(5)
+        assert gate.reached.wait(HANG_TIMEOUT)
         stream.close()
         peer.close()
         host.run(["true"])  # sshd has let go of the stream's number
@@ -384,28 +411,27 @@ def test_nothing_follows_the_end_of_a_channel(host: SshHost, late: str, *, next_
         def halves() -> Iterator[bytes]:
             yield b"one half, "
             gate.open.set()
-            thread.join(5)
+            thread.join(HANG_TIMEOUT)
             yield b"the other"
 
         if next_number:
             assert host.run(["cat"], stdin=halves()).stdout == "one half, the other"
         gate.open.set()
-        thread.join(5)
+        thread.join(HANG_TIMEOUT)
     assert host.run(["echo", "there"]).stdout == "there\n"
 
 
 # --- lost connections
 
 
-def test_a_killed_session_is_noticed_at_once(new_sshd: Sshd) -> None:
+def test_a_killed_session_is_noticed_at_once(blocker: Blocker, new_sshd: Sshd) -> None:
     with connect("db-1", "127.0.0.1", new_sshd.settings, accept_new=True) as host:
         session = new_sshd.session()
-        threading.Timer(0.3, os.kill, (session, signal.SIGKILL)).start()
-        started = time.monotonic()
+        blocker.once_started(lambda: os.kill(session, signal.SIGKILL))
         with pytest.raises(ConnectionLost) as caught:
-            host.run(["sleep", "20"])
-        assert time.monotonic() - started < 3
-        assert str(caught.value) == "db-1: the SSH connection was lost while `sleep 20` ran"
+            host.run([blocker.command])
+        assert not blocker.finished.exists()
+        assert str(caught.value) == f"db-1: the SSH connection was lost while `{blocker.command}` ran"
         assert not host.alive
         for attempt in (
             lambda: host.run(["true"]),
@@ -419,20 +445,30 @@ def test_a_killed_session_is_noticed_at_once(new_sshd: Sshd) -> None:
 @pytest.mark.parametrize(
     ("doing", "shown"),
     [
-        (lambda host: host.run(["sleep", "20"]), "sleep 20"),
-        (lambda host: host.read([Ask("a", "true"), Ask("b", "sleep 20")]), "b"),
-        (lambda host: host.hold(["sleep", "20"], shown="the guard", marker="never", timeout=20), "the guard"),
+        (lambda host, command: host.run([command]), "/.*/block"),
+        (lambda host, command: host.read([Ask("a", "true"), Ask("b", command)]), "b"),
+        (
+            lambda host, command: host.hold(
+                [command], shown="the guard", marker="never", timeout=HANG_TIMEOUT
+            ),
+            "the guard",
+        ),
     ],
     ids=["run", "read", "hold"],
 )
 def test_whatever_was_asked_when_the_session_was_killed_the_loss_is_told(
-    new_sshd: Sshd, doing: Callable[[SshHost], object], shown: str
+    blocker: Blocker, new_sshd: Sshd, doing: Callable[[SshHost, str], object], shown: str
 ) -> None:
     with connect("db-1", "127.0.0.1", new_sshd.settings, accept_new=True) as host:
         session = new_sshd.session()
-        threading.Timer(0.3, os.kill, (session, signal.SIGKILL)).start()
+
+        def kill() -> None:
+            host.run(["true"])  # a round trip, so that earlier output has arrived
+            os.kill(session, signal.SIGKILL)
+
+        blocker.once_started(kill)
         with pytest.raises(ConnectionLost, match=f"the SSH connection was lost while `{shown}` ran"):
-            doing(host)
+            doing(host, blocker.command)
 
 
 def test_a_stream_that_ends_with_its_connection_is_not_taken_for_its_service(
@@ -444,7 +480,7 @@ def test_a_stream_that_ends_with_its_connection_is_not_taken_for_its_service(
 
     def slow(channel: paramiko.Channel) -> None:
         unlink(channel)
-        asked.wait(5)
+        asked.wait(HANG_TIMEOUT)
 
     monkeypatch.setattr(paramiko.Channel, "_unlink", slow)
     with (
@@ -476,68 +512,97 @@ def test_a_connection_that_dies_under_a_message_is_no_traceback(new_sshd: Sshd) 
             transport.packetizer.write_all = dies
             stream.send(b"x")
             stream.shutdown(socket.SHUT_WR)
-            assert died.wait(5)
+            assert died.wait(HANG_TIMEOUT)
             stream.close()
 
 
-def test_a_dead_host_is_noticed(new_sshd: Sshd, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connection, "PING_AFTER", 1)
+def test_a_dead_host_is_noticed(new_sshd: Sshd, clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
+    ping, stopped = connection.SshTransport._ping, threading.Event()
+
+    def ping_every_second(transport: connection.SshTransport) -> None:
+        if stopped.is_set():
+            ping(transport)
+            clock.sleep(1)
+
+    monkeypatch.setattr(connection.SshTransport, "_ping", ping_every_second)
+    monkeypatch.setattr(connection, "PING_AFTER", 0.1)
     monkeypatch.setattr(connection, "DEAD_AFTER", 3)
     with connect("db-1", "127.0.0.1", new_sshd.settings, accept_new=True) as host:
         session = new_sshd.session()
         host.run(["true"])
         os.kill(session, signal.SIGSTOP)
-        started = time.monotonic()
+        since = clock.now
+        stopped.set()
         try:
             with pytest.raises(ConnectionLost, match=r"was lost while `true` ran \(no answer for 3 s\)"):
                 host.run(["true"])
-            assert time.monotonic() - started < 6
+            assert clock.now - since == pytest.approx(3)
         finally:
             os.kill(session, signal.SIGKILL)
 
 
-def test_a_silent_command_is_not_a_dead_host(sshd: Sshd, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connection, "PING_AFTER", 0.2)
-    monkeypatch.setattr(connection, "DEAD_AFTER", 1)
+def test_a_silent_command_is_not_a_dead_host(
+    sshd: Sshd, blocker: Blocker, clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ping, silence = connection.SshTransport._ping, 3 * connection.DEAD_AFTER
+
+    def ping_after_long_silence(transport: connection.SshTransport) -> None:
+        if clock.now >= silence:
+            blocker.release()
+        elif blocker.started.exists() and transport.packetizer.waiting_since is None:
+            clock.sleep(connection.DEAD_AFTER)
+        ping(transport)
+
+    monkeypatch.setattr(connection.SshTransport, "_ping", ping_after_long_silence)
+    monkeypatch.setattr(connection, "PING_AFTER", 0.1)
     with connect("db-1", "127.0.0.1", sshd.settings) as host:
-        assert host.run(["sleep", "2.5"]).ok
+        assert host.run([blocker.command], timeout=2 * silence).ok
+    assert clock.now == silence
 
 
-def test_closing_ends_what_waits(sshd: Sshd) -> None:
+def test_closing_ends_what_waits(blocker: Blocker, sshd: Sshd) -> None:
     host = connect("db-1", "127.0.0.1", sshd.settings)
-    threading.Timer(0.3, host.close).start()
+    blocker.once_started(host.close)
     with pytest.raises(ConnectionLost):
-        host.run(["sleep", "20"])
+        host.run([blocker.command])
 
 
 def test_nothing_is_left_behind(sshd: Sshd) -> None:
     def descriptors() -> int:
         return len(list(Path("/proc/self/fd").iterdir()))
 
-    threads, before = threading.active_count(), descriptors()
+    threads, before = set(threading.enumerate()), descriptors()
     with connect("db-1", "127.0.0.1", sshd.settings) as host:
         host.run(["cat"], stdin=(b"x" for _ in range(10)))
         with (
             host.forward(sshd.port) as port,
-            socket.create_connection(("127.0.0.1", port), timeout=5) as stream,
+            socket.create_connection(("127.0.0.1", port), timeout=HANG_TIMEOUT) as stream,
         ):
             assert stream.recv(4) == b"SSH-"
         host.dial(sshd.port).close()
-    eventually(lambda: threading.active_count() == threads, "the threads have ended")
+    until(lambda: set(threading.enumerate()) <= threads, "the threads to exit")
     assert descriptors() == before
 
 
 def test_what_is_held_may_say_a_last_word(host: SshHost) -> None:
     script = "echo mark:first; dd bs=1 count=1 2>/dev/null; cat; echo; echo last; echo aside >&2"
-    held = host.hold(["sh", "-c", script], shown="hold", marker="mark:", timeout=5)
+    held = host.hold(["sh", "-c", script], shown="hold", marker="mark:", timeout=HANG_TIMEOUT)
     assert held.answer == "first"
     assert held.send(b"x")
-    assert held.release(5.0) == "x\nlast\n"
+    assert held.release(HANG_TIMEOUT) == "x\nlast\n"
     assert not held.alive
 
 
-def test_what_is_held_is_waited_for_as_long_as_was_said(host: SshHost) -> None:
-    held = host.hold(["sh", "-c", "echo mark:; exec sleep 3"], shown="hold", marker="mark:", timeout=5)
-    started = time.monotonic()
+def test_what_is_held_is_waited_for_as_long_as_was_said(
+    host: SshHost, blocker: Blocker, clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    held: Any = host.hold(
+        ["sh", "-c", f"echo mark:; exec {blocker.command}"],
+        shown="hold",
+        marker="mark:",
+        timeout=HANG_TIMEOUT,
+    )
+    monkeypatch.setattr(held._session._wake, "wait", clock.sleep)
     assert held.release(0.3) == ""
-    assert 0.2 < time.monotonic() - started < 2
+    assert clock.now == 0.3
+    assert not blocker.finished.exists()

@@ -7,12 +7,12 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from tests.contract.conftest import Sshd
+from tests.worlds.waiting import HANG_TIMEOUT, until
 
 from kbpg.engine.lock import Locks
 from kbpg.errors import HostError, LockHeld, LockLost
@@ -56,7 +56,7 @@ def controller(sshd: Sshd, directory: Path, *command: str) -> subprocess.Popen[s
         "key": str(sshd.settings.key),
         "jump": None,
         "known_hosts": str(sshd.settings.known_hosts),
-        "connect_timeout": 5,
+        "connect_timeout": HANG_TIMEOUT,
         "sudo": True,
         "fingerprints": [],
         "jump_fingerprints": [],
@@ -84,16 +84,6 @@ def refusal(host: SshHost, directory: Path) -> LockHeld | None:
             return None
     except LockHeld as error:
         return error
-
-
-def free_within(host: SshHost, directory: Path, seconds: float) -> float:
-    """Wait until the lock is free; return after how many seconds it was."""
-    started = time.monotonic()
-    while refusal(host, directory):
-        if time.monotonic() - started > seconds:
-            pytest.fail(f"the lock is not free after {seconds} s")
-        time.sleep(0.05)
-    return time.monotonic() - started
 
 
 def test_who_has_it_since_when_and_doing_what_is_told(hosts: tuple[SshHost, SshHost], tmp_path: Path) -> None:
@@ -140,7 +130,7 @@ def test_a_controller_that_ends_frees_it(sshd: Sshd, hosts: tuple[SshHost, SshHo
     with process:
         assert process.stdin is not None
         process.stdin.close()
-        assert process.wait(5) == 0
+        assert process.wait(HANG_TIMEOUT) == 0
     assert refusal(hosts[0], tmp_path) is None
 
 
@@ -150,32 +140,29 @@ def test_a_controller_that_is_killed_frees_it(
     process = controller(sshd, tmp_path)
     assert refusal(hosts[0], tmp_path)
     end(process)
-    assert free_within(hosts[0], tmp_path, 2.0) < 2.0
+    until(lambda: refusal(hosts[0], tmp_path) is None, "the lock to be released")
 
 
 def test_the_last_command_of_a_killed_controller_is_waited_for(
     sshd: Sshd, hosts: tuple[SshHost, SshHost], tmp_path: Path
 ) -> None:
-    process = controller(
-        sshd, tmp_path, "sh", "-c", f"touch {tmp_path}/began; sleep 3; touch {tmp_path}/done"
-    )
-    deadline = time.monotonic() + 5
-    while not (tmp_path / "began").exists() and time.monotonic() < deadline:
-        time.sleep(0.02)
-    end(process)
+    gate = tmp_path / "gate"
+    os.mkfifo(gate)
+    process = controller(sshd, tmp_path, "sh", "-c", f"cat {gate}; touch {tmp_path}/done")
 
-    said = set()
-    deadline = time.monotonic() + 10
-    done = None
-    while (error := refusal(hosts[0], tmp_path)) and time.monotonic() < deadline:
-        if done is None and (tmp_path / "done").exists():
-            done = time.monotonic()  # and the command ends a moment later
-        assert done is None or time.monotonic() < done + 1 or "still runs" not in error.message
-        said.add(error.message)
-        time.sleep(0.05)
-    assert error is None
+    def reason() -> str:
+        error = refusal(hosts[0], tmp_path)
+        assert error is not None
+        return error.message
+
+    with gate.open("w"):  # the command runs for as long as this is open
+        end(process)
+        until(lambda: "is changing it" not in reason(), "the controller's session to end")
+        assert (
+            reason() == "db-1: a command of root@first's apply-all still runs there, though that kbpg is gone"
+        )
+    until(lambda: refusal(hosts[0], tmp_path) is None, "the lock to be released")
     assert (tmp_path / "done").exists()
-    assert "db-1: a command of root@first's apply-all still runs there, though that kbpg is gone" in said
 
 
 def test_a_daemon_that_a_command_started_does_not_keep_it(
@@ -200,9 +187,7 @@ def test_a_lost_lock_stops_the_next_command(hosts: tuple[SshHost, SshHost], tmp_
     with Locks.acquire([hosts[0]], who="a", doing="b", directory=str(tmp_path)):
         holder = dict(line.split(" ", 1) for line in (tmp_path / "kbpg.holder").read_text().splitlines())
         os.kill(int(holder["pid"]), signal.SIGTERM)
-        deadline = time.monotonic() + 5
-        while not hosts[0].lock_lost() and time.monotonic() < deadline:
-            time.sleep(0.02)
+        until(hosts[0].lock_lost, "the loss of the lock")
         with pytest.raises(LockLost, match="db-1: the lock was lost, so `true` was not run"):
             hosts[0].run(["true"])
         with (

@@ -13,9 +13,12 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Any
 
+import paramiko
 import pytest
 from tests.contract.conftest import Sshd, free_port, make_key, start_sshd, stop
+from tests.worlds.waiting import HANG_TIMEOUT, until
 
 from kbpg.errors import AccessDenied, HostKeyError, Unreachable
 from kbpg.hosts.settings import HostSshSettings
@@ -489,14 +492,12 @@ def agent(sshd: Sshd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterat
     """An agent that holds the key that the sshd accepts."""
     path = tmp_path / "agent"
     process = subprocess.Popen(["ssh-agent", "-D", "-a", str(path)], stdout=subprocess.DEVNULL)
-    deadline = time.monotonic() + 5
-    while not path.exists() and time.monotonic() < deadline:
-        time.sleep(0.01)
+    until(path.exists, "the agent's socket")
     monkeypatch.setenv("SSH_AUTH_SOCK", str(path))
     subprocess.run(["ssh-add", "-q", str(sshd.settings.key)], check=True)
     yield path
     process.terminate()
-    process.wait(5)
+    process.wait(HANG_TIMEOUT)
 
 
 @pytest.mark.usefixtures("agent")
@@ -617,7 +618,18 @@ def test_an_agent_that_is_broken_is_told_of_and_keeps_nobody_from_the_key_files(
 ) -> None:
     made, said = BAD_AGENTS[bad]
     monkeypatch.setenv("SSH_AUTH_SOCK", str(tmp_path / "agent"))
-    settings = sshd.settings.but(key=None, connect_timeout=1.0)
+    settings = sshd.settings.but(key=None)
+    send = paramiko.Agent._send_message  # type: ignore[attr-defined]  # private
+    unanswered = {"silent": REQUEST_IDENTITIES, "hangs when it is to sign": SIGN_REQUEST}.get(bad)
+
+    def send_impatiently(agent: Any, message: Any) -> Any:
+        """Shorten the timeout only for the request that is never answered."""
+        assert agent._conn.gettimeout() == settings.connect_timeout
+        if bytes(message)[0] == unanswered:
+            agent._conn.settimeout(0.01)
+        return send(agent, message)
+
+    monkeypatch.setattr(paramiko.Agent, "_send_message", send_impatiently)
     with bad_agent(tmp_path / "agent", made(sshd)):
         with pytest.raises(AccessDenied) as caught:
             reach(settings)
@@ -706,7 +718,7 @@ def test_something_that_is_no_sshd_is_one_clear_line(sshd: Sshd, greeting: bytes
         connection, _ = server.accept()
         with connection:
             if greeting is None:
-                done.wait(10)
+                done.wait(HANG_TIMEOUT)
             else:
                 connection.sendall(greeting)
 
@@ -715,9 +727,9 @@ def test_something_that_is_no_sshd_is_one_clear_line(sshd: Sshd, greeting: bytes
         thread = threading.Thread(target=serve, args=(server,))
         thread.start()
         with pytest.raises(Unreachable, match=f"db-1: 127.0.0.1:{port} {said}"):
-            reach(sshd.settings.but(port=port, connect_timeout=1.0))
+            reach(sshd.settings.but(port=port, connect_timeout=HANG_TIMEOUT if greeting else 1.0))
         done.set()
-        thread.join(5)
+        thread.join(HANG_TIMEOUT)
 
 
 def test_a_name_that_cannot_be_resolved_is_one_clear_line(sshd: Sshd) -> None:
@@ -727,12 +739,9 @@ def test_a_name_that_cannot_be_resolved_is_one_clear_line(sshd: Sshd) -> None:
 
 def test_failed_logins_leave_nothing_behind(sshd: Sshd, tmp_path: Path) -> None:
     wrong = make_key(tmp_path / "wrong")
-    before, threads = descriptors(), threading.active_count()
+    before, threads = descriptors(), set(threading.enumerate())
     for _ in range(3):
         with pytest.raises(AccessDenied):
             reach(sshd.settings.but(key=wrong))
-    deadline = time.monotonic() + 5
-    while threading.active_count() > threads and time.monotonic() < deadline:
-        time.sleep(0.02)
-    assert threading.active_count() == threads
+    until(lambda: set(threading.enumerate()) <= threads, "the threads to exit")
     assert descriptors() <= before

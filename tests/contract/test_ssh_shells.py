@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.contract.conftest import missing, start_sshd, stop
+from tests.contract.conftest import require_sshd, start_sshd, stop
 from tests.contract.test_ssh_sudo_password import Screen
 
 from kbpg.engine.lock import Locks
@@ -28,10 +28,9 @@ class Ask:
 def shell(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SshHost]:
     """A host whose login shell is of this kind, greets on both streams, and says farewell."""
     name = request.param
-    if reason := missing():
-        pytest.skip(reason)
+    require_sshd()
     if not shutil.which(name):
-        pytest.skip(f"no {name}: install it to test it as a login shell")
+        pytest.skip("needs more login shells (zsh, tcsh, csh, fish, ksh)")
     directory = tmp_path_factory.mktemp(name)
     program = directory / "shell"
     program.write_text(

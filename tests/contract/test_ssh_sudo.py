@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 from tests.contract.conftest import Settings, free_port, make_key
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.engine.lock import Locks
 from kbpg.errors import AccessDenied, CommandTimeout, Unreachable
@@ -57,7 +58,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Settings]:
 
 
 def _wait(settings: Settings) -> None:
-    deadline = time.monotonic() + 20
+    deadline = time.monotonic() + HANG_TIMEOUT
     while True:
         try:
             connect("db-1", "127.0.0.1", settings.but(user="ops"), accept_new=True).close()

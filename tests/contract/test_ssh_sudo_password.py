@@ -15,7 +15,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.contract.conftest import DEADLINE, Settings, free_port, make_key, missing, stop, wait_for
+from tests.contract.conftest import Settings, free_port, make_key, require_sshd, stop, wait_for
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.ask import Asking, SudoPasswords
 from kbpg.engine.lock import Locks
@@ -86,17 +87,15 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Settings]:
 
     They are greeted by their shell, on both streams. `rust` has a sudo that takes more input than its password.
     """
-    if reason := missing():
-        pytest.skip(reason)
-    if not shutil.which("sudo"):
-        pytest.skip("no sudo")
+    program = require_sshd()
     unshare = ["unshare", "--mount"]
-    if subprocess.run([*unshare, "true"], capture_output=True, check=False).returncode:
-        pytest.skip("no mount namespaces here")
+    if (
+        not shutil.which("sudo")
+        or subprocess.run([*unshare, "true"], capture_output=True, check=False).returncode
+    ):
+        pytest.skip("needs sudo and mount namespaces")
     directory, port = tmp_path_factory.mktemp("sudo"), free_port()
     key = make_key(directory / "id")
-    program = shutil.which("sshd", path=f"{os.environ['PATH']}:/usr/sbin:/usr/local/sbin")
-    assert program is not None
     words = [
         *unshare,
         "sh",
@@ -220,10 +219,10 @@ def test_the_lock_is_root_s_too(ops: SshHost) -> None:
 
 def test_what_is_held_reads_its_input_as_it_comes(ops: SshHost) -> None:
     command = ["sh", "-c", "echo ready $(id -u); read -r line; echo $line >/home/said"]
-    held = ops.hold(command, shown="a test", marker="ready", timeout=DEADLINE)
+    held = ops.hold(command, shown="a test", marker="ready", timeout=HANG_TIMEOUT)
     assert held.answer.strip() == "0"
     assert held.send(b"said\n")
-    held.release(DEADLINE)
+    held.release(HANG_TIMEOUT)
     assert ops.run(["cat", "/home/said"]).stdout == "said\n"
 
 
@@ -240,7 +239,7 @@ class Screen(Terminal):
         self.shown = b""
 
     def join(self, channel: Any, link: object) -> None:
-        channel.settimeout(DEADLINE)
+        channel.settimeout(HANG_TIMEOUT)
         while b"ready" not in self.shown:
             self.shown += channel.recv(1000)
         channel.sendall(b"typed\n")

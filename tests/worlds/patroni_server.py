@@ -13,6 +13,7 @@ from typing import Any
 
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import CREDENTIALS, DATABASES
+from tests.worlds.waiting import HANG_TIMEOUT
 
 LOGIN = "Basic " + base64.b64encode(f"kbpg:{CREDENTIALS.rest_password.reveal()}".encode()).decode()
 
@@ -50,7 +51,7 @@ def served(world: Served) -> Iterator[dict[str, FakeHost]]:
             server.shutdown()
             server.server_close()
         for thread in threads:
-            thread.join(5)
+            thread.join(HANG_TIMEOUT)
 
 
 def _responder(world: Served, host: str) -> type[BaseHTTPRequestHandler]:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from cryptography import x509
 from tests.worlds.small_cluster import HOSTS
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.credentials.authority import Leaf, Pki, load, names_of, write
 from kbpg.credentials.certificates import complete
@@ -89,7 +90,7 @@ def handshake(
     thread = threading.Thread(target=serve)
     thread.start()
     try:
-        here.settimeout(10)
+        here.settimeout(HANG_TIMEOUT)
         with asking.wrap_socket(here, server_hostname=name) as stream:
             stream.sendall(b"?")
             if stream.recv(1) != b"?":

@@ -7,6 +7,8 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from tests.worlds.waiting import HANG_TIMEOUT
+
 from kbpg.hosts.host import Output, Question, ScriptAnswers, compose
 
 
@@ -22,7 +24,7 @@ def answers_of(
         env={**os.environ, "PATH": path},
         capture_output=True,
         check=True,
-        timeout=20,
+        timeout=HANG_TIMEOUT,
     )
     reading = ScriptAnswers(composed)
     reading.add(True, done.stdout)

@@ -6,9 +6,9 @@ import io
 import json
 import re
 import threading
-import time
 
 import pytest
+from tests.worlds.waiting import HANG_TIMEOUT, until
 
 from kbpg.cli.console import Console, Line, Style, plain, require_consent
 from kbpg.errors import Refused
@@ -106,10 +106,7 @@ def test_a_spinner_says_what_goes_on_and_leaves_nothing() -> None:
     console, out, err = consoles()
     with console:
         console.busy("02 patroni · containers")
-        deadline = time.monotonic() + 5
-        while "02 patroni · containers  0 s" not in err.getvalue():
-            assert time.monotonic() < deadline, "no spinner within 5 s"
-            time.sleep(0.02)
+        until(lambda: "02 patroni · containers  0 s" in err.getvalue(), "the spinner")
         console.say([Line("  db-1: sending the image", Style.QUIET)])
     text = err.getvalue()
     assert "db-1: sending the image" in text
@@ -139,7 +136,7 @@ def test_many_threads_speak_in_whole_lines() -> None:
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(10)
+        thread.join(HANG_TIMEOUT)
     lines = err.getvalue().splitlines()
     assert len(lines) == 400
     assert all(

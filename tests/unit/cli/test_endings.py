@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.__main__ import run
 from kbpg.engine.facts import NotKnown
@@ -118,7 +119,7 @@ def test_a_reader_that_leaves_is_no_error(tmp_path: Path) -> None:
             stdout=closed,
             stderr=subprocess.PIPE,
             cwd=tmp_path,
-            timeout=30,
+            timeout=HANG_TIMEOUT,
             check=False,
         )
     assert ended.stderr == b""

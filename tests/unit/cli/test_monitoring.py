@@ -7,7 +7,6 @@ import json
 import re
 import signal
 import sys
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -163,20 +162,20 @@ def test_a_watch_outlives_what_goes_wrong_until_it_is_ended(
 def test_a_look_that_never_ends_is_ended(
     cluster: Cluster, looks: list[str], monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
-    looks.append("import time; time.sleep(60)")
+    looks.append("import time; time.sleep(300); open('finished', 'w')")
     monkeypatch.setattr(monitoring, "LONGEST", 0.5)
     pauses(monkeypatch, lambda: signal.raise_signal(signal.SIGTERM))
-    started = time.monotonic()
     assert run(["monitoring", "watch", "--no-color"]) == 0
-    assert time.monotonic() - started < 30
+    assert not Path("finished").exists()
     assert "a look did not end within 0.5 s" in capsys.readouterr().err
 
 
 def test_a_watch_that_is_ended_ends_its_look(cluster: Cluster, looks: list[str]) -> None:
-    looks.append("import os, signal, time; os.kill(os.getppid(), signal.SIGTERM); time.sleep(60)")
-    started = time.monotonic()
+    looks.append(
+        "import os, signal, time; os.kill(os.getppid(), signal.SIGTERM); time.sleep(300); open('finished', 'w')"
+    )
     assert run(["monitoring", "watch", "--no-color"]) == 0
-    assert time.monotonic() - started < 30
+    assert not Path("finished").exists()
 
 
 # --- config ---

@@ -13,17 +13,17 @@ import socket
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
-from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
 import pytest
 from syrupy.assertion import SnapshotAssertion
+from tests.worlds.clock import Clock
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.__main__ import run
 from kbpg.errors import ConnectionLost, HostError, Unreachable
-from kbpg.health.status import take
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.settings import Silence
 from kbpg.session import JUDGE, Needs, Session, open_session, read_context
@@ -84,7 +84,7 @@ def web(answers: dict[str, Any]) -> Iterator[int]:
         yield server.server_address[1]
     finally:
         server.shutdown()
-        thread.join(5)
+        thread.join(HANG_TIMEOUT)
         server.server_close()
 
 
@@ -214,22 +214,16 @@ def test_no_leader(world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture)
 
 
 def test_a_leader_that_is_slow_is_not_down(
-    world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+    clock: Clock, world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
-    woken = threading.Event()
-    monkeypatch.setattr("kbpg.cli.status.take", partial(take, deadline=0.5))
     with cluster(monkeypatch, WHOLE) as hosts:
-        dial = hosts["db-1"].dial
 
         def slow(port: int, **more: Any) -> socket.socket:
-            woken.wait(10)
-            return dial(port, **more)
+            clock.block()
+            raise TimeoutError
 
         monkeypatch.setattr(hosts["db-1"], "dial", slow)
-        try:
-            assert run(["status"]) == 0
-        finally:
-            woken.set()
+        assert run(["status"]) == 0
     first = capsys.readouterr().out.splitlines()[0]
     assert first.startswith(
         "degraded: others say that db-1 leads, 2 of 2 replicas stream; db-1 did not answer"
@@ -293,7 +287,7 @@ def test_a_watch_outlives_a_host(world: Any, monkeypatch: pytest.MonkeyPatch, ca
 
         refreshes: list[Callable[[], object]] = [
             hosts["db-3"].close,
-            lambda: back.wait(5),
+            lambda: back.wait(HANG_TIMEOUT),
             lambda: None,
             lambda: signal.raise_signal(signal.SIGINT),
         ]

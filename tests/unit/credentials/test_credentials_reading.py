@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from hypothesis import assume, example, given, settings
 from hypothesis import strategies as st
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.credentials import file
 from kbpg.credentials.file import check_users, load, parse
@@ -124,7 +125,7 @@ def sourced(text: str, directory: Path) -> set[str]:
             cwd=directory,
             env={"PATH": str(directory), "HOME": "/home/somebody", "LC_ALL": "C.UTF-8"},
             capture_output=True,
-            timeout=20,
+            timeout=HANG_TIMEOUT,
             check=True,
         )
         assert not done.stderr
@@ -235,7 +236,7 @@ def test_symbolic_links_are_followed_and_a_dangling_one_is_no_missing_file(tmp_p
     assert (found.path, found.mode, found.too_open) == (link, 0o644, True)
 
 
-@pytest.mark.skipif(os.geteuid() == 0, reason="root reads every file")
+@pytest.mark.skipif(os.geteuid() == 0, reason="needs a user other than root")
 def test_a_file_that_may_not_be_read(tmp_path: Path) -> None:
     file = tmp_path / "postgres.env"
     file.write_text("")

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.credentials.file import Found, complete, load, parse, password_problems, render, write
 from kbpg.credentials.model import NAMES, PASSWORDS, Credentials, all_secrets, generate
@@ -122,7 +123,7 @@ def test_the_shell_sources_what_was_rendered(
     credentials = replace(generate("kb_admin", "kb_app"), app_password=Secret(password))
     write(file, render(credentials))
     script = f'. "{file}"; printf %s "$POSTGRES_APP_PASS"'
-    done = subprocess.run([program, "-c", script], capture_output=True, timeout=20, check=True)
+    done = subprocess.run([program, "-c", script], capture_output=True, timeout=HANG_TIMEOUT, check=True)
     assert done.stdout.decode("utf-8") == password
     found = load(file)
     assert found is not None

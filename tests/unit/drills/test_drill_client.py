@@ -10,6 +10,7 @@ from typing import Any, cast
 
 import psycopg
 import pytest
+from tests.worlds.waiting import HANG_TIMEOUT, until
 
 from kbpg.drills.workload import CANCELLED_WAIT, Access, AttemptOutcome, Client, Workload
 
@@ -47,12 +48,9 @@ def tried(answer: Answer, *, pairs: bool = False, access: Access = Access.POOLED
 
     client = Client(1, access, connect, time.monotonic, pause=0.001, pairs=pairs)
     client.start()
-    ends = time.monotonic() + 10
-    while not client.attempts:
-        assert time.monotonic() < ends, "no attempt within 10 s"
-        time.sleep(0.001)
+    until(lambda: bool(client.attempts), "the attempts")
     client.leave()
-    client.join(10)
+    client.join(HANG_TIMEOUT)
     assert not client.is_alive()
     return client.attempts[0], server.said
 
@@ -114,12 +112,9 @@ def test_no_write_is_tried_twice() -> None:
 
     client = Client(1, Access.POOLED, connect, time.monotonic, pause=0.001)
     client.start()
-    ends = time.monotonic() + 10
-    while len(client.attempts) < 20:
-        assert time.monotonic() < ends, "no 20 attempts within 10 s"
-        time.sleep(0.001)
+    until(lambda: len(client.attempts) >= 20, "the attempts")
     client.leave()
-    client.join(10)
+    client.join(HANG_TIMEOUT)
     numbers = [attempt.first for attempt in client.attempts]
     assert len(set(numbers)) == len(numbers)
 
@@ -133,12 +128,9 @@ def test_a_client_without_a_connection_turns_to_the_next_address() -> None:
 
     client = Client(1, Access.POOLED, connect, time.monotonic, pause=0.001)
     client.start()
-    ends = time.monotonic() + 10
-    while len(asked) < 3:
-        assert time.monotonic() < ends, "no three attempts within 10 s"
-        time.sleep(0.01)
+    until(lambda: len(asked) >= 3, "the attempts")
     client.leave()
-    client.join(10)
+    client.join(HANG_TIMEOUT)
     assert asked[:3] == [0, 1, 2]
     assert {attempt.outcome for attempt in client.attempts} == {AttemptOutcome.NO_CONNECTION}
     assert all(attempt.rows == 0 for attempt in client.attempts)

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import base64
-import time
+import threading
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
+from tests.worlds.clock import Clock
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import CountingHost, Value, context, hosts, path, put, run, stage, step
 
@@ -69,20 +72,31 @@ def shell(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
 
 
 @pytest.fixture
-def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
+def cluster(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     found = Cluster()
     for host in found.hosts.values():
         host.programs["sh"] = shell
 
     def write(way: Route) -> bool:
-        begun = time.monotonic()
         if served := found.serves():
-            way.begun, way.ended = begun, time.monotonic()
+            way.begun = way.ended = clock.now
         return served
 
+    class Thread(threading.Thread):
+        def start(self) -> None:
+            super().start()
+            clock.settle(self)
+
+    class Event(threading.Event):
+        def wait(self, timeout: Any = None) -> bool:
+            clock.block(timeout)
+            return self.is_set()
+
+    # The writers run in step with the clock
+    monkeypatch.setattr(canary, "threading", SimpleNamespace(Thread=Thread, Event=Event, Lock=threading.Lock))
     monkeypatch.setattr(Route, "write", write)
     monkeypatch.setattr(canary, "LONGEST_GAP", LONGEST_GAP)
-    monkeypatch.setattr(canary, "INTERVAL", 0.01)
+    monkeypatch.setattr(canary, "INTERVAL", 0.05)
     monkeypatch.setattr(canary.Canary, "_notice", 0.05)
     monkeypatch.setattr(run_module, "RETURN", 2.0)
     return found
@@ -101,15 +115,16 @@ def waits(site: Site) -> None:
         site.look({})
 
 
-def test_the_change_that_takes_writes_away_is_taken_back_and_the_run_stops(cluster: Cluster) -> None:
+def test_the_change_that_takes_writes_away_is_taken_back_and_the_run_stops(
+    clock: Clock, cluster: Cluster
+) -> None:
     put(cluster.hosts["db-1"], early="old", bad="old")
     slow = Value("slow", fix=lambda site, change: waits(site))
-    began = time.monotonic()
     report = cluster.apply(
         stage(("db-1", Kept("bad"))), stage(("db-2", slow)), stage(("db-3", Value("later")))
     )
     error = only_failure(report)
-    assert time.monotonic() - began < 5
+    assert clock.now < 5, "the ten-second wait was not interrupted"
     assert "taken back: db-1 · value:bad" in error.detail
     assert any(line.startswith("writes come through again") for line in error.detail)
     assert cluster.has("db-1", "bad") == "old"
@@ -121,9 +136,9 @@ def test_the_change_that_takes_writes_away_is_taken_back_and_the_run_stops(clust
     }
 
 
-def test_quick_changes_that_follow_do_not_hide_it(cluster: Cluster) -> None:
+def test_quick_changes_that_follow_do_not_hide_it(clock: Clock, cluster: Cluster) -> None:
     def slow(site: Site, change: Change) -> None:
-        time.sleep(LONGEST_GAP / 5)
+        clock.sleep(LONGEST_GAP / 5)
         put(cluster.hosts["db-2"], **{names[len(done)]: "new"})
         done.append(site.place)
 
@@ -141,9 +156,9 @@ def test_the_last_change_of_a_run_is_waited_for(cluster: Cluster) -> None:
     assert cluster.has("db-1", "bad") is None
 
 
-def test_what_was_changed_before_and_did_no_harm_stays(cluster: Cluster) -> None:
+def test_what_was_changed_before_and_did_no_harm_stays(clock: Clock, cluster: Cluster) -> None:
     pause = Value(
-        "pause", fix=lambda site, change: (time.sleep(0.3), put(cluster.hosts["db-1"], pause="new"))[0]
+        "pause", fix=lambda site, change: (clock.sleep(0.3), put(cluster.hosts["db-1"], pause="new"))[0]
     )
     report = cluster.apply(
         stage(("db-1", Kept("good"))), stage(("db-1", pause)), stage(("db-2", Kept("bad")))
@@ -154,12 +169,14 @@ def test_what_was_changed_before_and_did_no_harm_stays(cluster: Cluster) -> None
     assert {o.resource for o in report.of(Status.CHANGED)} == {"value:good", "value:pause"}
 
 
-def test_files_that_a_program_has_just_loaded_come_back_and_are_loaded_again(cluster: Cluster) -> None:
+def test_files_that_a_program_has_just_loaded_come_back_and_are_loaded_again(
+    clock: Clock, cluster: Cluster
+) -> None:
     """They were written long before: what breaks is the reload."""
     put(cluster.hosts["db-1"], file="old", marker="was loaded")
     file = Kept("file", marker="marker")
     pause = Value(
-        "pause", fix=lambda site, change: (time.sleep(0.3), put(cluster.hosts["db-1"], pause="new"))[0]
+        "pause", fix=lambda site, change: (clock.sleep(0.3), put(cluster.hosts["db-1"], pause="new"))[0]
     )
     reload = Kept("bad", marker="marker", loads=True)
     report = cluster.apply(stage(("db-1", file)), stage(("db-1", pause)), stage(("db-1", reload)))
@@ -174,9 +191,11 @@ class Started(Value):
     marker, loads = path("marker"), True
 
 
-def test_files_with_which_a_program_was_started_stay_once_writes_went_on(cluster: Cluster) -> None:
+def test_files_with_which_a_program_was_started_stay_once_writes_went_on(
+    clock: Clock, cluster: Cluster
+) -> None:
     pause = Value(
-        "pause", fix=lambda site, change: (time.sleep(0.3), put(cluster.hosts["db-1"], pause="new"))[0]
+        "pause", fix=lambda site, change: (clock.sleep(0.3), put(cluster.hosts["db-1"], pause="new"))[0]
     )
     file = Kept("file", marker="marker")
     first = stage(("db-1", file), ("db-1", Started("started")))
@@ -209,21 +228,23 @@ def test_nobody_writes_where_nothing_differs_or_only_the_controller(cluster: Clu
 class Waits(AllAtOnce):
     """A rollout that keeps writes away for as long as a switchover may."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        self._cluster = cluster
+    def __init__(self, cluster: Cluster, clock: Clock) -> None:
+        self._cluster, self._clock = cluster, clock
 
     def before(self, site: Site, impact: Impact) -> None:
         put(self._cluster.hosts["db-1"], bad="new")
-        ends = time.monotonic() + 3 * LONGEST_GAP
-        while time.monotonic() < ends:
+        ends = self._clock.now + 3 * LONGEST_GAP
+        while self._clock.now < ends:
             site.look({})
-            time.sleep(0.01)
+            self._clock.sleep(0.01)
         put(self._cluster.hosts["db-1"], bad="old")
 
 
 @pytest.mark.parametrize(("impact", "failed"), [(Impact.SWITCHOVER, False), (Impact.RELOAD, True)])
-def test_writes_may_be_away_for_as_long_as_announced(cluster: Cluster, impact: Impact, failed: bool) -> None:
-    report = cluster.apply(replace(stage(("db-2", Value("a", impact=impact))), rollout=Waits(cluster)))
+def test_writes_may_be_away_for_as_long_as_announced(
+    clock: Clock, cluster: Cluster, impact: Impact, failed: bool
+) -> None:
+    report = cluster.apply(replace(stage(("db-2", Value("a", impact=impact))), rollout=Waits(cluster, clock)))
     assert report.failed is failed
     put(cluster.hosts["db-1"], bad="old")
 

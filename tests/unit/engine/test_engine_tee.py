@@ -6,10 +6,10 @@ import threading
 from collections.abc import Callable, Iterator
 
 import pytest
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.engine.journal import DEPTH, tee
 
-DEADLINE = 20.0
 """Seconds for a test's whole stream; it takes milliseconds."""
 
 Consumer = Callable[[Iterator[bytes]], object]
@@ -31,7 +31,7 @@ def within_deadline(work: Callable[[], None]) -> BaseException | None:
 
     thread = threading.Thread(target=guarded, daemon=True)
     thread.start()
-    thread.join(DEADLINE)
+    thread.join(HANG_TIMEOUT)
     assert not thread.is_alive(), "the stream is stuck"
     return raised[0] if raised else None
 
@@ -60,7 +60,7 @@ def test_the_pace_is_the_slowest_consumers() -> None:
             yield chunk
 
     def late(stream: Iterator[bytes]) -> None:
-        assert begin.wait(DEADLINE)
+        assert begin.wait(HANG_TIMEOUT)
         # One chunk more than fits may have been taken from the source by now, and waits
         assert ahead[-1] <= DEPTH
         slow.extend(stream)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import subprocess
-import time
 from collections.abc import Sequence
 from pathlib import Path
 from threading import Timer
@@ -12,6 +11,7 @@ from typing import cast
 
 import pytest
 from tests.worlds.fake_host import FakeHolding, FakeHost
+from tests.worlds.waiting import HANG_TIMEOUT, until
 
 from kbpg.engine import lock
 from kbpg.engine.lock import Locks
@@ -120,7 +120,7 @@ def test_a_holder_that_has_not_written_its_name_yet_is_somebody() -> None:
     assert caught.value.hint == "wait until it is done"
 
 
-@pytest.mark.parametrize(("patience", "told"), [(0, "running"), (20, "ok")])
+@pytest.mark.parametrize(("patience", "told"), [(0, "running"), (HANG_TIMEOUT, "ok")])
 def test_the_last_command_of_a_killed_kbpg_is_waited_for(patience: int, told: str, tmp_path: Path) -> None:
     """By the script of the lock itself, with a command that holds its file as kbpg's commands do."""
     script = lock._SCRIPT.replace("exec cat >/dev/null", "")
@@ -129,7 +129,8 @@ def test_the_last_command_of_a_killed_kbpg_is_waited_for(patience: int, told: st
         assert command.stdin is not None
         assert command.stdout is not None
         assert command.stdout.readline() == b"began\n"
-        Timer(0.3, command.stdin.close).start()
+        if patience:
+            Timer(0.3, command.stdin.close).start()
         words = [str(tmp_path), "root@h", "now", "apply-all", str(patience)]
         output = LocalHost().run(["sh", "-c", script, "kbpg-lock", *words])
     assert output.stdout.startswith(f"{lock._MARKER}{told}")
@@ -149,14 +150,13 @@ def test_who_waits_for_the_last_command_of_another_is_who_has_the_lock(tmp_path:
         assert former.stdin is not None
         assert former.stdout is not None
         assert former.stdout.readline() == b"began\n"
-        waiting = [*script, "2"]
+        # Its wait for the command times out when its input is closed
+        gated = 'flock() { [ "$1" != --timeout ] || read line; command flock "$@"; }\n' + lock._SCRIPT
+        waiting = ["sh", "-c", gated, "kbpg-lock", *words, "0.01"]
         with subprocess.Popen(waiting, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as second:
-            deadline = time.monotonic() + 1.5
-            while "second" not in holder.read_text() and time.monotonic() < deadline:
-                time.sleep(0.01)
+            until(lambda: f"pid {second.pid}\n" in holder.read_text(), "the second holder")
             third = LocalHost().run([*script, "0"]).stdout
-            assert second.stdout is not None
-            in_vain = second.stdout.read()
+            in_vain, _ = second.communicate()
         former.stdin.close()
     told = "who root@second\tsince now\tdoing apply-all\tpid"
     assert third == f"{lock._MARKER}held\t{told} {second.pid}\t\n"

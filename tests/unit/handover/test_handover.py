@@ -13,6 +13,7 @@ from contextlib import contextmanager
 import pytest
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import DATABASES, PROXIES, context, site
+from tests.worlds.waiting import HANG_TIMEOUT, until
 
 from kbpg.engine.model import Site
 from kbpg.errors import ConnectionLost, HostError, LockLost, NotConverged
@@ -91,10 +92,9 @@ class World:
 
     def lead(self, site: Site, names: Sequence[str], ends: float, stop: object) -> str | None:
         assert list(names) == ["db-2", "db-3"]
-        deadline = time.monotonic() + 5
-        while len(self.asked) < 4 or (self.answer and self.ends and not stop.is_set()):  # type: ignore[attr-defined]
-            assert time.monotonic() < deadline
-            time.sleep(0.01)
+        until(lambda: len(self.asked) >= 4, "four requests")
+        if self.answer and self.ends:
+            assert stop.wait(HANG_TIMEOUT)  # type: ignore[attr-defined]
         if not self.ends:
             time.sleep(0.05)  # for what must not come
             assert not stop.is_set()  # type: ignore[attr-defined]

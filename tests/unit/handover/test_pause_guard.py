@@ -6,12 +6,14 @@ import os
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import context
+from tests.worlds.waiting import HANG_TIMEOUT, until
 
 from kbpg.handover import pooler_pause
 from kbpg.handover.pooler_pause import FAILED, RESUMED, Left, arm, bound, left_behind, note_path, read_note
@@ -21,13 +23,21 @@ echo "$@" >> "$DOCKER_LOG"
 case "$1 $2" in
   "inspect pgbouncer") echo "${RUNS:-true}" ;;
   "exec pgbouncer")
-    [ ! -e "$HANGS" ] || exec sleep 30
+    [ ! -e "$HANGS" ] || exec /bin/sleep 600
     [ ! -e "$BROKEN" ] ;;
   *) cat "$STATS" ;;
 esac
 """
+# The guard's clock is a file. It stands still unless a test sets it, or lets each sleep add TICK seconds
+DATE = """#!/bin/sh
+[ "$1" != +%s ] || exec tail -n 1 "$CLOCK"
+exec /bin/date "$@"
+"""
+SLEEP = """#!/bin/sh
+[ -n "$TICK" ] || exec /bin/sleep 0.02
+echo $(($(date +%s) + TICK)) >> "$CLOCK"
+"""
 STATS = "primary,{name},0,0,0,1,,9,9,9,,0,,0,0,0,0,{status},1,1,0\n"
-DEADLINE = 10.0
 
 
 class Shell:
@@ -36,13 +46,17 @@ class Shell:
     def __init__(self, directory: Path) -> None:
         self.note, self.log, self.stats = (directory / name for name in ("pause", "log", "stats"))
         self.broken, self.hangs = directory / "broken", directory / "hangs"
-        (directory / "docker").write_text(DOCKER)
-        (directory / "docker").chmod(0o755)
+        for name, text in (("docker", DOCKER), ("date", DATE), ("sleep", SLEEP)):
+            (directory / name).write_text(text)
+            (directory / name).chmod(0o755)
+        self.clock = directory / "clock"
+        self.set_time(0)
         self.log.touch()
         self.leads("db-2", "UP")
         self.environment = {
             "PATH": f"{directory}:{os.environ['PATH']}",
             "DOCKER_LOG": str(self.log),
+            "CLOCK": str(self.clock),
             "STATS": str(self.stats),
             "BROKEN": str(self.broken),
             "HANGS": str(self.hangs),
@@ -52,10 +66,10 @@ class Shell:
         self,
         *,
         limit: int = 8,
-        silence: str = "5",
+        silence: str = "600",
         leaving: str = "db-2",
         persistence: str = "60",
-        patience: str = "5",
+        patience: str = "600",
         **more: str,
     ) -> None:
         words = (
@@ -73,6 +87,7 @@ class Shell:
             ["setsid", "--wait", "sh", "-c", pooler_pause._SCRIPT, "kbpg-guard", *words],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
+            bufsize=0,
             process_group=0,
             env={**self.environment, **more},
         )
@@ -85,21 +100,21 @@ class Shell:
     def say(self, word: bytes) -> None:
         assert self.process.stdin is not None
         self.process.stdin.write(word)
-        self.process.stdin.flush()
 
     def hang_up(self) -> None:
         assert self.process.stdin is not None
         self.process.stdin.close()
 
-    def until(self, so: Callable[[], bool]) -> float:
-        started = time.monotonic()
-        while not so():
-            assert time.monotonic() < started + DEADLINE, self.log.read_text()
-            time.sleep(0.02)
-        return time.monotonic() - started
+    def set_time(self, seconds: int) -> None:
+        with self.clock.open("a") as file:
+            file.write(f"{seconds}\n")
+
+    @property
+    def now(self) -> int:
+        return int(self.clock.read_text().split()[-1])
 
     def end(self) -> int:
-        return self.process.wait(DEADLINE)
+        return self.process.wait(HANG_TIMEOUT)
 
     def printed(self) -> str:
         """Return what it printed since it was armed; it has ended then."""
@@ -124,7 +139,7 @@ def shell(tmp_path: Path) -> Iterator[Shell]:
             pipe.close()
     if found.process.poll() is None:
         os.kill(found.process.pid, signal.SIGKILL)
-        found.process.wait(DEADLINE)
+        found.process.wait(HANG_TIMEOUT)
 
 
 def left(shell: Shell) -> Left:
@@ -154,7 +169,7 @@ def test_a_resume_that_fails_is_tried_again_until_it_is_taken(shell: Shell) -> N
     shell.broken.touch()
     shell.start()
     shell.say(b".hr")
-    shell.until(lambda: shell.tries >= 3)
+    until(lambda: shell.tries >= 3)
     lines = left(shell).lines
     assert lines[-1].endswith(
         "PgBouncer's console did not take RESUME: the guard cannot let the clients of pgbouncer go on yet, and tries "
@@ -171,10 +186,10 @@ def test_a_resume_that_fails_is_tried_again_until_it_is_taken(shell: Shell) -> N
 
 def test_a_resume_that_is_never_taken_leaves_the_note_and_is_said(shell: Shell) -> None:
     shell.broken.touch()
-    shell.start(persistence="5")  # on a busy machine one try takes a second
+    shell.start(persistence="5", TICK="1")
     shell.say(b"r")
     assert shell.end() == 1
-    assert shell.tries >= 3
+    assert (shell.tries, shell.now) == (6, 5)
     assert left(shell).lines[-1].endswith("the guard could not let the clients of pgbouncer go on")
     assert shell.printed() == f"{FAILED}\n"
 
@@ -183,7 +198,7 @@ def test_a_docker_that_hangs_is_asked_again(shell: Shell) -> None:
     shell.hangs.touch()
     shell.start(patience="0.3")
     shell.hang_up()
-    shell.until(lambda: shell.tries >= 2)
+    until(lambda: shell.tries >= 2)
     shell.hangs.unlink()
     assert shell.end() == 0
     assert left(shell).ended
@@ -214,7 +229,7 @@ def test_a_controller_that_dies_meanwhile_the_new_leader_is_waited_for(shell: Sh
     shell.start()
     shell.say(b".h")
     shell.hang_up()
-    shell.until(lambda: shell.log.read_text().count("exec haproxy") >= 2)
+    until(lambda: shell.log.read_text().count("exec haproxy") >= 2)
     assert not shell.resumed
     shell.leads("db-3", "DOWN 1/2")
     shell.leads("db-3", "UP 1/2")
@@ -224,13 +239,12 @@ def test_a_controller_that_dies_meanwhile_the_new_leader_is_waited_for(shell: Sh
 
 
 def test_a_handover_that_does_not_succeed_ends_at_the_bound(shell: Shell) -> None:
-    started = time.monotonic()
-    shell.start(limit=2)
+    shell.start(limit=2, TICK="1")
     shell.say(b".h")
     shell.hang_up()
     assert shell.end() == 0
     assert shell.resumed
-    assert 0.9 < time.monotonic() - started < 4
+    assert shell.now == 2
 
 
 def test_a_cable_that_is_cut_says_nothing(shell: Shell) -> None:
@@ -242,14 +256,14 @@ def test_a_cable_that_is_cut_says_nothing(shell: Shell) -> None:
 
 def test_no_pause_outlasts_its_bound_however_long_kbpg_lives(shell: Shell) -> None:
     shell.start(limit=1)
-
-    def beaten() -> bool:
-        if shell.process.poll() is None:
-            shell.say(b".")
-        return shell.resumed
-
-    assert shell.until(beaten) < 3
-    shell.end()
+    shell.say(b".h")
+    until(lambda: len(left(shell).lines) == 2)
+    assert not shell.resumed
+    shell.set_time(1)
+    with suppress(BrokenPipeError):  # it may have seen the time already
+        shell.say(b".")
+    assert shell.end() == 0
+    assert shell.resumed
     assert "the pause had lasted 1 s" in left(shell).lines[-1]
 
 
@@ -264,12 +278,12 @@ def test_a_session_that_is_hung_up_on_does_not_take_the_guard_along(shell: Shell
     shell.say(b".")
     assert not shell.resumed
     shell.hang_up()
-    shell.until(lambda: shell.resumed)
+    until(lambda: shell.resumed)
 
 
 def test_a_pgbouncer_that_cannot_be_told_is_said(shell: Shell) -> None:
     shell.broken.touch()
-    shell.start(persistence="1")
+    shell.start(persistence="1", TICK="1")
     shell.hang_up()
     assert shell.end() == 1
     assert not left(shell).ended
@@ -280,7 +294,7 @@ def test_a_note_that_cannot_be_written_means_no_guard(shell: Shell, tmp_path: Pa
     shell.note = tmp_path / "nowhere" / "pause"
     with pytest.raises(AssertionError):
         shell.start()
-    assert shell.process.wait(DEADLINE) != 0
+    assert shell.process.wait(HANG_TIMEOUT) != 0
 
 
 # --- around the script ---------------------------------------------------------------------------------

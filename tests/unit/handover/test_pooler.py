@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Any
 
 import pytest
+from tests.worlds.clock import Clock
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import context
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.services import pgbouncer
 
@@ -22,7 +23,8 @@ LOGIN = 0.15
 class Console:
     """A PgBouncer's console; `dropped` counts the commands that met a connection amid its login."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Clock) -> None:
+        self.clock = clock
         self.opening_until = 0.0
         self.commands = self.dropped = 0
         self.lock = threading.Lock()
@@ -33,19 +35,19 @@ class Console:
 
     def rows(self, _: Any, what: str) -> list[dict[str, Any]]:
         if what == "POOLS":
-            return [{"sv_login": int(time.monotonic() < self.opening_until), "cl_waiting": 0}]
+            return [{"sv_login": int(self.clock.now < self.opening_until), "cl_waiting": 0}]
         return []
 
     def give(self, *_: Any) -> None:
         with self.lock:
             self.commands += 1
-            self.dropped += time.monotonic() < self.opening_until
-            self.opening_until = time.monotonic() + LOGIN
+            self.dropped += self.clock.now < self.opening_until
+            self.opening_until = self.clock.now + LOGIN
 
 
 @pytest.fixture
-def console(monkeypatch: pytest.MonkeyPatch) -> Console:
-    console = Console()
+def console(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> Console:
+    console = Console(clock)
     monkeypatch.setattr("kbpg.hosts.sql.connect", console.connect)
     monkeypatch.setattr(pgbouncer, "rows", console.rows)
     monkeypatch.setattr(pgbouncer, "give", console.give)
@@ -57,11 +59,11 @@ def test_of_two_the_second_waits_for_what_the_first_has_opened_anew(console: Con
     host = FakeHost("px-1")
     with ThreadPoolExecutor(2) as pool:
         for job in [pool.submit(pgbouncer.reconnect, context(""), host) for _ in range(2)]:
-            job.result(10)
+            job.result(HANG_TIMEOUT)
     assert (console.commands, console.dropped) == (2, 0)
 
 
 def test_one_pgbouncer_does_not_wait_for_another(console: Console) -> None:
     with pgbouncer._turn("px-2"), ThreadPoolExecutor(1) as pool:
-        pool.submit(pgbouncer.reconnect, context(""), FakeHost("px-1")).result(5)
+        pool.submit(pgbouncer.reconnect, context(""), FakeHost("px-1")).result(HANG_TIMEOUT)
     assert console.commands == 1

@@ -6,16 +6,17 @@ The consoles are stand-ins here; tests/lab/test_switchover.py pauses real ones.
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from types import SimpleNamespace
+from typing import Any
 
 import psycopg
 import pytest
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import PROXIES, site
+from tests.worlds.waiting import HANG_TIMEOUT, until
 
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, KbpgError, NotConverged
@@ -37,6 +38,8 @@ class Consoles:
     busy: set[str] = field(default_factory=set)
     deaf: set[str] = field(default_factory=set)
     broken: dict[tuple[str, str], str] = field(default_factory=dict)
+    test_over: threading.Event = field(default_factory=threading.Event)
+    transaction_ended: bool = False
 
     @contextmanager
     def connect(self, host: FakeHost, *_: object, **__: object) -> Iterator[Console]:
@@ -58,11 +61,12 @@ class Console:
         if why := self.all.broken.get((self.proxy, text)):
             raise psycopg.OperationalError(why)
         if text == "PAUSE" and self.proxy in self.all.busy:
-            threading.Event().wait(5)
+            self.all.test_over.wait(HANG_TIMEOUT)
+            self.all.transaction_ended = True
 
 
 @pytest.fixture
-def consoles(monkeypatch: pytest.MonkeyPatch) -> Consoles:
+def consoles(monkeypatch: pytest.MonkeyPatch) -> Iterator[Consoles]:
     found = Consoles()
 
     @contextmanager
@@ -72,12 +76,23 @@ def consoles(monkeypatch: pytest.MonkeyPatch) -> Consoles:
     monkeypatch.setattr(sql, "connect", found.connect)
     monkeypatch.setattr(sql, "cut_after", uncut)
     monkeypatch.setattr(moments, "await_quiet", lambda *_: None)
-    return found
+    yield found
+    found.test_over.set()
 
 
 @pytest.fixture
-def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+def impatient(consoles: Consoles, monkeypatch: pytest.MonkeyPatch) -> None:
     """Let PAUSE wait a moment only: for tests in which it does not end."""
+    pause = pooler_pause.Clients.pause
+
+    def delivered(clients: Any) -> None:
+        """Return once the console has the command and, unless it is busy, has answered."""
+        said = consoles.said[clients.name]
+        before = len(said)
+        pause(clients)
+        until(lambda: len(said) > before if clients.name in consoles.busy else clients._paused.done())
+
+    monkeypatch.setattr(pooler_pause.Clients, "pause", delivered)
     monkeypatch.setattr(pooler_pause, "TRANSACTION_DEADLINE", 0.2)
 
 
@@ -162,14 +177,14 @@ def test_a_release_that_takes_its_time_is_waited_for(
 
     def resume(guard: object) -> str:
         begun.set()
-        assert ends.wait(5)
+        assert ends.wait(HANG_TIMEOUT)
         return FAILED
 
     monkeypatch.setattr(pooler_pause.PauseGuard, "resume", resume)
     with PoolerPause(there(), PROXIES, "x") as clients:
         clients.pause()
         threading.Thread(target=clients.go_on, args=("px-1",)).start()
-        assert begun.wait(5)
+        assert begun.wait(HANG_TIMEOUT)
         threading.Timer(0.2, ends.set).start()
     assert list(clients.problems) == ["px-1"]
 
@@ -212,11 +227,11 @@ def test_who_is_not_paused_any_more_has_nothing_to_end(consoles: Consoles) -> No
 @pytest.mark.usefixtures("impatient")
 def test_a_transaction_that_does_not_end_lets_everybody_go_on(consoles: Consoles) -> None:
     consoles.busy.add("px-2")
-    world, started = there(), time.monotonic()
+    world = there()
     with PoolerPause(world, PROXIES, "x") as clients:
         assert not clients.pause()
         assert not clients.waiting
-    assert time.monotonic() - started < 2
+    assert not consoles.transaction_ended
     assert consoles.said == {name: ["PAUSE", "RESUME"] for name in PROXIES}
     assert told(world, "px-1") == b"d"
 

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import socket
-import threading
-import time
 from collections.abc import Iterable, Mapping
 from contextlib import AbstractContextManager
 from types import SimpleNamespace
 
 import pytest
+from tests.worlds.clock import Clock
 from tests.worlds.health_world import World
 
 from kbpg.engine.facts import NotKnown
@@ -85,22 +84,16 @@ def test_a_docker_that_does_not_answer_is_not_asked_for_logs() -> None:
     assert host.asked == []
 
 
-def test_a_docker_that_hangs_when_logs_are_wanted_costs_the_deadline_and_the_logs() -> None:
-    free = threading.Event()
-
+def test_a_docker_that_hangs_when_logs_are_wanted_costs_the_deadline_and_the_logs(clock: Clock) -> None:
     class Hanging(Docker):
         def read(self, questions: Iterable[Question], *, timeout: float = 60.0) -> Mapping[str, Output]:
-            free.wait(30)
+            clock.block()
             return super().read(questions, timeout=timeout)
 
     world = World()
     world.lost("db-2")
-    started = time.monotonic()
-    try:
-        found = judge_with_logs(without_logs(world), {"db-2": Hanging("db-2")}, 0.2)
-    finally:
-        free.set()
-    assert time.monotonic() - started < 5
+    found = judge_with_logs(without_logs(world), {"db-2": Hanging("db-2")}, 0.2)
+    assert clock.now == 0.2
     assert found.findings == judge(without_logs(world)).findings
 
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import socket
 import threading
-import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
 import pytest
+from tests.worlds.clock import Clock
 
 from kbpg.cli.opening import CONNECT_DEADLINE
 from kbpg.engine.facts import Fact, Knowledge, NotKnown
@@ -25,30 +25,32 @@ from kbpg.services.patroni import NodeFact, NodeStatus
 from kbpg.services.raft import SETTLING, RaftFact, RaftStatus
 from kbpg.services.sql_facts import RowsFact
 
+pytestmark = pytest.mark.usefixtures("clock")
+
 DEADLINE = 0.4
 
 
 class Host(Reader):
-    """Answers its shell; `docker` hangs until it is let go, and so does every port."""
+    """Answers its shell; given a clock to hang on, `docker` hangs, and so does every port."""
 
-    def __init__(self, *, hangs: bool, lost: bool = False) -> None:
+    def __init__(self, *, hangs: Clock | None = None, lost: bool = False) -> None:
         self.name, self.address = "db-1", "192.0.2.1"
         self.hangs, self.lost = hangs, lost
-        self.free = threading.Event()
 
     def read(self, questions: Iterable[Question], *, timeout: float = 60.0) -> Mapping[str, Output]:
         questions = list(questions)
         if self.lost:
             raise ConnectionLost(self.name, "the connection is lost")
         if self.hangs and any(isinstance(each, ContainersFact | LogsFact) for each in questions):
-            self.free.wait(30)
+            self.hangs.block()
         return {
             each.key: Output(0, "9 100 25 4096 /" if isinstance(each, UsageFact) else "[]")
             for each in questions
         }
 
     def dial(self, port: int, *, address: str | None = None, timeout: float = 5.0) -> socket.socket:
-        self.free.wait(30)
+        assert self.hangs
+        self.hangs.block()
         raise TimeoutError
 
     def forward(self, port: int, *, address: str | None = None) -> AbstractContextManager[int]:
@@ -56,34 +58,32 @@ class Host(Reader):
 
 
 @pytest.fixture
-def hanging() -> Iterator[Host]:
-    host = Host(hangs=True)
-    yield host
-    host.free.set()
+def hanging(clock: Clock) -> Host:
+    return Host(hangs=clock)
 
 
 USAGE, CONTAINERS, RAFT = UsageFact(("/",)), ContainersFact(("patroni",)), RaftFact(7000, Secret("word"))
 
 
-def test_a_docker_and_a_port_that_hang_cost_the_deadline_and_nothing_else(hanging: Host) -> None:
-    started = time.monotonic()
+def test_a_docker_and_a_port_that_hang_cost_the_deadline_and_nothing_else(
+    clock: Clock, hanging: Host
+) -> None:
     facts = look({"db-1": hanging}, {"db-1": [USAGE, CONTAINERS, RAFT]}, deadline=DEADLINE)
-    assert time.monotonic() - started < DEADLINE + 1
+    assert clock.now == pytest.approx(DEADLINE)
     assert facts.get(USAGE, "db-1") == (Usage("/", 409600, 102400),)
     for fact in (CONTAINERS, RAFT):
         with pytest.raises(NotKnown, match=r"no answer within 0\.4 s"):
             facts.get(fact, "db-1")
 
 
-def test_what_is_answered_in_time_is_not_waited_for() -> None:
-    started = time.monotonic()
-    facts = look({"db-1": Host(hangs=False)}, {"db-1": [USAGE, CONTAINERS]}, deadline=30)
-    assert time.monotonic() - started < 5
+def test_what_is_answered_in_time_is_not_waited_for(clock: Clock) -> None:
+    facts = look({"db-1": Host()}, {"db-1": [USAGE, CONTAINERS]}, deadline=30)
+    assert clock.now == 0
     assert facts.get(CONTAINERS, "db-1") == {}
 
 
 def test_a_lost_host_says_why() -> None:
-    facts = look({"db-1": Host(hangs=False, lost=True)}, {"db-1": [USAGE], "db-2": [USAGE]}, deadline=5)
+    facts = look({"db-1": Host(lost=True)}, {"db-1": [USAGE], "db-2": [USAGE]}, deadline=5)
     with pytest.raises(NotKnown, match="the connection is lost"):
         facts.get(USAGE, "db-1")
     with pytest.raises(NotKnown, match="db-2 is not connected"):
@@ -102,7 +102,7 @@ def test_a_journal_that_cannot_be_written_is_no_silence_of_the_host(monkeypatch:
     printed: list[object] = []
     monkeypatch.setattr(threading, "excepthook", printed.append)
     with pytest.raises(KbpgError, match="cannot be written: No space left on device"):
-        look({"db-1": Unwritable(hangs=False)}, {"db-1": [USAGE, CONTAINERS]}, deadline=5)
+        look({"db-1": Unwritable()}, {"db-1": [USAGE, CONTAINERS]}, deadline=5)
     assert printed == []
 
 
@@ -113,9 +113,9 @@ def status(leader: str | None) -> RaftStatus:
 class Members:
     """Members of Raft, each with what it says in turn, the last again and again; one that says `...` hangs."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, **words: list[object]) -> None:
-        self.asked, self.free = dict.fromkeys(words, 0), threading.Event()
-        self.hosts = {name: Host(hangs=False) for name in words}
+    def __init__(self, clock: Clock, monkeypatch: pytest.MonkeyPatch, **words: list[object]) -> None:
+        self.asked = dict.fromkeys(words, 0)
+        self.hosts = {name: Host() for name in words}
         for name, host in self.hosts.items():
             host.name = name
 
@@ -123,7 +123,7 @@ class Members:
             said = words[reader.name][min(self.asked[reader.name], len(words[reader.name]) - 1)]
             self.asked[reader.name] += 1
             if said is ...:
-                self.free.wait(30)
+                clock.block()
             if said is ... or isinstance(said, NotKnown):
                 raise NotKnown("says nothing")
             return status(said if isinstance(said, str) else None)
@@ -134,73 +134,73 @@ class Members:
     def look(self, deadline: float, *more: Fact[object]) -> dict[str, str | None]:
         """Return whom each member names after a pass, "?" where it says nothing."""
         wanted: dict[str, list[Fact[object]]] = {name: [RAFT, *more] for name in self.hosts}
-        try:
-            facts = look(self.hosts, wanted, deadline=deadline)
-        finally:
-            self.free.set()
+        facts = look(self.hosts, wanted, deadline=deadline)
         found = {name: facts.known(RAFT, name) for name in self.hosts}
         return {name: each.leader if each else "?" for name, each in found.items()}
 
 
-def test_members_amid_an_election_are_asked_until_they_agree(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_members_amid_an_election_are_asked_until_they_agree(
+    clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """That nobody leads is no end of it."""
-    members = Members(monkeypatch, a=["a", None, "b"], b=[None, None, "b"])
+    members = Members(clock, monkeypatch, a=["a", None, "b"], b=[None, None, "b"])
     assert members.look(30) == {"a": "b", "b": "b"}
     assert members.asked == {"a": 3, "b": 3}
 
 
 @pytest.mark.parametrize("leader", ["a", None])
 def test_members_that_agree_at_once_are_asked_once(
-    monkeypatch: pytest.MonkeyPatch, leader: str | None
+    clock: Clock, monkeypatch: pytest.MonkeyPatch, leader: str | None
 ) -> None:
     """Without a quorum none of them names a leader, and will not in a moment."""
-    members = Members(monkeypatch, a=[leader], b=[leader])
+    members = Members(clock, monkeypatch, a=[leader], b=[leader])
     assert members.look(30) == {"a": leader, "b": leader}
     assert members.asked == {"a": 1, "b": 1}
 
 
-def test_members_that_do_not_agree_are_not_waited_for_much_longer(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_members_that_do_not_agree_are_not_waited_for_much_longer(
+    clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """What they say in the end counts."""
     monkeypatch.setattr("kbpg.health.batch.ELECTION", 0.2)
-    members = Members(monkeypatch, a=["a"], b=["c", None])
-    started = time.monotonic()
+    members = Members(clock, monkeypatch, a=["a"], b=["c", None])
     assert members.look(30) == {"a": "a", "b": None}
-    assert time.monotonic() - started < 5
+    assert clock.now == pytest.approx(batch.ELECTION, abs=batch.PAUSE)
     assert min(members.asked.values()) > 1
 
 
-def test_an_election_takes_no_more_than_the_pass(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_election_takes_no_more_than_the_pass(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
     """Who hangs when asked again has said something, and that is not forgotten."""
-    members = Members(monkeypatch, a=["a", ...], b=[None, "a"])
-    started = time.monotonic()
+    members = Members(clock, monkeypatch, a=["a", ...], b=[None, "a"])
     assert members.look(4 * DEADLINE) == {"a": "a", "b": "a"}
-    assert time.monotonic() - started < 4 * DEADLINE + 1
+    assert clock.now == pytest.approx(4 * DEADLINE)
     assert members.asked == {"a": 2, "b": 2}
 
 
 def test_a_member_that_hangs_does_not_keep_the_others_from_being_asked_again(
+    clock: Clock,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """As on a host whose power fails during the pass: its successor is being elected then."""
-    members = Members(monkeypatch, a=["c", "b"], b=[None, "b"], c=[...])
-    started = time.monotonic()
+    members = Members(clock, monkeypatch, a=["c", "b"], b=[None, "b"], c=[...])
     assert members.look(4 * DEADLINE) == {"a": "b", "b": "b", "c": "?"}
-    assert time.monotonic() - started < 4 * DEADLINE + 1
+    assert clock.now == pytest.approx(4 * DEADLINE)
     assert members.asked == {"a": 2, "b": 2, "c": 1}
 
 
-def test_a_member_that_says_nothing_when_asked_again_keeps_its_word(monkeypatch: pytest.MonkeyPatch) -> None:
-    members = Members(monkeypatch, a=["a", NotKnown("refused"), "b"], b=[None, "b"])
+def test_a_member_that_says_nothing_when_asked_again_keeps_its_word(
+    clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    members = Members(clock, monkeypatch, a=["a", NotKnown("refused"), "b"], b=[None, "b"])
     assert members.look(30) == {"a": "b", "b": "b"}
 
 
-def test_the_rest_of_a_pass_goes_on_during_an_election(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_rest_of_a_pass_goes_on_during_an_election(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
     """What hangs, and the election, take one deadline together."""
-    members = Members(monkeypatch, a=["a"], b=["b"])
-    members.hosts["a"].hangs = True
-    started = time.monotonic()
+    members = Members(clock, monkeypatch, a=["a"], b=["b"])
+    members.hosts["a"].hangs = clock
     assert members.look(DEADLINE, USAGE, CONTAINERS) == {"a": "a", "b": "b"}
-    assert time.monotonic() - started < DEADLINE + 1
+    assert clock.now == pytest.approx(DEADLINE)
 
 
 def test_what_diagnose_waits_for_with_a_host_off_is_10_s() -> None:
@@ -262,8 +262,7 @@ def test_a_postgresql_that_runs_and_answers_nothing_is_asked_once_more(
     """A slow one, or one that has just begun to start, is no silent one: what is said then counts."""
     answers = Answering(first, later)
     monkeypatch.setattr("kbpg.health.batch.gather", answers)
-    monkeypatch.setattr("kbpg.health.batch.LATER", 0.0)
-    facts = look({"db-1": Host(hangs=False)}, {"db-1": [NODE, *ROWS]})
+    facts = look({"db-1": Host()}, {"db-1": [NODE, *ROWS]})
     assert set(answers.asked.values()) == {times}
     counts = later if times == 2 else first
     assert facts.known(NODE, "db-1") == (None if isinstance(counts[NODE.key], NotKnown) else counts[NODE.key])
@@ -276,25 +275,23 @@ def test_a_patroni_that_says_nothing_at_the_second_look_has_said_what_it_said(
 ) -> None:
     answers = Answering(said(running(), SILENCE, SILENCE), said(SILENCE, (), ()))
     monkeypatch.setattr("kbpg.health.batch.gather", answers)
-    monkeypatch.setattr("kbpg.health.batch.LATER", 0.0)
-    facts = look({"db-1": Host(hangs=False)}, {"db-1": [NODE, *ROWS]})
+    facts = look({"db-1": Host()}, {"db-1": [NODE, *ROWS]})
     assert facts.get(NODE, "db-1") == running()
     assert facts.get(ROWS[0], "db-1") == ()
 
 
-def test_the_second_look_waits_longer_than_the_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_second_look_waits_longer_than_the_first(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
     """PostgreSQL that takes longer than a whole look may, on a machine that has other things to do, is not silent."""
     first = said(running(), SILENCE, SILENCE)
     answers = Answering(first, said(running(), (), ()))
 
     def slow(readers: Mapping[str, Reader], knowledge: Knowledge, wanted: Any) -> None:
         if answers.asked.get(ROWS[0].key):
-            time.sleep(3 * DEADLINE)
+            clock.block(3 * DEADLINE)
         answers(readers, knowledge, wanted)
 
     monkeypatch.setattr("kbpg.health.batch.gather", slow)
-    monkeypatch.setattr("kbpg.health.batch.LATER", 0.0)
-    facts = look({"db-1": Host(hangs=False)}, {"db-1": [NODE, *ROWS]}, deadline=DEADLINE)
+    facts = look({"db-1": Host()}, {"db-1": [NODE, *ROWS]}, deadline=DEADLINE)
     assert facts.get(ROWS[0], "db-1") == ()
 
 
@@ -308,7 +305,7 @@ def test_what_was_begun_is_not_asked_again() -> None:
             asked.extend(each.key for each in questions)
             return super().read(questions, timeout=timeout)
 
-    host = Counting(hangs=False)
+    host = Counting()
     begun = QueryBatch()
     begun.ask({"db-1": host}, {"db-1": [CONTAINERS]})
     facts = look({"db-1": host}, {"db-1": [USAGE, CONTAINERS]}, begun=begun)
@@ -317,17 +314,16 @@ def test_what_was_begun_is_not_asked_again() -> None:
     assert facts.get(USAGE, "db-1") == (Usage("/", 409600, 102400),)
 
 
-def test_what_was_begun_and_hangs_costs_the_deadline_too(hanging: Host) -> None:
+def test_what_was_begun_and_hangs_costs_the_deadline_too(clock: Clock, hanging: Host) -> None:
     begun = QueryBatch()
     begun.ask({"db-1": hanging}, {"db-1": [CONTAINERS]})
-    started = time.monotonic()
     facts = look({"db-1": hanging}, {"db-1": [USAGE]}, deadline=DEADLINE, begun=begun)
-    assert time.monotonic() - started < DEADLINE + 1
+    assert clock.now == pytest.approx(DEADLINE)
     assert facts.known(CONTAINERS, "db-1") is None
     assert facts.get(USAGE, "db-1") == (Usage("/", 409600, 102400),)
 
 
-def test_what_was_begun_long_ago_is_asked_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_what_was_begun_long_ago_is_asked_again(clock: Clock) -> None:
     """While somebody thought about another host's key, say, a container may have been started."""
     asked: list[str] = []
 
@@ -336,9 +332,10 @@ def test_what_was_begun_long_ago_is_asked_again(monkeypatch: pytest.MonkeyPatch)
             asked.append("again" if asked else "first")
             return {USAGE.key: Output(0, "9 100 25 4096 /" if len(asked) > 1 else "9 1 1 1 /")}
 
-    host, begun = Changing(hangs=False), QueryBatch()
+    host, begun = Changing(), QueryBatch()
     begun.ask({"db-1": host}, {"db-1": [USAGE]})
-    monkeypatch.setattr("kbpg.health.batch.RECENT", 0.0)
+    begun.answers(DEADLINE, DEADLINE)
+    clock.sleep(batch.RECENT + 0.1)
     facts = look({"db-1": host}, {"db-1": [USAGE]}, begun=begun)
     assert asked == ["first", "again"]
     assert facts.get(USAGE, "db-1") == (Usage("/", 409600, 102400),)
@@ -348,7 +345,7 @@ def test_hosts_begin_to_be_asked_from_threads_of_their_own() -> None:
     """As they are connected, side by side."""
     hosts = {}
     for number in range(20):
-        hosts[f"h-{number}"] = host = Host(hangs=False)
+        hosts[f"h-{number}"] = host = Host()
         host.name = f"h-{number}"
     begun = QueryBatch()
     threads = [

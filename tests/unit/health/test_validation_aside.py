@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import threading
-import time
 
 import pytest
+from tests.worlds.clock import Clock
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.errors import Unreachable
 from kbpg.health.acceptance.check import NoResult, run_concurrently
@@ -31,22 +32,17 @@ def test_results_and_reasons_by_key() -> None:
 
 
 def test_all_at_the_same_time() -> None:
-    together = threading.Barrier(3, timeout=10)
+    together = threading.Barrier(3, timeout=HANG_TIMEOUT)
     found, reasons = run_concurrently(range(3), lambda _: together.wait())
     assert reasons == {}
     assert sorted(found.values()) == [0, 1, 2]
 
 
-def test_one_that_hangs_is_left_behind() -> None:
-    over = threading.Event()
-    started = time.monotonic()
-    try:
-        found, reasons = run_concurrently(
-            ("quick", "hangs"), lambda k: k == "quick" or over.wait(60), deadline=0.3
-        )
-    finally:
-        over.set()
-    assert time.monotonic() - started < 10
+def test_one_that_hangs_is_left_behind(clock: Clock) -> None:
+    found, reasons = run_concurrently(
+        ("quick", "hangs"), lambda k: k == "quick" or clock.block(), deadline=0.3
+    )
+    assert clock.now == 0.3
     assert found == {"quick": True}
     assert reasons == {"hangs": "no answer within 0.3 s"}
 

@@ -9,6 +9,7 @@ import threading
 from collections.abc import Iterator
 
 import pytest
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.health.acceptance.access import NOBODYS, offered
 from kbpg.health.acceptance.check import NoResult
@@ -30,13 +31,13 @@ class Near(LocalHost):
 def server(*answers: bytes, heard: list[bytes] | None = None) -> Iterator[Near]:
     """Serve one connection: an answer after each message that comes, then hang up."""
     listener = socket.create_server(("127.0.0.1", 0))
-    listener.settimeout(10)
+    listener.settimeout(HANG_TIMEOUT)
 
     def serve() -> None:
         with contextlib.suppress(OSError):
             stream, _ = listener.accept()
             with stream:
-                stream.settimeout(10)
+                stream.settimeout(HANG_TIMEOUT)
                 for answer in answers:
                     said = stream.recv(4096)
                     if heard is not None:
@@ -48,7 +49,7 @@ def server(*answers: bytes, heard: list[bytes] | None = None) -> Iterator[Near]:
     try:
         yield Near(listener.getsockname()[1])
     finally:
-        thread.join(10)
+        thread.join(HANG_TIMEOUT)
         listener.close()
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from tests.unit.session.test_session import write_inventory
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.hosts.connect import connect_all
 from kbpg.hosts.settings import Silence
@@ -61,15 +62,15 @@ def test_ctrl_c_ends_the_program_while_hosts_are_silent(tmp_path: Path) -> None:
             tmp_path, {name: server.getsockname()[1] for name, server in silent.items()}
         )
         text = options.inventory.read_text()
-        options.inventory.write_text(text.replace("connect_timeout: 2", "connect_timeout: 60"))
+        options.inventory.write_text(text.replace("connect_timeout: 2", "connect_timeout: 120"))
         argv = [sys.executable, "-m", "kbpg", "--inventory", str(options.inventory), "plan"]
         program = stack.enter_context(subprocess.Popen(argv, stderr=subprocess.PIPE, text=True))
         stack.callback(program.kill)
         for server in silent.values():
-            server.settimeout(15)
+            server.settimeout(HANG_TIMEOUT)
             stack.enter_context(server.accept()[0])
         program.send_signal(signal.SIGINT)
-        _, said = program.communicate(timeout=10)
+        _, said = program.communicate(timeout=HANG_TIMEOUT)
     assert program.returncode == 130
     assert said.startswith("interrupted; ")
     assert len(said.splitlines()) == 1

@@ -22,6 +22,7 @@ from hypothesis import assume, example, given, settings
 from hypothesis import strategies as st
 from psycopg import pq
 from tests.worlds import hostile
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.credentials import file
 from kbpg.engine import lock
@@ -78,7 +79,9 @@ def sh(line: str, where: Path, name: str = "sh") -> bytes:
         # Standard input stays open: its end would mean to let go
         reading, writing = os.pipe()
         with open(reading, "rb") as stdin, open(writing, "wb"):  # noqa: PTH123 (descriptors)
-            ended = subprocess.run(argv, cwd=directory, capture_output=True, timeout=30, stdin=stdin)
+            ended = subprocess.run(
+                argv, cwd=directory, capture_output=True, timeout=HANG_TIMEOUT, stdin=stdin
+            )
         assert list(Path(directory).iterdir()) == [], "something else has run"
     return ended.stdout
 
@@ -351,7 +354,7 @@ def test_a_container_with_any_name_is_stopped_by_that_name(place: Path, name: st
     assert calls(call[-1], place) == [["docker", "stop", name]]
 
 
-@pytest.mark.skipif(not shutil.which("ssh"), reason="needs ssh")
+@pytest.mark.skipif(not shutil.which("ssh"), reason="needs an SSH client (openssh-client)")
 @settings(max_examples=60)
 @given(
     st.lists(st.sampled_from([*" \"'\\#%,=", "%h", "%%", "a", "b", "ü"]), min_size=1, max_size=6).map("".join)
@@ -360,13 +363,13 @@ def test_ssh_takes_a_path_for_one_file(name: str) -> None:
     """`ssh -G` prints what it has understood, without connecting; 33 files would be too many for it."""
     path = f"/k/{name}"
     argv = ["/usr/bin/ssh", "-F", "none", "-G", "-o", f"UserKnownHostsFile={as_option(Path(path))}", "x"]
-    ended = subprocess.run(argv, capture_output=True, text=True, timeout=30)
+    ended = subprocess.run(argv, capture_output=True, text=True, timeout=HANG_TIMEOUT)
     (shown,) = (line for line in ended.stdout.splitlines() if line.startswith("userknownhostsfile "))
     # Tokens are replaced here or, by older ones, when it connects
     assert shown.removeprefix("userknownhostsfile ") in (path, path.replace("%", "%%"))
     many = as_option(Path("/k/" + " ".join("ab" for _ in range(40))))
     argv[5] = f"UserKnownHostsFile={many}"
-    assert subprocess.run(argv, capture_output=True, timeout=30).returncode == 0
+    assert subprocess.run(argv, capture_output=True, timeout=HANG_TIMEOUT).returncode == 0
 
 
 # --- libpq -----------------------------------------------------------------------------------------------

@@ -34,7 +34,7 @@ def home(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mon
     if request.param == "own reader":
         monkeypatch.setattr(ssh_config, "program", lambda: None)
     elif not ssh_config.program():
-        pytest.skip("no ssh: install openssh-client")
+        pytest.skip("needs an SSH client (openssh-client)")
     monkeypatch.delenv("SSH_AUTH_SOCK", raising=False)
     (tmp_path / ".ssh").mkdir()
     monkeypatch.setenv("HOME", str(tmp_path))

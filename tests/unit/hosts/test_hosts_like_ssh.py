@@ -101,7 +101,7 @@ def of_kbpg() -> dict[str, object]:
 def config(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The user's configuration, in a home directory of its own."""
     if not ssh_config.program():
-        pytest.skip("no ssh to compare with: install openssh-client")
+        pytest.skip("needs an SSH client (openssh-client)")
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.delenv("SSH_AUTH_SOCK", raising=False)
     (tmp_path / ".ssh").mkdir()

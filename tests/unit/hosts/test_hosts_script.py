@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.worlds.shell_answers import answers_of
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.hosts.host import Joint, ScriptAnswers, compose
 
@@ -22,7 +23,9 @@ class Ask:
 
 def executed(*scripts: str, shell: str = "sh") -> tuple[ScriptAnswers, bytes, bytes]:
     composed = compose([Ask(f"q{number}", script) for number, script in enumerate(scripts)], "boundary")
-    done = subprocess.run([shell, "-s"], input=composed.text, capture_output=True, check=True, timeout=20)
+    done = subprocess.run(
+        [shell, "-s"], input=composed.text, capture_output=True, check=True, timeout=HANG_TIMEOUT
+    )
     return ScriptAnswers(composed), done.stdout, done.stderr
 
 
@@ -78,7 +81,9 @@ def test_no_fragment_breaks_another(scripts: list[str]) -> None:
     # In a directory that is not ours to write to: a fragment may well be a redirection.
     asks = [Ask(f"x{number}", f"set -f; cd /proc/self; {text}") for number, text in enumerate(scripts)]
     composed = compose([*asks, Ask("last", "echo here")], "boundary")
-    done = subprocess.run(["sh", "-s"], input=composed.text, capture_output=True, check=False, timeout=20)
+    done = subprocess.run(
+        ["sh", "-s"], input=composed.text, capture_output=True, check=False, timeout=HANG_TIMEOUT
+    )
     reading = ScriptAnswers(composed)
     reading.add(True, done.stdout)
     reading.add(False, done.stderr)

@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import threading
-import time
-from collections.abc import Callable
 from typing import Any
 
 import pytest
+from tests.worlds.waiting import HANG_TIMEOUT, until
 
 from kbpg.errors import CommandFailed, ConnectionLost, HostError, Unreachable
 from kbpg.hosts import links as module
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.links import Links
-
-DEADLINE = 5.0
 
 
 class Host(LocalHost):
@@ -28,13 +25,6 @@ class Host(LocalHost):
 
     def close(self) -> None:
         self.alive = False
-
-
-def until(condition: Callable[[], bool]) -> None:
-    ends = time.monotonic() + DEADLINE
-    while not condition():
-        assert time.monotonic() < ends, f"not within {DEADLINE:g} s"
-        time.sleep(0.01)
 
 
 def never(name: str) -> Any:
@@ -80,18 +70,19 @@ def test_a_host_that_stays_away_is_tried_again_and_again_and_says_why() -> None:
 
 def test_one_attempt_at_a_time_and_nobody_waits_for_it() -> None:
     release, tried = threading.Event(), threading.Semaphore(0)
+    finished = threading.Event()
 
     def connect(name: str) -> Any:
         tried.release()
-        assert release.wait(DEADLINE)
+        release.wait(HANG_TIMEOUT)
+        finished.set()
         return Host(name)
 
     with Links(connect, {}, off("a")) as links:
-        started = time.monotonic()
         for _ in range(3):
             assert set(links.now()[1]) == {"a"}
-        assert time.monotonic() - started < 1
-        assert tried.acquire(timeout=DEADLINE)
+        assert not finished.is_set()
+        assert tried.acquire(timeout=HANG_TIMEOUT)
         assert not tried.acquire(blocking=False)
         release.set()
         until(lambda: set(links.now()[0]) == {"a"})
@@ -101,7 +92,7 @@ def test_a_host_that_is_connected_too_late_is_closed() -> None:
     release, late = threading.Event(), Host("a")
 
     def connect(name: str) -> Any:
-        assert release.wait(DEADLINE)
+        assert release.wait(HANG_TIMEOUT)
         return late
 
     with Links(connect, {}, off("a")) as links:
@@ -121,7 +112,7 @@ def test_who_needs_a_host_asks_until_it_is_back(monkeypatch: pytest.MonkeyPatch)
         return found
 
     with Links(connect, {}) as links:
-        assert links.within("a", DEADLINE, lambda host: host.name) == "a"
+        assert links.within("a", HANG_TIMEOUT, lambda host: host.name) == "a"
         assert not attempts
 
 

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import os
+import select
 import socket
 import stat
+import subprocess
 import threading
-import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+from tests.worlds.waiting import HANG_TIMEOUT, until
 
 from kbpg.errors import CommandFailed, CommandTimeout, HostError
 from kbpg.hosts.controller import LocalHost
@@ -87,18 +89,37 @@ def test_a_command_that_does_not_exist() -> None:
         LocalHost().run(["no-such-command"])
 
 
+@pytest.fixture
+def deadline_after_output(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Start a command's timeout only once it has printed something: starting a shell can take any time."""
+    start = LocalHost._start
+
+    def started(host: LocalHost, argv: Sequence[str]) -> subprocess.Popen[bytes]:
+        process = start(host, argv)
+        assert select.select([process.stdout], [], [], HANG_TIMEOUT)[0]
+        return process
+
+    monkeypatch.setattr(LocalHost, "_start", started)
+
+
+def has_exited(pid: int) -> bool:
+    try:
+        return "\nState:\tZ" in Path(f"/proc/{pid}/status").read_text()
+    except (FileNotFoundError, ProcessLookupError):
+        return True
+
+
+@pytest.mark.usefixtures("deadline_after_output")
 def test_a_deadline_ends_the_whole_process_group(tmp_path: Path) -> None:
     journal = Recorded()
-    started = time.monotonic()
     with pytest.raises(CommandTimeout, match=r"did not end within 0\.3 s"):
-        LocalHost(journal).run(["sh", "-c", f"sleep 60 & echo $! > {tmp_path}/pid; wait"], timeout=0.3)
-    assert time.monotonic() - started < 5
+        LocalHost(journal).run(
+            ["sh", "-c", f"cd {tmp_path}; sleep 300 & echo $! > pid; echo; wait; touch finished"], timeout=0.3
+        )
+    assert not (tmp_path / "finished").exists()
     assert journal.lines[0][1] == "timeout"
     pid = int((tmp_path / "pid").read_text())
-    deadline = time.monotonic() + 5
-    while Path(f"/proc/{pid}").exists() and "\nState:\tZ" not in Path(f"/proc/{pid}/status").read_text():
-        assert time.monotonic() < deadline, "the command's child still runs after 5 s"
-        time.sleep(0.02)
+    until(lambda: has_exited(pid), "the command's child to exit")
 
 
 def test_input_comes_piece_by_piece() -> None:
@@ -131,24 +152,22 @@ def test_stream_yields_and_raises_at_its_end() -> None:
         list(host.stream(["sleep", "60"], timeout=0.2))
 
 
+@pytest.mark.usefixtures("deadline_after_output")
 def test_a_streams_deadline_passes_while_its_reader_is_busy() -> None:
     journal = Recorded()
-    stream = LocalHost(journal).stream(["sh", "-c", "echo $$; sleep 60"], timeout=0.5)
-    status = Path(f"/proc/{int(next(stream))}/status")
-    deadline = time.monotonic() + 10
-    while "\nState:\tZ" not in status.read_text():
-        assert time.monotonic() < deadline, "the command still runs after 10 s"
-        time.sleep(0.02)
+    stream = LocalHost(journal).stream(["sh", "-c", "echo $$; sleep 300"], timeout=0.5)
+    pid = int(next(stream))
+    until(lambda: has_exited(pid), "the command to exit")
     with pytest.raises(CommandTimeout, match=r"did not end within 0\.5 s"):
         next(stream)
     assert journal.lines[0][1] == 137
 
 
-def test_a_stream_whose_child_keeps_the_output_open_ends_at_its_deadline() -> None:
-    started = time.monotonic()
+@pytest.mark.usefixtures("deadline_after_output")
+def test_a_stream_whose_child_keeps_the_output_open_ends_at_its_deadline(tmp_path: Path) -> None:
     with pytest.raises(CommandTimeout):
-        list(LocalHost().stream(["sh", "-c", "sleep 60 & exit 0"], timeout=0.3))
-    assert time.monotonic() - started < 5
+        list(LocalHost().stream(["sh", "-c", f"(sleep 300; touch {tmp_path}/finished) & echo"], timeout=0.3))
+    assert not (tmp_path / "finished").exists()
 
 
 def test_a_stream_that_is_left_ends_its_command() -> None:
@@ -177,6 +196,6 @@ def test_only_this_machine_is_dialled() -> None:
         accepted = threading.Thread(target=lambda: server.accept()[0].close())
         accepted.start()
         host.dial(server.getsockname()[1]).close()
-        accepted.join(5)
+        accepted.join(HANG_TIMEOUT)
     with pytest.raises(HostError, match="dials no address but this machine's own"):
         host.dial(80, address="192.0.2.1")

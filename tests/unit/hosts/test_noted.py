@@ -13,6 +13,7 @@ import psycopg
 import pytest
 from psycopg.sql import SQL, Identifier, Literal
 from tests.worlds.small_cluster import context
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.credentials import scram
 from kbpg.engine.journal import Journal, Redactor
@@ -60,7 +61,7 @@ def server() -> Iterator[int]:
     thread.start()
     yield server.server_address[1]
     server.shutdown()
-    thread.join(5)
+    thread.join(HANG_TIMEOUT)
     server.server_close()
 
 

@@ -115,6 +115,7 @@ def test_a_certificate_that_came_with_other_settings_takes_a_second_reload(
     assert host.reloads == takes
 
 
+@pytest.mark.usefixtures("clock")
 def test_a_certificate_that_is_never_taken_is_an_error(pki: Pki, monkeypatch: pytest.MonkeyPatch) -> None:
     host = Served("db-1")
     world = replace(context("tls: require\n"), pki=pki)

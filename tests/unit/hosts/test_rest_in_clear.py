@@ -15,6 +15,7 @@ from tests.worlds.certificates import placeholders
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.pki_world import Store
 from tests.worlds.small_cluster import CREDENTIALS, DATABASES, HOSTS
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.credentials.authority import certificate_file, key_file
 from kbpg.engine.context import Context
@@ -67,7 +68,7 @@ class Listener:
             yield self
         finally:
             server.shutdown()
-            thread.join(5)
+            thread.join(HANG_TIMEOUT)
             server.server_close()
 
 
@@ -234,6 +235,6 @@ def test_who_answers_in_clear_that_it_speaks_tls_is_asked_with_tls(tmp_path: Pat
         world = World(tmp_path, store, port)
         world.trust.learn("db-1", port, False)
         assert rest.request(world.host, "GET", port, "/metrics").body == "up 1\n"
-        server.join(5)
+        server.join(HANG_TIMEOUT)
     assert asked == [False, True]
     assert world.trust.speaks("db-1", port)

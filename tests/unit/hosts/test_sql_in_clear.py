@@ -11,6 +11,7 @@ from typing import cast
 
 import psycopg
 import pytest
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.hosts import sql
 from kbpg.hosts.host import Reader
@@ -45,7 +46,7 @@ class Listener:
     def _serve(self) -> None:
         stream, _ = self.listener.accept()
         with stream:
-            stream.settimeout(10)
+            stream.settimeout(HANG_TIMEOUT)
             assert struct.unpack("!ii", stream.recv(8)) == (8, 80877103)  # SSLRequest
             stream.sendall(b"N")
             stream.recv(4096)
@@ -72,7 +73,7 @@ def connect(listener: Listener) -> psycopg.Connection[object]:
 def test_who_asks_for_it_in_clear_does_not_get_it(listener: Listener) -> None:
     with pytest.raises(psycopg.OperationalError, match="requested a cleartext password"):
         connect(listener)
-    listener.thread.join(10)
+    listener.thread.join(HANG_TIMEOUT)
     assert PASSWORD.encode() not in listener.sent
 
 
@@ -80,5 +81,5 @@ def test_who_asks_for_it_in_clear_does_not_get_it(listener: Listener) -> None:
 def test_a_server_that_asks_for_nothing_will_do(listener: Listener) -> None:
     """PgBouncer's console, to which kbpg's login is trusted, is one."""
     connect(listener).close()
-    listener.thread.join(10)
+    listener.thread.join(HANG_TIMEOUT)
     assert PASSWORD.encode() not in listener.sent

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from pydantic import ValidationError
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.errors import Exit, InventoryError, UsageError
 from kbpg.inventory.document import human_size, split_jump, version_tuple
@@ -253,7 +254,7 @@ def test_an_unreadable_file(tmp_path: Path) -> None:
         capture_output=True,
         text=True,
         check=True,
-        timeout=30,
+        timeout=HANG_TIMEOUT,
     )
     assert done.stdout == f"{file}: cannot be read: permission denied"
 

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
+import cProfile
 import json
-import time
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kbpg.errors import InventoryError
-from kbpg.inventory.document import MAX_BYTES
+from kbpg.inventory.document import MAX_BYTES, MAX_NODES
 from kbpg.inventory.load import parse
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.model import Inventory as Model
@@ -110,9 +110,10 @@ def test_any_structure(data: dict[str, object]) -> None:
     ],
     ids=lambda data: repr(data[:12]),
 )
-def test_large_or_deep_files_end_soon(data: bytes) -> None:
-    start = time.process_time()  # how long it takes by the clock says how busy the machine is
-    result = outcome(data)
+def test_large_or_deep_files_take_bounded_work(data: bytes) -> None:
+    """Work is counted in Python function calls; anything quadratic in the number of keys is far above the limit."""
+    with cProfile.Profile(builtins=False, subcalls=False) as profile:
+        result = outcome(data)
     assert isinstance(result, InventoryError)
-    assert time.process_time() - start < 5
+    assert sum(entry.callcount for entry in profile.getstats()) < 250 * MAX_NODES
     assert sum(map(len, result.problems)) < 100_000

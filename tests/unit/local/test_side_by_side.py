@@ -7,6 +7,7 @@ import threading
 import time
 
 import pytest
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.ask import Asking
 from kbpg.local import Ask, Job, side_by_side
@@ -24,7 +25,7 @@ def test_results_come_in_the_order_of_the_jobs() -> None:
         first.set()
         return False
 
-    results = side_by_side({"a": lambda ask: first.wait(5), "b": second}, undo=unexpected)
+    results = side_by_side({"a": lambda ask: first.wait(HANG_TIMEOUT), "b": second}, undo=unexpected)
     assert list(results.items()) == [("a", True), ("b", False)]
 
 
@@ -89,7 +90,7 @@ def test_an_interrupted_question_waits_for_nobody() -> None:
         all_undone.release()
 
     def slow(ask: Ask | None) -> object:
-        return go_on.wait(30) and "slow"
+        return go_on.wait(HANG_TIMEOUT) and "slow"
 
     jobs: dict[str, Job[object]] = {"a": lambda ask: "at once", "b": curious, "c": curious, "d": slow}
     with pytest.raises(KeyboardInterrupt):
@@ -97,7 +98,7 @@ def test_an_interrupted_question_waits_for_nobody() -> None:
     assert "slow" not in undone
     go_on.set()
     for _ in jobs:
-        assert all_undone.acquire(timeout=5)
+        assert all_undone.acquire(timeout=HANG_TIMEOUT)
     assert sorted(map(str, undone)) == ["at once", "no", "no", "slow"]
 
 
@@ -108,7 +109,7 @@ def test_ctrl_c_that_wakes_nobody_is_seen_all_the_same() -> None:
     def slow(ask: Ask | None) -> None:
         time.sleep(0.3)  # by then the caller waits
         signal.pthread_kill(threading.get_ident(), signal.SIGINT)
-        go_on.wait(10)
+        go_on.wait(HANG_TIMEOUT)
         ended.set()
 
     with pytest.raises(KeyboardInterrupt):

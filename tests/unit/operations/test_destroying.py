@@ -14,6 +14,7 @@ from tests.unit.operations.test_belongings import container
 from tests.worlds.fake_docker import SYSTEM
 from tests.worlds.fake_host import FakeHost, Program
 from tests.worlds.small_cluster import DATABASES, PROXIES, context
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.cli import destroy as command
 from kbpg.cli.console import Console
@@ -83,7 +84,9 @@ class World:
             if "kbpg-firewall" in argv:  # the kernel and systemd of this machine are not to be asked
                 return Output(0, "table\n" if host.name in self.firewalled else "")
             below = [word.replace("/opt/", f"{self.root}/{host.name}/opt/") for word in argv]
-            done = subprocess.run([program, *below], capture_output=True, text=True, timeout=20, check=False)
+            done = subprocess.run(
+                [program, *below], capture_output=True, text=True, timeout=HANG_TIMEOUT, check=False
+            )
             return Output(done.returncode, done.stdout, done.stderr)
 
         return run

@@ -74,6 +74,7 @@ def test_another_node_that_leads_afterwards_is_no_success() -> None:
         failover.fail_over(site(hosts), SEEN, accept_loss=False)
 
 
+@pytest.mark.usefixtures("clock")
 def test_a_node_that_never_leads(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(failover, "DEADLINE", 0.3)
     world = Served({name: replica() for name in DATABASES}, act=lambda *asked: 503)

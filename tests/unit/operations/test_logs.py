@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.worlds.small_cluster import context
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.engine.journal import Redactor
 from kbpg.errors import UsageError
@@ -127,7 +128,7 @@ def test_the_reader_on_the_host_ends_when_nobody_listens(tmp_path: Path) -> None
     assert running.stdout
     assert running.stdout.readline() == b"ready\n"
     running.stdin.close()
-    running.wait(10)
+    running.wait(HANG_TIMEOUT)
     running.stdout.close()
     with pytest.raises(ProcessLookupError):
         os.kill(int((tmp_path / "pid").read_text()), 0)
@@ -138,7 +139,7 @@ def test_the_reader_ends_with_docker_and_as_docker_does(tmp_path: Path) -> None:
     running = started(argv, program(tmp_path, 'echo "$@"; echo no such container >&2; exit 1'))
     assert running.stdout
     assert running.stdout.read() == b"logs --tail 0 gone\nno such container\n"
-    assert running.wait(10) == 1
+    assert running.wait(HANG_TIMEOUT) == 1
     assert running.stdin
     running.stdin.close()
     running.stdout.close()

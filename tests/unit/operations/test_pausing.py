@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 from unittest.mock import ANY
 
 import pytest
+from tests.worlds.clock import Clock
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.patroni_server import Served, replica, served
 from tests.worlds.small_cluster import DATABASES, context
@@ -105,7 +106,7 @@ def test_a_node_that_falls_silent_has_not_confirmed_it(
     assert list(seen.silent) == ["db-3"]
 
 
-def test_a_node_that_falls_silent_for_a_moment_is_waited_for() -> None:
+def test_a_node_that_falls_silent_for_a_moment_is_waited_for(clock: Clock) -> None:
     world = Served({name: replica() for name in DATABASES})
     obeying(world)
     follow = world.act
@@ -113,7 +114,7 @@ def test_a_node_that_falls_silent_for_a_moment_is_waited_for() -> None:
     def act(*asked: Any) -> int:
         status = follow(*asked)
         if "pause" in asked[-1]:
-            threading.Timer(0.3, world.nodes.update, ({"db-3": world.nodes.pop("db-3")},)).start()
+            clock.after(0.3, partial(world.nodes.update, {"db-3": world.nodes.pop("db-3")}))
         return status
 
     world.act = act
@@ -215,35 +216,40 @@ def test_nothing_is_asked_for_without_a_quorum(
     assert caught.value.hint == "kbpg raft status"
 
 
-def test_an_election_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_election_is_waited_for(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
     raft = Consensus(monkeypatch, quorum=False, seen=False)
     monkeypatch.setattr(patroni_change, "ELECTION", 30.0)
     with served(raft.world) as hosts:
-        threading.Timer(0.3, raft.comes_back).start()
+        clock.after(0.3, raft.comes_back)
         assert patroni_pause.pause(site(hosts)).confirmed == DATABASES
     assert raft.world.asked[0][2:] == ("/config", {"pause": True, UNCONFIRMED_PAUSE: ANY})
 
 
-def test_a_pause_that_raft_did_not_confirm_is_taken_back(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_pause_that_raft_did_not_confirm_is_taken_back(
+    clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The leader has stepped down meanwhile, and in a paused cluster nobody would take over."""
     raft = Consensus(monkeypatch, quorum=False, seen=True)
     with served(raft.world) as hosts:
-        threading.Timer(0.5, raft.comes_back).start()
+        clock.after(0.5, raft.comes_back)
         with pytest.raises(NotConverged, match="and the pause was taken back"):
             patroni_pause.pause(site(hosts))
     assert not raft.paused
     assert UNCONFIRMED_PAUSE not in raft.world.nodes["db-3"]
 
 
-def test_the_end_of_a_pause_is_asked_for_until_raft_confirms_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_end_of_a_pause_is_asked_for_until_raft_confirms_it(
+    clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
     raft = Consensus(monkeypatch, quorum=False, seen=True)
     raft.world.nodes = {name: replica(pause=True) for name in DATABASES}
     with served(raft.world) as hosts:
-        threading.Timer(0.5, raft.comes_back).start()
+        clock.after(0.5, raft.comes_back)
         assert patroni_pause.resume(site(hosts)).confirmed == DATABASES
     assert not raft.paused
 
 
+@pytest.mark.usefixtures("clock")
 def test_a_pause_that_comes_after_its_command_has_failed_is_marked(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(patroni_pause, "SETTLING", 0.1)
     raft = Consensus(monkeypatch, quorum=False, seen=True)

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
-import time
 from collections.abc import Sequence
 from pathlib import Path
 
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import CREDENTIALS, context
+from tests.worlds.waiting import HANG_TIMEOUT, until
 
 from kbpg.hosts.host import Output
 from kbpg.operations import attach
@@ -68,18 +69,21 @@ def test_the_password_file_is_for_its_owner_and_goes_away(tmp_path: Path) -> Non
     """The two scripts as a shell runs them, with a psql that shows what it was given."""
     leave = attach._LEAVE.replace("/run/postgresql", str(tmp_path))
     made = subprocess.run(
-        ["sh", "-c", leave], input=b"*:*:*:*:x\n", capture_output=True, check=True, timeout=10
+        ["sh", "-c", leave], input=b"*:*:*:*:x\n", capture_output=True, check=True, timeout=HANG_TIMEOUT
     )
     file = Path(made.stdout.decode())
     assert file.stat().st_mode & 0o777 == 0o600
     client = tmp_path / "psql"
     client.write_text('#!/bin/sh\ncat "$PGPASSFILE"; echo "$#:$2"; read word; echo "$word"\n')
     client.chmod(0o755)
+    os.mkfifo(tmp_path / "time-is-up")
+    (tmp_path / "sleep").write_text(f"#!/bin/sh\nexec cat {tmp_path}/time-is-up\n")
+    (tmp_path / "sleep").chmod(0o755)
     argv = ["sh", "-c", attach._USE, "psql", str(file), "0.2", "-c", "select 'a b'"]
     path = {"PATH": f"{tmp_path}:/usr/bin:/bin"}
-    ran = subprocess.run(argv, input=b"typed\n", capture_output=True, check=True, timeout=10, env=path)
+    ran = subprocess.run(
+        argv, input=b"typed\n", capture_output=True, check=True, timeout=HANG_TIMEOUT, env=path
+    )
     assert ran.stdout.decode().splitlines() == ["*:*:*:*:x", "2:select 'a b'", "typed"]
-    ends = time.monotonic() + 5
-    while file.exists():
-        assert time.monotonic() < ends, "the file stays"
-        time.sleep(0.05)
+    (tmp_path / "time-is-up").write_text("")
+    until(lambda: not file.exists(), "the password file to be removed")

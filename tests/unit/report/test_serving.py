@@ -8,6 +8,7 @@ import threading
 from collections.abc import Callable
 
 import pytest
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.errors import KbpgError, UsageError
 from kbpg.report.serving import serve
@@ -31,10 +32,10 @@ def ask() -> Ask:
         ready.set()
 
     threading.Thread(target=serve, args=(page, 0, began), daemon=True).start()
-    assert ready.wait(10)
+    assert ready.wait(HANG_TIMEOUT)
 
     def asked(path: str = "/", method: str = "GET", **headers: str) -> tuple[int, str]:
-        connection = http.client.HTTPConnection("127.0.0.1", ports[0], timeout=10)
+        connection = http.client.HTTPConnection("127.0.0.1", ports[0], timeout=HANG_TIMEOUT)
         connection.request(method, path, headers=headers)
         answer = connection.getresponse()
         return answer.status, answer.read().decode()

@@ -19,6 +19,7 @@ from tests.unit.report.test_report_browser import (
     measure,
     pytestmark,  # noqa: F401 - it marks and skips these tests too
 )
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.report.serving import serve
 from kbpg.report.status import html
@@ -80,7 +81,7 @@ def address() -> str:
         ready.set()
 
     threading.Thread(target=serve, args=(partial(page, timedelta(hours=5)), 0, began), daemon=True).start()
-    assert ready.wait(10)
+    assert ready.wait(HANG_TIMEOUT)
     return found[0]
 
 

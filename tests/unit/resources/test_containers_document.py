@@ -17,6 +17,7 @@ import pytest
 from tests.worlds.fake_docker import docker, image, with_docker
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import CREDENTIALS, context
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.inventory.rules import USUAL, haproxy_memory, pgbouncer_memory
 from kbpg.resources.container import THROW_AWAY, THROW_AWAY_WITH_NETWORK, ContainerSpec, pids_limit
@@ -252,7 +253,7 @@ def asked(name: str, directory: Path, answer: str, status: int = 0) -> tuple[int
     done = subprocess.run(
         ["/bin/sh", "-c", health.command],
         capture_output=True,
-        timeout=30,
+        timeout=HANG_TIMEOUT,
         env={
             "PATH": f"{directory}:/usr/bin:/bin",
             "SEEN": str(directory),

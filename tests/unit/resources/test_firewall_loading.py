@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 from tests.unit.resources.test_firewall_listing import GUARDED, listed
 from tests.worlds.small_cluster import context
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.engine.facts import Facts, Knowledge, NotKnown
 from kbpg.engine.model import ABSENT, Change, Site
@@ -147,7 +148,7 @@ def test_a_guard_that_is_not_needed_ends_with_all_its_processes(world: World, sh
         (world.directory / "guard.1").write_text(f"{guard.pid}\n")
         LocalHost().run([shell, "-c", firewall._CONFIRM, "kbpg-firewall", f"{world.guard}.1"])
         # Standard output ends with the last process that has it
-        assert guard.communicate(timeout=20) == (b"", None)
+        assert guard.communicate(timeout=HANG_TIMEOUT) == (b"", None)
     assert world.guards == []
 
 

@@ -195,7 +195,7 @@ def test_what_stands_in_the_file_are_addresses_of_their_family(given: list[firew
 
 @pytest.mark.skipif(
     subprocess.run(["sh", "-c", "command -v systemd-analyze"], capture_output=True).returncode != 0,
-    reason="systemd-analyze looks at the unit",
+    reason="needs systemd-analyze (systemd)",
 )
 def test_systemd_takes_the_unit(tmp_path: Path) -> None:
     inv = inventory()

@@ -14,6 +14,7 @@ import pytest
 from tests.worlds.fake_docker import SYSTEM, with_docker
 from tests.worlds.fake_host import FakeFile, FakeHost
 from tests.worlds.small_cluster import context, stage, step
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.engine.model import Impact, Site, Status
 from kbpg.engine.run import Run
@@ -176,7 +177,7 @@ def test_the_file_is_read_as_a_shell_does_it_where_its_link_leads(tmp_path: Path
     )
 
     def ask() -> DaemonFile | None:
-        done = subprocess.run([shell, "-c", script], capture_output=True, text=True, timeout=30)
+        done = subprocess.run([shell, "-c", script], capture_output=True, text=True, timeout=HANG_TIMEOUT)
         assert done.stderr == ""
         return DaemonFileFact().parse(Output(done.returncode, done.stdout, done.stderr))
 
@@ -196,7 +197,7 @@ def test_the_script_for_a_shutdown_is_one_for_any_shell(shell: str) -> None:
     assert subprocess.run([shell, "-n", str(script)], capture_output=True).stderr == b""
 
 
-@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd-analyze looks at the unit")
+@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze (systemd)")
 def test_systemd_takes_the_unit_that_ends_containers_at_a_shutdown(tmp_path: Path) -> None:
     paths = layout(context())
     unit = tmp_path / ENDS_CONTAINERS

@@ -8,12 +8,13 @@ import shutil
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Iterable, Mapping
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, TypeVar
 
 import pytest
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.hosts.controller import LocalHost
@@ -47,7 +48,11 @@ def ask(fact: ShellFact[T], shell: str = "sh", path: str | None = None) -> T:
     """Ask this machine, by the fragment that a host would get."""
     env = {**os.environ, **({"PATH": path} if path else {})}
     done = subprocess.run(
-        [str(shutil.which(shell)), "-c", fact.script], capture_output=True, text=True, env=env, timeout=30
+        [str(shutil.which(shell)), "-c", fact.script],
+        capture_output=True,
+        text=True,
+        env=env,
+        timeout=HANG_TIMEOUT,
     )
     return fact.parse(Output(done.returncode, done.stdout, done.stderr))
 
@@ -154,7 +159,7 @@ def listening() -> Iterable[int]:
         yield server.getsockname()[1]
 
 
-@pytest.mark.skipif(not shutil.which("ss"), reason="ss is not installed")
+@pytest.mark.skipif(not shutil.which("ss"), reason="needs ss (iproute2)")
 @pytest.mark.parametrize("shell", SHELLS)
 def test_ss_names_the_process_that_listens(listening: int, shell: str) -> None:
     found = ask(PortsFact((listening, 1)), shell)
@@ -432,18 +437,31 @@ def test_kernel_settings_are_read_whole(shell: str) -> None:
 
 
 class Shell(LocalHost):
-    """A host whose `date` is the first of `path`; every execution takes `delays` seconds, one after another."""
+    """A host whose `date` is the first of `path`."""
 
-    def __init__(self, path: str, delays: list[float]) -> None:
+    def __init__(self, path: str) -> None:
         super().__init__()
-        self.path, self.delays, self.asked = path, delays, 0
+        self.path = path
 
     def read(self, questions: Iterable[Question], *, timeout: float = 60) -> Mapping[str, Output]:
-        script = f"sleep {self.delays[self.asked]}; " + "".join(question.script for question in questions)
-        self.asked += 1
+        script = "".join(question.script for question in questions)
         env = {"PATH": f"{self.path}:{os.environ['PATH']}"}
         done = subprocess.run(["sh", "-c", script], capture_output=True, text=True, env=env, timeout=timeout)
         return {"date": Output(done.returncode, done.stdout, done.stderr)}
+
+
+class Distant(LocalHost):
+    """A host whose clock is `ahead`; its answers take `delays` simulated seconds, one after another."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, delays: list[float], ahead: float = 0) -> None:
+        super().__init__()
+        self.delays, self.ahead, self.asked, self.now = delays, ahead, 0, 0.0
+        monkeypatch.setattr("kbpg.services.machine.time", SimpleNamespace(time=lambda: self.now))
+
+    def read(self, questions: Iterable[Question], *, timeout: float = 60) -> Mapping[str, Output]:
+        self.now += self.delays[self.asked]
+        self.asked += 1
+        return {"date": Output(0, f"{self.now + self.ahead:.9f}\n")}
 
 
 def fake_date(directory: Path, text: str) -> str:
@@ -454,38 +472,36 @@ def fake_date(directory: Path, text: str) -> str:
 
 
 def test_the_clock_of_this_machine_is_its_own() -> None:
-    found = ClockFact().ask(Shell("/usr/bin", [0, 0, 0]))
+    found = ClockFact().ask(Shell("/usr/bin"))
     assert abs(found.seconds) <= found.uncertainty + 0.001
 
 
 def test_the_hosts_own_date_is_asked_by_its_name(tmp_path: Path) -> None:
-    path = fake_date(tmp_path, f'echo "{time.time() + 3600:.9f}"')
-    found = ClockFact().ask(Shell(path, [0, 0, 0]))
-    assert found.seconds == pytest.approx(3600, abs=5)
+    path = fake_date(tmp_path, 'exec /bin/date -d "1 hour" "$@"')
+    found = ClockFact().ask(Shell(path))
+    assert found.seconds == pytest.approx(3600, abs=found.uncertainty + 0.001)
 
 
-def test_a_vague_reading_is_repeated_and_the_best_one_counts() -> None:
-    host = Shell("/usr/bin", [0.4, 0, 0])
+def test_a_vague_reading_is_repeated_and_the_best_one_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+    host = Distant(monkeypatch, [0.4, 0, 0])
     found = ClockFact().ask(host)
-    assert host.asked >= 2
-    assert found.uncertainty < 0.2
+    assert host.asked == 2
+    assert found.uncertainty == 0
 
 
-def test_three_vague_readings_are_enough() -> None:
-    host = Shell("/usr/bin", [0.3, 0.22, 0.25])
+def test_three_vague_readings_are_enough(monkeypatch: pytest.MonkeyPatch) -> None:
+    host = Distant(monkeypatch, [0.3, 0.22, 0.25])
     found = ClockFact().ask(host)
     assert host.asked == TRIES
-    assert found.uncertainty >= 0.11
+    assert found.uncertainty == pytest.approx(0.11)
 
 
 @pytest.mark.parametrize(("ahead", "asked"), [(0, 1), (3600, 2)])
 def test_a_vague_reading_of_a_clock_that_is_certainly_near_is_enough(
-    tmp_path: Path, ahead: float, asked: int
+    monkeypatch: pytest.MonkeyPatch, ahead: float, asked: int
 ) -> None:
-    host = Shell("/usr/bin", [0.24, 0, 0])
-    if ahead:
-        host.path = fake_date(tmp_path, f'echo "{time.time() + ahead:.9f}"')
-    assert abs(ClockFact(0.5).ask(host).seconds - ahead) < 5
+    host = Distant(monkeypatch, [0.24, 0, 0], ahead)
+    assert abs(ClockFact(0.5).ask(host).seconds - ahead) <= 0.12
     assert host.asked == asked
 
 
@@ -506,4 +522,4 @@ def test_what_is_known_of_a_near_clock(reading: Offset, enough: bool) -> None:
 
 def test_a_date_that_tells_no_time_is_said(tmp_path: Path) -> None:
     with pytest.raises(NotKnown, match="does not tell the time: what time is it"):
-        ClockFact().ask(Shell(fake_date(tmp_path, "echo what time is it"), [0]))
+        ClockFact().ask(Shell(fake_date(tmp_path, "echo what time is it")))

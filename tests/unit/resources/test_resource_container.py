@@ -15,6 +15,7 @@ from tests.worlds.fake_docker import SYSTEM, image, with_docker
 from tests.worlds.fake_host import FakeFile, FakeHost
 from tests.worlds.shell_answers import answers_of
 from tests.worlds.small_cluster import context, knowing, site, stage, step
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.engine.gather import site_of
@@ -486,7 +487,7 @@ def asked(fact: ShellFact[Any], directory: Path, script: str | None) -> Any:
         capture_output=True,
         text=True,
         env={"PATH": str(directory)},
-        timeout=30,
+        timeout=HANG_TIMEOUT,
     )
     return fact.parse(Output(done.returncode, done.stdout, done.stderr))
 

@@ -13,6 +13,7 @@ from tests.worlds.fake_docker import with_docker
 from tests.worlds.fake_host import FakeDirectory, FakeFile, FakeHost
 from tests.worlds.shell_answers import answers_of
 from tests.worlds.small_cluster import ValueFact, answer_value, context, put, stage, step
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.engine.compare import compare
 from kbpg.engine.facts import Fact, Facts, Knowledge, NotKnown, ShellFact
@@ -166,7 +167,7 @@ def test_the_impact_is_the_readers_and_none_for_a_file_that_nobody_has_read() ->
 
 
 def asked(fact: ShellFact[object]) -> Output:
-    done = subprocess.run(["sh", "-c", fact.script], capture_output=True, timeout=30)
+    done = subprocess.run(["sh", "-c", fact.script], capture_output=True, timeout=HANG_TIMEOUT)
     return Output(done.returncode, done.stdout.decode(errors="replace"), done.stderr.decode())
 
 

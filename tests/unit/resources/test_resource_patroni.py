@@ -676,8 +676,9 @@ def test_a_patroni_that_is_busy_is_asked_again(patroni: Patroni, monkeypatch: py
     assert len(patroni.asked) == 3
 
 
+@pytest.mark.usefixtures("clock")
 def test_a_restart_that_is_refused_is_said(patroni: Patroni, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kbpg.handover.restart.INTERVAL", 0.0)
+    monkeypatch.setattr("kbpg.handover.restart.INTERVAL", 0.1)
     monkeypatch.setattr("kbpg.handover.restart.RETURN_DEADLINE", 0.5)
     patroni.answers = itertools.repeat((503, "demote already in progress"))
     with pytest.raises(HostError, match="Patroni refused POST /restart with 503: demote already in progress"):

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import context
+from tests.worlds.waiting import HANG_TIMEOUT, until
 
 from kbpg.engine.gather import site_of
 from kbpg.engine.model import Site
@@ -75,7 +76,12 @@ class World:
     def _run(self, program: str, argv: Sequence[str]) -> Output:
         below = [word.replace("/opt/", f"{self.root}/opt/") for word in argv]
         done = subprocess.run(
-            [program, *below], env=self.environment, capture_output=True, text=True, timeout=30, check=False
+            [program, *below],
+            env=self.environment,
+            capture_output=True,
+            text=True,
+            timeout=HANG_TIMEOUT,
+            check=False,
         )
         return Output(done.returncode, done.stdout, done.stderr)
 
@@ -94,11 +100,8 @@ class World:
         """Replace it, and wait until its log is packed."""
         with taken_away(self.site, name, 10):
             self.start(name, *lines)
-        ends = time.monotonic() + 30
-        while self.waiting() or not self.logs.exists():
-            assert time.monotonic() < ends, f"still there: {self.waiting()}"
-            time.sleep(0.02)
-        subprocess.run(["flock", self.logs, "true"], timeout=30, check=True)  # old ones go last
+        until(lambda: not self.waiting() and self.logs.exists(), "the former containers to be removed")
+        subprocess.run(["flock", self.logs, "true"], timeout=HANG_TIMEOUT, check=True)  # old ones go last
 
     def waiting(self) -> list[str]:
         return [path.name for path in self.containers.iterdir() if path.name.startswith(PREFIX)]
@@ -109,7 +112,7 @@ class World:
         with subprocess.Popen(argv, env=self.environment, stdin=pipe, stdout=pipe, text=True) as running:
             assert running.stdout
             lines = running.stdout.read().splitlines()
-            assert running.wait(30) == 0
+            assert running.wait(HANG_TIMEOUT) == 0
         return lines
 
 

@@ -12,6 +12,7 @@ import pytest
 from tests.worlds.fake_docker import docker, image, with_docker
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import context, stage, step
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.engine.model import Impact, Status
 from kbpg.engine.run import Run
@@ -266,6 +267,8 @@ def test_whether_the_kernel_keeps_limits_by_a_real_shell(
     if files == {}:
         groups.mkdir()
     script = MemoryCgroupFact().script.replace("/sys/fs/cgroup", str(groups))
-    done = subprocess.run(["sh", "-c", script], capture_output=True, text=True, timeout=30, check=False)
+    done = subprocess.run(
+        ["sh", "-c", script], capture_output=True, text=True, timeout=HANG_TIMEOUT, check=False
+    )
     assert done.stderr == ""
     assert MemoryCgroupFact().parse(Output(done.returncode, done.stdout, done.stderr)) is kept

@@ -25,6 +25,7 @@ from typing import Any
 import pytest
 from cryptography.fernet import Fernet
 from tests.worlds.fake_host import FakeHost
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.engine.facts import Knowledge, NotKnown
 from kbpg.engine.gather import gather
@@ -45,7 +46,6 @@ STATUS: dict[str, Any] = {
     "partner_node_status_server_192.0.2.2:7000": 2,
     "partner_node_status_server_192.0.2.3:7000": 0,
 }
-DEADLINE = 10.0
 """Seconds for a conversation; it takes milliseconds."""
 
 
@@ -110,7 +110,7 @@ def member(*behaviours: Behaviour) -> Iterator[FakeHost]:
             for behaviour in behaviours:
                 stream, _ = listener.accept()
                 with stream:
-                    stream.settimeout(DEADLINE)
+                    stream.settimeout(HANG_TIMEOUT)
                     try:
                         behaviour(Line(stream))
                     except Exception as error:  # noqa: BLE001 (handed to the test)
@@ -119,7 +119,7 @@ def member(*behaviours: Behaviour) -> Iterator[FakeHost]:
         thread = threading.Thread(target=serve, daemon=True)
         thread.start()
         yield FakeHost("db-1", services={("127.0.0.1", PORT): listener.getsockname()})
-        thread.join(DEADLINE)
+        thread.join(HANG_TIMEOUT)
     assert not thread.is_alive()
     assert raised == []
 
@@ -183,21 +183,24 @@ def test_a_status_is_read_whole() -> None:
     assert status.partners == {"192.0.2.2:7000": True, "192.0.2.3:7000": False}
 
 
+@pytest.mark.usefixtures("clock")
 def test_a_partner_that_is_away_for_a_moment_is_not_away(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(raft, "SETTLING", DEADLINE)
+    monkeypatch.setattr(raft, "SETTLING", HANG_TIMEOUT)
     back = {**STATUS, "raft_term": 8, "partner_node_status_server_192.0.2.3:7000": 2}
     status = ask(answering(STATUS), answering(STATUS), answering(back))
     assert (status.term, status.partners) == (8, {"192.0.2.2:7000": True, "192.0.2.3:7000": True})
 
 
+@pytest.mark.usefixtures("clock")
 def test_a_partner_that_stays_away_is_away(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(raft, "SETTLING", 0.15)
     monkeypatch.setattr(raft, "LOOK_AGAIN", 0.2)
     assert ask(answering(STATUS), answering(STATUS)).partners["192.0.2.3:7000"] is False
 
 
+@pytest.mark.usefixtures("clock")
 def test_who_only_shows_what_is_says_how_long_that_takes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(raft, "SETTLING", DEADLINE)
+    monkeypatch.setattr(raft, "SETTLING", HANG_TIMEOUT)
     monkeypatch.setattr(raft, "LOOK_AGAIN", 0.2)
     assert ask(answering(STATUS), answering(STATUS), settling=0.15).partners["192.0.2.3:7000"] is False
 
@@ -282,7 +285,7 @@ def test_silence_ends() -> None:
 
     def silent(line: Line) -> None:
         line.receive()
-        assert done.wait(DEADLINE)
+        assert done.wait(HANG_TIMEOUT)
 
     with member(silent) as host:
         with pytest.raises(NotKnown, match="Raft on port 7000: timed out"):

@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from psycopg.conninfo import conninfo_to_dict
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.credentials.model import Credentials, Wanted, generate
 from kbpg.inventory.load import parse
@@ -164,7 +165,7 @@ def test_names_are_encoded_too(user: str) -> None:
     assert conninfo_to_dict(text)["user"] == user
 
 
-@pytest.mark.skipif(not shutil.which("psql"), reason="needs psql")
+@pytest.mark.skipif(not shutil.which("psql"), reason="needs PostgreSQL (postgresql)")
 @pytest.mark.parametrize("kind", UriKind)
 def test_the_machines_own_psql_accepts_the_options(kind: UriKind) -> None:
     """Nothing listens on these ports of the loopback: libpq has parsed the URI when it says so."""
@@ -173,7 +174,9 @@ def test_the_machines_own_psql_accepts_the_options(kind: UriKind) -> None:
         inventory(ports="primary: 1025, replicas: 1026, pgbouncer: 1027"), secrets, kind, show_password=True
     )
     local = text.replace("192.0.2.11", "127.0.0.1").replace("192.0.2.12", "127.0.0.1")
-    done = subprocess.run(["psql", local, "-c", "select 1"], capture_output=True, text=True, timeout=30)
+    done = subprocess.run(
+        ["psql", local, "-c", "select 1"], capture_output=True, text=True, timeout=HANG_TIMEOUT
+    )
     assert done.returncode == 2
     assert done.stderr.count("Connection refused") == 2
 

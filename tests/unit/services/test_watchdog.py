@@ -24,6 +24,7 @@ from typing import Any
 
 import pytest
 import yaml
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.credentials.authority import Names
 from kbpg.credentials.certificates import (
@@ -300,19 +301,23 @@ def test_the_process_is_killed(tmp_path: Path, patroni: Writer, monkeypatch: pyt
     """The whole loop, with a process of its own that leads and stops writing."""
     monkeypatch.setattr(watchdog, "DEVICE", tmp_path / "device")
     monkeypatch.setattr(watchdog, "SEARCH", 0.0)
-    monkeypatch.setattr(watchdog, "GLANCE", 0.01)
+    monkeypatch.setattr(watchdog, "GLANCE", 0.125)
     monkeypatch.setattr(watchdog.Timers, "limit", 0.5)
     monkeypatch.setenv("PGDATA", str(tmp_path))
     patroni("open", "1")
-    thread = threading.Thread(target=watchdog.watch, args=(patroni.process.pid, str(tmp_path)), daemon=True)
-    thread.start()
-    for _ in range(10):
-        time.sleep(0.1)
-        patroni("1")
-    assert patroni.process.poll() is None
-    assert patroni.process.wait(5) == -9
-    thread.join(5)
-    assert not thread.is_alive()
+    now = 0.0
+
+    def sleep(seconds: float) -> None:
+        nonlocal now
+        now += seconds
+        assert now < 2, "it was not killed"
+        if now <= 1:
+            patroni("1")
+
+    monkeypatch.setattr(watchdog, "time", SimpleNamespace(monotonic=lambda: now, sleep=sleep))
+    watchdog.watch(patroni.process.pid, str(tmp_path))
+    assert now == pytest.approx(1.5, abs=watchdog.GLANCE)
+    assert patroni.process.wait(HANG_TIMEOUT) == -9
 
 
 # --- the end of the container ------------------------------------------------------------------------------
@@ -345,14 +350,14 @@ def attended(tmp_path: Path) -> Iterator[tuple[subprocess.Popen[bytes], int, sub
 def test_postgresql_is_gone_before_the_container_of_a_patroni_that_was_killed(attended: Any) -> None:
     process, patroni, postmaster = attended
     os.kill(patroni, signal.SIGKILL)
-    assert process.wait(30) == 128 + signal.SIGKILL
+    assert process.wait(HANG_TIMEOUT) == 128 + signal.SIGKILL
     assert not Path(f"/proc/{postmaster.pid}").exists()
 
 
 def test_patroni_is_told_to_stop(attended: Any) -> None:
     process, _, _ = attended
     process.terminate()
-    assert process.wait(30) == 5
+    assert process.wait(HANG_TIMEOUT) == 5
 
 
 def test_a_number_that_a_power_cut_left_is_not_taken_for_postgresql(tmp_path: Path, attended: Any) -> None:

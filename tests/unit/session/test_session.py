@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 from tests.worlds.fake_host import FakeHost
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg import session as session_module
 from kbpg.credentials import authority
@@ -121,18 +122,18 @@ def test_what_is_done_ahead_has_ended_when_the_session_begins(tmp_path: Path) ->
         assert done == [session.context]
 
 
-def test_hosts_are_tried_side_by_side(tmp_path: Path) -> None:
-    """Four hosts that accept and stay silent take the time of one."""
-    with ExitStack() as stack:
-        ports = {}
-        for name in NAMES:
-            server = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
-            ports[name] = server.getsockname()[1]
-        options = write_inventory(tmp_path, ports)
-        started = time.monotonic()
-        with open_session(options, "status", SALVAGE) as session:
-            assert len(session.unreachable) == 4
-        assert time.monotonic() - started < 2 * 2
+def test_hosts_are_tried_side_by_side(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """No connection attempt finishes until all four have started."""
+    together = threading.Barrier(len(NAMES), timeout=HANG_TIMEOUT)
+
+    def time_out(*_: object, **__: object) -> socket.socket:
+        together.wait()
+        raise TimeoutError
+
+    monkeypatch.setattr(socket, "create_connection", time_out)
+    with open_session(write_inventory(tmp_path, UNUSED), "status", SALVAGE) as session:
+        assert len(session.unreachable) == 4
+    assert not together.broken
 
 
 def test_a_known_hosts_file_that_is_none_is_noticed_before_dialling(tmp_path: Path) -> None:
@@ -214,18 +215,18 @@ def test_ctrl_c_does_not_wait_for_a_host() -> None:
 
     host = Slow()
     before = signal.getsignal(signal.SIGINT)
-    started = time.monotonic()
+    woken: list[bool] = []
 
     def work() -> None:
         with interruptible([host]), ThreadPoolExecutor(1) as pool:
-            waiting = pool.submit(host.closed.wait, 30)
+            waiting = pool.submit(lambda: woken.append(host.closed.wait(HANG_TIMEOUT)))
             os.kill(os.getpid(), signal.SIGINT)
             waiting.result()
 
     with pytest.raises(KeyboardInterrupt):
         work()
     assert host.closed.is_set()
-    assert time.monotonic() - started < 5
+    assert woken == [True]
     assert signal.getsignal(signal.SIGINT) is before
 
 
@@ -274,7 +275,7 @@ def test_where_a_host_is_missing_the_others_are_asked_what_they_lack(
         "hint: NOPASSWD",
     ]
     assert asked == [["db-1", "db-3", "proxy-1"]]
-    assert all(hosts[name].closed.wait(5) for name in asked[0])
+    assert all(hosts[name].closed.wait(HANG_TIMEOUT) for name in asked[0])
 
 
 # --- certificates --------------------------------------------------------------------------------------

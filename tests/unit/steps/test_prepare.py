@@ -146,7 +146,7 @@ def test_drift_of_the_data_directory(found: DataDirectory, differs: list[str]) -
     assert Change(resource.have(facts), resource.want(facts)).lines() == differs
 
 
-@pytest.mark.skipif(os.getuid() != 0, reason="only root gives files away")
+@pytest.mark.skipif(os.getuid() != 0, reason="needs root")
 def test_drift_of_a_real_data_directory_is_mended_and_its_content_is_not_touched(tmp_path: Path) -> None:
     data, elsewhere = tmp_path / "pgdata", tmp_path / "tablespace"
     (data / "base").mkdir(parents=True)

@@ -11,6 +11,7 @@ from tests.worlds import small_cluster
 from tests.worlds.fake_docker import with_docker
 from tests.worlds.fake_host import FakeFile, FakeHost
 from tests.worlds.small_cluster import HOSTS, context
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, Knowledge
@@ -154,7 +155,7 @@ def test_the_new_worker_finds_what_is_known_of_renamed_servers(tmp_path: Path) -
     assert shutil.which("awk")
     (tmp_path / "haproxy.cfg").write_text(configuration(context()))
     script = NAMED.replace(CONFIGURATION, "haproxy.cfg")
-    subprocess.run(["sh", "-ec", script], cwd=tmp_path, check=True, timeout=10)
+    subprocess.run(["sh", "-ec", script], cwd=tmp_path, check=True, timeout=HANG_TIMEOUT)
     assert (tmp_path / "servers.state").read_text() == (
         head
         + "3 primary 1 db-1 192.0.2.1 2\n3 primary 2 db-1.old 192.0.2.1 0\n3 primary 3 x 198.51.100.1 2\n"

@@ -13,6 +13,7 @@ import pytest
 from tests.worlds.fake_docker import docker, image, with_docker
 from tests.worlds.fake_host import PROGRAMS, FakeHost
 from tests.worlds.small_cluster import context
+from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.engine.context import Context
 from kbpg.engine.model import CONTROLLER, Stage, Status, Step
@@ -192,6 +193,10 @@ def test_the_program_that_reloads_is_found_by_its_container() -> None:
     """The image has no shell, so the signal comes from outside: this is the command, with a docker that names us."""
     script = f'docker() {{ [ "$4" = kbpg-prometheus ] && echo $$; }}; trap "echo heard; exit" HUP; {prometheus.HUP}'
     done = subprocess.run(
-        ["sh", "-c", script, "sh", "kbpg-prometheus"], capture_output=True, text=True, check=True, timeout=10
+        ["sh", "-c", script, "sh", "kbpg-prometheus"],
+        capture_output=True,
+        text=True,
+        check=True,
+        timeout=HANG_TIMEOUT,
     )
     assert done.stdout == "heard\n"
