@@ -16,7 +16,7 @@ class Clock:
     """Replaces `time.monotonic`, `time.sleep` and `Thread.join` for callers in the `kbpg` package.
 
     Work takes no time. Time passes only when kbpg sleeps, or joins a thread that is in `block`. Tests and libraries
-    keep the real functions.
+    keep the real functions. A sleep does not wait for running threads, so it does not suit code that polls them.
     """
 
     def __init__(self) -> None:

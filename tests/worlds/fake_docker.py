@@ -5,6 +5,7 @@ Its own reading of a command line, so that what kbpg starts and what kbpg recogn
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import itertools
 import json
@@ -197,6 +198,7 @@ def _secrets_of_backups(host: FakeHost, question: SecretsFact) -> Output:
     return Output(0, found.content.decode()) if found else Output(44, "")
 
 
+@functools.lru_cache
 def listed(content: bytes) -> Userlist:
     """Return what a host tells of a userlist.txt: the same script in a real shell."""
     with tempfile.NamedTemporaryFile() as file:

@@ -354,8 +354,9 @@ class World:
             MetricsFact: True,
             StanzasFact: {},
             SafeFact: Safe(40.0, 0.3),
-            StoredFact: Stored(self.context.inventory.pki_path, self.context.pki.files()),
         }
+        if isinstance(fact, StoredFact):
+            return Stored(self.context.inventory.pki_path, self.context.pki.files())
         if isinstance(fact, ImagesFact):
             return self._images()
         if isinstance(fact, DiskFact):
@@ -381,6 +382,8 @@ class World:
         others = [name for name in names if name != host]
         addresses = {name: self.context.inventory.host(name).address for name in names}
         leads = host == names[0]
+        if isinstance(fact, BackupStateFact):
+            return self._backed_up(host, leads=leads)
         replicas = tuple(
             StreamingReplica(name, "streaming", "quorum", REPLICATION_USER) for name in names[1:]
         )
@@ -420,7 +423,6 @@ class World:
             self.ask.config.key: {},
             DiskSizeFact(self.context.inventory.cluster.base_dir).key: 100 * GB,
             WrittenSecretsFact("").key: None,
-            BackupStateFact(self.context.inventory.cluster.base_dir).key: self._backed_up(host, leads=leads),
         }
         return known[fact.key]
 

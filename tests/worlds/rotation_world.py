@@ -6,6 +6,7 @@ Every act that changes something is counted, so that a test can kill kbpg before
 from __future__ import annotations
 
 import contextlib
+import functools
 import re
 import threading
 from collections.abc import Iterator, Sequence
@@ -36,7 +37,7 @@ from kbpg.local import Options
 from kbpg.operations import password_rotation
 from kbpg.resources import rolling
 from kbpg.secret import Secret
-from kbpg.services import pgbouncer, raft
+from kbpg.services import pgbouncer, raft, templates
 from kbpg.services.data import DataFact
 from kbpg.services.in_use import PatroniInUseFact, WrittenSecretsFact
 from kbpg.services.layout import POOLER_USER, layout
@@ -52,6 +53,11 @@ roles:
 ADDRESSES = {name: f"192.0.2.{number}" for number, name in enumerate(DATABASES, 1)}
 CONSOLE, POSTGRESQL, POOLED, PRIMARY = "pgbouncer", 5432, 6432, 5432
 ALTERED = re.compile(r'(?:ALTER|CREATE) ROLE "(\w+)".*PASSWORD \'(SCRAM[^\']+)\'', re.DOTALL)
+
+
+@functools.lru_cache
+def _parsed(content: bytes) -> Any:
+    return yaml.safe_load(content)
 
 
 class Killed(BaseException):
@@ -117,7 +123,7 @@ class World:
 
     def restarted(self, name: str) -> None:
         """Patroni reads its files anew, and whoever has a majority goes on."""
-        secrets = yaml.safe_load(self.hosts[name].files["/opt/keybuzz/patroni/secrets.yml"].content)
+        secrets = _parsed(self.hosts[name].files["/opt/keybuzz/patroni/secrets.yml"].content)
         self.rafts[name] = secrets["raft"]["password"]
         load(self, name)
         self.restarts.append((name, self.side(self.leader)))
@@ -255,7 +261,7 @@ def load(world: World, name: str) -> None:
         world.poolers[name] = listed.pop(POOLER_USER)
         world.logins[name] = listed
     else:
-        secrets = yaml.safe_load(files[f"{base}/patroni/secrets.yml"].content)
+        secrets = _parsed(files[f"{base}/patroni/secrets.yml"].content)
         world.patronis[name] = secrets["restapi"]["authentication"]["password"]
 
 
@@ -268,7 +274,7 @@ def _encryption(host: FakeHost) -> dict[str, str]:
 
 def _certificate(host: FakeHost) -> str | None:
     """Return the certificate that the REST API shows: as its files say."""
-    if "certfile" not in yaml.safe_load(host.files["/opt/keybuzz/patroni/patroni.yml"].content)["restapi"]:
+    if "certfile" not in _parsed(host.files["/opt/keybuzz/patroni/patroni.yml"].content)["restapi"]:
         return None
     return host.files["/opt/keybuzz/patroni/tls/server.crt"].content.decode()
 
@@ -354,6 +360,7 @@ def build(directory: Path, monkeypatch: pytest.MonkeyPatch) -> World:
     monkeypatch.setattr("kbpg.engine.canary.Canary.begin", lambda canary: None)
     context, _ = read_context(world.options)
     paths = layout(context)
+    specs = (patroni_image(context), *proxy_images(context))
     for number, name in enumerate((*DATABASES, *PROXIES), 1):
         host = Host(name, f"192.0.2.{number}")
         host.world = world
@@ -361,7 +368,7 @@ def build(directory: Path, monkeypatch: pytest.MonkeyPatch) -> World:
         own = (paths.patroni, paths.pgbouncer, paths.haproxy)
         for path in (*own, *(f"{each}/tls" for each in own), f"{paths.base}/kbpg/loaded"):
             host.directories[path] = FakeDirectory()
-        for spec in (patroni_image(context), *proxy_images(context)):
+        for spec in specs:
             host.images[spec.name] = image(spec.inputs, spec.name)
         world.hosts[name] = host
         host.answers[PatroniInUseFact] = lambda host, fact: in_use(host)
@@ -403,6 +410,17 @@ def _converge(world: World, context: Any) -> None:
         assert not report.failed, [each.lines for each in report.outcomes]
 
 
+_DOCKERFILES: dict[tuple[str, str], str] = {}
+
+
+def _dockerfile(template: str, inventory: Any) -> str:
+    """Render each Dockerfile once: every stage of a rotation asks for them again."""
+    key = (template, inventory.model_dump_json(warnings=False))
+    if key not in _DOCKERFILES:
+        _DOCKERFILES[key] = templates.render(template, inventory=inventory)
+    return _DOCKERFILES[key]
+
+
 def _instead(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     names = [*DATABASES, *PROXIES]
 
@@ -422,12 +440,14 @@ def _instead(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
         context, found = read_context(options, credentials_exist=True)
         yield Session(context, found, world.hosts, LocalHost(), Silence())
 
+    monkeypatch.setattr("kbpg.steps.images.render", _dockerfile)
     monkeypatch.setattr(sql, "through", attempt)
     monkeypatch.setattr(pgbouncer, "shown", lambda context, host, what: [_encryption(world.hosts[host.name])])
     monkeypatch.setattr(rest, "certificate", lambda host, port: _certificate(world.hosts[host.name]))
     monkeypatch.setattr(pgbouncer, "reconnect", lambda context, host, through=None: None)
     monkeypatch.setattr(sql, "cut_after", uncut)
     monkeypatch.setattr(rest, "request", _rest(world))
+    monkeypatch.setattr(raft, "SETTLING", 0.0)
     monkeypatch.setattr(raft, "_answer", _member(world))
     monkeypatch.setattr("kbpg.engine.model.INTERVAL", 0.01)
     for deadline in ("INTERVAL", "ANSWER_DEADLINE", "READY_DEADLINE", "RETURN_DEADLINE"):

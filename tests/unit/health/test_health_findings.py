@@ -1378,8 +1378,8 @@ def test_one_fault_is_one_finding(
 ) -> None:
     world = World()
     apply(world)
-    assert shown(world) == expected
     finding = only(world)
+    assert [(finding.host, finding.id)] == expected
     assert finding.severity is severity
     assert (finding.repair.action if finding.repair else None) is action
     assert finding.seen

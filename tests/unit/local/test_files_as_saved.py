@@ -257,18 +257,25 @@ def test_what_is_ambiguous_is_refused_with_line_and_remedy(sections: dict[str, s
     assert found.split(":")[1].isdigit()
 
 
-@pytest.mark.parametrize("kind", ["ed25519", "rsa"])
-@saved
-def test_ssh_keys_are_read_too(save: Callable[[str], bytes], kind: str, tmp_path: Path) -> None:
-    made = (
-        ed25519.Ed25519PrivateKey.generate() if kind == "ed25519" else rsa.generate_private_key(65537, 2048)
+@pytest.fixture(scope="module", params=["ed25519", "rsa"])
+def made(request: pytest.FixtureRequest) -> Any:
+    """A private key, generated once for all encodings."""
+    return (
+        rsa.generate_private_key(65537, 2048)
+        if request.param == "rsa"
+        else ed25519.Ed25519PrivateKey.generate()
     )
+
+
+@saved
+def test_ssh_keys_are_read_too(save: Callable[[str], bytes], made: Any, tmp_path: Path) -> None:
     text = made.private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, NoEncryption()).decode()
     file = tmp_path / "id"
     file.write_bytes(save(text))
-    assert private_key(file).sign_ssh_data(b"x").asbytes()
+    key = private_key(file)
+    assert key.sign_ssh_data(b"x").asbytes()
     public = made.public_key().public_bytes(Encoding.OpenSSH, PublicFormat.OpenSSH).decode().split()[1]
-    assert private_key(file).get_base64() == public
+    assert key.get_base64() == public
 
 
 def test_the_certificates_that_builds_trust(tmp_path: Path) -> None:

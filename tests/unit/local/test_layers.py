@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 SOURCE = Path(__file__).parents[3] / "src" / "kbpg"
@@ -45,6 +46,11 @@ def imported(module: Path) -> Iterator[tuple[str, bool]]:
                 yield f"{node.module}.{alias.name}", id(node) in top
 
 
+@cache
+def imports(module: Path) -> list[tuple[str, bool]]:
+    return list(imported(module))
+
+
 def name_of(module: Path) -> str:
     """Return the dotted name of a file below `src`."""
     return ".".join(module.relative_to(SOURCE.parent).with_suffix("").parts).removesuffix(".__init__")
@@ -70,7 +76,7 @@ def test_no_import_runs_up() -> None:
     up = [
         f"{name} -> {target}"
         for name, path in MODULES.items()
-        for target, _ in imported(path)
+        for target, _ in imports(path)
         if target.startswith("kbpg.") and name != "kbpg"
         if ranks[target.split(".")[1]] > ranks[name.split(".")[1]]
     ]
@@ -80,7 +86,7 @@ def test_no_import_runs_up() -> None:
 def test_no_modules_import_each_other_in_a_circle() -> None:
     below = {
         name: {
-            found for target, top in imported(path) if top and (found := module_of(target)) and found != name
+            found for target, top in imports(path) if top and (found := module_of(target)) and found != name
         }
         for name, path in MODULES.items()
     }

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import re
-from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
@@ -22,13 +21,14 @@ def trees() -> dict[str, ast.Module]:
     return {m.relative_to(SOURCE).as_posix(): ast.parse(m.read_text(encoding="utf-8")) for m in modules}
 
 
-def constants(tree: ast.Module) -> Iterator[str]:
-    """Yield the constants of a module's code as text, f-strings' parts too, docstrings not."""
+@cache
+def constants(tree: ast.Module) -> set[str]:
+    """Return the constants of a module's code as text, f-strings' parts too, docstrings not."""
     nodes = list(ast.walk(tree))
     documentation = {id(node.value) for node in nodes if isinstance(node, ast.Expr)}
-    for node in nodes:
-        if isinstance(node, ast.Constant) and id(node) not in documentation:
-            yield str(node.value)
+    return {
+        str(node.value) for node in nodes if isinstance(node, ast.Constant) and id(node) not in documentation
+    }
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import time
 from collections import Counter
@@ -99,7 +100,16 @@ def stages(cluster: Context) -> Iterator[tuple[Step, Stage]]:
             yield step, stage
 
 
+@functools.cache
+def shared_items(name: str) -> tuple[Placed, ...]:
+    """Return the resources of one of `CONTEXTS`, rendered once."""
+    return tuple(item for _, stage in stages(CONTEXTS[name]) for item in stage.items)
+
+
 def items(cluster: Context) -> list[Placed]:
+    for name, shared in CONTEXTS.items():
+        if cluster is shared:
+            return list(shared_items(name))
     return [item for _, stage in stages(cluster) for item in stage.items]
 
 
@@ -336,12 +346,13 @@ def test_the_inventorys_packages_are_in_patronis_image_alone() -> None:
 
 def test_what_a_container_reads_is_written_before_it_starts(cluster: Context) -> None:
     """File, then container, then loaded: a new container has read the new files."""
-    order = {(item.place, item.resource.id): number for number, item in enumerate(items(cluster))}
-    for item in items(cluster):
+    placed = items(cluster)
+    order = {(item.place, item.resource.id): number for number, item in enumerate(placed)}
+    for item in placed:
         if isinstance(item.resource, Loaded) and not isinstance(item.resource, LoadedAhead):
             name = item.resource.config.container
             directory = f"{cluster.inventory.cluster.base_dir}/{DIRECTORIES.get(name, name)}/"
-            read = [i for i in items(cluster) if isinstance(i.resource, File) and i.place == item.place]
+            read = [i for i in placed if isinstance(i.resource, File) and i.place == item.place]
             files = [order[i.place, i.resource.id] for i in read if directory in i.resource.id]
             container = order[item.place, f"container:{name}"]
             assert files
