@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import codecs
 import json
+import sys
 
 import pytest
 
@@ -59,7 +60,10 @@ def test_a_setting_that_is_there_changes_its_value_alone(content: bytes) -> None
         (b'{\n  // keep containers\n  "icc": false\n}', "line 2: a comment, which JSON does not have"),
         (b'# ours\n{"icc": false}', "line 1: a comment"),
         (b'{\n  "icc": false, /* no */\n  "mtu": 1\n}', "line 2: a comment"),
-        (b'{\n  "icc": false,\n}', "line 3, column 1"),
+        (
+            b'{\n  "icc": false,\n}',
+            "line 2, column 15" if sys.version_info >= (3, 13) else "line 3, column 1",
+        ),
         (b'{"icc": false', "line 1, column 14"),
         (b"[]", "it is no object"),
         (b"live-restore: true\n", "line 1, column 1"),
