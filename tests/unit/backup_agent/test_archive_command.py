@@ -1,0 +1,165 @@
+"""templates/backup/archive.sh, run by a real shell with a fake pgBackRest."""
+
+import shutil
+import subprocess
+
+import pytest
+from tests.worlds.agent_host import STANZA, data, segment
+
+from kbpg.backup_agent import host
+from kbpg.backup_agent.spool import Spool
+from kbpg.services.templates import templates_directory
+
+NAME = segment(5)
+PGBACKREST = """#!/bin/sh
+config=${1#--config=}
+. "$config"
+echo "$2 $5 $6" >> "$config.pushed"
+"""
+"""Each repository's configuration file is shell code, which may exit or hang."""
+
+
+def executable(name, text):
+    (host.CONFIG / name).write_text(text)
+    (host.CONFIG / name).chmod(0o755)
+
+
+def set_disk(free, reserve=5):
+    executable("stat", f"#!/bin/sh\necho {free} 100 4096\n")
+    (host.CONFIG / "archive.env").write_text(
+        f"REPOSITORIES='1 2'\nRESERVE_PERCENT={reserve}\nRESERVE_BYTES=0\n"
+    )
+
+
+@pytest.fixture(autouse=True)
+def spool(disk, monkeypatch):
+    """The spool of a running primary that has two repositories and one segment to archive."""
+    data(host.DATA, **{"postmaster.pid": "ready\n", f"pg_wal/{NAME}": "wal"})
+    make_ready(NAME)
+    shutil.copy(templates_directory() / "backup/archive.sh", host.CONFIG)
+    (host.CONFIG / "repo2.conf").touch()
+    executable("pgbackrest", PGBACKREST)
+    set_disk(free=50)
+    monkeypatch.setenv("PATH", str(host.CONFIG), prepend=":")
+    monkeypatch.setenv("PGDATA", str(host.DATA))
+    monkeypatch.setenv("TMPDIR", str(host.TEMPORARY))
+    return Spool(STANZA)
+
+
+def make_ready(name):
+    (host.DATA / f"pg_wal/archive_status/{name}.ready").touch()
+
+
+def while_waiting(command):
+    """Run a command in PGDATA whenever the script sleeps."""
+    executable("sleep", f"#!/bin/sh\n{command}\n")
+
+
+def run(path=f"pg_wal/{NAME}"):
+    """Return the exit code, and the repositories that have received the file."""
+    done = subprocess.run(["sh", host.CONFIG / "archive.sh", path, "kb"], cwd=host.TEMPORARY, check=False)
+    return done.returncode, [each for each in (1, 2) if (host.CONFIG / f"repo{each}.conf.pushed").exists()]
+
+
+def contents(files):
+    return [each.read_text() for each in files]
+
+
+def test_the_primary_pushes_to_every_repository(spool):
+    assert run() == (0, [1, 2])
+    assert (
+        host.CONFIG / "repo1.conf.pushed"
+    ).read_text() == f"--stanza={STANZA} archive-push pg_wal/{NAME}\n"
+    assert spool.files() == []
+
+
+def test_a_failing_repository_keeps_the_segment_but_not_from_the_other():
+    (host.CONFIG / "repo1.conf").write_text("exit 49")
+    assert run() == (1, [2])
+    (host.CONFIG / "repo1.conf").write_text("")
+    assert run() == (0, [1, 2])
+
+
+def test_what_the_agent_has_uploaded_is_not_pushed_again(spool):
+    spool.mark_stored(NAME, 1)
+    assert run() == (0, [2])
+
+
+def test_a_hanging_repository_does_not_block_a_shutdown(spool):
+    (host.CONFIG / "repo1.conf").write_text(f"exec {shutil.which('sleep')} 3600")
+    spool.mark_stored(NAME, 2)
+    while_waiting("echo stopping > postmaster.pid")
+    assert run() == (1, [])
+
+
+def test_patronis_call_before_a_rewind_spools(spool):
+    (host.DATA / "postmaster.pid").unlink()
+    assert run(host.DATA / "pg_wal" / NAME) == (0, [])
+    assert contents(spool.files()) == ["wal"]
+
+
+def test_a_segment_of_an_older_timeline_is_spooled_and_overwrites_nothing(spool):
+    (host.DATA / "pg_wal/00000002.history").touch()
+    for text in ("wal", "wal", "other"):
+        (host.DATA / "pg_wal" / NAME).write_text(text)
+        assert run() == (0, [])
+    assert (contents(spool.files()), contents(spool.files("set-aside"))) == (["wal"], ["other"])
+
+
+def test_a_failed_copy_to_the_spool_keeps_the_segment(spool):
+    executable("cp", '#!/bin/sh\necho half > "$3"; exit 1\n')
+    assert run(host.DATA / "pg_wal" / NAME) == (1, [])
+    assert list(spool.root.glob("spool/*")) == []
+
+
+def test_a_replica_waits_until_every_repository_has_the_segment(spool):
+    (host.DATA / "standby.signal").touch()
+    spool.mark_stored(NAME, 1)
+    while_waiting(f"touch {spool.path('stored', f'{NAME}.2')}")
+    assert run() == (0, [])
+    assert spool.is_stored(NAME, 2)
+    assert spool.files() == []
+
+
+@pytest.mark.parametrize(
+    "event",
+    [
+        "echo stopping > postmaster.pid",
+        "touch -d '2 minutes ago' pg_wal/archive_status/*",
+        "rm standby.signal; touch pg_wal/00000002.history",
+    ],
+    ids=["shutdown", "timeout", "promotion"],
+)
+def test_a_replica_spools_when_it_cannot_wait_any_longer(spool, event):
+    (host.DATA / "standby.signal").touch()
+    while_waiting(event)
+    assert run() == (0, [])
+    assert contents(spool.files()) == ["wal"]
+
+
+def test_a_copy_archives_nothing_before_its_cutover(spool):
+    (host.DATA / host.HOLD).touch()
+    while_waiting("echo stopping > postmaster.pid")
+    assert run() == (1, [])
+    assert spool.files() == []
+
+
+@pytest.mark.parametrize(
+    ("change", "code", "discarded"),
+    [
+        ({}, 0, True),
+        ({"free": 5}, 1, False),
+        ({"reserve": 0}, 1, False),
+        ({"waiting": 3}, 1, False),
+        ({"repository": ""}, 0, False),
+        ({"name": "00000001.history"}, 1, False),
+    ],
+)
+def test_wal_is_discarded_only_if_a_failing_archive_fills_the_disk(spool, change, code, discarded):
+    case = {"free": 4, "reserve": 5, "waiting": 4, "repository": "exit 49", "name": NAME} | change
+    set_disk(case["free"], case["reserve"])
+    (host.CONFIG / "repo1.conf").write_text(case["repository"])
+    for number in range(case["waiting"]):
+        make_ready(segment(5 + number))
+    assert run(f"pg_wal/{case['name']}")[0] == code
+    assert [each.name for each in spool.files("discarded")] == [NAME] * discarded

@@ -1,0 +1,145 @@
+"""Moving and removing data directories."""
+
+import shutil
+import subprocess
+
+import pytest
+from tests.worlds.agent_host import STAMP, data
+from tests.worlds.shell_answers import answers_of
+
+from kbpg.backup_agent import AgentError, cluster, datadirs, host
+from kbpg.services.data import DataFact
+
+
+def test_a_copy_is_swapped_in_and_out(disk):
+    live, copy = data(host.DATA, whose="own"), data(disk / "copy-restored", whose="copy")
+    for _ in range(2):
+        datadirs.swap_in("restored", STAMP)
+        assert (live / "whose").read_text() == "copy"
+        assert (live / host.HOLD).exists()
+    for _ in range(2):
+        datadirs.swap_out("restored", STAMP)
+        assert (live / "whose").read_text() == "own"
+    assert (copy / "whose").read_text() == "copy"
+    assert not (live / host.HOLD).exists()
+    assert (copy / host.HOLD).exists(), "Patroni may be starting it, and it must not archive"
+
+
+def test_nothing_is_removed_without_a_primary(disk, members):
+    data(host.DATA)
+    kept, copy = data(disk / f"pgdata.before-{STAMP}"), data(disk / "copy-restored")
+    members[0]["state"] = "stopped"
+    with pytest.raises(AgentError, match="no primary"):
+        datadirs.discard("pgdata.before")
+    with pytest.raises(AgentError, match="no primary"):
+        datadirs.remove(copy)
+    assert kept.exists()
+    assert copy.exists()
+
+
+def test_live_data_and_another_clusters_data_are_never_removed(disk):
+    live, other = data(host.DATA), data(disk / f"pgdata.before-{STAMP}", identifier=78)
+    with pytest.raises(AgentError, match="another cluster"):
+        datadirs.discard("pgdata.before")
+    with pytest.raises(AgentError, match="not a copy"):
+        datadirs.delete(live)
+    assert sorted(disk.iterdir()) == [live, other]
+
+
+@pytest.mark.parametrize("prefix", ["pgdata.before", "pgdata.replica"])
+@pytest.mark.parametrize("removed", ["global", "PG_VERSION"])
+def test_an_interrupted_discard_is_finished(disk, members, monkeypatch, prefix, removed):
+    live, old = data(host.DATA, whose="own"), data(disk / f"{prefix}-{STAMP}")
+
+    def lose_power(directory):
+        if directory.exists():
+            subprocess.run(["rm", "-r", directory / removed], check=True)
+            raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(shutil, "rmtree", lose_power)
+        with pytest.raises(KeyboardInterrupt):
+            datadirs.discard(prefix)
+    assert not old.exists(), "an undo must not find it"
+    datadirs.swap_out("restored", STAMP)
+    assert (live / "whose").read_text() == "own"
+    assert datadirs.discard(prefix) == []
+    (left,) = datadirs.interrupted_discards()
+    members[0]["state"] = "stopped"
+    if removed == "PG_VERSION":  # it still has its control file
+        with pytest.raises(AgentError, match="no primary"):
+            datadirs.remove(left)
+        members[0]["state"] = "running"
+    datadirs.remove(left)
+    assert list(disk.iterdir()) == [live]
+
+
+def test_incomplete_data_is_discarded_once_there_is_a_primary(disk, members):
+    data(host.DATA)
+    (half := disk / f"pgdata.before-{STAMP}").mkdir()
+    members[0]["state"] = "stopped"
+    with pytest.raises(AgentError, match="no primary"):
+        datadirs.discard("pgdata.before")
+    members[0]["state"] = "running"
+    assert datadirs.discard("pgdata.before") == [half.name]
+    assert not half.exists()
+
+
+def test_a_placeholder_stands_in_for_a_vacated_replica(disk, members, monkeypatch):
+    (data(host.DATA, whose="own") / "postmaster.pid").touch()  # left by a power loss
+    with monkeypatch.context() as patch:
+        patch.setattr(cluster, "local_status", lambda: cluster.LocalStatus(False, 1, 0))
+        with pytest.raises(AgentError, match="still running"):
+            datadirs.add_placeholder(vacate=True)
+    for _ in range(2):
+        datadirs.add_placeholder(vacate=True)
+        assert datadirs.is_placeholder()
+        assert host.control_data(host.DATA).identifier == 77
+        assert (disk / "copy-vacated/whose").read_text() == "own"
+    members[0]["state"] = "stopped"
+    with pytest.raises(AgentError, match="no primary"):
+        datadirs.remove_placeholder()
+    assert datadirs.is_placeholder()
+    members[0]["state"] = "running"
+    for _ in range(2):
+        datadirs.remove_placeholder()
+        assert list(disk.iterdir()) == []
+
+
+def test_agent_and_controller_agree_on_what_is_a_placeholder(disk):
+    def found():
+        fact = DataFact(str(disk))
+        return datadirs.is_placeholder(), fact.parse(answers_of([fact])[fact.key]).held
+
+    assert found() == (False, False)
+    data(host.DATA)
+    datadirs.add_placeholder(vacate=False)
+    assert found() == (False, False), "there is a clone already"
+    host.DATA.rename(disk / f"pgdata.before-{STAMP}")
+    datadirs.add_placeholder(vacate=False)
+    assert found() == (True, True)
+    assert host.control_data(host.DATA).identifier == 77
+
+
+def test_the_old_primarys_data_replaces_an_unfinished_clone(disk):
+    data(disk / f"pgdata.before-{STAMP}", whose="own")
+    (host.DATA / "base").mkdir(parents=True)
+    for _ in range(2):
+        datadirs.reinstate(STAMP)
+        assert (host.DATA / "whose").read_text() == "own"
+
+
+@pytest.mark.parametrize("name", ["../pgdata", "a b", "", "before-x", "before-2026/.."])
+def test_the_name_of_a_copy_is_not_a_path(name):
+    with pytest.raises(AgentError, match="not the name of a copy"):
+        datadirs.copy_path(name)
+
+
+def test_a_copy_gets_the_history_files_that_it_lacks(disk):
+    for name, timelines in {"pgdata": (2, 3), "copy": (2,)}.items():
+        wal = data(disk / name) / "pg_wal"
+        for file in (f"{name:0>24}", *(f"{each:08X}.history" for each in timelines)):
+            (wal / file).write_text(name)
+    datadirs.add_histories(disk / "copy")
+    found = {path.name: path.read_text() for path in disk.glob("copy/pg_wal/0*")}
+    assert found == {"00000002.history": "copy", "00000003.history": "pgdata", f"{'copy':0>24}": "copy"}

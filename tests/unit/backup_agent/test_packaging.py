@@ -1,0 +1,55 @@
+"""The agent runs on hosts that have only its zip file, psycopg and PyYAML."""
+
+import ast
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.worlds.small_cluster import context
+
+from kbpg import backup_agent
+from kbpg.backup_agent import host
+from kbpg.backup_agent.commands import COMMANDS
+from kbpg.services import pgbackrest
+
+PACKAGE = Path(backup_agent.__file__).parent
+
+
+def install():
+    given = context("backup: {repositories: [{type: host}], encrypt: false}\n")
+    for name, content in pgbackrest.files(given, given.inventory.first_db).items():
+        (host.CONFIG / name).write_bytes(content)
+
+
+def test_it_imports_nothing_else_of_kbpg():
+    modules = set()
+    for node in (node for path in PACKAGE.glob("*.py") for node in ast.walk(ast.parse(path.read_text()))):
+        if isinstance(node, ast.Import):
+            modules |= {each.name for each in node.names}
+        elif isinstance(node, ast.ImportFrom):
+            modules.add(node.module)
+    others = {name.partition(".")[0] for name in modules if not name.startswith("kbpg.backup_agent")}
+    assert others - sys.stdlib_module_names == {"psycopg", "yaml"}
+
+
+def test_it_runs_from_its_zip_file_and_reports_errors_in_one_line(disk):
+    install()
+    argv = [sys.executable, "-I", "-S", host.CONFIG / pgbackrest.PROGRAM, "remove", "a b"]
+    done = subprocess.run(argv, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout, done.stderr) == (1, "", "'a b' is not the name of a copy\n")
+
+
+def test_it_reads_the_settings_that_kbpg_writes(disk):
+    install()
+    assert (host.settings().cluster, host.settings().disk_reserve) == ("kb", 5)
+
+
+def test_it_has_every_command_that_kbpg_calls():
+    sources = [
+        text
+        for path in PACKAGE.parent.rglob("*.py")
+        if re.search(r"services.*\bagent\b", text := path.read_text())
+    ]
+    called = set(re.findall(r'(?:\bcall\(\s*[^,\n]+, "|\$program )([a-z-]+)', "".join(sources)))
+    assert {"plan", "resume"} <= called <= set(COMMANDS)

@@ -1,0 +1,124 @@
+"""Which backup and timeline lead to a target. These archives have no cutover markers, like those of older versions."""
+
+from dataclasses import replace
+
+import pytest
+from tests.worlds.agent_host import SIZE, at, backup, history, segment
+
+from kbpg.backup_agent import AgentError
+from kbpg.backup_agent.catalog import Catalog, Cutover, Position
+from kbpg.backup_agent.planner import Planner, Target, WalRecord
+from kbpg.backup_agent.wal import History
+
+# A restore at minute 30 went back to LSN 100; timeline 1 had served until then
+BACKUPS = [backup(0, 50), backup(20, 200), backup(40, 150, 2)]
+RESTORED = {30: history(2, (1, 100, "before 2026-12-24 12:10"))}
+RECORDS = [WalRecord(220, name="release"), WalRecord(250, 7, at(99))]
+
+
+def plan(target, backups=BACKUPS, timelines=RESTORED, current=0):
+    """Plan for a target or a minute. `timelines` are the histories, by the minute they were archived."""
+    histories = {each.timeline: each for each in timelines.values()}
+    archived = {each.timeline: at(minute) for minute, each in timelines.items()}
+    catalog = Catalog(backups, {segment(0, each) for each in (1, *histories)}, histories, archived)
+    target = target if isinstance(target, Target) else Target("time", at(target).isoformat())
+    return Planner(catalog, lambda *_: RECORDS).plan(target, current or catalog.newest_timeline())
+
+
+@pytest.mark.parametrize(
+    ("minutes", "label", "timeline"), [(5, "b0", 1), (25, "b20", 1), (35, "b0", 2), (45, "b40", 2)]
+)
+def test_a_time_is_on_the_timeline_that_served_then(minutes, label, timeline):
+    found = plan(minutes)
+    assert (found.backup, found.timeline, found.time) == (label, timeline, at(minutes).isoformat())
+
+
+def test_a_failover_is_followed_even_if_its_history_was_archived_late():
+    assert plan(11, BACKUPS[:1], {12: history(2, (1, 100))}).timeline == 2
+
+
+def test_timelines_of_abandoned_copies_are_not_followed():
+    copies = {10 + number: history(number, (1, 100, "before")) for number in (2, 3, 4)}
+    assert plan(20, BACKUPS[:1], copies, current=1).timeline == 1
+    assert plan(Target(), BACKUPS[:1], copies, current=1).timeline == 1
+    assert plan(12, BACKUPS[:1], copies, current=4).timeline == 2
+
+
+@pytest.mark.parametrize(("backups", "label"), [(BACKUPS, "b40"), (BACKUPS[:2], "b0")])
+def test_latest_uses_the_newest_backup_in_the_current_history(backups, label):
+    found = plan(Target(), backups)
+    assert (found.backup, found.timeline, found.lsn) == (label, 2, 250)
+
+
+def test_an_abandoned_backup_is_restored_only_by_name():
+    with pytest.raises(AgentError, match="no backup is older"):
+        plan(Target(), [BACKUPS[1]])
+    found = plan(Target("backup", "b20"), [BACKUPS[1]])
+    assert (found.backup, found.timeline, found.lsn, found.time) == ("b20", 1, 0, "")
+
+
+def test_an_undo_continues_the_first_timeline():
+    undone = RESTORED | {50: history(3, (1, 240))}
+    assert plan(55, timelines=undone).backup == "b20"
+    assert plan(45, timelines=undone).timeline == 2
+
+
+@pytest.mark.parametrize(
+    ("target", "message"),
+    [
+        (-1, "no backup is older .* the oldest backup is from 2026-12-24 12:00:01 UTC"),
+        (100, "cannot verify that the WAL is complete"),
+        (Target("backup", "b21"), "there is no backup b21"),
+        (Target("xid", "8"), "transaction 8 is not in the WAL"),
+        (Target("name", "other"), "restore point other is not in the WAL"),
+        (Target("lsn", "1/0"), "missing segment"),
+    ],
+)
+def test_an_unreachable_target_is_refused(target, message):
+    with pytest.raises(AgentError, match=message):
+        plan(target)
+
+
+def test_restore_points_and_transaction_ids_with_an_epoch_are_found():
+    assert plan(Target("name", "release")).lsn == 220
+    assert plan(Target("xid", str((1 << 32) + 7))).lsn == 250
+
+
+def test_a_damaged_backup_is_used_only_on_request():
+    failed, corrupt = backup(20, 200, damaged="a page"), backup(20, 200, error=True)
+    assert plan(25, [BACKUPS[0], failed], {}).backup == plan(25, [BACKUPS[0], corrupt], {}).backup == "b0"
+    with pytest.raises(AgentError, match="--allow-damaged"):
+        plan(Target(), [corrupt], {})
+    with pytest.raises(AgentError, match="failed its restore test"):
+        plan(Target(allow_damaged=True), [failed], {})
+    for target in (Target(allow_damaged=True), Target("backup", "b20")):
+        assert plan(target, [corrupt], {}).backup == "b20"
+
+
+def test_an_idle_clusters_only_backup_is_restored_despite_corrupt_pages():
+    planner = Planner(Catalog([backup(0, error=True)], {segment(0)}), lambda *_: [])
+    assert planner.plan(Target(allow_damaged=True), 1).backup == "b0"
+
+
+@pytest.mark.parametrize(("timeline", "stops"), [(1, [4, 6]), (2, [4, 8, 256]), (3, [4, 8, 10])])
+def test_a_backup_after_a_fork_is_not_in_the_history(timeline, stops):
+    catalog = Catalog([backup(0, lsn, on) for on, lsn in ((1, 4), (1, 6), (2, 8), (2, 256), (3, 10))])
+    chosen = history(3, (1, 5), (2, 9)).with_ancestors()[timeline]
+    assert [each.stop_lsn for each in catalog.backups_on(chosen)] == stops
+
+
+def test_a_history_skips_timelines_that_recovery_never_reached():
+    found = History.parse(3, "1\t0/9000000\tno recovery target specified\n\n2\t0/5000000\tbefore noon\n")
+    assert found.timelines == [3, 1]
+    assert [found.segment(number, SIZE) for number in (4, 5)] == [segment(4), segment(5, 3)]
+    assert History.parse(3, found.text()) == found
+
+
+def test_a_cutover_is_read_back_from_its_file_name():
+    cutover = Cutover(26, at(1.000001), Position(25, 1 << 40, at(0.5)))
+    assert Cutover.parse(cutover.file_name) == cutover
+    assert Cutover.parse("0000001A.history") is None
+
+
+def test_the_segment_size_follows_from_the_backups():
+    assert Catalog([replace(backup(0, 12 * SIZE + 99), start_segment=segment(3))]).segment_size == 4 * SIZE

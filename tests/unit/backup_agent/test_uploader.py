@@ -1,0 +1,99 @@
+"""A node gives up a WAL segment only when the repositories have the same one."""
+
+import os
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+import pytest
+from tests.worlds.agent_host import STANZA, configure, data, records_in, segment, write_wal
+
+from kbpg.backup_agent import AgentError, cluster, host, uploader
+from kbpg.backup_agent.repository import Repo
+from kbpg.backup_agent.sources import WalSources
+from kbpg.backup_agent.spool import Spool, ready_files
+
+REPO, NAME = Repo(1, STANZA), segment(5, 2)
+
+
+@pytest.fixture
+def spool(archive, monkeypatch):
+    """The spool of a node whose primary is writing segment 9 of timeline 2."""
+
+    def execute(query, parameters=()):
+        row = (
+            (True,)
+            if "advisory" in query
+            else (segment(9, 2), [each.name for each in ready_files(host.DATA)])
+        )
+        return SimpleNamespace(fetchall=lambda: [row])
+
+    data(host.DATA)
+    monkeypatch.setattr(cluster, "connect", lambda address: nullcontext(SimpleNamespace(execute=execute)))
+    return Spool(STANZA)
+
+
+def make_ready():
+    write_wal(host.DATA / "pg_wal" / NAME, b"ours")
+    (status := host.DATA / f"pg_wal/archive_status/{NAME}.ready").touch()
+    os.utime(status, (0, 0))
+
+
+def sync(*, primary):
+    (found := uploader.Uploader(1)).sync(REPO, primary=primary)
+    uploader.clean_spool()
+    return found
+
+
+def archived():
+    sources = WalSources(STANZA)
+    sources.add_repositories([REPO])
+    return sources.catalog.segments
+
+
+@pytest.mark.parametrize("repositories", [1, 2])
+def test_a_spooled_segment_stays_until_every_repository_has_it(spool, archive, repositories):
+    configure(repositories=repositories)
+    os.utime(write_wal(spool.path("spool", NAME), b"ours"), (0, 0))
+    sync(primary=False)
+    assert records_in(archive / NAME) == b"ours"
+    assert len(spool.files()) == repositories - 1
+
+
+@pytest.mark.parametrize("name", [segment(5), segment(9, 2), segment(5, 3)])
+def test_a_leftover_is_set_aside(spool, archive, monkeypatch, name):
+    monkeypatch.setattr(uploader, "SPOOL_GRACE", -1)
+    write_wal(archive / segment(5), b"theirs")
+    write_wal(spool.path("spool", name), b"leftover")
+    assert not sync(primary=False).conflicts
+    assert [records_in(each) for each in spool.files("set-aside")] == [b"leftover"]
+    assert [records_in(each) for each in archive.iterdir()] == [b"theirs"]
+
+
+@pytest.mark.parametrize(("content", "released"), [(None, False), (b"ours", True), (b"theirs", False)])
+def test_a_replica_keeps_a_segment_until_the_same_one_is_archived(spool, archive, content, released):
+    make_ready()
+    if content:
+        write_wal(archive / NAME, content)
+    sync(primary=False)
+    assert spool.is_stored(NAME, 1) is released
+
+
+@pytest.mark.parametrize("interrupted", [False, True])
+def test_a_conflict_is_a_gap_until_it_is_repaired(spool, archive, monkeypatch, interrupted):
+    def fail(repo, path):
+        raise AgentError("no response")
+
+    make_ready()
+    write_wal(archive / NAME, b"theirs")
+    assert sync(primary=True).conflicts == {NAME}
+    assert archived() == set()
+    if interrupted:
+        with monkeypatch.context() as patch:
+            patch.setattr(Repo, "push", fail)
+            with pytest.raises(AgentError, match="no response"):
+                uploader.repair_conflicts()
+        sync(primary=True)
+    uploader.repair_conflicts()
+    assert records_in(archive / NAME) == b"ours"
+    assert [records_in(each) for each in spool.files("set-aside")] == [b"theirs"]
+    assert archived() == {NAME}
