@@ -130,7 +130,7 @@ def files(cluster: Context) -> Iterator[tuple[str, File, str]]:
     facts = on_all_hosts(cluster)
     for item in items(cluster):
         if isinstance(item.resource, File):
-            yield item.place, item.resource, item.resource.content(facts.at(item.place)).decode()
+            yield item.place, item.resource, item.resource.content(facts.at(item.place)).decode(errors="replace")
 
 
 # --- the list ----------------------------------------------------------------------------------------

@@ -77,7 +77,7 @@ COPY --from=python /usr/local/ /usr/local/
 COPY --from=python /usr/bin/tini /usr/bin/tini
 COPY --from=python /usr/share/zoneinfo/ /usr/share/zoneinfo/
 RUN apt-get update \
- && apt-get install -y --no-install-recommends pgbackrest \
+ && apt-get install -y --no-install-recommends pgbackrest=2.55.1-* zstd \
  && rm -rf /var/lib/apt/lists/*
 # psql and Patroni's own connection find the socket by these; patronictl its configuration. No secret is here.
 # When memory runs out the kernel takes from what serves a client before it takes the postmaster or Patroni

@@ -17,8 +17,8 @@ bootstrap:
       use_pg_rewind: true
       use_slots: true
       parameters:
-        archive_command: test -e /etc/pgbackrest/archive.sh && sh /etc/pgbackrest/archive.sh %p five-nodes
-        archive_mode: 'on'
+        archive_command: test -e /etc/pgbackrest/archive.env -o -e /etc/pgbackrest/archive.sh -a ! -e standby.signal && sh /etc/pgbackrest/archive.sh %p five-nodes
+        archive_mode: always
         archive_timeout: 1min
         checkpoint_completion_target: '0.9'
         checkpoint_timeout: 15min
