@@ -13,8 +13,12 @@ from pytest_socket import socket_allow_hosts
 
 # How long one example takes says how busy the machine is, not whether the code is right. Every run tries the same
 # examples, so that a change fails by its own fault; `--hypothesis-profile explore` looks for new ones
-hypothesis.settings.register_profile("kbpg", deadline=None, derandomize=True)
-hypothesis.settings.register_profile("explore", deadline=None, derandomize=False)
+hypothesis.settings.register_profile(
+    "kbpg", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow], derandomize=True
+)
+hypothesis.settings.register_profile(
+    "explore", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow], derandomize=False
+)
 hypothesis.settings.load_profile("kbpg")
 
 LOOPBACK = ("127.0.0.1", "::1")

@@ -79,8 +79,11 @@ def _repair() -> list[str]:
     return replaced
 
 
-def _keep_for_undo(stamp: str, timeline: str) -> str | None:
-    cutover = promotion.describe_cutover(datadirs.keep_for_undo(stamp), int(timeline))
+def _keep_for_undo(stamp: str, timeline: str, flag: str = "") -> str | None:
+    find = (
+        promotion.describe_cutover_without_primary if flag == "--no-primary" else promotion.describe_cutover
+    )
+    cutover = find(datadirs.keep_for_undo(stamp), int(timeline))
     return cutover.file_name if cutover else None
 
 

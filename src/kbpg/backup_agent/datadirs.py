@@ -173,10 +173,9 @@ def add_placeholder(*, vacate: bool) -> None:
         raise AgentError("PostgreSQL is still running")
     identifier, new = int(host.identifier_of(host.own_stanza())), copy_path("place")
     shutil.rmtree(new, ignore_errors=True)
-    for directory in (new, new / "global", new / "pg_wal"):
+    for directory in (new, new / "global"):
         directory.mkdir(mode=0o700)
     (new / "global" / "pg_control").write_bytes(struct.pack("=Q", identifier))
-    add_histories(new)
     if host.DATA.exists():
         _move(host.DATA, copy_path(VACATED))
     new.rename(host.DATA)

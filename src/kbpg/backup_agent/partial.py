@@ -176,7 +176,7 @@ def load(copy: Instance, selection: Selection, primary: str) -> dict[str, int]:
         return _transfer(dump, primary, selection.database)
     name = f"{quote_literal(target)}::name"
     if _on_primary(primary, "postgres", f"select 1 from pg_database where datname = {name}"):  # noqa: S608
-        raise AgentError(f"there is a database {target} already")
+        raise AgentError(f"there is a database {target} already; if an interrupted restore left it, drop it")
     # These options leave only CREATE DATABASE and its settings
     argv = ["pg_dump", "--create", "--schema-only", "--section=data", copy.conninfo(target)]
     definition = subprocess.run(argv, capture_output=True, text=True, check=False)

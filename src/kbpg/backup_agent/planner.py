@@ -91,6 +91,8 @@ class Planner:
         """Return the last available commit of `history`. Raises `AgentError` if a later gap may hide another."""
         size, end = self.catalog.segment_size, 1 << 64
         newest = max(self.catalog.segments_on(history), default=0)
+        # The segments before the last fork were complete, so they must all be there
+        required = max(newest, history.forks[-1].lsn // size if history.forks else 0)
         # Until the first segment of a timeline is archived, the WAL up to its fork is only in its parent's file
         while history.forks and newest < history.forks[-1].lsn // size:
             fork = history.forks[-1]
@@ -98,9 +100,9 @@ class Planner:
             if segment_name(fork.timeline, fork.lsn // size, size) in self.catalog.segments:
                 newest = fork.lsn // size
         found = self.last_commit(history, end)
-        if self.catalog.first_missing(history, found.lsn) < newest:
+        if self.catalog.first_missing(history, found.lsn) < required:
             # No plan reaches this position, so `latest` reports the gap and earlier targets still work
-            return Position(history.timeline, newest * size, found.time)
+            return Position(history.timeline, required * size, found.time)
         return found
 
     def plan(self, target: Target, timeline: int, now: Position | None = None) -> RecoveryPlan:
@@ -155,13 +157,21 @@ class Planner:
         last = end or self.end_of_wal(history)
         history = self.catalog.history(last.timeline)
         limit = self.catalog.first_missing(history, backup.start_lsn) * self.catalog.segment_size
-        if limit <= last.lsn and (limit < backup.stop_lsn or self.last_commit(history, limit).time <= time):
+        gap = limit <= last.lsn
+        if gap and (limit < backup.stop_lsn or (last := self.last_commit(history, limit)).time < time):
             raise self._gap(backup, history)
-        if last.time <= time:
+        if last.time < time:
             raise AgentError(
                 f"cannot verify that the WAL is complete up to {target}: its last commit is from "
                 f"{format_time(last.time)}; choose an earlier target{'' if period.end else ', or `latest`'}"
             )
+        if gap or not end:  # `last` may be the end of a later backup, and not a commit
+            commits = (
+                each for each in self.records_backward(history, backup.stop_lsn, last.lsn + 1) if each.time
+            )
+            final = next(commits, WalRecord(0))
+            if final.time is None or final.time <= time:
+                return self._to_lsn(backup, history, final.lsn)
         return RecoveryPlan(backup.label, backup.repository, backup.size, history.timeline, time=target.value)
 
     def _newest_backup(

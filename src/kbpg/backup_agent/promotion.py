@@ -95,6 +95,15 @@ def describe_cutover(before: Path, timeline: int) -> Cutover | None:
     return Cutover(timeline, max(stopped, last.time), last) if history.timeline < timeline else None
 
 
+def describe_cutover_without_primary(before: Path, timeline: int) -> Cutover:
+    """Like `describe_cutover`, where `before` may lack the last commits: the end of that history is unknown."""
+    describe_cutover(before, timeline)
+    older = (timeline_of(each.name) for each in host.DATA.glob("pg_wal/*.history"))
+    previous = max((each for each in older if each < timeline), default=1)
+    started = datetime.fromtimestamp((host.DATA / "postmaster.opts").stat().st_mtime, UTC)
+    return Cutover(timeline, started, Position(previous, 0, EPOCH))
+
+
 def detach_from_source(copy: Instance, roles: Mapping[str, object]) -> None:
     """Turn a copy into a clone: nothing in it opens, feeds from or archives into the cluster it came from."""
     suspend_jobs(copy)

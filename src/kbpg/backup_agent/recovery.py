@@ -9,24 +9,27 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from kbpg.backup_agent import AgentError, datadirs, host, tablespaces
+from kbpg.backup_agent import AgentError, cluster, datadirs, host, tablespaces
 from kbpg.backup_agent.catalog import SeenBackup
 from kbpg.backup_agent.instance import Instance
 from kbpg.backup_agent.planner import RecoveryPlan
-from kbpg.backup_agent.repository import Repo, run, run_with_progress
+from kbpg.backup_agent.repository import Repo, repos, run, run_with_progress
 from kbpg.backup_agent.sources import WalSources
-from kbpg.backup_agent.wal import History, format_lsn, history_name, is_segment, segment_number
+from kbpg.backup_agent.wal import History, format_lsn, history_name, is_segment, segment_number, timeline_of
 
 PREFETCH = 3
 OUTAGE_TIMEOUT = 600.0
 """Seconds that replay waits for a repository that has become unreachable."""
 Progress = Callable[[str, float], None]
 """Receives the phase and its percentage, many times a second. It may raise to abort the recovery."""
+PAGE_HEADER = 40
+"""Bytes by which the end of one WAL record may precede the start of the next."""
+_HISTORIES = "select name, pg_read_file('pg_wal/' || name) from pg_ls_waldir() where name like '%.history'"
 _INVALID_DATABASES = "select datname from pg_database where datconnlimit = -2"
 
 
@@ -59,7 +62,8 @@ def recover(copy: Instance, sources: WalSources, plan: RecoveryPlan, progress: P
     _restore_files(copy, Repo(backup.repository, sources.stanza), backup, progress)
     _replay(copy, sources, backup, plan, progress)
     reached = _correct_history(copy).forks[-1]
-    if not history.contains(reached.timeline, reached.lsn) or reached.lsn < max(plan.lsn, backup.stop_lsn):
+    expected = max(plan.lsn - PAGE_HEADER * plan.exclusive, backup.stop_lsn)
+    if not history.contains(reached.timeline, reached.lsn) or reached.lsn < expected:
         raise AgentError(f"recovery stopped before its target, at {format_lsn(reached.lsn)}")
     invalid = copy.column(_INVALID_DATABASES)
     if invalid and (plan.time or plan.exclusive):
@@ -77,6 +81,7 @@ def recover(copy: Instance, sources: WalSources, plan: RecoveryPlan, progress: P
 
 
 def _restore_files(copy: Instance, repo: Repo, backup: SeenBackup, progress: Progress) -> None:
+    tablespaces.require_mounted()
     copy.path.mkdir(mode=0o700)
     options = [f"--pg1-path={copy.path}", f"--set={backup.label}", "--target-timeline=current"]
     options.append(f"--process-max={min(8, os.cpu_count() or 1)}")
@@ -208,7 +213,15 @@ class WalFeeder:
 def start_new_timeline(copy: Instance) -> None:
     """Start a former primary's data on a timeline of its own: others may have continued the one it was on."""
     copy.stop()
-    datadirs.add_histories(copy.path)
+    sources = WalSources(host.own_stanza())
+    with suppress(AgentError):  # an undo needs no repository
+        sources.add_repositories(repos())
+    histories = sources.catalog.histories
+    if primary := cluster.primary():
+        with cluster.connect(primary["host"]) as connection:
+            for name, text in connection.execute(_HISTORIES):
+                histories |= History.parse(timeline_of(name), text).with_ancestors()
+    datadirs.add_histories(copy.path, histories.values())
     copy.clear_recovery_settings()
     (copy.path / "recovery.signal").touch()
     copy.start({"restore_command": "false", "recovery_target_timeline": "current"})

@@ -11,7 +11,7 @@ from typing import Any
 from kbpg.backup_agent import AgentError, cluster, datadirs, host, partial, promotion, tablespaces
 from kbpg.backup_agent.catalog import EPOCH, Cutover, Position, SeenBackup
 from kbpg.backup_agent.instance import Instance
-from kbpg.backup_agent.jobs import DONE, RUNNING, Job
+from kbpg.backup_agent.jobs import DONE, FAILED, RUNNING, Job
 from kbpg.backup_agent.planner import RecoveryPlan, Target
 from kbpg.backup_agent.recovery import guarding_disks, recover, start_new_timeline
 from kbpg.backup_agent.repository import combined_info, repos
@@ -103,13 +103,12 @@ def copy_state() -> dict[str, Any]:
     """Return the restore job, if its copy is being made or can be used; `idle` is the seconds since it finished."""
     state, loading = Job("restore").state(), Job("load").state()
     if state.get("status") == RUNNING or (state.get("status") == DONE and _copy().path.exists()):
-        jobs = [each for each in (state, loading) if each]
-        finished = max(each.get("finished", time.time()) for each in jobs)
-        return state | {
-            "idle": time.time() - finished,
-            "seconds": finished - state["started"],
-            "load": loading,
-        }
+        now = time.time()
+        finished = state.get("finished", now)
+        used = now if loading.get("status") == RUNNING else max(finished, loading.get("finished", 0))
+        # A load that failed at once, as for a mistyped name, does not make the copy any newer
+        idle = now - (used if state.get("selection") else finished)
+        return state | {"idle": idle, "seconds": finished - state["started"], "load": loading}
     return {}
 
 
@@ -149,8 +148,13 @@ def run_load(job: Job, request: dict[str, Any]) -> dict[str, Any]:
     if not Job("restore").state().get("selection"):
         copy.start()
         partial.check(copy, selection, request["primary"])
-        partial.rename(copy, selection)
-        Job("restore").update(selection=asdict(selection))
+        Job("restore").update(status=FAILED)  # if this job is killed now, the copy must not be used
+        try:
+            partial.rename(copy, selection)
+        except AgentError:
+            Job("restore").update(status=DONE)
+            raise
+        Job("restore").update(status=DONE, selection=asdict(selection))
     # A primary would write every page that it reads to the WAL to set its hint bits; a standby does not
     copy.stop()
     (copy.path / "standby.signal").touch()

@@ -19,15 +19,26 @@ from kbpg.backup_agent.catalog import Catalog, Cutover, SeenBackup
 from kbpg.backup_agent.planner import MISSING_WAL, Planner, WalRecord
 from kbpg.backup_agent.repository import ArchivedFile, Repo, repos
 from kbpg.backup_agent.spool import Spool, holds_wal
-from kbpg.backup_agent.wal import History, format_lsn, is_segment, parse_lsn, segment_name, timeline_of
+from kbpg.backup_agent.wal import (
+    History,
+    format_lsn,
+    is_segment,
+    parse_lsn,
+    segment_name,
+    segment_number,
+    timeline_of,
+)
 
-CONFLICT = "conflict-"
-"""Prefix of the marker for an archived segment that differs from the primary's. It counts as missing."""
 Fetch = Callable[[Path], object]
 _RECORD = re.compile(
     r"tx: +(?P<xid>\d+), lsn: (?P<lsn>\w+/\w+), prev \w+/\w+, desc: (?:RESTORE_POINT (?P<name>.*)"
     r"|(?:COMMIT|ABORT|(?:COMMIT|ABORT)_PREPARED (?P<prepared>\d+):|PREPARE gid .*:) (?P<time>[-\d]+ [\d:.]+) UTC)"
 )
+
+
+def conflict_marker(file: ArchivedFile) -> str:
+    """Return the name of the marker which says that this file differs from the primary's, and counts as missing."""
+    return f"conflict.{file.path.rpartition('/')[2][:24]}.{file.checksum}"
 
 
 def parse_waldump(output: str) -> list[WalRecord]:
@@ -54,6 +65,7 @@ class WalSources:
         self.errors: list[str] = []
         self.last_upload = 0
         self.conflicts = set[str]()
+        self._archived = set[str]()
         self._fetchers: dict[str, list[Fetch]] = defaultdict(list)
         self._partial: list[tuple[str, Fetch]] = []
 
@@ -89,12 +101,13 @@ class WalSources:
         for name in sorted(files, reverse=True):  # newest history first: it contains its ancestors'
             file = files[name]
             self.last_upload = max(self.last_upload, file.time)
-            if CONFLICT + name in files:
+            if conflict_marker(file) in files:
                 self.conflicts.add(name)
             elif is_segment(name):
+                self._archived.add(name)
                 self._add_segment(name, partial(repo.download, file))
             elif name.endswith(".partial"):
-                self._partial.append((name[:24], partial(repo.download, file)))
+                self._partial.append((name, partial(repo.download, file)))
             elif name.endswith(".history"):
                 catalog.archived.setdefault(timeline_of(name), datetime.fromtimestamp(file.time, UTC))
                 self._add_history(name, partial(repo.read, file))
@@ -124,16 +137,32 @@ class WalSources:
                 if name.endswith(".history"):
                     self._add_history(name, partial(repo.read, file, raw=True))
                 elif is_segment(name[:24]):
-                    self._partial.append((name[:24], partial(repo.download, file)))
+                    self._partial.append((name, partial(repo.download, file)))
+        newest = max(self._archived, default="")
+        for name, fetch in self._partial:
+            segment = name[:24]
+            if segment in self._archived:
+                continue
+            if is_segment(name) or (
+                segment > newest
+                and self._extent(segment, fetch)
+                > max((0, *(self._extent(segment, f) for f in self._fetchers[segment])))
+            ):
+                self.catalog.segments.add(segment)
+                self._fetchers[segment].insert(0, fetch)
+
+    def _extent(self, name: str, fetch: Fetch) -> int:
+        """Return the LSN of the last commit in an incomplete segment; 0 if it holds no WAL."""
+        size = self.catalog.segment_size
+        number = segment_number(name, size)
         with tempfile.TemporaryDirectory() as directory:
-            newest = max(self.catalog.segments, default="")
-            for name, fetch in self._partial:
-                if name > newest:
-                    fetch(path := Path(directory, "segment"))
-                    if holds_wal(
-                        path, self.stanza, name
-                    ):  # pg_receivewal creates the file before its first record
-                        self._add_segment(name, fetch)
+            fetch(path := Path(directory, segment_name(1, number, size)))
+            if not holds_wal(path, self.stanza):  # pg_receivewal creates the file before its first record
+                return 0
+            # 1: it may still hold the end of a record from the segment before
+            return max(
+                (each.lsn for each in _waldump(directory, number * size, (number + 1) * size)), default=1
+            )
 
     def _add_segment(self, name: str, fetch: Fetch) -> None:
         self.catalog.segments.add(name)
@@ -174,12 +203,14 @@ class WalSources:
         with tempfile.TemporaryDirectory() as directory:
             for each in range(number, number + count):  # pg_waldump cannot follow timelines
                 self.fetch(history.segment(each, size), Path(directory, segment_name(1, each, size)))
-            argv = ["pg_waldump", f"--path={directory}", "--rmgr=Transaction", "--rmgr=XLOG"]
-            argv += [f"--start={format_lsn(start)}", f"--end={format_lsn(start + count * size)}"]
-            done = subprocess.run(argv, env={**os.environ, "TZ": "UTC"}, capture_output=True, check=False)
-        # Reaching the end of the WAL is an error too
-        if done.returncode and not re.search(
-            b"error in WAL record|could not find a valid record", done.stderr
-        ):
-            raise AgentError(f"pg_waldump failed: {done.stderr.decode(errors='replace').strip()}")
-        return [each for each in parse_waldump(done.stdout.decode(errors="replace")) if each.lsn < end]
+            return [each for each in _waldump(directory, start, start + count * size) if each.lsn < end]
+
+
+def _waldump(directory: str, start: int, end: int) -> list[WalRecord]:
+    argv = ["pg_waldump", f"--path={directory}", "--rmgr=Transaction", "--rmgr=XLOG"]
+    argv += [f"--start={format_lsn(start)}", f"--end={format_lsn(end)}"]
+    done = subprocess.run(argv, env={**os.environ, "TZ": "UTC"}, capture_output=True, check=False)
+    # Reaching the end of the WAL is an error too
+    if done.returncode and not re.search(b"error in WAL record|could not find a valid record", done.stderr):
+        raise AgentError(f"pg_waldump failed: {done.stderr.decode(errors='replace').strip()}")
+    return parse_waldump(done.stdout.decode(errors="replace"))

@@ -42,10 +42,18 @@ def _links(directory: Path) -> Iterator[tuple[Path, Path, Path]]:
     """Yield each link in pg_tblspc, the tablespace's live path, and where its files are now."""
     for link in [each for each in directory.glob("pg_tblspc/[0-9]*") if each.is_symlink()]:
         target = link.readlink()
-        if PRIVATE in target.parts:
-            yield link, Path("/", *target.parts[target.parts.index(PRIVATE) + 2 :]), target
-        else:
-            yield link, target, real_path(target)
+        parts = target.parts[target.parts.index(PRIVATE) + 2 :] if PRIVATE in target.parts else target.parts
+        yield link, Path("/", *parts), _resolve(target)
+
+
+def _resolve(target: Path) -> Path:
+    return target if PRIVATE in target.parts else real_path(target)
+
+
+def require_mounted() -> None:
+    """Raise `AgentError` if a live tablespace is outside `postgresql.mounts`, where replay could reach it."""
+    for _, location, _ in _links(host.DATA):
+        storage(host.DATA, location)
 
 
 def _version_directory(directory: Path) -> str:
@@ -54,10 +62,8 @@ def _version_directory(directory: Path) -> str:
 
 
 def _relink(link: Path, target: Path) -> None:
-    new = link.with_name(f"new-{link.name}")
-    new.unlink(missing_ok=True)
-    new.symlink_to(target)
-    new.replace(link)
+    link.unlink(missing_ok=True)
+    link.symlink_to(target)
     host.fsync(link.parent)
 
 
@@ -87,19 +93,39 @@ def finish_replay(copy: Path) -> None:
 
 
 def move(directory: Path, destination: Path) -> None:
-    """Move the tablespaces of a stopped data directory to where `destination` keeps them. Idempotent."""
-    for link, location, now in _links(directory):
-        name = _version_directory(directory)
-        source, target = now / name, storage(destination, location) / name
-        if source != target and source.exists():
-            if target.exists():
-                raise AgentError(f"cannot move a tablespace to {location}: it holds other data")
+    """Move the tablespaces of a stopped data directory to where `destination` keeps them.
+
+    The new link is created first, as `new-OID`, so that an interrupted move is completed before the next one.
+    """
+    for link, location, _ in _links(directory):
+        pending, name = link.with_name(f"new-{link.name}"), _version_directory(directory)
+        if pending.is_symlink():
+            _complete_move(link, pending, name)
+        target = location if destination == host.DATA else storage(destination, location)
+        if link.readlink() != target:
+            if (_resolve(target) / name).exists():
+                raise AgentError(f"cannot move a tablespace to {target}: it holds other data")
+            pending.symlink_to(target)
+            host.fsync(link.parent)
+            _complete_move(link, pending, name)
+
+
+def _complete_move(link: Path, pending: Path, name: str) -> None:
+    source, target = _resolve(link.readlink()) / name, _resolve(pending.readlink()) / name
+    if source.exists() and not target.exists():
+        try:
             target.parent.mkdir(parents=True, exist_ok=True)
-            _rename(source, target)
-        _relink(link, location if destination == host.DATA else target.parent)
+            _rename_or_copy(source, target)
+        except OSError:
+            pending.unlink()
+            raise
+    if source.exists() and source != target:
+        shutil.rmtree(source)
+    pending.replace(link)
+    host.fsync(link.parent)
 
 
-def _rename(source: Path, target: Path) -> None:
+def _rename_or_copy(source: Path, target: Path) -> None:
     try:
         source.rename(target)
     except OSError as error:
@@ -113,7 +139,6 @@ def _rename(source: Path, target: Path) -> None:
             raise
         os.sync()
         new.rename(target)
-        shutil.rmtree(source.rename(source.with_name(f"old-{source.name}")))
 
 
 def disks() -> list[Path]:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from kbpg.backup_agent import AgentError, cluster, host
 from kbpg.backup_agent.repository import ArchivedFile, Repo, checksum_of, repos
-from kbpg.backup_agent.sources import CONFLICT
+from kbpg.backup_agent.sources import conflict_marker
 from kbpg.backup_agent.spool import Spool, age, holds_wal, ready_files
 from kbpg.backup_agent.wal import is_segment, timeline_of
 
@@ -103,14 +103,14 @@ class Uploader:
                 problem = store(repo, path, archived.get(path.name))
                 # archive.sh moves segments of other timelines to the spool, so only this one's can block it
                 if problem and path.name in archived and timeline_of(path.name) == timeline_of(current):
-                    self._report_conflict(repo, path.name)
+                    self._report_conflict(repo, path.name, archived[path.name])
             if ready and all(spool.is_stored(ready[0].name, each.number) for each in repos()):
                 connection.execute("select pg_reload_conf()")  # ends the archiver's minute of backoff
 
-    def _report_conflict(self, repo: Repo, name: str) -> None:
+    def _report_conflict(self, repo: Repo, name: str, theirs: ArchivedFile) -> None:
         if name not in self.conflicts:
             host.log(f"repository {repo.number} has a different WAL segment {name}")
-            repo.push_marker(CONFLICT + name)
+            repo.push_marker(conflict_marker(theirs))
             self.conflicts |= {name}
 
 
@@ -150,7 +150,7 @@ def repair_conflicts() -> list[str]:
     spool, replaced = Spool(host.own_stanza()), []
     ready = {each.name: each for each in ready_files(host.DATA) if is_segment(each.name)}
     for repo in repos():
-        archived = repo.find([*ready, CONFLICT])
+        archived = repo.find(ready)
         for name, path in ready.items():
             theirs = archived.get(name)
             if not theirs or not holds_wal(path, repo.stanza) or not store(repo, path, theirs):
@@ -161,8 +161,6 @@ def repair_conflicts() -> list[str]:
             with repo.upload_lock():
                 repo.remove(theirs)
                 repo.push(path)
-            if marker := repo.find([CONFLICT]).get(CONFLICT + name):
-                repo.remove(marker)
             replaced.append(name)
     return replaced
 

@@ -184,6 +184,11 @@ def _prepare(site: Site, change: Change) -> Change:
     live = site.look({change.leaving: (fact,)}).known(fact, change.leaving) if change.leaving else None
     roles = login_roles(site.context.credentials, live or {})
     timeline = call(site.hosts[change.to], "prepare-cutover", change.name, data=roles, timeout=LONGEST)
+    if timeline <= change.timeline:
+        raise Refused(
+            f"the restored data would reuse timeline {timeline}: a timeline history file is missing",
+            hint="make sure that the repository is reachable (kbpg backup check), and run the command again",
+        )
     return replace(change, stage=CHANGING, new_timeline=timeline)
 
 
@@ -375,7 +380,7 @@ def _take_back(site: Site, change: Change) -> bool:
         if call(host, "holds-lock", timeout=30):
             return False
         host.run(STOP, timeout=PATRONI_STOP + 30, check=False)
-        call(host, "give-back", change.name, change.stamp, timeout=LONGEST)
+    call(host, "give-back", change.name, change.stamp, timeout=LONGEST)
     with suppress(HostError):  # it may have lost its power: then it gets a clone, and this is kept beside
         _bring_back(site, change)
     patroni_pause.resume(site)
@@ -455,7 +460,10 @@ def _keep_for_undo(site: Site, change: Change, name: str) -> None:
     """Finish setting the replaced data on `name` aside, and record where it ended. Raises `HostError`."""
     if not change.new_timeline:  # begun by an older version, whose agent is still installed
         return
-    marker = call(site.hosts[name], "keep-for-undo", change.stamp, str(change.new_timeline), timeout=LONGEST)
+    flags = [] if change.leaving else ["--no-primary"]
+    marker = call(
+        site.hosts[name], "keep-for-undo", change.stamp, str(change.new_timeline), *flags, timeout=LONGEST
+    )
     if marker:  # on every host: the next restore needs it even if the repository is read-only
         at_once(lambda each: call(site.hosts[each], "record-cutover", marker), _copy_first(site, change.to))
 

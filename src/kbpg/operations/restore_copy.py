@@ -27,9 +27,6 @@ from kbpg.services.patroni import NodeFact
 from kbpg.services.restore_note import COPYING, Change
 from kbpg.services.sql_facts import RowsFact
 
-RELATIVE_REUSE = 3600.0
-"""Seconds for which repeating a relative target such as `10m` still means the same point in time."""
-
 
 @dataclass(frozen=True)
 class CopyRequest:
@@ -87,11 +84,7 @@ def is_reusable(job: Mapping[str, Any], request: CopyRequest) -> bool:
         request.part,
     ):
         return False
-    if Target(**job["request"]["target"]) == request.target and request.target.kind not in ("latest", "name"):
-        return True
-    # The meaning of the other targets moves. Reuse the copy only while a new one would take longer than it has waited
-    limit = max(job["seconds"], RELATIVE_REUSE if request.target.kind == "time" else 0)
-    return bool(job["request"]["text"] == request.text and job["idle"] <= limit)
+    return agent.has_target(job, request.text, request.target)
 
 
 def _await_primary(site: Site, *, required: bool) -> tuple[str, int]:

@@ -84,15 +84,17 @@ class RestoredData(ClusterRecord):
 
     def _restore(self, site: Site) -> str:
         identifier, clone = self._choose_cluster(site), self._initial.source is not None
-        stanza, request = f"{self._source}-{identifier}", dict[str, Any]()
-        if agent.call(site.host, "copy-state").get("request", {}).get("text") != self._description:
-            if not clone:
-                _require_abandoned(site, stanza)
-            request = {"text": self._description, "stanza": stanza, "target": asdict(self._initial.target)}
-            request |= agent.call(site.host, "plan", data=request, timeout=agent.LONGEST)
-            for problem in request["skipped"]:
-                site.say(f"skipping {problem}; it may hold newer WAL")
-            site.say(f"restoring backup {request['plan']['backup']} of {stanza}")
+        stanza, target = f"{self._source}-{identifier}", self._initial.target
+        if not clone:
+            _require_abandoned(site, stanza)
+        request: dict[str, Any] = {"text": self._description, "stanza": stanza, "target": asdict(target)}
+        request |= agent.call(site.host, "plan", data=request, timeout=agent.LONGEST)
+        for problem in request["skipped"]:
+            site.say(f"skipping {problem}; it may hold newer WAL")
+        reuse = self._is_reusable(agent.call(site.host, "copy-state"), request)
+        site.say(
+            "continuing the earlier restore" if reuse else f"restoring backup {request['plan']['backup']}"
+        )
         self._write(site, "", restores=identifier)
         reported = set[tuple[str, float]]()
 
@@ -101,7 +103,9 @@ class RestoredData(ClusterRecord):
                 reported.add((phase, percent // 10))
                 site.say(f"{phase}: {percent:.0f} %")
 
-        for line in agent.describe_recovery(agent.run_job(site.host, "restore", request or None, progress)):
+        for line in agent.describe_recovery(
+            agent.run_job(site.host, "restore", None if reuse else request, progress)
+        ):
             site.say(line)
         if not clone:
             _require_abandoned(site, stanza)
@@ -110,6 +114,17 @@ class RestoredData(ClusterRecord):
             site.host, "prepare-bootstrap", data={"roles": roles, "clone": clone}, timeout=agent.LONGEST
         )
         return identifier
+
+    def _is_reusable(self, job: Mapping[str, Any], request: Mapping[str, Any]) -> bool:
+        if not job or job["request"].get("stanza") != request["stanza"]:
+            return False
+        clone, target = self._initial.source is not None, self._initial.target
+        # If the lost cluster has archived more since, the copy may lack commits, or have its timeline's number
+        if not clone and job["request"]["timeline"] != request["timeline"]:
+            return False
+        if job["request"]["plan"] == request["plan"]:
+            return True
+        return (clone or target.kind == "time") and agent.has_target(job, self._description, target)
 
     def _choose_cluster(self, site: Site) -> str:
         """Return the system identifier to restore: the one that was named, now or earlier, or the only one."""

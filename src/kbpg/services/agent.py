@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 from kbpg.backup_agent.catalog import format_time
+from kbpg.backup_agent.planner import Target
 from kbpg.credentials import scram
 from kbpg.errors import HostError
 from kbpg.services.layout import PGBACKREST, POOLER_USER, REPLICATION_USER, REWIND_USER
@@ -20,6 +22,8 @@ if TYPE_CHECKING:
 LONGEST = 7 * 86400.0
 """Seconds for a command whose duration depends on the size of the data."""
 TIMEOUT = 180.0
+RELATIVE_REUSE = 3600.0
+"""Seconds for which repeating a relative target such as `10m` still means the same point in time."""
 OnProgress = Callable[[str, float], None]
 """Receives a job's phase and its percentage."""
 
@@ -67,6 +71,18 @@ def run_job(
     if state.get("status") != "done":
         raise AgentFailed(host.name, state.get("error") or f"the {name} job was cancelled")
     return state["result"]
+
+
+def has_target(job: Mapping[str, Any], text: str, target: Target) -> bool:
+    """Return whether an earlier restore job can stand in for one to `target`, which the user wrote as `text`."""
+    earlier = Target(**job["request"]["target"])
+    if replace(earlier, value=target.value) != target:
+        return False
+    if earlier == target and target.kind not in ("latest", "name"):
+        return True
+    # What the other targets mean changes with time: reuse the copy until it has waited as long as it took to make
+    limit = max(job["seconds"], RELATIVE_REUSE if target.kind == "time" else 0)
+    return bool(job["request"]["text"] == text and job["idle"] <= limit)
 
 
 def login_roles(credentials: Credentials, live: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, str]]:

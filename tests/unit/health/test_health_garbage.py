@@ -68,7 +68,11 @@ def test_every_answer_is_garbage(healthy: World, garbage: Any) -> None:
     assert world.diagnose().passed >= 0
 
 
-@settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(
+    max_examples=60,
+    deadline=None,
+    suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
+)
 @given(seed=st.integers(0, 1 << 32), share=st.floats(0.01, 0.6))
 @example(seed=210459, share=0.5)  # a Raft member's partners are no texts
 def test_some_answers_are_garbage(healthy: World, seed: int, share: float) -> None:
