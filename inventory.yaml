@@ -44,6 +44,8 @@ versions:
   # Without this line it is 0.8.1, in which vacuum may damage HNSW indexes, and for which kbpg keeps
   # max_parallel_maintenance_workers at 0 (CVE-2026-3172).
   pgvector: 0.8.7
+  # The base image's package sources must have this version.
+  #pgbackrest: 2.55.1
   # In the Patroni image. In quotes: YAML reads 3.10 as 3.1.
   #python: "3.12"
 
@@ -214,6 +216,9 @@ backup:
   #prove_every: 7d
   # Seconds of commits that are lost at most if all db hosts are.
   #archive_timeout: 60
+  # Percent of the data disk (256 MB at least) that unarchived WAL may not fill. Beyond that it is discarded, which
+  # leaves a gap in the recovery window. 0: never discard; PostgreSQL stops when the disk is full.
+  #disk_reserve: 5
   # Whether the proxy with the repository of type host receives WAL as it is written: no more than 5 s are lost then.
   # That WAL lies there unencrypted until it is archived (docs/backup.md).
   #stream_wal: false

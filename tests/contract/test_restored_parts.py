@@ -1,11 +1,10 @@
 """A part of a restored copy comes back beside the living data, on two real PostgreSQLs of this machine.
 
-What backup.py does here is all that it does on a db host, but for the restore itself.
+What the backup agent does here is all that it does on a db host, but for the restore itself.
 """
 
 from __future__ import annotations
 
-import importlib.util
 import os
 import re
 import shutil
@@ -13,12 +12,12 @@ import subprocess
 import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 import pytest
+from tests.worlds.agent_host import SETTINGS
 
-from kbpg.services.templates import templates_directory
+from kbpg.backup_agent import cluster, host, instance, partial
 
 TARGET = "restored_20261224t083000"
 
@@ -118,9 +117,29 @@ def app(servers: Servers) -> Iterator[Servers]:
 
 @pytest.fixture
 def bring(app: Servers, monkeypatch: pytest.MonkeyPatch) -> Callable[..., dict[str, Any]]:
-    """Return the program's `bring`, between these two."""
-    program = load(monkeypatch, app)
-    return lambda part, target=TARGET: program.bring("app", part, target, str(app.living))
+    """Return a function that restores a part of the copy into the live server."""
+    monkeypatch.setenv("PATH", str(app.programs), prepend=":")
+    monkeypatch.setattr(instance, "SOCKET", app.copy)
+    monkeypatch.setattr(host, "settings", lambda: SETTINGS)
+    monkeypatch.setattr(cluster, "environment", lambda: dict(os.environ))
+
+    def restore(part: str) -> dict[str, Any]:
+        copy, selection = instance.Instance(app.copy), partial.Selection("app", part, TARGET)
+        partial.check(copy, selection, str(app.living))
+        partial.rename(copy, selection)
+        return partial.load(copy, selection, str(app.living))
+
+    return restore
+
+
+@pytest.mark.parametrize("typo", ["public.nubmers", "pubilc"])
+def test_a_mistyped_name_leaves_the_copy_usable(
+    app: Servers, bring: Callable[..., dict[str, Any]], typo: str
+) -> None:
+    app.ask(app.copy, "create table numbers as select generate_series(1, 9) as n")
+    with pytest.raises(Exception, match="does not exist"):
+        bring(typo)
+    assert bring("public.numbers") == {"tables": 1, "rows": 9}
 
 
 @pytest.mark.parametrize("part", ["public.numbers", "public", ""])
@@ -145,20 +164,6 @@ def test_nothing_stays_of_a_dump_that_breaks_off(
         bring(part)
     left = "select nspname from pg_namespace union select datname from pg_database"
     assert TARGET not in app.ask(app.living, left).splitlines()
-
-
-def load(monkeypatch: pytest.MonkeyPatch, servers: Servers) -> ModuleType:
-    monkeypatch.setenv("PGDATA", str(servers.base / "pgdata"))
-    monkeypatch.setenv("PATH", str(servers.programs), prepend=":")
-    found = importlib.util.spec_from_file_location("kbpg_backup", templates_directory() / "backup/backup.py")
-    assert found
-    assert found.loader
-    program = importlib.util.module_from_spec(found)
-    found.loader.exec_module(program)
-    monkeypatch.setattr(program, "SOCKET", str(servers.copy))
-    monkeypatch.setattr(program, "settings", lambda: {"superuser": "admin", "port": 5432, "tls": False})
-    monkeypatch.setattr(program, "environment", lambda: dict(os.environ))
-    return program
 
 
 PARTITIONED = """
@@ -272,7 +277,7 @@ def test_a_database_whose_roles_are_gone_names_them(
     app.ask(app.copy, "create role gone; create table orders (n int); grant select on orders to gone")
     with pytest.raises(Exception, match='role "gone" does not exist'):
         bring("")
-    app.ask(app.copy, "drop owned by gone; drop role gone", TARGET)
+    app.ask(app.copy, "drop owned by gone; drop role gone")
 
 
 REACHING = """

@@ -25,6 +25,7 @@ def disk(tmp_path, monkeypatch, members):
         (path := tmp_path / name.lower()).mkdir()
         monkeypatch.setattr(host, name, path / "pgdata" if name == "DATA" else path)
     monkeypatch.setattr(cluster, "local_status", lambda: None)
+    monkeypatch.setattr(cluster, "connect", lambda *_, **__: pytest.fail("there is no PostgreSQL"))
     configure()
     (host.CONFIG / "repo1.conf").touch()
     host.write_state("state", {"stanza": STANZA})

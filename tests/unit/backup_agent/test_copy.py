@@ -39,7 +39,9 @@ def test_only_recovery_settings_are_cleared(tmp_path):
     assert file.read_text() == "work_mem = '8MB'\n"
 
 
-def test_an_undo_knows_the_archives_timelines_and_replays_none_of_its_wal(disk, archive, monkeypatch):
+def test_an_undo_knows_the_archives_timelines_and_replays_none_of_its_wal(
+    disk, archive, members, monkeypatch
+):
     """PostgreSQL takes the first timeline without a history file, and a placeholder has none."""
     kept, options = data(disk / f"pgdata.before-{STAMP}"), {}
     (kept / "pg_wal/00000002.history").write_text(own := history(2, (1, 50)).text())
@@ -47,6 +49,7 @@ def test_an_undo_knows_the_archives_timelines_and_replays_none_of_its_wal(disk, 
     for timeline in (2, 3):
         (archive / f"{timeline:08X}.history").write_text(history(timeline, (1, 100)).text())
     monkeypatch.setattr(Instance, "start", lambda copy, given: options.update(given))
+    members.clear()
     recovery.start_new_timeline(Instance(kept))
     assert options == {"restore_command": "false", "recovery_target_timeline": "current"}
     assert (kept / "pg_wal/00000002.history").read_text() == own

@@ -36,7 +36,9 @@ def test_it_imports_nothing_else_of_kbpg():
 def test_it_runs_from_its_zip_file_and_reports_errors_in_one_line(disk):
     install()
     argv = [sys.executable, "-I", "-S", host.CONFIG / pgbackrest.PROGRAM, "remove", "a b"]
-    done = subprocess.run(argv, capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        argv, env={"TMPDIR": str(host.TEMPORARY)}, capture_output=True, text=True, check=False
+    )
     assert (done.returncode, done.stdout, done.stderr) == (1, "", "'a b' is not the name of a copy\n")
 
 

@@ -1,4 +1,4 @@
-"""Which backup and timeline lead to a target. These archives have no cutover markers, like those of older versions."""
+"""Which backup and timeline lead to a target. As in older archives, there are no cutover markers."""
 
 from dataclasses import replace
 

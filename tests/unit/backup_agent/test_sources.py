@@ -1,11 +1,25 @@
 """Which WAL a restore reads: archived, local and streamed."""
 
+from pathlib import Path
+
 import pytest
 from tests.worlds.agent_host import SIZE, STANZA, at, history, records_in, segment, write_wal
 
 from kbpg.backup_agent import host
 from kbpg.backup_agent.planner import WalRecord
 from kbpg.backup_agent.sources import WalSources, parse_waldump
+
+
+@pytest.fixture(autouse=True)
+def waldump(monkeypatch):
+    """Each byte of a segment's content counts as a commit."""
+
+    def records(directory, start, end):
+        return [
+            WalRecord(start + n, n, at(n)) for n in range(len(records_in(min(Path(directory).iterdir()))))
+        ]
+
+    monkeypatch.setattr("kbpg.backup_agent.sources._waldump", records)
 
 
 def readable():
@@ -20,21 +34,21 @@ def readable():
 
 def stream(archive, *names):
     for name in names:
-        write_wal(archive.with_name("stream") / name, name.encode())
+        write_wal(archive.with_name("stream") / name, b"part" if name.endswith(".partial") else b"complete")
 
 
 @pytest.mark.parametrize(
     ("streamed", "used"),
     [
-        ([], []),
-        ([segment(1), f"{segment(2)}.partial"], [segment(1), f"{segment(2)}.partial"]),
-        ([f"{segment(2)}.partial", segment(2)], [segment(2)]),
-        ([f"{segment(2)}.partial", segment(3)], [segment(3)]),  # the rest of segment 2 is a gap
+        ([], {}),
+        ([segment(1), f"{segment(2)}.partial"], {segment(1): "complete", segment(2): "part"}),
+        ([f"{segment(2)}.partial", segment(2)], {segment(2): "complete"}),
+        ([f"{segment(2)}.partial", segment(3)], {segment(3): "complete"}),  # the rest of 2 is a gap
     ],
 )
 def test_only_the_newest_streamed_segment_may_be_partial(archive, streamed, used):
     stream(archive, *streamed)
-    assert sorted(readable().values()) == used
+    assert readable() == used
 
 
 def test_a_failover_is_followed_in_streamed_wal(archive):
@@ -55,7 +69,14 @@ def test_a_streamed_segment_fills_a_gap_in_the_archive(archive):
 def test_a_lagging_replica_does_not_hide_a_complete_streamed_segment(archive):
     write_wal(host.DATA / "pg_wal" / segment(2), b"0000")
     stream(archive, segment(2))
-    assert readable() == {segment(2): segment(2)}
+    assert readable() == {segment(2): "complete"}
+
+
+@pytest.mark.parametrize(("local", "streamed"), [(b"a", b"abc"), (b"abc", b"a")])
+def test_the_longest_copy_of_an_incomplete_segment_is_used(archive, local, streamed):
+    write_wal(host.DATA / "pg_wal" / segment(2), local)
+    write_wal(archive.with_name("stream") / f"{segment(2)}.partial", streamed)
+    assert readable() == {segment(2): "abc"}
 
 
 def test_local_wal_extends_the_archive_unless_it_is_recycled(archive):

@@ -1,24 +1,35 @@
-"""What `kbpg restore` refuses: to remove data by --yes alone, and a table that is not named as it has to be."""
+"""The arguments of `kbpg restore`: recovery targets, and what is refused before any host is contacted."""
 
 from __future__ import annotations
 
+from dataclasses import replace
 from datetime import UTC, datetime
+from pathlib import Path
 
 import pytest
+from tests.worlds.small_cluster import CREDENTIALS, context
 
 from kbpg.__main__ import run
+from kbpg.backup_agent.planner import Target
 from kbpg.cli.console import Console
-from kbpg.cli.restore import _agree_to_less, moment
+from kbpg.cli.recovery_target import parse_target, parse_time
+from kbpg.cli.restore import _check_clone, _confirm_fewer_replicas
 from kbpg.errors import Refused, UsageError
 from kbpg.local import Options
 from kbpg.operations.restore_room import Ground
+from kbpg.secret import Secret
+
+
+@pytest.fixture(autouse=True)
+def no_inventory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
 
 
 @pytest.mark.parametrize("ground", [Ground("db-2", vacated=True, full="db-1"), Ground("db-2", full="db-1")])
 def test_yes_alone_costs_no_replica(ground: Ground) -> None:
     options = Options(yes=True)
     with Console(mask=str) as console, pytest.raises(Refused) as caught:
-        _agree_to_less(options, console, ground)
+        _confirm_fewer_replicas(options, console, ground)
     assert "--make-room" in (caught.value.hint or "")
     assert any("data on db-2 would be removed" in line for line in caught.value.detail) == ground.vacated
 
@@ -30,7 +41,7 @@ def test_yes_alone_costs_no_replica(ground: Ground) -> None:
 def test_a_table_is_named_with_its_schema(table: str, hint: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["restore", "--to", "1m", "--table", table]) == 2
     error = capsys.readouterr().err
-    assert f"--table: wanted SCHEMA.TABLE, got {table}" in error
+    assert f"--table: expected SCHEMA.TABLE, got {table}" in error
     assert f"hint: {hint}" in error
 
 
@@ -45,8 +56,92 @@ def test_a_table_is_named_with_its_schema(table: str, hint: str, capsys: pytest.
         "10y",
         "-5m",
         "soon",
+        "lsn:5A",
+        "lsn:0/123456789",
+        "xid:0",
+        "xid:-1",
+        "name:",
     ],
 )
-def test_a_time_that_never_was_is_refused(text: str) -> None:
-    with pytest.raises(UsageError, match="not a moment"):
-        moment(text, datetime(2026, 12, 24, tzinfo=UTC))
+def test_a_malformed_target_is_refused(text: str) -> None:
+    with pytest.raises(UsageError, match="not a recovery target"):
+        parse_target(text)
+
+
+@pytest.mark.parametrize(
+    ("text", "target"),
+    [
+        (" Latest ", Target()),
+        ("20201224-083000F", Target("backup", "20201224-083000F")),
+        ("20201224-083000F_20201225-020000I", Target("backup", "20201224-083000F_20201225-020000I")),
+        ("lsn:0/5a000060", Target("lsn", "0/5A000060")),
+        ("XID: 7421", Target("xid", "7421")),
+        ("name:Before release: 2", Target("name", "Before release: 2")),
+        ("2020-12-24 08:30", Target("time", "2020-12-24T08:30:00+00:00")),
+        ("2020-12-24 08:30:00 UTC", Target("time", "2020-12-24T08:30:00+00:00")),
+        ("2020-12-24 09:30:00.12345+01", Target("time", "2020-12-24T08:30:00.123450+00:00")),
+    ],
+)
+def test_targets_and_their_options(text: str, target: Target) -> None:
+    assert parse_target(text) == target
+    assert parse_target(text, allow_damaged=True) == replace(target, allow_damaged=True)
+    if target.kind in ("lsn", "xid"):
+        assert parse_target(text, exclusive=True) == replace(target, exclusive=True)
+    else:
+        with pytest.raises(UsageError, match="--exclusive requires"):
+            parse_target(text, exclusive=True)
+
+
+def test_a_time_is_in_the_past() -> None:
+    noon = datetime(2026, 12, 24, 12, tzinfo=UTC)
+    assert parse_time("120m", noon) == parse_time("2h ago", noon) == noon.replace(hour=10)
+    with pytest.raises(UsageError, match="is in the future"):
+        parse_time("2026-12-24 12:00:01", noon)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("", "expected one of"),
+        ("--to 1m --undo", "expected one of"),
+        ("--from other.yaml --from-nothing", "expected one of"),
+        ("--from other.yaml --to 1m --table a.b", "require --to WHEN"),
+        ("--to 1m --cluster 7", "--cluster ID requires"),
+        ("--to 1m --table a.b --schema a", "cannot be combined"),
+    ],
+)
+def test_conflicting_options_are_refused(
+    arguments: str, message: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert run(["restore", *arguments.split()]) == 2
+    assert message in capsys.readouterr().err
+
+
+HOST, DIRECTORY = "{type: host}", "{type: directory, path: /mnt/backups}"
+
+
+def check_clone(ours: str, theirs: str, password: Secret) -> None:
+    clone, source = (
+        context(f"backup: {{repositories: [{each}]}}\n" if each else "") for each in (ours, theirs)
+    )
+    clone = replace(clone, credentials=replace(CREDENTIALS, superuser_password=password))
+    _check_clone(clone, source, Path("other.yaml"))
+
+
+@pytest.mark.parametrize(
+    ("ours", "theirs", "message"),
+    [
+        (HOST, "", "nothing to clone from"),
+        (HOST, HOST, "shares a backup repository"),
+        (DIRECTORY, f"{HOST}, {DIRECTORY}", "shares a backup repository"),
+    ],
+)
+def test_a_clone_and_its_source_need_a_repository_each(ours: str, theirs: str, message: str) -> None:
+    with pytest.raises(UsageError, match=message):
+        check_clone(ours, theirs, Secret("another-password"))
+
+
+def test_a_clone_needs_its_own_passwords() -> None:
+    check_clone(DIRECTORY, HOST, Secret("another-password"))
+    with pytest.raises(UsageError, match="same passwords"):
+        check_clone(DIRECTORY, HOST, CREDENTIALS.superuser_password)

@@ -92,7 +92,6 @@ def order(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     monkeypatch.setattr(restore, "discard", lambda site: found.append("discard"))
     monkeypatch.setattr(backups, "go_back", lambda site: found.append("go back"))
     monkeypatch.setattr(backups, "switchover", lambda site, leaving: found.append(f"{leaving} hands over"))
-    monkeypatch.setattr(backups.backups, "ask", lambda host, *words, timeout: None)
     return found
 
 

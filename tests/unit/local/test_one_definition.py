@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from kbpg.services.layout import PATRONI_STOP
+from kbpg.backup_agent.host import DATA
+from kbpg.services.layout import DATA_INSIDE, PATRONI_STOP
 
 SOURCE = Path(__file__).parents[3] / "src" / "kbpg"
 
@@ -35,7 +36,6 @@ def constants(tree: ast.Module) -> set[str]:
     ("text", "home"),
     [
         (r"/postgres/(data|raft)\b", "services/layout.py"),
-        (r"/var/lib/postgresql/data\b", "services/layout.py"),
         (r"\b999\b", "services/layout.py"),
         (r"^authentication failed$|^password authentication failed$", "hosts/sql.py"),
     ],
@@ -43,6 +43,13 @@ def constants(tree: ast.Module) -> set[str]:
 def test_a_path_a_user_or_a_message_has_one_home(text: str, home: str) -> None:
     homes = [name for name, tree in trees().items() if any(re.search(text, c) for c in constants(tree))]
     assert homes == [home]
+
+
+def test_only_the_backup_agent_repeats_the_data_path() -> None:
+    """It cannot import the layout."""
+    homes = [name for name, tree in trees().items() if any(DATA_INSIDE in c for c in constants(tree))]
+    assert homes == ["backup_agent/host.py", "services/layout.py"]
+    assert str(DATA.parent) == DATA_INSIDE
 
 
 def test_patroni_has_one_time_to_stop_in() -> None:

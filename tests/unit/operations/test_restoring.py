@@ -18,11 +18,11 @@ from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Output
 from kbpg.operations import restore
 from kbpg.operations.patroni_pause import PauseObservation
-from kbpg.operations.restore_room import Ground
 from kbpg.services.data import DataFact
 from kbpg.services.layout import layout
 from kbpg.services.patroni import NodeFact, NodeStatus
 from kbpg.services.restore_note import CHANGING, COPYING, SERVING, Change, restore_note
+from kbpg.services.sql_facts import RolesFact
 
 CHANGE = Change("db-1", "db-2", restore.COPY, "20261224T000000Z", timeline=1)
 
@@ -37,7 +37,7 @@ def test_a_copy_is_removed_once_somebody_leads_again(monkeypatch: pytest.MonkeyP
             raise HostError(host.name, "backup: copy-restored stays: nobody leads the cluster")
         return False
 
-    monkeypatch.setattr(restore, "ask", ask)
+    monkeypatch.setattr(restore, "call", ask)
     monkeypatch.setattr(restore.patroni_pause, "resume", lambda site: None)
     host = FakeHost("db-2")
     host.programs["docker"] = lambda host, words, stdin: Output(0, "", "")
@@ -146,7 +146,8 @@ def test_clients_do_not_change_over_where_another_leads_than_before_the_copy(
     """Copy and cluster may both be on timeline 2 then."""
     done: list[str] = []
     answers = iter(seen)
-    monkeypatch.setattr(restore, "leading_now", lambda site: next(answers))
+    monkeypatch.setattr(restore, "_prepare", lambda site, change: change)
+    monkeypatch.setattr(restore, "current_primary", lambda site: next(answers))
 
     def pause(site: Any) -> PauseObservation:
         done.append("pause")
@@ -154,7 +155,7 @@ def test_clients_do_not_change_over_where_another_leads_than_before_the_copy(
 
     monkeypatch.setattr(restore.patroni_pause, "pause", pause)
     monkeypatch.setattr(restore.patroni_pause, "resume", lambda site: done.append("resume"))
-    monkeypatch.setattr(restore, "give_up", lambda site, host: done.append(f"remove the copy on {host}"))
+    monkeypatch.setattr(restore, "discard_copy", lambda site, host: done.append(f"remove the copy on {host}"))
     monkeypatch.setattr(restore, "forget", lambda site, host: done.append("forget"))
     hosts = noting("db-1", "db-2", "db-3")
     site = site_of(context(), hosts, FakeHost("here"), lambda place, text: None)
@@ -167,9 +168,9 @@ def test_clients_do_not_change_over_where_another_leads_than_before_the_copy(
 
 def test_the_way_back_remembers_who_led_before_it_was_made_ready(monkeypatch: pytest.MonkeyPatch) -> None:
     leading = [("db-1", 4)]
-    monkeypatch.setattr(restore, "leading_now", lambda site: leading[-1])
+    monkeypatch.setattr(restore, "current_primary", lambda site: leading[-1])
     monkeypatch.setattr(restore, "kept", lambda site: {"db-2": ["20261223T000000Z"]})
-    monkeypatch.setattr(restore, "ask", lambda host, *words, timeout: leading.append(("db-3", 5)))
+    monkeypatch.setattr(restore, "discard_pending_copy", lambda site: leading.append(("db-3", 5)))
     site = site_of(context(), noting("db-2"), FakeHost("here"), lambda place, text: None)
     change = restore.prepare_undo(site)
     assert (change.leaving, change.timeline) == ("db-1", 4)
@@ -234,6 +235,8 @@ def test_nothing_is_taken_back_once_clients_have_gone_on(
     seen: list[str] = []
     for name in ("_pause", "_start_copy", "checkpoint"):
         monkeypatch.setattr(restore, name, lambda site, _: None)
+    monkeypatch.setattr(restore, "_prepare", lambda site, change: change)
+    monkeypatch.setattr(restore, "_apply", lambda *_: {})
     monkeypatch.setattr(restore, "_take_lead", take_lead)
     monkeypatch.setattr(restore, "_take_back", lambda site, change: seen.append(change.stage))
     site = site_of(context(), noting("db-2"), FakeHost("here"), lambda place, text: None)
@@ -275,7 +278,7 @@ def test_restored_data_that_nobody_leads_is_started_before_patroni_is_resumed(
     status = NodeStatus("stopped", "replica", 2, "4", "7", False, True, False, ())
     key = NodeFact(context().inventory.ports.patroni).key
     site = looking(noting("db-1", "db-2"), context(), lambda name: {key: status})
-    monkeypatch.setattr(restore, "ask", lambda host, *words, timeout: "/restart" in asked)
+    monkeypatch.setattr(restore, "call", lambda host, *words, timeout: "/restart" in asked)
     monkeypatch.setattr(
         restore, "change_by_rest", lambda context, host, verb, path, *more: asked.append(path)
     )
@@ -294,7 +297,7 @@ def test_what_is_left_is_done_after_all_know_that_the_restored_data_serves(
         int("PG_VERSION" in words[1] and not cloned), ""
     )
     hosts["db-1"].programs["docker"] = lambda host, words, stdin: Output(0, "")
-    monkeypatch.setattr(restore, "ask", lambda host, *words, timeout=0: None)
+    monkeypatch.setattr(restore, "call", lambda host, *words, timeout=0: None)
     monkeypatch.setattr(restore, "hold_where_full", lambda site, host, like: False)
     monkeypatch.setattr(restore.patroni_pause, "resume", lambda site: known.append(stages(hosts)))
     monkeypatch.setattr(restore, "_await_replicas", lambda site: None)
@@ -304,33 +307,27 @@ def test_what_is_left_is_done_after_all_know_that_the_restored_data_serves(
     assert stages(hosts) == {}
 
 
-# --- A copy whose kbpg is gone ---
-
-
-@pytest.mark.parametrize(("vacated", "stage"), [(False, COPYING), (True, CHANGING)])
-def test_a_copy_is_noted_before_it_is_made(
-    monkeypatch: pytest.MonkeyPatch, vacated: bool, stage: str
+def test_a_copy_that_could_not_be_removed_stays_recorded(
+    clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    hosts = noting("db-1", "db-2", "db-3")
-    seen: list[dict[str, str]] = []
-    monkeypatch.setattr(restore, "vacate", lambda site, host: seen.append(stages(hosts)))
-    site = site_of(context(), hosts, FakeHost("here"), lambda place, text: None)
-    restore.make_room(site, CHANGE, Ground("db-2", vacated=vacated))
-    assert stages(hosts) == dict.fromkeys(hosts, stage)
-    assert seen == [stages(hosts)][: int(vacated)]
-
-
-def test_a_copy_that_could_not_be_removed_stays_noted(monkeypatch: pytest.MonkeyPatch) -> None:
     hosts = noting("db-2")
-    said: list[str] = []
-    site = site_of(context(), hosts, FakeHost("here"), lambda place, text: said.append(text))
-    restore.make_room(site, CHANGE, Ground("db-2"))
-
-    def lost(*_: object) -> Output:
-        raise HostError("db-2", "the SSH connection was lost")
-
-    hosts["db-2"].programs["docker"] = lost
-    with pytest.raises(KeyboardInterrupt), restore.given_up_on_error(site, "db-2"):
-        raise KeyboardInterrupt
-    assert said == ["the copy on db-2 is still there: the next kbpg that changes something removes it"]
+    hosts["db-2"].programs["docker"] = lambda *_: Output(1, "", "the cluster has no primary")
+    monkeypatch.setattr(restore, "holds", lambda site, host: False)
+    site = site_of(context(), hosts, FakeHost("here"), lambda place, text: None)
+    restore.write(site, replace(CHANGE, stage=COPYING))
+    restore.discard_copy(site, "db-2")
     assert stages(hosts) == {"db-2": COPYING}
+
+
+def test_a_copy_gets_the_live_verifiers_and_needs_a_new_timeline() -> None:
+    hosts, roles = noting("db-1", "db-2"), {}
+    hosts["db-2"].programs["docker"] = lambda host, words, stdin: (
+        roles.update(json.loads(stdin)) or Output(0, "2")
+    )
+    live = {RolesFact(context().superuser()).key: {"kb_app": {"verifier": "current"}}}
+    site = looking(hosts, context(), lambda name: live)
+    assert restore._prepare(site, CHANGE).new_timeline == 2
+    assert roles["kb_app"]["verifier"] == "current"
+    assert roles["kb_admin"]["verifier"].startswith("SCRAM-SHA-256$")
+    with pytest.raises(Refused, match="would reuse timeline 2"):
+        restore._prepare(site, replace(CHANGE, timeline=2))

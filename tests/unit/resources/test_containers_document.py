@@ -219,7 +219,7 @@ def test_a_throw_away_container_is_held_as_tightly() -> None:
     runs = [m for text in SOURCES.values() for m in re.findall(r'"docker", "run",[^\n\]]*', text)]
     # `docker run --detach` is a container that stays: ContainerSpec
     assert [line for line in runs if "THROW_AWAY" not in line and "--detach" not in line] == []
-    assert len(runs) == 7
+    assert len(runs) == 6
     assert set(THROW_AWAY) - set(THROW_AWAY_WITH_NETWORK) == {"none"}
 
 

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-from dataclasses import replace
-from datetime import UTC, datetime
 
 import pytest
 from tests.worlds.fake_docker import with_docker
@@ -16,8 +14,7 @@ from kbpg.engine.facts import Fact, Facts, NotKnown
 from kbpg.engine.model import Placed, Status
 from kbpg.engine.run import Run
 from kbpg.errors import Refused
-from kbpg.resources.identity import Claimed, ClaimedToRestore, Identified, Unborn, restores
-from kbpg.resources.repository import LostClustersFact
+from kbpg.resources.identity import Claimed, Identified, Unborn
 from kbpg.services.data import DataFact, DataState, read_record, record_path
 from kbpg.services.files import FileFact, FileState
 from kbpg.services.patroni import NodeFact
@@ -166,48 +163,6 @@ def test_every_node_is_asked_who_leads_and_this_one_for_its_record() -> None:
         ("db-2", f"file:{PATH}"),
         *((name, NODE.key) for name in CONTEXT.db_names),
     ]
-
-
-LOST = LostClustersFact("kbpg", ())
-WHEN = datetime(2026, 12, 24, 8, tzinfo=UTC)
-
-
-def claim_to_restore(on: FakeHost, lost: dict[str, datetime], chosen: str = "") -> dict[str, object]:
-    """Claim a host for a restore from nothing, and return its record. Raises `Refused`."""
-    resource = ClaimedToRestore(replace(CONTEXT, reviving=True, revived=chosen), LOST)
-    record = on.files.get(PATH)
-    text = FileState("0:0", 0o600, "", record.content.decode()) if record else None
-    told = {"db-1": {LOST.key: lost, FileFact(PATH).key: text}}
-    found = compare(Placed("db-1", resource), knowing(told, "db-1"))
-    if found.change:
-        resource.fix(site("db-1", {"db-1": on}, told), found.change)
-    return read_record(on.files[PATH].content.decode())
-
-
-def test_the_lost_cluster_is_written_down_for_later_runs() -> None:
-    on = host(None)
-    wanted = {"cluster": "kb", "system_identifier": "", "restores": "7"}
-    assert claim_to_restore(on, {"7": WHEN}) == wanted
-    assert claim_to_restore(on, {"7": WHEN}) == wanted
-    text = FileState("0:0", 0o600, "", json.dumps(wanted))
-    told = {"db-1": {FileFact(PATH).key: None}, "db-2": {FileFact(PATH).key: text}}
-    assert restores(CONTEXT, knowing(told, "db-1")) == "7"
-
-
-def test_of_several_lost_clusters_one_has_to_be_named() -> None:
-    lost = {"7": WHEN, "8": WHEN}
-    with pytest.raises(Refused, match="2 clusters that were called kb have backups") as caught:
-        claim_to_restore(host(None), lost)
-    assert [line[:2] for line in caught.value.detail] == ["7:", "8:"]
-    assert str(caught.value.hint).endswith("--cluster 8")
-    with pytest.raises(Refused, match="belongs to the cluster shop"):
-        claim_to_restore(host({"cluster": "shop", "system_identifier": ""}), {"7": WHEN})
-    on = host(None)
-    assert claim_to_restore(on, lost, "7")["restores"] == "7"
-    assert claim_to_restore(on, lost)["restores"] == "7", "it was named when this restore began"
-    assert claim_to_restore(on, lost, "8")["restores"] == "8"
-    with pytest.raises(Refused, match="no repository has a good backup of a cluster kb with the system"):
-        claim_to_restore(host(None), lost, "9")
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The program that receives WAL (templates/backup/stream.py), and what a restore takes of it (backup.py).
+"""The program that receives WAL (templates/backup/stream.py).
 
 That it receives, and that a restore has what it received, is shown on lab hosts: tests/lab/test_backup.py.
 """
@@ -114,27 +114,6 @@ def test_the_receiver_begins_anew_only_where_it_cannot_go_on(
     stream: ModuleType, said: str, anew: bool
 ) -> None:
     assert bool(stream.LOST.search(said)) is anew
-
-
-@pytest.mark.parametrize(
-    ("there", "taken"),
-    [
-        ([], []),
-        ([segment(1), f"{segment(2)}.partial"], [segment(1), f"{segment(2)}.partial"]),
-        # A failover in segment 2: the new timeline has all of it that counts
-        (
-            ["00000002.history", segment(1), f"{segment(2)}.partial", f"{segment(2, 2)}.partial"],
-            [segment(1), "00000002.history", f"{segment(2, 2)}.partial"],
-        ),
-        ([f"{segment(2)}.partial", segment(2)], [segment(2)]),
-        ([f"{segment(2)}.partial", segment(3)], [segment(3)]),
-    ],
-)
-def test_a_restore_takes_only_the_newest_of_the_unfinished_segments(
-    there: list[str], taken: list[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("PGDATA", "/nowhere")
-    assert program("backup").streamed(there) == taken
 
 
 def test_the_newest_moment_that_survives() -> None:

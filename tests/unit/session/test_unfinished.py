@@ -135,7 +135,11 @@ def note_restore(cluster: Cluster, *names: str, stage: str = "") -> Callable[[],
 
     Without a `stage` it is one that an earlier release wrote.
     """
-    old = {key: value for key, value in RESTORE.__dict__.items() if key not in ("timeline", "stage")}
+    old = {
+        key: value
+        for key, value in RESTORE.__dict__.items()
+        if key not in ("timeline", "stage", "new_timeline")
+    }
     text = replace(RESTORE, stage=stage).text() if stage else json.dumps(old)
     context, _ = read_context(cluster.options)
     path = restore_note(context).path
@@ -151,11 +155,11 @@ def test_a_restore_is_ended_from_any_machine_by_who_changes_something(
     ended = []
     monkeypatch.setattr(
         restore,
-        "ask",
+        "call",
         lambda host, *words, timeout=0: (host.name, *words) == ("db-2", "holds-lock") and leads,
     )
     monkeypatch.setattr(restore.patroni_pause, "resume", lambda site: ended.append(("taken back", RESTORE)))
-    monkeypatch.setattr(restore, "give_up", lambda site, host: None)
+    monkeypatch.setattr(restore, "discard_copy", lambda site, host: None)
     monkeypatch.setattr(restore, "finish", lambda site, change: ended.append(("finished", change)))
     monkeypatch.setattr(restore, "_await_replicas", lambda site: None)
     for name, status in (("db-1", 1), ("db-2", 0)):  # nothing is set aside, and nothing is known of the copy
@@ -195,7 +199,7 @@ def test_after_a_failover_what_was_left_of_a_restore_is_done_all_the_same(
 ) -> None:
     """It is enough that one host knows that the restored data has led."""
     ended = []
-    monkeypatch.setattr(restore, "ask", lambda host, *words, timeout: False)
+    monkeypatch.setattr(restore, "call", lambda host, *words, timeout: False)
     monkeypatch.setattr(restore, "leader", lambda site: "db-3")
     monkeypatch.setattr(restore, "finish", lambda site, change: ended.append(change.stage))
     cluster.hosts["db-2"].programs["sh"] = lambda host, words, stdin: Output(0, "")
@@ -206,33 +210,12 @@ def test_after_a_failover_what_was_left_of_a_restore_is_done_all_the_same(
     assert "the restored data serves, on db-3" in cluster.said[-1]
 
 
-def test_a_copy_whose_kbpg_is_gone_is_removed_by_who_changes_something(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    asked = []
-    monkeypatch.setattr(restore, "ask", lambda host, *words, timeout: asked.append((host.name, *words)))
-    cluster.hosts["db-2"].programs["docker"] = lambda *_: Output(0, "")
-    left = note_restore(cluster, "db-1", "db-2", "db-3", stage=COPYING)
-    cluster.open(LOOK)
-    assert asked == []
-    cluster.open(CHANGE)
-    assert asked == [("db-2", "remove", "restored")]
-    assert cluster.said == ["db-2: the copy of a restore that was broken off is removed"]
-    assert left() == []
-
-
-def test_a_copy_that_cannot_be_removed_yet_keeps_nobody_from_other_work(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def fail(host: FakeHost, *words: str, timeout: float) -> None:
-        raise HostError(host.name, "backup: copy-restored stays: nobody leads the cluster")
-
-    monkeypatch.setattr(restore, "ask", fail)
-    cluster.hosts["db-2"].programs["docker"] = lambda *_: Output(0, "")
+def test_the_copy_of_an_interrupted_restore_stays_and_blocks_nothing(cluster: Cluster) -> None:
     left = note_restore(cluster, "db-1", "db-2", "db-3", stage=COPYING)
     cluster.open(CHANGE)
     assert cluster.order[-1] == "open"
-    assert "nobody leads the cluster" in cluster.said[-1]
+    assert not [words for words in cluster.hosts["db-2"].journal if words[0] == "docker"]
+    assert left() == ["db-1", "db-2", "db-3"]
     del cluster.hosts["db-2"]
     cluster.open(CHANGE)
     assert cluster.order[-1] == "open"

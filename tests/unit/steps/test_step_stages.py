@@ -33,11 +33,12 @@ from kbpg.resources.preflight import PortsFact
 from kbpg.resources.probe import Probe
 from kbpg.resources.system import SysctlFact
 from kbpg.secret import Secret
+from kbpg.services import pgbackrest
 from kbpg.services.data import DataFact
 from kbpg.services.docker import ContainersFact, ImagesFact
 from kbpg.services.machine import DiskFact, Hardware, HardwareFact, SystemFact
 from kbpg.services.patroni import NodeFact, NodeStatus
-from kbpg.steps import ALL, s02_patroni
+from kbpg.steps import ALL, s02_patroni, s07_backup
 from kbpg.steps.images import patroni_image, proxy_images
 
 ROOT = Path(__file__).parents[3]
@@ -53,6 +54,7 @@ FIELDS = (
 PASSWORDS = {field: f"Secret-of-the-{field.replace('_', '-')}" for field in FIELDS}
 METRICS = "Secret-of-the-exporters"
 GB = 1 << 30
+REPOSITORY_FILES = tuple(f"repo{number}.conf" for number in range(1, 5))
 EXPORTERS = {
     "kbpg-host-metrics": "monitoring/host-metrics",
     "kbpg-postgresql-metrics": "monitoring/postgresql-metrics",
@@ -130,7 +132,11 @@ def files(cluster: Context) -> Iterator[tuple[str, File, str]]:
     facts = on_all_hosts(cluster)
     for item in items(cluster):
         if isinstance(item.resource, File):
-            yield item.place, item.resource, item.resource.content(facts.at(item.place)).decode(errors="replace")
+            yield (
+                item.place,
+                item.resource,
+                item.resource.content(facts.at(item.place)).decode(errors="replace"),
+            )
 
 
 # --- the list ----------------------------------------------------------------------------------------
@@ -213,7 +219,7 @@ def test_credentials_the_preflight_and_a_pause_stop_a_run_beforehand(cluster: Co
         (0, True),
         (0, False),
         (1, False),
-        *[(2, False)] * 4,
+        *[(2, False)] * (5 if cluster.inventory.backup else 4),  # the fifth: no interrupted restore
         *former,
     ]
 
@@ -251,9 +257,8 @@ def test_a_file_that_holds_a_password_is_secret_and_its_owners_alone(cluster: Co
     secret = {where for where, (file, _) in found.items() if file.secret} - set(with_passwords)
     assert {path.rsplit("/", 1)[1] for _, path in secret} == {
         *("server.key", "server.pem"),
-        *(
-            ["pgbackrest.conf"] if cluster.inventory.backup else []
-        ),  # on db hosts it has the repositories' key
+        # The configurations hold the backup key; the zip file has no diff to show
+        *(["pgbackrest.conf", *REPOSITORY_FILES, "agent.zip"] if cluster.inventory.backup else []),
     }
     assert all(found[where][0].mode == 0o600 for where in secret)
 
@@ -340,7 +345,7 @@ def test_the_inventorys_packages_are_in_patronis_image_alone() -> None:
         True,
         True,
     ]
-    assert b"install -y --no-install-recommends pgbackrest jq " in patroni_image(more).context()
+    assert b"install -y --no-install-recommends pgbackrest=2.55.1-* zstd jq " in patroni_image(more).context()
     assert b"jq" not in patroni_image(plain).context()
 
 
@@ -378,9 +383,23 @@ def test_every_container_has_a_marker_that_its_files_remove(cluster: Context) ->
             ]
             reloaded = [f for f in mine if f.path.startswith(path) and not f.path.endswith("bootstrap.yml")]
             assert reloaded
-            # pgBackRest reads its configuration each time that it runs: only its program is loaded
+            if name == "pgbackrest" and item.place in cluster.db_names:
+                continue  # see the next test
             loaded = [file for file in reloaded if file.marker or name != "pgbackrest"]
             assert {file.marker for file in loaded} == {marker}
+
+
+def test_only_new_code_restarts_the_backup_agent(monkeypatch: pytest.MonkeyPatch) -> None:
+    def agents(given: Context) -> list[object]:
+        placed = [item for stage in s07_backup.stages(given) for item in stage.items]
+        return [
+            i.resource.spec for i in placed if i.place in given.db_names and isinstance(i.resource, Container)
+        ]
+
+    before = agents(CONTEXTS["default"])
+    assert agents(changed("backup", disk_reserve=20)) == before
+    monkeypatch.setattr(pgbackrest, "_agent_zip", lambda: b"new code")
+    assert agents(CONTEXTS["default"]) != before
 
 
 def test_only_the_first_db_host_can_give_birth_to_a_cluster(cluster: Context) -> None:
@@ -468,7 +487,10 @@ def test_a_bare_hosts_files_are_created_without_any_impact(cluster: Context) -> 
     outcomes = plan(cluster, bare).report.outcomes
     never = f"file:{rules_path(cluster.inventory)}" if cluster.inventory.prepare.firewall == "off" else ""
     files = [o for o in outcomes if o.resource.startswith("file:") and o.place != CONTROLLER]
-    created = [o for o in files if o.resource != never]
+    unused = (
+        REPOSITORY_FILES[len(cluster.inventory.backup.repositories) :] if cluster.inventory.backup else ()
+    )
+    created = [o for o in files if o.resource != never and not o.resource.endswith(unused)]
     assert created
     assert {(o.status, o.lines, int(o.impact)) for o in created} == {(Status.DIFFERS, ("create",), 0)}
 

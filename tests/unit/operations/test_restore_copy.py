@@ -1,0 +1,156 @@
+"""When a restored copy is made, kept and reused."""
+
+from dataclasses import asdict
+from types import SimpleNamespace
+
+import pytest
+from tests.worlds.fake_host import FakeHost
+from tests.worlds.small_cluster import DATABASES, context
+
+from kbpg.cli.recovery_target import parse_target
+from kbpg.engine.gather import site_of
+from kbpg.errors import HostError, Refused
+from kbpg.operations import restore, restore_copy
+from kbpg.operations.restore_copy import CopyRequest, is_reusable
+from kbpg.operations.restore_room import Room
+from kbpg.services import agent
+from kbpg.services.restore_note import COPYING, Change
+
+GB, DAY = 1 << 30, 86400
+PENDING = Change("db-1", "db-3", restore.COPY, "20261224T000000Z", 1, COPYING)
+
+
+def request(text, database="", part="", **options):
+    return CopyRequest(text, parse_target(text, **options), database, part)
+
+
+def job(text, idle=0, **more):
+    """Return a job that took five minutes."""
+    return {
+        "request": {"text": text, "target": asdict(parse_target(text))},
+        "seconds": 300,
+        "idle": idle,
+        **more,
+    }
+
+
+@pytest.mark.parametrize(
+    ("earlier", "idle", "text", "reused"),
+    [
+        ("2020-12-24 08:30", DAY, "2020-12-24 09:30+01", True),
+        ("2020-12-24 08:30", 0, "2020-12-24 08:31", False),
+        ("xid:7", DAY, "xid:7", True),
+        ("xid:7", 0, "xid:8", False),
+        ("latest", 300, "latest", True),
+        ("latest", 301, "latest", False),
+        ("name:release", 301, "name:release", False),
+        ("10m", 3600, "10m", True),
+        ("10m", 3601, "10m", False),
+        ("10m", 0, "11m", False),
+    ],
+)
+def test_a_copy_is_reused_while_its_target_means_the_same(earlier, idle, text, reused):
+    assert is_reusable(job(earlier, idle), request(text)) is reused
+
+
+@pytest.mark.parametrize("option", ["exclusive", "allow_damaged"])
+def test_other_options_need_another_copy(option):
+    assert not is_reusable(job("xid:7"), request("xid:7", **{option: True}))
+
+
+@pytest.mark.parametrize(
+    ("database", "part", "reused"),
+    [("app", "a.b", True), ("app", "a.c", False), ("app", "", False), ("", "", False)],
+)
+def test_a_copy_whose_table_was_renamed_serves_only_that_table(database, part, reused):
+    earlier = job("xid:7", selection={"database": "app", "part": "a.b"})
+    assert is_reusable(earlier, request("xid:7", database, part)) is reused
+
+
+@pytest.fixture
+def cluster(monkeypatch):
+    """A cluster with the primary db-1. `replies` are the agent's results or errors, `events` what was done."""
+    done = {"status": "done", "result": {}}
+    plan = {"plan": {"backup": "b"}, "size": GB, "skipped": []}
+    replies = {
+        "plan": plan,
+        "copy-state": {},
+        "start-job": done,
+        "wait-job": done,
+        "remove": None,
+        "flush": None,
+    }
+    found = SimpleNamespace(events=[], replies=replies, pending=None, free=9 * GB, timeline=1)
+
+    def call(host, command, *words, **options):
+        found.events.append(command)
+        if isinstance(replies[command], BaseException):
+            raise replies[command]
+        return replies[command]
+
+    def write(site, change):
+        found.events.append("record")
+        found.pending = change
+
+    for module, name, replacement in (
+        (agent, "call", call),
+        (restore, "call", call),
+        (restore, "write", write),
+        (restore, "pending", lambda site: found.pending),
+        (restore, "forget", lambda *_: setattr(found, "pending", None)),
+        (restore, "holds", lambda *_: False),
+        (restore_copy, "_await_primary", lambda *_, **__: ("db-1", found.timeline)),
+        (restore_copy, "replica_rooms", lambda *_: dict.fromkeys(DATABASES, Room(9 * GB, found.free))),
+        (restore_copy, "mark_wal", lambda *_: {"switched": 0, "segment": ""}),
+        (restore_copy, "_await_wal", lambda *_: None),
+        (restore_copy, "await_archived", lambda *_: found.events.append("archived")),
+        (restore_copy, "vacate", lambda *_: found.events.append("vacate")),
+    ):
+        monkeypatch.setattr(module, name, replacement)
+    return found
+
+
+def make_copy(cluster, text="xid:7"):
+    site = site_of(context(), {name: FakeHost(name) for name in DATABASES}, FakeHost("here"), print)
+    return restore_copy.make_copy(site, request(text), lambda ground: cluster.events.append("confirm"), print)
+
+
+@pytest.mark.parametrize(
+    ("free", "events"), [(9 * GB, ["record"]), (0, ["confirm", "archived", "record", "vacate"])]
+)
+def test_a_copy_is_recorded_before_anything_changes(cluster, free, events):
+    cluster.free = free
+    assert make_copy(cluster).change.stage == COPYING
+    assert cluster.events == ["plan", *events, "start-job"]
+
+
+@pytest.mark.parametrize(
+    ("error", "kept"),
+    [
+        (KeyboardInterrupt(), True),
+        (HostError("db-3", "the SSH connection was lost"), True),
+        (agent.AgentFailed("db-3", "recovery stopped before its target"), False),
+    ],
+)
+def test_only_a_failed_job_costs_the_copy(cluster, error, kept):
+    cluster.replies["start-job"] = error
+    with pytest.raises(type(error)):
+        make_copy(cluster)
+    assert bool(cluster.pending) == ("remove" not in cluster.events) == kept
+
+
+@pytest.mark.parametrize(("timeline", "reused"), [(1, True), (2, False)])
+def test_the_same_command_reattaches_unless_there_was_a_failover(cluster, timeline, reused):
+    cluster.pending, cluster.replies["copy-state"], cluster.timeline = PENDING, job("xid:7"), timeline
+    assert bool(make_copy(cluster).earlier) == ("start-job" not in cluster.events) == reused
+
+
+@pytest.mark.parametrize(
+    ("reason", "flushes"), [("there is no backup", 0), ("the WAL archive is missing it", 3)]
+)
+def test_an_unreachable_target_keeps_the_existing_copy(cluster, reason, flushes):
+    cluster.pending = PENDING
+    cluster.replies |= {"copy-state": job("xid:7"), "plan": agent.AgentFailed("db-3", reason)}
+    with pytest.raises(Refused, match=reason):
+        make_copy(cluster, "xid:8")
+    assert (cluster.events.count("flush"), cluster.events.count("remove")) == (flushes, 0)

@@ -1,0 +1,115 @@
+"""Disaster recovery and clones: which cluster is restored, and what is refused."""
+
+import json
+
+import pytest
+from tests.worlds.fake_host import FakeFile, FakeHost
+from tests.worlds.small_cluster import context, knowing, site
+
+from kbpg.backup_agent.planner import Target
+from kbpg.engine.compare import compare
+from kbpg.engine.context import InitialData
+from kbpg.engine.model import Placed
+from kbpg.errors import Refused
+from kbpg.hosts.host import Output
+from kbpg.resources.identity import restores
+from kbpg.resources.initial_restore import NoInterruptedRestore, RestoredData, source_directory
+from kbpg.services.data import DataFact, DataState
+from kbpg.services.files import FileFact, FileState
+
+CONTEXT, PATH, WHEN = context(), "/opt/keybuzz/kbpg/cluster.json", "2026-12-24T08:00:00+00:00"
+RECOVERED = {"lsn": "0/9", "timeline": 1, "last_commit": None, "invalid_databases": []}
+
+
+class FirstHost:
+    """The first db host, whose agent gives `replies`."""
+
+    def __init__(self):
+        self.host, self.commands, done = FakeHost("db-1"), [], {"status": "done", "result": RECOVERED}
+        self.host.run(["mkdir", "-p", "/opt/keybuzz/kbpg"])
+        self.host.programs |= {"docker": self._docker, "rm": lambda *_: Output(0, "")}
+        self.replies = {"clusters": {"7": WHEN}, "copy-state": {}, "start-job": done, "wait-job": done}
+        self.replies["plan"] = {"plan": {"backup": "b", "lsn": 9}, "timeline": 1, "skipped": []}
+        self.interrupt_at = ""
+
+    def _docker(self, host, words, stdin):
+        self.commands.append(command := words[5] if words[0] == "exec" else words[0])
+        if command == self.interrupt_at:
+            self.interrupt_at = ""
+            raise KeyboardInterrupt
+        if command == "start-job":
+            self.replies["copy-state"] = {"request": json.loads(stdin), "seconds": 60, "idle": 0}
+        return Output(0, json.dumps(self.replies.get(command)))
+
+    def facts(self):
+        file = self.host.files.get(PATH)
+        record = FileState("0:0", 0o600, "", file.content.decode()) if file else None
+        data = DataFact("/opt/keybuzz/postgres/data").key
+        return {"db-1": {FileFact(PATH).key: record, data: DataState("/d", False)}}
+
+    def change(self, resource):
+        return compare(Placed("db-1", resource), knowing(self.facts(), "db-1")).change
+
+    def restore(self, identifier="", source=None):
+        """Return the system identifier that later runs find recorded."""
+        resource = RestoredData(CONTEXT, InitialData("latest", Target(), identifier, source), None, {})
+        if change := self.change(resource):
+            resource.fix(site("db-1", {"db-1": self.host}, self.facts()), change)
+        return restores(CONTEXT, knowing(self.facts(), "db-1"))
+
+
+@pytest.fixture
+def first(monkeypatch):
+    monkeypatch.setattr(RestoredData, "_start_container", lambda *_: None)
+    return FirstHost()
+
+
+def test_the_data_is_restored_once_and_recorded(first):
+    assert first.restore() == first.restore() == "7"
+    assert first.commands.count("prepare-bootstrap") == 1
+    assert first.change(NoInterruptedRestore(CONTEXT)) is None
+
+
+def test_one_of_several_clusters_must_be_named(first):
+    first.replies["clusters"] = {"7": WHEN, "8": WHEN}
+    with pytest.raises(Refused, match="2 clusters named kb have backups") as caught:
+        first.restore()
+    assert [line[:2] for line in caught.value.detail] == ["7:", "8:"]
+    assert caught.value.hint.endswith("--cluster 8")
+    with pytest.raises(Refused, match="a cluster kb with the system identifier 9"):
+        first.restore("9")
+    assert first.restore("7") == "7"
+    assert first.restore() == "7", "it was named when this restore began"
+    assert first.restore("8") == "8"
+    assert first.replies["copy-state"]["request"]["stanza"] == "kb-8"
+
+
+def test_another_clusters_host_is_refused(first):
+    first.host.files[PATH] = FakeFile(b'{"cluster": "shop"}')
+    with pytest.raises(Refused, match="belongs to the cluster shop"):
+        first.restore()
+    assert first.commands == []
+
+
+def test_a_running_cluster_can_be_cloned_but_not_recovered(first):
+    first.replies["is-archiving"] = True
+    with pytest.raises(Refused, match="still running"):
+        first.restore()
+    assert "start-job" not in first.commands
+    assert first.restore(source=CONTEXT) == "7"
+    assert first.host.journal.count(["rm", "-rf", source_directory(CONTEXT)]) == 2, (
+        "it holds the source's keys"
+    )
+
+
+@pytest.mark.parametrize(
+    ("since", "jobs"), [({}, 1), ({"plan": {"backup": "b", "lsn": 10}}, 2), ({"timeline": 2}, 2)]
+)
+def test_an_interrupted_recovery_resumes_unless_the_archive_has_grown(first, since, jobs):
+    first.interrupt_at = "prepare-bootstrap"
+    with pytest.raises(KeyboardInterrupt):
+        first.restore()
+    assert first.change(NoInterruptedRestore(CONTEXT)), "apply-all must not create an empty cluster"
+    first.replies["plan"] |= since
+    first.restore()
+    assert first.commands.count("start-job") == jobs
