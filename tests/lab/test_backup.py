@@ -116,7 +116,8 @@ def test_a_dropped_table_comes_back_beside(lab: Lab, backed: Path) -> None:
     missing = lab.kbpg("restore", "--to", before, "--table", "public.never", inventory=backed)
     assert missing.code == 1
     assert 'relation "public.never" does not exist' in missing.err
-    assert not lab.sh(DB[1], "ls /opt/keybuzz/postgres/data | grep copy- || true")
+    done(lab, backed, "restore", "--discard")
+    assert not any(lab.everywhere("ls /opt/keybuzz/postgres/data | grep copy- || true", DB).values())
 
 
 def test_a_database_comes_back_under_another_name_with_its_owner(lab: Lab, backed: Path) -> None:
@@ -128,7 +129,7 @@ def test_a_database_comes_back_under_another_name_with_its_owner(lab: Lab, backe
         tell(lab, f"drop database {found['database']} with (force)")
 
 
-def test_there_and_back_while_clients_write(lab: Lab, backed: Path) -> None:
+def test_there_and_back_while_clients_write(lab: Lab, backed: Path, speed_limit) -> None:
     """To a moment, then to one before it, then back to what the second restore took away."""
     tell(lab, "create table steps (name text); insert into steps values ('first')")
     first = moment(lab)
@@ -142,7 +143,7 @@ def test_there_and_back_while_clients_write(lab: Lab, backed: Path) -> None:
         load.go_on_for(1)
         seen = load.seen()
         assert not seen.errors, seen
-        assert seen.worst < LONGEST, seen
+        speed_limit(seen.worst, LONGEST)
     assert json.loads(there.out)["leader"] == lab.leader()
     lab.await_whole(60)
     tell(lab, "insert into steps values ('fourth')")
@@ -248,13 +249,13 @@ def test_a_failover_after_a_kbpg_that_was_killed_takes_no_restored_data_back(lab
 
 @pytest.mark.faults
 @pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGKILL])
-def test_a_copy_whose_kbpg_was_ended_is_removed_by_the_next(lab: Lab, backed: Path, how: int) -> None:
+def test_a_copy_whose_kbpg_was_ended_stays_until_discarded(lab: Lab, backed: Path, how: int) -> None:
     asking = ("--show", "select pg_sleep(5)")
     with changing_over(lab, backed, *asking, said="is ready on") as process:
         os.kill(process.pid, how)
         process.wait(30)
     assert "restore-copy" in findings(lab, backed)
-    done(lab, backed, "resume")
+    done(lab, backed, "restore", "--discard")
     left = lab.everywhere("ls /opt/keybuzz/postgres/data", DB)
     assert {text.strip() for text in left.values()} == {"pgdata"}
     assert "restore-copy" not in findings(lab, backed)
@@ -377,7 +378,9 @@ def roles(lab: Lab) -> set[str]:
 
 
 @pytest.mark.faults
-def test_there_and_back_where_no_disk_has_room_for_the_data_twice(lab: Lab, small_disks: Path) -> None:
+def test_there_and_back_where_no_disk_has_room_for_the_data_twice(
+    lab: Lab, small_disks: Path, speed_limit
+) -> None:
     tell(lab, "drop table if exists steps; create table steps (name text); insert into steps values ('old')")
     with writing(lab) as load:
         before = moment(lab)
@@ -391,7 +394,7 @@ def test_there_and_back_where_no_disk_has_room_for_the_data_twice(lab: Lab, smal
         load.go_on_for(1)
         seen = load.seen()
         assert not seen.errors, seen
-        assert seen.worst < LONGEST, seen
+        speed_limit(seen.worst, LONGEST)
     assert names(lab) == {"old"}
     assert streaming(lab) == ["streaming"]
     assert "restore --discard" in lab.kbpg("plan", inventory=small_disks).everything
@@ -407,7 +410,7 @@ def test_there_and_back_where_no_disk_has_room_for_the_data_twice(lab: Lab, smal
 @pytest.mark.faults
 @pytest.mark.parametrize("said", ["data is removed", "is ready on", "takes the place"])
 def test_a_kbpg_that_is_killed_while_there_is_a_replica_less(lab: Lab, small_disks: Path, said: str) -> None:
-    """The next command, whichever it is, makes a replica again of the host whose data was removed, or goes on."""
+    """--discard makes a replica again of the host whose data was removed."""
     tell(lab, "drop table if exists steps; create table steps (name text); insert into steps values ('old')")
     before = moment(lab)
     tell(lab, "insert into steps values ('new')")
@@ -447,7 +450,7 @@ def test_everything_is_lost_but_the_repository(lab: Lab, backed: Path) -> None:
     done(lab, backed, "backup", "check")
     lab.everywhere("docker ps -aq | xargs -r docker rm -f >/dev/null")
     lab.everywhere("rm -rf /opt/keybuzz", (*DB, "haproxy-01"))
-    refused = lab.kbpg("restore", "--from-nothing", "--to", "10m", inventory=backed)
+    refused = lab.kbpg("restore", "--from-nothing", "--table", "public.kept", inventory=backed)
     assert refused.code == 2
     done(lab, backed, "restore", "--from-nothing", timeout=600)
     assert ask(lab, "select sum(id) from kept") == 5050
@@ -563,7 +566,7 @@ def test_a_damaged_backup_is_named_and_not_used(lab: Lab, backed: Path) -> None:
 
 
 @pytest.mark.faults
-def test_a_repository_that_is_away_for_two_minutes(lab: Lab, backed: Path) -> None:
+def test_a_repository_that_is_away_for_two_minutes(lab: Lab, backed: Path, speed_limit) -> None:
     """Clients notice nothing, kbpg says it, and all WAL is archived afterwards."""
     with writing(lab) as load:
         load.go_on_for(1)
@@ -577,7 +580,7 @@ def test_a_repository_that_is_away_for_two_minutes(lab: Lab, backed: Path) -> No
             lab.sh("haproxy-02", "docker unpause pgbackrest")
         seen = load.seen()
         assert not seen.errors, seen
-        assert seen.worst < LONGEST, seen
+        speed_limit(seen.worst, LONGEST)
         last = ask(lab, "select pg_walfile_name(pg_current_wal_lsn())")
         archived = f"select last_archived_wal >= '{last}' from pg_stat_archiver"  # noqa: S608
         lab.until(lambda: bool(ask(lab, archived)), 240, "all WAL is archived")

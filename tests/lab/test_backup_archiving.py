@@ -55,7 +55,7 @@ def test_archive_command_works_outside_the_data_directory(lab):
 
     lab.sh(lab.leader(), f"docker exec -u 999 -w / patroni sh -c {shlex.quote(command)}")
 
-    assert segment in cluster.archived()
+    until(lambda: segment in cluster.archived(), 45, "the agent to upload the spooled segment")
 
 
 def archive_under_another_name(cluster, segment, name):
@@ -80,6 +80,9 @@ def test_leftover_segment_past_the_end_of_a_timeline_is_set_aside(lab):
         cluster.archive()
         until(lambda: not cluster.exists(primary, ready), 30, "the leftover to leave the archive queue")
 
+    until(
+        lambda: cluster.exists(primary, f"{DATA}/.archive/*/set-aside/{leftover}*"), 45, "it to be set aside"
+    )
     assert checksum in lab.sh(primary, f"sha1sum {DATA}/.archive/*/set-aside/{leftover}*")
     assert "archive-conflict" not in cluster.findings()
     assert cluster.restored_rows(table, "latest") == [1, 2]

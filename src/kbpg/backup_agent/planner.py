@@ -78,11 +78,12 @@ class Planner:
 
     def last_commit(self, history: History, end: int = 1 << 64) -> Position:
         """Return the last commit before the LSN `end`, or the end of a backup that was taken after that commit."""
-        backups = [each for each in self.catalog.backups_on(history) if each.stop_lsn <= end and each.usable]
-        newest = max(backups, key=lambda each: each.stop_lsn, default=None)
+        every = [each for each in self.catalog.backups_on(history) if each.stop_lsn <= end]
+        newest = max((each for each in every if each.usable), key=lambda each: each.stop_lsn, default=None)
         for record in self.records_backward(history, newest.stop_lsn if newest else 0, end):
             if record.time:
                 return Position(history.timeline, record.lsn, record.time)
+        newest = newest or max(every, key=lambda each: each.stop_lsn, default=None)  # for --allow-damaged
         if newest is None:
             raise AgentError("there is no backup to restore from")
         return Position(history.timeline, newest.stop_lsn - 1, newest.ended)

@@ -138,18 +138,22 @@ class WalSources:
                     self._add_history(name, partial(repo.read, file, raw=True))
                 elif is_segment(name[:24]):
                     self._partial.append((name, partial(repo.download, file)))
-        newest = max(self._archived, default="")
-        for name, fetch in self._partial:
+        newest = max((*self._archived, *(name for name, _ in self._partial if is_segment(name))), default="")
+        for name, fetch in sorted(self._partial, key=lambda each: each[0], reverse=True):
             segment = name[:24]
-            if segment in self._archived:
+            if segment in self._archived or (name != segment and segment <= newest):
                 continue
-            if is_segment(name) or (
-                segment > newest
-                and self._extent(segment, fetch)
-                > max((0, *(self._extent(segment, f) for f in self._fetchers[segment])))
-            ):
+            if name == segment or self._extends(segment, fetch):
                 self.catalog.segments.add(segment)
                 self._fetchers[segment].insert(0, fetch)
+
+    def _extends(self, name: str, fetch: Fetch) -> bool:
+        """Return whether an incomplete segment adds to the end of its timeline; elsewhere it would hide a gap."""
+        if any(each > name and each[:8] == name[:8] for each in self.catalog.segments):
+            return False
+        return self._extent(name, fetch) > max(
+            (self._extent(name, f) for f in self._fetchers[name]), default=0
+        )
 
     def _extent(self, name: str, fetch: Fetch) -> int:
         """Return the LSN of the last commit in an incomplete segment; 0 if it holds no WAL."""
