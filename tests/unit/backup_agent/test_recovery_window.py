@@ -112,3 +112,13 @@ def test_latest_reports_a_gap_that_only_the_history_file_reveals():
 def test_latest_works_before_a_new_timeline_has_a_segment():
     cluster = SimulatedCluster().run("backup", "commit", "switch", "failover")
     assert restore(cluster, Target(), None) == cluster.live.commits
+
+
+def test_an_archive_without_cutover_markers_is_restored_exactly_or_not_at_all():
+    """Older versions wrote none, so their restores and undos are inferred from the history files."""
+    for seed in SEEDS:
+        cluster = simulate(seed)
+        cluster.catalog.cutovers.clear()
+        for time, served in times(cluster):
+            found = restore(cluster, Target("time", time.isoformat()), cluster.position())
+            assert found in (served, None), f"seed {seed}, {time}: {cluster.events}"

@@ -127,6 +127,12 @@ def on_all_hosts(cluster: Context) -> Facts:
     return Facts(knowledge, CLUSTER)
 
 
+def unused_files(cluster: Context) -> tuple[str, ...]:
+    """Return the repository configurations that are only ever removed."""
+    backup = cluster.inventory.backup
+    return REPOSITORY_FILES[len(backup.repositories) :] if backup else ()
+
+
 def files(cluster: Context) -> Iterator[tuple[str, File, str]]:
     """Yield every file's host, resource and content."""
     facts = on_all_hosts(cluster)
@@ -260,7 +266,9 @@ def test_a_file_that_holds_a_password_is_secret_and_its_owners_alone(cluster: Co
         # The configurations hold the backup key; the zip file has no diff to show
         *(["pgbackrest.conf", *REPOSITORY_FILES, "agent.zip"] if cluster.inventory.backup else []),
     }
-    assert all(found[where][0].mode == 0o600 for where in secret)
+    assert all(
+        found[where][0].mode == 0o600 for where in secret if not where[1].endswith(unused_files(cluster))
+    )
 
 
 def test_each_file_holds_only_the_passwords_its_program_needs(cluster: Context) -> None:
@@ -487,10 +495,7 @@ def test_a_bare_hosts_files_are_created_without_any_impact(cluster: Context) -> 
     outcomes = plan(cluster, bare).report.outcomes
     never = f"file:{rules_path(cluster.inventory)}" if cluster.inventory.prepare.firewall == "off" else ""
     files = [o for o in outcomes if o.resource.startswith("file:") and o.place != CONTROLLER]
-    unused = (
-        REPOSITORY_FILES[len(cluster.inventory.backup.repositories) :] if cluster.inventory.backup else ()
-    )
-    created = [o for o in files if o.resource != never and not o.resource.endswith(unused)]
+    created = [o for o in files if o.resource != never and not o.resource.endswith(unused_files(cluster))]
     assert created
     assert {(o.status, o.lines, int(o.impact)) for o in created} == {(Status.DIFFERS, ("create",), 0)}
 
