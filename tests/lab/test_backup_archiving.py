@@ -186,7 +186,8 @@ def test_archiving_continues_while_patroni_has_another_pgbackrest_version(lab):
         chmod 755 {DATA}/.other
         {inside} mount --bind {DATA_INSIDE}/.other /usr/bin/pgbackrest"""
 
-    with cluster.fault(replace, f"{inside} umount -l /usr/bin/pgbackrest; rm {DATA}/.other", primary):
+    with cluster.fault(replace, f"{inside} umount -l /usr/bin/pgbackrest && rm {DATA}/.other", primary):
         assert other in lab.sh(primary, "docker exec patroni pgbackrest version")
         segments = {cluster.switch_wal() for _ in range(3)}
         until(lambda: segments <= cluster.archived(), 45, "3 segments in the archive")
+    cluster.archive(SCHEDULER_TIMEOUT)
