@@ -34,7 +34,7 @@ def restore_and_check_logins(cluster, options, revoked, roles):
 
     assert revoked
     with sampling(revoked_but_accepted, interval=0.5) as accepted:
-        cluster.ok("restore", *options, "--yes")
+        assert not cluster.json("restore", *options, "--yes").get("problems")
     assert revoked_but_accepted() == []
     assert not any(accepted), "a revoked password worked during the restore"
     current = dict(logins(cluster.lab))

@@ -217,10 +217,9 @@ class Catalog:
         """Return the cutover that started a timeline; infer it for restores that recorded none."""
         if timeline in self.cutovers or timeline not in self.archived:
             return self.cutovers.get(timeline)
-        previous = self.history(max(each for each in (1, *self.histories) if each < timeline))
-        history = self.history(timeline)
-        # A restore had a recovery target; an undo left a timeline that had one
-        differing = {*history.lines[-1:], *(set(previous.lines) - set(history.lines))}
-        if all(line.reason.startswith("no recovery target") for line in differing):
+        fork = self.history(timeline).lines[-1]
+        previous = max(each for each in (fork.timeline, *self.archived) if each < timeline)
+        # A restore has a recovery target, and an undo continues an older timeline; a failover does neither
+        if fork.timeline == previous and fork.reason.startswith("no recovery target"):
             return None
-        return Cutover(timeline, self.archived[timeline], Position(previous.timeline, 0, EPOCH))
+        return Cutover(timeline, self.archived[timeline], Position(previous, 0, EPOCH))

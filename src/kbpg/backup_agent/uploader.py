@@ -69,8 +69,9 @@ class Uploader:
         archived = repo.find(each.name for each in (*ready, *spooled)) if ready or spooled else {}
         if not primary:
             for path in ready:
-                if path.name in archived:
-                    spool.mark_stored(path.name, repo.number)
+                with suppress(KeyError, FileNotFoundError):
+                    if archived[path.name].checksum in ("", checksum_of(path.read_bytes())):
+                        spool.mark_stored(path.name, repo.number)
             ready = []
         due = [
             each

@@ -54,6 +54,10 @@ class OnLeader(Resource):
 
     def execute(self, site: Site, *statements: SQL | Composed, login: Login | None = None) -> None:
         """Run statements on the leader, by default in the resource's database. Raises `HostError`."""
+        from psycopg.sql import SQL
+
+        if self._future_primary:  # it has no replicas yet
+            statements = (SQL("SET synchronous_commit = local"), *statements)
         sql.execute(site.hosts[self.leader(site.facts)], login or self._login, *statements)
 
 

@@ -77,8 +77,7 @@ def check_window(soak: Soak) -> None:
 
 def window(listing: Mapping[str, Any]) -> list[tuple[float, float]]:
     """Return the ranges of the recovery window in the output of `backup list`, in order; `inf` is the present."""
-    ranges = listing.get("window", [{"from": listing["earliest"], "to": None}])
-    return sorted((_unix_time(each["from"]), _unix_time(each["to"])) for each in ranges)
+    return sorted((_unix_time(each["from"]), _unix_time(each["to"])) for each in listing["window"])
 
 
 def window_problems(listing: Mapping[str, Any], start: float, old_gaps: Collection[str]) -> list[str]:

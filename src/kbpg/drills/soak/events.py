@@ -134,7 +134,9 @@ def _undo(soak: Soak, random: Random) -> str:
 
 def _cut_over(soak: Soak, target: float | None) -> None:
     before, primary = soak.clients.await_commits(), soak.ground.leader()
-    soak.kbpg("restore", *(["--undo"] if target is None else ["--to", timestamp(target)]))
+    result = soak.kbpg("restore", *(["--undo"] if target is None else ["--to", timestamp(target)]))
+    for name, problem in result.get("problems", {}).items():
+        soak.ground.say(f"the cutover reported: {name}: {problem}")
     checks.check_passwords(soak, soak.cutovers[-1].started if target is None else target)
     soak.cutovers.append(Cutover(before.at, before.timeline, target))
     soak.undo_host = primary
