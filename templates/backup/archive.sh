@@ -63,7 +63,7 @@ spool() {
     exit 1
 }
 
-# An unreachable repository must not hold up a shutdown or switchover: the push gets 5 s more, then it is stopped.
+# A push is stopped after five minutes, or 5 s into a shutdown: a frozen repository must not hold up a switchover.
 push() {
     (
         exec 9< "$config/repo$1.conf"
@@ -73,7 +73,8 @@ push() {
     ) &
     upload=$!
     (
-        while sleep 0.5 && running; do :; done
+        ticks=600
+        while [ "$ticks" -gt 0 ] && sleep 0.5 && running; do ticks=$((ticks - 1)); done
         [ -e "$failed.$1" ] || sleep 4
         kill -KILL "$upload"
     ) > /dev/null 2>&1 &

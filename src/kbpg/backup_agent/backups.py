@@ -16,7 +16,7 @@ from kbpg.backup_agent.schedule import full_backups_to_keep
 from kbpg.backup_agent.spool import local_history, ready_files
 
 BALLAST, BALLAST_SIZE = "reserved-space", 2 << 20
-"""A file that is deleted to expire a full repository: pgBackRest rewrites its index before it frees anything."""
+"""A file that is emptied to expire a full repository: pgBackRest rewrites its index before it frees anything."""
 _RELATION_FILE = re.compile(r"(?:global|base/(\d+)|pg_tblspc/(\d+)/[^/]+/(\d+))/(\d+)(?:_\w+)?(?:\.\d+)?$")
 
 
@@ -62,10 +62,11 @@ def expire(repo: Repo, keep_full: int = 0) -> list[str]:
             # In a full repository, the next WAL upload would take the space that the ballast frees
             with repo.upload_lock() if ready_files(host.DATA, 5) else nullcontext():
                 if ballast := repo.find([BALLAST]).get(BALLAST):
-                    repo.remove(ballast)
-                run(repo.argv("expire", f"{prefix}-type=count", f"{prefix}={count}"))
+                    repo.truncate(ballast)
+                run(repo.argv("expire", f"{prefix}-type=count", f"{prefix}={count}"), timeout=86400)
     with suppress(AgentError):  # it may still be full
-        if BALLAST not in repo.find([BALLAST]):
+        ballast = repo.find([BALLAST]).get(BALLAST)
+        if not ballast or not ballast.size:
             repo.push_marker(BALLAST, os.urandom(BALLAST_SIZE))
     return expired
 

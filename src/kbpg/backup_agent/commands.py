@@ -73,12 +73,6 @@ def _expire(keep_full: str) -> list[str]:
     return expired
 
 
-def _repair() -> list[str]:
-    replaced = uploader.repair_conflicts()
-    request_poll()
-    return replaced
-
-
 def _keep_for_undo(stamp: str, timeline: str, flag: str = "") -> str | None:
     find = (
         promotion.describe_cutover_without_primary if flag == "--no-primary" else promotion.describe_cutover
@@ -96,7 +90,7 @@ COMMANDS: dict[str, Callable[..., object]] = {
     "info": restoring.list_backups,
     "check": lambda: for_each_repo(backups.check),
     "expire": _expire,
-    "repair": _repair,
+    "repair": uploader.repair_conflicts,
     "flush": uploader.flush,
     "prove": _test_now,
     # Copies

@@ -31,7 +31,10 @@ SMALLEST_RESERVE = 256 << 20
 
 @dataclass(frozen=True)
 class AgentSettings:
-    """The content of backup.json. `configuration` is a digest of the repository settings."""
+    """The content of backup.json. `configuration` is a digest of the repository settings.
+
+    `streamed` is the number of the repository on a proxy, which may also hold streamed WAL; 0 if there is none.
+    """
 
     cluster: str
     superuser: str

@@ -14,7 +14,7 @@ import subprocess
 import tempfile
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -25,8 +25,9 @@ from kbpg.backup_agent.catalog import OTHER_KEY, SeenBackup
 from kbpg.backup_agent.wal import is_segment
 
 QUICK, TRANSFER = "--io-timeout=2", "--io-timeout=15"
-"""For queries and for WAL. pgBackRest gives up on a hanging server after nine times as many seconds."""
-INFO_TIMEOUT = 30.0
+"""How long pgBackRest retries a connection, for queries and for WAL."""
+INFO_TIMEOUT, TRANSFER_TIMEOUT, LISTING_TIMEOUT = 30.0, 300.0, 3600.0
+"""Seconds until pgBackRest is killed: io-timeout does not end its wait for a frozen repository server."""
 OK, NO_STANZA, NO_BACKUP, UNREADABLE = 0, 1, 2, 99
 """A stanza's status codes in `pgbackrest info`."""
 PROGRESS = re.compile(r"\((?:[^()]*, )?[0-9.]+[KMGT]?i?B, ([0-9.]+)%\)")
@@ -43,7 +44,7 @@ class PgBackRestError(AgentError):
 
 def error_in(output: str) -> str:
     """Return the first error in pgBackRest's output, without timestamps and hints."""
-    lines = [line.strip() for line in output.splitlines() if line.strip()]
+    lines = [line.strip() for line in output.replace("ASSERT: ", "ERROR: ").splitlines() if line.strip()]
     first = next((number for number, line in enumerate(lines) if "ERROR: " in line), None)
     if first is None:
         return " ".join(lines[-2:])
@@ -60,10 +61,12 @@ def _openssh_fingerprints(text: str) -> str:
     )
 
 
-def run(argv: Sequence[str], timeout: float | None = None, env: Mapping[str, str] | None = None) -> bytes:
+def run(
+    argv: Sequence[str], timeout: float = TRANSFER_TIMEOUT, env: Mapping[str, str] | None = None
+) -> bytes:
     """Run pgBackRest and return its output."""
     try:
-        done = subprocess.run(argv, env=env, capture_output=True, check=False, timeout=timeout)
+        done = subprocess.run(argv, env=env, input=b"", capture_output=True, check=False, timeout=timeout)
     except subprocess.TimeoutExpired:
         raise AgentError(f"no response within {timeout:.0f} s") from None
     if done.returncode:
@@ -123,6 +126,7 @@ class ArchivedFile:
     path: str
     time: int
     checksum: str
+    size: int = 0
 
 
 @dataclass(frozen=True)
@@ -154,7 +158,9 @@ class Repo:
 
     def info(self, *options: str) -> list[dict[str, Any]]:
         """Return `pgbackrest info` for the clusters of this name. Other clusters may have other keys."""
-        output = run(self.argv("info", QUICK, "--output=json", *options), None if options else INFO_TIMEOUT)
+        output = run(
+            self.argv("info", QUICK, "--output=json", *options), TRANSFER_TIMEOUT if options else INFO_TIMEOUT
+        )
         own = re.compile(rf"{re.escape(host.settings().cluster)}-\d+|\[invalid]")
         stanzas = json.loads(output.decode(errors="replace") or "[]", strict=False)
         found = [each for each in stanzas if own.fullmatch(each["name"])]
@@ -184,7 +190,7 @@ class Repo:
 
     def create_stanza(self) -> None:
         """Create the stanza unless it exists."""
-        run(self.argv("stanza-create", QUICK), env=cluster.environment())
+        run(self.argv("stanza-create", QUICK), 2 * INFO_TIMEOUT, env=cluster.environment())
 
     def annotate(self, label: str, values: Mapping[str, str]) -> None:
         """Set annotations of a backup; an empty value removes one."""
@@ -193,13 +199,21 @@ class Repo:
     def files(self, directory: str, *, recurse: bool = False) -> dict[str, ArchivedFile]:
         """List a directory, by the names that the files had in pg_wal."""
         options = (TRANSFER, "--recurse") if recurse else (QUICK,)
-        listed, found = json.loads(run(self.argv("repo-ls", *options, "--output=json", directory))), {}
+        listed, found = (
+            json.loads(
+                run(
+                    self.argv("repo-ls", *options, "--output=json", directory),
+                    LISTING_TIMEOUT if recurse else INFO_TIMEOUT,
+                )
+            ),
+            {},
+        )
         for path, file in sorted(listed.items(), key=lambda item: item[1].get("time", 0)):
             name = path.rpartition("/")[2]
             if file["type"] == "file" and not name.endswith(".tmp"):
                 segment = re.fullmatch(r"(.+)-([0-9a-f]{40})(\.\w+)?", name)
                 name, checksum = segment.group(1, 2) if segment else (name, "")
-                found[name] = ArchivedFile(f"{directory}/{path}", file["time"], checksum)
+                found[name] = ArchivedFile(f"{directory}/{path}", file["time"], checksum, file["size"])
         return found
 
     def archive(self) -> dict[str, ArchivedFile]:
@@ -232,8 +246,12 @@ class Repo:
         target.write_bytes(content)
 
     def remove(self, file: ArchivedFile) -> None:
-        """Delete a file from the repository."""
+        """Delete a file. pgBackRest 2.55 cannot do that through a repository server."""
         run(self.argv("repo-rm", TRANSFER, file.path))
+
+    def truncate(self, file: ArchivedFile) -> None:
+        """Replace a file with an empty one, which needs no free space."""
+        run(self.argv("repo-put", TRANSFER, "--raw", file.path))
 
     def push(self, path: Path) -> None:
         """Archive a file. For WAL, hold `upload_lock`."""
@@ -243,7 +261,7 @@ class Repo:
         """Store a file of kbpg's own next to the timeline histories; pgBackRest ignores it there."""
         with tempfile.TemporaryDirectory() as directory:
             (path := Path(directory, name)).write_bytes(content)
-            run(self.argv("archive-push", QUICK, str(path)))
+            run(self.argv("archive-push", QUICK, str(path)), INFO_TIMEOUT)
 
     @contextmanager
     def upload_lock(self) -> Iterator[None]:
@@ -262,11 +280,14 @@ def repos(stanza: str | None = None) -> list[Repo]:
 def for_each_repo(action: Callable[[Repo], object]) -> None:
     """Run `action` on every repository, and only then raise what failed."""
     every, errors = repos(), []
-    for repo in every:
-        try:
-            action(repo)
-        except AgentError as error:
-            errors.append(f"repository {repo.number}: {error}" if len(every) > 1 else str(error))
+    with ThreadPoolExecutor() as pool:
+        probes = {pool.submit(repo.info): repo for repo in every}
+        for probe in as_completed(probes):  # one that hangs comes last, and is skipped
+            try:
+                probe.result()
+                action(probes[probe])
+            except AgentError as error:
+                errors.append(f"repository {probes[probe].number}: {error}" if len(every) > 1 else str(error))
     if errors:
         raise AgentError("; ".join(errors))
 
@@ -290,6 +311,11 @@ def combined_info() -> list[dict[str, Any]]:
             code = UNREADABLE if number in errors else NO_STANZA
             stanza["repo"].append({"key": number, "status": {"code": code, "message": message}})
     return list(stanzas.values())
+
+
+def unreachable_in(info: Sequence[Mapping[str, Any]]) -> set[int]:
+    """Return the repositories that `combined_info` could not read."""
+    return {repo["key"] for each in info for repo in each["repo"] if repo["status"]["code"] == UNREADABLE}
 
 
 def _why_unreadable(stanza: str, repository: Mapping[str, Any]) -> str:

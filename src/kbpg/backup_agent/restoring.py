@@ -14,7 +14,7 @@ from kbpg.backup_agent.instance import Instance
 from kbpg.backup_agent.jobs import DONE, FAILED, RUNNING, Job
 from kbpg.backup_agent.planner import RecoveryPlan, Target
 from kbpg.backup_agent.recovery import guarding_disks, recover, start_new_timeline
-from kbpg.backup_agent.repository import combined_info, repos
+from kbpg.backup_agent.repository import combined_info, repos, unreachable_in
 from kbpg.backup_agent.sources import WalSources
 from kbpg.backup_agent.spool import Spool
 from kbpg.backup_agent.uploader import HEARTBEAT_INTERVAL
@@ -22,7 +22,8 @@ from kbpg.backup_agent.uploader import HEARTBEAT_INTERVAL
 QUIET = 2 * HEARTBEAT_INTERVAL + 5
 """Seconds without an upload after which a cluster counts as lost."""
 Request = dict[str, Any]
-"""`target`; `now`, a commit that the primary has just made, if there is one; `stanza` unless it is the own."""
+"""`target`; `now`, a commit that the primary has just made, if there is one; `stanza` unless it is this
+cluster's; `down`, the repositories not to wait for again."""
 
 
 def _copy() -> Instance:
@@ -30,7 +31,7 @@ def _copy() -> Instance:
 
 
 def _sources(request: Request) -> WalSources:
-    sources = WalSources.everything(request.get("stanza") or host.own_stanza())
+    sources = WalSources.everything(request.get("stanza") or host.own_stanza(), request.get("down", ()))
     if not request.get("now"):
         sources.add_unfinished()
     return sources
@@ -41,7 +42,7 @@ def list_backups() -> dict[str, Any]:
     info, status = combined_info(), cluster.local_status()
     # The last byte written: after a WAL switch, the next segment does not exist yet
     now = Position(status.timeline, status.lsn - 1, datetime.now(UTC)) if status and status.primary else None
-    sources = _sources({"now": now})
+    sources = _sources({"now": now, "down": unreachable_in(info)})
     timeline = now.timeline if now else sources.catalog.newest_timeline()
     window = sources.planner.window(timeline, now)
     return {
@@ -79,7 +80,14 @@ def plan(request: Request) -> dict[str, Any]:
     except AgentError as error:
         raise AgentError("; ".join([str(error), *sources.errors])) from error
     size = max(found.size - tablespaces.bytes_on_mounts(), 0)
-    return {"plan": asdict(found), "size": size, "timeline": timeline, "skipped": sources.errors}
+    down = [repo.number for repo in repos(sources.stanza) if repo not in sources.repos]
+    return {
+        "plan": asdict(found),
+        "down": down,
+        "size": size,
+        "timeline": timeline,
+        "skipped": sources.errors,
+    }
 
 
 def is_archiving(stanza: str) -> bool:

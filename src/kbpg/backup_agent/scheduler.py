@@ -13,7 +13,7 @@ from kbpg.backup_agent import AgentError, backups, cluster, datadirs, host
 from kbpg.backup_agent.catalog import SeenBackup
 from kbpg.backup_agent.cluster import LocalStatus
 from kbpg.backup_agent.jobs import FAILED, INTERRUPTED, Job, describe
-from kbpg.backup_agent.repository import NO_BACKUP, OK, UNREADABLE, Repo, combined_info, repos
+from kbpg.backup_agent.repository import NO_BACKUP, OK, Repo, combined_info, repos, unreachable_in
 from kbpg.backup_agent.schedule import backup_due, restore_test_due
 from kbpg.backup_agent.sources import WalSources
 from kbpg.backup_agent.spool import Spool, holds_wal, local_history, ready_files
@@ -157,7 +157,7 @@ class BackupScheduler:
 
     def _poll(self, *, create: bool) -> list[dict[str, Any]]:
         info = combined_info()
-        down = {repo["key"] for each in info for repo in each["repo"] if repo["status"]["code"] == UNREADABLE}
+        down = unreachable_in(info)
         existing = _backups_by_repository(info)
         missing = [repo for repo in repos() if create and repo not in existing and repo.number not in down]
         errors = []

@@ -8,7 +8,7 @@ import shutil
 import subprocess
 import tempfile
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from functools import partial
@@ -70,13 +70,13 @@ class WalSources:
         self._partial: list[tuple[str, Fetch]] = []
 
     @classmethod
-    def everything(cls, stanza: str, directory: Path | None = None) -> WalSources:
-        """Return all reachable repositories, plus the spool and the WAL of a data directory (default: the live)."""
-        sources, wal = cls(stanza), (directory or host.DATA) / "pg_wal"
+    def everything(cls, stanza: str, skip: Collection[int] = ()) -> WalSources:
+        """Return the reachable repositories, except those to `skip`, plus the spool and pg_wal."""
+        sources, wal = cls(stanza), host.DATA / "pg_wal"
         # Listed before the repositories: a file that is uploaded and removed meanwhile is in one of the lists
         local = sources._valid([*Spool(stanza).files(), *wal.glob("[0-9A-F]*")])
         sources.add_files(each for each in local if each.suffix == ".history")
-        sources.add_repositories(repos(stanza))
+        sources.add_repositories([repo for repo in repos(stanza) if repo.number not in skip])
         sources.add_files(local)
         return sources
 

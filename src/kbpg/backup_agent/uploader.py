@@ -105,6 +105,8 @@ class Uploader:
                 # archive.sh moves segments of other timelines to the spool, so only this one's can block it
                 if problem and path.name in archived and timeline_of(path.name) == timeline_of(current):
                     self._report_conflict(repo, path.name, archived[path.name])
+                elif not problem:
+                    self.conflicts -= {path.name}
             if ready and all(spool.is_stored(ready[0].name, each.number) for each in repos()):
                 connection.execute("select pg_reload_conf()")  # ends the archiver's minute of backoff
 
@@ -146,9 +148,12 @@ def flush() -> None:
                 store(repo, path, archived.get(path.name))
 
 
-def repair_conflicts() -> list[str]:
-    """Replace archived segments that differ from the primary's; theirs are set aside here. Return the names."""
-    spool, replaced = Spool(host.own_stanza()), []
+def repair_conflicts() -> dict[str, list[str]]:
+    """Move archived segments that differ from the primary's to this host; the uploader then replaces them.
+
+    Return their names (`segments`), and the paths that kbpg must delete on the repository server (`on_server`).
+    """
+    spool, segments, on_server = Spool(host.own_stanza()), set[str](), []
     ready = {each.name: each for each in ready_files(host.DATA) if is_segment(each.name)}
     for repo in repos():
         archived = repo.find(ready)
@@ -159,11 +164,12 @@ def repair_conflicts() -> list[str]:
             kept = spool.path("set-aside", f"{Path(theirs.path).name}.repository-{repo.number}")
             kept.write_bytes(repo.read(theirs))
             host.fsync(kept)
-            with repo.upload_lock():
+            if repo.number == host.settings().streamed:
+                on_server.append(theirs.path)
+            else:
                 repo.remove(theirs)
-                repo.push(path)
-            replaced.append(name)
-    return replaced
+            segments.add(name)
+    return {"segments": sorted(segments), "on_server": on_server}
 
 
 def clean_spool() -> None:

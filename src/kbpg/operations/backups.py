@@ -12,9 +12,11 @@ from kbpg.engine.model import Site
 from kbpg.errors import HostError, Refused
 from kbpg.handover.replicas import leader
 from kbpg.hosts.host import Writer
+from kbpg.operations.restore_copy import await_archived
 from kbpg.records import dataclass
 from kbpg.services import agent
-from kbpg.services.pgbackrest import Stanza, backup_container, stanzas
+from kbpg.services.layout import PGBACKREST
+from kbpg.services.pgbackrest import REPOSITORY, Stanza, backup_container, stanzas
 from kbpg.services.wal_stream import SafeFact
 
 
@@ -109,4 +111,12 @@ def expire(site: Site, keep_full: int = 0) -> list[str]:
 
 def repair(site: Site) -> list[str]:
     """Replace archived WAL segments that differ from the primary's, and return their names."""
-    return list(agent.call(_primary(site), "repair", timeout=3600))
+    primary, server = _primary(site), site.context.inventory.repository_host
+    if server and server.name not in site.hosts:
+        raise Refused(f"{server.name}, which holds the repository, is unreachable", hint="kbpg diagnose")
+    found = agent.call(primary, "repair", timeout=3600)
+    if server and (paths := [f"{REPOSITORY}/{path}" for path in found["on_server"]]):
+        site.hosts[server.name].run(["docker", "exec", PGBACKREST, "rm", "-f", *paths])
+    if found["segments"]:
+        await_archived(site, primary.name, found["segments"][-1])
+    return list(found["segments"])

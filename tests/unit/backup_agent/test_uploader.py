@@ -2,12 +2,13 @@
 
 import os
 from contextlib import nullcontext
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 from tests.worlds.agent_host import STANZA, configure, data, records_in, segment, write_wal
 
-from kbpg.backup_agent import AgentError, cluster, host, uploader
+from kbpg.backup_agent import cluster, host, uploader
 from kbpg.backup_agent.repository import Repo
 from kbpg.backup_agent.sources import WalSources
 from kbpg.backup_agent.spool import Spool, ready_files
@@ -78,22 +79,19 @@ def test_a_replica_keeps_a_segment_until_the_same_one_is_archived(spool, archive
     assert spool.is_stored(NAME, 1) is released
 
 
-@pytest.mark.parametrize("interrupted", [False, True])
-def test_a_conflict_is_a_gap_until_it_is_repaired(spool, archive, monkeypatch, interrupted):
-    def fail(repo, path):
-        raise AgentError("no response")
-
+@pytest.mark.parametrize("on_server", [False, True])
+def test_a_conflict_is_a_gap_until_it_is_repaired(spool, archive, monkeypatch, on_server):
+    settings = replace(host.settings(), streamed=int(on_server))
+    monkeypatch.setattr(host, "settings", lambda: settings)
     make_ready()
     write_wal(archive / NAME, b"theirs")
     assert sync(primary=True).conflicts == {NAME}
     assert archived() == set()
-    if interrupted:
-        with monkeypatch.context() as patch:
-            patch.setattr(Repo, "push", fail)
-            with pytest.raises(AgentError, match="no response"):
-                uploader.repair_conflicts()
-        sync(primary=True)
-    uploader.repair_conflicts()
+    result = uploader.repair_conflicts()
+    assert (result["segments"], len(result["on_server"])) == ([NAME], on_server)
+    if on_server:
+        (archive / NAME).unlink()
+    assert not sync(primary=True).conflicts
     assert records_in(archive / NAME) == b"ours"
     assert [records_in(each) for each in spool.files("set-aside")] == [b"theirs"]
     assert archived() == {NAME}
