@@ -495,23 +495,24 @@ def _await_replicas(site: Site) -> None:
     """Wait until all follow whose data's place is not held. Raises `Refused`, `NotConverged`, `HostError`."""
     leading = leader(site)
     size, idle = room_on(site, leading).data, held(site)
+    since = time.monotonic()
     for name in (name for name in site.context.db_names if name != leading and name in site.hosts):
         if name in idle:
             continue
-        if _cannot_follow(site, name):
+        if _cannot_follow(site, name, since):
             site.say(f"{name}: it cannot be rewound")
             reinitialize(site, name)
         else:
             await_streaming(site, name, clone=size, seconds=CLONE_START)
 
 
-def _cannot_follow(site: Site, name: str) -> bool:
+def _cannot_follow(site: Site, name: str, since: float) -> bool:
     """Give Patroni time to rewind a replica, and return whether it needs a new clone instead."""
-    for waited in range(5, int(REWINDING) + 1, 5):
+    for _ in site.poll(since + REWINDING - time.monotonic()):
         with suppress(NotConverged):
             await_streaming(site, name, seconds=5)
             return False
-        if _logged(site, name, ("Failed to rewind from healthy primary",), waited + 10):
+        if _logged(site, name, ("Failed to rewind from healthy primary",), time.monotonic() - since + 10):
             return True
     found = site.facts.known(NodeFact(site.context.inventory.ports.patroni), name)
     return bool(found and (found.state in ("start failed", "crashed") or _waits_in_vain(site, name)))
@@ -535,7 +536,7 @@ def _waits_in_vain(site: Site, host: str) -> bool:
 
 
 def _logged(site: Site, host: str, texts: Sequence[str], seconds: float) -> bool:
-    log = site.hosts[host].run(["docker", "logs", "--since", f"{seconds:g}s", PATRONI], check=False)
+    log = site.hosts[host].run(["docker", "logs", "--since", f"{seconds:.0f}s", PATRONI], check=False)
     return any(text in log.stdout + log.stderr for text in texts)
 
 
