@@ -22,7 +22,12 @@ stanza=$2-$identifier
 root=${PGDATA%/*}/.archive/$identifier
 failed=${TMPDIR:-/tmp}/archive-failed
 
-running() { grep -qs -e '^ready' -e '^standby' postmaster.pid; }
+# After a crash of the postmaster this script must exit: PostgreSQL cannot restart while its old archiver lives.
+running() {
+    { read -r postmaster < postmaster.pid && kill -0 "$postmaster"; } 2> /dev/null &&
+        grep -qs -e '^ready' -e '^standby' postmaster.pid
+}
+
 older_than_a_minute() { [ -z "$(find "$1" -mmin -1 2> /dev/null)" ]; }
 stored() { [ -e "$root/stored/$name.$1" ]; }
 

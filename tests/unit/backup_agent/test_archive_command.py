@@ -1,5 +1,6 @@
 """templates/backup/archive.sh, run by a real shell with a fake pgBackRest."""
 
+import os
 import shutil
 import subprocess
 
@@ -34,7 +35,7 @@ def set_disk(free, reserve=5):
 @pytest.fixture(autouse=True)
 def spool(disk, monkeypatch):
     """The spool of a running primary that has two repositories and one segment to archive."""
-    data(host.DATA, **{"postmaster.pid": "ready\n", f"pg_wal/{NAME}": "wal"})
+    data(host.DATA, **{"postmaster.pid": f"{os.getpid()}\nready\n", f"pg_wal/{NAME}": "wal"})
     make_ready(NAME)
     shutil.copy(templates_directory() / "backup/archive.sh", host.CONFIG)
     (host.CONFIG / "repo2.conf").touch()
@@ -89,6 +90,15 @@ def test_a_hanging_repository_does_not_block_a_shutdown(spool):
     (host.CONFIG / "repo1.conf").write_text(f"exec {shutil.which('sleep')} 3600")
     spool.mark_stored(NAME, 2)
     while_waiting("echo stopping > postmaster.pid")
+    assert run() == (1, [])
+
+
+def test_the_script_exits_after_a_crash_of_the_postmaster(spool):
+    """postmaster.pid still says "ready" then, and PostgreSQL cannot restart while the old archiver lives."""
+    with subprocess.Popen(["true"]) as crashed:
+        (host.DATA / "postmaster.pid").write_text(f"{crashed.pid}\nready\n")
+    (host.DATA / host.HOLD).touch()
+    while_waiting("kill $PPID")
     assert run() == (1, [])
 
 
