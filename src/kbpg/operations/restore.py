@@ -299,14 +299,26 @@ def _place(site: Site, change: Change) -> str:
 def _start_copy(site: Site, change: Change) -> None:
     """Let the copy run in place of the replica's data, without the leader's lock. Raises `HostError`."""
     host = site.hosts[change.to]
-    host.run(STOP, timeout=PATRONI_STOP + 30, check=bool(change.leaving) and not holds(site, change.to))
-    call(host, "take-place", change.name, change.stamp, timeout=LONGEST)
+    if change.leaving:
+        host.run(STOP, timeout=PATRONI_STOP + 30, check=not holds(site, change.to))
+        call(host, "take-place", change.name, change.stamp, timeout=LONGEST)
+    else:  # even a paused Patroni keeps trying to recover data that has crashed
+        while_stopped(site, change.to, "take-place", change.name, change.stamp)
+        _await_paused_patroni(site, change.to)
     change_by_rest(site.context, host, "POST", "/restart", {"timeout": 600}, 660.0)
     writable = RowsFact(site.context.superuser(), "writable", "select not pg_is_in_recovery()", live=True)
     for _ in site.poll(60.0, each=[change.to]):
         if site.look({change.to: (writable,)}).known(writable, change.to) == ((True,),):
             return
     raise HostError(change.to, "the copy does not take writes")
+
+
+def _await_paused_patroni(site: Site, name: str) -> None:
+    node = NodeFact(site.context.inventory.ports.patroni)
+    for _ in site.poll(ELECTED, each=[name]):
+        if (found := site.look({name: (node,)}).known(node, name)) and found.paused:
+            return
+    raise NotConverged(f"timed out after {ELECTED:.0f} s waiting for Patroni on {name}", hint="kbpg diagnose")
 
 
 _SET_ASIDE = f"""\

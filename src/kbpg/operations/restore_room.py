@@ -146,7 +146,7 @@ def while_stopped(site: Site, host: str, *words: str) -> None:
         f"trap '' HUP PIPE; docker stop --time {PATRONI_STOP} {PATRONI} >/dev/null && {command}; status=$?; "
         f"docker start {PATRONI} >/dev/null && exit $status"
     )
-    site.hosts[host].run(["sh", "-c", script], timeout=PATRONI_STOP + 60)
+    site.hosts[host].run(["sh", "-c", script], timeout=LONGEST)
 
 
 def holds(site: Site, host: str) -> bool:

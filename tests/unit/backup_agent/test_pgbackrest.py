@@ -89,15 +89,22 @@ def test_backups_with_another_key_are_reported_with_a_remedy(disk, monkeypatch, 
     assert ("remove them yourself" in str(caught.value)) is ("info file" in message)
 
 
-def test_every_repository_is_tried_although_one_is_down(disk):
-    configure(repositories=2)
+def test_every_repository_is_tried_although_one_is_down(disk, monkeypatch):
+    configure(repositories=3)
     tried = []
+
+    def info(repo):
+        if repo.number == 3:
+            raise AgentError("unreachable")
+
+    monkeypatch.setattr(repository.Repo, "info", info)
 
     def back_up(repo):
         tried.append(repo.number)
         if repo.number == 1:
             raise AgentError("no response")
 
-    with pytest.raises(AgentError, match=r"^repository 1: no response$"):
+    with pytest.raises(AgentError) as raised:
         repository.for_each_repo(back_up)
-    assert tried == [1, 2]
+    assert sorted(str(raised.value).split("; ")) == ["repository 1: no response", "repository 3: unreachable"]
+    assert sorted(tried) == [1, 2]
