@@ -76,7 +76,7 @@ cluster:
         "{{fault}}, predicted": max by (fault) (kbpg_recovery_predicted_seconds{$here, case="worst"})
         "{{fault}}, measured": max by (fault) (kbpg_recovery_measured_seconds{$here})
     - title: Certificates last
-      about: ca is the authority's, kbpg is kbpg's own. kbpg apply-all renews those with fewer than 30 days left.
+      about: ca is the authority's, kbpg is kbpg's own. kbpg apply-all renews those with less than 455 days left.
       kind: bars
       unit: s
       limits: {0: red, 1209600: orange, 2592000: green}

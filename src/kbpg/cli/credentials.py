@@ -35,14 +35,11 @@ from kbpg.operations import password_rotation, recovery
 from kbpg.operations.recovery import APP_PASSWORD, Remains
 from kbpg.secret import MASK, Secret
 from kbpg.session import ROTATE, SALVAGE, Session, Talk, open_session, read_context
-from kbpg.steps import ALL
-from kbpg.steps.rotation import EVERYTHING
+from kbpg.steps.rotation import EVERYTHING, certificate_steps
 
 app = command_group(
     "Show the credentials, say where they are, rotate them, renew certificates, recover a lost file."
 )
-CERTIFIED = (0, 2, 3, 4)
-"""The steps that write certificates, and load them."""
 
 
 @app.command()
@@ -99,17 +96,17 @@ def recover(
 
 @app.command("renew-tls")
 def renew_tls(ctx: typer.Context) -> None:
-    """Issue every host's certificate anew, and load them one host after another; clients see no error.
+    """Replace all certificates and keys, one host at a time; also recovers from expired certificates.
 
-    HAProxy reloads: a connection straight to it, past PgBouncer, may go on for haproxy.drain_timeout, one hour.
-    The certificate authority stays. apply-all renews what has fewer than 30 days left by itself.
+    PgBouncer clients see no error. Direct connections to HAProxy are closed after haproxy.drain_timeout, one hour.
+    The CA stays. apply-all also renews certificates, once they have less than 15 months left.
     """
     if (own := load(ctx.obj.inventory).own_certificates_path) is not None:
         raise UsageError(
             f"the certificates in {own} are your own", hint="replace them there, then kbpg apply-all"
         )
+    steps = certificate_steps(read_context(ctx.obj)[0])
     ctx.obj.renew_tls = True
-    steps = [step for step in ALL if step.number in CERTIFIED]
     raise typer.Exit(apply_steps(ctx.obj, steps, doing="credentials renew-tls"))
 
 

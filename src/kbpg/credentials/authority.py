@@ -26,9 +26,10 @@ if TYPE_CHECKING:
 # --- What the certificates and keys of a cluster are, and the files they stand in ---
 
 
-RENEWED = timedelta(days=30)
-"""A certificate with less time left is issued anew, and warned of where it is in use. A month lets a run of apply-all
-a week come in good time several times over."""
+RENEW_BEFORE = timedelta(days=455)
+"""Step 00 renews a certificate that has less time left, so a cluster runs for 15 months after any apply-all."""
+WARN_BEFORE = timedelta(days=30)
+"""`kbpg diagnose` warns of a certificate that has less time left."""
 
 
 @dataclass(frozen=True)

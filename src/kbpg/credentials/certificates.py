@@ -27,7 +27,7 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.x509.oid import ExtendedKeyUsageOID, ExtensionOID, NameOID
 
 from kbpg.credentials.authority import (
-    RENEWED,
+    RENEW_BEFORE,
     Leaf,
     Names,
     Pki,
@@ -200,11 +200,8 @@ def unusable_for(certificate: x509.Certificate, wanted: tuple[x509.ObjectIdentif
 
 CA_LIFE = timedelta(days=3652)
 """Ten years: replacing an authority means a new ca.crt for every client, which nobody wants to do often."""
-LEAF_LIFE = timedelta(days=397)
-"""What a leaf is valid for, backdating included: a year, and a month in which it is renewed, for whoever runs
-kbpg once a year. 397 days was the most that public authorities were advised to give from 2020 to 2026
-(CA/Browser Forum, Baseline Requirements, 6.3.2). No limit of theirs binds a private authority, but what clients
-refuse by dates alone (825 days on Apple's systems) is beyond it."""
+LEAF_LIFE = timedelta(days=825)
+"""Backdating included. Apple's TLS library refuses a longer lifetime, even from a private CA."""
 BACKDATED = timedelta(hours=1)
 """How much earlier than now a certificate begins. It is used seconds after it was made, on hosts and by clients whose
 clocks may be behind the controller's; preflight bounds the hosts' clocks to a second, nobody bounds the clients'. An
@@ -334,9 +331,9 @@ def complete(
 ) -> Pki:
     """Return the certificates of a cluster: those stored that are good, byte for byte, and new ones.
 
-    Issued anew is what is missing, has not the names that it should, is of another authority, or has less than
-    `RENEWED` left; it gets a new certificate for the key that it has, so that the two files on a host fit each other
-    at every moment. `renew`: every leaf is issued anew, with a new key. `early=False`: dates are not looked at, for
+    A certificate is issued if it is missing, has the wrong names, is from another CA, or has less than
+    `RENEW_BEFORE` left. It keeps its key, so that the two files on a host always match.
+    `renew`: every leaf is issued anew, with a new key. `early=False`: dates are not looked at, for
     commands that would not write down what they issue, and that must not fail because time went by. Write it
     afterwards. Raises CredentialsError with every file that is broken, or where the authority's key is lost.
     """
@@ -462,8 +459,8 @@ def _good(certificate: x509.Certificate, name: str, purpose: Purpose, authority:
 
 
 def _lasting(certificate: x509.Certificate, authority: _Authority, now: datetime) -> bool:
-    """Return whether a leaf is valid, and long enough: `RENEWED`, or as long as its issuer."""
-    enough = min(now + RENEWED, authority.certificate.not_valid_after_utc)
+    """Return whether a leaf is valid, and long enough: `RENEW_BEFORE`, or as long as its issuer."""
+    enough = min(now + RENEW_BEFORE, authority.certificate.not_valid_after_utc)
     return out_of_date(certificate, now) is None and certificate.not_valid_after_utc >= enough
 
 

@@ -88,7 +88,7 @@ ANSWERS = 30.0
 """Seconds for a host that was not switched off to be reached."""
 # As it was before: the same owner and mode as step 01 gives it
 _RAFT_BACK = (
-    '[ -d "$1" ] || install -d -o "${2%:*}" -g "${2#*:}" -m 0700 "$1"; rm -rf "$1".drill-*; docker start "$3"'
+    '[ -d "$1" ] || { install -d -m 0700 "$1" && chown "$2" "$1"; }; rm -rf "$1".drill-*; docker start "$3"'
 )
 
 

@@ -134,6 +134,7 @@ class Trust:
     changing: bool = False
     authority: Path | None = None
     _spoken: dict[tuple[str, int], bool] = field(default_factory=dict)
+    _clients: dict[bytes, ssl.SSLContext] = field(default_factory=dict, repr=False)
 
     @property
     def ca(self) -> Path:
@@ -148,9 +149,16 @@ class Trust:
         """Remember what a service speaks."""
         self._spoken[host, port] = speaks
 
-    @cached_property
+    @property
     def client(self) -> ssl.SSLContext:
         """Return what verifies Patroni's REST API, and shows kbpg's own certificate. Raises `OSError`."""
+        # Step 00 may replace an expired certificate after it was first used
+        certificate = (self.directory / certificate_file(CLIENT)).read_bytes()
+        if certificate not in self._clients:
+            self._clients[certificate] = self._client()
+        return self._clients[certificate]
+
+    def _client(self) -> ssl.SSLContext:
         from kbpg.credentials.certificates import (
             own_leaf,  # imports cryptography
             show,

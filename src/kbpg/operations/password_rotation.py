@@ -51,7 +51,7 @@ from kbpg.handover.switchover import Search, checkpoint, first_to_lead, keep_wak
 from kbpg.hosts import rest
 from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import Login
-from kbpg.inventory.types import METRICS_ROLE, READ_SUFFIX
+from kbpg.inventory.types import READ_SUFFIX
 from kbpg.local import poll
 from kbpg.operations.patroni_pause import FREEZE, differing
 from kbpg.records import dataclass
@@ -645,8 +645,7 @@ def rotate(site: Site, names: Collection[str], apply: Apply, pause_options: Paus
     if set(names) - OF_SERVERS - {OF_POOLER, rotation.ALONE}:
         _made(apply([steps.APPLICATIONS_STEP]))
     _made(apply([steps.LOGINS_STEP]))
-    if role_password_name(METRICS_ROLE) in names:
-        _made(apply([steps.EXPORTERS_STEP]))
+    _made(apply([steps.CONSUMERS_STEP]))
     site.say("proving the new passwords")
     return [*prove(site, names), *cost]
 

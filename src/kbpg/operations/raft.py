@@ -33,7 +33,7 @@ from kbpg.records import dataclass
 from kbpg.resources.container import log_lines
 from kbpg.services.data import DataFact, read_record, record_path
 from kbpg.services.docker import DB_CONTAINERS
-from kbpg.services.files import FileFact
+from kbpg.services.files import FileFact, make_directory
 from kbpg.services.haproxy import HaproxyFact
 from kbpg.services.layout import OWNER, PATRONI, PATRONI_STOP, layout
 from kbpg.services.patroni import NodeFact, NodeStatus, streaming_of
@@ -71,7 +71,6 @@ def renew(site: Site, host: str) -> str:
 def move_aside(host: Writer, raft: str, when: str) -> str:
     """Move the Raft directory aside, once for each `when`, put an empty one in its place, and return where it is."""
     aside = f"{raft}.before-{when}"
-    user, group = OWNER.split(":")
 
     def there(path: str) -> bool:
         return host.run(["test", "-d", path], check=False).ok
@@ -79,7 +78,7 @@ def move_aside(host: Writer, raft: str, when: str) -> str:
     # There is none where an earlier run was killed between the move and the making
     if there(raft) and not there(aside):
         host.run(["mv", "-T", raft, aside])
-    host.run(["install", "-d", "-o", user, "-g", group, "-m", "0700", raft])
+    make_directory(host, raft, OWNER, 0o700)
     return aside
 
 

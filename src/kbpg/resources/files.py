@@ -13,7 +13,8 @@ from kbpg.engine.facts import Fact, Facts, NotKnown, ShellFact
 from kbpg.engine.model import ABSENT, Absent, Change, Impact, Resource, Site, State, Want
 from kbpg.hosts.host import Joint, Output
 from kbpg.records import dataclass
-from kbpg.services.files import NOTHING_THERE, FileFact, digest, statted
+from kbpg.secret import Secret
+from kbpg.services.files import NOTHING_THERE, FileFact, digest, make_directory, statted
 
 # --- Owner and mode of PostgreSQL's data directory, once there is one; its content is never touched ---
 
@@ -174,9 +175,7 @@ class Directory(Resource):
 
     def fix(self, site: Site, change: Change) -> None:
         """Make the directory, or set owner and mode of the one there; its content stays untouched."""
-        user, group = self.owner.split(":")
-        mode = f"{self.mode:04o}"
-        site.host.run(["install", "-d", "-o", user, "-g", group, "-m", mode, self.path])
+        make_directory(site.host, self.path, self.owner, self.mode)
 
 
 # --- Files: content, owner and mode ---
@@ -230,6 +229,12 @@ class File(Resource):
     def content(self, facts: Facts) -> bytes:
         """Return what must be in the file. Raises `NotKnown`."""
         return self._content if isinstance(self._content, bytes) else self._content(facts)
+
+    def contains(self, secret: Secret) -> bool:
+        """Return whether the content has this secret in it, as is or with backslash escapes."""
+        if not self.secret or not isinstance(self._content, bytes):
+            return False
+        return secret.reveal().encode().replace(b"\\", b"") in self._content.replace(b"\\", b"")
 
     def want(self, facts: Facts) -> Want:
         """Return owner, mode and the digest (or only that it matches); or that nothing must be there."""

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from typing import ClassVar
 
 from kbpg.engine.facts import NotKnown, ShellFact
-from kbpg.hosts.host import Joint, Output
+from kbpg.hosts.host import Joint, Output, Writer
 from kbpg.records import dataclass
 
 # --- Questions about many paths, asked with one `stat` for all of them ---
@@ -113,3 +113,9 @@ def digest(content: bytes, *, secret: bool = False) -> str:
     """Return the digest of what `FileFact` finds: of a secret file, the one that the host computes."""
     key = RUN_KEY.encode() if secret else b""
     return hashlib.sha256(key + content).hexdigest()
+
+
+def make_directory(host: Writer, path: str, owner: str, mode: int) -> None:
+    """Create a directory unless it exists, and set its mode and its owner ("uid:gid"). Raises `HostError`."""
+    host.run(["install", "-d", "-m", f"{mode:04o}", path])
+    host.run(["chown", owner, path])  # `install -o` of Rust coreutils refuses a uid that has no name

@@ -83,6 +83,11 @@ def reconnect(context: Context, host: Reader, through: str | None = None) -> Non
         raise HostError(host.name, f"PgBouncer did not take RECONNECT: {sql.short(error)}") from error
 
 
+def has_invalid_certificate(error: HostError) -> bool:
+    """Return whether the console was unusable because of PgBouncer's certificate, which step 04 replaces."""
+    return "certificate verify failed" in error.reason
+
+
 @cache
 def _turn(host: str) -> threading.Lock:
     """Return what only one reconnect of a host's PgBouncer at a time holds."""

@@ -6,6 +6,7 @@ import functools
 import hashlib
 import json
 import shlex
+import ssl
 import time
 from collections.abc import Mapping
 from contextlib import suppress
@@ -52,6 +53,10 @@ PUBLIC = frozenset({CA_FILE, CERTIFICATE})
 """Files that hold no key, so that a difference may be shown."""
 
 
+class CertificateFile(File):
+    """A certificate or key on a host. `kbpg credentials renew-tls` runs every step that has one."""
+
+
 def certificate_files(context: Context, host: Host, *, bundle: bool = False) -> Mapping[str, bytes]:
     """Return the files by name: apart, or for HAProxy, which reads them so, certificate and key as a `bundle`."""
     leaf = context.pki.hosts[host.name]
@@ -72,7 +77,7 @@ def certificates(
 ) -> list[File]:
     """Return them as files below `directory`, whose program notes in `marker` what it has loaded."""
     return [
-        File(
+        CertificateFile(
             f"{directory}/{DIRECTORY}/{name}",
             content,
             owner=owner,
@@ -290,18 +295,18 @@ def _container(context: Context, host: Host) -> ContainerSpec:
         read_only=True,
         cap_drop=ALL,
         pids_limit=pids_limit(max_connections(context.inventory)),
-        health=Health(_ready(context.inventory.cluster.superuser)),
+        health=Health(_ready(host.address, context.inventory.cluster.superuser)),
     )
 
 
-def _ready(superuser: str) -> str:
-    """Return the question whether PostgreSQL takes connections, in words of the container's shell.
+def _ready(address: str, superuser: str) -> str:
+    """Return the shell command that checks whether PostgreSQL accepts connections at the host's address.
 
     The port is that of the running server: line 4 of its pid file (src/include/utils/pidfile.h). pg_isready needs no
     password, but a role without a line in pg_hba.conf would leave an error in the log each time.
     """
     port = 'port=$(sed -n 4p "$PGDATA/postmaster.pid")'
-    return f'{port} && pg_isready -t 3 -h /run/postgresql -p "$port" -d postgres -U {shlex.quote(superuser)}'
+    return f'{port} && pg_isready -t 3 -h {address} -p "$port" -d postgres -U {shlex.quote(superuser)}'
 
 
 def _restart_for(context: Context, host: Host) -> str:
@@ -318,18 +323,21 @@ def _reload(context: Context, site: Site) -> None:
 
     One that only starts answers nobody before Raft has a quorum, which may need the other nodes. It has read
     the files if its container was started after they were written, as when a run was killed between the two. One
-    that does not know this password yet, which was changed in the credentials file, gets SIGHUP, which asks for none:
-    tini, the container's first process, passes it on.
+    that does not know this password yet, or whose certificate has expired, gets SIGHUP, which needs neither: tini,
+    the container's first process, passes it on.
     """
     try:
         change_by_rest(context, site.host, "POST", "/reload", {})
     except NotLetIn:
         site.host.run(signalled(PATRONI, "HUP"))
     except HostError as error:
-        if isinstance(error.__cause__, OSError) and _started_since(context, site):
+        if isinstance(error.__cause__, ssl.SSLCertVerificationError):
+            site.host.run(signalled(PATRONI, "HUP"))
+        elif isinstance(error.__cause__, OSError) and _started_since(context, site):
             return
-        error.detail = (*error.detail, *log_lines(site, PATRONI))
-        raise
+        else:
+            error.detail = (*error.detail, *log_lines(site, PATRONI))
+            raise
     # Patroni reloads PostgreSQL where its settings have changed; a renewed certificate is none
     site.host.run(["docker", "exec", PATRONI, "sh", "-c", RELOAD_POSTGRESQL])
     _await_tls(context, site)
@@ -374,6 +382,8 @@ def _await_tls(context: Context, site: Site) -> None:
             )
             if not problem:
                 return
+        except ssl.SSLCertVerificationError:
+            problem = FORMER
         except OSError as error:
             problem = str(error) or type(error).__name__
         now = time.monotonic()
@@ -395,7 +405,7 @@ def _behind(context: Context, host: str, shown: str | None) -> str:
 
 def _started_since(context: Context, site: Site) -> bool:
     """Return whether the container was started after its files were written, by the host's own clock."""
-    paths = [f"{layout(context).patroni}/{name}" for name in ("patroni.yml", SECRETS)]
+    paths = [file.path for file in files_of(context, context.inventory.host(site.place))]
     written = site.host.run(["stat", "-c", "%.Y", *paths]).stdout.split()
     started = str(site.facts.get(DB_CONTAINERS)[PATRONI]["State"]["StartedAt"])
     return datetime.fromisoformat(started).timestamp() > max(map(float, written))

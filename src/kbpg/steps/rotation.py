@@ -1,9 +1,10 @@
-"""The parts of steps 02, 04, 05 and 08 that put passwords into force, in the pieces that a rotation takes."""
+"""The parts of the steps that a rotation of passwords or certificates applies."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
+from kbpg.credentials.rotation import KINDS
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import CLUSTER, Placed, Resource, Stage, State, Step
@@ -12,8 +13,8 @@ from kbpg.resources.files import File
 from kbpg.resources.probe import Probe
 from kbpg.services.layout import POOLER_USER
 from kbpg.services.sql_facts import RolesFact
-from kbpg.steps import s02_patroni, s04_pgbouncer, s05_pgvector, s08_monitoring
-from kbpg.steps.node import files_of
+from kbpg.steps import ALL, s02_patroni, s04_pgbouncer, s05_pgvector
+from kbpg.steps.node import CertificateFile, files_of
 from kbpg.steps.settings import titled
 
 REPLAY_DEADLINE = 10.0
@@ -81,9 +82,27 @@ def logins(context: Context) -> Sequence[Stage]:
     return (s04_pgbouncer.logins(context),)
 
 
-def exporters(context: Context) -> Sequence[Stage]:
-    """Return the stage of the exporters, whose files have the password of their role; without monitoring none."""
-    return titled(s08_monitoring.stages(context), (), (s08_monitoring.EXPORTERS,))
+def consumers(context: Context) -> Sequence[Stage]:
+    """Return the stages of the steps after 05 that write a rotatable password to a file, such as the exporters'."""
+    credentials = context.credentials
+    secrets = credentials.values()
+    passwords = [*(secrets[name] for name in KINDS.values()), *credentials.roles.values()]
+
+    def has_password(resource: Resource) -> bool:
+        return isinstance(resource, File) and any(resource.contains(each) for each in passwords)
+
+    stages = (stage for step in ALL if step.number > 5 for stage in step.stages(context))
+    return [stage for stage in stages if any(has_password(item.resource) for item in stage.items)]
+
+
+def certificate_steps(context: Context) -> list[Step]:
+    """Return step 00, which issues the certificates, and every step that puts one on a host."""
+
+    def has_certificate(step: Step) -> bool:
+        items = (item for stage in step.stages(context) for item in stage.items)
+        return any(isinstance(item.resource, CertificateFile) for item in items)
+
+    return [step for step in ALL if step.number == 0 or has_certificate(step)]
 
 
 def _pooler_nodes(context: Context, kind: type[Resource]) -> tuple[Placed, ...]:
@@ -113,7 +132,7 @@ POOLER_SWITCH_STEP = Step(4, "pgbouncer", "PgBouncer's password", pooler_switch)
 ANSWERS_STEP = Step(4, "pgbouncer", "every PgBouncer serves", answers)
 APPLICATIONS_STEP = Step(5, "pgvector", "passwords that applications log in with", applications)
 LOGINS_STEP = Step(4, "pgbouncer", "passwords that PgBouncer knows", logins)
-EXPORTERS_STEP = Step(8, "monitoring", "the password that the exporters log in with", exporters)
+CONSUMERS_STEP = Step(8, "monitoring", "passwords that other services log in with", consumers)
 EVERYTHING = (
     SERVERS_STEP,
     POOLER_FILE_STEP,
@@ -121,6 +140,6 @@ EVERYTHING = (
     ANSWERS_STEP,
     APPLICATIONS_STEP,
     LOGINS_STEP,
-    EXPORTERS_STEP,
+    CONSUMERS_STEP,
 )
 """What must be as the old file wants it before a rotation begins: then it changes passwords, and nothing else."""

@@ -64,10 +64,6 @@ NOT_WATCHED = "^/(dev|proc|run|sys|var/lib/docker/.+)($|/)"
 """Mount points that are no disks. Debian's own list has /mnt and /media too, where data may be."""
 
 
-EXPORTERS = "exporters"
-"""Title of the stage that a rotation takes by itself."""
-
-
 def stages(context: Context) -> Sequence[Stage]:
     """Return the stages of step 08; without `monitoring:`, what an earlier inventory had is removed."""
     inventory = context.inventory
@@ -80,7 +76,7 @@ def stages(context: Context) -> Sequence[Stage]:
     return (
         Stage("image", (Placed(CONTROLLER, Images("exporters", [exporters_image(context)], names)),)),
         Stage("directories", directories),
-        Stage(EXPORTERS, tuple(Placed(h.name, r) for h, e in each for r in _resources(context, h, e))),
+        Stage("exporters", tuple(Placed(h.name, r) for h, e in each for r in _resources(context, h, e))),
         Stage("metrics", tuple(Placed(h.name, _answers(h, e)) for h, e in each)),
         *prometheus.server(context),
     )

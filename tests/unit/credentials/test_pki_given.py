@@ -131,7 +131,7 @@ def test_links_are_followed_where_somebody_else_puts_the_files(own: Own, tmp_pat
 def test_every_problem_is_said_at_once(own: Own) -> None:
     names = NAMES["db-1"]
     own.leaf("db-1", Names(names.dns[1:], names.addresses[1:]))
-    own.leaf("db-2", NAMES["db-2"], age=398 * DAY)
+    own.leaf("db-2", NAMES["db-2"], age=826 * DAY)
     own.leaf("db-3", NAMES["db-3"], (SERVER,))
     (own.directory / "px-1.crt").unlink()
     own.put("px-2.key", key_pem(new_key()).reveal().encode())
@@ -147,7 +147,7 @@ def test_every_problem_is_said_at_once(own: Own) -> None:
 
 
 def test_an_expired_one_does_not_stop_who_only_looks(own: Own) -> None:
-    own.leaf("db-2", NAMES["db-2"], age=398 * DAY)
+    own.leaf("db-2", NAMES["db-2"], age=826 * DAY)
     assert own.problems()
     assert own.read(dates=False)
 

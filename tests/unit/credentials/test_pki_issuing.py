@@ -82,7 +82,7 @@ def test_a_host(pki: Pki) -> None:
     found, authority = parsed(pki.hosts["db-1"].certificate), parsed(pki.ca)
     assert common_name(found.subject) == "db-1"
     assert found.not_valid_before_utc == NOW - timedelta(hours=1)
-    assert found.not_valid_after_utc - found.not_valid_before_utc == timedelta(days=397)
+    assert found.not_valid_after_utc - found.not_valid_before_utc == timedelta(days=825)
     assert found.signature_hash_algorithm is not None
     assert found.signature_hash_algorithm.name == "sha256"
     key = found.public_key()
@@ -155,7 +155,7 @@ def test_a_handshake_with_another_authority_is_refused(tmp_path: Path) -> None:
 
 
 def test_a_handshake_with_an_expired_certificate_is_refused(tmp_path: Path) -> None:
-    old = Store(tmp_path / "pki").complete(datetime.now(UTC) - timedelta(days=397))
+    old = Store(tmp_path / "pki").complete(datetime.now(UTC) - timedelta(days=825))
     refusal = handshake(old.hosts["db-1"], old.ca, "db-1", tmp_path)
     assert refusal is not None
     assert "expired" in refusal

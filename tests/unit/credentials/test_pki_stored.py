@@ -63,13 +63,13 @@ def test_what_is_good_is_kept_byte_for_byte(kept: Store, days: int) -> None:
     assert {name: text.reveal().encode() for name, text in pki.files().items()} == before
 
 
-@pytest.mark.parametrize("later", [367 * DAY, 400 * DAY])
+@pytest.mark.parametrize("later", [370 * DAY, 830 * DAY])
 def test_what_expires_soon_is_issued_anew_for_the_same_key(kept: Store, later: timedelta) -> None:
     before = kept.files()
     pki = kept.run(NOW + later)
     assert pki.fresh == LEAVES
     assert kept.changed(before) == LEAVES
-    assert parsed(pki.hosts["db-1"].certificate).not_valid_after_utc > NOW + later + 390 * DAY
+    assert parsed(pki.hosts["db-1"].certificate).not_valid_after_utc > NOW + later + 820 * DAY
     assert kept.run(NOW + later).fresh == frozenset()
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ssl
 from collections.abc import Sequence
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -50,6 +50,13 @@ def test_who_speaks_tls_shows_its_certificate(store: Store, pki: Pki, host: Loca
     serving.load_cert_chain(store.directory / "db-1.crt", store.directory / "db-1.key")
     with Listener().listening(serving) as listener:
         assert rest.certificate(host, listener.port) == pki.hosts["db-1"].certificate.decode()
+
+
+def test_kbpg_shows_its_new_certificate_once_step_00_has_written_it(store, host):
+    old = host.trust.client
+    assert host.trust.client is old
+    store.run(datetime.now(UTC) + timedelta(days=400))
+    assert host.trust.client is not old
 
 
 def test_who_does_not_shows_none(host: LocalHost) -> None:

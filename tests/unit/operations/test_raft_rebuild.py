@@ -166,7 +166,7 @@ def test_the_most_advanced_starts_alone_and_the_others_join_it(cluster: Cluster)
     words = [what for _, what in cluster.journal]
     first_start = words.index("docker start")
     assert cluster.journal[first_start] == ("db-2", "docker start")
-    assert sorted(words[:first_start]) == sorted(["docker stop", "mv", "install"] * 3)
+    assert sorted(words[:first_start]) == sorted(["docker stop", "mv", "install", "chown"] * 3)
     assert "docker stop" not in words[words.index("mv") :]
 
 

@@ -114,7 +114,8 @@ def test_roles_then_records_then_one_node_after_another_with_its_files() -> None
     mine = [item.resource for item in nodes.items if item.place == "db-slave-01"]
     assert [type(resource).__name__ for resource in mine] == [
         "KeptAside",
-        *["File"] * 6,
+        *["CertificateFile"] * 3,
+        *["File"] * 3,
         "NodeContainer",
         "MemoryLimit",
         "Loaded",

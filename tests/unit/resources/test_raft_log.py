@@ -101,7 +101,8 @@ def test_the_log_is_moved_aside_between_stop_and_start_and_kept(cluster: Cluster
     assert cluster.done() == [
         STOP,
         ["mv", "-T", PATHS.raft, aside],
-        ["install", "-d", "-o", "999", "-g", "999", "-m", "0700", PATHS.raft],
+        ["install", "-d", "-m", "0700", PATHS.raft],
+        ["chown", "999:999", PATHS.raft],
         START,
     ]
     directories = cluster.hosts["db-2"].directories

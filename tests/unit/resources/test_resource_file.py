@@ -289,8 +289,8 @@ def test_a_directory_gets_owner_and_mode(there: FakeDirectory | None, changes: b
     if there:
         on.directories["/opt/data"] = replace(there)
     run = apply(on, Directory("/opt/data", owner="999:999", mode=0o700))
-    command = ["install", "-d", "-o", "999", "-g", "999", "-m", "0700", "/opt/data"]
-    assert on.journal == ([command] if changes else [])
+    commands = [["install", "-d", "-m", "0700", "/opt/data"], ["chown", "999:999", "/opt/data"]]
+    assert on.journal == (commands if changes else [])
     assert status(run) == [Status.CHANGED if changes else Status.OK]
     assert on.directories["/opt/data"] == FakeDirectory("999:999", 0o700)
 

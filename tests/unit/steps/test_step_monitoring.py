@@ -27,9 +27,9 @@ from kbpg.services.postgres import max_connections
 from kbpg.services.templates import render
 from kbpg.steps import s08_monitoring
 from kbpg.steps.images import exporters_image
-from kbpg.steps.rotation import EXPORTERS_STEP
+from kbpg.steps.rotation import CONSUMERS_STEP
 from kbpg.steps.s01_prepare import needs
-from kbpg.steps.s08_monitoring import EXPORTERS, MetricsFact
+from kbpg.steps.s08_monitoring import MetricsFact
 
 PASSWORD = r"eight\exporters:password"
 BASE = "/opt/keybuzz/monitoring"
@@ -227,8 +227,8 @@ def test_pgbouncer_shows_the_role_its_figures_and_no_more() -> None:
 
 
 def test_a_rotation_takes_the_exporters_where_there_are_some() -> None:
-    assert [stage.title for stage in EXPORTERS_STEP.stages(context())] == [EXPORTERS]
-    assert [*EXPORTERS_STEP.stages(plain())] == []
+    assert [stage.title for stage in CONSUMERS_STEP.stages(context())] == ["exporters"]
+    assert [*CONSUMERS_STEP.stages(plain())] == []
 
 
 # --- what else knows of them -------------------------------------------------------------------------
