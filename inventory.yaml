@@ -261,7 +261,8 @@ ssh:
   #sudo: true
 
 build:
-  # Where images are built: controller, first_db, or auto: the controller if it has Docker, else the first db host.
+  # Where images are built: controller, first_db, or auto: the controller if its Docker has the hosts' CPU
+  # architecture, else the first db host.
   #on: auto
   # PEM file with the certificate authorities that builds trust, for machines behind an inspecting proxy.
   #ca_bundle: null
@@ -273,8 +274,9 @@ build:
   #wheels: null
   # Debian packages that the Patroni image has besides, such as [pgbackrest]; a version may be pinned with =.
   #packages: []
-  # Any text; a change rebuilds the images, for example to take in security updates. The base images below are not
-  # pulled for that: docker pull them first, on the machine that builds (docs/operations.md).
+  # false installs Patroni as released, without kbpg's patches (docs/containers.md). It needs a ttl of 20 s or more.
+  #patch_patroni: true
+  # Any text; a change rebuilds the images. `kbpg images update` and `kbpg images rollback` set it.
   #revision: ""
   # Base images; null: the ones that follow from the versions (python:3.12-slim-trixie,
   # pgvector/pgvector:0.8.1-pg16-trixie, debian:trixie-slim). NAME:TAG@sha256:DIGEST pins one.

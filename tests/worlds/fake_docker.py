@@ -174,7 +174,11 @@ def _options(argv: Sequence[str]) -> tuple[dict[str, list[str]], str, list[str]]
 
 def image(inputs: str | None, *tags: str) -> dict[str, Any]:
     """Return what `docker image inspect` shows of an image with this `kbpg.inputs` label."""
-    return {"RepoTags": list(tags), "Config": {"Labels": {"kbpg.inputs": inputs} if inputs else None}}
+    return {
+        "RepoTags": list(tags),
+        "Config": {"Labels": {"kbpg.inputs": inputs} if inputs else None},
+        "Architecture": "amd64",
+    }
 
 
 def _containers(host: FakeHost, question: ContainersFact) -> Output:

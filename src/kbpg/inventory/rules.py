@@ -684,6 +684,15 @@ def clocks(inventory: Inventory) -> Iterator[Found]:
         )
 
 
+def unpatched_ttl(inventory: Inventory) -> Iterator[Found]:
+    if not inventory.build.patch_patroni and inventory.timers.ttl < SMALLEST_TTL:
+        yield (
+            ("build", "patch_patroni"),
+            f"unpatched Patroni needs a ttl of {SMALLEST_TTL} s or more, got {inventory.timers.ttl}: "
+            "set failover: fast",
+        )
+
+
 def role_names(inventory: Inventory) -> Iterator[Found]:
     c = inventory.cluster
     for key, value in (("superuser", c.superuser), ("app_user", c.app_user)):
@@ -946,6 +955,7 @@ ALL: tuple[tuple[tuple[Loc, ...], Rule], ...] = (
     ((("cluster", "load_balancer"),), load_balancer_is_no_host),
     (_paths("timers", ("ttl", "loop_wait", "retry_timeout")), timers),
     ((*_paths("timers", ("ttl", "loop_wait", "retry_timeout")), ("prepare", "max_clock_skew")), clocks),
+    ((("timers", "ttl"), ("build", "patch_patroni")), unpatched_ttl),
     ((), role_names),
     (_paths("cluster", ("superuser", "app_user")), two_roles),
     ((), database_name),

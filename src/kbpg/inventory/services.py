@@ -95,7 +95,7 @@ class Build(Section):
 
     on: Builder = Field(
         "auto",
-        description="controller, first_db, or auto: the controller if it has Docker, else the first db host",
+        description="controller, first_db, or auto: the controller if its Docker has the architecture of the hosts",
     )
     ca_bundle: LocalPath | None = Field(
         None,
@@ -115,7 +115,13 @@ class Build(Section):
         description="Debian packages that the Patroni image has besides, such as [pgbackrest]; a version may be "
         "pinned with =",
     )
-    revision: FreeText = Field("", description="any text; a change rebuilds the images")
+    patch_patroni: bool = Field(
+        True,
+        description="apply kbpg's patches to Patroni and its Raft library; false needs a ttl of 20 s or more",
+    )
+    revision: FreeText = Field(
+        "", description="any text; a change rebuilds the images. kbpg images update sets it"
+    )
     images: BuildImages = Field(BuildImages(), description="base images, where they are not the default ones")
 
 

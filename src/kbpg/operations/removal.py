@@ -40,6 +40,7 @@ from kbpg.services.docker import (
     PROXY_EXPORTERS,
     STREAM_CONTAINER,
     ContainersFact,
+    Image,
     ImagesFact,
 )
 from kbpg.services.files import FileFact
@@ -69,14 +70,14 @@ NOBODY = Ownership()
 
 @dataclass(frozen=True)
 class HostFootprint:
-    """What one host has. `images` are by name, with kbpg's label ("" without it); `size` of the data in bytes.
+    """What one host has. `images` are by name; `size` of the data in bytes.
 
     `routes` are the addresses that a proxy's HAProxy leads to. `problem` is why the host did not tell, or None.
     """
 
     host: str
     containers: Mapping[str, Mapping[str, Any]]
-    images: Mapping[str, str]
+    images: Mapping[str, Image]
     data: DataState | None = None
     owner: Ownership = NOBODY
     size: int = 0
@@ -117,18 +118,16 @@ def _names(context: Context) -> tuple[str, ...]:
         exporters_image(context),
         prometheus_image(context),
     )
-    return tuple(image.name for image in images)
+    return tuple(name for image in images for name in (image.name, image.previous))
 
 
 def _db(context: Context) -> tuple[ContainersFact, ImagesFact, DataFact, FileFact]:
     paths = layout(context)
-    images = ImagesFact((patroni_image(context).name, exporters_image(context).name))
-    return DB_CONTAINERS, images, DataFact(paths.data), FileFact(record_path(paths.base))
+    return DB_CONTAINERS, ImagesFact(_names(context)), DataFact(paths.data), FileFact(record_path(paths.base))
 
 
 def _proxy(context: Context) -> tuple[ContainersFact, ImagesFact, FileFact]:
-    images = ImagesFact(_names(context))  # who keeps backups has Patroni's too
-    return PROXY_CONTAINERS, images, FileFact(f"{layout(context).haproxy}/haproxy.cfg")
+    return PROXY_CONTAINERS, ImagesFact(_names(context)), FileFact(f"{layout(context).haproxy}/haproxy.cfg")
 
 
 def _read(context: Context, facts: Facts, name: str) -> HostFootprint:
@@ -482,7 +481,7 @@ def _run(run: Callable[..., object], script: str, *words: str) -> None:
 def _images(site: Site, belongings: HostFootprint, removed: RemovedItems) -> None:
     """Remove kbpg's images by their label, also those that a newer one has replaced; others keep theirs."""
     host = site.hosts[belongings.host]
-    ours = [name for name, label in belongings.images.items() if label]
+    ours = [name for name, image in belongings.images.items() if image.inputs]
     if not belongings.images and not belongings.containers:
         return
     dangling = [

@@ -1,7 +1,8 @@
 """Images: built once, recognised by a label, sent to the hosts that lack them.
 
-An image's identity is the digest of what it is built from (`kbpg.inputs`), so an image with the right label
-on any host is as good as one built now, and another builder does not restart a cluster.
+An image's identity is its CPU architecture and the digest of what it is built from (`kbpg.inputs`). So an image
+that matches on any host is as good as one built now, and another builder does not restart a cluster. Each host keeps
+the image that was replaced last, for `kbpg images rollback`.
 """
 
 from __future__ import annotations
@@ -12,22 +13,38 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Fact, Facts, NotKnown
+from kbpg.engine.facts import Fact, Facts
 from kbpg.engine.journal import tee
 from kbpg.engine.model import Change, Resource, Site, Want
-from kbpg.errors import HostError, KbpgError
+from kbpg.errors import CommandFailed, HostError, KbpgError
 from kbpg.hosts.host import Writer
+from kbpg.local import at_once
 from kbpg.records import dataclass
-from kbpg.services.docker import LABEL_INPUTS, ImagesFact
+from kbpg.services.docker import LABEL_INPUTS, Image, ImagesFact, images_on
+from kbpg.services.machine import SystemFact, architecture_of
 
 BUILD_TIMEOUT = 1800.0
 """Seconds for one build: packages come over the network."""
 SEND_TIMEOUT = 1800.0
 """Seconds for one host to take its images: 200 MB over a slow line."""
 ZSTD = ["sh", "-c", "command -v zstd"]
+SWAP = """
+new=$(docker image inspect --format '{{.Id}}' "$2") || exit
+docker tag "$1" "$2" 2>/dev/null
+docker tag "$new" "$1"
+"""
+_NEEDS_INTERNET = (
+    "a build needs a container registry, and Debian and Python packages; without internet access, use "
+    "kbpg images save and kbpg images load"
+)
 _ELSEWHERE = (
     "bring it back, or let the controller build: Docker there, and build.on: controller in the inventory"
 )
+
+
+def previous_name(name: str) -> str:
+    """Return the name under which a host keeps the predecessor of an image."""
+    return f"{name.rpartition(':')[0]}:previous"
 
 
 @dataclass(frozen=True)
@@ -42,11 +59,28 @@ class ImageSpec:
     files: Callable[[], Mapping[str, bytes]]
     options: tuple[str, ...] = ()
 
+    @property
+    def previous(self) -> str:
+        """The name under which a host keeps the image that this one replaced."""
+        return previous_name(self.name)
+
+    def matches(self, image: Image | None, architecture: str) -> bool:
+        """Return whether an image is this one, for this `architecture` ("": any)."""
+        return image is not None and image.inputs == self.inputs and architecture in ("", image.architecture)
+
     def build(self) -> list[str]:
         """Return the command that builds it from a context on standard input, with the classic builder."""
         label = f"{LABEL_INPUTS}={self.inputs}"
         argv = ["env", "DOCKER_BUILDKIT=0", "docker", "build", "--force-rm", "--tag", self.name]
-        return [*argv, "--label", label, *self.options, "-"]
+        return [
+            *argv,
+            "--cpu-shares",
+            "64",
+            "--label",
+            label,
+            *self.options,
+            "-",
+        ]  # it may run beside a primary
 
     def context(self) -> bytes:
         """Return the build context as a tar archive, the same bytes for the same files."""
@@ -68,85 +102,123 @@ class Images(Resource):
 
     def __init__(self, name: str, specs: Sequence[ImageSpec], hosts: Sequence[str]) -> None:
         self.id = f"image:{name}"
-        self._specs, self._hosts = tuple(specs), tuple(hosts)
+        self.specs, self.hosts = tuple(specs), tuple(hosts)
         self._fact = ImagesFact(tuple(spec.name for spec in specs))
 
     def asks(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
         """Ask every host that needs the images."""
-        return [(host, self._fact) for host in self._hosts]
+        return [(host, fact) for host in self.hosts for fact in (self._fact, SystemFact())]
 
     def want(self, facts: Facts) -> Want:
         """Return the inputs' digest for each host and image."""
-        return {f"{host} {s.name}": s.inputs[:12] for host in self._connected(facts) for s in self._specs}
+        return {f"{host} {s.name}": s.inputs[:12] for host in self._connected(facts) for s in self.specs}
 
     def have(self, facts: Facts) -> Want:
         """Return what each host has. Raises `NotKnown` where the Docker of a connected one does not answer."""
         return {
-            f"{host} {s.name}": facts.get(self._fact, host).get(s.name, "missing")[:12] or "not kbpg's"
+            f"{host} {s.name}": _shown(facts.get(self._fact, host).get(s.name), architecture_of(facts, host))
             for host in self._connected(facts)
-            for s in self._specs
+            for s in self.specs
         }
 
     def _connected(self, facts: Facts) -> list[str]:
-        return [host for host in self._hosts if not facts.away(self._fact, host)]
+        return [host for host in self.hosts if not facts.away(self._fact, host)]
 
     def fix(self, site: Site, change: Change) -> None:
-        """Build where no image is, then send in parallel to the hosts that lack one."""
-        lacking = [host for host in self._connected(site.facts) if not self._complete(site.facts, host)]
-        source = self._source(site, lacking) or self._build(site)
-        targets = [site.hosts[name] for name in lacking if site.hosts[name] is not source]
-        if targets:
+        """Go back to a previous image that fits, build if no host has one, and send it to those that lack it."""
+        hosts = [site.hosts[name] for name in self._connected(site.facts)]
+        architecture = architecture_of(site.facts, hosts[0].name)
+        provided = at_once(lambda host: provide(host, self.specs, architecture), hosts)
+        lacking = [host for host, has in zip(hosts, provided, strict=True) if not has]
+        if not lacking:
+            return
+        source = next((host for host in hosts if host not in lacking), None)
+        if provide(site.controller, self.specs, architecture):
+            source = site.controller
+        elif source is None:
+            source = builder(site, architecture)
+            build(source, self.specs, site.say)
+        if targets := [host for host in lacking if host is not source]:
             names = ", ".join(host.name for host in targets)
-            site.say(f"sending {', '.join(s.name for s in self._specs)} from {source.name} to {names}")
+            site.say(f"sending {', '.join(self._fact.names)} from {source.name} to {names}")
             self._send(source, targets)
-
-    def _complete(self, facts: Facts, host: str) -> bool:
-        found = facts.get(self._fact, host)
-        return all(found.get(spec.name) == spec.inputs for spec in self._specs)
-
-    def _source(self, site: Site, lacking: Sequence[str]) -> Writer | None:
-        """Return who has all images already: the controller, or a host; None when they must be built."""
-        if self._present(site.controller):
-            return site.controller
-        return next((site.hosts[h] for h in self._hosts if h not in lacking and h in site.hosts), None)
-
-    def _present(self, host: Writer) -> bool:
-        try:
-            found = self._fact.parse(host.read([self._fact])[self._fact.key])
-        except NotKnown:
-            return False
-        return all(found.get(spec.name) == spec.inputs for spec in self._specs)
-
-    def _build(self, site: Site) -> Writer:
-        where = _builder(site)
-        for spec in self._specs:
-            site.say(f"building {spec.name} on {where.name}")
-            where.run(spec.build(), stdin=spec.context(), timeout=BUILD_TIMEOUT)
-        return where
 
     def _send(self, source: Writer, targets: Sequence[Writer]) -> None:
         """Save once, compress once, load everywhere at the same time."""
-        names = [spec.name for spec in self._specs]
         zstd = all(host.run(ZSTD, check=False).ok for host in (source, *targets))
-        pack = 'docker save "$@" | ' + ("zstd -q -1 -T0" if zstd else "gzip -1")
-        load = ["sh", "-c", "zstd -dc | docker load"] if zstd else ["docker", "load"]
-        packed = source.stream(["sh", "-c", pack, "sh", *names], timeout=SEND_TIMEOUT)
-        tee(packed, [partial(_load, host, load) for host in targets])
+        pack = 'docker save "$@" | nice ' + ("zstd -q -1 -T0" if zstd else "gzip -1")
+        unpack = ["sh", "-c", "nice zstd -dc | docker load"] if zstd else ["docker", "load"]
+        packed = source.stream(["sh", "-c", pack, "sh", *self._fact.names], timeout=SEND_TIMEOUT)
+        tee(packed, [partial(load, host, self.specs, unpack) for host in targets])
 
 
-def _load(host: Writer, argv: Sequence[str], chunks: Iterator[bytes]) -> None:
+def _shown(image: Image | None, architecture: str) -> str:
+    if image is None:
+        return "missing"
+    if architecture and image.architecture != architecture:
+        return f"built for {image.architecture}"
+    return image.inputs[:12] or "not kbpg's"
+
+
+def provide(host: Writer, specs: Sequence[ImageSpec], architecture: str) -> bool:
+    """Return whether a host has all the images, after swapping in those that it has as previous ones."""
+    found = images_on(host, (name for spec in specs for name in (spec.name, spec.previous)))
+    outdated = [spec for spec in specs if not spec.matches(found.get(spec.name), architecture)]
+    if not all(spec.matches(found.get(spec.previous), architecture) for spec in outdated):
+        return False
+    for spec in outdated:
+        host.run(["sh", "-c", SWAP, "swap", spec.name, spec.previous])
+    return True
+
+
+def _keep_as_previous(host: Writer, specs: Sequence[ImageSpec]) -> None:
+    """Tag the images that are about to be replaced, and remove their predecessors."""
+    found = images_on(host, (spec.name for spec in specs))
+    for spec in specs:
+        if spec.name in found and found[spec.name].inputs != spec.inputs:
+            host.run(["docker", "rmi", spec.previous], check=False)  # fails while a container uses it
+            host.run(["docker", "tag", spec.name, spec.previous])
+
+
+def build(host: Writer, specs: Sequence[ImageSpec], say: Callable[[str], None]) -> None:
+    """Build images on a host. Raises `HostError`."""
+    _keep_as_previous(host, specs)
+    for spec in specs:
+        say(f"building {spec.name} on {host.name}")
+        try:
+            host.run(spec.build(), stdin=spec.context(), timeout=BUILD_TIMEOUT)
+        except CommandFailed as error:
+            error.hint = _NEEDS_INTERNET
+            raise
+
+
+def load(host: Writer, specs: Sequence[ImageSpec], argv: Sequence[str], chunks: Iterator[bytes]) -> None:
+    """Stream an archive of images into `argv`, a `docker load`. Raises `HostError`."""
+    _keep_as_previous(host, specs)
     host.run(argv, stdin=chunks, timeout=SEND_TIMEOUT)
 
 
-def _builder(site: Site) -> Writer:
-    """Return where to build: as the inventory says, or the controller with Docker, else the first db host.
+def docker_architecture(host: Writer) -> str:
+    """Return the architecture that a host's Docker builds for; "" if it has no usable Docker."""
+    output = host.run(["docker", "version", "--format", "{{.Server.Arch}}"], check=False)
+    return output.stdout.strip() if output.ok else ""
 
-    Raises `KbpgError` where the controller must and has no Docker, `HostError` where the host is not connected.
+
+def builder(site: Site, architecture: str) -> Writer:
+    """Return where to build: the controller if its Docker has the hosts' architecture, else the first db host.
+
+    Raises `KbpgError` if `build.on` names a builder that cannot be used.
     """
-    build, first = site.context.inventory.build, site.context.inventory.db[0].name
-    if build.on != "first_db" and site.controller.run(["docker", "version"], check=False).ok:
+    on, first = site.context.inventory.build.on, site.context.inventory.db[0].name
+    own = "" if on == "first_db" else docker_architecture(site.controller)
+    if own and architecture in ("", own):
         return site.controller
-    if build.on == "controller":
+    if on == "controller" and own:
+        raise KbpgError(
+            f"the controller's Docker builds {own} images, but the hosts are {architecture}",
+            hint="set build.on: first_db in the inventory",
+        )
+    if on == "controller":
         raise KbpgError(
             "the controller has no usable Docker to build with",
             hint="start it, or set build.on: first_db in the inventory",

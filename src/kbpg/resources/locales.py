@@ -96,7 +96,8 @@ class ImageLocales(Resource):
 
     def have(self, facts: Facts) -> Want:
         """Return the encoding of each. Raises `NotKnown` until the image is there that the inventory describes."""
-        if facts.get(self._built).get(self._image) != self._inputs:
+        built = facts.get(self._built).get(self._image)
+        if built is None or built.inputs != self._inputs:
             raise NotKnown(f"waits for the image {self._image}")
         found, _ = facts.get(self._fact)
         # To a name that it does not know, the C library gives the encoding of the locale C

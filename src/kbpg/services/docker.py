@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import json
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, ClassVar
 
 from kbpg.engine.facts import NotKnown, ShellFact
-from kbpg.hosts.host import Joint, Output
+from kbpg.hosts.host import Joint, Output, Reader
 from kbpg.records import dataclass
 from kbpg.services.layout import (
     ALERTMANAGER,
@@ -25,6 +25,8 @@ from kbpg.services.layout import (
 
 LABEL_INPUTS = "kbpg.inputs"
 """Image label, inherited by containers: the digest of all that the image was built from."""
+LABEL_REVISION = "kbpg.revision"
+"""Image label: the `build.revision` that it was built with."""
 LABEL_SMALLEST_TTL = "kbpg.smallest-ttl"
 """Label of Patroni's image: the smallest `ttl` that its Patroni takes, in seconds."""
 LABEL_SPEC = "kbpg.spec"
@@ -112,8 +114,17 @@ PROMETHEUS_CONTAINERS = ContainersFact((PROMETHEUS, ALERTMANAGER))
 
 
 @dataclass(frozen=True)
-class ImagesFact(ShellFact[Mapping[str, str]]):
-    """The images called `names` ("name:tag"): their `kbpg.inputs` label, or "" for one without it."""
+class Image:
+    """An image on a host: its labels ("" if missing), and its CPU architecture by Docker's name."""
+
+    inputs: str
+    revision: str = ""
+    architecture: str = ""
+
+
+@dataclass(frozen=True)
+class ImagesFact(ShellFact[Mapping[str, Image]]):
+    """Those of the images called `names` ("name:tag") that exist."""
 
     names: tuple[str, ...]
     kind: ClassVar[str] = "docker"
@@ -125,11 +136,25 @@ class ImagesFact(ShellFact[Mapping[str, str]]):
         """Return the fragment."""
         return _inspect("image", self.names)
 
-    def parse(self, output: Output) -> Mapping[str, str]:
+    def parse(self, output: Output) -> Mapping[str, Image]:
         """Read the answer."""
         return {
-            tag: (image["Config"].get("Labels") or {}).get(LABEL_INPUTS, "")
-            for image in _decode(output)
-            for tag in image.get("RepoTags") or ()
+            tag: _image(found)
+            for found in _decode(output)
+            for tag in found.get("RepoTags") or ()
             if tag in self.names
         }
+
+
+def _image(found: Mapping[str, Any]) -> Image:
+    labels = found["Config"].get("Labels") or {}
+    return Image(labels.get(LABEL_INPUTS, ""), labels.get(LABEL_REVISION, ""), found.get("Architecture", ""))
+
+
+def images_on(host: Reader, names: Iterable[str]) -> Mapping[str, Image]:
+    """Return those of the images that a host has now; none if its Docker does not respond. Raises `HostError`."""
+    fact = ImagesFact(tuple(names))
+    try:
+        return fact.parse(host.read([fact])[fact.key])
+    except NotKnown:
+        return {}

@@ -18,6 +18,8 @@ from kbpg.services.data import read_record
 # --- Its distribution, architecture, Docker, time service and limits ---
 
 
+ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
+"""Docker's names of the architectures that the base images are published for, by the kernel's."""
 TIME_SERVICES = frozenset(
     {
         "VBoxService",  # VirtualBox's guest additions
@@ -63,7 +65,7 @@ class System:
     """`docker`: "missing", "silent" (no answer from the daemon) or its version; `open_files`: what a container may
     get at most; `inherited_files`: what it gets where nobody says how many. `apparmor`: whether the program that
     loads profiles is there, where the kernel asks for them. `private_root`: a container that has `/` never sees what
-    is mounted later, as on hosts without systemd."""
+    is mounted later, as on hosts without systemd. `docker_disabled`: systemd does not start it at boot."""
 
     id: str
     like: str
@@ -78,6 +80,7 @@ class System:
     apparmor: bool = True
     daemon: Daemon = field(default_factory=Daemon)
     private_root: bool = False
+    docker_disabled: bool = False
 
     @property
     def remapped(self) -> bool:
@@ -120,6 +123,7 @@ class SystemFact(ShellFact[System]):
             "if [ -r /etc/os-release ]; then . /etc/os-release; fi; "
             'echo "id=$ID"; echo "like=$ID_LIKE"; echo "name=$PRETTY_NAME"; echo "machine=$(uname -m)"; '
             "command -v apt-get >/dev/null && echo apt=yes; "
+            '[ -d /run/systemd/system ] && echo "boot=$(systemctl is-enabled docker.service 2>/dev/null)"; '
             # What it prints beside the answer, such as a warning about its own configuration, is no part of it
             "if command -v docker >/dev/null; then "
             f"v=$(docker info --format '{_INFO}' 2>/dev/null) && echo \"info=$v\" || "
@@ -173,7 +177,14 @@ class SystemFact(ShellFact[System]):
             apparmor="apparmor" not in said,
             daemon=_daemon(said, info),
             private_root="root" in said,
+            docker_disabled=said.get("boot") == "disabled",
         )
+
+
+def architecture_of(facts: Facts, host: str) -> str:
+    """Return Docker's name for a host's CPU architecture; "" if it is unknown."""
+    system = facts.known(SystemFact(), host)
+    return ARCHITECTURES.get(system.machine, "") if system else ""
 
 
 def system_of(site: Site) -> System | None:

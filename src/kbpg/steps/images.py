@@ -5,17 +5,16 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Mapping
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 from kbpg.credentials.authority import text_of
 from kbpg.engine.context import Context
 from kbpg.errors import CredentialsError
 from kbpg.inventory.model import Inventory
-from kbpg.inventory.services import Build
 from kbpg.local import EncodingError
 from kbpg.resources.image import ImageSpec
-from kbpg.services.templates import render
+from kbpg.services.templates import render, templates_directory
 
 PATRONI_IMAGE = "patroni-pg16-raft:latest"
 HAPROXY_IMAGE = "kbpg-haproxy:latest"
@@ -53,6 +52,17 @@ def _spec(context: Context, name: str, template: str) -> ImageSpec:
     )
 
 
+@cache
+def _all_patches() -> Mapping[str, bytes]:
+    files = sorted((templates_directory() / "patroni" / "patches").glob("*.patch"))
+    return {f"patches/{file.name}": file.read_bytes() for file in files}
+
+
+def _patches(dockerfile: str) -> Mapping[str, bytes]:
+    """Return the patch files that a Dockerfile uses."""
+    return _all_patches() if "COPY patches/" in dockerfile else {}
+
+
 def inputs(inventory: Inventory, template: str) -> str:
     """Return the digest that identifies an image: what goes into it, not where it was built.
 
@@ -60,14 +70,17 @@ def inputs(inventory: Inventory, template: str) -> str:
     agree on the digest (docs/adr/0002-image-identity.md). `build.revision` is in it: changing that rebuilds.
     """
     build = inventory.build
-    neutral = Build(images=build.images, revision=build.revision, packages=build.packages)
+    neutral = build.model_copy(update={"ca_bundle": None, "wheels": None, "args": {}})
     text = render(template, inventory=inventory.model_copy(update={"build": neutral}))
-    return hashlib.sha256(json.dumps([template, text, dict(build.args)]).encode()).hexdigest()
+    # Without comments and explanations: rewording them must not restart a cluster
+    code = [line for line in text.splitlines() if not line.startswith("#")]
+    diffs = [patch.decode().partition("\n--- ")[2] for patch in _patches(text).values()]
+    return hashlib.sha256(json.dumps([template, code, diffs, dict(build.args)]).encode()).hexdigest()
 
 
 def _files(inventory: Inventory, dockerfile: str) -> Mapping[str, bytes]:
     """Return the build context: the Dockerfile, the builder's certificates, its wheel house."""
-    files = {"Dockerfile": dockerfile.encode()}
+    files = {"Dockerfile": dockerfile.encode(), **_patches(dockerfile)}
     if inventory.ca_bundle_path:
         files["ca-bundle.crt"] = build_authorities(inventory.ca_bundle_path)
     if inventory.wheels_path:

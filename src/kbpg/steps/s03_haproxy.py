@@ -8,8 +8,9 @@ from functools import partial
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import CONTROLLER, Impact, Placed, Site, Stage, State
+from kbpg.engine.model import CONTROLLER, Change, Impact, Placed, Site, Stage, State
 from kbpg.errors import HostError, LockLost, NotConverged
+from kbpg.handover.pooler_pause import PoolerPause
 from kbpg.hosts.trust import OLD_SUFFIX
 from kbpg.inventory.model import Host
 from kbpg.inventory.rules import haproxy_memory
@@ -45,6 +46,8 @@ from kbpg.steps.node import certificate_files, certificates
 CHECKED = CheckedFact()
 ROUTE_DEADLINE = 30.0
 """Seconds until HAProxy has found the leader: two good checks, so about a second."""
+PAUSED_CHECKS = 5.0
+"""Seconds that PgBouncer clients wait at most for a new HAProxy to find the primary."""
 RELOAD_DEADLINE = 20.0
 """Seconds until a HAProxy that was just started takes commands."""
 STOP_TIMEOUT = 10
@@ -123,9 +126,29 @@ def _node(context: Context, host: Host) -> list[Placed]:
         combined([text, *scripts.values(), *certificate_files(context, host, bundle=True).values()]),
     )
     spec = _container(context)
-    container, limit = Container(spec, PROXY_CONTAINERS, config), MemoryLimit(spec, PROXY_CONTAINERS)
+    container, limit = HaproxyContainer(spec, PROXY_CONTAINERS, config), MemoryLimit(spec, PROXY_CONTAINERS)
     loaded = Loaded(config, PROXY_CONTAINERS, partial(reload, context), [*loaded_first, file])
     return [Placed(host.name, resource) for resource in (*loaded_first, file, container, limit, loaded)]
+
+
+class HaproxyContainer(Container):
+    """HAProxy's container. The local PgBouncer is paused while it is replaced.
+
+    Otherwise its clients would get errors, and it would stay with the other proxy's HAProxy, which is replaced next.
+    """
+
+    def fix(self, site: Site, change: Change) -> None:
+        """Start or replace it."""
+        facts = site.facts
+        if self.impact(change, facts) < Impact.RESTART or not runs(facts.known(PROXY_CONTAINERS), PGBOUNCER):
+            super().fix(site, change)
+            return
+        with PoolerPause(site, [site.place], "a restart of HAProxy", lenient=True) as clients:
+            clients.pause()
+            super().fix(site, change)
+            for _ in site.poll(PAUSED_CHECKS, each=[site.place]):
+                if site.look({site.place: (CHECKED,)}).known(CHECKED):
+                    break
 
 
 def _container(context: Context) -> ContainerSpec:
@@ -217,6 +240,8 @@ def _reconnect(context: Context, site: Site, name: str) -> None:
     try:
         pgbouncer.reconnect(context, site.hosts[name], through=LOOPBACK if mine else site.host.address)
     except HostError as error:
+        if pgbouncer.has_invalid_certificate(error):
+            return
         if mine or isinstance(error, LockLost):
             raise
         site.say(

@@ -8,6 +8,8 @@ RUN groupadd --system --gid 999 postgres \
  && install -d -o postgres -g postgres -m 3777 /var/run/postgresql \
  && mkdir -p /usr/share/postgresql \
  && ln -s /usr/lib/postgresql/16/share/postgresql /usr/share/postgresql/16
+# The public image purges this package.
+RUN apt-get purge -y --auto-remove ca-certificates && rm -rf /etc/ssl/certs /usr/local/share/ca-certificates
 COPY postgresql/ /usr/lib/postgresql/16/
 ENV PG_MAJOR=16 PGDATA=/var/lib/postgresql/data LANG=C.UTF-8 \
     PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/usr/lib/postgresql/16/bin

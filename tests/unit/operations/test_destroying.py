@@ -27,11 +27,12 @@ from kbpg.operations import removal
 from kbpg.operations.removal import BeforeRemoval, HostFootprint, RemovalOptions, destroy, why_not_destroy
 from kbpg.resources.live_restore import DaemonFileFact
 from kbpg.services.data import DataState, Ownership
+from kbpg.services.docker import Image
 from kbpg.services.files import FileFact
 from kbpg.services.machine import SystemFact
 from kbpg.session import Session
 
-LABELED = {"kbpg-haproxy:latest": "1", "somebody-s:latest": ""}
+LABELED = {"kbpg-haproxy:latest": Image("1"), "somebody-s:latest": Image("")}
 
 
 @dataclass

@@ -12,7 +12,7 @@ from kbpg.engine.model import Placed
 from kbpg.errors import NotConverged
 from kbpg.hosts.host import Output
 from kbpg.resources.locales import ImageLocales, LocalesFact, same, wanted
-from kbpg.services.docker import ImagesFact
+from kbpg.services.docker import Image, ImagesFact
 from kbpg.steps import s02_patroni
 
 NAMES = ("de_DE.UTF-8", "de_DE")
@@ -22,7 +22,7 @@ LISTED = "C\nC.utf8\nPOSIX\nen_US.utf8\n"
 
 def known(printed: str, inputs: str = "digest") -> dict[str, dict[str, object]]:
     built, fact = ImagesFact(("image",)), LocalesFact("image", NAMES)
-    return {"db-1": {built.key: {"image": inputs}, fact.key: fact.parse(Output(0, printed))}}
+    return {"db-1": {built.key: {"image": Image(inputs)}, fact.key: fact.parse(Output(0, printed))}}
 
 
 def compared(printed: str, inputs: str = "digest") -> Comparison:

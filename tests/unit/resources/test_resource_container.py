@@ -35,7 +35,7 @@ from kbpg.resources.container import (
     state_of,
 )
 from kbpg.resources.files import File
-from kbpg.services.docker import ContainersFact, ImagesFact
+from kbpg.services.docker import ContainersFact, Image, ImagesFact
 from kbpg.services.files import FileFact, combined
 from kbpg.services.machine import Daemon, SystemFact
 
@@ -550,7 +550,7 @@ def test_containers_and_images_are_asked_in_one_call(
         assert {answer.status for answer in answers.values()} == {46}
         return
     assert CONTAINERS.parse(answers[CONTAINERS.key]) == {"app": {"Name": "/app", "State": {}}}
-    assert images.parse(answers[images.key]) == label
+    assert {name: each.inputs for name, each in images.parse(answers[images.key]).items()} == label
     others = ContainersFact(("elsewhere",))
     assert others.parse(answers[CONTAINERS.key]) == {}
 
@@ -569,7 +569,7 @@ def test_images_by_their_label(labels: dict[str, str] | None) -> None:
     fact = ImagesFact(("app:latest", "b:1"))
     shown = [{"RepoTags": ["app:latest", "elsewhere:2"], "Config": {"Labels": labels}}]
     wanted = (labels or {}).get("kbpg.inputs", "")
-    assert fact.parse(Output(0, json.dumps(shown))) == {"app:latest": wanted}
+    assert fact.parse(Output(0, json.dumps(shown))) == {"app:latest": Image(wanted)}
 
 
 # --- ahead of a replacement --------------------------------------------------------------------------

@@ -18,17 +18,17 @@ from kbpg.engine.model import CONTROLLER, Placed, Status
 from kbpg.engine.run import Run
 from kbpg.errors import CommandFailed, HostError, KbpgError
 from kbpg.hosts.host import Output
-from kbpg.resources.image import Images, ImageSpec
-from kbpg.services.docker import ImagesFact
+from kbpg.resources.image import SWAP, Images, ImageSpec
+from kbpg.services.docker import Image, ImagesFact
 
 ONE = ImageSpec(
     "one:latest", "1" * 64, lambda: {"b.txt": b"two", "Dockerfile": b"FROM x\n"}, ("--network", "host")
 )
 TWO = ImageSpec("two:latest", "2" * 64, lambda: {"Dockerfile": b"FROM one\n"})
 NAMES = [ONE.name, TWO.name]
-PACK_ZSTD = ["sh", "-c", 'docker save "$@" | zstd -q -1 -T0', "sh", *NAMES]
-PACK_GZIP = ["sh", "-c", 'docker save "$@" | gzip -1', "sh", *NAMES]
-LOAD_ZSTD, LOAD_GZIP = ["sh", "-c", "zstd -dc | docker load"], ["docker", "load"]
+PACK_ZSTD = ["sh", "-c", 'docker save "$@" | nice zstd -q -1 -T0', "sh", *NAMES]
+PACK_GZIP = ["sh", "-c", 'docker save "$@" | nice gzip -1', "sh", *NAMES]
+LOAD_ZSTD, LOAD_GZIP = ["sh", "-c", "nice zstd -dc | docker load"], ["docker", "load"]
 
 
 class Builder(FakeHost):
@@ -37,6 +37,7 @@ class Builder(FakeHost):
     zstd = True
     usable = True
     full = False
+    architecture = "amd64"
 
 
 def sh(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
@@ -49,7 +50,18 @@ def sh(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
         return Output(0, f"{form}:" + json.dumps({name: host.images[name] for name in NAMES}))
     if words == LOAD_ZSTD:
         return load(host, "zstd", stdin)
+    if words[2] == SWAP:
+        current, previous = words[4:]
+        replaced = host.images.get(current)
+        tag(host, previous, current)
+        if replaced:
+            host.images[previous] = {**replaced, "RepoTags": [previous]}
+        return Output(0, "")
     raise UnknownToFake(str(words))
+
+
+def tag(host, source, target):
+    host.images[target] = {**host.images[source], "RepoTags": [target]}
 
 
 def load(host: Builder, form: str, stdin: bytes) -> Output:
@@ -64,10 +76,10 @@ def env(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
     assert argv[:3] == ["DOCKER_BUILDKIT=0", "docker", "build"]
     assert argv[-1] == "-"
     inputs = argv[argv.index("--label") + 1].removeprefix("kbpg.inputs=")
-    tag = argv[argv.index("--tag") + 1]
+    name = argv[argv.index("--tag") + 1]
     with tarfile.open(fileobj=io.BytesIO(stdin)) as tar:
         assert tar.getnames()[0] == "Dockerfile"
-    host.images[tag] = image(inputs, tag)
+    host.images[name] = image(inputs, name) | {"Architecture": host.architecture}
     return Output(0, "Successfully built")
 
 
@@ -75,8 +87,13 @@ def docker_too(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
     assert isinstance(host, Builder)
     if list(argv) == ["load"]:
         return load(host, "gzip", stdin)
-    if list(argv) == ["version"] and not host.usable:
-        return Output(1, "", "Cannot connect to the Docker daemon")
+    if argv[0] == "version":
+        return Output(0, f"{host.architecture}\n") if host.usable else Output(1, "", "Cannot connect")
+    if argv[0] == "tag":
+        tag(host, *argv[1:])
+        return Output(0, "")
+    if argv[0] == "rmi":
+        return Output(0 if host.images.pop(argv[1], None) else 1, "")
     return docker(host, argv, stdin)
 
 
@@ -116,7 +133,7 @@ class World:
 
     def whole(self) -> bool:
         specs = {spec.name: image(spec.inputs, spec.name) for spec in (ONE, TWO)}
-        return all(host.images == specs for host in self.hosts.values())
+        return all({name: host.images.get(name) for name in specs} == specs for host in self.hosts.values())
 
 
 def test_nothing_is_done_where_all_have_all() -> None:
@@ -144,7 +161,7 @@ def test_what_the_controller_has_is_sent_from_there() -> None:
 
 @pytest.mark.parametrize("builder", [CONTROLLER, "db-1"])
 def test_a_former_image_that_got_its_tag_back_is_sent_and_not_built(builder: str) -> None:
-    """docs/operations.md, the way back from a bad image: all hosts have another label under the same tags."""
+    """All other hosts have another label under the same tags."""
     world = World()
     newer = [dataclasses.replace(spec, inputs="9" * 64) for spec in (ONE, TWO)]
     world.has(CONTROLLER, *DATABASES, specs=newer)
@@ -211,6 +228,42 @@ def test_where_it_is_built(on: str, usable: bool, built: str) -> None:
     assert world.whole()
 
 
+def test_a_controller_of_another_architecture_neither_builds_nor_sends():
+    world = World()
+    world.controller.architecture = "arm64"
+    world.has(CONTROLLER, "db-2")
+    for host in (world.controller, world.hosts["db-2"]):
+        for each in host.images.values():
+            each["Architecture"] = "arm64"
+    assert world.apply() is Status.CHANGED
+    assert (set(world.built()), world.packed(), world.loaded()) == ({"db-1"}, ["db-1"], ["db-2", "db-3"])
+    assert world.whole()
+
+
+def test_a_controller_of_another_architecture_that_must_build_says_so():
+    world = World("build: {on: controller}\n")
+    world.controller.architecture = "arm64"
+    assert world.apply() is Status.FAILED
+    assert world.error.message == "the controller's Docker builds arm64 images, but the hosts are amd64"
+    assert world.built() == []
+
+
+def test_replaced_images_are_kept_and_come_back_without_a_build_or_a_transfer():
+    world = World()
+    world.has(*DATABASES)
+    newer = [dataclasses.replace(spec, inputs="9" * 64) for spec in (ONE, TWO)]
+    run = Run(world.context, world.hosts, world.controller)
+    assert not run.apply([step(stage((CONTROLLER, Images("all", newer, DATABASES))))]).failed
+    assert not world.whole()
+    before = world.built(), world.loaded()
+
+    assert world.apply() is Status.CHANGED
+
+    assert world.whole()
+    assert (world.built(), world.loaded()) == before
+    assert all(host.images[ONE.previous] == image("9" * 64, ONE.previous) for host in world.hosts.values())
+
+
 def test_a_controller_without_docker_that_must_build_says_so() -> None:
     world = World("build: {on: controller}\n")
     world.controller.usable = False
@@ -271,7 +324,7 @@ def test_the_context_of_a_build_is_the_same_bytes_for_the_same_files() -> None:
 def test_the_command_of_a_build() -> None:
     assert ONE.build() == [
         *("env", "DOCKER_BUILDKIT=0", "docker", "build", "--force-rm", "--tag", "one:latest"),
-        *("--label", f"kbpg.inputs={'1' * 64}", "--network", "host", "-"),
+        *("--cpu-shares", "64", "--label", f"kbpg.inputs={'1' * 64}", "--network", "host", "-"),
     ]
 
 
@@ -280,12 +333,12 @@ def test_what_is_missing_is_said_for_each_host_and_image() -> None:
     images = Images("all", (ONE, TWO), DATABASES)
     knowledge = Knowledge()
     for name in DATABASES:
-        knowledge.put(name, {fact.key: {ONE.name: ONE.inputs} if name == "db-1" else {}})
+        knowledge.put(name, {fact.key: {ONE.name: Image(ONE.inputs)} if name == "db-1" else {}})
     have = images.have(Facts(knowledge, CONTROLLER))
     assert isinstance(have, dict)
     assert have["db-1 one:latest"] == "1" * 12
     assert [key for key, value in have.items() if value == "missing"] == [
         *("db-1 two:latest", "db-2 one:latest", "db-2 two:latest", "db-3 one:latest", "db-3 two:latest"),
     ]
-    assert [place for place, _ in images.asks(CONTROLLER, context())] == list(DATABASES)
+    assert [place for place, asked in images.asks(CONTROLLER, context()) if asked == fact] == list(DATABASES)
     assert Placed(CONTROLLER, images).resource.id == "image:all"

@@ -48,7 +48,7 @@ from kbpg.services.machine import DiskSizeFact, Hardware, HardwareFact, smallest
 from kbpg.services.patroni import ConfigFact, NodeFact
 from kbpg.services.raft import RaftFact
 from kbpg.services.sql_facts import RowsFact
-from kbpg.services.templates import render
+from kbpg.services.templates import render, templates_directory
 
 CONTEXT = context()
 NODE, CONFIG = NodeFact(8008), ConfigFact(8008)
@@ -291,8 +291,10 @@ def test_the_image_says_what_its_patroni_takes() -> None:
     smallest = next(each.ge for each in Timers.model_fields["ttl"].metadata if hasattr(each, "ge"))
     lines = render("patroni/Dockerfile.j2", inventory=CONTEXT.inventory).splitlines()
     assert f"LABEL {LABEL_SMALLEST_TTL}={smallest}" in lines
-    assert [line for line in lines if f"(config, 'ttl', {smallest})/" in line]
-    assert [line for line in lines if f"min={smallest}/" in line]
+    patch = (templates_directory() / "patroni/patches/short-ttl.patch").read_text()
+    added = [line for line in patch.splitlines() if line.startswith("+")]
+    assert [line for line in added if f"(config, 'ttl', {smallest})" in line]
+    assert [line for line in added if f"min={smallest}," in line]
 
 
 # --- how far behind a replica may be ---------------------------------------------------------------------

@@ -212,8 +212,8 @@ def read_dockerfiles(inventory: Inventory, found: dict[str, str]) -> None:
             (install,) = (words for words in commands if inventory.build.packages[0] in words)
             at = install.index("--no-install-recommends")
             assert install[at + 1 : install.index("&&", at)] == list(inventory.build.packages)
-        (label,) = (rest for word, rest in lines if word == "LABEL" and rest.startswith("kbpg.revision"))
-        assert hostile.label(label) == inventory.build.revision
+        labels = [rest for word, rest in lines if word == "LABEL" and rest.startswith("kbpg.revision")]
+        assert list(map(hostile.label, labels)) == [inventory.build.revision] * stages
         others = {
             "FROM",
             "ARG",

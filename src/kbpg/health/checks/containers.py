@@ -30,6 +30,7 @@ from kbpg.resources.versions import VersionsNoted
 from kbpg.services.docker import LABEL_SPEC, ImagesFact
 from kbpg.services.files import FileFact
 from kbpg.services.layout import HAPROXY, PATRONI, PGBOUNCER
+from kbpg.services.machine import architecture_of
 from kbpg.services.raft import rebuild_note, started_in
 from kbpg.services.restore_note import COPYING, broken_off, noted
 from kbpg.steps.images import patroni_image, proxy_images
@@ -389,7 +390,9 @@ def image_missing(snapshot: Snapshot) -> Iterable[Observation]:
         mine = [(c, spec) for c, spec in ours if c in snapshot.containers_fact(host.name).names]
         found = snapshot.facts.known(ImagesFact(tuple(spec.name for _, spec in mine)), host.name)
         for container, spec in mine:
-            if found is None or found.get(spec.name) == spec.inputs:
+            if found is None or spec.matches(
+                found.get(spec.name), architecture_of(snapshot.facts, host.name)
+            ):
                 continue
             running = snapshot.state(host.name, container) == "running"
             seen = f"image {spec.name} is {'another one' if spec.name in found else 'not there'}"

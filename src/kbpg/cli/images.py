@@ -1,0 +1,121 @@
+"""`kbpg images`: update, roll back, save and load the container images."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from kbpg.cli.console import Console, Line, Style, require_consent
+from kbpg.cli.install import apply_steps
+from kbpg.cli.opening import working, workplace
+from kbpg.cli.options import command_group
+from kbpg.engine.journal import Journal, Redactor, author
+from kbpg.hosts.controller import LocalHost
+from kbpg.inventory.edit import edited, given_text
+from kbpg.local import Options
+from kbpg.operations import image_bundle, images
+from kbpg.operations.images import PackageChange
+from kbpg.session import CHANGE, Needs, read_context
+from kbpg.steps import ALL
+
+app = command_group(
+    "Update the container images, roll them back, or move them to a site without internet access."
+)
+ROLLOUT = "containers restart one at a time, the primary's after a switchover"
+File = Annotated[Path, typer.Argument(metavar="FILE", dir_okay=False)]
+
+
+@app.command()
+def update(
+    ctx: typer.Context,
+    no_pull: Annotated[
+        bool, typer.Option("--no-pull", help="Use the base images that the builder already has.")
+    ] = False,
+) -> None:
+    """Pull the base images, rebuild, show which package versions change, and roll the images out.
+
+    After confirmation this sets build.revision in the inventory and runs apply-all.
+    """
+    options, revision = ctx.obj, f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
+    with Console.of(options) as console, working(options, console, "images update", CHANGE) as session:
+        changes = images.build_revision(workplace(session, console), revision, pull=not no_pull)
+        console.rest()
+        console.say(change_lines(changes))
+        require_consent(options, console, f"roll the new images out? {ROLLOUT}")
+        _set_revision(options, revision)
+    raise typer.Exit(apply_steps(options, ALL, doing="images update"))
+
+
+def change_lines(changes: Sequence[PackageChange]) -> list[Line]:
+    """Return the changed versions, grouped by image."""
+    lines = []
+    for image in dict.fromkeys(each.image for each in changes):
+        lines.append(Line(image, Style.TITLE))
+        lines += [
+            Line(f"  {each.package}: {each.old or 'none'} → {each.new or 'none'}")
+            for each in changes
+            if each.image == image
+        ]
+    return lines or [Line("no Debian package has a new version")]
+
+
+@app.command()
+def rollback(ctx: typer.Context) -> None:
+    """Return to the images from before the last update; a second rollback returns to the newer ones.
+
+    After confirmation this sets build.revision in the inventory and runs apply-all. Nothing is built.
+    """
+    options = ctx.obj
+    with Console.of(options) as console, working(options, console, "images rollback", CHANGE) as session:
+        revision = images.previous_revision(workplace(session, console))
+        require_consent(options, console, f"roll back to build.revision {revision!r}? {ROLLOUT}")
+        _set_revision(options, revision)
+    raise typer.Exit(apply_steps(options, ALL, doing="images rollback"))
+
+
+def _set_revision(options: Options, revision: str) -> None:
+    edited(options.inventory, lambda text: given_text(text, ("build", "revision"), revision)).write()
+
+
+@app.command()
+def save(ctx: typer.Context, file: File) -> None:
+    """Build the inventory's images on this machine and write them to FILE. No host is contacted."""
+    options = ctx.obj
+    context, _ = read_context(options)
+    about = author(options.words, options.inventory)
+    with (
+        Console.of(options) as console,
+        Journal(options.journal, "images save", Redactor.of(context), about) as journal,
+    ):
+        options.journals.append(journal)
+        console.busy(f"saving the images to {file}")
+        architecture = image_bundle.save(context, LocalHost(journal), file, lambda t: console.say([Line(t)]))
+        console.rest()
+        size = file.stat().st_size
+        if options.json:
+            console.data({"file": str(file), "architecture": architecture, "bytes": size})
+        else:
+            console.result([Line(f"saved the {architecture} images to {file} ({size >> 20} MB)", Style.GOOD)])
+
+
+@app.command()
+def load(ctx: typer.Context, file: File) -> None:
+    """Send the images in FILE to the hosts, so that apply-all builds nothing. No container is restarted."""
+    options = ctx.obj
+    with (
+        Console.of(options) as console,
+        working(options, console, "images load", Needs(lock=True)) as session,
+    ):
+        loaded = image_bundle.load(workplace(session, console), file)
+        console.rest()
+        if options.json:
+            console.data({"loaded": loaded})
+        else:
+            text = (
+                f"loaded the images on {', '.join(loaded)}" if loaded else "all hosts have the images already"
+            )
+            console.result([Line(text, Style.GOOD), Line("next: kbpg apply-all", Style.HINT)])

@@ -1,0 +1,94 @@
+"""Offline installation: the cluster's images in one file.
+
+The file is a tar archive of `images.json`, which identifies the images, and `images.tar.gz` from `docker save`.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import tarfile
+import tempfile
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+from kbpg.engine.context import Context
+from kbpg.engine.journal import tee
+from kbpg.engine.model import Site
+from kbpg.errors import HostError, Refused, UsageError
+from kbpg.hosts.host import Writer
+from kbpg.operations.images import cluster_images, hosts_architecture
+from kbpg.resources import image
+
+MANIFEST, ARCHIVE = "images.json", "images.tar.gz"
+CHUNK = 1 << 20
+
+
+def save(context: Context, controller: Writer, path: Path, say: Callable[[str], None]) -> str:
+    """Write the images to `path`, building those that this machine lacks. Return their architecture."""
+    architecture = image.docker_architecture(controller)
+    if not architecture:
+        raise Refused("this machine has no usable Docker", hint="run this where Docker and the internet are")
+    specs = [spec for spec, _ in cluster_images(context).values()]
+    manifest = json.dumps(
+        {"architecture": architecture, "images": {s.name: s.inputs for s in specs}}
+    ).encode()
+    pack = ["bash", "-o", "pipefail", "-c", 'docker save "$@" | gzip -1', "save", *(s.name for s in specs)]
+    try:
+        with tempfile.TemporaryDirectory(dir=path.parent) as directory:
+            image.build(
+                controller, [s for s in specs if not image.provide(controller, [s], architecture)], say
+            )
+            archive, bundle = Path(directory, ARCHIVE), Path(directory, "bundle")
+            with archive.open("wb") as file:
+                file.writelines(controller.stream(pack, timeout=image.SEND_TIMEOUT))
+            with tarfile.open(bundle, "w") as tar:
+                header = tarfile.TarInfo(MANIFEST)
+                header.size = len(manifest)
+                tar.addfile(header, io.BytesIO(manifest))
+                tar.add(archive, ARCHIVE)
+            bundle.replace(path)
+    except OSError as error:
+        raise UsageError(f"cannot write {path}: {error.strerror or error}") from error
+    return architecture
+
+
+def load(site: Site, path: Path) -> list[str]:
+    """Send the file to every host that lacks one of its images, and return those hosts. Raises `KbpgError`."""
+    needed, architecture = cluster_images(site.context), hosts_architecture(site)
+    specs = [spec for spec, _ in needed.values()]
+
+    def is_complete(host: Writer) -> bool:
+        return image.provide(host, [s for s, names in needed.values() if host.name in names], architecture)
+
+    try:
+        with tarfile.open(path) as tar:
+            # Looking a member up reads all headers, which detects a truncated file
+            manifest, archive = tar.extractfile(MANIFEST), tar.extractfile(ARCHIVE)
+            if manifest is None or archive is None:
+                raise KeyError(MANIFEST)  # noqa: TRY301
+            saved = json.load(manifest)
+            if saved["architecture"] != architecture:
+                raise Refused(
+                    f"{path} has {saved['architecture']} images, but the hosts are {architecture}",
+                    hint=f"run kbpg images save on an {architecture} machine",
+                )
+            if other := [spec.name for spec in specs if saved["images"].get(spec.name) != spec.inputs]:
+                raise Refused(
+                    f"{path} does not have this inventory's {', '.join(other)}",
+                    hint="run kbpg images save with the same inventory and the same version of kbpg",
+                )
+            targets = [host for host in site.hosts.values() if not is_complete(host)]
+            if targets:
+                site.say(f"sending {path} to {', '.join(host.name for host in targets)}")
+                chunks = iter(partial(archive.read, CHUNK), b"")
+                tee(chunks, [partial(image.load, host, specs, ["docker", "load"]) for host in targets])
+    except OSError as error:
+        raise UsageError(f"cannot read {path}: {error.strerror or error}") from error
+    except (tarfile.TarError, KeyError, ValueError) as error:
+        raise UsageError(f"{path} is incomplete, or was not written by kbpg images save") from error
+    for host in targets:
+        if not is_complete(host):
+            raise HostError(host.name, f"Docker did not load all images of {path}")
+    return [host.name for host in targets]

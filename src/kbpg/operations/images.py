@@ -1,0 +1,122 @@
+"""Update the container images, and find the revision to roll back to."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+
+from kbpg.engine.context import Context
+from kbpg.engine.model import Site
+from kbpg.errors import CommandFailed, Refused
+from kbpg.hosts.host import Writer
+from kbpg.records import dataclass
+from kbpg.resources import image
+from kbpg.resources.image import Images, ImageSpec
+from kbpg.services.docker import images_on
+from kbpg.steps import ALL
+
+# Some images have no shell, so the files are copied out of a container that never starts
+_RECORDS = """
+container=$(docker create --network none "$1" none) || exit
+for path in status status.d; do docker cp "$container:/var/lib/dpkg/$path" - 2>/dev/null | tar -xO 2>/dev/null; done
+docker rm --volumes "$container" >/dev/null
+"""
+
+
+@dataclass(frozen=True)
+class PackageChange:
+    """A package whose version differs between two builds of an image; "" where a build lacks it."""
+
+    image: str
+    package: str
+    old: str
+    new: str
+
+
+def cluster_images(context: Context) -> dict[str, tuple[ImageSpec, list[str]]]:
+    """Return the cluster's images by name, each with the hosts that need it."""
+    found: dict[str, tuple[ImageSpec, list[str]]] = {}
+    resources = (item.resource for step in ALL for stage in step.stages(context) for item in stage.items)
+    for images in (each for each in resources if isinstance(each, Images)):
+        for spec in images.specs:
+            _, hosts = found.setdefault(spec.name, (spec, []))
+            hosts += [name for name in images.hosts if name not in hosts]
+    return found
+
+
+def with_revision(context: Context, revision: str) -> Context:
+    """Return the context with another `build.revision`."""
+    build = context.inventory.build.model_copy(update={"revision": revision})
+    return replace(context, inventory=context.inventory.model_copy(update={"build": build}))
+
+
+def hosts_architecture(site: Site) -> str:
+    """Return the hosts' architecture; the preflight requires the same on all. Raises `Refused` without Docker."""
+    first = site.context.inventory.first_db.name
+    if architecture := image.docker_architecture(site.hosts[first]):
+        return architecture
+    raise Refused(f"Docker on {first} is not installed or does not respond", hint="kbpg step 01")
+
+
+def build_revision(site: Site, revision: str, *, pull: bool) -> list[PackageChange]:
+    """Build the images of a new revision, and return how they differ from the cluster's. Raises `KbpgError`."""
+    architecture, current = hosts_architecture(site), cluster_images(site.context)
+    old = {}
+    for name, (spec, hosts) in current.items():
+        host = site.hosts[hosts[0]]
+        if not image.provide(host, [spec], architecture):
+            raise Refused(
+                f"{host.name} does not have the inventory's {name}", hint="run kbpg apply-all first"
+            )
+        old[name] = package_versions(host, name)
+    builder, bases = image.builder(site, architecture), site.context.inventory.images
+    for base in (bases.debian, bases.python, bases.pgvector) if pull else ():
+        site.say(f"pulling {base} on {builder.name}")
+        try:
+            builder.run(["docker", "pull", "--quiet", base], timeout=image.BUILD_TIMEOUT)
+        except CommandFailed as error:
+            error.hint = "--no-pull uses the base images that the builder already has"
+            raise
+    specs = [spec for spec, _ in cluster_images(with_revision(site.context, revision)).values()]
+    try:
+        image.build(builder, specs, site.say)
+        return [each for name in old for each in _changes(name, old[name], package_versions(builder, name))]
+    finally:  # until the inventory has the new revision, the builder's images must stay the current ones
+        for spec, _ in current.values():
+            image.provide(builder, [spec], architecture)
+
+
+def package_versions(host: Writer, name: str) -> dict[str, str]:
+    """Return the versions of the Debian packages in an image. Raises `HostError`."""
+    return parse_records(host.run(["sh", "-c", _RECORDS, "package records", name]).stdout)
+
+
+def parse_records(text: str) -> dict[str, str]:
+    """Return the package versions in dpkg's status files."""
+    return dict(re.findall(r"^Package: (\S+)$(?:\n(?!Package: ).*)*?\nVersion: (\S+)$", text, re.MULTILINE))
+
+
+def _changes(name: str, old: Mapping[str, str], new: Mapping[str, str]) -> Iterator[PackageChange]:
+    for package in sorted(old.keys() | new.keys()):
+        if old.get(package) != new.get(package):
+            yield PackageChange(name, package, old.get(package, ""), new.get(package, ""))
+
+
+def previous_revision(site: Site) -> str:
+    """Return the other revision whose images the hosts still have. Raises `Refused` if there is none."""
+    context, architecture = site.context, hosts_architecture(site)
+    names = [name for spec, _ in cluster_images(context).values() for name in (spec.name, spec.previous)]
+    held = {name: images_on(host, names).values() for name, host in site.hosts.items()}
+    revisions = {each.revision for images in held.values() for each in images}
+    for revision in sorted(revisions - {context.inventory.build.revision}, reverse=True):
+        if all(
+            any(spec.matches(each, architecture) for name in hosts for each in held[name])
+            for spec, hosts in cluster_images(with_revision(context, revision)).values()
+        ):
+            return revision
+    raise Refused(
+        "the hosts have no complete set of images from another build.revision",
+        hint="if the images changed with versions, build or kbpg itself, undo that and run kbpg apply-all: "
+        "it finds the previous images without a build",
+    )

@@ -1,0 +1,65 @@
+"""Package records, the identity of images, and the revision that a rollback returns to."""
+
+import pytest
+from tests.worlds.fake_docker import image, with_docker
+from tests.worlds.fake_host import FakeHost
+from tests.worlds.small_cluster import context
+
+from kbpg.engine.gather import site_of
+from kbpg.errors import InventoryError, Refused
+from kbpg.operations import images
+from kbpg.steps import images as specs
+
+
+def test_versions_are_read_from_dpkg_records():
+    text = "Package: a\nStatus: ok\nVersion: 1:2-3\nDescription: x\n Version: 9\n\n"
+    text += "Package: b\n\nPackage: c\nVersion: 4\n"
+    assert images.parse_records(text) == {"a": "1:2-3", "c": "4"}
+
+
+def test_patches_are_part_of_the_image_but_their_explanations_are_not(monkeypatch):
+    def digest(patch):
+        monkeypatch.setattr(specs, "_all_patches", lambda: {"patches/a.patch": patch})
+        return specs.patroni_image(context()).inputs
+
+    assert digest(b"why\n\n--- a\n+x") == digest(b"reworded\n\n--- a\n+x") != digest(b"why\n\n--- a\n+y")
+
+
+def test_unpatched_patroni_gets_no_patch_and_needs_its_usual_ttl():
+    files = specs.patroni_image(context("build: {patch_patroni: false}\n")).files()
+    assert list(files) == ["Dockerfile"]
+    assert b"smallest-ttl=20" in files["Dockerfile"]
+    with pytest.raises(InventoryError, match="unpatched Patroni needs a ttl of 20 s"):
+        context("build: {patch_patroni: false}\nfailover: instant\n")
+
+
+def site_with(tags):
+    """Return a cluster at revision "new" whose hosts have, for each image, the revisions that `tags` gives it."""
+    current = context("build: {revision: new}\n")
+    hosts = {each.name: with_docker(FakeHost(each.name)) for each in current.inventory.hosts}
+    for name, (_, needing) in images.cluster_images(current).items():
+        for tag, revision in tags(name).items():
+            spec, _ = images.cluster_images(images.with_revision(current, revision))[name]
+            found = image(spec.inputs, tagged := name.replace("latest", tag))
+            found["Config"]["Labels"]["kbpg.revision"] = revision
+            for host in needing:
+                hosts[host].images[tagged] = found
+    return site_of(current, hosts, FakeHost("controller"))
+
+
+@pytest.fixture(autouse=True)
+def _amd64(monkeypatch):
+    monkeypatch.setattr(images, "hosts_architecture", lambda site: "amd64")
+
+
+def test_a_rollback_finds_the_previous_revision_also_after_half_an_update():
+    updated = {"latest": "new", "previous": ""}
+    assert images.previous_revision(site_with(lambda name: updated)) == ""
+    half = site_with(lambda name: updated if "patroni" in name else {"latest": "", "previous": "older"})
+    assert images.previous_revision(half) == ""
+
+
+def test_a_rollback_that_would_need_a_build_is_refused():
+    site = site_with(lambda name: {"latest": "new"} | ({"previous": "old"} if "patroni" in name else {}))
+    with pytest.raises(Refused, match="no complete set"):
+        images.previous_revision(site)
