@@ -61,7 +61,7 @@ chmod 755 /etc/rust/sudo
 echo 'PATH=/etc/rust:$PATH' >/home/rust/.bashrc
 sed -i 's/pam_unix.so/& nodelay/' /etc/pam.d/common-auth
 ssh-keygen -q -t ed25519 -N '' -f /etc/keys/host
-exec "$4" -D -e -p "$1" -h /etc/keys/host $listen -o StrictModes=no -o UsePAM=no \\
+exec "$4" -D -e -p "$1" -h /etc/keys/host $listen -o 'PermitOpen=127.0.0.1:*' -o StrictModes=no -o UsePAM=no \\
   -o PidFile=none -o AuthorizedKeysFile=/etc/keys/%u
 """
 

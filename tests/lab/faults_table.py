@@ -32,6 +32,8 @@ ELSEWHERE = {
     "password-recorded": "test_secrets.py",
     "pause-unfinished": "test_switchover.py",
     "pgvector-vulnerable": "test_upgrade.py",
+    "pgbouncer-vulnerable": "test_images.py",
+    "port-blocked": "test_servers.py",
     "prometheus-container": "test_alarms.py",
     "raft-deprecated": "test_findings.py",
     "raft-log-damaged": "test_findings.py",
@@ -42,6 +44,7 @@ ELSEWHERE = {
     "session-left-over": "test_pooled_clients.py",
     "statement-unknown": "test_pooled_clients.py",
     "unmanaged": "test_roles.py",
+    "volume-unmounted": "test_servers.py",
 }
 """Findings that another lab test makes happen, and which."""
 UNITS = (

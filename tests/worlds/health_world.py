@@ -26,6 +26,7 @@ from kbpg.health.questions import (
     Items,
     LogsFact,
     NeighboursFact,
+    OutdatedPgbouncerFact,
     Questions,
     RepositorySpaceFact,
     SwappedFact,
@@ -50,6 +51,7 @@ from kbpg.resources.userlist import OwnLogin, UserlistFact
 from kbpg.secret import Secret
 from kbpg.services.archiver import Archiver, ArchiverFact
 from kbpg.services.backup_state import BackupState, BackupStateFact
+from kbpg.services.connectivity import ConnectivityFact, FirewallNameFact
 from kbpg.services.data import DataFact, DataState, record_path
 from kbpg.services.docker import (
     DB_EXPORTERS,
@@ -57,6 +59,7 @@ from kbpg.services.docker import (
     LABEL_SPEC,
     PROXY_EXPORTERS,
     ContainersFact,
+    Image,
     ImagesFact,
 )
 from kbpg.services.files import FileFact, FileState, digest
@@ -81,6 +84,7 @@ from kbpg.services.pgbouncer import Pooler
 from kbpg.services.raft import RaftStatus
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.templates import render
+from kbpg.services.volumes import MissingVolumesFact
 from kbpg.services.wal_stream import Safe, SafeFact
 from kbpg.steps.images import patroni_image, proxy_images
 from kbpg.steps.s00_credentials import CredentialsFact, StoredFact
@@ -338,6 +342,9 @@ class World:
             DaemonFileFact: DaemonFile("/etc/docker/daemon.json", 812, {}, b'{"live-restore": true}'),
             HardwareFact: Hardware(8 * GB, 4),
             SwappedFact: 0,
+            FirewallNameFact: "",
+            MissingVolumesFact: {},
+            OutdatedPgbouncerFact: "",
             UnknownStatementsFact: (),
             ClockFact: Offset(0.0, 0.01),
             NeighboursFact: (),
@@ -362,6 +369,8 @@ class World:
         }
         if isinstance(fact, StoredFact):
             return Stored(self.context.inventory.pki_path, self.context.pki.files())
+        if isinstance(fact, ConnectivityFact):
+            return dict.fromkeys(fact.endpoints, "open")
         if isinstance(fact, ImagesFact):
             return self._images()
         if isinstance(fact, DiskFact):
@@ -378,9 +387,9 @@ class World:
     def _address(self, host: str) -> set[str]:
         return set() if host == CONTROLLER else {str(self.context.inventory.host(host).address)}
 
-    def _images(self) -> dict[str, str]:
+    def _images(self) -> dict[str, Image]:
         specs = (patroni_image(self.context), *proxy_images(self.context))
-        return {spec.name: spec.inputs for spec in specs}
+        return {spec.name: Image(spec.inputs, "", "amd64") for spec in specs}
 
     def _service(self, host: str, fact: Any) -> Any:
         names = self.context.db_names

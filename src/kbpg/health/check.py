@@ -23,6 +23,7 @@ CONTAINER_FAULT = (
     "nofile-low",
     "address-missing",
     "raft-log-damaged",
+    "certificate-expires",
 )
 """What explains that a program on the host does not answer."""
 NODE_FAULT = (

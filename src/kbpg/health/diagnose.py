@@ -20,6 +20,7 @@ from kbpg.health.checks import (
     containers,
     hosts,
     monitoring,
+    network,
     patroni,
     postgres,
     proxies,
@@ -41,11 +42,13 @@ if TYPE_CHECKING:
 
 ALL: tuple[Check, ...] = (
     *hosts.HOST_CHECKS,
+    *hosts.CERTIFICATE_CHECKS,
     *containers.UNFINISHED_CHECKS,
     *containers.IMAGE_CHECKS,
     *containers.CONTAINER_CHECKS,
     *hosts.STORAGE_CHECKS,
     *raft.CHECKS,
+    *network.CHECKS,
     *patroni.PATRONI_CHECKS,
     *patroni.SETTINGS_CHECKS,
     *replication.STREAMING_CHECKS,
@@ -62,7 +65,6 @@ ALL: tuple[Check, ...] = (
     *proxies.PAUSE_CHECKS,
     *monitoring.MONITORING_CHECKS,
     *alarms.ALARM_CHECKS,
-    *hosts.CERTIFICATE_CHECKS,
     *hosts.SECURITY_CHECKS,
     *containers.DRIFT_CHECKS,
 )
@@ -215,8 +217,11 @@ def _explaining(finding: Finding, found: Sequence[Finding], ids: Sequence[str]) 
 def _behind(cause: Finding, finding: Finding) -> bool:
     """Return whether what explains such a finding can be behind this one.
 
-    Not the fault of a container, where it is about another one; nor a full disk that the data is not on.
+    Not the fault of a container, where it is about another one; nor a full disk that the data is not on; nor a
+    certificate that is still valid.
     """
+    if cause.id == "certificate-expires":
+        return cause.severity is Severity.CRITICAL
     if cause.id == "disk-full":
         return not cause.subject
     return cause.id not in CONTAINER_FAULT or not cause.part or finding.part in ("", cause.part)

@@ -23,7 +23,7 @@ from kbpg.services.archiver import ArchiverFact
 from kbpg.services.docker import DB_CONTAINERS, PROXY_CONTAINERS, ImagesFact
 from kbpg.services.files import FileFact
 from kbpg.services.haproxy import HaproxyFact
-from kbpg.services.layout import PATRONI, PGBACKREST, PGBACKREST_BACKUP, POOLER_USER
+from kbpg.services.layout import PATRONI, PGBACKREST, PGBACKREST_BACKUP, PGBOUNCER, POOLER_USER
 from kbpg.services.machine import ClockFact, HardwareFact, SystemFact
 from kbpg.services.patroni import ClusterFact, ConfigFact, NodeFact
 from kbpg.services.pgbouncer import PoolerFact
@@ -203,6 +203,29 @@ class SwappedFact(ShellFact[int | None]):
     def parse(self, output: Output) -> int | None:
         """Read the answer: the most, should another PostgreSQL run there too."""
         return max(map(int, output.stdout.split()), default=None)
+
+
+@dataclass(frozen=True)
+class OutdatedPgbouncerFact(ShellFact[str]):
+    """The running PgBouncer's package version if it is older than `fixed`; "unknown" without a record; else ""."""
+
+    fixed: str = "1.24.1-1+deb13u3"
+    asks_docker = True
+
+    @property
+    def script(self) -> str:
+        """Return the fragment."""
+        inside = (
+            "v=$(sed -n 's/^Version: //p' /var/lib/dpkg/status.d/pgbouncer 2>/dev/null); "
+            'dpkg --compare-versions "${v:-0}" ge "$0" || echo "${v:-unknown}"'
+        )
+        return shlex.join(["docker", "exec", PGBOUNCER, "sh", "-c", inside, self.fixed])
+
+    def parse(self, output: Output) -> str:
+        """Read the answer."""
+        if not output.ok:
+            raise NotKnown("PgBouncer's container is not running")
+        return output.stdout.strip()
 
 
 @dataclass(frozen=True)
@@ -465,12 +488,12 @@ def wanted(context: Context, items: Items) -> Wanted:
 
 def of_docker(context: Context, host: str) -> list[Fact[object]]:
     """Return what is asked of a host's Docker: known without the steps, and what takes a host longest to answer."""
-    containers, images = (
-        (DB_CONTAINERS, (PATRONI_IMAGE,))
+    containers, images, own = (
+        (DB_CONTAINERS, (PATRONI_IMAGE,), ())
         if host in context.db_names
-        else (PROXY_CONTAINERS, (HAPROXY_IMAGE, PGBOUNCER_IMAGE))
+        else (PROXY_CONTAINERS, (HAPROXY_IMAGE, PGBOUNCER_IMAGE), (OutdatedPgbouncerFact(),))
     )
-    return [containers, ImagesFact(images), NeighboursFact(containers.names), SystemFact()]
+    return [containers, ImagesFact(images), NeighboursFact(containers.names), SystemFact(), *own]
 
 
 def _common(context: Context, host: str, ask: Questions) -> Iterable[Fact[object]]:

@@ -6,6 +6,7 @@ import re
 import shlex
 import statistics
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import field
 from typing import Any, TypeVar
 
@@ -20,8 +21,10 @@ from kbpg.inventory.types import EVERYWHERE
 from kbpg.records import dataclass
 from kbpg.resources.adoption import Proof, covers, sources
 from kbpg.resources.files import DirectoryFact
-from kbpg.resources.firewall import RulesFact
+from kbpg.resources.firewall import RulesFact, guarded
+from kbpg.resources.firewall import wanted as wanted_rules
 from kbpg.resources.identity import adopting, fixed_ports
+from kbpg.services.connectivity import ConnectivityFact, FirewallNameFact, blocked
 from kbpg.services.data import DataFact, Ownership, judge, odd_one_out, read_record, record_path, ways_to_look
 from kbpg.services.docker import (
     BACKUP_CONTAINER,
@@ -32,9 +35,18 @@ from kbpg.services.docker import (
     ContainersFact,
 )
 from kbpg.services.files import FileFact
-from kbpg.services.layout import DATA_INSIDE, PATRONI, USER, Layout
-from kbpg.services.machine import ClockFact, DiskFact, HardwareFact, Offset, SystemFact, version
+from kbpg.services.layout import DATA_INSIDE, OWNER, PATRONI, Layout
+from kbpg.services.machine import (
+    ARCHITECTURES,
+    ClockFact,
+    DiskFact,
+    HardwareFact,
+    Offset,
+    SystemFact,
+    version,
+)
 from kbpg.services.patroni import NodeFact
+from kbpg.services.volumes import MissingVolumesFact
 
 # --- Who listens on the ports that kbpg's programs need ---
 
@@ -204,6 +216,11 @@ class Needs:
     open_files: Mapping[str, int]
     directories: tuple[str, ...]
     mounts: tuple[str, ...] = ()
+
+    @property
+    def paths(self) -> tuple[str, ...]:
+        """Return all directories that may be on a volume."""
+        return (*self.directories, *self.mounts)
 
     @property
     def containers_facts(self) -> tuple[ContainersFact, ...]:
@@ -455,8 +472,6 @@ def firewall(subject: PreflightSubject) -> PreflightProblem | None:
 
 OLDEST_DOCKER = (20, 10)
 """The oldest Docker that kbpg was tried with."""
-ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
-"""What the base images are published for, by the kernel's name of it."""
 MINIMUM_MEMORY = 448 << 20
 """Bytes of a machine sold with 512 MB, after its kernel took its part."""
 MEMORY_TOLERANCE = 1 / 16
@@ -633,8 +648,50 @@ def mounts(subject: PreflightSubject) -> PreflightProblem | None:
     first = shlex.quote(lost[0])
     return PreflightProblem(
         f"{', '.join(lost)} is not there: wanted it, for postgresql.mounts or backup",
-        f"mount it, or make it: install -d -o {USER} -g {USER} -m 0700 {first}",
+        f"mount it, or make it: install -d -m 0700 {first} && chown {OWNER} {first}",
     )
+
+
+def volumes(subject: PreflightSubject) -> PreflightProblem | None:
+    """Every volume that /etc/fstab lists for the cluster's directories is mounted."""
+    for path, point in subject.see(MissingVolumesFact(subject.needs.paths)).items():
+        return PreflightProblem(
+            f"{point} is in /etc/fstab but not mounted, so {path} would be on the wrong disk",
+            f"on the host: `mount {shlex.quote(point)}`, then restart the containers that were started without it",
+        )
+    return None
+
+
+def blocked_ports(subject: PreflightSubject) -> PreflightProblem | None:
+    """The other hosts reach the ports that they need on this one."""
+    inventory, host = subject.inventory, subject.host
+    rules = subject.facts.known(RulesFact(), host.name)
+    expected = wanted_rules(guarded(inventory, host)) if inventory.prepare.firewall == "managed" else None
+    if rules and rules.lines not in (None, expected):
+        return None  # step 01 is about to replace kbpg's own rules, which may lack a new host
+    found = list(blocked(inventory, subject.facts, host))
+    if not found:
+        return None
+    name = subject.facts.known(FirewallNameFact(), host.name) or ""
+    commands = [rule for each in found for rule in each.rules(name)]
+    commands += ["firewall-cmd --reload"] if name == "firewalld" else []
+    cause = (
+        f"{name} is active" if name else "check its iptables or nftables rules and the provider's firewall"
+    )
+    return PreflightProblem(
+        f"other hosts cannot connect to {host.address}; {cause}",
+        f"on {host.name}: {' && '.join(commands)}",
+        tuple(map(str, found)),
+    )
+
+
+def connectivity(subject: PreflightSubject) -> PreflightProblem | None:
+    """No port is blocked when a host is installed. Later that must not prevent repairs, so `plan` only warns."""
+    for host in subject.inventory.db:
+        with suppress(NotKnown):
+            if subject.facts.get(record_fact(subject.inventory), host.name) is None:
+                return blocked_ports(subject)
+    return None
 
 
 def address(subject: PreflightSubject) -> PreflightProblem | None:
@@ -708,10 +765,12 @@ CHECKS = (
     PreflightCheck("firewall", _ALL, firewall),
     PreflightCheck("clock", _ALL, clock),
     PreflightCheck("memory", _ALL, memory),
+    PreflightCheck("volumes", _ALL, volumes),
     PreflightCheck("disk", _ALL, disk),
     PreflightCheck("mounts", ("db",), mounts),
     PreflightCheck("address", _ALL, address),
     PreflightCheck("ports", _ALL, ports),
+    PreflightCheck("connectivity", _ALL, connectivity),
     PreflightCheck("open files", ("proxy",), open_files),
     PreflightCheck("data", ("db",), data),
     PreflightCheck("identity", ("db",), identity),
@@ -744,10 +803,11 @@ class Preflight(Resource):
         own: list[Fact[object]] = [HardwareFact(), *self._needs.containers_facts, ports_fact(self._needs)]
         own += [DiskFact(path) for path in self._needs.directories]
         own += [DirectoryFact(path) for path in self._needs.mounts]
-        own += [RulesFact()] if inventory.prepare.firewall == "managed" else []
+        own += [RulesFact(), FirewallNameFact(), MissingVolumesFact(self._needs.paths)]
         yield from ((place, fact) for fact in own)
         for host in inventory.hosts:
             yield host.name, SystemFact()
+            yield host.name, ConnectivityFact.of(inventory, host)
             yield host.name, ClockFact(inventory.prepare.max_clock_skew)
         for host in inventory.db:
             yield host.name, record_fact(inventory)
@@ -790,6 +850,11 @@ class Preflight(Resource):
                 lines += [f"  {line}" for line in problem.detail]
                 lines.append(f"  hint: {problem.hint}")
         return lines
+
+    def remarks(self, facts: Facts) -> list[str]:
+        """Return the blocked ports of an installed cluster."""
+        problem = blocked_ports(self._subject(facts))
+        return [f"{problem.text}: {'; '.join(problem.detail)}", problem.hint] if problem else []
 
     def fix(self, site: Site, change: Change) -> None:
         """Never: a person has to. Raises `PreflightFailed`."""

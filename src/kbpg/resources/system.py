@@ -16,6 +16,7 @@ from kbpg.services.machine import SystemFact, system_of
 
 APT_TIMEOUT = 600.0
 """Seconds for a download and installation; Docker is about 100 MB."""
+UPGRADE_TIMEOUT = 3600.0
 LOCK_DEADLINE = 300.0
 """Seconds to wait for another apt: a fresh machine updates itself after its first start."""
 START_DEADLINE = 60.0
@@ -46,10 +47,16 @@ def install(site: Site, packages: Sequence[str]) -> None:
     _apt(site, "install", "--no-install-recommends", *wanted)
 
 
-def _apt(site: Site, *words: str) -> None:
+def upgrade(site: Site) -> None:
+    """Upgrade all packages, new kernels included; none is removed. Raises `CommandFailed`."""
+    _apt(site, "update")
+    _apt(site, "upgrade", "--with-new-pkgs", timeout=UPGRADE_TIMEOUT)
+
+
+def _apt(site: Site, *words: str, timeout: float = APT_TIMEOUT) -> None:
     argv = [*_APT, *words]
     for _ in poll(LOCK_DEADLINE, INTERVAL):
-        output = site.host.run(argv, timeout=APT_TIMEOUT, check=False)
+        output = site.host.run(argv, timeout=timeout, check=False)
         if output.ok:
             return
         if not locked(output):
@@ -133,6 +140,25 @@ class Docker(Resource):
         else:
             site.say("installing AppArmor")
             install(site, ["apparmor"])
+
+
+class DockerAtBoot(Resource):
+    """systemd starts Docker at boot. Its socket alone would start it only when a client connects."""
+
+    id = "unit:docker.service"
+    facts = (SystemFact(),)
+
+    def want(self, facts: Facts) -> Want:
+        """Return that it is enabled."""
+        return {"at boot": "enabled"}
+
+    def have(self, facts: Facts) -> Want:
+        """Return whether it is."""
+        return {"at boot": "disabled" if facts.get(SystemFact()).docker_disabled else "enabled"}
+
+    def fix(self, site: Site, change: Change) -> None:
+        """Enable it; nothing is restarted."""
+        site.host.run(["systemctl", "enable", "docker.service"])
 
 
 class TimeService(Resource):

@@ -15,7 +15,8 @@ from kbpg.resources.files import DataDirectoryOwner, Directory, File
 from kbpg.resources.firewall import FirewallRules, FirewallUnit, SystemdUnit
 from kbpg.resources.live_restore import LiveRestore
 from kbpg.resources.preflight import Needed, Needs, Preflight
-from kbpg.resources.system import Docker, Nftables, TimeService
+from kbpg.resources.system import Docker, DockerAtBoot, Nftables, TimeService
+from kbpg.services import pgbackrest
 from kbpg.services.docker import DB_CONTAINERS, PROXY_CONTAINERS
 from kbpg.services.layout import (
     ALERTMANAGER,
@@ -81,7 +82,8 @@ def needs(context: Context, host: Host) -> Needs:
         "PgBouncer": s04_pgbouncer.nofile(inventory),
     }
     needed = (*_proxy_ports(context, host), *_metrics_ports(context, host))
-    return Needs(PROXY_CONTAINERS, needed, files, (paths.base,))
+    repository = (pgbackrest.repository_path(context),) if inventory.repository_host == host else ()
+    return Needs(PROXY_CONTAINERS, needed, files, (paths.base,), repository)
 
 
 def _db_ports(context: Context, host: Host) -> tuple[Needed, ...]:
@@ -163,11 +165,13 @@ def _docker_restarts(context: Context, host: Host) -> list[Placed]:
         f"docker/{ENDS_CONTAINERS}.j2",
         script=paths.end_containers,
         markers=paths.markers,
+        directories=needs(context, host).paths,
         seconds=PATRONI_STOP,
     )
     resources: list[Resource] = [
         File(paths.end_containers, script, mode=0o755),
         SystemdUnit(ENDS_CONTAINERS, unit.encode()),
+        DockerAtBoot(),
     ]
     if context.inventory.prepare.live_restore == "managed":
         resources.append(LiveRestore(paths.live_restore))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from functools import partial
 
@@ -13,6 +12,7 @@ from kbpg.errors import HostError
 from kbpg.handover.pooler_pause import PoolerPause
 from kbpg.inventory.model import Host, Inventory
 from kbpg.inventory.rules import pgbouncer_memory, pooled_connections
+from kbpg.local import poll
 from kbpg.resources.container import (
     ALL,
     SMALL,
@@ -50,8 +50,12 @@ ATTEMPTS = 3
 """Times that clients are made to wait, where transactions do not end."""
 STOP_TIMEOUT = 30
 """Seconds for transactions to end after SIGINT."""
-COMMAND = ("sh", "-c", 'ulimit -n "$(ulimit -Hn)"; exec pgbouncer /etc/pgbouncer/pgbouncer.ini')
-"""PgBouncer does not raise its own limit of open files to what the container has, as HAProxy does."""
+START = (
+    # PgBouncer only warns about an address that the host does not have yet, and would listen on loopback alone
+    'until socat -u /dev/null "UDP4-SENDTO:127.0.0.1:9,bind=$0" 2>/dev/null; do sleep 0.5; done; '
+    # Unlike HAProxy, it does not raise its own limit of open files
+    'ulimit -n "$(ulimit -Hn)"; exec pgbouncer /etc/pgbouncer/pgbouncer.ini'
+)
 
 
 ROLE, NODES, ANSWERS, LOGINS = "role", "nodes", "answers", "logins"
@@ -69,9 +73,9 @@ def stages(context: Context) -> Sequence[Stage]:
         Stage(
             NODES,
             tuple(p for host in context.inventory.proxies for p in _node(context, host)),
-            OneProxyAtATime(partial(_answers, context)),
+            OneProxyAtATime(partial(serves, context)),
         ),
-        Stage(ANSWERS, tuple(Placed(name, _answers(context, name)) for name in names)),
+        Stage(ANSWERS, tuple(Placed(name, serves(context, name)) for name in names)),
     )
 
 
@@ -115,7 +119,7 @@ def _container(context: Context, host: Host) -> ContainerSpec:
         name=PGBOUNCER,
         image=image.name,
         inputs=image.inputs,
-        command=COMMAND,
+        command=("sh", "-c", START, at),
         mounts=(f"{layout(context).pgbouncer}:/etc/pgbouncer:ro",),
         stop_timeout=STOP_TIMEOUT,
         restart_for=f"{at}:{ports.pgbouncer}{tracks}",
@@ -124,20 +128,20 @@ def _container(context: Context, host: Host) -> ContainerSpec:
         read_only=True,
         cap_drop=ALL,
         pids_limit=SMALL,
-        health=Health(_answers_ssl_request(ports.pgbouncer)),
+        health=Health(_answers_ssl_request(host.address, ports.pgbouncer)),
         memory=pgbouncer_memory(context.inventory),
         open_files=nofile(context.inventory),
     )
 
 
-def _answers_ssl_request(port: int) -> str:
-    """Return the question whether PgBouncer answers on its Unix socket, in words of the container's shell.
+def _answers_ssl_request(address: str, port: int) -> str:
+    """Return the shell command that checks whether PgBouncer responds at the address that clients use.
 
     It is PostgreSQL's SSLRequest, 8 bytes: the length and 80877103 (protocol documentation, 55.7). The answer is
     N or S, before anybody asks for a name or a password, and PgBouncer's log is silent about it.
     """
     request = r"printf '\000\000\000\010\004\322\026\057'"
-    return f"{request} | socat -t 2 - UNIX-CONNECT:/run/pgbouncer/.s.PGSQL.{port} | grep -q '[NS]'"
+    return f"{request} | socat -t 2 - TCP4:{address}:{port} | grep -q '[NS]'"
 
 
 def nofile(inventory: Inventory) -> int:
@@ -153,7 +157,14 @@ def _reload(context: Context, site: Site) -> None:
     seen with 1.24.1): no connection is opened while clients wait in PAUSE, so then it is made there. Raises
     `HostError`.
     """
-    if _encryption(context, site) == context.tls.pooler:
+    try:
+        encryption = _encryption(context, site)
+    except HostError as error:
+        if not pgbouncer.has_invalid_certificate(error):
+            raise
+        _reload_encryption(context, site)  # the console cannot be used for a pause
+        return
+    if encryption == context.tls.pooler:
         site.host.run(signalled(PGBOUNCER, "HUP"))
         pgbouncer.reconnect(context, site.host)
         return
@@ -168,15 +179,18 @@ def _reload(context: Context, site: Site) -> None:
 
 def _reload_encryption(context: Context, site: Site) -> None:
     """Reload, and return when the new encryption is in force. Raises `HostError`."""
-    ends = time.monotonic() + RELOAD_DEADLINE
     site.host.run(signalled(PGBOUNCER, "HUP"))
-    while _encryption(context, site) != context.tls.pooler:
-        if time.monotonic() > ends:
-            raise HostError(
-                site.place, "PgBouncer did not take its new configuration", detail=log_lines(site, PGBOUNCER)
-            )
-        time.sleep(0.05)
-    pgbouncer.reconnect(context, site.host)
+    for _ in poll(RELOAD_DEADLINE, 0.05):
+        try:
+            if _encryption(context, site) == context.tls.pooler:
+                pgbouncer.reconnect(context, site.host)
+                return
+        except HostError as error:
+            if not pgbouncer.has_invalid_certificate(error):
+                raise
+    raise HostError(
+        site.place, "PgBouncer did not take its new configuration", detail=log_lines(site, PGBOUNCER)
+    )
 
 
 def _encryption(context: Context, site: Site) -> str:
@@ -185,7 +199,7 @@ def _encryption(context: Context, site: Site) -> str:
     return next((str(row["value"]) for row in rows if row["key"] == "server_tls_sslmode"), "")
 
 
-def _answers(context: Context, proxy: str) -> Probe:
+def serves(context: Context, proxy: str) -> Probe:
     """Return the wait until a query comes back through this PgBouncer, as its own role."""
     login = context.login(POOLER_USER, "pgbouncer_password", "postgres", context.inventory.ports.pgbouncer)
     fact = RowsFact(login, "answers", "select 1", pooled=True, live=True)

@@ -32,6 +32,7 @@ VALUES: dict[str, tuple[Any, ...]] = {
     "bool": (False, True),
     "tuple[str, ...]": (*((text,) for text in TEXTS), *itertools.permutations(TEXTS, 2)),
     "tuple[int, ...]": ((1,), (2,), (12,), (1, 2)),
+    "tuple[Endpoint, ...]": ((("127.0.0.1", 1),),),
     "Wanted": (Wanted(), Wanted(("a",))),
     "Secret": (SECRET,),
     "Secret | None": (None, SECRET),
@@ -43,6 +44,7 @@ VALUES: dict[str, tuple[Any, ...]] = {
 """What the fields of a fact may hold, by their type: different values that must not look alike."""
 LEFT_OUT = {
     "ClockFact": {"limit"},
+    "ConnectivityFact": {"endpoints"},
     "CredentialsFact": {"wanted"},
     "DataDirectoryFact": {"uid"},
     "FileFact": {"secret"},

@@ -18,6 +18,7 @@ from kbpg.credentials import certificates
 from kbpg.credentials.authority import Names, names_of
 from kbpg.credentials.certificates import CLIENT_USAGE, HOST_USAGES, Purpose
 from kbpg.credentials.model import generate
+from kbpg.engine.facts import NotKnown
 from kbpg.errors import AccessDenied, Exit
 from kbpg.handover.pooler_pause import note_fact
 from kbpg.health import diagnose
@@ -1003,6 +1004,16 @@ def test_a_certificate_says_when_it_ends() -> None:
     assert seen["proxy-1"] == f"{BASE}/pgbouncer/tls/server.crt expired on 2026-06-01"
 
 
+@pytest.mark.parametrize("ends", [NOW, NOW + DAY])
+def test_an_expired_certificate_is_the_cause_of_what_does_not_respond(ends):
+    world = World()
+    shows(world, "db-2", ends)
+    world.say("db-2", world.ask.node, NotKnown("certificate verify failed"))
+    ids = [finding.id for finding in world.diagnose().findings]
+    assert "certificate-expires" in ids
+    assert ("patroni-silent" in ids) == (ends > NOW)
+
+
 def test_a_certificate_of_the_users_own_authority_is_replaced_by_the_user() -> None:
     world = World(INVENTORY + "tls: {certificates: own}\n")
     expiring(world)
@@ -1429,6 +1440,7 @@ def test_every_kind_of_finding_is_tried() -> None:
         "exporter-container", "prometheus-container",  # with `monitoring:`, tried on lab hosts
         "archive-conflict", "archive-discarded", "backup-failed", "backup-gap", "backup-page-errors",
         "backup-repository-space", "backup-test-failed",  # in test_backup_health.py
+        "pgbouncer-vulnerable", "port-blocked", "volume-unmounted",  # in test_server_findings.py
     }  # fmt: skip
     assert {check.id for check in diagnose.ALL} == tried | here | left
 

@@ -143,5 +143,5 @@ def test_what_is_asked_early_is_what_a_pass_asks() -> None:
     questions = wanted(world.context, placed(world.context))
     for host in world.context.inventory.hosts:
         early = {fact.key for fact in of_docker(world.context, host.name)}
-        assert len(early) == 4
+        assert len(early) == (4 if host.role == "db" else 5)
         assert early <= {fact.key for fact in questions[host.name]}

@@ -275,7 +275,7 @@ def test_pgbouncer_is_sent_postgresqls_ssl_request(answer: str, healthy: bool, t
     status, arguments, sent = asked("pgbouncer", tmp_path, answer)
     assert (status == 0) is healthy
     assert sent == (8).to_bytes(4, "big") + (80877103).to_bytes(4, "big")
-    assert arguments == "socat -t 2 - UNIX-CONNECT:/run/pgbouncer/.s.PGSQL.6432"
+    assert arguments == "socat -t 2 - TCP4:192.0.2.11:6432"
 
 
 @pytest.mark.parametrize(("answer", "healthy"), [("Name: HAProxy\nVersion: 3.0.11\n", True), ("", False)])
@@ -292,7 +292,7 @@ def test_postgresql_is_asked_on_the_port_it_runs_with(status: int, tmp_path: Pat
     (tmp_path / "data" / "postmaster.pid").write_text("\n".join(lines) + "\n", encoding="utf-8")
     found, arguments, _ = asked("patroni", tmp_path, "accepting connections", status)
     assert found == status
-    assert arguments == "pg_isready -t 3 -h /run/postgresql -p 5433 -d postgres -U kb_admin"
+    assert arguments == "pg_isready -t 3 -h 192.0.2.1 -p 5433 -d postgres -U kb_admin"
 
 
 def test_a_server_that_is_not_there_is_not_healthy(tmp_path: Path) -> None:

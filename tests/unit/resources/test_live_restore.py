@@ -202,7 +202,13 @@ def test_systemd_takes_the_unit_that_ends_containers_at_a_shutdown(tmp_path: Pat
     paths = layout(context())
     unit = tmp_path / ENDS_CONTAINERS
     unit.write_text(
-        render(f"docker/{unit.name}.j2", script=paths.end_containers, markers=paths.markers, seconds=120)
+        render(
+            f"docker/{unit.name}.j2",
+            script=paths.end_containers,
+            markers=paths.markers,
+            seconds=120,
+            directories=[paths.base, paths.data],
+        )
     )
     argv = ["systemd-analyze", "verify", "--man=no", str(unit)]
     done = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)

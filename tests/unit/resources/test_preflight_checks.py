@@ -16,9 +16,11 @@ from kbpg.engine.model import Placed, Status
 from kbpg.inventory.load import parse
 from kbpg.inventory.model import Host
 from kbpg.resources.preflight import ListeningSocket, Needed, PortsInUse, Preflight, collisions, skew
+from kbpg.services.connectivity import ConnectivityFact
 from kbpg.services.data import DataState, Ownership, damaged, judge, odd_one_out
 from kbpg.services.files import FileState
 from kbpg.services.machine import Daemon, Disk, Hardware, Offset, System, version
+from kbpg.services.volumes import MissingVolumesFact
 from kbpg.steps.s01_prepare import needs
 
 HOSTS = """
@@ -74,6 +76,7 @@ def lines(host: str, settings: str = "", **changed: dict[str, Any]) -> list[str]
     ctx = context(settings)
     knowledge = Knowledge()
     for each in ctx.inventory.hosts:
+        knowledge.put(each.name, {MissingVolumesFact(needs(ctx, each).paths).key: {}})
         knowledge.put(each.name, healthy(each) | changed.get(each.name.replace("-", "_"), {}))
     resource = Preflight(ctx, ctx.inventory.host(host), needs(ctx, ctx.inventory.host(host)))
     found = compare(Placed(host, resource), Facts(knowledge, host))
@@ -486,3 +489,17 @@ def test_the_odd_one_out_is_told_what_the_others_have() -> None:
         "identity: system identifier 222 here, 111 on db-1, 111 on db-2: wanted one cluster's data everywhere"
     )
     assert one("db-1", db_1=mine, db_2=mine, db_3=odd) == ""
+
+
+@pytest.mark.parametrize("installed", [False, True])
+def test_a_blocked_port_stops_only_an_installation(installed):
+    inventory = context().inventory
+    answers = {}
+    for host in inventory.hosts:
+        fact = ConnectivityFact.of(inventory, host)
+        answers[host.name.replace("-", "_")] = {
+            fact.key: dict.fromkeys(fact.endpoints, "refused"),
+            RECORD: record() if installed else None,
+        }
+    answers["px_1"]["connectivity"][inventory.db[0].address, 8008] = "timeout"
+    assert ("  px-1 cannot reach port 8008" in lines("db-1", **answers)) != installed

@@ -38,6 +38,7 @@ from kbpg.services.data import DataFact
 from kbpg.services.docker import ContainersFact, ImagesFact
 from kbpg.services.machine import DiskFact, Hardware, HardwareFact, SystemFact
 from kbpg.services.patroni import NodeFact, NodeStatus
+from kbpg.services.volumes import MissingVolumesFact
 from kbpg.steps import ALL, s02_patroni, s07_backup
 from kbpg.steps.images import patroni_image, proxy_images
 
@@ -303,7 +304,7 @@ def test_no_command_that_starts_a_container_holds_a_password(cluster: Context) -
 
 def test_no_image_holds_a_password(cluster: Context) -> None:
     images = [item.resource for item in items(cluster) if isinstance(item.resource, Images)]
-    specs = {spec.name: spec for resource in images for spec in resource._specs}
+    specs = {spec.name: spec for resource in images for spec in resource.specs}
     assert len(specs) == (4 if cluster.inventory.monitoring else 3)
     for spec in specs.values():
         assert revealed(json.dumps(spec.build())) == []
@@ -353,7 +354,10 @@ def test_the_inventorys_packages_are_in_patronis_image_alone() -> None:
         True,
         True,
     ]
-    assert b"install -y --no-install-recommends pgbackrest=2.55.1-* zstd jq " in patroni_image(more).context()
+    assert (
+        b"install -y --no-install-recommends pgbackrest=2.55.1-* ca-certificates zstd jq "
+        in patroni_image(more).context()
+    )
     assert b"jq" not in patroni_image(plain).context()
 
 
@@ -457,6 +461,8 @@ def bare(host: FakeHost, question: ShellFact[object]) -> Output:
         )
     if isinstance(question, DiskFact):
         return Output(0, "/\n5000000 4096 100000 100000 ext4\n")
+    if isinstance(question, MissingVolumesFact):
+        return Output(0, "\n".join([*question.paths, "--- kbpg", "", "--- kbpg", ""]))
     if isinstance(question, PortsFact | DataFact):
         return Output(0, "")
     if question.key == "date":

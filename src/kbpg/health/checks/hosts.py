@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
-from kbpg.credentials.authority import RENEWED, certificate_file, too_open
+from kbpg.credentials.authority import WARN_BEFORE, certificate_file, too_open
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import CONTROLLER
 from kbpg.errors import AccessDenied, HostKeyError
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
 
 
 def expiring(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield what has expired, or has less than `RENEWED` left, by the controller's clock.
+    """Yield what has expired, or has less than `WARN_BEFORE` left, by the controller's clock.
 
     A certificate that ends with its authority is told of there: a new one would not last any longer.
     """
@@ -58,10 +58,10 @@ def expiring(snapshot: Snapshot) -> Iterable[Observation]:
     now = datetime.fromtimestamp(snapshot.taken, UTC)
     ends = certificate_ends(snapshot)
     last = ends.get(CA)
-    bound = last is not None and last - now < RENEWED
+    bound = last is not None and last - now < WARN_BEFORE
     if last is not None and bound:
         yield _of_authority(snapshot, last, now)
-    late = {name: end for name, end in ends.items() if name != CA and end - now < RENEWED}
+    late = {name: end for name, end in ends.items() if name != CA and end - now < WARN_BEFORE}
     for name, end in late.items():
         if bound and end == last:
             continue
@@ -91,7 +91,7 @@ def _of_host(snapshot: Snapshot, host: Host, ends: datetime, now: datetime) -> O
         f"{on_host(snapshot.context, host, AUTHORITY_TITLE)} {_when(ends, now)}",
         (f"issued by your own authority: put a new one into {own} first",) if own else (),
         "{kbpg} apply-all" if own else "",
-        severity=Severity.CRITICAL if ends <= now else Severity.WARNING,
+        severity=_severity(snapshot, ends, now),
     )
 
 
@@ -191,7 +191,7 @@ def _certificates(pem: bytes) -> Iterator[x509.Certificate]:
 CERTIFICATE_CHECKS = (
     Check(
         "certificate-expires",
-        "a certificate is about to expire",
+        "a certificate has expired or is about to",
         Severity.WARNING,
         "once it has, clients that verify it, and the cluster's own programs, no longer connect",
         "{kbpg} credentials renew-tls",
@@ -372,7 +372,7 @@ def empty(snapshot: Snapshot) -> Iterable[Observation]:
         ):
             continue
         seen, db = "nothing of the cluster is on it", host.role == "db"
-        lost = survivors(_subject(snapshot, host)) if db else None
+        lost = survivors(subject_of(snapshot, host)) if db else None
         away = [name for name in snapshot.context.db_names if name in snapshot.unreachable]
         if lost:
             yield Observation(host.name, seen, (lost.text,), lost.hint)
@@ -411,7 +411,7 @@ def unstartable(snapshot: Snapshot) -> Iterable[Observation]:
             yield Observation(host.name, why, remedy=snapshot.on_host(host.name, "dockerd --validate"))
 
 
-def _subject(snapshot: Snapshot, host: Host) -> PreflightSubject:
+def subject_of(snapshot: Snapshot, host: Host) -> PreflightSubject:
     return PreflightSubject(
         snapshot.inventory, host, needs(snapshot.context, host), snapshot.facts, snapshot.context
     )
@@ -426,7 +426,7 @@ def judged(name: str) -> Callable[[Snapshot], Iterable[Observation]]:
             if host.role not in chosen.roles:
                 continue
             try:
-                problem = chosen.judge(_subject(snapshot, host))
+                problem = chosen.judge(subject_of(snapshot, host))
             except (NotKnown, LookupError):
                 continue
             if problem:
@@ -599,6 +599,14 @@ HOST_CHECKS = (
         "the programs bind the address that the inventory gives the host, and the other nodes look for it there",
         "correct the host's address in the inventory",
         judged("address"),
+    ),
+    Check(
+        "volume-unmounted",
+        "a volume is not mounted",
+        Severity.CRITICAL,
+        "the data or the backups on it are missing, and new files would go to the disk below the mount point",
+        "mount it, then restart the containers on {host}",
+        judged("volumes"),
     ),
     Check(
         "memory-promised",

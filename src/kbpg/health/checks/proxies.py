@@ -16,7 +16,7 @@ from kbpg.health.check import (
 )
 from kbpg.health.checks.containers import last_lines, step_for
 from kbpg.health.finding import Action, Repair, Severity
-from kbpg.health.questions import Row
+from kbpg.health.questions import OutdatedPgbouncerFact, Row
 from kbpg.health.snapshot import Snapshot
 from kbpg.hosts.sql import REFUSED
 from kbpg.hosts.trust import CA_FILE, DIRECTORY
@@ -416,7 +416,25 @@ def _number(row: Row, name: str) -> int:
     return int(row.get(name) or 0)
 
 
+def pgbouncer_vulnerable(snapshot: Snapshot) -> Iterable[Observation]:
+    """Yield the proxies whose PgBouncer package may lack the fix for CVE-2026-107350."""
+    fact = OutdatedPgbouncerFact()
+    for name in snapshot.proxies:
+        if version := snapshot.facts.known(fact, name):
+            seen = f"the package version is {version}; {fact.fixed} fixes CVE-2026-107350"
+            yield Observation(name, seen, remedy="{kbpg} apply-all" if version == "unknown" else "")
+
+
 PGBOUNCER_CHECKS = (
+    Check(
+        "pgbouncer-vulnerable",
+        "PgBouncer has a known vulnerability",
+        Severity.WARNING,
+        "older packages allow an authentication bypass",
+        "{kbpg} images update",
+        pgbouncer_vulnerable,
+        part=PGBOUNCER,
+    ),
     Check(
         "pgbouncer-silent",
         "PgBouncer does not answer",

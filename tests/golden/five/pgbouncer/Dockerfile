@@ -3,6 +3,7 @@ FROM debian:trixie-slim
 LABEL kbpg.revision=""
 # HAProxy and PgBouncer run side by side on the same hosts, so they share one layer: built, sent and loaded once.
 # PgBouncer's package wants Perl for scripts that nobody runs here (70 MB): only its program is taken.
+# Its package record goes to status.d, where vulnerability scanners and `kbpg diagnose` read it.
 RUN set -e; \
     options=""; \
     apt-get $options update; \
@@ -11,6 +12,8 @@ RUN set -e; \
     cd /tmp; \
     apt-get $options -o APT::Sandbox::User=root download pgbouncer; \
     dpkg-deb --fsys-tarfile pgbouncer_*.deb | tar -x -C / ./usr/sbin/pgbouncer ./usr/share/doc/pgbouncer/copyright; \
+    mkdir /var/lib/dpkg/status.d; \
+    dpkg-deb --field pgbouncer_*.deb > /var/lib/dpkg/status.d/pgbouncer; \
     rm -rf /tmp/pgbouncer_*.deb /var/lib/apt/lists/* /var/cache/apt/*.bin /var/log/apt /var/log/dpkg.log \
       /etc/haproxy /usr/share/doc/haproxy; \
     groupadd --system --gid 999 kbpg; \

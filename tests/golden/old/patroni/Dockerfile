@@ -9,7 +9,8 @@ RUN update-ca-certificates
 LABEL kbpg.revision="it's \"one\" \$HOME \\ more"
 # Old names of time zones, such as Asia/Calcutta, are in a package of their own from Debian 13 on.
 RUN apt-get update \
- && apt-get install -y --no-install-recommends tini tzdata $(apt-cache search --names-only "^tzdata-legacy$" | cut -d " " -f 1) \
+ && apt-get install -y --no-install-recommends patch tini tzdata $(apt-cache search --names-only "^tzdata-legacy$" | cut -d " " -f 1) \
+ && mkdir /records && for name in tini tzdata; do dpkg-query --status $name > /records/$name; done \
  && rm -rf /var/lib/apt/lists/* /usr/share/zoneinfo/right
 COPY wheels/ /tmp/wheels/
 # Every package by its exact version, so that two builds of one Dockerfile give one result.
@@ -24,47 +25,18 @@ RUN PIP_CERT=/etc/ssl/certs/ca-certificates.crt PIP_NO_CACHE_DIR=1 PIP_DISABLE_P
       py-consul==1.8.0 requests==2.34.2 charset-normalizer==3.5.2 idna==3.20 certifi==2026.10.18 \
  && pip check \
  && pip uninstall -y pip
-# Members of Raft dial each other every second, not every 5 s, and give an attempt up after 3 s, not after two minutes:
-# one that comes back is a member again that much sooner. Patroni passes no such setting on. See
-# docs/adr/0022-raft-dials-every-second.md.
-RUN cd /usr/local/lib/python3.12/site-packages/pysyncobj \
- && grep -q "'connectionRetryTime', 5.0)" config.py \
- && test "$(grep -cx " *self.__socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)" tcp_connection.py)" = 1 \
- && sed -i "s/'connectionRetryTime', 5.0)/'connectionRetryTime', 1.0)/" config.py \
- && sed -i "s/^\( *self.__socket.setsockopt(socket.IPPROTO_TCP, socket.\)TCP_NODELAY, 1)$/&\n\1TCP_SYNCNT, 1)/" tcp_connection.py
-# Patroni looks every 0.3 s whether the PostgreSQL that it stops or starts has done so, not every second, and where a
-# switchover names who takes over the others look as soon as that who leads, not after 2 s: clients wait for it. No
-# setting leads there. See docs/adr/0023-patroni-looks-sooner.md.
-RUN cd /usr/local/lib/python3.12/site-packages/patroni \
- && { grep -qx "STOP_POLLING_INTERVAL = 1" postgresql/__init__.py \
-   && test "$(grep -cx " *time.sleep(1)" postgresql/__init__.py)" = 1 \
-   && grep -q "^def polling_loop(.*, interval: .* = 1) -> " utils.py \
-   && test "$(grep -A 1 "^ *self._rewind.trigger_check_diverged_lsn()$" ha.py | grep -c "^ *time.sleep(2) ")" = 1 \
-   || { echo "this Patroni is not as docs/adr/0023-patroni-looks-sooner.md found it" >&2; exit 1; }; } \
- && sed -i -e "s/^STOP_POLLING_INTERVAL = 1$/STOP_POLLING_INTERVAL = 0.3/" -e "s/^\( *time.sleep\)(1)$/\1(0.3)/" postgresql/__init__.py \
- && sed -i "/^def polling_loop(/s/ = 1) -> / = 0.3) -> /" utils.py \
- && sed -i "/^ *self._rewind.trigger_check_diverged_lsn()$/{n;s/time.sleep(2) /time.sleep(0.3) /}" ha.py
-# Patroni takes a ttl of 10 s and more, not of 20 s: that long a dead leader is waited for. Who then wants to lead waits
-# 1.2 s, not 2 s, for a member to which no connection comes about. See docs/adr/0025-ttl-below-20.md.
-RUN cd /usr/local/lib/python3.12/site-packages/patroni \
- && { test "$(grep -c "(config, 'ttl', 20)$" config.py)" = 1 \
-   && test "$(grep -c '^ *Optional("ttl"): IntValidator(min=20, raise_assert=True),$' validator.py)" = 1 \
-   && test "$(grep -c "request(member, timeout=2, retries=0)$" ha.py)" = 1 \
-   && test "$(grep -cx "import uuid" ha.py)" = 1 \
-   || { echo "this Patroni is not as docs/adr/0025-ttl-below-20.md found it" >&2; exit 1; }; } \
- && sed -i "s/(config, 'ttl', 20)$/(config, 'ttl', 10)/" config.py \
- && sed -i '/^ *Optional("ttl")/s/min=20/min=10/' validator.py \
- && sed -i -e "s/^import uuid$/&\nimport urllib3/" \
-      -e "s/request(member, timeout=2, retries=0)$/request(member, timeout=urllib3.Timeout(connect=1.2, read=2), retries=0)/" ha.py
-# A connection to the REST API that says nothing is ended after 5 s, in the TLS handshake too: Patroni answers from a fixed
-# number of threads, and such a one holds one of them for ever. Nor does Patroni wait for it before it stops PostgreSQL.
-# See docs/adr/0016-watchdog.md.
-RUN cd /usr/local/lib/python3.12/site-packages/patroni \
- && { test "$(grep -cx " *enable_keepalive(request, 10, 3)" api.py)" = 1 \
-   && test "$(grep -cx " *self._executor.shutdown(wait=True)" api.py)" = 1 \
-   || { echo "this Patroni is not as docs/adr/0016-watchdog.md found it" >&2; exit 1; }; } \
- && sed -i -e "s/^\( *\)enable_keepalive(request, 10, 3)$/&\n\1request.settimeout(5)/" \
-      -e "s/^\( *self._executor.shutdown\)(wait=True)$/\1(wait=False)/" api.py
+# Each patch states its reason. One that does not fit this release is skipped, unless the inventory relies on it.
+COPY patches/ /tmp/patches/
+RUN set -e; cd /usr/local/lib/python3.12/site-packages; \
+    options="--strip=1 --fuzz=0 --forward --batch --silent --no-backup-if-mismatch"; \
+    mkdir -p /usr/local/share/kbpg; \
+    for file in /tmp/patches/*.patch; do \
+      if patch $options --dry-run --input="$file" > /dev/null; then \
+        patch $options --input="$file"; cp "$file" /usr/local/share/kbpg/; \
+      else echo "skipped $file: it does not fit this release"; fi; \
+    done; \
+    test -e /usr/local/share/kbpg/short-ttl.patch \
+      || { echo "this Patroni release cannot be patched: set build.patch_patroni: false" >&2; exit 1; }
 # What only developers need goes, and libffi, which the PostgreSQL image need not have, comes along. Importing
 # what Patroni imports leaves its byte code behind: the image's user could not write it, and each start would pay.
 RUN cd /usr/local/lib/python3.12 \
@@ -78,6 +50,8 @@ RUN cd /usr/local/lib/python3.12 \
  && patroni --version
 
 FROM pgvector/pgvector:0.8.1-pg16-trixie
+LABEL kbpg.revision="it's \"one\" \$HOME \\ more"
+COPY --from=python /records/ /var/lib/dpkg/status.d/
 COPY --from=python /usr/local/ /usr/local/
 COPY --from=python /usr/bin/tini /usr/bin/tini
 COPY --from=python /usr/share/zoneinfo/ /usr/share/zoneinfo/

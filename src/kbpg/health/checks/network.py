@@ -1,0 +1,32 @@
+"""The network between the hosts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from kbpg.health.check import CONTAINER_FAULT, Check, Observation
+from kbpg.health.checks.hosts import subject_of
+from kbpg.health.finding import Severity
+from kbpg.health.snapshot import Snapshot
+from kbpg.resources import preflight
+
+
+def blocked_ports(snapshot: Snapshot) -> Iterable[Observation]:
+    """Yield the hosts with ports that other hosts cannot reach."""
+    for host in snapshot.hosts:
+        if problem := preflight.blocked_ports(subject_of(snapshot, host)):
+            yield Observation(host.name, problem.text, problem.detail, problem.hint)
+
+
+CHECKS = (
+    Check(
+        "port-blocked",
+        "other hosts cannot reach a port",
+        Severity.WARNING,
+        "replication, Raft, HAProxy and backups need these ports; a failover to a node that no proxy can reach is "
+        "an outage",
+        "open the ports on {host}; docs/firewall.md lists them",
+        blocked_ports,
+        explained_by=CONTAINER_FAULT,
+    ),
+)

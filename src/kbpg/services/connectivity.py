@@ -1,0 +1,117 @@
+"""Whether the hosts can reach the ports that they need on each other, and which firewall is in the way."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Literal
+
+from kbpg.engine.facts import CallFact, Facts, ShellFact
+from kbpg.hosts.host import Output, Reader
+from kbpg.inventory.model import Host, Inventory
+from kbpg.local import at_once
+from kbpg.records import dataclass
+
+CONNECT_TIMEOUT = 2.0
+"""Seconds; enough for one retransmission of the SYN."""
+Endpoint = tuple[str, int]
+PortState = Literal["open", "refused", "timeout"]
+
+
+def required_ports(inventory: Inventory, source: Host, target: Host) -> tuple[int, ...]:
+    """Return the ports of `target` that `source` must reach. For a host itself, all that any other must."""
+    ports, own = inventory.ports, source == target
+    from_db, from_proxy = own or source.role == "db", own or source.role == "proxy"
+    if target.role == "db":
+        return (ports.postgresql, ports.patroni, *([ports.raft] if from_db else []))
+    return (
+        *([ports.primary, ports.replicas, ports.pgbouncer] if from_proxy else []),
+        *([ports.backup] if from_db and target == inventory.repository_host else []),
+    )
+
+
+@dataclass(frozen=True)
+class ConnectivityFact(CallFact[Mapping[Endpoint, PortState]]):
+    """The result of a connection attempt from this host to each endpoint."""
+
+    endpoints: tuple[Endpoint, ...]
+    key = "connectivity"
+
+    @classmethod
+    def of(cls, inventory: Inventory, source: Host) -> ConnectivityFact:
+        """Return the check of all ports that `source` needs, and of its own."""
+        return cls(
+            tuple((h.address, p) for h in inventory.hosts for p in required_ports(inventory, source, h))
+        )
+
+    def ask(self, reader: Reader) -> Mapping[Endpoint, PortState]:
+        """Connect to all endpoints at once, and disconnect."""
+
+        def attempt(endpoint: Endpoint) -> PortState:
+            try:
+                reader.dial(endpoint[1], address=endpoint[0], timeout=CONNECT_TIMEOUT).close()
+            except ConnectionRefusedError:
+                return "refused"
+            except TimeoutError:
+                return "timeout"
+            return "open"
+
+        return dict(zip(self.endpoints, at_once(attempt, self.endpoints), strict=True))
+
+
+@dataclass(frozen=True)
+class FirewallNameFact(ShellFact[str]):
+    """The firewall front end that is active on a host: "ufw", "firewalld" or ""."""
+
+    @property
+    def script(self) -> str:
+        """Return the fragment."""
+        return (
+            "if [ -e /etc/ufw/ufw.conf ] && grep -qi '^ENABLED=yes' /etc/ufw/ufw.conf; then echo ufw; "
+            "elif [ -d /run/firewalld ]; then echo firewalld; fi"
+        )
+
+    def parse(self, output: Output) -> str:
+        """Read the answer."""
+        return output.stdout.strip()
+
+
+@dataclass(frozen=True)
+class Blocked:
+    """Ports of a host that `source` needs and cannot reach."""
+
+    source: Host
+    ports: tuple[int, ...]
+
+    def __str__(self) -> str:
+        return f"{self.source.name} cannot reach port {', '.join(map(str, self.ports))}"
+
+    def rules(self, firewall: str) -> list[str]:
+        """Return the commands that open these ports."""
+        address, ports = self.source.address, ",".join(map(str, self.ports))
+        if firewall == "ufw":
+            return [f"ufw allow proto tcp from {address} to any port {ports}"]
+        if firewall == "firewalld":
+            rule = f"rule family=ipv4 source address={address} port port={{}} protocol=tcp accept"
+            return [f"firewall-cmd --permanent --add-rich-rule='{rule.format(port)}'" for port in self.ports]
+        return [f"iptables -I INPUT -p tcp -s {address} -m multiport --dports {ports} -j ACCEPT"]
+
+
+def blocked(inventory: Inventory, facts: Facts, target: Host) -> Iterator[Blocked]:
+    """Yield the hosts that cannot reach `target`.
+
+    A port is blocked if it responds to its own host, but not in the same way to another one. So this also works
+    before anything listens, and a hung service or a slow SSH connection is not taken for a firewall.
+    """
+    local = facts.known(ConnectivityFact.of(inventory, target), target.name) or {}
+    for source in (each for each in inventory.hosts if each != target):
+        remote = facts.known(ConnectivityFact.of(inventory, source), source.name) or {}
+        if all(state == "timeout" for (address, _), state in remote.items() if address == source.address):
+            continue
+        ports = tuple(
+            port
+            for port in required_ports(inventory, source, target)
+            if (local.get((target.address, port)), remote.get((target.address, port)))
+            in (("open", "timeout"), ("refused", "timeout"), ("open", "refused"))
+        )
+        if ports:
+            yield Blocked(source, ports)

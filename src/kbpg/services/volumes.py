@@ -1,0 +1,51 @@
+"""Volumes that /etc/fstab lists for the cluster's directories, and that are not mounted."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Mapping
+from pathlib import PurePosixPath
+
+from kbpg.engine.facts import ShellFact
+from kbpg.hosts.host import Output
+from kbpg.records import dataclass
+
+_SEPARATOR = "--- kbpg"
+
+
+@dataclass(frozen=True)
+class MissingVolumesFact(ShellFact[Mapping[str, str]]):
+    """The missing mount point above each of `paths` that has one."""
+
+    paths: tuple[str, ...]
+
+    @property
+    def script(self) -> str:
+        """Return the fragment: the paths without symbolic links, fstab, and what is mounted."""
+        separator = f"printf '\\n%s\\n' '{_SEPARATOR}'"
+        return (
+            f"realpath -m -- {shlex.join(self.paths)}; {separator}; cat /etc/fstab 2>/dev/null; {separator}; "
+            "cat /proc/self/mounts"
+        )
+
+    def parse(self, output: Output) -> Mapping[str, str]:
+        """Read the answer."""
+        resolved, fstab, mounts = output.stdout.split(f"\n{_SEPARATOR}\n")
+        missing = _mount_points(fstab) - _mount_points(mounts) - {PurePosixPath("/")}
+        return {
+            path: str(point)
+            for path, real in zip(self.paths, resolved.splitlines(), strict=True)
+            for point in sorted(missing)
+            if PurePosixPath(real).is_relative_to(point)
+        }
+
+
+def _mount_points(table: str) -> set[PurePosixPath]:
+    """Return the mount points in the format of fstab(5), without those that are only mounted by hand."""
+    rows = (line.split() for line in table.splitlines() if not line.lstrip().startswith("#"))
+    return {
+        PurePosixPath(re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), row[1]))
+        for row in rows
+        if len(row) > 2 and "noauto" not in "".join(row[3:4]).split(",")
+    }

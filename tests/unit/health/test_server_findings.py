@@ -1,0 +1,111 @@
+"""Findings about firewalls, volumes and package versions."""
+
+import subprocess
+
+import pytest
+from tests.worlds.health_world import World
+
+from kbpg.health.questions import OutdatedPgbouncerFact
+from kbpg.hosts.host import Output
+from kbpg.resources.firewall import Rules, RulesFact
+from kbpg.services.connectivity import ConnectivityFact, FirewallNameFact
+from kbpg.services.volumes import MissingVolumesFact
+from kbpg.steps.s01_prepare import needs
+
+
+def address(world, name):
+    return world.context.inventory.host(name).address
+
+
+def reaches(world, source, target, state):
+    inventory = world.context.inventory
+    fact = ConnectivityFact.of(inventory, inventory.host(source))
+    found = world.get(source, fact)
+    world.say(source, fact, found | {each: state for each in found if each[0] == address(world, target)})
+
+
+@pytest.mark.parametrize(
+    ("local", "remote", "blocked"),
+    [
+        ("open", "timeout", True),
+        ("open", "refused", True),
+        ("refused", "timeout", True),
+        ("refused", "refused", False),
+        ("timeout", "timeout", False),
+    ],
+)
+def test_a_port_is_blocked_if_it_responds_differently_to_its_own_host(local, remote, blocked):
+    world = World()
+    reaches(world, "db-2", "db-2", local)
+    reaches(world, "proxy-1", "db-2", remote)
+    found = [(each.host, each.evidence) for each in world.diagnose().of("port-blocked")]
+    assert found == [("db-2", ("proxy-1 cannot reach port 5432, 8008",))] * blocked
+
+
+def test_a_host_whose_every_attempt_times_out_has_slow_ssh_and_accuses_nobody():
+    world = World()
+    for host in world.context.inventory.hosts:
+        reaches(world, "proxy-1", host.name, "timeout")
+    assert not world.diagnose().of("port-blocked")
+
+
+def test_kbpgs_own_outdated_rules_are_left_to_apply_all():
+    world = World()
+    reaches(world, "proxy-1", "db-2", "timeout")
+    world.say("db-2", RulesFact(), Rules(("tcp dport 5432 drop",)))
+    assert not world.diagnose().of("port-blocked")
+
+
+@pytest.mark.parametrize(
+    ("firewall", "rule"),
+    [
+        ("ufw", "ufw allow proto tcp from {} to any port 5432,8008"),
+        ("firewalld", "source address={} port port=8008 protocol=tcp accept' && firewall-cmd --reload"),
+        ("", "iptables -I INPUT -p tcp -s {} -m multiport --dports 5432,8008 -j ACCEPT"),
+    ],
+)
+def test_the_rule_fits_the_firewall(firewall, rule):
+    world = World()
+    reaches(world, "proxy-1", "db-2", "timeout")
+    world.say("db-2", FirewallNameFact(), firewall)
+    (finding,) = world.diagnose().of("port-blocked")
+    assert finding.remedy.endswith(rule.format(address(world, "proxy-1")))
+
+
+def test_a_missing_volume_is_critical():
+    world = World()
+    paths = needs(world.context, world.context.inventory.host("db-2")).paths
+    world.say("db-2", MissingVolumesFact(paths), {paths[0]: "/opt"})
+    (finding,) = world.diagnose().of("volume-unmounted")
+    assert (finding.host, str(finding.severity)) == ("db-2", "critical")
+
+
+@pytest.mark.parametrize(
+    ("fstab", "missing"),
+    [
+        ("/dev/sdb {0}/volume ext4 nofail 0 0", True),
+        ("/dev/sdb {0}/volume/ ext4", True),
+        ("/dev/sdb {0}/volume/my\\040data ext4 defaults", True),
+        ("# /dev/sdb {0}/volume ext4 nofail 0 0", False),
+        ("/dev/sdb {0}/volume ext4 noauto,ro 0 0", False),
+        ("/dev/sdb {0}/vol ext4 nofail 0 0", False),
+        ("/dev/sda / ext4 defaults\n/swapfile none swap sw\nproc /proc proc defaults", False),
+    ],
+)
+def test_fstab_is_compared_with_what_is_mounted(tmp_path, fstab, missing):
+    (tmp_path / "fstab").write_text(fstab.format(tmp_path))
+    (tmp_path / "link").symlink_to(tmp_path / "volume/my data")
+    fact = MissingVolumesFact((f"{tmp_path}/link/postgres", "/proc/self"))
+    script = fact.script.replace("/etc/fstab", f"{tmp_path}/fstab")
+    printed = subprocess.run(["sh", "-c", script], capture_output=True, text=True, check=True).stdout
+    assert list(fact.parse(Output(0, printed))) == [fact.paths[0]] * missing
+
+
+@pytest.mark.parametrize(
+    ("version", "remedy"), [("1.24.1-1+deb13u2", "kbpg images update"), ("unknown", "kbpg apply-all")]
+)
+def test_an_older_pgbouncer_is_flagged(version, remedy):
+    world = World()
+    world.say("proxy-1", OutdatedPgbouncerFact(), version)
+    (finding,) = world.diagnose().of("pgbouncer-vulnerable")
+    assert (finding.host, finding.remedy) == ("proxy-1", remedy)
