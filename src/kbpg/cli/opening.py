@@ -18,7 +18,7 @@ from kbpg.local import Options
 from kbpg.session import Besides, Needs, Session, Talk, open_session
 
 CONNECT_DEADLINE = 4.0
-"""Seconds for each stage of a host's login, where the inventory allows more: one that is off must not keep what is to
+"""Seconds for each stage of a host's login, unless the inventory sets them: one that is off must not keep what is to
 be said of the others from whoever waits. Where questions hang as well, such as one that wants the leader who is
 off, health.batch's DEADLINE and LOGS come on top: ADR 0024."""
 

@@ -24,7 +24,7 @@ from kbpg.cli.opening import warns
 from kbpg.cli.options import command_group
 from kbpg.credentials.authority import too_open
 from kbpg.credentials.model import PASSWORDS
-from kbpg.errors import Exit, UsageError
+from kbpg.errors import Exit, HostError, Unreachable, UsageError
 from kbpg.health.status import (
     BackupSummary,
     ClusterStatus,
@@ -39,7 +39,7 @@ from kbpg.health.status import (
     take,
 )
 from kbpg.hosts.links import Links, connect_one
-from kbpg.local import Options
+from kbpg.local import Options, at_once
 from kbpg.secret import masked
 from kbpg.session import JUDGE, Session, Talk, open_session
 
@@ -364,7 +364,7 @@ def _problems(problems: Sequence[StatusProblem], room: int) -> list[Line]:
 
 
 STATUS_CONNECT_DEADLINE = 2.5
-"""Seconds for each stage of a host's login, where the inventory allows more: others want to see the rest now."""
+"""Seconds for each stage of a host's login, unless the inventory sets them: others want to see the rest now."""
 
 Show = Callable[[ClusterStatus], None]
 
@@ -447,8 +447,31 @@ def _write(page: Path | None, status: ClusterStatus, options: Options, every: fl
         write(page.parent, {}, {page.name: lambda _: options.masked(text)})
 
 
+def _with_full_timeout(session: Session, options: Options) -> ClusterStatus:
+    """Return the status after waiting `ssh.connect_timeout` for slow hosts."""
+    options.patience = None
+    with _links(session, options) as links:
+
+        def connect(name: str) -> None:
+            with contextlib.suppress(HostError):
+                links.ask(name, lambda host: None)
+
+        at_once(
+            connect, [name for name, error in session.unreachable.items() if isinstance(error, Unreachable)]
+        )
+        hosts, timeout = links.connected, session.context.inventory.ssh.connect_timeout
+        lost = {name: error for name, error in session.unreachable.items() if name not in hosts}
+        return take(session.context, hosts, lost, missing=_missing(session), deadline=timeout)
+
+
 def _once(console: Console, session: Session, options: Options, page: Path | None) -> int:
     status = take(session.context, session.hosts, session.unreachable, missing=_missing(session))
+    inventory = session.context.inventory
+    if status.verdict is ClusterVerdict.UNKNOWN and not all(
+        map(inventory.sets_connect_timeout, inventory.hosts)
+    ):
+        console.busy("waiting for slow hosts")
+        status = _with_full_timeout(session, options)
     _write(page, status, options)
     if options.json:
         console.data(document(status))

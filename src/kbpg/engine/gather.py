@@ -15,6 +15,7 @@ from kbpg.engine.facts import (
     Fact,
     Facts,
     Knowledge,
+    Late,
     LocalFact,
     NotConnected,
     NotKnown,
@@ -114,8 +115,9 @@ def _web(reader: Reader, fact: RestFact[object]) -> object:
     except HostError as error:
         return NotKnown(error.reason)
     except (OSError, http.client.HTTPException, json.JSONDecodeError) as error:
+        kind = Late if isinstance(error, TimeoutError) else NotKnown
         return _unknown(
-            reader, NotKnown(f"no answer from port {fact.port} ({str(error) or type(error).__name__})")
+            reader, kind(f"no answer from port {fact.port} ({str(error) or type(error).__name__})")
         )
     return _attempt(lambda: fact.parse(answer.status, answer.body))
 

@@ -865,15 +865,20 @@ def take(
     lost: Mapping[str, HostError],
     *,
     missing: Collection[str] = (),
-    deadline: float = DEADLINE,
+    deadline: float | None = None,
 ) -> ClusterStatus:
     """Ask every connected host at once, `deadline` seconds at most, and return how the cluster stands.
 
+    The default is `DEADLINE`, or the longest `ssh.connect_timeout` that the inventory sets.
     `lost` are the other hosts with their errors; nothing is asked that needs a password which is `missing`
     in the credentials file.
     """
     ask = StatusQuestions.of(context, missing)
     wanted = {name: ask.on_db() for name in context.db_names if name in hosts}
     wanted |= {name: ask.on_proxy() for name in context.proxy_names if name in hosts}
-    facts = look(hosts, wanted, deadline=deadline)
+    inventory = context.inventory
+    timeouts = [
+        inventory.ssh_for(h).connect_timeout for h in inventory.hosts if inventory.sets_connect_timeout(h)
+    ]
+    facts = look(hosts, wanted, deadline=deadline or max([DEADLINE, *timeouts]))
     return together(context, facts, ask, lost)

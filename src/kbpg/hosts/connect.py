@@ -20,8 +20,11 @@ if TYPE_CHECKING:
 
 def _ssh(inventory: Inventory, name: str, patience: float | None) -> HostSshSettings:
     """Return how the inventory wants a host reached; what it leaves open stays open, for `~/.ssh/config`."""
-    ssh = inventory.ssh_for(inventory.host(name))
-    return dataclasses.replace(ssh, connect_timeout=min(ssh.connect_timeout, patience or ssh.connect_timeout))
+    host = inventory.host(name)
+    ssh = inventory.ssh_for(host)
+    if patience is None or inventory.sets_connect_timeout(host):
+        return ssh
+    return dataclasses.replace(ssh, connect_timeout=patience)
 
 
 def connect_all(

@@ -254,7 +254,12 @@ class SshSettings(Section):
     known_hosts: LocalPath | None = Field(
         None, description="file with the hosts' keys (null: ~/.ssh/config, else ~/.ssh/known_hosts)"
     )
-    connect_timeout: Seconds = Field(10, ge=1, le=600, description="seconds each stage of a login may take")
+    connect_timeout: Seconds = Field(
+        10,
+        ge=1,
+        le=600,
+        description="seconds each stage of a login may take; unless it is set, status and diagnose give up sooner",
+    )
     sudo: bool = Field(
         True,
         description="whether to use sudo where the login is not root; a password that it wants is asked for once",
@@ -603,6 +608,10 @@ class Inventory(Section):
     def resolve(self, path: str) -> Path:
         """Return `path` absolute: `~/` expanded, relative to the inventory's directory."""
         return self.directory / expanded(path)
+
+    def sets_connect_timeout(self, host: Host) -> bool:
+        """Return whether the inventory itself gives a `connect_timeout` for `host`."""
+        return bool(host.ssh.connect_timeout) or "connect_timeout" in self.ssh.model_fields_set
 
     def ssh_for(self, host: Host) -> Ssh:
         """Return how SSH reaches `host`: its own settings first, then those of all hosts."""

@@ -46,13 +46,15 @@ def test_the_ssh_configuration_says_what_the_inventory_does_not(options: Options
     assert [errors[name].reason for name in NAMES] == [f"127.0.0.1:{port} refused the connection"] * 4
 
 
-def test_patience_shortens_the_wait_and_nothing_else(options: Options, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("ssh", "seconds"), [("{}", "0.3"), ("{connect_timeout: 1}", "1")])
+def test_a_quick_command_waits_less_unless_the_inventory_sets_the_timeout(options, tmp_path, ssh, seconds):
+    options.inventory.write_text(options.inventory.read_text().replace("{connect_timeout: 20}", ssh))
     options.patience = 0.3
     with socket.create_server(("127.0.0.1", 0)) as silent, ExitStack() as stack:
         port = silent.getsockname()[1]
         (tmp_path / "home/.ssh/config").write_text(f"Host alias-*\n HostName 127.0.0.1\n Port {port}\n")
         _, errors = connect_all(load(options.inventory), options, Silence(), None, stack)
-    assert all("does not speak SSH within 0.3 s" in errors[name].reason for name in NAMES)
+    assert all(f"does not speak SSH within {seconds} s" in errors[name].reason for name in NAMES)
 
 
 def test_ctrl_c_ends_the_program_while_hosts_are_silent(tmp_path: Path) -> None:
