@@ -204,6 +204,13 @@ def test_failover_after_power_loss(cluster: Lab) -> None:
     assert cluster.leader() != primary
 
 
+def test_reboot_of_the_primarys_host(cluster: Lab) -> None:
+    primary = cluster.leader()
+    with undisturbed_clients(cluster):
+        assert kbpg(cluster, "reboot", "--host", primary, "--yes")["rebooted"] == [primary]
+    assert cluster.leader() != primary
+
+
 def test_password_rotation(cluster: Lab) -> None:
     old_uri = kbpg(cluster, "uri", "--show-password")["uri"]
     with undisturbed_clients(cluster):

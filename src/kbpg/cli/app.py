@@ -52,6 +52,8 @@ SECTIONS: Mapping[str, Mapping[str, CommandEntry]] = {
         "switchover": CommandEntry("operate", "let another node lead; clients wait and see no error"),
         "reconnect": CommandEntry("operate", "new server connections for PgBouncer, as after a migration"),
         "restart": CommandEntry("operate", "restart PostgreSQL, one node at a time"),
+        "reboot": CommandEntry("reboot", "reboot the hosts one at a time, optionally upgrading packages"),
+        "images": CommandEntry("images", "update and roll back the images; save and load them offline"),
         "pause": CommandEntry("operate", "switch automatic failover off, to work by hand"),
         "resume": CommandEntry("operate", "switch automatic failover on again"),
         "destroy": CommandEntry("destroy", "remove the cluster from its hosts; the data stays"),

@@ -267,6 +267,8 @@ def run_arguments(
         "--tmpfs", "/run:exec,mode=755",
         # Anonymous: overlay cannot sit on overlay.
         "--volume", "/var/lib/docker",
+        # For `reboot` inside the host. `docker kill` and `docker stop` still leave it off.
+        "--restart", "on-failure",
         "--stop-timeout", str(SHUTDOWN_SECONDS),
         "--env", f"KBPG_AUTHORIZED_KEY={public_key}",
         *privileged,

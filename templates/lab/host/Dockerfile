@@ -3,7 +3,7 @@ FROM debian:trixie-slim
 ENV PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 RUN apt-get update \
  && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends \
-      ca-certificates curl docker.io docker-cli iproute2 iptables nftables openssh-server procps sudo tini zstd \
+      ca-certificates curl docker.io docker-cli iproute2 iptables nftables openssh-server procps rust-coreutils sudo tini zstd \
  && rm -rf /var/lib/apt/lists/* /etc/ssh/ssh_host_* /var/lib/docker/*
 # Two more logins for tests: one with password-less sudo, one with none. `*` is a password that nothing
 # matches; `!`, the default, would lock the account for keys too.

@@ -36,7 +36,8 @@ def test_a_host_is_run_with_its_name_address_and_labels() -> None:
         "--label", "kbpg.lab=abc", "--label", "kbpg.lab.directory=/home/me/.lab",
         "--label", "kbpg.lab.role=db",
         "--network", "kbpg-lab", "--ip", "172.29.77.120",
-        "--tmpfs", "/run:exec,mode=755", "--volume", "/var/lib/docker", "--stop-timeout", "30",
+        "--tmpfs", "/run:exec,mode=755", "--volume", "/var/lib/docker", "--restart", "on-failure",
+        "--stop-timeout", "30",
         "--env", "KBPG_AUTHORIZED_KEY=ssh-ed25519 AAAA", "--privileged", "image",
     ]  # fmt: skip
 

@@ -89,6 +89,13 @@ def _reinit(soak: Soak, random: Random) -> str:
     return replica
 
 
+def _reboot(soak: Soak, random: Random) -> str:
+    host = random.choice(soak.ground.context.db_names)
+    soak.kbpg("reboot", "--host", host)
+    soak.ground.links.forget(host)
+    return host
+
+
 def _rotate_passwords(soak: Soak, random: Random) -> str:
     kinds = ["app", *(kind for kind in SERVICE_PASSWORDS if random.random() < 0.5)]
     revoked = soak.now(), soak.ground.context.credentials
@@ -168,6 +175,7 @@ EVENTS = (
     Event("password-rotation", _rotate_passwords, count=2, needs_healthy=True),
     Event("certificate-rotation", _rotate_certificates, needs_healthy=True, unavailable=_own_certificates),
     Event("reinit", _reinit),
+    Event("reboot", _reboot, needs_healthy=True, needs_repository=True),
     Event("restore", _restore, needs_healthy=True, needs_repository=True),
     Event("undo", _undo, needs_healthy=True, needs_repository=True),
 )

@@ -1,0 +1,67 @@
+"""`kbpg reboot`: a rolling reboot of the hosts."""
+
+from __future__ import annotations
+
+import time
+from functools import partial
+from typing import Annotated
+
+import typer
+
+from kbpg.cli.console import Console, Line, Style, require_consent
+from kbpg.cli.opening import working, workplace
+from kbpg.cli.options import command_group
+from kbpg.errors import KbpgError
+from kbpg.hosts.links import Links, connect_one
+from kbpg.inventory.load import load
+from kbpg.operations import reboot as operation
+from kbpg.session import Needs
+
+app = command_group()
+EVERY_HOST = Needs(lock=True, credentials_exist=True, pauses=True)
+
+
+@app.command("reboot")
+def reboot(
+    ctx: typer.Context,
+    host: Annotated[
+        list[str] | None, typer.Option("--host", metavar="HOST", help="Only this host; may be repeated.")
+    ] = None,
+    upgrade_packages: Annotated[
+        bool, typer.Option("--upgrade-packages", help="Run apt-get upgrade on each host before its reboot.")
+    ] = False,
+) -> None:
+    """Reboot the hosts one at a time: replicas, the primary after a switchover, then the proxies.
+
+    The cluster must be healthy before and after each host. Clients reconnect when their own proxy reboots.
+    """
+    options, started = ctx.obj, time.monotonic()
+    inventory = load(options.inventory)
+    remaining = list(dict.fromkeys(inventory.host(name).name for name in host or ()))
+    remaining, done = remaining or [each.name for each in inventory.hosts], list[str]()
+    outage = len(inventory.proxies) == 1 and inventory.proxies[0].name in remaining
+    with Console.of(options) as console:
+        warning = " clients cannot connect while the only proxy is down" if outage else ""
+        require_consent(options, console, f"reboot {', '.join(remaining)}, one at a time?{warning}")
+        try:
+            while remaining:  # a reboot releases the host's lock, so each host gets a session of its own
+                with (
+                    working(options, console, "reboot", EVERY_HOST) as session,
+                    Links(partial(connect_one, inventory, options, session.journal), session.hosts) as links,
+                ):
+                    site = workplace(session, console)
+                    name = operation.next_host(site, remaining)
+                    operation.reboot(site.at(name), links, upgrade=upgrade_packages)
+                remaining.remove(name)
+                done.append(name)
+        except KbpgError as error:
+            if done:
+                rest = " ".join(f"--host {name}" for name in remaining)
+                error.detail = (*error.detail, f"rebooted: {', '.join(done)}; to continue, add {rest}")
+            raise
+        console.rest()
+        seconds = time.monotonic() - started
+        if options.json:
+            console.data({"rebooted": done, "seconds": round(seconds, 3)})
+        else:
+            console.result([Line(f"rebooted: {', '.join(done)} ({seconds:.0f} s)", Style.GOOD)])

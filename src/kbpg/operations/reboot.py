@@ -1,0 +1,88 @@
+"""Reboot one host while the others keep serving."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from kbpg.engine.gather import site_of
+from kbpg.engine.model import Impact, Site
+from kbpg.errors import HostError, NotConverged, Refused
+from kbpg.handover.replicas import leader
+from kbpg.hosts.links import Links
+from kbpg.inventory.types import LOOPBACK
+from kbpg.local import poll
+from kbpg.resources import system
+from kbpg.resources.rolling import OneNodeAtATime
+from kbpg.services import pgbouncer
+from kbpg.services.layout import PGBOUNCER
+from kbpg.services.machine import system_of
+from kbpg.services.patroni import NodeFact
+from kbpg.steps import s03_haproxy, s04_pgbouncer
+
+BOOT_TIMEOUT = 900.0
+"""Seconds from the command until SSH and Docker respond again; a dedicated server's firmware takes minutes."""
+MARKER = "/run/kbpg-rebooting"
+"""/run is empty after a boot."""
+_REBOOT = """
+type reboot >&2 && touch "$1" || exit
+setsid sh -c "sleep 1; reboot" </dev/null >/dev/null 2>&1 &
+"""
+_BOOTED = '[ ! -e "$1" ] && docker version >/dev/null 2>&1'
+
+
+def next_host(site: Site, remaining: list[str]) -> str:
+    """Return the host to reboot next: replicas, then the primary, then the proxies."""
+    primary, db = leader(site), site.context.db_names
+    return min(remaining, key=lambda name: (name not in db, name == primary))
+
+
+def reboot(site: Site, links: Links, *, upgrade: bool) -> None:
+    """Reboot the host of `site` if the cluster is healthy, and wait until it is again. Raises `KbpgError`."""
+    context, name = site.context, site.place
+    if upgrade and not ((found := system_of(site)) and found.debian):
+        raise Refused(f"{name} has no apt", hint="upgrade its packages yourself, and omit --upgrade-packages")
+    node = NodeFact(context.inventory.ports.patroni)
+    facts = site.look(dict.fromkeys(context.db_names, (node,)))
+    if any((status := facts.known(node, each)) and status.paused for each in context.db_names):
+        raise Refused("Patroni is paused, and would not start PostgreSQL after a reboot", hint="kbpg resume")
+    rollout = OneNodeAtATime(context)
+    _await_proxies(site)
+    if name in context.db_names:
+        rollout.before(site, Impact.RESTART)
+        rollout.after(site, Impact.RESTART)  # a former primary must have rejoined before it shuts down
+    if upgrade:
+        site.say(f"{name}: upgrading packages")
+        system.upgrade(site)
+    site.say(f"{name}: rebooting")
+    site.host.run(["sh", "-c", _REBOOT, "reboot", MARKER])
+    _await_boot(links, name)
+    again = site_of(context, links.connected, site.controller, lambda _, text: site.say(text)).at(name)
+    rollout.after(again, Impact.RESTART)
+    _await_proxies(again)
+    if name in context.proxy_names:
+        _use_own_haproxy(again)
+
+
+def _use_own_haproxy(site: Site) -> None:
+    """Restart a PgBouncer that started before its HAProxy: it would stay with the proxy that reboots next."""
+    if any(row["addr"] != LOOPBACK for row in pgbouncer.shown(site.context, site.host, "SERVERS")):
+        site.host.run(["docker", "restart", PGBOUNCER], timeout=s04_pgbouncer.STOP_TIMEOUT + 60)
+        _await_proxies(site)
+
+
+def _await_boot(links: Links, name: str) -> None:
+    argv = ["sh", "-c", _BOOTED, "booted", MARKER]
+    for _ in poll(BOOT_TIMEOUT, 1.0):
+        with suppress(HostError):
+            if links.ask(name, lambda host: host.run(argv, timeout=10, check=False).ok):
+                return
+    raise NotConverged(
+        f"timed out after {BOOT_TIMEOUT:.0f} s waiting for {name} to boot and start Docker",
+        hint="check its console, then run kbpg diagnose",
+    )
+
+
+def _await_proxies(site: Site) -> None:
+    for name in site.context.proxy_names:
+        s03_haproxy.route(site.context, name).until(site.at(name))
+        s04_pgbouncer.serves(site.context, name).until(site.at(name))
