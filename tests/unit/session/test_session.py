@@ -340,7 +340,7 @@ def test_keys_that_others_may_read_stop_all_but_who_only_looks(tmp_path: Path, o
 
 @pytest.mark.parametrize("renewing", [False, True])
 def test_the_users_own_that_have_expired_stop_only_who_writes(tmp_path: Path, renewing: bool) -> None:
-    options = with_certificates(tmp_path, days_ago=500)
+    options = with_certificates(tmp_path, days_ago=900)
     path = options.inventory
     path.write_text(f"{path.read_text()}tls: {{certificates: credentials/pki}}\n")
     with (

@@ -12,6 +12,7 @@ from kbpg.drills.backups import ports
 from kbpg.drills.soak import checks, cluster
 from kbpg.drills.soak.ledger import Cutover, timestamp
 from kbpg.drills.soak.state import Soak
+from kbpg.drills.undo import BOOT
 from kbpg.errors import KbpgError, Refused
 from kbpg.inventory.model import Inventory
 from kbpg.records import dataclass
@@ -92,7 +93,7 @@ def _reinit(soak: Soak, random: Random) -> str:
 def _reboot(soak: Soak, random: Random) -> str:
     host = random.choice(soak.ground.context.db_names)
     soak.kbpg("reboot", "--host", host)
-    soak.ground.links.forget(host)
+    soak.ground.links.within(host, BOOT, lambda again: again.run(["true"]))
     return host
 
 
