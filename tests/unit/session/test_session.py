@@ -298,7 +298,7 @@ def test_certificates_are_made_in_memory_and_not_written(tmp_path: Path) -> None
 
 
 def test_stored_certificates_are_used_also_when_they_have_expired(tmp_path: Path) -> None:
-    context, _ = read_context(with_certificates(tmp_path, days_ago=500))
+    context, _ = read_context(with_certificates(tmp_path, days_ago=900))
     assert context.pki.fresh == frozenset()
     stored = authority.load(context.inventory.pki_path)
     assert stored.differing(context.pki) == {}
