@@ -6,12 +6,13 @@ every promotion would wait for the repository, and a replica could follow an aba
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 
 from kbpg.backup_agent import AgentError, cluster, host
 from kbpg.backup_agent.repository import repos
 from kbpg.backup_agent.spool import holds_wal
-from kbpg.backup_agent.wal import History, history_name, segment_number, timeline_of
+from kbpg.backup_agent.wal import History, history_name, parse_lsn, segment_number, timeline_of
 
 AHEAD = 64
 """Segments that are fetched ahead of replay."""
@@ -29,12 +30,12 @@ def fetch_removed_wal(status: cluster.LocalStatus | None) -> bool:
         current, on_primary, size = connection.execute(_PRIMARY_WAL).fetchall()[0]
         path = f"pg_wal/{history_name(timeline_of(current))}"
         text = connection.execute("select pg_read_file(%s, true)", (path,)).fetchall()[0][0]
-    history, control = History.parse(timeline_of(current), text or ""), host.control_data(host.DATA)
-    if not history.contains(control.timeline, control.redo):
+    history, (timeline, redo) = History.parse(timeline_of(current), text or ""), redo_point()
+    if not history.contains(timeline, redo):
         return False  # diverged: that is for pg_rewind
     stanza, wal = host.own_stanza(), host.DATA / "pg_wal"
     # The last local segment is usually incomplete, so it is fetched again
-    last = replayed = (status.lsn if status else control.redo) // size
+    last = replayed = (status.lsn if status else redo) // size
     while holds_wal(wal / history.segment(last + 1, size), stanza):
         last += 1
     if history.segment(replayed, size) in on_primary:
@@ -47,6 +48,19 @@ def fetch_removed_wal(status: cluster.LocalStatus | None) -> bool:
     # One more than the primary lacks: streaming resumes at the start of the segment with the last record
     names = names[: sum(name not in on_primary for name in names) + 1]
     return _fetch(names) > 1 or last > replayed
+
+
+def redo_point() -> tuple[int, int]:
+    """Return the timeline and LSN at which replay starts.
+
+    After pg_rewind, pg_control is the primary's until PostgreSQL has read the checkpoint that backup_label names.
+    """
+    with suppress(FileNotFoundError):
+        label = (host.DATA / "backup_label").read_text(encoding="utf-8")
+        if found := re.match(r"START WAL LOCATION: (\S+) \(file (\w+)\)", label):
+            return timeline_of(found[2]), parse_lsn(found[1])
+    control = host.control_data(host.DATA)
+    return control.timeline, control.redo
 
 
 def _standby_runs() -> bool:
