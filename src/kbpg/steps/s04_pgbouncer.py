@@ -128,20 +128,20 @@ def _container(context: Context, host: Host) -> ContainerSpec:
         read_only=True,
         cap_drop=ALL,
         pids_limit=SMALL,
-        health=Health(_answers_ssl_request(host.address, ports.pgbouncer)),
+        health=Health(_health_command(host.address, ports.pgbouncer)),
         memory=pgbouncer_memory(context.inventory),
         open_files=nofile(context.inventory),
     )
 
 
-def _answers_ssl_request(address: str, port: int) -> str:
+def _health_command(address: str, port: int) -> str:
     """Return the shell command that checks whether PgBouncer responds at the address that clients use.
 
-    It is PostgreSQL's SSLRequest, 8 bytes: the length and 80877103 (protocol documentation, 55.7). The answer is
-    N or S, before anybody asks for a name or a password, and PgBouncer's log is silent about it.
+    It sends PostgreSQL's GSSENCRequest, 8 bytes: the length and 80877104 (protocol documentation, 55.7). PgBouncer
+    answers N before authentication and logs nothing. An SSLRequest would log a failed TLS handshake at every check.
     """
-    request = r"printf '\000\000\000\010\004\322\026\057'"
-    return f"{request} | socat -t 2 - TCP4:{address}:{port} | grep -q '[NS]'"
+    request = r"printf '\000\000\000\010\004\322\026\060'"
+    return f"{request} | socat -t 2 - TCP4:{address}:{port} | grep -q N"
 
 
 def nofile(inventory: Inventory) -> int:

@@ -270,11 +270,11 @@ def asked(name: str, directory: Path, answer: str, status: int = 0) -> tuple[int
     )
 
 
-@pytest.mark.parametrize(("answer", "healthy"), [("N", True), ("S", True), ("", False), ("x", False)])
-def test_pgbouncer_is_sent_postgresqls_ssl_request(answer: str, healthy: bool, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("answer", "healthy"), [("N", True), ("", False), ("x", False)])
+def test_pgbouncer_is_sent_a_gssenc_request(answer: str, healthy: bool, tmp_path: Path) -> None:
     status, arguments, sent = asked("pgbouncer", tmp_path, answer)
     assert (status == 0) is healthy
-    assert sent == (8).to_bytes(4, "big") + (80877103).to_bytes(4, "big")
+    assert sent == (8).to_bytes(4, "big") + (80877104).to_bytes(4, "big")
     assert arguments == "socat -t 2 - TCP4:192.0.2.11:6432"
 
 
