@@ -104,3 +104,15 @@ def test_a_reload_ends_a_login_that_waits(proxy: Proxy) -> None:
         assert not seconds.done()
         assert "Success=1" in proxy.command("reload", MASTER)
         assert seconds.result() < 10
+
+
+def test_session_from_before_a_reload_is_closed_when_its_primary_is_down(proxy: Proxy) -> None:
+    """PostgreSQL keeps running here, so only HAProxy's old worker can have closed the session."""
+    with ThreadPoolExecutor() as pool:
+        survived = pool.submit(proxy.ask, "across_a_reload")
+        for _ in poll(20, 0.05):
+            if docker("exec", proxy.nodes, "test", "-e", "/tmp/connected").returncode == 0:
+                break
+        assert "Success=1" in proxy.command("reload", MASTER)
+        assert docker("exec", proxy.nodes, "touch", "/tmp/reloaded").returncode == 0
+        assert survived.result()

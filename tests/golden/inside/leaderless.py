@@ -220,5 +220,26 @@ def dying():
     return time.monotonic() - leads
 
 
+def across_a_reload():
+    """Keep a session open across a reload; return whether it survived, once the loss of its primary has closed it."""
+    patronis()
+    says[NODES[0]] = (200, "primary")
+    time.sleep(1)
+
+    def alive():
+        with contextlib.suppress(psycopg.OperationalError):
+            return connection.execute("select true").fetchone()[0]
+        return False
+
+    with connect(PROXY, 5432) as connection:
+        pathlib.Path("/tmp/connected").touch()
+        until(pathlib.Path("/tmp/reloaded").exists)
+        time.sleep(2)
+        survived = alive()
+        says[NODES[0]] = (503, "primary")
+        until(lambda: not alive())
+    return survived
+
+
 if __name__ == "__main__":
     print(json.dumps(globals()[sys.argv[1]]()))
