@@ -74,6 +74,20 @@ def release() -> None:
         (host.DATA / SUSPENDED).unlink()
 
 
+def remove_inherited_markers() -> None:
+    """Delete the files of `release` on a replica that got them from the primary, by pg_rewind or a base backup.
+
+    With them it would never archive, and keep all its WAL. A copy that waits for its cutover does not stream.
+    """
+    markers = [file for name in (host.HOLD, SUSPENDED) if (file := host.DATA / name).exists()]
+    status = (
+        cluster.local_status() if markers else None
+    )  # queried now: the directory may just have been swapped
+    if status and not status.primary and status.timeline:
+        for file in markers:
+            file.unlink(missing_ok=True)
+
+
 def describe_cutover(before: Path, timeline: int) -> Cutover | None:
     """Return the cutover from the data in `before` to `timeline`, and queue its remaining WAL for upload."""
     stanza = host.own_stanza()

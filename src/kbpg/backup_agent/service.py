@@ -68,6 +68,7 @@ class Service:
         held = any((host.DATA / name).exists() for name in (host.HOLD, promotion.SUSPENDED))
         if held and status and status.primary and cluster.holds_lock(0):
             promotion.release()
+        promotion.remove_inherited_markers()
         while self._leftovers:
             datadirs.remove(self._leftovers[-1])
             self._leftovers.pop()

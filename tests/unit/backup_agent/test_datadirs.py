@@ -7,7 +7,7 @@ import pytest
 from tests.worlds.agent_host import STAMP, data
 from tests.worlds.shell_answers import answers_of
 
-from kbpg.backup_agent import AgentError, cluster, datadirs, host
+from kbpg.backup_agent import AgentError, cluster, datadirs, host, promotion
 from kbpg.services.data import DataFact
 
 
@@ -143,3 +143,22 @@ def test_a_copy_gets_the_history_files_that_it_lacks(disk):
     datadirs.add_histories(disk / "copy")
     found = {path.name: path.read_text() for path in disk.glob("copy/pg_wal/0*")}
     assert found == {"00000002.history": "copy", "00000003.history": "pgdata", f"{'copy':0>24}": "copy"}
+
+
+@pytest.mark.parametrize(
+    ("status", "removed"),
+    [
+        (cluster.LocalStatus(primary=False, timeline=3, lsn=1), True),
+        (cluster.LocalStatus(primary=False, timeline=0, lsn=1), False),
+        (cluster.LocalStatus(primary=True, timeline=3, lsn=1), False),
+        (None, False),
+    ],
+    ids=["streaming", "recovering", "copy before its cutover", "stopped"],
+)
+def test_only_a_streaming_replica_drops_the_markers_of_a_restore(disk, monkeypatch, status, removed):
+    markers = [data(host.DATA) / host.HOLD, host.DATA / promotion.SUSPENDED]
+    for marker in markers:
+        marker.touch()
+    monkeypatch.setattr(cluster, "local_status", lambda: status)
+    promotion.remove_inherited_markers()
+    assert [marker.exists() for marker in markers] == [not removed] * 2
