@@ -86,6 +86,7 @@ def remove_inherited_markers() -> None:
     if status and not status.primary and status.timeline:
         for file in markers:
             file.unlink(missing_ok=True)
+            host.log(f"removed {file.name}, which this replica copied from the primary")
 
 
 def describe_cutover(before: Path, timeline: int) -> Cutover | None:
