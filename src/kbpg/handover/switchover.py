@@ -15,6 +15,7 @@ from kbpg.errors import HostError, KbpgError, LockLost, NotConverged
 from kbpg.handover.patroni_change import PatroniRefused, change_by_rest, require_quorum, wake
 from kbpg.handover.pooler_pause import LENIENT, PauseOptions, PoolerPause, bound, pause_clients
 from kbpg.handover.replicas import any_will_do, await_fitness, choose
+from kbpg.handover.rewinds import await_rewinds
 from kbpg.hosts import sql
 from kbpg.hosts.host import Reader
 from kbpg.records import dataclass
@@ -193,6 +194,7 @@ def switchover(site: Site, *, leaving: str, to: str = "", pause_options: PauseOp
     doing = f"switchover from {leaving}" + (f" to {named}" if named else "")
     site.say(doing)
     checkpoint(site, leaving)
+    await_rewinds(site, leaving)
     with pause_clients(site, leaving, doing, pause_options) as clients:
         done = _hand_over(site, leaving, named, clients)
     done = replace(done, problems={**done.problems, **clients.problems})

@@ -66,6 +66,7 @@ class World:
             "any_will_do": lambda *_: self.fit,
             "await_fitness": lambda *_: self.asked.append("fitness"),
             "checkpoint": lambda *_: self.asked.append("checkpoint"),
+            "await_rewinds": lambda *_: self.asked.append("rewinds"),
             "pause_clients": self.wait,
             "change_by_rest": self.ask,
             "first_to_lead": self.lead,
@@ -112,7 +113,13 @@ class World:
 
 def test_patroni_is_asked_when_everybody_waits(world: World) -> None:
     done = world.run()
-    assert world.asked == ["fitness", "checkpoint", "pause", ("POST", "/switchover", {"leader": "db-1"})]
+    assert world.asked == [
+        "fitness",
+        "checkpoint",
+        "rewinds",
+        "pause",
+        ("POST", "/switchover", {"leader": "db-1"}),
+    ]
     assert (done.leaving, done.leader, done.proxies, done.problems) == ("db-1", "db-2", PROXIES, {})
 
 

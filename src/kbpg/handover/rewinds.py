@@ -1,0 +1,35 @@
+"""Keep a planned switchover from interrupting pg_rewind, which would leave its target unusable."""
+
+from __future__ import annotations
+
+from kbpg.engine.context import Context
+from kbpg.engine.model import Site
+from kbpg.errors import Refused
+from kbpg.services.layout import REWIND_USER
+from kbpg.services.sql_facts import RowsFact
+
+TIMEOUT = 60.0
+"""Seconds to wait for pg_rewind to finish."""
+_CLIENTS = f"select distinct host(client_addr) from pg_stat_activity where usename = '{REWIND_USER}'"  # noqa: S608
+
+
+def rewind_clients(context: Context) -> RowsFact:
+    """Return the query for the addresses of the nodes that are being rewound from a primary."""
+    return RowsFact(context.superuser(), "rewinds", _CLIENTS, live=True)
+
+
+def await_rewinds(site: Site, primary: str) -> None:
+    """Wait until no pg_rewind reads from `primary`. Raises `Refused` after `TIMEOUT`."""
+    fact, names = rewind_clients(site.context), ""
+    hosts = {str(host.address): host.name for host in site.context.inventory.db}
+    for _ in site.poll(TIMEOUT, each=[primary]):
+        rows = site.look({primary: (fact,)}).known(fact, primary)
+        if not rows:
+            return
+        if not names:
+            names = ", ".join(hosts.get(address, str(address)) for (address,) in rows)
+            site.say(f"waiting for pg_rewind on {names}")
+    raise Refused(
+        f"pg_rewind on {names} is still reading from {primary}; if interrupted, the node needs a new base backup",
+        hint="try again when kbpg status shows it streaming",
+    )
