@@ -146,9 +146,14 @@ class HaproxyContainer(Container):
         with PoolerPause(site, [site.place], "a restart of HAProxy", lenient=True) as clients:
             clients.pause()
             super().fix(site, change)
-            for _ in site.poll(PAUSED_CHECKS, each=[site.place]):
-                if site.look({site.place: (CHECKED,)}).known(CHECKED):
-                    break
+            _await_health_checks(site, site.place, PAUSED_CHECKS)
+
+
+def _await_health_checks(site: Site, proxy: str, seconds: float) -> None:
+    """Wait up to `seconds` for HAProxy on `proxy` to complete its first health checks."""
+    for _ in site.poll(seconds, each=[proxy]):
+        if site.look({proxy: (CHECKED,)}).known(CHECKED, proxy):
+            return
 
 
 def _container(context: Context) -> ContainerSpec:
@@ -255,9 +260,7 @@ class _Route(Probe):
     def until(self, site: Site) -> None:
         """Look until it is so. Raises `NotConverged`, `HostError`."""
         ((proxy, _),) = self._sources
-        for _ in site.poll(ROUTE_DEADLINE, each=[proxy]):
-            if site.look({proxy: (CHECKED,)}).known(CHECKED, proxy):
-                break
+        _await_health_checks(site, proxy, ROUTE_DEADLINE)
         super().until(site)
 
 
