@@ -75,14 +75,14 @@ def release() -> None:
 
 
 def remove_inherited_markers() -> None:
-    """Delete the files of `release` on a replica that got them from the primary, by pg_rewind or a base backup.
+    """Delete the restore markers that a replica copied from the primary with pg_rewind or a base backup.
 
     With them it would never archive, and keep all its WAL. A copy that waits for its cutover does not stream.
     """
     markers = [file for name in (host.HOLD, SUSPENDED) if (file := host.DATA / name).exists()]
-    status = (
-        cluster.local_status() if markers else None
-    )  # queried now: the directory may just have been swapped
+    if not markers:
+        return
+    status = cluster.local_status()  # queried now: the directory may just have been swapped
     if status and not status.primary and status.timeline:
         for file in markers:
             file.unlink(missing_ok=True)
