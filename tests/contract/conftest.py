@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 from tests.worlds.clock import clock  # noqa: F401 (a fixture)
+from tests.worlds.ports import reserved_port
 from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.local import poll
@@ -71,12 +72,6 @@ def run(*argv: str) -> str:
     return subprocess.run(argv, capture_output=True, text=True, check=False).stdout
 
 
-def free_port() -> int:
-    """Return a port of 127.0.0.1 on which nobody listens."""
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return int(server.getsockname()[1])
-
-
 def make_key(path: Path, *options: str) -> Path:
     """Make an ed25519 key without a passphrase, unless `options` say otherwise."""
     require_sshd()
@@ -88,7 +83,7 @@ def make_key(path: Path, *options: str) -> Path:
 def start_sshd(directory: Path, *lines: str, port: int | None = None) -> Sshd:
     """Start an sshd on 127.0.0.1 with its own keys in `directory`, and wait until it listens."""
     program = require_sshd()
-    port = port or free_port()
+    port = port or reserved_port()
     for name in ("host_key", "id"):
         if not (directory / name).exists():
             make_key(directory / name)

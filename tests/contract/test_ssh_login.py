@@ -17,7 +17,8 @@ from typing import Any
 
 import paramiko
 import pytest
-from tests.contract.conftest import Sshd, free_port, make_key, start_sshd, stop
+from tests.contract.conftest import Sshd, make_key, start_sshd, stop
+from tests.worlds.ports import reserved_port
 from tests.worlds.waiting import HANG_TIMEOUT, until
 
 from kbpg.errors import AccessDenied, HostKeyError, Unreachable
@@ -675,7 +676,7 @@ def test_a_jump_host_is_verified_and_passed_through(sshd: Sshd, new_sshd: Sshd) 
 
 
 def test_a_host_that_the_jump_host_cannot_reach_is_named(sshd: Sshd) -> None:
-    port = free_port()
+    port = reserved_port()
     with pytest.raises(Unreachable, match=f"db-1: the jump host cannot reach 127.0.0.1:{port}"):
         reach(sshd.settings.but(port=port, jump=f"root@127.0.0.1:{sshd.port}"))
 
@@ -684,7 +685,7 @@ def test_a_host_that_the_jump_host_cannot_reach_is_named(sshd: Sshd) -> None:
 
 
 def test_a_refused_connection_is_one_clear_line(sshd: Sshd) -> None:
-    port = free_port()
+    port = reserved_port()
     with pytest.raises(Unreachable) as caught:
         reach(sshd.settings.but(port=port))
     assert caught.value.lines() == [

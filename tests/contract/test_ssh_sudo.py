@@ -8,7 +8,8 @@ import time
 from collections.abc import Iterator
 
 import pytest
-from tests.contract.conftest import Settings, free_port, make_key
+from tests.contract.conftest import Settings, make_key
+from tests.worlds.ports import reserved_port
 from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.engine.lock import Locks
@@ -42,7 +43,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Settings]:
         pytest.skip("no docker")
     if subprocess.run([docker, "image", "inspect", IMAGE], capture_output=True, check=False).returncode:
         pytest.skip(f"no image {IMAGE}: kbpg lab up builds it")
-    directory, port = tmp_path_factory.mktemp("sudo"), free_port()
+    directory, port = tmp_path_factory.mktemp("sudo"), reserved_port()
     key = make_key(directory / "id")
     public = key.with_suffix(".pub").read_text().strip()
     run = [docker, "run", "--detach", "--rm", "--network", "host", "--entrypoint", "sh", IMAGE]

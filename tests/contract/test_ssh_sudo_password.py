@@ -15,7 +15,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.contract.conftest import Settings, free_port, make_key, require_sshd, stop, wait_for
+from tests.contract.conftest import Settings, make_key, require_sshd, stop, wait_for
+from tests.worlds.ports import reserved_port
 from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.ask import Asking, SudoPasswords
@@ -94,7 +95,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Settings]:
         or subprocess.run([*unshare, "true"], capture_output=True, check=False).returncode
     ):
         pytest.skip("needs sudo and mount namespaces")
-    directory, port = tmp_path_factory.mktemp("sudo"), free_port()
+    directory, port = tmp_path_factory.mktemp("sudo"), reserved_port()
     key = make_key(directory / "id")
     words = [
         *unshare,
