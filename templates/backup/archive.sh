@@ -23,9 +23,15 @@ root=${PGDATA%/*}/.archive/$identifier
 failed=${TMPDIR:-/tmp}/archive-failed
 
 # After a crash of the postmaster this script must exit: PostgreSQL cannot restart while its old archiver lives.
+# Builtins only: every replica calls this twice a second.
 running() {
-    { read -r postmaster < postmaster.pid && kill -0 "$postmaster"; } 2> /dev/null &&
-        grep -qs -e '^ready' -e '^standby' postmaster.pid
+    {
+        read -r postmaster && kill -0 "$postmaster" || return 1
+        while read -r line; do
+            case $line in ready | standby) return 0 ;; esac
+        done
+    } 2> /dev/null < postmaster.pid
+    return 1
 }
 
 older_than_a_minute() { [ -z "$(find "$1" -mmin -1 2> /dev/null)" ]; }
@@ -97,9 +103,14 @@ while [ -e archive.hold ]; do
 done
 
 # A replica keeps each segment until the primary has archived it. Waiting for that saves a copy.
+waits=0
 while [ -e standby.signal ] && on_current_timeline; do
     ! stored_everywhere || exit 0
-    if ! running || older_than_a_minute "pg_wal/archive_status/$name.ready" || must_discard; then spool; fi
+    running || spool
+    if [ $((waits % 8)) -eq 0 ]; then # these checks start processes
+        if older_than_a_minute "pg_wal/archive_status/$name.ready" || must_discard; then spool; fi
+    fi
+    waits=$((waits + 1))
     sleep 0.5
 done
 

@@ -57,6 +57,10 @@ def _start_job(name: str) -> dict[str, Any]:
     return job.wait(JOB_WAIT)
 
 
+def _wait_for_job(name: str) -> dict[str, Any]:
+    return Job(name).wait(60 if name == "load" else JOB_WAIT)  # a load reports no progress
+
+
 def _test_now() -> Any:
     job = Job("test")
     job.start({})
@@ -84,7 +88,7 @@ def _keep_for_undo(stamp: str, timeline: str, flag: str = "") -> str | None:
 COMMANDS: dict[str, Callable[..., object]] = {
     "serve": lambda part="all": Service().run(part),
     "start-job": _start_job,
-    "wait-job": lambda name: Job(name).wait(JOB_WAIT),
+    "wait-job": _wait_for_job,
     "run-job": _run_job,
     # Backups and the archive
     "info": restoring.list_backups,

@@ -114,9 +114,10 @@ def _kill_with_workers(pid: int) -> None:
     os.kill(pid, signal.SIGKILL)
 
 
-def checksum_of(content: bytes) -> str:
+def checksum_of(path: Path) -> str:
     """Return the checksum that pgBackRest puts in a segment's name."""
-    return hashlib.sha1(content, usedforsecurity=False).hexdigest()
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, lambda: hashlib.sha1(usedforsecurity=False)).hexdigest()
 
 
 @dataclass(frozen=True, slots=True)
@@ -241,9 +242,10 @@ class Repo:
         content = self.read(file, raw=not file.checksum)  # streamed WAL has no checksum and is not encrypted
         if file.path.endswith(".zst"):
             content = subprocess.run(["zstd", "-dc"], input=content, capture_output=True, check=False).stdout
-        if file.checksum and checksum_of(content) != file.checksum:
-            raise AgentError(f"{file.path} in repository {self.number} is corrupt")
         target.write_bytes(content)
+        if file.checksum and checksum_of(target) != file.checksum:
+            target.unlink()
+            raise AgentError(f"{file.path} in repository {self.number} is corrupt")
 
     def remove(self, file: ArchivedFile) -> None:
         """Delete a file. pgBackRest 2.55 cannot do that through a repository server."""

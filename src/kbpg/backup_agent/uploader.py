@@ -70,7 +70,7 @@ class Uploader:
         if not primary:
             for path in ready:
                 with suppress(KeyError, FileNotFoundError):
-                    if archived[path.name].checksum in ("", checksum_of(path.read_bytes())):
+                    if archived[path.name].checksum in ("", checksum_of(path)):
                         spool.mark_stored(path.name, repo.number)
             ready = []
         due = [
@@ -120,10 +120,10 @@ class Uploader:
 def store(repo: Repo, path: Path, archived: ArchivedFile | None) -> str:
     """Upload a file unless the repository has it. Return why it must not be uploaded, or ""."""
     with suppress(FileNotFoundError):  # archived and removed meanwhile
-        content = path.read_bytes()
+        checksum = checksum_of(path)
         if is_segment(path.name.removesuffix(".partial")) and not holds_wal(path, repo.stanza):
             return "does not hold the WAL it is named after" if path.exists() else ""
-        if archived and archived.checksum and archived.checksum != checksum_of(content):
+        if archived and archived.checksum and archived.checksum != checksum:
             return f"differs from the file in repository {repo.number}"
         if not archived or not archived.checksum:
             with repo.upload_lock():

@@ -42,7 +42,7 @@ def archive(disk, tmp_path, monkeypatch):
             each.name: ArchivedFile(
                 str(each),
                 0,
-                checksum_of(each.read_bytes()) if kind == "archive" and is_segment(each.name) else "",
+                checksum_of(each) if kind == "archive" and is_segment(each.name) else "",
             )
             for each in tmp_path.glob(f"{kind}/*")
         }
