@@ -1,40 +1,41 @@
--- Whoever connects for writes waits here while nobody leads, instead of being refused. For PgBouncer that matters most:
--- after a login that failed it refuses each new query until another one succeeds (check_fast_fail in its objects.c).
+-- Connections for writes wait here while there is no primary, instead of being refused. That matters most for PgBouncer:
+-- after a failed login it rejects every new query until another login succeeds (check_fast_fail in its objects.c).
 
-local PAUSE = 50 -- milliseconds between two looks
+local PAUSE = 50 -- milliseconds between two polls
 
--- Whether a node leads, and whether there is a point in waiting: nodes answer, and none of them leads. Where none
--- answers, this proxy may be the one that is cut off, and another one know the leader.
-local function look()
+-- Return whether a primary takes logins, and whether waiting for one makes sense. If no node answers the health
+-- checks, this proxy may be the one that is cut off, and another may know the primary.
+local function primary_state()
     local answers = false
     for _, server in pairs(core.backends.primary.servers) do
         local stats = server:get_stats()
-        if string.find(stats["status"], "^UP") then
+        -- After a failed check the status is, for example, "UP 3/4"
+        if stats["status"] == "UP" then
             return true, true
         end
-        answers = answers or string.find(stats["check_status"], "L7") ~= nil
+        answers = answers or string.find(stats["status"], "^UP") or string.find(stats["check_status"], "L7")
     end
     return false, answers
 end
 
--- Whether a client goes on waiting, and whether a node leads. After a reload this worker checks no servers any more:
--- whoever waits has to come to the new one.
+-- Return whether a client keeps waiting, and whether there is a primary. After a reload this worker runs no health
+-- checks: its waiting clients must reconnect to the new one.
 local function waits(txn, ends)
     if not txn.req:may_recv() or core.get_info()["Stopping"] ~= 0 then
         return false, false
     end
-    local leads, hope = look()
-    return hope and not leads and core.now().sec < ends, leads
+    local ready, hope = primary_state()
+    return hope and not ready and core.now().sec < ends, ready
 end
 
 core.register_action("await_leader", { "tcp-req" }, function(txn, patience)
     local ends = core.now().sec + tonumber(patience)
-    local on, leads = waits(txn, ends)
-    while on do
+    local waiting, ready = waits(txn, ends)
+    while waiting do
         core.msleep(PAUSE)
-        on, leads = waits(txn, ends)
+        waiting, ready = waits(txn, ends)
     end
-    if not leads then
+    if not ready then
         return act.ABORT
     end
 end, 1)

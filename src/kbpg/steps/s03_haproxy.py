@@ -63,7 +63,7 @@ KNOWN = 'cd /run/haproxy && echo "show servers state" | socat -t 2 - ./admin.soc
 checks, and sends writes to replicas."""
 CONFIGURATION = "/etc/haproxy/haproxy.cfg"
 """In the container."""
-SCRIPTS = ("await_leader.lua", "cancel.lua", "old_worker.lua")
+SCRIPTS = ("await_leader.lua", "cancel.lua", "old_worker.lua", "session_loss.lua")
 """What it loads from beside it."""
 NAMED = (
     """ awk 'NR == FNR { if ($1 == "server") { split($3, at, ":"); gsub(/\\047/, "", $2);"""

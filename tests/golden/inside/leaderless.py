@@ -27,6 +27,12 @@ AWAY = 4
 """Seconds without a leader: PgBouncer tries a failed login three times a second."""
 DEADLINE = 20
 SSL_REQUEST = b"\0\0\0\x08\x04\xd2\x16\x2f"
+LOOKUP = """
+create role pgbouncer_auth login password 'lookup';
+create schema pgbouncer authorization pgbouncer_auth;
+create function pgbouncer.user_lookup(text, out uname name, out phash text) language sql security definer
+  as 'select usename, passwd from pg_shadow where usename = $1';
+"""
 QUIET = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL, "check": True}
 
 says = dict.fromkeys(NODES, (503, "replica"))
@@ -72,6 +78,7 @@ def start():
     with connect(NODES[0], 5432, "kb_admin", "admin", "postgres") as connection:
         connection.execute("create role kb_app login password 'app'")
         connection.execute("create database keybuzz owner kb_app")
+        connection.execute(LOOKUP)
 
 
 def connect(host="127.0.0.1", port=6432, user="kb_app", password="app", database="keybuzz"):  # noqa: S107
@@ -112,7 +119,33 @@ def until(look):
     return found
 
 
-def away(crash):
+def postmaster():
+    return int(pathlib.Path("/tmp/data/postmaster.pid").read_text().split()[0])
+
+
+@contextlib.contextmanager
+def killing():
+    os.kill(postmaster(), signal.SIGKILL)
+    time.sleep(0.5)
+    yield
+    postgresql("start")
+
+
+@contextlib.contextmanager
+def shutting_down():
+    """Close all sessions and reject logins, as PostgreSQL does until its shutdown checkpoint is written."""
+    with connect(NODES[0], 5432, "kb_admin", "admin", "postgres") as connection:
+        query = "select pid from pg_stat_activity where backend_type = 'checkpointer'"
+        [checkpointer] = connection.execute(query).fetchone()
+    os.kill(checkpointer, signal.SIGSTOP)
+    os.kill(postmaster(), signal.SIGINT)
+    yield
+    os.kill(checkpointer, signal.SIGCONT)
+    until(lambda: not pathlib.Path("/tmp/data/postmaster.pid").exists())
+    postgresql("start")
+
+
+def away(fault):
     """Take the leader away and give it back, while clients write: its first answers are those of a standby.
 
     Return each client's errors, and the seconds from when PostgreSQL is no standby any more to the first write.
@@ -125,13 +158,10 @@ def away(crash):
     until(lambda: all(client.written for client in clients))
     for client in clients:
         client.errors.clear()
-    if crash:
-        os.kill(int(pathlib.Path("/tmp/data/postmaster.pid").read_text().split()[0]), signal.SIGKILL)
-        time.sleep(0.5)
-    says[NODES[0]] = (503, "primary")
-    time.sleep(AWAY)
-    if crash:
-        postgresql("start")
+    time.sleep(2)  # HAProxy counts sessions as lasting after that
+    with fault():
+        says[NODES[0]] = (503, "primary")
+        time.sleep(AWAY)
     says[NODES[0]] = (200, "replica")
     time.sleep(1)
     back = time.monotonic()
@@ -144,11 +174,15 @@ def away(crash):
 
 
 def refused():
-    return away(crash=False)
+    return away(contextlib.nullcontext)
 
 
 def crashed():
-    return away(crash=True)
+    return away(killing)
+
+
+def stopped():
+    return away(shutting_down)
 
 
 def direct():

@@ -76,8 +76,8 @@ def world(monkeypatch: pytest.MonkeyPatch) -> World:
         world.pgbouncer.append(f"RECONNECT {through}")
 
     monkeypatch.setattr("kbpg.services.pgbouncer.reconnect", reconnect)
-    assert world.apply() == [*[Status.CHANGED] * 7, Status.OK, Status.OK]
-    assert world.apply() == [Status.OK] * 9
+    assert world.apply() == [*[Status.CHANGED] * 8, Status.OK, Status.OK]
+    assert world.apply() == [Status.OK] * 10
     world.checked.clear()
     return world
 
@@ -86,7 +86,7 @@ def test_a_configuration_that_haproxy_refuses_never_reaches_the_disk(world: Worl
     before = world.host.files[CONFIG].content
     world.set(context("haproxy: {max_connections: 777}\n"))
     world.refuses = "[ALERT] config : parsing [/dev/stdin:3] : unknown keyword"
-    assert world.apply()[5] is Status.FAILED
+    assert world.apply()[6] is Status.FAILED
     (failed,) = world.report.of(Status.FAILED)
     assert isinstance(failed.error, NotConverged)
     assert failed.error.message == "HAProxy would not load the new configuration"
@@ -98,7 +98,7 @@ def test_a_configuration_that_haproxy_refuses_never_reaches_the_disk(world: Worl
 def test_a_changed_configuration_is_checked_written_and_reloaded(world: World) -> None:
     world.set(context("haproxy: {max_connections: 777}\n"))
     world.answers = ["Success=1\n"]
-    assert world.apply() == [*[Status.OK] * 5, Status.CHANGED, Status.OK, Status.OK, Status.CHANGED]
+    assert world.apply() == [*[Status.OK] * 6, Status.CHANGED, Status.OK, Status.OK, Status.CHANGED]
     assert world.checked == [world.host.files[CONFIG].content]
     assert b"777" in world.checked[0]
     assert world.ran() == [
@@ -116,7 +116,7 @@ def test_another_way_to_spread_reads_is_a_reload(world: World, balance: str) -> 
     assert b"    balance leastconn\n" in world.host.files[CONFIG].content
     world.set(context(f"haproxy: {{balance: {balance}}}\n"))
     world.answers = ["Success=1\n"]
-    assert world.apply() == [*[Status.OK] * 5, Status.CHANGED, Status.OK, Status.OK, Status.CHANGED]
+    assert world.apply() == [*[Status.OK] * 6, Status.CHANGED, Status.OK, Status.OK, Status.CHANGED]
     how = "hash var(sess.client)" if balance == "source" else balance
     assert f"    balance {how}\n".encode() in world.host.files[CONFIG].content
 
@@ -125,7 +125,7 @@ def test_more_connections_and_memory_for_them_are_a_reload_and_nothing_is_replac
     before = world.host.containers["haproxy"]["Id"]
     world.set(context("haproxy: {max_connections: 20000}\n"))
     world.answers = ["Success=1\n"]
-    assert world.apply() == [*[Status.OK] * 5, Status.CHANGED, Status.OK, Status.CHANGED, Status.CHANGED]
+    assert world.apply() == [*[Status.OK] * 6, Status.CHANGED, Status.OK, Status.CHANGED, Status.CHANGED]
     assert world.ran() == [
         "docker exec --interactive",  # beside the running one, although its limit is another
         f"rm -f {MARKER}",
