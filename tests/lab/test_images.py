@@ -1,17 +1,22 @@
 """`kbpg images`, and what the images contain."""
 
+import json
+import re
 import subprocess
 
 import pytest
-from tests.lab.backups import MARKS, Cluster, new_cluster
+from tests.golden.containers import log
+from tests.lab.backups import MARKS, Cluster, new_cluster, until
 from tests.lab.conftest import DB, HOSTS, PROXIES
 from tests.lab.load import writing
+from tests.worlds.ports import reserved_port
 
+from kbpg.lab.images import DEBIAN, PGVECTOR, PYTHON
 from kbpg.operations.images import parse_records
 
 pytestmark = MARKS
 
-NEW_BASE = "kbpg-test-base:latest"
+REGISTRY = "kbpg-test-registry"
 
 
 def docker(*argv, stdin=None):
@@ -24,36 +29,77 @@ def running_images(lab):
     )
 
 
-def test_update_and_rollback_under_load(lab):
-    docker("tag", "debian:trixie-slim", NEW_BASE)
-    path = lab.edited(lab.directory / "images.yaml", lambda s: s["build"].update(images={"debian": NEW_BASE}))
+@pytest.fixture
+def registry(tmp_path):
+    """The address of a registry on this machine."""
+    dockerfile = "FROM debian:trixie-slim\nRUN apt-get update && apt-get install -y docker-registry\n"
+    docker("build", "--network=host", "--tag", REGISTRY, "-", stdin=dockerfile)
+    address = f"127.0.0.1:{reserved_port()}"
+    config = {"version": 0.1, "storage": {"filesystem": {"rootdirectory": "/srv"}}, "http": {"addr": address}}
+    (tmp_path / "config.yml").write_text(json.dumps(config))
+    options = ["--detach", "--network=host", f"--volume={tmp_path}/config.yml:/config.yml:ro"]
+    container = docker("run", *options, REGISTRY, "docker-registry", "serve", "/config.yml").strip()
+    try:
+        until(lambda: "listening on" in log(container), 30, "the registry")
+        yield address
+    finally:
+        docker("rm", "--force", container)
+        if tags := docker("images", "--format={{.Repository}}:{{.Tag}}", f"{address}/*").split():
+            docker("rmi", *tags)
+
+
+def publish(registry, name, dockerfile):
+    """Push an image, and leave the local one of that name as it was."""
+    tag = f"{registry}/{name}:latest"
+    before = docker("images", "--quiet", tag).strip()
+    docker("build", "--tag", tag, "-", stdin=dockerfile)
+    docker("push", tag)
+    docker(*(("tag", before, tag) if before else ("rmi", tag)))
+    return tag
+
+
+def test_plan_warns_if_the_builder_cannot_get_a_base_image(lab, registry):
+    present, absent = publish(registry, "debian", f"FROM {DEBIAN}\n"), f"{registry}/absent:latest"
+
+    def warnings(image):
+        path = lab.edited(
+            lab.directory / "images.yaml", lambda s: s["build"].update(images={"debian": image})
+        )
+        return re.findall(r"cannot get (\S+):", Cluster(lab, path).run("plan", "--json").out)
+
+    assert warnings(present) == []
+    assert warnings(absent) == [absent]
+
+
+def test_update_and_rollback_under_load(lab, registry):
+    bases = {"debian": DEBIAN, "python": PYTHON, "pgvector": PGVECTOR}
+    images = {name: publish(registry, name, f"FROM {base}\n") for name, base in bases.items()}
+    path = lab.edited(lab.directory / "images.yaml", lambda s: s["build"].update(images=images))
     cluster = Cluster(lab, path)
     cluster.ok("apply-all")
     before, inventory = running_images(lab), path.read_text()
     newer = "sed -i '/^Package: hostname$/,/^$/s/^Version: .*/Version: 99/' /var/lib/dpkg/status"
-    docker("build", "--tag", NEW_BASE, "-", stdin=f"FROM debian:trixie-slim\nRUN {newer}\n")
-    try:
-        declined = cluster.run("images", "update", "--no-pull")
-        assert declined.code == 1, declined.everything
-        assert "→ 99" in declined.err
-        assert path.read_text() == inventory
-        cluster.ok("plan")
+    publish(registry, "debian", f"FROM {DEBIAN}\nRUN {newer}\n")
 
-        with writing(lab) as load:
-            for command in (("update", "--no-pull"), ("rollback",)):
-                load.reset()
-                ran = cluster.ok("images", *command, "--yes")
-                load.go_on_for(1)
-                print(f"images {command[0]}: {ran.seconds:.0f} s, {load.seen()}")
-                assert ("building" in ran.everything) == (command[0] == "update")
-                assert all(
-                    (before[h] == now) == (command[0] == "rollback") for h, now in running_images(lab).items()
-                )
-                assert_errors_only_at_own_restart(load)
-                cluster.ok("plan")
-            assert load.stop().lost == 0
-    finally:
-        docker("rmi", NEW_BASE)
+    declined = cluster.run("images", "update")
+    assert declined.code == 1, declined.everything
+    assert "→ 99" in declined.err
+    assert path.read_text() == inventory
+    cluster.ok("plan")
+
+    with writing(lab) as load:
+        for command in (("update", "--no-pull"), ("rollback",)):
+            load.reset()
+            ran = cluster.ok("images", *command, "--yes")
+            load.go_on_for(1)
+            print(f"images {command[0]}: {ran.seconds:.0f} s, {load.seen()}")
+            assert ("building" in ran.everything) == (command[0] == "update")
+            assert all(
+                (before[h] == now) == (command[0] == "rollback") for h, now in running_images(lab).items()
+            )
+            assert_errors_only_at_own_restart(load)
+            cluster.ok("plan")
+        assert load.stop().lost == 0
 
 
 def assert_errors_only_at_own_restart(load):

@@ -315,6 +315,10 @@ class Resource(ABC):
         """Return what is worth a line though nothing differs; `plan` shows it."""
         return []
 
+    def warnings(self, site: Site) -> list[str]:
+        """Return why the fix is likely to fail. Only `plan` calls this, and only if there is a difference."""
+        return []
+
     def evidence(self, site: Site) -> list[str]:
         """Return what explains a failure, such as the last lines of a log; called after one."""
         return []

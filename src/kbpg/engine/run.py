@@ -224,8 +224,10 @@ class Run:
         self.reading.gather(item for _, stage in staged for item in self._items(stage))
         for step, stage in staged:
             for found in self._compare(stage):
-                unmet = stage.requirement and found.change
-                self._record(step, found, Status.FAILED if unmet else found.status)
+                status = Status.FAILED if stage.requirement and found.change else found.status
+                item = found.placed
+                warnings = item.resource.warnings(self.reading.site(item.place)) if found.change else []
+                self._finish(ResourceOutcome.of(step, found, status, lines=(*found.lines, *warnings)))
         return self.report
 
     def apply(self, steps: Sequence[Step], after: Sequence[Step] = ()) -> Report:

@@ -20,6 +20,7 @@ from kbpg.errors import CommandFailed, HostError, KbpgError
 from kbpg.hosts.host import Writer
 from kbpg.local import at_once
 from kbpg.records import dataclass
+from kbpg.services.build_access import unreachable_sources
 from kbpg.services.docker import LABEL_INPUTS, Image, ImagesFact, images_on
 from kbpg.services.machine import SystemFact, architecture_of
 
@@ -123,6 +124,22 @@ class Images(Resource):
 
     def _connected(self, facts: Facts) -> list[str]:
         return [host for host in self.hosts if not facts.away(self._fact, host)]
+
+    def warnings(self, site: Site) -> list[str]:
+        """Return what the builder cannot get, if no machine has the images yet."""
+        names = self._connected(site.facts)
+        architecture = architecture_of(site.facts, names[0])
+        try:
+            held = [site.facts.known(self._fact, name) or {} for name in names]
+            held.append(images_on(site.controller, self._fact.names))
+            if any(all(s.matches(each.get(s.name), architecture) for s in self.specs) for each in held):
+                return []
+            source = builder(site, architecture)
+            missing = unreachable_sources(source, site.context.inventory)
+        except KbpgError as error:
+            return [f"warning: {error.message}"]
+        lines = [f"warning: the build on {source.name} cannot get {each}" for each in missing]
+        return [*lines, f"hint: {_NEEDS_INTERNET}"] if lines else []
 
     def fix(self, site: Site, change: Change) -> None:
         """Go back to a previous image that fits, build if no host has one, and send it to those that lack it."""

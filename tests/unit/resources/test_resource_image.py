@@ -342,3 +342,25 @@ def test_what_is_missing_is_said_for_each_host_and_image() -> None:
     ]
     assert [place for place, asked in images.asks(CONTROLLER, context()) if asked == fact] == list(DATABASES)
     assert Placed(CONTROLLER, images).resource.id == "image:all"
+
+
+def planned(world, monkeypatch):
+    """Return the warnings of a plan, in which no builder reaches a registry."""
+    monkeypatch.setattr("kbpg.resources.image.unreachable_sources", lambda *_: ["debian: no such host"])
+    run = Run(world.context, world.hosts, world.controller)
+    (outcome,) = run.plan([step(stage((CONTROLLER, Images("all", (ONE, TWO), DATABASES))))]).outcomes
+    assert outcome.status is Status.DIFFERS
+    return [line for line in outcome.lines if line.startswith("warning")]
+
+
+@pytest.mark.parametrize(("on", "name"), [("auto", CONTROLLER), ("first_db", DATABASES[0])])
+def test_plan_warns_about_what_the_builder_cannot_get(monkeypatch, on, name):
+    warnings = planned(World(f"build: {{'on': {on}}}\n"), monkeypatch)
+    assert warnings == [f"warning: the build on {name} cannot get debian: no such host"]
+
+
+@pytest.mark.parametrize("holder", [CONTROLLER, DATABASES[1]])
+def test_plan_does_not_check_the_builder_if_nothing_will_be_built(monkeypatch, holder):
+    world = World()
+    world.has(holder)
+    assert planned(world, monkeypatch) == []

@@ -477,7 +477,9 @@ def plan(cluster: Context, answer: object) -> Run:
         host.name: FakeHost(host.name, host.address, answers={object: answer})  # type: ignore[dict-item]
         for host in cluster.inventory.hosts
     }
-    run = Run(cluster, hosts, FakeHost(CONTROLLER))
+    controller = FakeHost(CONTROLLER, answers={object: bare})
+    controller.programs["docker"] = lambda *_: Output(127, "", "not found")
+    run = Run(cluster, hosts, controller)
     run.plan(ALL)
     assert all(host.journal == [] for host in hosts.values())
     return run

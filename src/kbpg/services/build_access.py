@@ -1,0 +1,43 @@
+"""Whether a builder can get the base images and packages that the image builds need."""
+
+from __future__ import annotations
+
+import shlex
+from dataclasses import dataclass
+
+from kbpg.engine.facts import ShellFact
+from kbpg.hosts.host import Output, Reader
+from kbpg.inventory.model import Inventory
+from kbpg.services.templates import templates_directory
+
+TIMEOUT = 90.0
+
+
+@dataclass(frozen=True)
+class BuildAccessFact(ShellFact[list[str]]):
+    """What a machine cannot download, each with the reason. `arguments` are those of build-access.sh."""
+
+    arguments: tuple[str, ...]
+    key = "build access"
+
+    @property
+    def script(self) -> str:
+        """Return the fragment."""
+        text = (templates_directory() / "docker/build-access.sh").read_text(encoding="utf-8")
+        return shlex.join(["sh", "-c", text, "build-access", *self.arguments])
+
+    def parse(self, output: Output) -> list[str]:
+        """Read the answer."""
+        return sorted(output.stdout.splitlines())
+
+
+def unreachable_sources(builder: Reader, inventory: Inventory) -> list[str]:
+    """Return what `builder` cannot download, each with the reason. Raises `HostError`."""
+    images, build = inventory.images, inventory.build
+    requirement = "" if build.wheels else f"patroni=={inventory.versions.patroni}"
+    options = ["--network", build.network] if build.network else []
+    options += [f"--env={name}={value}" for name, value in build.args.items()]
+    fact = BuildAccessFact((images.python, f"{images.debian} {images.pgvector}", requirement, *options))
+    lines = fact.parse(builder.read([fact], timeout=TIMEOUT)[fact.key])
+    # The check runs without build.ca_bundle; a server whose certificate it rejects is reachable
+    return [line for line in lines if not (build.ca_bundle and "certificate" in line.lower())]
