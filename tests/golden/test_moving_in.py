@@ -210,8 +210,19 @@ def test_a_setting_that_postgresql_does_not_know_or_take_is_refused(cluster: Rea
         cluster.apply(f"roles: [{{name: kb_app, settings: {{{wrong}}}}}]\n")
 
 
-def test_databases_have_the_locale_of_the_inventory(cluster: RealCluster) -> None:
+def test_databases_have_the_libc_locale_of_the_inventory(cluster: RealCluster) -> None:
+    text = "databases: [{name: keybuzz, locale: en_US.UTF-8}, {name: plain}]\n"
+    cluster.apply(text)
+    in_order = "select string_agg(t, '' order by t) from unnest(array['z', 'ö', 'p']) t"
+    orders = {name: cluster.execute(in_order, database=name)[0][0] for name in ("keybuzz", "plain")}
+    assert orders == {"keybuzz": "öpz", "plain": "pzö"}
+    assert cluster.apply(text) == {}
+
+
+def test_databases_have_the_icu_locale_of_the_inventory(cluster: RealCluster) -> None:
     """Where Swedish sorts ö last, German sorts it by o."""
+    if not cluster.execute("select 1 from pg_collation where collname = 'und-x-icu'"):
+        pytest.skip("needs a PostgreSQL with ICU, which the stand-in image lacks")
     text = "databases: [{name: keybuzz, locale: icu:de}, {name: shop, locale: icu:sv-SE}, {name: plain}]\n"
     cluster.apply(text)
     in_order = "select string_agg(t, '' order by t) from unnest(array['z', 'ö', 'p']) t"

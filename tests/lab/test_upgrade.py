@@ -14,7 +14,7 @@ from tests.lab.conftest import DB, KBPG, Lab
 from tests.lab.faults import psql
 
 from kbpg.lab.docker import inspect
-from kbpg.lab.standin import PG16_11, PG16_14, Recipe, build_pgvector
+from kbpg.lab.standin_postgresql import PG16_11, PG16_14, Recipe, build_pgvector
 
 pytestmark = [pytest.mark.lab, pytest.mark.faults]
 
@@ -37,7 +37,7 @@ def versioned(lab: Lab, recipe: Recipe, name: str, **parameters: Any) -> Path:
 
 @pytest.fixture
 def old(bare: Lab) -> Iterator[Path]:
-    """A cluster with pgvector 0.8.1. The way back is a new one: no extension is taken back to an older version."""
+    """A cluster with pgvector 0.8.2. The way back is a new one: no extension is taken back to an older version."""
     path = versioned(bare, PG16_11, "old.yaml")
     bare.apply(path, timeout=500)
     try:

@@ -18,15 +18,14 @@ from typing import IO, cast
 from kbpg.lab.docker import DockerError, build, docker, inspect
 from kbpg.lab.standin import (
     DEFAULT_BUNDLE,
-    PG16_14,
     build_debian,
-    build_pgvector,
     build_python,
     find_python,
     lab_templates,
     run,
 )
 from kbpg.lab.standin import LABEL as STAND_IN
+from kbpg.lab.standin_postgresql import PG16_14, build_pgvector
 from kbpg.records import dataclass
 from kbpg.services.templates import templates_directory
 

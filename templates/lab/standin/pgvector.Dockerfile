@@ -1,24 +1,49 @@
-# Stand-in for pgvector/pgvector:*-pg16-trixie: server, tools and extension from two packages of one
-# minor version. User, paths, volume and stop signal are the public image's; its entrypoint is not there.
+# Stand-in for pgvector/pgvector:*-pg16-trixie. docs/tested.md lists how it differs from the public image.
+FROM debian:trixie-slim AS build
+RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev make
+COPY postgresql/ /usr/lib/postgresql/16/
+ARG PGVECTOR_VERSION
+ARG PGVECTOR_SHA256
+WORKDIR /tmp/pgvector
+# Without OPTFLAGS, pgvector is compiled for this machine's processor only.
+RUN set -e; \
+    archive=$(apt-get indextargets --format '$(REPO_URI)' 'Codename: trixie' | head -n 1); \
+    /usr/lib/apt/apt-helper -o APT::Sandbox::User=root download-file \
+      "${archive}pool/main/p/pgvector/pgvector_${PGVECTOR_VERSION}.orig.tar.gz" source.tar.gz "SHA256:${PGVECTOR_SHA256}"; \
+    tar -xzf source.tar.gz --strip-components=1; \
+    make -j "$(nproc)" install PG_CONFIG=/usr/lib/postgresql/16/bin/pg_config CC=gcc OPTFLAGS= LDFLAGS= with_llvm=no
+# Remove what only builds need, and the libraries that nothing links to. Time zones are Debian's.
+WORKDIR /usr/lib/postgresql/16
+RUN set -e; \
+    rm -rf include lib/pgxs lib/pkgconfig lib/*.a lib/libecpg* lib/libpgtypes* bin/ecpg share/doc share/man; \
+    ldd bin/* lib/*.so | awk '$3 ~ /^\// { print $3 }' | xargs realpath | sort -u > /tmp/used; \
+    for file in lib/*.so.*; do grep -qxF "$(realpath "$file")" /tmp/used || echo "$file"; done > /tmp/unused; \
+    xargs rm -f < /tmp/unused; \
+    find lib -xtype l -delete; \
+    strip --strip-unneeded bin/* lib/*.so*; \
+    ln -s /usr/share/zoneinfo share/zoneinfo
+
 FROM debian:trixie-slim
 RUN groupadd --system --gid 999 postgres \
  && useradd --system --gid 999 --uid 999 --home-dir /var/lib/postgresql --shell /bin/bash postgres \
- && install -d -o postgres -g postgres -m 1777 /var/lib/postgresql \
- && install -d -o postgres -g postgres -m 1777 /var/lib/postgresql/data \
- && install -d -o postgres -g postgres -m 3777 /var/run/postgresql \
- && mkdir -p /usr/share/postgresql \
- && ln -s /usr/lib/postgresql/16/share/postgresql /usr/share/postgresql/16
-# The public image purges this package.
-RUN apt-get purge -y --auto-remove ca-certificates && rm -rf /etc/ssl/certs /usr/local/share/ca-certificates
-COPY postgresql/ /usr/lib/postgresql/16/
-ENV PG_MAJOR=16 PGDATA=/var/lib/postgresql/data LANG=C.UTF-8 \
+ && install -d -o postgres -g postgres -m 1777 /var/lib/postgresql /var/lib/postgresql/data \
+ && install -d -o postgres -g postgres -m 3777 /run/postgresql \
+ && mkdir -p /docker-entrypoint-initdb.d /usr/share/postgresql \
+ && ln -s /usr/lib/postgresql/16/share /usr/share/postgresql/16
+# The public image's packages besides PostgreSQL. Like it, this one ends up without ca-certificates.
+RUN apt-get update \
+ && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends \
+      gnupg less libnss-wrapper libxslt1.1 locales postgresql-common tzdata xz-utils zstd \
+ && echo 'en_US.UTF-8 UTF-8' >> /etc/locale.gen && locale-gen \
+ && apt-get purge -y --auto-remove ca-certificates \
+ && rm -rf /var/lib/apt/lists/* /etc/ssl/certs /usr/local/share/ca-certificates
+COPY --from=build /usr/lib/postgresql/16/ /usr/lib/postgresql/16/
+ENV PG_MAJOR=16 PGDATA=/var/lib/postgresql/data LANG=en_US.utf8 \
     PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/usr/lib/postgresql/16/bin
 ARG SERVER_VERSION
-# A tool that finds another libpq, or a server of another minor version, fails here and not in a cluster.
-RUN set -e; ldconfig; \
-    for file in /usr/lib/postgresql/16/bin/* /usr/lib/postgresql/16/lib/postgresql/*.so; do \
-      if ldd "$file" 2>&1 | grep "not found"; then echo "$file misses libraries" >&2; exit 1; fi; \
-    done; \
+# A missing library or a wrong version fails here and not in a cluster.
+RUN set -e; \
+    if ldd /usr/lib/postgresql/16/bin/* /usr/lib/postgresql/16/lib/*.so | grep "not found"; then exit 1; fi; \
     for tool in postgres psql pg_basebackup pg_rewind pg_controldata; do \
       "$tool" --version | grep -F " ${SERVER_VERSION}"; \
     done

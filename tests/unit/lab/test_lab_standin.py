@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
@@ -9,8 +10,6 @@ import pytest
 from kbpg.errors import KbpgError
 from kbpg.lab.images import BASES, DEBIAN, HOST_IMAGE, PGVECTOR
 from kbpg.lab.standin import (
-    PG16_11,
-    PG16_14,
     certificates,
     lab_templates,
     labels,
@@ -18,6 +17,7 @@ from kbpg.lab.standin import (
     run,
     write_certificates,
 )
+from kbpg.lab.standin_postgresql import PG16_14, copy_postgresql
 
 ONE = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"
 TWO = "-----BEGIN CERTIFICATE-----\nBBBB\n-----END CERTIFICATE-----\n"
@@ -53,9 +53,19 @@ def test_debian_comes_without_manuals_and_with_licences(tmp_path: Path) -> None:
     assert exclude < arguments.index("--dpkgopt=path-include=/usr/share/doc/*/copyright")
 
 
-def test_the_server_of_the_recipe_is_of_its_minor_version() -> None:
-    for recipe in (PG16_11, PG16_14):
-        assert recipe.server_version.startswith(f"{recipe.minor}.")
+def test_other_conda_packages_contribute_only_shared_libraries(tmp_path: Path) -> None:
+    packages = {
+        "postgresql": ["bin/postgres", "share/postgres.bki"],
+        "openssl": ["bin/openssl", "lib/libssl.so.3", "lib/libssl.a", "lib/engines-3/afalg.so.1"],
+    }
+    environment, image = tmp_path / "environment", tmp_path / "image"
+    for name, files in packages.items():
+        for file in (*files, f"conda-meta/{name}.json"):
+            (environment / file).parent.mkdir(parents=True, exist_ok=True)
+            (environment / file).write_text(json.dumps({"name": name, "files": files}))
+    copy_postgresql(environment, image)
+    copied = {str(path.relative_to(image)) for path in image.rglob("*") if path.is_file()}
+    assert copied == {"bin/postgres", "share/postgres.bki", "lib/libssl.so.3"}
 
 
 def test_images_are_tagged_as_the_public_ones_and_built_in_order() -> None:

@@ -1,0 +1,75 @@
+"""The stand-in for `pgvector/pgvector:*-pg16-trixie`: PostgreSQL from conda-forge, pgvector from Debian's source."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from kbpg.errors import KbpgError
+from kbpg.lab.docker import build
+from kbpg.lab.standin import lab_templates, labels, run
+
+PREFIX = "/usr/lib/postgresql/16"
+_OWN_PACKAGES = ("postgresql", "libpq")
+
+
+@dataclass(frozen=True)
+class Recipe:
+    """The versions in one image, and the SHA-256 of pgvector's source archive."""
+
+    minor: str
+    pgvector: str
+    source_sha256: str
+
+
+PG16_11 = Recipe("16.11", "0.8.2", "69f4019389af05dc1c9548deb8628e62878e6e207c03907f2b8af2016472cdaa")
+PG16_14 = Recipe("16.14", "0.8.5", "66bbef55c85d41bab29e0bf2a94dcec17a8f54948eb3df2dab328d8ba8275463")
+
+
+def build_pgvector(tag: str, recipe: Recipe = PG16_14) -> None:
+    """Build `tag` with the versions of `recipe`. Raises `KbpgError`."""
+    if not shutil.which("micromamba"):
+        raise KbpgError(
+            "the stand-in for the pgvector image needs micromamba, which installs PostgreSQL from conda-forge",
+            hint=f"install micromamba, or load {tag} from a machine that reaches a registry",
+        )
+    with TemporaryDirectory(prefix="kbpg-standin-") as name:
+        environment, context = Path(name) / "environment", Path(name) / "context"
+        create = [
+            "micromamba",
+            "create",
+            "--yes",
+            "--quiet",
+            "--override-channels",
+            "--channel",
+            "conda-forge",
+        ]
+        create += ["--always-copy", "--prefix", str(environment), "--relocate-prefix", PREFIX]
+        run([*create, f"postgresql={recipe.minor}"], timeout=900)
+        copy_postgresql(environment, context / "postgresql")
+        build(
+            context,
+            lab_templates() / "standin" / "pgvector.Dockerfile",
+            tag,
+            args={
+                "SERVER_VERSION": recipe.minor,
+                "PGVECTOR_VERSION": recipe.pgvector,
+                "PGVECTOR_SHA256": recipe.source_sha256,
+            },
+            labels=labels({"postgresql": recipe.minor, "pgvector": recipe.pgvector}),
+            network="host",
+        )
+
+
+def copy_postgresql(environment: Path, into: Path) -> None:
+    """Copy PostgreSQL's own files out of a conda environment, and of the other packages only shared libraries."""
+    for record in (environment / "conda-meta").glob("*.json"):
+        package = json.loads(record.read_text(encoding="utf-8"))
+        for file in map(Path, package["files"]):
+            library = file.parent == Path("lib") and ".so." in file.name
+            if package["name"] in _OWN_PACKAGES or library:
+                (into / file).parent.mkdir(parents=True, exist_ok=True)
+                shutil.copy2(environment / file, into / file, follow_symlinks=False)
