@@ -1,0 +1,91 @@
+"""A virtual machine on the lab's network, and a lab in which it replaces one host."""
+
+import subprocess
+from contextlib import contextmanager
+from pathlib import Path
+
+from tests.lab.conftest import Lab
+
+from kbpg.lab.docker import LABEL, NETWORK, PREFIX, ROLE_LABEL, build, docker, lab_id
+from kbpg.lab.lab import KEY
+
+IMAGE = "kbpg-lab-vm"
+CONTAINER = f"{PREFIX}vm"
+HOST_KEY = "/guest/etc/ssh/ssh_host_ed25519_key.pub"
+BOOT_TIMEOUT = 600
+
+
+class Guest:
+    """QEMU runs in a container, so `docker kill` is a power cut and `kbpg lab down` removes it."""
+
+    def __init__(self, lab):
+        self.directory = lab.directory
+        self.address = next(iter(lab.addresses.values())).rpartition(".")[0] + ".250"
+        self.known_hosts = lab.directory / "vm_known_hosts"
+
+    def create(self):
+        context = Path(__file__).parent / "image"
+        build(context, context / "Dockerfile", IMAGE, network="host")
+        labels = [f"--label={LABEL}={lab_id(self.directory)}", f"--label={ROLE_LABEL}=extra"]
+        key = (self.directory / f"{KEY}.pub").read_text().strip()
+        options = ["--name", CONTAINER, "--network", NETWORK, "--ip", self.address, "--cap-add=NET_ADMIN"]
+        docker(
+            "run",
+            "--detach",
+            *options,
+            "--device=/dev/net/tun",
+            *labels,
+            f"--env=AUTHORIZED_KEY={key}",
+            IMAGE,
+        )
+        key = docker(
+            "exec", CONTAINER, "sh", "-c", f"until [ -s {HOST_KEY} ]; do sleep 0.1; done; cat {HOST_KEY}"
+        )
+        self.known_hosts.write_text(f"{self.address} {key}\n")
+        self.await_boot()
+
+    def remove(self):
+        docker("rm", "--force", CONTAINER)
+        self.known_hosts.unlink(missing_ok=True)
+
+    @property
+    def fingerprint(self):
+        return docker("exec", CONTAINER, "ssh-keygen", "-lf", HOST_KEY).split()[1]
+
+    def sh(self, script, *, check=True, timeout=300):
+        options = [f"-oUserKnownHostsFile={self.known_hosts}", "-oBatchMode=yes", "-oConnectTimeout=20"]
+        argv = ["ssh", "-F/dev/null", "-i", self.directory / KEY, *options, f"root@{self.address}", script]
+        done = subprocess.run(argv, input="", capture_output=True, text=True, timeout=timeout, check=False)
+        assert not check or done.returncode == 0, f"{script}: {done.stdout}{done.stderr}"
+        return done.stdout.strip()
+
+    def await_boot(self):
+        Lab.until(lambda: self.sh("echo up", check=False) == "up", BOOT_TIMEOUT, "SSH on the guest")
+
+    @contextmanager
+    def powered_off(self):
+        docker("kill", CONTAINER)
+        try:
+            yield
+        finally:
+            docker("start", CONTAINER)
+        self.await_boot()
+
+
+class MixedLab(Lab):
+    """The lab with the guest as host `name`."""
+
+    def __init__(self, lab, guest, name):
+        def change(settings):
+            [host] = (each for each in (*settings["db"], *settings["proxies"]) if each["name"] == name)
+            host |= {"address": guest.address, "ssh": {"fingerprint": guest.fingerprint}}
+            # An emulated processor is slow, and the guest's clock starts at a whole second
+            settings["failover"] = "tolerant"
+            settings["ssh"]["connect_timeout"] = 60
+            settings["prepare"] |= {"install_docker": True, "max_clock_skew": 3}
+
+        super().__init__(lab.directory, lab.edited(lab.directory / "vm.yaml", change))
+        self.guest, self.name = guest, name
+
+    def sh(self, host, script, **options):
+        return self.guest.sh(script, **options) if host == self.name else super().sh(host, script, **options)
