@@ -1,9 +1,11 @@
 -- A dying PostgreSQL closes its sessions first. Until the next health check it still looks up but fails logins, and
 -- after a failed login PgBouncer rejects clients instead of queueing them. So when PgBouncer loses several long-lived
--- sessions at once, its logins wait for a second. By then the health checks know.
+-- sessions at once, its logins wait until the health checks know: for the milliseconds given to lua-load.
 
-local SAMPLES = 10 -- per second
-local history = {} -- PgBouncer's sessions in the last two seconds, oldest first
+local INTERVAL = 100 -- milliseconds between samples
+local HOLD = tonumber((...)) // INTERVAL -- samples for which logins wait
+local LASTING = 10 -- samples before those; a session that spans them is long-lived
+local history = {} -- PgBouncer's session counts, oldest first
 
 local function sessions()
     local entry = core.backends.primary.stktable:lookup("1")
@@ -27,26 +29,26 @@ core.register_task(function()
             history, before = {}, now
         end
         table.insert(history, sessions())
-        if #history > 2 * SAMPLES then
+        if #history > LASTING + HOLD then
             table.remove(history, 1)
         end
-        core.msleep(1000 // SAMPLES)
+        core.msleep(INTERVAL)
     end
 end)
 
 local function lost_sessions()
-    if #history < 2 * SAMPLES then
+    if #history < LASTING + HOLD then
         return false
     end
-    local lasting = math.min(table.unpack(history, 1, SAMPLES))
+    local lasting = math.min(table.unpack(history, 1, LASTING))
     return lasting - sessions() >= math.max(2, lasting / 4)
 end
 
 core.register_action("after_session_loss", { "tcp-req" }, function()
-    for _ = 1, 2 * SAMPLES do
+    for _ = 1, HOLD do
         if not lost_sessions() then
             return
         end
-        core.msleep(500 // SAMPLES)
+        core.msleep(INTERVAL)
     end
 end)
