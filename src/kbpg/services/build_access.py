@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from kbpg.engine.facts import ShellFact
 from kbpg.hosts.host import Output, Reader
 from kbpg.inventory.model import Inventory
+from kbpg.services.files import digest
 from kbpg.services.templates import templates_directory
 
 TIMEOUT = 90.0
@@ -18,7 +19,11 @@ class BuildAccessFact(ShellFact[list[str]]):
     """What a machine cannot download, each with the reason. `arguments` are those of build-access.sh."""
 
     arguments: tuple[str, ...]
-    key = "build access"
+
+    @property
+    def key(self) -> str:
+        """Return a name without the arguments, which may hold a proxy's password."""
+        return f"build access:{digest(repr(self.arguments).encode(), secret=True)[:12]}"
 
     @property
     def script(self) -> str:
