@@ -34,12 +34,15 @@ def expire(lab, name):
         )
 
 
-def test_renewal_covers_every_service_and_recovers_from_expiry(lab, speed_limit):
+def test_renewal_covers_every_service(lab):
     cluster = new_cluster(lab, everything)
-    table = cluster.create_table(1)
     cluster.ok("credentials", "renew-tls")
     cluster.ok("plan")
 
+
+def test_renewal_recovers_from_expiry(lab, speed_limit):
+    cluster = new_cluster(lab, everything)
+    table = cluster.create_table(1)
     for name in ("kbpg", *HOSTS):
         expire(lab, name)
     lab.everywhere("docker restart $(docker ps -q)")

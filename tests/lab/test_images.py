@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 from tests.golden.containers import log
-from tests.lab.backups import MARKS, Cluster, new_cluster, until
+from tests.lab.backups import MARKS, Cluster, new_cluster, shared_cluster, until
 from tests.lab.conftest import DB, HOSTS, PROXIES
 from tests.lab.load import writing
 from tests.worlds.ports import reserved_port
@@ -136,9 +136,13 @@ def test_offline_installation_from_a_saved_file(bare, tmp_path):
     assert "is incomplete" in cluster.run("images", "load", str(file)).err
 
 
-def test_images_have_ca_certificates_and_package_records(lab):
-    cluster = new_cluster(lab, lambda settings: settings.update(monitoring={"server": PROXIES[0]}))
+def test_the_backup_container_has_ca_certificates(lab):
+    shared_cluster(lab)
     assert int(lab.sh(DB[0], "docker exec pgbackrest grep -c BEGIN /etc/ssl/certs/ca-certificates.crt")) > 100
+
+
+def test_images_have_package_records(lab):
+    cluster = new_cluster(lab, lambda settings: settings.update(monitoring={"server": PROXIES[0]}))
     for image, packages in (
         ("kbpg-pgbouncer", {"pgbouncer"}),
         ("kbpg-exporters", {"prometheus-node-exporter", "libc6"}),
@@ -168,7 +172,7 @@ def test_images_have_ca_certificates_and_package_records(lab):
 def test_oldest_and_unpatched_patroni_fail_over(bare, version, patches):
     def change(settings):
         settings["versions"]["patroni"] = version
-        settings["build"]["patch_patroni"] = patches
+        settings["build"] |= {} if patches else {"patch_patroni": False}
         settings["failover"] = "fast"
 
     lab = bare
@@ -176,7 +180,7 @@ def test_oldest_and_unpatched_patroni_fail_over(bare, version, patches):
     cluster.ok("apply-all")
     lab.await_whole(60)
     applied = lab.sh(DB[0], "docker exec patroni ls /usr/local/share/kbpg", check=False).split()
-    assert len(applied) == 5 * patches
+    assert len(applied) == 6 * patches
     table, primary = cluster.create_table(1), lab.leader()
     assert lab.rest(primary)["patroni"]["version"] == version
     with cluster.powered_off(primary):
