@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import os
 import sys
 from collections.abc import Sequence
@@ -15,9 +14,6 @@ from kbpg.cli.app import command
 from kbpg.cli.options import spoken
 from kbpg.errors import KbpgError
 from kbpg.local import Options
-
-_CommandLineError: type[Exception] = typer.BadParameter.__mro__[2]
-"""Base of what typer raises about a command line; it has no public name."""
 
 
 def run(arguments: Sequence[str]) -> int:
@@ -45,7 +41,7 @@ def _run(arguments: Sequence[str], options: Options) -> int:
         code = command().main(list(arguments), "kbpg", standalone_mode=False, obj=options)
     except KbpgError as error:
         return console.failed(error, options)
-    except _CommandLineError as error:
+    except typer.TyperException as error:
         return console.misused(error)
     except KeyboardInterrupt:
         return console.interrupted(options)
@@ -60,18 +56,11 @@ def _run(arguments: Sequence[str], options: Options) -> int:
     return console.interrupted(options) if code == console.INTERRUPTED else int(code or 0)
 
 
-_OBJECTS = 100_000
-"""New objects after which the collector looks for garbage. What a command imports is some 60 000, and no garbage;
-with Python's own 700, looking through them again and again was a tenth of a command's CPU."""
-
-
 def main() -> None:
     """Run the command line of this process and exit."""
-    gc.set_threshold(_OBJECTS)
     console.prepare()
     code = run(sys.argv[1:])
     lost = console.finish()
-    gc.freeze()  # at its end Python looks through all objects once more, for 0.1 s
     sys.exit(code or lost)
 
 

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterable, MutableMapping
-from dataclasses import field
+from dataclasses import dataclass, field
 
 from kbpg.errors import UsageError
-from kbpg.records import dataclass
 from kbpg.secret import Secret
 
 SUDO_PASSWORD_VARIABLE = "KBPG_SUDO_PASSWORD"  # noqa: S105 (a name, not a password)

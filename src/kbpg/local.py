@@ -14,13 +14,12 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
-from dataclasses import field
+from dataclasses import dataclass, field
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from kbpg.ask import Asking, SudoPasswords
-from kbpg.records import dataclass
 
 if TYPE_CHECKING:
     from kbpg.engine.context import InitialData

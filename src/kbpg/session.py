@@ -15,7 +15,7 @@ import socket
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import TYPE_CHECKING, Protocol
 
@@ -36,7 +36,6 @@ from kbpg.hosts.host import Writer
 from kbpg.hosts.settings import Recorder
 from kbpg.inventory.load import load
 from kbpg.local import Ask, user
-from kbpg.records import dataclass
 from kbpg.services import restore_note
 from kbpg.unfinished import Opening, Unfinished
 

@@ -7,10 +7,8 @@ note (`OPERATIONS`), and asks its module for an `Unfinished` where there is one.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
-
-from kbpg.records import dataclass
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import importlib
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from typing import Annotated, Any
 
 import typer
 
 from kbpg import __version__
 from kbpg.cli.options import add_global_options, share
-from kbpg.records import dataclass
 
 
 @dataclass(frozen=True)

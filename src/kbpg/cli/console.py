@@ -17,7 +17,7 @@ import time
 import traceback
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, TextIO
@@ -27,7 +27,6 @@ import typer
 from kbpg.ask import Asking
 from kbpg.errors import CredentialsError, Exit, InventoryError, KbpgError, Refused
 from kbpg.local import Options
-from kbpg.records import dataclass
 from kbpg.secret import Mask, Secret, masked
 
 if TYPE_CHECKING:

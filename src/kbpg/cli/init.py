@@ -6,7 +6,7 @@ import os
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
@@ -20,7 +20,6 @@ from kbpg.errors import UsageError
 from kbpg.inventory.load import parse
 from kbpg.inventory.template import Answers, NamedAddress, filled, hosts_in, problems_of
 from kbpg.local import Options, command_for, create_file
-from kbpg.records import dataclass
 
 app = command_group()
 

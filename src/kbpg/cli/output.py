@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from kbpg.cli.console import Console, Line, Style, columns
@@ -13,7 +14,6 @@ from kbpg.engine.context import Context
 from kbpg.engine.model import Impact, Stage, Status, Step
 from kbpg.errors import HostError, WritesAway
 from kbpg.local import command_for
-from kbpg.records import dataclass
 from kbpg.services.connection_strings import Endpoint, UriKind, libpq
 
 # --- Outcomes that are the same on several hosts, as one ---

@@ -8,7 +8,7 @@ import os
 import re
 import stat
 from collections.abc import Iterable, Mapping
-from dataclasses import field
+from dataclasses import dataclass, field
 from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING
 from kbpg.errors import CredentialsError
 from kbpg.inventory.types import CA, CLIENT
 from kbpg.local import EncodingError, decode, locked, replace_file
-from kbpg.records import dataclass
 from kbpg.secret import Secret
 
 if TYPE_CHECKING:

@@ -6,6 +6,7 @@ import os
 import ssl
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 from pathlib import Path
@@ -41,7 +42,6 @@ from kbpg.credentials.authority import (
 )
 from kbpg.errors import CredentialsError
 from kbpg.inventory.types import CA, CLIENT
-from kbpg.records import dataclass
 from kbpg.secret import Secret
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ import re
 import stat
 import unicodedata
 from collections.abc import Iterator, Mapping
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from kbpg.credentials.model import (
@@ -35,7 +35,6 @@ from kbpg.credentials.model import (
 )
 from kbpg.errors import CredentialsError
 from kbpg.local import EncodingError, decode, locked, replace_file
-from kbpg.records import dataclass
 from kbpg.secret import Secret
 
 # --- What a password may hold so that every part of the cluster and every client carries it unchanged ---

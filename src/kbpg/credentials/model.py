@@ -6,11 +6,10 @@ import re
 import secrets
 import string
 from collections.abc import Mapping
-from dataclasses import field
+from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import TYPE_CHECKING
 
-from kbpg.records import dataclass
 from kbpg.secret import Secret
 
 if TYPE_CHECKING:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
 
@@ -22,7 +23,6 @@ from kbpg.hosts import sql
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.operations import backups, restore, restore_copy
-from kbpg.records import dataclass
 from kbpg.services.layout import PGBACKREST
 from kbpg.services.restore_note import Change
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 
 from kbpg.drills import backups, machines
 from kbpg.drills.observer import Ground, Scene, await_whole
@@ -14,7 +15,6 @@ from kbpg.handover.switchover import switchover
 from kbpg.inventory.prediction import Fault
 from kbpg.local import poll
 from kbpg.operations.restart import restart_nodes
-from kbpg.records import dataclass
 from kbpg.services.layout import PATRONI, PGBOUNCER, layout
 
 # --- The faults, each a function of the ground and its target: what breaks, or what is done while clients work ---

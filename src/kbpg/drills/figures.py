@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from datetime import datetime
 from itertools import groupby, pairwise
 from pathlib import Path
@@ -20,7 +20,6 @@ from kbpg.drills.workload import Access, Attempt, AttemptOutcome, Crowd, Term
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.prediction import Recovery, recovery_time
 from kbpg.local import replace_file
-from kbpg.records import dataclass
 
 BIN = 0.25
 """Seconds of a point of the chart."""

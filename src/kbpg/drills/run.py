@@ -6,7 +6,7 @@ import random
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -35,7 +35,6 @@ from kbpg.errors import KbpgError, Unreachable, UsageError
 from kbpg.hosts import sql
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import DRILL_DATABASE
-from kbpg.records import dataclass
 
 # --- Which drills are run, in which order, and whether they may be: judged before a connection is opened ---
 

@@ -10,7 +10,7 @@ import fcntl
 import json
 import os
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import field
+from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
 
@@ -28,7 +28,6 @@ from kbpg.hosts.links import Links
 from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.local import Options, replace_file
 from kbpg.operations.patroni_pause import CONTINUE
-from kbpg.records import dataclass
 from kbpg.services.layout import HAPROXY, OWNER, PATRONI, PGBACKREST, PGBOUNCER, layout
 from kbpg.unfinished import Opening, Unfinished
 

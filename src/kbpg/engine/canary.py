@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import field
+from dataclasses import dataclass, field
 
 from kbpg.engine.compare import Comparison
 from kbpg.engine.context import Context
@@ -27,7 +27,6 @@ from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import Login
 from kbpg.inventory.prediction import Fault, recovery_time
 from kbpg.local import at_once, poll
-from kbpg.records import dataclass
 
 LONGEST_GAP = 5.0
 """Seconds without a write, beyond what was announced, until they count as away: HAProxy may hold a connection for 3 s

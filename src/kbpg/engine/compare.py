@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Protocol
 
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.lock import explained
 from kbpg.engine.model import Change, Impact, Placed, Stage, Status, Step, Unknown
 from kbpg.errors import KbpgError
-from kbpg.records import dataclass
 
 
 @dataclass(frozen=True)

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from kbpg.hosts.sql import Login
 from kbpg.hosts.trust import TlsState
-from kbpg.records import dataclass
 
 if TYPE_CHECKING:
     from kbpg.backup_agent.planner import Target

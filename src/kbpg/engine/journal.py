@@ -20,7 +20,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from pathlib import Path
@@ -33,7 +33,6 @@ from kbpg import __version__
 from kbpg.credentials.model import all_secrets
 from kbpg.errors import KbpgError
 from kbpg.local import is_locked, user
-from kbpg.records import dataclass
 from kbpg.secret import MASK, Secret, without_passwords
 
 if TYPE_CHECKING:

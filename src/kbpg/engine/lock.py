@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import traceback
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import PurePath
@@ -24,7 +25,6 @@ from kbpg.errors import ConnectionLost, HostError, KbpgError, LockHeld
 from kbpg.hosts.host import Holding, Reader
 from kbpg.hosts.settings import HeldLock
 from kbpg.local import at_once
-from kbpg.records import dataclass
 
 DIRECTORY = "/run"
 """Where the files are: root's alone, and empty after a reboot, as locks should be."""

@@ -11,6 +11,7 @@ import socket
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
+from dataclasses import dataclass
 from enum import Enum, IntEnum, StrEnum
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -18,7 +19,6 @@ from kbpg.engine.facts import ByHost, Fact, Facts
 from kbpg.errors import HostError
 from kbpg.hosts.host import DEFAULT_TIMEOUT, Holding, Output, Question, Writer
 from kbpg.local import poll
-from kbpg.records import dataclass
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context

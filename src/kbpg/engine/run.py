@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from kbpg.engine.canary import Canary, Changes, Made
 from kbpg.engine.compare import Comparison, Listener, Report, ResourceOutcome, Silent, compare
@@ -33,7 +33,6 @@ from kbpg.engine.model import (
 from kbpg.errors import HostError, KbpgError, NotConverged, WritesAway
 from kbpg.hosts.host import Writer
 from kbpg.local import at_once
-from kbpg.records import dataclass
 
 # --- Fixing what differs in a stage: wave by wave, the places of a wave side by side, per place in order ---
 

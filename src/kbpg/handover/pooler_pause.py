@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from concurrent.futures import TimeoutError as NotInTime
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -23,7 +24,6 @@ from kbpg.errors import HostError, KbpgError, NotConverged
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.host import Holding, Writer
 from kbpg.local import at_once
-from kbpg.records import dataclass
 from kbpg.services import pgbouncer
 from kbpg.services.docker import PROXY_CONTAINERS, ContainersFact, runs, signalled
 from kbpg.services.files import FileFact

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 from kbpg.engine.context import Context
@@ -13,7 +13,6 @@ from kbpg.engine.model import Site
 from kbpg.errors import Refused, UsageError
 from kbpg.handover.pooler_pause import LONGEST
 from kbpg.hosts.host import Output
-from kbpg.records import dataclass
 from kbpg.services.data import DataFact, Ownership, judge, record_path
 from kbpg.services.files import FileFact
 from kbpg.services.haproxy import STATES, server_states

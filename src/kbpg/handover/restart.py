@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from contextlib import suppress
+from dataclasses import dataclass
 
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.engine.model import INTERVAL, Site
@@ -13,7 +14,6 @@ from kbpg.handover.pooler_pause import LENIENT, PauseOptions, bound, pause_clien
 from kbpg.handover.replicas import CLONE_RATE, RoomFact
 from kbpg.handover.switchover import Search, checkpoint
 from kbpg.hosts.host import Output
-from kbpg.records import dataclass
 from kbpg.services.layout import layout
 from kbpg.services.patroni import CREATING, RESTORING, NodeFact, leader_of
 from kbpg.services.sql_facts import RowsFact

@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown
@@ -18,7 +18,6 @@ from kbpg.handover.replicas import any_will_do, await_fitness, choose
 from kbpg.handover.rewinds import await_rewinds
 from kbpg.hosts import sql
 from kbpg.hosts.host import Reader
-from kbpg.records import dataclass
 from kbpg.services.patroni import NodeFact, leader_of, member_name
 
 # --- Whether a node takes writes, seen through each proxy: a write that is there to stay, and no table for it ---

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, Refused
 from kbpg.handover.replicas import leader
 from kbpg.hosts import sql
-from kbpg.records import dataclass
 from kbpg.services import pgbouncer
 
 # --- Sessions ---

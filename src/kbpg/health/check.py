@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Impact
 from kbpg.health.finding import Action, Finding, Repair, Severity
 from kbpg.health.snapshot import Snapshot
-from kbpg.records import dataclass
 
 HOST_FAULT = ("host-unreachable", "ssh-refused", "host-empty", "docker-down")
 """What explains anything else about the same host."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from kbpg.engine.journal import Redactor
@@ -29,7 +30,6 @@ from kbpg.health.checks import (
 )
 from kbpg.health.finding import Action, Finding, Severity
 from kbpg.health.snapshot import Snapshot, take
-from kbpg.records import dataclass
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 from kbpg.engine.context import Context
@@ -12,7 +12,6 @@ from kbpg.engine.facts import Fact, Facts, Knowledge, NotKnown, ShellFact
 from kbpg.engine.model import Placed, Step
 from kbpg.hosts.host import Output
 from kbpg.inventory.types import STREAM_ROLE, read_name
-from kbpg.records import dataclass
 from kbpg.resources import container
 from kbpg.resources.adoption import Proof
 from kbpg.resources.databases import DISTANCE, extensions

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Any, Protocol
 
@@ -26,7 +26,6 @@ from kbpg.local import poll
 from kbpg.operations.patroni_pause import resume
 from kbpg.operations.raft import renew
 from kbpg.operations.reinit import await_streaming, reinitialize, restart_patroni, start_container
-from kbpg.records import dataclass
 from kbpg.services import pgbouncer
 from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.layout import PATRONI

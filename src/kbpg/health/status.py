@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -16,7 +16,6 @@ from kbpg.hosts.sql import Login
 from kbpg.inventory.document import human_size
 from kbpg.inventory.prediction import recovery_times
 from kbpg.inventory.types import read_name
-from kbpg.records import dataclass
 from kbpg.services import pgbouncer as pooler
 from kbpg.services.archiver import ArchiverFact
 from kbpg.services.backup_state import ArchiveGap, BackupState, BackupStateFact

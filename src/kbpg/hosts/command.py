@@ -21,15 +21,16 @@ import threading
 import time
 import tty
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import Any
+
+import paramiko
 
 from kbpg.errors import CommandTimeout, ConnectionLost, HostError
 from kbpg.hosts.connection import DEAD_AFTER, SshTransport, close_all
 from kbpg.hosts.host import RELEASE_TIMEOUT
-from kbpg.hosts.lean import paramiko
 from kbpg.hosts.settings import HeldLock, Recorder
 from kbpg.hosts.tunnel import ChannelSocket
-from kbpg.records import dataclass
 from kbpg.secret import Secret
 
 # --- The line that a host's login shell gets, and the marks by which the command's output is told from all other ---

@@ -5,17 +5,24 @@ from __future__ import annotations
 import contextlib
 import errno
 import importlib
+import logging
 import signal
 import socket
 import time
 from typing import Any
 
+import paramiko
+from paramiko.packet import Packetizer
+from paramiko.ssh_exception import IncompatiblePeer
+
 from kbpg.errors import ConnectionLost, HostError, HostKeyError, Unreachable
 from kbpg.hosts.known_hosts import HostKey, known_keys, known_without_port, verify
-from kbpg.hosts.lean import IncompatiblePeer, Packetizer, paramiko
 from kbpg.hosts.login import log_in
 from kbpg.hosts.settings import HostSshSettings, Target, resolve_jumps
 from kbpg.local import Ask
+
+# paramiko's log repeats, with tracebacks, what kbpg reports in one line
+logging.getLogger("paramiko").setLevel(logging.CRITICAL + 1)
 
 # --- A channel on which nothing follows its end ---
 # paramiko makes a message under the channel's lock and sends it after letting go of that. In between another thread,

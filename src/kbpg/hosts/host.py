@@ -14,12 +14,12 @@ import socket
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from kbpg.errors import KbpgError, LockLost
 from kbpg.hosts.settings import DEFAULT_KEYS, HostSshSettings, Target, resolve, resolve_jump
 from kbpg.local import home, user
-from kbpg.records import dataclass
 
 if TYPE_CHECKING:
     from pathlib import Path

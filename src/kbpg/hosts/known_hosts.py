@@ -17,12 +17,14 @@ import os
 import threading
 import time
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
+import paramiko
+from paramiko.pkey import UnknownKeyType
+
 from kbpg.errors import HostKeyError
-from kbpg.hosts.lean import UnknownKeyType, paramiko
 from kbpg.local import Ask
-from kbpg.records import dataclass
 
 # --- Certificates of hosts, which an authority of known_hosts signed: PROTOCOL.certkeys in the sources of OpenSSH ---
 

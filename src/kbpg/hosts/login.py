@@ -12,8 +12,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import paramiko
+from paramiko.pkey import UnknownKeyType
+
 from kbpg.errors import AccessDenied, ConnectionLost
-from kbpg.hosts.lean import UnknownKeyType, paramiko
 from kbpg.local import EncodingError, decode, expanded
 
 if TYPE_CHECKING:

@@ -8,11 +8,11 @@ import socket
 import ssl
 from base64 import b64encode
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any, cast
 
 from kbpg.hosts.host import Reader, noted
 from kbpg.hosts.tunnel import certificate_of, secured
-from kbpg.records import dataclass
 from kbpg.secret import Secret, without_secrets
 
 TIMEOUT = 5.0

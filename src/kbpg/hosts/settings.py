@@ -7,6 +7,7 @@ import os
 import shlex
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
@@ -14,7 +15,6 @@ from kbpg.errors import Unreachable
 from kbpg.hosts import ssh_config
 from kbpg.hosts.ssh_config import ConfigError, Said, Sources, file_name
 from kbpg.local import home, user
-from kbpg.records import dataclass
 
 
 class HostSshSettings(Protocol):

@@ -7,12 +7,11 @@ import socket
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, cast
 
 from kbpg.errors import HostError
 from kbpg.hosts.host import Reader, noted
-from kbpg.records import dataclass
 from kbpg.secret import Secret, without_passwords
 
 if TYPE_CHECKING:  # 0.1 s that commands without a database do not pay: functions import it

@@ -18,11 +18,10 @@ import tempfile
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from dataclasses import field
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from kbpg.local import expanded, user
-from kbpg.records import dataclass
 
 Said = dict[str, list[str]]
 """What a configuration says, by option in lower case; one value but for `LISTS`."""

@@ -206,7 +206,7 @@ def interact(host: SshHost, argv: Sequence[str], *, shown: Sequence[str], termin
 
     Raises `ConnectionLost` when the connection ends before the command does, `HostError`.
     """
-    from kbpg.hosts.lean import paramiko
+    import paramiko
 
     link = host._link
     password = link.sudo.password

@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 import ssl
 from contextlib import suppress
-from dataclasses import field
+from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal
@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Final, Literal
 from kbpg.credentials.authority import certificate_file, text_of
 from kbpg.inventory.types import CA, CLIENT
 from kbpg.local import STATE, EncodingError, replace_file
-from kbpg.records import dataclass
 
 if TYPE_CHECKING:
     from kbpg.inventory.model import Inventory

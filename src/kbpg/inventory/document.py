@@ -13,13 +13,12 @@ import binascii
 import ipaddress
 import re
 from collections.abc import Iterator
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any
 
 import yaml
 
 from kbpg.local import EncodingError, decode
-from kbpg.records import dataclass
 
 MAX_BYTES = 1_000_000
 """Larger files are no inventory: five hosts need about 1 kB."""

@@ -14,6 +14,7 @@ import json
 import os
 import re
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +26,6 @@ from kbpg.inventory.load import content, parse
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.services import Timers, check_name
 from kbpg.inventory.types import for_postgresql, whole
-from kbpg.records import dataclass
 
 # --- KEY=VALUE for the cluster's configuration: which key of the inventory each means ---
 

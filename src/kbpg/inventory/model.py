@@ -6,6 +6,7 @@ import difflib
 import math
 import re
 from collections.abc import Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Final, Literal
 
@@ -62,7 +63,6 @@ from kbpg.inventory.types import (
     as_plain,
 )
 from kbpg.local import expanded
-from kbpg.records import dataclass
 
 # --- Databases and roles besides the application's own: what a list entry of each may say ---
 

@@ -35,11 +35,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from dataclasses import dataclass
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any
 
 from kbpg.inventory.document import is_patroni_4
-from kbpg.records import dataclass
 
 if TYPE_CHECKING:
     from kbpg.inventory.model import Inventory

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field, PlainValidator, WithJsonSchema
@@ -31,7 +32,6 @@ from kbpg.inventory.types import (
     for_postgresql,
 )
 from kbpg.inventory.types import Network as ClientNetwork
-from kbpg.records import dataclass
 
 # --- How images are built, and what is done to the hosts before ---
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -13,7 +14,6 @@ from kbpg.inventory.document import InventoryProblem, Loc, escaped
 from kbpg.inventory.edit import given_text, quoted, taken_out
 from kbpg.inventory.load import examine
 from kbpg.local import shipped
-from kbpg.records import dataclass
 
 
 class NamedAddress(NamedTuple):

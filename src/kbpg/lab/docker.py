@@ -9,12 +9,12 @@ import re
 import shutil
 import subprocess
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from typing import Any, Literal
 
 from kbpg.errors import KbpgError, Refused, UsageError
-from kbpg.records import dataclass
 
 SHORT_SECONDS = 60.0
 BUILD_SECONDS = 900.0

@@ -11,7 +11,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Callable
-from dataclasses import field
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, cast
 
@@ -26,7 +26,6 @@ from kbpg.lab.standin import (
 )
 from kbpg.lab.standin import LABEL as STAND_IN
 from kbpg.lab.standin_postgresql import PG16_14, build_pgvector
-from kbpg.records import dataclass
 from kbpg.services.templates import templates_directory
 
 # --- What a build of Debian and Python packages needs on this machine, found out ---

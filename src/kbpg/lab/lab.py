@@ -10,6 +10,7 @@ import shutil
 import time
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Any
@@ -49,7 +50,6 @@ from kbpg.lab.images import (
     ensure_host_image,
 )
 from kbpg.lab.standin import lab_templates
-from kbpg.records import dataclass
 from kbpg.services.templates import yaml
 
 # --- The files of a lab directory: the key, known_hosts and the inventory ---

@@ -9,7 +9,7 @@ which nobody can read them.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 
 from kbpg.credentials.file import Found, value_problems
 from kbpg.engine.facts import Fact, Facts, Knowledge, NotKnown
@@ -18,7 +18,6 @@ from kbpg.engine.model import CLUSTER
 from kbpg.errors import CredentialsError
 from kbpg.hosts.host import Reader
 from kbpg.inventory.model import Inventory
-from kbpg.records import dataclass
 from kbpg.secret import Secret
 from kbpg.services.in_use import PatroniInUse, PatroniInUseFact, PoolerInUseFact
 from kbpg.services.layout import REPLICATION_USER, REWIND_USER, Layout

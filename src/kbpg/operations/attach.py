@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 
 from kbpg.engine.context import Context
 from kbpg.errors import UsageError
 from kbpg.hosts.host import Writer
 from kbpg.hosts.trust import CA_FILE, DIRECTORY
-from kbpg.records import dataclass
 from kbpg.secret import Secret
 from kbpg.services import wal_stream
 from kbpg.services.former_logs import READ

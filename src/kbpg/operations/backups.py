@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
 from kbpg.backup_agent.catalog import SeenBackup
@@ -13,7 +13,6 @@ from kbpg.errors import HostError, Refused
 from kbpg.handover.replicas import leader
 from kbpg.hosts.host import Writer
 from kbpg.operations.restore_copy import await_archived
-from kbpg.records import dataclass
 from kbpg.services import agent
 from kbpg.services.layout import PGBACKREST
 from kbpg.services.pgbackrest import REPOSITORY, Stanza, backup_container, stanzas

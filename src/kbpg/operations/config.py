@@ -16,7 +16,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any
 
 from kbpg.engine.compare import Report, ResourceOutcome
@@ -28,7 +28,6 @@ from kbpg.handover.patroni_change import require_quorum
 from kbpg.hosts.host import Output
 from kbpg.hosts.sql import Login
 from kbpg.inventory.edit import Edit, SettingChange, refuse, similar
-from kbpg.records import dataclass
 from kbpg.resources.patroni import OPERATORS, flatten, host_facts, wanted_configuration
 from kbpg.services.files import digest
 from kbpg.services.layout import DATA_INSIDE, OWNER, PATRONI

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import http.client
 from collections.abc import Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import Site
@@ -14,7 +14,6 @@ from kbpg.handover.raft_members import look as look_at_raft
 from kbpg.handover.replicas import in_recovery
 from kbpg.local import at_once
 from kbpg.operations.position import NO_DATA, Position, most_advanced, read_position
-from kbpg.records import dataclass
 from kbpg.resources.container import log_lines
 from kbpg.services.data import DataFact
 from kbpg.services.layout import PATRONI, layout

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from kbpg.engine.context import Context
 from kbpg.engine.model import Site
 from kbpg.errors import CommandFailed, Refused
 from kbpg.hosts.host import Writer
-from kbpg.records import dataclass
 from kbpg.resources import image
 from kbpg.resources.image import Images, ImageSpec
 from kbpg.services.docker import images_on

@@ -29,7 +29,7 @@ import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from threading import Event
 from typing import TYPE_CHECKING, Any, Protocol
@@ -54,7 +54,6 @@ from kbpg.hosts.sql import Login
 from kbpg.inventory.types import READ_SUFFIX
 from kbpg.local import poll
 from kbpg.operations.patroni_pause import FREEZE, differing
-from kbpg.records import dataclass
 from kbpg.resources.container import log_lines
 from kbpg.resources.patroni import RELOAD_MARGIN
 from kbpg.secret import Secret

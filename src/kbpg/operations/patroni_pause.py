@@ -7,6 +7,7 @@ one that Raft made later, after `kbpg pause` had failed, and that nobody knows o
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import NoReturn
 
@@ -15,7 +16,6 @@ from kbpg.engine.model import INTERVAL, Site
 from kbpg.errors import ConnectionLost, KbpgError, NotConverged
 from kbpg.handover.patroni_change import SETTLING, OutcomeUnknown, configure
 from kbpg.local import poll
-from kbpg.records import dataclass
 from kbpg.resources.patroni import RELOAD_MARGIN
 from kbpg.services.patroni import UNCONFIRMED_PAUSE, ConfigFact, NodeFact
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 import yaml
@@ -29,7 +29,6 @@ from kbpg.hosts.trust import OLD_SUFFIX
 from kbpg.local import Options, at_once, poll
 from kbpg.operations.position import NO_DATA, Position, most_advanced, read_position, unread
 from kbpg.operations.reinit import CLONE_START, by_hand, now, stopped
-from kbpg.records import dataclass
 from kbpg.resources.container import log_lines
 from kbpg.services.data import DataFact, read_record, record_path
 from kbpg.services.docker import DB_CONTAINERS

@@ -7,7 +7,7 @@ application's password is nowhere: the server keeps a verifier of it, with which
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 
 from kbpg.credentials import scram
 from kbpg.credentials.model import BACKUP, BACKUP_KEY, PASSWORDS, Credentials, Wanted, generate_password
@@ -16,7 +16,6 @@ from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, Refused
 from kbpg.operations.adopt import compared, passwords_of, unfit
-from kbpg.records import dataclass
 from kbpg.secret import Secret
 from kbpg.services.in_use import PatroniInUseFact, PoolerInUseFact
 from kbpg.services.layout import OWNER, PATRONI, POOLER_USER, REPLICATION_USER, REWIND_USER, layout

@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any
 
 from kbpg.engine.context import Context
@@ -23,7 +23,6 @@ from kbpg.hosts.host import Reader, Writer
 from kbpg.hosts.sql import Login
 from kbpg.inventory.types import METRICS_ROLE, STREAM_ROLE
 from kbpg.local import at_once
-from kbpg.records import dataclass
 from kbpg.resources.firewall import GUARD, PATH, REMOVE_UNIT, UNIT, path_of
 from kbpg.resources.live_restore import taken_back
 from kbpg.resources.system import PATH as SYSCTLS

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 
 from kbpg.engine.model import Impact, Site
 from kbpg.errors import Refused
 from kbpg.handover.pooler_pause import LENIENT
 from kbpg.handover.replicas import leader
 from kbpg.handover.restart import restart_postgresql
-from kbpg.records import dataclass
 from kbpg.resources.rolling import RestartOrder
 from kbpg.services.patroni import NodeFact
 

@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown
@@ -39,7 +39,6 @@ from kbpg.operations.restore_room import (
     room_on,
     while_stopped,
 )
-from kbpg.records import dataclass
 from kbpg.services.agent import LONGEST, call, login_roles
 from kbpg.services.layout import PATRONI, PATRONI_STOP, layout
 from kbpg.services.patroni import NodeFact, leader_of

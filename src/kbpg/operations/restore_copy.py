@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from datetime import UTC
 from typing import Any
 
@@ -20,7 +20,6 @@ from kbpg.handover.replicas import leader, needed
 from kbpg.operations import restore
 from kbpg.operations.reinit import now, start_container
 from kbpg.operations.restore_room import Ground, choose_ground, replica_rooms, rooms_on, vacate
-from kbpg.records import dataclass
 from kbpg.services import agent
 from kbpg.services.layout import PATRONI, PGBACKREST
 from kbpg.services.patroni import NodeFact

@@ -9,13 +9,13 @@ and clones nothing.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, Refused
 from kbpg.handover.replicas import ReplicaQuestions, RoomFact, candidates, needed
 from kbpg.operations.reinit import allow_away, allowed
-from kbpg.records import dataclass
 from kbpg.services.agent import LONGEST, argv, call
 from kbpg.services.data import DataFact
 from kbpg.services.layout import PATRONI, PATRONI_STOP, layout

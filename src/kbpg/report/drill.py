@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from statistics import median
 from typing import TYPE_CHECKING, Any
 
-from kbpg.records import dataclass
 from kbpg.report.acceptance import cell, environment
 from kbpg.report.drill_chart import (
     NOT_SEEN,

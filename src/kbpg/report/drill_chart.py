@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from itertools import groupby, zip_longest
 from statistics import median
 from typing import Any, TypeVar
 
-from kbpg.records import dataclass
 from kbpg.report.acceptance import seconds
 
 # --- Where the labels of a chart's vertical lines go: in rows above it, none over another, no line through one ---

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from datetime import datetime
 
 from kbpg.drills.figures import Measured
@@ -11,7 +12,6 @@ from kbpg.health.diagnose import Diagnosis
 from kbpg.health.snapshot import Snapshot
 from kbpg.health.status import BackupSummary
 from kbpg.inventory.prediction import recovery_times
-from kbpg.records import dataclass
 from kbpg.secret import Mask
 
 Labels = Mapping[str, str]

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
-
-from kbpg.records import dataclass
 
 WIDTH, HEIGHT, GAP = 232, 92, 28
 """Of a card, and between two, in the SVG's units: pixels where it is not scaled."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from kbpg.credentials import scram
@@ -14,7 +15,6 @@ from kbpg.errors import NotConverged, Refused
 from kbpg.handover.patroni_change import configure
 from kbpg.inventory.document import is_patroni_4
 from kbpg.inventory.services import SMALLEST_TTL
-from kbpg.records import dataclass
 from kbpg.resources.files import DataDirectoryFact, ListingFact
 from kbpg.resources.identity import NOT_RECORDED, Claimed, adopting
 from kbpg.resources.rolling import OneNodeAtATime

@@ -7,6 +7,7 @@ import json
 import re
 import shlex
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from kbpg.engine.context import Context
@@ -15,7 +16,6 @@ from kbpg.engine.model import ABSENT, Absent, Change, Impact, Resource, Site, St
 from kbpg.errors import HostError, NotConverged
 from kbpg.hosts.host import Output
 from kbpg.inventory.document import human_size
-from kbpg.records import dataclass
 from kbpg.resources.files import File
 from kbpg.services.docker import LABEL_INPUTS, LABEL_SPEC, ContainersFact
 from kbpg.services.files import FileFact

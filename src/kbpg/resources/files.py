@@ -6,13 +6,13 @@ import difflib
 import hmac
 import shlex
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from typing import ClassVar
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown, ShellFact
 from kbpg.engine.model import ABSENT, Absent, Change, Impact, Resource, Site, State, Want
 from kbpg.hosts.host import Joint, Output
-from kbpg.records import dataclass
 from kbpg.secret import Secret
 from kbpg.services.files import NOTHING_THERE, FileFact, digest, make_directory, statted
 

@@ -8,6 +8,7 @@ import json
 import re
 import secrets
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from ipaddress import (
     IPv4Network,
     IPv6Network,
@@ -23,7 +24,6 @@ from kbpg.engine.model import ABSENT, Absent, Change, Resource, Site, Undo, Want
 from kbpg.errors import CommandFailed, NotConverged
 from kbpg.hosts.host import Output
 from kbpg.inventory.model import Host, Inventory
-from kbpg.records import dataclass
 from kbpg.services.layout import Layout
 from kbpg.services.templates import render
 

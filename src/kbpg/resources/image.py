@@ -10,6 +10,7 @@ from __future__ import annotations
 import io
 import tarfile
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 
 from kbpg.engine.context import Context
@@ -19,7 +20,6 @@ from kbpg.engine.model import Change, Resource, Site, Want
 from kbpg.errors import CommandFailed, HostError, KbpgError
 from kbpg.hosts.host import Writer
 from kbpg.local import at_once
-from kbpg.records import dataclass
 from kbpg.services.build_access import unreachable_sources
 from kbpg.services.docker import LABEL_INPUTS, Image, ImagesFact, images_on
 from kbpg.services.machine import SystemFact, architecture_of

@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import base64
 import json
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 from pathlib import PurePosixPath
 
 from kbpg.engine.facts import Facts, NotKnown, ShellFact
 from kbpg.engine.model import Change, Resource, Site, State, Want
 from kbpg.errors import NotConverged
 from kbpg.hosts.host import Output
-from kbpg.records import dataclass
 from kbpg.services.daemon_json import UnreadableDaemonJson, changed, settings
 from kbpg.services.files import FileFact
 from kbpg.services.machine import SystemFact, version

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from kbpg.engine.facts import Facts, NotKnown, ShellFact
@@ -11,7 +12,6 @@ from kbpg.engine.model import Change, Resource, Site, Want
 from kbpg.errors import NotConverged
 from kbpg.hosts.host import Output
 from kbpg.inventory.model import ICU, Inventory
-from kbpg.records import dataclass
 from kbpg.resources.container import THROW_AWAY
 from kbpg.services.docker import ImagesFact
 

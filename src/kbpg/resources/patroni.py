@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from kbpg.engine.context import Context
@@ -14,7 +15,6 @@ from kbpg.handover.pooler_pause import Left, end, note_fact, read_note
 from kbpg.handover.restart import restart_postgresql
 from kbpg.inventory.prediction import Fault, recovery_time
 from kbpg.inventory.services import SMALLEST_TTL
-from kbpg.records import dataclass
 from kbpg.services import patroni, postgres
 from kbpg.services.docker import DB_CONTAINERS, LABEL_SMALLEST_TTL
 from kbpg.services.in_use import WrittenSecretsFact

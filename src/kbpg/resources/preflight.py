@@ -7,7 +7,7 @@ import shlex
 import statistics
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from kbpg.engine.context import Context
@@ -18,7 +18,6 @@ from kbpg.hosts.host import Output
 from kbpg.inventory.document import human_size
 from kbpg.inventory.model import Host, Inventory, Role
 from kbpg.inventory.types import EVERYWHERE
-from kbpg.records import dataclass
 from kbpg.resources.adoption import Proof, covers, sources
 from kbpg.resources.files import DirectoryFact
 from kbpg.resources.firewall import RulesFact, guarded

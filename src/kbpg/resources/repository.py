@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import shlex
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 
 from kbpg.backup_agent.catalog import OTHER_KEY
 from kbpg.credentials.model import BACKUP_KEY
@@ -13,7 +14,6 @@ from kbpg.engine.facts import Fact, Facts, ShellFact
 from kbpg.engine.model import Change, Resource, Site, Want
 from kbpg.errors import Refused
 from kbpg.hosts.host import Output
-from kbpg.records import dataclass
 from kbpg.secret import Secret
 from kbpg.services.files import NOTHING_THERE
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 
 from kbpg.engine.facts import Facts, ShellFact
 from kbpg.engine.model import ABSENT, Change, Resource, Site, State, Want
 from kbpg.errors import CommandFailed, NotConverged
 from kbpg.hosts.host import Output
 from kbpg.local import poll
-from kbpg.records import dataclass
 from kbpg.resources.firewall import RulesFact
 from kbpg.services.machine import SystemFact, system_of
 

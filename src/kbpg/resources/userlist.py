@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from kbpg.engine.context import Context
@@ -20,7 +21,6 @@ from kbpg.engine.facts import Fact, Facts, NotKnown, ShellFact
 from kbpg.engine.model import ABSENT, Change, Impact, Site, Undo, Want
 from kbpg.errors import NotConverged
 from kbpg.hosts.host import Output
-from kbpg.records import dataclass
 from kbpg.resources.files import File
 from kbpg.services.docker import PROXY_CONTAINERS, runs, signalled
 from kbpg.services.files import NOTHING_THERE, RUN_KEY, FileFact, digest

@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import ABSENT, Change, Site, Want
 from kbpg.errors import HostError
-from kbpg.records import dataclass
 from kbpg.resources.databases import OnLeader
 from kbpg.services.sql_facts import RowsFact
 

@@ -7,11 +7,9 @@ Most such exclusions stand in the expressions, as a Prometheus of the user's own
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from string import Template
 from typing import TYPE_CHECKING, Any
-
-from kbpg.records import dataclass
 
 if TYPE_CHECKING:
     from kbpg.inventory.model import Inventory

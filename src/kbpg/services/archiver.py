@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from kbpg.engine.facts import SqlFact
 from kbpg.hosts.sql import Login
-from kbpg.records import dataclass
 from kbpg.services.backup_state import BackupState
 
 MAX_FAILING = 15

@@ -5,14 +5,13 @@ from __future__ import annotations
 import json
 import shlex
 from collections.abc import Mapping, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
 from kbpg.backup_agent.catalog import SeenBackup
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.hosts.host import Output
-from kbpg.records import dataclass
 from kbpg.services.files import NOTHING_THERE
 from kbpg.services.layout import Layout
 from kbpg.services.pgbackrest import SCHEDULE, Stanza, stanzas

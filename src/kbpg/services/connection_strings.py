@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import TYPE_CHECKING, Literal
 from urllib.parse import quote, urlencode
@@ -14,7 +14,6 @@ from kbpg.errors import UsageError
 from kbpg.hosts.trust import authority_file
 from kbpg.inventory.prediction import KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, TCP_USER_TIMEOUT
 from kbpg.inventory.types import read_name
-from kbpg.records import dataclass
 from kbpg.secret import MASK, Secret
 
 if TYPE_CHECKING:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from typing import Literal
 
 from kbpg.engine.facts import CallFact, Facts, ShellFact
 from kbpg.hosts.host import Output, Reader
 from kbpg.inventory.model import Host, Inventory
 from kbpg.local import at_once
-from kbpg.records import dataclass
 
 CONNECT_TIMEOUT = 2.0
 """Seconds; enough for one retransmission of the SYN."""

@@ -5,9 +5,8 @@ from __future__ import annotations
 import codecs
 import json
 import re
+from dataclasses import dataclass
 from typing import Any
-
-from kbpg.records import dataclass
 
 _SPACE = re.compile(r"[ \t\r\n]*")
 _ENCODINGS = (

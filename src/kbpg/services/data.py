@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import json
 import shlex
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Any
 
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.hosts.host import Output
-from kbpg.records import dataclass
 from kbpg.services.layout import Layout
 
 # --- The record on a db host that says whose data it holds ---

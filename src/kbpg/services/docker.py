@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.hosts.host import Joint, Output, Reader
-from kbpg.records import dataclass
 from kbpg.services.layout import (
     ALERTMANAGER,
     HAPROXY,

@@ -6,11 +6,11 @@ import hashlib
 import secrets
 import shlex
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from typing import ClassVar
 
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.hosts.host import Joint, Output, Writer
-from kbpg.records import dataclass
 
 # --- Questions about many paths, asked with one `stat` for all of them ---
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import csv
 import io
 import re
+from dataclasses import dataclass
 from typing import Any
 
 from kbpg.engine.facts import NotKnown, RestFact, ShellFact
 from kbpg.hosts.host import Output
-from kbpg.records import dataclass
 from kbpg.services.layout import HAPROXY
 
 _RISING = re.compile(r"DOWN [1-9]\d*/\d+")

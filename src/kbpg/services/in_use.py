@@ -6,14 +6,13 @@ import json
 import re
 import shlex
 from collections.abc import Mapping
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any
 
 import yaml
 
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.hosts.host import Output
-from kbpg.records import dataclass
 from kbpg.secret import Secret
 from kbpg.services.files import NOTHING_THERE
 from kbpg.services.layout import PATRONI, PGBOUNCER, POOLER_USER

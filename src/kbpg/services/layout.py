@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
-
-from kbpg.records import dataclass
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context

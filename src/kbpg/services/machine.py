@@ -6,13 +6,12 @@ import re
 import shlex
 import time
 from collections.abc import Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any
 
 from kbpg.engine.facts import CallFact, Facts, NotKnown, ShellFact
 from kbpg.engine.model import Site
 from kbpg.hosts.host import Output, Reader
-from kbpg.records import dataclass
 from kbpg.services.data import read_record
 
 # --- Its distribution, architecture, Docker, time service and limits ---

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
-
-from kbpg.records import dataclass
 
 if TYPE_CHECKING:
     from kbpg.inventory.model import Host, Inventory

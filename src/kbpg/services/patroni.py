@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from kbpg.engine.facts import Facts, NotKnown, RestFact
 from kbpg.inventory.document import is_patroni_4
 from kbpg.inventory.services import Parameter
 from kbpg.inventory.types import STREAM_ROLE
-from kbpg.records import dataclass
 
 if TYPE_CHECKING:
     from kbpg.inventory.model import Inventory

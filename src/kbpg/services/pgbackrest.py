@@ -10,7 +10,7 @@ import re
 import shlex
 import zipfile
 from collections.abc import Iterable, Mapping
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -22,7 +22,6 @@ from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.errors import CredentialsError
 from kbpg.hosts.host import Output
 from kbpg.inventory.backup import DAY
-from kbpg.records import dataclass
 from kbpg.secret import Secret
 from kbpg.services.files import NOTHING_THERE, combined
 from kbpg.services.layout import PGBACKREST, PGBACKREST_BACKUP, Layout, layout

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Mapping
-from dataclasses import field
+from dataclasses import dataclass, field
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
@@ -14,7 +14,6 @@ from kbpg.errors import HostError
 from kbpg.hosts import sql
 from kbpg.hosts.host import noted
 from kbpg.hosts.sql import Login
-from kbpg.records import dataclass
 from kbpg.services.layout import POOLER_USER
 
 if TYPE_CHECKING:

@@ -18,6 +18,7 @@ import time
 import zlib
 from collections.abc import Mapping
 from contextlib import nullcontext
+from dataclasses import dataclass
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
@@ -30,7 +31,6 @@ from kbpg.engine.facts import CallFact, Facts, NotKnown
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Reader, noted
 from kbpg.local import poll
-from kbpg.records import dataclass
 from kbpg.secret import Secret
 from kbpg.services.data import read_record
 from kbpg.services.files import FileFact, FileState

@@ -5,11 +5,10 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from kbpg.engine.facts import Fact, Facts, NotKnown
-from kbpg.records import dataclass
 from kbpg.services.files import FileFact
 from kbpg.services.layout import layout
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from kbpg.engine.facts import SqlFact
 from kbpg.hosts.sql import Login
-from kbpg.records import dataclass
 
 
 @dataclass(frozen=True)

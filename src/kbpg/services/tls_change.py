@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Mapping
+from dataclasses import dataclass
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, Knowledge, NotKnown, ShellFact
@@ -15,7 +16,6 @@ from kbpg.engine.gather import gather
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Output, Reader
 from kbpg.hosts.trust import other
-from kbpg.records import dataclass
 from kbpg.services.layout import layout
 
 BEFORE = "off"

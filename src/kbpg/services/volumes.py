@@ -5,11 +5,11 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Mapping
+from dataclasses import dataclass
 from pathlib import PurePosixPath
 
 from kbpg.engine.facts import ShellFact
 from kbpg.hosts.host import Output
-from kbpg.records import dataclass
 
 _SEPARATOR = "--- kbpg"
 

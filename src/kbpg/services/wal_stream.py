@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
@@ -10,7 +11,6 @@ from kbpg.engine.facts import SqlFact
 from kbpg.errors import CredentialsError
 from kbpg.hosts.sql import Login
 from kbpg.inventory.types import STREAM_ROLE
-from kbpg.records import dataclass
 from kbpg.services import pgbackrest
 from kbpg.services.archiver import PRIMARY_SINCE
 

@@ -6,6 +6,7 @@ Neither has a password, and both tell everything about the cluster: they listen 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 
 from kbpg.engine.context import Context
@@ -25,7 +26,6 @@ from kbpg.hosts.host import Reader
 from kbpg.inventory.model import Host
 from kbpg.inventory.monitoring import DAY
 from kbpg.inventory.types import LOOPBACK
-from kbpg.records import dataclass
 from kbpg.resources.container import (
     ALL,
     SMALL,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 from kbpg.backup_agent.catalog import OTHER_KEY
@@ -16,7 +17,6 @@ from kbpg.engine.model import ABSENT, CONTROLLER, Change, Placed, Resource, Site
 from kbpg.errors import Refused
 from kbpg.inventory.model import Host
 from kbpg.inventory.types import CA
-from kbpg.records import dataclass
 from kbpg.resources.files import DirectoryFact
 from kbpg.services.backup_state import BackupStateFact
 from kbpg.services.data import record_path

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -19,7 +19,6 @@ from kbpg.engine.model import (
 from kbpg.hosts.trust import CA_FILE, CERTIFICATE, DIRECTORY, KEY
 from kbpg.inventory.model import Host
 from kbpg.inventory.types import METRICS_ROLE
-from kbpg.records import dataclass
 from kbpg.resources.container import (
     ALL,
     FOLLOWS,

@@ -9,7 +9,7 @@ from pathlib import Path
 
 SOURCE = Path(__file__).parents[3] / "src" / "kbpg"
 ROOMS = (
-    {"__version__", "errors", "secret", "ask", "local", "records", "unfinished"},
+    {"__version__", "errors", "secret", "ask", "local", "unfinished"},
     {"backup_agent"},
     {"inventory"},
     {"credentials"},

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from random import Random
 
 from psycopg.sql import SQL
@@ -15,7 +16,6 @@ from kbpg.drills.soak.state import Soak
 from kbpg.drills.undo import BOOT
 from kbpg.errors import KbpgError, Refused
 from kbpg.inventory.model import Inventory
-from kbpg.records import dataclass
 
 SERVICE_PASSWORDS = ("superuser", "replication", "rewind", "pgbouncer")
 """The passwords besides the application's that PostgreSQL stores, and that a restore could therefore roll back."""

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from math import inf
 from random import Random
 
 from kbpg.drills.workload import Attempt, AttemptOutcome
 from kbpg.errors import KbpgError
-from kbpg.records import dataclass
 
 Row = tuple[int, int]
 """A client's number and its sequence number."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import field
+from dataclasses import dataclass, field
 from itertools import islice
 from math import inf
 from pathlib import Path
@@ -22,7 +22,6 @@ from kbpg.drills.soak.state import Soak
 from kbpg.engine.lock import explained
 from kbpg.errors import KbpgError, Refused
 from kbpg.local import poll
-from kbpg.records import dataclass
 
 WINDOW_DELAY = 10.0
 """Seconds after a backup by which the recovery window must have begun; pgBackRest records whole seconds."""

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from random import Random
 
 from kbpg.drills.soak.events import Event
-from kbpg.records import dataclass
 
 ORDERED = ("password-rotation", "restore", "password-rotation", "undo")
 """These keep their order within a round, so that both cutovers go to data with revoked passwords."""

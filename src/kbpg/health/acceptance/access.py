@@ -10,7 +10,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Literal, cast
 
 import psycopg
@@ -31,7 +31,6 @@ from kbpg.hosts.sql import REFUSED, Login
 from kbpg.hosts.tunnel import Forward, secured
 from kbpg.inventory.types import read_name
 from kbpg.local import poll
-from kbpg.records import dataclass
 from kbpg.secret import Secret
 from kbpg.services import pgbouncer
 from kbpg.services.connection_strings import Endpoint, UriKind, libpq

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import field
+from dataclasses import dataclass, field
 from enum import StrEnum
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
@@ -14,7 +14,6 @@ import psycopg
 
 from kbpg.errors import HostError
 from kbpg.hosts import sql
-from kbpg.records import dataclass
 
 if TYPE_CHECKING:
     from kbpg.health.acceptance.run import AcceptanceSubject

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import cached_property
 from typing import Any
@@ -36,7 +36,6 @@ from kbpg.hosts import sql
 from kbpg.hosts.host import Output, Reader
 from kbpg.hosts.sql import Login
 from kbpg.inventory.types import read_name
-from kbpg.records import dataclass
 from kbpg.services import pgbouncer
 from kbpg.services.layout import HAPROXY
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from kbpg.engine.facts import Fact
@@ -16,7 +17,6 @@ from kbpg.health.snapshot import Snapshot
 from kbpg.hosts.sql import REFUSED
 from kbpg.inventory.document import version_tuple
 from kbpg.inventory.rules import FIXED_HNSW
-from kbpg.records import dataclass
 from kbpg.resources.databases import Database, Role, Unmanaged
 from kbpg.resources.roles import ManagedRole, NothingRecorded
 from kbpg.resources.versions import KnownVersions, RunningVersions, known

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import re
 import shlex
+from dataclasses import dataclass
 from typing import Any
 
 from kbpg.health.finding import Action, Repair
 from kbpg.health.snapshot import Snapshot
-from kbpg.records import dataclass
 from kbpg.services.layout import PATRONI, USER
 from kbpg.services.templates import sql_identifier
 
