@@ -102,6 +102,10 @@ def test_plan_on_bare_hosts(cluster: Lab) -> None:
     assert kbpg(cluster, "inventory", "check")["db"] == list(DB)
     changes = kbpg(cluster, "plan", code=3)["changes"]
     assert {each["place"] for each in changes if each["resource"] == "container:patroni"} == set(DB)
+    summary, details = (cluster.kbpg("plan", *flags).out for flags in ((), ("-v",)))
+    assert "02 patroni" in summary
+    assert "container:patroni" not in summary
+    assert "container:patroni" in details
     assert cluster.started() == {}
 
 
@@ -156,7 +160,12 @@ def test_inspection_commands(cluster: Lab) -> None:
     with cluster.connect(PROXIES[0], POOLED) as connection, connection.transaction():
         (pid,) = connection.execute("select pg_backend_pid()").fetchone()
         assert pid in {each["pid"] for each in kbpg(cluster, "top")["sessions"]}
-    assert kbpg(cluster, "queries")["statements"]
+    shown, everything = (
+        {each["role"] for each in kbpg(cluster, "queries", "-n", "1000", *flags)["statements"]}
+        for flags in ((), ("--all",))
+    )
+    assert "kb_app" in shown
+    assert "pgbouncer_auth" in everything - shown
     assert "validate" in {run["command"] for run in kbpg(cluster, "journal")["runs"]}
     ran = cluster.kbpg("psql", "--", "-At", "-c", "select 6 * 7")
     assert (ran.code, ran.out.strip()) == (0, "42"), ran.everything

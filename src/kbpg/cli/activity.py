@@ -1,4 +1,4 @@
-"""`kbpg top` and `kbpg queries`: what the leader does now, and what has cost most."""
+"""`kbpg top` and `kbpg queries`: current activity and statement statistics of the primary."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ LONGEST = 60
 
 @app.command("top")
 def top(ctx: typer.Context) -> None:
-    """Show who works on the leader, since when, and who waits for whom."""
+    """Show active queries and open transactions on the primary, and which sessions block others."""
     options: Options = ctx.obj
     with Console.of(options) as console:
         with working(options, console, "top", LOOK) as session:
@@ -45,25 +45,31 @@ def queries(
     by: Annotated[
         str, typer.Option("--by", metavar="ORDER", help=f"Sort by {', '.join(ORDERS)}; default: total.")
     ] = "total",
-    last: Annotated[int, typer.Option("--last", "-n", min=1, max=1000, help="How many.")] = SHOWN,
-    begin_anew: Annotated[
-        bool, typer.Option("--reset", help="Let the counters begin anew, and show nothing.")
+    last: Annotated[
+        int, typer.Option("--last", "-n", min=1, max=1000, help="Number of statements to show.")
+    ] = SHOWN,
+    resetting: Annotated[
+        bool, typer.Option("--reset", help="Reset the statistics instead of showing them.")
+    ] = False,
+    internal: Annotated[
+        bool,
+        typer.Option("--all", help="Include the statements of kbpg, Patroni, PgBouncer and the exporters."),
     ] = False,
 ) -> None:
-    """Show the statements that have cost the leader most, without their values."""
+    """Show the most expensive statements on the primary, from pg_stat_statements."""
     options: Options = ctx.obj
     if by not in ORDERS:
         raise UsageError(f"--by: no order {by}", hint=f"wanted one of {', '.join(ORDERS)}")
     with Console.of(options) as console:
-        with working(options, console, "queries", OPERATE if begin_anew else LOOK) as session:
+        with working(options, console, "queries", OPERATE if resetting else LOOK) as session:
             site = workplace(session, console)
-            if begin_anew:
+            if resetting:
                 reset(site)
-            found = [] if begin_anew else statements(site, by, last)
+            found = [] if resetting else statements(site, by, last, internal=internal)
         if options.json:
             console.data({"by": by, "statements": [asdict(each) for each in found]})
-        elif begin_anew:
-            console.result([Line("the counters begin anew", Style.GOOD)])
+        elif resetting:
+            console.result([Line("the statistics were reset", Style.GOOD)])
         else:
             console.result(_statements(found, whole=bool(options.verbose)))
     raise typer.Exit(int(Exit.OK))
@@ -71,7 +77,7 @@ def queries(
 
 def _sessions(found: Sequence[Working], *, whole: bool) -> list[Line]:
     if not found:
-        return [Line("nobody works on the leader, and no transaction is open", Style.GOOD)]
+        return [Line("no active queries or open transactions on the primary", Style.GOOD)]
     rows = [("pid", "role", "database", "client", "state", "open", "waits for", "statement")]
     rows += [
         (
@@ -108,7 +114,7 @@ def _blocker(holder: Working, waiting: Sequence[Working]) -> list[Line]:
 
 def _statements(found: Sequence[Statement], *, whole: bool) -> list[Line]:
     if not found:
-        return [Line("nothing has been counted yet")]
+        return [Line("no statements have been recorded yet")]
     rows = [("total", "calls", "each", "rows", "temp", "role", "database", "statement")]
     rows += [
         (

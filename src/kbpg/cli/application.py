@@ -43,15 +43,13 @@ STEPS = (0, 5, 4)
 @app.command("app")
 def add(
     ctx: typer.Context,
-    name: Annotated[
-        str, typer.Argument(metavar="NAME", help="Of the database, and of the role that owns it.")
-    ],
+    name: Annotated[str, typer.Argument(metavar="NAME", help="Name of the database and of its owner role.")],
     form: FormOption = "env",
 ) -> None:
-    """Add a database with a role of its own for one more application, and print how that one connects.
+    """Add a database and its owner role for an application, and print the connection settings.
 
-    Both are written into the inventory, which is shown and asked about, and made in the cluster. Standard output has
-    the .env text alone, password included, or another --format. Run it again at any time: what is there stays.
+    After confirmation both are added to the inventory and created. Standard output is only the .env text,
+    including the password, or another --format. Running it again changes nothing.
     """
     raise typer.Exit(add_application(ctx.obj, name, form))
 

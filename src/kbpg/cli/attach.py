@@ -172,23 +172,24 @@ app = command_group()
 def psql(
     ctx: typer.Context,
     host: Annotated[
-        str | None, typer.Option("--host", metavar="HOST", help="This db host instead of the leader.")
+        str | None,
+        typer.Option("--host", metavar="HOST", help="Connect to this db host instead of the primary."),
     ] = None,
     pooled: Annotated[
-        bool, typer.Option("--pooled", help="As the application, through PgBouncer, as its clients come.")
+        bool, typer.Option("--pooled", help="Connect as the application, through PgBouncer.")
     ] = False,
     command: Annotated[
         list[str] | None,
-        typer.Option("--command", "-c", metavar="SQL", help="Run this and end; may be repeated."),
+        typer.Option("--command", "-c", metavar="SQL", help="Run this command and exit; may be repeated."),
     ] = None,
     arguments: Annotated[
-        list[str] | None, typer.Argument(metavar="[-- ARGS]", help="Given to psql as they are.")
+        list[str] | None, typer.Argument(metavar="[-- ARGS]", help="Passed to psql unchanged.")
     ] = None,
 ) -> None:
-    """Open psql on the leader, as the superuser, in the application's database.
+    """Open psql on the primary, as the superuser, in the application's database.
 
-    Over SSH, inside the container; no password is asked for. SQL may also come through standard input.
-    Exit code 1 when psql ends with anything but 0.
+    Runs over SSH inside the container, without a password prompt. SQL can also be piped to standard input. Exit
+    code 1 if psql fails.
     """
 
     words = [word for text in command or () for word in ("--command", text)]
@@ -206,7 +207,7 @@ def logs(
             help="patroni (PostgreSQL too), haproxy, pgbouncer, pgbackrest or pgbackrest-backup.",
         ),
     ],
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on until Ctrl-C.")] = False,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Follow the log until Ctrl-C.")] = False,
     since: Annotated[
         str | None, typer.Option("--since", metavar="TIME", help="Such as 10m, 2h, 2026-11-23T15:00:00Z.")
     ] = None,
@@ -217,6 +218,6 @@ def logs(
         ),
     ] = None,
 ) -> None:
-    """Show the log of a program on a host, also from before its container was replaced; passwords are masked."""
+    """Show a service's log, including that of replaced containers. Passwords are masked."""
 
     raise typer.Exit(show_logs(ctx.obj, host, component, follow=follow, since=since, lines=lines))

@@ -29,9 +29,11 @@ app = command_group("Take, list, check and expire backups.", no_args_is_help=Fal
 @app.callback(invoke_without_command=True)
 def backup(
     ctx: typer.Context,
-    full: Annotated[bool, typer.Option("--full", help="All of the data, not only what has changed.")] = False,
+    full: Annotated[
+        bool, typer.Option("--full", help="Take a full backup instead of an incremental one.")
+    ] = False,
 ) -> None:
-    """Back up the cluster now, besides the schedule of the inventory."""
+    """Take a backup now, in addition to the scheduled ones."""
     if ctx.invoked_subcommand is None:
         raise typer.Exit(back_up(ctx.obj, full=full))
 

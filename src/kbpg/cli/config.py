@@ -32,14 +32,14 @@ from kbpg.steps import ALL
 # --- `kbpg config`: the configuration that all nodes share, as it is and as it is to be ---
 
 
-app = command_group("Show and change the configuration of the cluster: PostgreSQL's and Patroni's.")
+app = command_group("Show and change PostgreSQL and Patroni settings.")
 
 
 @app.command()
 def show(ctx: typer.Context) -> None:
-    """Show the configuration of the cluster, what the inventory wants, and what waits for a restart.
+    """Compare the cluster's settings with the inventory, and show pending restarts.
 
-    Exit code 0: they agree and nothing waits; 3: kbpg apply-all would change something.
+    Exit code 0: no differences; 3: kbpg apply-all would change something.
     """
 
     raise typer.Exit(show_settings(ctx.obj))
@@ -52,7 +52,7 @@ def set_(
         list[str] | None,
         typer.Argument(
             metavar="KEY=VALUE",
-            help="PostgreSQL's parameters (work_mem=64MB), Patroni's timers (ttl=30), failover=PRESET.",
+            help="PostgreSQL parameters (work_mem=64MB), Patroni timers (ttl=30), or failover=PRESET.",
         ),
     ] = None,
     unset: Annotated[
@@ -60,14 +60,14 @@ def set_(
         typer.Option(
             "--unset",
             metavar="KEY",
-            help="Take it out of the inventory: what kbpg computes is in force again; may be repeated.",
+            help="Remove this setting from the inventory, so that kbpg's default applies; may be repeated.",
         ),
     ] = None,
 ) -> None:
-    """Change settings in the inventory and in the cluster, restarting one node after another where needed.
+    """Change settings in the inventory and the cluster, with a rolling restart if needed.
 
-    What PostgreSQL would refuse is refused before anything is touched. The inventory keeps its comments and its
-    order. If the cluster refuses, both are brought back.
+    Values are validated first. The inventory keeps its comments and order. If the cluster rejects a change, both
+    are rolled back.
     """
 
     raise typer.Exit(change(ctx.obj, settings or [], unset or []))

@@ -37,9 +37,7 @@ from kbpg.secret import MASK, Secret
 from kbpg.session import ROTATE, SALVAGE, Session, Talk, open_session, read_context
 from kbpg.steps.rotation import EVERYTHING, certificate_steps
 
-app = command_group(
-    "Show the credentials, say where they are, rotate them, renew certificates, recover a lost file."
-)
+app = command_group("Show, rotate and recover passwords, and renew certificates.")
 
 
 @app.command()
@@ -49,7 +47,7 @@ def show(
         bool, typer.Option("--show-passwords", help="Print the passwords instead of ***.")
     ] = False,
 ) -> None:
-    """Check the credentials file and print what it holds."""
+    """Validate the credentials file and print its contents."""
     found = _found(ctx)
     values = {
         name: secret.reveal() if show_passwords or name in USERS else MASK
@@ -81,15 +79,17 @@ def recover(
         bool,
         typer.Option(
             "--ask-app-password",
-            help="Read the application's password from standard input; it is checked against the server.",
+            help="Read the application's password from standard input, and verify it against the server.",
         ),
     ] = False,
     new_app_password: Annotated[
         bool,
-        typer.Option("--new-app-password", help="Make a new one, which apply-all puts in force."),
+        typer.Option(
+            "--new-app-password", help="Generate a new application password; apply-all then sets it."
+        ),
     ] = False,
 ) -> None:
-    """Write a lost credentials file anew, from what the hosts themselves have; nothing is shown."""
+    """Recreate a lost credentials file from the hosts. No password is printed."""
 
     raise typer.Exit(recover_credentials(ctx.obj, ask=ask_app_password, new=new_app_password))
 
@@ -117,24 +117,23 @@ def rotate(
         list[str] | None,
         typer.Argument(
             metavar="WHAT",
-            help="app, superuser, replication, rewind, pgbouncer, rest, raft, role NAME (one of the inventory's), or "
-            "all: every one of these. raft restarts one db host after another, the leader too: see "
-            "docs/credentials.md.",
+            help="app, superuser, replication, rewind, pgbouncer, rest, raft, role NAME (from the inventory), "
+            "or all. raft restarts every db host in turn, including the primary: see docs/credentials.md.",
         ),
     ] = None,
-    resume: Annotated[bool, typer.Option("--resume", help="End a rotation that was broken off.")] = False,
+    resume: Annotated[bool, typer.Option("--resume", help="Finish an interrupted rotation.")] = False,
     cut_transactions: Annotated[
         bool,
         typer.Option(
             "--cut-transactions",
-            help="For pgbouncer and raft: cut transactions that do not end, instead of giving up.",
+            help="For pgbouncer and raft: terminate long transactions instead of aborting.",
         ),
     ] = False,
 ) -> None:
-    """Put new passwords into force, one after another, while clients go on.
+    """Rotate passwords one at a time, while the cluster keeps serving.
 
-    The old file stays until each new password is proven to be let in, and each old one to be refused. Until then
-    the new ones are in postgres.env.new beside it. Killed half-way, --resume goes on.
+    The credentials file is replaced only after each new password is verified to work and each old one to fail.
+    Until then the new ones are in postgres.env.new. If interrupted, continue with --resume.
     """
 
     raise typer.Exit(rotate_passwords(ctx.obj, what or [], resume=resume, cut=cut_transactions))

@@ -28,25 +28,24 @@ app = command_group()
 def destroy(
     ctx: typer.Context,
     with_data: Annotated[
-        bool, typer.Option("--with-data", help="The data too, after the cluster's name was typed.")
+        bool, typer.Option("--with-data", help="Also delete the data; asks you to type the cluster's name.")
     ] = False,
     confirm: Annotated[
         str | None,
-        typer.Option(
-            "--confirm", metavar="NAME", help="The cluster's name, where nobody is there to type it."
-        ),
+        typer.Option("--confirm", metavar="NAME", help="The cluster's name, to confirm without a prompt."),
     ] = None,
     force: Annotated[
-        bool, typer.Option("--force", help="Go on although clients are connected or hosts cannot be reached.")
+        bool, typer.Option("--force", help="Continue even if clients are connected or hosts are unreachable.")
     ] = False,
     keep_images: Annotated[
-        bool, typer.Option("--keep-images", help="Leave the images, so that apply-all need not send them.")
+        bool,
+        typer.Option("--keep-images", help="Keep the images, so that apply-all need not send them again."),
     ] = False,
 ) -> None:
-    """Remove the cluster from its hosts: containers, configuration, images.
+    """Uninstall the cluster: remove its containers, configuration and images.
 
-    The data stays, and apply-all brings the same cluster back from it, unless --with-data. Killed half-way, run it
-    again.
+    Unless --with-data is given, the data is kept and apply-all brings the same cluster back. If interrupted, run
+    it again.
     """
     wanted = RemovalOptions(with_data=with_data, force=force, keep_images=keep_images)
     raise typer.Exit(destroy_cluster(ctx.obj, wanted, confirm=confirm))

@@ -36,15 +36,15 @@ def diagnose(
     ctx: typer.Context,
     host: Annotated[
         list[str] | None,
-        typer.Option("--host", metavar="HOST", help="Only findings of this host; may be repeated."),
+        typer.Option("--host", metavar="HOST", help="Only findings for this host; may be repeated."),
     ] = None,
     repair: Annotated[
-        bool, typer.Option("--repair", help="Mend what is safe to mend, asking before each repair.")
+        bool, typer.Option("--repair", help="Apply the safe repairs, asking before each.")
     ] = False,
 ) -> None:
-    """Say what is wrong with the cluster, why, and the command that mends it.
+    """Run health checks, and report each problem with its cause and the command that fixes it.
 
-    Exit code 0: healthy, notices allowed; 1: something critical; 3: warnings only.
+    Exit code 0: healthy, or only notices; 1: a critical finding; 3: only warnings.
     """
 
     ctx.obj.limit |= frozenset(host or ())

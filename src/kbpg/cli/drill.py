@@ -46,10 +46,13 @@ def drill(
     names: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="[DRILL...]", help="Which, or all, random or soak; without one they are listed."
+            metavar="[DRILL...]",
+            help="Drill names, or all, random or soak. Without any, the drills are listed.",
         ),
     ] = None,
-    times: Annotated[int, typer.Option("--times", metavar="N", min=1, max=100, help="How often each.")] = 1,
+    times: Annotated[
+        int, typer.Option("--times", metavar="N", min=1, max=100, help="Number of runs of each drill.")
+    ] = 1,
     report: Annotated[
         Path | None,
         typer.Option(
@@ -59,7 +62,7 @@ def drill(
     i_mean_it: Annotated[
         str,
         typer.Option(
-            "--i-mean-it", metavar="NAME", help="The cluster's name, where its hosts are not a lab's."
+            "--i-mean-it", metavar="NAME", help="The cluster's name; required unless the hosts are a lab."
         ),
     ] = "",
     minutes: Annotated[
@@ -76,7 +79,10 @@ def drill(
         int | None, typer.Option("--seed", metavar="N", help="Repeats the order of random or soak.")
     ] = None,
     clients: Annotated[
-        int, typer.Option("--clients", metavar="N", min=2, max=200, help="Clients that write through 6432.")
+        int,
+        typer.Option(
+            "--clients", metavar="N", min=2, max=200, help="Number of clients that write through port 6432."
+        ),
     ] = Crowd.pooled,
     events: Annotated[
         int | None,
@@ -93,11 +99,10 @@ def drill(
         ),
     ] = None,
 ) -> None:
-    """Break the cluster on purpose, while clients write and read, and say what they saw.
+    """Inject faults while clients write and read, and report downtime and errors.
 
-    Each drill ends with the cluster whole again. Clients connect from this machine to the proxies, as applications
-    do, and work in a database of their own, which is dropped. Exit code 1 when an acknowledged row is lost or the
-    cluster does not recover.
+    The cluster is repaired after each drill. The clients connect from this machine to the proxies and use a
+    temporary database. Exit code 1 if an acknowledged row is lost or the cluster does not recover.
 
     soak mixes faults, backups, password rotations and restores on a cluster without user data, then compares
     restores to random targets with the commits that clients saw.

@@ -34,9 +34,7 @@ def init(
     ctx: typer.Context,
     db: Annotated[
         list[str] | None,
-        typer.Option(
-            "--db", metavar="NAME=ADDRESS", help="A host for PostgreSQL; give three, or five, or seven."
-        ),
+        typer.Option("--db", metavar="NAME=ADDRESS", help="A PostgreSQL host; give three, five or seven."),
     ] = None,
     proxy: Annotated[
         list[str] | None,
@@ -47,18 +45,18 @@ def init(
     ] = None,
     user: Annotated[
         str | None,
-        typer.Option("--user", metavar="USER", help="Who logs in to the hosts.  [default: as ssh does]"),
+        typer.Option("--user", metavar="USER", help="The SSH user.  [default: as ssh does]"),
     ] = None,
     load_balancer: Annotated[
         str | None,
         typer.Option(
-            "--load-balancer", metavar="ADDRESS", help="What stands before the proxies, if anything."
+            "--load-balancer", metavar="ADDRESS", help="The load balancer in front of the proxies, if any."
         ),
     ] = None,
 ) -> None:
-    """Write an inventory: every setting with its explanation, and your hosts.
+    """Write an inventory with your hosts and a comment on every setting.
 
-    At a terminal it asks for what the options do not say, unless they name all hosts. A file that is there is never
+    In a terminal it prompts for missing values, unless the options name all hosts. An existing file is never
     overwritten, and no host is contacted.
     """
     answers = Answers(name, _given("db", db), _given("proxies", proxy), user, _unless_none(load_balancer))

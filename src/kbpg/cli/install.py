@@ -50,16 +50,16 @@ def _step_names(incomplete: str) -> list[tuple[str, str]]:
 Adopt = Annotated[
     bool,
     typer.Option(
-        "--adopt", help="Take over a running cluster that is provably this one and was not started by kbpg."
+        "--adopt", help="Take over a running cluster that kbpg did not install, after verifying its identity."
     ),
 ]
 
 
 @app.command("apply-all", cls=_WithSteps)
 def apply_all(ctx: typer.Context, adopt: Adopt = False) -> None:
-    """Make everything as the inventory says.
+    """Install or update the cluster to match the inventory.
 
-    The steps run in order, and what is right already is left alone. Run it again after anything went wrong.
+    The steps run in order and change only what differs, so it is safe to run again after a failure.
     """
 
     _adopting(ctx, adopt)
@@ -83,7 +83,7 @@ def step(
         ),
     ],
 ) -> None:
-    """Do one step of apply-all."""
+    """Run one step of apply-all."""
     chosen = find_step(which)
     before = [each for each in catalogue.ALL if each.number < chosen.number]
     raise typer.Exit(apply_steps(ctx.obj, (chosen,), doing=f"step {chosen.label}", after=before))
@@ -91,9 +91,9 @@ def step(
 
 @app.command("plan")
 def plan(ctx: typer.Context, adopt: Adopt = False) -> None:
-    """Say what apply-all would change; change nothing.
+    """Show what apply-all would change, and the impact on clients. Changes nothing.
 
-    Exit code 0: nothing; 3: something, listed with what it does to clients.
+    Exit code 0: no changes; 3: there are changes.
     """
 
     _adopting(ctx, adopt)
@@ -224,6 +224,8 @@ def show_plan(options: Options, steps: Sequence[Step]) -> int:
             unmet = report.of(Status.FAILED)
         if options.json:
             console.data(output.plan_document(report, unmet))
+        elif not options.verbose and output.is_first_installation(report, session.context):
+            console.result(output.installation_lines(report))
         else:
             console.result(output.plan_lines(report, unmet))
     if unmet:

@@ -11,12 +11,12 @@ from kbpg.cli.options import command_group
 if TYPE_CHECKING:
     from kbpg.inventory.model import Inventory
 
-app = command_group("Check the inventory, print its schema.")
+app = command_group("Validate the inventory, or print its schema.")
 
 
 @app.command()
 def check(ctx: typer.Context) -> None:
-    """Check the inventory file; no host is contacted."""
+    """Validate the inventory file. No host is contacted."""
     from kbpg.inventory.load import load
 
     show(load(ctx.obj.inventory), "ok", as_json=ctx.obj.json)

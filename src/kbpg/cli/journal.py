@@ -247,7 +247,8 @@ def _iso(time: datetime) -> str:
 
 
 app = command_group(
-    "Show who ran what on which hosts, and how it ended; no host is contacted.", no_args_is_help=False
+    "Show the history of kbpg runs: who ran what, and the result. No host is contacted.",
+    no_args_is_help=False,
 )
 
 LAST = 20
@@ -257,9 +258,7 @@ Hosts = Annotated[
     list[str] | None,
     typer.Option("--host", metavar="HOST", help="Only what ran on this host; may be repeated."),
 ]
-Changes = Annotated[
-    bool, typer.Option("--changes", help="Only commands that may have changed something, not mere looks.")
-]
+Changes = Annotated[bool, typer.Option("--changes", help="Only commands that may have changed something.")]
 
 
 @app.callback(invoke_without_command=True)
@@ -271,7 +270,7 @@ def runs(
     host: Hosts = None,
     changes: Changes = False,
 ) -> None:
-    """List the runs of kbpg, newest first; show has the commands of one.
+    """List kbpg's runs, newest first; `journal show` prints the commands of one.
 
     Acts are the commands that may have changed something.
     """
@@ -288,15 +287,14 @@ def runs(
 def show(
     ctx: typer.Context,
     which: Annotated[
-        str, typer.Argument(metavar="RUN", help="A run as the list names it, its file's name, or: last.")
+        str, typer.Argument(metavar="RUN", help="A run's name from the list, its file name, or last.")
     ],
     host: Hosts = None,
     changes: Changes = False,
 ) -> None:
-    """Show the commands of one run, in the order in which they began.
+    """Show the commands of one run in the order they started.
 
-    Secrets are masked; what went through standard input was never written down. Long commands are cut, -v shows them
-    whole.
+    Secrets are masked, and standard input is never recorded. Long commands are truncated unless -v is given.
     """
 
     hosts = frozenset((*(host or ()), *ctx.obj.limit))

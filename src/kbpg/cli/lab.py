@@ -10,7 +10,7 @@ import typer
 from kbpg.cli.options import command_group
 from kbpg.errors import KbpgError
 
-app = command_group("Throw-away hosts on this machine, to try everything on.")
+app = command_group("Disposable hosts in containers on this machine, for trying kbpg.")
 
 Directory = Annotated[Path, typer.Option("--dir", help="The lab's directory.", file_okay=False)]
 DEFAULT = Path(".lab")
@@ -47,7 +47,7 @@ def down(directory: Directory = DEFAULT) -> None:
 
 @app.command()
 def status(ctx: typer.Context, directory: Directory = DEFAULT) -> None:
-    """Say which hosts run, and which base images are stand-ins."""
+    """Show which hosts are running, and which base images are stand-ins."""
     import json
     from dataclasses import asdict
 

@@ -41,19 +41,19 @@ from kbpg.services import dashboards, prometheus
 from kbpg.services.layout import layout
 from kbpg.session import Session, read_context
 
-app = command_group("Metrics of the cluster, alarms, and who reads them.")
+app = command_group("Export health checks as metrics, and write Prometheus and Grafana configuration.")
 
 
 @app.command("watch")
 def watch(
     ctx: typer.Context,
     once: Annotated[
-        bool, typer.Option("--once", help="Look once and end, as for cron or a systemd timer.")
+        bool, typer.Option("--once", help="Run the checks once and exit, for cron or a systemd timer.")
     ] = False,
 ) -> None:
-    """Look at the cluster as diagnose does, every `monitoring.check_every`, and give Prometheus what it found.
+    """Run the checks of diagnose every `monitoring.check_every`, and export the findings as metrics.
 
-    The proxies' exporters pass it on. Ctrl-C ends it. Exit code 0: done, or ended; 1: no proxy has taken it.
+    The exporters on the proxies serve them. Ctrl-C stops it. Exit code 1 if no proxy accepted the metrics.
     """
     raise typer.Exit(look(ctx.obj) if once else keep_looking(ctx.obj))
 
@@ -61,11 +61,13 @@ def watch(
 @app.command("config")
 def config(
     ctx: typer.Context,
-    directory: Annotated[Path, typer.Argument(metavar="DIRECTORY", help="Where to; it is made if need be.")],
+    directory: Annotated[
+        Path, typer.Argument(metavar="DIRECTORY", help="Output directory; created if missing.")
+    ],
 ) -> None:
-    """Write files for a Prometheus and a Grafana of your own: what to scrape, alarms, dashboards.
+    """Write scrape configuration, alert rules and dashboards for your own Prometheus and Grafana.
 
-    No host is contacted. A file that is there with another content is only replaced after a question.
+    No host is contacted. Asks before overwriting a file with different content.
     """
     write_files(ctx.obj, directory)
 

@@ -315,15 +315,15 @@ app = command_group()
 @app.command("failover")
 def failover(
     ctx: typer.Context,
-    to: Annotated[str, typer.Option("--to", metavar="HOST", help="The db host that is to lead.")],
+    to: Annotated[str, typer.Option("--to", metavar="HOST", help="The db host to promote.")],
     accept_loss: Annotated[
-        bool, typer.Option("--accept-loss", help="Go on although another node's data reaches farther.")
+        bool, typer.Option("--accept-loss", help="Continue even if another node has more WAL.")
     ] = False,
 ) -> None:
-    """Make a node the leader of a cluster that has none.
+    """Promote a node in a cluster that has no primary.
 
-    Says first how far each node's data reaches and what would be lost; goes ahead with --yes only. Refused while a
-    leader exists. Without a quorum of Raft: kbpg raft rebuild.
+    First shows each node's WAL position and what would be lost; continues only with --yes. Refused while there is
+    a primary. If Raft has no quorum, use kbpg raft rebuild.
     """
 
     raise typer.Exit(make_leader(ctx.obj, to, accept_loss=accept_loss))
@@ -331,9 +331,9 @@ def failover(
 
 @app.command("pause")
 def pause(ctx: typer.Context) -> None:
-    """Switch automatic failover off, on all nodes, to work on the cluster by hand.
+    """Disable automatic failover, for manual maintenance.
 
-    Until kbpg resume, nobody takes over when the leader fails, and apply-all keeps out.
+    Until kbpg resume, no replica is promoted if the primary fails, and apply-all refuses to run.
     """
 
     raise typer.Exit(set_pause(ctx.obj, paused=True))
@@ -341,7 +341,7 @@ def pause(ctx: typer.Context) -> None:
 
 @app.command("resume")
 def resume(ctx: typer.Context) -> None:
-    """Switch automatic failover on again."""
+    """Enable automatic failover again."""
 
     raise typer.Exit(set_pause(ctx.obj, paused=False))
 
@@ -354,12 +354,12 @@ Without = Annotated[
     typer.Option(
         "--without",
         metavar="PROXY",
-        help="Go on though clients of this proxy cannot be made to wait, and see errors; may be repeated.",
+        help="Continue even if this proxy cannot be paused; its clients will see errors. May be repeated.",
     ),
 ]
 Cut = Annotated[
     bool,
-    typer.Option("--cut-transactions", help="Cut transactions that do not end, instead of giving up."),
+    typer.Option("--cut-transactions", help="Terminate long transactions instead of aborting."),
 ]
 
 
@@ -367,14 +367,14 @@ Cut = Annotated[
 def switchover(
     ctx: typer.Context,
     to: Annotated[
-        str, typer.Option("--to", metavar="HOST", help="Who is to lead; without it the best replica.")
+        str, typer.Option("--to", metavar="HOST", help="The replica to promote; by default the best one.")
     ] = "",
     without: Without = None,
     cut_transactions: Cut = False,
 ) -> None:
-    """Let another node lead, while the clients of PgBouncer wait and see no error.
+    """Switch the primary role to a replica. PgBouncer clients wait and see no error.
 
-    Clients that come past PgBouncer, straight to HAProxy's ports, are cut off and have to connect again.
+    Clients that connect directly to HAProxy are disconnected.
     """
 
     raise typer.Exit(switch_leader(ctx.obj, to, tuple(without or ()), cut=cut_transactions))
@@ -382,10 +382,10 @@ def switchover(
 
 @app.command("reconnect")
 def reconnect(ctx: typer.Context) -> None:
-    """Give PgBouncer's clients new sessions of PostgreSQL, without cutting off any of them.
+    """Replace PgBouncer's server connections without disconnecting its clients.
 
-    Each server connection is replaced once its transaction has ended. After a migration this ends "cached plan must
-    not change result type"; it also ends locks and settings that a client has left behind.
+    Each connection is replaced when its transaction ends. This fixes "cached plan must not change result type"
+    after a migration, and clears locks and settings that clients left behind.
     """
 
     raise typer.Exit(renew_connections(ctx.obj))
@@ -397,14 +397,12 @@ def restart(
     host: Annotated[
         list[str] | None, typer.Option("--host", metavar="HOST", help="Only this db host; may be repeated.")
     ] = None,
-    pending: Annotated[
-        bool, typer.Option("--pending", help="Only nodes where a parameter waits for a restart.")
-    ] = False,
+    pending: Annotated[bool, typer.Option("--pending", help="Only nodes with a pending restart.")] = False,
     without: Without = None,
 ) -> None:
-    """Restart PostgreSQL, one node at a time: replicas first, the leader last and after a switchover.
+    """Restart PostgreSQL one node at a time: the replicas, then the primary after a switchover.
 
-    Before each node all others must stream and see a quorum. Clients of PgBouncer see no error.
+    Before each restart, all other nodes must be streaming and have a quorum. PgBouncer clients see no error.
     """
 
     raise typer.Exit(restart_hosts(ctx.obj, tuple(host or ()), tuple(without or ()), pending=pending))
@@ -415,9 +413,9 @@ def reinit(
     ctx: typer.Context,
     host: Annotated[str, typer.Argument(metavar="HOST", help="The replica.")],
 ) -> None:
-    """Replace the data of a replica by a new copy of the leader's.
+    """Reinitialize a replica from a new base backup of the primary.
 
-    Refused for the leader, without a healthy leader of the same cluster, and where there is no room.
+    Refused for the primary, without a healthy primary of the same cluster, or without enough disk space.
     """
 
     raise typer.Exit(clone_replica(ctx.obj, host))

@@ -129,9 +129,9 @@ def _declared(
     ] = None,
     json: Annotated[bool, _option("--json", text="Print JSON on standard output.")] = False,
     verbose: Annotated[
-        int, _option("--verbose", "-v", count=True, text="Show each command run on a host.")
+        int, _option("--verbose", "-v", count=True, text="Show details, and each command run on a host.")
     ] = 0,
-    yes: Annotated[bool, _option("--yes", "-y", text="Do not ask before what cannot be undone.")] = False,
+    yes: Annotated[bool, _option("--yes", "-y", text="Do not ask for confirmation.")] = False,
     accept_new_host_keys: Annotated[
         bool, _option("--accept-new-host-keys", text="Trust and remember SSH host keys never seen before.")
     ] = False,

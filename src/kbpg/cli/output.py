@@ -15,6 +15,7 @@ from kbpg.engine.model import Impact, Stage, Status, Step
 from kbpg.errors import HostError, WritesAway
 from kbpg.local import command_for
 from kbpg.services.connection_strings import Endpoint, UriKind, libpq
+from kbpg.services.layout import layout
 
 # --- Outcomes that are the same on several hosts, as one ---
 
@@ -86,6 +87,26 @@ def plan_lines(report: Report, unmet: Sequence[ResourceOutcome] = ()) -> list[Li
         lines.append(Line())
     notes = [Line(f"note: {text}", Style.QUIET) for text in remarks(report)]
     return [*lines, *notes, *([Line()] if notes else []), summary(report, unmet)]
+
+
+def is_first_installation(report: Report, context: Context) -> bool:
+    """Return whether kbpg has never changed any of the hosts, and nothing stands in the way or would restart."""
+    own = [each for each in report.outcomes if each.resource == f"directory:{layout(context).own}"]
+    new = bool(own) and all(each.lines == ("create",) for each in own)
+    return new and not report.failed and all(each.impact is Impact.NONE for each in report.outcomes)
+
+
+def installation_lines(report: Report) -> list[Line]:
+    """Return the plan of a first installation: one line per step, and any warnings."""
+    changes, lines = report.of(*CHANGES), []
+    for step in dict.fromkeys(each.step for each in changes):
+        lines.append(Line(f"{step.label:15} {step.summary}"))
+        texts = (text for each in changes if each.step == step for text in each.lines)
+        warnings = dict.fromkeys(text for text in texts if text.startswith(("warning:", "hint:")))
+        lines += [Line(f"  {text}", Style.WARNING) for text in warnings]
+    lines += [Line(f"note: {text}", Style.QUIET) for text in remarks(report)]
+    total = f"plan: a first installation of {count(len(changes), 'resource')}; -v lists them"
+    return [*lines, Line(), Line(total, Style.WARNING)]
 
 
 def remarks(report: Report) -> list[str]:

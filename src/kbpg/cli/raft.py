@@ -22,14 +22,14 @@ from kbpg.services.layout import layout
 from kbpg.services.raft import Consensus, RaftStatus
 from kbpg.session import LOOK, MEND, Session
 
-app = command_group("Look at the consensus inside Patroni, and mend it.")
+app = command_group("Inspect and repair Patroni's Raft cluster.")
 
 
 @app.command()
 def status(ctx: typer.Context) -> None:
-    """Show all members side by side.
+    """Show the state of every Raft member.
 
-    Exit code 0: all agree; 1: they do not, one is silent, or a ghost is counted.
+    Exit code 0: all agree; 1: they differ, or a member is unreachable or no longer in the inventory.
     """
 
     raise typer.Exit(show_members(ctx.obj))
@@ -42,7 +42,7 @@ def remove_member(
         str, typer.Argument(metavar="ADDRESS:PORT", help="The member, as raft status shows it.")
     ],
 ) -> None:
-    """Remove a member that is gone for good, so that it no longer counts for the quorum."""
+    """Remove a permanently lost member, so that it no longer counts towards the quorum."""
 
     raise typer.Exit(remove_ghost(ctx.obj, address))
 
@@ -55,15 +55,15 @@ def rebuild(
         typer.Option(
             "--without",
             metavar="DB_HOST",
-            help="Go on without this db host: gone for good and switched off, or with data that cannot be read; "
-            "may be repeated.",
+            help="Continue without this db host, which is permanently off or has unreadable data; may be "
+            "repeated.",
         ),
     ] = None,
 ) -> None:
-    """Build the consensus anew from the most advanced node, after its quorum was lost for good.
+    """Rebuild Raft from the node with the most WAL, after a permanent loss of quorum.
 
-    Stops the database on all nodes. Data directories are not touched. Killed at any point, run it again. A host
-    that is not reached may lead on, out of sight: switch it off first, or there are two leaders.
+    Stops PostgreSQL on all nodes, but does not touch data directories. If interrupted, run it again. An
+    unreachable host may still be running as a primary: power it off first, or you risk split brain.
     """
 
     raise typer.Exit(rebuild_consensus(ctx.obj, tuple(without or ())))

@@ -84,9 +84,7 @@ def status(
     ] = None,
     page: Annotated[
         Path | None,
-        typer.Option(
-            "--html", metavar="FILE", help="Write a page for browsers too; with --watch it stays current."
-        ),
+        typer.Option("--html", metavar="FILE", help="Also write an HTML page; --watch keeps it current."),
     ] = None,
     serve: Annotated[
         int | None,
@@ -100,7 +98,7 @@ def status(
 ) -> None:
     """Show the cluster on one screen.
 
-    Exit code 0: a leader serves, or the watch was ended; 1: none does, or none was found in time.
+    Exit code 0: there is a primary, or --watch was stopped; 1: there is none, or none responded in time.
     """
 
     if serve is None:

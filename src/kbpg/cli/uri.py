@@ -18,8 +18,8 @@ FormOption = Annotated[
     typer.Option(
         "--format",
         metavar="NAME",
-        help="For a driver or a framework: libpq, jdbc, node, sqlalchemy, django, asyncpg, go, pq, php, rails, perl; "
-        "for a file of variables: env, docker.",
+        help="For a driver or framework: libpq, jdbc, node, sqlalchemy, django, asyncpg, go, pq, php, "
+        "rails, perl; as environment variables: env, docker.",
     ),
 ]
 
@@ -27,9 +27,9 @@ FormOption = Annotated[
 @app.command("uri")
 def uri(
     ctx: typer.Context,
-    direct: Annotated[bool, typer.Option("--direct", help="To the leader, through HAProxy.")] = False,
+    direct: Annotated[bool, typer.Option("--direct", help="To the primary, through HAProxy.")] = False,
     pooled: Annotated[
-        bool, typer.Option("--pooled", help="To the leader, through PgBouncer (the default).")
+        bool, typer.Option("--pooled", help="To the primary, through PgBouncer (the default).")
     ] = False,
     read_only: Annotated[
         bool,
@@ -41,16 +41,16 @@ def uri(
         bool, typer.Option("--show-password", help="Print the password instead of ***.")
     ] = False,
     database: Annotated[
-        str | None, typer.Option("--database", metavar="NAME", help="One of the inventory's own databases.")
+        str | None, typer.Option("--database", metavar="NAME", help="A database from the inventory.")
     ] = None,
     role: Annotated[
-        str | None, typer.Option("--role", metavar="NAME", help="One of the inventory's own roles.")
+        str | None, typer.Option("--role", metavar="NAME", help="A role from the inventory.")
     ] = None,
     form: FormOption = "libpq",
 ) -> None:
-    """Print a connection string, and nothing else.
+    """Print a connection string.
 
-    Without --database and --role, for the application. Without --format, one line as libpq reads it.
+    By default it is the application's, as a libpq URI.
     """
     from kbpg.services.connection_strings import FORMATS, Endpoint, UriKind
     from kbpg.session import read_context

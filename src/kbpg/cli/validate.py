@@ -33,9 +33,9 @@ def validate(
         ),
     ] = None,
 ) -> None:
-    """Go through the acceptance list: what is there, and what it really does.
+    """Run acceptance tests against the cluster.
 
-    Writes to a table of its own, and drops it. Exit code 0: all passed; 1: not.
+    Writes to a temporary table. Exit code 0: all passed; 1: a test failed.
     """
     raise typer.Exit(run(ctx.obj, report))
 

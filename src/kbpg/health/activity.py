@@ -11,7 +11,9 @@ from kbpg.engine.model import Site
 from kbpg.errors import HostError, Refused
 from kbpg.handover.replicas import leader
 from kbpg.hosts import sql
+from kbpg.inventory.types import METRICS_ROLE
 from kbpg.services import pgbouncer
+from kbpg.services.layout import POOLER_USER, REPLICATION_USER, REWIND_USER
 
 # --- Sessions ---
 
@@ -101,8 +103,16 @@ select coalesce(rolname, ''), coalesce(datname, ''), calls, total_exec_time / 10
        temp_blks_written * 8192, query
   from pg_stat_statements s
   left join pg_roles r on r.oid = s.userid left join pg_database d on d.oid = s.dbid
- where query <> '<insufficient privilege>'
+ where query <> '<insufficient privilege>' and not coalesce({hidden}, false)
  order by {order} desc limit {limit}
+"""
+# The statements of kbpg, Patroni, the exporters and PgBouncer. Its session reset runs as each client's role
+_INTERNAL = rf"""
+rolname in ('{POOLER_USER}', '{METRICS_ROLE}', '{REPLICATION_USER}', '{REWIND_USER}')
+or (rolname = current_user and (datname = 'postgres' or query ~* '\mpg_'))
+or query in ('CLOSE ALL', 'SET SESSION AUTHORIZATION DEFAULT', 'RESET ALL', 'UNLISTEN *', 'DISCARD TEMP',
+             'DISCARD SEQUENCES')
+or query ~ '^(SELECT pg_catalog\.(pg_advisory_unlock_all|set_config|pg_terminate_backend)\(|SET application_name=)'
 """
 
 
@@ -120,9 +130,13 @@ class Statement:
     text: str
 
 
-def statements(site: Site, order: str, limit: int) -> list[Statement]:
-    """Return the leader's statements that cost most by `order`, a key of `ORDERS`. Raises `Refused`, `HostError`."""
-    query = _STATEMENTS.format(order=ORDERS[order][0], limit=int(limit))
+def statements(site: Site, order: str, limit: int, *, internal: bool) -> list[Statement]:
+    """Return the primary's top statements by `order`, a key of `ORDERS`. Raises `Refused`, `HostError`.
+
+    The cluster's own statements are included only with `internal`.
+    """
+    hidden = "false" if internal else _INTERNAL
+    query = _STATEMENTS.format(order=ORDERS[order][0], limit=int(limit), hidden=hidden)
     try:
         return [Statement(*row) for row in _ask(site, query)]
     except HostError as error:

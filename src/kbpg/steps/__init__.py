@@ -23,9 +23,9 @@ def _step(number: int, name: str, summary: str) -> Step:
 ALL: tuple[Step, ...] = (
     _step(0, "credentials", "generate or complete credentials/postgres.env and the certificates"),
     _step(1, "prepare", "check the hosts, then Docker, directories, kernel settings, clock, firewall"),
-    _step(2, "patroni", "build the Patroni image, start the cluster, wait until it is whole"),
-    _step(3, "haproxy", "HAProxy on the proxies: one port to the leader, one to the replicas"),
-    _step(4, "pgbouncer", "PgBouncer on the proxies: transaction pools to the leader"),
+    _step(2, "patroni", "build the Patroni image, start the cluster, wait until it is healthy"),
+    _step(3, "haproxy", "HAProxy on the proxies: one port to the primary, one to the replicas"),
+    _step(4, "pgbouncer", "PgBouncer on the proxies: transaction pools to the primary"),
     _step(
         5,
         "pgvector",
@@ -34,8 +34,8 @@ ALL: tuple[Step, ...] = (
     _step(
         6,
         "diagnostics",
-        "is it whole: leader, replicas, quorum, pgvector, routes, a query as the application",
+        "check the primary, replicas, quorum, pgvector, routes, and a query as the application",
     ),
     _step(7, "backup", "pgBackRest: repositories, archived WAL, backups on a schedule"),
-    _step(8, "monitoring", "exporters of metrics on every host, and Prometheus"),
+    _step(8, "monitoring", "metrics exporters on every host, and Prometheus"),
 )

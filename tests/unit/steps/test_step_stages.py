@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 from tests.worlds.certificates import placeholders
 from tests.worlds.fake_host import FakeHost
 
+from kbpg.cli import output
 from kbpg.credentials.model import Credentials
 from kbpg.engine.context import Context
 from kbpg.engine.facts import CallFact, Facts, Knowledge, LocalFact, RestFact, ShellFact, SqlFact
@@ -550,3 +551,16 @@ def test_a_node_that_leads_is_replaced_after_a_switchover(role: str, impact: Imp
     wanted = container.spec.state()
     assert container.impact(Change({**wanted, "image": "other"}, wanted), facts) is impact
     assert container.impact(Change({**wanted, "status": "exited"}, wanted), facts) is Impact.NONE
+
+
+def test_the_plan_of_a_first_installation_has_one_line_per_step() -> None:
+    cluster = CONTEXTS["default"]
+    report = plan(cluster, bare).report
+    assert output.is_first_installation(report, cluster)
+    lines = [line.text for line in output.installation_lines(report)]
+    assert [line[:2] for line in lines if line[:2].isdigit()] == [f"{step.number:02}" for step in ALL]
+    assert len(lines) < 20
+
+    [own, *_] = (each for each in report.outcomes if each.resource == "directory:/opt/keybuzz/kbpg")
+    report.outcomes.append(replace(own, status=Status.OK, lines=()))
+    assert not output.is_first_installation(report, cluster)
