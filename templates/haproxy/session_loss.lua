@@ -1,21 +1,22 @@
 -- A dying PostgreSQL closes its sessions first. Until the next health check it still looks up but fails logins, and
--- after a failed login PgBouncer rejects clients instead of queueing them. So when PgBouncer loses several long-lived
--- sessions at once, its logins wait until the health checks know: for the milliseconds given to lua-load.
+-- after a failed login PgBouncer rejects clients instead of queueing them. So when PgBouncer loses long-lived sessions,
+-- its logins wait until the health checks know: for the milliseconds given to lua-load.
 
 local INTERVAL = 100 -- milliseconds between samples
 local HOLD = tonumber((...)) // INTERVAL -- samples for which logins wait
-local LASTING = 10 -- samples before those; a session that spans them is long-lived
-local history = {} -- PgBouncer's session counts, oldest first
+local LASTING = 25 -- samples before those; more than the 2 s that a connection to an unlisted database lives
+local history = {} -- oldest first
 
-local function sessions()
-    local entry = core.backends.primary.stktable:lookup("1")
-    return entry and entry["conn_cur"] or 0
+-- Return PgBouncer's current sessions, and its logins so far.
+local function sample()
+    local entry = core.backends.primary.stktable:lookup("1") or {}
+    return { sessions = entry["conn_cur"] or 0, logins = entry["conn_cnt"] or 0 }
 end
 
 local function servers_up()
     local names = {}
     for name, server in pairs(core.backends.primary.servers) do
-        names[#names + 1] = server:get_stats()["status"] == "UP" and name or nil
+        names[#names + 1] = string.find(server:get_stats()["status"], "^UP") and name or nil
     end
     table.sort(names)
     return table.concat(names, " ")
@@ -28,7 +29,7 @@ core.register_task(function()
         if now ~= before then -- a new primary must not be delayed by what the old one lost
             history, before = {}, now
         end
-        table.insert(history, sessions())
+        table.insert(history, sample())
         if #history > LASTING + HOLD then
             table.remove(history, 1)
         end
@@ -40,8 +41,13 @@ local function lost_sessions()
     if #history < LASTING + HOLD then
         return false
     end
-    local lasting = math.min(table.unpack(history, 1, LASTING))
-    return lasting - sessions() >= math.max(2, lasting / 4)
+    local now, lasting = sample(), math.huge
+    for index = 1, LASTING do
+        lasting = math.min(lasting, history[index].sessions)
+    end
+    -- While pools keep opening connections, the one that has just closed may be short-lived
+    local steady = history[LASTING].logins == history[1].logins
+    return lasting - now.sessions >= (steady and 1 or math.max(2, lasting / 4))
 end
 
 core.register_action("after_session_loss", { "tcp-req" }, function()

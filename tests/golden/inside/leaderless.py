@@ -158,7 +158,7 @@ def away(fault):
     until(lambda: all(client.written for client in clients))
     for client in clients:
         client.errors.clear()
-    time.sleep(2)  # HAProxy counts sessions as lasting after that
+    time.sleep(4)  # HAProxy counts sessions as lasting after that
     with fault():
         says[NODES[0]] = (503, "primary")
         time.sleep(AWAY)
