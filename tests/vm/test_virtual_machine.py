@@ -8,8 +8,11 @@ from contextlib import suppress
 
 import psycopg
 import pytest
+from pytest_socket import socket_allow_hosts
 from tests.lab.conftest import DB, PROXIES, lab  # noqa: F401 (a fixture)
 from tests.vm.guest import Guest, MixedLab
+
+from kbpg.lab.lab import running_addresses
 
 pytestmark = [pytest.mark.lab, pytest.mark.vm, pytest.mark.timeout(3600)]
 
@@ -18,7 +21,7 @@ BASE = "/opt/keybuzz"
 SETUP = f"""set -e
 links=/usr/lib/cargo/bin/coreutils
 ln -s $(for name in $(ls $links); do [ ! -e /usr/bin/$name ] || echo $links/$name; done) /usr/local/bin/
-ufw allow 22/tcp; ufw --force enable
+ufw allow 22/tcp; ufw allow from ${{SSH_CLIENT%% *}}; ufw --force enable
 mkdir {BASE}
 echo '/dev/vdb {BASE} ext4 nofail,x-systemd.after=slow-volume.service 0 0' >> /etc/fstab
 """
@@ -47,6 +50,12 @@ def guest(lab):  # noqa: F811
     finally:
         machine.remove()
         lab.wipe()
+
+
+@pytest.fixture(autouse=True)
+def allow_guest(lab, guest):  # noqa: F811
+    """The guest was not running yet when the lab's addresses were listed."""
+    socket_allow_hosts(running_addresses(lab.directory), allow_unix_socket=True)
 
 
 def ok(mixed, *words):
