@@ -6,7 +6,7 @@
 The lab must be up and its cluster whole (kbpg apply-all). pgbench runs as the application's user in a throw-away
 container that shares the network of the last proxy, where applications may come from, and goes through the first
 one. All ways use the simple query protocol. The tables are in the application's database, and dropped at the end.
-Exit code 1: a goal was missed, a run had errors, or there was no measuring at all. docs/datapath.md says more.
+Exit code 1: a goal was missed, a run had errors, or there was no measuring at all. Results: docs/benchmarks.md.
 """
 
 from __future__ import annotations

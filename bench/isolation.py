@@ -6,7 +6,7 @@ The lab must be up and its cluster whole (kbpg apply-all). For each way one more
 with that proxy's configuration but for the cleaning; `--ini` adds another pgbouncer.ini, such as that of an older
 kbpg. They take turns. 8 clients either do all they can, or 200 transactions a second. Processor time is that of the
 five hosts, without pgbench's and without what they use when nothing is asked: it says more than throughput where
-others use the machine. docs/datapath.md has the figures.
+others use the machine. docs/benchmarks.md has the results.
 """
 
 from __future__ import annotations

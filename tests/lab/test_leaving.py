@@ -37,7 +37,7 @@ def test_a_proxy_leaves_and_comes_back(converged: Lab) -> None:
     assert "kbpg" in converged.sh(leaving, MADE)
     converged.apply(smaller)
     assert converged.kbpg("diagnose", inventory=smaller).code == 0
-    for command in commands("A host left the cluster"):
+    for command in commands("Clean a removed host"):
         print(command, "->", converged.sh(leaving, f"{command} 2>&1", check=False).strip())
     assert converged.sh(leaving, MADE).strip() == ""
     assert converged.one(staying, 6432, "select 1") == 1

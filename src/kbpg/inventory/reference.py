@@ -25,7 +25,7 @@ PRESET_INTRODUCTION = f"""\
 `failover` names the preset. The inventory that comes with kbpg names `instant`; one without this key has
 `{DEFAULT}`. A preset gives the defaults of the keys below, and a key that stands in its section wins. A leader that
 goes silent costs about its `ttl`. The longer the timers, the longer a network may stutter, or a virtual machine
-stand still, without a failover: [what each preset bears](drills.md#what-a-preset-bears).
+stand still, without a failover: [measurements](benchmarks.md#unnecessary-failovers).
 """
 PREDICTION = """\
 Predicted recovery times follow from these timers alone (`kbpg status` computes them from the inventory at hand): how
