@@ -398,9 +398,10 @@ def test_there_and_back_where_no_disk_has_room_for_the_data_twice(
     assert names(lab) == {"old"}
     assert streaming(lab) == ["streaming"]
     assert "restore --discard" in lab.kbpg("plan", inventory=small_disks).everything
-    done(lab, small_disks, "restore", "--undo", "--yes")
+    undone = done(lab, small_disks, "restore", "--undo", "--yes")
     assert names(lab) == {"old", "new"}
-    assert streaming(lab) == ["streaming"]
+    # The restored data has little WAL, so a clone fits next to it if the disk was sized for much more
+    assert streaming(lab) == ["streaming"] * (1 if "no room for a clone" in undone.everything else 2)
     done(lab, small_disks, "restore", "--discard", "--yes")
     lab.await_whole(60)
     assert {text.strip() for text in lab.everywhere(f"ls {DATA}", DB).values()} == {"pgdata"}
