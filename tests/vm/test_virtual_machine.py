@@ -106,7 +106,7 @@ def assert_rows(mixed, port, rows):
 def test_as_a_replica(lab, guest):  # noqa: F811
     lab.wipe()
     mixed = MixedLab(lab, guest, DB[2])
-    assert guest.sh("command -v docker; stat -fc %T /sys/fs/cgroup") == "cgroup2fs"
+    assert guest.sh("command -v docker; findmnt -no FSTYPE /sys/fs/cgroup") == "cgroup2"
     assert guest.sh("readlink -f $(command -v install)") == "/usr/bin/coreutils"
     refused = mixed.kbpg("apply-all")
     assert refused.code == 1, refused.everything
