@@ -44,7 +44,7 @@ def registry(tmp_path):
         yield address
     finally:
         docker("rm", "--force", container)
-        if tags := docker("images", "--format={{.Repository}}:{{.Tag}}", f"{address}/*").split():
+        if tags := docker("images", "--format={{.Repository}}:{{.Tag}}", f"{address}/*:latest").split():
             docker("rmi", *tags)
 
 
