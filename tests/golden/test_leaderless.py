@@ -24,7 +24,7 @@ pytestmark = pytest.mark.docker
 INSIDE = Path(__file__).parent / "inside" / "leaderless.py"
 MASTER = "/run/haproxy/master.sock"
 HAPROXY = ("haproxy", "-W", "-db", "-S", f"{MASTER},mode,600", "-f", "/etc/haproxy/haproxy.cfg")
-USERS = '"pgbouncer_auth" "lookup"\n'
+USERS = '"pgbouncer_auth" "lookup"\n"kb_app" "app"\n'
 
 
 class Proxy:
@@ -72,10 +72,17 @@ def proxy() -> Iterator[Proxy]:
         yield found
 
 
-@pytest.mark.parametrize("how", ["refused", "crashed", "stopped"])
-def test_pgbouncer_clients_see_few_errors_and_then_wait(proxy: Proxy, how: str) -> None:
+@pytest.mark.parametrize("how", ["refused", "crashed"])
+def test_pgbouncer_clients_see_one_error_at_most_and_then_wait(proxy: Proxy, how: str) -> None:
     """They wait for PostgreSQL to take writes, which it does some time after its Patroni has got the lock."""
     seen = proxy.ask(how)
+    assert [errors for errors in seen["errors"] if len(errors) > 1] == []
+    assert 0 < seen["first"] < 2
+
+
+def test_pgbouncer_clients_wait_while_the_primary_shuts_down(proxy: Proxy) -> None:
+    """Their passwords come from the auth query, so a client that reconnects waits in its pool."""
+    seen = proxy.ask("stopped")
     assert [errors for errors in seen["errors"] if len(errors) > 10] == []
     assert 0 < seen["first"] < 2
 

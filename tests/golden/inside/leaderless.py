@@ -28,6 +28,7 @@ AWAY = 4
 DEADLINE = 20
 SSL_REQUEST = b"\0\0\0\x08\x04\xd2\x16\x2f"
 LOOKUP = """
+create role looked_up login password 'app';
 create role pgbouncer_auth login password 'lookup';
 create schema pgbouncer authorization pgbouncer_auth;
 create function pgbouncer.user_lookup(text, out uname name, out phash text) language sql security definer
@@ -90,14 +91,15 @@ def connect(host="127.0.0.1", port=6432, user="kb_app", password="app", database
 class Client(threading.Thread):
     """Writes until `leave`, and connects again after an error."""
 
-    def __init__(self):
+    def __init__(self, user):
         super().__init__(daemon=True)
+        self.user = user
         self.errors, self.written, self.leaves = [], [], threading.Event()
 
     def run(self):
         while not self.leaves.is_set():
             try:
-                with connect() as connection:
+                with connect(user=self.user) as connection:
                     if (
                         not self.written
                     ):  # all at once, so that each has a server: none is logging in later on
@@ -145,14 +147,14 @@ def shutting_down():
     postgresql("start")
 
 
-def away(fault):
+def away(fault, user="kb_app"):
     """Take the leader away and give it back, while clients write: its first answers are those of a standby.
 
     Return each client's errors, and the seconds from when PostgreSQL is no standby any more to the first write.
     """
     patronis()
     says[NODES[0]] = (200, "primary")
-    clients = [Client() for _ in range(CLIENTS)]
+    clients = [Client(user) for _ in range(CLIENTS)]
     for client in clients:
         client.start()
     until(lambda: all(client.written for client in clients))
@@ -182,7 +184,7 @@ def crashed():
 
 
 def stopped():
-    return away(shutting_down)
+    return away(shutting_down, user="looked_up")
 
 
 def direct():
