@@ -1,4 +1,4 @@
--- A dying PostgreSQL closes its sessions first. Until the next health check it still looks up but fails logins, and
+-- A dying PostgreSQL closes its sessions first. Until the next health check it counts as up but fails logins, and
 -- after a failed login PgBouncer rejects clients instead of queueing them. So when PgBouncer loses long-lived sessions,
 -- its logins wait until the health checks know: for the milliseconds given to lua-load.
 

@@ -35,7 +35,7 @@ def validate(
 ) -> None:
     """Run acceptance tests against the cluster.
 
-    Writes to a temporary table. Exit code 0: all passed; 1: a test failed.
+    Creates a test table and drops it afterwards. Exit code 0: all passed; 1: a test failed.
     """
     raise typer.Exit(run(ctx.obj, report))
 

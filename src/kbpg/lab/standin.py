@@ -33,12 +33,11 @@ def labels(packages: dict[str, str]) -> dict[str, str]:
     return {LABEL: "1", **{f"{LABEL}.{name}": version for name, version in packages.items()}}
 
 
-def run(command: Sequence[str], *, cwd: Path | None = None, timeout: float = 300) -> str:
+def run(command: Sequence[str], *, timeout: float = 300) -> str:
     """Run a program and return its standard output; raise KbpgError with its last words when it fails."""
     try:
         done = subprocess.run(
             command,
-            cwd=cwd,
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
