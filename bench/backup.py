@@ -17,7 +17,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from kbpg.drills.machines import of_a_lab
+from kbpg.drills.host_faults import of_a_lab
 from kbpg.lab.docker import PREFIX
 from monitored import Monitored
 

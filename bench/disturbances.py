@@ -23,20 +23,20 @@ from typing import Any
 
 from kbpg.cli.console import Console
 from kbpg.cli.drill import drilled
-from kbpg.drills import catalogue, machines
+from kbpg.cluster import raft_members
+from kbpg.cluster.switchover import switchover
+from kbpg.drills import catalogue, host_faults
 from kbpg.drills.catalogue import Drill
-from kbpg.drills.figures import gap, timelines
-from kbpg.drills.machines import of_a_lab
+from kbpg.drills.host_faults import of_a_lab
+from kbpg.drills.measurements import gap, timelines
 from kbpg.drills.observer import Ground
 from kbpg.drills.run import Order
 from kbpg.drills.workload import Access, Crowd
-from kbpg.handover import raft_members
-from kbpg.handover.switchover import switchover
+from kbpg.engine.options import Options
 from kbpg.inventory.load import load
 from kbpg.inventory.model import PRESETS
 from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.lab.docker import PREFIX
-from kbpg.local import Options
 from kbpg.services.layout import OWNER, PATRONI
 
 KBPG = str(Path(sys.executable).with_name("kbpg"))
@@ -86,11 +86,11 @@ def peers(ground: Ground, target: str) -> list[str]:
 @contextmanager
 def cut_off(ground: Ground, target: str) -> Iterator[None]:
     """Let the host neither send nor get packets, but for SSH."""
-    ground.links.ask(target, lambda host: machines.cut(host, peers(ground, target)))
+    ground.links.ask(target, lambda host: host_faults.cut(host, peers(ground, target)))
     try:
         yield
     finally:
-        ground.links.within(target, ANSWERS, machines.rejoin)
+        ground.links.within(target, ANSWERS, host_faults.rejoin)
 
 
 def cut(seconds: float, ground: Ground, target: str) -> None:
@@ -127,13 +127,13 @@ def freezer(container: str) -> tuple[Path, str, str]:
 
 def lossy(share: float, seconds: float, ground: Ground, target: str) -> None:
     """A share of the packets from and to the host is lost, each way."""
-    chain = f"{machines.CHAIN}-lossy"
+    chain = f"{host_faults.CHAIN}-lossy"
     argv = ["sh", "-c", LOSSY, "kbpg-bench", chain, str(share), *peers(ground, target)]
     try:
         ground.links.ask(target, lambda host: host.run(argv))
         time.sleep(seconds)
     finally:
-        ground.links.within(target, ANSWERS, machines.rejoin)
+        ground.links.within(target, ANSWERS, host_faults.rejoin)
 
 
 def busy(seconds: float, ground: Ground, target: str) -> None:

@@ -22,7 +22,7 @@ from typing import Any
 
 import psycopg
 
-from kbpg.drills.machines import commands, of_a_lab
+from kbpg.drills.host_faults import commands, of_a_lab
 from kbpg.lab.docker import PREFIX, docker
 from kbpg.local import poll
 from monitored import Monitored

@@ -12,7 +12,7 @@ from typing import Any
 
 import yaml
 
-from kbpg.drills.machines import of_a_lab
+from kbpg.drills.host_faults import of_a_lab
 from kbpg.inventory.load import load
 from kbpg.lab.docker import PREFIX
 from kbpg.local import poll

@@ -8,12 +8,12 @@ from collections.abc import Sequence
 
 import typer
 
-from kbpg.ask import SudoPasswords
 from kbpg.cli import console
 from kbpg.cli.app import command
 from kbpg.cli.options import spoken
+from kbpg.engine.options import Options
 from kbpg.errors import KbpgError
-from kbpg.local import Options
+from kbpg.prompts import SudoPasswords
 
 
 def run(arguments: Sequence[str]) -> int:

@@ -19,6 +19,7 @@ from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import TYPE_CHECKING, Protocol
 
+from kbpg.backup.services import restore_state
 from kbpg.credentials import rotation
 from kbpg.credentials.file import Found, check_users, complete, refuse_without
 from kbpg.credentials.file import load as load_credentials
@@ -36,14 +37,13 @@ from kbpg.hosts.host import Writer
 from kbpg.hosts.settings import Recorder
 from kbpg.inventory.load import load
 from kbpg.local import Ask, user
-from kbpg.services import restore_note
 from kbpg.unfinished import Opening, Unfinished
 
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from kbpg.engine.options import Options
     from kbpg.hosts.ssh import SshHost
-    from kbpg.local import Options
     from kbpg.secret import Secret
 
 
@@ -124,12 +124,13 @@ class Operation:
 
 OPERATIONS = (
     Operation(
-        "kbpg.credentials.rotation", lambda context, _: rotation.new_path(context.inventory.credentials_path)
+        "kbpg.operations.password_rotation",
+        lambda context, _: rotation.new_path(context.inventory.credentials_path),
     ),
     Operation("kbpg.drills.undo", lambda _, options: options.state / "drill.json"),
-    Operation("kbpg.operations.restore", asks=restore_note.asked, is_noted=restore_note.is_noted),
+    Operation("kbpg.backup.operations.restore", asks=restore_state.asked, is_noted=restore_state.is_noted),
     Operation("kbpg.operations.raft"),
-    Operation("kbpg.handover.pooler_pause"),
+    Operation("kbpg.cluster.pooler_pause"),
 )
 
 
@@ -312,7 +313,7 @@ def _from_hosts(
     context: Context, found: Found, hosts: Mapping[str, Writer], redactor: Redactor, *, strict: bool
 ) -> tuple[Context, Found]:
     """Return both with the passwords that the file lacks and the hosts use. Raises `CredentialsError`."""
-    from kbpg.operations.adopt import (
+    from kbpg.operations.password_adoption import (
         completed,
         take_over,  # seldom needed
     )

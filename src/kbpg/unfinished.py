@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context
+    from kbpg.engine.options import Options
     from kbpg.errors import KbpgError
     from kbpg.hosts.host import Writer
     from kbpg.hosts.settings import Recorder
-    from kbpg.local import Options
 
 
 @dataclass(frozen=True)

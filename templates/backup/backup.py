@@ -1,4 +1,4 @@
-"""Start the backup agent (src/kbpg/backup_agent) from the zip file next to this one.
+"""Start the backup agent (src/kbpg/backup/agent) from the zip file next to this one.
 
 It is unpacked once per container, because Python caches no bytecode for a zip file.
 """
@@ -19,6 +19,6 @@ if not unpacked.exists():
             new.rename(unpacked)
 sys.path.insert(0, str(unpacked))
 
-from kbpg.backup_agent.commands import main  # noqa: E402
+from kbpg.backup.agent.commands import main  # noqa: E402
 
 sys.exit(main())

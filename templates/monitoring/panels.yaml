@@ -1,4 +1,4 @@
-# The panels of Grafana's dashboards. After a change: python -m kbpg.services.dashboards
+# The panels of Grafana's dashboards. After a change: python -m kbpg.monitoring.services.dashboards
 #
 # queries: what a curve is called, and PromQL. $here is the matcher of the cluster, $hosts that of the cluster and the
 # chosen hosts, $pools that of PgBouncer's pools there, without its console; $__rate_interval is Grafana's.

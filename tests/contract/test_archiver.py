@@ -11,8 +11,8 @@ import psycopg
 import pytest
 from tests.worlds.small_cluster import context
 
-from kbpg.services.archiver import ArchiverFact
-from kbpg.services.wal_stream import SafeFact
+from kbpg.backup.services.archiver import ArchiverFact
+from kbpg.backup.services.wal_stream import SafeFact
 
 
 @pytest.fixture

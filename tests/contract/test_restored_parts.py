@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 from tests.worlds.agent_host import SETTINGS
 
-from kbpg.backup_agent import cluster, host, instance, partial
+from kbpg.backup.agent import cluster, host, instance, partial
 
 TARGET = "restored_20261224t083000"
 

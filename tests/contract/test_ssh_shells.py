@@ -12,8 +12,8 @@ from tests.contract.conftest import require_sshd, start_sshd, stop
 from tests.contract.test_ssh_sudo_password import Screen
 
 from kbpg.engine.lock import Locks
+from kbpg.hosts.attached import attached, interact
 from kbpg.hosts.ssh import SshHost, connect
-from kbpg.hosts.sudo import attached, interact
 
 SHELLS = ("bash", "dash", "zsh", "tcsh", "csh", "fish", "ksh")
 NASTY = ["", " ", "a b", "'", '"', "\\", "$HOME", "`id`", "*", "~", "!x", "ü€", "a\nb", "-n", ";", "#", "%s"]

@@ -19,12 +19,12 @@ from tests.contract.conftest import Settings, make_key, require_sshd, stop, wait
 from tests.worlds.ports import reserved_port
 from tests.worlds.waiting import HANG_TIMEOUT
 
-from kbpg.ask import Asking, SudoPasswords
 from kbpg.engine.lock import Locks
 from kbpg.errors import AccessDenied, CommandFailed, CommandTimeout, HostError
+from kbpg.hosts.attached import attached, interact
 from kbpg.hosts.command import Terminal
 from kbpg.hosts.ssh import SshHost, connect
-from kbpg.hosts.sudo import attached, interact
+from kbpg.prompts import Asking, SudoPasswords
 from kbpg.secret import Secret
 
 PASSWORD = "it's a $ecret \\ wörd"

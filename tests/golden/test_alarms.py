@@ -10,9 +10,9 @@ import pytest
 from tests.golden.containers import container, docker, server_image
 from tests.worlds.small_cluster import DATABASES, PROXIES, context
 
-from kbpg.services.alarms import alarms
-from kbpg.services.monitoring import targets
-from kbpg.services.prometheus import RULES, files
+from kbpg.monitoring.services.alerts import alarms
+from kbpg.monitoring.services.prometheus import RULES, files
+from kbpg.monitoring.services.scrape_targets import targets
 
 CONTEXT = context("backup: {repositories: [{type: host}]}\nmonitoring: {}\n")
 LOOK, LOOKS = 30, 150

@@ -23,7 +23,7 @@ import pytest
 import yaml
 
 from kbpg.inventory.services import DEFAULT_MODE
-from kbpg.services.former_logs import PREFIX
+from kbpg.services.saved_logs import PREFIX
 
 if TYPE_CHECKING:
     from tests.lab.load import Load

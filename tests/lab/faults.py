@@ -17,7 +17,7 @@ import psycopg
 from tests.lab.conftest import DB, Lab
 
 from kbpg.credentials import certificates
-from kbpg.credentials.authority import Names
+from kbpg.credentials.certificate_store import Names
 from kbpg.credentials.certificates import HOST_USAGES, Purpose
 
 PGDATA = "/opt/keybuzz/postgres/data/pgdata"

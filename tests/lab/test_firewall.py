@@ -18,7 +18,7 @@ from tests.lab.conftest import DB, HOSTS, PROXIES, Lab
 from kbpg.inventory.load import load
 from kbpg.lab.docker import NETWORK
 from kbpg.lab.images import HOST_IMAGE
-from kbpg.services.monitoring import targets as metrics_of
+from kbpg.monitoring.services.scrape_targets import targets as metrics_of
 
 pytestmark = [pytest.mark.lab, pytest.mark.faults]
 

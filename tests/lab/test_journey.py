@@ -21,7 +21,7 @@ from tests.lab.faults import psql
 from tests.lab.load import writing
 
 from kbpg.inventory.load import load
-from kbpg.services.monitoring import targets
+from kbpg.monitoring.services.scrape_targets import targets
 
 pytestmark = [pytest.mark.lab, pytest.mark.journey, pytest.mark.ordered, pytest.mark.timeout(1200)]
 

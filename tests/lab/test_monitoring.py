@@ -15,7 +15,7 @@ from tests.lab.conftest import DB, HOSTS, PROXIES, Lab
 
 from kbpg.inventory.load import load
 from kbpg.inventory.types import METRICS_ROLE
-from kbpg.services.monitoring import Target, targets
+from kbpg.monitoring.services.scrape_targets import Target, targets
 
 pytestmark = [pytest.mark.lab, pytest.mark.faults, pytest.mark.timeout(300)]
 

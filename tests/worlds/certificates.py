@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kbpg.credentials.authority import Leaf, Pki
+from kbpg.credentials.certificate_store import Leaf, Pki
 from kbpg.inventory.model import Inventory
 from kbpg.secret import Secret
 

@@ -17,15 +17,15 @@ from typing import Any
 
 from tests.worlds.fake_host import Answer, FakeDirectory, FakeHost, UnknownToFake
 
+from kbpg.backup.services.backup_state import BackupStateFact
+from kbpg.backup.services.pgbackrest import CONFIGURATION, SecretsFact
 from kbpg.hosts.host import Output
 from kbpg.resources.container import MemoryCgroupFact
 from kbpg.resources.files import DirectoryFact
 from kbpg.resources.userlist import Userlist, UserlistFact
-from kbpg.services.backup_state import BackupStateFact
 from kbpg.services.docker import ContainersFact, ImagesFact
 from kbpg.services.files import RUN_KEY, FileFact
 from kbpg.services.machine import SystemFact
-from kbpg.services.pgbackrest import CONFIGURATION, SecretsFact
 
 REPEATED = ("label", "security-opt", "log-opt", "tmpfs", "volume", "ulimit", "cap-drop", "cap-add")
 STARTED = itertools.count()

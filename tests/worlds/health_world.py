@@ -13,8 +13,13 @@ from typing import Any
 from tests.worlds.certificates import placeholders
 from tests.worlds.fake_docker import listed
 
+from kbpg.backup.resources.repository import StanzasFact
+from kbpg.backup.services.archiver import Archiver, ArchiverFact
+from kbpg.backup.services.backup_state import BackupState, BackupStateFact
+from kbpg.backup.services.pgbackrest import SeenBackup, Stanza, configured
+from kbpg.backup.services.wal_stream import Safe, SafeFact
 from kbpg.credentials import scram
-from kbpg.credentials.authority import Stored
+from kbpg.credentials.certificate_store import Stored
 from kbpg.credentials.file import Found
 from kbpg.credentials.model import generate, generate_password
 from kbpg.engine.context import Context
@@ -22,7 +27,7 @@ from kbpg.engine.facts import Facts, Knowledge, NotKnown, RestFact, SqlFact
 from kbpg.engine.model import ABSENT, CLUSTER, CONTROLLER, Resource
 from kbpg.errors import HostError
 from kbpg.health.diagnose import Diagnosis, judge
-from kbpg.health.questions import (
+from kbpg.health.queries import (
     Items,
     LogsFact,
     NeighboursFact,
@@ -37,6 +42,7 @@ from kbpg.health.questions import (
 )
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory import load
+from kbpg.monitoring.steps.exporter_containers import MetricsFact
 from kbpg.resources.container import Container, ContainerSpec, Loaded, MemoryCgroupFact
 from kbpg.resources.files import DataDirectory, DataDirectoryFact, Directory, DirectoryFact, File, ListingFact
 from kbpg.resources.firewall import Rules, RulesFact, Unit, UnitFact
@@ -45,14 +51,11 @@ from kbpg.resources.identity import RemovedFile, fixed_ports
 from kbpg.resources.live_restore import DaemonFile, DaemonFileFact
 from kbpg.resources.patroni import wanted_configuration
 from kbpg.resources.preflight import PortsFact, PortsInUse
-from kbpg.resources.repository import StanzasFact
 from kbpg.resources.system import SysctlFact
 from kbpg.resources.userlist import OwnLogin, UserlistFact
 from kbpg.secret import Secret
-from kbpg.services.archiver import Archiver, ArchiverFact
-from kbpg.services.backup_state import BackupState, BackupStateFact
 from kbpg.services.connectivity import ConnectivityFact, FirewallNameFact
-from kbpg.services.data import DataFact, DataState, record_path
+from kbpg.services.data_directory import DataFact, DataState, record_path
 from kbpg.services.docker import (
     DB_EXPORTERS,
     LABEL_INPUTS,
@@ -64,7 +67,6 @@ from kbpg.services.docker import (
 )
 from kbpg.services.files import FileFact, FileState, digest
 from kbpg.services.haproxy import Server
-from kbpg.services.in_use import WrittenSecretsFact
 from kbpg.services.layout import POOLER_USER, REPLICATION_USER, REWIND_USER
 from kbpg.services.machine import (
     ClockFact,
@@ -79,16 +81,14 @@ from kbpg.services.machine import (
     SystemFact,
 )
 from kbpg.services.patroni import Member, NodeStatus, StreamingReplica
-from kbpg.services.pgbackrest import SeenBackup, Stanza, configured
 from kbpg.services.pgbouncer import Pooler
 from kbpg.services.raft import RaftStatus
+from kbpg.services.running_config import WrittenSecretsFact
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.templates import render
 from kbpg.services.volumes import MissingVolumesFact
-from kbpg.services.wal_stream import Safe, SafeFact
 from kbpg.steps.images import patroni_image, proxy_images
 from kbpg.steps.s00_credentials import CredentialsFact, StoredFact
-from kbpg.steps.s08_monitoring import MetricsFact
 
 INVENTORY = """\
 cluster: {name: test}
@@ -151,7 +151,7 @@ class AskedKnowledge(Knowledge):
         """Return the answer. Raises `NotKnown`."""
         asked = self._answers.get(host)
         assert asked is None or key in asked, (
-            f"`{key}` is read and never asked of {host}: add it to `wanted` in health/questions.py"
+            f"`{key}` is read and never asked of {host}: add it to `wanted` in health/queries.py"
         )
         return super().get(host, key)
 

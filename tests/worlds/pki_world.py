@@ -13,7 +13,7 @@ from cryptography import x509
 from tests.worlds.small_cluster import HOSTS
 from tests.worlds.waiting import HANG_TIMEOUT
 
-from kbpg.credentials.authority import Leaf, Pki, load, names_of, write
+from kbpg.credentials.certificate_store import Leaf, Pki, load, names_of, write
 from kbpg.credentials.certificates import complete
 from kbpg.inventory.load import parse
 from kbpg.inventory.model import Inventory

@@ -21,26 +21,26 @@ from tests.worlds.fake_docker import docker, image, with_docker
 from tests.worlds.fake_host import FakeDirectory, FakeHost
 from tests.worlds.small_cluster import DATABASES, HOSTS, PROXIES
 
-from kbpg.credentials import authority, scram
+from kbpg.cluster import pooler_pause
+from kbpg.credentials import certificate_store, scram
 from kbpg.credentials.certificates import pki_of
 from kbpg.credentials.file import parse, render, write
 from kbpg.credentials.model import Wanted, all_secrets, generate
+from kbpg.engine.options import Options
 from kbpg.engine.run import Run
-from kbpg.handover import pooler_pause
 from kbpg.hosts import rest, sql
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.host import Output
 from kbpg.hosts.settings import Silence
 from kbpg.hosts.sql import Login
 from kbpg.inventory.load import load as load_inventory
-from kbpg.local import Options
 from kbpg.operations import password_rotation
 from kbpg.resources import rolling
 from kbpg.secret import Secret
 from kbpg.services import pgbouncer, raft, templates
-from kbpg.services.data import DataFact
-from kbpg.services.in_use import PatroniInUseFact, WrittenSecretsFact
+from kbpg.services.data_directory import DataFact
 from kbpg.services.layout import POOLER_USER, layout
+from kbpg.services.running_config import PatroniInUseFact, WrittenSecretsFact
 from kbpg.session import Session, read_context
 from kbpg.steps.images import patroni_image, proxy_images
 from kbpg.steps.rotation import EVERYTHING
@@ -354,7 +354,7 @@ def build(directory: Path, monkeypatch: pytest.MonkeyPatch) -> World:
     made = generate("kb_admin", "kb_app", Wanted(("reporting",)))
     write(world.path, render(made))
     inventory = load_inventory(directory / "inventory.yaml")
-    authority.write(pki_of(inventory), authority.load(inventory.pki_path))
+    certificate_store.write(pki_of(inventory), certificate_store.load(inventory.pki_path))
     _instead(world, monkeypatch)
     # Its own tests are in test_canary.py; here each command counts
     monkeypatch.setattr("kbpg.engine.canary.Canary.begin", lambda canary: None)
@@ -455,7 +455,7 @@ def _instead(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pooler_pause, "await_quiet", lambda *_: None)
     monkeypatch.setattr(rolling, "LISTEN_DEADLINE", 0.0)
     monkeypatch.setattr(password_rotation, "RELOAD_MARGIN", -100.0)  # what is not so at once stays so here
-    monkeypatch.setattr("kbpg.cli.opening.open_session", opened)
+    monkeypatch.setattr("kbpg.cli.session_setup.open_session", opened)
 
 
 def secrets_in(text: str) -> list[str]:

@@ -12,14 +12,8 @@ from tests.worlds.health_world import CREDENTIALS, World
 from kbpg.credentials.file import Found
 from kbpg.health.acceptance import access, cluster
 from kbpg.health.acceptance.check import Acceptance, CheckOutcome, CheckVerdict, Result
-from kbpg.health.acceptance.run import (
-    ALL,
-    AcceptanceSubject,
-    HaproxyVersionFact,
-    Validation,
-    examine,
-    pooler_config,
-)
+from kbpg.health.acceptance.run import ALL, Validation, examine
+from kbpg.health.acceptance.subject import AcceptanceSubject, HaproxyVersionFact, pooler_config
 from kbpg.report.acceptance import build
 from kbpg.secret import Secret
 

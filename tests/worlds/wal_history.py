@@ -5,9 +5,9 @@ from dataclasses import dataclass, replace
 
 from tests.worlds.agent_host import SIZE, at, backup, segment
 
-from kbpg.backup_agent.catalog import Catalog, Cutover, Position
-from kbpg.backup_agent.planner import Planner, WalRecord
-from kbpg.backup_agent.wal import Fork, History
+from kbpg.backup.agent.catalog import Catalog, Cutover, Position
+from kbpg.backup.agent.planner import Planner, WalRecord
+from kbpg.backup.agent.wal import Fork, History
 
 RECORD = 64
 """The length of every WAL record."""

@@ -9,13 +9,13 @@ from typing import Annotated
 import typer
 
 from kbpg.cli.console import Console, Line, Style, after_gap, cut
-from kbpg.cli.opening import working, workplace
 from kbpg.cli.options import command_group
 from kbpg.cli.output import table
+from kbpg.cli.session_setup import working, workplace
+from kbpg.engine.options import Options
 from kbpg.errors import Exit, UsageError
 from kbpg.health.activity import ORDERS, Statement, Working, blockers, reset, sessions, statements
 from kbpg.health.status import sized
-from kbpg.local import Options
 from kbpg.session import LOOK, OPERATE
 
 app = command_group()

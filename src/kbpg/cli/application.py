@@ -13,21 +13,21 @@ from kbpg import steps as catalogue
 from kbpg.cli import output
 from kbpg.cli.console import Console, Line, Style, echo_exactly, require_consent
 from kbpg.cli.install import READING, apply_part
-from kbpg.cli.opening import working
 from kbpg.cli.options import command_group
 from kbpg.cli.output import Progress
+from kbpg.cli.session_setup import working
 from kbpg.cli.uri import FormOption, one_of
-from kbpg.credentials.authority import demand_written
+from kbpg.credentials.certificate_store import demand_written
 from kbpg.engine.compare import Report, ResourceOutcome
 from kbpg.engine.context import Context
 from kbpg.engine.model import Impact, Status
+from kbpg.engine.options import Options
 from kbpg.engine.run import Run
 from kbpg.errors import CredentialsError, Exit, KbpgError, Refused, UsageError
 from kbpg.inventory.document import identifier
 from kbpg.inventory.edit import Edit, edited, listed
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
-from kbpg.local import Options
 from kbpg.secret import masked
 from kbpg.services.connection_strings import FORMATS, Endpoint
 from kbpg.session import Needs, read_context, unfinished

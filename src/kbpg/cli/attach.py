@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING, Annotated, cast
 import typer
 
 from kbpg.cli.console import Console, Line, Style
-from kbpg.cli.opening import opened
 from kbpg.cli.options import command_group
+from kbpg.cli.session_setup import opened
 from kbpg.cli.status import STATUS_CONNECT_DEADLINE
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.gather import site_of
+from kbpg.engine.options import Options
 from kbpg.errors import Exit, KbpgError, Refused, UsageError
+from kbpg.hosts.attached import attached, interact
 from kbpg.hosts.command import STDOUT
-from kbpg.hosts.sudo import attached, interact
-from kbpg.local import Options
 from kbpg.operations import attach as client
 from kbpg.operations import attach as log
 from kbpg.services.layout import layout

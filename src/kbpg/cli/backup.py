@@ -9,18 +9,18 @@ from typing import Annotated, Any
 
 import typer
 
-from kbpg.backup_agent.catalog import SeenBackup, format_time
+from kbpg.backup.agent.catalog import SeenBackup, format_time
+from kbpg.backup.operations import backups
+from kbpg.backup.operations.backups import Holdings
+from kbpg.backup.services.agent import OnProgress
 from kbpg.cli.console import Console, Line, Style, require_consent
-from kbpg.cli.opening import working, workplace
 from kbpg.cli.options import command_group
 from kbpg.cli.output import count, table
+from kbpg.cli.session_setup import working, workplace
 from kbpg.cli.status import ago
+from kbpg.engine.options import Options
 from kbpg.errors import Exit
 from kbpg.health.status import sized
-from kbpg.local import Options
-from kbpg.operations import backups
-from kbpg.operations.backups import Holdings
-from kbpg.services.agent import OnProgress
 from kbpg.session import LOOK, OPERATE
 
 app = command_group("Take, list, check and expire backups.", no_args_is_help=False)

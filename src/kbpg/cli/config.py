@@ -10,19 +10,19 @@ import typer
 
 from kbpg.cli import output
 from kbpg.cli.console import Console, Line, Style
-from kbpg.cli.opening import working, workplace
 from kbpg.cli.options import EDIT, command_group, unspoken
 from kbpg.cli.output import Progress, command
-from kbpg.credentials.authority import demand_written
+from kbpg.cli.session_setup import working, workplace
+from kbpg.credentials.certificate_store import demand_written
 from kbpg.engine.compare import ResourceOutcome
 from kbpg.engine.context import Context
 from kbpg.engine.gather import site_of
 from kbpg.engine.model import Status
+from kbpg.engine.options import Options
 from kbpg.engine.run import Run
 from kbpg.errors import Exit, Refused
 from kbpg.inventory.edit import Edit, SettingChange, assignments, edit
 from kbpg.inventory.model import Inventory
-from kbpg.local import Options
 from kbpg.operations import config
 from kbpg.operations.config import Applied, SettingRow, Shown, Verified
 from kbpg.services.patroni import failover_lag

@@ -24,9 +24,9 @@ from typing import TYPE_CHECKING, Any, Protocol, TextIO
 
 import typer
 
-from kbpg.ask import Asking
+from kbpg.engine.options import Options
 from kbpg.errors import CredentialsError, Exit, InventoryError, KbpgError, Refused
-from kbpg.local import Options
+from kbpg.prompts import Asking
 from kbpg.secret import Mask, Secret, masked
 
 if TYPE_CHECKING:

@@ -15,9 +15,10 @@ import typer
 from kbpg.cli import output
 from kbpg.cli.console import Console, Line, Style, echo_exactly
 from kbpg.cli.install import apply_steps
-from kbpg.cli.opening import CONNECT_DEADLINE, working
 from kbpg.cli.options import ALL_HOSTS, command_group
 from kbpg.cli.output import Progress, left_out
+from kbpg.cli.session_setup import CONNECT_DEADLINE, working
+from kbpg.cluster.pooler_pause import PauseOptions
 from kbpg.credentials import file, rotation
 from kbpg.credentials.file import Found, check_users, complete, quote
 from kbpg.credentials.model import USERS, Wanted, all_secrets, role_password_name
@@ -26,13 +27,12 @@ from kbpg.engine.compare import Report
 from kbpg.engine.context import Context
 from kbpg.engine.gather import site_of
 from kbpg.engine.model import Site, Step
+from kbpg.engine.options import Options
 from kbpg.engine.run import Run
 from kbpg.errors import CredentialsError, Exit, KbpgError, Refused, UsageError
-from kbpg.handover.pooler_pause import PauseOptions
 from kbpg.inventory.load import load
-from kbpg.local import Options
-from kbpg.operations import password_rotation, recovery
-from kbpg.operations.recovery import APP_PASSWORD, Remains
+from kbpg.operations import credential_recovery, password_rotation
+from kbpg.operations.credential_recovery import APP_PASSWORD, Remains
 from kbpg.secret import MASK, Secret
 from kbpg.session import ROTATE, SALVAGE, Session, Talk, open_session, read_context
 from kbpg.steps.rotation import EVERYTHING, certificate_steps
@@ -181,7 +181,7 @@ def recover_credentials(options: Options, *, ask: bool, new: bool) -> int:
         raise CredentialsError(f"{path}: is there already", hint="move it away first, if it is the wrong one")
     with Console.of(options) as console:
         seen = _look(console, options, context)
-        if refusal := recovery.why_not_recover(context, seen):
+        if refusal := credential_recovery.why_not_recover(context, seen):
             raise refusal
         console.say(found_lines(context, seen))
         password = _app_password(context, seen, ask=ask, new=new)
@@ -199,7 +199,7 @@ def _look(console: Console, options: Options, context: Context) -> Remains:
     console.busy("reading the hosts")
     with open_session(options, "credentials recover", SALVAGE, Talk(console.asking)) as session:
         site = site_of(context, session.hosts, session.controller)
-        seen = recovery.look(site)
+        seen = credential_recovery.look(site)
         away = left_out(session.unreachable)
     console.rest()
     console.say(away)
@@ -218,7 +218,7 @@ def _recovery_document(context: Context, seen: Remains, password: Secret | None)
 def found_lines(context: Context, seen: Remains) -> list[Line]:
     """Return where each password was found, and whether the server takes it."""
     words = {True: ", fits the server's verifier", None: "", False: ", does not fit"}
-    fits = recovery.checks(context, seen)
+    fits = credential_recovery.checks(context, seen)
     return [
         Line(f"{name}: found on {', '.join(hosts)}{words[fits.get(name)]}")
         for name, hosts in seen.sources.items()
@@ -238,7 +238,7 @@ def _app_password(context: Context, seen: Remains, *, ask: bool, new: bool) -> S
         )
     prompt = f"password of {user}: "
     given = getpass.getpass(prompt) if sys.stdin.isatty() else sys.stdin.readline().rstrip("\n")
-    if not recovery.fits_application(context, seen, Secret(given)):
+    if not credential_recovery.fits_application(context, seen, Secret(given)):
         raise Refused(f"nothing was written: that is not the password of {user}")
     return Secret(given)
 
@@ -246,7 +246,7 @@ def _app_password(context: Context, seen: Remains, *, ask: bool, new: bool) -> S
 def _write(context: Context, begun: Found | None, seen: Remains, password: Secret | None) -> None:
     """Write the file, after it was read as any other command would read it; what the user `begun` stays in it."""
     path = context.inventory.credentials_path
-    text = file.render(recovery.credentials_of(context, seen, password), begun)
+    text = file.render(credential_recovery.credentials_of(context, seen, password), begun)
     file.parse(text.reveal(), path=path)
     file.write(path, text)
 
@@ -268,7 +268,7 @@ def _done(context: Context, seen: Remains, password: Secret | None) -> list[Line
     ]
     lines += [
         Line(f"{name}: on no host; put it into the file by hand", Style.WARNING)
-        for name in recovery.unknown_of_backups(context, seen)
+        for name in credential_recovery.unknown_of_backups(context, seen)
     ]
     return [*lines, Line("next: kbpg plan", Style.HINT)]
 

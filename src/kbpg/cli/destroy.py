@@ -7,15 +7,15 @@ from typing import Annotated, Any
 
 import typer
 
+from kbpg.backup.services.pgbackrest import repository_path
 from kbpg.cli.console import Console, Line, Style, require_consent
-from kbpg.cli.opening import CONNECT_DEADLINE, opened, workplace
 from kbpg.cli.options import command_group
+from kbpg.cli.session_setup import CONNECT_DEADLINE, opened, workplace
+from kbpg.engine.options import Options
 from kbpg.errors import Exit, Refused, UsageError
-from kbpg.local import Options
 from kbpg.operations import removal
 from kbpg.operations.removal import BeforeRemoval, RemovalOptions, RemovedItems, why_not_destroy
 from kbpg.services.layout import layout
-from kbpg.services.pgbackrest import repository_path
 from kbpg.session import OPERATE, Session, read_context
 
 # --- `kbpg destroy` ---

@@ -10,18 +10,18 @@ from typing import Annotated, Any
 import typer
 
 from kbpg.cli.console import Console, Line, Style
-from kbpg.cli.opening import CONNECT_DEADLINE, opened
 from kbpg.cli.options import command_group
 from kbpg.cli.output import Progress, count
+from kbpg.cli.session_setup import CONNECT_DEADLINE, opened
 from kbpg.engine.gather import site_of
 from kbpg.engine.model import CLUSTER, CONTROLLER
+from kbpg.engine.options import Options
 from kbpg.errors import HostError
 from kbpg.health.batch import LOGS, QueryBatch
 from kbpg.health.diagnose import Diagnosis, examine
 from kbpg.health.finding import Finding, Repair, Severity
-from kbpg.health.questions import of_docker
+from kbpg.health.queries import of_docker
 from kbpg.health.repair import Bench, Course, RepairAttempt, RepairVerdict, perform
-from kbpg.local import Options
 from kbpg.session import JUDGE, OPERATE, Session
 from kbpg.steps import ALL
 

@@ -14,23 +14,23 @@ from typing import Annotated, Any
 import typer
 
 from kbpg.cli.console import Console, Line, Style
-from kbpg.cli.opening import working
 from kbpg.cli.options import command_group
 from kbpg.cli.output import table
+from kbpg.cli.session_setup import working
 from kbpg.cli.soak import RESTORES, run_soak
-from kbpg.drills import figures, undo
+from kbpg.drills import measurements, undo
 from kbpg.drills import run as running
 from kbpg.drills.catalogue import ALL, Drill
-from kbpg.drills.figures import Document, DrillSeries, build, gap
+from kbpg.drills.measurements import Document, DrillSeries, build, gap
 from kbpg.drills.observer import Ground, links_to
 from kbpg.drills.run import Order, allowed, left_out, sequence
 from kbpg.drills.undo import perform
 from kbpg.drills.workload import Access, Crowd
+from kbpg.engine.options import Options
 from kbpg.errors import Exit, KbpgError, Refused, UsageError
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.prediction import spoken
-from kbpg.local import Options
 from kbpg.report.files import DRILL_FILES, prepare, write
 from kbpg.session import CHANGE
 
@@ -211,9 +211,9 @@ def _remember(console: Console, state: Path, inventory: Inventory, done: Sequenc
     if not identifier:
         return  # nobody could tell later which cluster it was
     try:
-        figures.remember(state, inventory, identifier, figures.measured(done))
+        measurements.remember(state, inventory, identifier, measurements.measured(done))
     except OSError as error:
-        text = f"{state / figures.FILE}: not kept for kbpg validate: {(error.strerror or str(error)).lower()}"
+        text = f"{state / measurements.FILE}: not kept for kbpg validate: {(error.strerror or str(error)).lower()}"
         console.say([Line(text, Style.WARNING)])
 
 

@@ -11,12 +11,12 @@ import typer
 
 from kbpg.cli.console import Console, Line, Style, require_consent
 from kbpg.cli.install import apply_steps
-from kbpg.cli.opening import working, workplace
 from kbpg.cli.options import command_group
+from kbpg.cli.session_setup import working, workplace
 from kbpg.engine.journal import Journal, Redactor, author
+from kbpg.engine.options import Options
 from kbpg.hosts.controller import LocalHost
 from kbpg.inventory.edit import edited, given_text
-from kbpg.local import Options
 from kbpg.operations import image_bundle, images
 from kbpg.operations.images import PackageChange
 from kbpg.session import CHANGE, Needs, read_context

@@ -16,10 +16,11 @@ import typer
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.inventory import show
 from kbpg.cli.options import command_group
+from kbpg.engine.options import Options
 from kbpg.errors import UsageError
 from kbpg.inventory.load import parse
 from kbpg.inventory.template import Answers, NamedAddress, filled, hosts_in, problems_of
-from kbpg.local import Options, command_for, create_file
+from kbpg.local import command_for, create_file
 
 app = command_group()
 

@@ -13,18 +13,18 @@ import typer
 from kbpg import steps as catalogue
 from kbpg.cli import output
 from kbpg.cli.console import Console
-from kbpg.cli.opening import working
 from kbpg.cli.options import command_group
 from kbpg.cli.output import Progress
-from kbpg.credentials.authority import demand_written
+from kbpg.cli.session_setup import working
+from kbpg.credentials.certificate_store import demand_written
 from kbpg.engine.compare import Listener, Report
 from kbpg.engine.context import Context
 from kbpg.engine.facts import ByHost
 from kbpg.engine.model import CONTROLLER, Stage, Status, Step
+from kbpg.engine.options import Options
 from kbpg.engine.run import Run
 from kbpg.errors import Exit, UsageError
 from kbpg.hosts.host import Writer
-from kbpg.local import Options
 from kbpg.session import BUILD, CHANGE, PLAN, Besides, Session
 
 # --- The commands that build the cluster and look at it ---
@@ -194,12 +194,12 @@ def apply_part(
 
     `part` is what the command is called where it does only a part, and so may have to refuse; "" for all of it.
     """
-    from kbpg.resources import checked_names  # plan does without them
+    from kbpg.resources import certificate_names
     from kbpg.services import tls_change
 
     run = _run(session, progress, ahead)
     if part:
-        checked_names.refuse_part(session.context, session.hosts, part)
+        certificate_names.refuse_part(session.context, session.hosts, part)
     if tls_change.changes(session.context, session.hosts, session.known):
         if part:
             tls_change.refuse_part(session.context, part)

@@ -14,8 +14,8 @@ from kbpg.cli.options import command_group
 from kbpg.cli.output import count, table
 from kbpg.engine import journal
 from kbpg.engine.journal import JournalEntry, RunRecord, matching_runs
+from kbpg.engine.options import Options
 from kbpg.errors import Exit, KbpgError, UsageError
-from kbpg.local import Options
 
 # --- What `kbpg journal` prints: runs, and the commands of one of them ---
 

@@ -19,13 +19,13 @@ from typing import Annotated, Any
 
 import typer
 
-from kbpg.ask import SUDO_PASSWORD_VARIABLE
 from kbpg.cli.console import Console, Line, Style, say
 from kbpg.cli.diagnose import examined, summary
 from kbpg.cli.options import command_group
 from kbpg.cli.output import count
-from kbpg.credentials.authority import certificate_file
-from kbpg.drills.figures import recall
+from kbpg.credentials.certificate_store import certificate_file
+from kbpg.drills.measurements import recall
+from kbpg.engine.options import Options
 from kbpg.errors import CommandFailed, CredentialsError, Exit, HostError, KbpgError, Refused, UsageError
 from kbpg.health.diagnose import Diagnosis
 from kbpg.hosts.host import Writer
@@ -33,11 +33,12 @@ from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.monitoring import Monitoring
 from kbpg.inventory.types import CA
-from kbpg.local import Options, at_once, command_for, replace_file
+from kbpg.local import at_once, command_for, replace_file
+from kbpg.monitoring.report.metrics import of_diagnosis, text
+from kbpg.monitoring.services import dashboards, prometheus
+from kbpg.prompts import SUDO_PASSWORD_VARIABLE
 from kbpg.report.files import prepare
-from kbpg.report.metrics import of_diagnosis, text
 from kbpg.secret import masked
-from kbpg.services import dashboards, prometheus
 from kbpg.services.layout import layout
 from kbpg.session import Session, read_context
 

@@ -11,17 +11,17 @@ from typing import Annotated, Any
 import typer
 
 from kbpg.cli.console import Console, Line, Style, require_consent
-from kbpg.cli.opening import CONNECT_DEADLINE, working, workplace
 from kbpg.cli.options import command_group
+from kbpg.cli.session_setup import CONNECT_DEADLINE, working, workplace
+from kbpg.cluster.pooler_pause import PauseOptions
+from kbpg.cluster.replicas import candidates, leader
+from kbpg.cluster.switchover import Handover
+from kbpg.cluster.switchover import switchover as hand_over
 from kbpg.engine.model import Site
+from kbpg.engine.options import Options
 from kbpg.errors import Exit, HostError, Refused, UsageError
-from kbpg.handover.pooler_pause import PauseOptions
-from kbpg.handover.replicas import candidates, leader
-from kbpg.handover.switchover import Handover
-from kbpg.handover.switchover import switchover as hand_over
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Host, Inventory
-from kbpg.local import Options
 from kbpg.operations import patroni_pause
 from kbpg.operations.failover import (
     Leaderless,

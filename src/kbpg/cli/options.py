@@ -11,8 +11,9 @@ from typing import Annotated, Any
 
 import typer
 
+from kbpg.engine.options import Options
 from kbpg.errors import UsageError
-from kbpg.local import DEFAULT_INVENTORY, INVENTORY_VARIABLE, Options
+from kbpg.local import DEFAULT_INVENTORY, INVENTORY_VARIABLE
 from kbpg.secret import MASK, Secret, may_be_secret, to_be_masked
 
 # --- What every module of commands begins with ---

@@ -10,13 +10,13 @@ from typing import Annotated
 import typer
 
 from kbpg.cli.console import Console, Line, Style, require_consent
-from kbpg.cli.opening import working, workplace
 from kbpg.cli.options import command_group
 from kbpg.cli.output import table
+from kbpg.cli.session_setup import working, workplace
+from kbpg.cluster import raft_members
+from kbpg.engine.options import Options
 from kbpg.errors import Exit, Refused, UsageError
-from kbpg.handover import raft_members
 from kbpg.inventory.load import load
-from kbpg.local import Options
 from kbpg.operations.raft import BeforeRebuild, Rebuild, why_not_rebuild
 from kbpg.services.layout import layout
 from kbpg.services.raft import Consensus, RaftStatus

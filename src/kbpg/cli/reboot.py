@@ -9,10 +9,10 @@ from typing import Annotated
 import typer
 
 from kbpg.cli.console import Console, Line, Style, require_consent
-from kbpg.cli.opening import working, workplace
 from kbpg.cli.options import command_group
+from kbpg.cli.session_setup import working, workplace
 from kbpg.errors import KbpgError
-from kbpg.hosts.links import Links, connect_one
+from kbpg.hosts.reconnecting import Links, connect_one
 from kbpg.inventory.load import load
 from kbpg.operations import reboot as operation
 from kbpg.session import Needs

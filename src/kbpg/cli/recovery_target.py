@@ -6,8 +6,8 @@ import re
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
-from kbpg.backup_agent.catalog import format_time
-from kbpg.backup_agent.planner import Target
+from kbpg.backup.agent.catalog import format_time
+from kbpg.backup.agent.planner import Target
 from kbpg.errors import UsageError
 
 _UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}

@@ -11,23 +11,23 @@ from typing import Annotated, Any
 
 import typer
 
+from kbpg.backup.operations import backups, restore, restore_copy
+from kbpg.backup.operations.restore import ChangedOver
+from kbpg.backup.operations.restore_copy import CopyRequest, RestoredCopy
+from kbpg.backup.operations.restore_placement import Ground
+from kbpg.backup.services.agent import describe_recovery
+from kbpg.backup.services.pgbackrest import repository_path
 from kbpg.cli.backup import progress
 from kbpg.cli.console import Console, Line, Style, require_consent
 from kbpg.cli.install import apply_steps
-from kbpg.cli.opening import working, workplace
 from kbpg.cli.options import command_group
 from kbpg.cli.output import count
 from kbpg.cli.recovery_target import parse_target
+from kbpg.cli.session_setup import working, workplace
 from kbpg.engine.context import Context, InitialData
 from kbpg.engine.model import Site
+from kbpg.engine.options import Options
 from kbpg.errors import ConnectionLost, KbpgError, Refused, UsageError
-from kbpg.local import Options
-from kbpg.operations import backups, restore, restore_copy
-from kbpg.operations.restore import ChangedOver
-from kbpg.operations.restore_copy import CopyRequest, RestoredCopy
-from kbpg.operations.restore_room import Ground
-from kbpg.services.agent import describe_recovery
-from kbpg.services.pgbackrest import repository_path
 from kbpg.session import HAND_OVER, read_context
 from kbpg.steps import ALL
 

@@ -9,8 +9,8 @@ from typing import Any
 
 from kbpg import __version__
 from kbpg.cli.console import Console, Line, Style
-from kbpg.cli.opening import working
 from kbpg.cli.output import count
+from kbpg.cli.session_setup import working
 from kbpg.credentials.model import all_secrets
 from kbpg.drills import undo
 from kbpg.drills.observer import Ground, links_to
@@ -21,11 +21,11 @@ from kbpg.drills.soak.faults import Faults
 from kbpg.drills.soak.runner import Plan, Record, Result, Runner
 from kbpg.drills.soak.state import Soak
 from kbpg.engine.context import Context
+from kbpg.engine.options import Options
 from kbpg.errors import Exit, UsageError
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import DRILL_DATABASE
-from kbpg.local import Options
 from kbpg.session import CHANGE, READ, read_context
 
 RESTORES = 5

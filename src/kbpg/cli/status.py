@@ -20,10 +20,11 @@ from typing import Annotated, Any
 import typer
 
 from kbpg.cli.console import WIDTH, Console, Line, Row, Style, after_gap, columns, cut, screen, wrapped
-from kbpg.cli.opening import warns
 from kbpg.cli.options import command_group
-from kbpg.credentials.authority import too_open
+from kbpg.cli.session_setup import warns
+from kbpg.credentials.certificate_store import too_open
 from kbpg.credentials.model import PASSWORDS
+from kbpg.engine.options import Options
 from kbpg.errors import Exit, HostError, Unreachable, UsageError
 from kbpg.health.status import (
     BackupSummary,
@@ -38,8 +39,8 @@ from kbpg.health.status import (
     behind,
     take,
 )
-from kbpg.hosts.links import Links, connect_one
-from kbpg.local import Options, at_once
+from kbpg.hosts.reconnecting import Links, connect_one
+from kbpg.local import at_once
 from kbpg.secret import masked
 from kbpg.session import JUDGE, Session, Talk, open_session
 
@@ -403,7 +404,7 @@ def serve_status(options: Options, port: int, every: float) -> int:
 
     Hosts are asked when somebody looks, but not again within `every` seconds.
     """
-    from kbpg.report.serving import serve
+    from kbpg.report.http_server import serve
     from kbpg.report.status import html
 
     options.patience = STATUS_CONNECT_DEADLINE

@@ -14,7 +14,7 @@ from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.options import command_group
 
 if TYPE_CHECKING:
-    from kbpg.local import Options
+    from kbpg.engine.options import Options
 
 
 Document = dict[str, Any]
@@ -42,8 +42,8 @@ def validate(
 
 def run(options: Options, directory: Path | None) -> int:
     """Validate, show it, write the report, and return the exit code. Raises InputError."""
-    from kbpg.cli.opening import warns
-    from kbpg.drills.figures import recall
+    from kbpg.cli.session_setup import warns
+    from kbpg.drills.measurements import recall
     from kbpg.health.acceptance.run import validate
     from kbpg.report.acceptance import build
     from kbpg.report.files import prepare, write

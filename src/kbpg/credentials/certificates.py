@@ -27,7 +27,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, ExtensionOID, NameOID
 
-from kbpg.credentials.authority import (
+from kbpg.credentials.certificate_store import (
     RENEW_BEFORE,
     Leaf,
     Names,

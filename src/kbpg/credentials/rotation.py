@@ -13,18 +13,12 @@ import os
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from types import MappingProxyType
-from typing import TYPE_CHECKING
 
 from kbpg.credentials.file import Found, complete, load, render, write
 from kbpg.credentials.model import BACKUP_KEY, NO_MORE, ROLE, Wanted, generate_password, role_password_name
 from kbpg.errors import CredentialsError, LockHeld, UsageError
 from kbpg.local import is_locked, poll, sync_directory
 from kbpg.secret import Secret
-from kbpg.unfinished import Unfinished
-
-if TYPE_CHECKING:
-    from kbpg.engine.context import Context
-    from kbpg.local import Options
 
 KINDS = MappingProxyType(
     {
@@ -144,20 +138,6 @@ def under_way(path: str | os.PathLike[str]) -> bool:
             return is_locked(file.fileno())
     except OSError:
         return False
-
-
-def unfinished(context: Context, options: Options) -> Unfinished:
-    """Return what a session says of a rotation that is under way, or was broken off."""
-    path = context.inventory.credentials_path
-    new = new_path(path)
-    in_force = f"each password in force is that of {path.name} or of {new.name}"
-    if under_way(path):
-        refusal = LockHeld("passwords are being rotated", hint="wait for its end")
-        return Unfinished(f"a rotation of passwords is under way: {in_force}", refusal)
-    text = "a rotation of passwords was broken off"
-    return Unfinished(
-        f"{text}: {in_force}; {RESUME} ends it", CredentialsError(f"{new}: {text}", hint=RESUME)
-    )
 
 
 def hold(new: Found) -> int:

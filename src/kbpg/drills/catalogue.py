@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from kbpg.drills import backups, machines
+from kbpg.backup.drills import backups
+from kbpg.cluster.replicas import candidates
+from kbpg.cluster.switchover import switchover
+from kbpg.drills import host_faults
 from kbpg.drills.observer import Ground, Scene, await_whole
 from kbpg.drills.undo import Undo, UndoKind
 from kbpg.engine.context import Context
 from kbpg.errors import NotConverged, UsageError
-from kbpg.handover.replicas import candidates
-from kbpg.handover.switchover import switchover
 from kbpg.inventory.prediction import Fault
 from kbpg.local import poll
 from kbpg.operations.restart import restart_nodes
@@ -28,40 +29,40 @@ _LOSE_RAFT = 'docker stop --time "$2" "$3" >/dev/null && mv "$1" "$1.drill-aside
 
 def postmaster_crash(ground: Ground, target: str) -> None:
     """PostgreSQL's first process is killed on the leader."""
-    ground.links.ask(target, machines.crash_postmaster)
+    ground.links.ask(target, host_faults.crash_postmaster)
 
 
 def patroni_crash(ground: Ground, target: str) -> None:
     """Patroni is killed on the leader; its container ends and Docker starts it again."""
-    ground.links.ask(target, machines.crash_patroni)
+    ground.links.ask(target, host_faults.crash_patroni)
 
 
 def patroni_frozen(ground: Ground, target: str) -> None:
     """Patroni stands still on the leader, while PostgreSQL there goes on."""
-    ground.links.ask(target, machines.freeze_patroni)
+    ground.links.ask(target, host_faults.freeze_patroni)
 
 
 def pgbouncer_crash(ground: Ground, target: str) -> None:
     """PgBouncer is killed on one proxy."""
-    ground.links.ask(target, lambda host: machines.crash_container(host, PGBOUNCER))
+    ground.links.ask(target, lambda host: host_faults.crash_container(host, PGBOUNCER))
 
 
 def power_cut(ground: Ground, target: str) -> None:
     """The target loses its power; without a target every host does, all at once."""
     names = (target,) if target else tuple(host.name for host in ground.context.inventory.hosts)
-    machines.off(ground.context, ground.controller, *names)
+    host_faults.off(ground.context, ground.controller, *names)
 
 
 def power_cut_in_a_load(ground: Ground, target: str) -> None:
     """The leader loses its power while its replicas are behind: what they lack is gone."""
     power_cut(ground, target)
-    machines.go_on_receiving(ground, target)
+    host_faults.go_on_receiving(ground, target)
 
 
 def partition(ground: Ground, target: str) -> None:
     """The target is cut off from every other host."""
     peers = [str(host.address) for host in ground.context.inventory.hosts if host.name != target]
-    ground.links.ask(target, lambda host: machines.cut(host, peers))
+    ground.links.ask(target, lambda host: host_faults.cut(host, peers))
 
 
 def raft_member_loss(ground: Ground, target: str) -> None:
@@ -84,7 +85,7 @@ def rolling_restart(ground: Ground, target: str) -> None:
 
 def disk_full(ground: Ground, target: str) -> None:
     """The disk that the leader's data is on fills up."""
-    ground.links.ask(target, lambda host: machines.fill(ground.context, host))
+    ground.links.ask(target, lambda host: host_faults.fill(ground.context, host))
 
 
 def no_fault(ground: Ground, target: str) -> None:
@@ -158,7 +159,7 @@ INTERVAL = 0.5
 def begin(ground: Ground, target: str) -> None:
     """Put the target's data on a small file system, and let it lead. Raises `KbpgError`."""
     ground.say(f"{target} gets a small file system, and leads")
-    ground.links.ask(target, lambda host: machines.make_small(ground.context, host))
+    ground.links.ask(target, lambda host: host_faults.make_small(ground.context, host))
     await_whole(ground)
     _await_fit(ground, target)
     switchover(ground.site, leaving=ground.leader(), to=target)
@@ -287,7 +288,7 @@ ALL = (
         {},
         mends=True,
         power=True,
-        approach=machines.fall_behind,
+        approach=host_faults.fall_behind,
     ),
     Drill(
         "leader-partition",

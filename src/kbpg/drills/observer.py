@@ -11,20 +11,21 @@ from functools import partial
 
 import psycopg
 
+from kbpg.cluster import raft_members
+from kbpg.cluster.replicas import candidates, leader
 from kbpg.drills.workload import Workload, application
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, Knowledge, NotKnown
 from kbpg.engine.gather import site_of
 from kbpg.engine.model import CLUSTER, Site
+from kbpg.engine.options import Options
 from kbpg.errors import HostError, NotConverged
-from kbpg.handover import raft_members
-from kbpg.handover.replicas import candidates, leader
 from kbpg.hosts import rest
 from kbpg.hosts.host import Writer
-from kbpg.hosts.links import Links, connect_one
+from kbpg.hosts.reconnecting import Links, connect_one
 from kbpg.hosts.settings import Recorder
 from kbpg.inventory.model import Inventory
-from kbpg.local import Options, poll
+from kbpg.local import poll
 from kbpg.services.patroni import ClusterFact, NodeFact, NodeStatus, leader_of, streaming_of
 
 # --- Connections to hosts that lose power: made again where they were lost ---

@@ -14,9 +14,9 @@ from typing import Any
 import psycopg
 from psycopg.sql import SQL, Identifier
 
-from kbpg.drills import machines
+from kbpg.backup.drills.backups import ports
+from kbpg.drills import host_faults
 from kbpg.drills import undo as note
-from kbpg.drills.backups import ports
 from kbpg.drills.catalogue import ALL, RANDOM, Drill, named
 from kbpg.drills.observer import Ground, Look, Observer, Scene, await_whole
 from kbpg.drills.undo import Undo, UndoKind, perform
@@ -64,7 +64,7 @@ class Order:
 
 def require_permission(inventory: Inventory, i_mean_it: str) -> bool:
     """Return whether the hosts are a lab's. For others, raise `UsageError` unless the cluster's name was given."""
-    lab = machines.of_a_lab(inventory)
+    lab = host_faults.of_a_lab(inventory)
     if not lab and i_mean_it != inventory.cluster.name:
         raise UsageError(
             f"nothing was done: {inventory.path} is not a lab's, and a drill breaks the cluster",
@@ -103,7 +103,7 @@ def left_out(order: Order, inventory: Inventory, drills: Sequence[Drill]) -> lis
     """Return which of all drills are not among `drills`, though all were asked for, and why."""
     if not {EVERYTHING, RANDOM} & set(order.names):
         return []
-    chosen, lab = {drill.name for drill in drills}, machines.of_a_lab(inventory)
+    chosen, lab = {drill.name for drill in drills}, host_faults.of_a_lab(inventory)
     return [
         f"{drill.name} is left out: {_problem(drill, inventory, lab=lab)}"
         for drill in ALL

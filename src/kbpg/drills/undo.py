@@ -14,19 +14,20 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
 
-from kbpg.drills import machines
-from kbpg.drills.backups import bring_back
+from kbpg.backup.drills.backups import bring_back
+from kbpg.cluster.replicas import leader
+from kbpg.drills import host_faults
 from kbpg.drills.observer import links_to
 from kbpg.engine.context import Context
 from kbpg.engine.gather import site_of
+from kbpg.engine.options import Options
 from kbpg.errors import HostError, KbpgError, LockHeld
-from kbpg.handover.replicas import leader
 from kbpg.hosts import sql
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.host import Writer
-from kbpg.hosts.links import Links
+from kbpg.hosts.reconnecting import Links
 from kbpg.inventory.types import DRILL_DATABASE
-from kbpg.local import Options, replace_file
+from kbpg.local import replace_file
 from kbpg.operations.patroni_pause import CONTINUE
 from kbpg.services.layout import HAPROXY, OWNER, PATRONI, PGBACKREST, PGBOUNCER, layout
 from kbpg.unfinished import Opening, Unfinished
@@ -94,7 +95,7 @@ _RAFT_BACK = (
 def perform(undo: Undo, context: Context, links: Links, controller: Writer) -> None:
     """Do it. Raises `KbpgError`."""
     if undo.kind is UndoKind.POWER_ON:
-        machines.on(context, controller, undo.host)
+        host_faults.on(context, controller, undo.host)
         links.forget(undo.host)
         links.within(undo.host, BOOT, lambda host: host.run(["true"]))
     elif undo.kind is UndoKind.DATABASE:
@@ -129,11 +130,11 @@ def _go_on(context: Context, host: Writer) -> None:
 
 
 def _receive(context: Context, host: Writer) -> None:
-    machines.receive_again(host)
+    host_faults.receive_again(host)
 
 
 def _rejoin(context: Context, host: Writer) -> None:
-    machines.rejoin(host)
+    host_faults.rejoin(host)
 
 
 def _raft(context: Context, host: Writer) -> None:
@@ -141,7 +142,7 @@ def _raft(context: Context, host: Writer) -> None:
 
 
 def _room(context: Context, host: Writer) -> None:
-    machines.make_room(context, host)
+    host_faults.make_room(context, host)
 
 
 _ON_HOST: Mapping[UndoKind, Callable[[Context, Writer], None]] = {
@@ -160,7 +161,7 @@ def _leave_small_disk(context: Context, links: Links, controller: Writer, host: 
     """Let a node run on its own data again, which is behind: another one has to lead. Raises `KbpgError`."""
     if _leader(context, links, controller) == host:
         raise KbpgError(f"{host} leads on a small file system", hint="kbpg switchover, and this again")
-    links.ask(host, lambda found: machines.make_large(context, found))
+    links.ask(host, lambda found: host_faults.make_large(context, found))
 
 
 def _leader(context: Context, links: Links, controller: Writer) -> str:
@@ -266,7 +267,7 @@ class BrokenOff(Unfinished):
         for act in off:
             opening.say(f"a drill ({self.note.drill}) was broken off: {act.text}")
         if off:
-            machines.on(opening.context, LocalHost(opening.journal), *(act.host for act in off))
+            host_faults.on(opening.context, LocalHost(opening.journal), *(act.host for act in off))
 
     def end(self, opening: Opening) -> None:
         """Take everything back, and forget the drill where all could be. What could not is said; never raises it."""

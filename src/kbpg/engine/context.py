@@ -9,8 +9,8 @@ from kbpg.hosts.sql import Login
 from kbpg.hosts.trust import TlsState
 
 if TYPE_CHECKING:
-    from kbpg.backup_agent.planner import Target
-    from kbpg.credentials.authority import Pki
+    from kbpg.backup.agent.planner import Target
+    from kbpg.credentials.certificate_store import Pki
     from kbpg.credentials.model import Credentials
     from kbpg.inventory.model import Inventory
 

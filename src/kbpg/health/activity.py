@@ -7,9 +7,9 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
+from kbpg.cluster.replicas import leader
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, Refused
-from kbpg.handover.replicas import leader
 from kbpg.hosts import sql
 from kbpg.inventory.types import METRICS_ROLE
 from kbpg.services import pgbouncer

@@ -8,19 +8,16 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from kbpg.backup.health import archive, backups
 from kbpg.engine.journal import Redactor
 from kbpg.engine.model import CLUSTER
 from kbpg.errors import Exit
 from kbpg.health.batch import DEADLINE, QueryBatch
 from kbpg.health.check import CONTAINER_FAULT, Check
 from kbpg.health.checks import (
-    alarms,
-    archive,
-    backups,
     clients,
     containers,
     hosts,
-    monitoring,
     network,
     patroni,
     postgres,
@@ -30,6 +27,7 @@ from kbpg.health.checks import (
 )
 from kbpg.health.finding import Action, Finding, Severity
 from kbpg.health.snapshot import Snapshot, take
+from kbpg.monitoring.health import alerts, exporters
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context
@@ -63,8 +61,8 @@ ALL: tuple[Check, ...] = (
     *proxies.READ_CHECKS,
     *clients.CLIENT_CHECKS,
     *proxies.PAUSE_CHECKS,
-    *monitoring.MONITORING_CHECKS,
-    *alarms.ALARM_CHECKS,
+    *exporters.MONITORING_CHECKS,
+    *alerts.ALARM_CHECKS,
     *hosts.SECURITY_CHECKS,
     *containers.DRIFT_CHECKS,
 )

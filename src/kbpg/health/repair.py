@@ -8,15 +8,15 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Any, Protocol
 
-from kbpg.credentials.authority import demand_written
+from kbpg.cluster.patroni_change import change_by_rest
+from kbpg.cluster.raft_members import remove_member
+from kbpg.credentials.certificate_store import demand_written
 from kbpg.engine.compare import Listener
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.lock import explained
 from kbpg.engine.model import CLUSTER, CONTROLLER, Site, Status, Step
 from kbpg.engine.run import Run
 from kbpg.errors import KbpgError, NotConverged, Refused
-from kbpg.handover.patroni_change import change_by_rest
-from kbpg.handover.raft_members import remove_member
 from kbpg.health.check import HOST_FAULT
 from kbpg.health.diagnose import Diagnosis
 from kbpg.health.finding import Action, Finding, Repair, Severity

@@ -10,14 +10,14 @@ from datetime import UTC, datetime
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
+from kbpg.backup.services.backup_state import BackupState, BackupStateFact
 from kbpg.engine.compare import Comparison, compare
 from kbpg.engine.facts import CountedFacts, Fact, Facts, NotKnown
 from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Resource, Step
 from kbpg.health.batch import DEADLINE, QueryBatch, look
-from kbpg.health.questions import Items, LogsFact, Questions, placed, wanted
+from kbpg.health.queries import Items, LogsFact, Questions, placed, wanted
 from kbpg.hosts.host import Reader, ssh_command
 from kbpg.local import DEFAULT_INVENTORY
-from kbpg.services.backup_state import BackupState, BackupStateFact
 from kbpg.services.docker import DB_CONTAINERS, PROXY_CONTAINERS, ContainersFact
 from kbpg.services.haproxy import Server
 from kbpg.services.layout import layout

@@ -8,6 +8,9 @@ from datetime import UTC, datetime
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from kbpg.backup.services.archiver import ArchiverFact
+from kbpg.backup.services.backup_state import ArchiveGap, BackupState, BackupStateFact
+from kbpg.backup.services.wal_stream import SafeFact
 from kbpg.engine.facts import CallFact, Fact, Facts, Late, NotKnown
 from kbpg.health.batch import look
 from kbpg.hosts import sql
@@ -17,13 +20,10 @@ from kbpg.inventory.document import human_size
 from kbpg.inventory.prediction import recovery_times
 from kbpg.inventory.types import read_name
 from kbpg.services import pgbouncer as pooler
-from kbpg.services.archiver import ArchiverFact
-from kbpg.services.backup_state import ArchiveGap, BackupState, BackupStateFact
 from kbpg.services.haproxy import HaproxyFact, Server
 from kbpg.services.patroni import LEADER_ROLES, ClusterFact, NodeFact, NodeStatus, member_name, streaming_of
 from kbpg.services.pgbouncer import Pooler, PoolerFact
 from kbpg.services.raft import Consensus, RaftFact, addresses, member_fact
-from kbpg.services.wal_stream import SafeFact
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context

@@ -9,10 +9,11 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from kbpg.errors import HostError, KbpgError
+from kbpg.hosts.options import ConnectOptions
 from kbpg.hosts.settings import HostSshSettings, Recorder
 from kbpg.hosts.trust import Trust, authority_file, directory_of
 from kbpg.inventory.model import Inventory
-from kbpg.local import Ask, Options, side_by_side
+from kbpg.local import Ask, side_by_side
 
 if TYPE_CHECKING:
     from kbpg.hosts.ssh import SshHost
@@ -29,7 +30,7 @@ def _ssh(inventory: Inventory, name: str, patience: float | None) -> HostSshSett
 
 def connect_all(
     inventory: Inventory,
-    options: Options,
+    options: ConnectOptions,
     journal: Recorder,
     ask: Ask | None,
     stack: ExitStack,

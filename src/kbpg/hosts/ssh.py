@@ -8,7 +8,6 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, cast
 
-from kbpg.ask import Asking
 from kbpg.errors import CommandFailed, HostError, LockLost
 from kbpg.hosts import host
 from kbpg.hosts.command import EXPIRED, STDERR, STDOUT, Held, Link, limited, under
@@ -18,14 +17,15 @@ from kbpg.hosts.settings import HeldLock, HostSshSettings, Recorder, Silence, re
 from kbpg.hosts.sudo import way_to_root
 from kbpg.hosts.tunnel import Forward
 from kbpg.local import Ask
+from kbpg.prompts import Asking
 
 if TYPE_CHECKING:
     import socket
     from contextlib import AbstractContextManager
 
-    from kbpg.ask import SudoPasswords
     from kbpg.hosts.command import CommandSession
     from kbpg.hosts.trust import Trust
+    from kbpg.prompts import SudoPasswords
 
 
 _STDERR_KEPT = 1 << 16  # bytes of a streamed command's standard error, for its error message

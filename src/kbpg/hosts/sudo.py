@@ -8,23 +8,15 @@ that drops all lines up to a known one, and then runs the command (`command.mark
 
 from __future__ import annotations
 
-import contextlib
-import math
 import re
 import shlex
-from collections.abc import Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
 
-from kbpg.ask import SUDO_PASSWORD_VARIABLE, Asking, SudoPasswords
-from kbpg.errors import AccessDenied, HostError
-from kbpg.hosts.command import WRONG_PASSWORD, Link, Sudo, for_any_shell
+from kbpg.errors import AccessDenied
+from kbpg.hosts.command import WRONG_PASSWORD, Link, Sudo
 from kbpg.hosts.settings import Target
+from kbpg.prompts import SUDO_PASSWORD_VARIABLE, Asking, SudoPasswords
 from kbpg.secret import Secret
-
-if TYPE_CHECKING:
-    from kbpg.hosts.command import Terminal
-    from kbpg.hosts.ssh import SshHost
-
 
 FREE = ("sudo", "-n", "--")
 WITH_PASSWORD = ("sudo", "-S", "-k", "-p", "", "--")
@@ -155,95 +147,3 @@ def _refused(link: Link, target: Target, said: list[str]) -> AccessDenied:
         hint=f"with visudo add `{target.user} ALL=(ALL) NOPASSWD: ALL`, or set `ssh.user: root`; at a terminal kbpg "
         f"asks for the password, elsewhere {SUDO_PASSWORD_VARIABLE} may hold it",
     )
-
-
-# --- A command that a person is attached to: it has no deadline, and its output comes as it is written ---
-# It changes nothing on its own account, so it is not under the lock. The journal gets `shown`, not what was typed.
-
-
-START_TIMEOUT = 30.0
-"""Seconds until the command is started."""
-
-
-class Attached:
-    """A running command; `status` is its exit status once `output` has ended."""
-
-    def __init__(self, output: Iterator[tuple[int, bytes]]) -> None:
-        self.output = output
-        self.status = -1
-
-
-@contextlib.contextmanager
-def attached(
-    host: SshHost, argv: Sequence[str], *, shown: Sequence[str], stdin: bytes | Iterable[bytes] | None = None
-) -> Iterator[Attached]:
-    """Run `argv` as root on `host`; `stdin` None keeps its standard input open, so its end means: let go.
-
-    `output` yields (1 or 2, bytes). At the end of the context the command loses its input and its output.
-    Raises `ConnectionLost`, `HostError`.
-    """
-    link = host._link
-    with (
-        link.recorded(shown) as record,
-        link.session(argv, START_TIMEOUT, lambda: shlex.join(shown)) as session,
-    ):
-        record.session = session
-        session.expire_at(math.inf)
-        if stdin is not None:
-            session.feed(stdin)
-        running = Attached(iter(()))
-
-        def output() -> Iterator[tuple[int, bytes]]:
-            yield from session.output()
-            running.status = record.status = session.status()
-
-        running.output = output()
-        yield running
-
-
-def interact(host: SshHost, argv: Sequence[str], *, shown: Sequence[str], terminal: Terminal) -> int:
-    """Run `argv` as root on `host` in a terminal of its own, joined to `terminal`; return its exit status.
-
-    Raises `ConnectionLost` when the connection ends before the command does, `HostError`.
-    """
-    import paramiko
-
-    link = host._link
-    password = link.sudo.password
-    line = for_any_shell(at_terminal(argv) if password else shlex.join((*link.sudo.words, *argv)))
-    with link.recorded(shown) as record:
-        try:
-            channel = link.transport.open_session(timeout=START_TIMEOUT)
-            with contextlib.closing(channel):
-                columns, rows = terminal.size()
-                channel.get_pty(terminal.kind, columns, rows)
-                channel.exec_command(line)
-                if password:
-                    _let_in(channel, host, password)
-                terminal.join(channel, link)
-                if not channel.exit_status_ready() or channel.exit_status < 0:
-                    raise link.lost(shlex.join(shown))
-                record.status = int(channel.exit_status)
-        except (paramiko.SSHException, EOFError) as exc:
-            if not link.alive:
-                raise link.lost(shlex.join(shown)) from exc
-            raise HostError(host.name, f"sshd gives no terminal: {exc}") from exc
-        return int(record.status)
-
-
-def _let_in(channel: Any, host: SshHost, password: Secret) -> None:
-    """Give sudo its password, as `at_terminal` wants it. Raises `HostError`."""
-    channel.settimeout(START_TIMEOUT)
-    for wanted, answer in ((SILENT, password.reveal()), (BEGIN, BEGIN)):
-        shown = bytearray()
-        while f"{wanted}\r\n".encode() not in shown:
-            try:
-                data = channel.recv(1 << 15)
-            except TimeoutError:
-                data = b""
-            if not data:
-                said = host._link.journal.mask(shown.decode(errors="replace"))
-                raise HostError(host.name, "sudo did not start the command", detail=said.split("\r\n"))
-            shown += data
-        channel.sendall(f"{answer}\n".encode())
-    channel.settimeout(None)

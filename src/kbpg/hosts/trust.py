@@ -15,7 +15,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal
 
-from kbpg.credentials.authority import certificate_file, text_of
+from kbpg.credentials.certificate_store import certificate_file, text_of
 from kbpg.inventory.types import CA, CLIENT
 from kbpg.local import STATE, EncodingError, replace_file
 

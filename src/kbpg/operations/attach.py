@@ -6,14 +6,14 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
+from kbpg.backup.services import wal_stream
 from kbpg.engine.context import Context
 from kbpg.errors import UsageError
 from kbpg.hosts.host import Writer
 from kbpg.hosts.trust import CA_FILE, DIRECTORY
 from kbpg.secret import Secret
-from kbpg.services import wal_stream
-from kbpg.services.former_logs import READ
 from kbpg.services.layout import HAPROXY, OWNER, PATRONI, PGBACKREST, PGBACKREST_BACKUP, PGBOUNCER, WAL_STREAM
+from kbpg.services.saved_logs import READ
 
 COMPONENTS = (PATRONI, HAPROXY, PGBOUNCER, PGBACKREST, PGBACKREST_BACKUP, WAL_STREAM)
 LINES = 100

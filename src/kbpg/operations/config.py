@@ -19,12 +19,12 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
+from kbpg.cluster.patroni_change import require_quorum
 from kbpg.engine.compare import Report, ResourceOutcome
 from kbpg.engine.facts import Facts, NotKnown, ShellFact, SqlFact
 from kbpg.engine.model import Site, Status, Step
 from kbpg.engine.run import Run
 from kbpg.errors import HostError, KbpgError, NotConverged
-from kbpg.handover.patroni_change import require_quorum
 from kbpg.hosts.host import Output
 from kbpg.hosts.sql import Login
 from kbpg.inventory.edit import Edit, SettingChange, refuse, similar

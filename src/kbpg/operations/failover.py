@@ -6,16 +6,16 @@ import http.client
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
+from kbpg.cluster.patroni_change import ask, words_of
+from kbpg.cluster.raft_members import look as look_at_raft
+from kbpg.cluster.replicas import in_recovery
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, NotConverged, Refused
-from kbpg.handover.patroni_change import ask, words_of
-from kbpg.handover.raft_members import look as look_at_raft
-from kbpg.handover.replicas import in_recovery
 from kbpg.local import at_once
 from kbpg.operations.position import NO_DATA, Position, most_advanced, read_position
 from kbpg.resources.container import log_lines
-from kbpg.services.data import DataFact
+from kbpg.services.data_directory import DataFact
 from kbpg.services.layout import PATRONI, layout
 from kbpg.services.patroni import NodeFact, NodeStatus
 from kbpg.services.raft import Consensus

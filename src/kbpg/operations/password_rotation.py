@@ -34,6 +34,12 @@ from functools import partial
 from threading import Event
 from typing import TYPE_CHECKING, Any, Protocol
 
+from kbpg.cluster import raft_members
+from kbpg.cluster.patroni_change import UNAUTHORIZED, wake
+from kbpg.cluster.pooler_pause import PauseOptions, PoolerPause, bound, pause_clients
+from kbpg.cluster.replicas import SYNCHRONOUS, leader
+from kbpg.cluster.restart import RETURN_DEADLINE, await_rewind
+from kbpg.cluster.switchover import Search, checkpoint, first_to_lead, keep_waking
 from kbpg.credentials import rotation
 from kbpg.credentials.model import PASSWORDS, Credentials, role_password_name
 from kbpg.credentials.rotation import RESUME, words_for
@@ -41,13 +47,8 @@ from kbpg.credentials.scram import matches
 from kbpg.engine.compare import Report
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import INTERVAL, Site, Status, Step
-from kbpg.errors import HostError, KbpgError, NotConverged, Refused
-from kbpg.handover import raft_members
-from kbpg.handover.patroni_change import UNAUTHORIZED, wake
-from kbpg.handover.pooler_pause import PauseOptions, PoolerPause, bound, pause_clients
-from kbpg.handover.replicas import SYNCHRONOUS, leader
-from kbpg.handover.restart import RETURN_DEADLINE, await_rewind
-from kbpg.handover.switchover import Search, checkpoint, first_to_lead, keep_waking
+from kbpg.engine.options import Options
+from kbpg.errors import CredentialsError, HostError, KbpgError, LockHeld, NotConverged, Refused
 from kbpg.hosts import rest
 from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import Login
@@ -64,6 +65,7 @@ from kbpg.services.raft import OtherPassword, RaftStatus, addresses, holds_witho
 from kbpg.services.sql_facts import RolesFact, RowsFact
 from kbpg.services.tls_change import in_clear
 from kbpg.steps import rotation as steps
+from kbpg.unfinished import Unfinished
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context
@@ -699,3 +701,18 @@ def in_the_way(report: Report) -> list[str]:
     """Return what is not as the old file wants it, from a plan with that one; empty where a rotation may begin."""
     odd = [outcome for outcome in report.outcomes if outcome.status is not Status.OK]
     return [f"{each.place}: {each.resource}: {'; '.join(each.lines) or each.status}" for each in odd]
+
+
+def unfinished(context: Context, options: Options) -> Unfinished:
+    """Return what a session says of a rotation that is under way, or was broken off."""
+    path = context.inventory.credentials_path
+    new = rotation.new_path(path)
+    in_force = f"each password in force is that of {path.name} or of {new.name}"
+    if rotation.under_way(path):
+        refusal = LockHeld("passwords are being rotated", hint="wait for its end")
+        return Unfinished(f"a rotation of passwords is under way: {in_force}", refusal)
+    text = "a rotation of passwords was broken off"
+    return Unfinished(
+        f"{text}: {in_force}; {rotation.RESUME} ends it",
+        CredentialsError(f"{new}: {text}", hint=rotation.RESUME),
+    )

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import NoReturn
 
+from kbpg.cluster.patroni_change import SETTLING, OutcomeUnknown, configure
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import INTERVAL, Site
 from kbpg.errors import ConnectionLost, KbpgError, NotConverged
-from kbpg.handover.patroni_change import SETTLING, OutcomeUnknown, configure
 from kbpg.local import poll
 from kbpg.resources.patroni import RELOAD_MARGIN
 from kbpg.services.patroni import UNCONFIRMED_PAUSE, ConfigFact, NodeFact

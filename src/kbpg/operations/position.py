@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from kbpg.backup_agent.wal import parse_lsn
+from kbpg.backup.agent.wal import parse_lsn
 from kbpg.engine.context import Context
 from kbpg.errors import KbpgError
 from kbpg.hosts.host import Writer

@@ -15,22 +15,23 @@ from typing import Any, TypeVar
 
 import yaml
 
+from kbpg.cluster.patroni_change import change_by_rest
+from kbpg.cluster.raft_members import look
+from kbpg.cluster.replicas import ReplicaQuestions, why_not_away
 from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.gather import site_of
 from kbpg.engine.model import INTERVAL, Site
+from kbpg.engine.options import Options
 from kbpg.errors import HostError, NotConverged, Refused
-from kbpg.handover.patroni_change import change_by_rest
-from kbpg.handover.raft_members import look
-from kbpg.handover.replicas import ReplicaQuestions, why_not_away
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.host import Writer
 from kbpg.hosts.trust import OLD_SUFFIX
-from kbpg.local import Options, at_once, poll
+from kbpg.local import at_once, poll
 from kbpg.operations.position import NO_DATA, Position, most_advanced, read_position, unread
 from kbpg.operations.reinit import CLONE_START, by_hand, now, stopped
 from kbpg.resources.container import log_lines
-from kbpg.services.data import DataFact, read_record, record_path
+from kbpg.services.data_directory import DataFact, read_record, record_path
 from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.files import FileFact, make_directory
 from kbpg.services.haproxy import HaproxyFact

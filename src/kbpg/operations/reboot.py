@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from kbpg.cluster.replicas import leader
 from kbpg.engine.gather import site_of
 from kbpg.engine.model import Impact, Site
 from kbpg.errors import HostError, NotConverged, Refused
-from kbpg.handover.replicas import leader
-from kbpg.hosts.links import Links
+from kbpg.hosts.reconnecting import Links
 from kbpg.inventory.types import LOOPBACK
 from kbpg.local import poll
 from kbpg.resources import system

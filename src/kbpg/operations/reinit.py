@@ -7,11 +7,8 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import Any
 
-from kbpg.engine.facts import NotKnown
-from kbpg.engine.model import Site
-from kbpg.errors import HostError, KbpgError, NotConverged, Refused
-from kbpg.handover.patroni_change import change_by_rest
-from kbpg.handover.replicas import (
+from kbpg.cluster.patroni_change import change_by_rest
+from kbpg.cluster.replicas import (
     CLONE_RATE,
     ReplicaQuestions,
     ReplicaState,
@@ -20,7 +17,10 @@ from kbpg.handover.replicas import (
     why_not_away,
     why_not_replace,
 )
-from kbpg.handover.restart import await_rewind
+from kbpg.cluster.restart import await_rewind
+from kbpg.engine.facts import NotKnown
+from kbpg.engine.model import Site
+from kbpg.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.hosts.host import ssh_command
 from kbpg.resources.container import log_lines
 from kbpg.services.docker import DB_CONTAINERS, ContainersFact

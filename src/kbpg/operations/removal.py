@@ -13,11 +13,11 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from kbpg.cluster.replicas import RoomFact
 from kbpg.engine.context import Context
 from kbpg.engine.facts import CallFact, Fact, Facts, NotKnown
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, KbpgError, Refused
-from kbpg.handover.replicas import RoomFact
 from kbpg.hosts import sql
 from kbpg.hosts.host import Reader, Writer
 from kbpg.hosts.sql import Login
@@ -27,7 +27,7 @@ from kbpg.resources.firewall import GUARD, PATH, REMOVE_UNIT, UNIT, path_of
 from kbpg.resources.live_restore import taken_back
 from kbpg.resources.system import PATH as SYSCTLS
 from kbpg.services import pgbouncer
-from kbpg.services.data import DataFact, DataState, Ownership, judge, odd_one_out, record_path
+from kbpg.services.data_directory import DataFact, DataState, Ownership, judge, odd_one_out, record_path
 from kbpg.services.docker import (
     BACKUP_CONTAINER,
     DB_CONTAINERS,
@@ -43,7 +43,6 @@ from kbpg.services.docker import (
     ImagesFact,
 )
 from kbpg.services.files import FileFact
-from kbpg.services.former_logs import remove_former
 from kbpg.services.layout import (
     ENDS_CONTAINERS,
     HOST_METRICS,
@@ -55,6 +54,7 @@ from kbpg.services.layout import (
     layout,
 )
 from kbpg.services.patroni import NodeFact
+from kbpg.services.saved_logs import remove_former
 from kbpg.services.sql_facts import RowsFact
 from kbpg.steps.images import exporters_image, patroni_image, prometheus_image, proxy_images
 

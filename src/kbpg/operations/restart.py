@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
+from kbpg.cluster.pooler_pause import LENIENT
+from kbpg.cluster.replicas import leader
+from kbpg.cluster.restart import restart_postgresql
 from kbpg.engine.model import Impact, Site
 from kbpg.errors import Refused
-from kbpg.handover.pooler_pause import LENIENT
-from kbpg.handover.replicas import leader
-from kbpg.handover.restart import restart_postgresql
 from kbpg.resources.rolling import RestartOrder
 from kbpg.services.patroni import NodeFact
 

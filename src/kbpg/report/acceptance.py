@@ -14,7 +14,7 @@ from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
 from kbpg import __version__
 from kbpg.health.acceptance.check import CheckOutcome
-from kbpg.health.acceptance.run import HaproxyVersionFact
+from kbpg.health.acceptance.subject import HaproxyVersionFact
 from kbpg.health.diagnose import judge
 from kbpg.inventory.prediction import data_loss, recovery_times, spoken
 from kbpg.report.topology import tall, wide
@@ -25,9 +25,10 @@ from kbpg.services.machine import SystemFact
 from kbpg.services.templates import templates_directory
 
 if TYPE_CHECKING:
-    from kbpg.drills.figures import Measured
+    from kbpg.drills.measurements import Measured
     from kbpg.engine.facts import Fact
-    from kbpg.health.acceptance.run import AcceptanceSubject, Validation
+    from kbpg.health.acceptance.run import Validation
+    from kbpg.health.acceptance.subject import AcceptanceSubject
     from kbpg.inventory.model import Host
     from kbpg.inventory.prediction import Recovery
 

@@ -7,18 +7,18 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
+from kbpg.cluster.patroni_change import configure
 from kbpg.credentials import scram
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
 from kbpg.engine.model import ABSENT, Change, Impact, Resource, Site, Want
 from kbpg.errors import NotConverged, Refused
-from kbpg.handover.patroni_change import configure
 from kbpg.inventory.document import is_patroni_4
 from kbpg.inventory.services import SMALLEST_TTL
 from kbpg.resources.files import DataDirectoryFact, ListingFact
 from kbpg.resources.identity import NOT_RECORDED, Claimed, adopting
 from kbpg.resources.rolling import OneNodeAtATime
-from kbpg.services.data import DataFact
+from kbpg.services.data_directory import DataFact
 from kbpg.services.docker import LABEL_SPEC, ContainersFact
 from kbpg.services.layout import OWNER, PATRONI, REPLICATION_USER, USER, layout
 from kbpg.services.patroni import (

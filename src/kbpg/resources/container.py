@@ -19,9 +19,9 @@ from kbpg.inventory.document import human_size
 from kbpg.resources.files import File
 from kbpg.services.docker import LABEL_INPUTS, LABEL_SPEC, ContainersFact
 from kbpg.services.files import FileFact
-from kbpg.services.former_logs import taken_away
 from kbpg.services.layout import USER
 from kbpg.services.machine import UNLIMITED, System, SystemFact, system_of
+from kbpg.services.saved_logs import taken_away
 
 # --- What a container reads when it starts and at every reload, and the marker that says which one it did read ---
 

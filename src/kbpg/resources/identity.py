@@ -16,7 +16,7 @@ from kbpg.engine.facts import Fact, Facts, NotKnown
 from kbpg.engine.model import ABSENT, Change, Resource, Site, Want
 from kbpg.errors import Refused
 from kbpg.inventory.model import Inventory
-from kbpg.services.data import DataFact, Ownership, read_record, record_path
+from kbpg.services.data_directory import DataFact, Ownership, read_record, record_path
 from kbpg.services.files import FileFact
 from kbpg.services.layout import Layout
 from kbpg.services.patroni import NodeFact, leader_of

@@ -6,22 +6,22 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from kbpg.cluster.patroni_change import configure
+from kbpg.cluster.pooler_pause import Left, end, note_fact, read_note
+from kbpg.cluster.restart import restart_postgresql
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
 from kbpg.engine.model import Change, Impact, Resource, Site, State, Undo, Value, Want
 from kbpg.errors import NotConverged, Refused
-from kbpg.handover.patroni_change import configure
-from kbpg.handover.pooler_pause import Left, end, note_fact, read_note
-from kbpg.handover.restart import restart_postgresql
 from kbpg.inventory.prediction import Fault, recovery_time
 from kbpg.inventory.services import SMALLEST_TTL
 from kbpg.services import patroni, postgres
 from kbpg.services.docker import DB_CONTAINERS, LABEL_SMALLEST_TTL
-from kbpg.services.in_use import WrittenSecretsFact
 from kbpg.services.layout import PATRONI, layout
 from kbpg.services.machine import DiskSizeFact, Hardware, HardwareFact, smallest, smallest_disk
 from kbpg.services.patroni import UNCONFIRMED_PAUSE, ConfigFact, NodeFact, leader_of
 from kbpg.services.raft import rebuild_note, started_in
+from kbpg.services.running_config import WrittenSecretsFact
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.templates import sql_literal
 

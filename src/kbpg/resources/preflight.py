@@ -24,7 +24,15 @@ from kbpg.resources.firewall import RulesFact, guarded
 from kbpg.resources.firewall import wanted as wanted_rules
 from kbpg.resources.identity import adopting, fixed_ports
 from kbpg.services.connectivity import ConnectivityFact, FirewallNameFact, blocked
-from kbpg.services.data import DataFact, Ownership, judge, odd_one_out, read_record, record_path, ways_to_look
+from kbpg.services.data_directory import (
+    DataFact,
+    Ownership,
+    judge,
+    odd_one_out,
+    read_record,
+    record_path,
+    ways_to_look,
+)
 from kbpg.services.docker import (
     BACKUP_CONTAINER,
     DB_EXPORTERS,

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 
+from kbpg.cluster.restart import ClonePatience, Patience
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
 from kbpg.engine.model import Change, Have, Resource, Site, State, Unknown, Want
 from kbpg.errors import NotConverged
-from kbpg.handover.restart import ClonePatience, Patience
 
 Sources = Sequence[tuple[str, Fact[object]]]
 

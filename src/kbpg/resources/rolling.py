@@ -7,14 +7,14 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 
+from kbpg.cluster.pooler_pause import LENIENT, PauseOptions
+from kbpg.cluster.replicas import SYNCHRONOUS
+from kbpg.cluster.restart import RETURN_DEADLINE, ClonePatience, await_rewind
+from kbpg.cluster.switchover import switchover
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
 from kbpg.engine.model import INTERVAL, Impact, Site
 from kbpg.errors import NotConverged
-from kbpg.handover.pooler_pause import LENIENT, PauseOptions
-from kbpg.handover.replicas import SYNCHRONOUS
-from kbpg.handover.restart import RETURN_DEADLINE, ClonePatience, await_rewind
-from kbpg.handover.switchover import switchover
 from kbpg.resources.patroni import LeaderSettings
 from kbpg.resources.probe import Probe
 from kbpg.services.patroni import NodeFact, StreamingReplica, leader_of, streaming_of

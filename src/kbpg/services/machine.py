@@ -12,7 +12,7 @@ from typing import Any
 from kbpg.engine.facts import CallFact, Facts, NotKnown, ShellFact
 from kbpg.engine.model import Site
 from kbpg.hosts.host import Output, Reader
-from kbpg.services.data import read_record
+from kbpg.services.data_directory import read_record
 
 # --- Its distribution, architecture, Docker, time service and limits ---
 

@@ -32,7 +32,7 @@ from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Reader, noted
 from kbpg.local import poll
 from kbpg.secret import Secret
-from kbpg.services.data import read_record
+from kbpg.services.data_directory import read_record
 from kbpg.services.files import FileFact, FileState
 from kbpg.services.layout import layout
 

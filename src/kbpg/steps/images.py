@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from functools import cache, partial
 from pathlib import Path
 
-from kbpg.credentials.authority import text_of
+from kbpg.credentials.certificate_store import text_of
 from kbpg.engine.context import Context
 from kbpg.errors import CredentialsError
 from kbpg.inventory.model import Inventory

@@ -13,11 +13,12 @@ from contextlib import suppress
 from datetime import datetime
 from functools import partial
 
+from kbpg.backup.services import pgbackrest, wal_stream
+from kbpg.cluster.patroni_change import NotLetIn, change_by_rest
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import Change, Impact, Placed, Site, State, Undo
 from kbpg.errors import HostError
-from kbpg.handover.patroni_change import NotLetIn, change_by_rest
 from kbpg.hosts import rest
 from kbpg.hosts.trust import BUNDLE, CA_FILE, CERTIFICATE, DIRECTORY, KEY
 from kbpg.inventory.model import Host
@@ -37,7 +38,7 @@ from kbpg.resources.container import (
 from kbpg.resources.files import File
 from kbpg.resources.patroni import node_impact
 from kbpg.resources.probe import Probe
-from kbpg.services import patroni, pgbackrest, wal_stream
+from kbpg.services import patroni
 from kbpg.services.docker import DB_CONTAINERS, signalled
 from kbpg.services.files import combined
 from kbpg.services.layout import DATA_INSIDE, OWNER, PATRONI, PATRONI_STOP, layout

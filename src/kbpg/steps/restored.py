@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from kbpg.backup.steps import wal_stream
 from kbpg.engine.context import Context
 from kbpg.engine.model import Stage, Step
 from kbpg.resources.databases import OnLeader
-from kbpg.steps import s04_pgbouncer, s05_pgvector, wal_stream
+from kbpg.steps import s04_pgbouncer, s05_pgvector
 
 
 def _sql_stages(context: Context) -> Sequence[Stage]:

@@ -6,9 +6,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from kbpg.backup_agent.catalog import OTHER_KEY
+from kbpg.backup.agent.catalog import OTHER_KEY
+from kbpg.backup.services.backup_state import BackupStateFact
+from kbpg.backup.services.pgbackrest import CONFIGURATION, SecretsFact
 from kbpg.credentials import file
-from kbpg.credentials.authority import Stored, certificate_file, key_file, load, write
+from kbpg.credentials.certificate_store import Stored, certificate_file, key_file, load, write
 from kbpg.credentials.file import Found
 from kbpg.credentials.model import BACKUP_KEY, NO_MORE, Wanted
 from kbpg.engine.context import Context
@@ -18,12 +20,10 @@ from kbpg.errors import Refused
 from kbpg.inventory.model import Host
 from kbpg.inventory.types import CA
 from kbpg.resources.files import DirectoryFact
-from kbpg.services.backup_state import BackupStateFact
-from kbpg.services.data import record_path
+from kbpg.services.data_directory import record_path
 from kbpg.services.docker import DB_CONTAINERS, LABEL_SPEC, PROXY_CONTAINERS
 from kbpg.services.files import FileFact
 from kbpg.services.layout import PATRONI, layout
-from kbpg.services.pgbackrest import CONFIGURATION, SecretsFact
 from kbpg.steps import s05_pgvector
 
 # --- The part of step 00 that is about certificates: kept fresh, and no authority made for a cluster that has one ---

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import PurePosixPath
 
+from kbpg.backup.services import pgbackrest
 from kbpg.engine.context import Context
 from kbpg.engine.model import Placed, Resource, Stage
 from kbpg.hosts.trust import DIRECTORY
@@ -16,7 +17,6 @@ from kbpg.resources.firewall import FirewallRules, FirewallUnit, SystemdUnit
 from kbpg.resources.live_restore import LiveRestore
 from kbpg.resources.preflight import Needed, Needs, Preflight
 from kbpg.resources.system import Docker, DockerAtBoot, Nftables, TimeService
-from kbpg.services import pgbackrest
 from kbpg.services.docker import DB_CONTAINERS, PROXY_CONTAINERS
 from kbpg.services.layout import (
     ALERTMANAGER,

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
+from kbpg.backup.resources.initial_restore import NoInterruptedRestore
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import CLUSTER, CONTROLLER, Placed, Stage
 from kbpg.inventory.model import Host
 from kbpg.resources.adoption import Adopted, AdoptionDone, AdoptionOrder, HandoverFirst, KeptAside
-from kbpg.resources.checked_names import CheckedNames
+from kbpg.resources.certificate_names import CheckedNames
 from kbpg.resources.databases import Role
 from kbpg.resources.files import File
 from kbpg.resources.identity import (
@@ -24,7 +25,6 @@ from kbpg.resources.identity import (
     signs,
 )
 from kbpg.resources.image import Images
-from kbpg.resources.initial_restore import NoInterruptedRestore
 from kbpg.resources.locales import ImageLocales
 from kbpg.resources.locales import wanted as wanted_locales
 from kbpg.resources.patroni import (

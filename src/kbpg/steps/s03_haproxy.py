@@ -6,16 +6,16 @@ import time
 from collections.abc import Sequence
 from functools import partial
 
+from kbpg.cluster.pooler_pause import PoolerPause
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import CONTROLLER, Change, Impact, Placed, Site, Stage, State
 from kbpg.errors import HostError, LockLost, NotConverged
-from kbpg.handover.pooler_pause import PoolerPause
 from kbpg.hosts.trust import OLD_SUFFIX
 from kbpg.inventory.model import Host
 from kbpg.inventory.rules import haproxy_memory
 from kbpg.inventory.types import LOOPBACK
-from kbpg.resources.checked_names import MODE, configuration_path
+from kbpg.resources.certificate_names import MODE, configuration_path
 from kbpg.resources.container import (
     ALL,
     SMALL,

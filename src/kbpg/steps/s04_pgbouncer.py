@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
+from kbpg.cluster.pooler_pause import PoolerPause
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Site, Stage, State
 from kbpg.errors import HostError
-from kbpg.handover.pooler_pause import PoolerPause
 from kbpg.inventory.model import Host, Inventory
 from kbpg.inventory.rules import pgbouncer_memory, pooled_connections
 from kbpg.local import poll

@@ -5,9 +5,9 @@ import shutil
 import pytest
 from tests.worlds.agent_host import STANZA, configure
 
-from kbpg.backup_agent import cluster, host
-from kbpg.backup_agent.repository import ArchivedFile, Repo, checksum_of
-from kbpg.backup_agent.wal import is_segment
+from kbpg.backup.agent import cluster, host
+from kbpg.backup.agent.repository import ArchivedFile, Repo, checksum_of
+from kbpg.backup.agent.wal import is_segment
 
 
 @pytest.fixture

@@ -7,8 +7,8 @@ import subprocess
 import pytest
 from tests.worlds.agent_host import STANZA, data, segment
 
-from kbpg.backup_agent import host
-from kbpg.backup_agent.spool import Spool
+from kbpg.backup.agent import host
+from kbpg.backup.agent.spool import Spool
 from kbpg.services.templates import templates_directory
 
 NAME = segment(5)

@@ -2,7 +2,7 @@
 
 from tests.worlds.agent_host import data
 
-from kbpg.backup_agent import catchup, host
+from kbpg.backup.agent import catchup, host
 
 
 def test_a_rewound_replica_starts_at_its_backup_label_and_not_at_the_primarys_checkpoint(disk):

@@ -6,11 +6,11 @@ from types import SimpleNamespace
 import pytest
 from tests.worlds.agent_host import SIZE, STAMP, STANZA, backup, data, history, records_in, segment, write_wal
 
-from kbpg.backup_agent import AgentError, datadirs, recovery
-from kbpg.backup_agent.catalog import Catalog
-from kbpg.backup_agent.instance import Instance
-from kbpg.backup_agent.planner import RecoveryPlan
-from kbpg.backup_agent.sources import WalSources
+from kbpg.backup.agent import AgentError, datadirs, recovery
+from kbpg.backup.agent.catalog import Catalog
+from kbpg.backup.agent.instance import Instance
+from kbpg.backup.agent.planner import RecoveryPlan
+from kbpg.backup.agent.sources import WalSources
 
 FULL = 'could not write to file "pg_wal/xlogtemp.29": No space left on device'
 EARLY = "2026-12-24 16:55:40 UTC [91] FATAL:  the database system is in recovery mode"

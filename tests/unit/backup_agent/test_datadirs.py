@@ -7,8 +7,8 @@ import pytest
 from tests.worlds.agent_host import STAMP, data
 from tests.worlds.shell_answers import answers_of
 
-from kbpg.backup_agent import AgentError, cluster, datadirs, host, promotion
-from kbpg.services.data import DataFact
+from kbpg.backup.agent import AgentError, cluster, datadirs, host, promotion
+from kbpg.services.data_directory import DataFact
 
 
 def test_a_copy_is_swapped_in_and_out(disk):

@@ -5,13 +5,13 @@ import time
 
 import pytest
 
-from kbpg.backup_agent import host, restoring
-from kbpg.backup_agent.jobs import DONE, FAILED, INTERRUPTED, RUNNING, Job
+from kbpg.backup.agent import host, restoring
+from kbpg.backup.agent.jobs import DONE, FAILED, INTERRUPTED, RUNNING, Job
 
 PROGRAM = """
 import os, signal, sys
 from pathlib import Path
-from kbpg.backup_agent import host, jobs
+from kbpg.backup.agent import host, jobs
 
 host.STATE, host.TEMPORARY = (Path(__file__).with_name(name) for name in ("state", "temporary"))
 actions = {"finish": lambda: 42, "fail": lambda: 1 / 0, "die": lambda: os._exit(9), "hang": signal.pause}

@@ -8,12 +8,12 @@ from pathlib import Path
 
 from tests.worlds.small_cluster import context
 
-from kbpg import backup_agent
-from kbpg.backup_agent import host
-from kbpg.backup_agent.commands import COMMANDS
-from kbpg.services import pgbackrest
+from kbpg.backup import agent
+from kbpg.backup.agent import host
+from kbpg.backup.agent.commands import COMMANDS
+from kbpg.backup.services import pgbackrest
 
-PACKAGE = Path(backup_agent.__file__).parent
+PACKAGE = Path(agent.__file__).parent
 
 
 def install():
@@ -29,7 +29,7 @@ def test_it_imports_nothing_else_of_kbpg():
             modules |= {each.name for each in node.names}
         elif isinstance(node, ast.ImportFrom):
             modules.add(node.module)
-    others = {name.partition(".")[0] for name in modules if not name.startswith("kbpg.backup_agent")}
+    others = {name.partition(".")[0] for name in modules if not name.startswith("kbpg.backup.agent")}
     assert others - sys.stdlib_module_names == {"psycopg", "yaml"}
 
 

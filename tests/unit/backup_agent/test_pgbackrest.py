@@ -6,11 +6,11 @@ import subprocess
 import pytest
 from tests.worlds.agent_host import STANZA, configure
 
-from kbpg.backup_agent import AgentError, host, repository
-from kbpg.backup_agent.catalog import OTHER_KEY
-from kbpg.backup_agent.cluster import LocalStatus
-from kbpg.backup_agent.repository import Repo
-from kbpg.backup_agent.scheduler import BackupScheduler, RepoSchedule
+from kbpg.backup.agent import AgentError, host, repository
+from kbpg.backup.agent.catalog import OTHER_KEY
+from kbpg.backup.agent.cluster import LocalStatus
+from kbpg.backup.agent.repository import Repo
+from kbpg.backup.agent.scheduler import BackupScheduler, RepoSchedule
 
 
 def test_the_error_is_extracted_from_the_log():

@@ -5,10 +5,10 @@ from dataclasses import replace
 import pytest
 from tests.worlds.agent_host import NOON, SETTINGS, STANZA, at, backup, history
 
-from kbpg.backup_agent import AgentError, backups
-from kbpg.backup_agent.repository import Repo
-from kbpg.backup_agent.schedule import backup_due, full_backups_to_keep, last_slot, restore_test_due
-from kbpg.backup_agent.scheduler import RepoSchedule
+from kbpg.backup.agent import AgentError, backups
+from kbpg.backup.agent.repository import Repo
+from kbpg.backup.agent.schedule import backup_due, full_backups_to_keep, last_slot, restore_test_due
+from kbpg.backup.agent.scheduler import RepoSchedule
 
 HOUR, DAY = 60, 1440
 YESTERDAY = backup(-DAY, kind="incremental")

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from tests.worlds.agent_host import STAMP, configure, data
 
-from kbpg.backup_agent import AgentError, datadirs, host, tablespaces
+from kbpg.backup.agent import AgentError, datadirs, host, tablespaces
 
 VERSION, LINK = "PG_16_0", "pg_tblspc/16400"
 

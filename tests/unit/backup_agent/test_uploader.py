@@ -8,10 +8,10 @@ from types import SimpleNamespace
 import pytest
 from tests.worlds.agent_host import STANZA, configure, data, records_in, segment, write_wal
 
-from kbpg.backup_agent import cluster, host, uploader
-from kbpg.backup_agent.repository import Repo
-from kbpg.backup_agent.sources import WalSources
-from kbpg.backup_agent.spool import Spool, ready_files
+from kbpg.backup.agent import cluster, host, uploader
+from kbpg.backup.agent.repository import Repo
+from kbpg.backup.agent.sources import WalSources
+from kbpg.backup.agent.spool import Spool, ready_files
 
 REPO, NAME = Repo(1, STANZA), segment(5, 2)
 

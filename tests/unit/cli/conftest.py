@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from kbpg.__main__ import run
-from kbpg.credentials.authority import Stored, write
+from kbpg.credentials.certificate_store import Stored, write
 from kbpg.credentials.certificates import pki_of
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.journal import Redactor
@@ -192,7 +192,7 @@ def world(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> World:
             refuse(world.unreachable, options.limit, lambda: besides(context, hosts, controller))
         yield Session(context, found, hosts, controller, Silence(), world.unreachable)
 
-    monkeypatch.setattr("kbpg.cli.opening.open_session", opened)
+    monkeypatch.setattr("kbpg.cli.session_setup.open_session", opened)
     return world
 
 

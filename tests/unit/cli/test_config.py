@@ -12,7 +12,7 @@ import pytest
 from tests.unit.cli.conftest import World
 
 from kbpg.__main__ import run
-from kbpg.cli import opening
+from kbpg.cli import session_setup
 from kbpg.errors import UsageError
 from kbpg.operations import config
 from kbpg.secret import Secret
@@ -26,7 +26,7 @@ def untouched(world: World, monkeypatch: pytest.MonkeyPatch) -> Path:
     def opened(*args: Any, **how: Any) -> None:
         raise AssertionError("a host would have been contacted")
 
-    monkeypatch.setattr("kbpg.cli.opening.open_session", opened)
+    monkeypatch.setattr("kbpg.cli.session_setup.open_session", opened)
     return Path("inventory.yaml")
 
 
@@ -81,14 +81,14 @@ def test_what_the_command_line_hides_is_masked_before_the_first_question(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     learned: list[Secret] = []
-    opened = opening.open_session
+    opened = session_setup.open_session
 
     @contextmanager
     def learning(*args: Any, **how: Any) -> Iterator[Session]:
         with opened(*args, **how) as session:
             yield replace(session, learn=learned.extend)
 
-    monkeypatch.setattr(opening, "open_session", learning)
+    monkeypatch.setattr(session_setup, "open_session", learning)
 
     def tried(*args: Any) -> None:
         assert learned == [Secret("push --token=hush")]

@@ -11,8 +11,8 @@ import pytest
 from tests.worlds.waiting import HANG_TIMEOUT, until
 
 from kbpg.cli.console import Console, Line, Style, plain, require_consent
+from kbpg.engine.options import Options
 from kbpg.errors import Refused
-from kbpg.local import Options
 from kbpg.secret import Secret
 
 LINES = [

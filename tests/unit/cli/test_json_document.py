@@ -17,9 +17,9 @@ from kbpg.__main__ import run
 from kbpg.cli.app import command
 from kbpg.cli.diagnose import document as diagnosed
 from kbpg.cli.status import document as status
-from kbpg.drills.figures import DrillSeries, build
+from kbpg.cluster.switchover import Handover
+from kbpg.drills.measurements import DrillSeries, build
 from kbpg.drills.workload import Crowd
-from kbpg.handover.switchover import Handover
 from kbpg.health.diagnose import Diagnosis
 from kbpg.health.finding import Action, Finding, Repair, Severity
 from kbpg.health.repair import RepairAttempt, RepairVerdict

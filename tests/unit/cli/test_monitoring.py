@@ -19,13 +19,13 @@ from tests.worlds.health_world import INVENTORY, World
 
 from kbpg.__main__ import run
 from kbpg.cli import monitoring
-from kbpg.credentials.authority import Stored, write
+from kbpg.credentials.certificate_store import Stored, write
 from kbpg.credentials.certificates import pki_of
 from kbpg.credentials.model import Wanted, generate
+from kbpg.engine.options import Options
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.settings import Silence
 from kbpg.inventory.load import load
-from kbpg.local import Options
 from kbpg.session import JUDGE, Needs, Session, read_context
 
 Capture = pytest.CaptureFixture[str]
@@ -69,7 +69,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Cluster:
         hosts = {name: host for name, host in found.hosts.items() if name not in away}
         yield Session(context, file, hosts, LocalHost(), Silence(), away)
 
-    monkeypatch.setattr("kbpg.cli.opening.open_session", opened)
+    monkeypatch.setattr("kbpg.cli.session_setup.open_session", opened)
     monkeypatch.setattr("kbpg.health.diagnose.take", lambda *_: found.world.snapshot())
     return found
 

@@ -13,8 +13,8 @@ from syrupy.assertion import SnapshotAssertion
 from kbpg.__main__ import run
 from kbpg.cli.app import command
 from kbpg.cli.options import TAKE
+from kbpg.engine.options import Options
 from kbpg.errors import Exit
-from kbpg.local import Options
 
 Capture = pytest.CaptureFixture[str]
 

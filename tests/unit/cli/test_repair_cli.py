@@ -9,10 +9,10 @@ import pytest
 
 from kbpg.cli.console import Console, plain
 from kbpg.cli.diagnose import ConsoleGuide, closing
+from kbpg.engine.options import Options
 from kbpg.errors import HostError, Refused
 from kbpg.health.finding import Action, Finding, Repair, Severity
 from kbpg.health.repair import RepairAttempt, RepairVerdict
-from kbpg.local import Options
 from kbpg.secret import masked
 
 REPAIR = Repair(Action.REINITIALIZE, "db-2", "clone db-2 anew from db-1", "its data is removed first")

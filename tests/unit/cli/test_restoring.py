@@ -10,13 +10,13 @@ import pytest
 from tests.worlds.small_cluster import CREDENTIALS, context
 
 from kbpg.__main__ import run
-from kbpg.backup_agent.planner import Target
+from kbpg.backup.agent.planner import Target
+from kbpg.backup.operations.restore_placement import Ground
 from kbpg.cli.console import Console
 from kbpg.cli.recovery_target import parse_target, parse_time
 from kbpg.cli.restore import _check_clone, _confirm_fewer_replicas
+from kbpg.engine.options import Options
 from kbpg.errors import Refused, UsageError
-from kbpg.local import Options
-from kbpg.operations.restore_room import Ground
 from kbpg.secret import Secret
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kbpg.cli.app import command
-from kbpg.local import Options
+from kbpg.engine.options import Options
 
 DOCUMENT = Path(__file__).parents[3] / "docs" / "operations.md"
 APPLICATIONS = DOCUMENT.with_name("applications.md")

@@ -322,7 +322,7 @@ def test_a_served_page_is_that_of_now_until_ctrl_c(
         pages.extend((page(), page()))
         signal.raise_signal(signal.SIGINT)
 
-    monkeypatch.setattr("kbpg.report.serving.serve", serve)
+    monkeypatch.setattr("kbpg.report.http_server.serve", serve)
     with cluster(monkeypatch, WHOLE):
         assert run(["status", "--serve", "--watch", "60"]) == 0
     assert "http://127.0.0.1:8480/" in capsys.readouterr().out

@@ -15,7 +15,7 @@ from tests.worlds.validation_world import document, pretended, world
 from kbpg.__main__ import run
 from kbpg.cli.console import Style, plain
 from kbpg.cli.validate import shown
-from kbpg.drills.figures import Measured, remember
+from kbpg.drills.measurements import Measured, remember
 from kbpg.errors import Unreachable
 from kbpg.health.acceptance.run import ALL
 from kbpg.hosts.controller import LocalHost

@@ -10,9 +10,9 @@ from tests.worlds.small_cluster import HOSTS
 from kbpg.credentials import rotation
 from kbpg.credentials.file import complete, parse, render
 from kbpg.credentials.model import BACKUP, BACKUP_KEY, Wanted, all_secrets, generate
+from kbpg.engine.options import Options
 from kbpg.errors import CredentialsError, UsageError
 from kbpg.inventory.load import parse as inventory_of
-from kbpg.local import Options
 from kbpg.secret import Secret
 from kbpg.session import read_context
 

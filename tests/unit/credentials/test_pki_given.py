@@ -10,7 +10,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 from tests.worlds.pki_world import DAY, NOW, inventory, parsed
 
-from kbpg.credentials.authority import Names, Pki, names_of
+from kbpg.credentials.certificate_store import Names, Pki, names_of
 from kbpg.credentials.certificates import (
     CLIENT_USAGE,
     HOST_USAGES,

@@ -14,7 +14,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from tests.worlds.pki_world import NOW, Store, handshake, inventory, parsed
 from tests.worlds.small_cluster import HOSTS
 
-from kbpg.credentials.authority import Leaf, Names, Pki, names_of
+from kbpg.credentials.certificate_store import Leaf, Names, Pki, names_of
 from kbpg.inventory.load import parse
 
 DOORS = ("px-1", "px-2")

@@ -10,8 +10,8 @@ import pytest
 from tests.worlds.pki_world import DAY, NOW, Store, inventory, parsed
 from tests.worlds.small_cluster import HOSTS
 
-from kbpg.credentials import authority
-from kbpg.credentials.authority import load, names_of, write
+from kbpg.credentials import certificate_store
+from kbpg.credentials.certificate_store import load, names_of, write
 from kbpg.credentials.certificates import CA_LIFE, complete
 from kbpg.errors import CredentialsError
 from kbpg.secret import Secret
@@ -233,7 +233,7 @@ def test_what_is_no_file_is_refused(kept: Store) -> None:
     (kept.directory / "db-1.key").unlink()
     (kept.directory / "db-1.key").mkdir()
     (kept.directory / "db-2.crt").write_bytes(b"\x80\x81")
-    (kept.directory / "db-3.crt").write_bytes(b"x" * (authority.MAX_BYTES + 1))
+    (kept.directory / "db-3.crt").write_bytes(b"x" * (certificate_store.MAX_BYTES + 1))
     text = refused(kept)
     assert f"{kept.directory}/db-1.key: not a file" in text
     assert f"{kept.directory}/db-2.crt: not text" in text
@@ -244,7 +244,7 @@ def test_what_is_no_file_is_refused(kept: Store) -> None:
 def test_whenever_it_is_killed_the_next_run_goes_on(
     tmp_path: Path, renew: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    real = authority.replace_file
+    real = certificate_store.replace_file
     left = 0
 
     class Killed(BaseException):
@@ -257,7 +257,7 @@ def test_whenever_it_is_killed_the_next_run_goes_on(
         left -= 1
         real(file, content, mode=mode)
 
-    monkeypatch.setattr(authority, "replace_file", counted)
+    monkeypatch.setattr(certificate_store, "replace_file", counted)
     for writes in range(len(ALL)):
         place = Store(tmp_path / f"{writes}")
         if renew:

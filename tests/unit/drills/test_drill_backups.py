@@ -12,15 +12,15 @@ import pytest
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import context
 
-from kbpg.drills import backups
-from kbpg.drills.backups import Moment, bring_back, restorable
+from kbpg.backup.drills import backups
+from kbpg.backup.drills.backups import Moment, bring_back, restorable
+from kbpg.backup.operations import restore
 from kbpg.drills.observer import Ground, Scene
 from kbpg.drills.workload import Attempt, AttemptOutcome
 from kbpg.engine.gather import site_of
 from kbpg.engine.model import Site
 from kbpg.errors import KbpgError, Refused
 from kbpg.hosts.host import Output
-from kbpg.operations import restore
 
 MOMENT = Moment(datetime(2026, 12, 24, tzinfo=UTC), asked=10.0, known=10.1)
 
@@ -68,7 +68,9 @@ def test_whether_a_diagnosis_names_it(
     monkeypatch.setattr(backups, "NAMED_WITHIN", 0.05)
     monkeypatch.setattr(backups, "_diagnosed", lambda ground: seen)
     monkeypatch.setattr(
-        backups.machines, "cut_ports", lambda host, ports, seconds: cut.update({host.name: (ports, seconds)})
+        backups.host_faults,
+        "cut_ports",
+        lambda host, ports, seconds: cut.update({host.name: (ports, seconds)}),
     )
     links = SimpleNamespace(ask=lambda name, question: question(FakeHost(name)))
     ground = Ground(

@@ -13,7 +13,7 @@ from tests.worlds.small_cluster import HOSTS
 from kbpg.cli.console import Console
 from kbpg.cli.drill import _remember
 from kbpg.drills.catalogue import ALL
-from kbpg.drills.figures import FILE, Measured, measured, recall, remember
+from kbpg.drills.measurements import FILE, Measured, measured, recall, remember
 from kbpg.drills.observer import Look
 from kbpg.drills.run import Drilled
 from kbpg.drills.workload import Access, Attempt, AttemptOutcome, StoredRow, compare

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 from tests.worlds.small_cluster import context
 
-from kbpg.drills import catalogue, machines, run, undo
-from kbpg.drills.backups import ports
+from kbpg.backup.drills.backups import ports
+from kbpg.drills import catalogue, host_faults, run, undo
 from kbpg.drills.run import Order, allowed, left_out, sequence
 from kbpg.drills.undo import TEXTS, Undo, UndoKind
 from kbpg.errors import LockHeld, UsageError
@@ -36,12 +36,12 @@ def inventory(settings: str = "") -> Inventory:
 
 @pytest.fixture
 def no_lab(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(machines, "of_a_lab", lambda inventory: False)
+    monkeypatch.setattr(host_faults, "of_a_lab", lambda inventory: False)
 
 
 @pytest.fixture
 def lab(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(machines, "of_a_lab", lambda inventory: True)
+    monkeypatch.setattr(host_faults, "of_a_lab", lambda inventory: True)
 
 
 @pytest.mark.usefixtures("no_lab")
@@ -58,7 +58,7 @@ def test_a_drill_that_needs_power_needs_commands_for_it() -> None:
         allowed(Order(("leader-poweroff",)), inventory(), "kb")
     (drill,) = allowed(Order(("leader-poweroff",)), inventory(POWER), "kb")
     assert drill.name == "leader-poweroff"
-    off, on = machines.commands(inventory(POWER), "db-2", lab=False)
+    off, on = host_faults.commands(inventory(POWER), "db-2", lab=False)
     assert off == ["virsh", "destroy", "db-2"]
     assert on == ["virsh", "start", "db-2-192.0.2.2"]
 
@@ -175,9 +175,9 @@ def test_a_note_that_is_none_is_no_drill(tmp_path: Path, text: str) -> None:
 @pytest.mark.parametrize(
     "script",
     [
-        machines._CUT, machines._CUT_PORTS, machines._REJOIN, machines._SMALL, machines._FILL, machines._ROOM,
-        machines._LARGE,
-        patroni_pause.FREEZE, patroni_pause.CONTINUE, patroni_pause.CRASH, machines._POSTMASTER,
+        host_faults._CUT, host_faults._CUT_PORTS, host_faults._REJOIN, host_faults._SMALL,
+        host_faults._FILL, host_faults._ROOM, host_faults._LARGE,
+        patroni_pause.FREEZE, patroni_pause.CONTINUE, patroni_pause.CRASH, host_faults._POSTMASTER,
     ],
 )  # fmt: skip
 def test_the_scripts_are_shell(script: str) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from kbpg.drills.figures import BIN, counts, errors, longest_gap, series
+from kbpg.drills.measurements import BIN, counts, errors, longest_gap, series
 from kbpg.drills.workload import Attempt, AttemptOutcome, StoredRow, compare
 
 

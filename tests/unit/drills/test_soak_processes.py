@@ -6,10 +6,10 @@ import subprocess
 import pytest
 from tests.worlds.small_cluster import HOSTS, context
 
-from kbpg.ask import SudoPasswords
 from kbpg.drills.soak import commands, faults
+from kbpg.engine.options import Options
 from kbpg.errors import KbpgError, Refused
-from kbpg.local import Options
+from kbpg.prompts import SudoPasswords
 from kbpg.secret import Secret
 
 

@@ -20,7 +20,7 @@ from kbpg.drills import undo
 from kbpg.drills.soak.checks import window_problems
 from kbpg.drills.soak.ledger import timestamp
 from kbpg.errors import NotConverged, Refused
-from kbpg.hosts.links import Links
+from kbpg.hosts.reconnecting import Links
 
 BACKUP = "backup: {repositories: [{type: host}]}\n"
 
@@ -111,10 +111,10 @@ def cluster(monkeypatch, tmp_path):
         "cli.soak.links_to": lambda *_: Links(lambda name: fake, {}),
         "cli.soak.read_context": lambda *_, **__: (fake.context, None),
         "cli.soak.Commands": lambda *_: fake.kbpg,
-        "drills.machines.of_a_lab": lambda _: True,
-        "drills.machines.commands": lambda *_, **__: (["true"], ["true"]),
-        "drills.machines.off": fake.power_off,
-        "drills.machines.on": lambda _, __, *names: fake.off.difference_update(names),
+        "drills.host_faults.of_a_lab": lambda _: True,
+        "drills.host_faults.commands": lambda *_, **__: (["true"], ["true"]),
+        "drills.host_faults.off": fake.power_off,
+        "drills.host_faults.on": lambda _, __, *names: fake.off.difference_update(names),
         "drills.observer.leader": lambda _: "db-1",
         "drills.undo._drop": lambda *_: setattr(fake, "dropped", True),
         "drills.soak.runner.restorable": Mock(),
@@ -186,7 +186,7 @@ def test_ctrl_c_ends_all_faults(cluster, tmp_path):
     ],
 )
 def test_usage_errors(cluster, monkeypatch, capsys, tmp_path, settings, words, message):
-    monkeypatch.setattr("kbpg.drills.machines.of_a_lab", lambda _: False)
+    monkeypatch.setattr("kbpg.drills.host_faults.of_a_lab", lambda _: False)
     (tmp_path / "inventory.yaml").write_text(f"cluster: {{name: kb{settings}{HOSTS}")
     assert run(["drill", *words.split()]) == 2
     assert message in capsys.readouterr().err

@@ -11,16 +11,16 @@ from tests.unit.health.test_status_answers import POOLER, QueryBatch
 from tests.worlds.health_world import INVENTORY, World
 from tests.worlds.small_cluster import context
 
+from kbpg.backup.services.archiver import Archiver
+from kbpg.backup.services.backup_state import ArchiveState, BackupStateFact
+from kbpg.backup.services.wal_stream import Safe
 from kbpg.cli.status import document, lines
 from kbpg.engine.facts import NotKnown
 from kbpg.errors import UsageError
-from kbpg.health.questions import NeighboursFact, RepositorySpaceFact, repository_space
+from kbpg.health.queries import NeighboursFact, RepositorySpaceFact, repository_space
 from kbpg.hosts.host import Output
 from kbpg.operations.attach import container_of
 from kbpg.report.status import html
-from kbpg.services.archiver import Archiver
-from kbpg.services.backup_state import ArchiveState, BackupStateFact
-from kbpg.services.wal_stream import Safe
 
 FACT = BackupStateFact("/opt/keybuzz")
 BACKUP = "backup: {repositories: [{type: host}]}\n"

@@ -15,13 +15,13 @@ from tests.unit.health.test_health_findings import edited, forgotten_pause, wron
 from tests.worlds.health_world import CREDENTIALS, INVENTORY, World
 
 from kbpg.__main__ import run
-from kbpg.cli.opening import CONNECT_DEADLINE
+from kbpg.cli.session_setup import CONNECT_DEADLINE
+from kbpg.engine.options import Options
 from kbpg.errors import Exit
 from kbpg.health.batch import LOGS
 from kbpg.health.diagnose import Diagnosis, examine
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.settings import Silence
-from kbpg.local import Options
 from kbpg.session import JUDGE, Needs, Session, read_context
 
 Capture = pytest.CaptureFixture[str]
@@ -48,7 +48,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Show:
             context, found = read_context(options, credentials_exist=True)
             yield Session(context, found, {}, LocalHost(), Silence(), world.unreachable)
 
-        monkeypatch.setattr("kbpg.cli.opening.open_session", opened)
+        monkeypatch.setattr("kbpg.cli.session_setup.open_session", opened)
         monkeypatch.setattr("kbpg.health.diagnose.take", lambda *_: world.snapshot())
 
     return show

@@ -14,18 +14,22 @@ import pytest
 from tests.worlds.health_world import FOUND, GB, INVENTORY, SYSTEM_ID, World
 from tests.worlds.pki_world import DAY, NOW
 
+from kbpg.backup.services.archiver import Archiver
+from kbpg.backup.services.backup_state import BackupStateFact
+from kbpg.backup.services.restore_state import CHANGING, COPYING, Change, restore_note
+from kbpg.backup.services.wal_stream import Safe, SafeFact
+from kbpg.cluster.pooler_pause import note_fact
 from kbpg.credentials import certificates
-from kbpg.credentials.authority import Names, names_of
+from kbpg.credentials.certificate_store import Names, names_of
 from kbpg.credentials.certificates import CLIENT_USAGE, HOST_USAGES, Purpose
 from kbpg.credentials.model import generate
 from kbpg.engine.facts import NotKnown
 from kbpg.errors import AccessDenied, Exit
-from kbpg.handover.pooler_pause import note_fact
 from kbpg.health import diagnose
 from kbpg.health.check import Check, Observation
 from kbpg.health.diagnose import judge
 from kbpg.health.finding import Action, Finding, Severity
-from kbpg.health.questions import (
+from kbpg.health.queries import (
     LogsFact,
     Neighbour,
     NeighboursFact,
@@ -36,9 +40,7 @@ from kbpg.health.questions import (
 from kbpg.resources.files import DataDirectory, DataDirectoryFact
 from kbpg.resources.live_restore import DaemonFileFact
 from kbpg.resources.preflight import ListeningSocket, PortsFact, data_fact, record_fact
-from kbpg.services.archiver import Archiver
-from kbpg.services.backup_state import BackupStateFact
-from kbpg.services.data import DataFact
+from kbpg.services.data_directory import DataFact
 from kbpg.services.docker import BACKUP_CONTAINER, DB_EXPORTERS, LABEL_SPEC, STREAM_CONTAINER, ImagesFact
 from kbpg.services.files import FileFact, FileState
 from kbpg.services.layout import REPLICATION_USER
@@ -46,8 +48,6 @@ from kbpg.services.machine import ClockFact, Daemon, Hardware, HardwareFact, Off
 from kbpg.services.patroni import LEADER_ROLES
 from kbpg.services.postgres import UNLISTED_CONNECTIONS
 from kbpg.services.raft import RaftStatus, rebuild_note
-from kbpg.services.restore_note import CHANGING, COPYING, Change, restore_note
-from kbpg.services.wal_stream import Safe, SafeFact
 from kbpg.steps.s00_credentials import CredentialsFact
 
 Break = Callable[[World], None]

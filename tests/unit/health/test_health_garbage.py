@@ -16,7 +16,7 @@ from kbpg.health import diagnose
 from kbpg.health.check import Check, Observation
 from kbpg.health.diagnose import judge
 from kbpg.health.finding import Severity
-from kbpg.health.questions import (
+from kbpg.health.queries import (
     LogsFact,
     NeighboursFact,
     SwappedFact,

@@ -14,7 +14,7 @@ from tests.worlds.health_world import World
 from kbpg.engine.facts import NotKnown
 from kbpg.health.batch import DEADLINE, LOGS
 from kbpg.health.diagnose import Diagnosis, examine, judge, judge_with_logs
-from kbpg.health.questions import LogsFact, of_docker, placed, wanted
+from kbpg.health.queries import LogsFact, of_docker, placed, wanted
 from kbpg.health.snapshot import Snapshot
 from kbpg.hosts.host import Output, Question, Reader
 

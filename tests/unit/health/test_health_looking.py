@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 from tests.worlds.clock import Clock
 
-from kbpg.cli.opening import CONNECT_DEADLINE
+from kbpg.cli.session_setup import CONNECT_DEADLINE
 from kbpg.engine.facts import Fact, Knowledge, NotKnown
 from kbpg.errors import ConnectionLost, KbpgError
 from kbpg.health import batch
 from kbpg.health.batch import QueryBatch, look
-from kbpg.health.questions import LogsFact, Usage, UsageFact
+from kbpg.health.queries import LogsFact, Usage, UsageFact
 from kbpg.hosts.host import Output, Question, Reader
 from kbpg.hosts.sql import Login
 from kbpg.secret import Secret

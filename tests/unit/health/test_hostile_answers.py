@@ -21,11 +21,11 @@ from kbpg.credentials.file import complete, parse, render
 from kbpg.engine.journal import parse as read_journal
 from kbpg.errors import CredentialsError
 from kbpg.hosts.host import Output
-from kbpg.operations.adopt import Taken, completed, take_over, unfit
-from kbpg.operations.recovery import Remains, why_not_recover
+from kbpg.operations.credential_recovery import Remains, why_not_recover
+from kbpg.operations.password_adoption import Taken, completed, take_over, unfit
 from kbpg.report.acceptance import block, cell, code, html, junit, markdown
 from kbpg.secret import Secret
-from kbpg.services.in_use import PoolerInUseFact
+from kbpg.services.running_config import PoolerInUseFact
 
 FREE = (
     "summary",

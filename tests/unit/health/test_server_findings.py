@@ -5,7 +5,7 @@ import subprocess
 import pytest
 from tests.worlds.health_world import World
 
-from kbpg.health.questions import OutdatedPgbouncerFact
+from kbpg.health.queries import OutdatedPgbouncerFact
 from kbpg.hosts.host import Output
 from kbpg.resources.firewall import Rules, RulesFact
 from kbpg.services.connectivity import ConnectivityFact, FirewallNameFact

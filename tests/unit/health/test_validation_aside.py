@@ -9,7 +9,7 @@ from tests.worlds.clock import Clock
 from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.errors import Unreachable
-from kbpg.health.acceptance.check import NoResult, run_concurrently
+from kbpg.health.acceptance.attempts import NoResult, run_concurrently
 
 
 def test_results_and_reasons_by_key() -> None:

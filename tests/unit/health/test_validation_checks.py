@@ -16,9 +16,11 @@ from tests.worlds.validation_world import CONFIG, READ, found, pretended, result
 from kbpg.credentials.model import generate
 from kbpg.engine.facts import NotKnown
 from kbpg.errors import Exit, HostError, Unreachable
-from kbpg.health.acceptance.check import Acceptance, CheckOutcome, CheckVerdict, NoResult, judged
-from kbpg.health.acceptance.run import ALL, Validation, examine, pooler_config, validate
-from kbpg.health.questions import views
+from kbpg.health.acceptance.attempts import NoResult
+from kbpg.health.acceptance.check import Acceptance, CheckOutcome, CheckVerdict, judged
+from kbpg.health.acceptance.run import ALL, Validation, examine, validate
+from kbpg.health.acceptance.subject import pooler_config
+from kbpg.health.queries import views
 
 CHECKLIST = (
     "3 PostgreSQL nodes configured",

@@ -12,7 +12,7 @@ import pytest
 from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.health.acceptance.access import NOBODYS, offered
-from kbpg.health.acceptance.check import NoResult
+from kbpg.health.acceptance.attempts import NoResult
 from kbpg.hosts.controller import LocalHost
 
 

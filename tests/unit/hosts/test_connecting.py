@@ -13,10 +13,10 @@ import pytest
 from tests.unit.session.test_session import write_inventory
 from tests.worlds.waiting import HANG_TIMEOUT
 
+from kbpg.engine.options import Options
 from kbpg.hosts.connect import connect_all
 from kbpg.hosts.settings import Silence
 from kbpg.inventory.load import load
-from kbpg.local import Options
 
 NAMES = ("db-1", "db-2", "db-3", "proxy-1")
 

@@ -24,13 +24,13 @@ from psycopg import pq
 from tests.worlds import hostile
 from tests.worlds.waiting import HANG_TIMEOUT
 
+from kbpg.cluster.replicas import RoomFact
 from kbpg.credentials import file
 from kbpg.engine import lock
 from kbpg.engine.facts import ShellFact
 from kbpg.engine.model import CLUSTER
-from kbpg.handover.replicas import RoomFact
 from kbpg.health.checks import postgres, remedies, replication
-from kbpg.health.questions import LogsFact, UsageFact
+from kbpg.health.queries import LogsFact, UsageFact
 from kbpg.health.snapshot import Snapshot
 from kbpg.hosts.command import Sudo, limited, marked_line
 from kbpg.hosts.controller import LocalHost
@@ -40,7 +40,7 @@ from kbpg.operations.config import LibrariesFact, TrialFact
 from kbpg.resources.files import DataDirectoryFact, DirectoryFact, ListingFact
 from kbpg.resources.system import SysctlFact
 from kbpg.secret import Secret
-from kbpg.services.data import DataFact
+from kbpg.services.data_directory import DataFact
 from kbpg.services.docker import ContainersFact, ImagesFact
 from kbpg.services.files import FileFact
 from kbpg.services.machine import DiskFact, DiskSizeFact

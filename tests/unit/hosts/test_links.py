@@ -9,9 +9,9 @@ import pytest
 from tests.worlds.waiting import HANG_TIMEOUT, until
 
 from kbpg.errors import CommandFailed, ConnectionLost, HostError, Unreachable
-from kbpg.hosts import links as module
+from kbpg.hosts import reconnecting as module
 from kbpg.hosts.controller import LocalHost
-from kbpg.hosts.links import Links
+from kbpg.hosts.reconnecting import Links
 
 
 class Host(LocalHost):

@@ -15,11 +15,11 @@ from psycopg.sql import SQL, Identifier, Literal
 from tests.worlds.small_cluster import context
 from tests.worlds.waiting import HANG_TIMEOUT
 
+from kbpg.cluster.patroni_change import wake
 from kbpg.credentials import scram
 from kbpg.engine.journal import Journal, Redactor
 from kbpg.engine.model import Recorded
 from kbpg.errors import LockLost
-from kbpg.handover.patroni_change import wake
 from kbpg.hosts import rest, sql
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.host import Writer, noted

@@ -15,7 +15,7 @@ from tests.worlds.fake_host import FakeHost
 from tests.worlds.pki_world import Store
 from tests.worlds.small_cluster import context
 
-from kbpg.credentials.authority import Leaf, Pki
+from kbpg.credentials.certificate_store import Leaf, Pki
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, Knowledge
 from kbpg.engine.model import Site

@@ -17,11 +17,11 @@ from tests.worlds.pki_world import Store
 from tests.worlds.small_cluster import CREDENTIALS, DATABASES, HOSTS
 from tests.worlds.waiting import HANG_TIMEOUT
 
-from kbpg.credentials.authority import certificate_file, key_file
+from kbpg.cluster.patroni_change import NO_TLS, change_by_rest
+from kbpg.credentials.certificate_store import certificate_file, key_file
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Knowledge
 from kbpg.errors import HostError
-from kbpg.handover.patroni_change import NO_TLS, change_by_rest
 from kbpg.hosts import rest
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.host import Output

@@ -7,8 +7,8 @@ import os
 import pytest
 
 from kbpg.__main__ import run
-from kbpg.ask import SUDO_PASSWORD_VARIABLE, SudoPasswords
 from kbpg.errors import Exit
+from kbpg.prompts import SUDO_PASSWORD_VARIABLE, SudoPasswords
 from kbpg.secret import Secret
 
 

@@ -1,22 +1,22 @@
-"""Who imports whom: docs/architecture.md, "Rooms"."""
-
-from __future__ import annotations
+"""Which module may import which: docs/architecture.md, "Layers". Imports for type annotations count too."""
 
 import ast
-from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
 SOURCE = Path(__file__).parents[3] / "src" / "kbpg"
-ROOMS = (
-    {"__version__", "errors", "secret", "ask", "local", "unfinished"},
-    {"backup_agent"},
+CAPABILITIES = ("backup", "monitoring")
+"""Packages whose subpackages belong to the layer of the same name."""
+LAYERS = (
+    {"errors", "secret", "prompts", "local"},
+    {"agent"},
     {"inventory"},
     {"credentials"},
     {"hosts"},
     {"engine"},
+    {"unfinished"},
     {"services"},
-    {"handover"},
+    {"cluster"},
     {"resources"},
     {"steps"},
     {"operations"},
@@ -28,70 +28,51 @@ ROOMS = (
     {"cli"},
     {"__main__"},
 )
-"""Packages and the modules beside them, the lowest first: each imports only itself and what stands below it."""
-
-
-def imported(module: Path) -> Iterator[tuple[str, bool]]:
-    """Yield what a module imports of kbpg, and whether at its top: annotations do not count."""
-    tree = ast.parse(module.read_text(encoding="utf-8"))
-    annotations = {
-        id(inner)
-        for node in ast.walk(tree)
-        if isinstance(node, ast.If) and isinstance(node.test, ast.Name) and node.test.id == "TYPE_CHECKING"
-        for inner in ast.walk(node)
-    }
-    top = {id(node) for node in tree.body}
-    for node in ast.walk(tree):
-        if isinstance(node, ast.ImportFrom) and node.module and id(node) not in annotations:
-            for alias in node.names:
-                yield f"{node.module}.{alias.name}", id(node) in top
+"""Lowest first. A layer imports only itself and the layers below it."""
+MODULES = {
+    ".".join(path.relative_to(SOURCE.parent).with_suffix("").parts).removesuffix(".__init__"): path
+    for path in SOURCE.rglob("*.py")
+}
 
 
 @cache
-def imports(module: Path) -> list[tuple[str, bool]]:
-    return list(imported(module))
+def imports(module):
+    """Return the modules of kbpg that a module imports, anywhere in its text."""
+    names = set()
+    for node in ast.walk(ast.parse(MODULES[module].read_text(encoding="utf-8"))):
+        if isinstance(node, ast.Import):
+            names |= {alias.name for alias in node.names}
+        elif isinstance(node, ast.ImportFrom):
+            full = (f"{node.module}.{alias.name}" for alias in node.names)
+            names |= {name if name in MODULES else node.module for name in full}
+    return names & MODULES.keys() - {module}
 
 
-def name_of(module: Path) -> str:
-    """Return the dotted name of a file below `src`."""
-    return ".".join(module.relative_to(SOURCE.parent).with_suffix("").parts).removesuffix(".__init__")
+def layer(module):
+    """Return a module's layer; None for the `__init__` of kbpg and of a capability."""
+    parts = module.split(".")[1:]
+    if parts and parts[0] in CAPABILITIES:
+        parts = parts[1:]
+    return parts[0] if parts else None
 
 
-MODULES = {name_of(path): path for path in SOURCE.rglob("*.py")}
+def test_every_module_belongs_to_one_layer():
+    assert sorted(set(map(layer, MODULES)) - {None}) == sorted(name for names in LAYERS for name in names)
 
 
-def module_of(name: str) -> str | None:
-    """Return the module that an imported name is, or is in; None for what is not kbpg's."""
-    return next((found for found in (name, name.rpartition(".")[0]) if found in MODULES), None)
-
-
-def test_everything_has_a_room() -> None:
-    packages = {path.parent.name for path in SOURCE.glob("*/*.py")}
-    modules = {path.stem for path in SOURCE.glob("*.py")} - {"__init__"} | {"__version__"}
-    assert packages | modules == set().union(*ROOMS)
-    assert sum(map(len, ROOMS)) == len(packages | modules)
-
-
-def test_no_import_runs_up() -> None:
-    ranks = {name: rank for rank, room in enumerate(ROOMS) for name in room}
-    up = [
-        f"{name} -> {target}"
-        for name, path in MODULES.items()
-        for target, _ in imports(path)
-        if target.startswith("kbpg.") and name != "kbpg"
-        if ranks[target.split(".")[1]] > ranks[name.split(".")[1]]
+def test_no_module_imports_a_higher_layer():
+    ranks = {None: -1} | {name: rank for rank, names in enumerate(LAYERS) for name in names}
+    upward = [
+        f"{module} -> {target}"
+        for module in MODULES
+        for target in imports(module)
+        if ranks[layer(target)] > ranks[layer(module)]
     ]
-    assert up == []
+    assert upward == []
 
 
-def test_no_modules_import_each_other_in_a_circle() -> None:
-    below = {
-        name: {
-            found for target, top in imports(path) if top and (found := module_of(target)) and found != name
-        }
-        for name, path in MODULES.items()
-    }
-    done: set[str] = set()
-    while free := {name for name, needs in below.items() if name not in done and needs <= done}:
+def test_there_are_no_import_cycles():
+    done = set()
+    while free := {module for module in MODULES.keys() - done if imports(module) <= done}:
         done |= free
-    assert sorted(set(below) - done) == []
+    assert sorted(MODULES.keys() - done) == []

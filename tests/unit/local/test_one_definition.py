@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kbpg.backup_agent.host import DATA
+from kbpg.backup.agent.host import DATA
 from kbpg.services.layout import DATA_INSIDE, PATRONI_STOP
 
 SOURCE = Path(__file__).parents[3] / "src" / "kbpg"
@@ -48,7 +48,7 @@ def test_a_path_a_user_or_a_message_has_one_home(text: str, home: str) -> None:
 def test_only_the_backup_agent_repeats_the_data_path() -> None:
     """It cannot import the layout."""
     homes = [name for name, tree in trees().items() if any(DATA_INSIDE in c for c in constants(tree))]
-    assert homes == ["backup_agent/host.py", "services/layout.py"]
+    assert homes == ["backup/agent/host.py", "services/layout.py"]
     assert str(DATA.parent) == DATA_INSIDE
 
 

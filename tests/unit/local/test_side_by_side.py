@@ -9,8 +9,8 @@ import time
 import pytest
 from tests.worlds.waiting import HANG_TIMEOUT
 
-from kbpg.ask import Asking
 from kbpg.local import Ask, Job, side_by_side
+from kbpg.prompts import Asking
 from kbpg.secret import Secret
 
 

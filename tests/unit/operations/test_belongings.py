@@ -11,7 +11,7 @@ from tests.worlds.small_cluster import context
 
 from kbpg.engine.gather import site_of
 from kbpg.operations.removal import HostFootprint, strangers, take_stock
-from kbpg.services.data import DataState, Ownership
+from kbpg.services.data_directory import DataState, Ownership
 from kbpg.services.docker import ContainersFact, ImagesFact
 from kbpg.services.files import FileFact
 

@@ -20,13 +20,13 @@ from kbpg.cli import destroy as command
 from kbpg.cli.console import Console
 from kbpg.engine.gather import site_of
 from kbpg.engine.model import Site
+from kbpg.engine.options import Options
 from kbpg.errors import CommandFailed, KbpgError
 from kbpg.hosts.host import Output
-from kbpg.local import Options
 from kbpg.operations import removal
 from kbpg.operations.removal import BeforeRemoval, HostFootprint, RemovalOptions, destroy, why_not_destroy
 from kbpg.resources.live_restore import DaemonFileFact
-from kbpg.services.data import DataState, Ownership
+from kbpg.services.data_directory import DataState, Ownership
 from kbpg.services.docker import Image
 from kbpg.services.files import FileFact
 from kbpg.services.machine import SystemFact

@@ -13,9 +13,9 @@ from tests.worlds.fake_host import FakeHost
 from tests.worlds.patroni_server import Served, replica, served
 from tests.worlds.small_cluster import DATABASES, context
 
+from kbpg.cluster import patroni_change
 from kbpg.engine.gather import site_of
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused
-from kbpg.handover import patroni_change
 from kbpg.operations import password_rotation, patroni_pause
 from kbpg.services.patroni import UNCONFIRMED_PAUSE
 from kbpg.services.raft import RaftFact, RaftStatus

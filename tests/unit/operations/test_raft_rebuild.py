@@ -18,13 +18,13 @@ from kbpg.cli import raft as raft_commands
 from kbpg.cli.console import plain
 from kbpg.engine.facts import Fact, Facts, Knowledge, NotKnown
 from kbpg.engine.model import Site
+from kbpg.engine.options import Options
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Output
-from kbpg.local import Options
 from kbpg.operations import raft
 from kbpg.operations.position import NO_DATA, Position
 from kbpg.operations.raft import BeforeRebuild, Rebuild, whole, why_not_rebuild
-from kbpg.services.data import DataFact, DataState
+from kbpg.services.data_directory import DataFact, DataState
 from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.files import FileFact, FileState
 from kbpg.services.haproxy import HaproxyFact, Server

@@ -11,13 +11,14 @@ import pytest
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import CREDENTIALS, DATABASES, PROXIES, context
 
+from kbpg.backup.services.pgbackrest import SecretsFact, files
 from kbpg.credentials import scram
 from kbpg.credentials.file import parse, render
 from kbpg.credentials.model import BACKUP_KEY, Wanted, generate
 from kbpg.engine.gather import site_of
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Output
-from kbpg.operations.recovery import (
+from kbpg.operations.credential_recovery import (
     Remains,
     checks,
     credentials_of,
@@ -28,8 +29,7 @@ from kbpg.operations.recovery import (
 )
 from kbpg.secret import Secret
 from kbpg.services.files import NOTHING_THERE
-from kbpg.services.in_use import PatroniInUseFact, PoolerInUseFact
-from kbpg.services.pgbackrest import SecretsFact, files
+from kbpg.services.running_config import PatroniInUseFact, PoolerInUseFact
 
 CONTEXT = context()
 LOGINS = {

@@ -7,14 +7,14 @@ import pytest
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import DATABASES, context
 
+from kbpg.backup.operations import restore, restore_copy
+from kbpg.backup.operations.restore_copy import CopyRequest, is_reusable
+from kbpg.backup.operations.restore_placement import Room
+from kbpg.backup.services import agent
+from kbpg.backup.services.restore_state import COPYING, Change
 from kbpg.cli.recovery_target import parse_target
 from kbpg.engine.gather import site_of
 from kbpg.errors import HostError, Refused
-from kbpg.operations import restore, restore_copy
-from kbpg.operations.restore_copy import CopyRequest, is_reusable
-from kbpg.operations.restore_room import Room
-from kbpg.services import agent
-from kbpg.services.restore_note import COPYING, Change
 
 GB, DAY = 1 << 30, 86400
 PENDING = Change("db-1", "db-3", restore.COPY, "20261224T000000Z", 1, COPYING)

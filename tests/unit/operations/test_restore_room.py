@@ -6,10 +6,10 @@ import pytest
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import context, looking
 
+from kbpg.backup.operations.restore_placement import Ground, Room, choose, held, holds
 from kbpg.engine.facts import NotKnown
 from kbpg.errors import HostError
-from kbpg.operations.restore_room import Ground, Room, choose, held, holds
-from kbpg.services.data import DataFact, DataState
+from kbpg.services.data_directory import DataFact, DataState
 from kbpg.services.layout import layout
 
 GB = 1 << 30

@@ -13,15 +13,15 @@ import pytest
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import context, looking
 
+from kbpg.backup.operations import restore
+from kbpg.backup.services.restore_state import CHANGING, COPYING, SERVING, Change, restore_note
 from kbpg.engine.gather import site_of
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Output
-from kbpg.operations import restore
 from kbpg.operations.patroni_pause import PauseObservation
-from kbpg.services.data import DataFact
+from kbpg.services.data_directory import DataFact
 from kbpg.services.layout import layout
 from kbpg.services.patroni import NodeFact, NodeStatus
-from kbpg.services.restore_note import CHANGING, COPYING, SERVING, Change, restore_note
 from kbpg.services.sql_facts import RolesFact
 
 CHANGE = Change("db-1", "db-2", restore.COPY, "20261224T000000Z", timeline=1)

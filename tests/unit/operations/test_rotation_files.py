@@ -16,8 +16,8 @@ from tests.worlds.clock import Clock
 from kbpg.credentials import rotation
 from kbpg.credentials.file import Found, load, parse, render, write
 from kbpg.credentials.model import Wanted, generate
+from kbpg.engine.options import Options
 from kbpg.errors import CredentialsError, KbpgError, LockHeld, UsageError
-from kbpg.local import Options
 from kbpg.secret import Secret
 from kbpg.session import CHANGE, LOOK, MEND, Talk, open_session, read_context
 

@@ -9,11 +9,11 @@ from datetime import UTC, datetime, timedelta
 from tests.unit.health.test_health_findings import DAY, NOW, shows, waiting
 from tests.worlds.health_world import World
 
-from kbpg.drills.figures import Measured
+from kbpg.backup.services.backup_state import BackupStateFact
+from kbpg.drills.measurements import Measured
 from kbpg.health.diagnose import judge
 from kbpg.inventory.monitoring import Monitoring
-from kbpg.report.metrics import Metric, of_diagnosis, text
-from kbpg.services.backup_state import BackupStateFact
+from kbpg.monitoring.report.metrics import Metric, of_diagnosis, text
 
 SAMPLE = re.compile(r'(\w+)(?:\{((?:\w+="(?:[^"\\\n]|\\[\\"n])*",?)*)\})? (\S+)')
 

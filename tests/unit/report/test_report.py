@@ -13,7 +13,7 @@ import pytest
 from tests.worlds.validation_world import document, pretended, world
 
 from kbpg.credentials.model import all_secrets
-from kbpg.drills.figures import Measured
+from kbpg.drills.measurements import Measured
 from kbpg.errors import UsageError
 from kbpg.health.acceptance.run import ALL
 from kbpg.report.acceptance import build, found, html, junit, markdown, seconds, size, verdict

@@ -11,7 +11,7 @@ import pytest
 from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.errors import KbpgError, UsageError
-from kbpg.report.serving import serve
+from kbpg.report.http_server import serve
 
 Ask = Callable[..., tuple[int, str]]
 

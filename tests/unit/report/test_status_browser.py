@@ -21,7 +21,7 @@ from tests.unit.report.test_report_browser import (
 )
 from tests.worlds.waiting import HANG_TIMEOUT
 
-from kbpg.report.serving import serve
+from kbpg.report.http_server import serve
 from kbpg.report.status import html
 
 MEASURE = """

@@ -14,7 +14,7 @@ from kbpg.engine.facts import Facts, NotKnown
 from kbpg.resources.adoption import Proof, covers, lets_in, on_host, sources
 from kbpg.resources.files import DataDirectory, DataDirectoryFact
 from kbpg.secret import Secret
-from kbpg.services.data import DataFact
+from kbpg.services.data_directory import DataFact
 from kbpg.services.sql_facts import RowsFact
 
 Break = Callable[[World], None]

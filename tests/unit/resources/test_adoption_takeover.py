@@ -22,7 +22,7 @@ from kbpg.resources.adoption import Adopted, AdoptionDone, AdoptionOrder, Handov
 from kbpg.resources.databases import Role
 from kbpg.resources.files import File, ListingFact
 from kbpg.resources.rolling import OneProxyAtATime
-from kbpg.services.data import DataFact, DataState
+from kbpg.services.data_directory import DataFact, DataState
 from kbpg.services.docker import LABEL_SPEC, ContainersFact
 from kbpg.services.files import FileFact, FileState
 from kbpg.services.patroni import ConfigFact, NodeFact, NodeStatus

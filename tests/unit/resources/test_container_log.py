@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kbpg.health.questions import LogsFact
+from kbpg.health.queries import LogsFact
 from kbpg.hosts.host import Output
 from kbpg.resources.container import READ_LINES, last_lines, read_command, script
 

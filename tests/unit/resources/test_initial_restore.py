@@ -6,15 +6,15 @@ import pytest
 from tests.worlds.fake_host import FakeFile, FakeHost
 from tests.worlds.small_cluster import context, knowing, site
 
-from kbpg.backup_agent.planner import Target
+from kbpg.backup.agent.planner import Target
+from kbpg.backup.resources.initial_restore import NoInterruptedRestore, RestoredData, source_directory
 from kbpg.engine.compare import compare
 from kbpg.engine.context import InitialData
 from kbpg.engine.model import Placed
 from kbpg.errors import Refused
 from kbpg.hosts.host import Output
 from kbpg.resources.identity import restores
-from kbpg.resources.initial_restore import NoInterruptedRestore, RestoredData, source_directory
-from kbpg.services.data import DataFact, DataState
+from kbpg.services.data_directory import DataFact, DataState
 from kbpg.services.files import FileFact, FileState
 
 CONTEXT, PATH, WHEN = context(), "/opt/keybuzz/kbpg/cluster.json", "2026-12-24T08:00:00+00:00"

@@ -8,10 +8,10 @@ import pytest
 from tests.worlds.fake_host import FakeFile, FakeHost
 from tests.worlds.small_cluster import PROXIES, context, knowing, site
 
+from kbpg.cluster.pooler_pause import forget, note_fact, note_path
 from kbpg.engine.compare import compare
 from kbpg.engine.model import Change, Placed, Site
 from kbpg.errors import NotConverged
-from kbpg.handover.pooler_pause import forget, note_fact, note_path
 from kbpg.hosts.host import Output
 from kbpg.resources.patroni import PauseEnded
 from kbpg.services.files import FileState

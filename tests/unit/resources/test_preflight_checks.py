@@ -17,7 +17,7 @@ from kbpg.inventory.load import parse
 from kbpg.inventory.model import Host
 from kbpg.resources.preflight import ListeningSocket, Needed, PortsInUse, Preflight, collisions, skew
 from kbpg.services.connectivity import ConnectivityFact
-from kbpg.services.data import DataState, Ownership, damaged, judge, odd_one_out
+from kbpg.services.data_directory import DataState, Ownership, damaged, judge, odd_one_out
 from kbpg.services.files import FileState
 from kbpg.services.machine import Daemon, Disk, Hardware, Offset, System, version
 from kbpg.services.volumes import MissingVolumesFact

@@ -22,7 +22,7 @@ from kbpg.hosts.host import Output, Question
 from kbpg.resources.files import DataDirectory, DataDirectoryFact
 from kbpg.resources.preflight import ListeningSocket, PortsFact
 from kbpg.resources.system import SysctlFact
-from kbpg.services.data import DataFact, DataState
+from kbpg.services.data_directory import DataFact, DataState
 from kbpg.services.machine import (
     CAPABILITIES,
     MACHINE_BELOW,

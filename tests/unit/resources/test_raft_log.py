@@ -11,16 +11,16 @@ from tests.worlds.fake_docker import with_docker
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import DATABASES, context, looking
 
+from kbpg.cluster.replicas import ReplicaQuestions
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, NotConverged, Refused
-from kbpg.handover.replicas import ReplicaQuestions
 from kbpg.health import repair
 from kbpg.health.finding import Action, Repair
 from kbpg.hosts.host import Output
 from kbpg.operations import raft
 from kbpg.operations.raft import renew
-from kbpg.services.data import DataState
+from kbpg.services.data_directory import DataState
 from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.layout import layout
 from kbpg.services.patroni import NodeStatus, StreamingReplica

@@ -11,15 +11,15 @@ from pathlib import Path
 import pytest
 from tests.worlds.small_cluster import context
 
-from kbpg.backup_agent.catalog import OTHER_KEY
+from kbpg.backup.agent.catalog import OTHER_KEY
+from kbpg.backup.resources.repository import HEAD, PLAIN, ReadableBackups, StanzasFact, readable
+from kbpg.backup.services.backup_state import BackupState, BackupStateFact
+from kbpg.backup.services.pgbackrest import SecretsFact
 from kbpg.engine.facts import Facts, Knowledge, NotKnown
 from kbpg.engine.model import Change
 from kbpg.hosts.host import Output
-from kbpg.resources.repository import HEAD, PLAIN, ReadableBackups, StanzasFact, readable
 from kbpg.secret import Secret
-from kbpg.services.backup_state import BackupState, BackupStateFact
 from kbpg.services.layout import layout
-from kbpg.services.pgbackrest import SecretsFact
 from kbpg.steps.s00_credentials import SameBackupKey
 from kbpg.steps.s07_backup import stages
 

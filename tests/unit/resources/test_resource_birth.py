@@ -14,7 +14,7 @@ from kbpg.engine.model import Status
 from kbpg.engine.run import Run
 from kbpg.resources.files import File
 from kbpg.resources.identity import RemovedFile, born, signs
-from kbpg.services.data import DataState
+from kbpg.services.data_directory import DataState
 from kbpg.services.files import FileState
 
 CONTEXT = context()

@@ -63,7 +63,7 @@ CONTENT = b"new\n"
 SERVER = SystemFact().parse(Output(0, SYSTEM))
 CONFIG = Configuration("app", MARKER, combined([CONTENT]))
 TAKE_AWAY, PACK_LOG = ["kbpg-take-away", "app", "30"], ["kbpg-pack-logs"]
-"""Scripts of services/former_logs.py, the first with its words."""
+"""Scripts of services/saved_logs.py, the first with its words."""
 WRITE_MARKER = ["write", MARKER, "0:0", "0600"]
 
 

@@ -15,7 +15,7 @@ from kbpg.engine.model import Placed, Status
 from kbpg.engine.run import Run
 from kbpg.errors import Refused
 from kbpg.resources.identity import Claimed, Identified, Unborn
-from kbpg.services.data import DataFact, DataState, read_record, record_path
+from kbpg.services.data_directory import DataFact, DataState, read_record, record_path
 from kbpg.services.files import FileFact, FileState
 from kbpg.services.patroni import NodeFact
 

@@ -22,13 +22,13 @@ from hypothesis import strategies as st
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import CREDENTIALS, DATABASES, HOSTS, context, knowing, site
 
+from kbpg.cluster import restart
+from kbpg.cluster.patroni_change import PatroniRefused, change_by_rest
 from kbpg.engine.compare import Comparison, compare
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, Knowledge, NotKnown
 from kbpg.engine.model import CLUSTER, Change, Impact, Placed, Site
 from kbpg.errors import HostError
-from kbpg.handover import restart
-from kbpg.handover.patroni_change import PatroniRefused, change_by_rest
 from kbpg.hosts.host import Output
 from kbpg.inventory.load import parse
 from kbpg.inventory.services import Timers
@@ -564,7 +564,7 @@ def test_a_setting_that_raft_did_not_confirm_is_sent_again(
     patroni: Patroni, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It may come into force later: whoever is told of a failure would believe that it does not."""
-    monkeypatch.setattr("kbpg.handover.patroni_change.INTERVAL", 0.0, raising=False)
+    monkeypatch.setattr("kbpg.cluster.patroni_change.INTERVAL", 0.0, raising=False)
     patroni.answers = iter([(409, PAGE), (503, PAGE), (200, "")])
     fixed(patroni, {**right(), "ttl": 60}, [everywhere("12:00")])
     assert [body for _, _, body, _ in patroni.asked] == [{"ttl": 20}] * 3
@@ -573,7 +573,7 @@ def test_a_setting_that_raft_did_not_confirm_is_sent_again(
 def test_a_parameter_is_waited_for_until_every_node_has_read_it(
     patroni: Patroni, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kbpg.handover.restart.INTERVAL", 0.0)
+    monkeypatch.setattr("kbpg.cluster.restart.INTERVAL", 0.0)
     config = right()
     config["postgresql"]["parameters"]["work_mem"] = "1GB"
     one_late = {**everywhere("12:01"), "db-3": (("12:00", False),)}
@@ -592,7 +592,7 @@ def test_a_parameter_is_waited_for_until_every_node_has_read_it(
 
 def test_the_end_of_the_wait_is_no_error(patroni: Patroni, monkeypatch: pytest.MonkeyPatch) -> None:
     """A value that only reads differently causes no reload: the comparison that follows decides."""
-    monkeypatch.setattr("kbpg.handover.restart.INTERVAL", 0.0)
+    monkeypatch.setattr("kbpg.cluster.restart.INTERVAL", 0.0)
     monkeypatch.setattr(
         "kbpg.resources.patroni.RELOAD_MARGIN", -2.0 * CONTEXT.inventory.timers.loop_wait + 0.05
     )
@@ -670,7 +670,7 @@ def test_a_node_that_a_switchover_has_restarted_is_left_alone(patroni: Patroni) 
 
 
 def test_a_patroni_that_is_busy_is_asked_again(patroni: Patroni, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kbpg.handover.restart.INTERVAL", 0.0)
+    monkeypatch.setattr("kbpg.cluster.restart.INTERVAL", 0.0)
     patroni.answers = iter(
         [(503, "demote already in progress"), (503, "follow already in progress"), (200, "")]
     )
@@ -680,8 +680,8 @@ def test_a_patroni_that_is_busy_is_asked_again(patroni: Patroni, monkeypatch: py
 
 @pytest.mark.usefixtures("clock")
 def test_a_restart_that_is_refused_is_said(patroni: Patroni, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kbpg.handover.restart.INTERVAL", 0.1)
-    monkeypatch.setattr("kbpg.handover.restart.RETURN_DEADLINE", 0.5)
+    monkeypatch.setattr("kbpg.cluster.restart.INTERVAL", 0.1)
+    monkeypatch.setattr("kbpg.cluster.restart.RETURN_DEADLINE", 0.5)
     patroni.answers = itertools.repeat((503, "demote already in progress"))
     with pytest.raises(HostError, match="Patroni refused POST /restart with 503: demote already in progress"):
         PendingRestart(CONTEXT).fix(site("db-3", world(patroni)), Change({"pending restart": True}, {}))

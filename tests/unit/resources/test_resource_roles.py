@@ -28,7 +28,7 @@ from kbpg.resources.databases import Database, Unmanaged
 from kbpg.resources.grants import ALL_RIGHTS, DatabaseGrant, OwnerAccess, SchemaGrant, creators
 from kbpg.resources.identity import signs
 from kbpg.resources.roles import ManagedRole, Membership, PasswordKnown
-from kbpg.services.data import DataFact, DataState
+from kbpg.services.data_directory import DataFact, DataState
 from kbpg.services.files import FileFact
 from kbpg.services.patroni import NodeFact
 from kbpg.steps import ALL, s05_pgvector

@@ -11,12 +11,12 @@ import pytest
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import CREDENTIALS, DATABASES, context
 
+from kbpg.cluster.pooler_pause import PauseOptions
+from kbpg.cluster.restart import MendingFact
+from kbpg.cluster.switchover import Handover
 from kbpg.engine.facts import Fact, Facts, Knowledge, NotKnown
 from kbpg.engine.model import Impact, Site
 from kbpg.errors import ConnectionLost, HostError, NotConverged
-from kbpg.handover.pooler_pause import PauseOptions
-from kbpg.handover.restart import MendingFact
-from kbpg.handover.switchover import Handover
 from kbpg.hosts.host import Output
 from kbpg.inventory.load import parse
 from kbpg.resources import rolling
@@ -272,7 +272,7 @@ SICK = Cluster(silent={"db-2"}, no_quorum={"db-2"}, cut={("db-1", "db-2"), ("db-
 def test_the_node_that_is_not_well_itself_may_go(
     switched: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kbpg.handover.restart.QUIET", 0.0)
+    monkeypatch.setattr("kbpg.cluster.restart.QUIET", 0.0)
     assert before(SICK, "db-2").looked == 2
 
 
@@ -280,11 +280,11 @@ def test_a_replica_whose_data_patroni_rewinds_is_waited_for(
     switched: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A pg_rewind that is broken off leaves data on which PostgreSQL does not start again."""
-    monkeypatch.setattr("kbpg.handover.restart.QUIET", 0.0)
+    monkeypatch.setattr("kbpg.cluster.restart.QUIET", 0.0)
     watched = Watched(iter([SICK]), mending=iter([True, True, False]))
     OneNodeAtATime(CONTEXT).before(watched.site("db-2"), Impact.RESTART)
     assert watched.looked == 4
-    monkeypatch.setattr("kbpg.handover.restart.REWIND_DEADLINE", 0.0)
+    monkeypatch.setattr("kbpg.cluster.restart.REWIND_DEADLINE", 0.0)
     watched = Watched(iter([SICK]), mending=iter([True] * 2))
     with pytest.raises(NotConverged, match="db-2 is not restarted: Patroni still rewinds its data"):
         OneNodeAtATime(CONTEXT).before(watched.site("db-2"), Impact.RESTART)

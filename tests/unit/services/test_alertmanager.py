@@ -12,7 +12,7 @@ from tests.worlds.small_cluster import HOSTS, context
 
 from kbpg.errors import UsageError
 from kbpg.inventory.load import parse
-from kbpg.services.alertmanager import configuration, without_secrets
+from kbpg.monitoring.services.alertmanager import configuration, without_secrets
 
 FILE = """\
 # who is woken

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 
-from kbpg.services.dashboards import COLUMNS, dashboards, directory
+from kbpg.monitoring.services.dashboards import COLUMNS, dashboards, directory
 
 
 def test_the_files_are_current() -> None:
     made = {file.name: file.read_text(encoding="utf-8") for file in directory().iterdir()}
-    assert made == dashboards(), "python -m kbpg.services.dashboards"
+    assert made == dashboards(), "python -m kbpg.monitoring.services.dashboards"
 
 
 def test_panels_stand_side_by_side_and_none_is_outside() -> None:

@@ -18,8 +18,8 @@ from kbpg.engine.gather import site_of
 from kbpg.engine.model import Site
 from kbpg.hosts.host import Output
 from kbpg.operations.attach import LogRequest
-from kbpg.services import former_logs
-from kbpg.services.former_logs import PREFIX, remove_former, taken_away
+from kbpg.services import saved_logs
+from kbpg.services.saved_logs import PREFIX, remove_former, taken_away
 
 # A container is a directory with its log: lines that begin with their time, as `docker logs --timestamps` has them
 DOCKER = r"""#!/bin/sh
@@ -128,7 +128,7 @@ def thrice(world: World) -> World:
     """Return a host whose second container has just been taken away: its log is not packed yet."""
     world.replace("patroni", "12:00 three", "13:00 four")
     world.start("patroni-exporter", "12:00 somebody else's")
-    world.host.run(["sh", "-c", former_logs._TAKE_AWAY, "kbpg-take-away", "patroni", "10"])
+    world.host.run(["sh", "-c", saved_logs._TAKE_AWAY, "kbpg-take-away", "patroni", "10"])
     world.start("patroni", "14:00 five", "15:00 six")
     return world
 
@@ -186,7 +186,7 @@ def test_a_container_that_cannot_be_renamed_is_removed(world: World) -> None:
 def test_where_the_disk_is_nearly_full_a_log_goes_with_its_container(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(former_logs, "ROOM", 1 << 60)
+    monkeypatch.setattr(saved_logs, "ROOM", 1 << 60)
     world.replace("patroni", "12:00 three")
     assert list(world.logs.iterdir()) == []
 
@@ -195,7 +195,7 @@ def test_the_oldest_logs_go_first(world: World, monkeypatch: pytest.MonkeyPatch)
     for hour in (12, 13, 14):
         world.replace("patroni", f"{hour}:00 more")
     size = max(file.stat().st_size for file in world.logs.iterdir())
-    monkeypatch.setattr(former_logs, "LIMIT", 2 * size + 10)
+    monkeypatch.setattr(saved_logs, "LIMIT", 2 * size + 10)
     kept = sorted(world.logs.iterdir())[-1:]
     world.replace("patroni", "15:00 last")
     assert sorted(world.logs.iterdir())[:-1] == kept

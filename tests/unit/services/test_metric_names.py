@@ -10,9 +10,9 @@ from pathlib import Path
 from tests.worlds.health_world import World
 
 from kbpg.health.diagnose import judge
-from kbpg.report.metrics import of_diagnosis
-from kbpg.services.alarms import alarms
-from kbpg.services.dashboards import dashboards
+from kbpg.monitoring.report.metrics import of_diagnosis
+from kbpg.monitoring.services.alerts import alarms
+from kbpg.monitoring.services.dashboards import dashboards
 
 RECORDED = Path(__file__).parent / "recorded" / "metrics.txt"
 NO_METRICS = re.compile(

@@ -8,8 +8,8 @@ from pathlib import Path
 import yaml
 from tests.worlds.small_cluster import context
 
-from kbpg.services.alarms import CRITICAL, INHIBITIONS, alarms
-from kbpg.services.alertmanager import configuration
+from kbpg.monitoring.services.alertmanager import configuration
+from kbpg.monitoring.services.alerts import CRITICAL, INHIBITIONS, alarms
 
 TEXT = (Path(__file__).parents[3] / "docs" / "monitoring.md").read_text(encoding="utf-8")
 

@@ -8,17 +8,17 @@ from typing import Any
 
 import pytest
 
+from kbpg.backup.services.pgbackrest import SecretsFact
 from kbpg.credentials.file import Found, parse
 from kbpg.credentials.model import BACKUP_KEY, Wanted
 from kbpg.engine.facts import NotKnown
 from kbpg.errors import CredentialsError
 from kbpg.hosts.host import Output
 from kbpg.inventory.load import parse as parse_inventory
-from kbpg.operations.adopt import Taken, compared, completed, passwords_of, take_over
+from kbpg.operations.password_adoption import Taken, compared, completed, passwords_of, take_over
 from kbpg.secret import Secret
 from kbpg.services.files import NOTHING_THERE
-from kbpg.services.in_use import PatroniInUse, PatroniInUseFact, PoolerInUseFact
-from kbpg.services.pgbackrest import SecretsFact
+from kbpg.services.running_config import PatroniInUse, PatroniInUseFact, PoolerInUseFact
 
 FOUR = """\
 POSTGRES_SUPERUSER=kb_admin

@@ -9,9 +9,9 @@ import pytest
 import yaml
 from tests.worlds.small_cluster import context
 
-from kbpg.services.alarms import alarms
-from kbpg.services.monitoring import targets
-from kbpg.services.prometheus import files
+from kbpg.monitoring.services.alerts import alarms
+from kbpg.monitoring.services.prometheus import files
+from kbpg.monitoring.services.scrape_targets import targets
 
 
 def configuration(settings: str = "", **more: str) -> dict[str, Any]:

@@ -14,8 +14,8 @@ from types import ModuleType
 
 import pytest
 
+from kbpg.backup.services.wal_stream import Safe
 from kbpg.services.templates import templates_directory
-from kbpg.services.wal_stream import Safe
 
 CLUSTER = "7711359422993199136"
 NOON = datetime(2026, 12, 24, 12, tzinfo=UTC)

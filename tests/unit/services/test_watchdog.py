@@ -26,7 +26,7 @@ import pytest
 import yaml
 from tests.worlds.waiting import HANG_TIMEOUT
 
-from kbpg.credentials.authority import Names
+from kbpg.credentials.certificate_store import Names
 from kbpg.credentials.certificates import (
     HOST_USAGES,
     LEAF_LIFE,

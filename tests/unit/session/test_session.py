@@ -22,10 +22,11 @@ from tests.worlds.fake_host import FakeHost
 from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg import session as session_module
-from kbpg.credentials import authority
-from kbpg.credentials.authority import Stored, write
+from kbpg.credentials import certificate_store
+from kbpg.credentials.certificate_store import Stored, write
 from kbpg.credentials.certificates import pki_of
 from kbpg.engine.context import Context
+from kbpg.engine.options import Options
 from kbpg.errors import (
     AccessDenied,
     ConnectionLost,
@@ -39,7 +40,6 @@ from kbpg.errors import (
 )
 from kbpg.hosts.host import Writer
 from kbpg.inventory.load import load
-from kbpg.local import Options
 from kbpg.session import READ, SALVAGE, Needs, Talk, interruptible, open_session, read_context
 from kbpg.steps.s00_credentials import StoredFact
 
@@ -300,7 +300,7 @@ def test_certificates_are_made_in_memory_and_not_written(tmp_path: Path) -> None
 def test_stored_certificates_are_used_also_when_they_have_expired(tmp_path: Path) -> None:
     context, _ = read_context(with_certificates(tmp_path, days_ago=900))
     assert context.pki.fresh == frozenset()
-    stored = authority.load(context.inventory.pki_path)
+    stored = certificate_store.load(context.inventory.pki_path)
     assert stored.differing(context.pki) == {}
 
 

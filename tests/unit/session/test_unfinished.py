@@ -17,15 +17,15 @@ from tests.worlds.fake_host import FakeFile, FakeHost
 from tests.worlds.small_cluster import HOSTS
 
 import kbpg.session as session_module
-from kbpg.drills import machines, undo
+from kbpg.backup.operations import restore
+from kbpg.backup.services.restore_state import COPYING, SERVING, Change, broken_off, restore_note
+from kbpg.cluster.pooler_pause import note_path
+from kbpg.drills import host_faults, undo
 from kbpg.drills.undo import Undo, UndoKind, UndoNote
+from kbpg.engine.options import Options
 from kbpg.errors import HostError, KbpgError
-from kbpg.handover.pooler_pause import note_path
 from kbpg.hosts.host import Output
-from kbpg.local import Options
-from kbpg.operations import restore
 from kbpg.services.raft import rebuild_note
-from kbpg.services.restore_note import COPYING, SERVING, Change, broken_off, restore_note
 from kbpg.session import CHANGE, HAND_OVER, LOOK, MEND, OPERATIONS, Needs, Talk, open_session, read_context
 
 NAMES = ("db-1", "db-2", "db-3", "px-1", "px-2")
@@ -63,7 +63,9 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
         return dict(hosts), {}
 
     monkeypatch.setattr(session_module, "connect_all", connect_all)
-    monkeypatch.setattr(machines, "on", lambda context, controller, *names: found.order.append(f"on {names}"))
+    monkeypatch.setattr(
+        host_faults, "on", lambda context, controller, *names: found.order.append(f"on {names}")
+    )
     monkeypatch.setattr(undo, "perform", lambda act, *_: found.order.append(act.text))
     return found
 

@@ -18,7 +18,7 @@ from kbpg.engine.facts import Facts, Knowledge
 from kbpg.engine.model import Placed, Site, Stage, Status, Step
 from kbpg.engine.run import Run
 from kbpg.errors import KbpgError, Refused
-from kbpg.resources.checked_names import CheckedNames, former_names, refuse_part, without_former_names
+from kbpg.resources.certificate_names import CheckedNames, former_names, refuse_part, without_former_names
 from kbpg.services.patroni import NodeFact, StreamingReplica, member_name, streaming_of
 from kbpg.services.templates import render
 from kbpg.steps.s03_haproxy import CONFIGURATION, NAMED

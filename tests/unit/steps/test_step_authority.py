@@ -11,7 +11,7 @@ from tests.worlds.fake_host import FakeFile, FakeHost
 from tests.worlds.pki_world import DAY, NOW
 from tests.worlds.small_cluster import CREDENTIALS, DATABASES, HOSTS, PROXIES
 
-from kbpg.credentials.authority import Pki, demand_written
+from kbpg.credentials.certificate_store import Pki, demand_written
 from kbpg.credentials.certificates import pki_of
 from kbpg.engine.context import Context
 from kbpg.engine.model import CONTROLLER, Status

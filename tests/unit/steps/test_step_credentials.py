@@ -20,7 +20,7 @@ from kbpg.engine.run import Run
 from kbpg.hosts.host import Output
 from kbpg.inventory.load import load
 from kbpg.secret import Secret
-from kbpg.services.data import DataFact
+from kbpg.services.data_directory import DataFact
 from kbpg.services.docker import LABEL_SPEC
 from kbpg.steps import ALL
 

@@ -8,12 +8,12 @@ from dataclasses import replace
 import pytest
 from tests.worlds.small_cluster import CREDENTIALS, DATABASES, context, knowing, site
 
+from kbpg.cluster.restart import ClonePatience
 from kbpg.credentials import scram
 from kbpg.engine.compare import Comparison, compare
 from kbpg.engine.context import Context
 from kbpg.engine.model import ABSENT, Change, Placed
 from kbpg.errors import NotConverged
-from kbpg.handover.restart import ClonePatience
 from kbpg.resources import probe
 from kbpg.resources.probe import Probe
 from kbpg.secret import Secret

@@ -21,6 +21,8 @@ from kbpg.engine.run import Run
 from kbpg.hosts.host import Output
 from kbpg.inventory.load import parse
 from kbpg.inventory.types import METRICS_ROLE
+from kbpg.monitoring.steps import exporter_containers
+from kbpg.monitoring.steps.exporter_containers import MetricsFact
 from kbpg.secret import Secret
 from kbpg.services.machine import SystemFact
 from kbpg.services.postgres import max_connections
@@ -29,7 +31,6 @@ from kbpg.steps import s08_monitoring
 from kbpg.steps.images import exporters_image
 from kbpg.steps.rotation import CONSUMERS_STEP
 from kbpg.steps.s01_prepare import needs
-from kbpg.steps.s08_monitoring import MetricsFact
 
 PASSWORD = r"eight\exporters:password"
 BASE = "/opt/keybuzz/monitoring"
@@ -99,7 +100,7 @@ def test_an_exporter_may_do_nothing_but_read_what_is_its_own(world: World) -> No
         host = shown["HostConfig"]
         assert (host["ReadonlyRootfs"], host["CapDrop"], host["CapAdd"]) == (True, ["ALL"], None)
         assert host["SecurityOpt"] == ["no-new-privileges"]
-        assert host["Memory"] == host["MemorySwap"] == s08_monitoring.MEMORY
+        assert host["Memory"] == host["MemorySwap"] == exporter_containers.MEMORY
         assert all(":ro" in bind for bind in host["Binds"])
         own = f"{BASE}/{name.removeprefix('kbpg-')}"
         assert f"{own}:/etc/exporter:ro" in host["Binds"]
@@ -148,7 +149,7 @@ def test_a_new_password_restarts_whom_it_is_for(world: World) -> None:
 
 def test_a_password_is_written_as_its_reader_wants_it() -> None:
     (_, postgresql), (_, pgbouncer) = (
-        s08_monitoring.exporters(context(), context().inventory.host(name)) for name in ("db-1", "px-1")
+        exporter_containers.exporters(context(), context().inventory.host(name)) for name in ("db-1", "px-1")
     )
     assert postgresql.files["password"].decode() == PASSWORD
     assert pgbouncer.files["pgpass"].decode() == "*:*:*:kbpg_metrics:" + r"eight\\exporters\:password" + "\n"

@@ -20,7 +20,7 @@ from kbpg.engine.model import CONTROLLER, Stage, Status, Step
 from kbpg.engine.run import Run
 from kbpg.errors import NotConverged
 from kbpg.hosts.host import Output
-from kbpg.steps import prometheus
+from kbpg.monitoring.steps import prometheus
 from kbpg.steps.images import prometheus_image
 
 BASE = "/opt/keybuzz/monitoring"

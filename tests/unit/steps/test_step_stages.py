@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 from tests.worlds.certificates import placeholders
 from tests.worlds.fake_host import FakeHost
 
+from kbpg.backup.services import pgbackrest
 from kbpg.cli import output
 from kbpg.credentials.model import Credentials
 from kbpg.engine.context import Context
@@ -34,8 +35,7 @@ from kbpg.resources.preflight import PortsFact
 from kbpg.resources.probe import Probe
 from kbpg.resources.system import SysctlFact
 from kbpg.secret import Secret
-from kbpg.services import pgbackrest
-from kbpg.services.data import DataFact
+from kbpg.services.data_directory import DataFact
 from kbpg.services.docker import ContainersFact, ImagesFact
 from kbpg.services.machine import DiskFact, Hardware, HardwareFact, SystemFact
 from kbpg.services.patroni import NodeFact, NodeStatus

@@ -7,12 +7,12 @@ from typing import Any
 import psycopg
 from psycopg.sql import SQL, Composed, Identifier
 
+from kbpg.cluster.replicas import SYNCHRONOUS
 from kbpg.drills.observer import Ground, raft_problem, routing_problem
 from kbpg.drills.soak.ledger import Row
 from kbpg.drills.workload import TABLE
 from kbpg.engine.facts import NotKnown
 from kbpg.errors import HostError, NotConverged, Refused
-from kbpg.handover.replicas import SYNCHRONOUS
 from kbpg.hosts import sql
 from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.local import poll

@@ -13,10 +13,10 @@ from contextlib import suppress
 from tempfile import TemporaryFile
 from typing import Any
 
-from kbpg.ask import SUDO_PASSWORD_VARIABLE
+from kbpg.engine.options import Options
 from kbpg.errors import Exit, KbpgError, Refused
 from kbpg.inventory.model import Inventory
-from kbpg.local import Options
+from kbpg.prompts import SUDO_PASSWORD_VARIABLE
 
 PROGRAM = (sys.executable, "-m", "kbpg")
 TIMEOUT = 900.0

@@ -8,8 +8,8 @@ from random import Random
 
 from psycopg.sql import SQL
 
-from kbpg.drills import machines
-from kbpg.drills.backups import ports
+from kbpg.backup.drills.backups import ports
+from kbpg.drills import host_faults
 from kbpg.drills.soak import checks, cluster
 from kbpg.drills.soak.ledger import Cutover, timestamp
 from kbpg.drills.soak.state import Soak
@@ -52,7 +52,7 @@ def _failover(soak: Soak, random: Random) -> str:
 
 def _crash(soak: Soak, random: Random) -> str:
     primary = soak.ground.leader()
-    soak.ground.links.ask(primary, machines.crash_postmaster)
+    soak.ground.links.ask(primary, host_faults.crash_postmaster)
     return primary
 
 

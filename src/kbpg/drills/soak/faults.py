@@ -9,8 +9,8 @@ import subprocess
 from collections.abc import Collection
 from pathlib import Path
 
-from kbpg.drills import machines, undo
-from kbpg.drills.backups import ports
+from kbpg.backup.drills.backups import ports
+from kbpg.drills import host_faults, undo
 from kbpg.drills.observer import Ground
 from kbpg.drills.undo import BOOT, Undo, UndoKind, UndoNote
 from kbpg.hosts.host import Holding, Writer
@@ -58,7 +58,7 @@ class Faults:
         """Cut the power of these hosts."""
         ground = self._ground
         for name in names:
-            _, power_on = machines.commands(ground.context.inventory, name, lab=self._lab)
+            _, power_on = host_faults.commands(ground.context.inventory, name, lab=self._lab)
             self._power_guards[name] = subprocess.Popen(
                 ["sh", "-c", _POWER_GUARD, "kbpg-drill", *power_on],
                 stdin=subprocess.PIPE,
@@ -67,14 +67,14 @@ class Faults:
                 start_new_session=True,
             )
         self.record()
-        machines.off(ground.context, ground.controller, *names)
+        host_faults.off(ground.context, ground.controller, *names)
 
     def power_on(self) -> None:
         """Start the hosts that are off and wait for SSH. A repository outage continues."""
         ground, names = self._ground, list(self._power_guards)
         if not names:
             return
-        machines.on(ground.context, ground.controller, *names)
+        host_faults.on(ground.context, ground.controller, *names)
         for name in names:
             ground.links.forget(name)
             ground.links.within(name, BOOT, lambda host: host.run(["true"]))
@@ -117,4 +117,4 @@ class Faults:
         self._server_guard = host.hold(argv, shown="stop the repository server", marker=_MARKER, timeout=BOOT)
 
     def _drop_packets(self, host: Writer) -> None:
-        machines.cut_ports(host, self._ports, OUTAGE)
+        host_faults.cut_ports(host, self._ports, OUTAGE)

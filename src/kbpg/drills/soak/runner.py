@@ -12,8 +12,8 @@ from pathlib import Path
 from random import Random
 from typing import Literal
 
+from kbpg.backup.drills.backups import restorable
 from kbpg.drills import undo
-from kbpg.drills.backups import restorable
 from kbpg.drills.run import fresh_table, make_database
 from kbpg.drills.soak import checks, cluster
 from kbpg.drills.soak.events import Event

@@ -15,16 +15,9 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 
 import psycopg
 
-from kbpg.credentials.authority import too_open
-from kbpg.health.acceptance.check import (
-    Acceptance,
-    CheckOutcome,
-    CheckVerdict,
-    NoResult,
-    failed,
-    judged,
-    run_concurrently,
-)
+from kbpg.credentials.certificate_store import too_open
+from kbpg.health.acceptance.attempts import NoResult, run_concurrently
+from kbpg.health.acceptance.check import Acceptance, CheckOutcome, CheckVerdict, failed, judged
 from kbpg.hosts import sql
 from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import REFUSED, Login
@@ -36,7 +29,7 @@ from kbpg.services import pgbouncer
 from kbpg.services.connection_strings import Endpoint, UriKind, libpq
 
 if TYPE_CHECKING:
-    from kbpg.health.acceptance.run import AcceptanceSubject
+    from kbpg.health.acceptance.subject import AcceptanceSubject
 
 
 # --- The beginning of a PostgreSQL connection, spoken by hand: which kind of password does the server ask for? ---

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
-from kbpg.health.acceptance.check import DEADLINE, Acceptance, CheckVerdict, failed, judged, run_concurrently
+from kbpg.health.acceptance.attempts import DEADLINE, run_concurrently
+from kbpg.health.acceptance.check import Acceptance, CheckVerdict, failed, judged
 from kbpg.hosts import sql
 from kbpg.local import poll
 from kbpg.services.layout import HAPROXY, PGBOUNCER
@@ -13,7 +14,7 @@ from kbpg.services.patroni import LEADER_ROLES, hosts_by_member
 from kbpg.services.sql_facts import RowsFact
 
 if TYPE_CHECKING:
-    from kbpg.health.acceptance.run import AcceptanceSubject
+    from kbpg.health.acceptance.subject import AcceptanceSubject
     from kbpg.services.haproxy import Server
 
 CATCH_UP = 5.0

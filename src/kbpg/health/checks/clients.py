@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from kbpg.engine.model import CLUSTER
 from kbpg.health.check import LEADERLESS, Check, Observation
 from kbpg.health.finding import Action, Repair, Severity
-from kbpg.health.questions import UnknownStatementsFact
+from kbpg.health.queries import UnknownStatementsFact
 from kbpg.health.snapshot import Snapshot
 
 UNUSED = ("idle", "used")

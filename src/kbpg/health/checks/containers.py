@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from kbpg.backup.services.restore_state import COPYING, broken_off, noted
 from kbpg.engine.compare import Comparison
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import ABSENT, CLUSTER, CONTROLLER, Change, Resource, Step
 from kbpg.health.check import CONTAINER_FAULT, HOST_FAULT, UNFINISHED, Check, Observation
 from kbpg.health.finding import Action, Repair, Severity
-from kbpg.health.questions import NeighboursFact
+from kbpg.health.queries import NeighboursFact
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.document import overlap
 from kbpg.resources.adoption import Proof
@@ -32,7 +33,6 @@ from kbpg.services.files import FileFact
 from kbpg.services.layout import HAPROXY, PATRONI, PGBOUNCER
 from kbpg.services.machine import architecture_of
 from kbpg.services.raft import rebuild_note, started_in
-from kbpg.services.restore_note import COPYING, broken_off, noted
 from kbpg.steps.images import patroni_image, proxy_images
 from kbpg.steps.s00_credentials import (
     CredentialsFact,

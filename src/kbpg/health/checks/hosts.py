@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
-from kbpg.credentials.authority import WARN_BEFORE, certificate_file, too_open
+from kbpg.credentials.certificate_store import WARN_BEFORE, certificate_file, too_open
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import CONTROLLER
 from kbpg.errors import AccessDenied, HostKeyError
@@ -15,7 +15,7 @@ from kbpg.health.check import HOST_FAULT, LEADERLESS, Check, Observation
 from kbpg.health.checks.containers import last_lines
 from kbpg.health.checks.remedies import clone, leading, overridden, reset
 from kbpg.health.finding import Action, Repair, Severity
-from kbpg.health.questions import SwappedFact
+from kbpg.health.queries import SwappedFact
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.document import human_size
 from kbpg.inventory.model import Host
@@ -33,7 +33,7 @@ from kbpg.resources.preflight import (
     survivors,
 )
 from kbpg.resources.userlist import KnownLogins
-from kbpg.services.data import Ownership, damaged, describe, read_record
+from kbpg.services.data_directory import Ownership, damaged, describe, read_record
 from kbpg.services.files import FileFact
 from kbpg.services.layout import PATRONI
 from kbpg.services.machine import HardwareFact, SystemFact

@@ -12,7 +12,7 @@ from kbpg.health.finding import Action, Repair, Severity
 from kbpg.health.snapshot import Snapshot
 from kbpg.hosts.sql import REFUSED
 from kbpg.resources.patroni import DynamicConfig
-from kbpg.services.data import DataFact
+from kbpg.services.data_directory import DataFact
 from kbpg.services.layout import PATRONI, layout
 from kbpg.services.patroni import CREATING, LEADER_ROLES, UNCONFIRMED_PAUSE, Member
 

@@ -309,7 +309,7 @@ UPGRADE_FAULTS = {
     ),
     "bloom": IndexFault(POSTGRESQL, "16.9", "BRIN indexes with a bloom operator class", "they may miss rows"),
 }
-"""By the kinds that `_INDEXES` of health/questions.py tells apart."""
+"""By the kinds that `_INDEXES` of health/queries.py tells apart."""
 
 
 def indexes(snapshot: Snapshot, kind: str) -> dict[str, list[tuple[str, str, int]]]:

@@ -16,7 +16,7 @@ from kbpg.health.check import (
 )
 from kbpg.health.checks.containers import last_lines, step_for
 from kbpg.health.finding import Action, Repair, Severity
-from kbpg.health.questions import OutdatedPgbouncerFact, Row
+from kbpg.health.queries import OutdatedPgbouncerFact, Row
 from kbpg.health.snapshot import Snapshot
 from kbpg.hosts.sql import REFUSED
 from kbpg.hosts.trust import CA_FILE, DIRECTORY
@@ -87,7 +87,7 @@ def _reach(snapshot: Snapshot, proxy: str, host: str, path: str) -> str:
     """Return the command that asks Patroni on `host` from the proxy, as HAProxy does.
 
     With TLS it verifies by the authority's certificate that the proxy's HAProxy has: a db host's is good for its
-    address (credentials/authority.py). None of its own is wanted for a question (patroni.yml.j2, verify_client).
+    address. Read-only requests need no client certificate (patroni.yml.j2, verify_client).
     """
     where = f"{snapshot.inventory.host(host).address}:{snapshot.inventory.ports.patroni}{path}"
     if not snapshot.context.tls.rest:

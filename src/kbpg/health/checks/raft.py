@@ -5,8 +5,8 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterable
 
+from kbpg.cluster.replicas import why_not_away
 from kbpg.engine.model import CLUSTER
-from kbpg.handover.replicas import why_not_away
 from kbpg.health.check import CONTAINER_FAULT, HOST_FAULT, Check, Observation
 from kbpg.health.checks.containers import last_lines
 from kbpg.health.checks.remedies import damaged_raft_log

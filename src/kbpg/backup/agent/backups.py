@@ -1,0 +1,92 @@
+"""Take, check and expire backups, on the primary."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import re
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from datetime import UTC, datetime, timedelta
+
+from kbpg.backup.agent import AgentError, cluster, host
+from kbpg.backup.agent.catalog import SeenBackup
+from kbpg.backup.agent.repository import Repo, run, run_with_progress
+from kbpg.backup.agent.schedule import full_backups_to_keep
+from kbpg.backup.agent.spool import local_history, ready_files
+
+BALLAST, BALLAST_SIZE = "reserved-space", 2 << 20
+"""A file that is emptied to expire a full repository: pgBackRest rewrites its index before it frees anything."""
+_RELATION_FILE = re.compile(r"(?:global|base/(\d+)|pg_tblspc/(\d+)/[^/]+/(\d+))/(\d+)(?:_\w+)?(?:\.\d+)?$")
+
+
+@contextmanager
+def _one_at_a_time() -> Iterator[None]:
+    """Wait for a running backup or expiry, where pgBackRest would fail."""
+    with (host.TEMPORARY / "backup.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
+def take_backup(repo: Repo, kind: str, report: Callable[[float], None] = lambda percent: None) -> SeenBackup:
+    """Take a `full` or `incr` backup, apply the retention policy, and return the backup."""
+    with _one_at_a_time():
+        repo.create_stanza()
+        argv = repo.argv("backup", f"--type={kind}", "--no-expire-auto", level="detail")
+        run_with_progress(argv, report, cluster.environment())
+        backup = repo.backups()[-1]
+    expire(repo)
+    return backup
+
+
+def check(repo: Repo) -> None:
+    """Verify that a WAL segment reaches the repository."""
+    if not repo.backups():
+        with _one_at_a_time():
+            repo.create_stanza()
+    run(repo.argv("check"), env=cluster.environment())
+
+
+def expire(repo: Repo, keep_full: int = 0) -> list[str]:
+    """Apply the retention policy, or keep only the newest `keep_full` full backups. Return the expired labels."""
+    status = cluster.local_status()
+    if status is None or not status.primary:
+        raise AgentError("this node is no longer the primary")
+    with _one_at_a_time():
+        before, oldest = repo.backups(), datetime.now(UTC) - timedelta(seconds=host.settings().keep)
+        count = full_backups_to_keep(before, local_history(status.timeline), oldest, keep_full)
+        kept = [each.started for each in before if each.kind == "full"][-count:]
+        expired = [each.label for each in before if each.started < kept[0]]
+        if expired:
+            prefix = f"--repo{repo.number}-retention-full"
+            # In a full repository, the next WAL upload would take the space that the ballast frees
+            with repo.upload_lock() if ready_files(host.DATA, 5) else nullcontext():
+                if ballast := repo.find([BALLAST]).get(BALLAST):
+                    repo.truncate(ballast)
+                run(repo.argv("expire", f"{prefix}-type=count", f"{prefix}={count}"), timeout=86400)
+    with suppress(AgentError):  # it may still be full
+        ballast = repo.find([BALLAST]).get(BALLAST)
+        if not ballast or not ballast.size:
+            repo.push_marker(BALLAST, os.urandom(BALLAST_SIZE))
+    return expired
+
+
+def corrupt_relations(repo: Repo, backup: SeenBackup) -> list[str]:
+    """Return the relations in which a backup found invalid page checksums."""
+    files: Sequence[str] = (repo.details(backup.label).get("error-list") or ()) if backup.error else ()
+    return [_relation_name(file) for file in files[:20]]
+
+
+def _relation_name(file: str) -> str:
+    if not (found := _RELATION_FILE.search(file)):
+        return f"file {file}"
+    oid, tablespace = found[1] or found[3], found[2] or ("1663" if found[1] else "1664")
+    with suppress(AgentError, IndexError):  # dropped or rewritten since
+        with cluster.connect() as connection:
+            query = "select datname from pg_database where oid = %s::oid"
+            database = connection.execute(query, (oid,)).fetchall()[0][0] if oid else "postgres"
+        with cluster.connect(database=database) as connection:
+            query = "select pg_filenode_relation(%s::oid, %s::oid)::text"
+            if name := connection.execute(query, (tablespace, found[4])).fetchall()[0][0]:
+                return f"{name} in database {database} (file {file})"
+    return f"file {file}"

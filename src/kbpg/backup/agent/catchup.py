@@ -1,0 +1,89 @@
+"""Let a replica catch up from the archive when the primary has removed the WAL that it needs.
+
+The segments are placed in pg_wal, where a standby looks between attempts to stream. With a restore_command instead,
+every promotion would wait for the repository, and a replica could follow an abandoned timeline.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+
+from kbpg.backup.agent import AgentError, cluster, host
+from kbpg.backup.agent.repository import repos
+from kbpg.backup.agent.spool import holds_wal
+from kbpg.backup.agent.wal import History, history_name, parse_lsn, segment_number, timeline_of
+
+AHEAD = 64
+"""Segments that are fetched ahead of replay."""
+_PRIMARY_WAL = """
+select pg_walfile_name(pg_current_wal_lsn()), array(select name from pg_ls_waldir()),
+       (select bytes_per_wal_segment from pg_control_init())
+"""
+
+
+def fetch_removed_wal(status: cluster.LocalStatus | None) -> bool:
+    """Fetch the next segments if this replica needs that, and return whether it is catching up."""
+    if (status and status.timeline) or not _standby_runs() or not (primary := cluster.primary()):
+        return False
+    with cluster.connect(primary["host"]) as connection:
+        current, on_primary, size = connection.execute(_PRIMARY_WAL).fetchall()[0]
+        path = f"pg_wal/{history_name(timeline_of(current))}"
+        text = connection.execute("select pg_read_file(%s, true)", (path,)).fetchall()[0][0]
+    history, (timeline, redo) = History.parse(timeline_of(current), text or ""), redo_point()
+    if not history.contains(timeline, redo):
+        return False  # diverged: that is for pg_rewind
+    stanza, wal = host.own_stanza(), host.DATA / "pg_wal"
+    # The last local segment is usually incomplete, so it is fetched again
+    last = replayed = (status.lsn if status else redo) // size
+    while holds_wal(wal / history.segment(last + 1, size), stanza):
+        last += 1
+    if history.segment(replayed, size) in on_primary:
+        return False
+    if history.segment(last, size) in on_primary or (status and last - replayed > AHEAD // 2):
+        return True
+    names = [
+        history.segment(each, size) for each in range(last, min(last + AHEAD, segment_number(current, size)))
+    ]
+    # One more than the primary lacks: streaming resumes at the start of the segment with the last record
+    names = names[: sum(name not in on_primary for name in names) + 1]
+    return _fetch(names) > 1 or last > replayed
+
+
+def redo_point() -> tuple[int, int]:
+    """Return the timeline and LSN at which replay starts.
+
+    After pg_rewind, pg_control is the primary's until PostgreSQL has read the checkpoint that backup_label names.
+    """
+    with suppress(FileNotFoundError):
+        label = (host.DATA / "backup_label").read_text(encoding="utf-8")
+        if found := re.match(r"START WAL LOCATION: (\S+) \(file (\w+)\)", label):
+            return timeline_of(found[2]), parse_lsn(found[1])
+    control = host.control_data(host.DATA)
+    return control.timeline, control.redo
+
+
+def _standby_runs() -> bool:
+    return (host.DATA / "standby.signal").exists() and (host.DATA / "postmaster.pid").exists()
+
+
+def _fetch(names: list[str]) -> int:
+    """Place consecutive segments in pg_wal, and return how many."""
+    wal, done = host.DATA / "pg_wal", 0
+    new = wal / "kbpg-fetching"
+    for repo in repos():
+        with suppress(AgentError):
+            archived = repo.find(names[done:])
+            for name in names[done:]:
+                if name not in archived or not _standby_runs() or host.spare_bytes(wal, 1, 64 << 20) < 0:
+                    break
+                repo.download(archived[name], new)
+                host.fsync(new)
+                new.replace(wal / name)
+                (wal / "archive_status" / f"{name}.done").touch()
+                done += 1
+    if done > 1:
+        host.log(
+            f"fetched {names[0]} to {names[done - 1]} from the archive: the primary has removed this WAL"
+        )
+    return done

@@ -1,0 +1,194 @@
+"""Data directories on this host: copies, the swap at cutover, and what is kept for an undo.
+
+PostgreSQL is stopped on every directory that is moved. All operations can be repeated after an interruption.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+import struct
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from kbpg.backup.agent import AgentError, cluster, host, tablespaces
+from kbpg.backup.agent.instance import Instance
+from kbpg.backup.agent.wal import History, history_name
+
+PREFIX = "copy-"
+RESTORED, TESTED, VACATED = "restored", "proof", "vacated"
+"""Names of copies: a restore's, a restore test's, and a replica's data that is being removed to free space."""
+
+
+def copy_path(name: str) -> Path:
+    """Return the directory of a copy, or of the data that is kept for an undo (`before-TIME`)."""
+    if re.fullmatch(r"before-[0-9TZ]+", name):
+        return host.DATA.parent / f"pgdata.{name}"
+    if not name.isalnum():
+        raise AgentError(f"{name!r} is not the name of a copy")
+    return host.DATA.parent / f"{PREFIX}{name}"
+
+
+def _replica_path(stamp: str) -> Path:
+    return host.DATA.parent / f"pgdata.replica-{stamp}"
+
+
+def has_control_file(directory: Path) -> bool:
+    """Return whether a directory has pg_control, which a restore or clone writes last."""
+    return (directory / "global" / "pg_control").exists()
+
+
+def _move(source: Path, destination: Path) -> None:
+    tablespaces.move(source, destination)
+    source.rename(destination)
+    host.fsync(destination.parent)
+    tablespaces.remove(source)
+
+
+def _has_primary(directory: Path) -> bool:
+    """Return whether the cluster that a directory belongs to has a running primary."""
+    identifier = str(host.control_data(directory).identifier)
+    return cluster.primary() is not None and identifier == host.identifier_of(host.own_stanza())
+
+
+def delete(directory: Path) -> None:
+    """Delete a copy unconditionally."""
+    if not directory.name.startswith(PREFIX):
+        raise AgentError(f"{directory} is not a copy")
+    copy = Instance(directory)
+    copy.stop("immediate")
+    for name in (directory.name, directory.name.removeprefix(PREFIX)):  # `discard` adds the prefix
+        tablespaces.remove(directory.with_name(name))
+    if directory.exists():
+        shutil.rmtree(directory)
+    copy.log.unlink(missing_ok=True)
+
+
+def remove(directory: Path) -> None:
+    """Delete a copy. Raises `AgentError` while there is no primary: it might be the only data left."""
+    if has_control_file(directory) and not _has_primary(directory):
+        Instance(directory).stop()
+        raise AgentError(f"{directory} is kept: the cluster has no primary")
+    delete(directory)
+
+
+def add_histories(copy: Path, more: Iterable[History] = ()) -> None:
+    """Give a copy the history files of the live data, and `more`.
+
+    PostgreSQL picks the first timeline number without one. And a replica does not start unless the primary can send
+    it the history of every timeline between theirs (`WalRcvFetchTimeLineHistoryFiles`).
+    """
+    texts = {history_name(each.timeline): each.text().encode() for each in more if each.lines}
+    texts |= {file.name: file.read_bytes() for file in host.DATA.glob("pg_wal/*.history")}
+    for name, text in texts.items():
+        if not (file := copy / "pg_wal" / name).exists():
+            file.write_bytes(text)
+            host.fsync(file)
+
+
+# --- Cutover ---
+
+
+def swap_in(name: str, stamp: str) -> None:
+    """Make a copy this host's data directory, and keep the one it replaces."""
+    copy, replica = copy_path(name), _replica_path(stamp)
+    if copy.exists():
+        (copy / host.HOLD).touch()
+        if not replica.exists():
+            add_histories(copy)
+            host.DATA.mkdir(exist_ok=True)  # it is missing if the data was lost
+            _move(host.DATA, replica)
+        _move(copy, host.DATA)
+        Instance(copy).log.unlink(missing_ok=True)
+    elif not replica.exists():
+        raise AgentError(f"{copy} does not exist")
+
+
+def swap_out(name: str, stamp: str) -> None:
+    """Reverse `swap_in`, however far it got."""
+    copy, replica = copy_path(name), _replica_path(stamp)
+    if replica.exists():
+        if host.DATA.exists():
+            _move(host.DATA, copy)
+        tablespaces.move(copy, copy)
+        _move(replica, host.DATA)
+    tablespaces.move(host.DATA, host.DATA)
+
+
+def keep_for_undo(stamp: str) -> Path:
+    """Finish setting the replaced data aside, and return its directory.
+
+    The old primary's directory was only renamed while clients waited. If there was no primary, the data that the
+    copy replaced on this host is kept.
+    """
+    before = copy_path(f"before-{stamp}")
+    if not before.exists():
+        _move(_replica_path(stamp), before)
+    tablespaces.move(before, before)
+    return before
+
+
+def reinstate(stamp: str) -> None:
+    """Put the old primary's data back, unless a complete clone has replaced it."""
+    before = copy_path(f"before-{stamp}")
+    if before.exists() and not has_control_file(host.DATA):
+        shutil.rmtree(host.DATA, ignore_errors=True)
+        _move(before, host.DATA)
+
+
+def discard(prefix: str) -> list[str]:
+    """Delete the data that is kept aside, and return its names. Raises `AgentError` without a primary."""
+    found = sorted(each for each in host.DATA.parent.glob(f"{prefix}-*") if each.is_dir())
+    if found and cluster.primary() is None:
+        raise AgentError("nothing was removed: the cluster has no primary")
+    for each in found:
+        if has_control_file(each) and not _has_primary(each):
+            raise AgentError(f"{each.name} is kept: it belongs to another cluster")
+        Instance(each).stop()
+        Instance(each).log.unlink(missing_ok=True)
+        # Renamed first, so that an undo never finds a half-deleted directory
+        delete(each.rename(each.with_name(f"{PREFIX}{each.name}")))
+    return [each.name for each in found]
+
+
+def interrupted_discards() -> list[Path]:
+    """Return what `discard` was deleting when the container stopped. Only valid at startup."""
+    return sorted(host.DATA.parent.glob(f"{PREFIX}{host.DATA.name}.*"))
+
+
+# --- A placeholder keeps Patroni from cloning onto a disk that has no space for a second data directory ---
+
+
+def is_placeholder() -> bool:
+    """Return whether the data directory has pg_control and no PG_VERSION. Patroni leaves such a one alone."""
+    return has_control_file(host.DATA) and not (host.DATA / "PG_VERSION").exists()
+
+
+def add_placeholder(*, vacate: bool) -> None:
+    """Stand in for data that was set aside or, with `vacate`, becomes the copy `VACATED`. Patroni is stopped."""
+    if is_placeholder() or (host.DATA.exists() and not vacate):
+        return
+    if cluster.local_status() is not None:
+        raise AgentError("PostgreSQL is still running")
+    identifier, new = int(host.identifier_of(host.own_stanza())), copy_path("place")
+    shutil.rmtree(new, ignore_errors=True)
+    for directory in (new, new / "global"):
+        directory.mkdir(mode=0o700)
+    (new / "global" / "pg_control").write_bytes(struct.pack("=Q", identifier))
+    if host.DATA.exists():
+        _move(host.DATA, copy_path(VACATED))
+    new.rename(host.DATA)
+
+
+def remove_placeholder() -> None:
+    """Let Patroni clone the data again."""
+    vacated, old = copy_path(VACATED), copy_path("place")
+    if vacated.exists() and not host.DATA.exists():
+        _move(vacated, host.DATA)
+    for copy in (vacated, copy_path(RESTORED)):  # the clone needs their space
+        remove(copy)
+    with suppress(FileNotFoundError):
+        shutil.rmtree(old)
+    if is_placeholder():
+        shutil.rmtree(host.DATA.rename(old))

@@ -1,0 +1,163 @@
+"""PostgreSQL on a restored copy. It listens only on a socket in this container and runs no background workers."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from kbpg.backup.agent import AgentError, cluster, host
+
+SOCKET = Path("/run/postgresql")
+SESSION = {
+    "PGOPTIONS": "-c session_replication_role=replica -c default_transaction_read_only=off -c role=none "
+    "-c statement_timeout=0",
+    "PGCLIENTENCODING": "UTF8",
+}
+"""For psql, whatever a database is set to. Event triggers do not fire: they might write elsewhere, or refuse."""
+_OPTIONS = {
+    "listen_addresses": "",
+    "port": "5432",
+    "external_pid_file": "",
+    "ident_file": "/dev/null",
+    "ssl": "off",
+    "shared_buffers": "128MB",
+    "huge_pages": "off",
+    # New WAL stays in pg_wal, marked for archiving, until the copy becomes the primary or is removed
+    "archive_mode": "on",
+    "archive_command": "",
+    "wal_keep_size": "0",
+    "synchronous_standby_names": "",
+    "primary_conninfo": "",
+    "hot_standby": "off",
+    "max_worker_processes": "0",  # no subscriptions, and no job schedulers such as pg_cron
+    "max_logical_replication_workers": "0",
+    "autovacuum": "off",
+    "logging_collector": "off",
+    "log_destination": "stderr",
+    "lc_messages": "C",
+    "log_connections": "off",
+    "log_disconnections": "off",
+    # Statements may hold password verifiers
+    "log_statement": "none",
+    "log_min_duration_statement": "-1",
+    "log_min_error_statement": "panic",
+    "pg_stat_statements.track": "none",
+    "pgaudit.log": "none",
+}
+
+
+def quote_literal(text: str) -> str:
+    """Return an SQL string constant."""
+    return "E'" + text.replace("\\", "\\\\").replace("'", "''") + "'"
+
+
+def quote_ident(text: str) -> str:
+    """Return a quoted SQL identifier."""
+    return '"' + text.replace('"', '""') + '"'
+
+
+def first_error(text: str) -> str:
+    """Return the first error in the output of psql or pg_dump."""
+    lines = text.strip().splitlines() or ["the PostgreSQL client was killed"]
+    errors = (found[1] for line in lines if (found := re.search("(?:ERROR|FATAL):  (.*)", line)))
+    return next(errors, lines[0])
+
+
+def psql(conninfo: str, statements: str, env: Mapping[str, str]) -> str:
+    """Run statements and return their rows."""
+    argv = ["psql", "-XAtq", "-v", "ON_ERROR_STOP=1", "-d", conninfo, "-f", "-"]
+    done = subprocess.run(
+        argv, env={**env, **SESSION}, input=statements, capture_output=True, text=True, check=False
+    )
+    if done.returncode:
+        raise AgentError(first_error(done.stderr))
+    return done.stdout.strip()
+
+
+class Instance:
+    """The server on the data directory `path`. Only one runs at a time."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.log = path.with_name(f"{path.name}.log")
+
+    def conninfo(self, database: str) -> str:
+        """Return the superuser's connection string."""
+        return cluster.conninfo(host=SOCKET, port=5432, user=host.settings().superuser, dbname=database)
+
+    def execute(self, statements: str, database: str = "postgres") -> str:
+        """Run statements and return their rows as text."""
+        return psql(self.conninfo(database), f"set search_path = pg_catalog;\n{statements}", os.environ)
+
+    def column(self, query: str, database: str = "postgres") -> list[Any]:
+        """Return the only column of a query."""
+        rows = self.execute(f"select json_agg(value) from ({query}) as rows (value)", database)  # noqa: S608
+        return list(json.loads(rows or "[]"))
+
+    def databases(self) -> list[str]:
+        """Return the databases that accept connections."""
+        return self.column("select datname from pg_database where datallowconn and datconnlimit <> -2")
+
+    def _pid_file(self) -> list[str]:
+        with suppress(OSError):
+            return (self.path / "postmaster.pid").read_text(encoding="utf-8").splitlines()
+        return []
+
+    def is_running(self) -> bool:
+        """Return whether it runs in this container. After a restart, its PID may be another process's."""
+        with suppress(OSError, IndexError):
+            return Path(f"/proc/{self._pid_file()[0]}/cwd").samefile(self.path)
+        return False
+
+    def start(
+        self, options: Mapping[str, str] | None = None, check: Callable[[], None] = lambda: None
+    ) -> None:
+        """Start it unless it runs, and wait until it accepts connections. `check` is called meanwhile."""
+        if self.is_running():
+            return
+        (self.path / "postmaster.pid").unlink(missing_ok=True)
+        (hba := SOCKET / "pg_hba.conf").write_text("local all all trust\n", encoding="utf-8")
+        values = {**_OPTIONS, "unix_socket_directories": SOCKET, "hba_file": hba, **(options or {})}
+        argv = ["postgres", "-D", str(self.path), *(f"-c{name}={value}" for name, value in values.items())]
+        with self.log.open("wb") as output:
+            process = subprocess.Popen(
+                argv, stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True
+            )
+        while "".join(self._pid_file()[7:8]).strip() != "ready":
+            check()
+            if process.poll() is not None:
+                raise AgentError(f"PostgreSQL did not start on the copy: {self.fatal_error()}")
+            time.sleep(0.05)
+
+    def fatal_error(self) -> str:
+        """Return why the server exited, from its log."""
+        lines = self.log.read_text(encoding="utf-8", errors="replace").splitlines()
+        errors = [found[1] for line in lines if (found := re.search(r"(?:FATAL|PANIC):  (.*)", line))]
+        reasons = [each for each in errors if not each.startswith("the database system is ")]
+        return (reasons or errors or lines or ["its log is empty"])[-1]
+
+    def stop(self, mode: str = "fast") -> None:
+        """Stop it if it runs."""
+        argv = ["pg_ctl", "stop", "--wait", "--timeout=3600", f"--mode={mode}", f"--pgdata={self.path}"]
+        if self.is_running() and subprocess.run(argv, check=False, capture_output=True).returncode:
+            raise AgentError(f"PostgreSQL on {self.path} does not stop")
+
+    def clear_recovery_settings(self) -> None:
+        """Remove the recovery settings that pgBackRest or Patroni wrote."""
+        for file in (self.path / "postgresql.conf", self.path / "postgresql.auto.conf"):
+            lines = file.read_bytes().splitlines(keepends=True)
+            prefixes = (
+                b"restore_command",
+                b"recovery_target",
+                b"# Recovery settings generated by pgBackRest",
+            )
+            file.write_bytes(b"".join(line for line in lines if not line.startswith(prefixes)))
+            host.fsync(file)
+        (self.path / "standby.signal").unlink(missing_ok=True)

@@ -1,0 +1,227 @@
+"""Carry out a recovery plan: restore the backup, replay WAL, and verify where replay stopped."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from kbpg.backup.agent import AgentError, cluster, datadirs, host, tablespaces
+from kbpg.backup.agent.catalog import SeenBackup
+from kbpg.backup.agent.instance import Instance
+from kbpg.backup.agent.planner import RecoveryPlan
+from kbpg.backup.agent.repository import Repo, repos, run, run_with_progress
+from kbpg.backup.agent.sources import WalSources
+from kbpg.backup.agent.wal import History, format_lsn, history_name, is_segment, segment_number, timeline_of
+
+PREFETCH = 3
+OUTAGE_TIMEOUT = 600.0
+"""Seconds that replay waits for a repository that has become unreachable."""
+Progress = Callable[[str, float], None]
+"""Receives the phase and its percentage, many times a second. It may raise to abort the recovery."""
+PAGE_HEADER = 40
+"""Bytes by which the end of one WAL record may precede the start of the next."""
+_HISTORIES = "select name, pg_read_file('pg_wal/' || name) from pg_ls_waldir() where name like '%.history'"
+_INVALID_DATABASES = "select datname from pg_database where datconnlimit = -2"
+
+
+def guarding_disks(progress: Progress, percent: int, least: int = host.SMALLEST_RESERVE) -> Progress:
+    """Wrap `progress` so that recovery is aborted before it fills a disk that the live replica uses."""
+
+    def spare(disk: Path) -> int:
+        return host.spare_bytes(disk, percent, least)
+
+    # A mount that is low already may have nothing to do with tablespaces: abort only if it gets lower
+    floors = {disk: min(0, spare(disk) - (16 << 20)) for disk in tablespaces.disks()}
+
+    def report(phase: str, done: float) -> None:
+        if any(spare(disk) < floor for disk, floor in floors.items()):
+            raise AgentError("not enough disk space: the restore was stopped before it filled the disk")
+        progress(phase, done)
+
+    return report
+
+
+def recover(copy: Instance, sources: WalSources, plan: RecoveryPlan, progress: Progress) -> dict[str, Any]:
+    """Restore into the empty directory of `copy`, leave it running on a new timeline, and return what it reached."""
+    backup = next(
+        (b for b in sources.catalog.backups if (b.label, b.repository) == (plan.backup, plan.repository)),
+        None,
+    )
+    if backup is None:
+        raise AgentError("; ".join([f"backup {plan.backup} is no longer available", *sources.errors]))
+    history = sources.catalog.history(plan.timeline)
+    _restore_files(copy, Repo(backup.repository, sources.stanza), backup, progress)
+    _replay(copy, sources, backup, plan, progress)
+    reached = _correct_history(copy).forks[-1]
+    expected = max(plan.lsn - PAGE_HEADER * plan.exclusive, backup.stop_lsn)
+    if not history.contains(reached.timeline, reached.lsn) or reached.lsn < expected:
+        raise AgentError(f"recovery stopped before its target, at {format_lsn(reached.lsn)}")
+    invalid = copy.column(_INVALID_DATABASES)
+    if invalid and (plan.time or plan.exclusive):
+        # DROP DATABASE takes effect before its commit record. Stop right after the previous commit instead
+        last = sources.planner.last_commit(history, reached.lsn)
+        datadirs.delete(copy.path)
+        return recover(copy, sources, replace(plan, lsn=last.lsn, exclusive=False, time=""), progress)
+    return {
+        "backup": backup.label,
+        "timeline": reached.timeline,
+        "lsn": format_lsn(reached.lsn),
+        "last_commit": copy.column("select pg_last_xact_replay_timestamp()")[0],
+        "invalid_databases": invalid,
+    }
+
+
+def _restore_files(copy: Instance, repo: Repo, backup: SeenBackup, progress: Progress) -> None:
+    tablespaces.require_mounted()
+    copy.path.mkdir(mode=0o700)
+    options = [f"--pg1-path={copy.path}", f"--set={backup.label}", "--target-timeline=current"]
+    options.append(f"--process-max={min(8, os.cpu_count() or 1)}")
+    for each in repo.details(backup.label).get("tablespace") or ():
+        own = tablespaces.storage(copy.path, Path(each["destination"]))
+        own.mkdir(parents=True, exist_ok=True)
+        options.append(f"--tablespace-map={each['oid']}={own}")
+    if backup.error and b"--checksum-page-error" in run(["pgbackrest", "help", "restore"]):
+        options.append("--no-checksum-page-error")  # 2.60 and later refuse such a backup by default
+    argv = repo.argv("restore", *options, level="detail")
+    run_with_progress(argv, lambda percent: progress("restoring files", percent))
+    copy.clear_recovery_settings()
+    (copy.path / host.HOLD).unlink(missing_ok=True)
+
+
+def _replay(
+    copy: Instance, sources: WalSources, backup: SeenBackup, plan: RecoveryPlan, progress: Progress
+) -> None:
+    datadirs.add_histories(copy.path, sources.catalog.histories.values())
+    options = {"recovery_target_timeline": str(plan.timeline), "recovery_target_action": "promote"}
+    if plan.time:
+        options["recovery_target_time"] = plan.time
+    elif plan.lsn < backup.stop_lsn:
+        options["recovery_target"] = "immediate"
+    else:
+        options["recovery_target_lsn"] = format_lsn(plan.lsn)
+        options["recovery_target_inclusive"] = "off" if plan.exclusive else "on"
+    tablespaces.prepare_replay(copy.path)
+    feeder = WalFeeder(sources, sources.catalog.history(plan.timeline), backup.start_lsn)
+    with feeder.serving(copy.path / "kbpg-wal") as command:
+        while not copy.is_running():
+            try:
+                copy.start(
+                    {**options, "restore_command": command}, lambda: progress("replaying WAL", feeder.percent)
+                )
+            except AgentError as error:
+                # Replay stops at CREATE TABLESPACE until the directory exists, and then resumes
+                missing = re.search('directory "(.+)" does not exist$', str(error))
+                if feeder.error or not missing or Path(missing[1]).exists():
+                    raise AgentError(feeder.error or str(error)) from error
+                tablespaces.redirect(copy.path, Path(missing[1]))
+    tablespaces.finish_replay(copy.path)
+
+
+def _correct_history(copy: Instance) -> History:
+    """Return the history of the copy's new timeline, and drop timelines it never reached from the file.
+
+    pg_rewind and pgBackRest assume that the LSNs in a history file ascend.
+    """
+    timeline = int(copy.execute("select left(pg_walfile_name(pg_current_wal_insert_lsn()), 8)"), 16)
+    file = copy.path / "pg_wal" / history_name(timeline)
+    history = History.parse(timeline, file.read_text(encoding="utf-8"))
+    # An inherited line must stay as it is, or pg_rewind finds the wrong common ancestor
+    kept = [line for line in history.lines if line.timeline < history.forks[-1].timeline]
+    corrected = History(timeline, (*kept, history.forks[-1]))
+    file.write_text(corrected.text(), encoding="utf-8")
+    host.fsync(file)
+    return corrected
+
+
+class WalFeeder:
+    """Answers a copy's restore_command over named pipes, and downloads ahead of it.
+
+    It serves only the files of `history`. If one is missing, PostgreSQL asks for the same segment of an older
+    timeline, which may hold transactions that were never part of this history.
+    """
+
+    def __init__(self, sources: WalSources, history: History, start_lsn: int) -> None:
+        self._sources, self._history, self._size = sources, history, sources.catalog.segment_size
+        self._numbers = range(start_lsn // self._size, sources.catalog.first_missing(history, start_lsn))
+        self._downloads: dict[int, Future[Path]] = {}
+        self._finished = threading.Event()
+        self.percent, self.error = 0.0, ""
+
+    @contextmanager
+    def serving(self, directory: Path) -> Iterator[str]:
+        """Serve from a new `directory`, and yield the restore_command."""
+        directory.mkdir()
+        for name in ("request", "reply"):
+            os.mkfifo(directory / name)
+        # Opened for reading and writing, so that this side never blocks in open or sees the end of the file
+        with (
+            (directory / "request").open("r+b", buffering=0) as requests,
+            (directory / "reply").open("r+b", buffering=0) as replies,
+            ThreadPoolExecutor(PREFETCH + 1) as pool,
+        ):
+
+            def serve() -> None:
+                while name := requests.readline().decode().strip():
+                    replies.write(b"ok\n" if self._provide(name, directory, pool) else b"missing\n")
+
+            server = pool.submit(serve)
+            try:
+                yield (
+                    f"echo %f > {directory}/request && read reply < {directory}/reply "
+                    f'&& [ "$reply" = ok ] && mv {directory}/%f "%p"'
+                )
+            finally:
+                self._finished.set()
+                requests.write(b"\n")
+                server.result()
+        shutil.rmtree(directory)
+
+    def _provide(self, name: str, directory: Path, pool: ThreadPoolExecutor) -> bool:
+        number = segment_number(name, self._size) if is_segment(name) else -1
+        if number not in self._numbers or name != self._history.segment(number, self._size):
+            return False
+        for each in range(number, min(number + PREFETCH, self._numbers.stop)):
+            if each not in self._downloads:
+                path = directory / self._history.segment(each, self._size)
+                self._downloads[each] = pool.submit(self._download, path)
+        self.percent = 100 * self._numbers.index(number) / len(self._numbers)
+        if error := self._downloads.pop(number).exception():
+            self.error = str(error)
+        return error is None
+
+    def _download(self, path: Path) -> Path:
+        deadline, reachable = time.monotonic() + OUTAGE_TIMEOUT, False
+        while True:
+            try:
+                self._sources.fetch(path.name, path)
+                return path
+            except AgentError:
+                if reachable or time.monotonic() > deadline or self._finished.wait(1):
+                    raise
+                reachable = all(repo.is_reachable() for repo in self._sources.repos)
+
+
+def start_new_timeline(copy: Instance) -> None:
+    """Start a former primary's data on a timeline of its own: others may have continued the one it was on."""
+    copy.stop()
+    sources = WalSources(host.own_stanza())
+    with suppress(AgentError):  # an undo needs no repository
+        sources.add_repositories(repos())
+    histories = sources.catalog.histories
+    if primary := cluster.primary():
+        with cluster.connect(primary["host"]) as connection:
+            for name, text in connection.execute(_HISTORIES):
+                histories |= History.parse(timeline_of(name), text).with_ancestors()
+    datadirs.add_histories(copy.path, histories.values())
+    copy.clear_recovery_settings()
+    (copy.path / "recovery.signal").touch()
+    copy.start({"restore_command": "false", "recovery_target_timeline": "current"})

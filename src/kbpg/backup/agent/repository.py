@@ -1,0 +1,336 @@
+"""pgBackRest commands. Each addresses one repository, so that an unreachable one cannot hold up the others."""
+
+from __future__ import annotations
+
+import base64
+import collections
+import fcntl
+import hashlib
+import json
+import os
+import re
+import signal
+import subprocess
+import tempfile
+import threading
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from kbpg.backup.agent import AgentError, cluster, host
+from kbpg.backup.agent.catalog import OTHER_KEY, SeenBackup
+from kbpg.backup.agent.wal import is_segment
+
+QUICK, TRANSFER = "--io-timeout=2", "--io-timeout=15"
+"""How long pgBackRest retries a connection, for queries and for WAL."""
+INFO_TIMEOUT, TRANSFER_TIMEOUT, LISTING_TIMEOUT = 30.0, 300.0, 3600.0
+"""Seconds until pgBackRest is killed: io-timeout does not end its wait for a frozen repository server."""
+OK, NO_STANZA, NO_BACKUP, UNREADABLE = 0, 1, 2, 99
+"""A stanza's status codes in `pgbackrest info`."""
+PROGRESS = re.compile(r"\((?:[^()]*, )?[0-9.]+[KMGT]?i?B, ([0-9.]+)%\)")
+"""The percentage done, which pgBackRest logs with each file."""
+
+
+class PgBackRestError(AgentError):
+    """pgBackRest failed with the exit code `code`."""
+
+    def __init__(self, code: int, output: str) -> None:
+        super().__init__(error_in(output) or f"pgBackRest exited with code {code}")
+        self.code = code
+
+
+def error_in(output: str) -> str:
+    """Return the first error in pgBackRest's output, without timestamps and hints."""
+    lines = [line.strip() for line in output.replace("ASSERT: ", "ERROR: ").splitlines() if line.strip()]
+    first = next((number for number, line in enumerate(lines) if "ERROR: " in line), None)
+    if first is None:
+        return " ".join(lines[-2:])
+    more = [line for line in lines[first + 1 : first + 3] if "HINT" not in line and " P00 " not in line]
+    return _openssh_fingerprints(" ".join([lines[first].partition("ERROR: ")[2], *more]))
+
+
+def _openssh_fingerprints(text: str) -> str:
+    """Rewrite pgBackRest's hexadecimal fingerprints as `ssh-keygen -l` prints them."""
+    return re.sub(
+        r"\b[0-9a-f]{64}\b",
+        lambda found: "SHA256:" + base64.b64encode(bytes.fromhex(found[0])).decode().rstrip("="),
+        text,
+    )
+
+
+def run(
+    argv: Sequence[str], timeout: float = TRANSFER_TIMEOUT, env: Mapping[str, str] | None = None
+) -> bytes:
+    """Run pgBackRest and return its output."""
+    try:
+        done = subprocess.run(argv, env=env, input=b"", capture_output=True, check=False, timeout=timeout)
+    except subprocess.TimeoutExpired:
+        raise AgentError(f"no response within {timeout:.0f} s") from None
+    if done.returncode:
+        # With a wrong key, error messages quote binary data
+        raise PgBackRestError(done.returncode, (done.stdout + done.stderr).decode(errors="replace"))
+    return done.stdout
+
+
+def run_with_progress(
+    argv: Sequence[str], report: Callable[[float], None], env: Mapping[str, str] | None = None
+) -> None:
+    """Run a backup or restore and `report` its percentage ten times a second. If that raises, it is stopped."""
+    last, percent = collections.deque[str](maxlen=50), 0.0
+
+    def read(lines: Iterable[str]) -> None:
+        nonlocal percent
+        for line in lines:
+            last.append(line)
+            if found := PROGRESS.search(line):
+                percent = float(found[1])
+
+    with subprocess.Popen(
+        argv, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace"
+    ) as process:
+        reader = threading.Thread(target=read, args=(process.stdout,), daemon=True)
+        reader.start()
+        try:
+            while reader.is_alive():
+                report(percent)
+                reader.join(0.1)
+        except BaseException:
+            _kill_with_workers(process.pid)
+            reader.join()
+            raise
+    if process.returncode:
+        raise PgBackRestError(process.returncode, "".join(last))
+
+
+def _kill_with_workers(pid: int) -> None:
+    """Kill pgBackRest and its workers, each of which would otherwise finish a file of up to 1 GB."""
+    for status in Path("/proc").glob("[0-9]*/status"):
+        with suppress(OSError):
+            if f"\nPPid:\t{pid}\n" in status.read_text(encoding="utf-8", errors="replace"):
+                os.kill(int(status.parent.name), signal.SIGKILL)
+    os.kill(pid, signal.SIGKILL)
+
+
+def checksum_of(path: Path) -> str:
+    """Return the checksum that pgBackRest puts in a segment's name."""
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, lambda: hashlib.sha1(usedforsecurity=False)).hexdigest()
+
+
+@dataclass(frozen=True, slots=True)
+class ArchivedFile:
+    """A file in a repository, and when it was uploaded. Only WAL segments have a `checksum` (SHA-1)."""
+
+    path: str
+    time: int
+    checksum: str
+    size: int = 0
+
+
+@dataclass(frozen=True)
+class Repo:
+    """A stanza in repository `number`; with an empty `stanza`, all of them."""
+
+    number: int
+    stanza: str
+
+    @property
+    def _config(self) -> Path:
+        return host.CONFIG / f"repo{self.number}.conf"
+
+    def argv(self, action: str, *options: str, level: str = "warn") -> list[str]:
+        """Return a pgBackRest command line."""
+        argv = ["pgbackrest", f"--config={self._config}", f"--log-level-console={level}"]
+        if self.stanza:
+            argv.append(f"--stanza={self.stanza}")
+        if action not in ("archive-push", "check", "stanza-create"):
+            argv.append(f"--repo={self.number}")
+        if action in ("backup", "check", "stanza-create"):
+            settings = host.settings()
+            argv += [
+                f"--pg1-path={host.DATA}",
+                f"--pg1-port={settings.port}",
+                f"--pg1-user={settings.superuser}",
+            ]
+        return [*argv, action, *options]
+
+    def info(self, *options: str) -> list[dict[str, Any]]:
+        """Return `pgbackrest info` for the clusters of this name. Other clusters may have other keys."""
+        output = run(
+            self.argv("info", QUICK, "--output=json", *options), TRANSFER_TIMEOUT if options else INFO_TIMEOUT
+        )
+        own = re.compile(rf"{re.escape(host.settings().cluster)}-\d+|\[invalid]")
+        stanzas = json.loads(output.decode(errors="replace") or "[]", strict=False)
+        found = [each for each in stanzas if own.fullmatch(each["name"])]
+        for stanza in found:
+            for each in stanza["repo"]:
+                if each["status"]["code"] == UNREADABLE:
+                    raise AgentError(_why_unreadable(stanza["name"], each))
+        return found
+
+    def backups(self) -> list[SeenBackup]:
+        """Return the stanza's backups, oldest first."""
+        return [SeenBackup.parse(each) for stanza in self.info() for each in stanza.get("backup") or ()]
+
+    def details(self, label: str) -> dict[str, Any]:
+        """Return one backup with its tablespaces and its files with corrupt pages."""
+        for stanza in self.info(f"--set={label}"):
+            for backup in stanza.get("backup") or ():
+                return dict(backup)
+        raise AgentError(f"repository {self.number} has no backup {label}")
+
+    def is_reachable(self) -> bool:
+        """Return whether the repository can be read now."""
+        with suppress(AgentError):
+            self.info()
+            return True
+        return False
+
+    def create_stanza(self) -> None:
+        """Create the stanza unless it exists."""
+        run(self.argv("stanza-create", QUICK), 2 * INFO_TIMEOUT, env=cluster.environment())
+
+    def annotate(self, label: str, values: Mapping[str, str]) -> None:
+        """Set annotations of a backup; an empty value removes one."""
+        run(self.argv("annotate", f"--set={label}", *(f"--annotation={k}={v}" for k, v in values.items())))
+
+    def files(self, directory: str, *, recurse: bool = False) -> dict[str, ArchivedFile]:
+        """List a directory, by the names that the files had in pg_wal."""
+        options = (TRANSFER, "--recurse") if recurse else (QUICK,)
+        listed, found = (
+            json.loads(
+                run(
+                    self.argv("repo-ls", *options, "--output=json", directory),
+                    LISTING_TIMEOUT if recurse else INFO_TIMEOUT,
+                )
+            ),
+            {},
+        )
+        for path, file in sorted(listed.items(), key=lambda item: item[1].get("time", 0)):
+            name = path.rpartition("/")[2]
+            if file["type"] == "file" and not name.endswith(".tmp"):
+                segment = re.fullmatch(r"(.+)-([0-9a-f]{40})(\.\w+)?", name)
+                name, checksum = segment.group(1, 2) if segment else (name, "")
+                found[name] = ArchivedFile(f"{directory}/{path}", file["time"], checksum, file["size"])
+        return found
+
+    def archive(self) -> dict[str, ArchivedFile]:
+        """List the whole WAL archive."""
+        return self.files(f"archive/{self.stanza}", recurse=True)
+
+    def find(self, names: Iterable[str]) -> dict[str, ArchivedFile]:
+        """List only the directories of the archive that these files belong in."""
+        # A stanza never sees a second system identifier, so its archive ID is always VERSION-1
+        version = host.settings().postgresql
+        found: dict[str, ArchivedFile] = {}
+        for directory in {f"/{name[:16]}" if is_segment(name[:24]) else "" for name in names}:
+            found |= self.files(f"archive/{self.stanza}/{version}-1{directory}")
+        return found
+
+    def read(self, file: ArchivedFile, *, raw: bool = False) -> bytes:
+        """Return a file's content, decrypted unless `raw`."""
+        return run(self.argv("repo-get", TRANSFER, *(["--raw"] if raw else []), file.path))
+
+    def download(self, file: ArchivedFile, target: Path) -> None:
+        """Write a WAL segment to `target` and verify its checksum.
+
+        `archive-get` is not used because it needs a data directory, and recovery is planned before there is one.
+        """
+        content = self.read(file, raw=not file.checksum)  # streamed WAL has no checksum and is not encrypted
+        if file.path.endswith(".zst"):
+            content = subprocess.run(["zstd", "-dc"], input=content, capture_output=True, check=False).stdout
+        target.write_bytes(content)
+        if file.checksum and checksum_of(target) != file.checksum:
+            target.unlink()
+            raise AgentError(f"{file.path} in repository {self.number} is corrupt")
+
+    def remove(self, file: ArchivedFile) -> None:
+        """Delete a file. pgBackRest 2.55 cannot do that through a repository server."""
+        run(self.argv("repo-rm", TRANSFER, file.path))
+
+    def truncate(self, file: ArchivedFile) -> None:
+        """Replace a file with an empty one, which needs no free space."""
+        run(self.argv("repo-put", TRANSFER, "--raw", file.path))
+
+    def push(self, path: Path) -> None:
+        """Archive a file. For WAL, hold `upload_lock`."""
+        run(self.argv("archive-push", TRANSFER, str(path)))
+
+    def push_marker(self, name: str, content: bytes = b"") -> None:
+        """Store a file of kbpg's own next to the timeline histories; pgBackRest ignores it there."""
+        with tempfile.TemporaryDirectory() as directory:
+            (path := Path(directory, name)).write_bytes(content)
+            run(self.argv("archive-push", QUICK, str(path)), INFO_TIMEOUT)
+
+    @contextmanager
+    def upload_lock(self) -> Iterator[None]:
+        """Exclude this host's archive.sh: two uploads of a segment would write to the same temporary file."""
+        with self._config.open("rb") as file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            yield
+
+
+def repos(stanza: str | None = None) -> list[Repo]:
+    """Return every repository, by default with the live cluster's stanza."""
+    name = host.own_stanza() if stanza is None else stanza
+    return [Repo(number, name) for number in range(1, host.settings().repositories + 1)]
+
+
+def for_each_repo(action: Callable[[Repo], object]) -> None:
+    """Run `action` on every repository, and only then raise what failed."""
+    every, errors = repos(), []
+    with ThreadPoolExecutor() as pool:
+        probes = {pool.submit(repo.info): repo for repo in every}
+        for probe in as_completed(probes):  # one that hangs comes last, and is skipped
+            try:
+                probe.result()
+                action(probes[probe])
+            except AgentError as error:
+                errors.append(f"repository {probes[probe].number}: {error}" if len(every) > 1 else str(error))
+    if errors:
+        raise AgentError("; ".join(errors))
+
+
+def combined_info() -> list[dict[str, Any]]:
+    """Return `pgbackrest info` for all repositories and all clusters of this name. Raises if none responds."""
+    with ThreadPoolExecutor() as pool:
+        results = {repo.number: pool.submit(repo.info) for repo in repos("")}
+    errors = {number: str(result.exception()) for number, result in results.items() if result.exception()}
+    if len(errors) == len(results):
+        raise AgentError("; ".join(errors.values()))
+    stanzas: dict[str, dict[str, Any]] = {}
+    for found in (each for number in results if number not in errors for each in results[number].result()):
+        stanza = stanzas.setdefault(found["name"], {"name": found["name"], "backup": [], "repo": []})
+        for part in ("backup", "repo"):
+            stanza[part] += found.get(part) or ()
+    for stanza in stanzas.values():
+        stanza["backup"].sort(key=lambda each: each["timestamp"]["stop"])
+        for number in sorted(results.keys() - {each["key"] for each in stanza["repo"]}):
+            message = errors.get(number, "no backups of this cluster yet")
+            code = UNREADABLE if number in errors else NO_STANZA
+            stanza["repo"].append({"key": number, "status": {"code": code, "message": message}})
+    return list(stanzas.values())
+
+
+def unreachable_in(info: Sequence[Mapping[str, Any]]) -> set[int]:
+    """Return the repositories that `combined_info` could not read."""
+    return {repo["key"] for each in info for repo in each["repo"] if repo["status"]["code"] == UNREADABLE}
+
+
+def _why_unreadable(stanza: str, repository: Mapping[str, Any]) -> str:
+    message = repository["status"]["message"]
+    if "unable to load info file" not in message or not re.search("CryptoError|FormatError", message):
+        return " ".join(_openssh_fingerprints(message).split())
+    if repository.get("cipher") == "none":
+        how = "are encrypted, and backup.encrypt is false"
+    elif "cipher header invalid" in message:
+        how = "are not encrypted, and backup.encrypt is true"
+    else:
+        how = OTHER_KEY
+    return (
+        f"the backups of {stanza} in this repository {how}: supply their BACKUP_KEY, choose another path in "
+        "backup.repositories, or remove them yourself"
+    )

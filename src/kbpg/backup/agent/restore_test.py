@@ -1,0 +1,100 @@
+"""Restore tests: recover the newest backup of a repository, read it, verify its pages, and remove it."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import time
+from contextlib import suppress
+from typing import Any
+
+from kbpg.backup.agent import AgentError, cluster, datadirs, host, tablespaces
+from kbpg.backup.agent.catalog import DISK_FULL, TEST_FAILED, TEST_PASSED
+from kbpg.backup.agent.instance import Instance
+from kbpg.backup.agent.jobs import Job, describe
+from kbpg.backup.agent.planner import RecoveryPlan, Target
+from kbpg.backup.agent.recovery import guarding_disks, recover
+from kbpg.backup.agent.repository import PgBackRestError, Repo, repos
+from kbpg.backup.agent.sources import WalSources
+
+RESERVE = 10
+"""Percent of each disk that a test leaves free for the live replica."""
+DAMAGE_CODES = (26, 29, 55, 95)
+"""pgBackRest's ChecksumError, FormatError, FileMissingError and CryptoError."""
+
+
+class DamagedBackup(AgentError):
+    """The backup itself is at fault, not this host or the network."""
+
+
+def run_test(job: Job, request: dict[str, Any]) -> dict[str, Any]:
+    """Test the newest backup, of `request["repository"]` if given.
+
+    The verdict is stored with the backup. Any other failure goes to this host's state file only.
+    """
+    error = ""
+    try:
+        return _test(job, request.get("repository"))
+    except Exception as failure:
+        error = "" if isinstance(failure, DamagedBackup) else describe(failure)
+        raise
+    finally:
+        with suppress(AgentError):  # without a primary the scheduler removes it later
+            datadirs.remove(datadirs.copy_path(datadirs.TESTED))
+        host.write_state("restore-test", {"error": error})
+
+
+def _test(job: Job, number: int | None) -> dict[str, Any]:
+    status, copy = cluster.local_status(), Instance(datadirs.copy_path(datadirs.TESTED))
+    if status is None or not status.timeline:
+        raise AgentError("this replica is not streaming")
+    if datadirs.copy_path(datadirs.RESTORED).exists():
+        raise AgentError("this host holds the copy of a restore")
+    datadirs.remove(copy.path)
+    sources = WalSources(host.own_stanza())
+    sources.add_files(host.DATA.glob("pg_wal/*.history"))
+    sources.add_repositories([repo for repo in repos() if number in (None, repo.number)])
+    plan = sources.planner.plan(Target(), status.timeline)
+    needed = int((plan.size - tablespaces.bytes_on_mounts()) * 1.1)
+    if (spare := host.spare_bytes(host.DATA.parent, RESERVE)) < needed:
+        raise AgentError(
+            f"not enough disk space: a restore test needs {needed >> 20} MB, and {max(spare, 0) >> 20} MB are free "
+            "beyond the reserve for the replica"
+        )
+    repo = Repo(plan.repository, sources.stanza)
+    try:
+        result = _restore_and_verify(job, copy, sources, plan)
+    except DamagedBackup as error:
+        # Raises if the repository is unreachable; the backup may also have expired during the test
+        if plan.backup not in (each.label for each in repo.backups()):
+            raise AgentError(f"backup {plan.backup} expired during its restore test") from error
+        repo.annotate(plan.backup, {TEST_FAILED: f"{host.timestamp()} {error}"[:400], TEST_PASSED: ""})
+        raise DamagedBackup(f"the backup {plan.backup} cannot be used: {error}") from error
+    repo.annotate(plan.backup, {TEST_PASSED: json.dumps(result, separators=(",", ":")), TEST_FAILED: ""})
+    return {"backup": plan.backup, **result}
+
+
+def _restore_and_verify(job: Job, copy: Instance, sources: WalSources, plan: RecoveryPlan) -> dict[str, Any]:
+    started = time.monotonic()
+    try:
+        reached = recover(copy, sources, plan, guarding_disks(job.report, RESERVE))
+    except PgBackRestError as error:
+        local = any(text in str(error) for text in (DISK_FULL, "certificate", "TLS"))
+        if error.code in DAMAGE_CODES and not local:
+            raise DamagedBackup(str(error)) from error
+        raise
+    seconds, databases = time.monotonic() - started, copy.databases()
+    estimate = "select coalesce(sum(greatest(reltuples, 0)), 0)::bigint from pg_class where relkind = 'r'"
+    rows = sum(int(copy.execute(estimate, name)) for name in databases)
+    size = int(copy.execute("select sum(pg_database_size(oid)) from pg_database"))
+    copy.stop()
+    done = subprocess.run(
+        ["pg_checksums", "--check", str(copy.path)], capture_output=True, text=True, check=False
+    )
+    message = " ".join(done.stderr.split())[:300]
+    if "checksum verification failed" in message:
+        raise DamagedBackup(f"it has corrupt pages: {message}")
+    if done.returncode and "not enabled" not in message:
+        raise AgentError(f"pg_checksums failed: {message}")
+    counted = {"databases": len(databases), "rows": rows, "bytes": size}
+    return {"at": host.timestamp(), "seconds": round(seconds, 1), "lsn": reached["lsn"], **counted}

@@ -1,0 +1,210 @@
+"""The steps of `kbpg restore` that run on the host of the copy."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from dataclasses import asdict
+from datetime import UTC, datetime
+from typing import Any
+
+from kbpg.backup.agent import AgentError, cluster, datadirs, host, partial, promotion, tablespaces
+from kbpg.backup.agent.catalog import EPOCH, Cutover, Position, SeenBackup
+from kbpg.backup.agent.instance import Instance
+from kbpg.backup.agent.jobs import DONE, FAILED, RUNNING, Job
+from kbpg.backup.agent.planner import RecoveryPlan, Target
+from kbpg.backup.agent.recovery import guarding_disks, recover, start_new_timeline
+from kbpg.backup.agent.repository import combined_info, repos, unreachable_in
+from kbpg.backup.agent.sources import WalSources
+from kbpg.backup.agent.spool import Spool
+from kbpg.backup.agent.uploader import HEARTBEAT_INTERVAL
+
+QUIET = 2 * HEARTBEAT_INTERVAL + 5
+"""Seconds without an upload after which a cluster counts as lost."""
+Request = dict[str, Any]
+"""`target`; `now`, a commit that the primary has just made, if there is one; `stanza` unless it is this
+cluster's; `down`, the repositories not to wait for again."""
+
+
+def _copy() -> Instance:
+    return Instance(datadirs.copy_path(datadirs.RESTORED))
+
+
+def _sources(request: Request) -> WalSources:
+    sources = WalSources.everything(request.get("stanza") or host.own_stanza(), request.get("down", ()))
+    if not request.get("now"):
+        sources.add_unfinished()
+    return sources
+
+
+def list_backups() -> dict[str, Any]:
+    """Return the backups of all clusters of this name, and this cluster's recovery window."""
+    info, status = combined_info(), cluster.local_status()
+    # The last byte written: after a WAL switch, the next segment does not exist yet
+    now = Position(status.timeline, status.lsn - 1, datetime.now(UTC)) if status and status.primary else None
+    sources = _sources({"now": now, "down": unreachable_in(info)})
+    timeline = now.timeline if now else sources.catalog.newest_timeline()
+    window = sources.planner.window(timeline, now)
+    return {
+        "stanza": sources.stanza,
+        "info": info,
+        "spooled": len(Spool(sources.stanza).files()),
+        "window": [{"from": start.isoformat(), "to": end and end.isoformat()} for start, end in window],
+        "gaps": list(sources.planner.describe_gaps(timeline)),
+    }
+
+
+def clusters_with_backups() -> dict[str, str]:
+    """Return when each cluster of this name was last backed up, by system identifier."""
+    newest = {
+        each["name"]: SeenBackup.parse(each["backup"][-1]) for each in combined_info() if each["backup"]
+    }
+    return {host.identifier_of(stanza): backup.ended.isoformat() for stanza, backup in newest.items()}
+
+
+def end_of_wal() -> tuple[int, int]:
+    """Return the newest timeline and the last commit that a restore on this host would reach without a primary."""
+    sources = _sources({})
+    timeline = sources.catalog.newest_timeline()
+    return timeline, sources.planner.end_of_wal(sources.catalog.history(timeline)).lsn
+
+
+def plan(request: Request) -> dict[str, Any]:
+    """Return the recovery plan, the bytes that it needs on the data disk, and the repositories it had to skip."""
+    sources, now = _sources(request), None
+    if given := request.get("now"):
+        now = Position(given["timeline"], given["lsn"], datetime.fromisoformat(given["time"]))
+    timeline = now.timeline if now else sources.catalog.newest_timeline()
+    try:
+        found = sources.planner.plan(Target(**request["target"]), timeline, now)
+    except AgentError as error:
+        raise AgentError("; ".join([str(error), *sources.errors])) from error
+    size = max(found.size - tablespaces.bytes_on_mounts(), 0)
+    down = [repo.number for repo in repos(sources.stanza) if repo not in sources.repos]
+    return {
+        "plan": asdict(found),
+        "down": down,
+        "size": size,
+        "timeline": timeline,
+        "skipped": sources.errors,
+    }
+
+
+def is_archiving(stanza: str) -> bool:
+    """Return whether a cluster still writes to this stanza; waits until it has been quiet for `QUIET` seconds."""
+
+    def last_upload() -> int:
+        sources = WalSources(stanza)
+        sources.add_repositories(repos(stanza))
+        return sources.last_upload
+
+    first = last_upload()
+    deadline = time.monotonic() + min(QUIET, first + QUIET - time.time())
+    while (remaining := deadline - time.monotonic()) > 0:
+        time.sleep(min(remaining, 5))
+        if last_upload() != first:
+            return True
+    return False
+
+
+def copy_state() -> dict[str, Any]:
+    """Return the restore job, if its copy is being made or can be used; `idle` is the seconds since it finished."""
+    state, loading = Job("restore").state(), Job("load").state()
+    if state.get("status") == RUNNING or (state.get("status") == DONE and _copy().path.exists()):
+        now = time.time()
+        finished = state.get("finished", now)
+        used = now if loading.get("status") == RUNNING else max(finished, loading.get("finished", 0))
+        # A load that failed at once, as for a mistyped name, does not make the copy any newer
+        idle = now - (used if state.get("selection") else finished)
+        return state | {"idle": idle, "seconds": finished - state["started"], "load": loading}
+    return {}
+
+
+def remove_copy(name: str, *, force: bool = False) -> None:
+    """Stop the jobs that use a copy, and remove it; with `force` even if the cluster has no primary."""
+    if name == datadirs.RESTORED:
+        Job("load").cancel()
+        Job("restore").cancel()
+    (datadirs.delete if force else datadirs.remove)(datadirs.copy_path(name))
+
+
+def _stop_other_copies() -> None:
+    """Free the socket. A restore test is cancelled, and runs again later."""
+    Job("test").cancel()
+    with suppress(AgentError):
+        datadirs.remove(datadirs.copy_path(datadirs.TESTED))
+    for directory in host.DATA.parent.glob("pgdata.before-*"):
+        Instance(directory).stop()
+
+
+def run_restore(job: Job, request: Request) -> dict[str, Any]:
+    """The job that makes the copy."""
+    _stop_other_copies()
+    Job("load").cancel()
+    copy, progress = _copy(), guarding_disks(job.report, 1, 32 << 20)
+    datadirs.delete(copy.path)
+    try:
+        return recover(copy, _sources(request), RecoveryPlan(**request["plan"]), progress)
+    except BaseException:
+        datadirs.delete(copy.path)
+        raise
+
+
+def run_load(job: Job, request: dict[str, Any]) -> dict[str, Any]:
+    """The job that loads part of the copy into the primary. Renaming that part uses the copy up for any other."""
+    copy, selection = _copy(), partial.Selection(**request["selection"])
+    if not Job("restore").state().get("selection"):
+        copy.start()
+        partial.check(copy, selection, request["primary"])
+        Job("restore").update(status=FAILED)  # if this job is killed now, the copy must not be used
+        try:
+            partial.rename(copy, selection)
+        except AgentError:
+            Job("restore").update(status=DONE)
+            raise
+        Job("restore").update(status=DONE, selection=asdict(selection))
+    # A primary would write every page that it reads to the WAL to set its hint bits; a standby does not
+    copy.stop()
+    (copy.path / "standby.signal").touch()
+    copy.start({"hot_standby": "on", "recovery_target_timeline": "current"})
+    return {**partial.load(copy, selection, request["primary"]), "target": selection.target}
+
+
+def start_copy() -> None:
+    """Start the copy again after a restart of the container."""
+    _copy().start()
+
+
+def prepare_cutover(name: str, roles: dict[str, dict[str, str]]) -> int:
+    """Prepare a copy, or the data kept for an undo, to be started by Patroni. Return its timeline."""
+    copy = Instance(datadirs.copy_path(name))
+    if name == datadirs.RESTORED:
+        copy.start()
+    else:
+        _stop_other_copies()
+        start_new_timeline(copy)
+    try:
+        promotion.set_passwords(copy, roles)
+        promotion.suspend_jobs(copy)
+    finally:
+        copy.stop()
+    return host.control_data(copy.path).timeline
+
+
+def prepare_bootstrap(request: dict[str, Any]) -> None:
+    """Prepare the copy to be the first data of a new cluster; Patroni's bootstrap command only renames it."""
+    copy, job = _copy(), Job("restore")
+    restored = job.state()["request"]
+    copy.start()
+    promotion.set_passwords(copy, request["roles"])
+    job.cancel()  # from here on the copy cannot be started again in this container
+    if request["clone"]:
+        promotion.detach_from_source(copy, request["roles"])
+    else:
+        copy.stop()
+        timeline, lost = host.control_data(copy.path).timeline, Position(restored["timeline"], 0, EPOCH)
+        Spool(restored["stanza"]).add_marker(Cutover(timeline, datetime.now(UTC), lost).file_name)
+    (copy.path / "patroni.dynamic.json").unlink(missing_ok=True)
+    copy.log.unlink()
+    tablespaces.move(copy.path, host.DATA)
+    tablespaces.remove(copy.path)

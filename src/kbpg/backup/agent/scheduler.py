@@ -1,0 +1,235 @@
+"""Poll the repositories, publish their state, and start the backups and restore tests that are due."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from threading import Thread
+from typing import Any
+
+from kbpg.backup.agent import AgentError, backups, cluster, datadirs, host
+from kbpg.backup.agent.catalog import SeenBackup
+from kbpg.backup.agent.cluster import LocalStatus
+from kbpg.backup.agent.jobs import FAILED, INTERRUPTED, Job, describe
+from kbpg.backup.agent.repository import NO_BACKUP, OK, Repo, combined_info, repos, unreachable_in
+from kbpg.backup.agent.schedule import backup_due, restore_test_due
+from kbpg.backup.agent.sources import WalSources
+from kbpg.backup.agent.spool import Spool, holds_wal, local_history, ready_files
+from kbpg.backup.agent.wal import History
+
+POLL_INTERVAL = 60.0
+RECHECK_INTERVAL = 10.0
+"""Seconds between polls while something is wrong."""
+GAP_GRACE = 25.0
+"""Seconds that the other nodes have to upload a missing segment before it counts as a gap."""
+RETRY_INTERVAL = 600.0
+"""Longest wait after a failure; the first waits are shorter."""
+NEVER = float("-inf")
+
+
+def request_poll() -> None:
+    """Make the scheduler poll now: another process has changed a repository."""
+    with suppress(OSError):
+        (host.STATE / "poll").touch()
+
+
+def _backups_by_repository(info: Sequence[dict[str, Any]]) -> dict[Repo, list[SeenBackup]]:
+    """Return the cluster's backups in each repository that responded and has its stanza."""
+    stanza = host.own_stanza()
+    own = [each for each in info if each["name"] == stanza]
+    found = [SeenBackup.parse(backup) for each in own for backup in each["backup"]]
+    ready = [
+        repo["key"] for each in own for repo in each["repo"] if repo["status"]["code"] in (OK, NO_BACKUP)
+    ]
+    return {Repo(key, stanza): [each for each in found if each.repository == key] for key in sorted(ready)}
+
+
+class RepoSchedule:
+    """The primary's work on one repository: find gaps, back up and expire."""
+
+    def __init__(self) -> None:
+        self.gaps: list[dict[str, Any]] = []
+        self.error = ""
+        self.suspects: dict[str, float] = {}
+        self._next_scan = self._next_attempt = self._next_expiry = NEVER
+        self._delay = 30.0
+
+    def scan(self, repo: Repo, history: History) -> None:
+        """Update `gaps`, and queue missing segments that are still in pg_wal."""
+        started = time.monotonic()
+        if started < self._next_scan:
+            return
+        sources, spool = WalSources(repo.stanza), Spool(repo.stanza)
+        catalog, waiting = sources.catalog, {each.name for each in (*ready_files(host.DATA), *spool.files())}
+        catalog.histories = history.with_ancestors()
+        sources.add_repositories([repo])
+        # Listing a large archive is slow: spend at most a twentieth of the time on it
+        self._next_scan = started + 20 * max(time.monotonic() - started - 1, 0)
+        size, suspects, self.gaps = catalog.segment_size, {}, []
+        for gap in catalog.gaps(history):
+            names = [history.segment(number, size) for number in gap]
+            for path in (
+                host.DATA / "pg_wal" / name for name in names if name not in waiting | sources.conflicts
+            ):
+                if holds_wal(path, repo.stanza) and host.spare_bytes(path, host.settings().disk_reserve) > 0:
+                    spool.add(path)
+            if set(names) <= waiting - sources.conflicts:
+                continue
+            suspects[names[0]] = self.suspects.get(names[0], started)
+            covered = any(each.start_lsn >= gap.stop * size for each in catalog.backups_on(history))
+            if covered or started - suspects[names[0]] > GAP_GRACE:
+                self.gaps.append(
+                    {"repository": repo.number, "first": names[0], "last": names[-1], "covered": covered}
+                )
+            if covered:
+                del suspects[names[0]]
+        self.suspects = suspects
+
+    def work(self, repo: Repo, taken: Sequence[SeenBackup], history: History) -> None:
+        """Expire and back up, if either is due."""
+        abandoned = bool(taken) and not history.contains(taken[-1].timeline, taken[-1].stop_lsn)
+        urgent = abandoned or any(not gap["covered"] for gap in self.gaps)
+        kind = backup_due(taken, host.settings(), datetime.now(UTC), urgent=urgent)
+        if self.error and not kind and time.monotonic() < self._next_expiry:
+            self.error = ""  # a manual backup has succeeded
+            request_poll()
+        if time.monotonic() < self._next_attempt:
+            return
+        try:
+            if time.monotonic() >= self._next_expiry:
+                if expired := backups.expire(repo):
+                    host.log(f"expired from repository {repo.number}: {', '.join(expired)}")
+                    request_poll()
+                self._next_expiry = time.monotonic() + 3600
+            if kind:
+                host.log(f"starting a backup ({kind}) to repository {repo.number}")
+                host.log(f"finished backup {backups.take_backup(repo, kind).label}")
+                self._next_scan, self._next_attempt = NEVER, time.monotonic() + 15
+                request_poll()
+            self.error, self._delay = "", 30.0
+        except (AgentError, OSError) as error:
+            self.error = f"repository {repo.number}: {describe(error)}"
+            host.log(self.error)
+            self._next_attempt = time.monotonic() + self._delay
+            self._delay = min(self._delay * 3, RETRY_INTERVAL)
+
+
+class BackupScheduler:
+    """Writes state.json on every node; on the primary it also runs the backups, in a thread of their own."""
+
+    def __init__(self) -> None:
+        self._next_poll = NEVER
+        self._seen: tuple[object, ...] = ()
+        self._schedules: dict[Repo, RepoSchedule] = {}
+        self._worker: Thread | None = None
+
+    def tick(self, status: LocalStatus | None) -> None:
+        """Poll if it is time, or if the role, the timeline or the settings have changed."""
+        if status is None or (host.DATA / host.HOLD).exists():
+            return
+        seen, requested = (status.primary, status.timeline, host.settings()), host.STATE / "poll"
+        if seen != self._seen:
+            self._seen, self._schedules = seen, {}
+        elif time.monotonic() < self._next_poll and not requested.exists():
+            return
+        requested.unlink(missing_ok=True)
+        self._next_poll = time.monotonic() + RECHECK_INTERVAL
+        state = {"leads": status.primary, "configuration": seen[2].configuration, "stanza": host.own_stanza()}
+        idle = not (
+            self._worker and self._worker.is_alive()
+        )  # before the poll, so that it sees the last backup
+        try:
+            info = self._poll(create=status.primary)
+        except AgentError as error:
+            host.write_state("state", {**state, "error": str(error), "info": []})
+            self._schedules = {}
+            return
+        taken = _backups_by_repository(info)
+        if status.primary:
+            state |= self._on_primary(taken, local_history(status.timeline), idle=idle)
+        if len(taken) == seen[2].repositories and not any(
+            s.suspects or s.error for s in self._schedules.values()
+        ):
+            self._next_poll = time.monotonic() + POLL_INTERVAL
+        host.write_state("state", {**state, "error": "", "info": info})
+
+    def _poll(self, *, create: bool) -> list[dict[str, Any]]:
+        info = combined_info()
+        down = unreachable_in(info)
+        existing = _backups_by_repository(info)
+        missing = [repo for repo in repos() if create and repo not in existing and repo.number not in down]
+        errors = []
+        for repo in missing:
+            try:
+                repo.create_stanza()
+            except AgentError as error:
+                errors.append(f"repository {repo.number}: {error}")
+                host.log(errors[-1])
+        if errors and len(errors) == len(missing) and not existing:
+            raise AgentError("; ".join(errors))
+        return combined_info() if missing else info
+
+    def _on_primary(
+        self, taken: dict[Repo, list[SeenBackup]], history: History, *, idle: bool
+    ) -> dict[str, Any]:
+        schedules = self._schedules = {repo: self._schedules.get(repo) or RepoSchedule() for repo in taken}
+        corrupt = set[str]()
+        for repo in (each for each in taken if taken[each]):
+            with suppress(AgentError):  # it has just become unreachable, which the next poll reports
+                schedules[repo].scan(repo, history)
+                corrupt.update(backups.corrupt_relations(repo, taken[repo][-1]))
+
+        def work() -> None:
+            for repo, schedule in schedules.items():
+                schedule.work(repo, taken[repo], history)
+
+        if idle:
+            self._worker = Thread(target=work, daemon=True)
+            self._worker.start()
+        return {
+            "gaps": [gap for each in schedules.values() for gap in each.gaps],
+            "corrupt": sorted(corrupt),
+            "backup_error": "; ".join(each.error for each in schedules.values() if each.error),
+        }
+
+
+def schedule_restore_test(status: LocalStatus | None) -> None:
+    """Clean up after a killed test, and start one that is due, on the streaming replica whose name sorts first."""
+    job, state = Job("test"), host.read_state("state")
+    last = job.state()
+    if job.is_running():
+        return
+    if last.get("status") == INTERRUPTED:
+        job.cancel()
+    if (leftover := datadirs.copy_path(datadirs.TESTED)).exists():
+        datadirs.remove(leftover)
+    # The list of backups must be newer than the last test, or it lacks that test's result
+    if status is None or not status.timeline or not state.get("info") or state["at"] <= last.get("at", ""):
+        return
+    history, now = local_history(status.timeline), datetime.now(UTC)
+    due = [
+        repo.number
+        for repo, taken in _backups_by_repository(state["info"]).items()
+        if restore_test_due(
+            [b for b in taken if history.contains(b.timeline, b.stop_lsn)], host.settings(), now
+        )
+    ]
+    if status.primary or not due:
+        if host.settings().prove_every or time.time() - last.get("finished", 0) > RETRY_INTERVAL:
+            (host.STATE / "restore-test.json").unlink(missing_ok=True)
+        return
+    if last.get("status") == FAILED:
+        if time.time() - last["finished"] < max(POLL_INTERVAL, 20 * (last["finished"] - last["started"])):
+            return
+        due.sort(key=lambda number: number == last["request"].get("repository"))
+    replicas = sorted(each["name"] for each in cluster.members() if each.get("state") == "streaming")
+    in_use = any(host.DATA.parent.glob("pgdata.before-*/postmaster.pid")) or Job("restore").is_running()
+    if (
+        replicas[:1] == [cluster.own_name()]
+        and not in_use
+        and not datadirs.copy_path(datadirs.RESTORED).exists()
+    ):
+        host.log(f"starting a restore test of repository {due[0]}")
+        job.start({"repository": due[0]})

@@ -1,0 +1,96 @@
+"""The container's main process: each periodic task in its own thread, so that none can block another."""
+
+from __future__ import annotations
+
+import signal
+import sys
+import time
+from collections.abc import Callable
+from threading import Thread
+from typing import NoReturn
+
+from kbpg.backup.agent import cluster, datadirs, host, promotion
+from kbpg.backup.agent.catchup import fetch_removed_wal
+from kbpg.backup.agent.cluster import LocalStatus
+from kbpg.backup.agent.jobs import describe
+from kbpg.backup.agent.scheduler import BackupScheduler, request_poll, schedule_restore_test
+from kbpg.backup.agent.spool import Spool, age
+from kbpg.backup.agent.uploader import Uploader, clean_spool
+
+STATUS_INTERVAL = 5.0
+TASK_INTERVAL = 2.0
+Task = Callable[[LocalStatus | None], None]
+
+
+class Service:
+    """The tasks, and the status of the local PostgreSQL that they share."""
+
+    def __init__(self) -> None:
+        self._status = cluster.local_status()
+        self._uploaders = [Uploader(number + 1) for number in range(host.MAX_REPOSITORIES)]
+        self._leftovers = datadirs.interrupted_discards()
+        self._catching_up = False
+        self._discarded = ""
+
+    def run(self, part: str) -> NoReturn:
+        """Run `all` tasks, only the `backups`, or the `rest`; `tablespaces` explains why they may be split."""
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+        tasks: list[Task] = [BackupScheduler().tick] if part != "rest" else []
+        if part != "backups":
+            tasks += [each.tick for each in self._uploaders]
+            tasks += [self._tend_spool, self._catch_up, self._finish_restores, schedule_restore_test]
+        for task in tasks:
+            Thread(target=self._repeat, args=(task,), daemon=True).start()
+        while True:
+            time.sleep(STATUS_INTERVAL)
+            self._status = cluster.local_status()
+
+    def _repeat(self, task: Task) -> NoReturn:
+        last_error = ""
+        while True:
+            try:
+                task(self._status)
+                last_error = ""
+            except Exception as error:  # noqa: BLE001 (a task must outlive any failure)
+                if describe(error) != last_error:
+                    host.log(last_error := describe(error))
+            time.sleep(TASK_INTERVAL)
+
+    def _catch_up(self, status: LocalStatus | None) -> None:
+        catching_up = False
+        try:
+            catching_up = fetch_removed_wal(status)
+        finally:
+            self._catching_up = catching_up
+
+    def _finish_restores(self, status: LocalStatus | None) -> None:
+        """Do what a killed kbpg has left undone."""
+        held = any((host.DATA / name).exists() for name in (host.HOLD, promotion.SUSPENDED))
+        if held and status and status.primary and cluster.holds_lock(0):
+            promotion.release()
+        promotion.remove_inherited_markers()
+        while self._leftovers:
+            datadirs.remove(self._leftovers[-1])
+            self._leftovers.pop()
+
+    def _tend_spool(self, status: LocalStatus | None) -> None:
+        clean_spool()
+        spool = Spool(host.own_stanza())
+        spooled, discarded = spool.files(), spool.files("discarded")
+        if discarded and discarded[-1].name != self._discarded and status and status.primary:
+            with cluster.connect() as connection:
+                connection.execute("checkpoint")  # only a checkpoint frees the space of discarded WAL
+            self._discarded = discarded[-1].name
+            request_poll()
+        uploaders = self._uploaders
+        state = {
+            "conflicts": [
+                {"repository": u.number, "segment": name} for u in uploaders for name in sorted(u.conflicts)
+            ],
+            "errors": {each.number: each.error for each in uploaders if each.error},
+            "spooled": len(spooled),
+            "oldest_spooled": round(max(map(age, spooled), default=0)),
+            "discarded": len(discarded),
+            "catching_up": self._catching_up,
+        }
+        host.write_state("archive", state)

@@ -1,0 +1,165 @@
+"""Tablespaces of restored copies and of data directories that are set aside.
+
+WAL replay creates a tablespace at its original path. So in this container each directory of `postgresql.mounts` is
+covered by an empty tmpfs, and the real one is under `LIVE_MOUNTS`: a copy cannot write to a live tablespace.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from kbpg.backup.agent import AgentError, host
+
+PRIVATE = ".kbpg"
+
+
+def real_path(path: Path) -> Path:
+    """Return where this container sees a path of `postgresql.mounts`."""
+    return host.LIVE_MOUNTS / path.relative_to("/")
+
+
+def storage(directory: Path, location: Path) -> Path:
+    """Return where a data directory keeps the tablespace whose live path is `location`.
+
+    That is on the same mount, so that a cutover only renames it. If the tablespace takes up the whole mount it is on
+    the data disk instead: pg_basebackup needs the location empty, and Patroni deletes it for a re-clone.
+    """
+    mounts = [mount for mount in map(Path, host.settings().mounts) if location.is_relative_to(mount)]
+    if not mounts:
+        raise AgentError(f"the tablespace at {location} is not under a directory of postgresql.mounts")
+    if directory == host.DATA:
+        return real_path(location)
+    root = host.DATA.parent if location in mounts else real_path(max(mounts))
+    return root / PRIVATE / directory.name / location.relative_to("/")
+
+
+def _links(directory: Path) -> Iterator[tuple[Path, Path, Path]]:
+    """Yield each link in pg_tblspc, the tablespace's live path, and where its files are now."""
+    for link in [each for each in directory.glob("pg_tblspc/[0-9]*") if each.is_symlink()]:
+        target = link.readlink()
+        parts = target.parts[target.parts.index(PRIVATE) + 2 :] if PRIVATE in target.parts else target.parts
+        yield link, Path("/", *parts), _resolve(target)
+
+
+def _resolve(target: Path) -> Path:
+    return target if PRIVATE in target.parts else real_path(target)
+
+
+def require_mounted() -> None:
+    """Raise `AgentError` if a live tablespace is outside `postgresql.mounts`, where replay could reach it."""
+    for _, location, _ in _links(host.DATA):
+        storage(host.DATA, location)
+
+
+def _version_directory(directory: Path) -> str:
+    version = (directory / "PG_VERSION").read_text(encoding="utf-8").strip()
+    return f"PG_{version}_{host.control_data(directory).catalog_version}"
+
+
+def _relink(link: Path, target: Path) -> None:
+    link.unlink(missing_ok=True)
+    link.symlink_to(target)
+    host.fsync(link.parent)
+
+
+def redirect(copy: Path, location: Path) -> None:
+    """Make the replay of CREATE TABLESPACE at `location` write to the copy's own storage."""
+    own = storage(copy, location) / _version_directory(copy)
+    own.mkdir(parents=True, exist_ok=True)
+    location.mkdir(parents=True, exist_ok=True)
+    _relink(location / own.name, own)
+
+
+def prepare_replay(copy: Path) -> None:
+    """Redirect the locations that exist already: the mounts themselves, and those of an earlier copy."""
+    for mount in map(Path, host.settings().mounts):
+        if not real_path(mount).is_dir():
+            raise AgentError(f"the backup container does not have {mount} yet: run kbpg apply-all")
+        for link in mount.rglob("PG_*"):
+            if link.is_symlink():
+                redirect(copy, link.parent)
+        redirect(copy, mount)
+
+
+def finish_replay(copy: Path) -> None:
+    """Point tablespaces that replay created directly at the copy's storage."""
+    for link, location, _ in _links(copy):
+        _relink(link, storage(copy, location))
+
+
+def move(directory: Path, destination: Path) -> None:
+    """Move the tablespaces of a stopped data directory to where `destination` keeps them.
+
+    The new link is created first, as `new-OID`, so that an interrupted move is completed before the next one.
+    """
+    for link, location, _ in _links(directory):
+        pending, name = link.with_name(f"new-{link.name}"), _version_directory(directory)
+        if pending.is_symlink():
+            _complete_move(link, pending, name)
+        target = location if destination == host.DATA else storage(destination, location)
+        if link.readlink() != target:
+            if (_resolve(target) / name).exists():
+                raise AgentError(f"cannot move a tablespace to {target}: it holds other data")
+            pending.symlink_to(target)
+            host.fsync(link.parent)
+            _complete_move(link, pending, name)
+
+
+def _complete_move(link: Path, pending: Path, name: str) -> None:
+    source, target = _resolve(link.readlink()) / name, _resolve(pending.readlink()) / name
+    if source.exists() and not target.exists():
+        try:
+            target.parent.mkdir(parents=True, exist_ok=True)
+            _rename_or_copy(source, target)
+        except OSError:
+            pending.unlink()
+            raise
+    if source.exists() and source != target:
+        shutil.rmtree(source)
+    pending.replace(link)
+    host.fsync(link.parent)
+
+
+def _rename_or_copy(source: Path, target: Path) -> None:
+    try:
+        source.rename(target)
+    except OSError as error:
+        if error.errno != errno.EXDEV:
+            raise
+        new = target.with_name(f"new-{target.name}")
+        try:
+            shutil.copytree(source, new, dirs_exist_ok=True)
+        except OSError:
+            shutil.rmtree(new, ignore_errors=True)
+            raise
+        os.sync()
+        new.rename(target)
+
+
+def disks() -> list[Path]:
+    """Return the directories that a copy may write to."""
+    return [host.DATA.parent, *(real_path(Path(mount)) for mount in host.settings().mounts)]
+
+
+def remove(directory: Path) -> None:
+    """Delete the private storage of a copy, or of data that was set aside."""
+    for root in disks():
+        with suppress(FileNotFoundError):
+            shutil.rmtree(root / PRIVATE / directory.name)
+        with suppress(OSError):
+            (root / PRIVATE).rmdir()
+
+
+def bytes_on_mounts() -> int:
+    """Return the size of the live tablespaces whose copies do not go to the data disk."""
+    total = 0
+    for _, location, now in _links(host.DATA):
+        for file in now.rglob("*") if str(location) not in host.settings().mounts else ():
+            with suppress(FileNotFoundError):
+                total += file.stat().st_size
+    return total

@@ -1,0 +1,194 @@
+"""Keep the archive complete: upload what archive_command on the primary has not delivered.
+
+That is WAL of a primary that failed before archiving it, which the replicas still have, and WAL that is queued behind
+a segment that another repository does not accept. One uploader per repository runs on every node.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from kbpg.backup.agent import AgentError, cluster, host
+from kbpg.backup.agent.repository import ArchivedFile, Repo, checksum_of, repos
+from kbpg.backup.agent.sources import conflict_marker
+from kbpg.backup.agent.spool import Spool, age, holds_wal, ready_files
+from kbpg.backup.agent.wal import is_segment, timeline_of
+
+READY_GRACE = 3.0
+"""Seconds that archive_command on the primary has for a file before the uploader steps in."""
+SPOOL_GRACE = 8.0
+"""Seconds before a spooled segment is uploaded: a primary that is shutting down may still be sending it."""
+HEARTBEAT_INTERVAL = 20.0
+"""Seconds between the primary's writes to the archive, which show a disaster recovery that the cluster is alive."""
+LOCK_KEY = int.from_bytes(b"kbpg")
+"""With the repository's number: the advisory lock on the primary that lets one node upload at a time."""
+KEEP_SET_ASIDE = 30 * 86400
+DAY = 86400
+_PRIMARY_QUEUE = """
+select pg_walfile_name(pg_current_wal_insert_lsn()),
+       array(select left(name, -6) from pg_ls_archive_statusdir() where name like '%.ready')
+"""
+
+
+class Uploader:
+    """Uploads this host's waiting WAL to repository `number`."""
+
+    def __init__(self, number: int) -> None:
+        self.number = number
+        self.error = ""
+        self.conflicts = frozenset[str]()
+        self._heartbeat = float("-inf")
+
+    def tick(self, status: cluster.LocalStatus | None) -> None:
+        """Do one pass, and keep its error for the state file."""
+        if self.number > host.settings().repositories or (host.DATA / host.HOLD).exists():
+            self.error = ""
+            return
+        repo, primary = Repo(self.number, host.own_stanza()), bool(status and status.primary)
+        try:
+            self.sync(repo, primary=primary)
+        except AgentError as error:
+            self.error = str(error)
+            raise
+        self.error = ""
+        if primary and time.monotonic() - self._heartbeat > HEARTBEAT_INTERVAL:
+            self._heartbeat = time.monotonic()
+            repo.push_marker("heartbeat", host.timestamp().encode())
+
+    def sync(self, repo: Repo, *, primary: bool) -> None:
+        """Confirm or upload every waiting file."""
+        spool = Spool(repo.stanza)
+        ready, spooled = (
+            [each for each in files if not spool.is_stored(each.name, repo.number)]
+            for files in (ready_files(host.DATA, READY_GRACE), spool.files())
+        )
+        self.conflicts &= {each.name for each in ready}
+        archived = repo.find(each.name for each in (*ready, *spooled)) if ready or spooled else {}
+        if not primary:
+            for path in ready:
+                with suppress(KeyError, FileNotFoundError):
+                    if archived[path.name].checksum in ("", checksum_of(path)):
+                        spool.mark_stored(path.name, repo.number)
+            ready = []
+        due = [
+            each
+            for each in spooled
+            if each.name in archived or not is_segment(each.name) or age(each) > SPOOL_GRACE
+        ]
+        if (ready or due) and (member := cluster.primary()):
+            self._upload_exclusively(repo, member["host"], ready, due)
+
+    def _upload_exclusively(
+        self, repo: Repo, primary: str, ready: Sequence[Path], spooled: Sequence[Path]
+    ) -> None:
+        spool = Spool(repo.stanza)
+        with cluster.connect(primary) as connection:
+            lock = connection.execute("select pg_try_advisory_lock(%s, %s::int)", (LOCK_KEY, repo.number))
+            if not lock.fetchall()[0][0]:
+                return
+            # In this order: a file that leaves the primary's queue meanwhile is in the archive
+            current, queue = connection.execute(_PRIMARY_QUEUE).fetchall()[0]
+            queued, archived = set(queue), repo.find(each.name for each in (*ready, *spooled))
+            for path in (each for each in spooled if each.name not in queued):
+                connection.execute("select")  # raises if the lock went away with the primary
+                if timeline_of(path.name) > timeline_of(current) or (
+                    is_segment(path.name) and path.name >= current
+                ):
+                    spool.set_aside(path, "is not in the primary's history")
+                elif problem := store(repo, path, archived.get(path.name)):
+                    spool.set_aside(path, problem)
+            for path in (each for each in ready if each.name in queued):
+                problem = store(repo, path, archived.get(path.name))
+                # archive.sh moves segments of other timelines to the spool, so only this one's can block it
+                if problem and path.name in archived and timeline_of(path.name) == timeline_of(current):
+                    self._report_conflict(repo, path.name, archived[path.name])
+                elif not problem:
+                    self.conflicts -= {path.name}
+            if ready and all(spool.is_stored(ready[0].name, each.number) for each in repos()):
+                connection.execute("select pg_reload_conf()")  # ends the archiver's minute of backoff
+
+    def _report_conflict(self, repo: Repo, name: str, theirs: ArchivedFile) -> None:
+        if name not in self.conflicts:
+            host.log(f"repository {repo.number} has a different WAL segment {name}")
+            repo.push_marker(conflict_marker(theirs))
+            self.conflicts |= {name}
+
+
+def store(repo: Repo, path: Path, archived: ArchivedFile | None) -> str:
+    """Upload a file unless the repository has it. Return why it must not be uploaded, or ""."""
+    with suppress(FileNotFoundError):  # archived and removed meanwhile
+        checksum = checksum_of(path)
+        if is_segment(path.name.removesuffix(".partial")) and not holds_wal(path, repo.stanza):
+            return "does not hold the WAL it is named after" if path.exists() else ""
+        if archived and archived.checksum and archived.checksum != checksum:
+            return f"differs from the file in repository {repo.number}"
+        if not archived or not archived.checksum:
+            with repo.upload_lock():
+                repo.push(path)
+        Spool(repo.stanza).mark_stored(path.name, repo.number)
+    return ""
+
+
+def flush() -> None:
+    """Upload this host's waiting WAL now, as far as possible. kbpg runs this on one host at a time."""
+    spool = Spool(host.own_stanza())
+    if cluster.primary():
+        deadline = time.monotonic() + 3 * SPOOL_GRACE
+        while spool.files() and time.monotonic() < deadline:  # the uploaders are at work
+            time.sleep(0.5)
+        return
+    files = [*spool.files(), *ready_files(host.DATA)]
+    for repo in repos():
+        with suppress(AgentError):
+            archived = repo.find(each.name for each in files)
+            for path in files:
+                store(repo, path, archived.get(path.name))
+
+
+def repair_conflicts() -> dict[str, list[str]]:
+    """Move archived segments that differ from the primary's to this host; the uploader then replaces them.
+
+    Return their names (`segments`), and the paths that kbpg must delete on the repository server (`on_server`).
+    """
+    spool, segments, on_server = Spool(host.own_stanza()), set[str](), []
+    ready = {each.name: each for each in ready_files(host.DATA) if is_segment(each.name)}
+    for repo in repos():
+        archived = repo.find(ready)
+        for name, path in ready.items():
+            theirs = archived.get(name)
+            if not theirs or not holds_wal(path, repo.stanza) or not store(repo, path, theirs):
+                continue
+            kept = spool.path("set-aside", f"{Path(theirs.path).name}.repository-{repo.number}")
+            kept.write_bytes(repo.read(theirs))
+            host.fsync(kept)
+            if repo.number == host.settings().streamed:
+                on_server.append(theirs.path)
+            else:
+                repo.remove(theirs)
+            segments.add(name)
+    return {"segments": sorted(segments), "on_server": on_server}
+
+
+def clean_spool() -> None:
+    """Remove what every repository has, and what the disk has no space for (`backup.disk_reserve`)."""
+    settings, spool = host.settings(), Spool(host.own_stanza())
+    for path in spool.files():
+        if all(spool.is_stored(path.name, number + 1) for number in range(settings.repositories)):
+            path.unlink(missing_ok=True)
+    markers = spool.files("stored")
+    waiting = {each.name for each in (*ready_files(host.DATA), *spool.files())}
+    for path in (
+        *(each for each in markers if each.stem not in waiting),
+        *(each for each in spool.files("set-aside") if age(each) > KEEP_SET_ASIDE),
+        *(each for each in (*spool.files("discarded"), *spool.root.glob("spool/new-*")) if age(each) > DAY),
+    ):
+        path.unlink(missing_ok=True)
+    for path in (each for each in spool.files() if is_segment(each.name) and age(each) > 60):
+        if not settings.disk_reserve or host.spare_bytes(spool.root, settings.disk_reserve) >= 0:
+            break
+        path.unlink(missing_ok=True)
+        spool.path("discarded", path.name).touch()
+        host.log(f"the disk is almost full: discarded {path.name}, which is not in every repository")

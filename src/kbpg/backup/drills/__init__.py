@@ -1,0 +1,1 @@
+"""Fault drills for backups and restores."""

@@ -1,0 +1,1 @@
+"""Health checks for backups and WAL archiving."""

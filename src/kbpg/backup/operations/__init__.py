@@ -1,0 +1,1 @@
+"""Take backups and restore from them."""

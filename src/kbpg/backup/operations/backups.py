@@ -1,0 +1,121 @@
+"""List, take, check and expire backups, through the backup agent on the primary."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+
+from kbpg.backup.agent.catalog import SeenBackup
+from kbpg.backup.operations.restore_copy import await_archived
+from kbpg.backup.services import agent
+from kbpg.backup.services.pgbackrest import REPOSITORY, Stanza, backup_container, stanzas
+from kbpg.backup.services.wal_stream import SafeFact
+from kbpg.cluster.replicas import leader
+from kbpg.engine.model import Site
+from kbpg.errors import HostError, Refused
+from kbpg.hosts.host import Writer
+from kbpg.services.layout import PGBACKREST
+
+
+@dataclass(frozen=True)
+class Holdings:
+    """What the repositories hold of this cluster (`own`), and of `former` clusters with its name.
+
+    `repositories` are their types, in the inventory's order. `window` and `gaps` are as in docs/json.md. `surviving`
+    is the latest recovery target if all db hosts were lost now.
+    """
+
+    own: Stanza
+    former: Sequence[Stanza]
+    repositories: Sequence[str]
+    window: Sequence[Mapping[str, str | None]] = ()
+    gaps: Sequence[Mapping[str, str | None]] = ()
+    surviving: datetime | None = None
+
+    def place(self, backup: SeenBackup) -> str:
+        """Return the type of the repository that has a backup."""
+        number = backup.repository
+        return self.repositories[number - 1] if number <= len(self.repositories) else str(number)
+
+
+def require_backups(site: Site) -> None:
+    """Raise `Refused` if the inventory has no `backup:`."""
+    if site.context.inventory.backup is None:
+        raise Refused(
+            "this cluster has no backups",
+            hint="add `backup: {repositories: [{type: host}]}` to the inventory, then: kbpg apply-all",
+        )
+
+
+def _primary(site: Site) -> Writer:
+    require_backups(site)
+    return site.hosts[leader(site)]
+
+
+def holdings(site: Site) -> Holdings:
+    """Query the repositories from the primary or, without one, from any db host. Raises `Refused`, `HostError`."""
+    require_backups(site)
+    names = [name for name in site.context.db_names if name in site.hosts]
+    with suppress(Refused):
+        names = [leader(site)]
+    if not names:
+        raise Refused("no db host is reachable", hint="kbpg diagnose")
+    for name in names[:-1]:
+        with suppress(HostError):
+            return _holdings_from(site, name)
+    return _holdings_from(site, names[-1])
+
+
+def _holdings_from(site: Site, name: str) -> Holdings:
+    found, backup = agent.call(site.hosts[name], "info", timeout=3600), site.context.inventory.backup
+    if "window" not in found:
+        raise agent.outdated(site.hosts[name])
+    every = stanzas(found["info"])
+    own = next((each for each in every if each.name == found["stanza"]), Stanza(found["stanza"]))
+    fact, reaches_now = SafeFact(site.context.superuser()), any(not each["to"] for each in found["window"])
+    safe = site.look({name: (fact,)}).known(fact, name) if reaches_now else None
+    if safe and found["spooled"]:  # PostgreSQL counts these segments as archived
+        safe = replace(safe, archived=None)
+    return Holdings(
+        own,
+        [each for each in every if each is not own],
+        [each.type for each in backup.repositories] if backup else [],
+        found["window"],
+        found["gaps"],
+        safe.until(datetime.now(UTC)) if safe else None,
+    )
+
+
+def back_up(site: Site, progress: agent.OnProgress, *, full: bool = False) -> tuple[SeenBackup, list[str]]:
+    """Take a backup in every repository. Return the last one, and the relations with corrupt pages."""
+    request = {"type": "full" if full else "incr"}
+    result = agent.run_job(_primary(site), "backup", request, progress, backup_container(site.context))
+    return SeenBackup.parse(result["backup"]), result["corrupt"]
+
+
+def check(site: Site) -> None:
+    """Verify that a WAL segment reaches every repository."""
+    agent.call(_primary(site), "check", timeout=600, container=backup_container(site.context))
+
+
+def expire(site: Site, keep_full: int = 0) -> list[str]:
+    """Apply the retention policy now, or keep only `keep_full` full backups. Return the expired backups."""
+    container = backup_container(site.context)
+    return list(
+        agent.call(_primary(site), "expire", str(keep_full), timeout=agent.LONGEST, container=container)
+    )
+
+
+def repair(site: Site) -> list[str]:
+    """Replace archived WAL segments that differ from the primary's, and return their names."""
+    primary, server = _primary(site), site.context.inventory.repository_host
+    if server and server.name not in site.hosts:
+        raise Refused(f"{server.name}, which holds the repository, is unreachable", hint="kbpg diagnose")
+    found = agent.call(primary, "repair", timeout=3600)
+    if server and (paths := [f"{REPOSITORY}/{path}" for path in found["on_server"]]):
+        site.hosts[server.name].run(["docker", "exec", PGBACKREST, "rm", "-f", *paths])
+    if found["segments"]:
+        await_archived(site, primary.name, found["segments"][-1])
+    return list(found["segments"])

@@ -1,0 +1,709 @@
+"""The whole cluster goes back to a moment: a copy is restored beside it, proven, and clients change over to it.
+
+The copy is made on a replica's host while the cluster serves. Then Patroni is paused, the copy becomes that host's
+data, and runs there without the leader's lock, which a paused Patroni lets it do. Clients wait from when the old
+leader stops until the copy has the lock: about two seconds, whatever its size. The old leader's data is kept. See
+docs/adr/0027-restore-beside.md.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
+
+from kbpg.backup.operations.restore_placement import (
+    give_place,
+    held,
+    hold_where_full,
+    holds,
+    room_on,
+    while_stopped,
+)
+from kbpg.backup.services.agent import LONGEST, call, login_roles
+from kbpg.backup.services.restore_state import (
+    CHANGING,
+    COPYING,
+    SERVING,
+    Change,
+    broken_off,
+    noted,
+    restore_note,
+)
+from kbpg.cluster.patroni_change import change_by_rest
+from kbpg.cluster.pooler_pause import LENIENT, bound, pause_clients
+from kbpg.cluster.replicas import leader
+from kbpg.cluster.switchover import Search, checkpoint, keep_waking
+from kbpg.engine.context import Context
+from kbpg.engine.facts import NotKnown
+from kbpg.engine.gather import site_of
+from kbpg.engine.model import Site, Status, Step
+from kbpg.engine.options import Options
+from kbpg.engine.run import Run
+from kbpg.errors import HostError, KbpgError, NotConverged, Refused
+from kbpg.hosts.controller import LocalHost
+from kbpg.hosts.host import Holding
+from kbpg.local import at_once
+from kbpg.operations import patroni_pause
+from kbpg.operations.reinit import CLONE_START, await_streaming, now, reinitialize
+from kbpg.services.layout import PATRONI, PATRONI_STOP, layout
+from kbpg.services.patroni import NodeFact, leader_of
+from kbpg.services.sql_facts import RolesFact, RowsFact
+from kbpg.steps.restored import LOGINS_STEP, ROLES_STEP
+from kbpg.unfinished import Opening, Unfinished
+
+COPY = "restored"
+"""The copy's name: one at a time."""
+ELECTED = 60.0
+"""Seconds for another node to lead, where the leader's host was lost."""
+# After a power cut postmaster.pid names a PostgreSQL that runs no more, and its number may be a thread of Patroni now
+_RUNS = 'exec 2>/dev/null; [ "$(cat "/proc/$(head -n 1 "$PGDATA/postmaster.pid")/comm")" = postgres ]'
+STOP = [
+    *("docker", "exec", PATRONI, "sh", "-c"),
+    f'({_RUNS}) || {{ echo "PostgreSQL does not run" >&2; exit 1; }}; '
+    f"exec pg_ctl stop --mode=fast --wait --timeout={PATRONI_STOP}",
+]
+
+
+# --- The copy, beside the living data ---
+
+
+def current_primary(site: Site) -> tuple[str, int]:
+    """Return the primary and its timeline; ("", 0) if there is none. Raises `Refused` if there are several."""
+    node = NodeFact(site.context.inventory.ports.patroni)
+    try:
+        primary = leader(site)
+    except Refused:
+        if any((found := site.facts.known(node, name)) and found.leads for name in site.context.db_names):
+            raise
+        return "", 0
+    return primary, site.facts.get(node, primary).timeline
+
+
+def discard_pending_copy(site: Site) -> str:
+    """Remove the copy that an earlier command left, at the user's request. Return its host, or ""."""
+    change = pending(site)
+    if change is None or change.stage != COPYING or change.to not in site.hosts:
+        return ""
+    site.say(f"{change.to}: removing the copy of the restore that began at {change.stamp}")
+    vacated = holds(site, change.to)
+    call(site.hosts[change.to], "remove", COPY, "--force", timeout=LONGEST)
+    discard_copy(site, change.to)
+    if vacated:
+        _await_replicas(site)
+    return change.to
+
+
+def discard_copy(site: Site, host: str) -> None:
+    """Remove the copy. Its host becomes a replica again, where its data gave way. Raises `HostError`."""
+    removed = _remove_copy(site, host)
+    if holds(site, host):
+        give_place(site, host)
+    if removed:
+        forget(site, host)
+
+
+def _remove_copy(site: Site, name: str) -> bool:
+    """Remove the copy on a host as soon as somebody leads: before, it might be all there is.
+
+    Return whether it is gone: not where nobody leads for `ELECTED` seconds.
+    """
+    with suppress(HostError):
+        for _ in site.poll(ELECTED, each=[name]):
+            with suppress(HostError):
+                call(site.hosts[name], "remove", COPY, timeout=LONGEST)
+                return True
+    return False
+
+
+# --- Clients change over ---
+
+
+@dataclass
+class ChangedOver:
+    """What came of it: for how many seconds clients waited, by proxy, and what is known of those that wait longer."""
+
+    leader: str
+    waited: dict[str, float] = field(default_factory=dict)
+    problems: dict[str, str] = field(default_factory=dict)
+
+
+SILENCE = 5
+"""Seconds without a sign of kbpg until the guard acts."""
+BEAT = 1.0
+# It runs on the host of the copy. Once that has the leader's lock, all that is left can wait for the next kbpg.
+_GUARD = r"""
+trap '' HUP PIPE
+echo kbpg-copy:guarded
+while :; do
+  word=$(timeout "$1" dd bs=1 count=1 2>/dev/null)
+  case $word in .) ;; d) exit 0 ;; *) break ;; esac
+done
+program="docker exec pgbackrest python3 /etc/pgbackrest/backup.py"
+sleep "$4"  # Patroni's next round: a leader that was just stopped gives the lock up, and the copy takes it
+[ "$(sh -c "$5")" = led ] && exit 0
+[ "$($program holds-lock)" = true ] && exit 0
+docker exec patroni pg_ctl stop --mode=fast --wait
+$program give-back "$2" "$3"
+$program resume
+"""
+
+
+def change_over(site: Site, change: Change) -> ChangedOver:
+    """Let clients change over from the leader to a copy, and return what came of it.
+
+    A note on the db hosts says so until all is done: the next kbpg, from wherever, ends what is left. Raises
+    `KbpgError`; the old leader goes on then, or the copy leads already.
+    """
+    change = _prepare(site, change)
+    _pause(site, change)
+    done = ChangedOver(change.to)
+    site.say(f"{change.to}: the copy takes the place of its data")
+    with _guarded(site, change) as guard:
+        try:
+            _start_copy(site, change)
+            done.problems |= _apply(site, replace(site.context, future_primary=change.to), ROLES_STEP)
+            if change.leaving:
+                checkpoint(site, change.leaving)
+                _take_lead(site, change, done)
+            _require_lock(site, change, done)
+        except BaseException as error:
+            # Once clients go on, the copy has commits of theirs
+            if _take_back(site, replace(change, stage=SERVING) if done.waited else change):
+                forget(site, change.to)
+            elif isinstance(error, KbpgError):
+                error.detail = (*error.detail, f"the restored data serves, on {change.to}")
+                error.hint = "once every host is back: kbpg apply-all, which ends what is left"
+            raise
+        finally:
+            guard.send(b"d")
+    done.problems |= _apply(site, site.context, LOGINS_STEP)
+    finish(site, change)
+    return done
+
+
+def _prepare(site: Site, change: Change) -> Change:
+    """Give the copy the current passwords and stop it. Raises `HostError`."""
+    fact = RolesFact(site.context.superuser())
+    live = site.look({change.leaving: (fact,)}).known(fact, change.leaving) if change.leaving else None
+    roles = login_roles(site.context.credentials, live or {})
+    timeline = call(site.hosts[change.to], "prepare-cutover", change.name, data=roles, timeout=LONGEST)
+    if timeline <= change.timeline:
+        raise Refused(
+            f"the restored data would reuse timeline {timeline}: a timeline history file is missing",
+            hint="make sure that the repository is reachable (kbpg backup check), and run the command again",
+        )
+    return replace(change, stage=CHANGING, new_timeline=timeline)
+
+
+def _apply(site: Site, context: Context, step: Step) -> dict[str, str]:
+    """Apply a step and return what failed. A grant that does not fit the restored data must not stop a restore."""
+    report = Run(context, site.hosts, site.controller, watched=False).apply([step])
+    return {
+        each.resource: f"{each.error.message if each.error else 'not applied'}; run kbpg apply-all"
+        for each in report.of(Status.FAILED)
+    }
+
+
+def _pause(site: Site, change: Change) -> None:
+    """Note the change-over and pause Patroni, so that nobody takes over any more. The copy goes where that fails.
+
+    Raises `Refused` where somebody has taken over since the copy was made, `NotConverged`, `HostError`.
+    """
+    paused = False
+    try:
+        _require_same_leader(site, change)
+        write(site, change)
+        paused = patroni_pause.pause(site).changed
+        _require_same_leader(site, change)
+    except KbpgError as error:
+        try:
+            if paused:
+                patroni_pause.resume(site)
+            if change.name == COPY:
+                discard_copy(site, change.to)
+            else:
+                forget(site, change.to)
+        except KbpgError as problem:
+            error.detail = (*error.detail, problem.message)
+        raise
+
+
+def _require_same_leader(site: Site, change: Change) -> None:
+    """Raise `Refused` where the leader, or its timeline, is another than before the copy was made.
+
+    The copy may have the number of the new timeline for its own. Patroni would rewind nobody then, and the archive
+    would have two files of one name.
+    """
+    leading, timeline = current_primary(site)
+    if (leading, timeline) != (change.leaving, change.timeline):
+        raise Refused(
+            "the leader has changed since the copy was made, so clients do not change over to it",
+            detail=[
+                f"before: {change.leaving or 'no primary'}, timeline {change.timeline}",
+                f"now: {leading or 'no primary'}, timeline {timeline}",
+            ],
+            hint="run the same command again",
+        )
+
+
+@contextmanager
+def _guarded(site: Site, change: Change) -> Iterator[Holding]:
+    """Have a guard on the copy's host that takes all back where kbpg is heard no more, and feed it."""
+    rounds = str(site.context.inventory.timers.loop_wait + 1)
+    words = [
+        "setsid",
+        "--wait",
+        "sh",
+        "-c",
+        _GUARD,
+        "kbpg-guard",
+        str(SILENCE),
+        change.name,
+        change.stamp,
+        rounds,
+        place_command(site, change),
+    ]
+    guard = site.hosts[change.to].hold(
+        words, shown="guard the copy", marker="kbpg-copy:guarded", timeout=10.0, guarded=True
+    )
+    ended = threading.Event()
+
+    def beat() -> None:
+        while not ended.wait(BEAT):
+            guard.send(b".")
+
+    threading.Thread(target=beat, daemon=True).start()
+    try:
+        yield guard
+    finally:
+        ended.set()
+        guard.release()
+
+
+def place_command(site: Site, change: Change) -> str:
+    """Return the shell's command that says where the copy is, on the host that it is for.
+
+    `beside` the host's own data; `instead` of it; or it `led` there: then it has had the leader's lock, for which
+    `archive.hold` was removed (`backup.agent.host.HOLD`). Nothing, where it is on its way.
+    """
+    paths = layout(site.context)
+    beside = f"{paths.data}/copy-{COPY}" if change.name == COPY else f"{paths.pgdata}.{change.name}"
+    return (
+        f"if [ ! -e {paths.pgdata}.replica-{change.stamp} ]; then [ ! -e {beside} ] || echo beside; "
+        f"elif [ -e {paths.pgdata}/archive.hold ]; then echo instead; "
+        f"elif [ -e {paths.pgdata}/PG_VERSION ]; then echo led; fi"
+    )
+
+
+def _place(site: Site, change: Change) -> str:
+    return site.hosts[change.to].run(["sh", "-c", place_command(site, change)]).stdout.strip()
+
+
+def _start_copy(site: Site, change: Change) -> None:
+    """Let the copy run in place of the replica's data, without the leader's lock. Raises `HostError`."""
+    host = site.hosts[change.to]
+    if change.leaving:
+        host.run(STOP, timeout=PATRONI_STOP + 30, check=not holds(site, change.to))
+        call(host, "take-place", change.name, change.stamp, timeout=LONGEST)
+    else:  # even a paused Patroni keeps trying to recover data that has crashed
+        while_stopped(site, change.to, "take-place", change.name, change.stamp)
+        _await_paused_patroni(site, change.to)
+    change_by_rest(site.context, host, "POST", "/restart", {"timeout": 600}, 660.0)
+    writable = RowsFact(site.context.superuser(), "writable", "select not pg_is_in_recovery()", live=True)
+    for _ in site.poll(60.0, each=[change.to]):
+        if site.look({change.to: (writable,)}).known(writable, change.to) == ((True,),):
+            return
+    raise HostError(change.to, "the copy does not take writes")
+
+
+def _await_paused_patroni(site: Site, name: str) -> None:
+    node = NodeFact(site.context.inventory.ports.patroni)
+    for _ in site.poll(ELECTED, each=[name]):
+        if (found := site.look({name: (node,)}).known(node, name)) and found.paused:
+            return
+    raise NotConverged(f"timed out after {ELECTED:.0f} s waiting for Patroni on {name}", hint="kbpg diagnose")
+
+
+_SET_ASIDE = f"""\
+[ -e "$2" ] && exit 0
+if [ -e "$1/postmaster.pid" ]; then
+    said=$(docker exec {PATRONI} sh -c {shlex.quote(f"{_RUNS} && echo runs || echo stopped")}) || exit
+    [ "$said" = stopped ] || {{ echo "PostgreSQL still runs" >&2; exit 1; }}
+fi
+exec mv -T "$1" "$2"
+"""
+
+
+def set_aside_command(pgdata: str, stamp: str) -> list[str]:
+    """Return the command that keeps the data of a leader that was stopped, as it is. It may be run twice.
+
+    Clients wait meanwhile, so the host's shell does it: the backup program would take 0.3 s to start.
+    """
+    return ["sh", "-c", _SET_ASIDE, "set-aside", pgdata, f"{pgdata}.before-{stamp}"]
+
+
+def _take_lead(site: Site, change: Change, done: ChangedOver) -> None:
+    """Stop the old leader, keep its data, and let clients go on once a write through their proxy is in the copy.
+
+    What comes of it is in `done`. Raises `KbpgError`, where the old leader may have been stopped.
+    """
+    leaving = site.hosts[change.leaving]
+    # In one command: Patroni must never find this data stopped and in its place, it would let it follow the copy
+    stop = f"{shlex.join(STOP)} && {shlex.join(set_aside_command(layout(site.context).pgdata, change.stamp))}"
+    with pause_clients(site, change.leaving, f"restore, {change.leaving} gives way", LENIENT) as clients:
+        leaving.run(["sh", "-c", f"trap '' HUP PIPE; {stop}"], timeout=PATRONI_STOP + 60)
+
+        def reached(proxy: str) -> None:
+            clients.go_on(proxy)
+            done.waited.setdefault(proxy, time.monotonic() - clients.since)
+
+        search, ends = Search(site, change.to, reached), clients.since + bound(site.context)
+        # One gives the lock up, the other takes it. A new leader's Patroni lets commits go on without replicas only
+        # when it looks again after `loop_wait`
+        keep_waking(site, (change.leaving, change.to), clients, ends, pause=0.1)
+        late = search.run(list(clients.each), ends)
+    done.problems |= {name: search.missed(name) for name in late} | clients.problems
+
+
+def _require_lock(site: Site, change: Change, done: ChangedOver) -> None:
+    if not _leads(site, change.to, 30.0):
+        raise NotConverged(f"{change.to} has not got the leader's lock", hint="kbpg status")
+    for name, seconds in done.waited.items():
+        site.say(f"{change.to} leads; clients of {name} waited {seconds:.1f} s")
+
+
+def _leads(site: Site, host: str, seconds: float) -> bool:
+    node, names = NodeFact(site.context.inventory.ports.patroni), site.context.db_names
+    for _ in site.poll(seconds, some=names):
+        facts = site.look(dict.fromkeys(names, (node,)))
+        with suppress(NotKnown):
+            if leader_of(facts, node, names) == host:
+                return True
+    return False
+
+
+def _take_back(site: Site, change: Change) -> bool:
+    """Let the copy's host have its own data again, and return whether it has.
+
+    Not where the copy leads, or has led: it may have commits that nobody else has. Patroni decides who leads then.
+    Raises `HostError`.
+    """
+    host = site.hosts[change.to]
+    if change.stage == SERVING or (place := _place(site, change)) == "led":
+        return False
+    if place != "beside":
+        if call(host, "holds-lock", timeout=30):
+            return False
+        host.run(STOP, timeout=PATRONI_STOP + 30, check=False)
+    call(host, "give-back", change.name, change.stamp, timeout=LONGEST)
+    with suppress(HostError):  # it may have lost its power: then it gets a clone, and this is kept beside
+        _bring_back(site, change)
+    patroni_pause.resume(site)
+    if change.name == COPY:
+        discard_copy(site, change.to)
+    return True
+
+
+def _bring_back(site: Site, change: Change) -> None:
+    """Let the leader that was stopped have its data again, where that was set aside. Raises `HostError`."""
+    leaving, paths = site.hosts.get(change.leaving), layout(site.context)
+    aside = f"test -e {paths.data}/pgdata.before-{change.stamp} && test ! -e {paths.pgdata}/global/pg_control"
+    if leaving is None or not leaving.run(["sh", "-c", aside], check=False).ok:
+        return
+    node = NodeFact(site.context.inventory.ports.patroni)
+    found = site.look({change.leaving: (node,)}).known(node, change.leaving)
+    if found and found.paused:
+        call(leaving, "bring-back", change.stamp)
+    else:  # Patroni may be cloning, and removes what it finds where that fails
+        while_stopped(site, change.leaving, "bring-back", change.stamp)
+
+
+def _may_have_led(site: Site, change: Change) -> bool:
+    """Return whether nobody leads, and after the old leader stopped nobody but the copy could.
+
+    It may have led for a moment, until its host failed. To let it lead loses nothing: the old leader's data is kept.
+    Raises `HostError`.
+    """
+    leaving, aside = site.hosts.get(change.leaving), f"{layout(site.context).pgdata}.before-{change.stamp}"
+    if (
+        leaving is None
+        or _place(site, change) != "instead"
+        or not leaving.run(["test", "-e", aside], check=False).ok
+    ):
+        return False
+    try:
+        leader(site)
+    except Refused:
+        return True
+    return False
+
+
+def _serving(site: Site, change: Change) -> str:
+    """Return who leads the restored data. Raises `HostError`, `NotConverged`.
+
+    Where nobody does and Patroni is paused, it starts no PostgreSQL, and once resumed it may choose the data of
+    before. So the copy is started first, and takes the lock.
+    """
+    host, node = site.hosts[change.to], NodeFact(site.context.inventory.ports.patroni)
+    for _ in site.poll(ELECTED, each=[change.to]):
+        if call(host, "holds-lock", timeout=30):
+            return change.to
+        with suppress(Refused):
+            if (leading := leader(site)) != change.to:
+                return leading
+        found = site.facts.known(node, change.to)
+        if found and found.paused and not found.leads:
+            change_by_rest(site.context, host, "POST", "/restart", {"timeout": 600}, 660.0)
+    raise NotConverged("nobody leads the restored data", hint="kbpg status")
+
+
+def finish(site: Site, change: Change) -> None:
+    """Do what is left once the copy has led: the others follow it, and what is not needed goes. May be done twice."""
+    _note_serving(site, change)
+    call(site.hosts[change.to], "let-archive")
+    if change.leaving:
+        _retire_old_primary(site, change)
+    else:
+        _keep_for_undo(site, change, change.to)
+    patroni_pause.resume(site)
+    _await_replicas(site)
+    call(site.hosts[change.to], "discard", "pgdata.replica", timeout=LONGEST)
+    forget(site, change.to)
+
+
+def _keep_for_undo(site: Site, change: Change, name: str) -> None:
+    """Finish setting the replaced data on `name` aside, and record where it ended. Raises `HostError`."""
+    if not change.new_timeline:  # begun by an older version, whose agent is still installed
+        return
+    flags = [] if change.leaving else ["--no-primary"]
+    marker = call(
+        site.hosts[name], "keep-for-undo", change.stamp, str(change.new_timeline), *flags, timeout=LONGEST
+    )
+    if marker:  # on every host: the next restore needs it even if the repository is read-only
+        at_once(lambda each: call(site.hosts[each], "record-cutover", marker), _copy_first(site, change.to))
+
+
+def _retire_old_primary(site: Site, change: Change) -> None:
+    leaving = site.hosts.get(change.leaving)
+    if leaving is None:
+        raise HostError(
+            change.leaving,
+            "it cannot be reached, and has the data of before the restore",
+            hint="bring it back, then: kbpg resume; until then Patroni stays paused, or that data would be lost",
+        )
+    pgdata = layout(site.context).pgdata
+    # Both are there where an earlier run resumed Patroni: that host follows the restored data by now, or even leads
+    cloned = f"[ -e {pgdata}.before-{change.stamp} ] && [ -e {pgdata}/PG_VERSION ]"
+    if not leaving.run(["sh", "-c", cloned], check=False).ok:
+        leaving.run(STOP, timeout=PATRONI_STOP + 30, check=False)
+        leaving.run(set_aside_command(pgdata, change.stamp))
+        _keep_for_undo(site, change, change.leaving)
+        if hold_where_full(site, change.leaving, change.to):
+            site.say(f"{change.leaving} has no room for a clone beside the data of before: it is no replica")
+
+
+REWINDING = 60.0
+"""Seconds for Patroni to rewind a replica, before one that does not start gets a clone."""
+
+
+def _await_replicas(site: Site) -> None:
+    """Wait until all follow whose data's place is not held. Raises `Refused`, `NotConverged`, `HostError`."""
+    leading = leader(site)
+    size, idle = room_on(site, leading).data, held(site)
+    since = time.monotonic()
+    for name in (name for name in site.context.db_names if name != leading and name in site.hosts):
+        if name in idle:
+            continue
+        if _cannot_follow(site, name, since):
+            site.say(f"{name}: it cannot be rewound")
+            reinitialize(site, name)
+        else:
+            await_streaming(site, name, clone=size, seconds=CLONE_START)
+
+
+def _cannot_follow(site: Site, name: str, since: float) -> bool:
+    """Give Patroni time to rewind a replica, and return whether it needs a new clone instead."""
+    for _ in site.poll(since + REWINDING - time.monotonic()):
+        with suppress(NotConverged):
+            await_streaming(site, name, seconds=5)
+            return False
+        if _logged(site, name, ("Failed to rewind from healthy primary",), time.monotonic() - since + 10):
+            return True
+    found = site.facts.known(NodeFact(site.context.inventory.ports.patroni), name)
+    return bool(found and (found.state in ("start failed", "crashed") or _waits_in_vain(site, name)))
+
+
+NOT_TO_HAVE = (
+    "is not in this server's history",
+    "could not receive timeline history file",
+    "has already been removed",
+)
+"""What a replica says of WAL that its leader does not have (walreceiver.c, walsender.c)."""
+
+
+def _waits_in_vain(site: Site, host: str) -> bool:
+    """Return whether a replica's PostgreSQL asks for WAL that the leader never had, or has no more: it cannot start.
+
+    pg_rewind could not help it, as where the WAL from before a clone is missing. One that has much to replay is in
+    its start too, and is left alone.
+    """
+    return _logged(site, host, NOT_TO_HAVE, 15)
+
+
+def _logged(site: Site, host: str, texts: Sequence[str], seconds: float) -> bool:
+    log = site.hosts[host].run(["docker", "logs", "--since", f"{seconds:.0f}s", PATRONI], check=False)
+    return any(text in log.stdout + log.stderr for text in texts)
+
+
+# --- What is kept of before ---
+
+
+def kept(site: Site) -> dict[str, list[str]]:
+    """Return the data that is kept of before restores, by host: the stamps in its names, the oldest first."""
+    found = {}
+    for name in (name for name in site.context.db_names if name in site.hosts):
+        listed = site.hosts[name].run(["ls", "-1", layout(site.context).data]).stdout.split()
+        stamps = sorted(
+            each.rpartition("-")[2] for each in listed if re.fullmatch(r"pgdata\.before-\w+", each)
+        )
+        if stamps:
+            found[name] = stamps
+    return found
+
+
+def discard(site: Site) -> dict[str, list[str]]:
+    """Remove all of it, and return what was removed, by host. Who had no room for more is a replica again.
+
+    Raises `Refused` without a leader, `HostError`, `NotConverged`.
+    """
+    removed = {host: [f"copy-{COPY}"]} if (host := discard_pending_copy(site)) else {}
+    for name in kept(site):
+        leader(site)
+        removed.setdefault(name, []).extend(
+            call(site.hosts[name], "discard", "pgdata.before", timeout=LONGEST)
+        )
+    if idle := held(site):
+        for name in idle:
+            give_place(site, name)
+        _await_replicas(site)
+    return removed
+
+
+def prepare_undo(site: Site) -> Change:
+    """Return the cutover to the data that the last restore replaced.
+
+    Raises `Refused` where there is none, or where its host leads.
+    """
+    found = kept(site)
+    if not found:
+        raise Refused("nothing is kept of before a restore", hint="kbpg restore --to goes to any moment")
+    host = max(found, key=lambda name: found[name][-1])
+    leading, timeline = current_primary(site)
+    if leading == host:
+        raise Refused(
+            f"the data of before is on {host}, which leads now", hint="kbpg switchover, then this again"
+        )
+    discard_pending_copy(site)
+    return Change(leading, host, f"before-{found[host][-1]}", now(), timeline)
+
+
+# --- A note on the db hosts, for whoever comes next where kbpg is killed meanwhile ---
+
+
+def write(site: Site, change: Change) -> None:
+    """Note it on every db host, last on that of the copy, which decides (`broken_off`). Raises `HostError`."""
+    for name in reversed(_copy_first(site, change.to)):
+        _write_on(site, name, change)
+
+
+def _note_serving(site: Site, change: Change) -> None:
+    """Note on every db host that answers that the restored data has led: from now on nothing is taken back.
+
+    Patroni stays paused until then, so nobody takes over from the copy before. Raises the `HostError` of its host.
+    """
+    for name in _copy_first(site, change.to):
+        with suppress(*(() if name == change.to else (HostError,))):
+            _write_on(site, name, replace(change, stage=SERVING))
+
+
+def _write_on(site: Site, name: str, change: Change) -> None:
+    path = restore_note(site.context).path
+    site.hosts[name].write(path, change.text().encode(), owner="0:0", mode=0o600)
+
+
+def forget(site: Site, copy_on: str) -> None:
+    """All is done. Raises `HostError` where the host of the copy is lost; what others still have does not count."""
+    for name in _copy_first(site, copy_on):
+        with suppress(*(() if name == copy_on else (HostError,))):
+            site.hosts[name].run(["rm", "-f", restore_note(site.context).path])
+
+
+def _copy_first(site: Site, copy_on: str) -> list[str]:
+    names = [name for name in site.context.db_names if name in site.hosts]
+    return sorted(names, key=lambda name: name != copy_on)
+
+
+def _state_files(site: Site) -> dict[str, Change | None]:
+    names = [name for name in site.context.db_names if name in site.hosts]
+    return noted(site.context, site.look(dict.fromkeys(names, (restore_note(site.context),))), names)
+
+
+def pending(site: Site) -> Change | None:
+    """Return the restore that has begun and not finished, if any."""
+    return broken_off(_state_files(site))
+
+
+class LeftRestore(Unfinished):
+    """A restore that had begun when kbpg was killed; the db hosts know of it."""
+
+    def end(self, opening: Opening) -> None:
+        """End it, one way or the other, and say which. Raises `KbpgError`."""
+        end_broken_off(
+            site_of(
+                opening.context, opening.hosts, LocalHost(opening.journal), lambda _, text: opening.say(text)
+            )
+        )
+
+
+def end_broken_off(site: Site) -> None:
+    """End a restore that was broken off, if there is one, one way or the other. Raises `KbpgError`."""
+    found = _state_files(site)
+    change = broken_off(found)
+    if change is None:
+        if any(found.values()):
+            forget(site, "")
+        return
+    try:
+        _end(site, change, site.say)
+    except KbpgError as error:
+        path = restore_note(site.context).path
+        given_up = f"a restore to {change.to} was broken off; to give it up, remove {path} on the db hosts"
+        error.detail = (*error.detail, given_up)
+        raise
+
+
+def _end(site: Site, change: Change, say: Callable[[str], None]) -> None:
+    if change.stage == COPYING:  # the copy stays, for the same command or --discard
+        return
+    host = site.hosts.get(change.to)
+    if host is None:
+        raise HostError(change.to, "a restore was broken off there, and it cannot be reached")
+    if not _may_have_led(site, change) and _take_back(site, change):
+        forget(site, change.to)
+        say("a restore was broken off: the data of before serves, and nothing was restored")
+        call(host, "holds-lock", timeout=30)  # It waits until somebody leads
+        _await_replicas(site)
+    else:
+        serving = _serving(site, change)
+        say(f"a restore was broken off: the restored data serves, on {serving}; what was left is done now")
+        finish(site, change)
+
+
+def unfinished(context: Context, options: Options) -> Unfinished:
+    """Return what ends a restore that was broken off, if there is one."""
+    return LeftRestore()

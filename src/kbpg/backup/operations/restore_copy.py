@@ -1,0 +1,243 @@
+"""Restore a copy next to the live cluster, query it, and load parts of it into the primary.
+
+The copy is made by a job on its host. It stays there if kbpg is interrupted, and the same command reuses it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from datetime import UTC
+from typing import Any
+
+from kbpg.backup.agent.planner import MISSING_WAL, Target
+from kbpg.backup.agent.wal import parse_lsn, timeline_of
+from kbpg.backup.operations import restore
+from kbpg.backup.operations.restore_placement import Ground, choose_ground, replica_rooms, rooms_on, vacate
+from kbpg.backup.services import agent
+from kbpg.backup.services.restore_state import COPYING, Change
+from kbpg.cluster.replicas import leader, needed
+from kbpg.engine.facts import NotKnown
+from kbpg.engine.model import Site
+from kbpg.errors import HostError, NotConverged, Refused
+from kbpg.operations.reinit import now, start_container
+from kbpg.services.layout import PATRONI, PGBACKREST
+from kbpg.services.patroni import NodeFact
+from kbpg.services.sql_facts import RowsFact
+
+
+@dataclass(frozen=True)
+class CopyRequest:
+    """A restore to `target`, which the user wrote as `text`.
+
+    With a `database` it is a partial restore: of `part` (SCHEMA.TABLE or a schema), or of that whole database.
+    """
+
+    text: str
+    target: Target
+    database: str = ""
+    part: str = ""
+
+
+@dataclass(frozen=True)
+class RestoredCopy:
+    """A running copy on `change.to`. `recovered` is where recovery stopped; `earlier` its job, if it was reused."""
+
+    change: Change
+    target: Target
+    recovered: Mapping[str, Any]
+    earlier: Mapping[str, Any]
+
+
+def make_copy(
+    site: Site, request: CopyRequest, confirm: Callable[[Ground], None], progress: agent.OnProgress
+) -> RestoredCopy:
+    """Reuse or restore a copy. `confirm` is called if that costs a replica. Raises `KbpgError`."""
+    primary, timeline = _await_primary(site, required=bool(request.database))
+    change = restore.pending(site)
+    earlier = agent.call(site.hosts[change.to], "copy-state") if change and change.to in site.hosts else {}
+    # After a failover the copy and the new primary may have the same timeline number
+    valid = change and (request.database or (change.leaving, change.timeline) == (primary, timeline))
+    if change and valid and is_reusable(earlier, request):
+        site.say(f"{change.to}: reusing the copy of the restore that began at {change.stamp}")
+        target, job = Target(**earlier["request"]["target"]), None
+    else:
+        target, earlier = request.target, {}
+        change, job = _prepare(site, request, primary, timeline, confirm)
+    try:
+        recovered = agent.run_job(site.hosts[change.to], "restore", job, progress)
+    except agent.AgentFailed:
+        if not agent.call(site.hosts[change.to], "copy-state"):
+            restore.discard_copy(site, change.to)
+        raise
+    return RestoredCopy(change, target, recovered, earlier)
+
+
+def is_reusable(job: Mapping[str, Any], request: CopyRequest) -> bool:
+    """Return whether the copy of an earlier `job` answers this request."""
+    if not job:
+        return False
+    if (used := job.get("selection")) and (used["database"], used["part"]) != (
+        request.database,
+        request.part,
+    ):
+        return False
+    return agent.has_target(job, request.text, request.target)
+
+
+def _await_primary(site: Site, *, required: bool) -> tuple[str, int]:
+    """Return the primary and its timeline once a failover in progress has finished; ("", 0) if there is none."""
+    names, node = site.context.db_names, NodeFact(site.context.inventory.ports.patroni)
+    found = restore.current_primary(site)
+    for name in (
+        each for each in names if not found[0] and not required and not site.facts.known(node, each)
+    ):
+        site.say(f"{name}: starting Patroni, which the cutover needs")
+        start_container(site, name, PATRONI)
+    for _ in site.poll(site.context.inventory.timers.ttl + 10):
+        if found[0] or any((state := site.facts.known(node, name)) and state.paused for name in names):
+            break
+        found = restore.current_primary(site)
+    if required and not found[0]:
+        raise Refused(
+            "there is no primary to load the restored data into",
+            hint="kbpg diagnose; a restore of the whole cluster works without a primary",
+        )
+    return found
+
+
+def _prepare(
+    site: Site, request: CopyRequest, primary: str, timeline: int, confirm: Callable[[Ground], None]
+) -> tuple[Change, dict[str, Any]]:
+    """Plan the recovery and reserve a host for it. Return its state file and the job's request."""
+    job: dict[str, Any] = {"text": request.text, "target": asdict(request.target)}
+    if primary:
+        rooms = replica_rooms(site, primary)
+        host = max(rooms.keys() - {primary}, key=lambda name: (rooms[name].free, name))
+        job["now"] = mark_wal(site, primary)
+        _await_wal(site, host, job["now"]["switched"])
+    else:
+        host = _most_advanced(site)
+    job |= _plan(site, host, job)
+    # Only now: a mistyped target must not cost an existing copy
+    if restore.discard_pending_copy(site):
+        return _prepare(site, request, primary, timeline, confirm)
+    if primary:
+        ground = choose_ground(rooms, primary, job["size"], clients=not request.database)
+    else:
+        ground, free = Ground(host), rooms_on(site, [host])[host].free
+        if free < needed(job["size"]):
+            raise Refused(
+                f"not enough disk space on {host}: {needed(job['size']) >> 20} MB needed, {free >> 20} free"
+            )
+    if ground.tight:
+        confirm(ground)
+    if ground.vacated:  # the replica's own WAL goes with its data
+        await_archived(site, primary, job["now"]["segment"])
+    change = Change(primary, ground.host, restore.COPY, now(), timeline, COPYING)
+    restore.write(site, change)
+    if ground.vacated:
+        vacate(site, ground.host)
+    site.say(f"{ground.host}: restoring a copy from backup {job['plan']['backup']}")
+    return change, job
+
+
+def _plan(site: Site, host: str, job: Mapping[str, Any], *, flushed: bool = False) -> dict[str, Any]:
+    try:
+        found = dict(agent.call(site.hosts[host], "plan", data=job, timeout=agent.LONGEST))
+    except agent.AgentFailed as error:
+        if flushed or MISSING_WAL not in error.reason:
+            raise Refused(error.reason, hint="kbpg backup list shows the recovery window") from error
+        for name in (each for each in site.context.db_names if each in site.hosts):
+            with suppress(HostError):
+                agent.call(site.hosts[name], "flush", timeout=agent.LONGEST)
+        return _plan(site, host, job, flushed=True)
+    for problem in found["skipped"]:
+        site.say(f"skipping {problem}")
+    return found
+
+
+def _most_advanced(site: Site) -> str:
+    """Return the db host whose own WAL extends the archive furthest."""
+    names = site.context.db_names
+    ends = {name: agent.call(site.hosts[name], "end-of-wal", timeout=agent.LONGEST) for name in names}
+    rooms = rooms_on(site, names)
+    return max(names, key=lambda name: (ends[name], rooms[name].data))
+
+
+def _row(site: Site, host: str, query: str) -> tuple[Any, ...]:
+    fact = RowsFact(site.context.superuser(), query, query, live=True)
+    try:
+        return site.look({host: (fact,)}).get(fact, host)[0]
+    except NotKnown as error:
+        raise HostError(host, f"PostgreSQL did not respond: {error.reason}", hint="kbpg status") from None
+
+
+def mark_wal(site: Site, primary: str) -> dict[str, Any]:
+    """Commit a transaction and switch the WAL segment: recovery to any earlier time stops before that commit."""
+    query = "select pg_current_xact_id()::text, clock_timestamp(), pg_current_wal_insert_lsn()::text"
+    _, time, lsn = _row(site, primary, query)
+    switched, segment = _row(
+        site, primary, "select lsn::text, pg_walfile_name(lsn) from pg_switch_wal() as lsn"
+    )
+    return {
+        "timeline": timeline_of(segment),
+        "lsn": parse_lsn(lsn),
+        "time": time.astimezone(UTC).isoformat(),
+        "switched": parse_lsn(switched),
+        "segment": segment,
+    }
+
+
+def _await_wal(site: Site, replica: str, lsn: int, seconds: float = 120.0) -> None:
+    for _ in site.poll(seconds, each=[replica]):
+        if (
+            parse_lsn(_row(site, replica, "select coalesce(pg_last_wal_receive_lsn(), '0/0')::text")[0])
+            >= lsn
+        ):
+            return
+    raise NotConverged(
+        f"timed out after {seconds:.0f} s waiting for {replica} to catch up", hint="kbpg status"
+    )
+
+
+def await_archived(site: Site, primary: str, segment: str, seconds: float = 120.0) -> None:
+    """Wait until the primary has archived a segment. Raises `NotConverged`."""
+    for _ in site.poll(seconds, each=[primary]):
+        if (
+            str(_row(site, primary, "select last_archived_wal from pg_stat_archiver")[0] or "")[:24]
+            >= segment
+        ):
+            return
+    raise NotConverged(
+        f"timed out after {seconds:.0f} s waiting for {primary} to archive its WAL", hint="kbpg backup check"
+    )
+
+
+def query(site: Site, copy: RestoredCopy, statement: str, database: str) -> str:
+    """Run SQL on the copy and return psql's output. Raises `HostError`."""
+    host, superuser = site.hosts[copy.change.to], site.context.credentials.superuser
+    agent.call(host, "start-copy", timeout=agent.LONGEST)
+    psql = ["psql", "-X", "-v", "ON_ERROR_STOP=1", "-h", "/run/postgresql", "-U", superuser, "-d", database]
+    output = host.run(
+        ["docker", "exec", "-i", PGBACKREST, *psql], stdin=statement.encode(), timeout=3600, check=False
+    )
+    if not output.ok:
+        raise HostError(host.name, f"the query failed on the copy: {output.stderr.strip()}")
+    return output.stdout
+
+
+def load_part(site: Site, copy: RestoredCopy, request: CopyRequest) -> dict[str, Any]:
+    """Load the requested part into the primary; return its new name (`target`), `tables` and `rows`.
+
+    Raises `HostError`; nothing was loaded then, and the copy is kept.
+    """
+    stamp = now().lower()[:15]
+    # PostgreSQL truncates names at 63 bytes
+    prefix = "restored" if request.part else request.database.encode()[:47].decode(errors="ignore")
+    selection = {"database": request.database, "part": request.part, "target": f"{prefix}_{stamp}"}
+    address = str(site.context.inventory.host(leader(site)).address)
+    job = {"selection": copy.earlier.get("selection") or selection, "primary": address}
+    started = copy.earlier.get("selection") and copy.earlier["load"].get("status") in ("running", "done")
+    return dict(agent.run_job(site.hosts[copy.change.to], "load", None if started else job, lambda *_: None))

@@ -1,0 +1,187 @@
+"""A new cluster whose first data is a backup: disaster recovery, or a clone of another cluster.
+
+The backup is recovered and verified on the first db host before Patroni starts. Patroni's bootstrap only renames it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import asdict
+from datetime import datetime
+from typing import Any
+
+from kbpg.backup.agent.catalog import format_time
+from kbpg.backup.services import agent
+from kbpg.engine.context import Context, InitialData
+from kbpg.engine.facts import Facts
+from kbpg.engine.model import ABSENT, Change, Site, Want
+from kbpg.errors import Refused
+from kbpg.resources.container import ContainerSpec
+from kbpg.resources.identity import ClusterRecord
+from kbpg.services.data_directory import DataFact
+from kbpg.services.docker import BACKUP_CONTAINER
+from kbpg.services.layout import OWNER, PGBACKREST, layout
+from kbpg.services.machine import system_of
+
+
+def source_directory(context: Context) -> str:
+    """Return where the first db host has the source's repository settings and keys during the restore."""
+    return f"{layout(context).backup}/source"
+
+
+class RestoredData(ClusterRecord):
+    """The restored data is ready. `container` runs the backup agent meanwhile, configured by `files`."""
+
+    id = "restored data"
+
+    def __init__(
+        self, context: Context, initial: InitialData, container: ContainerSpec, files: Mapping[str, bytes]
+    ) -> None:
+        super().__init__(context)
+        self._initial, self._container, self._files = initial, container, files
+        self._source = (initial.source or context).inventory.cluster.name
+        words = ("clone of" if initial.source else "", self._source, initial.identifier, "to", initial.text)
+        self._description = " ".join(filter(None, words)) + ", exclusive" * initial.target.exclusive
+
+    def want(self, facts: Facts) -> Want:
+        """Return what is to be restored."""
+        return {"cluster": self._name, "restored": self._description}
+
+    def have(self, facts: Facts) -> Want:
+        """Return what was restored."""
+        record = self._read(facts)
+        if "cluster" not in record:
+            return ABSENT
+        return {"cluster": str(record["cluster"]), "restored": str(record.get("restored") or "nothing")}
+
+    def fix(self, site: Site, change: Change) -> None:
+        """Restore it, or attach to the job of an interrupted run. Raises `Refused`, `HostError`."""
+        self._require_own(change)
+        self._start_container(site)
+        try:
+            identifier = self._restore(site)
+        except (Refused, agent.AgentFailed):
+            self._remove_container(site)
+            raise
+        self._remove_container(site)
+        self._write(site, "", restores=identifier, restored=self._description)
+
+    def _start_container(self, site: Site) -> None:
+        directory = source_directory(site.context)
+        directories = [directory, f"{directory}/tls", f"{layout(site.context).backup}/state"]
+        site.host.run(["mkdir", "-p", "-m", "0700", *directories])
+        site.host.run(["chown", OWNER, *directories])
+        for name, content in self._files.items():
+            site.host.write(f"{directory}/{name}", content, owner=OWNER, mode=0o600)
+        found = site.look({site.place: (BACKUP_CONTAINER,)}).get(BACKUP_CONTAINER).get(PGBACKREST)
+        if not found or self._container.found(found) != self._container.state():
+            site.host.run(["docker", "rm", "--force", PGBACKREST], check=False)
+            site.host.run(self._container.argv(system_of(site)))
+
+    def _remove_container(self, site: Site) -> None:
+        site.host.run(["docker", "rm", "--force", PGBACKREST])
+        site.host.run(["rm", "-rf", source_directory(site.context)])
+
+    def _restore(self, site: Site) -> str:
+        identifier, clone = self._choose_cluster(site), self._initial.source is not None
+        stanza, target = f"{self._source}-{identifier}", self._initial.target
+        if not clone:
+            _require_abandoned(site, stanza)
+        request: dict[str, Any] = {"text": self._description, "stanza": stanza, "target": asdict(target)}
+        request |= agent.call(site.host, "plan", data=request, timeout=agent.LONGEST)
+        for problem in request["skipped"]:
+            site.say(f"skipping {problem}; it may hold newer WAL")
+        reuse = self._is_reusable(agent.call(site.host, "copy-state"), request)
+        site.say(
+            "continuing the earlier restore" if reuse else f"restoring backup {request['plan']['backup']}"
+        )
+        self._write(site, "", restores=identifier)
+        reported = set[tuple[str, float]]()
+
+        def progress(phase: str, percent: float) -> None:
+            if (phase, percent // 10) not in reported:
+                reported.add((phase, percent // 10))
+                site.say(f"{phase}: {percent:.0f} %")
+
+        for line in agent.describe_recovery(
+            agent.run_job(site.host, "restore", None if reuse else request, progress)
+        ):
+            site.say(line)
+        if not clone:
+            _require_abandoned(site, stanza)
+        roles = agent.login_roles(site.context.credentials, {})
+        agent.call(
+            site.host, "prepare-bootstrap", data={"roles": roles, "clone": clone}, timeout=agent.LONGEST
+        )
+        return identifier
+
+    def _is_reusable(self, job: Mapping[str, Any], request: Mapping[str, Any]) -> bool:
+        if not job or job["request"].get("stanza") != request["stanza"]:
+            return False
+        clone, target = self._initial.source is not None, self._initial.target
+        # If the lost cluster has archived more since, the copy may lack commits, or have its timeline's number
+        if not clone and job["request"]["timeline"] != request["timeline"]:
+            return False
+        if job["request"]["plan"] == request["plan"]:
+            return True
+        return (clone or target.kind == "time") and agent.has_target(job, self._description, target)
+
+    def _choose_cluster(self, site: Site) -> str:
+        """Return the system identifier to restore: the one that was named, now or earlier, or the only one."""
+        found: dict[str, str] = agent.call(site.host, "clusters")
+        earlier = self._read(site.facts).get("restores")
+        chosen = self._initial.identifier or (earlier if earlier in found else "")
+        matching = sorted((each for each in found if chosen in ("", each)), key=found.__getitem__)
+        if len(matching) == 1:
+            return matching[0]
+        detail = [
+            f"{each}: last backup {format_time(datetime.fromisoformat(at))}" for each, at in found.items()
+        ]
+        if not matching:
+            which = f" with the system identifier {chosen}" if chosen else ""
+            raise Refused(f"no repository has a backup of a cluster {self._source}{which}", detail=detail)
+        raise Refused(
+            f"{len(matching)} clusters named {self._source} have backups",
+            detail=detail,
+            hint=f"choose one: --cluster {matching[-1]}",
+        )
+
+
+def _require_abandoned(site: Site, stanza: str) -> None:
+    if agent.call(site.host, "is-archiving", stanza, timeout=3600):
+        raise Refused(
+            f"the cluster {stanza} is still running and archives into this repository",
+            hint="stop it first; to make a second cluster from its backups: kbpg restore --from ITS_INVENTORY",
+        )
+
+
+class NoInterruptedRestore(ClusterRecord):
+    """No initial restore was interrupted on this host: `apply-all` would otherwise create an empty cluster."""
+
+    id = "initial restore"
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._data = DataFact(layout(context).data)
+        self.facts = (*self.facts, self._data)
+
+    def want(self, facts: Facts) -> Want:
+        """Return that none was."""
+        return {"interrupted": False}
+
+    def have(self, facts: Facts) -> Want:
+        """Return whether one was."""
+        record = self._read(facts)
+        pending = bool(record.get("restores")) and not record.get("restored")
+        return {"interrupted": pending and not facts.get(self._data).system_identifier}
+
+    def diff(self, change: Change, facts: Facts) -> list[str]:
+        """Return how to continue."""
+        return [
+            "a restore onto these hosts has not finished",
+            "hint: repeat that kbpg restore command; kbpg destroy --with-data abandons it",
+        ]
+
+    def fix(self, site: Site, change: Change) -> None:
+        """Never: this is a requirement."""
+        raise Refused("a restore onto these hosts has not finished")

@@ -1,0 +1,258 @@
+"""The backup files on each host, and the stanzas that `pgbackrest info` lists."""
+
+from __future__ import annotations
+
+import functools
+import io
+import json
+import math
+import re
+import shlex
+import zipfile
+from collections.abc import Iterable, Mapping
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from kbpg.backup import agent
+from kbpg.backup.agent.catalog import SeenBackup
+from kbpg.backup.agent.host import SMALLEST_RESERVE, AgentSettings
+from kbpg.credentials.model import BACKUP_KEY
+from kbpg.engine.facts import NotKnown, ShellFact
+from kbpg.errors import CredentialsError
+from kbpg.hosts.host import Output
+from kbpg.inventory.backup import DAY
+from kbpg.secret import Secret
+from kbpg.services.files import NOTHING_THERE, combined
+from kbpg.services.layout import PGBACKREST, PGBACKREST_BACKUP, Layout, layout
+from kbpg.services.templates import render, templates_directory
+
+if TYPE_CHECKING:
+    from kbpg.engine.context import Context
+    from kbpg.inventory.model import Host
+
+
+# --- What is on the hosts ---
+
+
+INSIDE = "/etc/pgbackrest"
+"""Where containers have the directory `Layout.backup`."""
+CONFIGURATION = "pgbackrest.conf"
+PROGRAM, AGENT = "backup.py", "agent.zip"
+"""The backup agent's launcher and its code."""
+SCHEDULE = "backup.json"
+PUBLIC = frozenset({"archive.sh", "archive.env", PROGRAM, SCHEDULE})
+"""Text files without a secret, so that a difference may be shown."""
+REPOSITORY = "/repository"
+"""Where the container on a proxy has the repository that is on its disk."""
+
+
+def tablespace_mounts(context: Context) -> list[str]:
+    """Return the directories that may hold tablespaces: `postgresql.mounts`, except a repository."""
+    inventory = context.inventory
+    repositories = inventory.backup.repositories if inventory.backup else ()
+    shared = {each.path for each in repositories if each.type == "directory"}
+    return [path for path in inventory.postgresql.mounts if path not in shared]
+
+
+def backup_container(context: Context) -> str:
+    """Return the container that takes backups. Copies run in another one if there may be tablespaces."""
+    return PGBACKREST_BACKUP if tablespace_mounts(context) else PGBACKREST
+
+
+def mounts(context: Context) -> tuple[str, ...]:
+    """Return what a container of a db host needs to reach every repository; nothing without backups."""
+    backup = context.inventory.backup
+    if backup is None:
+        return ()
+    shared = [f"{each.path}:{each.path}:rw" for each in backup.repositories if each.type == "directory"]
+    return f"{layout(context).backup}:{INSIDE}:ro", *shared
+
+
+def repository_path(context: Context) -> str:
+    """Return the directory of the repository on a proxy's disk."""
+    backup = context.inventory.backup
+    found = [each.path for each in backup.repositories if each.type == "host"] if backup else []
+    return (found[0] if found else None) or f"{layout(context).backup}/repository"
+
+
+def files(context: Context, host: Host, restoring_into: Context | None = None) -> dict[str, bytes]:
+    """Return the files in `Layout.backup` on a host, in the order to write them. Raises `CredentialsError`.
+
+    `restoring_into` is the cluster whose host gets them, if that is another one.
+    """
+    backup, inventory = context.inventory.backup, context.inventory
+    assert backup is not None  # noqa: S101 (only asked where the inventory has it)
+    numbers = range(1, len(backup.repositories) + 1)
+
+    def configuration(only: int = 0) -> bytes:
+        return render(
+            "backup/pgbackrest.conf.j2",
+            host=host,
+            backup=backup,
+            only=only,
+            cluster=inventory.cluster.name,
+            days=math.ceil(backup.keep / DAY),
+            secrets=context.credentials.backup,
+            server=inventory.repository_host,
+            port=inventory.ports.backup,
+            clients=_common_names(context) if host.role == "proxy" else (),
+        ).encode()
+
+    found = {CONFIGURATION: configuration()}
+    if host.role == "proxy":
+        return found
+    for each in backup.repositories:
+        for key, name in ((each.key, _KEYS.get(each.type, "")), (each.ca, f"{each.type}-ca.crt")):
+            if key:
+                found[name] = _read(context, key)
+    # archive-push writes to every repository that it knows, so each also has a file of its own
+    found |= {f"repo{number}.conf": configuration(number) for number in numbers}
+    found[SCHEDULE] = _schedule(
+        context, combined(found.values()), tablespace_mounts(restoring_into or context)
+    )
+    found[AGENT] = _agent_zip()
+    found |= {
+        name: (templates_directory() / "backup" / name).read_bytes() for name in (PROGRAM, "archive.sh")
+    }
+    found["archive.env"] = (
+        f"REPOSITORIES='{' '.join(map(str, numbers))}'\n"
+        f"RESERVE_PERCENT={backup.disk_reserve}\nRESERVE_BYTES={SMALLEST_RESERVE}\n"
+    ).encode()
+    return found
+
+
+@functools.cache
+def _agent_zip() -> bytes:
+    """Return the agent as one file, so that it is replaced atomically. The same source gives the same bytes."""
+    content = io.BytesIO()
+    with zipfile.ZipFile(content, "w") as archive:
+        for package in ("kbpg", "kbpg/backup"):
+            archive.writestr(zipfile.ZipInfo(f"{package}/__init__.py"), b"")
+        for path in sorted(Path(agent.__file__).parent.glob("*.py")):
+            archive.writestr(zipfile.ZipInfo(f"kbpg/backup/agent/{path.name}"), path.read_bytes())
+    return content.getvalue()
+
+
+def configured(context: Context, host: Host) -> str:
+    """Return the digest of the files that lead a db host to the repositories. Raises `CredentialsError`."""
+    return str(json.loads(files(context, host)[SCHEDULE])["configuration"])
+
+
+_KEYS = {"sftp": "sftp.key", "gcs": "gcs.json"}
+
+
+def _schedule(context: Context, version: str, mounts: Iterable[str]) -> bytes:
+    inventory = context.inventory
+    backup = inventory.backup
+    assert backup is not None  # noqa: S101 (see `files`)
+    settings = AgentSettings(
+        cluster=inventory.cluster.name,
+        superuser=inventory.cluster.superuser,
+        port=inventory.ports.postgresql,
+        tls=context.tls.mode == "require",
+        at=backup.at,
+        full_every=backup.full_every,
+        prove_every=backup.prove_every,
+        repositories=len(backup.repositories),
+        streamed=next((n for n, each in enumerate(backup.repositories, 1) if each.type == "host"), 0),
+        configuration=version,
+        postgresql=inventory.versions.postgresql,
+        keep=backup.keep,
+        disk_reserve=backup.disk_reserve,
+        mounts=tuple(mounts),
+    )
+    return (json.dumps(asdict(settings), indent=1) + "\n").encode()
+
+
+def _common_names(context: Context) -> list[str]:
+    """Return how the server of a repository knows the db hosts: by name, where kbpg issues their certificates.
+
+    Raises `CredentialsError`.
+    """
+    if context.pki.ca_key is not None:
+        return context.db_names
+    from kbpg.credentials.certificates import common_name, parse_certificates
+
+    names = {
+        host.name: common_name(parse_certificates(context.pki.hosts[host.name].certificate)[0])
+        for host in context.inventory.db
+    }
+    for host, name in names.items():
+        if not name:
+            raise CredentialsError(
+                f"the certificate of {host} has no common name, by which pgBackRest tells who may write backups",
+                hint="have it issued with one, or take another type of repository",
+            )
+    return list(dict.fromkeys(names.values()))
+
+
+def _read(context: Context, path: str) -> bytes:
+    file = context.inventory.resolve(path)
+    try:
+        return file.read_bytes()
+    except OSError as error:
+        raise CredentialsError(
+            f"{file}: {(error.strerror or str(error)).lower()}",
+            hint="correct backup.repositories in the inventory",
+        ) from error
+
+
+_SECRETS = {
+    "cipher-pass": BACKUP_KEY,
+    "s3-key": "BACKUP_S3_KEY",
+    "s3-key-secret": "BACKUP_S3_SECRET",
+    "azure-key": "BACKUP_AZURE_KEY",
+}
+"""Options of a repository that hold a secret, and its name in the credentials file."""
+_SECRET_LINE = re.compile(rf"^repo\d+-({'|'.join(_SECRETS)})=(.+)$", re.MULTILINE)
+
+
+@dataclass(frozen=True)
+class SecretsFact(ShellFact[Mapping[str, Secret]]):
+    """The secrets in the configuration of a db host below `base`, by their names in the credentials file."""
+
+    base: str
+
+    @property
+    def script(self) -> str:
+        """Return the fragment."""
+        path = shlex.quote(f"{Layout(self.base).backup}/{CONFIGURATION}")
+        return f"[ -e {path} ] || exit {NOTHING_THERE}; cat {path}"
+
+    def parse(self, output: Output) -> Mapping[str, Secret]:
+        """Read the answer; empty where this host makes no backups."""
+        if output.status not in (0, NOTHING_THERE):
+            raise NotKnown(f"its configuration of backups cannot be read: {output.stderr.strip()}")
+        return {_SECRETS[name]: Secret(value) for name, value in _SECRET_LINE.findall(output.stdout)}
+
+
+# --- What it says of the backups ---
+
+
+@dataclass(frozen=True)
+class Stanza:
+    """What the repositories hold of one cluster: `name` has its system identifier.
+
+    `unread` are the numbers of those with a problem: what they hold is not known.
+    """
+
+    name: str
+    backups: tuple[SeenBackup, ...] = ()
+    problems: tuple[str, ...] = ()
+    unread: tuple[int, ...] = ()
+
+
+def stanzas(info: Iterable[Mapping[str, Any]]) -> list[Stanza]:
+    """Return what `pgbackrest info --output=json` says."""
+    return [_stanza(each) for each in info]
+
+
+def _stanza(info: Mapping[str, Any]) -> Stanza:
+    problems = {
+        int(each["key"]): f"repository {each['key']}: {str(each['status']['message']).partition(chr(10))[0]}"
+        for each in info.get("repo") or ()
+        if each["status"]["code"] not in (0, 2)  # 2: no backups yet
+    }
+    found = sorted((SeenBackup.parse(each) for each in info.get("backup") or ()), key=lambda each: each.ended)
+    return Stanza(str(info["name"]), tuple(found), tuple(problems.values()), tuple(problems))

@@ -1,0 +1,110 @@
+"""The stream of WAL to the proxy with a repository: who receives it, and what is safe when all db hosts are lost."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any
+
+from kbpg.backup.services import pgbackrest
+from kbpg.backup.services.archiver import PRIMARY_SINCE
+from kbpg.engine.facts import SqlFact
+from kbpg.errors import CredentialsError
+from kbpg.hosts.sql import Login
+from kbpg.inventory.types import STREAM_ROLE
+
+if TYPE_CHECKING:
+    from kbpg.engine.context import Context
+
+
+DIRECTORY = "stream"
+"""Below the repository, whose server gives it to a db host that restores."""
+PROGRAM = "stream.py"
+"""Receives the WAL: see its first lines."""
+MOST = 5.0
+"""Seconds of changes that are lost at most with all db hosts, while WAL is streamed."""
+
+
+def wanted(context: Context) -> bool:
+    """Return whether the inventory wants the stream."""
+    backup = context.inventory.backup
+    return bool(backup and backup.stream_wal)
+
+
+def receiver(context: Context) -> str:
+    """Return the common name in the certificate of the proxy that receives WAL, "" where none does.
+
+    Raises `CredentialsError` for a certificate without one.
+    """
+    keeper = context.inventory.repository_host
+    if not wanted(context) or keeper is None:
+        return ""
+    if context.pki.ca_key is not None:
+        return keeper.name
+    from kbpg.credentials.certificates import common_name, parse_certificates
+
+    name = common_name(parse_certificates(context.pki.hosts[keeper.name].certificate)[0])
+    if not name or '"' in name:
+        raise CredentialsError(
+            f"the certificate of {keeper.name} has no common name that pg_ident.conf can hold, by which PostgreSQL "
+            "tells who may receive its WAL",
+            hint="have it issued with one, or leave backup.stream_wal off",
+        )
+    return name
+
+
+def path(context: Context) -> str:
+    """Return the directory of what was received."""
+    return f"{pgbackrest.repository_path(context)}/{DIRECTORY}"
+
+
+@dataclass(frozen=True)
+class Safe:
+    """How many seconds of changes would be lost with all db hosts: without the stream, and with it; None: not known,
+    or nobody receives.
+    """
+
+    archived: float | None
+    streamed: float | None
+
+    def until(self, now: datetime) -> datetime | None:
+        """Return the newest moment that could be had; None: not known."""
+        known = [each for each in (self.archived, self.streamed) if each is not None]
+        return now - timedelta(seconds=min(known)) if known else None
+
+
+@dataclass(frozen=True)
+class SafeFact(SqlFact[Safe]):
+    """That, as the primary knows it.
+
+    What a node counted as archived while it was a standby may only be spooled, so it is ignored. Timeline history
+    files are archived ahead of older segments, so they show no progress.
+
+    A segment's file in archive_status is made when the segment is complete, and only renamed when it is archived. If
+    none waits, nothing older than `archive_timeout` is missing: by then a segment ends in which something was written
+    (`CheckArchiveTimeout`, checkpointer.c). The receiver says once a second how far it is.
+    """
+
+    login: Login
+    live = True
+
+    @property
+    def query(self) -> str:
+        """Return the query. The clock of `reply_time` is the receiver's."""
+        return f"""
+with files as (select name, modification from pg_catalog.pg_ls_archive_statusdir())
+select case when not pg_is_in_recovery() and last_archived_wal is not null then least(
+         case when last_archived_wal not like '%.history' and last_archived_time >= {PRIMARY_SINCE}
+              then extract(epoch from clock_timestamp() - coalesce(
+                (select modification from files where name = last_archived_wal || '.done'), last_archived_time)) end,
+         case when not exists (select from files where name like '%.ready')
+              then extract(epoch from current_setting('archive_timeout')::interval) end)::float8 end,
+       (select greatest(extract(epoch from coalesce(write_lag, '0') + clock_timestamp() - reply_time), 0)::float8
+          from pg_catalog.pg_stat_replication where usename = '{STREAM_ROLE}' and state = 'streaming'
+         order by reply_time desc limit 1)
+  from pg_catalog.pg_stat_archiver"""  # noqa: S608 (a constant)
+
+    def parse(self, rows: Sequence[tuple[Any, ...]]) -> Safe:
+        """Read the answer."""
+        return Safe(*rows[0])

@@ -1,0 +1,1 @@
+"""Coordinated changes to a running cluster: switchover, restart, PgBouncer pause, Raft membership."""

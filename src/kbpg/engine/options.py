@@ -1,0 +1,64 @@
+"""The options that every command has."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from kbpg.hosts.options import ConnectOptions
+from kbpg.local import DEFAULT_INVENTORY, INVENTORY_VARIABLE, STATE
+
+if TYPE_CHECKING:
+    from kbpg.engine.context import InitialData
+    from kbpg.engine.journal import Journal
+
+
+def _unmasked(text: str) -> str:
+    return text
+
+
+@dataclass
+class Options(ConnectOptions):
+    """The global options and per-run state; `ctx.obj` of every command.
+
+    `limit` selects hosts; empty means all. `adopt` allows taking over a running cluster that kbpg did not start.
+    `initial_data` is the backup that a new cluster starts from. `renew_tls` reissues every host's certificate.
+    `mask` redacts the secrets known so far. `words` is the command line without secrets. `journals` record the exit
+    code, and `ending` the reason for a failure.
+    """
+
+    chosen: Path | None = None
+    limit: frozenset[str] = frozenset()
+    json: bool = False
+    verbose: int = 0
+    yes: bool = False
+    color: bool = True
+    adopt: bool = False
+    initial_data: InitialData | None = None
+    renew_tls: bool = False
+    mask: Callable[[str], str] = field(default=_unmasked, repr=False)
+    words: tuple[str, ...] = ()
+    journals: list[Journal] = field(default_factory=list, repr=False)
+    ending: str = ""
+
+    def masked(self, text: str) -> str:
+        """Return `text` without the secrets that are known now: `mask` becomes another as a session is opened."""
+        return self.mask(text)
+
+    @property
+    def inventory(self) -> Path:
+        """Return the inventory's path: the option, else $KBPG_INVENTORY, else inventory.yaml."""
+        return self.chosen or Path(os.environ.get(INVENTORY_VARIABLE) or DEFAULT_INVENTORY)
+
+    @property
+    def state(self) -> Path:
+        """Return the absolute path of `STATE`."""
+        return self.inventory.absolute().parent / STATE
+
+    @property
+    def journal(self) -> Path:
+        """Return the absolute path of the directory of the journals."""
+        return self.state / "journal"

@@ -1,0 +1,507 @@
+"""What a diagnosis asks besides what the steps ask: logs, PgBouncer's console, PostgreSQL's views."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from kbpg.backup.services import pgbackrest
+from kbpg.backup.services.archiver import ArchiverFact
+from kbpg.backup.services.restore_state import restore_note
+from kbpg.engine.context import Context
+from kbpg.engine.facts import Fact, Facts, Knowledge, NotKnown, ShellFact
+from kbpg.engine.model import Placed, Step
+from kbpg.hosts.host import Output
+from kbpg.inventory.types import STREAM_ROLE, read_name
+from kbpg.resources import container
+from kbpg.resources.adoption import Proof
+from kbpg.resources.databases import DISTANCE, extensions
+from kbpg.resources.live_restore import DaemonFileFact
+from kbpg.resources.versions import versions_fact
+from kbpg.services import pgbouncer
+from kbpg.services.docker import DB_CONTAINERS, PROXY_CONTAINERS, ImagesFact
+from kbpg.services.files import FileFact
+from kbpg.services.haproxy import HaproxyFact
+from kbpg.services.layout import PATRONI, PGBACKREST, PGBACKREST_BACKUP, PGBOUNCER, POOLER_USER
+from kbpg.services.machine import ClockFact, HardwareFact, SystemFact
+from kbpg.services.patroni import ClusterFact, ConfigFact, NodeFact
+from kbpg.services.pgbouncer import PoolerFact
+from kbpg.services.raft import RaftFact, member_fact, rebuild_note
+from kbpg.services.sql_facts import RolesFact, RowsFact
+from kbpg.steps.images import HAPROXY_IMAGE, PATRONI_IMAGE, PGBOUNCER_IMAGE
+from kbpg.steps.s00_credentials import AUTHORITY_TITLE, on_host
+
+LOG_LINES = 250
+"""Lines of each container's log: Patroni prints some 75 for each attempt to start a damaged PostgreSQL, and tries two
+ways in turn, of which one tells more (seen: crash recovery, then a start)."""
+_MARK = "kbpg-log-of"
+DOCKER_ROOT, CONTAINERD_ROOT = "/var/lib/docker", "/var/lib/containerd"
+"""Where Docker keeps images and logs, unless told otherwise, and containerd its images."""
+
+Row = Mapping[str, Any]
+
+
+@dataclass(frozen=True)
+class LogsFact(ShellFact[Mapping[str, tuple[str, ...]]]):
+    """The last lines of the logs of the containers called `names`, by name; what does not exist is left out.
+
+    Lines about connections are left out as well.
+    """
+
+    names: tuple[str, ...]
+    asks_docker = True
+
+    @property
+    def script(self) -> str:
+        """Return the fragment."""
+        each = [
+            f"echo {_MARK} {shlex.quote(name)}; {container.script(name, LOG_LINES)}" for name in self.names
+        ]
+        return f"command -v docker >/dev/null || exit 45; {'; '.join(each)}; true"
+
+    def parse(self, output: Output) -> Mapping[str, tuple[str, ...]]:
+        """Read the answer."""
+        if output.status == 45:
+            raise NotKnown("Docker is not installed")
+        found: dict[str, list[str]] = {}
+        lines: list[str] = []
+        for line in output.stdout.splitlines():
+            if line.startswith(f"{_MARK} "):
+                lines = found.setdefault(line.split(" ", 1)[1], [])
+            else:
+                lines.append(line.rstrip())
+        return {name: tuple(said[-LOG_LINES:]) for name, said in found.items()}
+
+
+@dataclass(frozen=True)
+class Neighbour:
+    """A running container that is not one of kbpg's: its name, and the host's directories it mounts."""
+
+    name: str
+    image: str
+    mounts: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class NeighboursFact(ShellFact[tuple[Neighbour, ...]]):
+    """The running containers but those called `ours`, and the backup containers, which also mount the data."""
+
+    ours: tuple[str, ...]
+    asks_docker = True
+
+    @property
+    def script(self) -> str:
+        """Return the fragment: one line a container, parts separated by tabs."""
+        return "docker ps --no-trunc --format '{{.Names}}\\t{{.Image}}\\t{{.Mounts}}' 2>/dev/null"
+
+    def parse(self, output: Output) -> tuple[Neighbour, ...]:
+        """Read the answer."""
+        if not output.ok:
+            raise NotKnown("Docker does not answer")
+        parts = [line.split("\t") for line in output.stdout.splitlines() if line.count("\t") == 2]
+        return tuple(
+            Neighbour(name, image, tuple(mount for mount in mounts.split(",") if mount))
+            for name, image, mounts in parts
+            if name not in (*self.ours, PGBACKREST, PGBACKREST_BACKUP)
+        )
+
+
+@dataclass(frozen=True)
+class Usage:
+    """A file system, by a directory that is on it: its size and its free bytes."""
+
+    path: str
+    size: int
+    free: int
+
+
+@dataclass(frozen=True)
+class UsageFact(ShellFact[tuple[Usage, ...]]):
+    """The file systems that hold `paths` and what Docker keeps: each once, by the first path that is on it.
+
+    Docker's images and logs are where daemon.json says, else in its usual directory; with the image store of
+    containerd (new installations of Docker 29 have it) images are in containerd's. Docker itself is not asked: where
+    it hangs, the disk may be why.
+    """
+
+    paths: tuple[str, ...]
+
+    @property
+    def script(self) -> str:
+        """Return the fragment: file system, blocks, free blocks for users, and their size, by statfs(2)."""
+        root = (
+            r"""sed -n 's/.*"data-root"[[:space:]]*:[[:space:]]*"\([^"]*\)".*/\1/p' /etc/docker/daemon.json"""
+        )
+        asked = " ".join(shlex.quote(path) for path in self.paths)
+        return (
+            f"root=$({root} 2>/dev/null); "
+            f"stat -f -c '%i %b %a %S %n' -- {asked} \"${{root:-{DOCKER_ROOT}}}\" {CONTAINERD_ROOT}"
+        )
+
+    def parse(self, output: Output) -> tuple[Usage, ...]:
+        """Read the answer: of what is there, whether all is or not."""
+        found: dict[tuple[str, str, str], Usage] = {}
+        for line in output.stdout.splitlines():
+            system, blocks, free, size, path = line.split(" ", 4)
+            usage = Usage(path, int(blocks) * int(size), int(free) * int(size))
+            found.setdefault((system, blocks, size), usage)
+        if not found:
+            raise NotKnown(f"{', '.join(self.paths)}: {output.stderr.strip()}")
+        return tuple(found.values())
+
+
+@dataclass(frozen=True)
+class RepositorySpaceFact(ShellFact[int]):
+    """The free bytes on the file system of a backup repository."""
+
+    path: str
+
+    @property
+    def script(self) -> str:
+        """Return the fragment. The timeout keeps an unresponsive NFS server from blocking the other queries."""
+        return f"timeout -s KILL 2 stat -f -c '%a %S' -- {shlex.quote(self.path)}"
+
+    def parse(self, output: Output) -> int:
+        """Read the answer."""
+        if not output.ok:
+            raise NotKnown(f"{self.path}: {output.stderr.strip() or 'timed out'}")
+        blocks, size = output.stdout.split()
+        return int(blocks) * int(size)
+
+
+def repository_space(context: Context, host: str) -> dict[int, RepositorySpaceFact]:
+    """Return the free-space queries for the repositories that the host mounts, by repository number."""
+    backup, server = context.inventory.backup, context.inventory.repository_host
+    found = {}
+    for number, each in enumerate(backup.repositories if backup else (), 1):
+        if each.type == "host" and server and server.name == host:
+            found[number] = RepositorySpaceFact(pgbackrest.repository_path(context))
+        elif each.type == "directory" and each.path and host in context.db_names:
+            found[number] = RepositorySpaceFact(each.path)
+    return found
+
+
+@dataclass(frozen=True)
+class SwappedFact(ShellFact[int | None]):
+    """Bytes of PostgreSQL's memory that are in swap; None where it does not run, or the kernel does not count them.
+
+    The control group of its processes tells (version 2). VmSwap in /proc/PID/status would leave out shared_buffers.
+    """
+
+    @property
+    def script(self) -> str:
+        """Return the fragment: a number for each group that PostgreSQL runs in, without starting a process."""
+        return (
+            "last=; for p in /proc/[0-9]*; do { read -r c <$p/comm; } 2>/dev/null || continue; "
+            '[ "$c" = postgres ] && { read -r g <$p/cgroup; } 2>/dev/null && [ "$g" != "$last" ] || continue; '
+            'last=$g; { read -r n <"/sys/fs/cgroup${g#0::}/memory.swap.current"; } 2>/dev/null && echo "$n"; '
+            "done; :"
+        )
+
+    def parse(self, output: Output) -> int | None:
+        """Read the answer: the most, should another PostgreSQL run there too."""
+        return max(map(int, output.stdout.split()), default=None)
+
+
+@dataclass(frozen=True)
+class OutdatedPgbouncerFact(ShellFact[str]):
+    """The running PgBouncer's package version if it is older than `fixed`; "unknown" without a record; else ""."""
+
+    fixed: str = "1.24.1-1+deb13u3"
+    asks_docker = True
+
+    @property
+    def script(self) -> str:
+        """Return the fragment."""
+        inside = (
+            "v=$(sed -n 's/^Version: //p' /var/lib/dpkg/status.d/pgbouncer 2>/dev/null); "
+            'dpkg --compare-versions "${v:-0}" ge "$0" || echo "${v:-unknown}"'
+        )
+        return shlex.join(["docker", "exec", PGBOUNCER, "sh", "-c", inside, self.fixed])
+
+    def parse(self, output: Output) -> str:
+        """Read the answer."""
+        if not output.ok:
+            raise NotKnown("PgBouncer's container is not running")
+        return output.stdout.strip()
+
+
+@dataclass(frozen=True)
+class UnknownStatementsFact(ShellFact[tuple[str, ...]]):
+    """What PostgreSQL has logged of late about prepared statements that a session does not have, the last lines."""
+
+    asks_docker = True
+
+    @property
+    def script(self) -> str:
+        """Return the fragment: a log without such lines is no error."""
+        read = shlex.join(container.read_command(PATRONI))
+        return f"{read} 2>&1 | LC_ALL=C grep -a 'ERROR:  prepared statement .* does not exist' | tail -n 50"
+
+    def parse(self, output: Output) -> tuple[str, ...]:
+        """Read the answer."""
+        return tuple(output.stdout.splitlines())
+
+
+# --- What a diagnosis asks PostgreSQL, on every node and through every proxy ---
+
+
+_NODE = """
+select pg_is_in_recovery(), (pg_control_checkpoint()).timeline_id, (pg_control_system()).system_identifier::text,
+       current_setting('server_version'), case when pg_is_in_recovery() then pg_is_wal_replay_paused() end
+"""
+_REPLICAS = f"""
+select application_name, state, sync_state,
+       case when not pg_is_in_recovery() then pg_wal_lsn_diff(pg_current_wal_lsn(), replay_lsn)::bigint end
+  from pg_catalog.pg_stat_replication where usename is distinct from '{STREAM_ROLE}'
+"""  # noqa: S608 (a constant)
+_SLOTS = """
+select slot_name, slot_type, active, wal_status,
+       case when not pg_is_in_recovery() then pg_wal_lsn_diff(pg_current_wal_lsn(), restart_lsn)::bigint end
+  from pg_catalog.pg_replication_slots
+"""
+_PLUGINS = (
+    "select slot_name, plugin from pg_catalog.pg_replication_slots where slot_type = 'logical' order by 1"
+)
+_SETTINGS = """
+select name, setting, unit, pending_restart from pg_catalog.pg_settings
+ where name in ('fsync', 'full_page_writes', 'password_encryption', 'max_parallel_maintenance_workers',
+                'max_connections', 'max_replication_slots', 'shared_buffers', 'effective_cache_size', 'work_mem',
+                'maintenance_work_mem', 'synchronous_standby_names', 'synchronous_commit', 'output_plugin_libraries')
+    or pending_restart
+"""
+_RULES = """
+select type, array_to_string(database, ','), array_to_string(user_name, ','), coalesce(address, ''), auth_method,
+       coalesce(error, '') from pg_catalog.pg_hba_file_rules
+"""
+_AVAILABLE = (
+    "select name, version, installed from pg_catalog.pg_available_extension_versions where name = 'vector'"
+)
+_OVERRIDDEN = """
+select f.name, f.setting, s.context from pg_catalog.pg_file_settings f join pg_catalog.pg_settings s using (name)
+ where f.sourcefile like '%/postgresql.auto.conf'
+"""
+_CONNECTIONS = "select count(*) from pg_catalog.pg_stat_activity where backend_type = 'client backend'"
+_INDEXES = """
+select n.nspname, c.relname, k.kind, pg_snapshot_xmax(pg_current_snapshot())::text::bigint - age(c.xmin)
+  from pg_catalog.pg_index i join pg_catalog.pg_class c on c.oid = i.indexrelid
+  join pg_catalog.pg_namespace n on n.oid = c.relnamespace join pg_catalog.pg_am m on m.oid = c.relam,
+  lateral (select array_agg(o.opcname) from pg_catalog.pg_opclass o where o.oid = any (i.indclass)) as o (classes),
+  lateral (
+    select case
+      when m.amname in ('hnsw', 'gin') then m.amname
+      when m.amname = 'gist' and o.classes && '{gist_float4_ops,gist_float8_ops}'::name[] then 'float'
+      when m.amname = 'btree' and o.classes && '{ltree_ops}'::name[] then 'ltree'
+      when m.amname = 'btree' and exists (
+        select from pg_catalog.pg_attribute a
+         where a.attrelid = c.oid and a.atttypid = 'pg_catalog.bpchar'::regtype and a.atttypmod = -1) then 'bpchar'
+      when m.amname = 'brin' and o.classes && '{numeric_minmax_multi_ops}'::name[] then 'numeric'
+      when m.amname = 'brin' and array_to_string(o.classes, ' ') ~ '_bloom_ops' then 'bloom'
+    end) as k (kind)
+ where c.relkind = 'i' and c.relpersistence <> 't' and k.kind is not null order by 1, 2
+"""
+"""The indexes that some version may have damaged, and the transaction that built each one's present files: VACUUM
+changes the row in pg_class in place, so that it stays that of the last CREATE INDEX or REINDEX."""
+_ROUTE = "select pg_is_in_recovery(), host(inet_server_addr())"
+_HELD = """
+select a.pid, a.usename::text, a.application_name, h.what
+  from (select pid, 'an advisory lock' from pg_catalog.pg_locks
+         where locktype = 'advisory' and granted
+           and database = (select oid from pg_catalog.pg_database where datname = current_database())
+        union
+        select pg_stat_get_backend_pid(substring(n.nspname from 9)::int), 'a temporary table'
+          from pg_catalog.pg_namespace n join pg_catalog.pg_class c on c.relnamespace = n.oid
+         where n.nspname ~ '^pg_temp_[0-9]+$' and c.relkind = 'r') as h (pid, what)
+  join pg_catalog.pg_stat_activity a using (pid)
+ where a.state = 'idle' and a.pid <> pg_backend_pid() order by 1, 4
+"""
+"""What sessions without a transaction hold in this database. The number of a schema pg_temp_N is the backend's."""
+
+
+@dataclass(frozen=True)
+class Views:
+    """What is asked of PostgreSQL, on the db hosts and through the proxies."""
+
+    node: RowsFact
+    streaming: RowsFact
+    slots: RowsFact
+    plugins: RowsFact
+    settings: RowsFact
+    overridden: RowsFact
+    rules: RowsFact
+    available: RowsFact
+    connections: RowsFact
+    archiver: ArchiverFact
+    versions: RowsFact
+    indexes: tuple[RowsFact, ...]
+    held: tuple[RowsFact, ...]
+    primary: RowsFact
+    replicas: RowsFact
+    pooled: RowsFact
+    reads: RowsFact
+    vector: RowsFact
+    lookup: RowsFact
+
+    def on_db(self) -> Sequence[Fact[object]]:
+        """Return those for db hosts."""
+        return (
+            self.node,
+            self.streaming,
+            self.slots,
+            self.plugins,
+            self.settings,
+            self.overridden,
+            self.rules,
+            self.available,
+            self.connections,
+            self.archiver,
+            self.versions,
+            *self.indexes,
+            *self.held,
+        )
+
+    def on_proxy(self) -> Sequence[RowsFact]:
+        """Return those for proxies."""
+        return self.primary, self.replicas, self.pooled, self.reads, self.vector, self.lookup
+
+
+def views(context: Context) -> Views:
+    """Return the questions; `lookup` is answered by PgBouncer's own role, whose password it has in a file."""
+    own, ports = context.superuser(), context.inventory.ports
+    app = context.application(ports.pgbouncer)
+    reader = replace(app, database=read_name(app.database))
+
+    def local(name: str, query: str) -> RowsFact:
+        return RowsFact(own, f"health {name}", query, live=True)
+
+    def everywhere(name: str, query: str) -> tuple[RowsFact, ...]:
+        databases = dict.fromkeys(("postgres", *context.inventory.database_names))
+        return tuple(RowsFact(context.superuser(d), f"health {name}", query, live=True) for d in databases)
+
+    def through(port: int) -> RowsFact:
+        login = context.login(own.user, "superuser_password", "postgres", port)
+        return RowsFact(login, "health route", _ROUTE, live=True)
+
+    lookup = context.login(POOLER_USER, "pgbouncer_password", "postgres", ports.pgbouncer)
+    return Views(
+        node=local("node", _NODE),
+        streaming=local("streaming", _REPLICAS),
+        slots=local("slots", _SLOTS),
+        plugins=local("plugins", _PLUGINS),
+        settings=local("settings", _SETTINGS),
+        overridden=local("overridden", _OVERRIDDEN),
+        rules=local("rules", _RULES),
+        available=local("available", _AVAILABLE),
+        connections=local("connections", _CONNECTIONS),
+        archiver=ArchiverFact(own),
+        versions=versions_fact(context),
+        indexes=everywhere("indexes", _INDEXES),
+        held=everywhere("held", _HELD),
+        primary=through(ports.primary),
+        replicas=through(ports.replicas),
+        pooled=RowsFact(app, "health route", _ROUTE, pooled=True, live=True),
+        reads=RowsFact(reader, "health route", _ROUTE, pooled=True, live=True),
+        vector=RowsFact(app, "health vector", DISTANCE, pooled=True, live=True),
+        lookup=RowsFact(lookup, "health lookup", "select 1", pooled=True, live=True),
+    )
+
+
+# --- Every question of a diagnosis: what the steps ask, and what only a diagnosis does ---
+
+
+Wanted = dict[str, list[Fact[object]]]
+
+
+@dataclass(frozen=True)
+class Questions:
+    """The facts that checks look at, as values: the same ones are asked and read."""
+
+    node: NodeFact
+    cluster: ClusterFact
+    config: ConfigFact
+    raft: RaftFact
+    haproxy: HaproxyFact
+    pooler: PoolerFact
+    roles: RolesFact
+    extensions: Fact[tuple[tuple[Any, ...], ...]]
+    views: Views
+    usage: UsageFact
+    usage_on_db: UsageFact
+    clock: ClockFact
+
+    @classmethod
+    def of(cls, context: Context) -> Questions:
+        """Return the questions for this inventory and these credentials."""
+        ports, base = context.inventory.ports, context.inventory.cluster.base_dir
+        return cls(
+            NodeFact(ports.patroni),
+            ClusterFact(ports.patroni),
+            ConfigFact(ports.patroni),
+            member_fact(context),
+            HaproxyFact(ports.stats),
+            PoolerFact(pgbouncer.console(context)),
+            RolesFact(context.superuser()),
+            extensions(context, context.inventory.cluster.database),
+            views(context),
+            UsageFact((base,)),
+            UsageFact((base, *context.inventory.postgresql.mounts)),
+            ClockFact(context.inventory.prepare.max_clock_skew),
+        )
+
+    def usage_of(self, context: Context, host: str) -> UsageFact:
+        """Return the question for a host's disks: a db host has directories of `postgresql.mounts` too."""
+        return self.usage_on_db if host in context.db_names else self.usage
+
+
+Items = list[tuple["Step", "Placed"]]
+
+
+def placed(context: Context) -> Items:
+    """Return every resource of every step but that of diagnostics, which is a diagnosis itself."""
+    from kbpg.steps import ALL
+
+    steps = [step for step in ALL if step.name != "diagnostics"]
+    return [(step, i) for step in steps for stage in step.stages(context) for i in stage.items]
+
+
+def wanted(context: Context, items: Items) -> Wanted:
+    """Return every question of a diagnosis by host: what the steps ask for their `items`, and what only it does."""
+    ask = Questions.of(context)
+    found: Wanted = {}
+    for _, item in items:
+        for name, fact in item.resource.asks(item.place, context):
+            found.setdefault(name, []).append(fact)
+    for host in context.inventory.hosts:
+        found.setdefault(host.name, []).append(FileFact(on_host(context, host, AUTHORITY_TITLE)))
+    for name in context.db_names:
+        found[name] += [rebuild_note(context), restore_note(context)]
+        found[name] += Proof(context, Facts(Knowledge(), name)).questions()
+        found[name] += [ask.node, ask.cluster, ask.config, ask.raft, ask.roles, ask.extensions]
+        found[name] += [SwappedFact(), UnknownStatementsFact(), *ask.views.on_db()]
+        found[name] += _common(context, name, ask)
+    for name in context.proxy_names:
+        found[name] += [ask.haproxy, ask.pooler, *ask.views.on_proxy(), *_common(context, name, ask)]
+    return found
+
+
+def of_docker(context: Context, host: str) -> list[Fact[object]]:
+    """Return what is asked of a host's Docker: known without the steps, and what takes a host longest to answer."""
+    containers, images, own = (
+        (DB_CONTAINERS, (PATRONI_IMAGE,), ())
+        if host in context.db_names
+        else (PROXY_CONTAINERS, (HAPROXY_IMAGE, PGBOUNCER_IMAGE), (OutdatedPgbouncerFact(),))
+    )
+    return [containers, ImagesFact(images), NeighboursFact(containers.names), SystemFact(), *own]
+
+
+def _common(context: Context, host: str, ask: Questions) -> Iterable[Fact[object]]:
+    return (
+        *of_docker(context, host),
+        DaemonFileFact(),
+        HardwareFact(),
+        ask.clock,
+        ask.usage_of(context, host),
+        *repository_space(context, host).values(),
+    )

@@ -1,0 +1,125 @@
+"""Connections to hosts that may go away and come back: a lost one is made again."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from typing import TYPE_CHECKING, TypeVar
+
+from kbpg.errors import HostError, Unreachable
+from kbpg.hosts.connect import connect_all
+from kbpg.hosts.host import Writer
+
+if TYPE_CHECKING:
+    from kbpg.hosts.options import ConnectOptions
+    from kbpg.hosts.settings import Recorder
+    from kbpg.hosts.ssh import SshHost
+    from kbpg.inventory.model import Inventory
+
+AGAIN_AFTER = 0.5
+"""Seconds between two attempts to reach a host that somebody waits for."""
+
+Result = TypeVar("Result")
+
+
+def connect_one(inventory: Inventory, options: ConnectOptions, journal: Recorder, name: str) -> SshHost:
+    """Connect to one host, which the caller closes; nobody is asked about its key. Raises `HostError`."""
+    with ExitStack() as stack:
+        hosts, errors = connect_all(inventory, options, journal, None, stack, (name,))
+        if name in errors:
+            raise errors[name]
+        stack.pop_all()
+        return hosts[name]
+
+
+class Links:
+    """A connection to every host, as a context: what was opened here is closed at its end.
+
+    `connect` connects to the host of a name, or raises `HostError`; `lost` is why hosts are not connected now. Each
+    host is connected by one thread at a time.
+    """
+
+    def __init__(
+        self,
+        connect: Callable[[str], SshHost],
+        hosts: Mapping[str, Writer],
+        lost: Mapping[str, HostError] | None = None,
+    ) -> None:
+        self._connect, self._hosts, self._lost = connect, dict(hosts), dict(lost or {})
+        self._locks: dict[str, threading.Lock] = {}
+        self._stack, self._closing, self._closed = ExitStack(), threading.Lock(), False
+
+    def __enter__(self) -> Links:
+        return self
+
+    def __exit__(self, *exc: object) -> None:
+        with self._closing:
+            self._closed = True
+            self._stack.close()
+
+    @property
+    def connected(self) -> dict[str, Writer]:
+        """Return the hosts that are connected, as far as is known."""
+        return dict(self._hosts)
+
+    def ask(self, name: str, question: Callable[[Writer], Result]) -> Result:
+        """Return what `question` says of the host; after a `HostError`, which is raised, connect anew next time."""
+        with self._lock(name):
+            host = self._hosts.get(name) or self._again(name)
+        try:
+            return question(host)
+        except HostError:
+            self.forget(name)
+            raise
+
+    def within(self, name: str, seconds: float, question: Callable[[Writer], Result]) -> Result:
+        """Ask again until the host answers, `seconds` at most. Raises the last `HostError`."""
+        ends = time.monotonic() + seconds
+        while True:
+            try:
+                return self.ask(name, question)
+            except HostError:
+                if time.monotonic() > ends:
+                    raise
+            time.sleep(AGAIN_AFTER)
+
+    def forget(self, name: str) -> None:
+        """Connect anew when the host is asked next."""
+        self._hosts.pop(name, None)
+
+    def now(self) -> tuple[dict[str, Writer], dict[str, HostError]]:
+        """Return the connected hosts, and why the others are not; connecting to those goes on in the background."""
+        for name, host in self.connected.items():
+            if error := host.connection_error():
+                self._lost[name] = error
+                self.forget(name)
+        hosts = self.connected
+        lost = {name: error for name, error in dict(self._lost).items() if name not in hosts}
+        for name in lost:
+            if self._lock(name).acquire(blocking=False):
+                threading.Thread(target=self._try, args=(name,), name=f"connect {name}", daemon=True).start()
+        return hosts, lost
+
+    def _lock(self, name: str) -> threading.Lock:
+        return self._locks.setdefault(name, threading.Lock())
+
+    def _try(self, name: str) -> None:
+        """Connect to a host whose lock is held, and let go of that."""
+        try:
+            self._again(name)
+        except HostError as error:
+            self._lost[name] = error
+        finally:
+            self._lock(name).release()
+
+    def _again(self, name: str) -> Writer:
+        host = self._connect(name)
+        with self._closing:
+            if self._closed:
+                host.close()
+                raise Unreachable(name, "no connection")
+            self._stack.callback(host.close)
+        self._hosts[name] = host
+        return host

@@ -1,0 +1,1 @@
+"""Health checks for the exporters, Prometheus and Alertmanager."""

@@ -1,0 +1,1 @@
+"""Health check results as Prometheus metrics."""

@@ -1,0 +1,236 @@
+"""Grafana's dashboards, made of templates/monitoring/panels.yaml: `python -m kbpg.monitoring.services.dashboards`."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from string import Template
+from typing import Any
+
+import yaml
+
+from kbpg.services.templates import templates_directory
+
+HERE = 'cluster="$cluster"'
+HOSTS = f'{HERE}, host=~"$host"'
+POOLS = f'{HOSTS}, database!="pgbouncer"'
+COLUMNS = 24
+"""Of a dashboard."""
+SCHEMA = 39
+"""Of Grafana 10.4; newer ones bring it up to theirs."""
+SOURCE = {"type": "prometheus", "uid": "${datasource}"}
+KINDS = {
+    "curves": "timeseries",
+    "number": "stat",
+    "name": "stat",
+    "bars": "bargauge",
+    "roles": "state-timeline",
+    "findings": "table",
+}
+"""Grafana's names for the kinds of panels."""
+FINDINGS = ("severity", "on", "title", "remedy")
+"""Columns of the table of findings."""
+
+Json = dict[str, Any]
+
+
+def directory() -> Path:
+    """Return where the dashboards are."""
+    return templates_directory() / "monitoring" / "dashboards"
+
+
+def dashboards() -> dict[str, str]:
+    """Return the text of each dashboard by the name of its file."""
+    found = yaml.safe_load((directory().parent / "panels.yaml").read_text(encoding="utf-8"))
+    return {
+        f"{name}.json": json.dumps(_dashboard(name, each), indent=1, ensure_ascii=False) + "\n"
+        for name, each in found.items()
+    }
+
+
+def _dashboard(name: str, wanted: Mapping[str, Any]) -> Json:
+    panels = list(_placed(wanted["panels"]))
+    return {
+        "uid": f"kbpg-{name}",
+        "title": f"kbpg: {wanted['title']}",
+        "tags": ["kbpg"],
+        "schemaVersion": SCHEMA,
+        "editable": True,
+        "graphTooltip": 1,
+        "refresh": "30s",
+        "time": {"from": "now-6h", "to": "now"},
+        "links": [_LINKS],
+        "templating": {"list": list(_variables(wanted.get("job")))},
+        "panels": panels,
+    }
+
+
+_LINKS = {
+    "type": "dashboards",
+    "title": "kbpg",
+    "tags": ["kbpg"],
+    "asDropdown": False,
+    "includeVars": True,
+    "keepTime": True,
+    "targetBlank": False,
+    "icon": "external link",
+    "tooltip": "",
+    "url": "",
+}
+"""From each dashboard to the others, for the same cluster and time."""
+
+
+def _variables(job: str | None) -> Iterable[Json]:
+    """Yield what one may choose: the Prometheus, the cluster, and with `job` some of the hosts that have it."""
+    yield {"type": "datasource", "name": "datasource", "label": "Prometheus", "query": "prometheus"}
+    yield _labels("cluster", "Cluster", "label_values(up, cluster)")
+    if job:
+        query = f'label_values(up{{{HERE}, job="{job}"}}, host)'
+        yield {**_labels("host", "Host", query), "multi": True, "includeAll": True, "current": _ALL}
+
+
+_ALL = {"selected": True, "text": ["All"], "value": ["$__all"]}
+
+
+def _labels(name: str, label: str, query: str) -> Json:
+    return {
+        "type": "query",
+        "name": name,
+        "label": label,
+        "datasource": SOURCE,
+        "query": {"query": query, "refId": name},
+        "refresh": 2,
+        "sort": 1,
+    }
+
+
+def _placed(panels: Iterable[Mapping[str, Any]]) -> Iterable[Json]:
+    """Yield the panels in rows, from left to right."""
+    left = top = 0
+    for number, wanted in enumerate(panels, 1):
+        width, height = wanted.get("width", COLUMNS // 2), wanted.get("height", 8)
+        if left + width > COLUMNS:
+            left, top = 0, top + height
+        yield {"id": number, "gridPos": {"x": left, "y": top, "w": width, "h": height}, **_panel(wanted)}
+        left += width
+
+
+def _panel(wanted: Mapping[str, Any]) -> Json:
+    kind = wanted.get("kind", "curves")
+    limits = wanted.get("limits") or {0: "blue"}
+    # The first colour is that of all below the next limit, which Grafana spells null
+    steps = [{"color": color, "value": value or None} for value, color in limits.items()]
+    ends = {"min": 0, "max": wanted["most"]} if "most" in wanted else {}
+    return {
+        "type": KINDS[kind],
+        "title": wanted["title"],
+        "description": wanted.get("about", ""),
+        "datasource": SOURCE,
+        "targets": [
+            _target(
+                expression,
+                legend,
+                "ABC"[index],
+                table=kind == "findings",
+                now=kind not in ("curves", "roles"),
+            )
+            for index, (legend, expression) in enumerate(wanted["queries"].items())
+        ],
+        "fieldConfig": {
+            "defaults": {
+                "unit": wanted.get("unit", "short"),
+                **ends,
+                "color": {"mode": "palette-classic" if kind == "curves" else "thresholds"},
+                "thresholds": {"mode": "absolute", "steps": steps},
+                "mappings": _ROLES if kind == "roles" else [],
+                "custom": _custom(kind, limited="limits" in wanted),
+            },
+            "overrides": [],
+        },
+        "options": _OPTIONS[kind],
+        **({"transformations": [_AS_COLUMNS]} if kind == "findings" else {}),
+    }
+
+
+def _target(expression: str, legend: str, name: str, *, table: bool, now: bool) -> Json:
+    text = " ".join(Template(expression).safe_substitute(here=HERE, hosts=HOSTS, pools=POOLS).split())
+    return {
+        "refId": name,
+        "datasource": SOURCE,
+        "expr": text,
+        "legendFormat": legend,
+        "format": "table" if table else "time_series",
+        "instant": now,
+        "range": not now,
+    }
+
+
+def _custom(kind: str, *, limited: bool) -> Json:
+    found: Mapping[str, Json] = {
+        "curves": {
+            "drawStyle": "line",
+            "lineWidth": 1,
+            "fillOpacity": 8,
+            "showPoints": "never",
+            "thresholdsStyle": {"mode": "dashed" if limited else "off"},
+        },
+        "roles": {"fillOpacity": 80, "lineWidth": 0},
+        "findings": {"align": "auto", "wrapText": True, "inspect": False},
+    }
+    return found.get(kind, {})
+
+
+_LAST = {"reduceOptions": {"calcs": ["lastNotNull"], "fields": "", "values": False}, "orientation": "auto"}
+_NUMBER = {**_LAST, "colorMode": "value", "graphMode": "none", "justifyMode": "auto", "textMode": "value"}
+_OPTIONS: Mapping[str, Json] = {
+    "curves": {
+        "legend": {
+            "showLegend": True,
+            "displayMode": "table",
+            "placement": "bottom",
+            "calcs": ["lastNotNull", "max"],
+        },
+        "tooltip": {"mode": "multi", "sort": "desc"},
+    },
+    "number": _NUMBER,
+    "name": {**_NUMBER, "textMode": "name"},
+    "bars": {
+        **_LAST,
+        "orientation": "horizontal",
+        "displayMode": "basic",
+        "showUnfilled": True,
+        "valueMode": "color",
+    },
+    "roles": {
+        "mergeValues": True,
+        "showValue": "never",
+        "alignValue": "left",
+        "rowHeight": 0.8,
+        "legend": {"showLegend": True, "displayMode": "list", "placement": "bottom", "calcs": []},
+        "tooltip": {"mode": "single", "sort": "none"},
+    },
+    "findings": {"showHeader": True, "cellHeight": "sm"},
+}
+_ROLES = [
+    {
+        "type": "value",
+        "options": {
+            "0": {"text": "follows", "color": "green", "index": 0},
+            "1": {"text": "leads", "color": "blue", "index": 1},
+        },
+    }
+]
+_AS_COLUMNS = {
+    "id": "organize",
+    "options": {
+        "excludeByName": {"Time": True, "Value": True},
+        "indexByName": {name: index for index, name in enumerate(FINDINGS)},
+        "renameByName": {"title": "what", "remedy": "what mends it"},
+    },
+}
+
+
+if __name__ == "__main__":
+    for name, text in dashboards().items():
+        (directory() / name).write_text(text, encoding="utf-8")

@@ -1,0 +1,1 @@
+"""The containers and files that step 08 installs."""

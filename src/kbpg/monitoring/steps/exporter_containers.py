@@ -1,0 +1,239 @@
+"""The exporters for hosts, PostgreSQL and PgBouncer."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+from kbpg.engine.context import Context
+from kbpg.engine.facts import NotKnown, RestFact
+from kbpg.engine.model import (
+    Placed,
+    Resource,
+    Site,
+)
+from kbpg.hosts.trust import CA_FILE, CERTIFICATE, DIRECTORY, KEY
+from kbpg.inventory.model import Host
+from kbpg.inventory.types import METRICS_ROLE
+from kbpg.monitoring.steps import prometheus
+from kbpg.resources.container import (
+    ALL,
+    FOLLOWS,
+    SMALL,
+    BackgroundContainer,
+    Configuration,
+    ContainerSpec,
+    Loaded,
+    RemovedContainers,
+)
+from kbpg.resources.files import Directory, File
+from kbpg.resources.probe import Probe
+from kbpg.services.docker import DB_EXPORTERS, PROXY_EXPORTERS, ContainersFact
+from kbpg.services.files import combined
+from kbpg.services.layout import HOST_METRICS, PGBOUNCER_METRICS, POSTGRESQL_METRICS, layout
+from kbpg.steps.images import exporters_image
+from kbpg.steps.node import certificate_files, certificates
+
+HOST_USER, LOGIN_USER = "64200:64200", "64201:64201"
+"""Who runs the exporter of host metrics, and the two that log in somewhere. The first sees all files of the host that
+everybody may read, so that it must own none with a password."""
+INSIDE = "/etc/exporter"
+"""Where an exporter has its files."""
+WEB = "web.yml"
+PROGRAM = "/usr/bin/prometheus-{}-exporter"
+MEMORY = 128 << 20
+"""Bytes that one exporter may use."""
+STOP_TIMEOUT = 5
+"""Seconds for an exporter to end; it has nothing to lose."""
+GIVES_WAY = 64
+"""Shares of busy processors, of which PostgreSQL's container has 1024."""
+ANSWER_DEADLINE = 30.0
+"""Seconds until an exporter that was just started has reached its program."""
+COLLECTORS = (
+    *("cpu", "diskstats", "filefd", "filesystem", "loadavg", "meminfo", "netdev", "pressure", "stat"),
+    *("textfile", "timex", "uname", "vmstat"),
+)
+"""What the exporter tells of a host."""
+NOT_WATCHED = "^/(dev|proc|run|sys|var/lib/docker/.+)($|/)"
+"""Mount points that are no disks. Debian's own list has /mnt and /media too, where data may be."""
+
+
+@dataclass(frozen=True)
+class Exporter:
+    """One exporter on one host: its container, what it listens on, its own options, files and mounts.
+
+    `metric` begins a line of its page once it has reached what it tells of.
+    """
+
+    container: str
+    program: str
+    port: int
+    metric: str
+    options: tuple[str, ...]
+    user: str = LOGIN_USER
+    files: Mapping[str, bytes] = field(default_factory=dict)
+    mounts: tuple[str, ...] = ()
+    tmpfs: tuple[str, ...] = ()
+
+
+def exporters(context: Context, host: Host) -> tuple[Exporter, Exporter]:
+    """Return the exporters of a host."""
+    ports, password = context.inventory.ports, context.credentials.roles[METRICS_ROLE].reveal()
+    system = Exporter(
+        HOST_METRICS,
+        "node",
+        ports.host_metrics,
+        "node_load1 ",
+        (
+            "--path.rootfs=/host",
+            "--path.procfs=/host/proc",
+            "--path.sysfs=/host/sys",
+            "--collector.disable-defaults",
+            *(f"--collector.{name}" for name in COLLECTORS),
+            f"--collector.filesystem.mount-points-exclude={NOT_WATCHED}",
+            "--collector.textfile.directory=/metrics",
+        ),
+        HOST_USER,
+        mounts=(f"/:/host:ro{FOLLOWS}", f"{layout(context).metrics}:/metrics:ro"),
+        tmpfs=("/host/run:mode=0755,size=1m",),  # hides the sockets of Docker and others
+    )
+    if host.role == "db":
+        # This database has the extension whose statistics it reads, and they are about all databases
+        uri = f"{host.address}:{ports.postgresql}/postgres?{_tls(context)}"
+        return system, Exporter(
+            POSTGRESQL_METRICS,
+            "postgres",
+            ports.postgresql_metrics,
+            "pg_up 1",
+            ("--collector.database_wraparound", "--collector.stat_statements"),
+            files={"uri": uri.encode(), "password": password.encode()},
+        )
+    escaped = password.replace("\\", "\\\\").replace(":", "\\:")
+    console = f"postgres://{METRICS_ROLE}@{host.address}:{ports.pgbouncer}/pgbouncer?{_tls(context)}"
+    return system, Exporter(
+        PGBOUNCER_METRICS,
+        "pgbouncer",
+        ports.pgbouncer_metrics,
+        "pgbouncer_up 1",
+        (f"--pgBouncer.connectionString={console}", "--pgBouncer.pid-file="),
+        files={"pgpass": f"*:*:*:{METRICS_ROLE}:{escaped}\n".encode()},
+    )
+
+
+def _tls(context: Context) -> str:
+    """Return how an exporter connects; it knows no `prefer`, and both ends take either while `tls` is changed."""
+    if context.inventory.tls.mode == "off":
+        return "sslmode=disable"
+    return f"sslmode=verify-full&sslrootcert={INSIDE}/{DIRECTORY}/{CA_FILE}"
+
+
+def exporter_directories(context: Context, host: Host) -> list[Placed]:
+    paths = layout(context)
+    found = [Directory(paths.monitoring), Directory(paths.metrics)]
+    for each in exporters(context, host):
+        path = paths.monitoring_of(each.container)
+        found += [Directory(p, owner=each.user, mode=0o700) for p in (path, f"{path}/{DIRECTORY}")]
+    return [Placed(host.name, each) for each in found]
+
+
+def exporter_resources(context: Context, host: Host, exporter: Exporter) -> list[Resource]:
+    """Return an exporter's files, its container, and that it has read them."""
+    paths = layout(context)
+    path, marker = paths.monitoring_of(exporter.container), paths.marker(exporter.container)
+    encrypted = context.inventory.tls.mode == "require"
+    contents = {**exporter.files, WEB: _web(encrypted=encrypted)}
+    files = [
+        *certificates(context, host, path, marker, owner=exporter.user),
+        *(
+            File(
+                f"{path}/{name}",
+                content,
+                owner=exporter.user,
+                mode=0o600,
+                secret=name in ("password", "pgpass"),
+                marker=marker,
+            )
+            for name, content in contents.items()
+        ),
+    ]
+    read = combined([*contents.values(), *certificate_files(context, host).values()])
+    config, fact = Configuration(exporter.container, marker, read), containers(host)
+    return [
+        *files,
+        BackgroundContainer(_container(context, host, exporter), fact, config),
+        Loaded(config, fact, partial(_restart, exporter.container), files),
+    ]
+
+
+def _container(context: Context, host: Host, exporter: Exporter) -> ContainerSpec:
+    image = exporters_image(context)
+    return ContainerSpec(
+        name=exporter.container,
+        image=image.name,
+        inputs=image.inputs,
+        command=(
+            PROGRAM.format(exporter.program),
+            f"--web.listen-address={host.address}:{exporter.port}",
+            f"--web.config.file={INSIDE}/{WEB}",
+            "--log.level=warn",  # one of them has a line for each scrape
+            *exporter.options,
+        ),
+        mounts=(f"{layout(context).monitoring_of(exporter.container)}:{INSIDE}:ro", *exporter.mounts),
+        stop_timeout=STOP_TIMEOUT,
+        tmpfs=exporter.tmpfs,
+        user=exporter.user,
+        read_only=True,
+        cap_drop=ALL,
+        pids_limit=SMALL,
+        memory=MEMORY,
+        cpu_shares=GIVES_WAY,
+    )
+
+
+def _web(*, encrypted: bool) -> bytes:
+    """Return what the exporters read about their own pages: with TLS where the cluster has it, else as HTTP."""
+    if not encrypted:
+        return b"{}\n"
+    return f"tls_server_config:\n  cert_file: {DIRECTORY}/{CERTIFICATE}\n  key_file: {DIRECTORY}/{KEY}\n".encode()
+
+
+def _restart(container: str, site: Site) -> None:
+    """Let an exporter read its files: it reads most of them once."""
+    site.host.run(["docker", "restart", "--time", str(STOP_TIMEOUT), container], timeout=STOP_TIMEOUT + 30)
+
+
+def containers(host: Host) -> ContainersFact:
+    """Return the question for a host's exporters."""
+    return DB_EXPORTERS if host.role == "db" else PROXY_EXPORTERS
+
+
+@dataclass(frozen=True)
+class MetricsFact(RestFact[bool]):
+    """Whether the page of metrics at `port` has a line that begins with `metric`."""
+
+    port: int
+    metric: str
+    path: str = "/metrics"
+    live = True
+
+    def parse(self, status: int, body: Any) -> bool:
+        """Read the answer."""
+        if status != 200 or not isinstance(body, str):
+            raise NotKnown(f"port {self.port} answers {status}")
+        return f"\n{self.metric}" in body
+
+
+def metrics_probe(host: Host, exporter: Exporter) -> Probe:
+    """Return the wait until an exporter tells of its program."""
+    fact, title = MetricsFact(exporter.port, exporter.metric), f"port {exporter.port} has metrics"
+    return prometheus.answers(host, exporter.container, title, exporter.metric.strip(), fact, ANSWER_DEADLINE)
+
+
+def removed_exporters(context: Context, host: Host) -> RemovedContainers:
+    """Return that neither exporters nor their files are on this host. Others may have something beside them."""
+    paths, names = layout(context), containers(host).names
+    markers = {name: paths.marker(name) for name in names}
+    directories = (paths.metrics, *map(paths.monitoring_of, names))
+    return RemovedContainers("exporters", markers, directories, parent=paths.monitoring)
