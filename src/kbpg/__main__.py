@@ -1,4 +1,4 @@
-"""The program: `kbpg` and `python -m kbpg`."""
+"""Entry point of `kbpg` and `python -m kbpg`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kbpg.prompts import SudoPasswords
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Run one command line, without the program's name, and return the exit code; nothing is raised."""
+    """Run one command line (without the program name) and return the exit code. Never raises."""
     options = Options(words=spoken(arguments))
     _forget_libpq()
     code = _run(arguments, options)
@@ -26,10 +26,10 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def _forget_libpq() -> None:
-    """Take libpq's variables (its manual, 34.15: all begin with PG) out of the environment of this process.
+    """Remove libpq's variables (all begin with PG, see section 34.15 of the manual) from the process environment.
 
-    What a person has set for psql would be part of each connection of kbpg's, and change what it asks: PGOPTIONS goes
-    through PgBouncer as a start-up option, with PGTARGETSESSIONATTRS a replica is refused, PGSERVICE may do anything.
+    Settings that the user made for psql would otherwise affect every connection of kbpg: PGOPTIONS is sent to
+    PgBouncer as a startup option, PGTARGETSESSIONATTRS can reject a replica, and PGSERVICE can change anything.
     """
     for name in [name for name in os.environ if name.startswith("PG")]:
         del os.environ[name]
@@ -47,8 +47,8 @@ def _run(arguments: Sequence[str], options: Options) -> int:
         return console.interrupted(options)
     except typer.Abort:
         return console.aborted(options)
-    except Exception as error:  # noqa: BLE001 (the last line of defence: no traceback reaches a user)
-        from kbpg.engine.facts import NotKnown  # --help and the like do without it
+    except Exception as error:  # noqa: BLE001 (last resort: users never see a traceback)
+        from kbpg.engine.facts import NotKnown  # imported late to keep --help fast
 
         if isinstance(error, NotKnown):
             return console.failed(KbpgError(error.reason, hint="kbpg diagnose"), options)

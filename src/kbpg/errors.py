@@ -1,29 +1,29 @@
-"""Every error kbpg raises on purpose, and the exit code it ends with.
+"""The errors that kbpg raises deliberately, and their exit codes.
 
-The tree::
+The hierarchy::
 
-    KbpgError                      1   something failed; message, then optional detail lines and a hint
-    ├── InputError                 2   nothing was touched: what was given is wrong
-    │   ├── InventoryError             every problem of an inventory at once
-    │   ├── CredentialsError           a credentials file that cannot be used
-    │   └── UsageError                 options that make no sense together, an unknown step or host
-    ├── HostError                      one host, named
+    KbpgError                      1   a failure: message, optional detail lines and hint
+    ├── InputError                 2   invalid input; nothing was changed
+    │   ├── InventoryError             all problems of an inventory at once
+    │   ├── CredentialsError           unusable credentials file
+    │   └── UsageError                 conflicting options, unknown step or host
+    ├── HostError                      failure on one named host
     │   ├── Unreachable                no connection: refused, timed out, no route
-    │   ├── HostKeyError               unknown key not accepted, or a changed key
-    │   ├── AccessDenied               SSH authentication or sudo refused
-    │   ├── ConnectionLost             the session ended while a command ran
-    │   ├── LockLost                   the host's lock is held no more, so it is not changed further
-    │   ├── CommandFailed              a command ended with a non-zero exit code
-    │   └── CommandTimeout             a command went past its deadline
-    ├── PreflightFailed                hosts are not fit; nothing was changed
+    │   ├── HostKeyError               unknown key not accepted, or changed key
+    │   ├── AccessDenied               SSH authentication or sudo failed
+    │   ├── ConnectionLost             the session closed while a command was running
+    │   ├── LockLost                   the host's lock was lost, so no further changes are made there
+    │   ├── CommandFailed              a command exited with a non-zero code
+    │   └── CommandTimeout             a command timed out
+    ├── PreflightFailed                hosts do not meet the requirements; nothing was changed
     ├── NotConverged                   a resource still differs after its fix
-    ├── WritesAway                     a change keeps writes away for longer than announced
-    ├── LockHeld                       somebody else is changing these hosts
-    └── Refused                        kbpg could, and will not: data or credentials would be at risk
+    ├── WriteOutage                    a change interrupted writes for longer than announced
+    ├── LockHeld                       another kbpg is changing these hosts
+    └── Refused                        the operation would put data or credentials at risk
 
-Exit codes, one table for all commands: 0 converged or healthy, 1 failed or critical, 2 usage, inventory or
-credentials (nothing was touched), 3 `plan` would change something, `config show` sees a difference or a pending
-restart, or `diagnose` has warnings only. Ctrl-C is 130 (`cli/console.py`).
+All commands share the exit codes: 0 converged or healthy; 1 failed or critical; 2 invalid usage, inventory or
+credentials (nothing was changed); 3 `plan` found changes, `config show` found a difference or a pending restart, or
+`diagnose` found only warnings. Ctrl-C is 130 (`cli/console.py`).
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class Exit(IntEnum):
 class KbpgError(Exception):
     """Base of all errors shown to a user: one message, optional detail lines, an optional hint.
 
-    The message starts in lower case, has no trailing full stop and never holds a secret.
+    The message starts in lower case, has no trailing full stop and never contains a secret.
     """
 
     exit_code: Exit = Exit.FAILED
@@ -64,13 +64,13 @@ class KbpgError(Exception):
 
 
 class InputError(KbpgError):
-    """What the user gave cannot be used; nothing was touched."""
+    """The user's input is invalid; nothing was changed."""
 
     exit_code = Exit.INPUT
 
 
 class InventoryError(InputError):
-    """Problems of an inventory, all of them, each as `file:line: path: problem`."""
+    """All problems of an inventory, each as `file:line: path: problem`."""
 
     def __init__(self, problems: Sequence[str], *, hint: str | None = None) -> None:
         super().__init__("\n".join(problems), hint=hint)
@@ -82,11 +82,11 @@ class CredentialsError(InputError):
 
 
 class UsageError(InputError):
-    """Options or arguments that make no sense."""
+    """Invalid or conflicting options or arguments."""
 
 
 class HostError(KbpgError):
-    """Something went wrong on, or on the way to, one host."""
+    """A failure on one host, or while connecting to it."""
 
     def __init__(
         self, host: str, message: str, *, detail: Sequence[str] = (), hint: str | None = None
@@ -105,37 +105,37 @@ class HostKeyError(HostError):
 
 
 class AccessDenied(HostError):
-    """The host refused the login, or sudo did."""
+    """SSH authentication or sudo failed."""
 
 
 class ConnectionLost(HostError):
-    """The SSH session ended while something was going on."""
+    """The SSH session closed while it was in use."""
 
 
 class LockLost(HostError):
-    """The host's lock is held no more, so another kbpg may be changing it; `command` was not run there."""
+    """The host's lock was lost, so another kbpg may be changing it; `command` was not run there."""
 
     def __init__(self, host: str, command: str) -> None:
         super().__init__(
             host,
-            f"the lock was lost, so `{command}` was not run",
-            hint="somebody ended the process that held it; run the same command again",
+            f"kbpg lost its lock on this host, so `{command}` was not run",
+            hint="the process that held the lock was terminated; run the same command again",
         )
 
 
 class CommandFailed(HostError):
-    """A command ended with a non-zero exit code."""
+    """A command exited with a non-zero code."""
 
     def __init__(self, host: str, command: str, exit_code: int, output: str) -> None:
         last = [line for line in output.strip().splitlines() if line.strip()][-8:]
-        super().__init__(host, f"`{command}` ended with exit code {exit_code}", detail=last)
+        super().__init__(host, f"`{command}` failed with exit code {exit_code}", detail=last)
         self.command = command
         self.status = exit_code
         self.output = output
 
 
 class CommandTimeout(HostError):
-    """A command went past its deadline."""
+    """A command timed out."""
 
 
 class PreflightFailed(KbpgError):
@@ -143,11 +143,11 @@ class PreflightFailed(KbpgError):
 
 
 class NotConverged(KbpgError):
-    """A resource still differs from what is wanted after its fix ran."""
+    """A resource still differs from its desired state after its fix ran."""
 
 
 class WritesAway(KbpgError):
-    """Writes that came through before do not, for longer than a change announced."""
+    """Writes worked before a change, and have now been failing for longer than it announced."""
 
 
 class LockHeld(KbpgError):
@@ -155,4 +155,4 @@ class LockHeld(KbpgError):
 
 
 class Refused(KbpgError):
-    """Data or credentials would be at risk; kbpg does not do this."""
+    """kbpg refuses the operation because it would put data or credentials at risk."""

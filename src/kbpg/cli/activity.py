@@ -20,7 +20,7 @@ from kbpg.session import LOOK, OPERATE
 
 app = command_group()
 SHOWN = 20
-"""Sessions, and statements unless somebody wants more or fewer."""
+"""Maximum number of sessions shown, and the default number of statements."""
 LONGEST = 60
 """Characters of a statement that are shown without -v."""
 
@@ -59,7 +59,7 @@ def queries(
     """Show the most expensive statements on the primary, from pg_stat_statements."""
     options: Options = ctx.obj
     if by not in ORDERS:
-        raise UsageError(f"--by: no order {by}", hint=f"wanted one of {', '.join(ORDERS)}")
+        raise UsageError(f"--by: unknown sort order {by}", hint=f"expected one of {', '.join(ORDERS)}")
     with Console.of(options) as console:
         with working(options, console, "queries", OPERATE if resetting else LOOK) as session:
             site = workplace(session, console)
@@ -78,7 +78,7 @@ def queries(
 def _sessions(found: Sequence[Working], *, whole: bool) -> list[Line]:
     if not found:
         return [Line("no active queries or open transactions on the primary", Style.GOOD)]
-    rows = [("pid", "role", "database", "client", "state", "open", "waits for", "statement")]
+    rows = [("pid", "role", "database", "client", "state", "xact age", "waiting for", "statement")]
     rows += [
         (
             str(each.pid),
@@ -94,28 +94,28 @@ def _sessions(found: Sequence[Working], *, whole: bool) -> list[Line]:
     ]
     lines = table(rows)
     if len(found) > SHOWN:
-        lines.append(Line(f"and {len(found) - SHOWN} more: --json has all", Style.QUIET))
+        lines.append(Line(f"and {len(found) - SHOWN} more; use --json to list all", Style.QUIET))
     return [*lines, *after_gap([line for pair in blockers(found) for line in _blocker(*pair)])]
 
 
 def _blocker(holder: Working, waiting: Sequence[Working]) -> list[Line]:
     who = f"{holder.role} from {holder.client}" + (f" ({holder.application})" if holder.application else "")
-    wait = "session waits" if len(waiting) == 1 else "sessions wait"
-    doing = "has left its transaction open" if holder.state.startswith("idle in transaction") else "works"
+    blocked = "session is" if len(waiting) == 1 else "sessions are"
+    idle = ", idle in transaction" if holder.state.startswith("idle in transaction") else ""
     return [
         Line(
-            f"{len(waiting)} {wait} for pid {holder.pid}: {who}, which {doing} for "
+            f"{len(waiting)} {blocked} blocked by pid {holder.pid}: {who}{idle}, transaction age "
             f"{_seconds(holder.open_seconds)}",
             Style.WARNING,
         ),
-        Line(f"to end it: kbpg psql -- -c 'select pg_terminate_backend({holder.pid})'", Style.HINT),
+        Line(f"to terminate it: kbpg psql -- -c 'select pg_terminate_backend({holder.pid})'", Style.HINT),
     ]
 
 
 def _statements(found: Sequence[Statement], *, whole: bool) -> list[Line]:
     if not found:
         return [Line("no statements have been recorded yet")]
-    rows = [("total", "calls", "each", "rows", "temp", "role", "database", "statement")]
+    rows = [("total", "calls", "mean", "rows", "temp", "role", "database", "statement")]
     rows += [
         (
             _seconds(each.total_seconds),

@@ -1,7 +1,7 @@
-"""`kbpg`: all commands in one tree. The module of a command is imported when that command is asked for.
+"""The command tree of `kbpg`. A command's module is imported only when that command is used.
 
-So a module of commands may import what it needs at its top, and `kbpg --help` is still quick: it is made of the table
-below alone.
+Command modules can therefore import what they need at the top, and `kbpg --help` stays fast, because it is built from
+the table below alone.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ SECTIONS: Mapping[str, Mapping[str, CommandEntry]] = {
 
 
 class _Commands(Mapping[str, Any]):
-    """The commands by name, each imported once it is looked up."""
+    """The commands by name, each imported on first lookup."""
 
     def __init__(self) -> None:
         self._entries = {name: entry for section in SECTIONS.values() for name, entry in section.items()}
@@ -97,13 +97,13 @@ class _Commands(Mapping[str, Any]):
 
 
 class _Root(typer.core.TyperGroup):
-    """`kbpg` itself."""
+    """The top-level `kbpg` command."""
 
     def __init__(self, **settings: Any) -> None:
         super().__init__(**{**settings, "commands": _Commands()})
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
-        """Write the sections of the table, their columns in line."""
+        """Write the help sections, with their columns aligned."""
         width = max(len(name) for section in SECTIONS.values() for name in section)
         for title, section in SECTIONS.items():
             with formatter.section(title):
@@ -137,7 +137,7 @@ def _kbpg(
 
 
 def command() -> Any:
-    """Return the whole tree as one command, the global options everywhere in it."""
+    """Return the root command. Every command below it accepts the global options."""
     root = typer.main.get_command(app)
     add_global_options(root)
     return root

@@ -1,4 +1,4 @@
-"""`kbpg app`: a database with a role of its own for one more application, and how that one connects."""
+"""`kbpg app`: add a database and its owner role for an application, and print the connection settings."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ from kbpg.session import Needs, read_context, unfinished
 app = command_group()
 
 ADD = Needs(lock=True)
-"""The new role's password is made up."""
+"""Does not require complete credentials: the new role's password is generated."""
 STEPS = (0, 5, 4)
-"""The password, then the role and its database, then who lets clients in."""
+"""In this order: generate the password, create the role and its database, then configure PgBouncer."""
 
 
 @app.command("app")
@@ -55,7 +55,7 @@ def add(
 
 
 def add_application(options: Options, name: str, form: str) -> int:
-    """Add it, print how it connects, and return the exit code."""
+    """Add the application, print its connection settings and return the exit code."""
     one_of("format", form, tuple(FORMATS))
     context, found = read_context(options)
     if found is None:
@@ -68,7 +68,7 @@ def add_application(options: Options, name: str, form: str) -> int:
     with Console.of(options) as console:
         if edit.changes:
             console.say(_difference(edit))
-            require_consent(options, console, f"add {name}?")
+            require_consent(options, console, f"add database and role {name}?")
             edit.write()
         try:
             context, report, left = _apply(options, console, name)
@@ -85,7 +85,7 @@ def add_application(options: Options, name: str, form: str) -> int:
 
 
 def with_application(path: Path, name: str) -> Edit:
-    """Return the change of the inventory at `path` that names the database and its owner. Raises `UsageError`."""
+    """Return the edit that adds the database and its owner to the inventory at `path`. Raises `UsageError`."""
     try:
         identifier(name)
     except ValueError as error:
@@ -104,47 +104,48 @@ def with_application(path: Path, name: str) -> Edit:
 
 
 def _require_free(inventory: Inventory, name: str) -> None:
-    """Raise `UsageError` where the name means something else already."""
+    """Raise `UsageError` if the name is already used for something else."""
     cluster = inventory.cluster
     shown = "kbpg uri --format env --show-password"
     if name in (cluster.database, cluster.app_user, cluster.superuser):
-        raise UsageError(f"{name} is there from the first install", hint=shown)
+        raise UsageError(f"{name} already exists: it was created with the cluster", hint=shown)
     for database in inventory.databases:
         if database.name == name and inventory.owner_of(database) != name:
             owner = inventory.owner_of(database)
             raise UsageError(
-                f"the database {name} belongs to {owner}", hint=f"{shown} --database {name} --role {owner}"
+                f"database {name} is already owned by {owner}",
+                hint=f"{shown} --database {name} --role {owner}",
             )
     if any(role.name == name and not role.login for role in inventory.roles):
-        raise UsageError(f"the role {name} does not log in: it is a group", hint="choose another name")
+        raise UsageError(f"role {name} is a group role and cannot log in", hint="choose another name")
 
 
 def _apply(options: Options, console: Console, name: str) -> tuple[Context, Report, list[ResourceOutcome]]:
-    """Make it so; return also what is left for `apply-all`. Raises `KbpgError`."""
+    """Create the database and role; also return the changes left for `apply-all`. Raises `KbpgError`."""
     steps = [step for number in STEPS for step in catalogue.ALL if step.number == number]
     before = [step for step in catalogue.ALL if step.number < max(STEPS) and step not in steps]
     part = f"app {name}"
     with working(options, console, part, ADD, then=READING) as session:
         context, hosts, controller = session.context, session.hosts, session.controller
         demand_written(context.pki, context.inventory.pki_path)
-        console.busy("looking at what would restart")
+        console.busy("checking for changes that need a restart")
         _require_no_restart(Run(context, hosts, controller).plan(steps), context)
         report = apply_part(session, Progress(console), steps, before, part)
         if report.failed:
             return context, report, []
-        console.busy("looking at what is left")
+        console.busy("checking for remaining changes")
         left = Run(context, hosts, controller).plan(catalogue.ALL).of(Status.DIFFERS, Status.UNKNOWN)
         return context, report, list(left)
 
 
 def _require_no_restart(planned: Report, context: Context) -> None:
-    """Raise `Refused` where other changes wait that would cut clients: a new application needs none of them."""
+    """Raise `Refused` if pending changes would disconnect clients: a new application needs no such change."""
     costly = [outcome for outcome in planned.of(*output.CHANGES) if outcome.impact >= Impact.RESTART]
     if costly:
         names = ", ".join(dict.fromkeys(outcome.resource for outcome in costly))
         raise Refused(
-            f"other changes wait that would cut clients' connections: {names}",
-            hint=f"make them first, when it suits: {output.command(context, 'apply-all')}",
+            f"other pending changes would disconnect clients: {names}",
+            hint=f"apply them first, at a suitable time: {output.command(context, 'apply-all')}",
         )
 
 
@@ -156,19 +157,19 @@ def _difference(edit: Edit) -> list[Line]:
 
 
 def _stands(edit: Edit, name: str, context: Context) -> list[Line]:
-    """Return what a change that failed has left, and how to go on."""
+    """Return the state after a failure, and how to continue."""
     return [
         Line(
-            f"{edit.path} has the database and the role {name}; the cluster may not have them yet",
+            f"database and role {name} are in {edit.path}, but may not exist in the cluster yet",
             Style.WARNING,
         ),
-        Line(f"hint: when the cause is mended: {output.command(context, 'app', name)}", Style.HINT),
+        Line(f"hint: fix the cause, then run {output.command(context, 'app', name)}", Style.HINT),
     ]
 
 
 def _others(context: Context, left: list[ResourceOutcome]) -> Line:
     impact = max(outcome.impact for outcome in left)
-    what = output.count(len(left), "other thing")
+    what = output.count(len(left), "other resource")
     return Line(
         f"apply-all would change {what} (impact: {impact}): {output.command(context, 'plan')}", Style.WARNING
     )
@@ -184,7 +185,7 @@ def _print(
     *,
     written: bool,
 ) -> int:
-    """Print how the application connects, past all masks, and return the exit code."""
+    """Print the connection settings, unmasked, and return the exit code."""
     text = None
     if not report.failed:
         endpoint = Endpoint.of(

@@ -1,4 +1,4 @@
-"""`kbpg psql` and `kbpg logs`: a program on a host, and the user's own terminal or pipe."""
+"""`kbpg psql` and `kbpg logs`: attach the user's terminal or pipe to a process on a host."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ _CHUNK = 1 << 15
 
 
 def open_psql(options: Options, words: Sequence[str], *, host: str | None, pooled: bool) -> int:
-    """Run psql on `host` (None: the leader), joined to this terminal or pipe; return 0 if psql did, else 1."""
+    """Run psql on `host` (None: the primary), attached to this terminal or pipe. Return 0 on success, else 1."""
     context, _ = read_context(options, credentials_exist=True)
     if host is not None and context.inventory.host(host).role != "db":
-        raise UsageError(f"{host} runs no PostgreSQL", hint=f"--host one of {', '.join(context.db_names)}")
+        raise UsageError(f"{host} is not a db host", hint=f"db hosts: {', '.join(context.db_names)}")
     try:
         return _psql(options, words, host, pooled=pooled)
     except BrokenPipeError:
@@ -45,8 +45,8 @@ def open_psql(options: Options, words: Sequence[str], *, host: str | None, poole
 
 
 def _left() -> int:
-    """Take it for the end that whoever reads the output has seen enough, as `head` does."""
-    # The interpreter's own flush at its end must not complain
+    """Treat a reader that closed the pipe, as `head` does, as a normal exit."""
+    # The interpreter's flush at exit must not fail
     sys.stdout = Path(os.devnull).open("w")  # noqa: SIM115
     return int(Exit.OK)
 
@@ -70,7 +70,7 @@ def _psql(options: Options, words: Sequence[str], host: str | None, *, pooled: b
 
 
 def _leader(session: Session) -> str:
-    """Return the host that leads. Raises `Refused` where none is seen to."""
+    """Return the name of the primary. Raises `Refused` if none is found."""
     context = session.context
     node = NodeFact(context.inventory.ports.patroni)
     site = site_of(context, session.hosts, session.controller)
@@ -79,9 +79,9 @@ def _leader(session: Session) -> str:
         return leader_of(facts, node, context.db_names)
     except NotKnown as reason:
         raise Refused(
-            f"no leader to connect to: {reason.reason}",
+            f"could not find a primary to connect to: {reason.reason}",
             detail=[str(error) for error in session.unreachable.values()],
-            hint="--host HOST connects to a node whatever it is; kbpg status",
+            hint="use --host HOST to connect to a node in any role; see kbpg status",
         ) from None
 
 
@@ -96,7 +96,7 @@ def _run_psql(session: Session, host: SshHost, words: Sequence[str], *, pooled: 
         argv = client.pooled(context, words, terminal=kind, password_file=file)
     else:
         argv = client.direct(context, words, terminal=kind)
-    # What was typed may hold a password: the journal gets the word alone
+    # The arguments may contain a password, so the journal gets only the command name
     shown = ("psql", "--pooled") if pooled else ("psql",)
     if screen:
         return interact(host, argv, shown=shown, terminal=screen)
@@ -107,7 +107,7 @@ def _run_psql(session: Session, host: SshHost, words: Sequence[str], *, pooled: 
 
 
 def _input(words: Sequence[str]) -> bytes | Iterator[bytes]:
-    """Return what psql is to read: nothing from a terminal where the commands are given."""
+    """Return psql's standard input: empty if it is a terminal and psql has arguments."""
     if sys.stdin.isatty() and words:
         return b""
     return iter(lambda: os.read(sys.stdin.fileno(), _CHUNK), b"")
@@ -125,7 +125,7 @@ def _write(stream: object, data: bytes) -> None:
 def show_logs(
     options: Options, host: str, component: str, *, follow: bool, since: str | None, lines: int | None
 ) -> int:
-    """Show a container's log and return the exit code; Ctrl-C is how following it ends."""
+    """Print a container's log and return the exit code. Ctrl-C is the normal way to stop following."""
     context, _ = read_context(options)
     container = log.container_of(context, host, component)
     request = log.LogRequest(container, follow=follow, since=since, lines=lines)
@@ -141,7 +141,7 @@ def show_logs(
 
 
 def _interrupted(error: BaseException | None) -> bool:
-    """Return whether Ctrl-C is behind it: it closes the connection, an error to whoever still reads."""
+    """Return whether Ctrl-C caused the error: it closes the connection, which makes pending reads fail."""
     while error is not None and not isinstance(error, KeyboardInterrupt):
         error = error.__context__
     return error is not None
@@ -159,10 +159,10 @@ def _show_log(console: Console, options: Options, host: str, request: log.LogReq
                 sys.stdout.write(f"{line}\n")
                 sys.stdout.flush()
         if running.status:
-            raise KbpgError(f"{host}: docker logs ended with exit code {running.status}")
+            raise KbpgError(f"{host}: docker logs failed with exit code {running.status}")
 
 
-# --- `kbpg psql` and `kbpg logs` ---
+# --- Commands ---
 
 
 app = command_group()

@@ -54,7 +54,7 @@ def check(ctx: typer.Context) -> None:
         if options.json:
             console.data({"archived": True})
         else:
-            console.result([Line("a segment of WAL was archived in every repository", Style.GOOD)])
+            console.result([Line("a WAL segment was archived to every repository", Style.GOOD)])
 
 
 @app.command("expire")
@@ -80,7 +80,7 @@ def expire(
         if options.json:
             console.data({"expired": expired})
         else:
-            nothing = "nothing to expire" + ("" if keep_full else "; --keep-full N goes beyond backup.keep")
+            nothing = "nothing to expire" + ("" if keep_full else "; --keep-full N overrides backup.keep")
             console.result([Line(f"expired {label}", Style.GOOD) for label in expired] or [Line(nothing)])
 
 
@@ -101,11 +101,13 @@ def repair(ctx: typer.Context) -> None:
             console.data({"replaced": replaced})
         else:
             lines = [Line(f"replaced {name}", Style.GOOD) for name in replaced]
-            console.result(lines or [Line("no segment that the primary waits to archive has a conflict")])
+            console.result(
+                lines or [Line("no WAL segment waiting to be archived conflicts with the archive")]
+            )
 
 
 def back_up(options: Options, *, full: bool) -> int:
-    """Make a backup, say how big it is, and return the exit code."""
+    """Take a backup, print its size and return the exit code."""
     with Console.of(options) as console:
         began = time.monotonic()
         with working(options, console, "backup", OPERATE) as session:
@@ -186,19 +188,21 @@ def _holdings(found: Holdings) -> dict[str, Any]:
 def _lines(found: Holdings) -> list[Line]:
     lines = [Line(text, Style.BAD) for text in found.own.problems]
     if not found.own.backups:
-        return [*lines, Line("no backup yet: kbpg backup makes one", Style.WARNING)]
+        return [*lines, Line("no backups yet: take one with kbpg backup", Style.WARNING)]
     several = len(found.repositories) > 1
     rows = [("backup", "type", "ended", "data", "stored", "restore test"), *map(_row, found.own.backups)]
     if several:
         rows = [
             (*row, where)
-            for row, where in zip(rows, ("in", *map(found.place, found.own.backups)), strict=True)
+            for row, where in zip(rows, ("repository", *map(found.place, found.own.backups)), strict=True)
         ]
     lines += table(rows)
     lines += [Line(), *_window(found)]
     for each in found.former:
         lines.append(
-            Line(f"of a former cluster of this name: {len(each.backups)} backups in {each.name}", Style.QUIET)
+            Line(
+                f"a former cluster with this name has {len(each.backups)} backups in {each.name}", Style.QUIET
+            )
         )
     return lines
 
@@ -217,7 +221,7 @@ def _window(found: Holdings) -> Iterator[Line]:
         text = f"gap {since}until {time(gap['to'])}: the archive is missing {segments}"
         yield Line(text, Style.WARNING if gap["to"] else Style.BAD)
     if found.surviving:
-        yield Line(f"if all db hosts were lost now, it would end at {format_time(found.surviving)}")
+        yield Line(f"if all db hosts were lost now, the window would end at {format_time(found.surviving)}")
 
 
 def _problem(each: SeenBackup) -> str:

@@ -1,4 +1,4 @@
-"""What `kbpg config` does and shows."""
+"""`kbpg config`: show and change the PostgreSQL and Patroni settings that all nodes share."""
 
 from __future__ import annotations
 
@@ -28,9 +28,6 @@ from kbpg.operations.config import Applied, SettingRow, Shown, Verified
 from kbpg.services.patroni import failover_lag
 from kbpg.session import CHANGE, LOOK, Session
 from kbpg.steps import ALL
-
-# --- `kbpg config`: the configuration that all nodes share, as it is and as it is to be ---
-
 
 app = command_group("Show and change PostgreSQL and Patroni settings.")
 
@@ -73,7 +70,7 @@ def set_(
     raise typer.Exit(change(ctx.obj, settings or [], unset or []))
 
 
-# --- What `kbpg config` does and shows ---
+# --- Implementation ---
 
 
 def show_settings(options: Options) -> int:
@@ -89,7 +86,7 @@ def show_settings(options: Options) -> int:
 
 
 def change(options: Options, words: Sequence[str], unset: Sequence[str]) -> int:
-    """Set settings and return the exit code; raises `InputError` before anything is touched."""
+    """Change settings and return the exit code. Invalid input raises `InputError` before any change."""
     wanted = assignments(words, unset)
     edited = edit(options.inventory, wanted)
     with (
@@ -99,7 +96,9 @@ def change(options: Options, words: Sequence[str], unset: Sequence[str]) -> int:
             console,
             "config set",
             CHANGE,
-            besides=lambda context, hosts, controller: [f"config set needs every host; {EDIT}"],
+            besides=lambda context, hosts, controller: [
+                f"config set needs all hosts to be reachable; {EDIT}"
+            ],
         ) as session,
     ):
         session.learn(unspoken(words))
@@ -122,7 +121,7 @@ class _Work:
         self._site = site_of(self._new, session.hosts, session.controller, self._progress.note)
 
     def done(self, *, as_json: bool) -> int:
-        """Do it, show how it ended, return the exit code."""
+        """Apply the settings, print the result and return the exit code."""
         steps = config.steps_for(self._wanted)
         trials = config.tried(self._site, self._wanted)
         self._require(config.in_the_way(self._run(self._new, quiet=True).plan(steps)))
@@ -131,7 +130,7 @@ class _Work:
         )
         if applied.report.failed:
             return self._gone_back(applied, as_json=as_json)
-        self._console.busy("looking at what is in force")
+        self._console.busy("verifying the settings")
         verified = config.verify(self._site, trials)
         left = self._run(self._new, quiet=True).plan(ALL).of(Status.DIFFERS, Status.UNKNOWN, Status.FAILED)
         if as_json:
@@ -141,12 +140,12 @@ class _Work:
         return int(Exit.FAILED if verified.problems else Exit.OK)
 
     def _require(self, in_the_way: Sequence[ResourceOutcome]) -> None:
-        """Raise `Refused` if anything is in the way; what it is has been shown then."""
+        """If there are obstacles, print them and raise `Refused`."""
         if in_the_way:
             self._console.rest()
             self._console.say([*output.failed_lines(in_the_way), Line()])
-            hint = f"mend it first: {command(self._new, 'diagnose')}"
-            raise Refused("nothing was changed: the cluster is not in a state to be changed", hint=hint)
+            hint = f"fix them first: {command(self._new, 'diagnose')}"
+            raise Refused("nothing was changed: the cluster has problems that block this change", hint=hint)
 
     def _run(self, context: Context, *, quiet: bool = False) -> Run:
         listener = None if quiet else self._progress
@@ -169,18 +168,20 @@ class _Work:
         written = (
             f"{path}: {', '.join(map(str, self._wanted))}"
             if self._edit.changes
-            else f"{path} said so already"
+            else f"{path} already has these settings"
         )
         lines = [Line(), Line(written), *in_force(verified)]
-        lines += [Line(f"not in force on {problem}", Style.BAD) for problem in verified.problems]
+        lines += [Line(f"not in effect on {problem}", Style.BAD) for problem in verified.problems]
         lines += [Line(text, Style.WARNING) for text in without_effect(self._new.inventory, self._wanted)]
         if not verified.problems:
-            lines.append(Line("in force on every node, nothing waits for a restart", Style.GOOD))
+            lines.append(Line("in effect on every node, no restart pending", Style.GOOD))
         if left:
-            what = output.count(len(left), "other thing")
+            what = output.count(len(left), "other resource")
             lines.append(Line(f"apply-all would change {what}: {command(self._new, 'plan')}", Style.WARNING))
         else:
-            lines.append(Line("inventory and cluster agree: apply-all would change nothing", Style.GOOD))
+            lines.append(
+                Line("the cluster matches the inventory: apply-all would change nothing", Style.GOOD)
+            )
         return lines
 
     def _document(
@@ -204,13 +205,14 @@ class _Work:
 
 
 def without_effect(inventory: Inventory, wanted: Sequence[SettingChange]) -> list[str]:
-    """Return which of the settings the inventory has, and the cluster does not use as it is."""
+    """Return a warning for each changed setting that has no effect in this cluster's configuration."""
     lag = "maximum_lag_on_failover"
     given = any(each.name == lag and each.value is not None for each in wanted)
     if not given or failover_lag(inventory) is not None:
         return []
     return [
-        f"{lag} has no effect with synchronous: {inventory.cluster.synchronous}: the replicas' votes decide"
+        f"{lag} has no effect with synchronous: {inventory.cluster.synchronous}: "
+        "the synchronous standbys' quorum decides which replica is promoted"
     ]
 
 
@@ -218,24 +220,20 @@ def lines_after_failure(applied: Applied, edited: Edit, apply_all: str) -> list[
     """Return what a failed `config set` left in the inventory and the cluster; `apply_all` is the command to type."""
     if applied.not_restored:
         return [
-            Line(f"{edited.path} could not be brought back: {applied.not_restored.message}", Style.BAD),
-            Line(f"hint: look at it, then: {apply_all}", Style.HINT),
+            Line(f"could not roll back {edited.path}: {applied.not_restored.message}", Style.BAD),
+            Line(f"hint: check the file, then run {apply_all}", Style.HINT),
         ]
     if applied.back is None:
         return [
-            Line(
-                f"{edited.path} has these settings, as before; the cluster does not have them yet", Style.BAD
-            ),
-            Line(f"hint: when the cause is mended: {apply_all}", Style.HINT),
+            Line(f"{edited.path} already had these settings; the cluster does not have them yet", Style.BAD),
+            Line(f"hint: fix the cause, then run {apply_all}", Style.HINT),
         ]
     if applied.back.failed:
         return [
-            Line(f"{edited.path} is as it was; the cluster could not be brought back to it", Style.BAD),
-            Line(f"hint: kbpg diagnose says what is wrong; then: {apply_all}", Style.HINT),
+            Line(f"{edited.path} was rolled back, but the cluster could not be rolled back", Style.BAD),
+            Line(f"hint: find the cause with kbpg diagnose, then run {apply_all}", Style.HINT),
         ]
-    return [
-        Line(f"not set: {edited.path} is as it was, and the cluster was brought back to it", Style.WARNING)
-    ]
+    return [Line(f"settings not changed: {edited.path} and the cluster were rolled back", Style.WARNING)]
 
 
 def in_force(verified: Verified) -> list[Line]:
@@ -250,7 +248,7 @@ def in_force(verified: Verified) -> list[Line]:
 
 
 def shown(found: Shown) -> list[Line]:
-    """Return the settings with what the inventory wants beside those that differ, then the pending restarts."""
+    """Return the settings, with the inventory's value beside those that differ, then the pending restarts."""
     width = max((len(row.key) for row in found.rows), default=0)
     values = max((len(row.cluster or "none") for row in found.rows), default=0)
     lines = [Line(f"{'setting':<{width}}  {'cluster':<{values}}  inventory", Style.TITLE)]
@@ -258,24 +256,25 @@ def shown(found: Shown) -> list[Line]:
     lines.append(Line())
     for host, names in found.pending.items():
         if names:
-            lines.append(Line(f"{host}: waits for a restart: {', '.join(names)}", Style.WARNING))
+            lines.append(Line(f"{host}: pending restart: {', '.join(names)}", Style.WARNING))
     lines += [Line(f"{host}: {why}", Style.WARNING) for host, why in found.silent.items()]
     if found.unknown:
-        lines.append(Line(f"what the inventory wants is not known: {found.unknown}", Style.WARNING))
+        lines.append(Line(f"could not compute the inventory's settings: {found.unknown}", Style.WARNING))
     differ = [row for row in found.rows if row.differs]
     if differ:
         lines.append(
             Line(
-                f"{output.count(len(differ), 'setting')} differ: apply-all makes them as the inventory",
+                f"{output.count(len(differ), 'setting')} {'differs' if len(differ) == 1 else 'differ'}: "
+                "apply-all sets the inventory's values",
                 Style.WARNING,
             )
         )
     if found.agrees:
-        lines.append(Line("cluster and inventory agree, nothing waits for a restart", Style.GOOD))
+        lines.append(Line("the cluster matches the inventory, no restart pending", Style.GOOD))
     return lines
 
 
 def _row(row: SettingRow, width: int, values: int) -> Line:
-    third = "left alone" if row.left_alone else (row.inventory or "none") if row.differs else ""
+    third = "not managed" if row.left_alone else (row.inventory or "none") if row.differs else ""
     style = Style.QUIET if row.left_alone else Style.WARNING if row.differs else Style.PLAIN
     return Line(f"{row.key:<{width}}  {row.cluster or 'none':<{values}}  {third}", style)

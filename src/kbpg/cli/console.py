@@ -1,9 +1,9 @@
-"""What the user sees: styled lines, a spinner on a terminal, JSON. The only module that knows rich.
+"""Terminal output: styled lines, a spinner, JSON. The only module that uses rich.
 
-All of it is masked here, since a log or a server that is quoted may say a password; what is to be shown exactly, such
-as a password that was asked for, goes past it (`echo_exactly`).
-Data goes to standard output, progress and logs to standard error. Nothing is said by colour alone; there is
-none where a stream is no terminal, with --no-color, or where $NO_COLOR is set (https://no-color.org).
+All output is masked here, because a quoted log or server message may contain a password. Text that must be printed
+verbatim, such as a password that the user asked for, bypasses the mask (`echo_exactly`).
+Data goes to standard output, progress and logs to standard error. Colour never carries information on its own. It is
+off if the stream is not a terminal, with --no-color, and if $NO_COLOR is set (https://no-color.org).
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from rich.live import Live
 
 
-# --- How a command ends when it does not end well: what is said, and the exit code ---
+# --- Error reporting and exit codes ---
 
 
 INTERRUPTED = 130
@@ -42,18 +42,18 @@ INTERRUPTED = 130
 
 
 def say(*lines: str) -> None:
-    """Print lines on standard error; a closed one is nobody's problem any more."""
+    """Print lines on standard error, ignoring a closed stream."""
     try:
         print(*lines, sep="\n", file=sys.stderr, flush=True)
     except OSError:
-        sys.stderr = Path(os.devnull).open("w")  # noqa: SIM115 (the interpreter flushes it when it ends)
+        sys.stderr = Path(os.devnull).open("w")  # noqa: SIM115 (the interpreter flushes it at exit)
 
 
 def failed(error: KbpgError, options: Options) -> int:
-    """Say what went wrong and return the exit code."""
+    """Print the error and return its exit code."""
     lines = error.lines()
     if not isinstance(error, InventoryError | CredentialsError):
-        # Problems of files already begin with file and line
+        # Errors in files already begin with the file name and line
         lines[0] = f"error: {lines[0]}"
     options.ending = options.mask(error.message.partition("\n")[0])
     say(*(options.mask(line) for line in lines))
@@ -61,7 +61,7 @@ def failed(error: KbpgError, options: Options) -> int:
 
 
 def misused(error: Exception) -> int:
-    """Say what is wrong with the command line and return the exit code; `error` is typer's."""
+    """Print typer's `error` about the command line and return the exit code."""
     if type(error).__name__ == "NoArgsIsHelpError":
         say(str(getattr(error, "message", "")))
         return int(Exit.INPUT)
@@ -74,21 +74,21 @@ def misused(error: Exception) -> int:
 
 
 def interrupted(options: Options) -> int:
-    """Say that nothing is lost and return the exit code."""
+    """Report Ctrl-C and return the exit code."""
     options.ending = "interrupted"
-    say("interrupted; what was done stays done, run the same command again to continue")
+    say("interrupted; completed changes are kept, run the same command again to continue")
     return INTERRUPTED
 
 
 def aborted(options: Options) -> int:
-    """Say that a question was not answered and return the exit code."""
+    """Report an unanswered prompt and return the exit code."""
     options.ending = "aborted"
     say("aborted")
     return int(Exit.FAILED)
 
 
 def noted(code: int, options: Options) -> None:
-    """Write the exit code into the journals; one that cannot be written changes nothing of how the command ends."""
+    """Write the exit code to the journals. A failure to do so does not change the exit code."""
     for journal in options.journals:
         try:
             journal.end(code, options.ending)
@@ -97,9 +97,9 @@ def noted(code: int, options: Options) -> None:
 
 
 def crashed(error: BaseException, options: Options) -> int:
-    """Say that this is kbpg's own fault, keep the traceback in a file, return the exit code.
+    """Report an internal error, save the traceback to a file and return the exit code.
 
-    The traceback has no values of variables, and known secrets are masked in it.
+    The traceback contains no variable values, and known secrets are masked.
     """
     text = options.mask("".join(traceback.format_exception(error)))
     path = options.state / f"crash-{time.strftime('%Y%m%d-%H%M%S')}.log"
@@ -111,35 +111,35 @@ def crashed(error: BaseException, options: Options) -> int:
         with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
             file.write(text)
     except OSError as problem:
-        lines.append(f"hint: its traceback could not be kept: {path}: {(problem.strerror or '').lower()}")
+        lines.append(f"hint: could not save the traceback to {path}: {(problem.strerror or '').lower()}")
     else:
-        lines.append(f"hint: please report it with {path}")
+        lines.append(f"hint: please report this bug and attach {path}")
     say(*lines)
     return int(Exit.FAILED)
 
 
-# --- Printing what must not lose a character: passwords and paths ---
+# --- Verbatim output, for passwords and paths ---
 
 
 def echo_exactly(text: str) -> None:
-    """Print a line. Raises `KbpgError`, which does not repeat it, where the stream cannot write all of it."""
+    """Print a line verbatim. Raises `KbpgError`, without quoting the text, if the stream cannot encode it."""
     encoding = sys.stdout.encoding or "utf-8"
     try:
         text.encode(encoding)
     except UnicodeEncodeError:
-        # Without the cause: it holds the text
+        # Not chained: the original exception contains the text
         raise KbpgError(
-            f"it has a character that {encoding} cannot write",
+            f"the output contains a character that cannot be encoded as {encoding}",
             hint="run it again with PYTHONIOENCODING=utf-8",
         ) from None
     typer.echo(text)
 
 
-# --- Lines, and the console that they go to ---
+# --- Console ---
 
 
 class Style(StrEnum):
-    """What a line is; the values are rich's styles."""
+    """Line styles; the values are rich's style names."""
 
     PLAIN = ""
     TITLE = "bold"
@@ -154,22 +154,22 @@ class Style(StrEnum):
 
 @dataclass(frozen=True)
 class Line:
-    """One line of text and what it is."""
+    """One line of text with its style."""
 
     text: str = ""
     style: Style = Style.PLAIN
 
 
 def plain(lines: Iterable[Line]) -> str:
-    """Return lines as text without colour, each with its line end."""
+    """Return the lines as uncoloured text, each with a trailing newline."""
     return "".join(f"{line.text.rstrip()}\n" for line in lines)
 
 
 class Console:
-    """Where lines go. Use it as a context manager: the spinner ends with it.
+    """Prints a command's output. Use it as a context manager, which stops the spinner on exit.
 
-    `mask` hides secrets in all that is printed. `color` allows colour, where the streams are terminals; `terminal`
-    (default: whether standard error is one) decides about the spinner.
+    `mask` hides secrets in all output. `color` allows colour on streams that are terminals. `terminal` enables the
+    spinner (default: whether standard error is a terminal).
     """
 
     def __init__(
@@ -190,12 +190,12 @@ class Console:
         self._live: Live | None = None
         self._doing = ""
         self._since = 0.0
-        # Hosts are worked on in threads, and all of them have something to say
+        # Each host is handled in its own thread, and all of them print
         self._lock = threading.RLock()
 
     @classmethod
     def of(cls, options: Options) -> Console:
-        """Return the console of a command: with the colour that its options allow, and without their secrets."""
+        """Return a console with the colour setting and the secret mask of these options."""
         return cls(mask=options.masked, color=options.color)
 
     def __enter__(self) -> Console:
@@ -205,41 +205,41 @@ class Console:
         self.rest()
 
     def say(self, lines: Iterable[Line]) -> None:
-        """Print progress, logs and errors."""
+        """Print progress, logs and errors on standard error."""
         self._print(self._err, lines)
 
     def result(self, lines: Iterable[Line]) -> None:
-        """Print what the command was asked for."""
+        """Print the command's result on standard output."""
         self.rest()
         self._print(self._out, lines)
 
     def data(self, document: Any) -> None:
-        """Print a JSON document, the whole of standard output."""
+        """Print a JSON document, which must be the only thing on standard output."""
         self.rest()
         print(json.dumps(masked(document, self._mask), indent=2, ensure_ascii=False), file=self._out)
 
     def ask(self, question: str) -> bool:
-        """Put a yes/no question to whoever sits at the terminal; everything but yes is no."""
+        """Ask a yes/no question on the terminal; any answer other than yes means no."""
         self.rest()
         self._err.write(f"{self._mask(question)} [y/N] ")
         self._err.flush()
         return sys.stdin.readline().strip().lower() in ("y", "yes")
 
     def text(self, question: str) -> str | None:
-        """Ask whoever sits at the terminal for a line; None where none comes, as after Ctrl-D."""
+        """Prompt for a line of text; return None at end of input (Ctrl-D)."""
         self.rest()
         self._err.write(f"{self._mask(question)}: ")
         self._err.flush()
         try:
             line = sys.stdin.readline()
         except UnicodeDecodeError:
-            return "\N{REPLACEMENT CHARACTER}"  # the line is lost; whoever judges the answer refuses this one
+            return "\N{REPLACEMENT CHARACTER}"  # the line is lost; the caller's validation rejects this
         if not line:
             self._err.write("\n")
         return line.strip() if line else None
 
     def secret(self, question: str) -> Secret | None:
-        """Ask for a text that is not shown as it is typed; None where none is."""
+        """Prompt for text without echo; return None if nothing is entered."""
         import getpass  # seldom needed
 
         self.rest()
@@ -250,11 +250,11 @@ class Console:
 
     @property
     def asking(self) -> Asking | None:
-        """Return who sits at the terminal, None where standard input is none."""
+        """Return the interactive prompts, or None if standard input is not a terminal."""
         return Asking(self.ask, self.secret) if sys.stdin.isatty() else None
 
     def busy(self, doing: str) -> None:
-        """Show on a terminal what is going on, and for how long already."""
+        """On a terminal, show a spinner with the current activity and its elapsed time."""
         with self._lock:
             self._doing, self._since = self._mask(doing), time.monotonic()
             if self._terminal and self._live is None:
@@ -262,13 +262,10 @@ class Console:
                 self._live.start()
 
     def rest(self) -> None:
-        """Remove what `busy` shows."""
         with self._lock:
             live, self._live = self._live, None
         if live:
             live.stop()
-
-    # --- inside --------------------------------------------------------------------------------------
 
     def _print(self, stream: TextIO, lines: Iterable[Line]) -> None:
         lines = [replace(line, text=self._mask(line.text)) for line in lines]
@@ -282,7 +279,7 @@ class Console:
 
             styled = (Text(line.text.rstrip(), line.style.strip() if self._color else "") for line in lines)
             if lines:
-                # At once: the spinner is drawn again after every print
+                # In one call: the spinner is redrawn after every print
                 self._console(stream).print(Text("\n").join(styled), soft_wrap=True)
 
     def _console(self, stream: TextIO) -> RichConsole:
@@ -320,26 +317,26 @@ class Console:
 def require_consent(
     options: Options, console: Console, question: str, refusal: str = "nothing was changed"
 ) -> None:
-    """Ask, unless `--yes` was given. Raises `Refused`, which says `refusal`, where nobody agrees."""
+    """Ask for confirmation unless `--yes` was given. Raises `Refused(refusal)` without it."""
     console.rest()
     if not options.yes and not (sys.stdin.isatty() and console.ask(question)):
-        raise Refused(refusal, hint="--yes goes ahead without asking")
+        raise Refused(refusal, hint="use --yes to proceed without confirmation")
 
 
-# --- A screen that is drawn again in place ---
+# --- Live screen ---
 
 
 class Draw(Protocol):
-    """Draws lines in the place of those drawn before."""
+    """Replaces the previously drawn lines."""
 
     def __call__(self, lines: Iterable[Line]) -> None: ...
 
 
 @contextmanager
 def screen(*, color: bool) -> Iterator[Draw]:
-    """Take over the lines below the cursor of the terminal that standard output is; the last ones stay.
+    """Redraw the area below the cursor on standard output, which must be a terminal. The last frame stays.
 
-    What is wider or longer than the terminal is cut.
+    Output that is wider or taller than the terminal is cropped.
     """
     from rich.console import Console
     from rich.live import Live
@@ -356,11 +353,11 @@ def screen(*, color: bool) -> Iterator[Draw]:
         yield draw
 
 
-# --- The three standard streams as kbpg needs them, whatever whoever started it has left of them ---
+# --- Standard streams, which may be closed or have a limited encoding ---
 
 
 class _Output(io.TextIOWrapper):
-    """Standard output whose errors say so: an `OSError` alone could be any file's."""
+    """Standard output with errors that name it: a bare `OSError` could come from any file."""
 
     def write(self, text: str) -> int:
         try:
@@ -376,19 +373,19 @@ class _Output(io.TextIOWrapper):
 
 
 def _lost(problem: OSError) -> Exception:
-    """Return what to raise. Nothing more is written there: each later attempt would be told of again."""
-    # The interpreter's own flush at its end must not complain either
+    """Redirect standard output to /dev/null, so that the error is reported once, and return what to raise."""
+    # The interpreter's flush at exit must not fail either
     sys.stdout = sys.__stdout__ = Path(os.devnull).open("w", encoding="utf-8")  # type: ignore[misc]  # noqa: SIM115
     if isinstance(problem, BrokenPipeError):
-        # The reader has gone, which is no error
+        # The reader has exited, which is not an error
         return problem
-    return KbpgError(f"cannot write standard output: {(problem.strerror or str(problem)).lower()}")
+    return KbpgError(f"could not write to standard output: {(problem.strerror or str(problem)).lower()}")
 
 
 def prepare() -> None:
-    """Put /dev/null in place of closed streams, and let no character that a stream cannot write stop a command.
+    """Replace closed standard streams with /dev/null, and substitute characters that a stream cannot encode.
 
-    What must not be replaced, such as a password, is printed by `echo_exactly`.
+    Text in which nothing may be substituted, such as a password, is printed by `echo_exactly`.
     """
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
@@ -400,12 +397,12 @@ def prepare() -> None:
         sys.stdout = _Output(
             out.detach(), encoding=out.encoding, errors="replace", line_buffering=out.line_buffering
         )
-        # The interpreter goes back to this one when it ends
+        # The interpreter restores this stream at exit
         sys.__stdout__ = sys.stdout  # type: ignore[misc]
 
 
 def finish() -> int:
-    """Write out what is left for standard output; return the exit code that this alone would give: 0 or 1."""
+    """Flush standard output. Return 1 if that fails, otherwise 0."""
     try:
         sys.stdout.flush()
     except BrokenPipeError:
@@ -416,18 +413,18 @@ def finish() -> int:
     return 0
 
 
-# --- Text in columns, and lines that are not too long ---
+# --- Column layout and wrapping ---
 
 
 WIDTH = 100
-"""Columns."""
+"""Maximum line width, in columns."""
 GAP = "  "
 
 Row = tuple[Style, tuple[str, ...]]
 
 
 def columns(rows: Sequence[Row], most: float = WIDTH) -> list[Line]:
-    """Return rows as aligned lines; while they are wider than `most` columns, the widest column is cut."""
+    """Return rows as aligned lines, truncating the widest column until they fit in `most` characters."""
     widths = [max(map(len, column)) for column in zip(*(cells for _, cells in rows), strict=True)]
     while sum(widths) + len(GAP) * (len(widths) - 1) > most:
         widths[widths.index(max(widths))] -= 1
@@ -443,12 +440,12 @@ def columns(rows: Sequence[Row], most: float = WIDTH) -> list[Line]:
 
 
 def after_gap(shown: list[Line]) -> list[Line]:
-    """Return the lines after an empty one; nothing for none."""
+    """Prepend a blank line, unless there are no lines."""
     return [Line(), *shown] if shown else []
 
 
 def wrapped(parts: Sequence[str]) -> list[str]:
-    """Return parts separated by commas, on as many lines as they need."""
+    """Join the parts with commas, wrapping at `WIDTH`."""
     found = [parts[0]]
     for part in parts[1:]:
         if len(found[-1]) + len(part) + 2 <= WIDTH:
@@ -459,5 +456,5 @@ def wrapped(parts: Sequence[str]) -> list[str]:
 
 
 def cut(text: str, width: int = WIDTH) -> str:
-    """Return `text` in at most `width` columns."""
+    """Truncate `text` to `width` columns, with an ellipsis."""
     return text if len(text) <= width else f"{text[: width - 1]}…"

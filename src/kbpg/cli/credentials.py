@@ -103,7 +103,8 @@ def renew_tls(ctx: typer.Context) -> None:
     """
     if (own := load(ctx.obj.inventory).own_certificates_path) is not None:
         raise UsageError(
-            f"the certificates in {own} are your own", hint="replace them there, then kbpg apply-all"
+            f"kbpg does not manage the certificates in {own}",
+            hint="replace them there, then run kbpg apply-all",
         )
     steps = certificate_steps(read_context(ctx.obj)[0])
     ctx.obj.renew_tls = True
@@ -154,31 +155,32 @@ def _found(ctx: typer.Context) -> Found:
 def _remarks(found: Found) -> None:
     if rotation.new_path(found.path).exists():
         typer.echo(
-            f"{found.path}: a rotation is not ended, the new passwords are in {rotation.new_path(found.path)}",
+            f"{found.path}: a rotation is unfinished; the new passwords are in {rotation.new_path(found.path)}",
             err=True,
         )
     if found.missing:
         typer.echo(f"{found.path}: kbpg step 00 will add {', '.join(found.missing)}", err=True)
     if found.too_open:
         typer.echo(
-            f"{found.path}: mode {found.mode:04o} lets others at it, kbpg step 00 makes it 0600", err=True
+            f"{found.path}: mode {found.mode:04o} gives other users access; kbpg step 00 sets it to 0600",
+            err=True,
         )
 
 
-# --- `kbpg credentials recover`: what it asks, shows and writes ---
+# --- credentials recover ---
 
 
 def recover_credentials(options: Options, *, ask: bool, new: bool) -> int:
-    """Write the credentials file anew from what the hosts have, and return the exit code.
+    """Recreate the credentials file from the hosts and return the exit code.
 
-    `ask`: the application's password is read from standard input; `new`: it gets a new one.
+    `ask` reads the application's password from standard input; `new` generates one.
     """
     if ask and new:
-        raise UsageError("--ask-app-password and --new-app-password exclude each other")
+        raise UsageError("--ask-app-password and --new-app-password cannot be combined")
     context, found = read_context(options, salvaging=True)
     path = context.inventory.credentials_path
     if found is not None and not found.begun:
-        raise CredentialsError(f"{path}: is there already", hint="move it away first, if it is the wrong one")
+        raise CredentialsError(f"{path}: already exists", hint="if it is the wrong file, move it away first")
     with Console.of(options) as console:
         seen = _look(console, options, context)
         if refusal := credential_recovery.why_not_recover(context, seen):
@@ -194,7 +196,7 @@ def recover_credentials(options: Options, *, ask: bool, new: bool) -> int:
 
 
 def _look(console: Console, options: Options, context: Context) -> Remains:
-    """Return what the hosts that can be reached know, and say which cannot."""
+    """Collect the credentials from the reachable hosts, and report the unreachable ones."""
     options.patience = CONNECT_DEADLINE
     console.busy("reading the hosts")
     with open_session(options, "credentials recover", SALVAGE, Talk(console.asking)) as session:
@@ -216,8 +218,12 @@ def _recovery_document(context: Context, seen: Remains, password: Secret | None)
 
 
 def found_lines(context: Context, seen: Remains) -> list[Line]:
-    """Return where each password was found, and whether the server takes it."""
-    words = {True: ", fits the server's verifier", None: "", False: ", does not fit"}
+    """Return where each password was found, and whether it matches the server's verifier."""
+    words = {
+        True: ", matches the server's verifier",
+        None: "",
+        False: ", does not match the server's verifier",
+    }
     fits = credential_recovery.checks(context, seen)
     return [
         Line(f"{name}: found on {', '.join(hosts)}{words[fits.get(name)]}")
@@ -226,25 +232,25 @@ def found_lines(context: Context, seen: Remains) -> list[Line]:
 
 
 def _app_password(context: Context, seen: Remains, *, ask: bool, new: bool) -> Secret | None:
-    """Return the application's password, None for a new one. Raises `Refused` where neither is wanted."""
+    """Return the application's password, or None to generate one. Raises `Refused` if neither was requested."""
     user = context.inventory.cluster.app_user
     if new or (seen.verifiers and user not in seen.verifiers):
         return None
     if not ask:
         raise Refused(
-            f"nothing was written: {APP_PASSWORD} is on no host, the server has only its verifier",
-            hint="--ask-app-password reads it from standard input (your applications know it) and checks it; "
-            "--new-app-password makes a new one, which apply-all puts in force",
+            f"nothing was written: {APP_PASSWORD} is not stored on any host; the server has only its verifier",
+            hint="--ask-app-password reads it from standard input (your applications have it) and verifies it; "
+            "--new-app-password generates a new one, which apply-all then sets",
         )
     prompt = f"password of {user}: "
     given = getpass.getpass(prompt) if sys.stdin.isatty() else sys.stdin.readline().rstrip("\n")
     if not credential_recovery.fits_application(context, seen, Secret(given)):
-        raise Refused(f"nothing was written: that is not the password of {user}")
+        raise Refused(f"nothing was written: wrong password for {user}")
     return Secret(given)
 
 
 def _write(context: Context, begun: Found | None, seen: Remains, password: Secret | None) -> None:
-    """Write the file, after it was read as any other command would read it; what the user `begun` stays in it."""
+    """Validate the new file as other commands would, then write it. The user's entries in `begun` are kept."""
     path = context.inventory.credentials_path
     text = file.render(credential_recovery.credentials_of(context, seen, password), begun)
     file.parse(text.reveal(), path=path)
@@ -252,32 +258,32 @@ def _write(context: Context, begun: Found | None, seen: Remains, password: Secre
 
 
 def _done(context: Context, seen: Remains, password: Secret | None) -> list[Line]:
-    lines = [Line(f"{context.inventory.credentials_path} is written; keep a copy of it", Style.GOOD)]
+    lines = [Line(f"wrote {context.inventory.credentials_path}; keep a copy of it", Style.GOOD)]
     if password is None:
         user = context.inventory.cluster.app_user
         lines.append(
             Line(
-                f"{user} has a new password from the next kbpg apply-all on: tell your applications",
+                f"the next kbpg apply-all sets a new password for {user}: update your applications",
                 Style.WARNING,
             )
         )
     lines += [
-        Line(f"{role_password_name(role)}: on no host; put it into the file by hand", Style.WARNING)
+        Line(f"{role_password_name(role)}: not found on any host; add it to the file manually", Style.WARNING)
         for role in context.inventory.login_roles
         if seen.verifiers.get(role)
     ]
     lines += [
-        Line(f"{name}: on no host; put it into the file by hand", Style.WARNING)
+        Line(f"{name}: not found on any host; add it to the file manually", Style.WARNING)
         for name in credential_recovery.unknown_of_backups(context, seen)
     ]
     return [*lines, Line("next: kbpg plan", Style.HINT)]
 
 
-# --- `kbpg credentials rotate`: what it refuses, shows and writes ---
+# --- credentials rotate ---
 
 
 def rotate_passwords(options: Options, words: Sequence[str], *, resume: bool, cut: bool) -> int:
-    """Rotate the passwords that `words` name, or end a rotation that was broken off; return the exit code."""
+    """Rotate the passwords that `words` name, or finish an interrupted rotation. Return the exit code."""
     context, found = read_context(options, credentials_exist=True)
     names = _names(context, words, resume=resume)
     if resume and context.former is None:
@@ -298,13 +304,13 @@ def rotate_passwords(options: Options, words: Sequence[str], *, resume: bool, cu
 
 
 def _names(context: Context, words: Sequence[str], *, resume: bool) -> tuple[str, ...]:
-    """Return the names in the file. Raises `UsageError`."""
+    """Return the credentials file's keys for the passwords that `words` name. Raises `UsageError`."""
     if resume and words:
-        raise UsageError("--resume ends what was begun, and takes nothing else")
+        raise UsageError("--resume finishes the interrupted rotation and takes no arguments")
     names = rotation.names_for(words, context.inventory.login_roles)
     if not names and not resume:
         raise UsageError(
-            "which passwords are to be rotated?", hint=f"one or more of {', '.join(KINDS)}, role NAME, all"
+            "specify which passwords to rotate", hint=f"one or more of {', '.join(KINDS)}, role NAME, all"
         )
     return names
 
@@ -314,25 +320,25 @@ def _nothing_left(options: Options) -> int:
         if options.json:
             console.data(_rotation_document((), resumed=False, proven=()))
         else:
-            console.result([Line("no rotation was broken off: nothing to do", Style.GOOD)])
+            console.result([Line("there is no interrupted rotation: nothing to do", Style.GOOD)])
     return int(Exit.OK)
 
 
 def _require_same(found: Found, names: Sequence[str]) -> None:
-    """Raise `UsageError` where a rotation was broken off that others than `names` are part of, or not all of them."""
+    """Raise `UsageError` if `names` includes passwords that are not part of the interrupted rotation."""
     new = rotation.left(found.path, found.wanted)
     begun = rotation.changed(found, new) if new else ()
-    later = {ALONE} - set(begun)  # comes after what was broken off, in a rotation of its own
+    later = {ALONE} - set(begun)  # rotated separately, after the interrupted rotation
     if more := [name for name in names if name not in begun and name not in later]:
         what = ", ".join(rotation.words_for(begun))
         raise UsageError(
-            f"a rotation of {what} was broken off, and {', '.join(rotation.words_for(more))} is not part of it",
-            hint=f"first: {RESUME}",
+            f"a rotation of {what} was interrupted, and {', '.join(rotation.words_for(more))} is not part of it",
+            hint=f"finish it first: {RESUME}",
         )
 
 
 class _Work:
-    """The rotations of one command, one after another, on an open session."""
+    """Runs the rotations of one command in sequence, on an open session."""
 
     def __init__(self, session: Session, console: Console) -> None:
         assert session.found is not None  # noqa: S101 (the session was opened with `credentials_exist`)
@@ -343,7 +349,7 @@ class _Work:
         self._resumed = False
 
     def done(self, options: Options, names: Sequence[str], *, cut: bool) -> int:
-        """Go on with what was broken off, rotate what else is named, show how it ended and return the exit code."""
+        """Finish any interrupted rotation, rotate the remaining `names`, print the result, return the exit code."""
         new = self._read_again()
         self._resumed = new is not None
         rotated, proven = list[str](), list[str]()
@@ -372,9 +378,9 @@ class _Work:
         return int(Exit.OK)
 
     def _rotated(self, new: Found, *, cut: bool) -> list[str]:
-        """Put one new file into force, let it take the old one's place, and return what was proven.
+        """Apply the passwords in `new`, replace the old file with it, and return a line for each verification.
 
-        Raises `password_rotation.Stopped`, `KbpgError`; both files are kept then.
+        Raises `password_rotation.Stopped` or `KbpgError`; both files are kept in that case.
         """
         held = rotation.hold(new)
         try:
@@ -385,7 +391,7 @@ class _Work:
             except password_rotation.Stopped:
                 raise
             except KbpgError as error:
-                error.detail = (*error.detail, f"both files are kept; {RESUME} goes on")
+                error.detail = (*error.detail, f"both credentials files are kept; continue with {RESUME}")
                 raise
             self._end(new)
         finally:
@@ -393,39 +399,39 @@ class _Work:
         return proven
 
     def _read_again(self) -> Found | None:
-        """Return the new file of a rotation that was broken off. Raises `CredentialsError`."""
+        """Reread the files and return the new one of an interrupted rotation. Raises `CredentialsError`."""
         path, wanted = self._old.path, self._old.wanted
         new, old = rotation.left(path, wanted), file.load(path, wanted)
         as_read = self._context.former is not None
         if old is None or old.text != self._old.text or (new is not None) != as_read:
             raise CredentialsError(
-                f"{path}: was changed while this command began", hint="run the same command again"
+                f"{path}: changed while this command was starting", hint="run the same command again"
             )
         return new
 
     def _say_what_is_done(self, rotated: Sequence[str], proven: Sequence[str]) -> None:
-        """Say which passwords are new already, where what comes after them does not end well."""
+        """Report the passwords that were already rotated when a later rotation fails."""
         if proven:
             self._console.rest()
             self._console.say(self._ended(rotated, proven))
 
     def _refuse(self, in_the_way: Sequence[str], rotated: Sequence[str]) -> None:
-        """Raise `Refused` with what is in the way of a rotation that has not begun."""
+        """Raise `Refused` if there are obstacles to the next rotation."""
         if not in_the_way:
             return
         context = self._context
-        done = f"{', '.join(rotation.words_for(rotated))} {'is' if len(rotated) == 1 else 'are'} done"
+        done = f"rotated {', '.join(rotation.words_for(rotated))}, but nothing else"
         raise Refused(
-            f"{f'{done}, no more' if rotated else 'nothing'} was changed: passwords are rotated in a cluster that is "
-            "whole and as the inventory wants it",
+            f"{done if rotated else 'nothing'} was changed: password rotation requires a healthy cluster "
+            "that matches the inventory",
             detail=list(in_the_way),
             hint=f"{output.command(context, 'diagnose')}, then {output.command(context, 'apply-all')}",
         )
 
     def _begin(self, names: Sequence[str], rotated: Sequence[str]) -> Found:
-        """Write the new file, if all is as the old one wants it. Raises `Refused`; nothing more was changed then."""
+        """Write the new file if the cluster matches the old one. Otherwise raise `Refused` and change nothing."""
         context = self._context
-        self._console.busy("looking whether the cluster is whole")
+        self._console.busy("checking the cluster's health")
         report = Run(context, self._session.hosts, self._session.controller).plan(EVERYTHING)
         self._refuse(password_rotation.in_the_way(report), rotated)
         new = rotation.begin(self._old, names)
@@ -446,7 +452,9 @@ class _Work:
     def _stopped(self, stopped: password_rotation.Stopped) -> int:
         self._console.rest()
         self._console.say(output.failures(stopped.report))
-        self._console.say([Line(f"{stopped.message}; both files are kept; {RESUME} goes on", Style.BAD)])
+        self._console.say(
+            [Line(f"{stopped.message}; both credentials files are kept; continue with {RESUME}", Style.BAD)]
+        )
         return int(Exit.FAILED)
 
     def _end(self, new: Found) -> None:
@@ -456,7 +464,7 @@ class _Work:
         self._old = file.load(self._old.path, self._old.wanted) or new
 
     def _note(self, *words: str) -> None:
-        """Write down in the journal what became of the files; the passwords' names are in its first line."""
+        """Record a change to the files in the journal, whose first line already names the passwords."""
         self._session.controller.note(("credentials file", *words), status=0, seconds=0.0)
 
     def _ended(self, names: Sequence[str], proven: Sequence[str]) -> list[Line]:
@@ -464,14 +472,18 @@ class _Work:
         lines = [Line(text, Style.GOOD) for text in proven]
         if self._resumed and ALONE not in names:
             again = output.command(context, "credentials", "rotate", "raft")
-            lines.append(Line(f"Raft's password is the one of before; to rotate it too: {again}"))
+            lines.append(Line(f"the Raft password is unchanged; to rotate it too: {again}"))
         lines.append(Line(f"{self._old.path} has the new passwords; keep a copy of it"))
         if "POSTGRES_APP_PASS" in names:
-            lines.append(Line("applications need the new one from now on; it is in:", Style.WARNING))
+            lines.append(
+                Line("applications must use the new password from now on; to print it:", Style.WARNING)
+            )
             lines.append(Line(f"  {output.command(context, 'uri', '--show-password')}"))
         roles = [r for r in context.inventory.login_roles if f"role {r}" in rotation.words_for(names)]
         for role in roles:
-            lines.append(Line(f"role {role} needs the new one from now on; it is in:", Style.WARNING))
+            lines.append(
+                Line(f"role {role} must use the new password from now on; to print it:", Style.WARNING)
+            )
             lines.append(Line(f"  {output.command(context, 'uri', '--role', role, '--show-password')}"))
         return lines
 

@@ -1,4 +1,4 @@
-"""`kbpg destroy`: what it shows, what it asks, what it says is left."""
+"""`kbpg destroy`: list what will be removed, confirm, uninstall the cluster and report what remains."""
 
 from __future__ import annotations
 
@@ -17,9 +17,6 @@ from kbpg.operations import removal
 from kbpg.operations.removal import BeforeRemoval, RemovalOptions, RemovedItems, why_not_destroy
 from kbpg.services.layout import layout
 from kbpg.session import OPERATE, Session, read_context
-
-# --- `kbpg destroy` ---
-
 
 app = command_group()
 
@@ -51,7 +48,7 @@ def destroy(
     raise typer.Exit(destroy_cluster(ctx.obj, wanted, confirm=confirm))
 
 
-# --- What `kbpg destroy` shows, asks and removes ---
+# --- Implementation ---
 
 
 def destroy_cluster(options: Options, wanted: RemovalOptions, *, confirm: str | None) -> int:
@@ -84,30 +81,30 @@ def _destroy(
         raise refusal
     _agreed(session, console, options, wanted, confirm)
     console.busy("destroy")
-    # Once more: nobody limits the time for an answer, and another may lead by now, or clients be back
+    # Inspect again: the prompt has no time limit, so the primary may have changed or clients reconnected
     return removal.destroy(site, removal.look(site), wanted)
 
 
 def _agreed(
     session: Session, console: Console, options: Options, wanted: RemovalOptions, confirm: str | None
 ) -> None:
-    """Ask. Raises `Refused` where nobody agrees; --yes alone is no agreement to lose data."""
+    """Ask for confirmation. Raises `Refused` without it; --yes alone does not allow deleting data."""
     if not wanted.with_data:
-        require_consent(options, console, "remove all this? the data stays", "nothing was removed")
+        require_consent(options, console, "remove all of this? the data is kept", "nothing was removed")
         return
     if confirm is not None:
         return
     name = session.context.inventory.cluster.name
     if not sys.stdin.isatty():
-        raise Refused("nothing was removed", hint=f"--confirm {name} goes ahead without asking")
-    sys.stderr.write(f'the data of {name} will be gone for good; type "{name}" to go on: ')
+        raise Refused("nothing was removed", hint=f"use --confirm {name} to proceed without a prompt")
+    sys.stderr.write(f'the data of {name} will be deleted permanently; type "{name}" to continue: ')
     sys.stderr.flush()
     if sys.stdin.readline().strip() != name:
         raise Refused("nothing was removed: that is not the cluster's name")
 
 
 def found(session: Session, before: BeforeRemoval, wanted: RemovalOptions) -> list[Line]:
-    """Return what is on the hosts, and what will become of it."""
+    """Return what each host has, and whether it will be removed."""
     name, paths = session.context.inventory.cluster.name, layout(session.context)
     lines = [Line(f"cluster {name}", Style.TITLE)]
     for host, has in before.stock.items():
@@ -118,9 +115,9 @@ def found(session: Session, before: BeforeRemoval, wanted: RemovalOptions) -> li
         if has.data and has.data.present:
             fate = "removed" if wanted.with_data else "kept"
             parts.append(f"{has.size >> 20} MB of data in {paths.data}, {fate}")
-        lines.append(Line(f"  {host}: {', '.join(parts) or 'nothing but files of configuration'}"))
+        lines.append(Line(f"  {host}: {', '.join(parts) or 'only configuration files'}"))
     lines += [
-        Line(f"  {host}: cannot be reached, what it has stays there", Style.WARNING) for host in before.away
+        Line(f"  {host}: unreachable, nothing will be removed there", Style.WARNING) for host in before.away
     ]
     lines += [Line(f"  {count} clients {way}", Style.WARNING) for way, count in before.clients.items()]
     return lines
@@ -132,22 +129,22 @@ def _done(session: Session, wanted: RemovalOptions, removed: RemovedItems) -> li
 
 
 def _left(session: Session, wanted: RemovalOptions) -> list[str]:
-    """Return what is still there, and what it is for."""
+    """Return what remains after the removal, and why it matters."""
     context = session.context
     credentials, paths = context.inventory.credentials_path, layout(context)
     if wanted.with_data:
-        left = [f"{credentials} is left; a new cluster would take its passwords from there"]
+        left = [f"kept: {credentials}; a new cluster would reuse its passwords"]
     else:
         left = [
-            f"kept: the data in {paths.data} and Raft's memory, on the db hosts",
-            f"kept: {credentials}, from now on the only copy of the passwords: keep it",
+            f"kept: the data in {paths.data} and the Raft state, on the db hosts",
+            f"kept: {credentials}, now the only copy of the passwords: do not delete it",
             "kbpg apply-all brings the same cluster back",
         ]
     if context.inventory.repository_host:
         left.append(
             f"kept: the backups on {context.inventory.repository_host}, in {repository_path(context)}"
         )
-    return [*left, "not touched: Docker, base images, kernel settings until the next boot"]
+    return [*left, "not changed: Docker, base images, and kernel settings (until the next boot)"]
 
 
 def _document(session: Session, wanted: RemovalOptions, removed: RemovedItems) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""`kbpg diagnose`: look at every host once, and show what is wrong, worst first."""
+"""`kbpg diagnose`: check every host once and report the findings, most severe first."""
 
 from __future__ import annotations
 
@@ -25,9 +25,6 @@ from kbpg.health.repair import Bench, Course, RepairAttempt, RepairVerdict, perf
 from kbpg.session import JUDGE, OPERATE, Session
 from kbpg.steps import ALL
 
-# --- `kbpg diagnose`: findings, and their repairs ---
-
-
 app = command_group()
 
 
@@ -53,7 +50,7 @@ def diagnose(
     raise typer.Exit(show_diagnosis(ctx.obj))
 
 
-# --- What `kbpg diagnose` shows ---
+# --- Findings ---
 
 
 _STYLES = {
@@ -66,7 +63,7 @@ _STYLES = {
 
 @contextmanager
 def examined(options: Options, console: Console, doing: str) -> Iterator[tuple[Session, Diagnosis]]:
-    """Look at every host once; yield the session, which is still open, and what is wrong. Raises `KbpgError`."""
+    """Check every host once, and yield the open session and the diagnosis. Raises `KbpgError`."""
     options.patience = CONNECT_DEADLINE
     begun = QueryBatch()
     console.busy("connecting to the hosts")
@@ -84,7 +81,7 @@ def examined(options: Options, console: Console, doing: str) -> Iterator[tuple[S
 
 
 def show_diagnosis(options: Options) -> int:
-    """Say what is wrong, and return the exit code: 0 healthy, 1 critical, 3 warnings only."""
+    """Print the findings and return the exit code: 0 healthy, 1 critical, 3 warnings only."""
     with Console.of(options) as console:
         with examined(options, console, "diagnose") as (session, found):
             diagnosis = found.limited(options.limit) if options.limit else found
@@ -103,7 +100,7 @@ def document(diagnosis: Diagnosis, unreachable: Mapping[str, HostError]) -> dict
 
 
 def shown(diagnosis: Diagnosis, kbpg: str = "kbpg") -> list[Line]:
-    """Return the findings as a tree, worst first, and the sum in the last line; `kbpg` is how it is called."""
+    """Return the findings as a tree, most severe first, and a summary. `kbpg` is the command prefix for hints."""
     lines: list[Line] = []
     for severity in sorted(Severity, reverse=True):
         mine = [finding for finding in diagnosis.findings if finding.severity is severity]
@@ -115,7 +112,7 @@ def shown(diagnosis: Diagnosis, kbpg: str = "kbpg") -> list[Line]:
 
 
 def finding_lines(finding: Finding, kbpg: str) -> list[Line]:
-    """Return one finding: where and what, why it matters, the evidence, what follows from it, what mends it."""
+    """Return one finding: host and title, evidence, why it matters, its consequences and the fix."""
     notice = finding.severity is Severity.NOTICE
     lines = [
         Line(f"├─ {finding.host}: {finding.title}", Style.PLAIN if notice else Style.TITLE),
@@ -125,24 +122,24 @@ def finding_lines(finding: Finding, kbpg: str) -> list[Line]:
     ]
     if finding.explains:
         lines.append(Line(f"│    explains: {'; '.join(finding.explains)}"))
-    lines.append(Line(f"│    mend: {finding.remedy}", Style.HINT))
+    lines.append(Line(f"│    fix: {finding.remedy}", Style.HINT))
     if finding.repair:
         risk = "" if finding.repair.risk == "none" else f" (risk: {finding.repair.risk})"
         command = repair_command(finding, kbpg)
         if command != finding.remedy:
-            lines.append(Line(f"│    or let kbpg: {command}", Style.HINT))
+            lines.append(Line(f"│    or automatically: {command}", Style.HINT))
         lines.append(Line(f"│      it will {finding.repair.will}{risk}"))
     return lines
 
 
 def repair_command(finding: Finding, kbpg: str) -> str:
-    """Return the command that lets kbpg mend the finding itself."""
+    """Return the command that repairs the finding automatically."""
     place = "" if finding.host in (CLUSTER, CONTROLLER) else f" --host {finding.host}"
     return f"{kbpg} diagnose --repair{place}"
 
 
 def summary(diagnosis: Diagnosis) -> Line:
-    """Return the last line: healthy or not, and how many of what."""
+    """Return the last line: whether the cluster is healthy, and the counts by severity."""
     counts = dict.fromkeys(Severity, 0)
     for finding in diagnosis.findings:
         counts[finding.severity] += 1
@@ -150,27 +147,29 @@ def summary(diagnosis: Diagnosis) -> Line:
     for severity in (Severity.WARNING, Severity.NOTICE):
         parts += [count(counts[severity], str(severity))] if counts[severity] else []
     parts.append(f"{count(diagnosis.passed, 'check')} ok")
-    parts += [f"{diagnosis.unknown} could not be judged"] if diagnosis.unknown else []
+    parts += [f"{diagnosis.unknown} inconclusive"] if diagnosis.unknown else []
     text = f"{', '.join(parts)} ({diagnosis.seconds:.1f} s)"
     if diagnosis.healthy:
         return Line(f"healthy: {text}", Style.GOOD)
     return Line(f"not healthy: {text}", _STYLES[diagnosis.worst])
 
 
-# --- `kbpg diagnose --repair`: what is wrong is mended, one finding at a time, as far as it is safe ---
+# --- diagnose --repair ---
 
 
 _VERDICT_STYLES = {RepairVerdict.MENDED: Style.GOOD, RepairVerdict.DECLINED: Style.QUIET}
+_VERDICT_LABELS = {RepairVerdict.MENDED: "fixed", RepairVerdict.DECLINED: "skipped"}
+"""Text for the verdicts whose JSON value is not shown as it is."""
 
 
 class ConsoleGuide:
-    """A guide that shows each repair on the console and asks, unless everything was agreed to before."""
+    """Shows each repair on the console and asks for confirmation, unless --yes was given."""
 
     def __init__(self, console: Console, options: Options, *, terminal: bool) -> None:
         self._console, self._options, self._terminal = console, options, terminal
 
     def agrees(self, finding: Finding, repair: Repair) -> bool:
-        """Show what is wrong and what will be done about it; return the answer, no where nobody can give one."""
+        """Show the finding and its repair and ask. Without a terminal or --yes the answer is no."""
         self._console.rest()
         self._console.say(
             [
@@ -179,31 +178,31 @@ class ConsoleGuide:
                 Line(f"  risk: {repair.risk}", Style.PLAIN if repair.risk == "none" else Style.WARNING),
             ]
         )
-        agreed = self._options.yes or (self._terminal and self._console.ask("  go ahead?"))
+        agreed = self._options.yes or (self._terminal and self._console.ask("  proceed?"))
         if agreed:
             self._console.busy(f"{finding.host}: {repair.will}")
         return agreed
 
     def ended(self, attempt: RepairAttempt) -> None:
-        """Show how it ended."""
         self._console.rest()
         self._console.say(attempt_lines(attempt))
 
 
 def attempt_lines(attempt: RepairAttempt) -> list[Line]:
-    """Return how a repair ended: the verdict, what was done, and why not where it was not."""
+    """Return the result of a repair: the verdict, what was done, and any error."""
     style = _VERDICT_STYLES.get(attempt.verdict, Style.BAD)
-    said = f": {attempt.said}" if attempt.said else ""
-    lines = [Line(f"  {attempt.verdict}{said} ({attempt.seconds:.0f} s)", style)]
+    verdict = _VERDICT_LABELS.get(attempt.verdict, attempt.verdict)
+    detail = f": {attempt.said}" if attempt.said else ""
+    lines = [Line(f"  {verdict}{detail} ({attempt.seconds:.0f} s)", style)]
     if attempt.verdict is RepairVerdict.DECLINED:
-        return [Line(f"  {attempt.verdict}", style)]
+        return [Line(f"  {verdict}", style)]
     if attempt.error and attempt.verdict is not RepairVerdict.MENDED:
         lines += [Line(f"    {text}") for text in attempt.error.lines()]
     return lines
 
 
 def repair_findings(options: Options) -> int:
-    """Mend what can be mended and return the exit code of what is left: 0 healthy, 1 critical, 3 warnings only."""
+    """Run the safe repairs. Return the exit code for what remains: 0 healthy, 1 critical, 3 warnings only."""
     options.patience = CONNECT_DEADLINE
     terminal = sys.stdin.isatty()
     with Console.of(options) as console:
@@ -238,12 +237,16 @@ def _course(session: Session, options: Options, progress: Progress, guide: Conso
 
 
 def closing(attempts: Sequence[RepairAttempt], could_ask: bool) -> list[Line]:
-    """Return what the repairs came to, in a line."""
+    """Return a summary of the repairs."""
     if not attempts:
-        return [Line("nothing that kbpg can mend", Style.QUIET)]
+        return [Line("nothing that kbpg can repair automatically", Style.QUIET)]
     counts = {verdict: sum(each.verdict is verdict for each in attempts) for verdict in RepairVerdict}
-    text = ", ".join(f"{number} {verdict}" for verdict, number in counts.items() if number)
+    text = ", ".join(
+        f"{number} {_VERDICT_LABELS.get(verdict, verdict)}" for verdict, number in counts.items() if number
+    )
     lines = [Line(f"{count(len(attempts), 'repair')}: {text}")]
     if not could_ask:
-        lines.append(Line("hint: nobody could be asked here; --yes goes ahead without asking", Style.HINT))
+        lines.append(
+            Line("hint: no terminal to ask on; use --yes to repair without confirmation", Style.HINT)
+        )
     return lines

@@ -1,4 +1,4 @@
-"""What `kbpg drill` does and shows."""
+"""`kbpg drill`: inject faults and report what clients saw."""
 
 from __future__ import annotations
 
@@ -33,9 +33,6 @@ from kbpg.inventory.model import Inventory
 from kbpg.inventory.prediction import spoken
 from kbpg.report.files import DRILL_FILES, prepare, write
 from kbpg.session import CHANGE
-
-# --- `kbpg drill`: the cluster is broken on purpose, and what clients saw is shown ---
-
 
 app = command_group()
 
@@ -119,7 +116,7 @@ def drill(
     raise typer.Exit(run_drills(ctx.obj, order, report, i_mean_it, clients))
 
 
-# --- What `kbpg drill` does and shows ---
+# --- Implementation ---
 
 
 def list_drills(options: Options) -> int:
@@ -148,9 +145,9 @@ def _described(drill: Drill) -> str:
 
 
 def run_drills(options: Options, order: Order, directory: Path | None, i_mean_it: str, clients: int) -> int:
-    """Run drills, show what came of each, write the report, and return the exit code.
+    """Run the drills, print their results, write the report and return the exit code.
 
-    Raises `InputError` before a connection is opened, `KbpgError`.
+    Raises `KbpgError`; invalid input raises `InputError` before any connection is opened.
     """
     inventory = load(options.inventory)
     drills = allowed(order, inventory, i_mean_it)
@@ -175,7 +172,7 @@ def run_drills(options: Options, order: Order, directory: Path | None, i_mean_it
 def drilled(
     options: Options, console: Console, order: Order, drills: Sequence[Drill], crowd: Crowd
 ) -> DrillSeries:
-    """Run them one after the other, until one leaves the cluster less than whole."""
+    """Run the drills in sequence, stopping if one leaves the cluster unhealthy."""
     started, began, done, problem = datetime.now(UTC), time.monotonic(), list[running.Drilled](), ""
     with (
         working(options, console, "drill", CHANGE) as session,
@@ -192,7 +189,7 @@ def drilled(
                     done.append(found)
                     console.say(_result(found))
                     if not found.whole:
-                        raise Refused(f"after {drill.name} the cluster is not whole", hint="kbpg diagnose")
+                        raise Refused(f"the cluster is not healthy after {drill.name}", hint="kbpg diagnose")
                     running.end(ground, found, options.state)
                 except KbpgError as error:
                     problem = error.message
@@ -206,14 +203,15 @@ def drilled(
 
 
 def _remember(console: Console, state: Path, inventory: Inventory, done: Sequence[running.Drilled]) -> None:
-    """Keep what was measured for the report of `kbpg validate`; where that cannot be done, the drills were good."""
+    """Save the measurements for the report of `kbpg validate`. A failure to save does not fail the drills."""
     identifier = next((each.system_identifier for each in reversed(done) if each.system_identifier), "")
     if not identifier:
-        return  # nobody could tell later which cluster it was
+        return  # they could not be attributed to a cluster later
     try:
         measurements.remember(state, inventory, identifier, measurements.measured(done))
     except OSError as error:
-        text = f"{state / measurements.FILE}: not kept for kbpg validate: {(error.strerror or str(error)).lower()}"
+        reason = (error.strerror or str(error)).lower()
+        text = f"could not save the measurements for kbpg validate to {state / measurements.FILE}: {reason}"
         console.say([Line(text, Style.WARNING)])
 
 
@@ -226,7 +224,7 @@ def _says(console: Console) -> Callable[[str], None]:
 
 @contextmanager
 def _database(ground: Ground, state: Path) -> Iterator[None]:
-    """Have the drills' database, and drop it in the end; the note stays where not everything was undone."""
+    """Create the drill database and drop it afterwards. The state file is kept if the cleanup is incomplete."""
     undo.write(state, running.BETWEEN)
     running.make_database(ground)
     try:
@@ -239,14 +237,14 @@ def _database(ground: Ground, state: Path) -> Iterator[None]:
                 perform(act, ground.context, ground.links, ground.controller)
             except KbpgError as error:
                 complete = False
-                ground.say(f"not taken back: {act.text}: {error.message}; the next kbpg tries again")
+                ground.say(f"cleanup failed: {act.text}: {error.message}; the next kbpg run will retry")
         if complete:
             undo.forget(state)
 
 
 def _result(found: running.Drilled) -> list[Line]:
     pooled, direct = gap(found, Access.POOLED).seconds, gap(found, Access.DIRECT).seconds
-    text = f"  longest wait {pooled:.2f} s through 6432, {direct:.2f} s through 5432"
+    text = f"  longest wait {pooled:.2f} s on port 6432, {direct:.2f} s on port 5432"
     if found.tally:
         text += f"; {found.tally.acknowledged} rows acknowledged, {found.tally.lost} lost"
     return [
@@ -265,12 +263,12 @@ COLUMNS = (
     "reads",
     "errors 6432/5432",
     "lost",
-    "whole after",
+    "healthy after",
 )
 
 
 def shown(document: Document) -> list[Line]:
-    """Return the table: a line for each kind of drill, the median and the worst of its runs."""
+    """Return the results table: one row for each kind of drill, with the median and the worst of its runs."""
     kinds: dict[str, list[dict[str, Any]]] = {}
     for each in document["drills"]:
         kinds.setdefault(each["name"], []).append(each)
@@ -290,7 +288,7 @@ def shown(document: Document) -> list[Line]:
                 f"{max(f['reads']['rto'] for f in figures):.2f} s",
                 f"{max(f['pooled']['errors'] for f in figures)}/{max(f['direct']['errors'] for f in figures)}",
                 str(sum(f["lost"] or 0 for f in figures)),
-                f"{max(whole):.0f} s" if whole else "not",
+                f"{max(whole):.0f} s" if whole else "never",
             )
         )
     lines = table(rows)

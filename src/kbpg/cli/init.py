@@ -1,4 +1,4 @@
-"""`kbpg init`: an inventory for those who have none."""
+"""`kbpg init`: write a new inventory."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ from kbpg.local import command_for, create_file
 app = command_group()
 
 NAME = "keybuzz"
-"""What a cluster is called whose name nobody says."""
+"""The default cluster name."""
 _HOSTS = {"db": "db", "proxies": "proxy"}
-"""What hosts of each list are called that are given by their address alone, before their number."""
+"""By inventory list, the name prefix of hosts that are given only by address; a number is appended."""
 
 
 @app.command("init")
@@ -69,12 +69,12 @@ def _given(kind: str, words: list[str] | None) -> tuple[NamedAddress, ...] | Non
 
 
 def _unless_none(text: str | None) -> str | None:
-    """Return the name of a load balancer; nothing for the words that people use where there is none."""
+    """Return the load balancer's address, or "" for words such as "none"."""
     return "" if text is not None and text.lower() in ("none", "null", "no", "-") else text
 
 
 def write_inventory(options: Options, answers: Answers) -> None:
-    """Write the inventory that `options` name, ask for what is not said, and say what comes next."""
+    """Prompt for missing values, write the inventory and print the next steps."""
     path = options.inventory
     _refuse_place(path)
     _refuse(problems_of(answers))
@@ -88,9 +88,7 @@ def write_inventory(options: Options, answers: Answers) -> None:
         except FileExistsError:
             raise _taken(path) from None
         except OSError as error:
-            raise UsageError(
-                f"{path}: cannot be written: {(error.strerror or str(error)).lower()}"
-            ) from error
+            raise UsageError(f"could not write {path}: {(error.strerror or str(error)).lower()}") from error
         show(inventory, "written", as_json=options.json)
         if not options.json:
             console.result(_next(path))
@@ -98,44 +96,44 @@ def write_inventory(options: Options, answers: Answers) -> None:
 
 def _next(path: Path) -> list[Line]:
     commands = {
-        command_for(path, "plan"): "says what will be done on the hosts, and changes nothing",
+        command_for(path, "plan"): "shows what would be done on the hosts, and changes nothing",
         command_for(path, "apply-all"): "builds the cluster",
     }
     width = max(map(len, commands))
     return [
         Line(),
-        Line("next", Style.TITLE),
+        Line("next steps", Style.TITLE),
         *(Line(f"  {command:<{width}}  {what}") for command, what in commands.items()),
     ]
 
 
-# --- Where the file goes ---
+# --- Output path ---
 
 
 def _refuse_place(path: Path) -> None:
-    """Raise `UsageError` where no new file can be: before anybody answers questions."""
+    """Raise `UsageError` if the file cannot be created. Runs before the prompts."""
     if os.path.lexists(path):
         raise _taken(path)
     directory = path.parent
-    with suppress(PermissionError):  # below a directory that is closed: the next lines say so
+    with suppress(PermissionError):  # a parent is inaccessible, which the next check reports
         if not directory.is_dir():
             raise UsageError(
-                f"{directory}: no such directory", hint="make it first, or name another file with -i PATH"
+                f"{directory}: no such directory", hint="create it first, or choose another file with -i PATH"
             )
     if not os.access(directory, os.W_OK | os.X_OK):
-        raise UsageError(f"{directory}: you may not write there", hint="name another file with -i PATH")
+        raise UsageError(f"{directory}: no write permission", hint="choose another file with -i PATH")
 
 
 def _taken(path: Path) -> UsageError:
     if path.is_dir():
         return UsageError(f"{path}: is a directory", hint="name the file with -i PATH")
     return UsageError(
-        f"{path}: is there already, and is not overwritten",
+        f"{path} already exists and will not be overwritten",
         hint=f"edit it, then: {command_for(path, 'inventory', 'check')}; or name a new file with -i PATH",
     )
 
 
-# --- What the options do not say ---
+# --- Missing values ---
 
 
 def _refuse(problems: list[str]) -> None:
@@ -146,21 +144,21 @@ def _refuse(problems: list[str]) -> None:
 
 
 def _complete(answers: Answers) -> Answers:
-    """Return the answers with defaults where nobody can be asked. Raises `UsageError` where hosts are missing."""
+    """Fill in defaults for a non-interactive run. Raises `UsageError` if hosts are missing."""
     missing = [
         option for option, hosts in (("--db", answers.db), ("--proxy", answers.proxies)) if hosts is None
     ]
     if missing:
         raise UsageError(
-            f"no hosts given: {' and '.join(missing)} missing, and there is no terminal to ask at",
-            hint="--db NAME=ADDRESS three times or more, --proxy NAME=ADDRESS twice",
+            f"missing {' and '.join(missing)}, and there is no terminal to prompt for hosts",
+            hint="give --db NAME=ADDRESS at least three times and --proxy NAME=ADDRESS twice",
         )
     return replace(answers, name=NAME if answers.name is None else answers.name)
 
 
 @dataclass(frozen=True)
 class Question:
-    """What is asked for the field `about` of the `Answers`, and what a line of text means there."""
+    """The prompt for the field `about` of `Answers`; `read` parses the reply."""
 
     about: str
     prompt: str
@@ -169,7 +167,7 @@ class Question:
 
 
 QUESTIONS = (
-    Question("name", f"cluster's name [{NAME}]", lambda line: line or NAME),
+    Question("name", f"cluster name [{NAME}]", lambda line: line or NAME),
     Question(
         "db",
         "db hosts",
@@ -182,16 +180,16 @@ QUESTIONS = (
         partial(hosts_in, prefix=_HOSTS["proxies"]),
         "HAProxy and PgBouncer run on two hosts of their own: proxy1=192.0.2.21 proxy2=192.0.2.22",
     ),
-    Question("user", "SSH user [as ssh decides]", str),
-    Question("load_balancer", "load balancer before the proxies, address or name [none]", _unless_none),
+    Question("user", "SSH user [ssh's default]", str),
+    Question("load_balancer", "load balancer in front of the proxies, address or name [none]", _unless_none),
 )
 
 
 def _asked(console: Console, path: Path, answers: Answers) -> Answers:
-    """Return the answers with those of whoever sits at the terminal. Raises `typer.Abort` where none comes."""
+    """Prompt for the missing answers. Raises `typer.Abort` at end of input."""
     questions = [question for question in QUESTIONS if getattr(answers, question.about) is None]
     if questions:
-        console.say([Line(f"{path} will be written once these are answered; Ctrl-C ends it", Style.QUIET)])
+        console.say([Line(f"answer these questions to create {path}; Ctrl-C cancels", Style.QUIET)])
     for question in questions:
         answers = _answered(console, question, answers)
     return answers

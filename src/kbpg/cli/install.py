@@ -1,4 +1,4 @@
-"""`kbpg plan`, `apply-all` and `step`: the engine runs the steps, or says what they would change."""
+"""`kbpg plan`, `apply-all` and `step`: run the installation steps, or show what they would change."""
 
 from __future__ import annotations
 
@@ -27,9 +27,6 @@ from kbpg.errors import Exit, UsageError
 from kbpg.hosts.host import Writer
 from kbpg.session import BUILD, CHANGE, PLAN, Besides, Session
 
-# --- The commands that build the cluster and look at it ---
-
-
 app = command_group()
 
 
@@ -37,13 +34,12 @@ class _WithSteps(typer.core.TyperCommand):
     """A command whose help ends with the list of steps."""
 
     def format_epilog(self, ctx: Any, formatter: Any) -> None:
-        """Write the steps."""
         with formatter.section("Steps"):
             formatter.write_dl([(step.label, step.summary) for step in catalogue.ALL])
 
 
 def _step_names(incomplete: str) -> list[tuple[str, str]]:
-    """Return what the shell may complete a step's name to."""
+    """Return the shell completions for a step name."""
     return [(step.name, step.summary) for step in catalogue.ALL if step.name.startswith(incomplete)]
 
 
@@ -67,9 +63,9 @@ def apply_all(ctx: typer.Context, adopt: Adopt = False) -> None:
 
 
 def _adopting(ctx: typer.Context, adopt: bool) -> None:
-    """Keep the consent. Raises `UsageError` with `--limit`: a cluster is taken over whole, or not at all."""
+    """Store --adopt in the options. Raises `UsageError` if it is combined with --limit."""
     if adopt and ctx.obj.limit:
-        raise UsageError("--adopt and --limit exclude each other", hint="a cluster is taken over whole")
+        raise UsageError("--adopt and --limit cannot be combined", hint="only a whole cluster can be adopted")
     ctx.obj.adopt = adopt
 
 
@@ -108,19 +104,19 @@ def find_step(which: str) -> Step:
     close = difflib.get_close_matches(which, [step.name for step in catalogue.ALL], n=1)
     guess = f", did you mean {close[0]}?" if close else ""
     labels = ", ".join(step.label for step in catalogue.ALL)
-    raise UsageError(f"no step {which}{guess}", hint=f"steps: {labels}")
+    raise UsageError(f"unknown step {which}{guess}", hint=f"steps: {labels}")
 
 
-# --- The engine runs the steps, or says what they would change ---
+# --- Implementation ---
 
 
 READING = "reading the hosts"
 LAST_OF_HOSTS = 4
-"""The last step that configures programs; those after it use them."""
+"""The last step that configures services; later steps only use them."""
 
 
 class Ahead:
-    """The stages of some steps, computed while hosts are being connected.
+    """The stages of some steps, computed while the SSH connections are being opened.
 
     That takes 0.2 s, most of it to import the steps' modules and to compile their templates.
     """
@@ -130,11 +126,10 @@ class Ahead:
         self._found: tuple[Context, Mapping[Step, Sequence[Stage]]] | None = None
 
     def compute(self, context: Context) -> None:
-        """Compute them."""
         self._found = context, {step: step.stages(context) for step in self._steps}
 
     def of(self, context: Context) -> Mapping[Step, Sequence[Stage]]:
-        """Return what was computed for this context: a session has another one where a host told a password."""
+        """Return the stages computed for this context. The context changes if a host supplies a password."""
         return self._found[1] if self._found and self._found[0] is context else {}
 
 
@@ -144,10 +139,10 @@ NOTHING = Ahead(())
 def apply_steps(options: Options, steps: Sequence[Step], *, doing: str, after: Sequence[Step] = ()) -> int:
     """Run the steps, show what they do, and return the exit code.
 
-    The requirements of the steps before them, `after`, must be met too.
+    The requirements of the earlier steps in `after` must also be met.
     """
     started = time.monotonic()
-    # Passwords and certificates that nobody keeps must not reach a cluster: only step 00 writes new ones down
+    # Only step 00 saves new passwords and certificates, and unsaved ones must never reach a cluster
     writing = any(step.number == 0 for step in steps)
     with Console.of(options) as console:
         progress, ahead = Progress(console), Ahead([*after, *steps])
@@ -163,7 +158,7 @@ def apply_steps(options: Options, steps: Sequence[Step], *, doing: str, after: S
         ) as session:
             if not writing:
                 demand_written(session.context.pki, session.context.inventory.pki_path)
-            part = "--limit" if options.limit else "one step" if after else ""
+            part = "--limit" if options.limit else "a single step" if after else ""
             report = apply_part(session, progress, steps, after, part, ahead)
         seconds = time.monotonic() - started
         console.rest()
@@ -177,7 +172,7 @@ def apply_steps(options: Options, steps: Sequence[Step], *, doing: str, after: S
 
 
 def _tls_modes(context: Context) -> ByHost:
-    from kbpg.services import tls_change  # plan does without it
+    from kbpg.services import tls_change  # plan does not need it
 
     return tls_change.asked(context)
 
@@ -190,9 +185,9 @@ def apply_part(
     part: str,
     ahead: Ahead = NOTHING,
 ) -> Report:
-    """Make it so: where `tls` has changed, by way of a state in which everybody accepts both.
+    """Apply the steps. If `tls` has changed, go through a transitional state that accepts both modes.
 
-    `part` is what the command is called where it does only a part, and so may have to refuse; "" for all of it.
+    `part` names a partial run, such as "--limit", in the errors for changes that need a full run; "" is a full run.
     """
     from kbpg.resources import certificate_names
     from kbpg.services import tls_change
@@ -203,8 +198,11 @@ def apply_part(
     if tls_change.changes(session.context, session.hosts, session.known):
         if part:
             tls_change.refuse_part(session.context, part)
-        run.stages(steps)  # what they raise comes before any change
-        progress.note(CONTROLLER, f"tls: {session.context.inventory.tls.mode}: first everything accepts both")
+        run.stages(steps)  # raises any error before the first change
+        mode = session.context.inventory.tls.mode
+        progress.note(
+            CONTROLLER, f"tls: changing to {mode}; first configuring all services to accept both modes"
+        )
         between = replace(session, context=replace(session.context, between=True))
         first = _run(between, progress).apply([step for step in steps if step.number <= LAST_OF_HOSTS])
         if first.failed:
@@ -214,7 +212,7 @@ def apply_part(
 
 
 def show_plan(options: Options, steps: Sequence[Step]) -> int:
-    """Say what `apply_steps` would change, and return the exit code."""
+    """Show what `apply_steps` would change, and return the exit code."""
     ahead = Ahead(steps)
     with Console.of(options) as console:
         with working(
@@ -234,14 +232,14 @@ def show_plan(options: Options, steps: Sequence[Step]) -> int:
 
 
 def _besides(steps: Sequence[Step]) -> Besides:
-    """Return what tells the requirements that connected hosts do not meet, where others are missing; how to go on."""
+    """Return a callback that extends an unreachable-host error with other unmet requirements, or a --limit hint."""
 
     def told(context: Context, hosts: Mapping[str, Writer], controller: Writer) -> list[str]:
         unmet = Run(context, hosts, controller).unmet(steps)
         lines = [line.text for line in output.failed_lines(unmet)]
         if lines:
-            return ["besides, on the hosts that are connected:", *(f"  {line}" for line in lines)]
-        return [f"with the others alone: --limit {','.join(hosts)}"] if hosts else []
+            return ["also, on the reachable hosts:", *(f"  {line}" for line in lines)]
+        return [f"to continue with only the reachable hosts: --limit {','.join(hosts)}"] if hosts else []
 
     return told
 

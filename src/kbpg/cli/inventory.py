@@ -1,4 +1,4 @@
-"""`kbpg inventory`: look at the inventory without touching a host."""
+"""`kbpg inventory`: validate the inventory or print its schema, without contacting a host."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def schema() -> None:
 
 
 def show(inventory: Inventory, how: str, *, as_json: bool) -> None:
-    """Print what an inventory is of; `how` says what is the matter with its file."""
+    """Print the cluster's name and host counts; `how` is the file's status, such as "ok" or "written"."""
     import json
 
     if as_json:

@@ -1,4 +1,4 @@
-"""`kbpg journal`: who ran what on which hosts, from the files that kbpg leaves beside the inventory."""
+"""`kbpg journal`: show who ran what on which hosts, from the journal files next to the inventory."""
 
 from __future__ import annotations
 
@@ -17,21 +17,18 @@ from kbpg.engine.journal import JournalEntry, RunRecord, matching_runs
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, KbpgError, UsageError
 
-# --- What `kbpg journal` prints: runs, and the commands of one of them ---
-
-
 LONGEST = 160
 """Characters of a command that are shown without -v."""
 LANGUAGES = frozenset(("SQL", "PgBouncer", "Raft", "POST", "PUT", "PATCH", "DELETE"))
-"""How requests to services begin, which are no shell's words."""
+"""First words of entries that are requests to a service rather than shell commands."""
 WIDEST = 60
-"""Characters of a command line in the list."""
+"""Maximum width of a command line in the list of runs."""
 NAMED = 3
-"""Hosts that a list names; of more it says how many."""
+"""Maximum number of hosts listed by name; above that, only their number is shown."""
 
 
 def show_runs(options: Options, *, last: int, hosts: Collection[str], changes: bool) -> int:
-    """List the `last` runs that ran something on `hosts` (none: any), with `changes` more than looks; return 0."""
+    """List the `last` runs that used `hosts` (empty: any); with `changes`, skip read-only runs. Return 0."""
     with Console.of(options) as console:
         names = _names(options)
         found = []
@@ -47,19 +44,19 @@ def show_runs(options: Options, *, last: int, hosts: Collection[str], changes: b
         elif found:
             console.result(_list([record.only(hosts) for record, _ in found], names))
         else:
-            console.say([Line(f"nothing of that kind in {options.journal}" if names else _empty(options))])
+            console.say([Line(f"no matching runs in {options.journal}" if names else _empty(options))])
     return int(Exit.OK)
 
 
 def show_run(options: Options, which: str, *, hosts: Collection[str], changes: bool) -> int:
-    """Show one run and return 0. Raises `UsageError` where none is meant, or several, `KbpgError` unread."""
+    """Show one run and return 0. Raises `UsageError` unless exactly one matches, `KbpgError` if it is unreadable."""
     names = _names(options)
     ids = [name.removesuffix(".jsonl") for name in names]
     meant = matching_runs(which, ids)
     if not meant:
-        raise UsageError(f"no run {which} in {options.journal}", hint="kbpg journal lists them")
+        raise UsageError(f"run {which} not found in {options.journal}", hint="kbpg journal lists the runs")
     if len(meant) > 1:
-        raise UsageError(f"{which} is {len(meant)} runs", detail=meant[:10], hint="name one of them")
+        raise UsageError(f"{which} matches {len(meant)} runs", detail=meant[:10], hint="specify one of them")
     try:
         record = journal.read(options.journal, f"{meant[0]}.jsonl")
     except journal.UnreadableJournal as problem:
@@ -77,14 +74,14 @@ def show_run(options: Options, which: str, *, hosts: Collection[str], changes: b
 
 
 def _names(options: Options) -> list[str]:
-    """Return the journals' names, newest first. Raises `UsageError` where neither they nor an inventory are."""
+    """Return the journal file names, newest first. Raises `UsageError` if there are none and no inventory."""
     try:
         names = journal.names(options.journal)
     except journal.UnreadableJournal as problem:
         raise KbpgError(str(problem)) from problem
     if not names and not options.inventory.exists():
-        hint = "-i PATH names the inventory that the journal is beside"
-        raise UsageError(f"{options.inventory}: no such file, and no journal beside it", hint=hint)
+        hint = "specify the inventory with -i PATH; the journal is stored next to it"
+        raise UsageError(f"{options.inventory}: no such file, and no journal next to it", hint=hint)
     return names
 
 
@@ -97,11 +94,11 @@ def _records(console: Console, options: Options, names: list[str]) -> Iterator[R
         if isinstance(record, RunRecord):
             yield record
         else:
-            console.say([Line(f"left out: {record}", Style.WARNING)])
+            console.say([Line(f"skipping {record}", Style.WARNING)])
 
 
 def _list(found: list[RunRecord], names: list[str]) -> list[Line]:
-    rows = [("run", "who", "command", "hosts", "acts", "ended", "took")]
+    rows = [("run", "user", "command", "hosts", "changes", "result", "duration")]
     for record in found:
         hosts = ", ".join(record.hosts) if len(record.hosts) <= NAMED else f"{len(record.hosts)} hosts"
         row = (
@@ -118,7 +115,7 @@ def _list(found: list[RunRecord], names: list[str]) -> list[Line]:
 
 
 def _name(record: RunRecord, names: list[str]) -> str:
-    """Return what `show` takes for it: when it started, or the whole id where several did then."""
+    """Return the run's name for `journal show`: its start time, or the full id if that is ambiguous."""
     stamp = record.id.partition("-")[0]
     if sum(name.startswith(stamp) for name in names) > 1:
         return record.id
@@ -143,10 +140,10 @@ def _ended(record: RunRecord, *, briefly: bool = False) -> str:
         why = f": {record.ending}" if record.ending and not briefly else ""
         return f"exit {record.code}{why}"
     if record.running:
-        return "still runs"
+        return "running"
     if record.who is None:
-        return "?" if briefly else "unknown: written by a kbpg that did not note it"
-    return "cut off" if briefly else "cut off: killed, or the machine went down; nobody noted its end"
+        return "?" if briefly else "unknown: not recorded by that version of kbpg"
+    return "killed" if briefly else "no exit recorded: kbpg was killed, or the machine went down"
 
 
 def _head(record: RunRecord) -> list[Line]:
@@ -155,12 +152,12 @@ def _head(record: RunRecord) -> list[Line]:
     values = {
         "run": record.id,
         "started": f"{record.started:%Y-%m-%d %H:%M:%S} UTC",
-        "who": _flat(f"{_who(record)}{version}"),
+        "user": _flat(f"{_who(record)}{version}"),
         "command": _flat(_command(record)),
         "inventory": _flat(record.inventory or "?"),
         "hosts": _flat(", ".join(record.hosts) or "none"),
         "commands": f"{len(record.entries)}, {record.acts} of them may have changed something",
-        "ended": _flat(ended),
+        "result": _flat(ended),
     }
     lines = [Line(f"{name:<10} {value}") for name, value in values.items()]
     if record.damaged:
@@ -182,13 +179,13 @@ def _commands(record: RunRecord, longest: int | None) -> list[Line]:
 
 
 def _spoken(command: tuple[str, ...]) -> str:
-    """Return a command as a shell would have it, a request to a service as it is."""
+    """Return a command with shell quoting, or a request to a service verbatim."""
     plain = len(command) < 2 or command[0] in LANGUAGES
     return _flat(" ".join(command) if plain else shlex.join(command))
 
 
 def _omitted(number: int) -> list[Line]:
-    return [Line(f"{count(number, 'command')} left out", Style.QUIET)] if number else []
+    return [Line(f"{count(number, 'command')} not shown", Style.QUIET)] if number else []
 
 
 def _status(status: int | str) -> str:
@@ -196,7 +193,6 @@ def _status(status: int | str) -> str:
 
 
 def _flat(text: str) -> str:
-    """Return a text on one line."""
     return " ".join(text.split())
 
 
@@ -243,7 +239,7 @@ def _iso(time: datetime) -> str:
     return time.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-# --- The command `kbpg journal` and its options ---
+# --- Commands ---
 
 
 app = command_group(
@@ -252,7 +248,7 @@ app = command_group(
 )
 
 LAST = 20
-"""Runs that are listed when nobody says how many."""
+"""The default number of runs to list."""
 
 Hosts = Annotated[
     list[str] | None,
@@ -265,18 +261,18 @@ Changes = Annotated[bool, typer.Option("--changes", help="Only commands that may
 def runs(
     ctx: typer.Context,
     last: Annotated[
-        int, typer.Option("--last", metavar="N", min=1, help=f"So many runs, the newest ones ({LAST}).")
+        int, typer.Option("--last", metavar="N", min=1, help="Number of recent runs to list.")
     ] = LAST,
     host: Hosts = None,
     changes: Changes = False,
 ) -> None:
     """List kbpg's runs, newest first; `journal show` prints the commands of one.
 
-    Acts are the commands that may have changed something.
+    The changes column counts the commands that may have changed something.
     """
     if ctx.invoked_subcommand is not None:
         if host or changes or last != LAST:
-            raise UsageError("options of show stand behind it", hint="kbpg journal show RUN --host HOST")
+            raise UsageError("options must come after show", hint="kbpg journal show RUN --host HOST")
         return
 
     hosts = frozenset((*(host or ()), *ctx.obj.limit))

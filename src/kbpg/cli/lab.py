@@ -1,4 +1,4 @@
-"""`kbpg lab`: throw-away hosts on this machine."""
+"""`kbpg lab`: disposable hosts in containers on this machine."""
 
 from __future__ import annotations
 
@@ -85,4 +85,6 @@ def ssh(
     try:
         os.execvp("ssh", ssh_arguments(directory, found.address, command or []))  # noqa: S606
     except FileNotFoundError as exc:
-        raise KbpgError("there is no ssh command on this machine", hint="install an OpenSSH client") from exc
+        raise KbpgError(
+            "could not find the ssh command on this machine", hint="install an OpenSSH client"
+        ) from exc

@@ -1,4 +1,4 @@
-"""`kbpg monitoring`: findings as metrics, again and again, and files for a Prometheus of the user's own."""
+"""`kbpg monitoring`: export health checks as metrics periodically, and write Prometheus and Grafana files."""
 
 from __future__ import annotations
 
@@ -74,16 +74,16 @@ def config(
 
 
 def wanted(inventory: Inventory) -> Monitoring:
-    """Return what the inventory says of monitoring. Raises `UsageError` where it says nothing."""
+    """Return the inventory's `monitoring:` section. Raises `UsageError` if there is none."""
     if inventory.monitoring is None:
         raise UsageError(
-            f"{inventory.path}: there is no `monitoring:`, so nobody would read the metrics",
-            hint=f"write `monitoring: {{}}` into it, then: {command_for(inventory.path, 'apply-all')}",
+            f"{inventory.path}: monitoring is not enabled: there is no `monitoring:` section",
+            hint=f"add `monitoring: {{}}`, then run {command_for(inventory.path, 'apply-all')}",
         )
     return inventory.monitoring
 
 
-# --- `kbpg monitoring watch` ---
+# --- monitoring watch ---
 
 
 FILE = "kbpg.prom"
@@ -91,7 +91,7 @@ FILE = "kbpg.prom"
 
 
 def look(options: Options) -> int:
-    """Look once, write on every proxy what was found, say so, and return the exit code. Raises `KbpgError`."""
+    """Run the checks once, write the metrics to every proxy and return the exit code. Raises `KbpgError`."""
     wanted(read_context(options, credentials_exist=True)[0].inventory)
     with (
         Console.of(options) as console,
@@ -105,7 +105,7 @@ def look(options: Options) -> int:
             print(json.dumps(found, ensure_ascii=False), flush=True)
         else:
             console.say(
-                Line(f"{name} has no new metrics: {error.reason}", Style.WARNING)
+                Line(f"could not update the metrics on {name}: {error.reason}", Style.WARNING)
                 for name, error in refused.items()
             )
             at = datetime.now().astimezone()
@@ -113,13 +113,14 @@ def look(options: Options) -> int:
             console.result([replace(line, text=f"{at:%H:%M:%S} {line.text}")])
     if not taken:
         raise KbpgError(
-            "no proxy has taken the metrics", hint=next((e.hint for e in refused.values() if e.hint), None)
+            "could not write the metrics to any proxy",
+            hint=next((e.hint for e in refused.values() if e.hint), None),
         )
     return int(Exit.OK)
 
 
 def document(diagnosis: Diagnosis, taken: list[str], refused: Mapping[str, HostError]) -> dict[str, Any]:
-    """Return what `--json` prints of one look; its keys are in docs/json.md."""
+    """Return what `--json` prints for one round of checks; its keys are in docs/json.md."""
     return {
         "at": datetime.now().astimezone().isoformat(timespec="seconds"),
         "worst": str(diagnosis.worst),
@@ -131,13 +132,13 @@ def document(diagnosis: Diagnosis, taken: list[str], refused: Mapping[str, HostE
 
 def _metrics(options: Options, diagnosis: Diagnosis) -> str:
     snapshot = diagnosis.snapshot
-    assert snapshot is not None  # noqa: S101 (`examine` always gives it)
+    assert snapshot is not None  # noqa: S101 (a full diagnosis always has one)
     measured = recall(options.state, snapshot.inventory, snapshot.system_identifier)
     return text(of_diagnosis(diagnosis, snapshot, measured, finished=time.time()), options.masked)
 
 
 def _give(session: Session, page: bytes) -> dict[str, HostError]:
-    """Write the page on every proxy, and return why some have not taken it, by their names."""
+    """Write the metrics file on every proxy, and return the errors by proxy name."""
     path = f"{layout(session.context).metrics}/{FILE}"
 
     def write(host: Writer) -> HostError | None:
@@ -147,7 +148,7 @@ def _give(session: Session, page: bytes) -> dict[str, HostError]:
             if "no such" not in error.output.lower():
                 return error
             hint = command_for(session.context.inventory.path, "apply-all")
-            return HostError(host.name, "its exporters are not there yet", hint=hint)
+            return HostError(host.name, "the exporters are not installed yet", hint=hint)
         except HostError as error:
             return error
         return None
@@ -160,14 +161,14 @@ def _give(session: Session, page: bytes) -> dict[str, HostError]:
 
 
 LONGEST = 600
-"""Seconds for one look. It takes a few; each answer of a host has a deadline of its own."""
+"""Seconds allowed for one round of checks. It normally takes a few, and each host query has its own timeout."""
 
 
 def keep_looking(options: Options) -> int:
-    """Look again and again, until Ctrl-C or SIGTERM, whatever goes wrong; return 0.
+    """Run the checks periodically, regardless of errors, until Ctrl-C or SIGTERM. Return 0.
 
-    Each look is a process of its own: it sees what has changed in inventory, passwords and certificates, and leaves
-    nothing in memory. Raises `KbpgError` where the first one could not even begin.
+    Each round is a separate process, so it picks up changes to the inventory, passwords and certificates, and leaves
+    nothing in memory. Raises `KbpgError` if the first round cannot start.
     """
     every = wanted(read_context(options, credentials_exist=True)[0].inventory).check_every
     try:
@@ -175,7 +176,7 @@ def keep_looking(options: Options) -> int:
             while True:
                 started = time.monotonic()
                 _look_apart(options)
-                with contextlib.suppress(KbpgError):  # somebody edits it: the look has said what is wrong
+                with contextlib.suppress(KbpgError):  # being edited; the subprocess has reported the error
                     every = wanted(load(options.inventory)).check_every
                 sleep(max(0.0, started + every - time.monotonic()))
     except KeyboardInterrupt:
@@ -183,23 +184,23 @@ def keep_looking(options: Options) -> int:
 
 
 def _look_apart(options: Options) -> None:
-    """Let another kbpg look once. It says itself what goes wrong, and asks nobody."""
+    """Run one round in a non-interactive kbpg subprocess, which reports its own errors."""
     given, environment = options.passwords.given, dict(os.environ)
     if given:
         environment[SUDO_PASSWORD_VARIABLE] = given.reveal()
-    # In a process group of its own, so that Ctrl-C reaches this process alone
+    # In its own process group, so that Ctrl-C reaches only this process
     process = subprocess.Popen(_once(options), stdin=subprocess.DEVNULL, env=environment, process_group=0)
     try:
         process.wait(LONGEST)
     except subprocess.TimeoutExpired:
-        say(f"error: a look did not end within {LONGEST} s")
+        say(f"error: health checks timed out after {LONGEST} s")
     finally:
         process.kill()
         process.wait()
 
 
 def _once(options: Options) -> list[str]:
-    """Return the command line of one look, with the options of this one."""
+    """Return the command line for one round, with the options of this process."""
     flags = {
         "--json": options.json,
         "--no-color": not options.color,
@@ -214,7 +215,7 @@ def _once(options: Options) -> list[str]:
 
 @contextmanager
 def _ended_like_ctrl_c() -> Iterator[None]:
-    """Let SIGTERM, by which systemd ends a service, do what Ctrl-C does."""
+    """Treat SIGTERM, with which systemd stops a service, like Ctrl-C."""
 
     def end(signum: int, frame: object) -> None:
         raise KeyboardInterrupt
@@ -226,7 +227,7 @@ def _ended_like_ctrl_c() -> Iterator[None]:
         signal.signal(signal.SIGTERM, before)
 
 
-# --- `kbpg monitoring config` ---
+# --- monitoring config ---
 
 
 DASHBOARDS = "dashboards"
@@ -235,11 +236,11 @@ MODE = 0o644
 
 
 def write_files(options: Options, directory: Path) -> None:
-    """Write the files, and say what to do with them. Raises `UsageError`, and `Refused` where one is to stay."""
+    """Write the files and print the next steps. Raises `UsageError`, or `Refused` if overwriting is declined."""
     context, _ = read_context(options, credentials_exist=True)
     wanted(context.inventory)
     authority = certificate_file(CA)
-    if authority in context.pki.fresh:  # made in memory just now: no host has a certificate of this one
+    if authority in context.pki.fresh:  # just generated in memory, so no host has a certificate from this CA
         raise CredentialsError(
             f"{context.inventory.pki_path / authority}: no such file",
             hint=f"build the cluster first: {command_for(context.inventory.path, 'apply-all')}",
@@ -259,8 +260,8 @@ def write_files(options: Options, directory: Path) -> None:
             question = f"replace {', '.join(others)} in {directory}?"
             if not (sys.stdin.isatty() and console.ask(question)):
                 raise Refused(
-                    f"{directory}: nothing was written: {', '.join(others)} is there with another content",
-                    hint="--yes replaces what is there; or name another directory",
+                    f"{directory}: nothing was written: existing files differ: {', '.join(others)}",
+                    hint="use --yes to overwrite them, or choose another directory",
                 )
         prepare(directory / DASHBOARDS)
         for name in changed:
@@ -272,7 +273,7 @@ def write_files(options: Options, directory: Path) -> None:
 
 
 def _content(file: Path) -> bytes | None:
-    """Return what is in a file, None where there is none. Raises `UsageError`."""
+    """Return the file's content, or None if it does not exist. Raises `UsageError`."""
     try:
         return file.read_bytes()
     except FileNotFoundError:
@@ -285,25 +286,25 @@ def _write(file: Path, content: bytes) -> None:
     try:
         replace_file(file, content, mode=MODE)
     except OSError as error:
-        raise KbpgError(f"{file}: cannot be written: {(error.strerror or str(error)).lower()}") from error
+        raise KbpgError(f"could not write {file}: {(error.strerror or str(error)).lower()}") from error
 
 
 def _next(directory: Path, inventory: Inventory, files: Sequence[str], changed: Sequence[str]) -> list[Line]:
     """Return what was done, and what to do with the files."""
     own = ", ".join(name for name in files if not name.startswith(DASHBOARDS))
     steps = [
-        f"Prometheus: copy {own} into one directory, and start it with them;",
-        "  one that has a configuration takes over scrape_configs and rule_files",
+        f"Prometheus: copy {own} into one directory and start it with them;",
+        "  for an existing Prometheus, merge scrape_configs and rule_files into its configuration",
         f"Grafana: Dashboards, New, Import, once for each file in {DASHBOARDS}",
-        f"{command_for(inventory.path, 'monitoring', 'watch')} tells both what is wrong, as long as it runs",
+        f"keep {command_for(inventory.path, 'monitoring', 'watch')} running to export the health checks",
     ]
     if inventory.prepare.firewall == "managed" and not wanted(inventory).scrape_from:
         steps.append(
-            "the hosts' firewall lets in whom monitoring.scrape_from in the inventory names: nobody yet"
+            "add your Prometheus to monitoring.scrape_from in the inventory: the hosts' firewall blocks it until then"
         )
     return [
         Line(f"{directory}: {count(len(changed), 'file')} written, {len(files) - len(changed)} unchanged"),
         Line(),
-        Line("next", Style.TITLE),
+        Line("next steps", Style.TITLE),
         *(Line(f"  {step}") for step in steps),
     ]

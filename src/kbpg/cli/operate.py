@@ -1,4 +1,4 @@
-"""What `kbpg switchover`, `restart`, `reinit` and their like do and show."""
+"""`kbpg switchover`, `failover`, `restart`, `reinit`, `reconnect`, `pause` and `resume`."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ from kbpg.session import HAND_OVER, MEND, OPERATE, Needs, Session, read_context
 
 
 def switch_leader(options: Options, to: str, without: Sequence[str], *, cut: bool) -> int:
-    """Hand the leadership over, say what was found before and what came of it, and return the exit code."""
+    """Show the candidates, perform the switchover, print the result and return the exit code."""
     _proxies(load(options.inventory), without)
     with (
         Console.of(options) as console,
@@ -50,7 +50,7 @@ def switch_leader(options: Options, to: str, without: Sequence[str], *, cut: boo
         _all_proxies(session, without)
         leaving = leader(site)
         console.rest()
-        console.say([Line(f"{leaving} leads", Style.TITLE)])
+        console.say([Line(f"{leaving} is the primary", Style.TITLE)])
         console.say([Line(f"  {each.text()}") for each in candidates(site, leaving)])
         console.busy("switchover")
         done = hand_over(site, leaving=leaving, to=to, pause_options=PauseOptions(cut=cut, without=without))
@@ -64,8 +64,8 @@ def switch_leader(options: Options, to: str, without: Sequence[str], *, cut: boo
 
 def _shown(done: Handover) -> list[Line]:
     longest = max(done.waited.values(), default=0.0)
-    waited = f"; clients waited {longest:.1f} s at most" if done.waited else "; no PgBouncer runs"
-    first = Line(f"{done.leader} leads, {done.leaving} follows{waited}", Style.GOOD)
+    waited = f"; clients waited up to {longest:.1f} s" if done.waited else "; no PgBouncer is running"
+    first = Line(f"{done.leader} is now the primary, {done.leaving} is a replica{waited}", Style.GOOD)
     return [first, *_waiting(done.problems)]
 
 
@@ -92,28 +92,28 @@ def restart_hosts(options: Options, hosts: Sequence[str], without: Sequence[str]
 
 
 def _chosen(inventory: Inventory, hosts: Sequence[str], limit: Collection[str]) -> list[str]:
-    """Return the db hosts that --host and --limit both leave; each of them leaves all where it was not given."""
+    """Return the db hosts selected by both --host and --limit; an option that is absent selects all."""
     for name in (*hosts, *sorted(limit)):
         _db_host(inventory, name)
     chosen = [n for n in _names(inventory.db) if n in (hosts or (n,)) and n in (limit or (n,))]
     if not chosen:
         raise UsageError(
             "--host and --limit have no host in common",
-            hint="one of them is enough, for restart they mean the same",
+            hint="use only one of them; for restart they mean the same",
         )
     return chosen
 
 
 def _db_host(inventory: Inventory, name: str) -> None:
     if name not in (names := _names(inventory.db)):
-        raise UsageError(f"{name} is no db host", hint=f"db hosts: {', '.join(names)}")
+        raise UsageError(f"{name} is not a db host", hint=f"db hosts: {', '.join(names)}")
 
 
 def _proxies(inventory: Inventory, without: Sequence[str]) -> None:
     names = _names(inventory.proxies)
     for name in without:
         if name not in names:
-            raise UsageError(f"{name} is no proxy", hint=f"proxies: {', '.join(names)}")
+            raise UsageError(f"{name} is not a proxy", hint=f"proxies: {', '.join(names)}")
 
 
 def _names(hosts: Iterable[Host]) -> list[str]:
@@ -121,11 +121,7 @@ def _names(hosts: Iterable[Host]) -> list[str]:
 
 
 def _restarted(done: Restarted, seconds: float) -> list[Line]:
-    first = (
-        f"restarted: {', '.join(done.hosts)} ({seconds:.0f} s)"
-        if done.hosts
-        else "nothing waits for a restart"
-    )
+    first = f"restarted: {', '.join(done.hosts)} ({seconds:.0f} s)" if done.hosts else "no restart is pending"
     return [Line(first, Style.GOOD), *_waiting(done.problems)]
 
 
@@ -134,7 +130,7 @@ def _waiting(problems: Mapping[str, str]) -> list[Line]:
 
 
 def clone_replica(options: Options, host: str) -> int:
-    """Clone a replica anew, after asking, and return the exit code."""
+    """Reinitialize a replica after confirmation, and return the exit code."""
     _db_host(load(options.inventory), host)
     with (
         Console.of(options) as console,
@@ -144,10 +140,10 @@ def clone_replica(options: Options, host: str) -> int:
             raise session.unreachable[host]
         if leader(site) == host:
             raise Refused(
-                f"{host} leads, and the leader's data is never replaced",
-                hint="if it must be: kbpg switchover first, then kbpg reinit",
+                f"cannot reinitialize {host}: it is the primary",
+                hint="run kbpg switchover first, then kbpg reinit",
             )
-        require_consent(options, console, f"replace the data on {host} by a new copy of the leader's?")
+        require_consent(options, console, f"replace the data on {host} with a new copy from the primary?")
         console.busy(f"reinit {host}")
         said = reinitialize(site, host)
         console.rest()
@@ -160,27 +156,26 @@ def clone_replica(options: Options, host: str) -> int:
 
 @contextmanager
 def _opened(options: Options, console: Console, doing: str, needs: Needs) -> Iterator[tuple[Session, Site]]:
-    """Open a session, and what an operation works on."""
     with working(options, console, doing, needs) as session:
         yield session, workplace(session, console)
 
 
 def _all_proxies(session: Session, without: Sequence[str]) -> None:
-    """Raise `Refused` where a proxy is not connected that the user does not go on without."""
+    """Raise `Refused` if a proxy is unreachable and not excluded with --without."""
     proxies = session.context.proxy_names
     missing = [name for name in proxies if name not in session.hosts and name not in without]
     if missing:
         raise Refused(
-            f"{', '.join(missing)} cannot be reached, so its clients could not be made to wait",
-            hint=f"bring it back, or go on: --without {' --without '.join(missing)}",
+            f"cannot pause PgBouncer on {', '.join(missing)}: unreachable",
+            hint=f"bring it back, or continue with --without {' --without '.join(missing)}",
         )
 
 
-# --- `kbpg reconnect` ---
+# --- reconnect ---
 
 
 def renew_connections(options: Options) -> int:
-    """Let every PgBouncer open its server connections anew, say where that was done, and return the exit code."""
+    """Make every PgBouncer reopen its server connections, print the result and return the exit code."""
     context, _ = read_context(options, credentials_exist=True)
     with Console.of(options) as console:
         with working(options, console, "reconnect", OPERATE, only=context.proxy_names) as session:
@@ -194,16 +189,20 @@ def renew_connections(options: Options) -> int:
         if options.json:
             console.data({"reconnected": done, "problems": problems})
         else:
-            told = f"new server connections on {', '.join(done)}" if done else "no PgBouncer took the command"
-            console.result([Line(told, Style.GOOD if done else Style.BAD), *_waiting(problems)])
+            text = (
+                f"replacing PgBouncer's server connections on {', '.join(done)}"
+                if done
+                else "no PgBouncer accepted RECONNECT"
+            )
+            console.result([Line(text, Style.GOOD if done else Style.BAD), *_waiting(problems)])
     return int(Exit.FAILED if problems else Exit.OK)
 
 
-# --- `kbpg failover`, `pause` and `resume`: what they show and ask ---
+# --- failover, pause and resume ---
 
 
 def set_pause(options: Options, *, paused: bool) -> int:
-    """Switch Patroni's maintenance mode on or off, show where that was seen, and return the exit code."""
+    """Turn Patroni's maintenance mode on or off, print which nodes confirm it and return the exit code."""
     with Console.of(options) as console:
         with _opened_site(options, console, "pause" if paused else "resume") as site:
             seen = patroni_pause.pause(site) if paused else patroni_pause.resume(site)
@@ -224,18 +223,22 @@ def set_pause(options: Options, *, paused: bool) -> int:
 def _pause_lines(seen: patroni_pause.PauseObservation) -> list[Line]:
     already = "" if seen.changed else "already "
     where = ", ".join(seen.confirmed)
-    lines = [Line(f"{already}{'paused' if seen.paused else 'not paused'}, on {where}", Style.GOOD)]
-    lines += [Line(f"not seen on {why}", Style.WARNING) for why in seen.silent.values()]
+    lines = [
+        Line(
+            f"maintenance mode is {already}{'on' if seen.paused else 'off'}, confirmed by {where}", Style.GOOD
+        )
+    ]
+    lines += [Line(f"not confirmed by {why}", Style.WARNING) for why in seen.silent.values()]
     if seen.paused:
-        lines.append(Line("nobody takes over when the leader fails, until: kbpg resume", Style.WARNING))
+        lines.append(Line("automatic failover is disabled until you run kbpg resume", Style.WARNING))
     return lines
 
 
 def make_leader(options: Options, to: str, *, accept_loss: bool) -> int:
-    """Say what would be lost, make `to` the leader if that was agreed to, and return the exit code."""
+    """Show what would be lost, promote `to` if the user agreed, and return the exit code."""
     context, _ = read_context(options, credentials_exist=True)
     if context.inventory.host(to).role != "db":
-        raise UsageError(f"{to} runs no PostgreSQL", hint=f"one of {', '.join(context.db_names)}")
+        raise UsageError(f"{to} is not a db host", hint=f"db hosts: {', '.join(context.db_names)}")
     with Console.of(options) as console:
         with _opened_site(options, console, "failover") as site:
             seen = look(site, to)
@@ -247,7 +250,7 @@ def make_leader(options: Options, to: str, *, accept_loss: bool) -> int:
             if seen.farther and not accept_loss:
                 raise refuse_loss(seen)
             if not options.yes:
-                raise Refused("nothing was changed", hint="--yes goes ahead")
+                raise Refused("nothing was changed", hint="use --yes to proceed")
             console.busy(f"failover to {to}")
             timeline = fail_over(site, seen, accept_loss=accept_loss)
         if options.json:
@@ -258,10 +261,10 @@ def make_leader(options: Options, to: str, *, accept_loss: bool) -> int:
 
 
 def positions(seen: Leaderless) -> list[Line]:
-    """Return how far each node's data reaches, the most advanced marked, and what Patroni says there."""
+    """Return each node's WAL position and Patroni state, marking the most advanced node."""
     first = most_advanced(seen.positions)
     width = max(len(name) for name in seen.nodes)
-    lines = [Line("how far the data reaches", Style.TITLE)]
+    lines = [Line("WAL positions", Style.TITLE)]
     for name, position in seen.positions.items():
         node = seen.nodes[name]
         said = f"{node.role}, {node.state}" if isinstance(node, NodeStatus) else node
@@ -271,19 +274,25 @@ def positions(seen: Leaderless) -> list[Line]:
 
 
 def losses(seen: Leaderless, synchronous: str) -> list[Line]:
-    """Return what is, and what may be, lost when `seen.host` leads."""
-    certain = [Line(f"lost: {text}", Style.BAD) for text in what_is_lost(seen)]
-    possible = [Line(f"not known: {text}", Style.WARNING) for text in what_may_be_lost(seen, synchronous)]
-    nothing = Line(f"nothing is lost: no node's data reaches farther than that of {seen.host}", Style.GOOD)
-    other = Line("Patroni is paused: after kbpg resume a replica takes over by itself", Style.HINT)
+    """Return the certain and the possible data loss if `seen.host` is promoted."""
+    certain = [Line(f"data loss: {text}", Style.BAD) for text in what_is_lost(seen)]
+    possible = [
+        Line(f"possible data loss: {text}", Style.WARNING) for text in what_may_be_lost(seen, synchronous)
+    ]
+    nothing = Line(f"no data loss: no node has more WAL than {seen.host}", Style.GOOD)
+    other = Line(
+        "Patroni is in maintenance mode: after kbpg resume, a replica is promoted automatically", Style.HINT
+    )
     return [*([*certain, *possible] or [nothing]), *([other] if seen.paused else [])]
 
 
 def _failed_over(seen: Leaderless, timeline: int) -> list[Line]:
-    lines = [Line(f"{seen.host} leads and takes writes, on timeline {timeline}", Style.GOOD)]
+    lines = [Line(f"{seen.host} is now the primary and accepts writes, on timeline {timeline}", Style.GOOD)]
     if seen.paused:
-        lines.append(Line("Patroni is still paused; when the work is done: kbpg resume", Style.WARNING))
-    return [*lines, Line("what is still to be mended: kbpg diagnose", Style.HINT)]
+        lines.append(
+            Line("Patroni is still in maintenance mode; run kbpg resume when you are done", Style.WARNING)
+        )
+    return [*lines, Line("check for remaining problems with kbpg diagnose", Style.HINT)]
 
 
 def _document(seen: Leaderless, timeline: int) -> dict[str, Any]:
@@ -299,14 +308,14 @@ def _document(seen: Leaderless, timeline: int) -> dict[str, Any]:
 
 @contextmanager
 def _opened_site(options: Options, console: Console, doing: str) -> Iterator[Site]:
-    """Open what these commands work with: the db hosts that can be reached, under the lock."""
+    """Connect to the reachable db hosts and take the lock."""
     options.patience = CONNECT_DEADLINE
     context, _ = read_context(options, credentials_exist=True)
     with working(options, console, doing, MEND, only=context.db_names) as session:
         yield workplace(session, console)
 
 
-# --- The commands of those who run a cluster: by hand what Patroni does not do by itself, and a look inside ---
+# --- Commands ---
 
 
 app = command_group()
@@ -344,9 +353,6 @@ def resume(ctx: typer.Context) -> None:
     """Enable automatic failover again."""
 
     raise typer.Exit(set_pause(ctx.obj, paused=False))
-
-
-# --- The commands that move the leadership, restart PostgreSQL and clone replicas ---
 
 
 Without = Annotated[

@@ -1,4 +1,4 @@
-"""The options that every command has, before its name and after it."""
+"""The global options, which every command accepts before or after its name."""
 
 from __future__ import annotations
 
@@ -16,66 +16,60 @@ from kbpg.errors import UsageError
 from kbpg.local import DEFAULT_INVENTORY, INVENTORY_VARIABLE
 from kbpg.secret import MASK, Secret, may_be_secret, to_be_masked
 
-# --- What every module of commands begins with ---
-
 
 def command_group(text: str | None = None, *, no_args_is_help: bool = True) -> typer.Typer:
-    """Return the `app` of a module of commands. A group, which has a help `text`, is shown by its name alone."""
+    """Return the `app` of a command module. A group (it has a help `text`) prints its help without arguments."""
     return typer.Typer(help=text, no_args_is_help=no_args_is_help and text is not None, rich_markup_mode=None)
 
 
-# --- Which commands take `--limit`, and what the others say to it: none ignores it ---
+# --- --limit: a command either supports or rejects it, and never ignores it ---
 
 
 TAKE = frozenset(
     {"apply-all", "step", "plan", "diagnose", "restart", "journal", "journal show", "credentials renew-tls"}
 )
-"""The commands that do less with `--limit`; all others refuse it."""
+"""The commands that support `--limit`; all others reject it."""
 
-EDIT = "while one is away for long: change the inventory, then kbpg apply-all --limit with the others"
-"""The way of `config set` without it."""
-ALL_HOSTS = "every host has to be there: a new password is proven on each"
-"""Why passwords are not rotated while a host is away."""
+EDIT = (
+    "if a host will be down for long, edit the inventory and run kbpg apply-all --limit with the other hosts"
+)
+"""The alternative to `config set` while a host is down."""
+ALL_HOSTS = "all hosts must be reachable, because a new password is verified on each"
+"""Why passwords cannot be rotated while a host is down."""
 
 _WHOLE = {
-    "failover": ("the cluster has one leader: failover takes no --limit", "--to HOST says who is to lead"),
-    "switchover": (
-        "the cluster has one leader: switchover takes no --limit",
-        "--to HOST says who is to lead",
-    ),
-    "reinit": ("reinit clones the one replica that it is given, and takes no --limit", None),
-    "pause": ("Patroni is paused on all nodes: pause takes no --limit", None),
-    "resume": ("Patroni is paused on all nodes: resume takes no --limit", None),
-    "psql": ("psql is on one node and takes no --limit", "--host HOST says on which"),
-    "logs": ("logs shows the one host that it is given, and takes no --limit", None),
-    "destroy": ("destroy takes the whole cluster, not --limit", None),
-    "config set": (
-        "the configuration is that of all nodes: config set takes no --limit",
-        EDIT,
-    ),
-    "config show": ("the configuration is that of all nodes: config show takes no --limit", None),
+    "failover": ("failover does not accept --limit", "use --to HOST to choose the new primary"),
+    "switchover": ("switchover does not accept --limit", "use --to HOST to choose the new primary"),
+    "reinit": ("reinit does not accept --limit: it affects only the replica that you name", None),
+    "pause": ("pause does not accept --limit: maintenance mode applies to all nodes", None),
+    "resume": ("resume does not accept --limit: maintenance mode applies to all nodes", None),
+    "psql": ("psql does not accept --limit: it connects to one node", "use --host HOST to choose the node"),
+    "logs": ("logs does not accept --limit: it shows only the host that you name", None),
+    "destroy": ("destroy does not accept --limit: it removes the whole cluster", None),
+    "config set": ("config set does not accept --limit: all nodes share the configuration", EDIT),
+    "config show": ("config show does not accept --limit: all nodes share the configuration", None),
     "credentials rotate": (
-        "a password is that of the whole cluster: credentials rotate takes no --limit",
+        "credentials rotate does not accept --limit: passwords apply to the whole cluster",
         ALL_HOSTS,
     ),
 }
-"""What is said, with a hint, by command; the others have the sentence of their group, or the general one."""
+"""Error message and hint by command. Other commands use their group's message, or the generic one."""
 _GROUPS = {
-    "raft": "the consensus is that of all db hosts: {} takes no --limit",
-    "credentials": "the credentials are those of the whole cluster: {} takes no --limit",
-    "inventory": "the inventory is looked at whole: {} takes no --limit",
-    "lab": "a lab has all its hosts or none: {} takes no --limit",
+    "raft": "{} does not accept --limit: Raft spans all db hosts",
+    "credentials": "{} does not accept --limit: credentials apply to the whole cluster",
+    "inventory": "{} does not accept --limit: it applies to the whole inventory",
+    "lab": "{} does not accept --limit: it applies to the whole lab",
 }
 
 
 def takes_limit(name: str, command: Any) -> bool:
-    """Return whether the command of this name, or any below it, does less with `--limit`."""
+    """Return whether this command, or any of its subcommands, supports `--limit`."""
     below = getattr(command, "commands", {})
     return name in TAKE or any(takes_limit(f"{name} {each}".strip(), inner) for each, inner in below.items())
 
 
 def refuse_limit(name: str, command: Any) -> None:
-    """Let a command end with a `UsageError` where `--limit` was given, wherever it stood, before it does anything."""
+    """Make a command raise `UsageError` before it runs if `--limit` appears anywhere on the command line."""
     command.invoke = partial(_refusing, name, command.invoke)
 
 
@@ -86,16 +80,18 @@ def _refusing(name: str, invoke: Any, ctx: Any) -> Any:
 
 
 def _error(name: str) -> UsageError:
-    default = _GROUPS.get(name.partition(" ")[0], "{} is about the whole cluster and takes no --limit")
+    default = _GROUPS.get(
+        name.partition(" ")[0], "{} does not accept --limit: it applies to the whole cluster"
+    )
     sentence, hint = _WHOLE.get(name, (default.format(name), None))
     return UsageError(sentence, hint=hint)
 
 
-# --- The global options, added to every command ---
+# --- Global options ---
 
 
 def _fill(ctx: typer.Context, param: typer.CallbackParam, value: Any) -> None:
-    """Keep what was given; an option that stands at another place of the line must not be undone."""
+    """Store an option's value. An absent one must not reset a value given elsewhere on the command line."""
     if not value or ctx.resilient_parsing:
         return
     options: Options = ctx.obj
@@ -138,14 +134,14 @@ def _declared(
     ] = False,
     no_color: Annotated[bool, _option("--no-color", text="No colour, even on a terminal.")] = False,
 ) -> None:
-    """Nobody calls this: typer reads the options of its signature."""
+    """Never called: typer reads the options from its signature."""
 
 
 def share(command: Any, path: str) -> Any:
-    """Add the global options to a command, and to all commands below it; return it.
+    """Add the global options to a command and all its subcommands, and return it.
 
-    `path` is the command's name, with those of the groups it is in. A command that has no use for `--limit` refuses
-    it, and its help is silent about it.
+    `path` is the command's name, including its groups. A command that does not support `--limit` rejects it and
+    omits it from its help.
     """
     limited = takes_limit(path, command)
     add_global_options(command, limited=limited)
@@ -160,7 +156,7 @@ def share(command: Any, path: str) -> Any:
 def add_global_options(command: Any, *, limited: bool = True) -> None:
     """Add the global options to one command; `--limit` is hidden unless `limited`.
 
-    An option whose name a command already uses for itself is left out there.
+    An option is skipped if the command already defines one with the same name.
     """
     taken = {name for param in command.params for name in param.opts}
     shared = [param for param in _parameters() if not taken & set(param.opts)]
@@ -172,28 +168,28 @@ def add_global_options(command: Any, *, limited: bool = True) -> None:
 
 @cache
 def _parameters() -> list[Any]:
-    """Return what typer makes of the options; all commands use the same, as making them takes its time."""
+    """Return typer's parameter objects for the global options. Building them is slow, so commands share them."""
     template = typer.Typer(add_completion=False)
     template.command()(_declared)
     return list(typer.main.get_command(template).params)
 
 
 def _hidden(param: Any) -> Any:
-    """Return the option as one that is understood, and neither in the help nor completed."""
+    """Return a copy of the option that is accepted, but hidden from the help and from shell completion."""
     found = copy(param)
     found.hidden = True
     return found
 
 
 def _format_options(command: Any, shared: set[str], ctx: Any, formatter: Any) -> None:
-    """Write the help's sections: what is the command's own first."""
+    """Write the help sections, with the command's own options before the global ones."""
     sections: dict[str, list[tuple[str, str]]] = {"Arguments": [], "Options": [], "Global options": []}
     for param in command.get_params(ctx):
         record = param.get_help_record(ctx)
         if record is None:
             continue
         if param.param_type_name == "argument":
-            # Without the type that typer appends: the name says more than <list[str]>
+            # Drop the type that typer appends: the name is more useful than <list[str]>
             sections["Arguments"].append((record[0].partition(" <")[0], record[1]))
         else:
             sections["Global options" if param.name in shared else "Options"].append(record)
@@ -205,21 +201,21 @@ def _format_options(command: Any, shared: set[str], ctx: Any, formatter: Any) ->
                 formatter.write_dl(records)
 
 
-# --- The command line as the journal may have it: without what may be a secret ---
+# --- Redacting the command line for the journal ---
 
 
 _VALUED = ("-i", "--inventory", "--limit")
 """Global options whose value is the next word."""
 _OPAQUE = ("psql",)
-"""Commands whose arguments are another program's, such as SQL with a password in it."""
+"""Commands whose arguments are passed to another program and may contain anything, such as SQL with a password."""
 _USERINFO = re.compile(r"(://)[^/@\s]*@")
 _PREFIX = re.compile(r"postgresql\.(parameters\.)?|timers\.")
 
 
 def spoken(arguments: Sequence[str]) -> tuple[str, ...]:
-    """Return the words of a command line (without the program's name), what may be a secret as `***`.
+    """Return the arguments (without the program name), with possible secrets replaced by `***`.
 
-    Those are all arguments of psql, values of settings whose names say so, and what stands before the @ of a URL.
+    These are all psql arguments, the values of settings whose names suggest a secret, and the userinfo of a URL.
     """
     command = next(_words(arguments), None)
     if command is not None and arguments[command] in _OPAQUE:
@@ -229,9 +225,9 @@ def spoken(arguments: Sequence[str]) -> tuple[str, ...]:
 
 
 def unspoken(assignments: Sequence[str]) -> list[Secret]:
-    """Return the values of `KEY=VALUE …` that `spoken` leaves out, for who masks other texts.
+    """Return the values in `KEY=VALUE` arguments that `redact_arguments` hides, to mask them in other text too.
 
-    Without those that are no secret for all that is known of their names, such as a number: `to_be_masked`.
+    Values that cannot be secrets despite their names, such as numbers, are omitted (see `to_be_masked`).
     """
     pairs = (word.partition("=")[::2] for word in assignments)
     return [
@@ -240,7 +236,7 @@ def unspoken(assignments: Sequence[str]) -> list[Secret]:
 
 
 def _words(arguments: Sequence[str]) -> Iterator[int]:
-    """Yield where the words stand that are neither options nor the values of global ones."""
+    """Yield the indexes of the arguments that are neither options nor values of global options."""
     value = False
     for place, word in enumerate(arguments):
         if not value and not word.startswith("-"):
@@ -255,5 +251,5 @@ def _masked(word: str) -> str:
 
 
 def _own(name: str) -> str:
-    """Return a setting's own name, without where the inventory has it."""
+    """Return a setting's name without its inventory prefix."""
     return _PREFIX.sub("", name, count=1) if _PREFIX.match(name) else name

@@ -1,4 +1,4 @@
-"""What plan and apply print: outcomes as lines of text, readable without colour."""
+"""Format the outcomes of plan and apply, as JSON or as text that is readable without colour."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from kbpg.local import command_for
 from kbpg.services.connection_strings import Endpoint, UriKind, libpq
 from kbpg.services.layout import layout
 
-# --- Outcomes that are the same on several hosts, as one ---
+# --- Grouping outcomes ---
 
 
 @dataclass(frozen=True)
 class OutcomeGroup:
-    """One resource with the same outcome at all these places."""
+    """A resource that had the same outcome on all of these hosts."""
 
     places: tuple[str, ...]
     step: Step
@@ -33,19 +33,18 @@ class OutcomeGroup:
 
     @property
     def where(self) -> str:
-        """Return the places with commas between."""
         return ", ".join(self.places)
 
     @property
     def symbol(self) -> str:
-        """Return how a plan marks it: + create, - remove, ~ change, ? not known yet."""
+        """Return its marker in a plan: + create, - remove, ~ change, ? unknown."""
         if self.status is Status.UNKNOWN:
             return "?"
         return {"create": "+", "remove": "-"}.get(self.lines[0] if self.lines else "", "~")
 
 
 def group_by_host(outcomes: Iterable[ResourceOutcome]) -> list[OutcomeGroup]:
-    """Fold outcomes that differ in nothing but the place; in order of first appearance."""
+    """Merge outcomes that differ only in their host, in order of first appearance."""
     places: dict[OutcomeGroup, list[str]] = {}
     for outcome in outcomes:
         what = OutcomeGroup(
@@ -59,7 +58,7 @@ def group_by_host(outcomes: Iterable[ResourceOutcome]) -> list[OutcomeGroup]:
 
 
 def explanation(outcome: ResourceOutcome) -> tuple[str, ...]:
-    """Return why an outcome is what it is: the error without the host's name, or the difference."""
+    """Return the reason for an outcome: the error without the host's name, or the difference."""
     error = outcome.error
     if error is None:
         return outcome.lines
@@ -68,16 +67,16 @@ def explanation(outcome: ResourceOutcome) -> tuple[str, ...]:
     return (*first.splitlines(), *error.detail, *hint)
 
 
-# --- Plans, changes and failures as lines of text ---
+# --- Plans, changes and failures ---
 
 
 CHANGES = (Status.DIFFERS, Status.UNKNOWN)
-"""What a plan lists: apply would change it, or cannot know yet whether it will."""
+"""The statuses that a plan lists: apply would change the resource, or that cannot be determined yet."""
 _WORST = (Status.FAILED, Status.UNKNOWN, Status.NOT_ATTEMPTED, Status.DIFFERS, Status.CHANGED, Status.OK)
 
 
 def plan_lines(report: Report, unmet: Sequence[ResourceOutcome] = ()) -> list[Line]:
-    """Return a plan: by step and place what would change, and the sum in the last line."""
+    """Return a plan: the changes by step and host, then a summary line."""
     lines: list[Line] = []
     differing = [outcome for outcome in report.of(*CHANGES) if outcome not in unmet]
     for label in dict.fromkeys(outcome.step.label for outcome in (*unmet, *differing)):
@@ -90,7 +89,7 @@ def plan_lines(report: Report, unmet: Sequence[ResourceOutcome] = ()) -> list[Li
 
 
 def is_first_installation(report: Report, context: Context) -> bool:
-    """Return whether kbpg has never changed any of the hosts, and nothing stands in the way or would restart."""
+    """Return whether kbpg has never changed any of the hosts, nothing failed, and no change affects clients."""
     own = [each for each in report.outcomes if each.resource == f"directory:{layout(context).own}"]
     new = bool(own) and all(each.lines == ("create",) for each in own)
     return new and not report.failed and all(each.impact is Impact.NONE for each in report.outcomes)
@@ -110,7 +109,7 @@ def installation_lines(report: Report) -> list[Line]:
 
 
 def remarks(report: Report) -> list[str]:
-    """Return what is worth a line though nothing would change."""
+    """Return the notes of resources that need no change."""
     return [text for outcome in report.of(Status.OK) for text in outcome.lines]
 
 
@@ -127,7 +126,7 @@ def summary(report: Report, unmet: Sequence[ResourceOutcome] = ()) -> Line:
     if unknown:
         parts.append(f"{len(unknown)} not known yet")
     if not parts:
-        parts.append("nothing would change")
+        parts.append("no changes")
     parts.append(f"{len(report.of(Status.OK))} ok")
     style = Style.BAD if unmet else Style.WARNING if certain or unknown else Style.GOOD
     return Line(f"plan: {', '.join(parts)}", style)
@@ -159,7 +158,7 @@ def _unmet(folded: OutcomeGroup) -> list[Line]:
 
 
 def difference(text: str, indent: int) -> Line:
-    """Return one line of a difference, coloured when it is an added or a removed one."""
+    """Return one line of a diff, coloured if it is an addition or a removal."""
     style = {"+": Style.ADDED, "-": Style.REMOVED}.get(text[:1], Style.PLAIN)
     return Line(f"{'':{indent}}{text}", style)
 
@@ -169,7 +168,7 @@ def changed(outcomes: Iterable[ResourceOutcome]) -> list[Line]:
     lines: list[Line] = []
     for folded in group_by_host(o for o in outcomes if o.status is Status.CHANGED):
         impact = "" if folded.impact is Impact.NONE else f" [{folded.impact}]"
-        # A state that had to be waited for says nothing once it is there
+        # The reason for a wait is of no interest once the state is reached
         hidden = folded.lines == ("create",) or "".join(folded.lines).startswith("not known yet")
         lines.append(Line(f"  {folded.symbol} {folded.where} · {folded.resource}{impact}", Style.WARNING))
         lines += [] if hidden else [difference(text, 6) for text in folded.lines]
@@ -177,7 +176,7 @@ def changed(outcomes: Iterable[ResourceOutcome]) -> list[Line]:
 
 
 def failed_lines(outcomes: Iterable[ResourceOutcome]) -> list[Line]:
-    """Return failures as blocks: where and what, the reason, what was run, the last lines of a log, a hint."""
+    """Return a block for each failure: host, step and resource, then the reason, command, log tail and hint."""
     lines: list[Line] = []
     for folded in group_by_host(outcomes):
         lines.append(Line(f"{folded.where} · {folded.step.label} · {folded.resource}", Style.BAD))
@@ -188,7 +187,7 @@ def failed_lines(outcomes: Iterable[ResourceOutcome]) -> list[Line]:
 
 
 def failures(report: Report) -> list[Line]:
-    """Return every failure, how each host ended in the step that failed, and how to go on."""
+    """Return every failure, each host's result in the failed step, and a hint on how to continue."""
     broken = report.of(Status.FAILED)
     if not broken:
         return []
@@ -201,7 +200,7 @@ def failures(report: Report) -> list[Line]:
     return [
         *failed_lines(broken),
         Line(),
-        Line(f"{step.label} on every host", Style.TITLE),
+        Line(f"step {step.label}, by host", Style.TITLE),
         *table(rows),
         Line(),
         Line(f"hint: {_go_on(report)}", Style.HINT),
@@ -209,12 +208,12 @@ def failures(report: Report) -> list[Line]:
 
 
 def _go_on(report: Report) -> str:
-    away = [o.error for o in report.of(Status.FAILED) if isinstance(o.error, WritesAway)]
-    if away:
-        return away[0].hint or "kbpg diagnose"
+    outages = [o.error for o in report.of(Status.FAILED) if isinstance(o.error, WritesAway)]
+    if outages:
+        return outages[0].hint or "kbpg diagnose"
     if report.of(Status.CHANGED):
-        return "what was done stays done; run the same command again to go on"
-    return "nothing was changed; run the same command again when the cause is mended"
+        return "completed changes are kept; run the same command again to continue"
+    return "nothing was changed; fix the cause and run the same command again"
 
 
 def _ending(outcomes: Sequence[ResourceOutcome]) -> tuple[str, str]:
@@ -227,7 +226,7 @@ def _ending(outcomes: Sequence[ResourceOutcome]) -> tuple[str, str]:
 
 
 def counts(outcomes: Iterable[ResourceOutcome]) -> str:
-    """Return how many ended how: `31 ok, 2 changed`."""
+    """Return the number of outcomes by status: `31 ok, 2 changed`."""
     statuses = [outcome.status for outcome in outcomes]
     known = (
         Status.OK,
@@ -239,17 +238,17 @@ def counts(outcomes: Iterable[ResourceOutcome]) -> str:
 
 
 def steps(report: Report, seconds: float) -> list[Line]:
-    """Return the table of the steps and the seconds each took; `seconds` is all of it."""
+    """Return a table of the steps and their durations; `seconds` is the total."""
     rows = [("step", "seconds", "")]
     for label, took in report.seconds.items():
         mine = [outcome for outcome in report.outcomes if outcome.step.label == label]
         rows.append((label, f"{took:7.1f}", counts(mine)))
-    rows.append(("all", f"{seconds:7.1f}", counts(report.outcomes)))
+    rows.append(("total", f"{seconds:7.1f}", counts(report.outcomes)))
     return table(rows)
 
 
 def table(rows: Sequence[Sequence[str]]) -> list[Line]:
-    """Return rows with aligned columns, the first being the heading; none is cut."""
+    """Return rows with aligned columns and without truncation; the first row is the header."""
     head, *rest = map(tuple, rows)
     return columns([(Style.TITLE, head), *((Style.PLAIN, row) for row in rest)], math.inf)
 
@@ -264,7 +263,7 @@ def count(number: int, noun: str) -> str:
     return f"{number} {noun}{'' if number == 1 else 's'}"
 
 
-# --- What a command says at its end: the times, the way in, what to try next ---
+# --- Final summary ---
 
 
 WAYS = {
@@ -276,10 +275,10 @@ WAYS = {
 
 
 def apply_summary(report: Report, context: Context, seconds: float, *, whole: bool) -> list[Line]:
-    """Return the end of an apply that went well; `whole` when it was all steps."""
+    """Return the summary of a successful apply; `whole` means that all steps ran."""
     lines = [Line(), *steps(report, seconds)]
     if not report.of(Status.CHANGED):
-        lines.append(Line("nothing had to be changed", Style.GOOD))
+        lines.append(Line("no changes were needed", Style.GOOD))
     if context.limit:
         lines += [Line(f"note: {text}", Style.QUIET) for text in remarks(report)]
     if not whole:
@@ -290,7 +289,7 @@ def apply_summary(report: Report, context: Context, seconds: float, *, whole: bo
         Line("connection strings", Style.TITLE),
         *pairs(uris(context)),
         Line(),
-        Line("next", Style.TITLE),
+        Line("next steps", Style.TITLE),
         *(Line(f"  {command(context, *words)}") for words in (("status",), ("diagnose",))),
         Line(f'  psql "$({command(context, "uri", "--show-password")})"'),
     ]
@@ -304,20 +303,19 @@ def uris(context: Context) -> dict[str, str]:
 
 
 def command(context: Context, *words: str) -> str:
-    """Return a kbpg command for the inventory at hand, ready to be pasted into a shell."""
+    """Return a kbpg command line for the current inventory, ready to paste into a shell."""
     return command_for(context.inventory.path, *words)
 
 
 def left_out(unreachable: Mapping[str, HostError]) -> list[Line]:
-    """Return a line for each host that could be left out, because `--limit` does not name it."""
-    return [Line(f"left out: {error}", Style.WARNING) for error in unreachable.values()]
+    """Return a warning for each unreachable host that the command continues without."""
+    return [Line(f"skipping {error}", Style.WARNING) for error in unreachable.values()]
 
 
-# --- What `--json` prints; the keys are documented in docs/json.md and stay ---
+# --- JSON output; the keys are stable and documented in docs/json.md ---
 
 
 def plan_document(report: Report, unmet: Sequence[ResourceOutcome]) -> dict[str, Any]:
-    """Return a plan."""
     changes = [outcome for outcome in report.of(*CHANGES) if outcome not in unmet]
     return {
         "impact": str(max((outcome.impact for outcome in changes), default=Impact.NONE)),
@@ -329,7 +327,7 @@ def plan_document(report: Report, unmet: Sequence[ResourceOutcome]) -> dict[str,
 
 
 def apply_document(report: Report, context: Context, seconds: float) -> dict[str, Any]:
-    """Return what an apply did; resources that were right already are only counted."""
+    """Return the result of an apply; resources that needed no change are only counted."""
     return {
         "failed": report.failed,
         "seconds": round(seconds, 3),
@@ -341,7 +339,7 @@ def apply_document(report: Report, context: Context, seconds: float) -> dict[str
 
 
 def outcomes(found: Iterable[ResourceOutcome]) -> list[dict[str, Any]]:
-    """Return outcomes as all commands show them."""
+    """Return outcomes in the JSON format that all commands share."""
     return [
         {
             "step": outcome.step.label,
@@ -355,15 +353,15 @@ def outcomes(found: Iterable[ResourceOutcome]) -> list[dict[str, Any]]:
     ]
 
 
-# --- A run as it goes, on a console ---
+# --- Progress output ---
 
 
 LONGEST = 160
-"""Characters of a command that are shown."""
+"""Maximum number of characters shown of a command."""
 
 
 class Progress:
-    """A listener that prints a line for each finished step, and beneath it what has changed."""
+    """A listener that prints a line for each finished step, and its changes."""
 
     def __init__(self, console: Console) -> None:
         self._console = console
@@ -371,23 +369,20 @@ class Progress:
         self._lock = threading.Lock()
 
     def step_started(self, step: Step) -> None:
-        """Show what is going on."""
         self._flush()
         self._console.busy(step.label)
 
     def stage_started(self, step: Step, stage: Stage) -> None:
-        """Show the stage and where it happens."""
         self._flush()
         places = dict.fromkeys(item.place for item in stage.items)
         self._console.busy(f"{step.label} · {stage.title} · {', '.join(places)}")
 
     def resource_done(self, outcome: ResourceOutcome) -> None:
-        """Keep it until its stage is over: what is the same on several hosts is shown once."""
+        """Buffer the outcome until its stage ends, so that identical outcomes on several hosts print once."""
         with self._lock:
             self._stage.append(outcome)
 
     def step_finished(self, step: Step, seconds: float, outcomes: Sequence[ResourceOutcome]) -> None:
-        """Print the step's line."""
         self._flush()
         self._console.rest()
         statuses = {outcome.status for outcome in outcomes}
@@ -398,11 +393,11 @@ class Progress:
         self._console.say([Line(f"{step.label:<16} {text}", style)])
 
     def note(self, place: str, text: str) -> None:
-        """Print what goes on at a place."""
+        """Print a progress note about a host."""
         self._console.say([Line(f"  {place}: {text}", Style.QUIET)])
 
     def command(self, host: str, command: str, status: int | str, seconds: float) -> None:
-        """Print a command that ran (`-v`); what is too long for a line is whole in the journal."""
+        """Print a command that ran (`-v`). Long commands are truncated; the journal has the full text."""
         ended = "" if status == 0 else f", {f'exit {status}' if isinstance(status, int) else status}"
         shown = " ".join(command.split())
         shown = shown if len(shown) <= LONGEST else f"{shown[:LONGEST]} …"

@@ -1,4 +1,4 @@
-"""`kbpg raft`: the consensus inside Patroni, all members side by side, and what mends it."""
+"""`kbpg raft`: show the members of Patroni's Raft cluster, remove one, or rebuild it."""
 
 from __future__ import annotations
 
@@ -69,16 +69,16 @@ def rebuild(
     raise typer.Exit(rebuild_consensus(ctx.obj, tuple(without or ())))
 
 
-# --- What `kbpg raft` does and shows ---
+# --- Implementation ---
 
 
 HEADINGS = ("member", "address", "state", "leader", "quorum", "term", "commit", "log", "partners")
 CONFIRMATION = "rebuild"
-"""What has to be typed: more than a y, because the database stops everywhere."""
+"""The word to type. A plain y is not enough, because PostgreSQL is stopped on all nodes."""
 
 
 def show_members(options: Options) -> int:
-    """Show all members side by side, and return the exit code: 0 when they are one, 1 otherwise."""
+    """Show all members and return the exit code: 0 if Raft is healthy, otherwise 1."""
     with Console.of(options) as console:
         with working(options, console, "raft status", LOOK) as session:
             found = raft_members.look(workplace(session, console))
@@ -90,28 +90,32 @@ def show_members(options: Options) -> int:
 
 
 def remove_ghost(options: Options, address: str) -> int:
-    """Remove a member for good, show what is left, and return the exit code."""
+    """Remove a member permanently, show the remaining ones and return the exit code."""
     if not re.fullmatch(r"\S+:\d{1,5}", address):
-        raise UsageError(f"not an address with a port: {address}", hint="such as 10.0.0.123:7000")
+        raise UsageError(f"expected ADDRESS:PORT, got {address}", hint="such as 10.0.0.123:7000")
     with Console.of(options) as console:
         with working(options, console, "raft remove-member", MEND) as session:
-            question = f"remove {address} from the consensus? a host that comes back with it has to join anew"
+            question = (
+                f"remove {address} from the Raft cluster? if that host comes back, it has to join again"
+            )
             require_consent(options, console, question, "nothing was removed")
             found = raft_members.remove_member(workplace(session, console), address)
         if options.json:
             console.data({"removed": address, **found.document()})
         else:
-            console.result([Line(f"{address} is no member any more", Style.GOOD), Line(), *shown(found)])
+            console.result(
+                [Line(f"removed {address} from the Raft cluster", Style.GOOD), Line(), *shown(found)]
+            )
     return int(Exit.OK)
 
 
 def rebuild_consensus(options: Options, without: tuple[str, ...]) -> int:
-    """Rebuild the consensus and return the exit code; says what it found and will do, and asks first."""
+    """Show the current state and the plan, ask for confirmation, rebuild Raft and return the exit code."""
     inventory = load(options.inventory)
     names = [host.name for host in inventory.db]
     for name in without:
         if inventory.host(name).role != "db":
-            raise UsageError(f"{name} is no member of the consensus", hint=f"members: {', '.join(names)}")
+            raise UsageError(f"{name} is not a Raft member", hint=f"members: {', '.join(names)}")
     with Console.of(options) as console:
         with working(options, console, "raft rebuild", MEND) as session:
             site = workplace(session, console)
@@ -121,7 +125,7 @@ def rebuild_consensus(options: Options, without: tuple[str, ...]) -> int:
             console.say(intended(before))
             _refuse(why_not_rebuild(before))
             if not options.yes and not _typed():
-                raise Refused("nothing was changed", hint="--yes goes ahead without asking")
+                raise Refused("nothing was changed", hint="use --yes to proceed without confirmation")
             console.busy("raft rebuild")
             leader = work.run(_again(work, before))
             found = raft_members.look(site)
@@ -129,130 +133,135 @@ def rebuild_consensus(options: Options, without: tuple[str, ...]) -> int:
             console.data({"leader": leader, **found.document()})
         else:
             console.result(
-                [Line(f"{leader} leads, and the others have joined it", Style.GOOD), Line(), *shown(found)]
+                [
+                    Line(f"{leader} is the primary, and the other nodes have joined it", Style.GOOD),
+                    Line(),
+                    *shown(found),
+                ]
             )
             console.say(_afterwards(session, without))
     return int(Exit.OK)
 
 
 def _refuse(why: str | None) -> None:
-    """Raise `Refused` where there is a reason against the rebuild."""
+    """Raise `Refused` if there is a reason not to rebuild."""
     if why:
-        raise Refused(f"not rebuilt: {why}", hint="kbpg raft status shows all members side by side")
+        raise Refused(f"cannot rebuild Raft: {why}", hint="kbpg raft status shows the state of all members")
 
 
 def _again(work: Rebuild, shown: BeforeRebuild) -> BeforeRebuild:
-    """Return what is so now: nobody limits the time for an answer, and a host may have come back meanwhile.
+    """Inspect the cluster again: the prompt has no time limit, so a host may have come back meanwhile.
 
-    Raises `Refused` where nothing may be stopped any more, or where more would be stopped than was agreed to.
+    Raises `Refused` if the rebuild is no longer allowed, or would stop more than the user agreed to.
     """
     now = work.look()
     _refuse(why_not_rebuild(now))
     if shown.half_done and not now.half_done:
-        _refuse(f"{', '.join(shown.leaders)} led when this was asked, and does not now; run it again")
+        _refuse(f"{', '.join(shown.leaders)} is no longer the primary; run the command again")
     return now
 
 
 def _typed() -> bool:
-    """Ask for the word to be typed; no where nobody is there to type it."""
+    """Return whether the user types the confirmation word; False without a terminal."""
     if not sys.stdin.isatty():
         return False
-    sys.stderr.write(f'type "{CONFIRMATION}" to go on: ')
+    sys.stderr.write(f'type "{CONFIRMATION}" to continue: ')
     sys.stderr.flush()
     return sys.stdin.readline().strip() == CONFIRMATION
 
 
 def shown(found: Consensus) -> list[Line]:
-    """Return the members side by side, each with its partners, and what is wrong."""
+    """Return a table of the members and their partners, followed by any problems."""
     rows: list[tuple[str, ...]] = [HEADINGS]
     rows += [_row(found, name, address) for name, address in found.members.items()]
     lines = table(rows)
     lines += [
-        Line(f"ghost: {ghost}, counted by {', '.join(names)}, is no host of the inventory", Style.WARNING)
+        Line(
+            f"stale member: {ghost} is not in the inventory, but is still listed by {', '.join(names)}",
+            Style.WARNING,
+        )
         for ghost, names in found.ghosts.items()
     ]
     end = Line("all members agree", Style.GOOD)
     if not found.with_quorum:
         mistaken = [name for name, status in found.answering.items() if status.has_quorum and status.leader]
-        why = f" (the leader that {', '.join(mistaken)} name sees none)" if mistaken else ""
-        end = Line(f"no quorum: nothing can be written{why}", Style.BAD)
+        why = f" (the leader reported by {', '.join(mistaken)} has no quorum)" if mistaken else ""
+        end = Line(f"no quorum: writes are not possible{why}", Style.BAD)
     elif not found.healthy:
-        end = Line(f"not whole: {_odd(found)}", Style.WARNING)
+        end = Line(f"degraded: {_odd(found)}", Style.WARNING)
     return [*lines, Line(), end]
 
 
 def _odd(found: Consensus) -> str:
     silent = [name for name in found.members if name not in found.answering]
     away = {partner for status in found.answering.values() for partner in status.away}
-    parts = [f"{', '.join(silent)} does not answer"] if silent else []
-    parts += [f"{', '.join(sorted(away))} is not connected everywhere"] if away else []
-    return "; ".join(parts) or "the members do not count the same members"
+    parts = [f"no response from {', '.join(silent)}"] if silent else []
+    parts += [f"some members are not connected to {', '.join(sorted(away))}"] if away else []
+    return "; ".join(parts) or "the members disagree about the member list"
 
 
 def _row(found: Consensus, name: str, address: str) -> tuple[str, ...]:
-    status = found.seen.get(name, "was not asked")
+    status = found.seen.get(name, "not queried")
     if not isinstance(status, RaftStatus):
-        return (name, address, "silent", *["-"] * 5, status)
+        return (name, address, "no response", *["-"] * 5, status)
     partners = " ".join(
-        f"{partner}{'' if up else ' (away)'}" for partner, up in sorted(status.partners.items())
+        f"{partner}{'' if up else ' (disconnected)'}" for partner, up in sorted(status.partners.items())
     )
     quorum = "yes" if status.has_quorum else "no"
     numbers = (str(status.term), str(status.commit_index), str(status.log_length))
-    return (name, address, status.state, status.leader or "nobody", quorum, *numbers, partners or "none")
+    return (name, address, status.state, status.leader or "none", quorum, *numbers, partners or "none")
 
 
 def intended(before: BeforeRebuild) -> list[Line]:
-    """Return what was found before a rebuild, and what it will do."""
+    """Return the state before a rebuild, and the steps that it will take."""
     lines = [*shown(before.consensus), Line()]
     lines += [
         Line(f"{name}: container {state}, {before.positions[name]}") for name, state in before.states.items()
     ]
-    lines += [Line(f"{name}: cannot be reached", Style.WARNING) for name in before.lost]
+    lines += [Line(f"{name}: unreachable", Style.WARNING) for name in before.lost]
     lines += _at_large(before)
     if before.started:
-        lines.append(Line(f"a rebuild of {before.started} was left half-way; this one goes on with it"))
+        lines.append(Line(f"resuming the interrupted rebuild {before.started}"))
     steps = _steps(before)
     return [*lines, *(Line(f"  {number}. {text}") for number, text in enumerate(steps, 1))]
 
 
 def _at_large(before: BeforeRebuild) -> list[Line]:
-    """Return what must be so of the hosts that are gone, and who sees it; nothing where all can be stopped."""
+    """Return a split-brain warning about hosts that kbpg cannot stop, if there are any."""
     if not before.at_large or before.half_done:
         return []
     names = ", ".join(before.at_large)
     seen = (
         f"HAProxy on {', '.join(before.has_up)} was asked whether {names} is up"
         if before.has_up
-        else f"no proxy can be asked whether {names} is up"
+        else f"could not ask any proxy whether {names} is up"
     )
-    risk = f"{names} must be switched off: a leader there, out of sight from here, would go on beside the new one"
-    return [Line(f"{seen}; nobody else here can tell", Style.WARNING), Line(risk, Style.WARNING)]
+    risk = f"{names} must be powered off: a primary still running there would cause split brain"
+    return [Line(f"{seen}; kbpg has no other way to check", Style.WARNING), Line(risk, Style.WARNING)]
 
 
 def _steps(before: BeforeRebuild) -> list[str]:
-    joining = "let the others join it one by one, each when the one before streams"
+    joining = "add the other nodes one at a time, each after the previous one is streaming"
     if before.half_done:
-        return [f"go on with {', '.join(before.leaders)}, which leads already", joining]
+        return [f"continue with {', '.join(before.leaders)}, which is already the primary", joining]
     if before.chosen is None:
         return []
     return [
         f"stop Patroni and PostgreSQL on {', '.join(n for n in before.states if n not in before.bare)}",
-        "move the Raft directories aside; the data directories stay as they are",
-        f"start {before.chosen} alone, whose data reaches farthest, and wait until it leads",
+        "move the Raft directories aside; the data directories are not changed",
+        f"start only {before.chosen}, which has the most WAL, and wait until it is the primary",
         joining,
     ]
 
 
 def _afterwards(session: Session, without: Sequence[str]) -> list[Line]:
     raft = layout(session.context).raft
-    old = (
-        f"the old Raft directories are beside the new, to be removed on each db host: rm -rf {raft}.before-*"
-    )
+    old = f"the old Raft directories were kept; to remove them, run on each db host: rm -rf {raft}.before-*"
     return [
         Line(old, Style.HINT),
         *(
             Line(
-                f"before {name} comes back: rm -rf {raft} there, it remembers the old consensus",
+                f"before {name} rejoins, delete its old Raft state there: rm -rf {raft}",
                 Style.WARNING,
             )
             for name in without

@@ -46,5 +46,7 @@ def parse_time(text: str, now: datetime) -> datetime:
     except (ValueError, OverflowError):
         raise UsageError(f"--to: not a recovery target: {text}", hint=f"such as {_EXAMPLES}") from None
     if found > now:
-        raise UsageError(f"--to: {format_time(found)} is in the future: it is {format_time(now)}")
+        raise UsageError(
+            f"--to: {format_time(found)} is in the future; the current time is {format_time(now)}"
+        )
     return found

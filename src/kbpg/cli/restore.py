@@ -33,7 +33,7 @@ from kbpg.steps import ALL
 
 app = command_group()
 COPY_KEPT = (
-    "the copy stays on its host: a restore with the same --to reuses it, kbpg restore --discard removes it"
+    "the restored copy is kept: a restore with the same --to reuses it, kbpg restore --discard removes it"
 )
 
 
@@ -260,7 +260,7 @@ def _confirm_fewer_replicas(options: Options, console: Console, ground: Ground) 
         console.say([Line(line, Style.WARNING) for line in lines])
         if console.ask("continue with one replica fewer?"):
             return
-    raise Refused(lines[0], detail=lines[1:], hint="--make-room allows that")
+    raise Refused(lines[0], detail=lines[1:], hint="use --make-room to allow this")
 
 
 def _load(options: Options, console: Console, site: Site, copy: RestoredCopy, request: CopyRequest) -> None:

@@ -1,4 +1,4 @@
-"""How a command that has a console opens its session: what `-v` shows, who is asked, what is said of hosts away."""
+"""Open a session for a CLI command, with prompts, `-v` output and warnings about unreachable hosts."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from kbpg.hosts.host import Writer
 from kbpg.session import Besides, Needs, Session, Talk, open_session
 
 CONNECT_DEADLINE = 4.0
-"""Seconds for each stage of a host's login, unless the inventory sets them: one that is off must not keep what is to
-be said of the others from whoever waits. Where questions hang as well, such as one that wants the leader who is
-off, health.batch's DEADLINE and LOGS come on top: ADR 0024."""
+"""Seconds for each stage of an SSH login, unless the inventory sets a timeout, so that a host that is down does not
+delay the report on the others. If queries hang too, such as one that needs a primary that is down, health.batch's
+DEADLINE and LOGS are added to this (ADR 0024)."""
 
 
 class More(TypedDict, total=False):
-    """What few commands say besides; `open_session` says what each of them is."""
+    """Rarely used keyword arguments, documented at `open_session`."""
 
     only: Collection[str]
     connected: Callable[[Context, Writer], object]
@@ -34,7 +34,7 @@ class More(TypedDict, total=False):
 
 
 def warns(console: Console) -> Callable[[str], None]:
-    """Return what prints a warning, as `open_session` wants it."""
+    """Return a callback for `open_session` that prints a warning."""
     return lambda text: console.say([Line(text, Style.WARNING)])
 
 
@@ -42,7 +42,7 @@ def warns(console: Console) -> Callable[[str], None]:
 def opened(
     options: Options, console: Console, doing: str, needs: Needs, **more: Unpack[More]
 ) -> Iterator[Session]:
-    """Open a session as `open_session` does, raising as it does; a terminal is asked about unknown host keys."""
+    """Call `open_session` with this console; on a terminal it prompts about unknown host keys."""
     talk = Talk(console.asking, warns(console), Progress(console) if options.verbose else None)
     with open_session(options, doing, needs, talk, **more) as session:
         yield session
@@ -52,7 +52,7 @@ def opened(
 def working(
     options: Options, console: Console, doing: str, needs: Needs, then: str = "", **more: Unpack[More]
 ) -> Iterator[Session]:
-    """Open a session, and say which hosts are left out; a terminal then shows `then` (`doing`) as going on."""
+    """Open a session and report the skipped hosts; the spinner then shows `then`, or else `doing`."""
     console.busy("connecting to the hosts")
     with opened(options, console, doing, needs, **more) as session:
         console.say(output.left_out(session.unreachable))
@@ -61,5 +61,5 @@ def working(
 
 
 def workplace(session: Session, console: Console) -> Site:
-    """Return where an operation works, what it notes printed."""
+    """Return the `Site` for an operation, with its progress notes printed on the console."""
     return site_of(session.context, session.hosts, session.controller, Progress(console).note)

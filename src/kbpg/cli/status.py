@@ -1,4 +1,4 @@
-"""`kbpg status`: the cluster on one screen, once or again and again."""
+"""`kbpg status`: show the cluster on one screen, once or continuously."""
 
 from __future__ import annotations
 
@@ -44,23 +44,20 @@ from kbpg.local import at_once
 from kbpg.secret import masked
 from kbpg.session import JUDGE, Session, Talk, open_session
 
-# --- `kbpg status` ---
-
-
 WATCH_SECONDS = 2
-"""Seconds between two refreshes of `status --watch`: Patroni looks at the cluster about as often."""
+"""Seconds between refreshes of `status --watch`, about the same as Patroni's loop interval."""
 
 
 SERVED_AT = 8480
-"""The port of `status --serve`."""
+"""The default port of `status --serve`."""
 _DEFAULTS = {"--watch": WATCH_SECONDS, "--serve": SERVED_AT}
 
 
 class _Watching(typer.core.TyperCommand):
-    """A command whose `--watch` and `--serve` may stand without their numbers."""
+    """A command whose `--watch` and `--serve` options have optional values."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Put the default in where the next word is none, or another option."""
+        """Insert the default value if the option is last or is followed by another option."""
         following = [*args[1:], "-"]
         words = [
             f"{word}={_DEFAULTS[word]}" if word in _DEFAULTS and after.startswith("-") else word
@@ -80,7 +77,7 @@ def status(
         typer.Option(
             metavar="[SECONDS]",
             min=0.1,
-            help=f"Refresh every so many seconds ({WATCH_SECONDS}), until Ctrl-C.",
+            help=f"Refresh at this interval ({WATCH_SECONDS}), until Ctrl-C.",
         ),
     ] = None,
     page: Annotated[
@@ -93,7 +90,7 @@ def status(
             metavar="[PORT]",
             min=0,
             max=65535,
-            help=f"Serve that page at 127.0.0.1, port {SERVED_AT}, until Ctrl-C: always as it is now.",
+            help=f"Serve a live HTML page on 127.0.0.1 (port {SERVED_AT}), until Ctrl-C.",
         ),
     ] = None,
 ) -> None:
@@ -105,15 +102,15 @@ def status(
     if serve is None:
         raise typer.Exit(show_status(ctx.obj, every=watch, page=page))
     if page or ctx.obj.json:
-        raise UsageError(f"--serve goes without {'--html' if page else '--json'}: browsers get the page")
+        raise UsageError(f"--serve cannot be combined with {'--html' if page else '--json'}")
     raise typer.Exit(serve_status(ctx.obj, serve, watch or WATCH_SECONDS))
 
 
-# --- A `ClusterStatus` as lines of text, and as the JSON document of docs/json.md; both pure ---
+# --- Formatting (pure functions) ---
 
 
 HEIGHT = 30
-"""Lines, for five hosts; problems that have no room are counted."""
+"""Screen height in lines, for five hosts. Problems that do not fit are only counted."""
 _STYLES = {
     ClusterVerdict.HEALTHY: Style.GOOD,
     ClusterVerdict.DEGRADED: Style.WARNING,
@@ -123,7 +120,7 @@ _STYLES = {
 
 
 def lines(status: ClusterStatus) -> list[Line]:
-    """Return the screen: the first line says in words how it stands, the last ones what is wrong."""
+    """Return the status screen: a one-line summary first, the problems and notes last."""
     shown = [
         Line(_headline(status), _STYLES[status.verdict]),
         *(Line(text, Style.QUIET) for text in wrapped(_versions(status))),
@@ -136,7 +133,7 @@ def lines(status: ClusterStatus) -> list[Line]:
     notes = [Line(cut(f"note: {note}"), Style.QUIET) for note in _notes(status)]
     problems = _problems(status.problems, HEIGHT - len(shown) - (len(notes) + 1 if notes else 0) - 1)
     if status.verdict is not ClusterVerdict.HEALTHY:
-        problems.append(Line("hint: kbpg diagnose says why, and what mends it", Style.HINT))
+        problems.append(Line("hint: kbpg diagnose shows the cause and the fix", Style.HINT))
     return [*shown, *after_gap(problems), *after_gap(notes)]
 
 
@@ -150,9 +147,6 @@ def document(status: ClusterStatus) -> dict[str, Any]:
         "serves": status.serves,
     }
     return found
-
-
-# --- the parts -----------------------------------------------------------------------------------------
 
 
 def _headline(status: ClusterStatus) -> str:
@@ -172,13 +166,13 @@ def _versions(status: ClusterStatus) -> list[str]:
         _version("Patroni", [(m.name, m.patroni) for m in status.members]),
         _version("PgBouncer", [(p.name, p.pgbouncer_version) for p in status.proxies]),
     ]
-    # In the time zone of whoever looks
+    # In the local time zone
     at = status.at.astimezone().strftime("%H:%M:%S")
     return [f"{status.cluster} at {at}", *(part for part in parts if part)]
 
 
 def _version(what: str, found: Iterable[tuple[str, str | None]]) -> str:
-    """Return one version, or who differs: `PostgreSQL 16.11 (16.14 on db-3)`."""
+    """Return the most common version and any hosts that differ: `PostgreSQL 16.11 (16.14 on db-3)`."""
     by_version: dict[str, list[str]] = {}
     for name, version in found:
         if version:
@@ -198,8 +192,8 @@ _PROXY_HEAD: Row = (
 
 
 def _member(member: MemberStatus) -> Row:
-    silent = member.answers is False and member.state in ("running", "streaming")
-    state = "not answering" if silent else member.state
+    unresponsive = member.answers is False and member.state in ("running", "streaming")
+    state = "not responding" if unresponsive else member.state
     timeline = "-" if member.timeline is None else str(member.timeline)
     cells = (member.name, member.address, _role(member), state, timeline, behind(member))
     well = member.leads or member.state == "streaming"
@@ -208,7 +202,7 @@ def _member(member: MemberStatus) -> Row:
 
 def _role(member: MemberStatus) -> str:
     return {
-        "leader": "leader",
+        "leader": "primary",
         "replica": "sync standby" if member.sync else "replica",
     }.get(member.role, "-")
 
@@ -232,7 +226,7 @@ def _haproxy(proxy: Proxy) -> str:
         return "down"
     if proxy.routes_to is None:
         return "no answer"
-    return f"up → {', '.join(proxy.routes_to) or 'nowhere'}"
+    return f"up → {', '.join(proxy.routes_to) or 'no backend'}"
 
 
 def _pgbouncer(proxy: Proxy) -> str:
@@ -273,13 +267,13 @@ def _facts(status: ClusterStatus) -> Iterable[tuple[str, str]]:
             yield "recovery", _recovery_window(status.backups, stuck=bool(status.archive_problem))
         if status.backups.surviving:
             yield (
-                "safe",
-                f"what was written until {status.backups.surviving[11:19]}, if all db hosts were lost",
+                "archived",
+                f"writes until {status.backups.surviving[11:19]} would survive the loss of all db hosts",
             )
 
 
 def _raft(raft: Raft) -> str:
-    leader = f"{raft.leader} leads" if raft.leader else "no leader"
+    leader = f"leader {raft.leader}" if raft.leader else "no leader"
     quorum = "quorum" if raft.quorum else "no quorum"
     return f"{leader}, {quorum}, {raft.connected} of {raft.members} members connected, term {raft.term}"
 
@@ -290,8 +284,10 @@ def _endpoints(endpoints: Endpoints) -> str:
 
 
 def _reads(proxies: Sequence[Proxy], endpoints: Endpoints) -> Iterable[str]:
-    """Yield who serves reads: in one line, with the proxies that differ."""
-    instead = "the leader, no replica is fit to" if endpoints.fallback == "primary" else "nobody"
+    """Yield one line with the nodes that serve reads, naming any proxies that route differently."""
+    instead = (
+        "the primary (no replica available)" if endpoints.fallback == "primary" else "no replica available"
+    )
     by_nodes: dict[str, list[str]] = {}
     for proxy in proxies:
         if proxy.reads_from is not None:
@@ -303,7 +299,7 @@ def _reads(proxies: Sequence[Proxy], endpoints: Endpoints) -> Iterable[str]:
 
 def _notes(status: ClusterStatus) -> list[str]:
     restarts = [member.name for member in status.members if member.pending_restart]
-    waiting = [f"changed settings wait for a restart on {', '.join(restarts)}"] if restarts else []
+    waiting = [f"changed settings need a restart on {', '.join(restarts)}"] if restarts else []
     return [*waiting, *status.notes]
 
 
@@ -313,7 +309,7 @@ def _backups(found: BackupSummary, now: datetime) -> str:
     test = "no restore test yet"
     if found.proven:
         test = f"restore tested {ago(found.proven, now)} in {found.recovery_seconds or 0:.0f} s"
-    return ", ".join(filter(None, (f"the last {ago(found.newest, now)}", test, found.problem)))
+    return ", ".join(filter(None, (f"latest {ago(found.newest, now)}", test, found.problem)))
 
 
 def _recovery_window(found: BackupSummary, *, stuck: bool) -> str:
@@ -325,7 +321,7 @@ def _recovery_window(found: BackupSummary, *, stuck: bool) -> str:
 
 
 def ago(moment: str, now: datetime) -> str:
-    """Return how long ago a moment in ISO 8601 was."""
+    """Return the age of an ISO 8601 timestamp, such as `4 min ago`."""
     minutes = (now - datetime.fromisoformat(moment)).total_seconds() / 60
     if minutes < 60:
         return f"{max(minutes, 0):.0f} min ago"
@@ -338,7 +334,7 @@ _FAULTS = {
     "leader-network-cut": "network cut",
     "switchover": "switchover",
 }
-"""What a fault of the leader is called where there is little room."""
+"""Short labels for the primary's fault types."""
 
 
 def _predicted(found: Sequence[Prediction]) -> str:
@@ -348,7 +344,7 @@ def _predicted(found: Sequence[Prediction]) -> str:
 
 
 def _problems(problems: Sequence[StatusProblem], room: int) -> list[Line]:
-    """Return the problems, as many as there is room for but at least one."""
+    """Return as many problems as fit in `room` lines, but at least one."""
     count = len(problems) if len(problems) <= room - 1 else max(1, room - 2)
     shown = [
         Line(cut(f"{problem.title}: {problem.detail}" if problem.detail else problem.title), Style.WARNING)
@@ -359,22 +355,22 @@ def _problems(problems: Sequence[StatusProblem], room: int) -> list[Line]:
     return shown
 
 
-# --- What `kbpg status` does: once, again and again, or for browsers ---
+# --- Showing, watching and serving the status ---
 
 
 STATUS_CONNECT_DEADLINE = 2.5
-"""Seconds for each stage of a host's login, unless the inventory sets them: others want to see the rest now."""
+"""Seconds for each stage of an SSH login, unless the inventory sets a timeout: a slow host must not delay others."""
 
 Show = Callable[[ClusterStatus], None]
 
 
 def show_status(options: Options, *, every: float | None = None, page: Path | None = None) -> int:
-    """Show the cluster and return the exit code: 0 if a leader serves, else 1.
+    """Show the cluster and return the exit code: 0 if a primary accepts writes, otherwise 1.
 
-    With `every`, show it again after so many seconds, until Ctrl-C, and return 0. `page` is a file for browsers.
+    With `every`, refresh at that interval in seconds until Ctrl-C, and return 0. `page` is an HTML file to write.
     """
     if page:
-        from kbpg.report.files import prepare  # the templates' engine, which the screen does without
+        from kbpg.report.files import prepare  # imports the template engine, which the screen does not need
 
         prepare(page.parent)
     options.patience = STATUS_CONNECT_DEADLINE
@@ -383,7 +379,7 @@ def show_status(options: Options, *, every: float | None = None, page: Path | No
             console.busy("connecting to the hosts")
             with open_session(options, "status", JUDGE, Talk(console.asking, warns(console))) as session:
                 for path, mode in session.context.pki.exposed.items():
-                    warns(console)(f"{too_open(path, mode)}; kbpg diagnose says what mends it")
+                    warns(console)(f"{too_open(path, mode)}; kbpg diagnose shows the fix")
                 console.busy("reading the hosts")
                 if every is None:
                     return _once(console, session, options, page)
@@ -394,7 +390,7 @@ def show_status(options: Options, *, every: float | None = None, page: Path | No
     except BrokenPipeError:
         if every is None:
             raise
-        # Whoever read has seen enough; the interpreter's own flush at its end must not complain
+        # The reader has closed the pipe; the interpreter's flush at exit must not fail
         sys.stdout = Path(os.devnull).open("w")  # noqa: SIM115
     return int(Exit.OK)
 
@@ -402,7 +398,7 @@ def show_status(options: Options, *, every: float | None = None, page: Path | No
 def serve_status(options: Options, port: int, every: float) -> int:
     """Serve the page until Ctrl-C, and return 0.
 
-    Hosts are asked when somebody looks, but not again within `every` seconds.
+    The hosts are queried on each request, but at most once in `every` seconds.
     """
     from kbpg.report.http_server import serve
     from kbpg.report.status import html
@@ -426,18 +422,18 @@ def serve_status(options: Options, port: int, every: float) -> int:
                     made[0] = time.monotonic(), text
                     return text
 
-            serve(page, port, lambda address: console.result([Line(f"{address} (Ctrl-C ends it)")]))
+            serve(page, port, lambda address: console.result([Line(f"{address} (Ctrl-C to stop)")]))
     return int(Exit.OK)
 
 
 def _links(session: Session, options: Options) -> Links:
-    """Return connections that are made again when they are lost; nobody is asked about a host's key then."""
+    """Return connections that reconnect automatically, without prompting about host keys."""
     again = partial(connect_one, session.context.inventory, options, session.journal)
     return Links(again, session.hosts, session.unreachable)
 
 
 def _write(page: Path | None, status: ClusterStatus, options: Options, every: float | None = None) -> None:
-    """Write the page for browsers, if one is wanted. Raises `KbpgError`."""
+    """Write the HTML page, if one was requested. Raises `KbpgError`."""
     if page:
         from kbpg.report.files import write
         from kbpg.report.status import html
@@ -492,7 +488,7 @@ def _watch(console: Console, session: Session, options: Options, every: float, p
 
 @contextmanager
 def _output(console: Console, options: Options) -> Iterator[Show]:
-    """Yield what shows one refresh: in place on a terminal, else a block of lines, or a line of JSON."""
+    """Yield a function that prints one refresh: in place on a terminal, otherwise as a block or a line of JSON."""
     console.rest()
     if options.json:
         yield lambda status: print(
@@ -506,7 +502,7 @@ def _output(console: Console, options: Options) -> Iterator[Show]:
 
 
 def _missing(session: Session) -> Collection[str]:
-    """Return the names of passwords that are not the cluster's: they were made up in memory just now."""
+    """Return the names of the passwords that were just generated in memory and so are not the cluster's."""
     if session.unknown is not None:
         return session.unknown
     return session.found.missing if session.found else PASSWORDS.keys()

@@ -56,7 +56,7 @@ def uri(
     from kbpg.session import read_context
 
     if direct and (pooled or read_only):
-        raise UsageError(f"--direct and --{'pooled' if pooled else 'read-only'} exclude each other")
+        raise UsageError(f"--direct and --{'pooled' if pooled else 'read-only'} cannot be combined")
     if read_only:
         kind = UriKind.READ_ONLY_POOLED if pooled else UriKind.READ_ONLY
     else:
@@ -80,17 +80,17 @@ def uri(
     if ctx.obj.json:
         text = json.dumps({"kind": kind.value, "uri": text, "format": form})
     if show_password and context.former:
-        typer.echo("a rotation of passwords is not ended: this password is its new one", err=True)
+        typer.echo("a password rotation is unfinished: this is the new password", err=True)
     if alone := FORMATS[form].alone(endpoint):
         typer.echo(f"note: {alone}", err=True)
     echo_exactly(text)
 
 
 def one_of(what: str, name: str | None, names: tuple[str, ...]) -> None:
-    """Raise UsageError for a name that the inventory does not have."""
+    """Raise `UsageError` if `name` is given and is not one of `names`."""
     import difflib
 
     if name is not None and name not in names:
         close = difflib.get_close_matches(name, names, n=1)
         guess = f", did you mean {close[0]}?" if close else ""
-        raise UsageError(f"no {what} {name}{guess}", hint=f"{what}s: {', '.join(names)}")
+        raise UsageError(f"unknown {what} {name}{guess}", hint=f"{what}s: {', '.join(names)}")

@@ -1,4 +1,4 @@
-"""`kbpg validate`: the acceptance list, on the screen and as a report."""
+"""`kbpg validate`: run the acceptance tests, print the results and write a report."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def validate(
 
 
 def run(options: Options, directory: Path | None) -> int:
-    """Validate, show it, write the report, and return the exit code. Raises InputError."""
+    """Run the tests, print the results, write the report and return the exit code. Raises `InputError`."""
     from kbpg.cli.session_setup import warns
     from kbpg.drills.measurements import recall
     from kbpg.health.acceptance.run import validate
@@ -71,7 +71,7 @@ def run(options: Options, directory: Path | None) -> int:
 
 @contextlib.contextmanager
 def _connected_when_interrupted() -> Iterator[None]:
-    """Let Ctrl-C end the checks, but not the connections: the table of the live tests is dropped through them."""
+    """Let Ctrl-C stop the checks but keep the connections open, which are needed to drop the test table."""
     import signal
     import threading
 
@@ -86,13 +86,13 @@ def _connected_when_interrupted() -> Iterator[None]:
 
 
 def shown(document: Document, written: list[Path]) -> list[Line]:
-    """Return what is printed: every check in its group, the evidence of what did not pass, and the sum."""
+    """Return the checks by group, the evidence for those that failed, and a summary."""
     from kbpg.report.acceptance import verdict
 
     style = Style.GOOD if document["passed"] else Style.BAD
     leader = document["topology"]["leader"]
     lines = [
-        Line(f"cluster {document['cluster']}, {f'leader {leader}' if leader else 'no leader'}", Style.TITLE)
+        Line(f"cluster {document['cluster']}, {f'primary {leader}' if leader else 'no primary'}", Style.TITLE)
     ]
     width = max(len(check["title"]) for check in document["checks"])
     for group, checks in groupby(document["checks"], lambda check: check["group"]):
@@ -101,7 +101,7 @@ def shown(document: Document, written: list[Path]) -> list[Line]:
     lines += [Line(), Line(f"{verdict(document)} in {document['seconds']:.1f} s", style)]
     lines += [Line(f"wrote {path}", Style.QUIET) for path in written]
     if not document["passed"]:
-        lines.append(Line("hint: kbpg diagnose names the cause and what mends it", Style.HINT))
+        lines.append(Line("hint: kbpg diagnose shows the cause and the fix", Style.HINT))
     return lines
 
 
