@@ -1,4 +1,4 @@
-"""Questions to all hosts at once, bounded in time: one that hangs is left behind, and its answer is not known."""
+"""Query all hosts in parallel with a timeout. A query that hangs is abandoned, and its result is unknown."""
 
 from __future__ import annotations
 
@@ -15,37 +15,37 @@ from kbpg.services.patroni import NodeFact
 from kbpg.services.raft import RaftFact, RaftStatus
 
 DEADLINE = 5.0
-"""Seconds for one pass; measured on a healthy cluster of five hosts and 2 shared cores: see bench/."""
+"""Seconds for one round of queries, based on measurements of a healthy five-host cluster on 2 cores (bench/)."""
 
 LOGS = 1.0
-"""Seconds for the logs of what is wrong, besides what the pass has left of its own, where somebody waits to be told
-(ADR 0024); measured: 0.2 s."""
+"""Seconds for reading container logs in an interactive command, in addition to the unused query time (ADR 0024).
+Measured: 0.2 s."""
 
 RECENT = 2.0
-"""Seconds for which an answer is as good as one of now. What was begun before that, while another host was waited for
-or somebody was asked about a key, is asked again."""
+"""Seconds for which a result counts as current. Queries that were started earlier, for example while kbpg waited for
+another host or prompted for a host key, are repeated."""
 
 ELECTION = 2.0
-"""Seconds for which members of Raft that name different leaders are asked again: an election takes 1.4 s at most
-(raftMaxTimeout, pysyncobj/config.py). What lasts longer is seen all the same."""
+"""Seconds to keep polling Raft members that report different leaders. An election takes at most 1.4 s
+(raftMaxTimeout, pysyncobj/config.py); a longer disagreement is reported."""
 PAUSE = 0.25
-"""Seconds between two such questions."""
+"""Seconds between those polls."""
 
 LATER = 2.0
-"""Seconds after which a PostgreSQL that gave kbpg no answer, while it answered Patroni, is asked once more."""
+"""Seconds to wait before retrying a PostgreSQL that responded to Patroni but not to kbpg."""
 UNHURRIED = 10.0
-"""Seconds that it has for that: twice what libpq waits for a connection (`sql.CONNECT_TIMEOUT`). Nothing else but its
-Patroni is asked then: to be slow is not to be silent."""
+"""Seconds allowed for that retry: twice libpq's connection timeout (`sql.CONNECT_TIMEOUT`). Only PostgreSQL and its
+Patroni are queried, so that a slow server is not reported as unresponsive."""
 
 
 class QueryBatch:
-    """Questions that are under way. What is sure to be wanted may be asked of a host as soon as it is connected."""
+    """Queries in progress. Those that are always needed can be started as soon as a host is connected."""
 
     def __init__(self) -> None:
         self._jobs: list[_Job] = []
 
     def ask(self, readers: Mapping[str, Reader], wanted: ByHost) -> None:
-        """Ask what was not asked yet, and wait for nothing."""
+        """Start the queries that have not been started yet, without waiting for results."""
         asked = {(job.host, key) for job in self._jobs for key in job.keys}
         for name, facts in wanted.items():
             for group in _groups(name, [fact for fact in facts if (name, fact.key) not in asked]):
@@ -54,16 +54,16 @@ class QueryBatch:
                 self._jobs.append(job)
 
     def forget_old(self) -> None:
-        """Forget what was asked more than `RECENT` seconds ago."""
+        """Discard the queries that were started more than `MAX_RESULT_AGE` seconds ago."""
         since = time.monotonic() - RECENT
         self._jobs = [job for job in self._jobs if job.begun >= since]
 
     def answers(
         self, ends: float, deadline: float, only: Mapping[str, Fact[object]] | None = None
     ) -> Knowledge:
-        """Return what is answered by `ends` (`time.monotonic`), and of the rest that it is not in `deadline` seconds.
+        """Wait for results until `ends` (`time.monotonic`); mark the rest as timed out after `deadline` seconds.
 
-        With `only`, a question by host, nothing else is waited for. Raises as `look` does.
+        If `only` is given (one query per host), wait for those queries alone. Raises like `query_hosts`.
         """
         knowledge = Knowledge()
         for job in self._jobs:
@@ -80,12 +80,12 @@ def look(
     deadline: float = DEADLINE,
     begun: QueryBatch | None = None,
 ) -> Facts:
-    """Ask everything side by side, but what was `begun` just now, and return what was answered in `deadline` seconds.
+    """Run the queries in parallel, reusing recent ones from `begun`, and wait up to `deadline` seconds for results.
 
-    In these, members of Raft that are amid an election are asked again. After them, a PostgreSQL that answers Patroni
-    and not kbpg is, which takes up to `LATER` + `UNHURRIED` seconds longer. What hangs goes on in threads that end
-    with the connections; nothing they say later is looked at. Raises what is no answer of a host, such as the
-    `KbpgError` of a journal that cannot be written.
+    Within that time, Raft members are polled again if an election is in progress. Afterwards, a PostgreSQL that
+    responded to Patroni but not to kbpg is retried, which adds up to `SQL_RETRY_DELAY` + `SQL_RETRY_TIMEOUT` seconds.
+    Hung queries stay in threads that exit when the connections close; their late results are ignored. Errors that do
+    not come from a host, such as the `KbpgError` for an unwritable journal, are raised.
     """
     going = begun or QueryBatch()
     going.forget_old()
@@ -115,10 +115,10 @@ def _elected(
     ends: float,
     deadline: float,
 ) -> Mapping[str, RaftStatus]:
-    """Return what members of Raft say that named different leaders, once they agree; nothing where they did at once.
+    """If Raft members report different leaders, poll until they agree and return their status; otherwise return {}.
 
-    They have `ELECTION` seconds, until `ends` at most, while the rest of the pass goes on. A member that hangs takes
-    none of that time from the others, and one that says nothing any more keeps its word of before.
+    Polling lasts at most `ELECTION_TIMEOUT` seconds, and not beyond `ends`, while the other queries continue. A hung
+    member does not use up the others' time, and a member that stops responding keeps its previous status.
     """
 
     def said(asked: QueryBatch, until: float) -> dict[str, RaftStatus]:
@@ -140,10 +140,10 @@ def _elected(
 
 
 def _silent(seen: Facts, host: str, facts: Sequence[Fact[object]]) -> list[Fact[object]]:
-    """Return what to ask a host whose PostgreSQL runs, says Patroni, and does not answer a login to the end: all of
-    that login's questions, and Patroni. Nothing where each login was answered.
+    """Return the queries to retry on a host where Patroni reports PostgreSQL running but an SQL session failed.
 
-    A connection that ends, as when PostgreSQL restarts just now, takes all later answers with it: the last one tells.
+    These are all queries of that login, and Patroni's status. A lost connection, for example during a restart, fails
+    all later queries too, so only each login's last query is checked.
     """
     nodes = [fact for fact in facts if isinstance(fact, NodeFact)]
     if not any((node := seen.known(fact, host)) and node.runs for fact in nodes):
@@ -161,14 +161,14 @@ def _answers(seen: Facts, fact: Fact[object], host: str) -> bool:
 
 
 def _keep_nodes(newer: Knowledge, asked: ByHost) -> None:
-    """Let what Patroni said before stand where it now says nothing: it was asked for the sake of PostgreSQL."""
+    """Keep Patroni's earlier status if it did not respond to the retry, which was only meant for PostgreSQL."""
     later = Facts(newer, CLUSTER)
     for name, facts in asked.items():
         newer.drop(name, {f.key for f in facts if isinstance(f, NodeFact) and not _answers(later, f, name)})
 
 
 class _Job(threading.Thread):
-    """Some questions to one host, with answers of their own until it is done."""
+    """A thread that runs a group of queries on one host. Its results are private until it finishes."""
 
     def __init__(self, readers: Mapping[str, Reader], host: str, facts: Sequence[Fact[object]]) -> None:
         super().__init__(daemon=True)
@@ -179,22 +179,21 @@ class _Job(threading.Thread):
 
     @property
     def keys(self) -> list[str]:
-        """Return the names of the questions."""
         return [fact.key for fact in self._facts]
 
     def run(self) -> None:
         try:
             gather(self._readers, self._knowledge, {self.host: self._facts})
             self._done = True
-        except BaseException as error:  # noqa: BLE001 - it is raised again where the answers are taken
+        except BaseException as error:  # noqa: BLE001 - re-raised when the results are collected
             self._error = error
 
     def answers(self, deadline: float) -> dict[str, object]:
-        """Return the answers, each `Late` where the job is not done. Raises what ended the job."""
+        """Return the results, or `Late` for each if the job is unfinished. Re-raises the job's exception."""
         if self._error:
             raise self._error
         if not self._done:
-            return {fact.key: Late(f"no answer within {deadline:g} s") for fact in self._facts}
+            return {fact.key: Late(f"no response within {deadline:g} s") for fact in self._facts}
         seen = Facts(self._knowledge, self.host)
         return {fact.key: _answer(seen, fact) for fact in self._facts}
 
@@ -207,14 +206,14 @@ def _answer(seen: Facts, fact: Fact[object]) -> object:
 
 
 def _groups(name: str, facts: Iterable[Fact[object]]) -> list[list[Fact[object]]]:
-    """Return the questions of a host by what can hang together: two shells, each login, each of the others."""
+    """Group a host's queries by what can hang together: Docker, other shell commands, each login, the rest singly."""
     groups: dict[object, list[Fact[object]]] = {}
     for fact in {fact.key: fact for fact in facts}.values():
         kind: object = fact.key
         if name == CONTROLLER:
             kind = CONTROLLER
         elif isinstance(fact, ShellFact):
-            # A Docker that hangs must not take the shell's other answers with it
+            # A hung Docker must not block the other shell queries
             kind = "docker" if fact.asks_docker else "shell"
         elif isinstance(fact, SqlFact):
             kind = (fact.login, fact.pooled)

@@ -1,4 +1,4 @@
-"""A check: a pure function from a snapshot to what it sees, and all that is the same for everything it finds."""
+"""Health check definitions: a pure function from a snapshot to observations, and the defaults for its findings."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kbpg.health.finding import Action, Finding, Repair, Severity
 from kbpg.health.snapshot import Snapshot
 
 HOST_FAULT = ("host-unreachable", "ssh-refused", "host-empty", "docker-down")
-"""What explains anything else about the same host."""
+"""Findings that explain any other finding on the same host."""
 CONTAINER_FAULT = (
     *HOST_FAULT,
     "image-missing",
@@ -24,7 +24,7 @@ CONTAINER_FAULT = (
     "raft-log-damaged",
     "certificate-expires",
 )
-"""What explains that a program on the host does not answer."""
+"""Findings that explain why a service on the host is not responding."""
 NODE_FAULT = (
     *CONTAINER_FAULT,
     "patroni-silent",
@@ -43,11 +43,11 @@ NODE_FAULT = (
     "replica-not-streaming",
     "postgres-down",
 )
-"""What explains that a db host does not do its part."""
+"""Findings that explain why a db host is not working."""
 UNFINISHED = ("raft-rebuild-unfinished", "cluster-unmanaged")
-"""What explains that much is not as the inventory says."""
+"""Findings that explain widespread differences from the inventory."""
 LEADERLESS = ("raft-rebuild-unfinished", "raft-no-quorum", "no-leader", "two-leaders")
-"""What explains that nothing gets through to a leader."""
+"""Findings that explain why clients cannot reach a primary."""
 POOLED_FAULT = (
     "pgbouncer-target",
     "pgbouncer-auth-query",
@@ -55,15 +55,15 @@ POOLED_FAULT = (
     "role-missing",
     "role-password",
 )
-"""What keeps an application's login through PgBouncer from working, while the programs on the way run."""
+"""Findings that explain why an application cannot log in through PgBouncer although the services are running."""
 
 
 @dataclass(frozen=True)
 class Observation:
-    """What a check saw at one place, in words and lines; what is left out comes from the check.
+    """One problem that a check observed. Empty fields default to the check's values.
 
-    `remedy`: a command in place of the check's. `about`: the hosts whose failure would explain it, `host` itself
-    when nothing is given. `subject` tells several at one host apart, `part` is the container it is about.
+    `about` lists the hosts whose failure would explain it (default: `host`). `subject` distinguishes several
+    observations on one host, and `part` is the affected container.
     """
 
     host: str
@@ -78,19 +78,19 @@ class Observation:
     part: str = ""
 
 
-RESTARTS = "what runs there is restarted; a leader after a switchover, so that its clients reconnect"
-"""The risk of a step that would restart something, whatever it was chosen for."""
+RESTARTS = "services on this host are restarted; a primary is switched over first, so its clients reconnect"
+"""The risk of a step that would restart a service, whichever finding it is applied for."""
 
 Examine = Callable[[Snapshot], Iterable[Observation]]
 
 
 @dataclass(frozen=True)
 class Check:
-    """An entry of the catalogue.
+    """An entry in the catalog of health checks.
 
-    `remedy` is a template: `{kbpg}` is the command with its inventory, `{host}` the finding's host.
-    `explained_by` are the ids of the findings that are its cause where both are seen. `part` is
-    the container that it is about: what is wrong with another one of the host does not explain it.
+    `remedy` is a template: `{kbpg}` is the kbpg command with its inventory option, `{host}` the finding's host.
+    `explained_by` lists the ids of findings that count as its cause when both occur. `part` is the affected
+    container: a fault in another container on the same host does not explain it.
     """
 
     id: str
@@ -103,12 +103,12 @@ class Check:
     part: str = ""
 
     def findings(self, snapshot: Snapshot) -> list[Finding]:
-        """Return what it finds. Never raises: what it cannot judge is a finding too."""
+        """Run the check. Unexpected input produces a `check-failed` finding instead of an exception."""
         found: list[Finding] = []
         try:
             found += (self._finding(snapshot, seen) for seen in self.examine(snapshot))
         except NotKnown:
-            # What could not be read is what other checks are about; `judge` does not count this one as passed
+            # Other checks report what could not be read; `run_checks` does not count this one as passed
             pass
         except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError) as error:
             found.append(self._failed(error))
@@ -124,7 +124,7 @@ class Check:
             seen=seen.seen,
             why=seen.why or self.why,
             remedy=remedy.replace("{kbpg}", snapshot.kbpg),
-            # What a host answered may be anything; here it still counts as this check's failure
+            # Hosts can return anything; converting it here makes an error count as this check's failure
             evidence=tuple(map(str, seen.evidence)),
             repair=_with_impact(seen.repair, snapshot),
             about=seen.about or (seen.host,),
@@ -137,16 +137,16 @@ class Check:
             id="check-failed",
             severity=Severity.WARNING,
             host="cluster",
-            title="a check could not be made",
-            seen=f"the check `{self.id}` met an answer it was not written for: {type(error).__name__}: {error}",
-            why="whether this is in order is not known",
-            remedy="kbpg diagnose --json, and report it with its output",
+            title="a health check could not be run",
+            seen=f"check `{self.id}` received an unexpected response: {type(error).__name__}: {error}",
+            why="the result of this check is unknown",
+            remedy="kbpg diagnose --json, then report a bug with its output",
             subject=self.id,
         )
 
 
 def _with_impact(repair: Repair | None, snapshot: Snapshot) -> Repair | None:
-    """Return the repair with the risk of all that its step changes: a step is applied as a whole."""
+    """Add the restart risk if the repair's step would restart a service: a step is always applied in full."""
     if repair is None or repair.action is not Action.APPLY_STEP:
         return repair
     if snapshot.impact(int(repair.parameters["step"]), repair.host) < Impact.RESTART:

@@ -1,4 +1,4 @@
-"""From a snapshot to findings: every check, then causes before what follows from them, worst first."""
+"""Run all health checks on a snapshot and reduce their findings to root causes, most severe first."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from kbpg.hosts.host import Reader
 
 
-# --- Every check, causes before what follows from them. docs/findings.md is made of this ---
+# --- All checks, causes before their effects; docs/findings.md is generated from this list ---
 
 
 ALL: tuple[Check, ...] = (
@@ -68,7 +68,7 @@ ALL: tuple[Check, ...] = (
 )
 
 
-# --- One diagnosis: every host is looked at, and the checks judge what was seen ---
+# --- Diagnosis ---
 
 
 Key = tuple[str, str, str]
@@ -76,9 +76,9 @@ Key = tuple[str, str, str]
 
 @dataclass(frozen=True)
 class Diagnosis:
-    """The findings, worst first and causes only, and how many checks found nothing; `seconds` for the pass.
+    """The root-cause findings, most severe first, with the number of checks that passed and the duration.
 
-    `unknown` are the checks that found nothing either, but lacked an answer: they are not among those that `passed`.
+    `unknown` counts the checks that found nothing but lacked some input. They are not included in `passed`.
     """
 
     findings: tuple[Finding, ...]
@@ -89,30 +89,28 @@ class Diagnosis:
 
     @property
     def worst(self) -> Severity:
-        """Return the worst severity of all findings, OK without any."""
+        """Return the highest severity among the findings, or OK if there are none."""
         return max((finding.severity for finding in self.findings), default=Severity.OK)
 
     @property
     def healthy(self) -> bool:
-        """Return whether there is nothing above a notice."""
+        """Return whether no finding is more severe than a notice."""
         return self.worst <= Severity.NOTICE
 
     @property
     def exit_code(self) -> Exit:
-        """Return 0 for healthy, 1 with a critical finding, 3 with warnings only."""
+        """Return 0 if healthy, 1 if there is a critical finding, and 3 if there are only warnings."""
         return {Severity.CRITICAL: Exit.FAILED, Severity.WARNING: Exit.DIFFERS}.get(self.worst, Exit.OK)
 
     def of(self, *ids: str) -> list[Finding]:
-        """Return the findings of these checks."""
         return [finding for finding in self.findings if finding.id in ids]
 
     def limited(self, hosts: Iterable[str]) -> Diagnosis:
-        """Return the findings of these hosts, and of the cluster as a whole."""
+        """Return a copy with only the findings for these hosts and the cluster-wide ones."""
         names = {*hosts, CLUSTER}
         return dataclasses.replace(self, findings=tuple(f for f in self.findings if f.host in names))
 
     def document(self) -> dict[str, Any]:
-        """Return it as JSON shows it."""
         return {
             "healthy": self.healthy,
             "worst": str(self.worst),
@@ -130,11 +128,11 @@ def examine(
     begun: QueryBatch | None = None,
     logs: float = DEADLINE,
 ) -> Diagnosis:
-    """Look at every host and return what is wrong. Nothing is changed and nothing is raised for it.
+    """Query all hosts and run the checks. Changes nothing; problems become findings, not exceptions.
 
-    Where a check wants the log of what is wrong, logs are read too, and all is judged again with them. `hosts` are
-    the connected ones, `unreachable` the others with the reason. `begun` is what was asked of the hosts already. The
-    logs may take `logs` seconds, and what the pass has left of its own, but no more than a pass.
+    `hosts` are the connected hosts, and `unreachable` maps the others to their errors. `begun` holds queries that
+    were started earlier. If a check needs container logs, they are read and the checks run again. Reading them may
+    take `logs` seconds plus the unused query time, up to `QUERY_TIMEOUT`.
     """
     started = time.monotonic()
     snapshot = take(context, hosts, unreachable, begun)
@@ -144,9 +142,9 @@ def examine(
 
 
 def judge_with_logs(snapshot: Snapshot, hosts: Mapping[str, Reader], deadline: float = DEADLINE) -> Diagnosis:
-    """Return what the checks find, once more with the logs that they wanted; its snapshot is the one with them.
+    """Run the checks, and run them again if they requested container logs. The result's snapshot includes the logs.
 
-    No log is read on a healthy cluster: it tells why something is wrong. That takes `deadline` seconds at most.
+    Logs only explain problems, so none are read on a healthy cluster. Reading takes at most `deadline` seconds.
     """
     found = judge(snapshot)
     fuller = snapshot.with_logs(hosts, deadline)
@@ -154,7 +152,7 @@ def judge_with_logs(snapshot: Snapshot, hosts: Mapping[str, Reader], deadline: f
 
 
 def judge(snapshot: Snapshot, checks: Sequence[Check] | None = None) -> Diagnosis:
-    """Return what the checks (default: all) find in a snapshot; pure, but that the snapshot notes unread logs."""
+    """Run the checks (default: all). The only side effect is that the snapshot records which logs they need."""
     chosen = ALL if checks is None else checks
     mask = Redactor.of(snapshot.context).mask
     found: list[Finding] = []
@@ -170,7 +168,7 @@ def judge(snapshot: Snapshot, checks: Sequence[Check] | None = None) -> Diagnosi
 
 
 def _causes(found: Sequence[Finding], checks: Sequence[Check]) -> list[Finding]:
-    """Return the findings that no other explains; each tells what it explains, also by way of others."""
+    """Return the findings that no other finding explains, each with its direct and indirect effects."""
     ids = {check.id: check.explained_by for check in checks}
     direct = {f.key: _explaining(f, found, (*ids.get(f.id, ()), *_not_ours(f))) for f in found}
     consequences: dict[Key, list[str]] = {}
@@ -186,7 +184,7 @@ def _causes(found: Sequence[Finding], checks: Sequence[Check]) -> list[Finding]:
 
 
 def _not_ours(finding: Finding) -> Sequence[str]:
-    """Return what explains whatever a step would mend: of a cluster that kbpg did not start nothing is as it says."""
+    """Return `cluster-unmanaged` if a step would fix the finding: an unmanaged cluster differs in every step."""
     steps = finding.repair is not None and finding.repair.action is Action.APPLY_STEP
     return ("cluster-unmanaged",) if steps and finding.id != "cluster-unmanaged" else ()
 
@@ -194,7 +192,7 @@ def _not_ours(finding: Finding) -> Sequence[str]:
 def _roots(
     finding: Finding, direct: Mapping[Key, Sequence[Finding]], passed: frozenset[Key]
 ) -> list[Finding]:
-    """Return what is at the beginning of the chains of causes; nothing where they only go round."""
+    """Follow the chains of causes to their roots; return an empty list if they only form a cycle."""
     if not direct[finding.key]:
         return [finding]
     passed |= {finding.key}
@@ -203,7 +201,7 @@ def _roots(
 
 
 def _explaining(finding: Finding, found: Sequence[Finding], ids: Sequence[str]) -> list[Finding]:
-    """Return what explains a finding: something about the cluster, or about each host that it is about."""
+    """Return the finding's direct causes: one cluster-wide cause, or one for each host in `finding.about`."""
     causes = [f for f in found if f.id in ids and f.id != finding.id and _behind(f, finding)]
     general = [f for f in causes if f.host == CLUSTER]
     if general:
@@ -213,10 +211,10 @@ def _explaining(finding: Finding, found: Sequence[Finding], ids: Sequence[str]) 
 
 
 def _behind(cause: Finding, finding: Finding) -> bool:
-    """Return whether what explains such a finding can be behind this one.
+    """Return whether `cause`, whose id is listed as an explanation, applies to this particular finding.
 
-    Not the fault of a container, where it is about another one; nor a full disk that the data is not on; nor a
-    certificate that is still valid.
+    A fault in a different container does not, nor does a full disk that holds no data, nor a certificate that is
+    still valid.
     """
     if cause.id == "certificate-expires":
         return cause.severity is Severity.CRITICAL
@@ -226,12 +224,12 @@ def _behind(cause: Finding, finding: Finding) -> bool:
 
 
 def _masked(finding: Finding, mask: Any) -> Finding:
-    """Return the finding without a password or a verifier that a log line may hold."""
+    """Mask the passwords and verifiers that quoted log lines may contain."""
     return dataclasses.replace(
         finding, seen=mask(finding.seen), evidence=tuple(mask(line) for line in finding.evidence)
     )
 
 
 def _sorted(findings: Iterable[Finding]) -> list[Finding]:
-    """Return them worst first; of the same severity in the order of the catalogue, which is the order found."""
+    """Sort most severe first. The sort is stable, so findings of equal severity stay in catalog order."""
     return sorted(findings, key=lambda finding: -finding.severity)

@@ -1,4 +1,4 @@
-"""A finding: what was seen, why it matters, and the command that mends it. Values; nothing is done here."""
+"""Data types for findings: what was observed, why it matters, and how to fix it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 
 class Severity(IntEnum):
-    """How bad it is, worst last. A notice is a known risk that is mitigated: it does not make a cluster unhealthy."""
+    """Severity in ascending order. A notice is a known, mitigated risk and does not make a cluster unhealthy."""
 
     OK = 0
     NOTICE = 1
@@ -22,47 +22,47 @@ class Severity(IntEnum):
 
 
 class Action(StrEnum):
-    """What kbpg can do about a finding; the parameters that come with each are named here."""
+    """An automatic repair. Each member's docstring names its parameters."""
 
     START_DOCKER = "start-docker"
-    """Start the Docker daemon of the host."""
+    """Start the host's Docker daemon."""
     START_CONTAINER = "start-container"
-    """`container`: start it as it is, without changing an option."""
+    """`container`: start it without changing its options."""
     APPLY_STEP = "apply-step"
-    """`step` (two digits): converge that step; only the finding's host, unless that is the cluster."""
+    """`step` (two digits): apply that step to the finding's host, or to all hosts for a cluster-wide finding."""
     BUILD_HOST = "build-host"
-    """Converge all steps that the host has a part in: it is empty."""
+    """Apply all of the host's steps to an empty host."""
     OWN_DATA = "own-data"
-    """`path`: give the data directory back to its owner, with its mode, and start the container `container`."""
+    """`path`, `container`: restore the data directory's owner and mode, and start the container."""
     REINITIALIZE = "reinitialize"
-    """`leader`: clone this replica anew from it, through Patroni. Removes this replica's data."""
+    """`leader`: reinitialize this replica from the primary through Patroni. Deletes the replica's data."""
     RESTART_PATRONI = "restart-patroni"
-    """Restart the Patroni container of this replica (never of two nodes at once)."""
+    """Restart this replica's Patroni container (never on two nodes at once)."""
     RESTART_POSTGRESQL = "restart-postgresql"
-    """Restart PostgreSQL through Patroni, because a parameter waits for it."""
+    """Restart PostgreSQL through Patroni to apply a pending parameter change."""
     RESET_PARAMETER = "reset-parameter"
-    """`name`: ALTER SYSTEM RESET on this node; with `restart`, a restart of PostgreSQL, which the parameter needs."""
+    """`name`: run ALTER SYSTEM RESET on this node; with `restart`, also restart PostgreSQL to apply it."""
     RESUME_PATRONI = "resume-patroni"
-    """End Patroni's pause."""
+    """Turn off Patroni's maintenance mode."""
     RESUME_REPLAY = "resume-replay"
-    """End the pause of this replica's replay."""
+    """Resume WAL replay on this replica."""
     RESUME_POOLER = "resume-pooler"
-    """RESUME on this PgBouncer's console."""
+    """Run RESUME on this PgBouncer's admin console."""
     RECONNECT_POOLER = "reconnect-pooler"
-    """RECONNECT on this PgBouncer's console."""
+    """Run RECONNECT on this PgBouncer's admin console."""
     CREATE_SLOT = "create-slot"
-    """`leader`, `slot`: create the physical replication slot on the leader."""
+    """`leader`, `slot`: create the physical replication slot on the primary."""
     REMOVE_RAFT_MEMBER = "remove-raft-member"
-    """`member` ("address:port"): remove it from the consensus."""
+    """`member` ("address:port"): remove it from the Raft cluster."""
     RENEW_RAFT_LOG = "renew-raft-log"
-    """Move the damaged Raft log of this replica aside, and let its partners give it another."""
+    """Move this replica's corrupt Raft log aside, so that it gets a new one from its peers."""
 
 
 @dataclass(frozen=True)
 class Repair:
-    """What kbpg can do itself: pure data, executed by `health.repair`.
+    """The description of an automatic repair, which `health.repair` executes.
 
-    `will` says in one sentence what will be done, `risk` what it can cost ("none" where it costs nothing).
+    `will` states the action in one sentence, and `risk` its possible side effects (or "none").
     """
 
     action: Action
@@ -72,7 +72,6 @@ class Repair:
     parameters: Mapping[str, str] = field(default_factory=lambda: MappingProxyType({}))
 
     def document(self) -> dict[str, Any]:
-        """Return it as JSON shows it."""
         return {
             "action": self.action.value,
             "host": self.host,
@@ -84,12 +83,12 @@ class Repair:
 
 @dataclass(frozen=True)
 class Finding:
-    """One thing that is not as it should be.
+    """One problem found by a health check.
 
-    `id` is the check's, the heading of its page in docs/findings.md. `host` is an inventory name, "cluster" or
-    "controller"; `subject` tells findings of one check on one host apart (a role, a file). `remedy` is a command
-    line to paste. `about` are the hosts whose failure would explain it (for a member that cannot reach a partner:
-    the partner), `part` the container; `explains` are the findings that this one is the cause of, in words.
+    `id` is the check's id and its heading in docs/findings.md. `host` is an inventory name, "cluster" or
+    "controller". `subject` (a role, a file) distinguishes findings of one check on one host. `remedy` is a command
+    line to paste. `about` lists the hosts whose failure would explain it (for a Raft member that cannot reach a
+    peer, the peer), and `part` is the affected container. `explains` describes the findings that this one causes.
     """
 
     id: str
@@ -108,11 +107,11 @@ class Finding:
 
     @property
     def key(self) -> tuple[str, str, str]:
-        """Return what identifies it between two diagnoses: the check, the host, the subject."""
+        """Return the check id, host and subject, which identify the finding across diagnoses."""
         return self.id, self.host, self.subject
 
     def document(self) -> dict[str, Any]:
-        """Return it as JSON shows it; the keys are documented in docs/json.md and stay."""
+        """Return the JSON form. Its keys are stable and documented in docs/json.md."""
         return {
             "id": self.id,
             "severity": str(self.severity),

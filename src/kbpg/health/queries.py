@@ -1,4 +1,4 @@
-"""What a diagnosis asks besides what the steps ask: logs, PgBouncer's console, PostgreSQL's views."""
+"""Queries that a diagnosis runs in addition to those of the steps: logs, PgBouncer's console, PostgreSQL views."""
 
 from __future__ import annotations
 
@@ -34,20 +34,20 @@ from kbpg.steps.images import HAPROXY_IMAGE, PATRONI_IMAGE, PGBOUNCER_IMAGE
 from kbpg.steps.s00_credentials import AUTHORITY_TITLE, on_host
 
 LOG_LINES = 250
-"""Lines of each container's log: Patroni prints some 75 for each attempt to start a damaged PostgreSQL, and tries two
-ways in turn, of which one tells more (seen: crash recovery, then a start)."""
+"""Lines to read from each container's log. Patroni prints about 75 per attempt to start a damaged PostgreSQL, and
+alternates between two methods (crash recovery, then a normal start), of which only one shows the cause."""
 _MARK = "kbpg-log-of"
 DOCKER_ROOT, CONTAINERD_ROOT = "/var/lib/docker", "/var/lib/containerd"
-"""Where Docker keeps images and logs, unless told otherwise, and containerd its images."""
+"""The default directories for Docker's images and logs, and for containerd's images."""
 
 Row = Mapping[str, Any]
 
 
 @dataclass(frozen=True)
 class LogsFact(ShellFact[Mapping[str, tuple[str, ...]]]):
-    """The last lines of the logs of the containers called `names`, by name; what does not exist is left out.
+    """The last log lines of the containers in `names`, by name.
 
-    Lines about connections are left out as well.
+    Missing containers and log lines about connections are omitted.
     """
 
     names: tuple[str, ...]
@@ -55,14 +55,12 @@ class LogsFact(ShellFact[Mapping[str, tuple[str, ...]]]):
 
     @property
     def script(self) -> str:
-        """Return the fragment."""
         each = [
             f"echo {_MARK} {shlex.quote(name)}; {container.script(name, LOG_LINES)}" for name in self.names
         ]
         return f"command -v docker >/dev/null || exit 45; {'; '.join(each)}; true"
 
     def parse(self, output: Output) -> Mapping[str, tuple[str, ...]]:
-        """Read the answer."""
         if output.status == 45:
             raise NotKnown("Docker is not installed")
         found: dict[str, list[str]] = {}
@@ -77,7 +75,7 @@ class LogsFact(ShellFact[Mapping[str, tuple[str, ...]]]):
 
 @dataclass(frozen=True)
 class Neighbour:
-    """A running container that is not one of kbpg's: its name, and the host's directories it mounts."""
+    """A running container that kbpg does not manage, with the host directories that it mounts."""
 
     name: str
     image: str
@@ -86,20 +84,19 @@ class Neighbour:
 
 @dataclass(frozen=True)
 class NeighboursFact(ShellFact[tuple[Neighbour, ...]]):
-    """The running containers but those called `ours`, and the backup containers, which also mount the data."""
+    """The running containers, except those in `ours` and the backup containers, which also mount the data."""
 
     ours: tuple[str, ...]
     asks_docker = True
 
     @property
     def script(self) -> str:
-        """Return the fragment: one line a container, parts separated by tabs."""
+        """Return a script that prints one tab-separated line per container."""
         return "docker ps --no-trunc --format '{{.Names}}\\t{{.Image}}\\t{{.Mounts}}' 2>/dev/null"
 
     def parse(self, output: Output) -> tuple[Neighbour, ...]:
-        """Read the answer."""
         if not output.ok:
-            raise NotKnown("Docker does not answer")
+            raise NotKnown("Docker is not responding")
         parts = [line.split("\t") for line in output.stdout.splitlines() if line.count("\t") == 2]
         return tuple(
             Neighbour(name, image, tuple(mount for mount in mounts.split(",") if mount))
@@ -110,7 +107,7 @@ class NeighboursFact(ShellFact[tuple[Neighbour, ...]]):
 
 @dataclass(frozen=True)
 class Usage:
-    """A file system, by a directory that is on it: its size and its free bytes."""
+    """The size and free space in bytes of the file system that contains `path`."""
 
     path: str
     size: int
@@ -119,18 +116,18 @@ class Usage:
 
 @dataclass(frozen=True)
 class UsageFact(ShellFact[tuple[Usage, ...]]):
-    """The file systems that hold `paths` and what Docker keeps: each once, by the first path that is on it.
+    """The file systems that hold `paths` and Docker's data, each listed once under the first path on it.
 
-    Docker's images and logs are where daemon.json says, else in its usual directory; with the image store of
-    containerd (new installations of Docker 29 have it) images are in containerd's. Docker itself is not asked: where
-    it hangs, the disk may be why.
+    Docker's images and logs are in the data-root from daemon.json, or in its default directory. With the containerd
+    image store (the default in new installations of Docker 29), images are in containerd's directory. The daemon is
+    not queried, because a full disk may have made it hang.
     """
 
     paths: tuple[str, ...]
 
     @property
     def script(self) -> str:
-        """Return the fragment: file system, blocks, free blocks for users, and their size, by statfs(2)."""
+        """Return a script that prints the file system id, total and available blocks, and block size (statfs(2))."""
         root = (
             r"""sed -n 's/.*"data-root"[[:space:]]*:[[:space:]]*"\([^"]*\)".*/\1/p' /etc/docker/daemon.json"""
         )
@@ -141,7 +138,7 @@ class UsageFact(ShellFact[tuple[Usage, ...]]):
         )
 
     def parse(self, output: Output) -> tuple[Usage, ...]:
-        """Read the answer: of what is there, whether all is or not."""
+        """Parse the lines for the paths that exist; missing paths are ignored."""
         found: dict[tuple[str, str, str], Usage] = {}
         for line in output.stdout.splitlines():
             system, blocks, free, size, path = line.split(" ", 4)
@@ -160,11 +157,10 @@ class RepositorySpaceFact(ShellFact[int]):
 
     @property
     def script(self) -> str:
-        """Return the fragment. The timeout keeps an unresponsive NFS server from blocking the other queries."""
+        """Return the script. The timeout keeps an unresponsive NFS server from blocking the other queries."""
         return f"timeout -s KILL 2 stat -f -c '%a %S' -- {shlex.quote(self.path)}"
 
     def parse(self, output: Output) -> int:
-        """Read the answer."""
         if not output.ok:
             raise NotKnown(f"{self.path}: {output.stderr.strip() or 'timed out'}")
         blocks, size = output.stdout.split()
@@ -185,14 +181,14 @@ def repository_space(context: Context, host: str) -> dict[int, RepositorySpaceFa
 
 @dataclass(frozen=True)
 class SwappedFact(ShellFact[int | None]):
-    """Bytes of PostgreSQL's memory that are in swap; None where it does not run, or the kernel does not count them.
+    """Bytes of PostgreSQL's memory in swap; None if it is not running or the kernel does not account for swap.
 
-    The control group of its processes tells (version 2). VmSwap in /proc/PID/status would leave out shared_buffers.
+    The value comes from its cgroup (v2), because VmSwap in /proc/PID/status omits shared_buffers.
     """
 
     @property
     def script(self) -> str:
-        """Return the fragment: a number for each group that PostgreSQL runs in, without starting a process."""
+        """Return a script that prints one number per PostgreSQL cgroup, using only shell builtins."""
         return (
             "last=; for p in /proc/[0-9]*; do { read -r c <$p/comm; } 2>/dev/null || continue; "
             '[ "$c" = postgres ] && { read -r g <$p/cgroup; } 2>/dev/null && [ "$g" != "$last" ] || continue; '
@@ -201,7 +197,7 @@ class SwappedFact(ShellFact[int | None]):
         )
 
     def parse(self, output: Output) -> int | None:
-        """Read the answer: the most, should another PostgreSQL run there too."""
+        """Return the largest value, in case another PostgreSQL runs on the host."""
         return max(map(int, output.stdout.split()), default=None)
 
 
@@ -214,7 +210,6 @@ class OutdatedPgbouncerFact(ShellFact[str]):
 
     @property
     def script(self) -> str:
-        """Return the fragment."""
         inside = (
             "v=$(sed -n 's/^Version: //p' /var/lib/dpkg/status.d/pgbouncer 2>/dev/null); "
             'dpkg --compare-versions "${v:-0}" ge "$0" || echo "${v:-unknown}"'
@@ -222,7 +217,6 @@ class OutdatedPgbouncerFact(ShellFact[str]):
         return shlex.join(["docker", "exec", PGBOUNCER, "sh", "-c", inside, self.fixed])
 
     def parse(self, output: Output) -> str:
-        """Read the answer."""
         if not output.ok:
             raise NotKnown("PgBouncer's container is not running")
         return output.stdout.strip()
@@ -230,22 +224,21 @@ class OutdatedPgbouncerFact(ShellFact[str]):
 
 @dataclass(frozen=True)
 class UnknownStatementsFact(ShellFact[tuple[str, ...]]):
-    """What PostgreSQL has logged of late about prepared statements that a session does not have, the last lines."""
+    """PostgreSQL's most recent log lines about prepared statements that do not exist."""
 
     asks_docker = True
 
     @property
     def script(self) -> str:
-        """Return the fragment: a log without such lines is no error."""
+        """Return the script, which also succeeds if no line matches."""
         read = shlex.join(container.read_command(PATRONI))
         return f"{read} 2>&1 | LC_ALL=C grep -a 'ERROR:  prepared statement .* does not exist' | tail -n 50"
 
     def parse(self, output: Output) -> tuple[str, ...]:
-        """Read the answer."""
         return tuple(output.stdout.splitlines())
 
 
-# --- What a diagnosis asks PostgreSQL, on every node and through every proxy ---
+# --- SQL queries, run on every node and through every proxy ---
 
 
 _NODE = """
@@ -302,8 +295,8 @@ select n.nspname, c.relname, k.kind, pg_snapshot_xmax(pg_current_snapshot())::te
     end) as k (kind)
  where c.relkind = 'i' and c.relpersistence <> 't' and k.kind is not null order by 1, 2
 """
-"""The indexes that some version may have damaged, and the transaction that built each one's present files: VACUUM
-changes the row in pg_class in place, so that it stays that of the last CREATE INDEX or REINDEX."""
+"""The indexes that a known bug may have corrupted, and the transaction that built each one's current files. VACUUM
+updates the pg_class row in place, so its xmin remains that of the last CREATE INDEX or REINDEX."""
 _ROUTE = "select pg_is_in_recovery(), host(inet_server_addr())"
 _HELD = """
 select a.pid, a.usename::text, a.application_name, h.what
@@ -317,12 +310,12 @@ select a.pid, a.usename::text, a.application_name, h.what
   join pg_catalog.pg_stat_activity a using (pid)
  where a.state = 'idle' and a.pid <> pg_backend_pid() order by 1, 4
 """
-"""What sessions without a transaction hold in this database. The number of a schema pg_temp_N is the backend's."""
+"""Advisory locks and temporary tables that idle sessions hold in this database. N in pg_temp_N is the backend id."""
 
 
 @dataclass(frozen=True)
 class Views:
-    """What is asked of PostgreSQL, on the db hosts and through the proxies."""
+    """The SQL queries that run on the db hosts and through the proxies."""
 
     node: RowsFact
     streaming: RowsFact
@@ -345,7 +338,6 @@ class Views:
     lookup: RowsFact
 
     def on_db(self) -> Sequence[Fact[object]]:
-        """Return those for db hosts."""
         return (
             self.node,
             self.streaming,
@@ -363,12 +355,11 @@ class Views:
         )
 
     def on_proxy(self) -> Sequence[RowsFact]:
-        """Return those for proxies."""
         return self.primary, self.replicas, self.pooled, self.reads, self.vector, self.lookup
 
 
 def views(context: Context) -> Views:
-    """Return the questions; `lookup` is answered by PgBouncer's own role, whose password it has in a file."""
+    """Build the SQL queries. `lookup` logs in as PgBouncer's own role, whose password PgBouncer has in a file."""
     own, ports = context.superuser(), context.inventory.ports
     app = context.application(ports.pgbouncer)
     reader = replace(app, database=read_name(app.database))
@@ -408,7 +399,7 @@ def views(context: Context) -> Views:
     )
 
 
-# --- Every question of a diagnosis: what the steps ask, and what only a diagnosis does ---
+# --- All queries of a diagnosis ---
 
 
 Wanted = dict[str, list[Fact[object]]]
@@ -416,7 +407,7 @@ Wanted = dict[str, list[Fact[object]]]
 
 @dataclass(frozen=True)
 class Questions:
-    """The facts that checks look at, as values: the same ones are asked and read."""
+    """The facts that the checks use. The same objects serve to run the queries and to look up their results."""
 
     node: NodeFact
     cluster: ClusterFact
@@ -433,7 +424,7 @@ class Questions:
 
     @classmethod
     def of(cls, context: Context) -> Questions:
-        """Return the questions for this inventory and these credentials."""
+        """Build the queries for this inventory and these credentials."""
         ports, base = context.inventory.ports, context.inventory.cluster.base_dir
         return cls(
             NodeFact(ports.patroni),
@@ -451,7 +442,7 @@ class Questions:
         )
 
     def usage_of(self, context: Context, host: str) -> UsageFact:
-        """Return the question for a host's disks: a db host has directories of `postgresql.mounts` too."""
+        """Return a host's disk usage query. On a db host it includes the `postgresql.mounts` directories."""
         return self.usage_on_db if host in context.db_names else self.usage
 
 
@@ -459,7 +450,7 @@ Items = list[tuple["Step", "Placed"]]
 
 
 def placed(context: Context) -> Items:
-    """Return every resource of every step but that of diagnostics, which is a diagnosis itself."""
+    """Return the resources of all steps except the diagnostics step, which itself runs a diagnosis."""
     from kbpg.steps import ALL
 
     steps = [step for step in ALL if step.name != "diagnostics"]
@@ -467,7 +458,7 @@ def placed(context: Context) -> Items:
 
 
 def wanted(context: Context, items: Items) -> Wanted:
-    """Return every question of a diagnosis by host: what the steps ask for their `items`, and what only it does."""
+    """Return all queries of a diagnosis by host: those of the resources in `items`, and its own."""
     ask = Questions.of(context)
     found: Wanted = {}
     for _, item in items:
@@ -487,7 +478,7 @@ def wanted(context: Context, items: Items) -> Wanted:
 
 
 def of_docker(context: Context, host: str) -> list[Fact[object]]:
-    """Return what is asked of a host's Docker: known without the steps, and what takes a host longest to answer."""
+    """Return a host's Docker queries. They are the slowest, and can be started before the steps are loaded."""
     containers, images, own = (
         (DB_CONTAINERS, (PATRONI_IMAGE,), ())
         if host in context.db_names

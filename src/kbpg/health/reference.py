@@ -1,4 +1,4 @@
-"""docs/findings.md, made from the catalogue: `python -m kbpg.health.reference > docs/findings.md`."""
+"""Generate the findings reference from the checks: `python -m kbpg.health.reference > docs/findings.md`."""
 
 from __future__ import annotations
 
@@ -10,19 +10,18 @@ from kbpg.health.finding import Action, Severity
 
 _HEAD = (
     "# Findings\n\n"
-    "What `kbpg diagnose` can find, made from the code (`python -m kbpg.health.reference`). Each finding says what "
-    'was seen, why it matters, the evidence, and the command that mends it; where it says "or let kbpg", '
-    "`kbpg diagnose --repair` does it. A finding that another one explains is not shown by itself, but named "
-    "there.\n\n"
-    "Severities: **critical** (exit code 1): something does not serve, or data is at risk. **warning** (exit code "
-    "3): it serves, and something should be done. **notice** (exit code 0): a known risk that is mitigated.\n\n"
-    "The severity below is the usual one; a check may find a milder or a worse case, and then says so.\n"
+    "This page lists the problems that `kbpg diagnose` can report. It is generated from the source "
+    "(`python -m kbpg.health.reference`). Each finding shows what was observed, why it matters, the evidence, and "
+    "the command that fixes it. If it also offers an automatic repair, `kbpg diagnose --repair` performs it. A "
+    "finding that is caused by another one is listed under its cause, not separately.\n\n"
+    "Severities: **critical** (exit code 1): a service is unavailable or data is at risk. **warning** (exit code "
+    "3): the cluster is available but needs attention. **notice** (exit code 0): a known, mitigated risk.\n\n"
+    "The table shows each finding's default severity. A check may report a lower or higher one.\n"
 )
 
 
 def markdown() -> str:
-    """Return the whole document."""
-    lines = [_HEAD, "| finding | what | severity |", "|---|---|---|"]
+    lines = [_HEAD, "| finding | description | severity |", "|---|---|---|"]
     lines += [f"| [`{check.id}`](#{check.id}) | {check.title} | {check.severity} |" for check in ALL]
     for severity in sorted(Severity, reverse=True):
         for check in ALL:
@@ -36,18 +35,18 @@ def _page(check: Check) -> Iterable[str]:
     yield from ("", f"## {check.id}", "", f"**{check.title}** · {check.severity}", "")
     yield f"{_sentence(check.why)}."
     yield ""
-    yield f"Mend: `{check.remedy.replace('{kbpg}', 'kbpg').replace('{host}', 'HOST')}`"
+    yield f"Fix: `{check.remedy.replace('{kbpg}', 'kbpg').replace('{host}', 'HOST')}`"
     known = [cause for cause in dict.fromkeys(check.explained_by) if any(cause == each.id for each in ALL)]
     known = [cause for cause in known if cause != check.id]
     if known:
         yield ""
-        yield f"Not shown by itself where one of these explains it: {', '.join(f'[`{c}`](#{c})' for c in known)}."
+        yield f"Listed under its cause if that is one of: {', '.join(f'[`{c}`](#{c})' for c in known)}."
 
 
 def _actions() -> Iterable[str]:
-    yield "It does one thing at a time, says what, asks (unless `--yes`), and looks again after each. Never does it "
-    yield "remove data without a healthy leader of the same system identifier, touch a leader's data, restart two "
-    yield "nodes at once, or make new credentials."
+    yield "It performs one repair at a time: it describes the repair, asks for confirmation (unless `--yes` is"
+    yield "given), and reruns the checks afterwards. It never deletes data without a healthy primary with the same"
+    yield "system identifier, modifies the primary's data, restarts two nodes at once, or generates new credentials."
     yield ""
     yield from (f"- `{action}`" for action in Action)
 

@@ -1,4 +1,4 @@
-"""All that was seen at one moment, and the questions that checks ask it."""
+"""A snapshot of the cluster's state, with the accessors that health checks use."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ if TYPE_CHECKING:
 
 
 FRESH = 20.0
-"""Seconds after a container's start in which PostgreSQL recovers and Raft's members find each other."""
+"""Seconds after a container starts during which PostgreSQL may be recovering and Raft members reconnecting."""
 
 
 class Snapshot:
-    """The answers of one pass. Reading from it never asks a host anything.
+    """The results of one round of queries. Reading from a snapshot never contacts a host.
 
-    `unreachable` are the hosts without a connection, with the reason; `taken` is when, in seconds since 1970.
-    `placed` is every resource of every step with its place, as `questions.placed` returns it.
+    `unreachable` maps the hosts without a connection to their errors. `taken` is the snapshot's Unix time.
+    `placed` lists every step's resources with their locations, as `queries.list_step_resources` returns them.
     """
 
     def __init__(
@@ -58,52 +58,48 @@ class Snapshot:
         self.ask = Questions.of(context)
         self.paths = layout(context)
         self.unread: set[str] = set()
-        """Hosts of which a check wanted a log that was not asked for."""
+        """Hosts whose logs a check requested but which have not been read."""
         self._comparisons: dict[tuple[int, str, str], Comparison | None] = {}
 
-    # --- hosts ---------------------------------------------------------------------------------------
+    # --- Hosts ---
 
     @property
     def db(self) -> list[str]:
-        """Return the db hosts that are connected."""
         return [name for name in self.context.db_names if name not in self.unreachable]
 
     @property
     def proxies(self) -> list[str]:
-        """Return the proxies that are connected."""
         return [name for name in self.context.proxy_names if name not in self.unreachable]
 
     @property
     def hosts(self) -> list[Host]:
-        """Return the hosts that are connected."""
         return [host for host in self.inventory.hosts if host.name not in self.unreachable]
 
     @cached_property
     def by_address(self) -> dict[str, str]:
-        """Return the names of the inventory's hosts by their address."""
         return {str(host.address): host.name for host in self.inventory.hosts}
 
-    # --- commands ------------------------------------------------------------------------------------
+    # --- Commands ---
 
     @property
     def kbpg(self) -> str:
-        """Return how kbpg is called for this inventory."""
+        """Return the kbpg command line for this inventory."""
         path = self.inventory.path
         return "kbpg" if path == DEFAULT_INVENTORY else shlex.join(("kbpg", "-i", str(path)))
 
     def on_host(self, name: str, command: str, *words: str) -> str:
-        """Return a command line, for the controller, that runs `command` as root on the host.
+        """Return an ssh command line that, run on the controller, executes `command` as root on the host.
 
-        `words` are more arguments of it, which may be anything: they are quoted.
+        `words` are additional arguments and are shell-quoted.
         """
         command = f"{command} {shlex.join(words)}" if words else command
         host = self.inventory.host(name)
         return ssh_command(name, str(host.address), self.inventory.ssh_for(host), command)
 
-    # --- what was seen -------------------------------------------------------------------------------
+    # --- Query results ---
 
     def why_not(self, fact: Fact[Any], host: str) -> str:
-        """Return why a fact is not known on a host; empty when it is known."""
+        """Return why a fact is unknown on a host, or "" if it is known."""
         try:
             self.facts.get(fact, host)
         except NotKnown as reason:
@@ -111,28 +107,25 @@ class Snapshot:
         return ""
 
     def silent(self, host: str) -> str:
-        """Return why a connected host answers nothing at all; empty where it answers something."""
+        """Return why a connected host answers no queries at all, or "" if it answers any."""
         return self.why_not(HardwareFact(), host) if self.containers(host) is None else ""
 
     def node(self, host: str) -> NodeStatus | None:
-        """Return what Patroni on the host says of itself."""
         return self.facts.known(self.ask.node, host)
 
     def members(self, host: str) -> tuple[Member, ...] | None:
-        """Return the cluster as the host's Patroni remembers it, with the names that the inventory has now."""
+        """Return the cluster members as this host's Patroni sees them, under their current inventory names."""
         found, names = self.facts.known(self.ask.cluster, host), self.by_address
         return found and tuple(replace(each, name=names.get(each.host, each.name)) for each in found)
 
     def raft(self, host: str) -> RaftStatus | None:
-        """Return what the host's member of Raft says."""
         return self.facts.known(self.ask.raft, host)
 
     def servers(self, proxy: str) -> tuple[Server, ...] | None:
-        """Return HAProxy's servers on this proxy."""
         return self.facts.known(self.ask.haproxy, proxy)
 
     def pooler(self, proxy: str) -> Pooler | None:
-        """Return PgBouncer's console on this proxy."""
+        """Return the output of PgBouncer's admin console on this proxy."""
         return self.facts.known(self.ask.pooler, proxy)
 
     def backup_state(self, host: str | None) -> BackupState | None:
@@ -142,7 +135,7 @@ class Snapshot:
         return self.facts.known(BackupStateFact(self.paths.base), host)
 
     def containers_fact(self, host: str) -> ContainersFact:
-        """Return the question for kbpg's own containers on the host."""
+        """Return the query for kbpg's containers on the host."""
         return DB_CONTAINERS if host in self.context.db_names else PROXY_CONTAINERS
 
     def containers(self, host: str) -> Mapping[str, Mapping[str, Any]] | None:
@@ -150,14 +143,14 @@ class Snapshot:
         return self.facts.known(self.containers_fact(host), host)
 
     def state(self, host: str, container: str) -> str | None:
-        """Return the container's state ("running"), "missing" without one, None where Docker does not say."""
+        """Return the container's status (such as "running"), "missing", or None if Docker did not respond."""
         found = self.containers(host)
         if found is None:
             return None
         return str(found[container]["State"]["Status"]) if container in found else "missing"
 
     def fresh(self, host: str, container: str) -> bool:
-        """Return whether a container was started less than `FRESH` seconds ago: it may be on its way."""
+        """Return whether the container started less than `STARTUP_GRACE` seconds ago."""
         found = (self.containers(host) or {}).get(container)
         if found is None or self.taken is None:
             return False
@@ -167,9 +160,9 @@ class Snapshot:
         return now - started.timestamp() < FRESH
 
     def log(self, host: str, container: str) -> tuple[str, ...]:
-        """Return the last lines of a container's log; empty where there is none.
+        """Return the last lines of a container's log, or () if there is none.
 
-        So it is where it was not read: then the host is in `unread`.
+        If the host's logs have not been read, add the host to `unread` and return ().
         """
         fact = self._logs_fact(host)
         if not self.facts.asked(fact, host):
@@ -178,9 +171,9 @@ class Snapshot:
         return (self.facts.known(fact, host) or {}).get(container, ())
 
     def with_logs(self, readers: Mapping[str, Reader], deadline: float = DEADLINE) -> Snapshot:
-        """Return it with the logs that are `unread`, asked for now where Docker has answered before.
+        """Return a snapshot that includes the logs of the `unread` hosts whose Docker responded earlier.
 
-        Takes `deadline` seconds more at most. Where there are none, it is this very snapshot.
+        Takes at most `deadline` seconds. Returns `self` if there are no logs to read.
         """
         wanted = {name: [self._logs_fact(name)] for name in self.unread if self.containers(name) is not None}
         if not wanted:
@@ -193,28 +186,28 @@ class Snapshot:
 
     @property
     def leaders(self) -> list[str]:
-        """Return the hosts that say of themselves that they lead."""
+        """Return the hosts whose Patroni reports them as the primary."""
         return [name for name in self.db if (node := self.node(name)) and node.leads]
 
     @property
     def leader(self) -> str | None:
-        """Return the one host that says that it leads; None without one, or with more."""
+        """Return the primary, or None if there is none or more than one."""
         return self.leaders[0] if len(self.leaders) == 1 else None
 
     @property
     def streaming(self) -> set[str]:
-        """Return the replicas that stream, by the leader's word; none without one leader."""
+        """Return the replicas that the primary reports as streaming; empty unless there is exactly one primary."""
         leader, names = self.leader, self.context.db_names
         return set(streaming_of(self.facts, self.ask.node, leader, names)) if leader else set()
 
     @property
     def system_identifier(self) -> str:
-        """Return that of the cluster's PostgreSQL, by its leader's word; "" without one leader that tells it."""
+        """Return the system identifier that the primary reports, or "" if it is unknown."""
         node = self.node(self.leader) if self.leader else None
         return node.system_identifier if node else ""
 
     def differing(self, *kinds: type[Resource]) -> Iterable[tuple[Step, Comparison]]:
-        """Yield the resources of these kinds whose state is known and not as it must be."""
+        """Yield the resources of these kinds (default: all) that are known to differ from their desired state."""
         for step, item in self.placed:
             if not kinds or isinstance(item.resource, kinds):
                 found = self._compared(step, item)
@@ -222,7 +215,7 @@ class Snapshot:
                     yield step, found
 
     def impact(self, step: int, place: str) -> Impact:
-        """Return the worst that applying the step there would do to clients, by all that it would change."""
+        """Return the highest client impact among the changes that the step would make at `place`."""
         everywhere = (CLUSTER, CONTROLLER)
         found = [
             each.impact
@@ -239,7 +232,7 @@ class Snapshot:
             try:
                 self._comparisons[key] = compare(item, self.facts.at(item.place))
             except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError):
-                # Answers that no resource was written for: `check-failed` of other checks tells of them
+                # Unexpected responses: other checks report them as `check-failed`
                 self._comparisons[key] = None
         found = self._comparisons[key]
         self.facts.missed += found is None or found.unknown
@@ -257,9 +250,9 @@ def take(
     unreachable: Mapping[str, HostError] | None = None,
     begun: QueryBatch | None = None,
 ) -> Snapshot:
-    """Ask every host everything in one pass of at most `batch.DEADLINE` seconds, and return what was seen.
+    """Query all hosts in one round of at most `batch.QUERY_TIMEOUT` seconds.
 
-    `begun` is what was asked already.
+    `begun` holds queries that were started earlier.
     """
     items = placed(context)
     facts = look(hosts, wanted(context, items), begun=begun)

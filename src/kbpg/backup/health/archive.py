@@ -1,4 +1,4 @@
-"""The WAL archive: every segment reaches it, and none is missing."""
+"""Health checks for the WAL archive: archiving failures, conflicts and gaps."""
 
 from __future__ import annotations
 
@@ -38,7 +38,6 @@ def failing(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def gaps(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the gaps in the archive."""
     state = snapshot.backup_state(snapshot.leader)
     for gap in state.gaps if state else ():
         subject = f"repository {gap.repository}: {gap.first}"

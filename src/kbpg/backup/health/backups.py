@@ -1,4 +1,4 @@
-"""Backups: they exist, run on schedule, fit into their repositories and pass restore tests."""
+"""Health checks for backups: schedule, repositories, disk space and restore tests."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def none_at_all(snapshot: Snapshot) -> Iterable[Observation]:
         snapshot.inventory.backup is None
         and "archive_command" not in snapshot.inventory.postgresql.parameters
     ):
-        yield Observation(CLUSTER, "the inventory has no `backup:`, and archives no WAL")
+        yield Observation(CLUSTER, "the inventory has no `backup:` section, and WAL is not archived")
 
 
 def containers(snapshot: Snapshot) -> Iterable[Observation]:
@@ -64,9 +64,9 @@ def not_streamed(snapshot: Snapshot) -> Iterable[Observation]:
             return
     safe = snapshot.facts.known(SafeFact(snapshot.context.superuser()), leader) if leader else None
     if safe and safe.streamed is None:
-        yield Observation(keeper.name, f"{leader} streams no WAL to it")
+        yield Observation(keeper.name, f"{leader} is not streaming WAL to this host")
     elif safe and safe.streamed and safe.streamed > wal_stream.MOST:
-        yield Observation(keeper.name, f"it lacks the last {safe.streamed:.0f} s of changes")
+        yield Observation(keeper.name, f"the WAL stream is {safe.streamed:.0f} s behind")
 
 
 def unavailable(snapshot: Snapshot) -> Iterable[Observation]:
@@ -114,7 +114,7 @@ def late(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def _longest_gap(at: tuple[str, ...]) -> timedelta:
-    """Return the longest time between two backups of a day's schedule."""
+    """Return the longest interval between two backups in a daily schedule."""
     minutes = sorted(int(each[:2]) * 60 + int(each[3:]) for each in at)
     following = [*minutes[1:], minutes[0] + 24 * 60]
     return timedelta(minutes=max(b - a for a, b in zip(minutes, following, strict=True)))

@@ -1,4 +1,4 @@
-"""Clients of PgBouncer: what one leaves in a session that others get, and what drivers send that a pool cannot do."""
+"""Health checks for PgBouncer clients: leaked session state, and driver behavior that breaks with pooling."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from kbpg.health.queries import UnknownStatementsFact
 from kbpg.health.snapshot import Snapshot
 
 UNUSED = ("idle", "used")
-"""What SHOW SERVERS calls a connection that no client has."""
+"""The SHOW SERVERS states of a server connection that is not linked to a client."""
 SHOWN = 5
-"""Lines of evidence: the last ones."""
+"""How many of the last lines are shown as evidence."""
 
 
 def left_over(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the PgBouncers with an unused connection to the leader that still holds a client's lock or table."""
+    """Yield the PgBouncers with an idle connection to the primary that still holds a client's lock or temp table."""
     held: dict[tuple[str, int], list[str]] = {}
     for fact in snapshot.ask.views.held:
         for pid, user, application, what in snapshot.facts.known(fact, snapshot.leader or "") or ():
@@ -36,10 +36,12 @@ def left_over(snapshot: Snapshot) -> Iterable[Observation]:
         if lines:
             yield Observation(
                 proxy,
-                f"connections of PgBouncer that no client uses hold what one has left: {len(lines)}",
+                f"locks or temporary tables that clients left on idle PgBouncer server connections: {len(lines)}",
                 tuple(lines[-SHOWN:]),
                 repair=Repair(
-                    Action.RECONNECT_POOLER, proxy, f"RECONNECT on {proxy}: unused connections end at once"
+                    Action.RECONNECT_POOLER,
+                    proxy,
+                    f"run RECONNECT on {proxy} to close idle server connections at once",
                 ),
             )
 
@@ -48,14 +50,14 @@ _MISSING = re.compile(
     r'\] (?P<user>[^@]+)@(?P<database>\S+) (?P<application>.*?) ?ERROR:  prepared statement "(?P<name>[^"]+)" '
     r"does not exist"
 )
-"""PostgreSQL's line with kbpg's log_line_prefix (services/postgres.py)."""
+"""PostgreSQL's log line with kbpg's log_line_prefix (services/postgres.py)."""
 _PHP = "pdo_stmt_"
 _OTHERS = re.compile(r"_pg3_\d+|a\d+")
-"""Names by psycopg before 3.2 or with an older libpq, and by Rails."""
+"""Statement names used by psycopg (before 3.2, or with an older libpq) and by Rails."""
 
 
 def lost_statements(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the applications whose driver ends its prepared statements by SQL, which a pool does not know by name."""
+    """Yield the applications whose driver sends DEALLOCATE for statements that PgBouncer has renamed."""
     found: dict[tuple[str, str, str, bool], list[str]] = {}
     for host in snapshot.db:
         for line in snapshot.facts.known(UnknownStatementsFact(), host) or ():
@@ -67,12 +69,10 @@ def lost_statements(snapshot: Snapshot) -> Iterable[Observation]:
         named = f" ({application})" if application else ""
         yield Observation(
             CLUSTER,
-            f"{user}{named} in {database} ends prepared statements that its session does not have: "
-            f"{len(lines)} in the log",
+            f"{user}{named} in {database} deallocates prepared statements that do not exist in its session "
+            f"(errors in the log: {len(lines)})",
             tuple(lines[-SHOWN:]),
-            ""
-            if php
-            else "switch prepared statements off in the application's driver (docs/applications.md)",
+            "" if php else "disable prepared statements in the application's driver (docs/applications.md)",
             subject=f"{user}@{database} {application}".strip(),
         )
 
@@ -80,19 +80,19 @@ def lost_statements(snapshot: Snapshot) -> Iterable[Observation]:
 CLIENT_CHECKS = (
     Check(
         "session-left-over",
-        "a client left a lock or a table in a pooled session",
+        "a client left a lock or temporary table in a pooled session",
         Severity.WARNING,
-        "others wait for the lock, or meet the table, until PgBouncer uses this connection again or closes it",
+        "other clients wait for the lock or see the table until PgBouncer reuses or closes this connection",
         "{kbpg} reconnect",
         left_over,
         explained_by=LEADERLESS,
     ),
     Check(
         "statement-unknown",
-        "a driver ends prepared statements by SQL",
+        "a driver releases prepared statements with DEALLOCATE",
         Severity.WARNING,
-        "PgBouncer gives them other names, so DEALLOCATE fails, and with it the transaction that it stands in: its "
-        "rows are lost, and many applications do not notice",
+        "PgBouncer renames prepared statements, so DEALLOCATE fails and aborts the enclosing transaction: its "
+        "changes are lost, and many applications do not notice",
         "connect with the options that {kbpg} uri --format php prints (docs/applications.md)",
         lost_statements,
     ),

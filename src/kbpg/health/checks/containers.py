@@ -1,4 +1,4 @@
-"""Containers and their images: there, running, as kbpg would start them, and alone with their data."""
+"""Health checks for containers and images, configuration drift, and interrupted operations."""
 
 from __future__ import annotations
 
@@ -45,18 +45,17 @@ from kbpg.steps.s00_credentials import (
 from kbpg.steps.s01_prepare import needs
 
 STEPS = {PATRONI: "02", HAPROXY: "03", PGBOUNCER: "04"}
-"""The step that is about each container."""
+"""The step that manages each container."""
 EVIDENCE_LINES = 8
-"""Last lines of a log that go with a finding."""
+"""How many of the last log lines a finding includes."""
 
 
 def last_lines(snapshot: Snapshot, host: str, container: str) -> tuple[str, ...]:
-    """Return the last lines of a container's log, as evidence."""
     return tuple(line for line in snapshot.log(host, container) if line.strip())[-EVIDENCE_LINES:]
 
 
 def step_for(host: str, container: str, will: str, risk: str = "none") -> dict[str, Any]:
-    """Return remedy and repair for what one step mends on one host."""
+    """Return the remedy and repair that apply the container's step to one host."""
     step = STEPS[container]
     return {
         "remedy": f"{{kbpg}} step {step} --limit {host}",
@@ -66,7 +65,7 @@ def step_for(host: str, container: str, will: str, risk: str = "none") -> dict[s
 
 
 def _each(snapshot: Snapshot) -> Iterable[tuple[str, str, str]]:
-    """Yield host, container and state of every container there should be, where Docker answers."""
+    """Yield the host, name and state of each expected container, on the hosts where Docker responds."""
     for host in snapshot.hosts:
         for name in snapshot.containers_fact(host.name).names:
             state = snapshot.state(host.name, name)
@@ -75,30 +74,28 @@ def _each(snapshot: Snapshot) -> Iterable[tuple[str, str, str]]:
 
 
 def missing(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the containers that are not there."""
     for host, name, state in _each(snapshot):
         if state == "missing":
-            will = f"start the container {name} on {host}; its data is where it was"
-            yield Observation(host, f"there is no container {name}", **step_for(host, name, will))
+            will = f"create and start the container {name} on {host}, using its existing data"
+            yield Observation(host, f"container {name} does not exist", **step_for(host, name, will))
 
 
 def stopped(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the containers that are there and do not run."""
     for host, name, state in _each(snapshot):
         if state in ("running", "missing", "restarting"):
             continue
         found = (snapshot.containers(host) or {})[name]["State"]
-        killed = ", killed for want of memory" if found.get("OOMKilled") else ""
+        killed = ", killed by the OOM killer" if found.get("OOMKilled") else ""
         at = str(found.get("FinishedAt", ""))[:19]
         yield Observation(
             host,
-            f"container {name} is {state} since {at} (exit code {found.get('ExitCode')}{killed})",
+            f"container {name} has been in state {state} since {at} (exit code {found.get('ExitCode')}{killed})",
             last_lines(snapshot, host, name),
             remedy=f"{{kbpg}} step {STEPS[name]} --limit {host}",
             repair=Repair(
                 Action.START_CONTAINER,
                 host,
-                f"start {name} on {host} as it is",
+                f"start {name} on {host} with its current options",
                 parameters={"container": name},
             ),
             part=name,
@@ -106,7 +103,6 @@ def stopped(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def restarting(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the containers that Docker restarts again and again."""
     for host, name, state in _each(snapshot):
         if state != "restarting":
             continue
@@ -115,24 +111,24 @@ def restarting(snapshot: Snapshot) -> Iterable[Observation]:
         log = last_lines(snapshot, host, name)
         telling = [line for line in log if _tells(line)]
         cause = telling[-1] if telling else log[-1] if log else "its log is empty"
-        will = f"bring {name} on {host} back to what the inventory says, and start it"
+        will = f"reapply the inventory's configuration to {name} on {host}, and start it"
         yield Observation(
             host,
-            f"container {name} restarts again and again ({count} times, exit code {code}): {cause}",
+            f"container {name} is in a restart loop ({count} restarts, exit code {code}): {cause}",
             log,
             **step_for(host, name, will),
         )
 
 
 def _tells(line: str) -> bool:
-    # HAProxy sums up after the line that names the error
+    # HAProxy prints a summary after the line with the actual error
     if "rror" in line and "found in configuration" in line:
         return False
     return any(word in line for word in ("FATAL", "ALERT", "ERROR", "Error", "error", "PANIC", "annot"))
 
 
 def unmanaged(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the containers that somebody started by hand."""
+    """Yield the containers that were started manually."""
     for host, name, state in _each(snapshot):
         if state != "missing" and LABEL_SPEC not in _labels(snapshot, host, name):
             yield Observation(
@@ -142,8 +138,8 @@ def unmanaged(snapshot: Snapshot) -> Iterable[Observation]:
                 repair=Repair(
                     Action.APPLY_STEP,
                     host,
-                    f"replace {name} on {host} by kbpg's own container on the same data",
-                    "a restart; of a leader after a switchover",
+                    f"replace {name} on {host} with a kbpg-managed container that uses the same data",
+                    "the service restarts; a primary is switched over first",
                     {"step": STEPS[name]},
                 ),
                 part=name,
@@ -155,25 +151,25 @@ def _labels(snapshot: Snapshot, host: str, name: str) -> Mapping[str, str]:
 
 
 def old_spec(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the containers that run with other options, or another image, than the inventory says."""
+    """Yield the containers whose options or image differ from the inventory."""
     for _, found in snapshot.differing(Container):
         change, host = found.change, found.placed.place
         name = found.placed.resource.id.removeprefix("container:")
         if change is None or not isinstance(change.have, Mapping) or change.only("status"):
             continue
-        if name not in STEPS:  # that of backups has a check of its own
+        if name not in STEPS:  # backup containers have their own check
             continue
         if LABEL_SPEC not in _labels(snapshot, host, name):
             continue
         lines = _but_status(change)
         yield Observation(
             host,
-            f"container {name} differs from what the inventory says: {lines[0]}",
+            f"container {name} differs from the inventory: {lines[0]}",
             lines,
             **step_for(
                 host,
                 name,
-                f"replace {name} on {host} by a container with the wanted options",
+                f"recreate {name} on {host} with the expected options",
             ),
         )
 
@@ -183,11 +179,11 @@ def _but_status(change: Change) -> tuple[str, ...]:
 
 
 def not_loaded(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the programs that have not read the configuration that is on disk."""
+    """Yield the services that have not loaded the configuration on disk."""
     for _, found in snapshot.differing(Loaded):
         host, name = found.placed.place, found.placed.resource.id.removeprefix("loaded:")
         if name in STEPS and snapshot.state(host, name) == "running":
-            will = f"let {name} on {host} read its configuration again"
+            will = f"reload the configuration of {name} on {host}"
             yield Observation(
                 host,
                 f"{name} has not loaded the configuration that is on disk",
@@ -197,14 +193,14 @@ def not_loaded(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def shared(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield other containers that have kbpg's data directory."""
+    """Yield the other containers that mount kbpg's data directory."""
     for host in snapshot.db:
         names = snapshot.containers_fact(host).names
         for each in snapshot.facts.known(NeighboursFact(names), host) or ():
             if any(overlap(mount, snapshot.paths.data) for mount in each.mounts):
                 yield Observation(
                     host,
-                    f"container {each.name} ({each.image}) runs with {snapshot.paths.data}",
+                    f"container {each.name} ({each.image}) is running with {snapshot.paths.data} mounted",
                     remedy=snapshot.on_host(host, "docker stop", each.name),
                     subject=each.name,
                 )
@@ -213,9 +209,9 @@ def shared(snapshot: Snapshot) -> Iterable[Observation]:
 CONTAINER_CHECKS = (
     Check(
         "data-shared",
-        "another container has the data directory",
+        "another container mounts the data directory",
         Severity.CRITICAL,
-        "two PostgreSQLs on one data directory destroy it",
+        "two PostgreSQL servers running on one data directory corrupt it",
         "docker stop CONTAINER",
         shared,
     ),
@@ -223,7 +219,7 @@ CONTAINER_CHECKS = (
         "container-missing",
         "container missing",
         Severity.CRITICAL,
-        "this part of the cluster does not run on this host, and nothing will start it",
+        "this service is not running on this host, and nothing will start it",
         "{kbpg} apply-all --limit {host}",
         missing,
         explained_by=(*HOST_FAULT, "image-missing"),
@@ -232,16 +228,16 @@ CONTAINER_CHECKS = (
         "container-stopped",
         "container stopped",
         Severity.CRITICAL,
-        "somebody stopped it, or it ended and Docker does not restart it: it stays down until it is started",
+        "it was stopped manually, or it exited and Docker did not restart it; it stays down until it is started",
         "{kbpg} apply-all --limit {host}",
         stopped,
         explained_by=(*HOST_FAULT, "raft-rebuild-unfinished"),
     ),
     Check(
         "container-restarting",
-        "container restarts again and again",
+        "container is in a restart loop",
         Severity.CRITICAL,
-        "the program ends as soon as it is started, so it does not serve",
+        "the service exits immediately after each start, so it is unavailable",
         "{kbpg} apply-all --limit {host}",
         restarting,
         explained_by=(
@@ -258,25 +254,25 @@ CONTAINER_CHECKS = (
         "container-unmanaged",
         "container not managed by kbpg",
         Severity.WARNING,
-        "it was started by hand: nobody knows with which options it will be started next time",
+        "it was started manually, so the options for its next start are unknown",
         "{kbpg} apply-all",
         unmanaged,
         explained_by=(*HOST_FAULT, "cluster-unmanaged"),
     ),
     Check(
         "container-old",
-        "container of an old specification",
+        "container is out of date",
         Severity.WARNING,
-        "it runs with other options or another image than the inventory says",
+        "its options or image differ from the inventory",
         "{kbpg} apply-all",
         old_spec,
         explained_by=CONTAINER_FAULT,
     ),
     Check(
         "configuration-not-loaded",
-        "configuration on disk is newer than the loaded one",
+        "the configuration on disk has not been loaded",
         Severity.WARNING,
-        "the program works with an older configuration than its file shows, until it is reloaded",
+        "the service uses the previous configuration until it is reloaded",
         "{kbpg} apply-all --limit {host}",
         not_loaded,
         explained_by=(*CONTAINER_FAULT, "container-unmanaged", "container-old"),
@@ -284,7 +280,7 @@ CONTAINER_CHECKS = (
 )
 
 
-# --- Drift: whatever else the steps would change, found by the steps' own comparison ---
+# --- Drift: any other change that the steps would make ---
 
 
 OTHERS: tuple[type[Resource], ...] = (
@@ -311,12 +307,12 @@ OTHERS: tuple[type[Resource], ...] = (
     Unchanged,
     VersionsNoted,
 )
-"""What other checks look at, more closely, or another resource of the same step (`Removed`: a `File`)."""
+"""Resources that a more specific check covers, or another resource of the same step (a `File` for `RemovedFile`)."""
 LINES = 12
 
 
 def drift(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield every other resource that is known not to be as the inventory and the templates say."""
+    """Yield all other resources that are known to differ from the inventory and the templates."""
     for step, found in snapshot.differing():
         if isinstance(found.placed.resource, OTHERS) or _told(snapshot, found):
             continue
@@ -337,19 +333,19 @@ def drift(snapshot: Snapshot) -> Iterable[Observation]:
 
 def _repair(step: Step, found: Comparison) -> Repair:
     resource, place = found.placed.resource, found.placed.place
-    will = f"bring {resource.id} back to what the inventory says, by step {step.label}"
+    will = f"apply step {step.label} so that {resource.id} matches the inventory"
     return Repair(Action.APPLY_STEP, place, will, parameters={"step": f"{step.number:02d}"})
 
 
 def _told(snapshot: Snapshot, found: Comparison) -> bool:
-    """Return whether another check tells of this difference, or of all there is to it."""
+    """Return whether another check already reports all of this difference."""
     change, resource, place = found.change, found.placed.resource, found.placed.place
     if change is None:
         return True
     if isinstance(resource, (Role, ManagedRole)):
         have = change.have if isinstance(change.have, Mapping) else {}
         return change.have is ABSENT or have.get("password") == "differs"
-    if isinstance(resource, KnownLogins):  # it follows the roles, by the same step
+    if isinstance(resource, KnownLogins):  # derived from the roles, by the same step
         return any(True for _ in snapshot.differing(Role, ManagedRole))
     if isinstance(resource, Database):
         return change.have is ABSENT
@@ -367,9 +363,9 @@ def _told(snapshot: Snapshot, found: Comparison) -> bool:
 DRIFT_CHECKS = (
     Check(
         "drift",
-        "drift",
+        "configuration drift",
         Severity.WARNING,
-        "somebody, or an unfinished run, changed what kbpg keeps: the next run changes it back",
+        "a manual change or an interrupted run altered something that kbpg manages; the next run reverts it",
         "{kbpg} apply-all",
         drift,
         explained_by=(*HOST_FAULT, *UNFINISHED),
@@ -377,11 +373,11 @@ DRIFT_CHECKS = (
 )
 
 
-# --- Images: every host has those that its containers are made of ---
+# --- Images ---
 
 
 def image_missing(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the hosts that lack an image, or have another one by its name."""
+    """Yield the hosts that lack an image, or have a different image under its name."""
     ours = (
         (PATRONI, patroni_image(snapshot.context)),
         *zip((HAPROXY, PGBOUNCER), proxy_images(snapshot.context), strict=True),
@@ -395,11 +391,11 @@ def image_missing(snapshot: Snapshot) -> Iterable[Observation]:
             ):
                 continue
             running = snapshot.state(host.name, container) == "running"
-            seen = f"image {spec.name} is {'another one' if spec.name in found else 'not there'}"
-            will = f"send the image {spec.name} to {host.name} from a host that has it, or build it"
+            seen = f"image {spec.name} is {'not the expected build' if spec.name in found else 'missing'}"
+            will = f"copy the image {spec.name} to {host.name} from a host that has it, or build it"
             yield Observation(
                 host.name,
-                seen + (f", {container} runs on without it" if running else ""),
+                seen + (f"; {container} is still running" if running else ""),
                 severity=Severity.WARNING if running else Severity.CRITICAL,
                 **step_for(host.name, container, will),
             )
@@ -410,18 +406,18 @@ IMAGE_CHECKS = (
         "image-missing",
         "image missing",
         Severity.CRITICAL,
-        "without the image the container cannot be started again",
+        "the container cannot be recreated without the image",
         "{kbpg} apply-all --limit {host}",
         image_missing,
     ),
 )
 
 
-# --- What was begun on the db hosts and not finished, and what kbpg has not begun: clusters it did not start ---
+# --- Interrupted operations and unmanaged clusters ---
 
 
 def rebuild(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the rebuild of the consensus whose note is still on hosts."""
+    """Report a Raft rebuild whose state file is still on the hosts."""
     found = {
         host: started_in(note) or "an unknown time"
         for host in snapshot.db
@@ -432,24 +428,26 @@ def rebuild(snapshot: Snapshot) -> Iterable[Observation]:
         containers = tuple(
             f"{host}: container {PATRONI} {snapshot.state(host, PATRONI)}" for host in snapshot.db
         )
-        seen = f"a `kbpg raft rebuild` that began at {since} is not finished (noted on {', '.join(found)})"
+        seen = (
+            f"`kbpg raft rebuild` started at {since} and has not finished (state file on {', '.join(found)})"
+        )
         yield Observation(CLUSTER, seen, containers)
 
 
 def restore(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the restore whose clients were changing over when kbpg was killed."""
+    """Report a restore that was interrupted during its cutover."""
     change = broken_off(noted(snapshot.context, snapshot.facts, snapshot.db))
     if change and change.stage != COPYING:
         yield Observation(
-            CLUSTER, f"clients were to change over from {change.leaving} to the restored data on {change.to}"
+            CLUSTER, f"the cutover from {change.leaving} to the restored data on {change.to} did not finish"
         )
 
 
 def restored_copy(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the hosts on which a restored copy is kept or being made, unless its cutover has begun."""
+    """Yield the hosts on which a restored copy exists or is being created, unless its cutover has begun."""
     change = broken_off(noted(snapshot.context, snapshot.facts, snapshot.db))
     if change and change.stage == COPYING:
-        yield Observation(change.to, f"a restore started making it at {change.stamp}")
+        yield Observation(change.to, f"a restore started creating the copy at {change.stamp}")
     for host in snapshot.db:
         state = snapshot.backup_state(host)
         if state and state.restored_copy and not (change and change.to == host):
@@ -457,11 +455,11 @@ def restored_copy(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def unfinished_adoption(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the cluster that runs on the db hosts and that no record of kbpg's explains."""
+    """Report a running cluster for which kbpg has no state files, or whose adoption is incomplete."""
     adopt = f"{{kbpg}} {ADOPT.partition(' ')[2]}"
     if half := [name for name in snapshot.db if half_adopted(_subject(snapshot, name))]:
         yield Observation(
-            CLUSTER, f"it is only taken over in part (noted on {', '.join(half)})", remedy=adopt
+            CLUSTER, f"the cluster is only partly adopted (state file on {', '.join(half)})", remedy=adopt
         )
         return
     hosts = [name for name in snapshot.db if _unrecorded(snapshot, name)]
@@ -470,7 +468,7 @@ def unfinished_adoption(snapshot: Snapshot) -> Iterable[Observation]:
         return
     doubts = {host: proof.doubts(host) for host in hosts}
     lines = dict.fromkeys(f"{host}: {line}" for host, found in doubts.items() for line in found)
-    what = "what keeps it from being taken over is below" if lines else "it can be taken over as it is"
+    what = "the problems below prevent its adoption" if lines else "it can be adopted as it is"
     yield Observation(
         CLUSTER,
         f"the cluster on {', '.join(hosts)} was not started by kbpg; {what}",
@@ -494,25 +492,25 @@ def _unrecorded(snapshot: Snapshot, name: str) -> bool:
 UNFINISHED_CHECKS = (
     Check(
         "raft-rebuild-unfinished",
-        "a rebuild of the consensus is not finished",
+        "a Raft rebuild has not finished",
         Severity.CRITICAL,
-        "some nodes remember the old consensus and some do not: nothing else may start them before it is finished",
+        "some nodes still have the old Raft state and others do not; do not start them until the rebuild finishes",
         "{kbpg} raft rebuild",
         rebuild,
         explained_by=(),
     ),
     Check(
         "restore-unfinished",
-        "a restore was broken off",
+        "a restore was interrupted",
         Severity.CRITICAL,
-        "Patroni may still be paused, so that nobody takes over from a leader that dies",
-        "{kbpg} apply-all says which data serves, and ends what was begun",
+        "Patroni may still be in maintenance mode, in which there is no automatic failover",
+        "{kbpg} apply-all reports which data is in use and finishes the interrupted operation",
         restore,
         explained_by=(),
     ),
     Check(
         "restore-copy",
-        "a restored copy is kept or being made",
+        "a restored copy exists or is being created",
         Severity.NOTICE,
         "it uses disk space until the restore finishes or is discarded; a restore to the same target reuses it",
         "rerun the restore command, or {kbpg} restore --discard",
@@ -522,7 +520,7 @@ UNFINISHED_CHECKS = (
         "cluster-unmanaged",
         "the cluster is not managed by kbpg",
         Severity.WARNING,
-        "it was made by hand, or its records are gone: kbpg changes nothing of it before it is told to take it over",
+        "it was set up manually, or its state files are gone; kbpg does not change it until you adopt it",
         "{kbpg} apply-all --adopt",
         unfinished_adoption,
         explained_by=HOST_FAULT,

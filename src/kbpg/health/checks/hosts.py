@@ -1,4 +1,4 @@
-"""Hosts: reachable, with a Docker that answers, clocks that agree, ports of their own, room and limits."""
+"""Health checks for hosts: SSH, Docker, clocks, ports, disk space, memory, data directories and certificates."""
 
 from __future__ import annotations
 
@@ -45,13 +45,13 @@ if TYPE_CHECKING:
     from cryptography import x509
 
 
-# --- Certificates: those that the hosts show to clients, kbpg's own, and the authority's are not about to expire ---
+# --- Certificate expiry ---
 
 
 def expiring(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield what has expired, or has less than `WARN_BEFORE` left, by the controller's clock.
+    """Yield the certificates that have expired or expire within `WARN_BEFORE`, by the controller's clock.
 
-    A certificate that ends with its authority is told of there: a new one would not last any longer.
+    A certificate that expires together with its CA is reported with the CA, since renewing it would not extend it.
     """
     if snapshot.taken is None:
         return
@@ -72,9 +72,9 @@ def expiring(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def certificate_ends(snapshot: Snapshot) -> dict[str, datetime]:
-    """Return until when certificates are valid: the authority's (`CA`), kbpg's own (`CLIENT`), the hosts' by name.
+    """Return the expiry times of the CA certificate (`CA`), kbpg's client certificate (`CLIENT`) and each host's.
 
-    Left out is what is not known, and what was made in memory just now.
+    Certificates that could not be read, or were only just generated in memory, are omitted.
     """
     found = {CA: _authority_ends(snapshot), CLIENT: _client_ends(snapshot)}
     for host in snapshot.hosts:
@@ -89,50 +89,50 @@ def _of_host(snapshot: Snapshot, host: Host, ends: datetime, now: datetime) -> O
     return Observation(
         host.name,
         f"{on_host(snapshot.context, host, AUTHORITY_TITLE)} {_when(ends, now)}",
-        (f"issued by your own authority: put a new one into {own} first",) if own else (),
+        (f"issued by your own CA: first put a new certificate into {own}",) if own else (),
         "{kbpg} apply-all" if own else "",
         severity=_severity(snapshot, ends, now),
     )
 
 
 def _of_client(snapshot: Snapshot, ends: datetime, now: datetime) -> Observation:
-    """Tell of kbpg's own; where the certificates are the user's, nobody else can make a new one."""
+    """Report kbpg's client certificate. If the user supplies the certificates, only the user can renew it."""
     file, directory = certificate_file(CLIENT), _directory(snapshot)
     own = snapshot.inventory.own_certificates_path is not None
     return Observation(
         CONTROLLER,
         f"{directory}/{file} {_when(ends, now)}",
         remedy=f"put a new {file} and its key into {directory}" if own else "",
-        why="once it has, Patroni takes no command of kbpg's: no switchover, restart, reinit or new setting",
+        why="once it has expired, Patroni rejects kbpg's requests: no switchover, restart, reinit or setting change",
         severity=_severity(snapshot, ends, now),
         subject=file,
     )
 
 
 def _of_authority(snapshot: Snapshot, ends: datetime, now: datetime) -> Observation:
-    """Tell of the authority: its successor has to be with the clients before."""
+    """Report the CA certificate. Clients must receive its replacement before it expires."""
     file, directory = certificate_file(CA), _directory(snapshot)
     if snapshot.inventory.own_certificates_path is not None:
         remedy = (
-            f"put a {file} with the new authority and certificates that it issued into {directory}, then "
-            "{kbpg} apply-all, and give it to the clients"
+            f"put the new CA's {file} and the certificates that it issued into {directory}, then "
+            "{kbpg} apply-all, and distribute the new CA certificate to the clients"
         )
     else:
-        remedy = "set tls: off in the inventory, then {kbpg} apply-all; docs/tls.md has the steps after that"
+        remedy = "set tls: off in the inventory, then {kbpg} apply-all; see docs/tls.md for the next steps"
     return Observation(
         CONTROLLER,
-        f"{directory}/{file}, the authority's certificate, {_when(ends, now)}",
-        ("what it issued ends with it: credentials renew-tls does not help",),
+        f"the CA certificate {directory}/{file} {_when(ends, now)}",
+        ("the certificates that it issued expire with it: credentials renew-tls does not help",),
         remedy,
-        "once it has, clients and the cluster's own programs trust no certificate of the cluster any more, and "
-        "plan and apply-all are refused",
+        "once it has expired, clients and the cluster's services trust none of the cluster's certificates, and "
+        "plan and apply-all refuse to run",
         severity=_severity(snapshot, ends, now),
         subject=file,
     )
 
 
 def _severity(snapshot: Snapshot, ends: datetime, now: datetime) -> Severity:
-    """Return how bad it is: where nothing speaks TLS, nothing stops either."""
+    """Return critical only if the certificate has expired and TLS is in use."""
     late = ends <= now and snapshot.inventory.tls.mode != "off"
     return Severity.CRITICAL if late else Severity.WARNING
 
@@ -148,14 +148,14 @@ def _directory(snapshot: Snapshot) -> str:
 
 
 def _client_ends(snapshot: Snapshot) -> datetime | None:
-    """Return until when the certificate on the controller is good; None where it was made in memory just now."""
+    """Return when the controller's client certificate expires, or None if it was only just generated in memory."""
     pki = snapshot.context.pki
     made = certificate_file(CLIENT) in pki.fresh
     return None if made else _end(pki.client.certificate.decode("ascii", "replace"))
 
 
 def _authority_ends(snapshot: Snapshot) -> datetime | None:
-    """Return until when the authority is good; of several, the first to end that issued something in use."""
+    """Return when the CA expires. In a bundle, take the first expiry among the issuers of certificates in use."""
     pki = snapshot.context.pki
     if certificate_file(CA) in pki.fresh:
         return None
@@ -172,7 +172,7 @@ def _authority_ends(snapshot: Snapshot) -> datetime | None:
 
 
 def _end(text: str) -> datetime | None:
-    """Return until when a certificate is valid, None for a text that is none: drift tells of that."""
+    """Return when a PEM certificate expires, or None if it cannot be parsed (`drift` reports that)."""
     return next((each.not_valid_after_utc for each in _certificates(text.encode())), None)
 
 
@@ -191,20 +191,20 @@ def _certificates(pem: bytes) -> Iterator[x509.Certificate]:
 CERTIFICATE_CHECKS = (
     Check(
         "certificate-expires",
-        "a certificate has expired or is about to",
+        "a certificate has expired or expires soon",
         Severity.WARNING,
-        "once it has, clients that verify it, and the cluster's own programs, no longer connect",
+        "once it has expired, the cluster's services and clients that verify it can no longer connect",
         "{kbpg} credentials renew-tls",
         expiring,
     ),
 )
 
 
-# --- The data directory: PostgreSQL is strict about whose it is ---
+# --- Data directories ---
 
 
 def permissions(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the data directories with a wrong owner or mode, or with files of somebody else."""
+    """Yield the data directories with the wrong owner or mode, or that contain files of another owner."""
     for _, found in snapshot.differing(DataDirectoryOwner):
         host, change = found.placed.place, found.change
         if change is None or not isinstance(change.have, Mapping):
@@ -221,14 +221,14 @@ def permissions(snapshot: Snapshot) -> Iterable[Observation]:
             repair=Repair(
                 Action.OWN_DATA,
                 host,
-                f"give {snapshot.paths.pgdata} back to its owner with mode 0700, and let Patroni start PostgreSQL",
+                f"restore the owner and mode 0700 of {snapshot.paths.pgdata}, and let Patroni start PostgreSQL",
                 parameters={"path": snapshot.paths.pgdata, "container": PATRONI},
             ),
         )
 
 
 def damaged_data(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the replicas whose data is this cluster's and cannot be read, where a leader can give them a copy."""
+    """Yield the replicas whose data belongs to this cluster but is unreadable, if the primary can replace it."""
     for host in snapshot.db:
         leader, data = replaceable(snapshot, host), snapshot.facts.known(data_fact(snapshot.inventory), host)
         if not leader or data is None:
@@ -238,24 +238,24 @@ def damaged_data(snapshot: Snapshot) -> Iterable[Observation]:
         record = record_fact(snapshot.inventory).path
         yield Observation(
             host,
-            f"{data.path}/global/pg_control is damaged: PostgreSQL "
-            + ("runs, but could not start again" if streams else "cannot start on this data"),
+            f"{data.path}/global/pg_control is corrupt: PostgreSQL "
+            + ("is running, but would fail to restart" if streams else "cannot start"),
             (
                 describe(data),
-                f"{record} says that it is this cluster's, system identifier {identifier}",
-                f"{leader} leads {identifier}, takes writes and has a quorum",
+                f"{record} shows that the data belongs to this cluster, system identifier {identifier}",
+                f"the primary {leader} has system identifier {identifier}, accepts writes and has a quorum",
                 *last_lines(snapshot, host, PATRONI),
             ),
             severity=Severity.WARNING if streams else None,
-            # One that streams writes the file anew at its next restartpoint: its data is not taken away
+            # A streaming replica rewrites the file at its next restartpoint, so its data is not deleted
             repair=None if streams else clone(host, leader),
         )
 
 
 def replaceable(snapshot: Snapshot, host: str) -> str:
-    """Return the leader from which this host's data, unreadable and its own, can be cloned anew; "" without one.
+    """Return the primary from which this host's unreadable data can be reinitialized, or "" if there is none.
 
-    It is what `operations.guards.why_not_replace` asks for, as far as a diagnosis sees it; the repair looks again.
+    This applies the safety conditions for replacing data as far as a snapshot allows; the repair checks them again.
     """
     inventory, leader = snapshot.inventory, snapshot.leader
     data = snapshot.facts.known(data_fact(inventory), host)
@@ -265,7 +265,7 @@ def replaceable(snapshot: Snapshot, host: str) -> str:
     owner, node = Ownership.of(found.text), snapshot.node(host)
     if not damaged(data, owner, inventory.cluster.name, inventory.versions.postgresql):
         return ""
-    if node is not None and node.state == CREATING:  # the clone's last file is pg_control
+    if node is not None and node.state == CREATING:  # a base backup writes pg_control last
         return ""
     rows, raft = snapshot.facts.known(snapshot.ask.views.node, leader), snapshot.raft(leader)
     if not rows or raft is None or not raft.has_quorum or leading(snapshot) != [leader]:
@@ -277,19 +277,19 @@ def replaceable(snapshot: Snapshot, host: str) -> str:
 STORAGE_CHECKS = (
     Check(
         "data-permissions",
-        "data directory with a wrong owner or mode",
+        "the data directory has the wrong owner or mode",
         Severity.CRITICAL,
-        "PostgreSQL refuses to start on a data directory that others may read or that is not its own",
+        "PostgreSQL refuses to start if it does not own the data directory or other users can read it",
         "{kbpg} step 01 --limit {host}",
         permissions,
         explained_by=(*HOST_FAULT, "raft-rebuild-unfinished"),
     ),
     Check(
         "data-unreadable",
-        "the data of this replica is damaged",
+        "the replica's data directory is corrupt",
         Severity.CRITICAL,
-        "without its pg_control PostgreSQL cannot start; the data is this cluster's by the host's own record, and a "
-        "healthy leader of the same system identifier has it all: only a new copy helps",
+        "PostgreSQL cannot start without pg_control, so the replica must be reinitialized; the host's state file "
+        "shows that the data is this cluster's, and a healthy primary with the same system identifier has all of it",
         "{kbpg} reinit {host}",
         damaged_data,
         explained_by=(*HOST_FAULT, *LEADERLESS, "cluster-unmanaged", "data-shared"),
@@ -297,20 +297,20 @@ STORAGE_CHECKS = (
 )
 
 
-# --- Hosts: reachable, with a Docker that answers, clocks that agree, ports of their own, room and limits ---
+# --- Hosts ---
 
 
 TIGHT, FULL = 0.10, 0.03
-"""Shares of a file system that are free: below the first a warning, below the second PostgreSQL is about to stop."""
+"""Fractions of free disk space: below the first is a warning; below the second PostgreSQL is about to stop."""
 MB = 1 << 20
 SWAPPED = 0.05
-"""Share of a host's memory: as much of PostgreSQL's may be in swap, such as that of idle connections."""
-OF_DOCKER = "without room for Docker's files no container can be replaced, and what programs say is not kept"
-OF_MOUNTS = "what cannot be archived there stays on the leader's own disk, until that is full"
+"""How much of PostgreSQL's memory, such as that of idle connections, may be in swap, as a fraction of host memory."""
+OF_DOCKER = "without disk space for Docker, containers cannot be replaced and their logs are lost"
+OF_MOUNTS = "WAL that cannot be archived there accumulates on the primary's disk until that is full"
 
 
 def unreachable(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the hosts without a connection, but those that refused kbpg itself."""
+    """Yield the hosts that are unreachable or unresponsive, except for authentication and host key errors."""
     for name, error in snapshot.unreachable.items():
         if not isinstance(error, AccessDenied | HostKeyError):
             hint = (f"hint: {error.hint}",) if error.hint else ()
@@ -318,12 +318,14 @@ def unreachable(snapshot: Snapshot) -> Iterable[Observation]:
     for host in snapshot.hosts:
         if silent := snapshot.silent(host.name):
             yield Observation(
-                host.name, f"connected, but then: {silent}", remedy=snapshot.on_host(host.name, "true")
+                host.name,
+                f"connected, but the host is not responding: {silent}",
+                remedy=snapshot.on_host(host.name, "true"),
             )
 
 
 def refused(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the hosts that answer but do not let kbpg in, or that kbpg does not trust."""
+    """Yield the hosts that reject kbpg's login, or whose host key kbpg does not trust."""
     for name, error in snapshot.unreachable.items():
         if isinstance(error, AccessDenied | HostKeyError):
             hint = (f"hint: {error.hint}",) if error.hint else ()
@@ -331,11 +333,11 @@ def refused(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def docker(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the hosts whose Docker is missing or silent."""
+    """Yield the hosts on which Docker is not installed or not responding."""
     for host in snapshot.hosts:
         why = snapshot.why_not(snapshot.containers_fact(host.name), host.name)
         system = snapshot.facts.known(SystemFact(), host.name)
-        if not why.startswith(("Docker", "no answer within")) or snapshot.silent(host.name):
+        if not why.startswith(("Docker", "no response within")) or snapshot.silent(host.name):
             continue
         if why == "Docker is not installed":
             yield Observation(
@@ -351,7 +353,7 @@ def docker(snapshot: Snapshot) -> Iterable[Observation]:
             repair=Repair(
                 Action.START_DOCKER,
                 host.name,
-                f"start the Docker daemon of {host.name}; its containers start with it",
+                f"start the Docker daemon on {host.name}, which also starts its containers",
             ),
         )
 
@@ -361,7 +363,7 @@ def _apply_01(host: Host) -> Repair:
 
 
 def empty(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the hosts without a directory or a container of the cluster, such as one that was reinstalled."""
+    """Yield the hosts without the cluster's directory and containers, for example after a reinstallation."""
     base = DirectoryFact(snapshot.inventory.cluster.base_dir)
     for host in snapshot.hosts:
         unknown = snapshot.why_not(base, host.name)
@@ -371,41 +373,41 @@ def empty(snapshot: Snapshot) -> Iterable[Observation]:
             or snapshot.containers(host.name) != {}
         ):
             continue
-        seen, db = "nothing of the cluster is on it", host.role == "db"
+        seen, db = "it has none of the cluster's directories or containers", host.role == "db"
         lost = survivors(subject_of(snapshot, host)) if db else None
         away = [name for name in snapshot.context.db_names if name in snapshot.unreachable]
         if lost:
             yield Observation(host.name, seen, (lost.text,), lost.hint)
         elif db and not snapshot.leader and away:
-            remedy = f"bring {', '.join(away)} back first: the cluster's data may be there alone"
+            remedy = f"bring {', '.join(away)} back online first: the only copy of the data may be there"
             yield Observation(host.name, seen, remedy=remedy)
         elif db and not snapshot.leader:
             yield Observation(host.name, seen)
         else:
-            will = f"build {host.name} anew, as apply-all does" + (
-                ", with a copy of the leader's data" if db else ""
+            will = f"rebuild {host.name} as apply-all does" + (
+                ", with a copy of the primary's data" if db else ""
             )
             yield Observation(host.name, seen, repair=Repair(Action.BUILD_HOST, host.name, will))
 
 
 def restarting(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the hosts whose containers end when Docker's daemon restarts."""
+    """Yield the hosts whose containers stop when the Docker daemon restarts."""
     for _, found in snapshot.differing(LiveRestore):
         place = found.placed.place
         system = snapshot.facts.known(SystemFact(), place)
         if system and system.docker not in ("missing", "silent"):
-            will = f"set live-restore in Docker's daemon.json on {place}, which the daemon takes without a restart"
+            will = f"set live-restore in Docker's daemon.json on {place}; the daemon applies it without a restart"
             yield Observation(
                 place,
                 "live-restore is off"
                 if not system.daemon.live_restore
-                else "live-restore is on, but not in daemon.json: after its next restart Docker has it off",
+                else "live-restore is on, but not set in daemon.json: it will be off after Docker's next restart",
                 repair=Repair(Action.APPLY_STEP, place, will, parameters={"step": "01"}),
             )
 
 
 def unstartable(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the hosts whose Docker runs, and will not start again with its settings as they are now."""
+    """Yield the hosts on which Docker is running but would fail to restart with its current configuration."""
     for host in snapshot.hosts:
         if why := unreadable(snapshot.facts, host.name):
             yield Observation(host.name, why, remedy=snapshot.on_host(host.name, "dockerd --validate"))
@@ -418,7 +420,7 @@ def subject_of(snapshot: Snapshot, host: Host) -> PreflightSubject:
 
 
 def judged(name: str) -> Callable[[Snapshot], Iterable[Observation]]:
-    """Return the check that puts the preflight's of this name to every host of the roles that it is for."""
+    """Return a health check that runs the named preflight check on every host with a matching role."""
     chosen = next(check for check in preflight.CHECKS if check.name == name)
 
     def examine(snapshot: Snapshot) -> Iterable[Observation]:
@@ -430,7 +432,7 @@ def judged(name: str) -> Callable[[Snapshot], Iterable[Observation]]:
             except (NotKnown, LookupError):
                 continue
             if problem:
-                # What no run of kbpg mends: a person decides, and the hint says between what
+                # kbpg cannot fix these itself; the hint gives the user the options
                 remedy = snapshot.on_host(host.name, "chronyc makestep") if name == "clock" else problem.hint
                 yield Observation(host.name, problem.text, problem.detail, remedy)
 
@@ -438,12 +440,12 @@ def judged(name: str) -> Callable[[Snapshot], Iterable[Observation]]:
 
 
 def foreign(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the data that is not this cluster's, or not for sure; `data-unreadable` tells of what is only damaged."""
+    """Yield the data directories that may belong to another cluster. `data-unreadable` reports corrupt ones."""
     return (seen for seen in judged("data")(snapshot) if not replaceable(snapshot, seen.host))
 
 
 def ports(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield, for each container, the ports that somebody else holds."""
+    """Yield, for each container, the ports that another process is using."""
     for host in snapshot.hosts:
         need = needs(snapshot.context, host)
         listeners = snapshot.facts.known(preflight.ports_fact(need), host.name)
@@ -458,7 +460,7 @@ def ports(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def disk(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield file systems with little room left: the data's, Docker's, and those of `postgresql.mounts`."""
+    """Yield the file systems that are nearly full: those of the data, Docker and `postgresql.mounts`."""
     base, mounts = snapshot.inventory.cluster.base_dir, snapshot.inventory.postgresql.mounts
     for host in snapshot.hosts:
         asked = snapshot.ask.usage_of(snapshot.context, host.name)
@@ -477,7 +479,7 @@ def disk(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def memory(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield db hosts whose memory is less than what PostgreSQL was told it may use."""
+    """Yield the db hosts whose shared_buffers is too large for their memory."""
     name = "shared_buffers"
     for host in snapshot.db:
         hardware = snapshot.facts.known(HardwareFact(), host)
@@ -488,7 +490,7 @@ def memory(snapshot: Snapshot) -> Iterable[Observation]:
         if used > hardware.memory * 0.6:
             yield Observation(
                 host,
-                f"shared_buffers is {human_size(used // MB * MB)}, and the host has "
+                f"shared_buffers is {human_size(used // MB * MB)}, but the host has only "
                 f"{hardware.memory // MB} MB of memory",
                 **(reset(snapshot, host, name) if name in overridden(snapshot, host) else {}),
             )
@@ -501,7 +503,7 @@ def swapped(snapshot: Snapshot) -> Iterable[Observation]:
         if hardware and used and used > hardware.memory * SWAPPED:
             yield Observation(
                 host,
-                f"{used // MB} MB of PostgreSQL's memory are in swap; the host has {hardware.memory // MB} MB",
+                f"{used // MB} MB of PostgreSQL's memory is in swap; the host has {hardware.memory // MB} MB",
             )
 
 
@@ -510,60 +512,60 @@ HOST_CHECKS = (
         "host-unreachable",
         "host unreachable",
         Severity.CRITICAL,
-        "nothing that runs there can be seen or mended; if the host is down, so is its part of the cluster",
+        "kbpg cannot check or repair anything on this host; if the host is down, so are its cluster services",
         "ping {host}",
         unreachable,
         explained_by=(),
     ),
     Check(
         "ssh-refused",
-        "the host does not let kbpg in",
+        "SSH login failed",
         Severity.CRITICAL,
-        "the host is up, but kbpg can neither look at it nor mend it",
+        "the host is up, but kbpg cannot check or repair it",
         "ssh {host}",
         refused,
         explained_by=(),
     ),
     Check(
         "host-empty",
-        "the host is empty",
+        "the cluster is not installed on this host",
         Severity.CRITICAL,
-        "it was reinstalled, or replaced by another one of its name; until it is built again its part is missing",
+        "the host was reinstalled or replaced under the same name; the cluster runs without it until it is rebuilt",
         "{kbpg} apply-all",
         empty,
         explained_by=("host-unreachable", "ssh-refused"),
     ),
     Check(
         "docker-down",
-        "Docker does not answer",
+        "Docker is not responding",
         Severity.CRITICAL,
-        "all parts of the cluster on this host are containers, and without the daemon nothing restarts them",
+        "all cluster services on this host run in containers, and nothing restarts them without the daemon",
         "systemctl restart docker",
         docker,
         explained_by=("host-unreachable", "ssh-refused", "host-empty"),
     ),
     Check(
         "docker-settings",
-        "Docker will not start again",
+        "Docker would fail to restart",
         Severity.WARNING,
-        "it runs with the settings of its last start, and cannot read its file as it is now: after the next reboot "
-        "or update nothing of the cluster runs on this host",
+        "it is running with the settings from its last start, but cannot read its current configuration file: "
+        "after the next reboot or update, no cluster service will run on this host",
         "dockerd --validate",
         unstartable,
     ),
     Check(
         "docker-restart",
-        "a restart of Docker stops the containers",
+        "restarting Docker would stop the containers",
         Severity.WARNING,
-        "an update of Docker restarts its daemon; where updates come by themselves, on all hosts in one night",
+        "updating Docker restarts its daemon; with unattended upgrades, that can happen on all hosts in one night",
         "{kbpg} step 01 --limit {host}",
         restarting,
     ),
     Check(
         "clock-skew",
-        "clocks disagree",
+        "the clocks are out of sync",
         Severity.CRITICAL,
-        "Raft's leases depend on every node's own clock: who may lead can be wrong by as much",
+        "each node times Raft leases by its own clock, so the leader lock can expire early or late by the skew",
         "chronyc makestep",
         judged("clock"),
     ),
@@ -571,32 +573,32 @@ HOST_CHECKS = (
         "disk-full",
         "the disk is nearly full",
         Severity.WARNING,
-        "PostgreSQL stops when it cannot write WAL, and a replica without room falls behind for good; Docker's "
-        "own disk and those of postgresql.mounts are looked at too",
-        "free some space; `df -h` shows where it is short",
+        "PostgreSQL stops when it cannot write WAL, and a replica with a full disk cannot catch up; Docker's disk "
+        "and those of postgresql.mounts are checked too",
+        "free up disk space; `df -h` shows which file system is full",
         disk,
     ),
     Check(
         "port-taken",
-        "a port is taken by another process",
+        "a port is in use by another process",
         Severity.CRITICAL,
-        "the container that needs the port cannot serve there",
+        "the container that needs the port cannot listen on it",
         "ss -ltnp",
         ports,
     ),
     Check(
         "nofile-low",
-        "too few open files",
+        "the open file limit is too low",
         Severity.CRITICAL,
-        "a HAProxy that cannot raise its limit restarts for ever, and a PgBouncer refuses clients",
-        "raise LimitNOFILE of docker.service, or lower the connections in the inventory",
+        "HAProxy restarts in a loop if it cannot raise its limit, and PgBouncer refuses clients",
+        "raise LimitNOFILE in docker.service, or lower the connection limits in the inventory",
         judged("open files"),
     ),
     Check(
         "address-missing",
-        "the host does not have its address",
+        "the host does not have the IP address given in the inventory",
         Severity.CRITICAL,
-        "the programs bind the address that the inventory gives the host, and the other nodes look for it there",
+        "the services bind to that address, and the other nodes connect to it",
         "correct the host's address in the inventory",
         judged("address"),
     ),
@@ -604,23 +606,23 @@ HOST_CHECKS = (
         "volume-unmounted",
         "a volume is not mounted",
         Severity.CRITICAL,
-        "the data or the backups on it are missing, and new files would go to the disk below the mount point",
+        "the data or backups on it are missing, and new files would go to the disk that holds the mount point",
         "mount it, then restart the containers on {host}",
         judged("volumes"),
     ),
     Check(
         "memory-promised",
-        "less memory than the inventory promises",
+        "the host has less memory than the inventory specifies",
         Severity.WARNING,
-        "PostgreSQL is tuned for memory that is not there: the kernel may kill it under load",
-        "lower postgresql.memory in the inventory, or leave it out",
+        "PostgreSQL is tuned for more memory than the host has, so the OOM killer may terminate it under load",
+        "lower postgresql.memory in the inventory, or remove the key",
         judged("memory"),
     ),
     Check(
         "memory-parameters",
-        "memory parameters larger than the host",
+        "memory settings are too large for the host",
         Severity.WARNING,
-        "PostgreSQL may not start again, or be killed by the kernel under load",
+        "PostgreSQL may fail to restart, or the OOM killer may terminate it under load",
         "{kbpg} step 02",
         memory,
     ),
@@ -628,17 +630,17 @@ HOST_CHECKS = (
         "memory-swapped",
         "PostgreSQL's memory is in swap",
         Severity.WARNING,
-        "queries wait for the disk where PostgreSQL counts on memory; swap that is on and hardly used does no harm",
+        "queries wait for disk I/O on data that should be in memory; enabled but mostly unused swap is harmless",
         "lower postgresql.memory in the inventory, or give the host more memory",
         swapped,
         explained_by=(*HOST_FAULT, "memory-promised", "memory-parameters"),
     ),
     Check(
         "data-foreign",
-        "data of another cluster",
+        "the data directory belongs to another cluster",
         Severity.CRITICAL,
-        "PostgreSQL data that is not this cluster's stands where this cluster's belongs; kbpg does not touch it",
-        "find out whose data it is, and move it away",
+        "this cluster's data directory contains another cluster's PostgreSQL data; kbpg does not modify it",
+        "find out which cluster the data belongs to, and move it elsewhere",
         foreign,
         explained_by=(*HOST_FAULT, "cluster-unmanaged"),
     ),
@@ -647,18 +649,18 @@ HOST_CHECKS = (
         "system identifiers differ between hosts",
         Severity.CRITICAL,
         "the data directories belong to different clusters: one cannot be a replica of the other",
-        "find out which host has the right data",
+        "find out which host has the correct data",
         judged("identity"),
         explained_by=("host-unreachable", "docker-down", "data-foreign"),
     ),
 )
 
 
-# --- Files with secrets: readable by their owner alone ---
+# --- Permissions of secret files ---
 
 
 def readable(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the files of mode 0600 that others may read or write."""
+    """Yield the files that should have mode 0600 but are accessible to other users."""
     for step, item in snapshot.placed:
         resource = item.resource
         if not isinstance(resource, File) or isinstance(resource, KnownLogins) or resource.mode & 0o077:
@@ -693,9 +695,9 @@ def readable(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def _keys(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield that others have a right to the keys of certificates on the controller, or to their directory.
+    """Report certificate keys on the controller, or their directory, that other users can access.
 
-    No repair: whatever changes something refuses to work with such a key.
+    There is no automatic repair, because every command that makes changes refuses to use such a key.
     """
     exposed = snapshot.context.pki.exposed
     if not exposed:
@@ -705,9 +707,9 @@ def _keys(snapshot: Snapshot) -> Iterable[Observation]:
     yield Observation(
         CONTROLLER,
         f"{seen[0]}{more}",
-        (*seen[1:], "what changes anything, --repair too, is refused until then"),
+        (*seen[1:], "commands that make changes, including --repair, refuse to run until this is fixed"),
         shlex.join(["chmod", "go=", *map(str, exposed)]),
-        why="whoever reads a key can pass for the host, or for kbpg, whose it is; with ca.key, for any of them",
+        why="anyone who reads a key can impersonate its owner (a host, or kbpg); with ca.key, any of them",
         subject="keys",
     )
 
@@ -715,9 +717,9 @@ def _keys(snapshot: Snapshot) -> Iterable[Observation]:
 SECURITY_CHECKS = (
     Check(
         "secrets-readable",
-        "a file with secrets is readable by others",
+        "a file with secrets is readable by other users",
         Severity.WARNING,
-        "other users of the machine can read the passwords of the cluster",
+        "other users of the machine can read the cluster's passwords",
         "chmod 600 FILE",
         readable,
         explained_by=HOST_FAULT,

@@ -1,4 +1,4 @@
-"""The network between the hosts."""
+"""Health checks for network connectivity between the hosts."""
 
 from __future__ import annotations
 

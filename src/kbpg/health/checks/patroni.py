@@ -1,4 +1,4 @@
-"""Patroni: it answers, one node leads, and all nodes agree who."""
+"""Health checks for Patroni: availability, a single agreed primary, maintenance mode and PostgreSQL settings."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from kbpg.services.patroni import CREATING, LEADER_ROLES, UNCONFIRMED_PAUSE, Mem
 
 
 def silent(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the nodes whose container runs and whose REST API does not answer."""
+    """Yield the nodes whose container is running but whose REST API is not responding."""
     for host in snapshot.db:
         why = snapshot.why_not(snapshot.ask.node, host)
         if why and snapshot.state(host, PATRONI) == "running":
             fresh = snapshot.fresh(host, PATRONI)
             yield Observation(
                 host,
-                f"Patroni does not answer{', but was started just now' if fresh else ''}: {why}",
+                f"Patroni is not responding{', but has only just started' if fresh else ''}: {why}",
                 last_lines(snapshot, host, PATRONI),
                 snapshot.on_host(host, f"docker logs --tail 50 {PATRONI}"),
                 severity=Severity.WARNING if fresh else None,
@@ -33,7 +33,7 @@ def silent(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def no_leader(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield that no node that can be seen leads."""
+    """Report that no reachable node is the primary."""
     if snapshot.leaders or _hidden_leader(snapshot):
         return
     shown = [f"{name}: {_shown(snapshot, name)}" for name in snapshot.context.db_names]
@@ -41,7 +41,8 @@ def no_leader(snapshot: Snapshot) -> Iterable[Observation]:
     idle = paused_nodes(snapshot)
     yield Observation(
         CLUSTER,
-        "no node says that it leads" + ("; Patroni is paused, so that none takes over" if idle else ""),
+        "no node reports itself as the primary"
+        + ("; Patroni is in maintenance mode, so there is no automatic failover" if idle else ""),
         tuple(shown),
         "{kbpg} resume" if idle else "",
         about=everywhere,
@@ -49,12 +50,12 @@ def no_leader(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def paused_nodes(snapshot: Snapshot) -> list[str]:
-    """Return the nodes that say that Patroni is paused."""
+    """Return the nodes that report that Patroni is in maintenance mode."""
     return [host for host in snapshot.db if (node := snapshot.node(host)) and node.paused]
 
 
 def _hidden_leader(snapshot: Snapshot) -> bool:
-    """Return whether a host that kbpg cannot reach leads, as a replica that streams from it shows."""
+    """Return whether a replica is streaming from a primary that kbpg cannot reach."""
     for host in snapshot.db:
         node, seen = snapshot.node(host), leader_seen(snapshot.members(host) or ())
         if node and node.receiving and seen in snapshot.unreachable:
@@ -70,7 +71,7 @@ def _shown(snapshot: Snapshot, host: str) -> str:
 
 
 def two_leaders(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield that more than one node leads, or takes writes."""
+    """Report that more than one node is a primary or accepts writes."""
     leaders = leading(snapshot)
     if len(leaders) < 2:
         return
@@ -79,25 +80,25 @@ def two_leaders(snapshot: Snapshot) -> Iterable[Observation]:
     wrong = [host for host in leaders if host != right]
     lines = [f"{host}: {_shown(snapshot, host)}" for host in leaders]
     if right in leaders and votes.count(right) > len(votes) / 2:
-        lines.append(f"most nodes see {right} as the leader")
+        lines.append(f"most nodes see {right} as the primary")
         lines.append(
-            f"what {wrong[0]} alone has written is lost as soon as Patroni rewinds it: save it first"
+            f"writes that exist only on {wrong[0]} are lost as soon as Patroni rewinds it: save them first"
         )
         remedy = snapshot.on_host(wrong[0], f"docker stop {PATRONI}")
     else:
         remedy = "{kbpg} status"
     yield Observation(
-        CLUSTER, f"{' and '.join(leaders)} take writes", tuple(lines), remedy, about=tuple(leaders)
+        CLUSTER, f"{' and '.join(leaders)} are accepting writes", tuple(lines), remedy, about=tuple(leaders)
     )
 
 
 def leader_seen(members: Iterable[Member]) -> str:
-    """Return who leads by a node's memory of the cluster; empty for nobody."""
+    """Return the primary in one node's view of the cluster, or "" if there is none."""
     return next((member.name for member in members if member.role in LEADER_ROLES), "")
 
 
 def disagree(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the nodes whose memory of the cluster has another leader than the one that leads."""
+    """Yield the nodes whose view of the cluster does not show the actual primary."""
     leader = snapshot.leader
     for host in snapshot.db if leader else ():
         members = snapshot.members(host)
@@ -105,7 +106,7 @@ def disagree(snapshot: Snapshot) -> Iterable[Observation]:
         if seen == leader:
             continue
         raft = snapshot.raft(host)
-        lines = [f"{leader} leads by its own word, and {host} remembers {seen or 'nobody'}"]
+        lines = [f"{leader} reports itself as the primary, but {host} sees {seen or 'no primary'}"]
         if raft:
             lines.append(
                 f"Raft on {host}: quorum {raft.has_quorum}, term {raft.term}, commit {raft.commit_index}"
@@ -113,19 +114,19 @@ def disagree(snapshot: Snapshot) -> Iterable[Observation]:
         repair = Repair(
             Action.RESTART_PATRONI,
             host,
-            f"restart the container {PATRONI} on the replica {host}, so that it reads the consensus anew",
-            "this replica is away for some seconds",
+            f"restart the container {PATRONI} on the replica {host}, so that it rereads the state from Raft",
+            "this replica is unavailable for a few seconds",
         )
         yield Observation(
             host,
-            f"thinks that {seen or 'nobody'} leads, but it is {leader}",
+            f"sees {seen or 'no node'} as the primary, but the primary is {leader}",
             tuple(lines),
             repair=repair if host != leader else None,
         )
 
 
 def postgres_down(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the nodes whose Patroni answers and whose PostgreSQL does not run."""
+    """Yield the nodes on which Patroni responds but PostgreSQL is not running."""
     for host in snapshot.db:
         node = snapshot.node(host)
         if not node or node.runs or node.state == CREATING:
@@ -134,14 +135,15 @@ def postgres_down(snapshot: Snapshot) -> Iterable[Observation]:
         if data and data.held:
             yield Observation(
                 host,
-                "it keeps the data of before a restore, and has no room for a replica's",
+                "it keeps the data from before a restore, and lacks the disk space to run a replica as well",
                 remedy="{kbpg} restore --discard",
                 severity=Severity.WARNING,
             )
             continue
         yield Observation(
             host,
-            f"Patroni says `{node.state}`" + (", and is paused: it starts nothing" if node.paused else ""),
+            f"Patroni reports `{node.state}`"
+            + (" and is in maintenance mode, so it will not start PostgreSQL" if node.paused else ""),
             last_lines(snapshot, host, PATRONI),
             "{kbpg} resume" if node.paused else snapshot.on_host(host, f"docker logs --tail 50 {PATRONI}"),
             severity=Severity.WARNING if "starting" in node.state else None,
@@ -149,9 +151,9 @@ def postgres_down(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def postgres_silent(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the nodes whose PostgreSQL answers Patroni, and kbpg's superuser nothing at all.
+    """Yield the nodes whose PostgreSQL responds to Patroni but to none of kbpg's superuser queries.
 
-    That is judged after a second look (`batch.look`). A password that is refused is what `role-password` tells.
+    `batch.query_hosts` has already retried them. A rejected password is reported as `role-password`.
     """
     for host in snapshot.db:
         node, why = snapshot.node(host), snapshot.why_not(snapshot.ask.views.node, host)
@@ -160,7 +162,7 @@ def postgres_silent(snapshot: Snapshot) -> Iterable[Observation]:
         if all(snapshot.why_not(fact, host) for fact in snapshot.ask.views.on_db()):
             yield Observation(
                 host,
-                f"Patroni says `{node.state}`, but PostgreSQL gives kbpg no answer: {why}",
+                f"Patroni reports `{node.state}`, but PostgreSQL is not responding to kbpg: {why}",
                 last_lines(snapshot, host, PATRONI),
                 snapshot.on_host(host, f"docker logs --tail 50 {PATRONI}"),
                 severity=Severity.WARNING if snapshot.fresh(host, PATRONI) else None,
@@ -168,7 +170,7 @@ def postgres_silent(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def versions(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield that the nodes run different versions of Patroni."""
+    """Report that the nodes run different Patroni versions."""
     found = {host: node.version for host in snapshot.db if (node := snapshot.node(host))}
     if len(set(found.values())) > 1:
         yield Observation(CLUSTER, ", ".join(f"{host} {version}" for host, version in found.items()))
@@ -177,36 +179,36 @@ def versions(snapshot: Snapshot) -> Iterable[Observation]:
 PATRONI_CHECKS = (
     Check(
         "patroni-silent",
-        "Patroni does not answer",
+        "Patroni is not responding",
         Severity.CRITICAL,
-        "nobody, HAProxy included, can tell what this node is, so it gets no clients and does not fail over",
+        "this node's role is unknown, even to HAProxy, so it receives no clients and cannot take part in a failover",
         "docker logs --tail 50 patroni",
         silent,
         explained_by=(*CONTAINER_FAULT, "raft-rebuild-unfinished", "data-unreadable"),
     ),
     Check(
         "two-leaders",
-        "two leaders",
+        "split brain: more than one primary",
         Severity.CRITICAL,
-        "writes go to two histories, and those of one will be lost",
+        "the nodes' data is diverging, and the writes to one of them will be lost",
         "docker stop patroni",
         two_leaders,
         explained_by=(),
     ),
     Check(
         "no-leader",
-        "no leader",
+        "there is no primary",
         Severity.CRITICAL,
-        "nothing can be written",
+        "the cluster cannot accept writes",
         "{kbpg} raft status",
         no_leader,
         explained_by=(*NODE_FAULT, "raft-rebuild-unfinished", "raft-no-quorum"),
     ),
     Check(
         "postgres-down",
-        "PostgreSQL does not run",
+        "PostgreSQL is not running",
         Severity.CRITICAL,
-        "this node neither serves nor keeps a copy of what is written now",
+        "this node serves no clients and does not replicate new writes",
         "docker logs --tail 50 patroni",
         postgres_down,
         explained_by=(
@@ -224,10 +226,10 @@ PATRONI_CHECKS = (
     ),
     Check(
         "postgres-silent",
-        "PostgreSQL does not answer kbpg",
+        "PostgreSQL is not responding to kbpg",
         Severity.CRITICAL,
-        "it answers Patroni over its socket, and nothing that comes over the network as the superuser: others may be "
-        "kept out as well, and nothing in it is looked at, or mended",
+        "it responds to Patroni on the Unix socket, but not to superuser connections over the network: other "
+        "clients may be locked out too, and kbpg cannot check or repair anything in it",
         "docker logs --tail 50 patroni",
         postgres_silent,
         explained_by=CONTAINER_FAULT,
@@ -235,18 +237,18 @@ PATRONI_CHECKS = (
     ),
     Check(
         "leader-disagreement",
-        "a node sees another leader",
+        "a node disagrees about which node is the primary",
         Severity.WARNING,
-        "its memory of the cluster is stale: it was cut off, or has just restarted; it might act on it",
+        "its view of the cluster is stale after a network partition or restart, and it may act on that view",
         "{kbpg} diagnose --repair --host {host}",
         disagree,
         explained_by=(*HOST_FAULT, *LEADERLESS, "raft-password", "raft-silent", "raft-isolated"),
     ),
     Check(
         "versions-differ",
-        "different versions of Patroni",
+        "the nodes run different Patroni versions",
         Severity.WARNING,
-        "an upgrade was left half-way; the nodes may not understand each other's settings",
+        "an upgrade was not completed; the nodes may not understand each other's settings",
         "{kbpg} step 02",
         versions,
         explained_by=("container-old", "container-unmanaged"),
@@ -254,14 +256,14 @@ PATRONI_CHECKS = (
 )
 
 
-# --- Settings: a pause, a restart that waits, parameters that are unsafe or were set past Patroni ---
+# --- Maintenance mode and settings ---
 
 
 PROTECTIVE = {"fsync": "on", "full_page_writes": "on", "password_encryption": "scram-sha-256"}
 
 
 def paused(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield that automatic failover is switched off; with two primaries only a person may switch it on."""
+    """Report that automatic failover is off. With two primaries, no automatic repair is offered."""
     nodes = paused_nodes(snapshot)
     if not nodes:
         return
@@ -269,23 +271,27 @@ def paused(snapshot: Snapshot) -> Iterable[Observation]:
     configs = [snapshot.facts.known(snapshot.ask.config, host) or {} for host in snapshot.db]
     asked = next((found for each in configs if (found := each.get(UNCONFIRMED_PAUSE))), "")
     unconfirmed = (
-        f"asked for by a `kbpg pause` of {asked} that failed, or was broken off: nobody may know of it"
+        f"requested at {asked} by a `kbpg pause` that failed or was interrupted, so it may be unintended"
     )
-    risk = "Patroni acts again: whoever works by hand on a node may find PostgreSQL started or stopped there"
+    risk = (
+        "Patroni takes control again, and may start or stop PostgreSQL on a node that someone is working on"
+    )
     yield Observation(
         CLUSTER,
         "Patroni is paused",
-        (f"paused by {', '.join(nodes)}", *([unconfirmed] if asked else [])),
-        why="two nodes take writes; when the pause ends, Patroni rewinds one, and what only that has is lost"
+        (f"reported by {', '.join(nodes)}", *([unconfirmed] if asked else [])),
+        why="two nodes are accepting writes; on resume, Patroni rewinds one and discards its unreplicated writes"
         if two
         else "",
-        repair=None if two else Repair(Action.RESUME_PATRONI, CLUSTER, "end Patroni's pause", risk),
+        repair=None
+        if two
+        else Repair(Action.RESUME_PATRONI, CLUSTER, "turn off Patroni's maintenance mode", risk),
     )
 
 
 def pending_restart(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the nodes on which a parameter waits for a restart."""
-    # A restart would put in force what somebody changed by hand; `drift` changes it back first
+    """Yield the nodes on which a parameter change needs a restart."""
+    # A restart would apply manual changes, so `drift` has to revert them first
     drifted = any(True for _ in snapshot.differing(DynamicConfig))
     for host in snapshot.db:
         node = snapshot.node(host)
@@ -297,17 +303,20 @@ def pending_restart(snapshot: Snapshot) -> Iterable[Observation]:
             Action.RESTART_POSTGRESQL,
             host,
             f"restart PostgreSQL on {host} through Patroni",
-            "a switchover: clients reconnect" if leads else "this replica is away for some seconds",
+            "causes a switchover: clients reconnect"
+            if leads
+            else "this replica is unavailable for a few seconds",
         )
         yield Observation(
             host,
-            "a parameter waits for a restart of PostgreSQL" + (f": {', '.join(waiting)}" if waiting else ""),
+            "a parameter change requires a PostgreSQL restart"
+            + (f": {', '.join(waiting)}" if waiting else ""),
             repair=None if drifted else repair,
         )
 
 
 def unprotected(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the nodes where a setting that protects acknowledged commits is off."""
+    """Yield the nodes on which a setting that protects data or passwords has an unsafe value."""
     for host in snapshot.db:
         settings, own = snapshot.settings(host), overridden(snapshot, host)
         for name, wanted in PROTECTIVE.items():
@@ -319,7 +328,7 @@ def unprotected(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def by_hand(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the parameters that kbpg sets through Patroni, and that ALTER SYSTEM sets otherwise on a node."""
+    """Yield the parameters that kbpg sets through Patroni and that ALTER SYSTEM overrides on a node."""
     for host in snapshot.db:
         config = snapshot.facts.known(snapshot.ask.config, host) or {}
         ours = config.get("postgresql", {}).get("parameters", {})
@@ -327,7 +336,7 @@ def by_hand(snapshot: Snapshot) -> Iterable[Observation]:
             if name in ours and str(ours[name]) != value:
                 yield Observation(
                     host,
-                    f"{name} is set to {value} with ALTER SYSTEM, and to {ours[name]} by Patroni",
+                    f"{name} is set to {value} by ALTER SYSTEM, which overrides Patroni's value {ours[name]}",
                     subject=name,
                     **reset(snapshot, host, name),
                 )
@@ -338,25 +347,25 @@ SETTINGS_CHECKS = (
         "unsafe-setting",
         "a setting that protects data is off",
         Severity.CRITICAL,
-        "a crash or a power cut may damage the database, or passwords are stored weakly",
+        "a crash or power failure may corrupt the database, or passwords are stored with a weak hash",
         "{kbpg} step 02",
         unprotected,
         explained_by=(),
     ),
     Check(
         "patroni-paused",
-        "Patroni is paused",
+        "Patroni is in maintenance mode",
         Severity.WARNING,
-        "there is no automatic failover: when the leader fails, writes stop until somebody acts",
+        "there is no automatic failover: if the primary fails, writes stop until an operator intervenes",
         "{kbpg} resume",
         paused,
         explained_by=("restore-unfinished",),
     ),
     Check(
         "setting-overridden",
-        "a parameter was set past Patroni",
+        "a parameter is overridden by ALTER SYSTEM",
         Severity.WARNING,
-        "postgresql.auto.conf wins over what the inventory says, on this node alone: it changes with a failover",
+        "postgresql.auto.conf overrides the inventory on this node only, so the value changes after a failover",
         "alter system reset PARAMETER",
         by_hand,
         explained_by=NODE_FAULT,
@@ -365,7 +374,7 @@ SETTINGS_CHECKS = (
         "pending-restart",
         "restart pending",
         Severity.WARNING,
-        "a changed parameter is not in force yet, and would come into force at the next failover, unannounced",
+        "a changed parameter is not in effect yet, and would take effect unexpectedly at the next failover",
         "{kbpg} step 02",
         pending_restart,
         explained_by=NODE_FAULT,

@@ -1,4 +1,4 @@
-"""What is in PostgreSQL: the database, roles and their passwords, settings that protect data."""
+"""Health checks inside PostgreSQL: databases, roles, passwords, connections, indexes and pgvector."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from kbpg.services.layout import PATRONI, USER
 from kbpg.services.templates import sql_identifier
 
 CROWDED = 0.9
-"""Share of max_connections in use that is worth a warning."""
+"""Fraction of max_connections in use above which a warning is reported."""
 
 
 def by_step(number: str, will: str, risk: str = "none") -> Repair:
@@ -32,44 +32,43 @@ def by_step(number: str, will: str, risk: str = "none") -> Repair:
 
 
 def database(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield that the application's database is not there."""
     for step, found in snapshot.differing(Database):
         name = found.placed.resource.id.removeprefix("database:")
         if found.change and found.change.have is ABSENT:
             others = snapshot.facts.known(_databases(found.placed.resource), snapshot.leader or "") or ()
             yield Observation(
                 CLUSTER,
-                f"there is no database {name} on {snapshot.leader}",
-                tuple(f"there is: {row[0]}" for row in others),
+                f"database {name} does not exist on {snapshot.leader}",
+                tuple(f"existing database: {row[0]}" for row in others),
                 repair=by_step(
                     f"{step.number:02d}",
-                    f"create the database {name}, empty",
-                    "it is empty: what the old one held is in a backup alone, or in a database by another name; "
-                    "applications write into the empty one",
+                    f"create an empty database {name}",
+                    "applications will write to the empty database; the old data exists only in a backup, or in a "
+                    "database with another name",
                 ),
                 subject="" if name == snapshot.inventory.cluster.database else name,
             )
 
 
 def _databases(resource: Resource) -> Fact[Any]:
-    assert isinstance(resource, Database)  # noqa: S101 (`differing` yields no other)
+    assert isinstance(resource, Database)  # noqa: S101 (the caller selects only databases)
     return resource.databases
 
 
 def roles(snapshot: Snapshot, *, absent: bool) -> Iterable[Observation]:
-    """Yield the roles that are missing, or whose password is not that of the credentials file."""
+    """Yield the roles that are missing (`absent`), or else those whose password differs from the credentials file."""
     for step, found in snapshot.differing(Role, ManagedRole):
         change, name = found.change, found.placed.resource.id.removeprefix("role:")
         number = f"{step.number:02d}"
         if change is None or (change.have is ABSENT) is not absent:
             continue
         if absent:
-            seen, will = f"there is no role {name}", f"create the role {name}"
-            risk = "what it owned and was granted before, kbpg's own grants apart, it does not get back"
+            seen, will = f"role {name} does not exist", f"create the role {name}"
+            risk = "its former ownerships and privileges are not restored, except those that kbpg grants"
         elif isinstance(change.have, Mapping) and change.have.get("password") == "differs":
-            seen = f"the password of {name} is not the one in {snapshot.inventory.credentials_path.name}"
+            seen = f"the password of {name} does not match {snapshot.inventory.credentials_path.name}"
             will = f"set the password of {name} to the one in the credentials file"
-            risk = "who logs in with the present password is refused from then on"
+            risk = "clients that use the current password can no longer log in"
         else:
             continue
         yield Observation(
@@ -82,12 +81,11 @@ def roles(snapshot: Snapshot, *, absent: bool) -> Iterable[Observation]:
 
 
 def role_missing(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the roles that are missing."""
     return roles(snapshot, absent=True)
 
 
 def role_password(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the roles with another password; of the superuser, when it keeps kbpg itself out."""
+    """Yield the roles whose password differs, including the superuser if kbpg itself cannot log in."""
     yield from roles(snapshot, absent=False)
     user = snapshot.inventory.cluster.superuser
     for host in snapshot.db:
@@ -99,9 +97,12 @@ def role_password(snapshot: Snapshot) -> Iterable[Observation]:
             )
             yield Observation(
                 CLUSTER,
-                f"kbpg cannot log in as {user}: its password is not the one in "
+                f"kbpg cannot log in as {user}: its password does not match "
                 f"{snapshot.inventory.credentials_path.name}",
-                (f"{host}: {why}", r"there: \password, with the password of the credentials file"),
+                (
+                    f"{host}: {why}",
+                    r"in psql, run \password and enter the password from the credentials file",
+                ),
                 snapshot.on_host(where, command),
                 subject=user,
             )
@@ -109,7 +110,7 @@ def role_password(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def unmanaged(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the databases and roles that the inventory does not name."""
+    """Yield the databases and roles that are not in the inventory."""
     names, roles = Unmanaged(snapshot.context).found(snapshot.facts)
     for kind, found in (("database", names), ("role", roles)):
         for name in found:
@@ -117,7 +118,7 @@ def unmanaged(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def scram(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the roles with a password that is not SCRAM, and rules that let others in without it."""
+    """Yield the roles whose password is not stored as SCRAM, and the pg_hba rules that allow logins without SCRAM."""
     leader = snapshot.leader
     found = snapshot.facts.known(snapshot.ask.roles, leader) if leader else None
     ours = {
@@ -127,7 +128,7 @@ def scram(snapshot: Snapshot) -> Iterable[Observation]:
     for name, role in (found or {}).items():
         verifier = str(role["verifier"] or "")
         if role["login"] and verifier and not verifier.startswith("SCRAM-SHA-256$"):
-            # A role that the inventory or kbpg itself knows gets the verifier of the password in the credentials file
+            # For a role that kbpg manages, the step sets a verifier from the password in the credentials file
             remedy = f"{{kbpg}} step {ours[name]:02d}" if name in ours else _asking_for(name)
             yield Observation(
                 CLUSTER, f"the password of {name} is stored as MD5", remedy=remedy, subject=name
@@ -138,7 +139,11 @@ def scram(snapshot: Snapshot) -> Iterable[Observation]:
         for kind, databases, users, address, method, _ in weak:
             line = f"{kind} {databases} {users} {address} {method}"
             yield Observation(
-                host, f"pg_hba lets clients in with `{method}`", (line,), "{kbpg} step 02", subject=line
+                host,
+                f"pg_hba.conf allows logins with method `{method}`",
+                (line,),
+                "{kbpg} step 02",
+                subject=line,
             )
 
 
@@ -148,7 +153,7 @@ def recorded(snapshot: Snapshot) -> Iterable[Observation]:
         host, have = found.placed.place, found.change.have if found.change else None
         count = have["statements with a password"] if isinstance(have, Mapping) else "some"
         number = f"{step.number:02d}"
-        will = f"let pg_stat_statements on {host} forget these statements; all other statistics stay"
+        will = f"remove these statements from pg_stat_statements on {host}; all other statistics are kept"
         yield Observation(
             host,
             f"pg_stat_statements shows statements that set a password: {count}",
@@ -158,20 +163,20 @@ def recorded(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def _asking_for(name: str) -> str:
-    """Return the command that asks for a new password of a role of nobody's, as the superuser: others may not."""
-    # psql runs what stands in backquotes, and a role may be called anything
+    """Return a command that prompts for an unmanaged role's new password, as the superuser, who may change it."""
+    # psql executes text in backquotes, and a role name can contain any character
     asked = f"\\password {name}" if name.isidentifier() and name.isascii() else None
     word = f'"{asked}"' if asked else shlex.quote(f"\\password {sql_identifier(name)}")
     return f"{{kbpg}} psql -c {word}"
 
 
 def crowded(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the nodes that are about to refuse connections."""
+    """Yield the nodes that are close to max_connections."""
     for host in snapshot.db:
         rows = snapshot.facts.known(snapshot.ask.views.connections, host)
         most = snapshot.settings(host).get("max_connections", ("", "", False))[0]
         if rows and most.isdigit() and int(rows[0][0]) > CROWDED * int(most):
-            yield Observation(host, f"{rows[0][0]} of {most} connections are taken")
+            yield Observation(host, f"{rows[0][0]} of {most} connections are in use")
 
 
 POSTGRES_CHECKS = (
@@ -179,16 +184,16 @@ POSTGRES_CHECKS = (
         "role-missing",
         "role missing",
         Severity.CRITICAL,
-        "who logs in as this role is refused",
+        "logins as this role fail",
         "{kbpg} apply-all",
         role_missing,
         explained_by=LEADERLESS,
     ),
     Check(
         "role-password",
-        "a role's password is not the one in the credentials file",
+        "a role's password does not match the credentials file",
         Severity.CRITICAL,
-        "whoever uses the password of the credentials file is refused",
+        "logins with the password from the credentials file fail",
         "{kbpg} apply-all",
         role_password,
         explained_by=LEADERLESS,
@@ -197,17 +202,17 @@ POSTGRES_CHECKS = (
         "database-missing",
         "database missing",
         Severity.CRITICAL,
-        "the application cannot connect; if it was dropped, its data is in a backup only",
+        "the application cannot connect; if the database was dropped, its data exists only in backups",
         "{kbpg} step 05",
         database,
         explained_by=LEADERLESS,
     ),
     Check(
         "unmanaged",
-        "not in the inventory",
+        "a database or role is not in the inventory",
         Severity.NOTICE,
-        "it was made by hand, or left the inventory; kbpg does nothing about it and never drops it",
-        "add it to databases: or roles: in the inventory, or drop it by hand",
+        "it was created manually or removed from the inventory; kbpg does not manage it and never drops it",
+        "add it to databases: or roles: in the inventory, or drop it manually",
         unmanaged,
         explained_by=LEADERLESS,
     ),
@@ -215,7 +220,7 @@ POSTGRES_CHECKS = (
         "password-recorded",
         "passwords in pg_stat_statements",
         Severity.WARNING,
-        "every member of pg_monitor reads them there: the password itself, or a verifier to guess it from",
+        "any member of pg_monitor can read them, either in plain text or as a verifier that can be cracked",
         "{kbpg} step 05",
         recorded,
         explained_by=NODE_FAULT,
@@ -224,43 +229,43 @@ POSTGRES_CHECKS = (
         "scram-missing",
         "SCRAM is not used",
         Severity.CRITICAL,
-        "passwords can be taken from the network or from the catalogue and used as they are",
+        "credentials captured from the network or the system catalog can be used directly to log in",
         "{kbpg} psql -c '\\password NAME'",
         scram,
         explained_by=(),
     ),
     Check(
         "connections-full",
-        "nearly all connections are taken",
+        "nearly all connections are in use",
         Severity.WARNING,
-        "new connections are about to be refused",
+        "new connections will soon be refused",
         "{kbpg} status",
         crowded,
     ),
 )
 
 
-# --- What an update of PostgreSQL or pgvector leaves to do: indexes to rebuild, output plugins to allow ---
-# From the release notes of PostgreSQL 16.9 to 16.16 (appendix E of its manual) and pgvector's CHANGELOG.md.
+# --- Tasks after a PostgreSQL or pgvector update: rebuild indexes, allow output plugins ---
+# Sources: the release notes of PostgreSQL 16.9 to 16.16 (appendix E of the manual) and pgvector's CHANGELOG.md.
 
 
 POSTGRESQL, PGVECTOR = "PostgreSQL", "pgvector"
 FIXED_VACUUM = "0.8.4"
-"""pgvector whose vacuum neither damages an HNSW index (before 0.8.3) nor fails at one (0.8.3)."""
+"""The first pgvector whose vacuum neither corrupts HNSW indexes (before 0.8.3) nor fails on them (0.8.3)."""
 PLUGINS = "output_plugin_libraries"
 PLUGINS_SINCE = "16.15"
-"""PostgreSQL that decodes with the plugins of that setting alone."""
+"""The first PostgreSQL that allows only the output plugins listed in that setting."""
 ALLOWED = ("pgoutput", "test_decoding")
-"""Its default."""
+"""The setting's default."""
 SHOWN = 12
-"""Indexes of one kind that a finding names."""
+"""Maximum number of indexes that a finding lists."""
 
 
 @dataclass(frozen=True)
 class IndexFault:
-    """What an index of a kind may have got from versions of `program` before `fixed`.
+    """A bug in versions of `program` before `fixed` that affects one kind of index.
 
-    `certain`: every such index is concerned; else it is where `what` says.
+    If `certain`, every such index is affected; otherwise only under the condition in `what`.
     """
 
     program: str
@@ -272,33 +277,33 @@ class IndexFault:
 
 UPGRADE_FAULTS = {
     "hnsw": IndexFault(
-        PGVECTOR, FIXED_VACUUM, "HNSW indexes", "vacuum may have damaged them: a search misses rows"
+        PGVECTOR, FIXED_VACUUM, "HNSW indexes", "vacuum may have corrupted them, so that searches miss rows"
     ),
     "bpchar": IndexFault(
         POSTGRESQL,
         "16.16",
         "btree indexes on columns of type bpchar without a length",
-        "an index-only scan may return other trailing spaces than the row has",
+        "an index-only scan may return values with incorrect trailing spaces",
     ),
     "gin": IndexFault(
         POSTGRESQL,
         "16.16",
         "GIN indexes",
-        "vacuum may have left entries of other rows in them, or lost some: where searches return wrong rows",
+        "vacuum may have left stale entries in them or lost valid ones; rebuild them if searches return wrong rows",
         certain=False,
     ),
     "float": IndexFault(
         POSTGRESQL,
         "16.15",
-        "indexes of btree_gist on columns of type real or double precision",
-        "searches go wrong where a column has, or had, the value NaN",
+        "btree_gist indexes on columns of type real or double precision",
+        "searches return wrong results if a column contains, or once contained, NaN",
         certain=False,
     ),
     "ltree": IndexFault(
         POSTGRESQL,
         "16.15",
         "btree indexes on columns of type ltree",
-        "they are damaged where a value has more than 14,653 labels",
+        "they are corrupt if a value has more than 14,653 labels",
         certain=False,
     ),
     "numeric": IndexFault(
@@ -309,11 +314,11 @@ UPGRADE_FAULTS = {
     ),
     "bloom": IndexFault(POSTGRESQL, "16.9", "BRIN indexes with a bloom operator class", "they may miss rows"),
 }
-"""By the kinds that `_INDEXES` of health/queries.py tells apart."""
+"""Keyed by the index kinds that `_AFFECTED_INDEXES_SQL` in health/queries.py returns."""
 
 
 def indexes(snapshot: Snapshot, kind: str) -> dict[str, list[tuple[str, str, int]]]:
-    """Return the leader's indexes of a kind by database: schema, name, and the transaction that built them."""
+    """Return the primary's indexes of one kind by database: schema, name, and the transaction that built each."""
     found: dict[str, list[tuple[str, str, int]]] = {}
     for fact in snapshot.ask.views.indexes:
         rows = snapshot.facts.known(fact, snapshot.leader or "") or ()
@@ -323,7 +328,7 @@ def indexes(snapshot: Snapshot, kind: str) -> dict[str, list[tuple[str, str, int
 
 
 def to_rebuild(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the indexes that were built before an update that wants them built anew, or that the next one will."""
+    """Yield the indexes built by a version with a known bug, which need a rebuild now or after the next update."""
     rows = snapshot.facts.known(snapshot.ask.views.versions, snapshot.leader or "")
     if not rows:
         return
@@ -331,7 +336,7 @@ def to_rebuild(snapshot: Snapshot) -> Iterable[Observation]:
     for kind, fault in UPGRADE_FAULTS.items():
         updated = _older(_version(versions.now, fault), fault.fixed) is False
         if not updated and fault.program == PGVECTOR:
-            continue  # `pgvector-vulnerable` tells of it
+            continue  # reported as `pgvector-vulnerable`
         until = _until(versions, fault) if updated else versions.now.since
         for database, found in indexes(snapshot, kind).items():
             if old := [each for each in found if each[2] < until]:
@@ -343,12 +348,12 @@ def _version(versions: RunningVersions, fault: IndexFault) -> str:
 
 
 def _older(version: str, than: str) -> bool | None:
-    """Return whether a version is older; None where there is none."""
+    """Return whether `version` is older than `than`, or None if it is not installed."""
     return None if version == "none" else version_tuple(version) < version_tuple(than)
 
 
 def _until(versions: KnownVersions, fault: IndexFault) -> int:
-    """Return the first transaction that no faulty version has seen; 0 where none is known to have run here."""
+    """Return the first transaction after the last affected version ran, or 0 if none is known to have run."""
     faulty = [n for n, each in enumerate(versions.noted) if _older(_version(each, fault), fault.fixed)]
     if not faulty:
         return 0
@@ -364,7 +369,7 @@ def _seen(database: str, fault: IndexFault, old: list[tuple[str, str, int]], *, 
     more = (f"… and {len(names) - SHOWN} more",) if len(names) > SHOWN else ()
     return Observation(
         CLUSTER,
-        what if updated else f"{what}; after an update to {fault.fixed} or newer they want to be built anew",
+        what if updated else f"{what}; rebuild them after updating to {fault.fixed} or newer",
         (*names[:SHOWN], *more),
         remedy if updated else f"update PostgreSQL (docs/operations.md), then {remedy}",
         why=fault.what,
@@ -374,12 +379,12 @@ def _seen(database: str, fault: IndexFault, old: list[tuple[str, str, int]], *, 
 
 
 def _plain(name: str) -> str:
-    """Return a name as SQL has it: without quotes where they make no difference."""
+    """Quote an SQL identifier, unless quotes are unnecessary."""
     return name if re.fullmatch(r"[a-z_][a-z0-9_]*", name) else sql_identifier(name)
 
 
 def refused_plugins(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the logical slots that PostgreSQL does not decode, or will not after an update, for their plugin."""
+    """Yield the logical slots whose output plugin PostgreSQL does not allow, or will not allow after an update."""
     leader = snapshot.leader
     slots = snapshot.facts.known(snapshot.ask.views.plugins, leader) if leader else None
     plugins = {str(slot): str(plugin) for slot, plugin in slots or ()}
@@ -388,11 +393,11 @@ def refused_plugins(snapshot: Snapshot) -> Iterable[Observation]:
     missing = {slot: plugin for slot, plugin in plugins.items() if plugin not in allowed}
     value = ", ".join(dict.fromkeys([*allowed, *missing.values()]))
     for slot, plugin in missing.items():
-        now = f"the plugin {plugin} of the replication slot {slot} is not in {PLUGINS}"
+        now = f"output plugin {plugin} of replication slot {slot} is not listed in {PLUGINS}"
         yield Observation(
             CLUSTER,
-            now if setting else f"{now}, which PostgreSQL {PLUGINS_SINCE} and newer want",
-            why="" if setting else "after an update whoever reads this slot is refused",
+            now if setting else f"{now}, as PostgreSQL {PLUGINS_SINCE} and newer require",
+            why="" if setting else "after an update, consumers can no longer read from this slot",
             remedy=f"set postgresql.parameters.{PLUGINS}: '{value}' in the inventory, then {{kbpg}} apply-all",
             severity=None if setting else Severity.NOTICE,
             subject=slot,
@@ -402,9 +407,9 @@ def refused_plugins(snapshot: Snapshot) -> Iterable[Observation]:
 UPGRADE_CHECKS = (
     Check(
         "index-rebuild",
-        "indexes to rebuild",
+        "indexes need to be rebuilt",
         Severity.WARNING,
-        "an older PostgreSQL or pgvector may have damaged them, and an update does not repair them",
+        "an older PostgreSQL or pgvector may have corrupted them, and updating does not repair them",
         "{kbpg} psql -c 'reindex index concurrently INDEX'",
         to_rebuild,
         explained_by=LEADERLESS,
@@ -413,7 +418,7 @@ UPGRADE_CHECKS = (
         "plugin-refused",
         "output plugin not allowed",
         Severity.CRITICAL,
-        "whoever reads this slot is refused, and the leader keeps its log for them",
+        "consumers cannot read from this slot, and the primary retains WAL for them",
         f"set postgresql.parameters.{PLUGINS} in the inventory, then {{kbpg}} apply-all",
         refused_plugins,
         explained_by=LEADERLESS,
@@ -421,37 +426,40 @@ UPGRADE_CHECKS = (
 )
 
 
-# --- pgvector: in the database and on disk, on every node, at the wanted version ---
+# --- pgvector ---
 
 
 WORKERS = "max_parallel_maintenance_workers"
 NEWER_PGVECTOR = "0.8.7"
 FAULTS = (
-    ("0.6.0", "0.8.2", "parallel builds of HNSW indexes overflow a buffer (CVE-2026-3172)"),
-    ("0.5.0", "0.8.3", "vacuum may damage HNSW indexes: searches miss rows"),
-    ("0.8.3", "0.8.4", "vacuum fails at HNSW indexes: `hnsw graph not repaired`"),
-    ("0.1.0", "0.8.7", "builds of IVFFlat indexes overflow a buffer"),
+    ("0.6.0", "0.8.2", "buffer overflow in parallel HNSW index builds (CVE-2026-3172)"),
+    ("0.5.0", "0.8.3", "vacuum may corrupt HNSW indexes, so that searches miss rows"),
+    ("0.8.3", "0.8.4", "vacuum fails on HNSW indexes: `hnsw graph not repaired`"),
+    ("0.1.0", "0.8.7", "buffer overflow in IVFFlat index builds"),
 )
-"""Since when, until when, and what: pgvector's CHANGELOG.md. HNSW is new in 0.5.0, its parallel builds in 0.6.0."""
+"""First affected version, fixed version and description, from pgvector's CHANGELOG.md. HNSW was added in 0.5.0, and
+parallel HNSW builds in 0.6.0."""
 
 
 def extension_missing(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield that the database has no pgvector, or a replica does not have what the leader has."""
+    """Report that pgvector is not installed in the database on the primary, or else on a replica."""
     found, leader = _versions(snapshot), snapshot.leader
     name = snapshot.inventory.cluster.database
     if leader and leader in found and found[leader] is None:
         repair = by_step("05", f"create the extension vector in {name}")
-        yield Observation(CLUSTER, f"the database {name} has no extension vector", repair=repair)
+        yield Observation(CLUSTER, f"extension vector is not installed in database {name}", repair=repair)
         return
     for host, version in found.items():
         if version is None:
             yield Observation(
-                host, f"the database {name} has no extension vector here", remedy="{kbpg} status"
+                host,
+                f"extension vector is not installed in database {name} on this node",
+                remedy="{kbpg} status",
             )
 
 
 def _versions(snapshot: Snapshot) -> dict[str, str | None]:
-    """Return pgvector's version in the database on every node that answers."""
+    """Return the pgvector version in the database for each node that responded."""
     known = {host: snapshot.facts.known(snapshot.ask.extensions, host) for host in snapshot.db}
     return {host: dict(rows).get("vector") for host, rows in known.items() if rows is not None}
 
@@ -462,7 +470,7 @@ def _on_disk(snapshot: Snapshot) -> dict[str, set[str]]:
 
 
 def extension_version(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the nodes with another version than the inventory's, in the database or on disk."""
+    """Yield the nodes whose pgvector version, in the database or on disk, differs from the inventory."""
     wanted, disk = snapshot.inventory.versions.pgvector, _on_disk(snapshot)
     for host, version in _versions(snapshot).items():
         there = disk.get(host, {wanted})
@@ -470,7 +478,7 @@ def extension_version(snapshot: Snapshot) -> Iterable[Observation]:
             shown = ", ".join(sorted(there)) or "none"
             yield Observation(
                 host,
-                f"pgvector {shown} on disk, the inventory says {wanted}",
+                f"pgvector on disk is {shown}, but the inventory specifies {wanted}",
                 (f"in the database: {version}",),
                 remade(snapshot, host),
                 severity=Severity.CRITICAL,
@@ -478,26 +486,26 @@ def extension_version(snapshot: Snapshot) -> Iterable[Observation]:
         elif version is not None and version != wanted:
             yield Observation(
                 host,
-                f"pgvector {version} in the database, the inventory says {wanted}",
+                f"pgvector in the database is {version}, but the inventory specifies {wanted}",
                 repair=by_step(
                     "05",
-                    f"ALTER EXTENSION vector UPDATE TO '{wanted}'",
-                    "pgvector has no way back to an older version",
+                    f"run ALTER EXTENSION vector UPDATE TO '{wanted}'",
+                    "pgvector cannot be downgraded",
                 ),
             )
 
 
 def remade(snapshot: Snapshot, host: str) -> str:
-    """Return the commands that replace a container whose options are as wanted: files in it were changed.
+    """Return the commands that recreate a container whose options are correct but whose files were modified.
 
-    The step replaces a container that has another option. It keeps the log, and lets a leader hand over first.
+    Changing an option makes the step replace the container. The step keeps its log and switches a primary over first.
     """
     differs = snapshot.on_host(host, f"docker update --restart=no {PATRONI}")
     return f"{differs} && {{kbpg}} step 02 --limit {host}"
 
 
 def extension_differs(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield that nodes have different versions of pgvector on disk."""
+    """Report that the nodes have different pgvector versions on disk."""
     disk = {host: max(found, key=version_tuple) for host, found in _on_disk(snapshot).items() if found}
     if len(set(disk.values())) > 1:
         versions = list(disk.values())
@@ -512,7 +520,7 @@ def extension_differs(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def vulnerable(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield that pgvector has known faults: a notice where nothing here meets those that harm."""
+    """Report known bugs in the pgvector version: a warning if this cluster is exposed to them, otherwise a notice."""
     version = snapshot.inventory.versions.pgvector
     present = version_tuple(version)
     faults = [what for since, until, what in FAULTS if version_tuple(since) <= present < version_tuple(until)]
@@ -525,11 +533,13 @@ def vulnerable(snapshot: Snapshot) -> Iterable[Observation]:
         by_hand = [host for host in exposed if WORKERS in overridden(snapshot, host)]
         usual = {
             "remedy": "{kbpg} step 02",
-            "repair": by_step("02", f"set {WORKERS} = 0, by a reload", "index builds take longer"),
+            "repair": by_step(
+                "02", f"set {WORKERS} = 0 and reload the configuration", "index builds take longer"
+            ),
         }
         yield Observation(
             CLUSTER,
-            f"pgvector {version}, and parallel index builds are on ({', '.join(exposed)})",
+            f"pgvector {version} is installed and parallel index builds are enabled ({', '.join(exposed)})",
             severity=Severity.WARNING,
             **(reset(snapshot, by_hand[0], WORKERS) if by_hand else usual),
         )
@@ -539,20 +549,20 @@ def vulnerable(snapshot: Snapshot) -> Iterable[Observation]:
         count = sum(map(len, found.values()))
         yield Observation(
             CLUSTER,
-            f"pgvector {version}, and {count} HNSW indexes that vacuum may damage, in {', '.join(found)}",
+            f"vacuum in pgvector {version} may corrupt {count} HNSW indexes in {', '.join(found)}",
             tuple(faults),
             severity=Severity.WARNING,
         )
     else:
         yield Observation(
-            CLUSTER, f"pgvector {version} has faults that {NEWER_PGVECTOR} has not", tuple(faults)
+            CLUSTER, f"pgvector {version} has bugs that are fixed in {NEWER_PGVECTOR}", tuple(faults)
         )
 
 
 PGVECTOR_CHECKS = (
     Check(
         "extension-missing",
-        "extension missing",
+        "the pgvector extension is missing",
         Severity.CRITICAL,
         "vectors cannot be stored or searched",
         "{kbpg} step 05",
@@ -561,31 +571,31 @@ PGVECTOR_CHECKS = (
     ),
     Check(
         "extension-version",
-        "pgvector is not at the wanted version",
+        "pgvector is not at the expected version",
         Severity.WARNING,
-        "the database does not have the version that the inventory promises",
+        "the database does not have the version that the inventory specifies",
         "{kbpg} step 05",
         extension_version,
         explained_by=(*NODE_FAULT, "container-old", "container-unmanaged"),
     ),
     Check(
         "extension-differs",
-        "pgvector differs between nodes",
+        "pgvector versions differ between nodes",
         Severity.CRITICAL,
-        "after a failover the database would load another library than the one its functions were made for",
+        "after a failover, the database would load a library version that does not match its function definitions",
         "{kbpg} step 02",
         extension_differs,
         explained_by=("extension-version", "container-old", "container-unmanaged"),
     ),
     Check(
         "pgvector-vulnerable",
-        "pgvector with known faults",
+        "this pgvector version has known bugs",
         Severity.NOTICE,
-        "before 0.8.2 parallel builds of HNSW indexes overflow a buffer (CVE-2026-3172), so kbpg keeps them off; "
-        "before 0.8.4 vacuum may damage HNSW indexes or fail at them; before 0.8.7 builds of IVFFlat indexes "
+        "before 0.8.2, parallel HNSW index builds overflow a buffer (CVE-2026-3172), so kbpg disables them; "
+        "before 0.8.4, vacuum may corrupt HNSW indexes or fail on them; before 0.8.7, IVFFlat index builds "
         "overflow a buffer",
         f"set versions.pgvector: {NEWER_PGVECTOR} in the inventory, then {{kbpg}} apply-all, then {{kbpg}} diagnose, "
-        "which names the indexes to rebuild",
+        "which lists the indexes to rebuild",
         vulnerable,
         explained_by=(),
     ),

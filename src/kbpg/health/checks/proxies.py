@@ -1,4 +1,4 @@
-"""HAProxy and PgBouncer: they answer, lead to the right node, and let clients in."""
+"""Health checks for HAProxy and PgBouncer: availability, routing and client logins."""
 
 from __future__ import annotations
 
@@ -28,13 +28,11 @@ from kbpg.services.layout import HAPROXY, PGBOUNCER, layout
 from kbpg.services.postgres import UNLISTED_CONNECTIONS
 from kbpg.services.sql_facts import RowsFact
 
-# --- HAProxy: it answers, and each port leads where it should ---
+# --- HAProxy ---
 
 
 HAPROXY_DOWN = (*CONTAINER_FAULT, "haproxy-silent")
-HELD = (
-    "somebody took the server out of service, through HAProxy's socket; no check and no reload brings it back"
-)
+HELD = "the server was taken out of service via HAProxy's admin socket; health checks and reloads do not undo that"
 ROUTED = (*HAPROXY_DOWN, *LEADERLESS, "haproxy-route-wrong", "haproxy-no-leader")
 
 
@@ -43,16 +41,16 @@ def _running(snapshot: Snapshot, proxy: str) -> bool:
 
 
 def haproxy_silent(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the proxies whose HAProxy runs and does not answer."""
+    """Yield the proxies whose HAProxy is running but not responding."""
     for proxy in snapshot.proxies:
         why = snapshot.why_not(snapshot.ask.haproxy, proxy)
         if why and _running(snapshot, proxy):
-            will = f"bring HAProxy on {proxy} back to what the inventory says"
+            will = f"reapply the inventory's configuration to HAProxy on {proxy}"
             yield Observation(
                 proxy,
-                f"HAProxy runs, but its statistics do not answer: {why}",
+                f"HAProxy is running, but its stats endpoint is not responding: {why}",
                 last_lines(snapshot, proxy, HAPROXY),
-                **step_for(proxy, HAPROXY, will, "clients that it still serves reconnect"),
+                **step_for(proxy, HAPROXY, will, "connected clients must reconnect"),
             )
 
 
@@ -61,7 +59,7 @@ def _lines(servers: Iterable[Server]) -> tuple[str, ...]:
 
 
 def no_leader(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the proxies that find no node to send writers to."""
+    """Yield the proxies that have no server up for the read-write port."""
     for proxy in snapshot.proxies:
         servers = [each for each in snapshot.servers(proxy) or () if each.proxy == "primary"]
         if snapshot.servers(proxy) is None or any(each.up for each in servers):
@@ -75,7 +73,7 @@ def no_leader(snapshot: Snapshot) -> Iterable[Observation]:
         yield Observation(
             proxy,
             f"no server is up for port {snapshot.inventory.ports.primary}"
-            + (f", though {leader} leads" if leader else ""),
+            + (f", although {leader} is the primary" if leader else ""),
             _lines(servers),
             _release(snapshot, proxy, held) if held else remedy,
             why=HELD if held else "",
@@ -84,10 +82,10 @@ def no_leader(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def _reach(snapshot: Snapshot, proxy: str, host: str, path: str) -> str:
-    """Return the command that asks Patroni on `host` from the proxy, as HAProxy does.
+    """Return a command that queries Patroni on `host` from the proxy, as HAProxy's health check does.
 
-    With TLS it verifies by the authority's certificate that the proxy's HAProxy has: a db host's is good for its
-    address. Read-only requests need no client certificate (patroni.yml.j2, verify_client).
+    With TLS it uses HAProxy's copy of the CA certificate; a db host's certificate is valid for its IP address.
+    Read-only requests need no client certificate (verify_client in patroni.yml.j2).
     """
     where = f"{snapshot.inventory.host(host).address}:{snapshot.inventory.ports.patroni}{path}"
     if not snapshot.context.tls.rest:
@@ -97,29 +95,31 @@ def _reach(snapshot: Snapshot, proxy: str, host: str, path: str) -> str:
 
 
 def _release(snapshot: Snapshot, proxy: str, server: Server) -> str:
-    """Return the command that gives a server back to HAProxy's checks."""
+    """Return a command that returns a server to service, under HAProxy's health checks."""
     ready = f"set server {server.proxy}/{server.name} state ready"
     spoken = f"echo {ready} | socat - UNIX-CONNECT:/run/haproxy/admin.sock"
     return snapshot.on_host(proxy, f"docker exec {HAPROXY} sh -c", spoken)
 
 
 def wrong_route(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the proxies whose port for writers leads to another node than the leader."""
+    """Yield the proxies whose read-write port routes to a node other than the primary."""
     port = snapshot.inventory.ports.primary
     for proxy in snapshot.proxies:
         rows = snapshot.facts.known(snapshot.ask.views.primary, proxy)
         up = [each for each in snapshot.servers(proxy) or () if each.proxy == "primary" and each.up]
         where = snapshot.by_address.get(str(rows[0][1]), str(rows[0][1])) if rows else ""
         if rows and rows[0][0]:
-            yield Observation(proxy, f"port {port} leads to {where}, which is read-only", _lines(up))
+            yield Observation(proxy, f"port {port} routes to {where}, which is read-only", _lines(up))
         elif rows and snapshot.leader and where != snapshot.leader:
-            yield Observation(proxy, f"port {port} leads to {where}, but {snapshot.leader} leads", _lines(up))
+            yield Observation(
+                proxy, f"port {port} routes to {where}, but {snapshot.leader} is the primary", _lines(up)
+            )
         elif len(up) > 1:
             yield Observation(proxy, f"{len(up)} servers are up for port {port}", _lines(up))
 
 
 def haproxy_unusable(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the proxies through whose port for writers a query does not come back."""
+    """Yield the proxies on which a query through the read-write port fails."""
     port = snapshot.inventory.ports.primary
     for proxy in snapshot.proxies:
         why = snapshot.why_not(snapshot.ask.views.primary, proxy)
@@ -129,7 +129,7 @@ def haproxy_unusable(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def no_replicas(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the proxies with nobody for readers, or without a replica that streams."""
+    """Yield the replicas that each proxy has marked down for the read-only port."""
     for proxy in snapshot.proxies:
         servers = {each.name: each for each in snapshot.servers(proxy) or () if each.proxy == "replicas"}
         if not servers:
@@ -138,9 +138,9 @@ def no_replicas(snapshot: Snapshot) -> Iterable[Observation]:
         down = [name for name in replicas if not servers[name].up and not servers[name].rising]
         port = snapshot.inventory.ports.replicas
         by_leader = snapshot.inventory.haproxy.read_fallback == "primary"
-        instead = "the leader serves reads" if by_leader else "nobody serves reads"
+        instead = "the primary serves reads" if by_leader else "no node serves reads"
         for name in down:
-            alone = f" and so is every other: {instead}" if len(down) == len(replicas) else ""
+            alone = f", and no other replica is up: {instead}" if len(down) == len(replicas) else ""
             yield Observation(
                 proxy,
                 f"{name} is down for the read-only port {port}{alone}",
@@ -157,9 +157,9 @@ def no_replicas(snapshot: Snapshot) -> Iterable[Observation]:
 HAPROXY_CHECKS = (
     Check(
         "haproxy-silent",
-        "HAProxy does not answer",
+        "HAProxy is not responding",
         Severity.CRITICAL,
-        "clients of this proxy reach nobody, and whether its servers are up cannot be seen",
+        "clients of this proxy cannot reach the database, and the state of its servers is unknown",
         "{kbpg} step 03 --limit {host}",
         haproxy_silent,
         explained_by=CONTAINER_FAULT,
@@ -167,18 +167,18 @@ HAPROXY_CHECKS = (
     ),
     Check(
         "haproxy-no-leader",
-        "HAProxy finds no leader",
+        "HAProxy finds no primary",
         Severity.CRITICAL,
-        "writers who come through this proxy are refused",
+        "read-write connections through this proxy are refused",
         "{kbpg} status",
         no_leader,
         explained_by=(*HAPROXY_DOWN, *LEADERLESS, *NODE_FAULT),
     ),
     Check(
         "haproxy-route-wrong",
-        "HAProxy leads to the wrong node",
+        "HAProxy routes to the wrong node",
         Severity.CRITICAL,
-        "writers are sent to a node that does not take writes, or whose writes will be lost",
+        "writes are sent to a node that rejects them or will lose them",
         "{kbpg} step 03 --limit {host}",
         wrong_route,
         explained_by=(*HAPROXY_DOWN, "two-leaders"),
@@ -186,9 +186,9 @@ HAPROXY_CHECKS = (
     ),
     Check(
         "haproxy-unusable",
-        "nothing comes back through HAProxy",
+        "queries through HAProxy fail",
         Severity.CRITICAL,
-        "clients of this proxy cannot work",
+        "clients of this proxy cannot use the database",
         "{kbpg} step 03 --limit {host}",
         haproxy_unusable,
         explained_by=ROUTED,
@@ -196,9 +196,9 @@ HAPROXY_CHECKS = (
     ),
     Check(
         "haproxy-replica-down",
-        "HAProxy does not use a replica",
+        "HAProxy has marked a replica down",
         Severity.WARNING,
-        "readers who come through this proxy have fewer nodes, or none",
+        "read-only clients of this proxy have fewer nodes available, or none",
         "{kbpg} status",
         no_replicas,
         explained_by=(*HAPROXY_DOWN, *LEADERLESS, *NODE_FAULT, "replica-lag", "replica-replay-paused"),
@@ -206,25 +206,27 @@ HAPROXY_CHECKS = (
 )
 
 
-# --- Pauses of PgBouncer that kbpg made and could not end itself ---
+# --- Interrupted PgBouncer pauses ---
 
 
 def unfinished(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the proxies where a guard had to let clients go on, or cannot."""
+    """Yield the proxies on which the pause guard had to resume PgBouncer, or failed to."""
     for _, found in snapshot.differing(PauseEnded):
         resource, place = found.placed.resource, found.placed.place
         left = resource.left(snapshot.facts.at(place)) if isinstance(resource, PauseEnded) else None
         if left is None or left.lasts(snapshot.taken or 0.0):
             continue
-        ended = "clients go on since" if left.ended else "whether clients go on is not known"
+        ended = "it has since been resumed" if left.ended else "it may still be paused"
         yield Observation(
             place,
-            f"the kbpg that paused PgBouncer did not end that pause; {ended}",
+            f"a kbpg command paused PgBouncer and did not resume it; {ended}",
             left.lines,
             repair=Repair(
                 Action.APPLY_STEP,
                 place,
-                "forget it" if left.ended else "let clients go on, and forget it",
+                "remove the pause's state file"
+                if left.ended
+                else "resume PgBouncer and remove the pause's state file",
                 parameters={"step": "04"},
             ),
         )
@@ -233,9 +235,9 @@ def unfinished(snapshot: Snapshot) -> Iterable[Observation]:
 PAUSE_CHECKS = (
     Check(
         "pause-unfinished",
-        "a pause was not ended by who began it",
+        "an interrupted command did not resume PgBouncer",
         Severity.WARNING,
-        "a switchover or restart was broken off: look who leads, and run it again",
+        "a switchover or restart was interrupted: check which node is the primary, and run the command again",
         "{kbpg} step 04 --limit {host}",
         unfinished,
         explained_by=CONTAINER_FAULT,
@@ -244,37 +246,37 @@ PAUSE_CHECKS = (
 )
 
 
-# --- PgBouncer: it answers, looks passwords up, has servers to give, and is not paused ---
+# --- PgBouncer ---
 
 
 PATIENCE = 1
-"""Seconds a client may wait for a server before it is worth a line; a full pool in passing waits milliseconds."""
+"""Seconds that a client must wait for a server connection to be reported; brief saturation lasts milliseconds."""
 PGBOUNCER_DOWN = (*CONTAINER_FAULT, "pgbouncer-silent", "pgbouncer-paused")
 HAPROXY_FAULT = ("haproxy-silent", "haproxy-no-leader", "haproxy-route-wrong", "haproxy-unusable")
 
 
 def pgbouncer_silent(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the proxies whose PgBouncer runs and whose console does not answer."""
+    """Yield the proxies whose PgBouncer is running but whose admin console is not responding."""
     for proxy in snapshot.proxies:
         why = snapshot.why_not(snapshot.ask.pooler, proxy)
         if why and snapshot.state(proxy, PGBOUNCER) == "running":
-            will = f"bring PgBouncer on {proxy} back to what the inventory says"
+            will = f"reapply the inventory's configuration to PgBouncer on {proxy}"
             yield Observation(
                 proxy,
-                f"PgBouncer runs, but its console does not answer: {why}",
+                f"PgBouncer is running, but its admin console is not responding: {why}",
                 last_lines(snapshot, proxy, PGBOUNCER),
-                **step_for(proxy, PGBOUNCER, will, "clients that it still serves reconnect"),
+                **step_for(proxy, PGBOUNCER, will, "connected clients must reconnect"),
             )
 
 
 def _served(snapshot: Snapshot, proxy: str) -> list[Row]:
-    """Return the databases that PgBouncer serves, without its console."""
+    """Return the databases that PgBouncer serves, excluding its admin console."""
     rows = pooler.databases if (pooler := snapshot.pooler(proxy)) else ()
     return [row for row in rows if row.get("name") != "pgbouncer"]
 
 
 def paused(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the PgBouncers that somebody paused, or whose database is disabled."""
+    """Yield the PgBouncers that are paused, or have a paused or disabled database."""
     for proxy in snapshot.proxies:
         held = [
             str(row["name"]) for row in _served(snapshot, proxy) if _on(row, "paused") or _on(row, "disabled")
@@ -286,11 +288,11 @@ def paused(snapshot: Snapshot) -> Iterable[Observation]:
             yield Observation(
                 proxy,
                 "paused" + (f": {', '.join(held)}" if held else ""),
-                (f"clients that wait: {waiting}",),
+                (f"waiting clients: {waiting}",),
                 repair=Repair(
                     Action.RESUME_POOLER,
                     proxy,
-                    f"RESUME (and ENABLE {', '.join(held) or 'nothing'}) on {proxy}",
+                    f"run RESUME on {proxy}" + (f", and ENABLE for {', '.join(held)}" if held else ""),
                 ),
             )
 
@@ -300,7 +302,7 @@ def _on(row: Row, name: str) -> bool:
 
 
 def target(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the PgBouncers that send their clients elsewhere than to HAProxy."""
+    """Yield the PgBouncers whose databases do not point to HAProxy."""
     inventory = snapshot.inventory
     proxies = {"127.0.0.1", *(str(host.address) for host in inventory.proxies)}
     reads = {read_name(name) for name in ("postgres", *inventory.database_names)}
@@ -313,17 +315,17 @@ def target(snapshot: Snapshot) -> Iterable[Observation]:
                 will = f"write PgBouncer's configuration on {proxy} and reload it"
                 yield Observation(
                     proxy,
-                    f"database {row['name']} leads to {','.join(hosts)}:{row.get('port')}, which is no HAProxy",
+                    f"database {row['name']} points to {','.join(hosts)}:{row.get('port')} instead of HAProxy",
                     **step_for(proxy, PGBOUNCER, will),
                 )
                 break
 
 
 def auth_query(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield that users cannot be looked up: the function is missing or changed, or the login is refused."""
+    """Report that auth_query does not work: its function is missing or modified, or the login is rejected."""
     for _, found in snapshot.differing(AuthQuery):
         missing = found.change is not None and found.change.have is ABSENT
-        seen = "there is no function pgbouncer.{}" if missing else "pgbouncer.{} was changed"
+        seen = "function pgbouncer.{} does not exist" if missing else "function pgbouncer.{} was modified"
         evidence = () if missing else found.lines
         yield Observation(CLUSTER, seen.format("user_lookup"), evidence, repair=_function())
         return
@@ -334,14 +336,14 @@ def auth_query(snapshot: Snapshot) -> Iterable[Observation]:
         user = snapshot.context.credentials.app_user
         yield Observation(
             proxy,
-            f"the login of {user} through port {snapshot.inventory.ports.pgbouncer} is refused: {why}",
+            f"could not log in as {user} through port {snapshot.inventory.ports.pgbouncer}: {why}",
             last_lines(snapshot, proxy, PGBOUNCER),
             repair=_function(),
         )
 
 
 def _function() -> Repair:
-    will = "create pgbouncer.user_lookup anew, with its owner and its grants"
+    will = "recreate pgbouncer.user_lookup with its owner and privileges"
     return Repair(Action.APPLY_STEP, CLUSTER, will, parameters={"step": "04"})
 
 
@@ -351,7 +353,7 @@ def _about_login(why: str) -> bool:
 
 
 def pgbouncer_unusable(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the PgBouncers that answer, and that do not get the application to the leader."""
+    """Yield the PgBouncers that respond but do not connect the application to the primary."""
     views, port = snapshot.ask.views, snapshot.inventory.ports.pgbouncer
     for proxy in snapshot.proxies:
         if snapshot.pooler(proxy) is None:
@@ -359,29 +361,31 @@ def pgbouncer_unusable(snapshot: Snapshot) -> Iterable[Observation]:
         why = snapshot.why_not(views.pooled, proxy)
         rows = snapshot.facts.known(views.pooled, proxy)
         if why and not _about_login(why):
-            seen = f"a query as the application through port {port} fails: {why}"
+            seen = f"a query as the application user through port {port} fails: {why}"
         elif rows and rows[0][0]:
             where = snapshot.by_address.get(str(rows[0][1]), str(rows[0][1]))
-            seen = f"port {port} leads to {where}, which is read-only"
+            seen = f"port {port} routes to {where}, which is read-only"
         else:
             continue
-        repair = Repair(Action.RECONNECT_POOLER, proxy, f"RECONNECT on {proxy}: new connections to HAProxy")
+        repair = Repair(
+            Action.RECONNECT_POOLER, proxy, f"run RECONNECT on {proxy} to open new connections to HAProxy"
+        )
         yield Observation(proxy, seen, last_lines(snapshot, proxy, PGBOUNCER), repair=repair)
 
 
 def vector(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the PgBouncers through which the application works, but not with vectors."""
+    """Yield the PgBouncers through which ordinary queries succeed but vector queries fail."""
     for proxy in snapshot.proxies:
         why = snapshot.why_not(snapshot.ask.views.vector, proxy)
         rows = snapshot.facts.known(snapshot.ask.views.vector, proxy)
         if snapshot.facts.known(snapshot.ask.views.pooled, proxy) is None:
             continue
         if why or (rows and rows[0][0] != "1"):
-            yield Observation(proxy, f"a distance of two vectors cannot be computed: {why or rows}")
+            yield Observation(proxy, f"could not compute the distance between two vectors: {why or rows}")
 
 
 def waiting(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the pools whose clients wait for a server connection."""
+    """Yield the pools whose clients are waiting for a server connection."""
     for proxy in snapshot.proxies:
         pooler = snapshot.pooler(proxy)
         for row in pooler.pools if pooler else ():
@@ -394,11 +398,11 @@ def waiting(snapshot: Snapshot) -> Iterable[Observation]:
             if database not in _named(snapshot):
                 size = UNLISTED_CONNECTIONS
                 remedy = (
-                    "list the database in the inventory (databases) with a pool_size, then {kbpg} apply-all"
+                    "add the database to databases: in the inventory with a pool_size, then {kbpg} apply-all"
                 )
             yield Observation(
                 proxy,
-                f"{clients} clients of {pool} wait, the first for {seconds} s",
+                f"{clients} clients of {pool} are waiting, the oldest for {seconds} s",
                 (f"{busy} server connections are active, pool size {size}",),
                 remedy,
                 subject=pool,
@@ -406,7 +410,7 @@ def waiting(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def _named(snapshot: Snapshot) -> set[str]:
-    """Return the databases that have a line of their own in pgbouncer.ini."""
+    """Return the databases that have their own entry in pgbouncer.ini."""
     inventory = snapshot.inventory
     names = {inventory.cluster.database, "postgres", *(each.name for each in inventory.databases)}
     return names | {read_name(name) for name in names}
@@ -437,9 +441,9 @@ PGBOUNCER_CHECKS = (
     ),
     Check(
         "pgbouncer-silent",
-        "PgBouncer does not answer",
+        "PgBouncer is not responding",
         Severity.CRITICAL,
-        "applications that come through this proxy cannot connect",
+        "applications cannot connect through this proxy",
         "{kbpg} step 04 --limit {host}",
         pgbouncer_silent,
         explained_by=CONTAINER_FAULT,
@@ -449,7 +453,7 @@ PGBOUNCER_CHECKS = (
         "pgbouncer-paused",
         "PgBouncer is paused",
         Severity.CRITICAL,
-        "every query waits, and fails after query_wait_timeout; somebody forgot RESUME",
+        "all queries wait, and fail after query_wait_timeout; PAUSE was not followed by RESUME",
         "{kbpg} diagnose --repair --host {host}",
         paused,
         explained_by=CONTAINER_FAULT,
@@ -457,9 +461,9 @@ PGBOUNCER_CHECKS = (
     ),
     Check(
         "pgbouncer-target",
-        "PgBouncer leads past HAProxy",
+        "PgBouncer bypasses HAProxy",
         Severity.CRITICAL,
-        "it does not follow a failover: its clients stay with a node that no longer leads",
+        "it does not follow a failover, so its clients stay connected to the former primary",
         "{kbpg} step 04 --limit {host}",
         target,
         explained_by=CONTAINER_FAULT,
@@ -467,18 +471,18 @@ PGBOUNCER_CHECKS = (
     ),
     Check(
         "pgbouncer-auth-query",
-        "PgBouncer cannot look users up",
+        "PgBouncer's auth_query fails",
         Severity.CRITICAL,
-        "who is not in PgBouncer's own file cannot log in through it",
+        "users who are not in PgBouncer's userlist.txt cannot log in through it",
         "{kbpg} step 04",
         auth_query,
         explained_by=(*HOST_FAULT, *LEADERLESS, "role-missing", "role-password", "database-missing"),
     ),
     Check(
         "pgbouncer-unusable",
-        "nothing comes back through PgBouncer",
+        "queries through PgBouncer fail",
         Severity.CRITICAL,
-        "it answers, but has no way to the leader: no HAProxy that it knows takes it there",
+        "PgBouncer responds, but cannot reach the primary through any configured HAProxy",
         "{kbpg} diagnose --repair --host {host}",
         pgbouncer_unusable,
         explained_by=(
@@ -490,7 +494,7 @@ PGBOUNCER_CHECKS = (
     ),
     Check(
         "vector-unusable",
-        "vectors cannot be used",
+        "vector queries fail",
         Severity.CRITICAL,
         "the application connects, but its vector queries fail",
         "{kbpg} step 05",
@@ -499,9 +503,9 @@ PGBOUNCER_CHECKS = (
     ),
     Check(
         "pgbouncer-waiting",
-        "clients wait for PgBouncer",
+        "clients are waiting for a PgBouncer connection",
         Severity.WARNING,
-        "all server connections of the pool are in use: queries are slow before they begin",
+        "all server connections in the pool are in use, so queries queue before they run",
         "raise pgbouncer.pool_size in the inventory, then {kbpg} apply-all",
         waiting,
         explained_by=(*PGBOUNCER_DOWN, *LEADERLESS, *HAPROXY_FAULT, "pgbouncer-unusable", "pgbouncer-target"),
@@ -509,11 +513,11 @@ PGBOUNCER_CHECKS = (
 )
 
 
-# --- The read side: a query comes back through the port for reads and through PgBouncer's name for it ---
+# --- Read-only routes ---
 
 
 def _ways(snapshot: Snapshot) -> tuple[tuple[str, RowsFact, str], ...]:
-    """Return the two ways of a reader: what it is called, the question through it, the container it needs."""
+    """Return the label, test query and required container of the read-only routes through HAProxy and PgBouncer."""
     ports, views = snapshot.inventory.ports, snapshot.ask.views
     name = read_name(snapshot.inventory.cluster.database)
     return (
@@ -523,19 +527,19 @@ def _ways(snapshot: Snapshot) -> tuple[tuple[str, RowsFact, str], ...]:
 
 
 def reads_unusable(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the proxies through which a reader's query does not come back."""
+    """Yield the proxies on which a query through a read-only route fails."""
     for proxy in snapshot.proxies:
         for way, view, part in _ways(snapshot):
             why = snapshot.why_not(view, proxy)
             if not why or REFUSED in why or snapshot.state(proxy, part) != "running":
                 continue
-            # Where nobody is to serve reads, `haproxy-replica-down` says so
+            # `haproxy-replica-down` reports the case in which no node is available for reads
             if not _nobody(snapshot, proxy):
                 yield Observation(proxy, f"a query through {way} fails: {why}", subject=way, part=part)
 
 
 def _up(snapshot: Snapshot, proxy: str) -> bool | None:
-    """Return whether HAProxy has a replica for readers; None where it does not say."""
+    """Return whether HAProxy has a replica up for reads, or None if HAProxy did not respond."""
     servers = snapshot.servers(proxy)
     if servers is None:
         return None
@@ -547,7 +551,7 @@ def _nobody(snapshot: Snapshot, proxy: str) -> bool:
 
 
 def on_leader(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the proxies whose readers the leader serves though a replica is up."""
+    """Yield the proxies that route reads to the primary although a replica is up."""
     for proxy in snapshot.proxies:
         for way, view, part in _ways(snapshot):
             rows = snapshot.facts.known(view, proxy)
@@ -555,9 +559,11 @@ def on_leader(snapshot: Snapshot) -> Iterable[Observation]:
                 continue
             yield Observation(
                 proxy,
-                f"{way} leads to the leader, though a replica is up",
+                f"{way} routes to the primary, although a replica is up",
                 repair=Repair(
-                    Action.RECONNECT_POOLER, proxy, f"RECONNECT on {proxy}: new connections to HAProxy"
+                    Action.RECONNECT_POOLER,
+                    proxy,
+                    f"run RECONNECT on {proxy} to open new connections to HAProxy",
                 )
                 if part == PGBOUNCER
                 else None,
@@ -569,9 +575,9 @@ def on_leader(snapshot: Snapshot) -> Iterable[Observation]:
 READ_CHECKS = (
     Check(
         "reads-unusable",
-        "reads do not come through",
+        "queries through a read-only route fail",
         Severity.CRITICAL,
-        "applications that read from replicas through this proxy cannot work",
+        "applications cannot read from replicas through this proxy",
         "{kbpg} step 04 --limit {host}",
         reads_unusable,
         explained_by=(
@@ -584,10 +590,10 @@ READ_CHECKS = (
     ),
     Check(
         "reads-on-leader",
-        "the leader serves reads",
+        "the primary is serving read-only connections",
         Severity.NOTICE,
-        "no replica was fit to, and one is again: connections of PgBouncer go back to replicas within a minute, "
-        "direct ones when their clients close them",
+        "no replica was available earlier, but one is now: PgBouncer connections return to the replicas within a "
+        "minute, and direct connections when their clients reconnect",
         "{kbpg} diagnose",
         on_leader,
         explained_by=(*HAPROXY_DOWN, *PGBOUNCER_DOWN, *LEADERLESS),

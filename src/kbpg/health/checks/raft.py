@@ -1,4 +1,4 @@
-"""Raft inside Patroni: quorum, its members, their password."""
+"""Health checks for Patroni's Raft cluster: quorum, membership, password and log."""
 
 from __future__ import annotations
 
@@ -16,23 +16,23 @@ from kbpg.services.layout import PATRONI
 from kbpg.services.raft import addresses, consensus
 
 DOWN = (*CONTAINER_FAULT, "raft-rebuild-unfinished", "raft-password", "raft-silent", "patroni-silent")
-"""What explains that a member is not in touch with the others."""
+"""Findings that explain why a member is disconnected from its peers."""
 
 
 def members(snapshot: Snapshot) -> dict[str, str]:
-    """Return the addresses ("address:port") that the inventory gives the members, and their hosts' names."""
+    """Map each Raft address ("address:port") in the inventory to its host name."""
     return {address: name for name, address in addresses(snapshot.context).items()}
 
 
 def password(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the members that speak with another password than the credentials file has."""
+    """Yield the members whose Raft password differs from the credentials file."""
     whys = {host: snapshot.why_not(snapshot.ask.raft, host) for host in snapshot.db}
     odd = [host for host, why in whys.items() if _another(snapshot, host, why)]
     if odd and len(odd) == len(snapshot.context.db_names):
         path = snapshot.inventory.credentials_path
         yield Observation(
             CLUSTER,
-            f"all members speak with another password than {path} has",
+            f"all Raft members use a different password from the one in {path}",
             (f"seen on {', '.join(odd)}", "restore the file from a backup"),
             "{kbpg} credentials path",
             about=tuple(odd),
@@ -46,15 +46,15 @@ def password(snapshot: Snapshot) -> Iterable[Observation]:
             repair=Repair(
                 Action.RESTART_PATRONI,
                 host,
-                f"write the files of step 02 on {host} again and restart its container {PATRONI}",
-                "this node is away for some seconds",
+                f"rewrite the files of step 02 on {host} and restart its container {PATRONI}",
+                "this node is unavailable for a few seconds",
                 {"step": "02"},
             ),
         )
 
 
 def _another(snapshot: Snapshot, host: str, why: str) -> bool:
-    """Return whether a member has another password; one that just starts, or ends, closes connections too."""
+    """Return whether the error indicates a wrong password. A member that is starting or stopping also disconnects."""
     if "another password" not in why or not _runs(snapshot, host):
         return False
     return "closed" not in why or not snapshot.fresh(host, PATRONI)
@@ -65,7 +65,7 @@ def _runs(snapshot: Snapshot, host: str) -> bool:
 
 
 def damaged(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the nodes whose Patroni ends at each start, because their Raft log cannot be read."""
+    """Yield the nodes whose Patroni exits at every start because it cannot read its Raft log."""
     path = snapshot.paths.raft
     for host in snapshot.db:
         if snapshot.raft(host) or snapshot.state(host, PATRONI) not in ("running", "restarting"):
@@ -75,7 +75,7 @@ def damaged(snapshot: Snapshot) -> Iterable[Observation]:
             repair, remedy = _renewed(snapshot, host)
             yield Observation(
                 host,
-                f"Patroni ends as soon as it is started: the log in {path} cannot be read ({said})",
+                f"Patroni exits at startup: could not read the Raft log in {path} ({said})",
                 evidence,
                 remedy,
                 repair=repair,
@@ -83,21 +83,21 @@ def damaged(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def _renewed(snapshot: Snapshot, host: str) -> tuple[Repair | None, str]:
-    """Return the repair and the remedy of a damaged log; none of the first where the others have no quorum."""
+    """Return the repair and remedy for a corrupt log. There is no repair unless the other members have a quorum."""
     seen = consensus(snapshot.facts, snapshot.context)
     if why_not_away(host, seen.members[host], tuple(snapshot.leaders), seen.answering):
         whole = not snapshot.unreachable.keys() & set(snapshot.context.db_names)
         return None, "{kbpg} raft rebuild" if whole and not seen.quorate else "{kbpg} raft status"
     will = (
-        f"stop {PATRONI} on {host}, move its Raft log aside, and start it with an empty one, which its partners "
-        "fill; the data stays as it is"
+        f"stop {PATRONI} on {host}, move its Raft log aside, and restart it with an empty log that its peers "
+        "refill; the PostgreSQL data is not changed"
     )
-    risk = "one more failure meanwhile and there is no quorum"
+    risk = "quorum is lost if another member fails during the repair"
     return Repair(Action.RENEW_RAFT_LOG, host, will, risk), ""
 
 
 def silent(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the members that do not answer though their container runs."""
+    """Yield the members that are not responding although their container is running."""
     for host in snapshot.db:
         why = snapshot.why_not(snapshot.ask.raft, host)
         if why and not _another(snapshot, host, why) and _runs(snapshot, host):
@@ -107,7 +107,7 @@ def silent(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def no_quorum(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield that no member that can be seen is in touch with a majority."""
+    """Report that no reachable member is connected to a majority."""
     seen = consensus(snapshot.facts, snapshot.context)
     found = seen.answering
     if not found or seen.quorate:
@@ -115,33 +115,35 @@ def no_quorum(snapshot: Snapshot) -> Iterable[Observation]:
     names = members(snapshot)
     away = {names.get(partner, partner) for status in found.values() for partner in status.away}
     lines = [
-        f"{host}: term {status.term}, commit {status.commit_index}, in touch with "
-        + (", ".join(names.get(p, p) for p, there in status.partners.items() if there) or "nobody")
+        f"{host}: term {status.term}, commit {status.commit_index}, connected to "
+        + (", ".join(names.get(p, p) for p, there in status.partners.items() if there) or "no peers")
         for host, status in found.items()
     ]
     about = tuple(sorted(away & set(names.values()))) or (CLUSTER,)
     yield Observation(
         CLUSTER,
-        f"no quorum: {', '.join(sorted(away)) or 'the others'} not in touch",
+        f"no quorum: no connection to {', '.join(sorted(away)) or 'the other members'}",
         tuple(lines),
         about=about,
     )
 
 
 def isolated(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the members without a quorum while others have one."""
+    """Yield the members that have no quorum while other members do."""
     seen = consensus(snapshot.facts, snapshot.context)
     others = ", ".join(seen.quorate)
     for host, status in seen.answering.items():
         if others and not status.has_quorum:
-            lines = tuple(f"{p}: {'connected' if there else 'away'}" for p, there in status.partners.items())
-            yield Observation(host, f"sees no quorum, while {others} do", lines)
+            lines = tuple(
+                f"{p}: {'connected' if there else 'disconnected'}" for p, there in status.partners.items()
+            )
+            yield Observation(host, f"has no quorum, unlike {others}", lines)
 
 
 def unreachable(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the members that others, who are themselves in touch with a majority, cannot reach.
+    """Yield the members that a member with a quorum cannot reach.
 
-    Of two that do not reach each other the later in the inventory is not named for that: it is one cut.
+    Two members that cannot reach each other are one fault, reported for the one that comes first in the inventory.
     """
     seers: dict[str, list[str]] = {}
     for host in snapshot.db:
@@ -159,18 +161,18 @@ def unreachable(snapshot: Snapshot) -> Iterable[Observation]:
         hosts = [host for host in missed.get(name, ()) if host not in mutual or host in later]
         if not hosts:
             continue
-        others = "".join(f"; nor it {host}'s" for host in hosts if host in mutual)
+        others = "".join(f"; it cannot reach {host} either" for host in hosts if host in mutual)
         partner = addresses[name]
         yield Observation(
             name,
-            f"{', '.join(hosts)} cannot reach its member of Raft at {partner}{others}",
+            f"{', '.join(hosts)} cannot reach this Raft member at {partner}{others}",
             remedy=snapshot.on_host(hosts[0], f"timeout 3 bash -c '</dev/tcp/{partner.replace(':', '/')}'"),
             about=(name,),
         )
 
 
 def ghosts(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the members that the inventory does not know."""
+    """Yield the members that are not in the inventory."""
     names = members(snapshot)
     seers: dict[str, list[str]] = {}
     for host in snapshot.db:
@@ -182,17 +184,17 @@ def ghosts(snapshot: Snapshot) -> Iterable[Observation]:
         total = len(names) + len(seers)
         yield Observation(
             CLUSTER,
-            f"{partner} is a member of the consensus, and no host of the inventory",
+            f"{partner} is a Raft member, but is not in the inventory",
             (
                 f"seen by {', '.join(hosts)}",
-                f"with {total} members a quorum is {total // 2 + 1}, and the inventory has {len(names)} hosts",
+                f"a quorum needs {total // 2 + 1} of {total} members, but the inventory has {len(names)} db hosts",
             ),
             f"{{kbpg}} raft remove-member {shlex.quote(partner)}",
             repair=Repair(
                 Action.REMOVE_RAFT_MEMBER,
                 CLUSTER,
-                f"remove {partner} from the consensus",
-                "none, if that host is gone for good",
+                f"remove {partner} from the Raft cluster",
+                "none, if that host is permanently gone",
                 {"member": partner},
             ),
             subject=partner,
@@ -200,7 +202,7 @@ def ghosts(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def missing(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the members that do not count a host of the inventory among their partners."""
+    """Yield the members whose peer list lacks a db host from the inventory."""
     names = members(snapshot)
     for host in snapshot.db:
         status = snapshot.raft(host)
@@ -208,11 +210,11 @@ def missing(snapshot: Snapshot) -> Iterable[Observation]:
             continue
         lacking = [name for address, name in names.items() if name != host and address not in status.partners]
         if lacking:
-            yield Observation(host, f"does not know {', '.join(lacking)} as members", tuple(status.partners))
+            yield Observation(host, f"its member list lacks {', '.join(lacking)}", tuple(status.partners))
 
 
 def deprecated(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield that the consensus store is one that Patroni's authors have given up."""
+    """Report that Patroni's authors have deprecated its Raft support."""
     yield Observation(
         CLUSTER, f"Patroni {snapshot.inventory.versions.patroni} with Raft as its consensus store"
     )
@@ -223,17 +225,17 @@ CHECKS = (
         "raft-password",
         "wrong Raft password",
         Severity.CRITICAL,
-        "members with different passwords do not hear each other: this node does not count for the quorum",
+        "members with different passwords cannot communicate, so this node does not count toward the quorum",
         "{kbpg} diagnose --repair --host {host}",
         password,
         explained_by=HOST_FAULT,
     ),
     Check(
         "raft-log-damaged",
-        "damaged Raft log",
+        "the Raft log is corrupt",
         Severity.CRITICAL,
-        "a host that loses power may leave the log cut off or full of zeros: Patroni cannot start on it, and this "
-        "node does not count for the quorum; where the others have one, they have all that was in it",
+        "a power loss can leave the log truncated or zeroed; Patroni then cannot start, and this node does not "
+        "count toward the quorum. If the other members have a quorum, they have all of the log's contents",
         "{kbpg} diagnose --repair --host {host}",
         damaged,
         explained_by=(*HOST_FAULT, "raft-rebuild-unfinished"),
@@ -241,9 +243,9 @@ CHECKS = (
     ),
     Check(
         "raft-silent",
-        "Raft does not answer",
+        "Raft is not responding",
         Severity.CRITICAL,
-        "this node does not count for the quorum",
+        "this node does not count toward the quorum",
         "docker logs --tail 50 patroni",
         silent,
         explained_by=(*CONTAINER_FAULT, "raft-rebuild-unfinished", "patroni-silent"),
@@ -252,45 +254,45 @@ CHECKS = (
         "raft-no-quorum",
         "Raft has no quorum",
         Severity.CRITICAL,
-        "without a majority there is no leader, and nothing can be written; with one member more that is there, or "
-        "reached again, a leader follows by itself",
-        "{kbpg} raft status; bring back, or reach, the hosts that are away. Last of all, where they are gone for "
-        "good and switched off (a leader there would go on beside the new one): {kbpg} raft rebuild",
+        "without a majority there is no primary and writes fail; a primary is elected automatically once a majority "
+        "of members is connected again",
+        "{kbpg} raft status; restart or reconnect the unreachable hosts. As a last resort, if they are permanently "
+        "gone and powered off (a primary there would keep running beside the new one): {kbpg} raft rebuild",
         no_quorum,
         explained_by=DOWN,
     ),
     Check(
         "raft-isolated",
-        "a member sees no quorum",
+        "a Raft member is cut off from the quorum",
         Severity.CRITICAL,
-        "this node is cut off from the others: what it says of the cluster is old, and it cannot take over",
+        "this node is isolated from the others: its view of the cluster is stale, and it cannot be promoted",
         "{kbpg} raft status",
         isolated,
         explained_by=DOWN,
     ),
     Check(
         "raft-unreachable",
-        "a member of Raft cannot be reached by others",
+        "a Raft member is unreachable from its peers",
         Severity.WARNING,
-        "one more failure and there is no quorum",
+        "quorum is lost if another member fails",
         "{kbpg} raft status",
         unreachable,
         explained_by=(*DOWN, "raft-isolated", "raft-no-quorum"),
     ),
     Check(
         "raft-ghost",
-        "ghost in the quorum",
+        "a Raft member is not in the inventory",
         Severity.WARNING,
-        "a member that does not exist counts for the quorum: the next loss of a node may end it",
+        "a member that no longer exists still counts toward the majority, so the next node failure may lose quorum",
         "{kbpg} raft remove-member ADDRESS:PORT",
         ghosts,
         explained_by=(),
     ),
     Check(
         "raft-member-missing",
-        "a member does not know another",
+        "a Raft member's peer list is incomplete",
         Severity.WARNING,
-        "the members do not agree on who is one, so they do not agree on what a quorum is",
+        "the members disagree about the membership, and therefore about what a quorum is",
         "{kbpg} raft status",
         missing,
         explained_by=(*DOWN, "raft-no-quorum"),
@@ -299,8 +301,8 @@ CHECKS = (
         "raft-deprecated",
         "Raft in Patroni is deprecated",
         Severity.NOTICE,
-        "Patroni's authors deprecated it in 3.0 and fix nothing in it; kbpg pins the versions it was tested with",
-        "none needed; {kbpg} raft status shows how its members are",
+        "Patroni's authors deprecated it in 3.0 and no longer maintain it; kbpg pins the versions it was tested with",
+        "none needed; {kbpg} raft status shows the state of the members",
         deprecated,
         explained_by=(),
     ),

@@ -1,4 +1,4 @@
-"""Why a node does not do its part, as PostgreSQL, Patroni and pysyncobj say in the log, and what mends it."""
+"""Find the cause of a node's failure in the PostgreSQL, Patroni and pysyncobj logs, and build remedies for it."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ EVIDENCE_LINES = 6
 
 @dataclass(frozen=True)
 class Cause:
-    """A cause: the id of its finding, and what the log says that shows it.
+    """A finding id and the log messages that indicate it.
 
-    The texts are PostgreSQL 16's (xlogrecovery.c, walreceiver.c, walsender.c, slot.c, auth.c, miscinit.c) and
-    Patroni's (postgresql/rewind.py, ha.py).
+    The messages come from PostgreSQL 16 (xlogrecovery.c, walreceiver.c, walsender.c, slot.c, auth.c, miscinit.c) and
+    Patroni (postgresql/rewind.py, ha.py).
     """
 
     id: str
@@ -72,31 +72,30 @@ STUCK = re.compile(
     r"(?:record with incorrect prev-link|incorrect resource manager data checksum|invalid resource manager ID"
     r"|invalid magic number|unexpected pageaddr|invalid contrecord length).* at (?:LSN )?([0-9A-F]+/[0-9A-F]+)"
 )
-"""What a standby says of log that is not its leader's (xlogreader.c), again and again at the same place.
+"""What a standby logs repeatedly, at the same LSN, when its WAL does not match the primary's (xlogreader.c).
 
-Two nodes may have promoted themselves to timelines of one number, the first of them cut off before anybody
-followed it. Neither PostgreSQL nor pg_rewind nor Patroni tells such timelines apart: the standby goes on receiving
-where it is, and finds records that do not follow its own. Seen when five hosts restarted one after the other.
+Two nodes can be promoted to the same timeline number if the first is cut off before any replica follows it, for
+example when all hosts restart one after another. PostgreSQL, pg_rewind and Patroni cannot tell such timelines apart:
+the standby continues streaming from its position and receives records that do not follow its own.
 """
 
 
 STREAMED = "started streaming WAL from primary"
-"""What a standby says when it is well (walreceiver.c); that the log it asked for is gone, it says after this."""
+"""What a standby logs when streaming starts (walreceiver.c). An error about removed WAL comes after this line."""
 
 
 RAFT_LOG_CODE = "pysyncobj/journal.py"
 RAFT_LOG_DAMAGED = re.compile(
     r"ValueError: cannot mmap an empty file|struct\.error: unpack requires a buffer of \d+ bytes"
 )
-"""How Patroni ends at its start where pysyncobj cannot read its log (`FileJournal` in that file).
+"""The errors with which Patroni exits at startup if pysyncobj cannot read its log (`FileJournal` in that file).
 
-It is empty, cut off, or has zeros in it: it is mapped into memory and never synced, so a host that loses power may
-leave it so.
+The log is memory-mapped and never synced, so a power loss can leave it empty, truncated or partly zeroed.
 """
 TRACE_LINES = 4
-"""Lines of a traceback from the one that names a file to the error, at most: code and markers are between."""
+"""Maximum distance in a traceback from the line that names a file to the error; source and markers are in between."""
 IN_A_ROUND = re.compile(r"INFO: (Lock owner|no action)")
-"""What Patroni says in its rounds (ha.py): the start before them went well."""
+"""What Patroni logs in its HA loop (ha.py), which shows that the preceding startup succeeded."""
 
 
 NO_WAY = "could not connect to the primary server"
@@ -104,7 +103,7 @@ NO_WAY = "could not connect to the primary server"
 
 @dataclass(frozen=True)
 class BrokenReplica:
-    """A standby that does not stream: its cause ("" where the log shows none), and the lines that show it."""
+    """A replica that is not streaming, with the cause ("" if unknown) and the log lines that show it."""
 
     host: str
     cause: str
@@ -113,7 +112,7 @@ class BrokenReplica:
 
 
 def replica(snapshot: Snapshot, host: str) -> BrokenReplica | None:
-    """Return why the node does not stream; None where it does, leads, or cannot be judged."""
+    """Return why the node is not streaming, or None if it is streaming, is the primary, or its state is unknown."""
     leader, node = snapshot.leader, snapshot.node(host)
     if leader is None or host == leader or node is None:
         return None
@@ -137,36 +136,36 @@ def _by_facts(snapshot: Snapshot, host: str, leader: str, log: list[str]) -> Bro
         return BrokenReplica(host, "replica-slot-missing", f'{leader} has no replication slot "{slot}"', tail)
     if rows is not None and slots[slot][3] == "lost":
         return BrokenReplica(
-            host, "replica-wal-removed", f'the log that slot "{slot}" kept was removed', tail
+            host, "replica-wal-removed", f'the WAL retained by slot "{slot}" has been removed', tail
         )
     mine, its = snapshot.node(host), snapshot.node(leader)
     if mine and its and mine.timeline > its.timeline > 0:
-        said = f"it is on timeline {mine.timeline}, and {leader} on {its.timeline}"
+        said = f"it is on timeline {mine.timeline}, but {leader} is on timeline {its.timeline}"
         return BrokenReplica(host, "replica-diverged", said, tail)
     since = _since_streaming(log)
     failed = [line for line in since if NO_WAY in line]
-    if failed:  # what cannot be read at the end of what was received is then no sign of anything
+    if failed:  # without a connection, an invalid record at the end of the received WAL is normal
         return BrokenReplica(host, "", message(failed[-1]), tail)
     return _stuck(host, since) or BrokenReplica(host, "", "", tail)
 
 
 def _since_streaming(log: list[str]) -> list[str]:
-    """Return the lines after the last that says that the standby is well: what stands before it was over."""
+    """Return the lines logged since streaming last started; earlier errors no longer apply."""
     last = max((index for index, line in enumerate(log) if STREAMED in line), default=-1)
     return log[last + 1 :]
 
 
 def _stuck(host: str, log: list[str]) -> BrokenReplica | None:
-    """Return the standby whose log does not go on as the leader's does, though it reaches the leader."""
+    """Detect a standby that can connect to the primary but whose WAL has diverged from it."""
     found = [(match[1], line) for line in log if (match := STUCK.search(line))]
     if len(found) < 2 or len({place for place, _ in found}) > 1:
         return None
-    said = f"its log does not go on as the leader's does: {message(found[-1][1])}"
+    said = f"its WAL has diverged from the primary's: {message(found[-1][1])}"
     return BrokenReplica(host, "replica-diverged", said, tuple(line for _, line in found[-EVIDENCE_LINES:]))
 
 
 def damaged_raft_log(snapshot: Snapshot, host: str) -> tuple[str, tuple[str, ...]] | None:
-    """Return how Patroni's last start ended on a log of Raft that it cannot read, and the lines; None otherwise."""
+    """Return the error and traceback if Patroni's last start failed on an unreadable Raft log, otherwise None."""
     log = [line for line in snapshot.log(host, PATRONI) if line.strip()]
     for index in range(len(log) - 1, -1, -1):
         if RAFT_LOG_DAMAGED.search(log[index]):
@@ -179,7 +178,7 @@ def damaged_raft_log(snapshot: Snapshot, host: str) -> tuple[str, tuple[str, ...
 
 
 def slot_name(member: str) -> str:
-    """Return the replication slot of a member (slot_name_from_member_name of patroni/dcs/__init__.py)."""
+    """Return a member's replication slot name (slot_name_from_member_name in patroni/dcs/__init__.py)."""
 
     def replaced(found: re.Match[str]) -> str:
         char = found[0]
@@ -189,16 +188,16 @@ def slot_name(member: str) -> str:
 
 
 def message(line: str) -> str:
-    """Return the message of a log line, without time, process and level."""
+    """Return a log line's message without its timestamp, process id and level."""
     found = re.search(r"(?:FATAL|ERROR|PANIC|LOG|WARNING|CRITICAL|INFO|DETAIL|HINT):\s+(.*)", line)
     return (found[1] if found else line).strip()
 
 
-# --- Commands and repairs that findings name as their remedy ---
+# --- Remedy commands and repairs ---
 
 
 def psql(snapshot: Snapshot, host: str, *queries: str) -> str:
-    """Return the command that runs queries on a host's own PostgreSQL, over the socket, without a password."""
+    """Return a command that runs the queries on the host's PostgreSQL over the Unix socket, without a password."""
     user = snapshot.inventory.cluster.superuser
     asked = " ".join(f"-c {in_shell(query)}" for query in queries)
     return snapshot.on_host(
@@ -207,22 +206,21 @@ def psql(snapshot: Snapshot, host: str, *queries: str) -> str:
 
 
 def in_shell(text: str) -> str:
-    """Return a text as one word for a shell, in double quotes where nothing in it has a meaning there."""
+    """Quote text as one shell word, using double quotes unless it contains characters that are special in them."""
     return shlex.quote(text) if re.search(r'[$`"\\!\n]', text) else f'"{text}"'
 
 
 def clone(host: str, leader: str) -> Repair:
-    """Return the repair that gives a replica a new copy of the leader's data."""
     return Repair(
         Action.REINITIALIZE,
         host,
-        f"clone {host} anew from {leader}, which leads and has the same system identifier",
-        f"the data on {host} is removed first; commits that only {host} has are lost",
+        f"reinitialize {host} from the primary {leader}, which has the same system identifier",
+        f"the data on {host} is deleted first; commits that exist only on {host} are lost",
         {"leader": leader},
     )
 
 
-# --- Parameters set with ALTER SYSTEM: they win over what kbpg and Patroni set, on one node, unseen ---
+# --- Parameters set with ALTER SYSTEM, which silently override kbpg and Patroni on one node ---
 
 
 COMMAND_LINE = frozenset(
@@ -242,12 +240,12 @@ COMMAND_LINE = frozenset(
         "wal_log_hints",
     }
 )
-"""What Patroni gives PostgreSQL on its command line, which wins over any file (CMDLINE_OPTIONS of
+"""Parameters that Patroni passes on PostgreSQL's command line, which overrides all files (CMDLINE_OPTIONS in
 patroni/postgresql/config.py)."""
 
 
 def overridden(snapshot: Snapshot, host: str) -> dict[str, tuple[str, bool]]:
-    """Return what postgresql.auto.conf of the node sets in fact: value, and whether only a restart changes it."""
+    """Return the effective settings in the node's postgresql.auto.conf: value, and whether it needs a restart."""
     rows = snapshot.facts.known(snapshot.ask.views.overridden, host) or ()
     return {
         str(name): (str(value), context == "postmaster")
@@ -257,25 +255,25 @@ def overridden(snapshot: Snapshot, host: str) -> dict[str, tuple[str, bool]]:
 
 
 def reset(snapshot: Snapshot, host: str, name: str) -> dict[str, Any]:
-    """Return remedy and repair that give a parameter of the node back to Patroni."""
+    """Return the remedy and repair that reset an ALTER SYSTEM setting on the node to Patroni's value."""
     _, restart = overridden(snapshot, host)[name]
     again = ", and restart PostgreSQL there through Patroni" if restart else ""
-    leads = "a switchover: clients of the leader reconnect" if host == snapshot.leader else ""
+    leads = "causes a switchover: clients of the primary reconnect" if host == snapshot.leader else ""
     return {
         "remedy": psql(snapshot, host, f"alter system reset {_parameter(name)}", "select pg_reload_conf()")
         + (f", then {_restart(snapshot, host)}" if restart else ""),
         "repair": Repair(
             Action.RESET_PARAMETER,
             host,
-            f"take {name} on {host} back to what Patroni sets{again}",
-            (leads or "this replica is away for some seconds") if restart else "none",
+            f"reset {name} on {host} to the value that Patroni sets{again}",
+            (leads or "this replica is unavailable for a few seconds") if restart else "none",
             {"name": name, "restart": "yes"} if restart else {"name": name},
         ),
     }
 
 
 def _parameter(name: str) -> str:
-    """Return a parameter's name as SQL has it: as it is where it means the same without quotes."""
+    """Quote a parameter name for SQL, unless quotes are unnecessary."""
     return name if re.fullmatch(r"[a-z_][a-z0-9_]*(\.[a-z_][a-z0-9_]*)?", name) else sql_identifier(name)
 
 
@@ -284,11 +282,11 @@ def _restart(snapshot: Snapshot, host: str) -> str:
     return snapshot.on_host(host, f"docker exec {PATRONI} patronictl restart {name} {host} --force")
 
 
-# --- Who leads ---
+# --- Primaries ---
 
 
 def leading(snapshot: Snapshot) -> list[str]:
-    """Return the nodes that lead by their own word, or take writes."""
+    """Return the nodes that report themselves as the primary or accept writes."""
     return [host for host in snapshot.db if host in snapshot.leaders or _writable(snapshot, host)]
 
 

@@ -1,4 +1,4 @@
-"""Replication: replicas keep up and acknowledge commits, and nothing is kept for nobody."""
+"""Health checks for replication: streaming, lag, synchronous standbys and replication slots."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from kbpg.services.layout import PATRONI
 from kbpg.services.patroni import CREATING, hosts_by_member
 from kbpg.services.templates import sql_literal
 
-# --- Replicas keep up and acknowledge commits, and slots keep WAL for somebody ---
+# --- Lag, synchronous standbys and slots ---
 
 
 def lagging(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the replicas that are farther behind than the proxies (or a failover) accept."""
+    """Yield the replicas whose lag exceeds the limit of the proxies, or the limit for a failover."""
     leader, limit = snapshot.leader, snapshot.inventory.haproxy.replica_max_lag
     if snapshot.inventory.cluster.synchronous == "off":
         limit = min(limit, snapshot.inventory.timers.maximum_lag_on_failover)
@@ -32,35 +32,33 @@ def lagging(snapshot: Snapshot) -> Iterable[Observation]:
             yield Observation(
                 name,
                 f"{lag:,} bytes behind {leader}, more than {human_size(limit)}",
-                (f"replay of {name} as {leader} sees it",),
+                (f"replay lag of {name} as reported by {leader}",),
             )
 
 
 def replay_paused(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the replicas whose replay somebody has paused."""
     for host in snapshot.db:
         rows = snapshot.facts.known(snapshot.ask.views.node, host)
         if rows and rows[0][0] and rows[0][4]:
             yield Observation(
                 host,
-                "replay is paused",
+                "WAL replay is paused",
                 remedy=psql(snapshot, host, "select pg_wal_replay_resume()"),
                 repair=Repair(
                     Action.RESUME_REPLAY,
                     host,
-                    f"let {host} replay on",
-                    "if somebody paused it to look at older data there, that data is gone",
+                    f"resume WAL replay on {host}",
+                    "if replay was paused in order to read older data there, that data is lost",
                 ),
             )
 
 
 def dropping(slot: str) -> str:
-    """Return the query that drops a replication slot, whatever its name is."""
     return f"select pg_drop_replication_slot({sql_literal(slot).strip()})"
 
 
 def no_synchronous(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield that no replica acknowledges commits, though the inventory wants one."""
+    """Report that there is no synchronous standby although the inventory requires one."""
     leader, wanted = snapshot.leader, snapshot.inventory.cluster.synchronous
     node = snapshot.node(leader) if leader else None
     if leader is None or node is None or wanted == "off":
@@ -69,10 +67,10 @@ def no_synchronous(snapshot: Snapshot) -> Iterable[Observation]:
         return
     names, _, _ = snapshot.settings(leader).get("synchronous_standby_names", ("unknown", "", False))
     changed = any(True for _ in snapshot.differing(DynamicConfig))
-    stalls = " and writes wait" if wanted == "strict" else ""
+    stalls = ", so writes are blocked" if wanted == "strict" else ""
     yield Observation(
         CLUSTER,
-        f"no replica acknowledges what {leader} commits{stalls}: RPO is not 0",
+        f"no replica confirms the commits of {leader}{stalls}: RPO is not 0",
         (
             f"synchronous_standby_names on {leader}: {names or 'empty'}",
             *(f"{each.name}: {each.state}, {each.sync_state}" for each in node.replicas),
@@ -83,11 +81,11 @@ def no_synchronous(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def stale_slots(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the replication slots that keep log for nobody.
+    """Yield the inactive physical slots that retain WAL and belong to no member.
 
-    Not the permanent ones, which somebody has told Patroni to make (`slots`). It drops what it does not know, except
-    where it was told to leave it alone (`ignore_slots`), and, for a time, the slots of members that have left
-    (`_drop_incorrect_slots`, patroni/postgresql/slots.py). Such a one it would make again at once.
+    Permanent slots in Patroni's configuration (`slots`) are skipped. Patroni drops unknown slots itself, except those
+    in `ignore_slots` and, for a time, those of members that have left (`_drop_incorrect_slots` in
+    patroni/postgresql/slots.py). It would recreate one of the latter immediately if it were dropped.
     """
     leader = snapshot.leader
     ours = {slot_name(name) for name in snapshot.context.db_names}
@@ -98,27 +96,27 @@ def stale_slots(snapshot: Snapshot) -> Iterable[Observation]:
     for name, kind, active, status, kept in rows or ():
         if not leader or active or name in ours or kind != "physical":
             continue
-        keeps = f"keeps {human_size(int(kept or 0))} of log ({status})"
+        keeps = f"retains {human_size(int(kept or 0))} of WAL ({status})"
         if lasts and not _ignored(str(name), config.get("ignore_slots") or ()):
             yield Observation(
                 leader,
-                f'slot "{name}" is that of a member that has left, and {keeps}',
-                remedy=f"wait: Patroni drops it {lasts} s after the member was last seen, and would make it anew "
-                "before that (timers.member_slots_ttl)",
+                f'slot "{name}" belongs to a member that has left, and {keeps}',
+                remedy=f"wait: Patroni drops it {lasts} s after the member was last seen, and would recreate it "
+                "until then (timers.member_slots_ttl)",
                 severity=Severity.NOTICE,
                 subject=str(name),
             )
             continue
         yield Observation(
             leader,
-            f'slot "{name}" is nobody\'s and {keeps}',
+            f'slot "{name}" is unused and {keeps}',
             remedy=psql(snapshot, leader, dropping(str(name))),
             subject=str(name),
         )
 
 
 def _ignored(slot: str, matchers: Iterable[Mapping[str, Any]]) -> bool:
-    """Return whether Patroni leaves this physical slot alone (`ignore_replication_slot`, the same module)."""
+    """Return whether `ignore_slots` matches this physical slot (`ignore_replication_slot` in Patroni's slots.py)."""
     return any(
         each.get("name") in (None, slot)
         and each.get("type") in (None, "", "physical")
@@ -130,19 +128,19 @@ def _ignored(slot: str, matchers: Iterable[Mapping[str, Any]]) -> bool:
 REPLICATION_CHECKS = (
     Check(
         "replica-lag",
-        "replica lags behind",
+        "high replication lag",
         Severity.WARNING,
-        "the proxies take it out of the read-only port, and after a failover it has this much to replay; a query on "
-        "it may hold replay back for max_standby_streaming_delay (30 s)",
+        "the proxies remove it from the read-only port, and after a failover it must replay this much WAL; a query "
+        "on the replica can delay replay for up to max_standby_streaming_delay (30 s)",
         "{kbpg} status --watch",
         lagging,
         explained_by=(*HOST_FAULT, "replica-replay-paused"),
     ),
     Check(
         "replica-replay-paused",
-        "replay is paused",
+        "WAL replay is paused",
         Severity.WARNING,
-        "the replica receives and does not apply: readers see the past, and its disk fills",
+        "the replica receives WAL but does not apply it: queries return stale data, and its disk fills up",
         "select pg_wal_replay_resume()",
         replay_paused,
     ),
@@ -150,23 +148,23 @@ REPLICATION_CHECKS = (
         "synchronous-missing",
         "no synchronous standby",
         Severity.CRITICAL,
-        "what is committed now exists once: if this leader is lost, so are its latest commits",
+        "new commits exist only on the primary, and are lost if the primary is lost",
         "{kbpg} status",
         no_synchronous,
         explained_by=("raft-rebuild-unfinished",),
     ),
     Check(
         "slot-unused",
-        "replication slot of nobody",
+        "unused replication slot",
         Severity.WARNING,
-        "it keeps the leader from removing log, until the disk is full",
+        "it prevents the primary from removing WAL, which can fill the disk",
         "select pg_drop_replication_slot('SLOT')",
         stale_slots,
     ),
 )
 
 
-# --- Every replica streams; where one does not, why ---
+# --- Replicas that are not streaming ---
 
 
 NAMED = (
@@ -178,7 +176,7 @@ NAMED = (
     "replica-slot-missing",
 )
 CLONED = frozenset({"replica-no-checkpoint", "replica-wal-removed", "replica-diverged"})
-"""What nothing but a new copy from the leader mends."""
+"""Causes that only reinitializing the replica can fix."""
 EXPLAINED = (
     *CONTAINER_FAULT,
     "patroni-silent",
@@ -190,7 +188,7 @@ EXPLAINED = (
 
 
 def because(cause: str) -> Callable[[Snapshot], Iterable[Observation]]:
-    """Return the check that finds the replicas that do not stream for this reason."""
+    """Return a check for replicas that are not streaming for this cause."""
 
     def examine(snapshot: Snapshot) -> Iterable[Observation]:
         for host in snapshot.db:
@@ -200,7 +198,7 @@ def because(cause: str) -> Callable[[Snapshot], Iterable[Observation]]:
                 full = no_room(snapshot, leader) if cause == "replica-slot-missing" else None
                 yield Observation(
                     host,
-                    f"does not stream from {leader}: {found.said}",
+                    f"is not streaming from {leader}: {found.said}",
                     (*found.evidence, full[0]) if full else found.evidence,
                     full[1] if full else "",
                     repair=None if full else _repair(snapshot, found, leader),
@@ -229,13 +227,13 @@ def wal_removed(snapshot: Snapshot) -> Iterable[Observation]:
                 "is catching up from the WAL archive",
                 found.evidence,
                 "{kbpg} status --watch",
-                why="it cannot take over until it has caught up; streaming then resumes automatically",
+                why="it cannot be promoted until it has caught up; streaming then resumes automatically",
                 severity=Severity.WARNING,
             )
 
 
 def no_room(snapshot: Snapshot, leader: str) -> tuple[str, str] | None:
-    """Return why neither Patroni nor kbpg can make a slot, and the remedy; None where there is room for one."""
+    """Return the evidence and remedy if all replication slots are in use, or None if one can be created."""
     rows = snapshot.facts.known(snapshot.ask.views.slots, leader) or ()
     most = snapshot.settings(leader).get("max_replication_slots", ("", "", False))[0]
     if not most.isdigit() or len(rows) < int(most):
@@ -245,7 +243,7 @@ def no_room(snapshot: Snapshot, leader: str) -> tuple[str, str] | None:
     drop = [dropping(name) for name in idle[:1]]
     names = ", ".join(str(row[0]) for row in rows)
     return (
-        f"all {most} replication slots of {leader} are in use: {names}",
+        f"all {most} replication slots on {leader} are in use: {names}",
         psql(snapshot, leader, *drop)
         if drop
         else "raise max_replication_slots in the inventory, then {kbpg} apply-all",
@@ -259,18 +257,16 @@ def _repair(snapshot: Snapshot, found: BrokenReplica, leader: str) -> Repair | N
     if found.cause == "replica-slot-missing":
         slot = slot_name(host)
         will = f'create the replication slot "{slot}" on {leader}'
-        risk = f"{leader} keeps its log for {host} until that has it, within max_slot_wal_keep_size"
+        risk = f"{leader} retains WAL until {host} has received it, up to max_slot_wal_keep_size"
         return Repair(Action.CREATE_SLOT, host, will, risk, {"leader": leader, "slot": slot})
     if found.cause == "replica-password":
-        will = (
-            f"write Patroni's passwords on {host}, and set those of its roles, as the credentials file says"
-        )
+        will = f"set Patroni's passwords on {host}, and those of its roles, from the credentials file"
         return Repair(Action.APPLY_STEP, CLUSTER, will, parameters={"step": "02"})
     return None
 
 
 def _same_system(snapshot: Snapshot, host: str, leader: str) -> bool:
-    """Return whether the leader is sure, and of the same cluster as this replica by both nodes' own word."""
+    """Return whether `leader` is confirmed as the primary and the replica reports no other system identifier."""
     mine, its = snapshot.node(host), snapshot.node(leader)
     if mine is None or its is None or not its.leads or not its.system_identifier:
         return False
@@ -278,18 +274,18 @@ def _same_system(snapshot: Snapshot, host: str, leader: str) -> bool:
 
 
 def not_streaming(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the replicas that do not stream for a reason that their log does not tell."""
+    """Yield the replicas that are not streaming and whose log shows no known cause."""
     for host in snapshot.db:
         found, node = replica(snapshot, host), snapshot.node(host)
         if found is None or node is None or found.cause in NAMED or _catching_up(snapshot, host):
             continue
         if node.state == CREATING:
-            seen = "is being cloned from the leader"
+            seen = "is being cloned from the primary"
             yield Observation(host, seen, found.evidence, "{kbpg} status", severity=Severity.WARNING)
         else:
             yield Observation(
                 host,
-                f"does not stream from {snapshot.leader} (Patroni says `{node.state}`)"
+                f"is not streaming from {snapshot.leader} (Patroni reports `{node.state}`)"
                 + (f": {found.said}" if found.said else ""),
                 found.evidence,
                 _reach(snapshot, host) if found.said else "",
@@ -298,13 +294,13 @@ def not_streaming(snapshot: Snapshot) -> Iterable[Observation]:
                     Action.RESTART_PATRONI,
                     host,
                     f"restart the container {PATRONI} on the replica {host}",
-                    "this replica is away for some seconds",
+                    "this replica is unavailable for a few seconds",
                 ),
             )
 
 
 def _reach(snapshot: Snapshot, host: str) -> str:
-    """Return the command that tells whether the replica reaches the leader's PostgreSQL."""
+    """Return a command that tests the TCP connection from the replica to the primary's PostgreSQL."""
     address = snapshot.inventory.host(snapshot.leader or host).address
     port = snapshot.inventory.ports.postgresql
     return snapshot.on_host(host, f"timeout 3 bash -c '</dev/tcp/{address}/{port}'")
@@ -316,16 +312,16 @@ STREAMING_CHECKS = (
         "replica-no-checkpoint",
         "no valid checkpoint record",
         Severity.CRITICAL,
-        "the data of this replica is damaged or half copied: PostgreSQL cannot start on it, only a new copy helps",
+        "this replica's data is corrupt or incompletely copied, so PostgreSQL cannot start; it must be reinitialized",
         REPAIR,
         because("replica-no-checkpoint"),
         explained_by=(*EXPLAINED, *LEADERLESS),
     ),
     Check(
         "replica-diverged",
-        "replica diverged",
+        "replica has diverged from the primary",
         Severity.CRITICAL,
-        "this replica has written what the leader has not, so it cannot follow; it needs a rewind or a new copy",
+        "this replica has WAL that the primary lacks, so it cannot follow; it must be rewound or reinitialized",
         REPAIR,
         because("replica-diverged"),
         explained_by=(*EXPLAINED, *LEADERLESS),
@@ -342,9 +338,9 @@ STREAMING_CHECKS = (
     ),
     Check(
         "replica-foreign",
-        "replica of another cluster",
+        "replica belongs to another cluster",
         Severity.CRITICAL,
-        "its data has another system identifier than the leader's; kbpg does not remove data of another cluster",
+        "its system identifier differs from the primary's; kbpg does not delete another cluster's data",
         "{kbpg} step 01 --limit {host}",
         because("replica-foreign"),
         explained_by=(*EXPLAINED, "identity-differs"),
@@ -353,7 +349,7 @@ STREAMING_CHECKS = (
         "replica-password",
         "wrong replication password",
         Severity.CRITICAL,
-        "the replica cannot log in to the leader, so it receives nothing",
+        "the replica cannot log in to the primary, so it receives no WAL",
         "{kbpg} step 02",
         because("replica-password"),
         explained_by=(*EXPLAINED, "role-password", "role-missing"),
@@ -362,16 +358,16 @@ STREAMING_CHECKS = (
         "replica-slot-missing",
         "replication slot missing",
         Severity.CRITICAL,
-        "the replica asks the leader for a slot that is not there, and receives nothing",
+        "the replica requests a slot that does not exist on the primary, so it receives no WAL",
         REPAIR,
         because("replica-slot-missing"),
         explained_by=(*EXPLAINED, *LEADERLESS),
     ),
     Check(
         "replica-not-streaming",
-        "replica does not stream",
+        "replica is not streaming",
         Severity.CRITICAL,
-        "this replica falls behind: it cannot take over without losing what it has not received",
+        "this replica is falling behind, and promoting it would lose the commits that it has not received",
         "{kbpg} diagnose --repair --host {host}",
         not_streaming,
         explained_by=(

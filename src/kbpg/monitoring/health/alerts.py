@@ -1,4 +1,4 @@
-"""Alarms: that the programs run which send them, as nobody else says so."""
+"""Health check for Prometheus and Alertmanager, which cannot alert on their own failure."""
 
 from __future__ import annotations
 
@@ -12,23 +12,23 @@ from kbpg.services.docker import PROMETHEUS_CONTAINERS
 
 
 def senders(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield Prometheus and Alertmanager where they are missing, stopped, or others than the inventory says."""
+    """Yield the Prometheus and Alertmanager containers that are missing, stopped, or differ from the inventory."""
     for _, found in snapshot.differing(Container):
         name, host = found.placed.resource.id.removeprefix("container:"), found.placed.place
         if found.change and name in PROMETHEUS_CONTAINERS.names:
-            will = f"start the container {name} on {host} as the inventory says"
+            will = f"start the container {name} on {host} as configured in the inventory"
             repair = Repair(Action.APPLY_STEP, host, will, parameters={"step": "08"})
             lines = tuple(found.change.lines())
-            text = f"the container {name} is not as wanted: {lines[0]}"
+            text = f"the container {name} is not in the expected state: {lines[0]}"
             yield Observation(host, text, lines, repair=repair, subject=name)
 
 
 ALARM_CHECKS = (
     Check(
         "prometheus-container",
-        "Prometheus or Alertmanager does not run as it should",
+        "Prometheus or Alertmanager is not running as configured",
         Severity.WARNING,
-        "nobody is told of faults, and no metrics are kept",
+        "no alerts are sent, and no metrics are stored",
         "{kbpg} step 08 --limit {host}",
         senders,
         explained_by=HOST_FAULT,

@@ -1,4 +1,4 @@
-"""Monitoring: that the exporters run."""
+"""Health check for the Prometheus exporters."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ NAMES = frozenset((*DB_EXPORTERS.names, *PROXY_EXPORTERS.names))
 
 
 def exporters(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the exporters that are missing, stopped, or others than the inventory says."""
+    """Yield the exporter containers that are missing, stopped, or differ from the inventory."""
     for _, found in snapshot.differing(Container):
         name, host = found.placed.resource.id.removeprefix("container:"), found.placed.place
         if found.change and name in NAMES:
-            will = f"start the container {name} on {host} as the inventory says"
+            will = f"start the container {name} on {host} as configured in the inventory"
             repair = Repair(Action.APPLY_STEP, host, will, parameters={"step": "08"})
             lines = tuple(found.change.lines())
             yield Observation(
                 host,
-                f"the container {name} is not as wanted: {lines[0]}",
+                f"the container {name} is not in the expected state: {lines[0]}",
                 lines,
                 repair=repair,
                 subject=name,
@@ -33,9 +33,9 @@ def exporters(snapshot: Snapshot) -> Iterable[Observation]:
 MONITORING_CHECKS = (
     Check(
         "exporter-container",
-        "an exporter of metrics does not run as it should",
+        "a metrics exporter is not running as configured",
         Severity.WARNING,
-        "Prometheus sees nothing of what it tells of, and alarms about that stay silent",
+        "Prometheus does not receive this exporter's metrics, so alerts based on them cannot fire",
         "{kbpg} step 08 --limit {host}",
         exporters,
         explained_by=HOST_FAULT,
