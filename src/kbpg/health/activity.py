@@ -1,4 +1,4 @@
-"""What the leader does now, who waits for whom, and which statements cost most: asked once, kept as values."""
+"""Query the primary for current sessions, lock waits and the most expensive statements."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ select pid, coalesce(usename, ''), coalesce(datname, ''), coalesce(application_n
 
 @dataclass(frozen=True)
 class Working:
-    """A session that works, waits, or has a transaction open.
+    """A session that is active, waiting, or has an open transaction.
 
-    `client` is where it comes from: the application's address where a PgBouncer tells it. `open_seconds` is how long
-    its transaction has been open, `seconds` since when its last statement began; None where there is none.
-    `blocked_by` are the pids of those that it waits for.
+    `client` is its address; for a PgBouncer connection, the application's address if PgBouncer reports it.
+    `open_seconds` is the age of its transaction and `seconds` that of its last statement, None if there is none.
+    `blocked_by` are the pids of the sessions that block it.
     """
 
     pid: int
@@ -54,27 +54,27 @@ class Working:
 
 
 def sessions(site: Site) -> list[Working]:
-    """Return the sessions on the leader that do anything, the longest open transaction first. Raises `HostError`."""
+    """Return the non-idle sessions on the primary, oldest transaction first. Raises `HostError`."""
     found = [Working(*row) for row in _ask(site, _SESSIONS)]
     behind = _behind_proxies(site)
     return [replace(each, client=behind.get(each.pid, each.client)) for each in found]
 
 
 def _behind_proxies(site: Site) -> dict[int, str]:
-    """Return whom each session of a PgBouncer serves now: the client's address by the session's pid."""
+    """Return the client address that each PgBouncer server connection is serving, by backend pid."""
     found: dict[int, str] = {}
     for name in (name for name in site.context.proxy_names if name in site.hosts):
-        with suppress(HostError):  # one that does not answer keeps its clients to itself
+        with suppress(HostError):  # the clients of an unresponsive PgBouncer stay unknown
             clients = pgbouncer.shown(site.context, site.hosts[name], "CLIENTS")
             by_link = {client["ptr"]: client["addr"] for client in clients}
             for server in pgbouncer.shown(site.context, site.hosts[name], "SERVERS"):
                 if server["link"] in by_link:
-                    found[int(server["remote_pid"])] = f"{by_link[server['link']]} by way of {name}"
+                    found[int(server["remote_pid"])] = f"{by_link[server['link']]} via {name}"
     return found
 
 
 def blockers(found: Sequence[Working]) -> Iterator[tuple[Working, list[Working]]]:
-    """Yield the sessions that others wait for and that wait for nobody, each with all who wait because of it."""
+    """Yield each session at the root of a lock wait chain, with all sessions it blocks directly or indirectly."""
     by_pid: Mapping[int, Working] = {each.pid: each for each in found}
     for each in found:
         if each.blocked_by:
@@ -87,17 +87,17 @@ def blockers(found: Sequence[Working]) -> Iterator[tuple[Working, list[Working]]
             yield by_pid[each.pid], waiting
 
 
-# --- Statements since the counters were reset ---
+# --- pg_stat_statements ---
 
 
 ORDERS = {
-    "total": ("total_exec_time", "all of its time"),
-    "mean": ("mean_exec_time", "time of one call"),
+    "total": ("total_exec_time", "total time"),
+    "mean": ("mean_exec_time", "mean time"),
     "calls": ("calls", "calls"),
     "rows": ("rows", "rows"),
     "temp": ("temp_blks_written", "temporary files"),
 }
-"""What statements can be sorted by: the column, and what it is in words."""
+"""The sort orders for statements: the column and a description."""
 _STATEMENTS = """
 select coalesce(rolname, ''), coalesce(datname, ''), calls, total_exec_time / 1000, mean_exec_time / 1000, rows,
        temp_blks_written * 8192, query
@@ -118,7 +118,7 @@ or query ~ '^(SELECT pg_catalog\.(pg_advisory_unlock_all|set_config|pg_terminate
 
 @dataclass(frozen=True)
 class Statement:
-    """A statement without its values, and what it has cost: seconds, rows, bytes of temporary files."""
+    """A normalized statement and its cost: time, rows, and bytes of temporary files."""
 
     role: str
     database: str
@@ -141,22 +141,22 @@ def statements(site: Site, order: str, limit: int, *, internal: bool) -> list[St
         return [Statement(*row) for row in _ask(site, query)]
     except HostError as error:
         if "pg_stat_statements must be loaded" in error.reason:
-            why = "shared_preload_libraries of the inventory does not have pg_stat_statements"
-            raise Refused(f"PostgreSQL does not count its statements: {why}") from error
+            why = "pg_stat_statements is not in the inventory's shared_preload_libraries"
+            raise Refused(f"statement statistics are not available: {why}") from error
         if 'relation "pg_stat_statements" does not exist' not in error.reason:
             raise
-        raise Refused("PostgreSQL does not count its statements yet", hint="kbpg step 05") from error
+        raise Refused("the pg_stat_statements extension is not installed yet", hint="kbpg step 05") from error
 
 
 def reset(site: Site) -> None:
-    """Let the counters begin anew. Raises `HostError`."""
+    """Reset pg_stat_statements on the primary. Raises `HostError`."""
     from psycopg.sql import SQL
 
     sql.execute(site.hosts[leader(site)], site.context.superuser(), SQL("select pg_stat_statements_reset()"))
 
 
 def _ask(site: Site, query: str) -> list[tuple[Any, ...]]:
-    """Return the leader's answer. Raises `HostError`."""
+    """Return the rows of a query on the primary. Raises `HostError`."""
     import psycopg
 
     host = site.hosts[leader(site)]

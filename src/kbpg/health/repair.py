@@ -1,4 +1,4 @@
-"""Mending what a diagnosis found, one finding at a time."""
+"""Repair the findings of `kbpg diagnose`, one at a time."""
 
 from __future__ import annotations
 
@@ -34,50 +34,50 @@ from kbpg.services.pgbouncer import PoolerFact
 from kbpg.services.raft import refuse_amid_rebuild
 from kbpg.services.templates import sql_identifier
 
-# --- The Docker daemon of a host, started again where that can do no harm ---
+# --- Starting Docker ---
 
 
 DEADLINE = 60.0
-"""Seconds for a Docker daemon that was started to answer."""
+"""Seconds for the Docker daemon to respond after it is started."""
 
 
 def start_docker(host: Writer) -> str:
-    """Start the daemon and return what was done. Raises `HostError`, `NotConverged`.
+    """Start the daemon and return a description of what was done. Raises `HostError`, `NotConverged`.
 
-    `Refused` where systemd does not run the host, and where the daemon runs and hangs: only a restart would help, and
-    that ends its containers.
+    Raises `Refused` if the host does not use systemd, or if the daemon is running but hung: only a restart would
+    help, and that stops its containers.
     """
     name = host.name
     if not host.run(["sh", "-c", "command -v systemctl && [ -d /run/systemd/system ]"], check=False).ok:
         raise Refused(
-            f"{name} is not run by systemd, so kbpg does not know how its Docker is started",
+            f"could not start Docker on {name}: the host does not use systemd",
             hint=f"start the Docker daemon on {name}; the containers start with it",
         )
     if host.run(["systemctl", "is-active", "--quiet", "docker"], check=False).ok:
         raise Refused(
-            f"Docker on {name} runs and does not answer",
-            detail=("a restart of it stops its containers and starts them again; a leader fails over",),
-            hint=f"look at it first (journalctl -u docker), then on {name}: systemctl restart docker",
+            f"Docker on {name} is running but not responding",
+            detail=("restarting Docker restarts its containers, which causes a failover on the primary",),
+            hint=f"check journalctl -u docker first, then run on {name}: systemctl restart docker",
         )
     host.run(["systemctl", "start", "docker"])
     for _ in poll(DEADLINE, 1):
         if host.run(["docker", "version"], check=False).ok:
-            return f"Docker on {name} was started"
-    raise NotConverged(f"Docker on {name} does not answer {DEADLINE:g} s after its start")
+            return f"started Docker on {name}"
+    raise NotConverged(f"timed out after {DEADLINE:g} s waiting for Docker on {name} to start")
 
 
-# --- What each kind of repair does. Every one looks again before it acts, and raises instead of guessing ---
+# --- Repair actions: each checks the current state first, and raises rather than guess ---
 
 
 SELF_RECOVERY_DEADLINE = 10.0
-"""Seconds for a replica to come back by itself before its data is replaced: a few of Patroni's loops."""
+"""Seconds for a replica to recover by itself before its data is replaced: a few Patroni loops."""
 RETURN_SECONDS = 30.0
-"""Seconds for a replica whose data is whole to stream again after its start; measured: 3 to 6 s."""
+"""Seconds for a replica with intact data to resume streaming after it starts; measured: 3 to 6 s."""
 
 
 @dataclass(frozen=True)
 class Bench:
-    """What repairs work with: the cluster as a place, who is told of a run of the engine, and all steps."""
+    """What repair actions need: the cluster, the listener for engine progress, and all installation steps."""
 
     site: Site
     listener: Listener | None
@@ -85,11 +85,11 @@ class Bench:
 
 
 Act = Callable[[Bench, Repair], str]
-"""Does it and returns what was done, in words. Raises `KbpgError`."""
+"""Performs a repair and returns a description of what was done. Raises `KbpgError`."""
 
 
 def perform(bench: Bench, repair: Repair) -> str:
-    """Do what the repair says and return what was done. Raises `KbpgError`, `Refused` where it is not safe."""
+    """Perform a repair and return a description of what was done. Raises `KbpgError`; `Refused` if it is unsafe."""
     return ACTS[repair.action](bench, repair)
 
 
@@ -117,7 +117,7 @@ def _build_host(bench: Bench, repair: Repair) -> str:
 
 
 def _limit(site: Site, host: str) -> frozenset[str]:
-    """Return the hosts that a step works on: one, or all that are connected."""
+    """Return the hosts to limit a step to: `host`, or all connected hosts. Empty means no limit."""
     if host not in (CLUSTER, CONTROLLER):
         return frozenset((host,))
     everything = {each.name for each in site.context.inventory.hosts}
@@ -137,7 +137,7 @@ def _start_container(bench: Bench, repair: Repair) -> str:
 
 
 def await_streaming_or_lead(site: Site, host: str) -> None:
-    """Wait until the node leads or streams; what keeps it from that is the next finding. Raises nothing."""
+    """Wait until the node is the primary or is streaming. A failure is only logged: the next diagnosis reports it."""
     node = NodeFact(site.context.inventory.ports.patroni)
     try:
         facts = site.look(dict.fromkeys(site.context.db_names, (node,)))
@@ -148,7 +148,7 @@ def await_streaming_or_lead(site: Site, host: str) -> None:
 
 
 def _own_data(bench: Bench, repair: Repair) -> str:
-    """Step 01 sets owner and mode; a Patroni that has given up is started again, one that runs is left alone."""
+    """Run step 01 to set owner and mode, then start Patroni if it has exited."""
     site, host = bench.site, repair.host
     refuse_amid_rebuild(site, host)
     given = Repair(Action.APPLY_STEP, host, repair.will, parameters={"step": "01"})
@@ -161,13 +161,13 @@ def _own_data(bench: Bench, repair: Repair) -> str:
 
 
 def _reinitialize(bench: Bench, repair: Repair) -> str:
-    """What a log says may be over: a replica that is back within `SELF_RECOVERY_DEADLINE` keeps its data."""
+    """Reinitialize a replica unless it recovers within `SELF_RECOVERY_DEADLINE`: the logged error may be stale."""
     site, host = bench.site, repair.host
     try:
         await_streaming(site, host, seconds=SELF_RECOVERY_DEADLINE)
     except NotConverged:
         return reinitialize(site, host)
-    return f"{host} streams again by itself, its data was left alone"
+    return f"{host} resumed streaming by itself and was not reinitialized"
 
 
 def _restart_patroni(bench: Bench, repair: Repair) -> str:
@@ -176,13 +176,13 @@ def _restart_patroni(bench: Bench, repair: Repair) -> str:
 
 
 def _restart_postgresql(bench: Bench, repair: Repair) -> str:
-    """Step 02 restarts what waits for it: one node at a time, the leader last and after a switchover."""
+    """Run step 02, which applies pending restarts one node at a time: the primary last, after a switchover."""
     given = Repair(Action.APPLY_STEP, repair.host, repair.will, parameters={"step": "02"})
     return _apply_step(bench, given)
 
 
 def _reset_parameter(bench: Bench, repair: Repair) -> str:
-    """Patroni is told to reload, not PostgreSQL: so it sees whether a restart is pending."""
+    """Run ALTER SYSTEM RESET, and reload through Patroni so that it notices a pending restart."""
     from psycopg.sql import SQL, Identifier
 
     site, name = bench.site, repair.parameters["name"]
@@ -196,7 +196,7 @@ def _reset_parameter(bench: Bench, repair: Repair) -> str:
 
 
 def _waits_for_restart(site: Site, host: str) -> bool:
-    """Return whether Patroni says so within a few of its loops: it looks 1 s after a reload, then waits."""
+    """Return whether Patroni reports a pending restart within a few loops; it checks 1 s after a reload."""
     node = NodeFact(site.context.inventory.ports.patroni)
     for _ in site.poll(site.context.inventory.timers.loop_wait + 5, each=[host]):
         found = site.look({host: (node,)}).known(node, host)
@@ -207,7 +207,7 @@ def _waits_for_restart(site: Site, host: str) -> bool:
 
 def _resume_patroni(bench: Bench, repair: Repair) -> str:
     resume(bench.site)
-    return "Patroni's pause was ended"
+    return "turned off Patroni's maintenance mode"
 
 
 def _resume_replay(bench: Bench, repair: Repair) -> str:
@@ -215,12 +215,14 @@ def _resume_replay(bench: Bench, repair: Repair) -> str:
 
     site = bench.site
     sql.execute(site.hosts[repair.host], site.context.superuser(), SQL("SELECT pg_wal_replay_resume()"))
-    return f"{repair.host} replays again"
+    return f"resumed WAL replay on {repair.host}"
 
 
 def _resume_pooler(bench: Bench, repair: Repair) -> str:
-    """RESUME of the whole, RESUME and ENABLE of each database that is held: the first leaves those paused that were
-    paused by name, and PgBouncer refuses what is not needed (admin.c)."""
+    """Send a global RESUME, and RESUME or ENABLE for each paused or disabled database.
+
+    A global RESUME does not affect databases paused by name, and PgBouncer rejects needless commands (admin.c).
+    """
     context, host = bench.site.context, repair.host
     fact = PoolerFact(pgbouncer.console(context))
     shown = bench.site.look({host: (fact,)}).get(fact, host)
@@ -232,7 +234,7 @@ def _resume_pooler(bench: Bench, repair: Repair) -> str:
         words += [f"ENABLE {name}"] if "disabled" in held else []
     for text in words:
         pgbouncer.command(context, bench.site.hosts[host], text)
-    return f"{', '.join(words) or 'nothing was held any more'} on {host}"
+    return f"{', '.join(words) or 'nothing left to resume'} on {host}"
 
 
 def _reconnect_pooler(bench: Bench, repair: Repair) -> str:
@@ -247,20 +249,20 @@ def _create_slot(bench: Bench, repair: Repair) -> str:
     node = NodeFact(site.context.inventory.ports.patroni)
     now = leader_of(site.look(dict.fromkeys(site.context.db_names, (node,))), node, site.context.db_names)
     if now != leader:
-        raise Refused(f"the slot is not created: {now} leads now, not {leader}")
+        raise Refused(f"could not create the replication slot: the primary is now {now}, not {leader}")
     statement = SQL(
         "SELECT pg_create_physical_replication_slot({slot}, true) WHERE NOT EXISTS"
         " (SELECT FROM pg_replication_slots WHERE slot_name = {slot})"
     ).format(slot=Literal(slot))
     sql.execute(site.hosts[leader], site.context.superuser(), statement)
     await_streaming(site, repair.host)
-    return f"slot {slot} was created on {leader}"
+    return f"created replication slot {slot} on {leader}"
 
 
 def _remove_raft_member(bench: Bench, repair: Repair) -> str:
     member = repair.parameters["member"]
     remove_member(bench.site, member)
-    return f"{member} was removed from the consensus"
+    return f"removed {member} from the Raft cluster"
 
 
 def _renew_raft_log(bench: Bench, repair: Repair) -> str:
@@ -289,22 +291,22 @@ ACTS: Mapping[Action, Act] = {
 }
 
 
-# --- The course of a repair: one finding at a time, looked at again after each, nothing tried twice ---
+# --- The repair loop: one finding at a time, with a new diagnosis after each; no repair is tried twice ---
 
 
 SETTLE = 20.0
-"""Seconds for a finding to be gone after its repair: views of the cluster are a few of Patroni's loops old."""
+"""Seconds for a finding to clear after its repair: the nodes' views of the cluster lag by a few Patroni loops."""
 STEADY = 8.0
-"""Seconds for what is left to stay the same: members of Raft dial each other every second (ADR 0022; every 5 s
-with an image of before), and Patroni looks every few seconds."""
+"""Seconds for which the remaining findings must stay unchanged: Raft members reconnect every second (ADR 0022; every
+5 s with an older image), and Patroni polls every few seconds."""
 PAUSE = 1.0
-"""Seconds between two looks."""
+"""Seconds between two diagnoses."""
 
 RepairKey = tuple[str, str, tuple[tuple[str, str], ...]]
 
 
 class RepairVerdict(StrEnum):
-    """What became of a repair."""
+    """The outcome of a repair."""
 
     MENDED = "mended"
     USELESS = "did not help"
@@ -315,7 +317,7 @@ class RepairVerdict(StrEnum):
 
 @dataclass(frozen=True)
 class RepairAttempt:
-    """One repair: what it was for, how it ended, in words, and how many seconds it took."""
+    """One attempted repair: its finding, outcome and duration. `said` describes what was done."""
 
     finding: Finding
     verdict: RepairVerdict
@@ -324,7 +326,7 @@ class RepairAttempt:
     seconds: float = 0.0
 
     def document(self) -> dict[str, Any]:
-        """Return it as JSON shows it."""
+        """Return the representation for `--json`."""
         return {
             "finding": self.finding.id,
             "host": self.finding.host,
@@ -337,22 +339,22 @@ class RepairAttempt:
 
 
 class Guide(Protocol):
-    """Who decides, and who is told."""
+    """Confirms repairs and reports their outcomes."""
 
     def agrees(self, finding: Finding, repair: Repair) -> bool:
-        """Say what will be done and what it risks; return whether it may be done."""
+        """Show what will be done and its risk; return whether to proceed."""
         ...
 
     def ended(self, attempt: RepairAttempt) -> None:
-        """A repair ended, well or not."""
+        """Report a finished repair, successful or not."""
         ...
 
 
 @dataclass
 class Course:
-    """What to look with, what to act with, and who goes along.
+    """Diagnoses and repairs until there is nothing left to try.
 
-    `examine` looks at everything anew, `act` does a repair and returns what was done; `sleep` is the clock's.
+    `examine` runs a full diagnosis; `act` performs a repair and returns a description of what was done.
     """
 
     examine: Callable[[], Diagnosis]
@@ -362,11 +364,11 @@ class Course:
     clock: Callable[[], float] = time.monotonic
 
     def run(self) -> tuple[Diagnosis, list[RepairAttempt]]:
-        """Mend until nothing is left that was not tried; return the last look and what was tried."""
+        """Try every available repair; return the last diagnosis and the attempts."""
         diagnosis, attempts, tried = self.examine(), list[RepairAttempt](), set[RepairKey]()
         while finding := _next(diagnosis, tried):
             repair = finding.repair
-            assert repair is not None  # noqa: S101 (`_next` returns no other)
+            assert repair is not None  # noqa: S101 (only findings with a repair are selected)
             tried.add(_kind(repair))
             attempt, diagnosis = self._attempt(finding, repair, diagnosis)
             attempts.append(attempt)
@@ -388,7 +390,7 @@ class Course:
         return RepairAttempt(finding, verdict, said, error, self.clock() - started), diagnosis
 
     def _settled(self, finding: Finding, *, hopeful: bool) -> Diagnosis:
-        """Look until all is well, or what is left no longer changes; once where nothing was done."""
+        """Diagnose until the cluster is healthy or the findings stop changing; only once if not `hopeful`."""
         ends, since, before = self.clock() + SETTLE, self.clock(), None
         while True:
             diagnosis = self.examine()
@@ -402,12 +404,12 @@ class Course:
 
 
 def _open(diagnosis: Diagnosis) -> set[tuple[str, str, str]]:
-    """Return what is to be mended: a notice is what some findings become when they are."""
+    """Return the keys of findings above notice level; some findings become notices once repaired."""
     return {each.key for each in diagnosis.findings if each.severity > Severity.NOTICE}
 
 
 def _next(diagnosis: Diagnosis, tried: set[RepairKey]) -> Finding | None:
-    """Return the worst finding that can be mended and whose kind of repair was not tried on its host."""
+    """Return the worst finding with a repair that has not been tried on its host."""
     for finding in diagnosis.findings:
         if finding.repair and _kind(finding.repair) not in tried:
             return finding
@@ -427,6 +429,6 @@ def _verdict(finding: Finding, after: Diagnosis, error: KbpgError | None) -> Rep
 
 
 def _hidden(finding: Finding, after: Diagnosis) -> bool:
-    """Return whether a fault of its host, of any for one of the cluster, may be why a finding is no longer shown."""
+    """Return whether a fault of the finding's host (any host, for a cluster-wide finding) may be masking it."""
     faults = {each.host for each in after.of(*HOST_FAULT)}
     return bool(faults if finding.host == CLUSTER else faults & {finding.host, *finding.about})

@@ -1,4 +1,4 @@
-"""The cluster on one screen: asked in one bounded pass, kept as one value, shown as text or JSON."""
+"""Collect the cluster's status for `kbpg status`: query all hosts once, within a deadline, and list the problems."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-# --- What the status screen asks: whether ports are open, and every program's own view of how it stands ---
+# --- Queries ---
 
 
 OPEN_TIMEOUT = 1.5
-"""Seconds a port of a proxy may take to accept a connection; less than the whole pass may take."""
+"""Seconds for a proxy port to accept a connection; must be less than the deadline for all queries."""
 SETTLING = 0.5
-"""Seconds for which members of Raft that do not hear each other are asked again: an election parts them for 25 ms
-(`raft.SETTLING`). As long as there, the pass would be over, and nothing said of Raft whenever a member is off."""
+"""Seconds for which disconnected Raft members are polled again, since an election disconnects them for 25 ms. The
+default of `kbpg.services.raft` would exceed the deadline, leaving Raft's state unknown when a member is down."""
 
 _NODE = """
 select pg_is_in_recovery(), current_setting('server_version'), current_setting('synchronous_standby_names'),
@@ -56,25 +56,25 @@ select application_name, state, sync_state,
 
 @dataclass(frozen=True)
 class PortFact(CallFact[bool]):
-    """Whether something on the host accepts connections on a port of its cluster address."""
+    """Whether a port on the host's cluster address accepts connections."""
 
     port: int
     live = True
 
     def ask(self, reader: Reader) -> bool:
-        """Connect, and hang up; raises `Late` where the connection is neither accepted nor refused."""
+        """Connect and disconnect. Raises `Late` if the connection is neither accepted nor refused in time."""
         try:
             reader.dial(self.port, timeout=OPEN_TIMEOUT).close()
         except ConnectionRefusedError:
             return False
         except TimeoutError:
-            raise Late(f"no answer within {OPEN_TIMEOUT:g} s") from None
+            raise Late(f"no response within {OPEN_TIMEOUT:g} s") from None
         return True
 
 
 @dataclass(frozen=True)
 class Follower:
-    """A connection of the leader's `pg_stat_replication`; the lags are of replay, None where not known."""
+    """A row of the primary's `pg_stat_replication`. The lags are replay lags, None if unknown."""
 
     name: str
     state: str
@@ -84,13 +84,13 @@ class Follower:
 
     @property
     def sync(self) -> bool:
-        """Return whether commits wait for it, alone or as one of a quorum, and it is there."""
+        """Return whether this is a streaming synchronous standby, by priority or quorum."""
         return self.state == "streaming" and self.sync_state in ("sync", "quorum")
 
 
 @dataclass(frozen=True)
 class Postgres:
-    """What PostgreSQL says of itself; with `refused`, its reason to let nobody in, it said nothing else."""
+    """The status that PostgreSQL reports. If it rejected the login, only `refused` is set, to the reason."""
 
     read_only: bool | None = None
     version: str | None = None
@@ -102,13 +102,13 @@ class Postgres:
 
 @dataclass(frozen=True)
 class PostgresFact(CallFact[Postgres]):
-    """PostgreSQL's view of itself and of who streams from it, in one connection."""
+    """PostgreSQL's status and replication connections, queried in one session."""
 
     login: Login
     live = True
 
     def ask(self, reader: Reader) -> Postgres:
-        """Ask; raises `NotKnown` where it does not answer, or is starting or stopping."""
+        """Run the queries. Raises `NotKnown` if the server is not responding, starting up or shutting down."""
         import psycopg
 
         try:
@@ -120,7 +120,7 @@ class PostgresFact(CallFact[Postgres]):
             if "FATAL:" in str(error) and not reason.startswith("the database system is"):
                 return Postgres(refused=reason)
             raise NotKnown(f"port {self.login.port}: {reason}") from None
-        # A commit is sure to be elsewhere if it waits for somebody (PostgreSQL's manual, 20.6.2 and 20.5.1)
+        # A commit is only guaranteed to be on a standby if it waits for one (PostgreSQL manual, 20.6.2 and 20.5.1)
         waits = bool(names) and commit not in ("off", "local")
         followers = tuple(Follower(*row) for row in rows)
         return Postgres(read_only, str(version).split()[0], waits, bool(paused), followers)
@@ -128,7 +128,7 @@ class PostgresFact(CallFact[Postgres]):
 
 @dataclass(frozen=True)
 class StatusQuestions:
-    """What is asked; None what is not, because the credentials file lacks its password."""
+    """The facts to collect; None for one that does not apply, or whose password is not in the credentials file."""
 
     node: NodeFact
     cluster: ClusterFact
@@ -144,7 +144,7 @@ class StatusQuestions:
 
     @classmethod
     def of(cls, context: Context, missing: Collection[str]) -> StatusQuestions:
-        """Return the questions for this inventory, and passwords but the `missing` ones (names of the file)."""
+        """Return the queries for this inventory, except those that need a `missing` credentials file entry."""
         ports = context.inventory.ports
         postgres, raft = PostgresFact(context.superuser()), member_fact(context)
         archives = context.inventory.backup or "archive_mode" in context.inventory.postgresql.parameters
@@ -165,21 +165,19 @@ class StatusQuestions:
         )
 
     def on_db(self) -> list[Fact[Any]]:
-        """Return those for a db host."""
         asked = (self.node, self.cluster, self.postgres, self.raft, self.backups, self.safe, self.archiver)
         return [fact for fact in asked if fact]
 
     def on_proxy(self) -> list[Fact[Any]]:
-        """Return those for a proxy."""
         return [fact for fact in (self.primary, self.pgbouncer, self.haproxy, self.pooler) if fact]
 
 
-# --- What a status is made of: hosts, pools, the consensus, as values ---
+# --- Status of individual components ---
 
 
 @dataclass(frozen=True)
 class StatusProblem:
-    """What is wrong, in a few words that name the host, and what was seen."""
+    """A problem: a short title that names the host, and the details."""
 
     title: str
     detail: str = ""
@@ -187,12 +185,12 @@ class StatusProblem:
 
 @dataclass(frozen=True)
 class MemberStatus:
-    """A db host as it is.
+    """The status of a db host.
 
-    `role` is `leader`, `replica` or `unknown`. `lag_bytes` and `lag_seconds` are how far its replay is behind,
-    as the leader sees it, None where that is not known; `sync` is whether a commit may count on it. `answers`
-    is whether its PostgreSQL answers, None where it was not asked or is late; `refused` is why kbpg could ask it
-    nothing. `problem` is why Patroni said nothing; `state` is `late` then where there was no answer in time.
+    `role` is `leader`, `replica` or `unknown`. `lag_bytes` and `lag_seconds` are the replay lag as seen by the
+    primary, None if unknown; `sync` is whether it is a synchronous standby. `answers` is whether PostgreSQL responds,
+    None if it was not queried or timed out; `refused` is why kbpg could not query it. `problem` is why Patroni could
+    not be queried; after a timeout, `state` is `late`.
     """
 
     name: str
@@ -214,18 +212,18 @@ class MemberStatus:
 
     @property
     def leads(self) -> bool:
-        """Return whether it says of itself that it leads, or others say so while it is late."""
+        """Return whether it claims to be the primary, or timed out and is reported as the primary by others."""
         return self.role == "leader"
 
     @property
     def unseen(self) -> bool:
-        """Return whether it may lead for all that is known: it is late, or kbpg does not reach it."""
+        """Return whether it timed out or is unreachable, and so could be the primary."""
         return self.role == "unknown" and self.state in ("late", "unreachable")
 
 
 @dataclass(frozen=True)
 class Pool:
-    """One of PgBouncer's pools: clients with a server connection and without, the servers, the longest wait."""
+    """A PgBouncer pool: active and waiting clients, server connections, and the longest wait."""
 
     database: str
     user: str
@@ -238,12 +236,12 @@ class Pool:
 
 @dataclass(frozen=True)
 class Proxy:
-    """A proxy as it is.
+    """The status of a proxy.
 
-    `haproxy` and `pgbouncer` are whether their ports accept connections, None where not known. `routes_to`
-    are the nodes HAProxy sends writes to, `reads_from` the replicas it has for readers, `pools` what PgBouncer's
-    console shows, each None where that does not answer, for the reason in `haproxy_problem` or
-    `pgbouncer_problem`. `problem` is why nothing is known.
+    `haproxy` and `pgbouncer` are whether their ports accept connections, None if unknown. `routes_to` are the nodes
+    that HAProxy sends writes to, `reads_from` the replicas it sends reads to, and `pools` come from PgBouncer's admin
+    console. Each is None if the service did not respond, with the reason in `haproxy_problem` or `pgbouncer_problem`.
+    `problem` is why the host is unreachable.
     """
 
     name: str
@@ -261,17 +259,16 @@ class Proxy:
 
     @property
     def max_wait(self) -> float:
-        """Return the seconds for which the client at the head of the slowest queue waits."""
+        """Return the longest current wait of any client for a server connection."""
         return max((pool.max_wait_seconds for pool in self.pools or () if pool.clients_waiting), default=0.0)
 
 
 @dataclass(frozen=True)
 class Raft:
-    """The consensus, as its leader sees it, or else the member with the newest term.
+    """The Raft cluster as seen by its leader, or else by the member with the highest term.
 
-    `members` counts all members, `connected` those that it is connected to and itself, and `missing` names
-    the others (a host, or "address:port" of one that is not in the inventory); `isolated` are the hosts whose
-    member says that it has no quorum.
+    `members` counts all members, `connected` that member and those it is connected to. `missing` names the rest, by
+    host name, or by "address:port" if not in the inventory. `isolated` are the hosts that report having no quorum.
     """
 
     leader: str | None
@@ -285,9 +282,10 @@ class Raft:
 
 @dataclass(frozen=True)
 class Endpoints:
-    """Where clients connect: the load balancer or every proxy, and the port of each kind.
+    """Where clients connect: the load balancer or every proxy, and the ports.
 
-    `read_database` is PgBouncer's name for reads; `fallback` who serves them without a replica (`primary`, `none`).
+    `read_database` is PgBouncer's read-only database. `fallback` is what serves reads when no replica is available:
+    `primary` or `none`.
     """
 
     addresses: tuple[str, ...]
@@ -300,7 +298,7 @@ class Endpoints:
 
 @dataclass(frozen=True)
 class Prediction:
-    """How many seconds writes are away after a fault: from the luckiest moment to the unluckiest, and usually."""
+    """The predicted write downtime after a fault: best case, worst case and typical."""
 
     fault: str
     title: str
@@ -311,7 +309,7 @@ class Prediction:
 
 @dataclass(frozen=True)
 class BackupSummary:
-    """What there is to restore from, as the leader's host saw it last; times in ISO 8601, None without a backup.
+    """The available backups, as last seen by the primary's host. Times are ISO 8601, None without a backup.
 
     `earliest` starts the recovery window that no gap interrupts; None without one. `recovery_seconds` is how long
     the last restore test took. `surviving` is the latest recovery target if all db hosts were lost now.
@@ -327,7 +325,6 @@ class BackupSummary:
 
     @classmethod
     def of(cls, state: BackupState) -> BackupSummary:
-        """Return the summary of what was seen."""
         own = state.own
         good = [each for each in own.backups if each.usable] if own else []
         problem = state.error or "; ".join(own.problems if own else ()) or None
@@ -346,7 +343,7 @@ class BackupSummary:
 
 
 def behind(member: MemberStatus) -> str:
-    """Return how far a member is behind, in bytes and in seconds; `-` where that is not known."""
+    """Return the replication lag in bytes and time, or `-` if unknown."""
     known = (
         "" if member.lag_bytes is None else sized(member.lag_bytes),
         "" if member.lag_seconds is None else _seconds(member.lag_seconds),
@@ -355,7 +352,7 @@ def behind(member: MemberStatus) -> str:
 
 
 def sized(count: int) -> str:
-    """Return bytes in a unit that leaves at most four digits: 20.0 MB."""
+    """Return a size in a unit that needs at most four integer digits: 20.0 MB."""
     size = float(count)
     for unit in ("B", "kB", "MB", "GB"):
         if size < 1024:
@@ -370,22 +367,22 @@ def _seconds(seconds: float) -> str:
     return f"{seconds:.1f} s" if seconds < 60 else f"{seconds / 60:.0f} min"
 
 
-# --- What is wrong with a status, worst for clients first within each part ---
+# --- Problems: within each component, the worst for clients comes first ---
 
 
 LAG_SECONDS = 10.0
-"""Seconds of replay lag from which on a replica counts as lagging; a healthy one is milliseconds behind."""
+"""Replay lag, in seconds, above which a replica is reported as lagging; a healthy one is milliseconds behind."""
 WAIT_SECONDS = 1.0
-"""Seconds a client may wait for a server connection; in a pool that is large enough it waits milliseconds."""
+"""Seconds that a client may wait for a server connection; with a large enough pool it waits milliseconds."""
 
 
 def problems(status: ClusterStatus) -> Iterable[StatusProblem]:
-    """Yield what is wrong, of every host and of the cluster."""
+    """Yield the problems of every host and of the cluster as a whole."""
     for member in status.members:
         yield from _of_member(member, status)
     yield from _of_commits(status)
     if status.paused:
-        yield StatusProblem("Patroni is paused", "nobody takes over when the leader is lost; kbpg resume")
+        yield StatusProblem("Patroni is paused", "no automatic failover in maintenance mode; run kbpg resume")
     if status.raft:
         yield from _of_raft(status.raft, {member.name for member in status.members if member.problem})
     for proxy in status.proxies:
@@ -399,30 +396,34 @@ def problems(status: ClusterStatus) -> Iterable[StatusProblem]:
 
 def _of_member(member: MemberStatus, status: ClusterStatus) -> Iterable[StatusProblem]:
     if member.problem:
-        words = "unreachable" if member.state == "unreachable" else "did not answer"
+        words = "unreachable" if member.state == "unreachable" else "is not responding"
         yield StatusProblem(f"{member.name} {words}", member.problem)
         return
     leader = status.leading
     if member.answers is False:
-        yield StatusProblem(f"PostgreSQL on {member.name} does not answer", f"Patroni says {member.state}")
+        yield StatusProblem(
+            f"PostgreSQL on {member.name} is not responding", f"Patroni reports {member.state}"
+        )
     elif leader and not member.leads and member.state != "streaming":
-        yield StatusProblem(f"{member.name} does not stream", f"its state is {member.state}")
+        yield StatusProblem(f"{member.name} is not streaming", f"its state is {member.state}")
     if member.refused:
-        words = "refuses kbpg" if member.answers else "did not answer"
+        words = "rejects kbpg's login" if member.answers else "is not responding"
         yield StatusProblem(f"PostgreSQL on {member.name} {words}", member.refused)
     if leader and member.timeline and leader.timeline and member.timeline != leader.timeline:
         yield StatusProblem(
-            f"{member.name} is on timeline {member.timeline}", f"the leader is on {leader.timeline}"
+            f"{member.name} is on timeline {member.timeline}", f"the primary is on timeline {leader.timeline}"
         )
     if member.replay_paused:
-        yield StatusProblem(f"{member.name} has its replay paused", "select pg_wal_replay_resume() there")
+        yield StatusProblem(
+            f"WAL replay is paused on {member.name}", "run select pg_wal_replay_resume() there"
+        )
     elif _lags(member, status.max_lag):
         limits = f"limits {human_size(status.max_lag)}, {LAG_SECONDS:g} s"
-        yield StatusProblem(f"{member.name} lags", f"{behind(member)} behind the leader; {limits}")
+        yield StatusProblem(f"{member.name} is lagging", f"{behind(member)} behind the primary; {limits}")
 
 
 def _lags(member: MemberStatus, limit: int) -> bool:
-    # Seconds alone are no lag: where nothing is left to replay, they are what was measured last
+    # Ignore replay_lag when there is nothing left to replay: it then keeps its last measured value
     late = bool(member.lag_bytes) and (member.lag_seconds or 0.0) > LAG_SECONDS
     return late or (member.lag_bytes or 0) > limit
 
@@ -432,14 +433,14 @@ def _of_commits(status: ClusterStatus) -> Iterable[StatusProblem]:
         return
     if status.rpo_zero is False:
         yield StatusProblem(
-            "RPO is not 0", "commits wait for no replica, so the newest are on the leader alone"
+            "RPO is not 0", "replication is asynchronous, so the latest commits may be only on the primary"
         )
     elif status.rpo_zero and not any(member.sync for member in status.members):
-        yield StatusProblem("commits wait", "no synchronous standby streams")
+        yield StatusProblem("commits are blocked", "no synchronous standby is streaming")
 
 
 def _of_raft(raft: Raft, silent: set[str]) -> Iterable[StatusProblem]:
-    """Yield what is wrong with the consensus; that `silent` hosts are missing there follows from that."""
+    """Yield Raft problems. The `silent` hosts are already reported as down, so their absence is not repeated."""
     missing = [name for name in raft.missing if name not in silent]
     if not raft.quorum:
         yield StatusProblem("Raft has no quorum", f"{raft.connected} of {raft.members} members are connected")
@@ -448,23 +449,23 @@ def _of_raft(raft: Raft, silent: set[str]) -> Iterable[StatusProblem]:
         yield StatusProblem(f"Raft has {raft.connected} of {raft.members} members", text)
     elif raft.isolated:
         yield StatusProblem(
-            f"Raft on {', '.join(raft.isolated)} has no quorum", "it is cut off from the others"
+            f"Raft on {', '.join(raft.isolated)} has no quorum", "it is cut off from the other members"
         )
 
 
-_SLOW_PORT = f"its port accepted no connection within {OPEN_TIMEOUT:g} s"
+_SLOW_PORT = f"connecting to its port timed out after {OPEN_TIMEOUT:g} s"
 
 
 def _of_haproxy(proxy: Proxy, leader: str | None) -> Iterable[StatusProblem]:
     if proxy.problem:
         yield StatusProblem(f"{proxy.name} unreachable", proxy.problem)
     elif proxy.haproxy is False:
-        yield StatusProblem(f"HAProxy on {proxy.name} is down", "its port accepts no connections")
+        yield StatusProblem(f"HAProxy on {proxy.name} is down", "its port refuses connections")
     elif proxy.haproxy_problem or proxy.haproxy is None:
-        yield StatusProblem(f"HAProxy on {proxy.name} did not answer", proxy.haproxy_problem or _SLOW_PORT)
+        yield StatusProblem(f"HAProxy on {proxy.name} is not responding", proxy.haproxy_problem or _SLOW_PORT)
     elif leader and proxy.routes_to == ():
         yield StatusProblem(
-            f"HAProxy on {proxy.name} routes nowhere", "no node passes its checks as the leader"
+            f"HAProxy on {proxy.name} finds no primary", "no node passes its health check for the primary"
         )
     elif proxy.routes_to and proxy.routes_to != (leader or proxy.routes_to[0],):
         yield StatusProblem(f"HAProxy on {proxy.name} routes to {', '.join(proxy.routes_to)}")
@@ -474,29 +475,30 @@ def _of_pgbouncer(proxy: Proxy) -> Iterable[StatusProblem]:
     if proxy.problem:
         return
     if proxy.pgbouncer is False:
-        yield StatusProblem(f"PgBouncer on {proxy.name} is down", "its port accepts no connections")
+        yield StatusProblem(f"PgBouncer on {proxy.name} is down", "its port refuses connections")
     elif proxy.pgbouncer_problem or proxy.pgbouncer is None:
         yield StatusProblem(
-            f"PgBouncer on {proxy.name} did not answer", proxy.pgbouncer_problem or _SLOW_PORT
+            f"PgBouncer on {proxy.name} is not responding", proxy.pgbouncer_problem or _SLOW_PORT
         )
     elif proxy.paused:
         yield StatusProblem(
-            f"PgBouncer on {proxy.name} is paused", "clients wait until RESUME on its console"
+            f"PgBouncer on {proxy.name} is paused", "clients wait until RESUME is run on its admin console"
         )
     elif proxy.max_wait >= WAIT_SECONDS:
         waiting = sum(pool.clients_waiting for pool in proxy.pools or ())
         yield StatusProblem(
-            f"clients of PgBouncer on {proxy.name} wait", f"{waiting} of them, for {proxy.max_wait:.0f} s"
+            f"PgBouncer clients are waiting on {proxy.name}",
+            f"{waiting} waiting, for up to {proxy.max_wait:.0f} s",
         )
 
 
-# --- How a cluster stands at one moment, as one value, and in words. Nothing here asks a host anything ---
+# --- Overall status ---
 
 
 class ClusterVerdict(StrEnum):
-    """How it stands: `degraded` serves, but something is wrong; `down` has no leader that serves.
+    """Overall health: `degraded` accepts writes but has problems; `down` has no primary that accepts writes.
 
-    `unknown`: nobody was found to lead, but who may do so did not answer, nor did any HAProxy.
+    `unknown`: no primary was found, but a node that could be the primary did not respond, nor did any HAProxy.
     """
 
     HEALTHY = "healthy"
@@ -507,12 +509,12 @@ class ClusterVerdict(StrEnum):
 
 @dataclass(frozen=True)
 class ClusterStatus:
-    """The cluster at one moment.
+    """The cluster's status at one point in time.
 
-    `leader` is the one node that says that it leads, or of which others say so while it is late; `problem` is why
-    there is none. `rpo_zero` is whether every acknowledged commit is on a replica too; `synchronous` whether the
-    inventory wants that. `paused` is Patroni's pause, `max_lag` the bytes a replica may be behind, `notes` what is
-    no problem. `archive_problem` is how WAL archiving on the primary is stuck.
+    `leader` is the single node that claims to be the primary, or that timed out and is reported as the primary by
+    others; `problem` is why there is none. `rpo_zero` is whether every acknowledged commit is also on a replica, and
+    `synchronous` whether the inventory requires that. `paused` is Patroni's maintenance mode, `max_lag` the allowed
+    replication lag in bytes; `notes` are informational. `archive_problem` is why WAL archiving is stuck.
     """
 
     cluster: str
@@ -538,18 +540,16 @@ class ClusterStatus:
 
     @property
     def leading(self) -> MemberStatus | None:
-        """Return the leader."""
         return next((member for member in self.members if member.name == self.leader), None)
 
     @property
     def serves(self) -> bool:
-        """Return whether there is a leader that takes writes, as far as it can be asked."""
+        """Return whether there is a primary that is not known to be unresponsive or read-only."""
         leader = self.leading
         return leader is not None and leader.answers is not False and not leader.read_only
 
     @property
     def verdict(self) -> ClusterVerdict:
-        """Return how it stands."""
         if not self.serves:
             led = any(member.leads for member in self.members)
             told = any(proxy.routes_to is not None for proxy in self.proxies)
@@ -559,18 +559,20 @@ class ClusterStatus:
 
     @property
     def summary(self) -> str:
-        """Return how it stands in words: who leads, how many follow, what a failover would lose."""
+        """Return the headline: the primary, the number of streaming replicas, and the RPO."""
         leader, replicas = self.leading, [member for member in self.members if not member.leads]
         if self.verdict is ClusterVerdict.UNKNOWN:
             answered = any(member.role == "replica" for member in replicas)
-            return "nobody who answered leads" if answered else str(self.problem)
+            return "none of the responding nodes is the primary" if answered else str(self.problem)
         if leader is None:
             return _without_leader(self.members, self.problem)
         if not self.serves:
-            return f"{leader.name} leads but does not serve, {_why_not(leader)}"
+            return f"{leader.name} is the primary but does not accept writes, {_why_not(leader)}"
         streaming = sum(member.state == "streaming" for member in replicas)
-        leads = f"others say that {leader.name} leads" if leader.problem else f"{leader.name} leads"
-        parts = [leads, f"{streaming} of {len(replicas)} replicas stream"]
+        leads = (
+            f"{leader.name} is reported as the primary" if leader.problem else f"{leader.name} is the primary"
+        )
+        parts = [leads, f"{streaming} of {len(replicas)} replicas streaming"]
         parts += {True: ["RPO 0"], False: ["RPO not 0"], None: []}[self.rpo_zero]
         return ", ".join(parts)
 
@@ -579,27 +581,27 @@ def _without_leader(members: Iterable[MemberStatus], problem: str | None) -> str
     roles = [member.role for member in members]
     count = roles.count("leader")
     if not count and "replica" in roles:
-        return "no leader"  # which says it all
-    leaders = {0: "no leader", 2: "two leaders"}.get(count, f"{count} leaders")
+        return "there is no primary"  # `problem` would only repeat this
+    leaders = {0: "no primary", 2: "two primaries"}.get(count, f"{count} primaries")
     return f"{leaders}, {problem}"
 
 
 def _why_not(leader: MemberStatus) -> str:
-    return "its PostgreSQL is still read-only" if leader.read_only else "its PostgreSQL does not answer"
+    return "PostgreSQL is still read-only" if leader.read_only else "PostgreSQL is not responding"
 
 
-# --- How the answers of one pass become a `ClusterStatus`. Nothing here asks a host anything ---
+# --- Building a `ClusterStatus` from query results ---
 
 
 def together(
     context: Context, facts: Facts, ask: StatusQuestions, lost: Mapping[str, HostError]
 ) -> ClusterStatus:
-    """Put the answers to `ask` together; `lost` are the hosts without a connection, with their errors."""
+    """Build the status from the results of `ask`; `lost` are the unreachable hosts with their errors."""
     return _Answers(context, facts, ask, {name: error.reason for name, error in lost.items()}).status()
 
 
 class _Answers:
-    """The answers of one pass, put together; nothing is asked here."""
+    """Builds a `ClusterStatus` from facts that are already collected; it does not contact any host."""
 
     def __init__(self, context: Context, facts: Facts, ask: StatusQuestions, lost: Mapping[str, str]) -> None:
         self._context, self._facts, self._ask, self._lost = context, facts, ask, lost
@@ -617,9 +619,7 @@ class _Answers:
         addresses = [balancer] if balancer else [host.address for host in inventory.proxies]
         ports = inventory.ports
         asked = self._ask.postgres and self._ask.raft and self._ask.pooler
-        notes = (
-            () if asked else ("passwords are missing in the credentials file, so not everything was asked",)
-        )
+        notes = () if asked else ("some checks were skipped because the credentials file lacks passwords",)
         agent = self._on_primary(self._ask.backups)
         return ClusterStatus(
             inventory.cluster.name,
@@ -668,13 +668,13 @@ class _Answers:
         archiver = self._on_primary(self._ask.archiver)
         return archiver.stuck(state) if archiver else ""
 
-    # --- db hosts ------------------------------------------------------------------------------------
+    # --- db hosts ---
 
     def _told_leader(self) -> str | None:
-        """Return who leads by the word of others, where it did not answer in time itself.
+        """Return the primary as reported by others, if that node itself did not respond in time.
 
-        HAProxy's word comes first: it asks each node every moment, while members remember a dead leader for `ttl`
-        seconds. So theirs counts only where no HAProxy answers, and the leader's host is connected.
+        HAProxy takes precedence: it polls every node constantly, while Patroni members remember a dead leader for
+        `ttl` seconds. Their view is used only if no HAProxy responds and kbpg is connected to the primary's host.
         """
         routes = [self._facts.known(self._ask.haproxy, name) for name in self._context.proxy_names]
         known = [_up(servers, "primary") or () for servers in routes if servers is not None]
@@ -690,8 +690,8 @@ class _Answers:
 
     def _dispute(self) -> str:
         if self._leaders:
-            return f"{' and '.join(self._leaders)} say that they lead"
-        return "no node says that it leads" if self._nodes else "Patroni answered on no host"
+            return f"{' and '.join(self._leaders)} each claim to be the primary"
+        return "no node claims to be the primary" if self._nodes else "Patroni is not responding on any host"
 
     def _member(self, host: Host) -> MemberStatus:
         name, address = host.name, str(host.address)
@@ -727,11 +727,11 @@ class _Answers:
         )
 
     def _streams(self, name: str, node: NodeStatus) -> bool:
-        """Return whether a node streams from the leader, by the leader's word; without one, by its own."""
+        """Return whether a node is streaming according to the primary or, without a primary, to the node itself."""
         return name in self._streaming if self._leader else node.receiving
 
     def _followed(self, member: MemberStatus) -> MemberStatus:
-        """Return the member with its lag: the leader's knowledge alone is current."""
+        """Add the lag and synchronous state, taken from the primary because only its view is current."""
         if self._leader is None or member.leads:
             return member
         leader = self._postgres.get(self._leader)
@@ -740,7 +740,7 @@ class _Answers:
             if follower.name == called:
                 seconds = follower.lag_seconds
                 if seconds is None and follower.lag_bytes == 0:
-                    seconds = 0.0  # PostgreSQL forgets it when nothing has been written for a while
+                    seconds = 0.0  # replay_lag becomes NULL when nothing has been written for a while
                 lag = follower.lag_bytes
                 return replace(member, sync=follower.sync, lag_bytes=lag, lag_seconds=seconds)
         lags = {m.name: m.lag for m in self._facts.known(self._ask.cluster, self._leader) or ()}
@@ -755,7 +755,7 @@ class _Answers:
         return bool(self._synchronous())
 
     def _synchronous(self) -> set[str]:
-        """Return the replicas that commits wait for, as the leader's Patroni says."""
+        """Return the synchronous standbys according to the primary's Patroni."""
         return {name for name, each in self._streaming.items() if each.sync_state in ("sync", "quorum")}
 
     def _raft(self) -> Raft | None:
@@ -778,7 +778,7 @@ class _Answers:
             tuple(name for name in statuses if name not in quorate),
         )
 
-    # --- proxies -------------------------------------------------------------------------------------
+    # --- Proxies ---
 
     def _proxy(self, host: Host) -> Proxy:
         name, address, ask = host.name, str(host.address), self._ask
@@ -805,7 +805,7 @@ class _Answers:
         return {name: answer for name, answer in answers.items() if answer is not None}
 
     def _why(self, fact: Fact[Any], host: str) -> str | None:
-        """Return why a fact is not known, None where it is."""
+        """Return why a fact is unknown, or None if it is known."""
         reason = self._reason(fact, host)
         return reason.reason if reason else None
 
@@ -818,24 +818,24 @@ class _Answers:
 
 
 def _role(node: NodeStatus) -> str:
-    """Return a node's role; a leader whose PostgreSQL does not run is none, and not a replica either."""
+    """Return a node's role; a Patroni leader whose PostgreSQL is not running is `unknown`."""
     if node.leads:
         return "leader"
     return "unknown" if node.role in LEADER_ROLES else "replica"
 
 
 def _up(servers: Sequence[Server] | None, proxy: str) -> tuple[str, ...] | None:
-    """Return the nodes that HAProxy has for `proxy`, None where it does not say."""
+    """Return the nodes that are up in the HAProxy backend `proxy`, or None if HAProxy did not respond."""
     return None if servers is None else tuple(s.name for s in servers if s.proxy == proxy and s.up)
 
 
 def _paused(console: Pooler) -> bool:
-    """Return whether PAUSE holds all databases, or one."""
+    """Return whether PgBouncer is paused, globally or for any database."""
     return console.state.get("paused") == "yes" or any(row.get("paused") for row in console.databases)
 
 
 def _pools(console: Pooler) -> tuple[Pool, ...]:
-    """Return the pools but the console's own (docs: PgBouncer's usage, SHOW POOLS)."""
+    """Return the pools except that of the admin console (PgBouncer usage documentation, SHOW POOLS)."""
     return tuple(
         Pool(
             str(row["database"]),
@@ -851,11 +851,11 @@ def _pools(console: Pooler) -> tuple[Pool, ...]:
     )
 
 
-# --- One bounded pass over all hosts, at the end of which is a `ClusterStatus` ---
+# --- Querying the hosts ---
 
 
 DEADLINE = 2.0
-"""Seconds for the whole pass; what hangs longer counts as not answering. Healthy, it takes 0.2."""
+"""Seconds for all queries together; anything slower counts as not responding. A healthy cluster takes 0.2 s."""
 
 
 def take(
@@ -866,11 +866,10 @@ def take(
     missing: Collection[str] = (),
     deadline: float | None = None,
 ) -> ClusterStatus:
-    """Ask every connected host at once, `deadline` seconds at most, and return how the cluster stands.
+    """Query all connected hosts in parallel, for at most `deadline` seconds, and return the cluster's status.
 
-    The default is `DEADLINE`, or the longest `ssh.connect_timeout` that the inventory sets.
-    `lost` are the other hosts with their errors; nothing is asked that needs a password which is `missing`
-    in the credentials file.
+    The default is `QUERY_DEADLINE`, or the longest `ssh.connect_timeout` that the inventory sets. `lost` are the
+    unreachable hosts with their errors. Queries that need a password `missing` from the credentials file are skipped.
     """
     ask = StatusQuestions.of(context, missing)
     wanted = {name: ask.on_db() for name in context.db_names if name in hosts}

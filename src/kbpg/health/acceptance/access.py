@@ -1,4 +1,4 @@
-"""Who gets in and how: connection strings, the credentials file, wrong passwords, weak methods."""
+"""Acceptance checks of client access: connection strings, authentication, query cancellation and TLS."""
 
 from __future__ import annotations
 
@@ -32,27 +32,27 @@ if TYPE_CHECKING:
     from kbpg.health.acceptance.subject import AcceptanceSubject
 
 
-# --- The beginning of a PostgreSQL connection, spoken by hand: which kind of password does the server ask for? ---
-# libpq hides that question. The messages are those of PostgreSQL's manual, 53.7 ("Message Formats"). No password of
-# anybody's is ever sent here.
+# --- PostgreSQL startup handshake ---
+# Implemented here because libpq hides which authentication method the server requests. The messages are those of the
+# PostgreSQL manual, 53.7 ("Message Formats"). No real password is ever sent.
 
 
 PROTOCOL = 3 << 16
 TLS_REQUEST = 80877103
 HANDSHAKE_TIMEOUT = 5.0
-"""Seconds for each answer."""
+"""Seconds to wait for each response."""
 MAX_MESSAGE = 1 << 16
 """Bytes; these messages are under 200."""
 KINDS = {0: "trust", 3: "password", 5: "md5", 7: "gss", 9: "sspi", 10: "SASL"}
-"""AuthenticationOk asks for nothing, which is what pg_hba.conf calls trust."""
+"""Authentication request codes. AuthenticationOk (0) requests nothing, which pg_hba.conf calls trust."""
 NOBODYS = "not-a-password"
 
 
 @dataclass(frozen=True)
 class Offer:
-    """What a server asked for, with SASL's mechanisms, and how it took a plaintext password instead.
+    """The authentication method and SASL mechanisms that a server requested, and its reply to a plaintext password.
 
-    `refusal` is the SQLSTATE and message of its refusal, "" where it did not refuse.
+    `refusal` is the SQLSTATE and message with which it rejected that password, "" if it did not.
     """
 
     kind: str
@@ -61,17 +61,19 @@ class Offer:
 
     @property
     def scram_only(self) -> bool:
-        """Return whether it wants SCRAM and nothing else, and refuses anything that is not."""
+        """Return whether the server offers only SCRAM and rejects a plaintext password."""
         wanted = all(name.startswith("SCRAM-SHA-256") for name in self.mechanisms)
         return self.kind == "SASL" and bool(self.mechanisms) and wanted and bool(self.refusal)
 
     def __str__(self) -> str:
-        refused = f"a plaintext password is refused ({self.refusal})" if self.refusal else "nothing refused"
+        refused = (
+            f"a plaintext password is refused ({self.refusal})" if self.refusal else "no password was refused"
+        )
         return " ".join((self.kind, *self.mechanisms)) + f"; {refused}"
 
 
 def offered(reader: Reader, port: int, user: str, database: str) -> Offer:
-    """Begin a connection through the host and return what is asked for. Raises `NoResult`, OSError, HostError."""
+    """Start a connection through the host and return the auth request. Raises `NoResult`, OSError, HostError."""
     with reader.dial(port, timeout=HANDSHAKE_TIMEOUT) as plain:
         plain.settimeout(HANDSHAKE_TIMEOUT)
         trust = reader.trust
@@ -82,9 +84,9 @@ def offered(reader: Reader, port: int, user: str, database: str) -> Offer:
         )
         kind, payload = _begin(stream, user, database)
         if kind == b"E":
-            raise NoResult(f"refused before a password was asked for: {_error(payload)}")
+            raise NoResult(f"connection rejected before authentication: {_error(payload)}")
         if kind != b"R" or len(payload) < 4:
-            raise NoResult(f"answered with a message of type {kind!r}")
+            raise NoResult(f"unexpected message of type {kind!r}")
         (code,) = struct.unpack("!i", payload[:4])
         name = KINDS.get(code, f"kind {code}")
         if name != "SASL":
@@ -94,7 +96,7 @@ def offered(reader: Reader, port: int, user: str, database: str) -> Offer:
 
 
 def _begin(stream: socket.socket, user: str, database: str) -> tuple[bytes, bytes]:
-    """Say who wants to connect; return the answer's type and content."""
+    """Send a StartupMessage; return the type and payload of the response."""
     texts = ("user", user, "database", database, "client_encoding", "UTF8")
     body = struct.pack("!i", PROTOCOL) + b"".join(text.encode() + b"\0" for text in texts) + b"\0"
     stream.sendall(struct.pack("!i", len(body) + 4) + body)
@@ -102,7 +104,7 @@ def _begin(stream: socket.socket, user: str, database: str) -> tuple[bytes, byte
 
 
 def refusal(reader: Reader, port: int, user: str, database: str) -> str:
-    """Return how a connection without TLS is refused, "" where it is not. Raises OSError, HostError, `NoResult`."""
+    """Return the error for a connection without TLS, "" if it is accepted. Raises OSError, HostError, `NoResult`."""
     with reader.dial(port, timeout=HANDSHAKE_TIMEOUT) as stream:
         stream.settimeout(HANDSHAKE_TIMEOUT)
         try:
@@ -113,15 +115,15 @@ def refusal(reader: Reader, port: int, user: str, database: str) -> str:
 
 
 def encrypted(stream: socket.socket, context: ssl.SSLContext, name: str) -> socket.socket:
-    """Ask for TLS, and return the stream that speaks it. Raises `NoResult` without TLS there, `ssl.SSLError`."""
+    """Send an SSLRequest and return the TLS stream. Raises `NoResult` if the server declines, `ssl.SSLError`."""
     stream.sendall(struct.pack("!ii", 8, TLS_REQUEST))
     if _exactly(stream, 1) != b"S":
-        raise NoResult("does not speak TLS")
+        raise NoResult("the server does not support TLS")
     return cast("socket.socket", secured(stream, context, name))
 
 
 def _insist(stream: socket.socket) -> str:
-    """Answer with a plaintext password, nobody's; return the refusal, "" where the server goes along."""
+    """Send a dummy plaintext password; return the server's error, "" if there is none."""
     body = NOBODYS.encode() + b"\0"
     stream.sendall(b"p" + struct.pack("!i", len(body) + 4) + body)
     try:
@@ -135,7 +137,7 @@ def _message(stream: socket.socket) -> tuple[bytes, bytes]:
     kind = _exactly(stream, 1)
     (length,) = struct.unpack("!i", _exactly(stream, 4))
     if not 4 <= length <= MAX_MESSAGE:
-        raise NoResult("does not speak PostgreSQL's protocol")
+        raise NoResult("the server does not use the PostgreSQL protocol")
     return kind, _exactly(stream, length - 4)
 
 
@@ -144,7 +146,7 @@ def _exactly(stream: socket.socket, count: int) -> bytes:
     while len(data) < count:
         piece = stream.recv(count - len(data))
         if not piece:
-            raise ConnectionResetError("closed the connection")
+            raise ConnectionResetError("the server closed the connection")
         data += piece
     return data
 
@@ -154,15 +156,15 @@ def _error(payload: bytes) -> str:
     return f"{fields.get(b'C', '?')}: {fields.get(b'M', 'no message')}"
 
 
-# --- Every user gets in by its connection strings, with the right password alone, and by SCRAM ---
+# --- Authentication ---
 
 
 WEAK = frozenset({"trust", "password", "md5", "ident", "pam", "ldap", "radius"})
-"""Methods of pg_hba.conf that let in without a password, or send one that can be read or replayed."""
+"""pg_hba.conf methods that need no password, or send one that can be read or replayed."""
 
 
 def works(kind: UriKind, *, admin: bool) -> Callable[[AcceptanceSubject], CheckVerdict]:
-    """Return the check that a user gets in through every proxy by this kind of connection string."""
+    """Return a check that the user can log in through every proxy with this kind of connection string."""
 
     def examine(subject: AcceptanceSubject) -> CheckVerdict:
         ports = subject.context.inventory.ports
@@ -174,16 +176,16 @@ def works(kind: UriKind, *, admin: bool) -> Callable[[AcceptanceSubject], CheckV
         if refused:
             return _kept_out(subject, login)
         found, problems = _as(subject, login)
-        wrong = [f"{p}: leads to a replica" for p, (_, replica) in found.items() if replica]
+        wrong = [f"{p}: connected to a replica" for p, (_, replica) in found.items() if replica]
         wrong += [f"{p}: logged in as {who}" for p, (who, _) in found.items() if who != login.user]
         inventory = subject.context.inventory
         evidence = [libpq(Endpoint.of(inventory, subject.context.credentials, kind, user=_which(admin)))]
         if inventory.cluster.load_balancer:
             evidence.append(
-                f"{inventory.cluster.load_balancer} is outside kbpg: the proxies behind it were tried"
+                f"{inventory.cluster.load_balancer} is not managed by kbpg: tested the proxies behind it"
             )
-        evidence += [f"{proxy}: logged in as {who}, takes writes" for proxy, (who, _) in found.items()]
-        return judged([*problems, *wrong], f"{login.user} gets in through {len(found)} proxies", evidence)
+        evidence += [f"{proxy}: logged in as {who}, accepts writes" for proxy, (who, _) in found.items()]
+        return judged([*problems, *wrong], f"{login.user} can log in through {len(found)} proxies", evidence)
 
     return examine
 
@@ -193,7 +195,7 @@ def _which(admin: bool) -> Literal["app", "superuser"]:
 
 
 def _as(subject: AcceptanceSubject, login: Login) -> tuple[dict[str, tuple[str, bool]], list[str]]:
-    """Log in through every proxy; return who one is there and whether it is a replica, and what went wrong."""
+    """Log in through every proxy; return (current user, is a replica) by proxy, and the errors."""
 
     def look(proxy: str) -> tuple[str, bool]:
         with sql.connect(subject.hosts[proxy], login, pooled=True) as connection:
@@ -207,31 +209,33 @@ def _as(subject: AcceptanceSubject, login: Login) -> tuple[dict[str, tuple[str, 
 
 
 def _kept_out(subject: AcceptanceSubject, login: Login) -> CheckVerdict:
-    """Judge whether the superuser is refused by PgBouncer, as `pgbouncer.superuser_access: false` wants it."""
+    """Check that PgBouncer rejects the superuser, as `pgbouncer.superuser_access: false` requires."""
     found, reasons = _as(subject, login)
-    problems = [f"{proxy}: lets {who} in, against the inventory" for proxy, (who, _) in found.items()]
-    return judged(problems, f"{login.user} is refused, as pgbouncer.superuser_access wants it", reasons)
+    problems = [
+        f"{proxy}: {who} can log in, which the inventory forbids" for proxy, (who, _) in found.items()
+    ]
+    return judged(problems, f"{login.user} is refused, as set by pgbouncer.superuser_access", reasons)
 
 
 def credentials(subject: AcceptanceSubject) -> CheckVerdict:
-    """Judge whether the credentials file has every name, and is its owner's alone, as the keys beside it are."""
+    """Check that the credentials file is complete, and that only its owner can read it and the private keys."""
     path, found = subject.context.inventory.credentials_path, subject.found
     if found is None:
         return failed(f"{path}: no such file")
     problems = [f"{', '.join(found.missing)} missing"] if found.missing else []
     if found.mode != 0o600:
         problems.append(
-            f"mode is {found.mode:04o}, wanted 0600" if found.mode is not None else "mode unknown"
+            f"mode is {found.mode:04o}, expected 0600" if found.mode is not None else "mode unknown"
         )
     problems += [too_open(key, mode) for key, mode in subject.context.pki.exposed.items()]
     count = len(found.names)
-    evidence = [f"{path}, {count - len(found.missing)} of {count} names"]
+    evidence = [f"{path}, {count - len(found.missing)} of {count} entries"]
     evidence += [f"mode {found.mode:04o}"] if found.mode is not None else []
-    return judged(problems, f"all {count} names, mode 0600", evidence)
+    return judged(problems, f"all {count} entries present, mode 0600", evidence)
 
 
 def wrong_password(subject: AcceptanceSubject) -> CheckVerdict:
-    """Judge whether a wrong password is refused on every port, for both users."""
+    """Check that a wrong password is refused on the direct and pooled ports, for both users."""
     ports = subject.context.inventory.ports
     wrong = Secret(secrets.token_urlsafe(24))
     attempts = {
@@ -260,7 +264,7 @@ def wrong_password(subject: AcceptanceSubject) -> CheckVerdict:
 
 
 def strong_only(subject: AcceptanceSubject) -> CheckVerdict:
-    """Judge whether nothing but SCRAM is offered, configured or stored."""
+    """Check that only SCRAM is offered, configured and stored."""
     problems, evidence = _rules(subject)
     more, lines = _offers(subject)
     weak, stored = _verifiers(subject)
@@ -269,16 +273,16 @@ def strong_only(subject: AcceptanceSubject) -> CheckVerdict:
         config, reason = subject.known(subject.pooler_config, proxy)
         kind = config.get("auth_type") if config else None
         if kind != "scram-sha-256":
-            problems.append(f"{proxy}: PgBouncer's auth_type is {kind or f'not known: {reason}'}")
+            problems.append(f"{proxy}: PgBouncer's auth_type is {kind or f'unknown: {reason}'}")
         else:
             evidence.append(f"{proxy}: PgBouncer's auth_type is {kind}")
     return judged(
-        problems, "every server offers SCRAM-SHA-256 alone and refuses a plaintext password", evidence
+        problems, "every server offers only SCRAM-SHA-256 and refuses a plaintext password", evidence
     )
 
 
 def _rules(subject: AcceptanceSubject) -> tuple[list[str], list[str]]:
-    """Return what is weak in the rules that PostgreSQL has loaded on each node, and which methods they have."""
+    """Return the weak or invalid pg_hba.conf rules on each node, and the methods in use as evidence."""
     problems, evidence = [], []
     for name in subject.context.db_names:
         rows, reason = subject.known(subject.snapshot.ask.views.rules, name)
@@ -288,7 +292,7 @@ def _rules(subject: AcceptanceSubject) -> tuple[list[str], list[str]]:
         methods = [str(row[4]) for row in rows if row[4]]
         problems += [f"{name}: pg_hba.conf: {row[5]}" for row in rows if row[5]]
         problems += [
-            f"{name}: pg_hba.conf lets {row[2]} in by {row[4]} from {row[3] or row[0]}"
+            f"{name}: pg_hba.conf allows {row[4]} authentication for {row[2]} from {row[3] or row[0]}"
             for row in rows
             if row[4] in WEAK
         ]
@@ -298,7 +302,7 @@ def _rules(subject: AcceptanceSubject) -> tuple[list[str], list[str]]:
 
 
 def _offers(subject: AcceptanceSubject) -> tuple[list[str], list[str]]:
-    """Return where a server asks for something else than SCRAM, and what each asks for."""
+    """Return problems for the servers that offer anything but SCRAM, and evidence for the others."""
     ports, names = subject.context.inventory.ports, subject.context.proxy_names
     database, user = subject.context.inventory.cluster.database, subject.context.credentials.app_user
     admin = subject.context.credentials.superuser
@@ -318,16 +322,16 @@ def _offers(subject: AcceptanceSubject) -> tuple[list[str], list[str]]:
 
 
 def _verifiers(subject: AcceptanceSubject) -> tuple[list[str], list[str]]:
-    """Return the roles whose stored password is no SCRAM verifier, and how many have one."""
+    """Return the login roles without a SCRAM verifier, and the count of those with one as evidence."""
     if subject.snapshot.leader is None:
-        return ["the roles are not known: no leader"], []
+        return ["could not check the roles: there is no primary"], []
     roles, reason = subject.known(subject.snapshot.ask.roles, subject.snapshot.leader)
     if roles is None:
-        return [f"the roles are not known: {reason}"], []
+        return [f"could not check the roles: {reason}"], []
     able = {name: str(role["verifier"] or "") for name, role in roles.items() if role["login"]}
     weak = [name for name, verifier in able.items() if not verifier.startswith("SCRAM-SHA-256$")]
     problems = [f"role {name} has no SCRAM password" for name in weak]
-    return problems, [f"{len(able) - len(weak)} of {len(able)} roles that log in have a SCRAM verifier"]
+    return problems, [f"{len(able) - len(weak)} of {len(able)} login roles have a SCRAM verifier"]
 
 
 def _string(kind: UriKind, *, admin: bool) -> Acceptance:
@@ -350,22 +354,22 @@ ACCESS_CHECKS = (
 )
 
 
-# --- A query is cancelled, also when the request reaches another PgBouncer or HAProxy than the query did ---
+# --- Query cancellation ---
 
 
 SLEEP = 20
-"""Seconds the query would sleep; nothing waits for the end of it."""
+"""Seconds that the query would sleep if it were not cancelled; nothing waits that long."""
 STARTED_DEADLINE = 5.0
-"""Seconds until the query is seen running."""
+"""Seconds for the query to appear in pg_stat_activity."""
 READS = 3
-"""Queries on each way to the replicas."""
+"""Queries to cancel on each route to the replicas."""
 CANCELLED = 5.0
-"""Seconds from the request until the client knows; measured: milliseconds."""
+"""Seconds from the cancel request until the client gets the error; measured: milliseconds."""
 
 
 @dataclass
 class _Way:
-    """Where the next connection of a forwarder leads: libpq sends a cancel request to where the query went."""
+    """The target of a forwarder's next connection: libpq sends a cancel request to the same address as the query."""
 
     host: Reader
     port: int
@@ -375,7 +379,7 @@ class _Way:
 
 
 def cancel(subject: AcceptanceSubject) -> CheckVerdict:
-    """Judge whether every query is cancelled, from its own proxy and from the next one."""
+    """Check that a query can be cancelled through its own proxy and through the next one."""
     names = [name for name in subject.context.proxy_names if name in subject.hosts]
     pairs = [(a, b) for i, a in enumerate(names) for b in dict.fromkeys((a, names[(i + 1) % len(names)]))]
     login = subject.login(subject.context.inventory.ports.pgbouncer)
@@ -384,9 +388,10 @@ def cancel(subject: AcceptanceSubject) -> CheckVerdict:
 
 
 def cancel_reads(subject: AcceptanceSubject) -> CheckVerdict:
-    """Judge whether a query on a replica is cancelled, several times each way: by luck alone one would be.
+    """Check that a query on a replica can be cancelled, several times per route, since one could succeed by chance.
 
-    libpq encrypts the request. Through HAProxy alone it finds its replica only if the inventory wants that.
+    libpq encrypts the cancel request, so without PgBouncer it reaches the right replica only with
+    `haproxy.balance: source`.
     """
     inventory = subject.context.inventory
     pooled = subject.login(inventory.ports.pgbouncer, database=read_name(inventory.cluster.database))
@@ -406,13 +411,13 @@ def cancel_reads(subject: AcceptanceSubject) -> CheckVerdict:
 def _judge_cancels(
     subject: AcceptanceSubject, ways: Mapping[str, tuple[Login, str, str]], runs_on: Sequence[str]
 ) -> CheckVerdict:
-    """Try `ways`: as whom, the query's proxy and the request's. The queries run on one of the hosts `runs_on`."""
+    """Test `ways`, each a login, the query's proxy and the cancel request's. Queries run on one of `runs_on`."""
     lost = subject.without(subject.context.proxy_names)
     took, reasons = run_concurrently(list(ways), lambda way: _cancel(subject, way, *ways[way], runs_on))
     problems = [f"{name}: {reason}" for name, reason in (lost | reasons).items()]
     evidence = [f"{way}: cancelled after {ms:.0f} ms (57014)" for way, ms in took.items()]
     worst = max(took.values(), default=0.0)
-    return judged(problems, f"all {len(took)} ways, after at most {worst:.0f} ms", evidence, **took)
+    return judged(problems, f"all {len(took)} queries cancelled within {worst:.0f} ms", evidence, **took)
 
 
 def _cancel(
@@ -443,16 +448,16 @@ def _cancel(
 
 
 def _sleep(connection: psycopg.Connection[Any], mark: str) -> float:
-    """Sleep in the server until somebody cancels it; return when that was. Raises `NoResult` without a cancel."""
+    """Run pg_sleep and return the time at which it was cancelled. Raises `NoResult` if it was not."""
     try:
         connection.execute(f"select pg_sleep({SLEEP}) /* {mark} */".encode())
     except psycopg.errors.QueryCanceled:
         return time.monotonic()
-    raise NoResult(f"was not cancelled within {SLEEP} s")
+    raise NoResult(f"the query was not cancelled within {SLEEP} s")
 
 
 def _await_running(subject: AcceptanceSubject, mark: str, runs_on: Sequence[str]) -> None:
-    """Wait until one of the hosts runs the query; a request that comes before it would be lost."""
+    """Wait until the query is running on one of the hosts; an earlier cancel request would be lost."""
     login = subject.login(subject.context.inventory.ports.postgresql, admin=True)
     query = (
         "select count(*) from pg_catalog.pg_stat_activity"
@@ -465,14 +470,14 @@ def _await_running(subject: AcceptanceSubject, mark: str, runs_on: Sequence[str]
                 row = connection.execute(query, (f"/* {mark} */",)).fetchone()
                 if row and row[0]:
                     return
-    raise NoResult(f"the query did not run within {STARTED_DEADLINE:g} s")
+    raise NoResult(f"the query did not start within {STARTED_DEADLINE:g} s")
 
 
 CANCELLING_CHECKS = (
-    Acceptance("cancel", "cancel works through either PgBouncer", "Live tests", cancel, ("leader",)),
+    Acceptance("cancel", "query cancellation through either PgBouncer", "Live tests", cancel, ("leader",)),
     Acceptance(
         "cancel-reads",
-        "cancel works for reads",
+        "query cancellation on replicas",
         "Live tests",
         cancel_reads,
         ("leader",),
@@ -480,7 +485,7 @@ CANCELLING_CHECKS = (
 )
 
 
-# --- TLS on every hop: who speaks it, whether it is verified, and that nobody gets in without ---
+# --- TLS ---
 
 
 Place = tuple[str, int]
@@ -489,19 +494,20 @@ SESSIONS = (
     "select a.backend_type, coalesce(a.usename, ''), s.ssl, coalesce(s.version, '')"
     " from pg_catalog.pg_stat_ssl s join pg_catalog.pg_stat_activity a using (pid) where a.client_addr is not null"
 )
-POOLED = {"CLIENTS": "PgBouncer's client", "SERVERS": "PgBouncer's server connection"}
+POOLED = {"CLIENTS": "PgBouncer client", "SERVERS": "PgBouncer server connection"}
 TIMEOUT = HANDSHAKE_TIMEOUT
 
 
 def _required(
     examine: Callable[[AcceptanceSubject], CheckVerdict],
 ) -> Callable[[AcceptanceSubject], CheckVerdict]:
-    """Return the check, for a cluster whose inventory wants TLS."""
+    """Wrap a check so that it passes without running if the inventory turns TLS off."""
 
     def unless_off(subject: AcceptanceSubject) -> CheckVerdict:
         if subject.context.inventory.tls.mode == "off":
             return CheckVerdict(
-                CheckOutcome.PASSED, "tls: off in the inventory: data travel in clear, passwords never do"
+                CheckOutcome.PASSED,
+                "tls is off in the inventory: data is sent unencrypted, passwords never are",
             )
         return examine(subject)
 
@@ -509,7 +515,6 @@ def _required(
 
 
 def _doors(subject: AcceptanceSubject) -> list[Place]:
-    """Return the ports that speak PostgreSQL's protocol."""
     context = subject.context
     ports = context.inventory.ports
     proxies = [
@@ -521,7 +526,6 @@ def _doors(subject: AcceptanceSubject) -> list[Place]:
 
 
 def _webs(subject: AcceptanceSubject) -> list[Place]:
-    """Return the ports that speak HTTP."""
     context = subject.context
     ports = context.inventory.ports
     return [
@@ -535,7 +539,7 @@ def _shown(place: Place) -> str:
 
 
 def plaintext(subject: AcceptanceSubject) -> CheckVerdict:
-    """Judge whether a client that does not speak TLS is refused on every port."""
+    """Check that every port refuses a client that does not use TLS."""
     lost = subject.without([*subject.context.proxy_names, *subject.context.db_names])
     user, database = subject.context.credentials.app_user, subject.context.inventory.cluster.database
     doors, webs = _doors(subject), _webs(subject)
@@ -547,13 +551,15 @@ def plaintext(subject: AcceptanceSubject) -> CheckVerdict:
     said, reasons = run_concurrently([place for place in (*doors, *webs) if place[0] not in lost], attempt)
     problems = [f"{name}: {reason}" for name, reason in lost.items()]
     problems += [f"{_shown(place)}: {reason}" for place, reason in reasons.items()]
-    problems += [f"{_shown(place)} goes on without TLS" for place, text in said.items() if not text]
+    problems += [
+        f"{_shown(place)} accepts connections without TLS" for place, text in said.items() if not text
+    ]
     evidence = [f"{_shown(place)}: {text}" for place, text in said.items() if text]
     return judged(problems, f"refused on {len(evidence)} of {len(doors) + len(webs)} ports", evidence)
 
 
 def _web_refusal(host: Reader, port: int) -> str:
-    """Return how a request without TLS is refused, "" where it is answered. Raises OSError, HostError."""
+    """Return how a plain HTTP request is refused, "" if it is served. Raises OSError, HostError."""
     with host.dial(port, timeout=TIMEOUT) as stream:
         stream.settimeout(TIMEOUT)
         try:
@@ -563,11 +569,11 @@ def _web_refusal(host: Reader, port: int) -> str:
             return "the connection was closed"
     if not answer:
         return "the connection was closed"
-    return "" if answer.startswith(b"HTTP/") and b" 400 " not in answer else "no answer in HTTP"
+    return "" if answer.startswith(b"HTTP/") and b" 400 " not in answer else "the HTTP request was not served"
 
 
 def verified(subject: AcceptanceSubject) -> CheckVerdict:
-    """Judge whether every server proves who it is to whoever knows the authority, and to nobody else."""
+    """Check that every server certificate verifies with the cluster's CA, and not with the system's CAs."""
     lost = subject.without([*subject.context.proxy_names, *subject.context.db_names])
     doors = _doors(subject)
     stranger = ssl.create_default_context()
@@ -576,13 +582,13 @@ def verified(subject: AcceptanceSubject) -> CheckVerdict:
         host = subject.hosts[place[0]]
         trust = host.trust
         if trust is None:
-            return "nobody said whom to trust"
+            return "no CA is configured"
         _shake(host, place, trust.anyone, place in doors)
         try:
             _shake(host, place, stranger, place in doors)
         except ssl.SSLCertVerificationError as error:
-            return f"TLS with the authority; without it: {error.verify_message}"
-        raise ssl.SSLError("is trusted without the cluster's authority")
+            return f"verified with the cluster's CA; without it: {error.verify_message}"
+        raise ssl.SSLError("the certificate is trusted without the cluster's CA")
 
     said, reasons = run_concurrently(
         [place for place in (*doors, *_webs(subject)) if place[0] not in lost], attempt
@@ -590,11 +596,11 @@ def verified(subject: AcceptanceSubject) -> CheckVerdict:
     problems = [f"{name}: {reason}" for name, reason in lost.items()]
     problems += [f"{_shown(place)}: {reason}" for place, reason in reasons.items()]
     evidence = [f"{_shown(place)}: {text}" for place, text in said.items()]
-    return judged(problems, f"{len(said)} ports prove who they are by the cluster's authority", evidence)
+    return judged(problems, f"{len(said)} ports have a certificate signed by the cluster's CA", evidence)
 
 
 def _shake(host: Reader, place: Place, context: ssl.SSLContext, postgresql: bool) -> None:
-    """Shake hands and hang up. Raises `ssl.SSLError`, OSError, HostError, `NoResult`."""
+    """Complete a TLS handshake and disconnect. Raises `ssl.SSLError`, OSError, HostError, `NoResult`."""
     with host.dial(place[1], timeout=TIMEOUT) as stream:
         stream.settimeout(TIMEOUT)
         how = encrypted if postgresql else secured
@@ -602,7 +608,7 @@ def _shake(host: Reader, place: Place, context: ssl.SSLContext, postgresql: bool
 
 
 def in_use(subject: AcceptanceSubject) -> CheckVerdict:
-    """Judge, by what the servers say of their connections, whether each is encrypted."""
+    """Check that every current connection is encrypted, according to PostgreSQL and PgBouncer."""
     context = subject.context
     login = subject.login(context.inventory.ports.postgresql, admin=True)
     lost = subject.without([*context.proxy_names, *context.db_names])
@@ -623,7 +629,9 @@ def in_use(subject: AcceptanceSubject) -> CheckVerdict:
     problems = [f"{name}: {reason}" for name, reason in {**lost, **reasons}.items()]
     evidence = []
     for name, rows in said.items():
-        problems += [f"{name}: {kind} {user} in clear" for kind, user, encrypted, _ in rows if not encrypted]
+        problems += [
+            f"{name}: {kind} {user} is not encrypted" for kind, user, encrypted, _ in rows if not encrypted
+        ]
         counted = Counter(f"{kind} {user}, {version}" for kind, user, encrypted, version in rows if encrypted)
         evidence += [f"{name}: {count} × {what}" for what, count in sorted(counted.items())]
     total = sum(len(rows) for rows in said.values())
@@ -635,7 +643,11 @@ ENCRYPTION_CHECKS = (
         "tls-only", "connections without TLS refused", "Encryption", _required(plaintext), ("leader",)
     ),
     Acceptance(
-        "tls-verified", "certificates are the cluster's", "Encryption", _required(verified), ("leader",)
+        "tls-verified",
+        "certificates signed by the cluster's CA",
+        "Encryption",
+        _required(verified),
+        ("leader",),
     ),
     Acceptance("tls-in-use", "every connection encrypted", "Encryption", _required(in_use), ("leader",)),
 )

@@ -13,14 +13,14 @@ from kbpg.errors import HostError
 from kbpg.hosts import sql
 
 DEADLINE = 15.0
-"""Seconds for one attempt: what answers at all does so in milliseconds; a new login may wait for a timeout of 5 s."""
+"""Seconds for one attempt. A working server responds in milliseconds, but a new login may wait out a 5 s timeout."""
 
 T = TypeVar("T")
 K = TypeVar("K")
 
 
 class NoResult(Exception):
-    """An attempt that came to nothing; the message is what a user is shown."""
+    """An attempt failed; the message is shown to the user."""
 
 
 class _Attempt(threading.Thread, Generic[T]):
@@ -33,17 +33,17 @@ class _Attempt(threading.Thread, Generic[T]):
     def run(self) -> None:
         try:
             self.result.append(self._work())
-        except BaseException as error:  # noqa: BLE001 - it is raised again where the result is taken
+        except BaseException as error:  # noqa: BLE001 - handled or re-raised when the result is collected
             self.error = error
 
 
 def run_concurrently(
     keys: Iterable[K], work: Callable[[K], T], *, deadline: float = DEADLINE
 ) -> tuple[dict[K, T], dict[K, str]]:
-    """Do `work` for every key side by side; return the results, and the reasons where there is none.
+    """Run `work` for every key in parallel; return the results, and the reason for each failure.
 
-    An attempt that takes longer than `deadline` seconds goes on in a thread that ends with its connection. Errors of
-    hosts and databases are reasons; any other is raised.
+    An attempt that exceeds `deadline` seconds keeps running in its thread until its connection closes. Host and
+    database errors become reasons; any other exception is raised.
     """
     attempts = {key: _Attempt(lambda key=key: work(key)) for key in keys}  # type: ignore[misc]
     for attempt in attempts.values():
@@ -62,7 +62,7 @@ def run_concurrently(
 
 def _reason(error: BaseException | None, deadline: float) -> str:
     if error is None:
-        return f"no answer within {deadline:g} s"
+        return f"no response within {deadline:g} s"
     if isinstance(error, HostError):
         return error.reason
     if isinstance(error, NoResult):

@@ -1,4 +1,4 @@
-"""An acceptance check and what it found: values. The checks themselves are in `run.ALL`."""
+"""Types for acceptance checks and their results. The checks themselves are listed in `run.ALL_CHECKS`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 class CheckOutcome(StrEnum):
-    """How a check ended. Skipped is not passed: what it would have shown is not known."""
+    """The outcome of a check. Skipped does not count as passed, because the result is unknown."""
 
     PASSED = "passed"
     FAILED = "failed"
@@ -22,9 +22,9 @@ class CheckOutcome(StrEnum):
 
 @dataclass(frozen=True)
 class CheckVerdict:
-    """What a check says: how it ended, in one sentence, and the lines that show it.
+    """What a check returns: its outcome, a one-sentence summary, and lines of evidence.
 
-    `figures` are what it measured, by name, in milliseconds.
+    `figures` are its measurements by name, in milliseconds.
     """
 
     outcome: CheckOutcome
@@ -34,7 +34,7 @@ class CheckVerdict:
 
 
 def judged(problems: list[str], summary: str, evidence: list[str], **figures: float) -> CheckVerdict:
-    """Return a failure that names the problems, or that it is as `summary` says, with the same evidence."""
+    """Return a failure that lists `problems` if there are any, otherwise a pass with `summary`."""
     if problems:
         if len(problems) == 1:
             return CheckVerdict(CheckOutcome.FAILED, problems[0], tuple(evidence), figures)
@@ -44,21 +44,19 @@ def judged(problems: list[str], summary: str, evidence: list[str], **figures: fl
 
 
 def failed(summary: str, *evidence: str) -> CheckVerdict:
-    """Return a failure."""
     return CheckVerdict(CheckOutcome.FAILED, summary, evidence)
 
 
 def skipped(reason: str) -> CheckVerdict:
-    """Return that the check could not be made, and why."""
     return CheckVerdict(CheckOutcome.SKIPPED, reason)
 
 
 @dataclass(frozen=True)
 class Acceptance:
-    """A point of the acceptance list.
+    """An acceptance check.
 
-    `title` is a template over `AcceptanceSubject.words`. `needs` are the ids of checks without which this one says
-    nothing: unless all of them passed, it is skipped.
+    `title` is a format string over `AcceptanceSubject.title_variables`. `needs` are the ids of prerequisite checks:
+    unless all of them passed, this one is skipped.
     """
 
     id: str
@@ -70,7 +68,7 @@ class Acceptance:
 
 @dataclass(frozen=True)
 class Result:
-    """A check that was made; `seconds` is how long it took."""
+    """The result of a check; `seconds` is how long it took."""
 
     id: str
     title: str
@@ -82,7 +80,7 @@ class Result:
     figures: Mapping[str, float] = field(default_factory=lambda: MappingProxyType({}))
 
     def document(self) -> dict[str, Any]:
-        """Return it as JSON shows it."""
+        """Return the representation for `--json`."""
         return {
             "id": self.id,
             "title": self.title,

@@ -1,4 +1,4 @@
-"""The db hosts: PostgreSQL, Patroni, Raft, the database and its extension."""
+"""Acceptance checks of the cluster's services: PostgreSQL, Patroni, Raft, pgvector, HAProxy and PgBouncer."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ if TYPE_CHECKING:
     from kbpg.services.haproxy import Server
 
 CATCH_UP = 5.0
-"""Seconds a replica has to replay what the leader had written when it was asked; measured: milliseconds."""
+"""Seconds for a replica to replay up to the primary's WAL position at the start; measured: milliseconds."""
 _LAG = """
 select application_name, state, sync_state, greatest(pg_wal_lsn_diff(%s::pg_lsn, replay_lsn), 0)::bigint,
        pg_wal_lsn_diff(pg_current_wal_lsn(), replay_lsn)::bigint
   from pg_catalog.pg_stat_replication order by 1
 """
-"""Bytes not replayed of what was written at a position, and of all that is written now."""
+"""Each replica's replay lag in bytes, behind a given LSN and behind the current one."""
 SYNCHRONOUS = ("sync", "quorum")
 
 
 def configured(subject: AcceptanceSubject) -> CheckVerdict:
-    """Judge whether every db host runs the wanted PostgreSQL, all of one cluster."""
+    """Check that every db host runs the expected PostgreSQL version, with the same system identifier."""
     problems, evidence, systems = [], [], set()
     want = subject.context.inventory.versions.postgresql
     for name in subject.context.db_names:
@@ -39,36 +39,40 @@ def configured(subject: AcceptanceSubject) -> CheckVerdict:
             continue
         replica, _, system, version = rows[0][:4]
         systems.add(system)
-        role = "replica" if replica else "leader"
+        role = "replica" if replica else "primary"
         evidence.append(f"{name}: PostgreSQL {version}, {role}, system identifier {system}")
         if int(str(version).split(".")[0]) != want:
-            problems.append(f"{name}: PostgreSQL {version}, wanted {want}")
+            problems.append(f"{name}: PostgreSQL {version}, expected {want}")
     if len(systems) > 1:
         problems.append(f"{len(systems)} different system identifiers")
     return judged(problems, f"{len(evidence)} nodes, PostgreSQL {want}, one system identifier", evidence)
 
 
 def leader(subject: AcceptanceSubject) -> CheckVerdict:
-    """Judge whether exactly one node leads, takes writes, and every node knows it."""
+    """Check that there is exactly one primary, that it accepts writes, and that all nodes agree on it."""
     snapshot = subject.snapshot
     name = snapshot.leader
     if name is None:
         who = " and ".join(snapshot.leaders)
-        return failed(f"{who} say that they lead" if who else "no node says that it leads", *_states(subject))
+        return failed(
+            f"{who} each claim to be the primary" if who else "there is no primary", *_states(subject)
+        )
     problems: list[str] = []
     agreed = 0
     for other in subject.context.db_names:
         members = snapshot.members(other)
         if members is None:
-            continue  # that a node does not answer is what other checks are about
-        seen = next((m.name for m in members if m.role in LEADER_ROLES), "nobody")
+            continue  # other checks report an unresponsive node
+        seen = next((m.name for m in members if m.role in LEADER_ROLES), "no node")
         if seen != name:
-            problems.append(f"{other} thinks that {seen} leads")
+            problems.append(f"{other} reports {seen} as the primary")
         agreed += 1
     rows, _ = subject.known(snapshot.ask.views.node, name)
     if not rows or rows[0][0]:
-        problems.append(f"PostgreSQL on {name} does not take writes")
-    return judged(problems, f"{name} leads and takes writes, {agreed} nodes agree", _states(subject))
+        problems.append(f"PostgreSQL on {name} does not accept writes")
+    return judged(
+        problems, f"{name} is the primary and accepts writes, {agreed} nodes agree", _states(subject)
+    )
 
 
 def _states(subject: AcceptanceSubject) -> list[str]:
@@ -80,7 +84,7 @@ def _states(subject: AcceptanceSubject) -> list[str]:
 
 
 def streaming(subject: AcceptanceSubject) -> CheckVerdict:
-    """Judge whether every replica streams from the leader and has replayed what the leader had written."""
+    """Check that every replica is streaming and has replayed up to the primary's WAL position at the start."""
     name = str(subject.snapshot.leader)
     login = subject.login(subject.context.inventory.ports.postgresql, admin=True, database="postgres")
     with sql.connect(subject.hosts[name], login) as connection:
@@ -98,11 +102,11 @@ def streaming(subject: AcceptanceSubject) -> CheckVerdict:
         if other == name:
             continue
         if other not in found:
-            problems.append(f"{other} does not stream")
+            problems.append(f"{other} is not streaming")
             continue
         _, state, how, lag, now = found[other]
         evidence.append(
-            f"{other}: {state} ({how}), {lag} bytes of {position} to replay, {now} bytes behind now"
+            f"{other}: {state} ({how}), {lag} bytes left to replay up to {position}, current lag {now} bytes"
         )
         if state != "streaming":
             problems.append(f"{other} is {state}, not streaming")
@@ -112,7 +116,7 @@ def streaming(subject: AcceptanceSubject) -> CheckVerdict:
 
 
 def synchronous(subject: AcceptanceSubject) -> CheckVerdict:
-    """Judge whether commits wait for a replica, where the inventory wants that."""
+    """Check that there is a synchronous standby, if the inventory requires one."""
     mode = subject.context.inventory.cluster.synchronous
     rows, reason = subject.known(subject.snapshot.ask.views.streaming, str(subject.snapshot.leader))
     if rows is None:
@@ -122,13 +126,13 @@ def synchronous(subject: AcceptanceSubject) -> CheckVerdict:
     evidence += [f"{row[0]}: {row[1]} ({row[2]})" for row in rows]
     count = sum(row[1] == "streaming" and row[2] in SYNCHRONOUS for row in rows)
     if mode == "off":
-        return judged([], "asynchronous, as the inventory wants it: a failover may lose commits", evidence)
-    problems = [] if count else ["no replica acknowledges commits: an RPO of 0 does not hold now"]
-    return judged(problems, f"commits wait for a replica (1 of {count} candidates at least)", evidence)
+        return judged([], "asynchronous, as set in the inventory: a failover may lose commits", evidence)
+    problems = [] if count else ["there is no synchronous standby: RPO is currently not 0"]
+    return judged(problems, f"commits wait for a replica (at least 1 of {count} candidates)", evidence)
 
 
 def rest(subject: AcceptanceSubject) -> CheckVerdict:
-    """Judge whether Patroni answers on every db host, in the wanted version."""
+    """Check that Patroni responds on every db host, has the expected version, and is not paused."""
     problems, evidence = [], []
     want = subject.context.inventory.versions.patroni
     for name in subject.context.db_names:
@@ -138,14 +142,14 @@ def rest(subject: AcceptanceSubject) -> CheckVerdict:
             continue
         evidence.append(f"{name}: Patroni {node.version}, {node.role}, {node.state}")
         if node.version != want:
-            problems.append(f"{name}: Patroni {node.version}, wanted {want}")
+            problems.append(f"{name}: Patroni {node.version}, expected {want}")
         if node.paused:
-            problems.append(f"{name}: Patroni is paused, it would not fail over")
-    return judged(problems, f"all {len(evidence)} answer, Patroni {want}", evidence)
+            problems.append(f"{name}: Patroni is paused, so there is no automatic failover")
+    return judged(problems, f"all {len(evidence)} nodes respond, Patroni {want}", evidence)
 
 
 def raft(subject: AcceptanceSubject) -> CheckVerdict:
-    """Judge whether every member of Raft sees a quorum, every partner, and the same leader."""
+    """Check that every Raft member has a quorum, is connected to all its peers, and reports the same leader."""
     snapshot, names = subject.snapshot, subject.context.db_names
     problems, evidence, leaders, whole = [], [], set(), 0
     for name in names:
@@ -157,23 +161,23 @@ def raft(subject: AcceptanceSubject) -> CheckVerdict:
         leaders.add(status.leader)
         evidence.append(
             f"{name}: quorum {'yes' if status.has_quorum else 'no'}, "
-            f"{len(status.partners) - len(away)} of {len(names) - 1} partners, leader {status.leader},"
+            f"{len(status.partners) - len(away)} of {len(names) - 1} peers, leader {status.leader},"
             f" term {status.term}, commit index {status.commit_index}"
         )
         if not status.has_quorum:
-            problems.append(f"{name} sees no quorum")
+            problems.append(f"{name} has no quorum")
         if away:
-            problems.append(f"{name} does not reach {', '.join(away)}")
+            problems.append(f"{name} is not connected to {', '.join(away)}")
         if len(status.partners) != len(names) - 1:
-            problems.append(f"{name} knows {len(status.partners)} partners, not {len(names) - 1}")
+            problems.append(f"{name} has {len(status.partners)} peers, expected {len(names) - 1}")
         whole += status.has_quorum and not away
     if len(leaders) > 1:
-        problems.append(f"members name different leaders of Raft: {', '.join(map(str, leaders))}")
-    return judged(problems, f"{whole}/{len(names)} members see all others", evidence)
+        problems.append(f"members report different Raft leaders: {', '.join(map(str, leaders))}")
+    return judged(problems, f"{whole}/{len(names)} members are connected to all others", evidence)
 
 
 def database(subject: AcceptanceSubject) -> CheckVerdict:
-    """Judge whether the application's database is there, in UTF-8, on the leader and its replicas."""
+    """Check that the application's database exists, with UTF-8 encoding, on the primary and the replicas."""
     name = subject.context.inventory.cluster.database
     login = subject.login(subject.context.inventory.ports.postgresql, admin=True, database="postgres")
     query = "select pg_encoding_to_char(encoding), datcollate, pg_database_size(oid) from pg_database"
@@ -188,16 +192,16 @@ def database(subject: AcceptanceSubject) -> CheckVerdict:
         [n for n in subject.context.db_names if n not in lost], look, deadline=DEADLINE
     )
     problems = [f"{host}: {reason}" for host, reason in {**lost, **reasons}.items()]
-    problems += [f"{host}: no database {name}" for host, text in found.items() if not text]
+    problems += [f"{host}: database {name} does not exist" for host, text in found.items() if not text]
     problems += [
         f"{host}: encoding {t.split(',')[0]}" for host, t in found.items() if t and not t.startswith("UTF8")
     ]
     evidence = [f"{host}: {text}" for host, text in found.items() if text]
-    return judged(problems, f"{name} is on {len(evidence)} nodes, UTF8", evidence)
+    return judged(problems, f"{name} exists on {len(evidence)} nodes, UTF8", evidence)
 
 
 def extension(subject: AcceptanceSubject) -> CheckVerdict:
-    """Judge whether every node has the extension at the wanted version, and its files."""
+    """Check that every node has the expected pgvector version, and its extension files."""
     want, snapshot = subject.context.inventory.versions.pgvector, subject.snapshot
     problems, evidence = [], []
     for name in subject.context.db_names:
@@ -210,9 +214,9 @@ def extension(subject: AcceptanceSubject) -> CheckVerdict:
         files = {row[1] for row in subject.known(_available(subject), name)[0] or ()}
         evidence.append(f"{name} ({role}): vector {installed or 'missing'}, files {', '.join(sorted(files))}")
         if installed != want:
-            problems.append(f"{name}: vector {installed or 'missing'}, wanted {want}")
+            problems.append(f"{name}: vector {installed or 'missing'}, expected {want}")
         elif want not in files:
-            problems.append(f"{name}: the files of vector {want} are missing")
+            problems.append(f"{name}: the extension files for vector {want} are missing")
     return judged(problems, f"vector {want} on {len(evidence)} nodes", evidence)
 
 
@@ -222,10 +226,10 @@ def _available(subject: AcceptanceSubject) -> RowsFact:
 
 NODE_CHECKS = (
     Acceptance("nodes", "{nodes} PostgreSQL nodes configured", "Cluster", configured),
-    Acceptance("leader", "leader elected and active", "Cluster", leader),
+    Acceptance("leader", "primary elected and active", "Cluster", leader),
     Acceptance("streaming", "replicas streaming, lag 0", "Cluster", streaming, ("leader",)),
     Acceptance("synchronous", "commits wait for a replica (RPO 0)", "Cluster", synchronous, ("leader",)),
-    Acceptance("rest", "Patroni REST reachable on {ports.patroni} on each", "Cluster", rest),
+    Acceptance("rest", "Patroni REST API reachable on port {ports.patroni}", "Cluster", rest),
     Acceptance("raft", "Raft quorum {nodes}/{nodes}", "Cluster", raft),
     Acceptance("database", "database {cluster.database}", "Database", database),
     Acceptance(
@@ -237,15 +241,15 @@ NODE_CHECKS = (
 )
 
 
-# --- The proxies: HAProxy's port, route and health checks; PgBouncer's port, authentication and pools ---
+# --- HAProxy and PgBouncer ---
 
 
 Look = Callable[[str], tuple[list[str], str]]
-"""From a proxy to what is wrong there and the lines of evidence."""
+"""Takes a proxy's name; returns its problems and its lines of evidence."""
 
 
 def _everywhere(subject: AcceptanceSubject, summary: str, look: Look) -> CheckVerdict:
-    """Judge every proxy alike."""
+    """Run `look` for every proxy and combine the results."""
     problems, evidence = [], []
     lost = subject.snapshot.unreachable
     for name in subject.context.proxy_names:
@@ -262,29 +266,28 @@ def _container(subject: AcceptanceSubject, name: str, container: str) -> tuple[l
     state = subject.snapshot.state(name, container)
     found = (subject.snapshot.containers(name) or {}).get(container)
     if state != "running" or found is None:
-        return [f"container {container} is {state or 'unknown: Docker does not answer'}"], ""
+        return [f"container {container} is {state or 'in an unknown state: Docker is not responding'}"], ""
     return [], f"running since {str(found['State']['StartedAt'])[:19]}Z, {found['RestartCount']} restarts"
 
 
 def haproxy_active(subject: AcceptanceSubject) -> CheckVerdict:
-    """Judge whether HAProxy runs on every proxy."""
     summary = f"running on {len(subject.context.proxy_names)} proxies"
     return _everywhere(subject, summary, lambda name: _container(subject, name, HAPROXY))
 
 
 def listening(subject: AcceptanceSubject) -> CheckVerdict:
-    """Judge whether a query comes through HAProxy's port to the leader."""
+    """Check that a query succeeds through HAProxy's port for the primary."""
     port = subject.context.inventory.ports.primary
 
     def look(name: str) -> tuple[list[str], str]:
         rows, reason = subject.known(subject.snapshot.ask.views.primary, name)
-        return ([reason], "") if not rows else ([], f"a query through port {port} answers")
+        return ([reason], "") if not rows else ([], f"a query through port {port} succeeded")
 
-    return _everywhere(subject, f"port {port} answers a query on every proxy", look)
+    return _everywhere(subject, f"a query through port {port} succeeded on every proxy", look)
 
 
 def routing(subject: AcceptanceSubject) -> CheckVerdict:
-    """Judge whether HAProxy's port leads to the leader, and to no other."""
+    """Check that HAProxy's write port routes to the primary."""
     snapshot = subject.snapshot
 
     def look(name: str) -> tuple[list[str], str]:
@@ -293,16 +296,16 @@ def routing(subject: AcceptanceSubject) -> CheckVerdict:
             return [reason], ""
         replica, address = rows[0]
         host = snapshot.by_address.get(str(address), str(address))
-        wrong = [f"leads to {host}, which is a replica"] if replica else []
+        wrong = [f"routes to {host}, which is a replica"] if replica else []
         if snapshot.leader and host != snapshot.leader:
-            wrong.append(f"leads to {host}, but {snapshot.leader} leads")
-        return wrong, f"leads to {host} ({address}), which takes writes" if not replica else ""
+            wrong.append(f"routes to {host}, but {snapshot.leader} is the primary")
+        return wrong, f"routes to {host} ({address}), which accepts writes" if not replica else ""
 
     return _everywhere(subject, f"every proxy routes to {snapshot.leader}", look)
 
 
 def health_checks(subject: AcceptanceSubject) -> CheckVerdict:
-    """Judge whether HAProxy checks every node, and finds just the leader fit for writes."""
+    """Check that HAProxy runs health checks on every node, and that only the primary is up for writes."""
     snapshot, names = subject.snapshot, subject.context.db_names
 
     def look(name: str) -> tuple[list[str], str]:
@@ -310,12 +313,14 @@ def health_checks(subject: AcceptanceSubject) -> CheckVerdict:
         if servers is None:
             return [reason], ""
         wrong = [
-            f"{s.name} of {s.proxy} is not checked" for s in servers if not s.check or "no check" in s.status
+            f"server {s.name} in backend {s.proxy} has no health check"
+            for s in servers
+            if not s.check or "no check" in s.status
         ]
         for proxy in ("primary", "replicas"):
             mine = {s.name for s in servers if s.proxy == proxy}
             wrong += [
-                f"{missing} is not among the servers of {proxy}" for missing in names if missing not in mine
+                f"{missing} is missing from backend {proxy}" for missing in names if missing not in mine
             ]
         up = [s.name for s in servers if s.proxy == "primary" and s.up]
         if up != [snapshot.leader]:
@@ -331,22 +336,22 @@ def _shown(servers: Iterable[Server], proxy: str) -> str:
 
 
 def pgbouncer_active(subject: AcceptanceSubject) -> CheckVerdict:
-    """Judge whether PgBouncer runs and answers a query of the application's on every proxy."""
+    """Check that PgBouncer is running on every proxy, and that a query as the application user succeeds."""
     port = subject.context.inventory.ports.pgbouncer
 
     def look(name: str) -> tuple[list[str], str]:
         wrong, line = _container(subject, name, PGBOUNCER)
         rows, reason = subject.known(subject.snapshot.ask.views.pooled, name)
         if rows:
-            return wrong, f"{line or PGBOUNCER}, a query through port {port} answers"
+            return wrong, f"{line or PGBOUNCER}, a query through port {port} succeeded"
         return [*wrong, reason], line
 
     proxies = len(subject.context.proxy_names)
-    return _everywhere(subject, f"running on {proxies} proxies, port {port} answers a query", look)
+    return _everywhere(subject, f"running on {proxies} proxies, a query through port {port} succeeded", look)
 
 
 def scram(subject: AcceptanceSubject) -> CheckVerdict:
-    """Judge whether PgBouncer lets clients in by SCRAM alone."""
+    """Check that PgBouncer authenticates clients only with SCRAM."""
 
     def look(name: str, config: Any) -> tuple[list[str], str]:
         kind = config.get("auth_type")
@@ -356,7 +361,7 @@ def scram(subject: AcceptanceSubject) -> CheckVerdict:
 
 
 def pool(subject: AcceptanceSubject) -> CheckVerdict:
-    """Judge whether the pools are as large as the inventory says."""
+    """Check that the pool sizes and limits match the inventory."""
     wanted = subject.context.inventory.pgbouncer
     sizes = {
         "default_pool_size": wanted.pool_size,
@@ -366,15 +371,15 @@ def pool(subject: AcceptanceSubject) -> CheckVerdict:
     }
 
     def look(name: str, config: Any) -> tuple[list[str], str]:
-        wrong = [f"{k} is {config.get(k)}, wanted {v}" for k, v in sizes.items() if config.get(k) != str(v)]
+        wrong = [f"{k} is {config.get(k)}, expected {v}" for k, v in sizes.items() if config.get(k) != str(v)]
         return wrong, ", ".join(f"{key} = {config.get(key)}" for key in sizes)
 
-    summary = f"{wanted.pool_size} server connections a pool, {wanted.max_client_connections} clients"
+    summary = f"{wanted.pool_size} server connections per pool, up to {wanted.max_client_connections} clients"
     return _configured(subject, summary, look)
 
 
 def transaction_mode(subject: AcceptanceSubject) -> CheckVerdict:
-    """Judge whether connections are pooled by transaction, in every pool."""
+    """Check that every pool uses transaction pooling."""
 
     def look(name: str, config: Any) -> tuple[list[str], str]:
         mode = config.get("pool_mode")

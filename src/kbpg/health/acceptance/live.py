@@ -1,4 +1,4 @@
-"""Things that are tried: rows written and read again, a search by index."""
+"""Acceptance checks that use the test table: writes, replication, vector search and read-only endpoints."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ if TYPE_CHECKING:
     from kbpg.health.acceptance.subject import AcceptanceSubject
 
 
-# --- Rows are written, replicated, and found by their vectors ---
+# --- Writes, replication and vector search ---
 
 
 REPLAY_DEADLINE = 5.0
-"""Seconds until a replica shows a row that was just acknowledged; measured: milliseconds."""
+"""Seconds for a committed row to become visible on a replica; measured: milliseconds."""
 VECTORS = 5000
-"""Rows enough that the planner takes the index by itself."""
+"""Enough rows for the planner to choose the index."""
 NEAREST = 5
 
 _ANY = "select id, embedding::text from {} where embedding is not null limit 1"
@@ -39,7 +39,7 @@ select 'vector', array_agg(random())::{vector}({dimensions})
 
 
 def write(subject: AcceptanceSubject, port: int) -> CheckVerdict:
-    """Judge whether a row is written through this port of every proxy, and read back there."""
+    """Check that a row can be written and read back through this port of every proxy."""
     subject.trial.make()
 
     def attempt(proxy: str) -> float:
@@ -53,7 +53,7 @@ def write(subject: AcceptanceSubject, port: int) -> CheckVerdict:
             )
             row = connection.execute(query).fetchone()
         if row is None or row[0] != 1:
-            raise NoResult("the row that was written is not there")
+            raise NoResult("could not read back the inserted row")
         return 1000 * took
 
     names = subject.context.proxy_names
@@ -61,7 +61,7 @@ def write(subject: AcceptanceSubject, port: int) -> CheckVerdict:
     took, reasons = run_concurrently([name for name in names if name not in lost], attempt)
     problems = [f"{proxy}: {reason}" for proxy, reason in {**lost, **reasons}.items()]
     evidence = [
-        f"{proxy}: one row written and read back, {ms:.1f} ms until the commit" for proxy, ms in took.items()
+        f"{proxy}: one row written and read back, committed in {ms:.1f} ms" for proxy, ms in took.items()
     ]
     summary = f"written and read back through {len(took)} proxies"
     figures = {f"write through {proxy}:{port}": ms for proxy, ms in took.items()}
@@ -69,22 +69,22 @@ def write(subject: AcceptanceSubject, port: int) -> CheckVerdict:
 
 
 def write_pooled(subject: AcceptanceSubject) -> CheckVerdict:
-    """Judge writes through PgBouncer."""
+    """Check writes through PgBouncer."""
     return write(subject, subject.context.inventory.ports.pgbouncer)
 
 
 def write_direct(subject: AcceptanceSubject) -> CheckVerdict:
-    """Judge writes through HAProxy."""
+    """Check writes through HAProxy."""
     return write(subject, subject.context.inventory.ports.primary)
 
 
 def insert(subject: AcceptanceSubject, through: str) -> Any:
-    """Return the statement that writes one row."""
+    """Return an INSERT of one row into the test table."""
     return SQL("insert into {} (through) values ({})").format(subject.trial.table, Literal(through))
 
 
 def replicated(subject: AcceptanceSubject) -> CheckVerdict:
-    """Judge whether a row written through either port is seen on every replica, and measure how soon."""
+    """Check that a row written through either port becomes visible on every replica, and measure the delay."""
     subject.trial.make()
     ports = subject.context.inventory.ports
     replicas = [name for name in subject.context.db_names if name != subject.snapshot.leader]
@@ -93,21 +93,21 @@ def replicated(subject: AcceptanceSubject) -> CheckVerdict:
     evidence, figures = [], {}
     for port in (ports.pgbouncer, ports.primary):
         found, reasons = _seen(subject, port, [name for name in replicas if name not in lost])
-        problems += [f"{name}, row through {port}: {reason}" for name, reason in reasons.items()]
+        problems += [f"{name}, row written through port {port}: {reason}" for name, reason in reasons.items()]
         for name, (delay, trip) in found.items():
             evidence.append(
-                f"{name}: a row written through {port} is there {delay:.1f} ms after its commit was acknowledged"
-                f" (a round trip is {trip:.1f} ms)"
+                f"{name}: a row written through port {port} was visible {delay:.1f} ms after its commit"
+                f" (round trip {trip:.1f} ms)"
             )
             figures[f"visible on {name}, written through {port}"] = delay
     worst = max(figures.values(), default=0.0)
-    return judged(problems, f"on {len(replicas)} replicas after at most {worst:.1f} ms", evidence, **figures)
+    return judged(problems, f"visible on {len(replicas)} replicas within {worst:.1f} ms", evidence, **figures)
 
 
 def _seen(
     subject: AcceptanceSubject, port: int, replicas: list[str]
 ) -> tuple[dict[str, tuple[float, float]], dict[str, str]]:
-    """Write one row and await it on the replicas; return milliseconds until it was there, and of a round trip."""
+    """Write one row and wait for it on the replicas; return each one's delay and round trip in ms, and errors."""
     through = f"replicas:{port}"
     query = SQL("select count(*) from {} where through = {}").format(subject.trial.table, Literal(through))
     login = subject.login(subject.context.inventory.ports.postgresql, admin=True)
@@ -126,7 +126,7 @@ def _seen(
                     if row and row[0] == 1:
                         return 1000 * (time.monotonic() - acknowledged), trips[name]
                 if time.monotonic() - acknowledged > REPLAY_DEADLINE:
-                    raise NoResult(f"not there after {REPLAY_DEADLINE:g} s")
+                    raise NoResult(f"not visible after {REPLAY_DEADLINE:g} s")
                 time.sleep(0.001)
 
         return run_concurrently(replicas, await_row, deadline=REPLAY_DEADLINE + 1)
@@ -139,7 +139,7 @@ def _trip(connection: psycopg.Connection[Any]) -> float:
 
 
 def vector_search(subject: AcceptanceSubject) -> CheckVerdict:
-    """Judge whether nearest neighbours are found by an HNSW index that the planner takes by itself."""
+    """Check that a nearest-neighbour search is correct and that the planner chooses the HNSW index for it."""
     subject.trial.make()
     proxy = subject.proxy
     port = subject.context.inventory.ports.pgbouncer
@@ -148,7 +148,7 @@ def vector_search(subject: AcceptanceSubject) -> CheckVerdict:
         building = _fill(subject, connection, index)
         near = connection.execute(SQL(_ANY).format(subject.trial.table)).fetchone()
         if near is None:
-            raise NoResult("the vectors that were written are not there")
+            raise NoResult("could not read back the inserted vectors")
         search = SQL("select id, embedding operator({}) {} as distance from {} order by 2 limit {}").format(
             subject.trial.distance, Literal(near[1]), subject.trial.table, Literal(NEAREST)
         )
@@ -159,17 +159,17 @@ def vector_search(subject: AcceptanceSubject) -> CheckVerdict:
     plan = _plan(explained[0] if explained else None)
     problems = [] if f"Index Scan using {index}" in plan else [f"the index is not used: {' → '.join(plan)}"]
     if not rows or rows[0] != (near[0], 0.0):
-        problems.append(f"the nearest of a stored vector is not itself: {rows[:1]}")
+        problems.append(f"the nearest neighbour of a stored vector is not that vector: {rows[:1]}")
     evidence = [
-        f"{proxy} port {port}: {VECTORS} vectors of {DIMENSIONS}, index built in {building:.0f} ms",
+        f"{proxy} port {port}: {VECTORS} vectors of {DIMENSIONS} dimensions, index built in {building:.0f} ms",
         f"EXPLAIN: {' → '.join(plan)}",
         f"{len(rows)} nearest in {took:.1f} ms, distances {', '.join(f'{row[1]:.3f}' for row in rows)}",
     ]
-    return judged(problems, f"the HNSW index answers in {took:.1f} ms", evidence, **{"vector search": took})
+    return judged(problems, f"HNSW index scan in {took:.1f} ms", evidence, **{"vector search": took})
 
 
 def _fill(subject: AcceptanceSubject, connection: psycopg.Connection[Any], index: str) -> float:
-    """Write the vectors and build the index; return the milliseconds that the index took."""
+    """Insert the vectors and build the index; return the build time in milliseconds."""
     table = subject.trial.table
     connection.execute(
         SQL(_VECTORS).format(
@@ -191,7 +191,7 @@ def _fill(subject: AcceptanceSubject, connection: psycopg.Connection[Any], index
 
 
 def _plan(explained: Any) -> list[str]:
-    """Return the nodes of a plan, from the outermost."""
+    """Return the node names of a plan, outermost first."""
     document = json.loads(explained) if isinstance(explained, str) else explained
     node, names = (document or [{}])[0].get("Plan"), []
     while node:
@@ -202,27 +202,25 @@ def _plan(explained: Any) -> list[str]:
 
 
 def removed(subject: AcceptanceSubject) -> CheckVerdict:
-    """Judge whether the table that all this was tried on is gone again."""
+    """Drop the test table and check that it is gone."""
     if not subject.trial.made:
-        return skipped("no table was made")
+        return skipped("no test table was created")
     name = f"{subject.trial.schema}.{subject.trial.name}"
     found, reasons = run_concurrently([name], lambda _: subject.trial.remove())
     problems = [text for text in (*found.values(), *reasons.values()) if text]
-    return judged(problems, f"{name} is gone again", [f"drop table {name}"])
+    return judged(problems, f"{name} was dropped", [f"drop table {name}"])
 
 
 LIVE_CHECKS = (
     Acceptance("write-pooled", "write through {ports.pgbouncer}", "Live tests", write_pooled, ("leader",)),
     Acceptance("write-direct", "write through {ports.primary}", "Live tests", write_direct, ("leader",)),
-    Acceptance(
-        "replicated", "what is written is read on every replica", "Live tests", replicated, ("leader",)
-    ),
+    Acceptance("replicated", "writes visible on every replica", "Live tests", replicated, ("leader",)),
     Acceptance("vector", "vector query with an HNSW index", "Live tests", vector_search, ("leader",)),
 )
-LAST = Acceptance("removed", "the table of these tests is gone again", "Live tests", removed)
+LAST = Acceptance("removed", "test table dropped", "Live tests", removed)
 
 
-# --- The read side, tried: reads come from a replica, and a write is refused ---
+# --- Read-only endpoints ---
 
 
 READ_ONLY = "25006"
@@ -230,20 +228,20 @@ READ_ONLY = "25006"
 
 
 def read_direct(subject: AcceptanceSubject) -> CheckVerdict:
-    """Judge reads through HAProxy."""
+    """Check reads through HAProxy."""
     port = subject.context.inventory.ports.replicas
     return read_only(subject, subject.login(port), str(port))
 
 
 def read_pooled(subject: AcceptanceSubject) -> CheckVerdict:
-    """Judge reads through PgBouncer."""
+    """Check reads through PgBouncer."""
     inventory = subject.context.inventory
     name = read_name(inventory.cluster.database)
     return read_only(subject, subject.login(inventory.ports.pgbouncer, database=name), name)
 
 
 def read_only(subject: AcceptanceSubject, login: Login, way: str) -> CheckVerdict:
-    """Judge whether this login to every proxy reads, from a replica, and is refused a write."""
+    """Check that on every proxy this login reaches a replica, which refuses a write."""
     subject.trial.make()
 
     def attempt(proxy: str) -> str:
@@ -251,14 +249,14 @@ def read_only(subject: AcceptanceSubject, login: Login, way: str) -> CheckVerdic
             replica, address = sql.ask(connection, "select pg_is_in_recovery(), host(inet_server_addr())")[0]
             host = subject.snapshot.by_address.get(str(address), str(address))
             if not replica:
-                raise NoResult(f"leads to {host}, which takes writes")
+                raise NoResult(f"routes to {host}, which is not a replica")
             try:
                 connection.execute(insert(subject, "read-only"))
             except psycopg.errors.ReadOnlySqlTransaction as error:
                 return (
                     f"reads from {host}; a write is refused ({error.sqlstate}: {error.diag.message_primary})"
                 )
-        raise NoResult(f"{host} took a write")
+        raise NoResult(f"{host} accepted a write")
 
     names = subject.context.proxy_names
     lost = subject.without(names)
@@ -272,14 +270,14 @@ def read_only(subject: AcceptanceSubject, login: Login, way: str) -> CheckVerdic
 READING_CHECKS = (
     Acceptance(
         "read-only",
-        "read-only endpoint {ports.replicas} is really read-only",
+        "read-only endpoint {ports.replicas} refuses writes",
         "Live tests",
         read_direct,
         ("leader",),
     ),
     Acceptance(
         "read-only-pooled",
-        "read-only database {reads} on {ports.pgbouncer} is really read-only",
+        "read-only database {reads} on {ports.pgbouncer} refuses writes",
         "Live tests",
         read_pooled,
         ("leader",),

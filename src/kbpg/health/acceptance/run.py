@@ -1,4 +1,4 @@
-"""Going through the acceptance list: one pass over all hosts, then every check in its order."""
+"""Run the acceptance checks: take one snapshot of all hosts, then run every check in order."""
 
 from __future__ import annotations
 
@@ -21,9 +21,6 @@ from kbpg.health.acceptance.subject import AcceptanceSubject, gather
 from kbpg.hosts import sql
 from kbpg.hosts.host import Reader
 
-# --- The acceptance list, in the order in which it is gone through ---
-
-
 ALL: tuple[Acceptance, ...] = (
     *cluster.NODE_CHECKS,
     *cluster.PROXY_CHECKS,
@@ -34,22 +31,18 @@ ALL: tuple[Acceptance, ...] = (
     *access.CANCELLING_CHECKS,
     live.LAST,
 )
-"""What is tried on a table of its own comes last, and its removal at the very end."""
-
-
-# --- The whole list is gone through, each check once ---
-
+"""The checks that use the test table come last, and the one that drops it at the very end."""
 
 Progress = Callable[[str], None]
 
 
 def _silent(_: str) -> None:
-    """Tell nobody."""
+    """Discard a progress message."""
 
 
 @dataclass(frozen=True)
 class Validation:
-    """All results; `looking` are the seconds of the pass, `seconds` of everything."""
+    """The results of all checks. `looking` is the time taken by the snapshot, `seconds` the total."""
 
     subject: AcceptanceSubject = field(repr=False)
     results: tuple[Result, ...]
@@ -58,22 +51,21 @@ class Validation:
     seconds: float
 
     def count(self, outcome: CheckOutcome) -> int:
-        """Return how many checks ended so."""
+        """Return the number of checks with this outcome."""
         return sum(result.outcome is outcome for result in self.results)
 
     @property
     def passed(self) -> bool:
-        """Return whether every check passed; one that was skipped did not."""
+        """Return whether every check passed; a skipped check does not count as passed."""
         return self.count(CheckOutcome.PASSED) == len(self.results)
 
     @property
     def exit_code(self) -> Exit:
-        """Return 0 where all passed, else 1."""
         return Exit.OK if self.passed else Exit.FAILED
 
     @property
     def mask(self) -> Callable[[str], str]:
-        """Return what hides every secret in a text."""
+        """Return a function that masks every secret in a text."""
         return Redactor.of(self.subject.context).mask
 
 
@@ -84,19 +76,19 @@ def validate(
     unreachable: Mapping[str, HostError],
     say: Progress = _silent,
 ) -> Validation:
-    """Go through the whole list on the connected `hosts` and return what was found; `say` is told what goes on.
+    """Run all checks on the connected `hosts` and return the results; `say` receives progress messages.
 
-    `found` is the credentials file. The one thing that is written is a table of its own, which is dropped at the end,
-    also after an interruption.
+    `found` is the credentials file. The only thing written is a test table, which is dropped at the end, even after
+    an interruption.
     """
     started, began = datetime.now(UTC), time.monotonic()
-    say("reading the hosts")
+    say("querying the hosts")
     subject = gather(context, found, hosts, unreachable)
     looking = time.monotonic() - began
     try:
         results = examine(subject, ALL, say)
     finally:
-        # Nothing to do where the last check has done it
+        # A no-op if the last check has already dropped the table
         run_concurrently([subject.trial.name], lambda _: subject.trial.remove())
     return Validation(subject, tuple(results), started, looking, time.monotonic() - began)
 
@@ -104,7 +96,7 @@ def validate(
 def examine(
     subject: AcceptanceSubject, checks: Sequence[Acceptance], say: Progress = _silent
 ) -> list[Result]:
-    """Make the checks in their order and return their results, without a secret in any text."""
+    """Run the checks in order and return their results, with secrets masked."""
     mask = Redactor.of(subject.context).mask
     results: dict[str, Result] = {}
     titles = {check.id: check.title.format(**subject.words) for check in checks}
@@ -112,7 +104,7 @@ def examine(
         say(titles[check.id])
         began = time.monotonic()
         away = [name for name in check.needs if results[name].outcome is not CheckOutcome.PASSED]
-        verdict = skipped(f"needs: {titles[away[0]]}") if away else _verdict(check, subject)
+        verdict = skipped(f"requires: {titles[away[0]]}") if away else _verdict(check, subject)
         results[check.id] = Result(
             check.id,
             titles[check.id],
@@ -127,7 +119,7 @@ def examine(
 
 
 def _verdict(check: Acceptance, subject: AcceptanceSubject) -> CheckVerdict:
-    """Return what a check says; what it could not find out is a failure."""
+    """Run one check; an error that prevents it from completing is a failure."""
     try:
         return check.examine(subject)
     except (NoResult, NotKnown) as reason:
@@ -137,4 +129,4 @@ def _verdict(check: Acceptance, subject: AcceptanceSubject) -> CheckVerdict:
     except (OSError, psycopg.Error) as error:
         return failed(sql.short(error))
     except (ArithmeticError, AssertionError, AttributeError, LookupError, TypeError, ValueError) as error:
-        return failed(f"an answer it was not written for: {type(error).__name__}: {error}")
+        return failed(f"unexpected response: {type(error).__name__}: {error}")

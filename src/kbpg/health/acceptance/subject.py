@@ -30,12 +30,12 @@ from kbpg.services.layout import HAPROXY
 
 @dataclass(frozen=True)
 class PoolerConfigFact(CallFact[Mapping[str, str]]):
-    """PgBouncer's settings as they are in force (`SHOW CONFIG`)."""
+    """PgBouncer's current settings (`SHOW CONFIG`)."""
 
     login: Login
 
     def ask(self, reader: Reader) -> Mapping[str, str]:
-        """Ask the console; raises `NotKnown`."""
+        """Query the admin console. Raises `NotKnown`."""
         try:
             with sql.connect(reader, self.login, pooled=True) as connection:
                 rows = sql.ask(connection, "SHOW CONFIG")
@@ -46,24 +46,23 @@ class PoolerConfigFact(CallFact[Mapping[str, str]]):
 
 @dataclass(frozen=True)
 class HaproxyVersionFact(ShellFact[str]):
-    """HAProxy's version, from the program itself: its statistics do not tell."""
+    """HAProxy's version, from the binary because its statistics do not include it."""
 
     @property
     def script(self) -> str:
-        """Return the fragment."""
         return f"docker exec {HAPROXY} haproxy -v 2>/dev/null"
 
     def parse(self, output: Output) -> str:
         """Return the third word of `HAProxy version 3.0.11-1 2025/…`."""
         words = output.stdout.split()
         if not output.ok or len(words) < 3:
-            raise NotKnown("HAProxy does not tell its version")
+            raise NotKnown("could not determine the HAProxy version")
         return words[2]
 
 
 @dataclass
 class AcceptanceSubject:
-    """What every check is given. `found` is the credentials file; `hosts` are the connected ones."""
+    """The input of every check. `found` is the credentials file; `hosts` are the connected hosts."""
 
     context: Context
     found: Found | None
@@ -76,7 +75,7 @@ class AcceptanceSubject:
 
     @cached_property
     def words(self) -> dict[str, Any]:
-        """Return what titles of checks may name."""
+        """Return the values that check titles may refer to."""
         inventory = self.context.inventory
         return {
             "nodes": len(inventory.db),
@@ -91,19 +90,18 @@ class AcceptanceSubject:
 
     @property
     def pooler_config(self) -> PoolerConfigFact:
-        """Return the question for PgBouncer's settings."""
         return pooler_config(self.context)
 
     @property
     def proxy(self) -> str:
-        """Return the first proxy that is connected, for what is tried through one only. Raises `NoResult`."""
+        """Return the first connected proxy, for tests that use only one. Raises `NoResult`."""
         for name in self.context.proxy_names:
             if name in self.hosts:
                 return name
-        raise NoResult("no proxy is connected")
+        raise NoResult("no proxy is reachable")
 
     def known(self, fact: Fact[Any], host: str) -> tuple[Any, str]:
-        """Return the answer of the pass and "", or None and why there is none."""
+        """Return the fact's value from the snapshot and "", or None and the reason why it is unknown."""
         lost = self.snapshot.unreachable.get(host)
         if lost:
             return None, lost.reason
@@ -111,7 +109,7 @@ class AcceptanceSubject:
         return (None, reason) if reason else (self.snapshot.facts.get(fact, host), "")
 
     def login(self, port: int, *, admin: bool = False, database: str | None = None) -> Login:
-        """Return how the application, or the superuser, reaches `port` of a host."""
+        """Return the login of the application user, or of the superuser if `admin`, for `port`."""
         own = self.context.credentials
         name = database or self.context.inventory.cluster.database
         if admin:
@@ -119,14 +117,13 @@ class AcceptanceSubject:
         return self.context.login(own.app_user, "app_password", name, port)
 
     def without(self, names: Iterable[str]) -> dict[str, str]:
-        """Return those of the hosts that are not connected, with the reason."""
+        """Return those of `names` that are not connected, with the reason."""
         lost = self.snapshot.unreachable
         away = [name for name in names if name not in self.hosts]
         return {name: lost[name].reason if name in lost else "not connected" for name in away}
 
 
 def pooler_config(context: Context) -> PoolerConfigFact:
-    """Return the question for PgBouncer's settings."""
     return PoolerConfigFact(pgbouncer.console(context))
 
 
@@ -136,7 +133,7 @@ def gather(
     hosts: Mapping[str, Reader],
     unreachable: Mapping[str, HostError],
 ) -> AcceptanceSubject:
-    """Look at every host once, as a diagnosis does, and return what there is to examine."""
+    """Take a snapshot of all hosts, as `kbpg diagnose` does, and return the input for the checks."""
     items = placed(context)
     questions = wanted(context, items)
     for name in context.proxy_names:

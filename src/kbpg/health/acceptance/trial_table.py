@@ -22,9 +22,9 @@ if TYPE_CHECKING:
 
 PREFIX = "kbpg_validate_"
 DIMENSIONS = 16
-"""Of the vectors that are written."""
+"""Dimensions of the test vectors."""
 ABANDONED = "1 hour"
-"""How old a table of a validate that was killed is when the next one removes it."""
+"""The age at which a table left behind by a killed `kbpg validate` is dropped by the next one."""
 
 _CREATE = """
 create table {table} (
@@ -37,7 +37,7 @@ _SCHEMAS = """
 select current_schema(), n.nspname
   from pg_catalog.pg_extension e join pg_catalog.pg_namespace n on n.oid = e.extnamespace where e.extname = 'vector'
 """
-"""Where the application's tables land by themselves, and where pgvector is."""
+"""The application's default schema for new tables, and pgvector's schema."""
 _ABANDONED = """
 select c.relname from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace
  where n.nspname = {schema} and c.relkind = 'r' and c.relname ~ {pattern}
@@ -46,9 +46,9 @@ select c.relname from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.
 
 
 class TrialTable:
-    """A table that exists from its first use until `remove`.
+    """A table that exists from its first use until `drop`.
 
-    Usable from several threads. It is made and removed through any proxy that leads to the leader.
+    Thread-safe. It is created and dropped through any proxy that routes to the primary.
     """
 
     def __init__(self, context: Context, hosts: Mapping[str, Reader]) -> None:
@@ -60,31 +60,30 @@ class TrialTable:
 
     @property
     def table(self) -> Identifier:
-        """Return the table's name for a statement, quoted."""
+        """Return the table's quoted, schema-qualified name."""
         return Identifier(self.schema, self.name)
 
     def of_vectors(self, name: str) -> Identifier:
-        """Return one of pgvector's names for a statement: the search path need not lead there."""
+        """Return the schema-qualified name of a pgvector object, since its schema may not be in the search path."""
         return Identifier(self._vector, name)
 
     @property
     def distance(self) -> Composed:
-        """Return pgvector's operator for a distance, as OPERATOR() takes it."""
+        """Return pgvector's L2 distance operator, in the form that OPERATOR() takes."""
         return SQL("{}.<->").format(Identifier(self._vector))
 
     @property
     def made(self) -> bool:
-        """Return whether the table may be there."""
         return self._exists
 
     def make(self) -> None:
-        """Create the table, unless it is there. Raises `NoResult` where no way leads to the leader."""
+        """Create the table if it does not exist yet. Raises `NoResult` if no proxy routes to the primary."""
         with self._lock:
             if not self._exists:
                 self._through_any(self._create)
 
     def remove(self) -> str:
-        """Drop the table and look whether it is gone; return "" or why it is not. Never raises."""
+        """Drop the table and verify that it is gone; return "" or the error. Never raises."""
         with self._lock:
             if not self._exists:
                 return ""
@@ -98,7 +97,11 @@ class TrialTable:
     def _create(self, connection: psycopg.Connection[Any]) -> None:
         found = connection.execute(_SCHEMAS).fetchone()
         if found is None or found[0] is None:
-            raise NoResult("the database has no pgvector" if found is None else "no schema for new tables")
+            raise NoResult(
+                "pgvector is not installed in the database"
+                if found is None
+                else "no schema to create the test table in"
+            )
         self.schema, self._vector = found
         pattern = Literal(f"^{PREFIX}[0-9a-f]{{12}}$")
         abandoned = SQL(_ABANDONED).format(
@@ -107,7 +110,7 @@ class TrialTable:
         with connection.transaction():
             for (name,) in connection.execute(abandoned).fetchall():
                 connection.execute(self._dropping(name))
-        # From here on it may be there, whatever becomes of the connection
+        # From here on the table may exist, even if the connection is lost
         self._exists = True
         with connection.transaction():
             create = SQL(_CREATE).format(
@@ -123,14 +126,14 @@ class TrialTable:
         query = SQL("select to_regclass({})").format(Literal(f'"{self.schema}"."{self.name}"'))
         row = connection.execute(query).fetchone()
         if row is None or row[0] is not None:
-            raise NoResult(f"{self.schema}.{self.name} is still there")
+            raise NoResult(f"{self.schema}.{self.name} still exists")
 
     def _dropping(self, name: str) -> Composed:
         return SQL("drop table if exists {}").format(Identifier(self.schema, name))
 
     def _through_any(self, work: Callable[[psycopg.Connection[Any]], None]) -> None:
-        """Do `work` as the application through the first way that works: each proxy's HAProxy, then PgBouncer."""
-        reason = "no proxy is connected"
+        """Run `work` as the application user on the first route that works: each HAProxy, then each PgBouncer."""
+        reason = "no proxy is reachable"
         ports = self._context.inventory.ports
         for port in (ports.primary, ports.pgbouncer):
             for proxy in self._context.proxy_names:
