@@ -1,4 +1,4 @@
-"""The report for people: Markdown, and one HTML page that needs nothing else."""
+"""Build the `kbpg validate` report and render it as Markdown, self-contained HTML and JUnit XML."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ if TYPE_CHECKING:
     from kbpg.inventory.prediction import Recovery
 
 
-# --- Who runs where, in which role: the topology of a report ---
+# --- Topology ---
 
 
 def topology(subject: AcceptanceSubject) -> dict[str, Any]:
-    """Return the cluster as the pass saw it: leader, nodes with role, state, timeline and lag in bytes, proxies."""
+    """Return the snapshot's primary, its nodes (role, state, timeline, lag in bytes) and its proxies."""
     inventory, snapshot = subject.context.inventory, subject.snapshot
     balancer, ports = inventory.cluster.load_balancer, inventory.ports
     rows = subject.known(snapshot.ask.views.streaming, snapshot.leader)[0] if snapshot.leader else None
@@ -76,7 +76,7 @@ def _node(subject: AcceptanceSubject, host: Host, replica: Any) -> dict[str, Any
     if replica:
         found |= {"state": replica[1], "synchronous": replica[2], "lag_bytes": replica[3]}
     if found["state"] != "streaming":
-        found["problem"] = "does not stream from the leader"
+        found["problem"] = "not streaming from the primary"
     return found
 
 
@@ -95,16 +95,16 @@ def _proxy(subject: AcceptanceSubject, host: Host) -> dict[str, Any]:
     }
 
 
-# --- The report as one document of plain values: `report.json`, and what all other forms are made of ---
+# --- The JSON document, from which all other formats are rendered ---
 
 
 Document = dict[str, Any]
 
 
 def build(validation: Validation, drills: Mapping[str, Measured] | None = None) -> Document:
-    """Return the report of a validation; the keys are documented in docs/json.md and stay.
+    """Return the report of a validation; its keys are stable and documented in docs/json.md.
 
-    `drills` are what drills measured last, by fault (`prediction.Fault`). Passwords are masked in every text.
+    `drills` are the latest drill measurements by fault (`prediction.Fault`). Passwords are masked in every text.
     """
     subject = validation.subject
     inventory = subject.context.inventory
@@ -169,7 +169,7 @@ def _strings(subject: AcceptanceSubject) -> list[Document]:
 
 
 def _versions(subject: AcceptanceSubject) -> list[Document]:
-    """Return what runs where, next to what the inventory wants; "" where it wants nothing."""
+    """Return each component's version by host, and the version in the inventory ("" if it sets none)."""
     ask, context = subject.snapshot.ask, subject.context
     wanted, db, proxies = context.inventory.versions, context.db_names, context.proxy_names
     hosts = [*db, *proxies]
@@ -190,15 +190,15 @@ def _versions(subject: AcceptanceSubject) -> list[Document]:
     ]
 
 
-# --- Reports as JUnit XML, for build servers: a test suite a group, a test case a check; drills likewise ---
+# --- JUnit XML ---
 
 
 _NOT_XML = re.compile("[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
-"""What XML 1.0 cannot hold (section 2.2)."""
+"""Characters that XML 1.0 does not allow (section 2.2)."""
 
 
 def junit(document: Document) -> str:
-    """Return the report as JUnit's XML; evidence is each case's output."""
+    """Render the report with a test suite per group and a test case per check; the evidence is its output."""
     checks = document["checks"]
     suites = Tree.Element("testsuites", {"name": "kbpg validate", **_counts(checks)})
     for group in dict.fromkeys(check["group"] for check in checks):
@@ -224,7 +224,7 @@ def junit(document: Document) -> str:
 
 
 def drill_junit(document: Document) -> str:
-    """Return drills as JUnit's XML: a test suite a drill, a test case a run; its problems are the failure."""
+    """Render drills with a test suite per drill and a test case per run; its problems are the failure text."""
     cases = [{**drill, "outcome": "passed" if drill["passed"] else "failed"} for drill in document["drills"]]
     suites = Tree.Element("testsuites", {"name": "kbpg drill", **_counts(cases)})
     for name in dict.fromkeys(each["name"] for each in cases):
@@ -269,12 +269,12 @@ def _text(text: str) -> str:
     return _NOT_XML.sub("\ufffd", text)
 
 
-# --- The templates of all reports, with the filters that a report brings ---
+# --- Jinja environment for all reports ---
 
 
 @functools.cache
 def environment(escape: bool, *filters: Callable[..., Any]) -> Environment:
-    """Return where the templates come from; each filter goes by its function's name."""
+    """Return the Jinja environment; each filter is registered under its function's name."""
     found = Environment(
         loader=FileSystemLoader(templates_directory() / "report"),
         undefined=StrictUndefined,
@@ -287,17 +287,16 @@ def environment(escape: bool, *filters: Callable[..., Any]) -> Environment:
     return found
 
 
-# --- The report of `kbpg validate` as a page and as Markdown, and the filters of all reports ---
+# --- HTML, Markdown and Jinja filters ---
 
 
 MARKS = {"passed": "✓", "failed": "✗", "skipped": "–"}
 WRONG = ("critical", "warning")
-"""Severities of findings that somebody has to do something about."""
+"""Severities of findings that require action."""
 NOT_MEASURED = "not measured yet"
 
 
 def html(document: Document) -> str:
-    """Return the page."""
     drawings = {"wide": wide(document["topology"]), "tall": tall(document["topology"])}
     return (
         environment(True, *FILTERS)
@@ -307,7 +306,6 @@ def html(document: Document) -> str:
 
 
 def markdown(document: Document) -> str:
-    """Return the text."""
     return environment(False, *FILTERS).get_template("report.md.j2").render(**_words(document))
 
 
@@ -326,7 +324,7 @@ def _words(document: Document) -> dict[str, Any]:
 
 
 def verdict(document: Document) -> str:
-    """Return the one sentence that counts."""
+    """Return a one-line summary of the results."""
     counts, total = document["counts"], len(document["checks"])
     if document["passed"]:
         return f"all {total} checks passed"
@@ -335,19 +333,19 @@ def verdict(document: Document) -> str:
 
 
 def seconds(value: float) -> str:
-    """Return a duration as people read it: `12 ms`, `1.4 s`."""
+    """Format a duration: `12 ms`, `1.4 s`."""
     if value < 0.001:
         return "< 1 ms"
     return f"{value * 1000:.0f} ms" if value < 1 else f"{value:.1f} s"
 
 
 def measured(value: float | None) -> str:
-    """Return a measured recovery time, or that there is none."""
+    """Format a measured recovery time, which may be missing."""
     return NOT_MEASURED if value is None else f"{value:.1f} s"
 
 
 def drilled(fault: Document) -> str:
-    """Return when, by how many runs of which drill it was measured, and what was lost; "" where it was not."""
+    """Describe a fault's measurement: date, drill, number of runs and lost rows; "" if it was not measured."""
     found = fault["measured"]
     if found is None:
         return ""
@@ -358,12 +356,12 @@ def drilled(fault: Document) -> str:
 
 
 def predicted(fault: Document) -> str:
-    """Return how long writes are away after a fault: usually, and the range in full seconds."""
+    """Format the predicted write downtime after a fault: the typical value, and the range in whole seconds."""
     return spoken(fault["usual_seconds"], fault["low_seconds"], fault["high_seconds"])
 
 
 def size(value: int | None) -> str:
-    """Return bytes as people read them; a dash for what is not known."""
+    """Format a size in bytes; a dash if unknown."""
     if value is None:
         return "–"
     number, units = float(value), ["B", "kB", "MB", "GB", "TB"]
@@ -373,17 +371,17 @@ def size(value: int | None) -> str:
 
 
 def found(hosts: dict[str, str | None]) -> str:
-    """Return versions by host in as few words as possible: one for all, or each with its hosts."""
+    """Format versions by host: a single version if all agree, otherwise each version with its hosts."""
     by_version: dict[str, list[str]] = {}
     for host, version in hosts.items():
-        by_version.setdefault(version or "not known", []).append(host)
+        by_version.setdefault(version or "unknown", []).append(host)
     if len(by_version) == 1:
         return next(iter(by_version))
     return "; ".join(f"{version} ({', '.join(names)})" for version, names in by_version.items())
 
 
 def cell(text: object) -> str:
-    """Return a text that stays in its cell of a Markdown table."""
+    """Escape text for a Markdown table cell."""
     flat = " ".join(str(text).splitlines())
     for sign, shown in (("\\", "\\\\"), ("|", "\\|"), ("<", "&lt;"), ("`", "\\`"), ("](", "]\\(")):
         flat = flat.replace(sign, shown)
@@ -391,7 +389,7 @@ def cell(text: object) -> str:
 
 
 def code(text: object) -> str:
-    """Return a text as code in a line of Markdown, also in a cell, whatever backquotes are in it."""
+    """Format text as inline Markdown code that is safe in a table cell and may contain backticks."""
     flat = " ".join(str(text).splitlines()).replace("|", "\\|")
     ticks = "`" * (_longest(flat) + 1)
     pad = " " if flat.startswith("`") or flat.endswith("`") else ""
@@ -399,14 +397,14 @@ def code(text: object) -> str:
 
 
 def block(lines: Sequence[str]) -> str:
-    """Return lines as a block of code in Markdown, whatever backquotes are in them."""
+    """Format lines as a fenced Markdown code block; they may contain backticks."""
     text = "\n".join(lines)
     fence = "`" * max(3, _longest(text) + 1)
     return f"{fence}\n{text}\n{fence}"
 
 
 def _longest(text: str) -> int:
-    """Return how many backquotes stand in a row at most."""
+    """Return the length of the longest run of backticks."""
     return max(map(len, re.findall("`+", text)), default=0)
 
 

@@ -1,4 +1,4 @@
-"""All runs of a drill in one line, and all drills in one sentence."""
+"""Summarize drill results and render them as Markdown and self-contained HTML."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ PATHS = (*WRITES, "reads")
 
 @dataclass(frozen=True)
 class Spread:
-    """Of several runs: the middle and the worst, None where none has a value."""
+    """The median and the worst value over `of` runs; None if no run has a value."""
 
     middle: float | None
     worst: float | None
@@ -38,7 +38,7 @@ class Spread:
 
     @property
     def text(self) -> str:
-        """Return both as text, one where they are the same."""
+        """Return "median / worst", or one value for a single run."""
         if self.of < 2:
             return wait(self.worst)
         return f"{wait(self.middle)} / {wait(self.worst)}"
@@ -55,22 +55,21 @@ class DrillRuns:
 
     @property
     def passed(self) -> int:
-        """Return how many runs passed."""
         return sum(bool(run["passed"]) for run in self.runs)
 
     @property
     def waits(self) -> dict[str, Spread]:
-        """Return the longest waits by path."""
+        """Return the longest client waits by connection path."""
         return {path: _spread(run["figures"][path]["rto"] for run in self.runs) for path in PATHS}
 
     @property
     def redundant(self) -> Spread:
-        """Return after how long the cluster was redundant again."""
+        """Return the time until the cluster was redundant again."""
         return _spread(run["figures"]["redundant_after"] for run in self.runs)
 
     @property
     def errors(self) -> dict[str, int | None]:
-        """Return the errors of all runs by path."""
+        """Return the total number of errors by connection path."""
         return {path: total(run["figures"][path]["errors"] for run in self.runs) for path in PATHS}
 
     @property
@@ -80,19 +79,19 @@ class DrillRuns:
 
     @property
     def duplicated(self) -> int | None:
-        """Return the rows that are there twice, of all runs."""
+        """Return the duplicated rows in all runs."""
         return total(run["figures"]["duplicated"] for run in self.runs)
 
     @property
     def predicted(self) -> str:
-        """Return between which seconds the runs were predicted to be."""
+        """Return the range of predicted downtime over all runs."""
         found = [run["predicted"] for run in self.runs if run["predicted"]]
         lows, highs = (without_none(each[key] for each in found) for key in ("low", "high"))
         return f"{min(lows):.1f}–{max(highs):.1f} s" if lows and highs else NOT_SEEN
 
     @property
     def goal(self) -> tuple[str, str]:
-        """Return the goal and the tone it is said in: `good` where every run reached it, else `bad`."""
+        """Return the RTO goal as text, and its CSS class: `good` if every run met it, otherwise `bad`."""
         goals = [run["goal"] for run in self.runs if run["goal"] and run["goal"]["rto"] is not None]
         if not goals:
             return NOT_SEEN, ""
@@ -106,7 +105,7 @@ class DrillRuns:
 
 
 def whole(document: Document) -> Document:
-    """Return the document with all figures of all paths; those it does not have are None."""
+    """Return the document with every missing measurement set to None."""
     return {
         **document,
         "drills": [{**drill, "figures": _figures(drill["figures"])} for drill in document["drills"]],
@@ -121,7 +120,7 @@ def _figures(found: Document | None) -> Document:
 
 
 def kinds(document: Document) -> tuple[DrillRuns, ...]:
-    """Return the drills in the order of their first runs."""
+    """Group the runs by drill, in order of first run."""
     found: dict[str, list[Document]] = {}
     for drill in whole(document)["drills"]:
         found.setdefault(drill["name"], []).append(drill)
@@ -131,7 +130,7 @@ def kinds(document: Document) -> tuple[DrillRuns, ...]:
 
 
 def verdict(document: Document) -> str:
-    """Return the one sentence that counts."""
+    """Return a one-line summary of all drills."""
     drills = whole(document)["drills"]
     if not drills:
         return "no drill was run"
@@ -140,7 +139,7 @@ def verdict(document: Document) -> str:
     parts = [f"{failed} of {runs} failed" if failed else runs]
     parts += [_rows(drills, "lost", "no acknowledged row lost", "{} acknowledged {} lost")]
     if total(drill["figures"]["duplicated"] for drill in drills):
-        parts.append(_rows(drills, "duplicated", "", "{} {} written twice"))
+        parts.append(_rows(drills, "duplicated", "", "{} {} duplicated"))
     waits = [without_none(drill["figures"][path]["rto"] for drill in drills) for path in WRITES]
     longest = max((value for each in waits for value in each), default=None)
     parts.append("longest wait not measured" if longest is None else f"longest wait {wait(longest)}")
@@ -148,7 +147,7 @@ def verdict(document: Document) -> str:
 
 
 def _rows(drills: Sequence[Document], key: str, none: str, some: str) -> str:
-    """Return how many rows were lost or are there twice; that it was not counted everywhere is not kept back."""
+    """Describe the number of lost or duplicated rows, and in how many drills they were not counted."""
     values = [drill["figures"][key] for drill in drills]
     count = total(values)
     if count is None:
@@ -159,7 +158,7 @@ def _rows(drills: Sequence[Document], key: str, none: str, some: str) -> str:
 
 
 def total(values: Iterable[int | None]) -> int | None:
-    """Return the sum of what is known; None where nothing is."""
+    """Return the sum of the values that are not None, or None if there are none."""
     found = without_none(values)
     return sum(found) if found else None
 
@@ -170,22 +169,20 @@ def _spread(values: Iterable[float | None]) -> Spread:
     return Spread(median(known) if known else None, max(known, default=None), len(found))
 
 
-# --- Drills for people: Markdown, and one HTML page that needs nothing else. The document is in docs/json.md ---
+# --- HTML and Markdown, rendered from the document described in docs/json.md ---
 
 
 PORTS = {"pooled": 6432, "direct": 5432, "reads": 5433}
-"""Where the document does not name the cluster's own."""
+"""Defaults for a document without `ports`."""
 FILTERS = (cell, errors, happened, number, run_of, timelines, wait, whereabouts)
 
 
 def html(document: Document) -> str:
-    """Return the page."""
     template = environment(True, *FILTERS).get_template("drill.html.j2")
     return template.render(**_words(document), charts=charts)
 
 
 def markdown(document: Document) -> str:
-    """Return the text."""
     return environment(False, *FILTERS).get_template("drill.md.j2").render(**_words(document))
 
 
@@ -207,9 +204,9 @@ def _words(document: Document) -> dict[str, Any]:
 
 
 def sessions(document: Document) -> str:
-    """Return who the clients were, in one sentence."""
+    """Describe the drill's clients in one sentence."""
     load = document["workload"] or {}
-    said = (("pooled", "write through PgBouncer"), ("direct", "write without it"), ("reads", "read"))
+    said = (("pooled", "writing through PgBouncer"), ("direct", "writing directly"), ("reads", "reading"))
     parts = [f"{load[key]} {what}" for key, what in said if load.get(key)]
     if not parts:
         return "Clients: none."

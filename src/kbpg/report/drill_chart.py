@@ -1,7 +1,7 @@
-"""A drill as a drawing: what its clients got done, second by second, and what happened meanwhile.
+"""Lay out the SVG chart of a drill: client throughput over time, and the drill's events.
 
-From top to bottom: labels of the events, writes through PgBouncer with the outage, when writes were predicted to be
-back, the time a write took, direct writes, reads, and one axis in seconds since the fault for all of them.
+From top to bottom: event labels, writes through PgBouncer with the outage, the predicted recovery time, write
+latency, direct writes, reads, and a shared axis in seconds since the fault.
 """
 
 from __future__ import annotations
@@ -15,24 +15,24 @@ from typing import Any, TypeVar
 
 from kbpg.report.acceptance import seconds
 
-# --- Where the labels of a chart's vertical lines go: in rows above it, none over another, no line through one ---
+# --- Event labels: in rows above the chart, so that no label overlaps another label or an event line ---
 
 
 CHARACTER = 6.9
-"""Width of a character at the labels' size, in the SVG's units; of a wide font, so that others fit as well."""
+"""Width of a label character in SVG units, assuming a wide font so that others fit too."""
 SPACE = 4
-"""Between a line and its label."""
+"""Gap between a line and its label."""
 ROWS = 6
-"""Above a chart, at most."""
+"""Maximum rows of labels above a chart."""
 MOST = 7
-"""Labels of a chart, unless told otherwise; what is beyond has its line only."""
+"""Default maximum of labels per chart; further events get only a line."""
 MOST_PLACES = 1_500
-"""Places tried before a label is given up."""
+"""Positions to try before a label is dropped."""
 
 
 @dataclass(frozen=True)
 class Mark:
-    """A line at `x` with its label; those of a low rank are the last to lose it."""
+    """An event line at `x` and its label text; labels with a low rank are the last to be dropped."""
 
     x: float
     text: str
@@ -42,7 +42,7 @@ class Mark:
 
 @dataclass(frozen=True)
 class Label:
-    """A mark with its label's row, 0 at the top, and on which side of the line it stands: 1 is right, -1 left."""
+    """A placed label: its row, 0 at the top, and its side of the line, 1 for right and -1 for left."""
 
     mark: Mark
     row: int
@@ -56,7 +56,7 @@ class Label:
 
 
 def place(marks: Sequence[Mark], left: float, right: float, most: int = MOST) -> tuple[Label, ...]:
-    """Return labels in as few rows as they need between `left` and `right`, in the order of the lines."""
+    """Place labels between `left` and `right` in as few rows as possible; return them from left to right."""
     kept = sorted(marks, key=lambda mark: mark.rank)[:most]
     while kept:
         ordered = sorted(kept, key=lambda mark: mark.x)
@@ -97,7 +97,7 @@ def _clash(one: Label, other: Label) -> bool:
     return begin < upper.mark.x < end
 
 
-# --- What the clients of a drill saw over time: bins as the document has them, coarser ones, and the longest gap ---
+# --- Time series ---
 
 
 Span = tuple[float, float]
@@ -106,7 +106,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Bin:
-    """A piece of time, from `begin` to `end` in seconds: operations, and how many milliseconds they took."""
+    """The operations from `begin` to `end` seconds: their counts, and their latency in milliseconds."""
 
     begin: float
     end: float
@@ -122,7 +122,7 @@ class Bin:
 
 
 def bins(series: dict[str, Any] | None, name: str) -> tuple[Bin, ...]:
-    """Return one path's bins: `pooled`, `direct` or `reads`; none where the document has none."""
+    """Return the bins of the path `pooled`, `direct` or `reads`; empty if the document has none."""
     found = (series or {}).get(name)
     if not series or not found or not series["bin"] or series["bin"] <= 0:
         return ()
@@ -136,7 +136,7 @@ def bins(series: dict[str, Any] | None, name: str) -> tuple[Bin, ...]:
 
 
 def coarser(fine: Sequence[Bin], most: int) -> tuple[Bin, ...]:
-    """Return at most so many bins; each holds as many of the fine ones, the last perhaps fewer."""
+    """Merge adjacent bins into at most `most` bins of equal width; the last may be narrower."""
     step = max(1, -(-len(fine) // max(1, most)))
     return tuple(_merged(fine[at : at + step]) for at in range(0, len(fine), step))
 
@@ -154,22 +154,21 @@ def _merged(group: Sequence[Bin]) -> Bin:
 
 
 def without_none(values: Iterable[T | None]) -> list[T]:
-    """Return the values that are not None."""
     return [value for value in values if value is not None]
 
 
 def longest_gap(fine: Sequence[Bin], since: float) -> Span | None:
-    """Return the longest time after `since` without anything acknowledged; None where all bins have something."""
+    """Return the longest span after `since` with no acknowledged operation, or None if there is none."""
     later = (each for each in fine if each.end > since)
     runs = (list(run) for silent, run in groupby(later, lambda each: each.acknowledged == 0) if silent)
     return max(((run[0].begin, run[-1].end) for run in runs), key=lambda gap: gap[1] - gap[0], default=None)
 
 
 def outage(fine: Sequence[Bin], since: float, waited: float | None) -> Span | None:
-    """Return when nobody's writes were acknowledged, as long as the longest wait of one client was.
+    """Return the span in which no client had a write acknowledged, given the longest wait of any one client.
 
-    None where that wait is not what all clients saw: others had writes acknowledged meanwhile. Bins only show it to
-    their width, so the wait's own length is used around the gap's middle.
+    None if that wait did not affect all clients. Bins locate the gap only to within their width, so the result has
+    the length of the wait and is centred on the gap.
     """
     gap = longest_gap(fine, since)
     if gap is None or not any(each.acknowledged for each in fine):
@@ -185,18 +184,18 @@ def outage(fine: Sequence[Bin], since: float, waited: float | None) -> Span | No
     return middle - waited / 2, middle + waited / 2
 
 
-# --- The panels of a drill's chart: areas for what was acknowledged, bars for failures, a line for the time taken ---
+# --- Panels: areas for throughput, bars for failures, a line for latency ---
 
 
 HEADROOM = 22
-"""Above the highest throughput of the main panel: the place of the outage's length."""
+"""Space above the peak throughput in the main panel, for the outage label."""
 FASTEST = 1.0
-"""Milliseconds at the foot of the time panel."""
+"""Milliseconds at the bottom of the latency panel."""
 
 
 @dataclass(frozen=True)
 class Shape:
-    """A path and what it is."""
+    """SVG path data and its CSS class."""
 
     path: str
     kind: str
@@ -204,7 +203,7 @@ class Shape:
 
 @dataclass(frozen=True)
 class Text:
-    """Words at a place; each may have a class of its own."""
+    """Text at a position; each part may have its own CSS class."""
 
     x: float
     y: float
@@ -213,7 +212,7 @@ class Text:
 
     @property
     def parts(self) -> list[tuple[str, str]]:
-        """Return the words with their classes."""
+        """Return the parts as (text, CSS class)."""
         return [(self.words, "")] if isinstance(self.words, str) else self.words
 
 
@@ -227,14 +226,14 @@ class Axis:
     right: float
 
     def x(self, at: float) -> float:
-        """Return where a moment is drawn; what lies outside is drawn at the edge."""
+        """Return the x coordinate of a time, clamped to the axis."""
         share = (at - self.begin) / (self.end - self.begin)
         return self.left + min(max(share, 0.0), 1.0) * (self.right - self.left)
 
 
 @dataclass
 class Panel:
-    """A part of the chart: its place, and what is drawn there."""
+    """One panel of the chart: its position and contents."""
 
     axis: Axis
     top: float
@@ -244,7 +243,6 @@ class Panel:
 
     @property
     def bottom(self) -> float:
-        """Return the height of its foot."""
         return self.top + self.height
 
 
@@ -257,7 +255,7 @@ def nice(value: float) -> float:
 
 
 def operations(panel: Panel, found: Sequence[Bin], main: bool, gutter: bool) -> None:
-    """Draw operations per second as an area, failures as bars from the foot, and the scale."""
+    """Draw operations per second as an area, failures as bars, and the scale."""
     most = max(each.rate for each in found)
     height = panel.height - (HEADROOM if main else 2)
 
@@ -280,7 +278,7 @@ def operations(panel: Panel, found: Sequence[Bin], main: bool, gutter: bool) -> 
 
 
 def _failures(panel: Panel, found: Sequence[Bin], most: float) -> None:
-    """Draw a bar for every bin with failures; its area grows slower than their number, so that one is seen."""
+    """Draw a bar for every bin with failures, on a square root scale so that a single failure is visible."""
     worst = max(each.failed for each in found)
     path = ""
     for each in found:
@@ -292,7 +290,7 @@ def _failures(panel: Panel, found: Sequence[Bin], most: float) -> None:
 
 
 def latency(panel: Panel, found: Sequence[Bin], gutter: bool) -> None:
-    """Draw how long a write took, each step of the scale ten times the one below it."""
+    """Draw write latency on a logarithmic scale."""
     slowest = max((each.worst or each.median or 0.0 for each in found), default=0.0)
     if not slowest:
         panel.texts.append(Text(panel.axis.left + 4, panel.bottom - 7, "not measured", "quiet"))
@@ -322,7 +320,7 @@ def latency(panel: Panel, found: Sequence[Bin], gutter: bool) -> None:
 
 
 def _medians(axis: Axis, found: Sequence[Bin], y: Callable[[float], float]) -> str:
-    """Return the line through all medians, broken where there is none."""
+    """Return the path through all medians, with gaps where a bin has none."""
     known: list[list[Bin]] = [[]]
     for each in found:
         if each.median is not None:
@@ -333,77 +331,76 @@ def _medians(axis: Axis, found: Sequence[Bin], y: Callable[[float], float]) -> s
 
 
 def pace(found: Sequence[Bin]) -> list[tuple[str, str]]:
-    """Return in words how long a write took: usually, and at most."""
+    """Return labels for the typical and the worst write latency."""
     medians = [each.median for each in found if each.median is not None]
     slowest = max((each.worst for each in found if each.worst is not None), default=None)
-    said = [] if not medians else [(f"usually {seconds(median(medians) / 1000)}", "quiet")]
+    said = [] if not medians else [(f"median {seconds(median(medians) / 1000)}", "quiet")]
     return said if slowest is None else [*said, (f"slowest {seconds(slowest / 1000)}", "quiet")]
 
 
 def _outline(axis: Axis, found: Sequence[Bin], y: Callable[[Bin], float]) -> str:
-    """Return steps through the bins, each as wide as its time."""
+    """Return a step path through the bins."""
     steps = "".join(f"V{y(each):.1f}H{axis.x(each.end):.1f}" for each in found)
     return f"M{axis.x(found[0].begin):.1f} {y(found[0]):.1f}{steps}"
 
 
 def _scale(panel: Panel, y: float, text: str, gutter: bool) -> None:
-    """Write a value of the scale beside its line: left of the panel, or on it."""
+    """Label a grid line: in the gutter, or inside the panel."""
     if gutter:
         panel.texts.append(Text(panel.axis.left - 5, y + 4, text, "tick end"))
     else:
-        # On the highest line there is no place above, and below it is the next line's
+        # There is no space above the top line; for the others, the space below belongs to the next line's label
         below = y < panel.top + 10
         panel.texts.append(Text(panel.axis.right - 2, y + (10 if below else -2), text, "tick end halo"))
 
 
-# --- Figures of a drill as people read them; what was not seen is a dash ---
+# --- Formatting; a missing measurement is shown as a dash ---
 
 
 NOT_SEEN = "–"
 WORDS = {
     "fault": "fault",
-    "recovered": "writes again",
+    "recovered": "writes resume",
     "redundant": "redundant",
-    "promoted": "new leader",
-    "mended": "mended",
-    "detected": "noticed",
+    "promoted": "new primary",
+    "mended": "repaired",
+    "detected": "detected",
 }
-"""What an event is called; on a chart without place for all, the first ones keep their labels."""
+"""Event labels by kind; if not all fit on a chart, the first ones are kept."""
 
 
 def word(kind: str) -> str:
-    """Return what an event is called, in few characters."""
     return WORDS.get(kind, kind if len(kind) <= 16 else f"{kind[:15]}…")
 
 
 def wait(seconds: float | None) -> str:
-    """Return how long a client waited, always in seconds so that waits can be compared: `21.2 s`, `0.42 s`."""
+    """Format a client's wait, always in seconds so that waits are comparable: `21.2 s`, `0.42 s`."""
     if seconds is None:
         return NOT_SEEN
     return f"{seconds:.1f} s" if seconds >= 0.95 else f"{seconds:.2f} s"
 
 
 def number(value: int | None) -> str:
-    """Return a number with its thousands apart."""
+    """Format a number with thousands separators."""
     return NOT_SEEN if value is None else f"{value:,}"
 
 
 def errors(value: int | None) -> str:
-    """Return a number of errors as text."""
+    """Format an error count."""
     if value is None:
         return f"errors {NOT_SEEN}"
-    return {0: "no error", 1: "1 error"}.get(value, f"{value:,} errors")
+    return {0: "no errors", 1: "1 error"}.get(value, f"{value:,} errors")
 
 
 def tick(seconds: float, signed: bool) -> str:
-    """Return a moment of the axis: `−5 s`, `0 s`, `+10 s`; without + where zero is no fault."""
+    """Format an axis tick: `−5 s`, `0 s`, `+10 s`; the plus sign only if `signed`."""
     seconds = round(seconds, 6)
     sign = "−" if seconds < 0 else "+" if signed and seconds > 0 else ""
     return f"{sign}{abs(seconds):g} s"
 
 
 def moment(drill: dict[str, Any], at: float) -> str:
-    """Return when something happened: seconds since the fault, or since the beginning if there was none."""
+    """Format an event's time as seconds since the fault, or since the start if there was no fault."""
     zero = drill["fault_at"]
     if zero is None:
         return f"{at:.1f} s"
@@ -411,7 +408,7 @@ def moment(drill: dict[str, Any], at: float) -> str:
 
 
 def happened(drill: dict[str, Any]) -> list[dict[str, Any]]:
-    """Return the events with when and what they are in words; of several faults each has its number."""
+    """Return the events with a formatted time (`when`) and label (`what`); multiple faults are numbered."""
     several = sum(event["kind"] == "fault" for event in drill["events"]) > 1
     found, faults = [], 0
     for event in drill["events"]:
@@ -422,48 +419,47 @@ def happened(drill: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def waited(longest: float | None, everybody: bool, cut: bool) -> str:
-    """Return what the outage was: of all clients or of one, ended or not."""
+    """Return the outage label. `everybody`: it affected all clients; `cut`: it lasted until the drill ended."""
     if longest is None:
-        return f"no write{' until the end' if cut else ''}"
+        return f"no writes{' until the end' if cut else ''}"
     if everybody:
-        return f"{wait(longest)} without a write{' until the end' if cut else ''}"
+        return f"{wait(longest)} without writes{' until the end' if cut else ''}"
     return f"longest wait {wait(longest)}"
 
 
 def run_of(drill: dict[str, Any]) -> str:
-    """Return which run it was and on whom: `run 1 of 5 on db-master-01`."""
+    """Format the run's number and target: `run 1 of 5 on db-master-01`."""
     parts = [f"run {drill['run']} of {drill['of']}"] if (drill["of"] or 1) > 1 else []
     parts += [f"on {drill['target']}"] if drill["target"] else []
     return " ".join(parts) or "one run"
 
 
 def headline(drill: dict[str, Any]) -> str:
-    """Return a run as one line, which is the title of its chart."""
     return f"{drill['title']}, {run_of(drill)}: longest wait for a write {wait(drill['figures']['pooled']['rto'])}"
 
 
 def timelines(values: list[int] | None) -> str:
-    """Return the timelines a cluster went through."""
+    """Format the timelines that the cluster went through."""
     return NOT_SEEN if not values else " → ".join(str(value) for value in values)
 
 
 def whereabouts(figures: dict[str, Any]) -> str:
-    """Return what became of the writes whose end the client did not learn."""
+    """Describe how many writes with an unknown outcome were found in the table afterwards, and how many not."""
     kept, gone = figures["unknown_kept"], figures["unknown_gone"]
     if kept is None and gone is None:
         return NOT_SEEN
-    return f"{number(kept)} kept, {number(gone)} gone"
+    return f"{number(kept)} stored, {number(gone)} not stored"
 
 
-# --- The outage on a drill's chart, and when it was to be over ---
+# --- The outage and its predicted end ---
 
 
 LARGE, SMALL = 7.8, 6.4
-"""Width of a character of the outage's length, and of what was predicted."""
+"""Character widths of the outage label and of the prediction label."""
 
 
 def draw_outage(panel: Panel, drill: dict[str, Any], fine: tuple[Bin, ...]) -> None:
-    """Shade the time without a write, and write its length on it, or beside it where it is too short for that."""
+    """Shade the time without writes, and label it with its length: inside, or beside it if it is too narrow."""
     figures, axis = drill["figures"]["pooled"], panel.axis
     longest, since = figures["rto"], drill["fault_at"] or fine[0].begin
     span = outage(fine, since, longest)
@@ -487,13 +483,12 @@ def draw_outage(panel: Panel, drill: dict[str, Any], fine: tuple[Bin, ...]) -> N
 
 
 def is_due(drill: dict[str, Any]) -> bool:
-    """Return whether it is known when writes were to be back."""
     predicted, goal = drill["predicted"] or {}, drill["goal"] or {}
     return predicted.get("high") is not None or goal.get("rto") is not None
 
 
 def due(panel: Panel, drill: dict[str, Any], beside: bool) -> list[tuple[str, str]]:
-    """Draw when writes were predicted to be back and when they had to be; return that in words, unless `beside`."""
+    """Draw the predicted recovery time and the RTO goal. Their label is drawn if `beside`, otherwise returned."""
     axis, zero = panel.axis, drill["fault_at"] or 0.0
     predicted, goal = drill["predicted"] or {}, drill["goal"] or {}
     low, high, limit = predicted.get("low"), predicted.get("high"), goal.get("rto")
@@ -515,7 +510,7 @@ def due(panel: Panel, drill: dict[str, Any], beside: bool) -> list[tuple[str, st
 
 
 def _beside(panel: Panel, text: str, begin: float, end: float) -> None:
-    """Write a text right of a span, or left of it, or at the end of the panel, wherever it fits first."""
+    """Place text in the first position that fits: right of the span, left of it, or at the end of the panel."""
     axis, width, y = panel.axis, len(text) * SMALL, panel.top + 10
     if end + width + 8 < axis.right:
         panel.texts.append(Text(end + 8, y, text, "small note"))
@@ -524,15 +519,15 @@ def _beside(panel: Panel, text: str, begin: float, end: float) -> None:
         panel.texts.append(Text(x, y, text, "small note end"))
 
 
-# --- The whole chart of a drill: its panels, events and seconds ---
+# --- The complete chart ---
 
 
 ROW, GAP, LINE = 15, 8, 13
-"""Heights of a row of labels, between two panels, and of a line of text."""
+"""Height of a row of labels, of the gap between panels, and of a line of text."""
 MAIN, LATENCY, STRIP = 92, 42, 24
 """Heights of the panels."""
 FIRST, RIGHT = 4, 6
-"""Above the first row of labels, and right of the panels."""
+"""Margins above the first row of labels and right of the panels."""
 PATHS = (
     ("pooled", "Writes, pooled"),
     ("direct", "Writes, direct"),
@@ -542,7 +537,7 @@ PATHS = (
 
 @dataclass(frozen=True)
 class Frame:
-    """How wide a chart is, and where its panels are named: in a gutter left of them, or above each."""
+    """A chart's width and the width of its gutter for panel titles; without a gutter, titles go above the panels."""
 
     name: str
     width: float
@@ -550,7 +545,7 @@ class Frame:
 
     @property
     def head(self) -> float:
-        """Return the height above each panel that its name needs."""
+        """Return the height needed above each panel for its title."""
         return 0 if self.gutter else LINE + 3
 
 
@@ -559,7 +554,7 @@ WIDE, TALL = Frame("wide", 900, 170), Frame("tall", 336, 0)
 
 @dataclass
 class Chart:
-    """Everything of one SVG, from back to front."""
+    """One SVG chart, with its contents in drawing order."""
 
     name: str
     width: float
@@ -571,14 +566,13 @@ class Chart:
 
 
 def charts(drill: dict[str, Any]) -> tuple[Chart, ...]:
-    """Return the drill's chart for a wide screen and for a narrow one; none if there is nothing to draw."""
+    """Return the drill's charts for a wide and a narrow screen; empty if there is nothing to draw."""
     if not drill["events"] and not any(bins(drill["series"], name) for name, _ in PATHS):
         return ()
     return chart(drill, WIDE), chart(drill, TALL)
 
 
 def chart(drill: dict[str, Any], frame: Frame) -> Chart:
-    """Return the drill's chart."""
     found = {name: bins(drill["series"], name) for name, _ in PATHS}
     axis = Axis(*_extent(drill, found), frame.gutter + 4 if frame.gutter else 1, frame.width - RIGHT)
     labels = _labels(drill, axis, frame.width)
@@ -605,7 +599,7 @@ def _extent(drill: dict[str, Any], found: dict[str, tuple[Bin, ...]]) -> Span:
 def _panels(
     drill: dict[str, Any], frame: Frame, axis: Axis, found: dict[str, tuple[Bin, ...]], top: float
 ) -> tuple[list[Panel], float]:
-    """Return the panels from the top down, and where the last one ends."""
+    """Return the panels from top to bottom, and the y coordinate at which the last one ends."""
     drawn: list[Panel] = []
     most = int(axis.right - axis.left) // 2
     heights = [("pooled", MAIN), ("predicted", 12), ("latency", LATENCY), ("direct", STRIP), ("reads", STRIP)]
@@ -616,9 +610,9 @@ def _panels(
         panel = Panel(axis, top, height)
         drawn.append(panel)
         if name == "predicted":
-            _named(panel, frame, "Writes were due", due(panel, drill, bool(frame.gutter)))
+            _named(panel, frame, "Expected recovery", due(panel, drill, bool(frame.gutter)))
         elif name == "latency":
-            _named(panel, frame, "Time per write", pace(found["pooled"]))
+            _named(panel, frame, "Write latency", pace(found["pooled"]))
             latency(panel, coarser(found["pooled"], most), bool(frame.gutter))
         else:
             _path(panel, drill, frame, name, found[name], most)
@@ -629,7 +623,7 @@ def _panels(
 def _path(
     panel: Panel, drill: dict[str, Any], frame: Frame, name: str, fine: tuple[Bin, ...], most: int
 ) -> None:
-    """Draw what one path got done: its operations per second, failures, and the outage if it is the main one."""
+    """Draw a connection path's throughput and failures, and on the main panel the outage."""
     figures = drill["figures"][name]
     broke = figures["errors"]
     main, longest = name == "pooled", figures["rto"]
@@ -645,7 +639,7 @@ def _path(
 
 
 def _named(panel: Panel, frame: Frame, name: str, about: list[tuple[str, str]], aside: bool = False) -> None:
-    """Write a panel's name, and what there is to say of it: in the gutter, or in one line above the panel."""
+    """Draw a panel's title and notes: in the gutter, or on one line above the panel."""
     if frame.gutter:
         panel.texts.append(Text(0, panel.top + 10, name, "name"))
         lines = [[words] for words in about] if not aside else [about]
@@ -657,9 +651,9 @@ def _named(panel: Panel, frame: Frame, name: str, about: list[tuple[str, str]], 
 
 
 def _labels(drill: dict[str, Any], axis: Axis, right: float) -> tuple[Label, ...]:
-    """Return the events' labels; without their times where not all of them fit with them.
+    """Return the event labels, omitting their times if more labels fit that way.
 
-    Of several faults only their numbers are written.
+    Multiple faults are labelled only with their numbers.
     """
     faults = [mark for mark in _marks(drill, axis, timed=False) if mark.text.startswith("fault ")]
     if faults:
@@ -698,7 +692,7 @@ def _events(drawn: Chart, drill: dict[str, Any], axis: Axis, labels: tuple[Label
 
 
 def _ticks(drawn: Chart, axis: Axis, drill: dict[str, Any], bottom: float) -> None:
-    """Write the axis: seconds since the fault."""
+    """Draw the axis, in seconds since the fault."""
     zero = drill["fault_at"] or 0.0
     step = nice((axis.end - axis.begin) / max(2, (axis.right - axis.left) / 70))
     first = math.ceil((axis.begin - zero) / step)
@@ -714,7 +708,7 @@ def _ticks(drawn: Chart, axis: Axis, drill: dict[str, Any], bottom: float) -> No
 
 
 def describe(drill: dict[str, Any]) -> str:
-    """Return the chart in words, for whoever does not see it."""
+    """Return a text description of the chart, for screen readers."""
     parts = []
     for name, title in PATHS:
         figures = drill["figures"][name]

@@ -1,4 +1,4 @@
-"""The files of a report, each written whole or not at all, readable by everybody: nothing in them is secret."""
+"""Write report files atomically. They contain no secrets and are world-readable."""
 
 from __future__ import annotations
 
@@ -32,34 +32,34 @@ FILES: Files = {
     "report.json": _json,
     "junit.xml": junit,
 }
-"""Every file of a validation by name, and what makes it of the document."""
+"""The files of a `kbpg validate` report, each with the function that renders it."""
 DRILL_FILES: Files = {
     "drill.md": drill_markdown,
     "drill.html": drill_html,
     "drill.json": _json,
     "junit.xml": drill_junit,
 }
-"""The same for the document of drills."""
+"""The same for a `kbpg drill` report."""
 
 
 def prepare(directory: Path) -> None:
-    """Make the directory, so that a path that is no use is told before anything is done. Raises UsageError."""
+    """Create the directory, so that an unusable path is reported before any work is done. Raises UsageError."""
     try:
         directory.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise UsageError(f"{directory}: {(error.strerror or str(error)).lower()}") from error
     if not os.access(directory, os.W_OK | os.X_OK):
-        raise UsageError(f"{directory}: may not be written")
+        raise UsageError(f"{directory}: directory is not writable")
 
 
 def write(directory: Path, document: Document, files: Files = FILES) -> list[Path]:
-    """Write every file and return their paths. Raises `KbpgError`; a file is then the old one or the new one."""
+    """Write every file and return the paths. Raises `KbpgError`; no file is left partly written."""
     texts = {name: make(document) for name, make in files.items()}
     try:
         return [_replace(directory / name, text) for name, text in texts.items()]
     except OSError as error:
         raise KbpgError(
-            f"{directory}: cannot be written: {(error.strerror or str(error)).lower()}"
+            f"could not write to {directory}: {(error.strerror or str(error)).lower()}"
         ) from error
 
 

@@ -1,4 +1,4 @@
-"""One page for the browsers of this machine, made anew for each who looks."""
+"""Serve the status page on the loopback interface, generating it on request."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from kbpg.report.status import script
 
 LOOPBACK = "127.0.0.1"
 NAMES = frozenset({LOOPBACK, "localhost"})
-"""What a browser may call this machine. Another name is that of a site which has it point here, to read the page."""
+"""Accepted values of the Host header. Any other name could be a DNS rebinding attack to read the page."""
 PATIENCE = 10.0
-"""Seconds for a browser to say what it wants."""
+"""Seconds for a browser to send its request."""
 _POLICY = "default-src 'none'; style-src 'unsafe-inline'; img-src data:; frame-ancestors 'none'; script-src "
 
 Page = Callable[[], str]
 
 
 def _digest() -> str:
-    """Return the digest of the one program that browsers may run."""
+    """Return the Content-Security-Policy hash of the only script that browsers may run."""
     return b64encode(sha256(script().encode()).digest()).decode()
 
 
@@ -32,7 +32,7 @@ class _Server(ThreadingHTTPServer):
     daemon_threads = True
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """Say nothing of a browser that has gone away."""
+        """Do not print a traceback when a browser disconnects."""
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -44,12 +44,14 @@ class _Handler(BaseHTTPRequestHandler):
         super().__init__(*args)
 
     def do_GET(self) -> None:
-        """Answer with the page, or with what is wrong in plain text."""
+        """Respond with the page, or with an error in plain text."""
         names = [value.rpartition(":")[0] or value for value in self.headers.get_all("Host", ())]
         if len(names) != 1 or names[0].lower() not in NAMES:
-            self._answer(HTTPStatus.MISDIRECTED_REQUEST, "text/plain", f"this is {LOOPBACK}\n")
+            self._answer(
+                HTTPStatus.MISDIRECTED_REQUEST, "text/plain", f"invalid Host header: use {LOOPBACK}\n"
+            )
         elif self.path != "/":
-            self._answer(HTTPStatus.NOT_FOUND, "text/plain", "there is only /\n")
+            self._answer(HTTPStatus.NOT_FOUND, "text/plain", "not found: the status page is at /\n")
         else:
             try:
                 text = self._page()
@@ -70,21 +72,21 @@ class _Handler(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, format: str, *args: Any) -> None:
-        """Say nothing."""
+        """Suppress the access log."""
 
 
 def serve(page: Page, port: int, ready: Callable[[str], None]) -> None:
-    """Serve the page on loopback alone until an exception, such as that of Ctrl-C, ends it.
+    """Serve the page on the loopback interface until an exception, such as KeyboardInterrupt.
 
-    `ready` is called with its address once it can be asked for. Port 0 is any that is free. Raises `UsageError` where
-    the port cannot be had.
+    `ready` is called with the URL once the server is listening. Port 0 picks a free port. Raises `UsageError` if the
+    port cannot be bound.
     """
     try:
         server = _Server((LOOPBACK, port), partial(_Handler, page))
     except OSError as error:
         raise UsageError(
-            f"port {port} of this machine: {(error.strerror or str(error)).lower()}",
-            hint="--serve PORT takes another one",
+            f"could not listen on port {port}: {(error.strerror or str(error)).lower()}",
+            hint="choose another port with --serve PORT",
         ) from error
     with server:
         ready(f"http://{LOOPBACK}:{server.server_port}/")

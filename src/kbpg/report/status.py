@@ -1,4 +1,4 @@
-"""The cluster's status as a page of its own: picture, problems, pools. It loads nothing and holds no secret."""
+"""Render the cluster's status as a self-contained HTML page, without secrets."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from kbpg.services.templates import templates_directory
 
 
 def old_after(every: int) -> int:
-    """Return the seconds after which a page that is written every so many seconds is old: three are missing."""
+    """Return the age in seconds at which a page refreshed every `every` seconds is stale: three missed refreshes."""
     return 3 * every + 10
 
 
 @functools.cache
 def script() -> str:
-    """Return the program of a page that is written again and again: it says when no new one has come."""
+    """Return the JavaScript that marks an auto-refreshing page as stale."""
     return (templates_directory() / "report" / "old_news.js").read_text("utf-8")
 
 
 def html(status: ClusterStatus, facts: list[tuple[str, str]], *, every: float | None = None) -> str:
-    """Return the page. `facts` are lines of the screen by name.
+    """Return the page. `facts` are the labelled lines of the `kbpg status` output.
 
-    With `every`, browsers load it again after so many seconds, and it says by itself when it is old.
+    With `every`, browsers reload the page after that many seconds, and it shows a warning when it is stale.
     """
     seconds = None if every is None else max(1, round(every))
     leader = status.leading
@@ -52,40 +52,38 @@ def html(status: ClusterStatus, facts: list[tuple[str, str]], *, every: float | 
 
 
 def outlook(status: ClusterStatus) -> str:
-    """Return what becomes of a cluster that takes no writes if nobody does anything; "" where it takes them."""
+    """Return what to expect and what to do when the cluster does not accept writes; "" if it does."""
     if status.serves:
         return ""
     if status.leader is None and any(member.leads for member in status.members):
-        return "Writes may go to either: kbpg diagnose says which node is wrong."
+        return "Writes may go to more than one primary. Run kbpg diagnose to find out which is wrong."
     if all([member.problem for member in status.members] + [proxy.problem for proxy in status.proxies]):
-        return "kbpg reaches no host: look at the network of the machine that it runs on first."
+        return "All hosts are unreachable. Check the network of the machine that runs kbpg first."
     if all(proxy.routes_to is None for proxy in status.proxies):
-        return "No HAProxy answers in time either, so maybe only the answers are late. If it stays so: kbpg diagnose."
+        return "No HAProxy responded in time either, so hosts may just be slow. If it persists, run kbpg diagnose."
     if status.leader:
-        return "Nobody can write. If it stays so: kbpg diagnose."
+        return "Writes are unavailable. If this persists, run kbpg diagnose."
     if routed := {name for proxy in status.proxies for name in proxy.routes_to or ()}:
-        return (
-            f"HAProxy still sends writes to {', '.join(sorted(routed))}: maybe kbpg alone does not reach it."
-        )
+        return f"HAProxy still sends writes to {', '.join(sorted(routed))}, which may be unreachable only from kbpg."
     if status.paused:
-        return "Nobody can write, and no replica takes over, because Patroni is paused: kbpg resume."
+        return "Writes are unavailable, and there is no failover while Patroni is paused. Run kbpg resume."
     if status.raft is None or not any(member.role == "replica" for member in status.members):
-        return "Nobody can write."
+        return "Writes are unavailable."
     if not status.raft.quorum:
-        return "Nobody can write, and no replica takes over before most db hosts are back: start them again."
+        return "Writes are unavailable, and failover needs a majority of the db hosts. Start those that are down."
     longest = max((each.high_seconds for each in status.predicted), default=0.0)
     within = f" within {math.ceil(longest)} s of the fault" if longest else ""
-    return f"Nobody can write. A replica should take over by itself{within}; if none does: kbpg diagnose."
+    return f"Writes are unavailable. A replica should be promoted{within}; if not, run kbpg diagnose."
 
 
 def _node(member: MemberStatus, leader: MemberStatus | None) -> dict[str, Any]:
     state, problem = member.state, member.problem
     if problem is None and member.answers is False:
-        state, problem = "not answering", "PostgreSQL does not answer"
+        state, problem = "not responding", "PostgreSQL is not responding"
     elif problem is None and member.leads and member.read_only:
         state, problem = "read-only", "PostgreSQL is still read-only"
     elif problem is None and leader and not member.leads and state != "streaming":
-        state, problem = f"{state}, not streaming", "it does not follow the leader"
+        state, problem = f"{state}, not streaming", "not streaming from the primary"
     return {
         "name": member.name,
         "address": member.address,

@@ -1,4 +1,4 @@
-"""The topology as drawings: where every card and line of the SVG goes. One is wide, one is for a narrow screen."""
+"""Lay out the cards and lines of the SVG topology diagram, for wide and for narrow screens."""
 
 from __future__ import annotations
 
@@ -8,25 +8,25 @@ from functools import partial
 from typing import Any
 
 WIDTH, HEIGHT, GAP = 232, 92, 28
-"""Of a card, and between two, in the SVG's units: pixels where it is not scaled."""
+"""The size of a card and the gap between cards, in SVG units (pixels when unscaled)."""
 MARGIN = 12
 ENTRY = 36
-"""Height of the entry, where applications come in."""
+"""Height of the box at the top, which stands for the applications or the load balancer."""
 BETWEEN = 62
 """Height of the space between two rows, for the lines and their label."""
 ARC = 50
-"""Height of the space below the nodes in which replication is drawn."""
+"""Height of the space below the nodes, for the replication lines."""
 NAME = 21
 """Characters of a name that fit on a card beside its role."""
 SPINE = 26
-"""Indentation of the cards of the narrow drawing that hang on a line."""
-NOWHERE = "no leader found"
-"""Stands between proxies and nodes where no line for writes does."""
+"""Indentation of the cards in the narrow layout, which leaves space for the replication lines."""
+NOWHERE = "no primary found"
+"""Shown between the proxies and the nodes in place of the lines for writes."""
 
 
 @dataclass(frozen=True)
 class Card:
-    """A host: its corner, name, role, address, a word beside that, and what is said of it as (text, class)."""
+    """A host's box. `words` are its status labels as (text, CSS class); `aside` is shown next to the address."""
 
     x: float
     y: float
@@ -40,13 +40,13 @@ class Card:
 
     @property
     def short(self) -> str:
-        """Return the name, as much of it as fits."""
+        """Return the name, truncated to fit the card."""
         return self.name if len(self.name) <= NAME else f"{self.name[: NAME - 1]}…"
 
 
 @dataclass(frozen=True)
 class ConnectionLine:
-    """A connection: the path's data, and what it is."""
+    """A connection: its SVG path data and CSS class."""
 
     path: str
     kind: str
@@ -54,9 +54,9 @@ class ConnectionLine:
 
 @dataclass(frozen=True)
 class Drawing:
-    """Everything of one SVG. The entry is a box at (`entry_x`, `entry_y`) of `entry_width`.
+    """One SVG diagram. The box for the applications is at (`entry_x`, `entry_y`), `entry_width` wide.
 
-    Where no node leads, `nowhere` stands at (`nowhere_x`, `nowhere_y`) between the proxies and the nodes.
+    Without a primary, the text `nowhere` is shown at (`nowhere_x`, `nowhere_y`), between the proxies and the nodes.
     """
 
     width: float
@@ -74,7 +74,7 @@ class Drawing:
 
 
 def wide(topology: dict[str, Any]) -> Drawing:
-    """Return the drawing in rows: applications, proxies, nodes, and replication below them."""
+    """Lay out the diagram in rows: applications, proxies, nodes, and replication lines below them."""
     nodes, proxies = topology["nodes"], topology["proxies"]
     width = 2 * MARGIN + _row_width(max(len(nodes), len(proxies)))
     proxy_y = MARGIN + ENTRY + BETWEEN
@@ -113,7 +113,7 @@ def wide(topology: dict[str, Any]) -> Drawing:
 
 
 def tall(topology: dict[str, Any]) -> Drawing:
-    """Return the drawing in one column, the leader before its replicas, which hang on a line."""
+    """Lay out the diagram in one column, the primary above its replicas."""
     nodes = sorted(topology["nodes"], key=lambda node: node["role"] != "leader")
     proxies = topology["proxies"]
     x, proxy_y, step = MARGIN + SPINE, MARGIN + ENTRY + 26, HEIGHT + 10
@@ -148,28 +148,27 @@ def tall(topology: dict[str, Any]) -> Drawing:
 
 
 def _hanging(leader: Card, replica: Card) -> ConnectionLine:
-    """Return replication from the leader to a replica below it, around the cards between them."""
+    """Return the replication line from the primary to a replica below it, routed around the cards between them."""
     start, end = leader.y + HEIGHT / 2, replica.y + HEIGHT / 2
     path = f"M{leader.x:g} {start:g} H{MARGIN + 6} V{end:g} H{replica.x - 4:g}"
     return ConnectionLine(path, _good(replica, "replication"))
 
 
 def describe(topology: dict[str, Any]) -> str:
-    """Return the topology in words, for whoever does not see the drawing."""
+    """Return a text description of the topology, for screen readers."""
     proxies = ", ".join(proxy["name"] for proxy in topology["proxies"])
     nodes = "; ".join(
-        f"{node['name']} is {node['role']}, {node['state']}, {node['lag_bytes'] or 0} bytes behind"
+        f"{node['name']}: replica, {node['state']}, {node['lag_bytes'] or 0} bytes behind"
         if node["role"] == "replica"
-        else f"{node['name']} is {node['role']}, {node['state']}"
+        else f"{node['name']}: {'primary' if node['role'] == 'leader' else node['role']}, {node['state']}"
         for node in topology["nodes"]
     )
-    to = "which lead to the leader" if topology["leader"] else _nowhere(topology["nodes"])
-    return f"Applications reach the proxies {proxies}, {to}. {nodes}."
+    to = "which route to the primary" if topology["leader"] else _nowhere(topology["nodes"])
+    return f"Applications connect to the proxies {proxies}, {to}. {nodes}."
 
 
 def _nowhere(nodes: Sequence[dict[str, Any]]) -> str:
-    """Return why writes have no one place to go."""
-    return "more than one leader" if any(node["role"] == "leader" for node in nodes) else NOWHERE
+    return "more than one primary" if any(node["role"] == "leader" for node in nodes) else NOWHERE
 
 
 def _entry(topology: dict[str, Any]) -> str:
@@ -178,7 +177,7 @@ def _entry(topology: dict[str, Any]) -> str:
 
 
 def _node(node: dict[str, Any], x: float, y: float, *, led: bool) -> Card:
-    """Return a node's card. Where not one node leads, none is good, and one that says it leads is bad."""
+    """Return a node's card. Without a single primary (`led`), no node is shown as good, and any primary as bad."""
     role = node["role"]
     good = node["problem"] is None and role != "unknown" and (led or role != "leader")
     words = [(node["state"], ("good" if led else "") if good else "bad")]
@@ -193,7 +192,7 @@ def _node(node: dict[str, Any], x: float, y: float, *, led: bool) -> Card:
 
 
 def _proxy(proxy: dict[str, Any], x: float, y: float) -> Card:
-    """Return a proxy's card. Its programs answer, do not, or nobody knows: True, False, None."""
+    """Return a proxy's card. Each service is responding (True), not responding (False) or unknown (None)."""
     answers = {"HAProxy": proxy["haproxy"], "PgBouncer": proxy["pgbouncer"]}
     words = tuple((f"{name} {_SIGNS[answer][0]}", _SIGNS[answer][1]) for name, answer in answers.items())
     if proxy["problem"] and not any(answers.values()):
@@ -201,7 +200,7 @@ def _proxy(proxy: dict[str, Any], x: float, y: float) -> Card:
     elif proxy.get("paused"):
         words = (("PgBouncer is paused", "bad"),)
     kind = "down" if proxy["problem"] or False in answers.values() else "proxy"
-    title = f"{proxy['name']}: {proxy['problem'] or 'answers'}"
+    title = f"{proxy['name']}: {proxy['problem'] or 'reachable'}"
     return Card(x, y, proxy["name"], "proxy", kind, proxy["address"], words, title)
 
 
@@ -226,14 +225,14 @@ def _good(card: Card, kind: str) -> str:
 
 
 def _curve(x1: float, y1: float, x2: float, y2: float) -> str:
-    """Return a line from one edge to another that leaves and arrives upright, short of the arrow's tip."""
+    """Return a curve between two edges that is vertical at both ends and leaves space for the arrowhead."""
     y2 -= 4
     half = (y1 + y2) / 2
     return f"M{x1:g} {y1:g} C{x1:g} {half:g} {x2:g} {half:g} {x2:g} {y2:g}"
 
 
 def _arc(leader: Card, replica: Card, y: float) -> ConnectionLine:
-    """Return replication from the leader to a replica, below the cards, with its lag."""
+    """Return the replication line from the primary to a replica, as an arc below the cards."""
     steps = abs(replica.x - leader.x) / (WIDTH + GAP)
     depth = min(ARC + 6, 26 + 15 * steps)
     toward = 1 if replica.x > leader.x else -1

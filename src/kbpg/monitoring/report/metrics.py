@@ -1,4 +1,4 @@
-"""What kbpg knows of the cluster as metrics, in Prometheus' text format (its manual, "Text-based format")."""
+"""Export health check results in the Prometheus text exposition format."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Labels = Mapping[str, str]
 
 @dataclass(frozen=True)
 class Metric:
-    """A metric: what `# HELP` says of it, and its samples, each with its labels. Times are seconds since 1970."""
+    """A gauge: its `# HELP` text and its samples, each with its labels. Timestamps are Unix time in seconds."""
 
     name: str
     about: str
@@ -27,14 +27,14 @@ class Metric:
 
 
 def text(metrics: Iterable[Metric], mask: Mask) -> str:
-    """Return the metrics in the text format; one without samples is left out. `mask` hides secrets in labels."""
+    """Render the metrics, omitting those without samples. `mask` hides secrets in label values."""
     return "".join(line for metric in metrics if metric.samples for line in _lines(metric, mask))
 
 
 def _lines(metric: Metric, mask: Mask) -> Iterator[str]:
     yield f"# HELP {metric.name} {metric.about}\n"
     yield f"# TYPE {metric.name} gauge\n"
-    # A scrape with two samples of equal labels loses one, or all
+    # Duplicate label sets would make Prometheus drop a sample, or the whole scrape
     samples = {tuple(labels.items()): value for labels, value in metric.samples}
     for labels, value in samples.items():
         pairs = ",".join(f'{name}="{_escaped(mask(label))}"' for name, label in labels)
@@ -48,15 +48,15 @@ def _escaped(label: str) -> str:
 def of_diagnosis(
     diagnosis: Diagnosis, snapshot: Snapshot, measured: Mapping[str, Measured], *, finished: float
 ) -> list[Metric]:
-    """Return what a look at the cluster tells, which ended at `finished`; `measured` are the last drills by fault.
+    """Return the metrics of a diagnosis completed at `finished`; `measured` are the latest drill results by fault.
 
-    Labels say what stays the same from look to look: an alarm waits until its labels have lasted for some time.
+    Labels hold only values that are stable between runs: an alert fires only after its labels have persisted.
     """
     monitoring = snapshot.inventory.monitoring
     return [
         Metric(
             "kbpg_finding",
-            "What kbpg diagnose finds, on which host; the remedy is a command line or a sentence.",
+            "A finding of kbpg diagnose and its host; the remedy label is a command or an instruction.",
             tuple(
                 (
                     {
@@ -71,21 +71,21 @@ def of_diagnosis(
                 for finding in diagnosis.findings
             ),
         ),
-        Metric("kbpg_check_finished_seconds", "When kbpg last looked.", (({}, finished),)),
+        Metric("kbpg_check_finished_seconds", "Time of the last health check.", (({}, finished),)),
         Metric(
             "kbpg_check_every_seconds",
-            "Seconds between two looks (monitoring.check_every).",
+            "Seconds between health checks (monitoring.check_every).",
             (({}, monitoring.check_every),) if monitoring else (),
         ),
         *_of_backups(snapshot),
         Metric(
             "kbpg_certificate_expires_seconds",
-            "Until when a certificate is valid: the authority's (ca), kbpg's own (kbpg), each host's.",
+            "Expiry time of a certificate: the CA's (ca), kbpg's own (kbpg), or a host's.",
             tuple(({"name": name}, ends.timestamp()) for name, ends in certificate_ends(snapshot).items()),
         ),
         Metric(
             "kbpg_recovery_predicted_seconds",
-            "How long writes are away after a fault of the leader, by the configured timers: usually, and at worst.",
+            "Write downtime after a fault of the primary, predicted from the timers: typical and worst case.",
             tuple(
                 ({"fault": each.fault.value, "case": case}, seconds)
                 for each in recovery_times(snapshot.inventory)
@@ -94,7 +94,7 @@ def of_diagnosis(
         ),
         Metric(
             "kbpg_recovery_measured_seconds",
-            "How long the last drill of this fault kept a client waiting.",
+            "Longest client wait in the last drill of this fault.",
             tuple(({"fault": fault}, found.seconds) for fault, found in measured.items()),
         ),
     ]
@@ -109,12 +109,12 @@ def _of_backups(snapshot: Snapshot) -> Iterator[Metric]:
     for name, about, moment in (
         (
             "kbpg_backup_newest_seconds",
-            "When the newest usable backup ended, in the repository where that is longest ago.",
+            "End time of the newest usable backup, in the repository where that is oldest.",
             min(newest.values(), default=None),
         ),
         (
             "kbpg_backup_proof_seconds",
-            "When a backup was last restored as a proof, and was good.",
+            "Time of the last successful restore test.",
             datetime.fromisoformat(found.proven) if found.proven else None,
         ),
     ):
