@@ -1,4 +1,4 @@
-"""What kbpg does on its own machine: text files, the user, global options, locked and replaced files, threads."""
+"""Utilities for the controller: text decoding, the local user, atomic file writes, locks, polling and threads."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from typing import Any, TypeVar
 
 from kbpg.prompts import Asking
 
-# --- The text of a file that a person wrote or saved, whatever their editor and system make of it ---
+# --- Decoding text files ---
 
 
 _MARKS = (
@@ -35,12 +35,12 @@ _UNMARKED = (
     (re.compile(rb"\0[^\0]\0[^\0]", re.DOTALL), "utf-16-be"),
     (re.compile(rb"[^\0]\0[^\0]\0", re.DOTALL), "utf-16-le"),
 )
-"""Without a mark, the zero bytes of the first characters, which are ASCII, tell the encoding (YAML 1.2, 5.2)."""
+"""Without a BOM, the zero bytes in the first characters, which are ASCII, identify the encoding (YAML 1.2, 5.2)."""
 _MARK = "\ufeff"
 
 
 class EncodingError(Exception):
-    """Bytes that are no text: `line` (from 1) is where, the message says why, and how to mend it."""
+    """Invalid text at `line` (counted from 1); the message gives the reason and the fix."""
 
     def __init__(self, line: int, text: str) -> None:
         super().__init__(text)
@@ -48,10 +48,9 @@ class EncodingError(Exception):
 
 
 def decode(data: bytes, *, errors: str = "strict") -> str:
-    """Return the text in `data`: UTF-8, or UTF-16 and UTF-32, without byte order marks, lines ending with LF.
+    """Decode UTF-8, UTF-16 or UTF-32, removing byte order marks and converting line endings to LF.
 
-    `errors` is that of Python's codecs, for bytes that are not UTF-8; an encoding that has no mark and is not
-    UTF-8 is never guessed. Raises `EncodingError`.
+    `errors` is the codec error handler for invalid UTF-8. Legacy encodings are never guessed. Raises `EncodingError`.
     """
     encoding = encoding_of(data)
     try:
@@ -61,17 +60,17 @@ def decode(data: bytes, *, errors: str = "strict") -> str:
             name = encoding[:6].upper()
             line = data[: error.start].decode(encoding, "replace").count("\n") + 1
             raise EncodingError(
-                line, f"begins as {name} and goes on as something else: save the file as UTF-8"
+                line, f"starts as {name} but is not valid {name}: save the file as UTF-8"
             ) from error
         line = data.count(b"\n", 0, error.start) + 1
         raise EncodingError(
-            line, f"not UTF-8: byte 0x{data[error.start]:02x}, save the file as UTF-8"
+            line, f"invalid UTF-8 byte 0x{data[error.start]:02x}: save the file as UTF-8"
         ) from error
     return _clean(text)
 
 
 def encoding_of(data: bytes) -> str:
-    """Return the name of the encoding that `data` has, by its mark or its first characters."""
+    """Return the encoding of `data`, from its byte order mark or its first characters."""
     for mark, encoding in _MARKS:
         if data.startswith(mark):
             return encoding
@@ -79,18 +78,18 @@ def encoding_of(data: bytes) -> str:
 
 
 def _clean(text: str) -> str:
-    """Return `text` without marks, those of files that were joined included, and with one kind of line end."""
+    """Remove byte order marks, including those of concatenated files, and convert line endings to LF."""
     text = re.sub(r"\r+\n", "\n", text)
     if "\n" not in text:
         text = text.replace("\r", "\n")
     return text.removeprefix(_MARK).replace(f"\n{_MARK}", "\n")
 
 
-# --- Whoever runs kbpg: name and home directory, of which a bare uid, as in a container, has neither ---
+# --- The local user; a bare uid, as in a container, has neither a name nor a home directory ---
 
 
 def home() -> Path | None:
-    """Return the home directory, None where neither $HOME nor the password database knows one."""
+    """Return the home directory, or None if neither $HOME nor the password database has one."""
     try:
         return Path.home()
     except RuntimeError:
@@ -98,7 +97,7 @@ def home() -> Path | None:
 
 
 def expanded(path: Path | str) -> Path:
-    """Return `path` with its leading `~` replaced; as in a shell, unchanged where there is no home."""
+    """Expand a leading `~`; as in a shell, the path is unchanged if there is no home directory."""
     try:
         return Path(path).expanduser()
     except RuntimeError:
@@ -106,7 +105,7 @@ def expanded(path: Path | str) -> Path:
 
 
 def user() -> str:
-    """Return the user's name, else the uid's number."""
+    """Return the user's name, or the numeric uid if there is none."""
     try:
         return getpass.getuser()
     except (KeyError, OSError):
@@ -114,7 +113,7 @@ def user() -> str:
         return str(os.getuid())
 
 
-# --- What was asked for besides the command: the global options ---
+# --- Inventory and state paths ---
 
 
 INVENTORY_VARIABLE = "KBPG_INVENTORY"
@@ -131,28 +130,28 @@ STATE = ".kbpg"
 """The directory beside the inventory where kbpg keeps its journal and crash reports."""
 
 
-# --- Local files: replaced whole, by one writer at a time ---
+# --- Atomic writes and locks ---
 
 
 DIRECTORY_MODE = 0o700
-"""Of a directory that is made for a secret."""
+"""The mode of a directory that is created for secrets."""
 
 
 def replace_file(file: Path, content: bytes, *, mode: int, owner: tuple[int, int] | None = None) -> None:
-    """Make `content` the content of `file`, with this mode, and `owner` (uid, gid) where the process may set it.
+    """Atomically replace `file`, setting `mode` and, if the process is allowed to, `owner` (uid, gid).
 
-    The temporary file beside it has one name, so that it never piles up: one writer at a time is the caller's
-    business. Raises OSError; the file is then unchanged. Its directory is not synced.
+    The temporary file has a fixed name so that leftovers do not accumulate; the caller must ensure a single writer.
+    Raises OSError, leaving the file unchanged. The directory is not synced.
     """
     with _written(file, content, mode, owner) as temporary:
         temporary.replace(file)
 
 
 def create_file(file: Path, content: bytes) -> None:
-    """Make the file `file`, whole or not at all, with the mode that the umask leaves a new file.
+    """Atomically create `file`, with the default mode for the current umask.
 
-    One writer at a time, as with `replace_file`. Raises FileExistsError where there is something of that name, also
-    since a moment ago, and OSError; nothing has changed then.
+    As with `replace_file`, the caller must ensure a single writer. Raises FileExistsError if the name exists, even if
+    it appeared during the call, and OSError; nothing is changed in either case.
     """
     umask = os.umask(0o077)
     os.umask(umask)
@@ -169,11 +168,11 @@ def create_file(file: Path, content: bytes) -> None:
 
 
 _NO_LINKS = (errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS)
-"""What file systems without hard links say, such as FAT and directories shared with a virtual machine."""
+"""Errors from file systems without hard links, such as FAT and directories shared with a virtual machine."""
 
 
 def sync_directory(directory: Path) -> None:
-    """Wait until the names in `directory` are on the disk. Raises OSError."""
+    """Flush the entries of `directory` to disk. Raises OSError."""
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
@@ -183,7 +182,7 @@ def sync_directory(directory: Path) -> None:
 
 @contextlib.contextmanager
 def _written(file: Path, content: bytes, mode: int, owner: tuple[int, int] | None) -> Iterator[Path]:
-    """Write `content` into a temporary file beside `file`, which is gone afterwards, and yield its path."""
+    """Write `content` to a temporary file next to `file`, yield its path, and remove it afterwards."""
     temporary = file.with_name(f".{file.name}.new")
     temporary.unlink(missing_ok=True)
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW
@@ -194,7 +193,7 @@ def _written(file: Path, content: bytes, mode: int, owner: tuple[int, int] | Non
             stream.flush()
             os.fchmod(descriptor, mode)
             if owner is not None:
-                with contextlib.suppress(PermissionError):  # only root gives a file to somebody else
+                with contextlib.suppress(PermissionError):  # only root can change the owner
                     os.fchown(descriptor, *owner)
             os.fsync(descriptor)
         yield temporary
@@ -203,7 +202,7 @@ def _written(file: Path, content: bytes, mode: int, owner: tuple[int, int] | Non
 
 
 def is_locked(descriptor: int) -> bool:
-    """Return whether another process has the open file locked for itself; a file system without locks has none."""
+    """Return whether another process holds an exclusive lock on the open file; False if locks are unsupported."""
     try:
         fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -216,10 +215,10 @@ def is_locked(descriptor: int) -> bool:
 
 @contextlib.contextmanager
 def locked(directory: Path) -> Iterator[None]:
-    """Be the only one who writes in `directory`; what was written is on the disk at the end.
+    """Hold an exclusive lock on `directory`, and sync the directory at the end.
 
-    A directory that is missing is made, with those above it, for the owner alone. Raises BlockingIOError where
-    somebody else writes there, OSError.
+    A missing directory and its parents are created with access for the owner only. Raises BlockingIOError if another
+    process holds the lock, and OSError.
     """
     _make(directory)
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC | os.O_NOFOLLOW)
@@ -239,23 +238,23 @@ def _make(directory: Path) -> None:
         directory.mkdir(DIRECTORY_MODE)
 
 
-# --- shipped files ---
+# --- Bundled files ---
 
 
 def shipped(name: str) -> Path:
-    """Return where a file or directory that kbpg ships is: in the package (wheel), else at the repository's top."""
+    """Return the path of a bundled file or directory: in the package (wheel), or else at the repository root."""
     package = Path(__file__).resolve().parent
     installed = package / name
     return installed if installed.exists() else package.parents[1] / name
 
 
-# --- Waiting by looking again and again ---
+# --- Polling ---
 
 
 def poll(seconds: float, pause: float, *, over: Callable[[], bool] | None = None) -> Iterator[None]:
-    """Yield for each look of a wait of so many seconds: at once, then after every `pause`, last after the deadline.
+    """Yield immediately, then every `pause` seconds, and for the last time after `seconds` have passed.
 
-    `pause` is in seconds. `over` says instead when the wait ends, where that is decided on the way.
+    If `over` is given, it decides when to stop instead of `seconds`.
     """
     ends = time.monotonic() + seconds
     while True:
@@ -265,7 +264,7 @@ def poll(seconds: float, pause: float, *, over: Callable[[], bool] | None = None
         time.sleep(pause)
 
 
-# --- Work on several hosts at once ---
+# --- Parallel execution ---
 
 
 T = TypeVar("T")
@@ -273,9 +272,9 @@ Item = TypeVar("Item")
 
 
 def at_once(work: Callable[[Item], T], items: Iterable[Item]) -> list[T]:
-    """Do `work` for all items at once and return the results in their order. Raises what the first of them raised.
+    """Run `work` for all items in parallel and return the results in order.
 
-    It returns, or raises, when all have ended.
+    Waits for all of them, then raises the exception of the first item that failed, if any.
     """
     given = list(items)
     with ThreadPoolExecutor(max(1, len(given))) as pool:
@@ -283,16 +282,16 @@ def at_once(work: Callable[[Item], T], items: Iterable[Item]) -> list[T]:
 
 
 Ask = Callable[[str], bool]
-"""Puts a yes/no question to the user; the argument is the whole question."""
+"""Asks the user a yes/no question; the argument is the full prompt."""
 Job = Callable[[Ask | None], T]
-"""Is given what it may ask with, if anything: an `Asking` where that is what may be asked."""
-# The threads of `at_once` are waited for when the program ends, however long a dead host takes, and a question that
-# one of them asks is deaf to Ctrl-C: Python delivers that to the main thread alone. So in `side_by_side` the caller's
-# thread waits and asks, and nobody waits for the others.
+"""Receives a prompt function or None; an `Asking` if it may also prompt for secrets."""
+# Python joins the threads of `parallel_map` at exit, however long a dead host takes, and a prompt in one of them
+# ignores Ctrl-C, which only the main thread receives. So in `run_parallel_jobs` the caller's thread does the
+# waiting and prompting, and the workers are never joined.
 _Turns = SimpleQueue[Callable[[], object]]
 _LISTENS = 0.2
-"""Seconds after which the caller's thread looks for Ctrl-C. A signal wakes a thread that waits, but not one that is
-about to: while it hands the interpreter to the threads that it just started, a signal is noted and wakes nobody."""
+"""Seconds between the calling thread's checks for Ctrl-C. A signal wakes a waiting thread, but not one that is about
+to wait: while it yields the GIL to the threads it just started, the signal is recorded without waking it."""
 
 
 def side_by_side(
@@ -301,11 +300,11 @@ def side_by_side(
     ask: Ask | None = None,
     undo: Callable[[T], object],
 ) -> dict[str, T]:
-    """Do all jobs, each in a thread of its own, and return their results in the same order.
+    """Run each job in its own thread and return the results in the same order.
 
-    `ask` is called in the caller's thread, for one job at a time. When the caller is interrupted, or `ask` raises,
-    that is raised at once; when a job raises, that is raised once all have ended. Then open questions are answered
-    with no, and `undo` gets every result there is or will be.
+    `ask` is called in the caller's thread, for one job at a time. An interruption of the caller or an exception from
+    `ask` is raised immediately; an exception from a job is raised once all have finished. In both cases pending
+    prompts are answered with no, and `undo` is called with every result, including those that arrive later.
     """
     turns: _Turns = SimpleQueue()
     questions = _Questions(turns) if ask else None
@@ -339,7 +338,7 @@ def _work(job: Job[T], ask: Ask | None, result: Future[T], turns: _Turns) -> Non
 
 
 class _Questions:
-    """Passes questions on to the thread that takes turns."""
+    """Relays prompts from worker threads to the calling thread."""
 
     def __init__(self, turns: _Turns) -> None:
         self._turns = turns
@@ -347,7 +346,7 @@ class _Questions:
         self._given_up = threading.Event()
 
     def through(self, ask: Ask) -> Ask:
-        """Return what asks `ask` from any thread."""
+        """Return a version of `ask` that can be called from any thread."""
         if isinstance(ask, Asking):
             secret = ask.secret
             return Asking(
@@ -357,10 +356,10 @@ class _Questions:
         return lambda question: bool(self._put(ask, question))
 
     def _put(self, ask: Callable[[str], T], question: str) -> T | None:
-        """Return the answer, None when there will be none."""
+        """Queue a prompt and return its answer, or None if it was cancelled."""
         answer: Future[T] = Future()
         self._open.append(answer)
-        # After the line above: whoever gives up sets the event first, so one of the two sees the other
+        # Must follow the append: `cancel_all` sets the event first, so at least one side sees the other
         if self._given_up.is_set():
             return None
         self._turns.put(lambda: answer.set_result(ask(question)))
@@ -370,7 +369,7 @@ class _Questions:
             return None
 
     def give_up(self) -> None:
-        """Answer all questions, also later ones, with no."""
+        """Answer all pending and future prompts with no."""
         self._given_up.set()
         for answer in self._open:
             answer.cancel()

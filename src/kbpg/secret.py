@@ -1,4 +1,4 @@
-"""The one type that holds a secret, and what hides secrets in texts."""
+"""The `Secret` type, and functions that mask secrets in text."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from typing import Any, NoReturn
 MASK = "***"
 
 Mask = Callable[[str], str]
-"""Hides the secrets that it knows in a text."""
+"""Masks the known secrets in a text."""
 
 
 def masked(document: Any, mask: Mask) -> Any:
-    """Return a JSON document with every text in it masked; the names stay as they are."""
+    """Return a JSON document with every string value masked; keys are unchanged."""
     if isinstance(document, str):
         return mask(document)
     if isinstance(document, Mapping):
@@ -24,23 +24,23 @@ def masked(document: Any, mask: Mask) -> Any:
 
 
 _VERIFIER = re.compile(r"(SCRAM-SHA-256\$)\d+:[^\s'\"]+|\b(md5)[0-9a-f]{32}\b")
-"""What PostgreSQL stores of a password: whoever has it can try passwords at leisure."""
+"""A password verifier as PostgreSQL stores it, which allows offline guessing."""
 _PASSWORD = re.compile(
     r"""\b(PASSWORD\s+)(?:(?:E|U&)?'(?:[^'\\]|''|\\(?:.|\Z))*(?:'|\Z)|\$(\w*)\$.*?(?:\$\2\$|\Z))""",
     re.IGNORECASE | re.DOTALL,
 )
-"""A literal after the word PASSWORD; one that is cut off, to the end of the text. A backslash is taken for an escape,
-which it is in E'…' alone: rather too much is hidden than too little."""
+"""A literal after the keyword PASSWORD; an unterminated one extends to the end of the text. A backslash is always
+treated as an escape, although it is one only in E'…': masking too much is safer than too little."""
 
 
 def without_passwords(text: str) -> str:
-    """Return `text`, in which SQL may stand, without passwords and verifiers, whoever's they are."""
+    """Mask all password literals and verifiers in `text`, which may contain SQL, even those unknown to kbpg."""
     shorter = _VERIFIER.sub(lambda found: f"{found[1] or found[2]}{MASK}", text)
     return _PASSWORD.sub(rf"\1'{MASK}'", shorter)
 
 
 class Secret:
-    """A string that shows itself as `***` everywhere; only `reveal()` gives the value.
+    """A string that is always displayed as `***`; only `reveal()` returns the value.
 
     It cannot be pickled, formatted or concatenated by accident, and compares by value.
     """
@@ -51,7 +51,7 @@ class Secret:
         self._value = value
 
     def reveal(self) -> str:
-        """Return the value. Every call is a place to look at in a review."""
+        """Return the value. Every call deserves attention in code review."""
         return self._value
 
     def __str__(self) -> str:
@@ -73,30 +73,30 @@ class Secret:
         return bool(self._value)
 
     def __reduce__(self) -> NoReturn:
-        raise TypeError("a Secret is not pickled")
+        raise TypeError("a Secret cannot be pickled")
 
 
-# --- Settings whose values may be secrets: whatever is written down of a change has `***` in their place ---
+# --- Settings whose values may be secrets, and are therefore recorded as `***` ---
 
 
 _SPEAKING = re.compile(r"(?i)pass|secret|token|conninfo|_command")
-"""Names of settings that may hold one: connection strings, commands to run."""
+"""Names of settings that may contain a secret, such as connection strings and shell commands."""
 _OF_EXTENSION = "."
-"""Stands in the name of an extension's own setting, which may mean anything."""
+"""Marks the name of an extension's setting, whose meaning is unknown."""
 _SAYS_NOTHING = re.compile(r"(?i)on|off|true|false|yes|no|md5|scram-sha-256")
 _PLAIN = re.compile(r"[+-]?[0-9.]+ ?[A-Za-z]*|[A-Za-z_]+")
-"""A number, with its unit, or one word: what most settings of extensions are."""
+"""A number with its unit, or a single word, as most extension settings are."""
 
 
 def may_be_secret(name: str) -> bool:
-    """Return whether the value of the setting `name` may be a secret, as far as its name says."""
+    """Return whether the name of a setting suggests that its value may be a secret."""
     return bool(_SPEAKING.search(name)) or _OF_EXTENSION in name
 
 
 def to_be_masked(name: str, value: str) -> bool:
-    """Return whether `value`, which the setting `name` gets, is to be looked for in every text.
+    """Return whether this value of the setting `name` should be masked wherever it appears.
 
-    Not all that may be a secret is: a mask for `true` or `10000` would hide that word wherever it stands.
+    Not every possible secret is: masking `true` or `10000` would hide that word in all output.
     """
     if _SAYS_NOTHING.fullmatch(value):
         return False
@@ -104,7 +104,7 @@ def to_be_masked(name: str, value: str) -> bool:
 
 
 def without_secrets(document: Any) -> Any:
-    """Return a JSON document with `***` for values that may be secrets; null, which takes a setting out, stays."""
+    """Return a JSON document with `***` for values that may be secrets; null, which unsets a setting, is kept."""
     if isinstance(document, Mapping):
         return {name: _told(str(name), value) for name, value in document.items()}
     return [without_secrets(each) for each in document] if isinstance(document, list) else document

@@ -1,7 +1,7 @@
-"""All that a command needs, opened: inventory, credentials, journal, a connection to every host, the lock.
+"""Open a command's session: inventory, credentials, journal, host connections and the cluster lock.
 
-The order is a promise: inventory and credentials are checked before the first connection is opened, so a
-mistake in them touches nothing.
+The inventory and credentials are always validated before the first connection is opened, so a mistake in them
+affects no host.
 """
 
 from __future__ import annotations
@@ -47,14 +47,14 @@ if TYPE_CHECKING:
     from kbpg.secret import Secret
 
 
-# --- What a command needs of the cluster ---
+# --- Command requirements ---
 
 
 class UnfinishedRotation(Enum):
-    """What a command that holds the lock does where a rotation was broken off.
+    """What a command that holds the lock does if a password rotation was interrupted.
 
-    Those that MEND what may keep the rotation from being ended go on, with the passwords of both files; the one that
-    ROTATEs ends it; all others REFUSE.
+    MEND: proceed with the passwords of both files, because the command may repair what blocks the rotation.
+    ROTATE: finish the rotation. REFUSE: fail, as all other commands do.
     """
 
     REFUSE = "refuse"
@@ -64,14 +64,14 @@ class UnfinishedRotation(Enum):
 
 @dataclass(frozen=True)
 class Needs:
-    """What a command needs; all that commands need stands below.
+    """What a command requires of its session.
 
-    `lock`: it changes something. `partial`: it goes on without hosts that cannot be reached. `credentials_exist`: it
-    wants no passwords made up in memory. `renewing`: it wants certificates that expire soon issued anew in memory,
-    for who writes them down; for others, a date that has passed is no reason to stop. `lenient`, for who only looks:
-    neither is a key on the controller that others may read; it is in `context.pki.exposed`. `pauses`: it makes
-    clients wait, so that what is left of an earlier pause, or of a rebuild, comes first. `salvaging`: it looks on the
-    hosts for what only the user could write into a credentials file that is lost.
+    `lock`: it makes changes. `partial`: it proceeds without unreachable hosts. `credentials_exist`: passwords must
+    not be generated in memory. `renewing`: certificates that expire soon are reissued in memory, for commands that
+    save them; other commands tolerate expired certificates. `lenient`, for read-only commands: a key on the
+    controller that other users can read is not an error, and is listed in `context.pki.exposed`. `pauses`: it pauses
+    clients, so an interrupted pause or Raft rebuild is dealt with first. `salvaging`: it recovers from the hosts
+    those entries of a lost credentials file that only the user could otherwise supply.
     """
 
     lock: bool = False
@@ -85,35 +85,36 @@ class Needs:
 
 
 READ = Needs()
-"""A look at every host, or at `only` some."""
+"""Read from every host, or from those in `only`."""
 SALVAGE = Needs(partial=True, salvaging=True)
-"""A look at what is left, without a credentials file if need be."""
+"""Read from the remaining hosts, without a credentials file if necessary."""
 LOOK = Needs(partial=True, credentials_exist=True)
 JUDGE = replace(LOOK, lenient=True)
-"""A look that tells what is wrong, keys that others may read included."""
+"""Read in order to report problems, including keys that other users can read."""
 PLAN = Needs(renewing=True)
 BUILD = Needs(lock=True, renewing=True)
-"""A run with step 00, which writes passwords and certificates down."""
+"""A run that includes step 00, which saves passwords and certificates."""
 CHANGE = Needs(lock=True, credentials_exist=True)
 OPERATE = replace(CHANGE, partial=True)
-"""A change that is possible while hosts are away."""
+"""A change that is possible while some hosts are unreachable."""
 MEND = replace(OPERATE, unfinished_rotation=UnfinishedRotation.MEND)
-"""A change that may be needed before a rotation can be ended."""
+"""A change that may be needed before an interrupted rotation can finish."""
 HAND_OVER = replace(OPERATE, pauses=True)
-"""A change for which clients are made to wait."""
+"""A change that pauses clients."""
 ROTATE = replace(CHANGE, pauses=True, unfinished_rotation=UnfinishedRotation.ROTATE)
 
 
-# --- Work that was broken off: where each operation notes what it does, before it does it ---
+# --- Interrupted operations ---
 
 
 @dataclass(frozen=True)
 class Operation:
-    """An operation that may be broken off.
+    """An operation that can be interrupted, and how to detect that it was.
 
-    `note` is where on the controller it writes what it does. Without one the hosts know: whoever changes something
-    `asks` them, and learns whether it `is_noted` there, or, where they cannot be asked as quickly, who `pauses`
-    clients. `module` has the function `unfinished`, and is imported only where something may be left.
+    `note` returns the path of its state file on the controller. Without one, its state is on the hosts: every command
+    that takes the lock collects the facts in `asks`, and `is_noted` evaluates them. If there is no such quick check,
+    only commands that pause clients check for it. `module` provides the function `unfinished`, and is imported only
+    if the operation may have been interrupted.
     """
 
     module: str
@@ -135,9 +136,9 @@ OPERATIONS = (
 
 
 def unfinished(context: Context, options: Options, needs: Needs) -> dict[Operation, Unfinished]:
-    """Return what operations have left half-done, as far as it matters to who `needs` this.
+    """Return the interrupted operations that matter to a command with these `needs`.
 
-    What the hosts are asked for as soon as they are connected is not among it (`noted_on_hosts`).
+    This excludes those that are detected on the hosts right after connecting (`find_interrupted_on_hosts`).
     """
 
     def may_be(operation: Operation) -> bool:
@@ -151,7 +152,7 @@ def unfinished(context: Context, options: Options, needs: Needs) -> dict[Operati
 def noted_on_hosts(
     context: Context, hosts: Mapping[str, Writer], known: Knowledge, also: ByHost
 ) -> list[Operation]:
-    """Ask the hosts, and return the operations of which they have a note; what else is asked becomes `known` too."""
+    """Return the operations that have a state file on the hosts; the facts in `also` are added to `known` too."""
     wanted = dict[str, list[Fact[object]]]()
     for questions in (also, *(operation.asks(context) for operation in OPERATIONS)):
         for name, facts in questions.items():
@@ -164,13 +165,13 @@ def noted_on_hosts(
 def _ask_modules(
     operations: Iterable[Operation], context: Context, options: Options
 ) -> dict[Operation, Unfinished]:
-    """Return what each operation has left, from its module."""
+    """Import each operation's module and return the unfinished work that it reports."""
     found = {each: importlib.import_module(each.module).unfinished(context, options) for each in operations}
     return {operation: work for operation, work in found.items() if work}
 
 
 def _heed(work: Unfinished, needs: Needs, tell: Callable[[str], None]) -> None:
-    """Say what was left half-done, unless this command ends it. Raises what keeps others from changing something."""
+    """Report unfinished work unless this command finishes it; raise its refusal if it blocks this command."""
     if not needs.lock:
         tell(work.text)
     elif work.refusal and needs.unfinished_rotation is UnfinishedRotation.REFUSE:
@@ -179,13 +180,13 @@ def _heed(work: Unfinished, needs: Needs, tell: Callable[[str], None]) -> None:
         tell(work.text)
 
 
-# --- The passwords of a rotation that was broken off ---
+# --- Passwords of an interrupted rotation ---
 
 
 def with_unfinished_rotation(context: Context, found: Found | None) -> Context:
-    """Return the context with the new passwords, and those of before, where a rotation is not ended.
+    """Return the context with both the new and the previous passwords if a rotation is unfinished.
 
-    `found` is the old file. Raises `CredentialsError` where the new file cannot be used, or is all that is left.
+    `found` is the old credentials file. Raises `CredentialsError` if the new one is unusable or the only one left.
     """
     inventory = context.inventory
     new = rotation.left(inventory.credentials_path, Wanted.of(inventory))
@@ -193,29 +194,30 @@ def with_unfinished_rotation(context: Context, found: Found | None) -> Context:
         return context
     if found is None:
         raise CredentialsError(
-            f"{inventory.credentials_path}: no such file, but {new.path.name} of a rotation that was broken off",
-            hint=f"put the old file back from your copy, then: {rotation.RESUME}",
+            f"{inventory.credentials_path}: no such file, but an interrupted rotation left {new.path.name}",
+            hint=f"restore the old file from your backup, then run: {rotation.RESUME}",
         )
     changed = rotation.changed(found, new)
     if rotation.ALONE in changed and len(changed) > 1:
         raise CredentialsError(
-            f"{new.path}:{new.lines[rotation.ALONE]}: {rotation.ALONE} is not that of {found.path.name}, and neither "
-            "are others: kbpg rotates it by itself",
-            hint=f"give both files the same {rotation.ALONE}",
+            f"{new.path}:{new.lines[rotation.ALONE]}: {rotation.ALONE} and other passwords differ from "
+            f"{found.path.name}, but {rotation.ALONE} must be rotated separately",
+            hint=f"set the same {rotation.ALONE} in both files",
         )
     check_users(new, superuser=inventory.cluster.superuser, app_user=inventory.cluster.app_user)
     return replace(context, credentials=complete(new), former=context.credentials)
 
 
-# --- Opening a session: files are read, hosts connected and locked ---
+# --- Opening a session ---
 
 
 @dataclass
 class Session:
-    """What is open. `hosts` lacks the `unreachable` ones; `found` is the credentials file, if there is one.
+    """An open session. `hosts` excludes the `unreachable` ones; `found` is the credentials file, if there is one.
 
-    `unknown` are the passwords that neither the file nor a host told; None where nobody had to be asked. `learn`
-    makes the journal know more secrets, before they are used. `known` is what the hosts were asked `first`.
+    `unknown` are the passwords found neither in the file nor on a host; None if the hosts were not searched. `learn`
+    registers more secrets for masking in the journal, before they are used. `known` holds the facts requested by
+    `first`.
     """
 
     context: Context
@@ -230,22 +232,22 @@ class Session:
 
 
 Besides = Callable[[Context, Mapping[str, Writer], Writer], Sequence[str]]
-"""Returns what is wrong on these hosts and this controller, in lines."""
+"""Returns further problems of these hosts and the controller, as lines of text."""
 
 
 class Closable(Protocol):
-    """What can be closed from another thread."""
+    """A connection that can be closed from another thread."""
 
     def close(self) -> None:
-        """Close it, which ends whatever waits for it."""
+        """Close it, waking any thread that is waiting on it."""
         ...
 
 
 class Watcher(Protocol):
-    """Who is told of each command that ran on a host, already masked."""
+    """Receives each command that ran on a host, with secrets masked."""
 
     def command(self, host: str, command: str, status: int | str, seconds: float) -> None:
-        """A command ended: its exit status, or the reason why there is none, and its seconds."""
+        """Report a finished command: its exit status, or the reason why it has none, and its duration."""
         ...
 
 
@@ -254,9 +256,8 @@ def read_context(
 ) -> tuple[Context, Found | None]:
     """Read inventory and credentials; no host is contacted and nothing is written.
 
-    Where there is no credentials file, or an incomplete one, passwords are generated in memory, unless
-    `credentials_exist` says that this would be no use. `salvaging` is that of `Needs`. Certificates that have expired
-    do not matter. Raises `InputError`.
+    If the credentials file is missing or incomplete, passwords are generated in memory, unless `credentials_exist` is
+    set. For `salvaging`, see `SessionRequirements`. Expired certificates are not an error. Raises `InputError`.
     """
     context, found = _read(options, early=False, salvaging=salvaging)
     if credentials_exist:
@@ -267,10 +268,10 @@ def read_context(
 def _read(
     options: Options, *, early: bool, lenient: bool = False, salvaging: bool = False
 ) -> tuple[Context, Found | None]:
-    """Read both files and the certificates; `early`: certificates that expire soon are issued anew in memory.
+    """Read the inventory, credentials and certificates; `early` reissues in memory those that expire soon.
 
-    `lenient`: keys that others may read are no reason to stop. `salvaging`: without a file, nothing is known of what
-    backups need.
+    `lenient`: keys that other users can read are not an error. `salvaging`: without a credentials file, the backup
+    credentials are not required.
     """
     from kbpg.credentials.certificates import pki_of  # imports cryptography
 
@@ -312,7 +313,7 @@ def _demand(context: Context, found: Found | None) -> None:
 def _from_hosts(
     context: Context, found: Found, hosts: Mapping[str, Writer], redactor: Redactor, *, strict: bool
 ) -> tuple[Context, Found]:
-    """Return both with the passwords that the file lacks and the hosts use. Raises `CredentialsError`."""
+    """Return the context and file with missing passwords filled in from the hosts. Raises `CredentialsError`."""
     from kbpg.operations.password_adoption import (
         completed,
         take_over,  # seldom needed
@@ -328,11 +329,10 @@ def _from_hosts(
 
 @dataclass(frozen=True)
 class Talk:
-    """Who is asked and told.
+    """Callbacks for interacting with the user.
 
-    `ask` is asked whether an unknown host key is to be trusted; without it, it is not, unless the options say so. An
-    `Asking` is also asked for the password that sudo may want. `tell` gets what a person has to know, `watcher` each
-    command.
+    `ask` confirms an unknown host key; without it, the key is rejected unless the options allow it. An `Asking` also
+    prompts for the sudo password. `tell` receives warnings for the user, and `watcher` every command.
     """
 
     ask: Ask | None = None
@@ -341,7 +341,7 @@ class Talk:
 
 
 SILENT = Talk()
-"""Nobody is asked, and nobody told."""
+"""No prompts and no output."""
 
 
 @contextlib.contextmanager
@@ -357,17 +357,20 @@ def open_session(
     ahead: Callable[[Context], object] = lambda context: None,
     first: Callable[[Context], ByHost] = lambda context: {},
 ) -> Iterator[Session]:
-    """Open what a command `needs` for `doing` (the command, as others are told who holds the lock).
+    """Open a session that meets `needs`; `doing` names the command to anyone who finds the cluster locked.
 
-    A host that `--limit` does not name may always be away. With `only`, no other host is connected. Passwords that
-    the credentials file lacks are read from the hosts that use them. What a killed operation left half-done is ended
-    by who holds the lock, or refuses it; others are told. `connected` is called with the context and each connected
-    host, in the thread that connected it, before the lock is taken: it begins to ask, and waits for nothing. Where
-    needed hosts are missing, `besides` is asked what else is wrong on the others, so that all is told at once. While
-    hosts are being connected, `ahead` is called in a thread of its own, for what it imports and compiles. As soon as
-    the hosts are locked they are asked what `first` returns, in one go with what this asks them itself. The session's
-    context is another one if a host had to tell a password. Raises `InputError` before any connection is opened, then
-    `KbpgError` with every host's problem.
+    Hosts outside `--limit` may always be unreachable. With `only`, no other host is connected. Passwords missing from
+    the credentials file are read from the hosts that use them; the session's context then differs from the one passed
+    to the callbacks. A command that takes the lock either finishes an interrupted operation or is refused because of
+    it; other commands get a warning.
+
+    `connected` is called for each host in the thread that connected it, before the lock is taken; it may start
+    queries but must not wait for them. If required hosts are unreachable, `besides` supplies the problems of the
+    others, so that all are reported together. `ahead` runs in its own thread while the hosts are being connected, to
+    import and compile in advance. The facts that `first` returns are collected as soon as the hosts are locked, in
+    one batch with the session's own.
+
+    Raises `InputError` before any connection is opened, and afterwards `KbpgError` with every host's problem.
     """
     context, found = _read(options, early=needs.renewing, lenient=needs.lenient, salvaging=needs.salvaging)
     for note in context.pki.notes:
@@ -417,7 +420,7 @@ def open_session(
         if found and found.missing and not found.begun:
             context, whole = _from_hosts(context, found, hosts, redactor, strict=needs.lock)
             unknown = whole.missing
-            if needs.credentials_exist and needs.lock:  # a look does without what nobody tells
+            if needs.credentials_exist and needs.lock:  # read-only commands can do without a password
                 _demand(context, whole)
         controller = LocalHost(recorder)
         try:
@@ -432,12 +435,12 @@ def open_session(
 
 
 def _get_ready(ahead: Callable[[], object]) -> threading.Thread:
-    """Start to import psycopg, then to do what is `ahead`, and return the thread.
+    """Start and return a thread that imports psycopg and then calls `ahead`.
 
-    Nobody else may import psycopg before it ends: Python fails where one thread imports a package and another one
-    begins with a module that the package imports itself. The threads that connect import other packages.
+    No other thread may import psycopg until it finishes: Python fails if one thread imports a package while another
+    starts with a module that this package imports. The connecting threads import other packages.
     """
-    importlib.import_module("kbpg.hosts.ssh")  # no host can be waited for without it
+    importlib.import_module("kbpg.hosts.ssh")  # needed before any connection can start
 
     def load() -> None:
         with contextlib.suppress(Exception):  # raised again where it is needed
@@ -457,7 +460,7 @@ def _locked(hosts: Iterable[SshHost], doing: str) -> AbstractContextManager[None
 
 @contextlib.contextmanager
 def interruptible(hosts: Sequence[Closable]) -> Iterator[None]:
-    """Close the connections on Ctrl-C, so that threads that wait for a host end and the program can."""
+    """Close the connections on Ctrl-C, so that threads waiting for a host finish and kbpg can exit."""
 
     def close() -> None:
         for host in hosts:
@@ -480,7 +483,7 @@ def interruptible(hosts: Sequence[Closable]) -> Iterator[None]:
 
 
 class _Watched:
-    """A recorder that also tells somebody who watches (`-v`)."""
+    """A recorder that also passes each command to a watcher (`-v`)."""
 
     def __init__(self, journal: Recorder, watcher: Watcher) -> None:
         self._journal = journal
@@ -496,10 +499,8 @@ class _Watched:
         sent: int = 0,
         received: int = 0,
     ) -> None:
-        """Write down and show one command."""
         self._journal.record(host, command, status=status, seconds=seconds, sent=sent, received=received)
         self._watcher.command(host, self._journal.mask(shlex.join(command)), status, seconds)
 
     def mask(self, text: str) -> str:
-        """Return `text` with every known secret masked."""
         return self._journal.mask(text)

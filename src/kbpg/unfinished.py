@@ -1,7 +1,7 @@
-"""Work that was broken off: what an operation says of what it left half-done, and how that is ended.
+"""Describe the unfinished work of an interrupted operation, and how to finish it.
 
-An operation that must not stay half-done writes a note before it begins. `session.py` knows where each one writes its
-note (`OPERATIONS`), and asks its module for an `Unfinished` where there is one.
+An operation that must not stay half-done writes a state file before it begins. `session.py` knows where each one is
+(`INTERRUPTIBLE_OPERATIONS`) and, if it exists, gets an `UnfinishedWork` from the operation's module.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Opening:
-    """A session that is being opened, and holds the lock as soon as it has `hosts`; `say` tells people something."""
+    """A session that is being opened; it holds the lock once it has `hosts`. `say` shows a message to the user."""
 
     context: Context
     options: Options
@@ -31,17 +31,17 @@ class Opening:
 
 @dataclass(frozen=True)
 class Unfinished:
-    """What one operation left half-done.
+    """The unfinished work of one operation.
 
-    `text` says so, and what ends it. `refusal` is raised where something else is to be changed before a person has
-    ended it; without one, the next session that holds the lock ends it.
+    `text` describes it and how to finish it. `refusal` is raised by commands that make changes until the user has
+    finished it; without a refusal, the next session that holds the lock finishes it.
     """
 
     text: str = ""
     refusal: KbpgError | None = None
 
     def prepare(self, opening: Opening) -> None:
-        """Do what has to be done before any host is connected. Raises `KbpgError`."""
+        """Do what must be done before any host is connected. Raises `KbpgError`."""
 
     def end(self, opening: Opening) -> None:
-        """End it: the hosts are connected and locked. Raises `KbpgError` where nothing else can be done before."""
+        """Finish the work; the hosts are connected and locked. Raises `KbpgError` if the command cannot proceed."""
