@@ -1,7 +1,7 @@
-"""By which name HAProxy knows a db host when it checks its certificate: what lets hosts get other names.
+"""Renaming db hosts: the names against which HAProxy verifies their certificates.
 
-The certificates for other names are on the db hosts before HAProxy's configuration has the names (step 02, step 03).
-Meanwhile HAProxy takes any certificate of the cluster's authority, as PgBouncer does always (`TlsState.pooler`).
+The db hosts get certificates for their new names (step 02) before HAProxy's configuration has those names (step 03).
+In between, HAProxy accepts any certificate from the cluster's CA, as PgBouncer always does (`TlsState.pooler`).
 """
 
 from __future__ import annotations
@@ -23,22 +23,21 @@ from kbpg.services.files import FileFact, combined
 from kbpg.services.layout import HAPROXY, OWNER, layout
 
 MODE = 0o640
-"""Of haproxy.cfg."""
+"""File mode of haproxy.cfg."""
 _SERVER = re.compile(r"^( *server )'?([^\s']+)'? ([^\s:]+)(:\d+.*)$", re.MULTILINE)
-"""What comes before a server's name, the name, its address, and the rest."""
+"""A `server` line: its prefix, the server's name, its address, and the rest."""
 _CHECKED = re.compile(r" verifyhost '?([^\s']+)'?")
-"""As templates/haproxy/haproxy.cfg.j2 writes them."""
+"""Both patterns match what templates/haproxy/haproxy.cfg.j2 renders."""
 
 
 def configuration_path(context: Context) -> str:
-    """Return where HAProxy's configuration is on a proxy."""
     return f"{layout(context).haproxy}/haproxy.cfg"
 
 
 def former_names(inventory: Inventory, text: str) -> dict[str, str]:
-    """Return the db hosts that a haproxy.cfg has under another name than theirs, and that name.
+    """Map each db host that this haproxy.cfg lists under an old name to that name.
 
-    "" where it has the right one, and takes any certificate from the host.
+    The value is "" for a host that has the right name, but whose certificate name is not verified.
     """
     hosts = {str(host.address): host.name for host in inventory.db}
     found: dict[str, str] = {}
@@ -53,7 +52,7 @@ def former_names(inventory: Inventory, text: str) -> dict[str, str]:
 
 
 def without_former_names(inventory: Inventory, text: str) -> str:
-    """Return the haproxy.cfg that has those hosts by their names, and takes any certificate of the authority's."""
+    """Return haproxy.cfg with the renamed hosts under their new names and without `verifyhost`."""
     former = former_names(inventory, text)
     hosts = {str(host.address): host.name for host in inventory.db}
 
@@ -68,7 +67,7 @@ def without_former_names(inventory: Inventory, text: str) -> str:
 
 
 class CheckedNames(Resource):
-    """HAProxy has no db host under a former name, and checks none by one that its certificate is about to lose."""
+    """HAProxy neither lists a db host under an old name nor verifies a name that its certificate is about to lose."""
 
     id = "checks:names"
     loads = True
@@ -81,7 +80,7 @@ class CheckedNames(Resource):
         self.writes, self.marker = (self._file.path,), self._marker.path
 
     def _text(self, facts: Facts) -> str:
-        """Return what the HAProxy that runs here has read, or is to read; "" without one."""
+        """Return the configuration file of the running HAProxy; "" if none is running."""
         found = facts.get(self._file)
         return (found.text or "") if found and runs(facts.get(PROXY_CONTAINERS), HAPROXY) else ""
 
@@ -89,28 +88,24 @@ class CheckedNames(Resource):
         return former_names(self._inventory, self._text(facts))
 
     def want(self, facts: Facts) -> Want:
-        """Return that there is no such name, and that HAProxy knows it."""
         return {"former names": "none", "loaded": True}
 
     def have(self, facts: Facts) -> Want:
-        """Return the names, and whether a configuration without them was loaded."""
         former = self._former(facts)
         names = ", ".join(name for name in former.values() if name)
         waits = bool(former) and not names and facts.get(self._marker) is None
         return {"former names": names or "none", "loaded": not waits}
 
     def impact(self, change: Change, facts: Facts) -> Impact:
-        """Return what a reload does."""
         return Impact.RELOAD
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        """Return who gets which name."""
         named = [f"{name} → {host}" for host, name in self._former(facts).items() if name]
-        until = "until step 03 HAProxy takes any certificate of the cluster's authority from them"
+        until = "until step 03, HAProxy accepts any certificate from the cluster's CA for these hosts"
         return [*named, *([until] if _CHECKED.search(self._text(facts)) else [])]
 
     def fix(self, site: Site, change: Change) -> None:
-        """Take the names out of HAProxy's configuration and let it load that."""
+        """Remove the old names from HAProxy's configuration and reload it."""
         text = without_former_names(self._inventory, self._text(site.facts)).encode()
         site.host.run(["rm", "-f", self._marker.path])
         site.host.write(self._file.path, text, owner=OWNER, mode=MODE)
@@ -120,12 +115,11 @@ class CheckedNames(Resource):
         site.host.write(self._marker.path, loaded, owner="0:0", mode=0o600)
 
     def undo(self, site: Site, change: Change) -> Undo | None:
-        """Return the reload of the configuration of before."""
         return self._reload
 
 
 def refuse_part(context: Context, hosts: Mapping[str, Reader], part: str) -> None:
-    """Raise `Refused` where db hosts get other names: HAProxy and they learn them in turn, by a whole run."""
+    """Raise `Refused` while db hosts are being renamed: only a full run updates them and HAProxy in order."""
     known, file = Knowledge(), FileFact(configuration_path(context))
     gather(hosts, known, dict.fromkeys((name for name in context.proxy_names if name in hosts), (file,)))
     for proxy in context.proxy_names:
@@ -133,7 +127,7 @@ def refuse_part(context: Context, hosts: Mapping[str, Reader], part: str) -> Non
         if former := former_names(context.inventory, (found.text if found else "") or ""):
             names = ", ".join(f"{name} ({old})" if old else name for name, old in former.items())
             raise Refused(
-                f"HAProxy on {proxy} does not know these db hosts by their names yet: {names}: "
-                f"{part} would change a part of what has to know them",
+                f"HAProxy on {proxy} does not have the new names of these db hosts yet: {names}; "
+                f"{part} would apply only part of the rename",
                 hint="kbpg apply-all",
             )

@@ -1,4 +1,4 @@
-"""Containers: what must run, compared with what `docker inspect` shows, option by option."""
+"""Containers: the desired specification, compared option by option with the output of `docker inspect`."""
 
 from __future__ import annotations
 
@@ -23,12 +23,10 @@ from kbpg.services.layout import USER
 from kbpg.services.machine import UNLIMITED, System, SystemFact, system_of
 from kbpg.services.saved_logs import taken_away
 
-# --- What a container reads when it starts and at every reload, and the marker that says which one it did read ---
-
 
 @dataclass(frozen=True)
 class Configuration:
-    """What a container reads at a reload: its name, the marker's path, and the digest of all its files."""
+    """A container's reloadable configuration: the container's name, the marker's path, and a digest of its files."""
 
     container: str
     marker: str
@@ -39,71 +37,70 @@ class Configuration:
         return f"config={self.digest} container={container[:12]}\n".encode()
 
 
-# --- The end of a container's log, as evidence: without the lines that only say who came and went ---
-# PostgreSQL writes three or four lines for each connection (`log_connections`, services/postgres.py). They are worth
-# keeping, and `kbpg logs` shows them, but they tell nothing about a fault, and would push out of a short tail what
-# does.
+# --- Container logs ---
+# PostgreSQL logs three or four lines per connection (`log_connections`, services/postgres.py). `kbpg logs` shows
+# them, but they are left out of error details, where they would push the relevant lines out of a short tail.
 
 
 CONNECTIONS = "LOG: +((replication )?connection (received|authenticated|authorized)|disconnection): "
-"""A pattern for `grep -E` and for Python alike; the texts are PostgreSQL's (backend_startup.c, auth.c, postinit.c,
-postgres.c), whose servers speak English. A connection that is refused says so otherwise, and stays."""
+"""A pattern for both `grep -E` and Python. The messages are PostgreSQL's (backend_startup.c, auth.c, postinit.c,
+postgres.c), which kbpg's servers log in English. Rejected connections do not match, so they are kept."""
 READ_LINES = 2000
-"""Lines that are looked through for those that stay: whole ones, however few of the last say anything."""
+"""Log lines to read before filtering; enough even if most of the last ones are about connections."""
 _CONNECTION = re.compile(CONNECTIONS)
 
 
 def read_command(name: str) -> list[str]:
-    """Return the command that prints enough of the log for `last_lines`."""
+    """Return the command that prints enough of the log for `filter_log_tail`."""
     return ["docker", "logs", "--tail", str(READ_LINES), name]
 
 
 def last_lines(text: str, lines: int) -> list[str]:
-    """Return the last lines of `text` that are no connection's, `lines` at most."""
+    """Return at most the last `lines` lines of `text`, without connection messages."""
     return [line for line in text.strip().splitlines() if not _CONNECTION.search(line)][-lines:]
 
 
 def script(name: str, lines: int) -> str:
-    """Return a fragment of shell that prints the same; each line gets an end, the last one too."""
+    """Return the shell equivalent of `filter_log_tail`; every line ends with a newline, including the last."""
     kept = f"LC_ALL=C grep -a -v -E {shlex.quote(CONNECTIONS)}"
     return f"{shlex.join(read_command(name))} 2>&1 | {kept} | tail -n {lines}"
 
 
-# --- What a container is kept from doing, and how Docker sees that its program answers. See docs/containers.md ---
+# --- Restrictions and health checks (docs/containers.md) ---
 
 
 NO_NEW_PRIVILEGES = "no-new-privileges"
-NO_HEALTH = "not looked at"
-"""What is shown of a container whose health nobody asks for."""
+NO_HEALTH = "disabled"
+"""Shown for a container without a health check."""
 ALL = ("ALL",)
-"""Every capability: programs that run as 999:999 and listen above port 1023 use none."""
+"""Drop every capability: services that run as 999:999 and listen above port 1023 need none."""
 SMALL = 1024
-"""Processes and threads of a proxy's container. PgBouncer has one thread. HAProxy has one for each core, 64 at most
-in one thread group (its manual, `nbthread`), and an old worker keeps its own while it has connections, until
-`haproxy.drain_timeout` after the reload: room for fourteen such workers on such a host."""
+"""Limit on processes and threads in a proxy's container. PgBouncer has one thread. HAProxy has one per core, at most
+64 in one thread group (its manual, `nbthread`), and an old worker keeps its threads while it has connections, up to
+`haproxy.drain_timeout` after a reload. This allows fourteen such workers on such a host."""
 THROW_AWAY = (
     "--rm", "--network", "none", "--read-only", "--cap-drop", "ALL", "--security-opt", NO_NEW_PRIVILEGES,
     "--pids-limit", str(SMALL), "--userns=host",
 )  # fmt: skip
-"""Options of `docker run` for a container that answers one question, writes nothing and is gone. The last is nothing
-but the default, except on hosts with `userns-remap`, where it would not read the files of 999:999 without it."""
+"""`docker run` options for a container that runs one command, writes nothing and is removed. `--userns=host` matters
+only on hosts with `userns-remap`, where the container could not otherwise read files owned by 999:999."""
 THROW_AWAY_WITH_NETWORK = tuple("host" if word == "none" else word for word in THROW_AWAY)
-"""The same for one that has to ask another host."""
+"""The same for a container that connects to another host."""
 _SECOND = 1_000_000_000
 """Docker shows durations in nanoseconds."""
 
 
 def host_users(system: System | None) -> list[str]:
-    """Return the option that hosts with `userns-remap` need, where no container gets their network otherwise."""
+    """Return the option without which a host with `userns-remap` refuses host networking."""
     return ["--userns=host"] if system and system.remapped else []
 
 
 @dataclass(frozen=True)
 class Health:
-    """How Docker asks whether the program answers: `command` for the container's shell, times in seconds.
+    """A Docker health check: `command` runs in the container's shell; times are in seconds.
 
-    Docker only shows the answer (`docker ps`); it neither restarts nor stops a container for it. Each question
-    starts a process in the container, 50 to 100 ms of one core, so that 30 s cost 0.3 % of one at most.
+    Docker only displays the result (`docker ps`); it neither restarts nor stops an unhealthy container. Each check
+    starts a process that takes 50 to 100 ms of CPU time, so a 30 s interval costs at most 0.3 % of a core.
     """
 
     command: str
@@ -113,7 +110,6 @@ class Health:
     start_period: int = 60
 
     def options(self) -> list[str]:
-        """Return the options of `docker run`."""
         return [
             f"--health-cmd={self.command}",
             f"--health-interval={self.interval}s",
@@ -123,12 +119,12 @@ class Health:
         ]
 
     def text(self) -> str:
-        """Return it on one line, as `health_of` does."""
+        """Return a one-line description in the format of `describe_health_check`."""
         return _text(self.command, self.interval, self.timeout, self.retries, self.start_period)
 
 
 def health_options(config: Mapping[str, Any]) -> list[str]:
-    """Return the options of `docker run` for how a container's health is asked for, from `Config` of its inspect."""
+    """Return the `docker run` options that reproduce the health check in `Config` of `docker inspect`."""
     check = config.get("Healthcheck") or {}
     kind, *words = check.get("Test") or ["NONE"]
     if kind != "CMD-SHELL":
@@ -138,7 +134,7 @@ def health_options(config: Mapping[str, Any]) -> list[str]:
 
 
 def health_of(config: Mapping[str, Any]) -> str:
-    """Return how a container's health is asked for, from `Config` of `docker inspect`, as `Health.text` does."""
+    """Describe the health check in `Config` of `docker inspect`, in the format of `DockerHealthCheck.describe`."""
     check = config.get("Healthcheck") or {}
     kind, *words = check.get("Test") or ["NONE"]
     if kind == "NONE":
@@ -148,69 +144,72 @@ def health_of(config: Mapping[str, Any]) -> str:
 
 
 def _text(command: str, interval: int, timeout: int, retries: int, start: int) -> str:
-    return f"{command} (every {interval} s, {timeout} s each, {retries} times, after {start} s)"
+    return f"{command} (every {interval} s, timeout {timeout} s, {retries} retries, start period {start} s)"
 
 
 def security_of(host: Mapping[str, Any]) -> str:
-    """Return the security options of `HostConfig`, sorted; those of SELinux, which the host adds itself, not."""
+    """Return the sorted security options of `HostConfig`, without the SELinux labels that the host adds."""
     options = [str(option).replace("=", ":", 1) for option in host.get("SecurityOpt") or []]
     kept = [option.removesuffix(":true") for option in options if not option.startswith("label:")]
     return " ".join(sorted(kept))
 
 
 def memory(path: str, megabytes: int, mode: str = "0700") -> str:
-    """Return the mount of a small file system in memory at `path`, owned by the containers' user, for `--tmpfs`.
+    """Return the `--tmpfs` value for a small in-memory file system at `path`, owned by the container user.
 
-    Docker adds noexec, nosuid and nodev by itself. What an image has at `path` is not seen.
+    Docker adds noexec, nosuid and nodev itself. The mount hides whatever the image has at `path`.
     """
     return f"{path}:uid={USER},gid={USER},mode={mode},size={megabytes}m"
 
 
 def pids_limit(connections: int) -> int:
-    """Return how many processes and threads PostgreSQL's container may have, for its `max_connections`.
+    """Return the limit on processes and threads in PostgreSQL's container for a given `max_connections`.
 
-    One process for each connection, and 1024 for all else: at most a few dozen of PostgreSQL's own (workers one for
-    each core, WAL senders, autovacuum), about 670 threads of Patroni (`thread_pool_size` in patroni.yml), sessions
-    inside the container. It is the power of two above that, 4096 at least: a change of `max_connections` below 3072
-    leaves the container alone, and above that few do not. Where it is reached PostgreSQL refuses a connection and
-    goes on.
+    It allows one process per connection plus 1024: a few dozen of PostgreSQL's own (one worker per core, WAL senders,
+    autovacuum), about 670 Patroni threads (`thread_pool_size` in patroni.yml), and sessions inside the container.
+    The sum is rounded up to a power of two, at least 4096, so that changing `max_connections` never recreates the
+    container below 3072, and rarely above. At the limit, PostgreSQL rejects new connections and keeps running.
     """
     return max(4096, 1 << (connections + 1024 - 1).bit_length())
 
 
-# --- Containers: how they are started, compared with how they run ---
+# --- Containers ---
 
 
 LOG_LINES = 8
-"""Lines of a container's log that go with an error."""
+"""Lines of a container's log that are shown with an error."""
 LOG_DRIVER = "json-file"
-"""Named, because a host may have another default: journald and syslog refuse the limits, and so the container."""
+"""Explicit, because the host's default may be journald or syslog, which reject the size limits and fail the start."""
 LOG_OPTIONS = {"max-size": "20m", "max-file": "5"}
-"""A container's log never fills the disk: 100 MB at most."""
+"""At most 100 MB per container, so that logs never fill the disk."""
 
 
 FOLLOWS = ",rslave"
-"""Ends a mount in which the container sees what the host mounts later."""
+"""Mount suffix that lets the container see file systems that the host mounts later."""
 NO_INIT = "--init=false"
-"""The program itself is the container's first process, where signals go, whatever daemon.json has for `init`."""
+"""The service must be PID 1 and receive signals directly, whatever `init` is in daemon.json."""
 ENOUGH_FILES = 1 << 20
-"""The limit of open files where the host can give more: some kernels allow a billion, for which programs that make a
-table of all files have no memory."""
+"""Cap on the open file limit: some kernels allow a billion, and processes that allocate a table for all descriptors
+then run out of memory."""
 
 
 @dataclass(frozen=True)
 class ContainerSpec:
-    """How a container is started. Sizes in bytes, `stop_timeout` in seconds.
+    """How a container is started. Sizes are in bytes, `stop_timeout` is in seconds.
 
-    `inputs` is the label of the image it must run; `mounts` are "source:target:mode" binds of directories
-    (never of single files: an atomic rename would leave the container with the old one), `tmpfs` are
-    "path:options". `restart_for` digests what the program reads only when it starts, so that a change of it
-    recreates the container. `user` is "uid:gid", "" for the image's; `pids_limit` counts processes and threads, 0
-    for no limit. `memory` is in bytes, 0 for no limit; it is changed in place (`MemoryLimit`), so it is no part of
-    `digest` and `state`. `open_files` is what the program needs to open, 0 where any limit will do: a container is
-    started with as many as its host can give, so that a change is no reason to replace it. `cpu_shares` is its part
-    of processors that are all busy, of which other containers have 1024; 0 for the same. What the others since `user`
-    are for: docs/containers.md.
+    `inputs`: the label of the image to run.
+    `mounts`: "source:target:mode" bind mounts of directories. Never mount a single file: after an atomic rename the
+    container would still see the old one.
+    `tmpfs`: "path:options".
+    `restart_for`: a digest of what the service reads only at startup; a change recreates the container.
+    `user`: "uid:gid", or "" for the image's user.
+    `pids_limit`: processes and threads; 0 for no limit.
+    `memory`: 0 for no limit. It is changed in place (`MemoryLimit`), so `digest` and `expected_state` omit it.
+    `open_files`: the limit that the service needs; 0 if any will do. A container starts with as many as its host
+    allows, so a change does not recreate it.
+    `cpu_shares`: relative CPU weight under contention; 0 for the 1024 that other containers have.
+
+    docs/containers.md explains the restrictions.
     """
 
     name: str
@@ -232,13 +231,13 @@ class ContainerSpec:
     cpu_shares: int = 0
 
     def argv(self, system: System | None = None) -> list[str]:
-        """Return the command that starts it on such a host. There is no secret among its arguments.
+        """Return the `docker run` command for a host. No argument contains a secret.
 
-        What depends on the host is no part of `digest`: a container that runs without it is as good.
+        Host-dependent options are not part of `digest`: a container without them need not be recreated.
         """
         label = f"{LABEL_SPEC}={self.digest()}"
         start = ["docker", "run", "--detach", "--name", self.name, "--label", label, NO_INIT]
-        # No swap beside it: a proxy that swaps is slower than one that Docker starts again
+        # No swap: restarting a proxy is faster than letting it swap
         limit = [f"--memory={self.memory}", f"--memory-swap={self.memory}"] if self.memory else []
         if system and self.open_files:
             files = max(self.open_files, min(system.open_files, ENOUGH_FILES))
@@ -259,7 +258,7 @@ class ContainerSpec:
         return options + [f"--volume={mount}" for mount in self.mounts] + self._privileges()
 
     def _privileges(self) -> list[str]:
-        """Return what the program may not do; nothing for what is not asked for, as in `digest`."""
+        """Return the options for restrictions and the health check; unset ones are omitted, also from `digest`."""
         options = [f"--user={self.user}"] if self.user else []
         options += ["--read-only"] if self.read_only else []
         options += [f"--cap-drop={name}" for name in self.cap_drop]
@@ -268,16 +267,16 @@ class ContainerSpec:
         return options + (self.health.options() if self.health else [])
 
     def digest(self) -> str:
-        """Return what identifies the options; the image is compared by its own label.
+        """Return a digest of the options. The image is compared separately, by its label.
 
-        It is made of the command line, so a kbpg that knows more options leaves containers alone that do
+        It is computed from the command line, so a newer kbpg with more options does not recreate containers that do
         not use them.
         """
         started_with = [*self._options(), *self.command, self.restart_for]
         return hashlib.sha256(json.dumps(started_with).encode()).hexdigest()[:12]
 
     def state(self) -> State:
-        """Return what `state_of` shows of a container that runs as it should."""
+        """Return what `parse_container_state` yields for a container that matches this specification."""
         return {
             "status": "running",
             "image": self.inputs[:12],
@@ -301,12 +300,12 @@ class ContainerSpec:
         }
 
     def found(self, container: Mapping[str, Any]) -> State:
-        """Return `state_of` a container that is to be this one, without what Docker adds or leaves out by itself.
+        """Return `parse_container_state(container)`, ignoring what Docker itself adds or omits.
 
-        A kernel without the cgroup for processes makes Docker drop the limit with a warning and show none
-        (verifyPlatformContainerResources in daemon/daemon_unix.go): no restart would change that. The ulimits that
-        it shows are the container's own and, for all others, the `default-ulimits` of today's daemon.json
-        (mergeUlimits): only one that is too low for the program is a difference.
+        On a kernel without the pids cgroup, Docker drops the limit with a warning and shows none
+        (verifyPlatformContainerResources in daemon/daemon_unix.go); recreating the container would not help. The
+        ulimits shown are the container's own, merged with `default-ulimits` of the current daemon.json
+        (mergeUlimits), so only a limit that is too low for the service counts as a difference.
         """
         shown = dict(state_of(container))
         files = files_of(container)
@@ -320,14 +319,14 @@ class ContainerSpec:
 
 
 def files_of(container: Mapping[str, Any]) -> int | None:
-    """Return how many files a container may open by Docker's own word; None where it is not said to be limited."""
+    """Return the container's open file limit according to Docker; None if it reports no limit."""
     limits = {limit["Name"]: int(limit["Hard"]) for limit in container["HostConfig"].get("Ulimits") or []}
     files = limits.get("nofile", -1)
     return files if files >= 0 else None
 
 
 def state_of(container: Mapping[str, Any]) -> State:
-    """Return what a container is, from `docker inspect`, in the words of `ContainerSpec.state`."""
+    """Convert the output of `docker inspect` to the format of `ContainerSpec.expected_state`."""
     config, host = container["Config"], container["HostConfig"]
     labels = config.get("Labels") or {}
     return {
@@ -354,9 +353,9 @@ def state_of(container: Mapping[str, Any]) -> State:
 
 
 def argv_of(container: Mapping[str, Any]) -> list[str]:
-    """Return the command that starts a container like this one, which kbpg had started, from `docker inspect`.
+    """Return the `docker run` command that recreates one of kbpg's containers from its `docker inspect` output.
 
-    The image is named by its digest: its tag may mean another one by now.
+    The image is given by its digest, because its tag may have moved since.
     """
     config, host = container["Config"], container["HostConfig"]
     options = {
@@ -395,7 +394,7 @@ def argv_of(container: Mapping[str, Any]) -> list[str]:
 
 
 class Container(Resource):
-    """A container that runs with these options; any difference but being stopped recreates it."""
+    """A running container with these options. It is recreated on any difference other than its status."""
 
     loads = True
 
@@ -407,11 +406,10 @@ class Container(Resource):
         self.marker = config.marker
 
     def want(self, facts: Facts) -> Want:
-        """Return the options and that it runs."""
         return self.spec.state()
 
     def have(self, facts: Facts) -> Want:
-        """Return what Docker shows; a limit of open files that it does not show is the one it inherited."""
+        """If Docker shows no open file limit, the container has the one that it inherited."""
         found = facts.get(self._fact).get(self.spec.name)
         if not found:
             return ABSENT
@@ -421,18 +419,16 @@ class Container(Resource):
         return shown
 
     def impact(self, change: Change, facts: Facts) -> Impact:
-        """Return whether something that runs is restarted."""
         down = isinstance(change.have, Absent) or "status" in change.names()
         return Impact.NONE if down else Impact.RESTART
 
     def fix(self, site: Site, change: Change) -> None:
-        """Start, or replace, the container."""
         host, name = site.host, self.spec.name
         if change.only("status"):
             verb = {"paused": "unpause", "restarting": "restart"}.get(_status(change), "start")
             host.run(["docker", verb, name], timeout=self.spec.stop_timeout + 60)
             if verb == "unpause":
-                return  # it goes on with what it has read
+                return  # it has not reread its configuration
             container = str(site.facts.get(self._fact)[name]["Id"])
         else:
             argv = self.spec.argv(system_of(site))
@@ -441,11 +437,11 @@ class Container(Resource):
             else:
                 with taken_away(site, name, self.spec.stop_timeout):
                     container = host.run(argv).stdout.strip()
-        # It has just read its files, which the resources before this one have put in place
+        # It has just read its configuration files, which earlier resources have written
         host.write(self.config.marker, self.config.text(container), owner="0:0", mode=0o600)
 
     def undo(self, site: Site, change: Change) -> Undo | None:
-        """Return the start of a container like the one that is replaced."""
+        """Return an action that recreates the container that is about to be replaced."""
         before = site.facts.get(self._fact).get(self.spec.name)
         if before is None or change.only("status"):
             return None
@@ -454,30 +450,28 @@ class Container(Resource):
         def start_former(site: Site) -> None:
             with taken_away(site, self.spec.name, 0):
                 started = site.host.run(argv).stdout.strip()[:12]
-            # What the file says of its configuration is as before; it was another container that had loaded it
+            # The marker's digest is the old one again, but the container id is new
             name = ["sed", "-i", f"s/container=.*/container={started}/", self.config.marker]
             site.host.run(name, check=False)
 
         return start_former
 
     def evidence(self, site: Site) -> list[str]:
-        """Return the last lines of the container's log."""
         return log_lines(site, self.spec.name)
 
 
 class BackgroundContainer(Container):
-    """A container whose replacement no client of the cluster notices."""
+    """A container that can be replaced without affecting clients."""
 
     def impact(self, change: Change, facts: Facts) -> Impact:
-        """Return NONE."""
         return Impact.NONE
 
 
 class RemovedContainers(Resource):
-    """None of these containers is on the host, nor its files, once there were some.
+    """Removes these containers and their files if they were ever installed.
 
-    `markers` are the paths of their markers by the containers' names. Of `directories` nothing stays, and `parent`
-    goes too if that leaves it empty.
+    `markers` maps each container's name to its marker's path. `directories` are removed recursively, and `parent`
+    too if that leaves it empty.
     """
 
     def __init__(
@@ -489,16 +483,14 @@ class RemovedContainers(Resource):
         self.facts = tuple(self._markers.values())
 
     def want(self, facts: Facts) -> Want:
-        """Return that there are none."""
         return ABSENT
 
     def have(self, facts: Facts) -> Want:
-        """Return those that a marker tells of."""
         found = [name for name, marker in self._markers.items() if facts.get(marker) is not None]
         return {"containers": " ".join(found)} if found else ABSENT
 
     def fix(self, site: Site, change: Change) -> None:
-        """Remove them. The markers go last: a run that dies before goes on."""
+        """Remove the markers last, so that the next run completes an interrupted removal."""
         for name in self._markers:
             site.host.run(["docker", "rm", "--force", "--volumes", name], check=False)
         site.host.run(["rm", "-rf", *self._directories])
@@ -512,7 +504,7 @@ def _status(change: Change) -> str:
 
 
 def log_lines(site: Site, name: str, host: str | None = None) -> list[str]:
-    """Return the last lines of a container's log on `host` (default: here), under a heading, but connections'."""
+    """Return a heading and the log tail of a container on `host` (default: this one), without connection messages."""
     where = site.hosts.get(host or site.place)
     if where is None:
         return []
@@ -521,20 +513,20 @@ def log_lines(site: Site, name: str, host: str | None = None) -> list[str]:
     return ["last lines of the container's log:", *(f"  {line}" for line in lines)] if lines else []
 
 
-# --- That a running program has loaded the configuration on disk: a reload is a resource, not a trigger ---
-# After a successful reload a marker is written that names the configuration's digest and the container that
-# loaded it. `File` removes the marker before it changes the file, so a run that dies in between leaves a
-# difference that the next run mends.
+# --- Reloads ---
+# A reload is a resource, not a trigger. After a successful reload, a marker file records the configuration's digest
+# and the container that loaded it. `File` removes the marker before it changes the file, so an interrupted run
+# leaves a difference that the next run fixes.
 
 
 Reload = Callable[[Site], None]
 
 
 class Loaded(Resource):
-    """The container runs with the configuration on disk; `reload` makes it so.
+    """The container has loaded the configuration on disk; `reload` makes it do so.
 
-    While a file is not yet as wanted, or the container is missing, nothing is said here: mending those makes
-    the difference (or, by starting the container, removes it), and the next comparison finds it.
+    No difference is reported while a file is out of date or the container is missing. Fixing the file creates the
+    difference, which the next comparison finds; starting the container removes it.
     """
 
     loads = True
@@ -547,7 +539,7 @@ class Loaded(Resource):
         files: Sequence[File] = (),
         again: Reload | None = None,
     ) -> None:
-        """Take how the program loads `files`; `again`, where that differs, how it loads those of before."""
+        """`reload` loads `files`; `again` loads the previous files during a rollback, if that works differently."""
         self.id = f"loaded:{config.container}"
         self.config, self._containers, self._reload, self._files = config, fact, reload, tuple(files)
         self._marker, self._again = FileFact(config.marker), again or reload
@@ -555,7 +547,6 @@ class Loaded(Resource):
         self.facts = (fact, self._marker)
 
     def asks(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
-        """Ask for the container, the marker, and the files."""
         yield from ((place, fact) for fact in self.facts)
         for file in self._files:
             yield from file.asks(place, context)
@@ -565,11 +556,10 @@ class Loaded(Resource):
         return str(container["Id"])[:12] if container else None
 
     def want(self, facts: Facts) -> Want:
-        """Return the digest of the wanted files and the container there is."""
         return {"config": self.config.digest, "container": self._running(facts) or "none"}
 
     def have(self, facts: Facts) -> Want:
-        """Return what the marker says was loaded last, and by which container."""
+        """Return the digest and the container that the marker records."""
         if self._running(facts) is None or any(f.have(facts) != f.want(facts) for f in self._files):
             return self.want(facts)
         found = facts.get(self._marker)
@@ -579,15 +569,14 @@ class Loaded(Resource):
         return {"config": words.get("config", "?"), "container": words.get("container", "?")}
 
     def impact(self, change: Change, facts: Facts) -> Impact:
-        """Return what a reload does."""
         return Impact.RELOAD
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        """Return that they differ; digests over files with passwords are not shown."""
+        """Digests of files that contain passwords are not shown."""
         return ["the configuration on disk is not loaded"]
 
     def fix(self, site: Site, change: Change) -> None:
-        """Reload, then say so in the marker; nothing, where the container was just started in the same stage."""
+        """Reload and write the marker, unless the container was just started in the same stage."""
         facts = site.look({site.place: self.facts})
         if self.have(facts) == self.want(facts):
             return
@@ -596,15 +585,14 @@ class Loaded(Resource):
         site.host.write(self.config.marker, self.config.text(running), owner="0:0", mode=0o600)
 
     def undo(self, site: Site, change: Change) -> Undo | None:
-        """Return the reload of the files of before."""
         return self._again
 
 
 class LoadedAhead(Loaded):
-    """The same, of a container that is about to be replaced: what the others need of it must not wait for that.
+    """Reloads a container that is about to be replaced, because other nodes need the new configuration before that.
 
-    `answers` tells whether the program takes a reload now; where it does not, or where the container stays, there is
-    nothing to say: `Loaded` comes after the container.
+    `answers` shows whether the service can reload now. If it cannot, or if the container is not being replaced, no
+    difference is reported: `LoadedConfiguration` follows the container anyway.
     """
 
     def __init__(self, loaded: Loaded, container: Container, answers: Fact[object]) -> None:
@@ -614,27 +602,26 @@ class LoadedAhead(Loaded):
         self.facts = (*self.facts, answers)
 
     def have(self, facts: Facts) -> Want:
-        """Return what was loaded last, where that container runs, answers, and is not to stay."""
         stays = self._container.have(facts) == self._container.want(facts)
         if stays or facts.known(self._answers) is None:
             return self.want(facts)
         return super().have(facts)
 
 
-# --- How much memory a container may use: given when it starts, and changed while it runs ---
-# Docker does that in place (`docker update`), and nobody notices; so it is no part of what replaces a container.
+# --- Memory limits ---
+# Docker changes them in place (`docker update`) without affecting clients, so they never recreate a container.
 
 
 NONE = "none"
 _UNITS = {"B": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "TiB": 1 << 40}
-"""As `docker stats` writes sizes (BytesSize of docker/go-units)."""
+"""The units of `docker stats` (BytesSize in docker/go-units)."""
 
 
 def limit_of(memory: int, swap: int) -> str:
-    """Return a limit in bytes as text: `Memory` and `MemorySwap` of `HostConfig`, the second with the first in it.
+    """Format `Memory` and `MemorySwap` of `HostConfig`, both in bytes; the second includes the first.
 
-    A kernel that does not count swap makes Docker show -1 for it (verifyPlatformContainerResources in
-    daemon/daemon_unix.go): no update would change that, so it is not told from none.
+    On a kernel without swap accounting Docker shows -1 for `MemorySwap` (verifyPlatformContainerResources in
+    daemon/daemon_unix.go). No update would change that, so it counts as no swap.
     """
     if not 0 < memory < UNLIMITED:
         return NONE
@@ -645,14 +632,14 @@ def limit_of(memory: int, swap: int) -> str:
 
 @dataclass(frozen=True)
 class MemoryCgroupFact(ShellFact[bool]):
-    """Whether the kernel keeps limits of memory, as Docker sees it; elsewhere it drops them with a warning.
+    """Whether the kernel enforces memory limits; if not, Docker drops them with a warning.
 
-    pkg/sysinfo of Docker reads the same file (cgroup2_linux.go), or looks for the same mount (sysinfo_linux.go).
+    Docker's pkg/sysinfo reads the same file (cgroup2_linux.go) or checks the same mount (sysinfo_linux.go).
     """
 
     @property
     def script(self) -> str:
-        """Return the fragment; it starts no process."""
+        """Uses shell builtins only."""
         return (
             "cd /sys/fs/cgroup 2>/dev/null || exit 0; if [ -r cgroup.controllers ]; then "
             'read -r found <cgroup.controllers; case " $found " in *" memory "*) echo yes;; esac; '
@@ -660,15 +647,14 @@ class MemoryCgroupFact(ShellFact[bool]):
         )
 
     def parse(self, output: Output) -> bool:
-        """Read the answer."""
         return output.stdout.strip() == "yes"
 
 
 class MemoryLimit(Resource):
-    """A container may use as much memory as its spec says, and no swap beside it.
+    """A container has the memory limit of its specification, and no swap.
 
-    Nothing is said where the kernel keeps no limits, or while the container is missing or to be replaced: then it
-    is started with its limit.
+    No difference is reported if the kernel does not enforce limits, or if the container is missing or about to be
+    replaced, since it then starts with its limit.
     """
 
     def __init__(self, spec: ContainerSpec, containers: ContainersFact) -> None:
@@ -677,11 +663,9 @@ class MemoryLimit(Resource):
         self.facts = (containers, self._kept)
 
     def want(self, facts: Facts) -> Want:
-        """Return the spec's limit."""
         return {"limit": limit_of(self._spec.memory, self._spec.memory)}
 
     def have(self, facts: Facts) -> Want:
-        """Return the limit that Docker shows."""
         found = facts.get(self._containers).get(self._spec.name)
         if not found or not facts.get(self._kept) or not self._stays(found):
             return self.want(facts)
@@ -692,13 +676,12 @@ class MemoryLimit(Resource):
         return bool(labels.get(LABEL_SPEC) == self._spec.digest())
 
     def remarks(self, facts: Facts) -> list[str]:
-        """Return that the limit is not kept, where it is not."""
         if not self._spec.memory or facts.get(self._kept):
             return []
         return ["`memory_limit` has no effect: this host's kernel has no memory cgroup"]
 
     def fix(self, site: Site, change: Change) -> None:
-        """Set it, where the container was not just started with it. Raises `NotConverged` where it uses more."""
+        """Set the limit unless the container just started with it. Raises `NotConverged` if it uses more."""
         facts = site.look({site.place: self.facts})
         if self.have(facts) == self.want(facts):
             return
@@ -710,23 +693,25 @@ class MemoryLimit(Resource):
             and not 0 < found["HostConfig"]["Memory"] <= wanted
         ):
             self._fits(site)
-        # Docker takes 0 for "as it is" (UpdateContainer in container/container_unix.go), so no limit is one that no
-        # host reaches. Both at once: each is refused that does not fit the other one of before.
+        # To Docker, 0 means "unchanged" (UpdateContainer in container/container_unix.go), so "no limit" is a value
+        # that no host reaches. Set both at once: Docker rejects either if it conflicts with the other's old value.
         limit, swap = (wanted, wanted) if wanted else (UNLIMITED, 2 * UNLIMITED)
         site.host.run(["docker", "update", f"--memory={limit}", f"--memory-swap={swap}", name])
 
     def _fits(self, site: Site) -> None:
-        """Raise `NotConverged` where more is used than the limit will be: the kernel would end the program."""
+        """Raise `NotConverged` if the container uses more than the new limit: the kernel would kill it."""
         name = self._spec.name
-        # Without caches, which the kernel gives up by itself
+        # Excludes caches, which the kernel reclaims by itself
         shown = site.host.run(["docker", "stats", "--no-stream", "--format", "{{.MemUsage}}", name]).stdout
         used = re.match(r"([0-9.]+)([KMGT]?i?B) /", shown)
         if used is None:
-            raise HostError(site.place, f"Docker does not say how much memory {name} uses: {shown.strip()}")
+            raise HostError(
+                site.place, f"could not read the memory usage of {name} from Docker: {shown.strip()}"
+            )
         if float(used[1]) * _UNITS[used[2]] > self._spec.memory:
             raise NotConverged(
-                f"{name} uses {used[1]} {used[2]} of memory, more than the limit it would get, "
-                f"{human_size(self._spec.memory)}: the kernel would end it",
-                hint=f"raise {name}.memory_limit, or wait until connections have ended; after a reload those of "
-                "before it take up to haproxy.drain_timeout",
+                f"{name} uses {used[1]} {used[2]} of memory, more than the new limit of "
+                f"{human_size(self._spec.memory)}: the kernel would kill it",
+                hint=f"raise {name}.memory_limit, or wait for connections to close; after a reload, old connections "
+                "can last up to haproxy.drain_timeout",
             )

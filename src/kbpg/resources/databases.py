@@ -1,4 +1,4 @@
-"""The inventory's own databases: their owner, their extensions."""
+"""Databases, schemas, extensions and built-in roles, and the base class of all resources inside PostgreSQL."""
 
 from __future__ import annotations
 
@@ -24,14 +24,13 @@ if TYPE_CHECKING:
     from psycopg.sql import SQL, Composed
 
 
-# --- What lives in PostgreSQL once for the whole cluster: roles, databases, schemas, extensions ---
-# All of it is read on every db host and taken from the one that leads; changes go to the leader alone.
+# Cluster-wide objects are queried on every db host, and the primary's answer is used; changes go to the primary.
 # Passwords are compared by recomputing the stored SCRAM verifier, and set as verifiers, so that no plaintext
 # reaches the server, its log or `pg_stat_statements`.
 
 
 class OnLeader(Resource):
-    """Something that exists once in PostgreSQL; `database` is where statements about it run."""
+    """A PostgreSQL object that is read and changed on the primary; statements run in `database`."""
 
     def __init__(self, context: Context, database: str = "postgres") -> None:
         self._node = NodeFact(context.inventory.ports.patroni)
@@ -40,20 +39,19 @@ class OnLeader(Resource):
         self._login = context.superuser(database)
 
     def asks(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
-        """Ask every db host who leads, and the resource's own facts."""
         return [(host, fact) for host in self._hosts for fact in (self._node, *self.facts)]
 
     def leader(self, facts: Facts) -> str:
-        """Return the host that leads. Raises `NotKnown`."""
+        """Return the name of the primary. Raises `NotKnown`."""
         return self._future_primary or leader_of(facts, self._node, self._hosts)
 
     def found_now(self, site: Site, fact: RowsFact) -> Sequence[tuple[Any, ...]]:
-        """Return what the leader answers to a question that only a fix has. Raises `NotKnown`."""
+        """Query the primary now, for data that only `fix` needs. Raises `NotKnown`."""
         leader = self.leader(site.facts)
         return site.look({leader: (fact,)}).get(fact, leader)
 
     def execute(self, site: Site, *statements: SQL | Composed, login: Login | None = None) -> None:
-        """Run statements on the leader, by default in the resource's database. Raises `HostError`."""
+        """Run statements on the primary, by default in the resource's database. Raises `HostError`."""
         from psycopg.sql import SQL
 
         if self._future_primary:  # it has no replicas yet
@@ -62,7 +60,7 @@ class OnLeader(Resource):
 
 
 class Role(OnLeader):
-    """A role that logs in with this password; it may be a superuser or a replication role, and else nothing."""
+    """A login role with this password, and optionally the SUPERUSER or REPLICATION attribute."""
 
     def __init__(
         self,
@@ -81,11 +79,9 @@ class Role(OnLeader):
         self.facts = (self._fact,)
 
     def want(self, facts: Facts) -> Want:
-        """Return the attributes, and that the password matches."""
         return {"login": True, "valid": True, **self._attributes, "password": "matches"}
 
     def have(self, facts: Facts) -> Want:
-        """Return what the leader has."""
         found = facts.get(self._fact, self.leader(facts)).get(self._name)
         if found is None:
             return ABSENT
@@ -94,7 +90,6 @@ class Role(OnLeader):
         return {**shown, "password": "matches" if same else "differs"}
 
     def fix(self, site: Site, change: Change) -> None:
-        """Create or alter the role."""
         from psycopg.sql import SQL, Identifier, Literal
 
         verb = SQL("CREATE") if change.have is ABSENT else SQL("ALTER")
@@ -103,17 +98,14 @@ class Role(OnLeader):
         if "valid" in change.names() and change.have is not ABSENT:
             options.append("VALID UNTIL 'infinity'")
         statement = SQL("{} ROLE {} WITH {}").format(verb, Identifier(self._name), SQL(" ".join(options)))
-        # A new verifier of the same password would still shut out whoever PgBouncer has logged in before
+        # A new verifier, even for the same password, would lock out clients that PgBouncer has already authenticated
         if change.have is ABSENT or "password" in change.names():
             statement += SQL(" PASSWORD {}").format(Literal(scram.verifier(self._password)))
         self.execute(site, statement)
 
 
 def databases(context: Context) -> RowsFact:
-    """Return the question for all databases.
-
-    Name, encoding, whether it takes connections, who may connect, the owner, the locale.
-    """
+    """Return the fact that lists all databases: name, encoding, datallowconn, roles with CONNECT, owner, locale."""
     query = (
         "select datname, pg_encoding_to_char(encoding), datallowconn, array(select"
         " coalesce(r.rolname, 'public') from aclexplode(coalesce(datacl, acldefault('d', datdba))) a left"
@@ -125,7 +117,7 @@ def databases(context: Context) -> RowsFact:
 
 
 class Database(OnLeader):
-    """A database of the inventory: its owner's, and closed to the public; what others were granted stays."""
+    """A database of the inventory, with its owner and without access for PUBLIC. Other grants are kept."""
 
     def __init__(self, context: Context, database: OwnDatabase) -> None:
         super().__init__(context)
@@ -138,28 +130,24 @@ class Database(OnLeader):
         self.facts: tuple[Fact[object], ...] = (self._fact,)
 
     def want(self, facts: Facts) -> Want:
-        """Return encoding, who may connect, and the owner."""
         return self._state("UTF8", True, [self._owner], self._owner)
 
     def have(self, facts: Facts) -> Want:
-        """Return what the leader has."""
         for name, encoding, allowed, connect, owner, _ in facts.get(self._fact, self.leader(facts)):
             if name == self._name:
                 return self._state(encoding, allowed, connect, owner)
         return ABSENT
 
     def remarks(self, facts: Facts) -> list[str]:
-        """Return that it has another locale than the inventory names: it keeps that."""
         found = next((r[5] for r in facts.get(self._fact, self.leader(facts)) if r[0] == self._name), None)
         if not self._names_locale or found is None or same(found, self._locale):
             return []
         return [
-            f"database {self._name} has the locale {found} and keeps it, though the inventory says {self._locale}: a "
-            "database gets its locale when it is made"
+            f"database {self._name} keeps its locale {found}, although the inventory has {self._locale}: a "
+            "locale can only be set when a database is created"
         ]
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        """Return the difference, and a locale that stays."""
         return [*change.lines(), *self.remarks(facts)]
 
     def _state(self, encoding: str, allowed: bool, connect: Sequence[str], owner: str) -> State:
@@ -167,24 +155,24 @@ class Database(OnLeader):
             "encoding": encoding,
             "allows connections": allowed,
             f"{self._owner} may connect": self._owner in connect,
-            "everybody may connect": "public" in connect,
+            "PUBLIC may connect": "public" in connect,
             "owner": owner,
         }
 
     def fix(self, site: Site, change: Change) -> None:
-        """Create the database, or mend whose it is and who may connect. Raises `NotConverged`."""
+        """Create the database, or fix its owner and CONNECT privileges. Raises `NotConverged`."""
         from psycopg.sql import SQL, Identifier
 
         name, owner = Identifier(self._name), Identifier(self._owner)
         if change.have is ABSENT:
             create = SQL("CREATE DATABASE {} OWNER {} ENCODING 'UTF8' {} TEMPLATE template0")
-            # Of a misspelt locale of ICU PostgreSQL only warns, and takes the one of all languages
+            # By default PostgreSQL only warns about a misspelt ICU locale, and falls back to the root locale
             strict = SQL("SET icu_validation_level = error")
             self.execute(site, strict, create.format(name, owner, clause(self._locale)))
         elif "encoding" in change.names():
             raise NotConverged(
-                f"database {self._name} has another encoding: {'; '.join(change.lines())}",
-                hint="an encoding cannot be changed in place: dump, create anew, restore",
+                f"database {self._name} has the wrong encoding: {'; '.join(change.lines())}",
+                hint="the encoding cannot be changed in place: dump the database, recreate it and restore the dump",
             )
         elif "owner" in change.names():
             self._give(site, str(dict(change.have).get("owner")) if isinstance(change.have, Mapping) else "")
@@ -197,10 +185,10 @@ class Database(OnLeader):
             )
 
     def _give(self, site: Site, former: str) -> None:
-        """Give the database to its owner.
+        """Transfer the database to its owner.
 
-        That of the application was the superuser's, or whose somebody made it by hand: such a role goes on making
-        schemas, and tables in public.
+        The application database used to belong to the superuser, or to a role that someone set by hand. Such a role
+        keeps the privileges to create schemas, and tables in public.
         """
         from psycopg.sql import SQL, Identifier
 
@@ -215,7 +203,7 @@ class Database(OnLeader):
 
 
 def schemas(context: Context, database: str) -> RowsFact:
-    """Return the question for the schemas of `database` and their owners."""
+    """Return the fact that lists the schemas of `database` and their owners."""
     query = "select nspname, pg_get_userbyid(nspowner) from pg_catalog.pg_namespace"
     return RowsFact(context.superuser(database), "schemas", query)
 
@@ -231,16 +219,13 @@ class Schema(OnLeader):
         self.facts = (self._fact,)
 
     def want(self, facts: Facts) -> Want:
-        """Return the owner."""
         return {"owner": self._owner}
 
     def have(self, facts: Facts) -> Want:
-        """Return what the leader has."""
         found = dict(facts.get(self._fact, self.leader(facts)))
         return {"owner": found[self._name]} if self._name in found else ABSENT
 
     def fix(self, site: Site, change: Change) -> None:
-        """Create the schema, or give it to its owner."""
         from psycopg.sql import SQL, Identifier
 
         verb = "CREATE SCHEMA {} AUTHORIZATION {}" if change.have is ABSENT else "ALTER SCHEMA {} OWNER TO {}"
@@ -253,11 +238,11 @@ select substring(query_to_xml(
          false, false, '')::text from '<n>([^<]*)</n>')
   from pg_catalog.pg_extension e join pg_catalog.pg_namespace n on n.oid = e.extnamespace where e.extname = 'vector'
 """
-"""The question for the distance of two vectors, 1; no row without pgvector. No search path needs to lead there."""
+"""Computes a vector distance of 1; returns no row without pgvector. Does not depend on the search path."""
 
 
 def extensions(context: Context, database: str) -> RowsFact:
-    """Return the question for the extensions of `database` and their versions."""
+    """Return the fact that lists the extensions of `database` and their versions."""
     query = "select extname, extversion from pg_catalog.pg_extension"
     return RowsFact(context.superuser(database), "extensions", query)
 
@@ -270,12 +255,12 @@ SELECT pg_catalog.set_config('role', {owner}, false)
   FROM pg_catalog.pg_available_extension_versions v JOIN pg_catalog.pg_available_extensions e USING (name)
  WHERE v.name = {name} AND v.trusted AND v.version = coalesce({version}, e.default_version)
 """
-"""What precedes a CREATE EXTENSION. One that the database's owner may create by itself becomes its own: only then may
-that role update it, drop it, and comment on it, as restoring a dump does."""
+"""Run before CREATE EXTENSION. A trusted extension is created as the database's owner: only then can that role update
+it, drop it, and comment on it, as restoring a dump does."""
 
 
 class Extension(OnLeader):
-    """An extension in a database of the inventory, at this version; without one, at any."""
+    """An extension in a database of the inventory, at this version, or at any if none is given."""
 
     def __init__(self, context: Context, database: OwnDatabase, name: str, version: str | None) -> None:
         super().__init__(context, database.name)
@@ -286,18 +271,16 @@ class Extension(OnLeader):
         self.facts = (self._fact,)
 
     def want(self, facts: Facts) -> Want:
-        """Return the version, if it matters."""
         return {"version": self._version or "any"}
 
     def have(self, facts: Facts) -> Want:
-        """Return what the leader has."""
         found = dict(facts.get(self._fact, self.leader(facts)))
         if self._name not in found:
             return ABSENT
         return {"version": found[self._name] if self._version else "any"}
 
     def fix(self, site: Site, change: Change) -> None:
-        """Create the extension in the schema public, or update it. The server says so when it does not have it."""
+        """Create the extension in schema public, or update it. The server reports one that is not available."""
         from psycopg.sql import SQL, Identifier, Literal
 
         name, version = Identifier(self._name), Literal(self._version)
@@ -311,7 +294,7 @@ class Extension(OnLeader):
         self.execute(site, SQL(_IN_PUBLIC), role, create)
 
 
-# --- What everybody (PUBLIC) may do in a database: connect at most, and use what is in the schema public ---
+# --- Privileges of PUBLIC: at most connecting, and using objects in schema public ---
 
 
 _RIGHTS = """
@@ -329,55 +312,54 @@ select exists (
 
 
 class PublicRights(OnLeader):
-    """Nobody makes tables in `database` who was not granted it: no temporary ones, and its owner alone in public.
+    """PUBLIC cannot create temporary tables in `database`, nor tables in schema public; the owner can do the latter.
 
-    PostgreSQL 15 and newer see to the latter by themselves, in databases that were born there: the schema public is
-    pg_database_owner's. In one that was upgraded from before everybody may, and its owner only as one of them.
+    In databases created by PostgreSQL 15 or newer, schema public already belongs to pg_database_owner. In those
+    upgraded from older versions, PUBLIC has CREATE on it, and the owner has that only through PUBLIC.
     """
 
     def __init__(self, context: Context, database: str) -> None:
         super().__init__(context, database)
         self.id = f"grants:everybody in {database}"
         self._database = database
-        self._fact = RowsFact(self._login, "rights of everybody", _RIGHTS)
+        self._fact = RowsFact(self._login, "privileges of PUBLIC", _RIGHTS)
         self.facts = (self._fact,)
 
     def want(self, facts: Facts) -> Want:
-        """Return that everybody may do neither, and the owner the second."""
         return self._state(temporary=False, tables=False, owner=True)
 
     def have(self, facts: Facts) -> Want:
-        """Return what they may do on the leader."""
         ((temporary, tables, owner),) = facts.get(self._fact, self.leader(facts))
         return self._state(temporary=temporary, tables=tables, owner=owner)
 
     def _state(self, *, temporary: bool, tables: bool, owner: bool) -> State:
         return {
-            "temporary tables": temporary,
-            "tables in public": tables,
-            "the owner's tables in public": owner,
+            "PUBLIC may create temporary tables": temporary,
+            "PUBLIC may create tables in schema public": tables,
+            "owner may create tables in schema public": owner,
         }
 
     def fix(self, site: Site, change: Change) -> None:
-        """Grant the owner what is missing, then revoke what is too much."""
         from psycopg.sql import SQL, Identifier
 
         statements: list[SQL | Composed] = []
-        if not change.only("temporary tables"):  # what the owner may do as one of everybody goes too
+        if not change.only(
+            "PUBLIC may create temporary tables"
+        ):  # the owner also loses what it had through PUBLIC
             statements.append(SQL("GRANT USAGE, CREATE ON SCHEMA public TO pg_database_owner"))
-        if "temporary tables" in change.names():
+        if "PUBLIC may create temporary tables" in change.names():
             on = Identifier(self._database)
             statements.append(SQL("REVOKE TEMPORARY ON DATABASE {} FROM PUBLIC").format(on))
-        if "tables in public" in change.names():
+        if "PUBLIC may create tables in schema public" in change.names():
             statements.append(SQL("REVOKE CREATE ON SCHEMA public FROM PUBLIC"))
         self.execute(site, *statements)
 
 
-# --- What in PostgreSQL is not in the inventory: seen and said, never dropped ---
+# --- Objects that are not in the inventory ---
 
 
 class Unmanaged(OnLeader):
-    """Databases and roles that nobody asked for, or that left the inventory: remarked on, never dropped."""
+    """Reports databases and roles that are not, or no longer, in the inventory. They are never dropped."""
 
     id = "unmanaged databases and roles"
 
@@ -388,19 +370,16 @@ class Unmanaged(OnLeader):
         self.facts = (self._roles, self._databases)
 
     def want(self, facts: Facts) -> Want:
-        """Return nothing: whatever there is may stay."""
         return {}
 
     def have(self, facts: Facts) -> Want:
-        """Return nothing."""
         return {}
 
     def fix(self, site: Site, change: Change) -> None:
-        """Never: there is nothing to mend."""
         raise Refused("databases and roles are never dropped")
 
     def found(self, facts: Facts) -> tuple[list[str], list[str]]:
-        """Return the names of the databases and of the roles that the inventory does not name."""
+        """Return the names of the databases and of the roles that are not in the inventory."""
         try:
             leader = self.leader(facts)
             names = [str(row[0]) for row in facts.get(self._databases, leader)]
@@ -414,27 +393,23 @@ class Unmanaged(OnLeader):
         )
 
     def remarks(self, facts: Facts) -> list[str]:
-        """Return a line for each."""
         names, roles = self.found(facts)
         return [
             *(
-                f"database {name} is not in the inventory: it stays, and kbpg does nothing about it"
+                f"database {name} is not in the inventory; kbpg neither manages nor drops it"
                 for name in names
             ),
-            *(
-                f"role {name} is not in the inventory: it stays, and kbpg does nothing about it"
-                for name in roles
-            ),
+            *(f"role {name} is not in the inventory; kbpg neither manages nor drops it" for name in roles),
         ]
 
 
 def managed_databases(context: Context) -> frozenset[str]:
-    """Return the databases that are PostgreSQL's own or the inventory's."""
+    """Return PostgreSQL's built-in databases and those of the inventory."""
     return frozenset({"postgres", "template0", "template1", *context.inventory.database_names})
 
 
 def managed_roles(context: Context) -> frozenset[str]:
-    """Return the roles that are kbpg's or the inventory's."""
+    """Return kbpg's own roles and those of the inventory."""
     credentials = context.credentials
     own = {role.name for role in context.inventory.roles}
     fixed = {REPLICATION_USER, REWIND_USER, POOLER_USER, METRICS_ROLE, STREAM_ROLE}

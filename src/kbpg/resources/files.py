@@ -1,4 +1,4 @@
-"""Files: content, owner and mode; those with secrets are compared by a keyed hash and never shown."""
+"""Files and directories: content, owner and mode. Secret files are compared by a keyed hash and never shown."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from kbpg.hosts.host import Joint, Output
 from kbpg.secret import Secret
 from kbpg.services.files import NOTHING_THERE, FileFact, digest, make_directory, statted
 
-# --- Owner and mode of PostgreSQL's data directory, once there is one; its content is never touched ---
+# --- Owner and mode of the data directory ---
 
 
 CHOWN_TIMEOUT = 600.0
-"""Seconds to give all files of a large database back to their owner; about a million files a minute."""
+"""Seconds for a recursive chown of a large database, at about a million files a minute."""
 
 
 @dataclass(frozen=True)
 class DataDirectory:
-    """Owner ("uid:gid") and mode of the directory, and the first entry found that belongs to somebody else."""
+    """The directory's owner ("uid:gid") and mode; `stranger` is the first entry found with another owner."""
 
     owner: str
     mode: int
@@ -34,20 +34,22 @@ class DataDirectory:
 
 @dataclass(frozen=True)
 class DataDirectoryFact(ShellFact[DataDirectory | None]):
-    """The directory at `path`; None when nothing is there. Entries are looked at two levels deep: a restore or a
-    copy by hand changes the owner of everything, and a look at every file would cost minutes."""
+    """The directory at `path`; None if it does not exist.
+
+    Only two levels are checked: a restore or a manual copy changes the owner of everything, and checking every file
+    would take minutes.
+    """
 
     path: str
     uid: int
 
     @property
     def key(self) -> str:
-        """Return the name of the question."""
         return f"data directory:{self.path}"
 
     @property
     def script(self) -> str:
-        """Return the fragment. Files that PostgreSQL removes meanwhile are no error."""
+        """Files that PostgreSQL removes during the scan are not an error."""
         path = shlex.quote(self.path)
         return (
             f"[ -d {path} ] || exit {NOTHING_THERE}; stat -L -c '%u:%g %a' {path} && "
@@ -55,20 +57,19 @@ class DataDirectoryFact(ShellFact[DataDirectory | None]):
         )
 
     def parse(self, output: Output) -> DataDirectory | None:
-        """Read the answer."""
         if output.status == NOTHING_THERE:
             return None
         if not output.ok:
-            raise NotKnown(f"{self.path} cannot be read: {output.stderr.strip()}")
+            raise NotKnown(f"could not read {self.path}: {output.stderr.strip()}")
         stat, _, stranger = output.stdout.partition("\n")
         owner, mode = stat.split()
         return DataDirectory(owner, int(mode, 8), stranger.strip())
 
 
 class DataDirectoryOwner(Resource):
-    """The data directory, if there is one, belongs to `uid` with all that is in it, and only that user may look.
+    """The data directory, if it exists, and everything in it is owned by `uid` and accessible only to that user.
 
-    PostgreSQL refuses to start with any mode but 0700 and 0750; initdb makes 0700.
+    PostgreSQL refuses to start with any mode but 0700 and 0750; initdb sets 0700. File content is never changed.
     """
 
     MODE = "0700"
@@ -81,29 +82,27 @@ class DataDirectoryOwner(Resource):
         self.facts = (self._fact,)
 
     def want(self, facts: Facts) -> Want:
-        """Return owner and mode, or nothing where there is no data."""
         if facts.get(self._fact) is None:
             return ABSENT
-        return {"owner": self._owner, "mode": self.MODE, "files of others": "none"}
+        return {"owner": self._owner, "mode": self.MODE, "file with wrong owner": "none"}
 
     def have(self, facts: Facts) -> Want:
-        """Return what the host has."""
         found = facts.get(self._fact)
         if found is None:
             return ABSENT
         stranger = found.stranger.removeprefix(f"{self._path}/") or "."
         others = stranger if found.stranger else "none"
-        return {"owner": found.owner, "mode": f"{found.mode:04o}", "files of others": others}
+        return {"owner": found.owner, "mode": f"{found.mode:04o}", "file with wrong owner": others}
 
     def fix(self, site: Site, change: Change) -> None:
-        """Give back ownership; links are not followed, so tablespaces elsewhere are left alone."""
+        """Reset owner and mode. Symbolic links are not followed, so external tablespaces are not changed."""
         if not change.only("mode"):
             site.host.run(["chown", "-R", "-h", self._owner, self._path], timeout=CHOWN_TIMEOUT)
         if "mode" in change.names():
             site.host.run(["chmod", self.MODE, self._path])
 
 
-# --- Directories: owner and mode, of the directory itself, never of what is in it ---
+# --- Directories ---
 
 
 _DIRECTORY_STAT = "-L -c '%u:%g %a %F'"
@@ -111,28 +110,26 @@ _DIRECTORY_STAT = "-L -c '%u:%g %a %F'"
 
 @dataclass(frozen=True)
 class DirectoryFact(ShellFact[tuple[str, int] | None]):
-    """Owner ("uid:gid") and mode of the directory at `path`; None when nothing is there."""
+    """Owner ("uid:gid") and mode of the directory at `path`; None if it does not exist."""
 
     path: str
     kind: ClassVar[str] = "directory"
 
     @property
     def script(self) -> str:
-        """Return the fragment."""
         path = shlex.quote(self.path)
         return f"[ -e {path} ] || exit {NOTHING_THERE}; stat {_DIRECTORY_STAT} {path}"
 
     @staticmethod
     def together(questions: Sequence[DirectoryFact]) -> Joint:
-        """Return how many of them are asked at once."""
+        """Return one command that checks many directories."""
         return statted([question.path for question in questions], _DIRECTORY_STAT, [""] * len(questions))
 
     def parse(self, output: Output) -> tuple[str, int] | None:
-        """Read the answer."""
         if output.status == NOTHING_THERE:
             return None
         if not output.ok:
-            raise NotKnown(f"{self.path} cannot be read: {output.stdout.strip()}")
+            raise NotKnown(f"could not read {self.path}: {output.stdout.strip()}")
         owner, mode, kind = output.stdout.strip().split(" ", 2)
         if kind != "directory":
             raise NotKnown(f"{self.path} is a {kind}, not a directory")
@@ -141,17 +138,15 @@ class DirectoryFact(ShellFact[tuple[str, int] | None]):
 
 @dataclass(frozen=True)
 class ListingFact(ShellFact[frozenset[str]]):
-    """The names in the directory `path`; none where there is no such directory."""
+    """The names in the directory `path`; empty if it does not exist."""
 
     path: str
 
     @property
     def script(self) -> str:
-        """Return the fragment."""
         return f"ls -A {shlex.quote(self.path)} 2>/dev/null; true"
 
     def parse(self, output: Output) -> frozenset[str]:
-        """Read the answer."""
         return frozenset(output.stdout.splitlines())
 
 
@@ -165,24 +160,22 @@ class Directory(Resource):
         self.facts = (self._fact,)
 
     def want(self, facts: Facts) -> Want:
-        """Return owner and mode."""
         return {"owner": self.owner, "mode": f"{self.mode:04o}"}
 
     def have(self, facts: Facts) -> Want:
-        """Return what the host has."""
         found = facts.get(self._fact)
         return {"owner": found[0], "mode": f"{found[1]:04o}"} if found else ABSENT
 
     def fix(self, site: Site, change: Change) -> None:
-        """Make the directory, or set owner and mode of the one there; its content stays untouched."""
+        """Create the directory, or set its owner and mode. Its content is not changed."""
         make_directory(site.host, self.path, self.owner, self.mode)
 
 
-# --- Files: content, owner and mode ---
+# --- Files ---
 
 
 DIFF_LINES = 40
-"""A plan shows at most so many lines of a file's difference."""
+"""The most lines of a file's diff that a plan shows."""
 
 Check = Callable[[Site, bytes], None]
 Content = bytes | Callable[[Facts], bytes]
@@ -190,14 +183,15 @@ Sources = Sequence[tuple[str, Fact[object]]]
 
 
 class File(Resource):
-    """A file with this content, or with what a pure function makes of the facts in `sources`; text in UTF-8, unless
-    it is secret: then any bytes.
+    """A file whose content is given, or computed by a pure function from the facts in `sources`.
 
-    `check`: called with the content before it is put in place; raises `KbpgError` when the program that will
-    read it would not. `marker`: the path of the `Loaded` marker that a new content makes void; it is removed
-    first, so that a run that dies in between leaves the reload to be done. `impact`: what a new content
-    means for the program that reads it. `absent`: a pure function of the facts; where it is true, nothing must be
-    at `path`, and what is there is removed.
+    The content is UTF-8 text; a secret file may hold any bytes.
+
+    `check`: validates the content before it is written; raises `KbpgError` if the service would reject it.
+    `marker`: path of the `LoadedConfiguration` marker that new content invalidates. It is removed first, so that the
+    reload is still pending after an interrupted run.
+    `impact`: what new content means for the service that reads the file.
+    `absent`: a pure function of the facts; if it returns true, the file must not exist and is removed.
     """
 
     def __init__(
@@ -223,27 +217,24 @@ class File(Resource):
         self.facts = (self._fact,)
 
     def asks(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
-        """Ask for the file here, and for what its content depends on."""
         return [(place, self._fact), *self._sources]
 
     def content(self, facts: Facts) -> bytes:
-        """Return what must be in the file. Raises `NotKnown`."""
+        """Return the desired content. Raises `NotKnown`."""
         return self._content if isinstance(self._content, bytes) else self._content(facts)
 
     def contains(self, secret: Secret) -> bool:
-        """Return whether the content has this secret in it, as is or with backslash escapes."""
+        """Return whether the content includes this secret, literally or with backslash escapes."""
         if not self.secret or not isinstance(self._content, bytes):
             return False
         return secret.reveal().encode().replace(b"\\", b"") in self._content.replace(b"\\", b"")
 
     def want(self, facts: Facts) -> Want:
-        """Return owner, mode and the digest (or only that it matches); or that nothing must be there."""
         if self._absent and self._absent(facts):
             return ABSENT
         return self._state(self.owner, self.mode, self._digest(facts), facts)
 
     def have(self, facts: Facts) -> Want:
-        """Return what the host has."""
         found = facts.get(self._fact)
         return self._state(found.owner, found.mode, found.digest, facts) if found else ABSENT
 
@@ -257,11 +248,11 @@ class File(Resource):
         return {"content": content, "owner": owner, "mode": f"{mode:04o}"}
 
     def impact(self, change: Change, facts: Facts) -> Impact:
-        """Return what the reader of the file does about it; nothing for a file that nobody has read yet."""
+        """Creating a file has no impact, since no service has read it yet."""
         return self._impact if not isinstance(change.have, Absent) else Impact.NONE
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        """Return the difference; of a file that is no secret line by line."""
+        """Return the difference, line by line unless the file is secret."""
         found = facts.known(self._fact)
         hidden = self.secret or isinstance(change.want, Absent) or "content" not in change.names()
         if hidden or found is None or found.text is None:
@@ -276,7 +267,6 @@ class File(Resource):
         return [line for line in change.lines() if not line.startswith("content")] + shown[:DIFF_LINES] + more
 
     def fix(self, site: Site, change: Change) -> None:
-        """Write the file, or only set owner and mode, or remove it."""
         if isinstance(change.want, Absent):
             site.host.run(["rm", "-f", self.path])
             return

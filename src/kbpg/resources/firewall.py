@@ -1,4 +1,4 @@
-"""Firewall rules: kbpg's own table in the kernel is as the inventory says, or is not there."""
+"""Firewall rules: kbpg's own nftables table matches the inventory, or does not exist."""
 
 from __future__ import annotations
 
@@ -27,18 +27,21 @@ from kbpg.inventory.model import Host, Inventory
 from kbpg.services.layout import Layout
 from kbpg.services.templates import render
 
-# --- Who may connect to which port of a host, from the inventory alone ---
+# --- Rules from the inventory ---
 
 
 Network = IPv4Network | IPv6Network
 
 UNIT = "kbpg-firewall.service"
-"""What loads the rules when a host with systemd boots."""
+"""The systemd unit that loads the rules at boot."""
 
 
 @dataclass(frozen=True)
 class Guarded:
-    """A TCP port, what listens there, and the networks that may connect to it; None: everyone may."""
+    """A TCP port, the service on it, and the networks that may connect to it (None: everyone).
+
+    `what` is rendered into the rules file.
+    """
 
     port: int
     what: str
@@ -46,12 +49,11 @@ class Guarded:
 
     @property
     def title(self) -> str:
-        """Return how the port is called."""
         return f"{self.port} {self.what}"
 
     @property
     def families(self) -> list[tuple[str, list[str]]]:
-        """Return `ip` and `ip6`, as nft calls them, each with its sources; a family without any is left out."""
+        """Return nft's address families `ip` and `ip6` with their sources, omitting a family that has none."""
         found = self.sources or ()
         each = (("ip", _texts(found, 4)), ("ip6", _texts(found, 6)))
         return [(family, texts) for family, texts in each if texts]
@@ -62,14 +64,14 @@ def _texts(networks: Iterable[Network], version: int) -> list[str]:
 
 
 def shown(network: Network) -> str:
-    """Return a network as text, a single address without its length."""
+    """Format a network; a single address has no prefix length."""
     return str(network.network_address) if network.num_addresses == 1 else str(network)
 
 
 def merged(networks: Iterable[Network]) -> tuple[Network, ...]:
-    """Return the same addresses in one form, in order and without overlaps, which nft refuses.
+    """Return the same addresses in canonical form: sorted and without overlaps, which nft rejects.
 
-    As few networks as possible, but for up to four neighbouring IPv4 addresses: people look for those of hosts.
+    Networks are merged, except that up to four adjacent IPv4 addresses stay separate, so that hosts are easy to find.
     """
     found = list(networks)
     four = collapse_addresses(each for each in found if isinstance(each, IPv4Network))
@@ -83,8 +85,8 @@ def merged(networks: Iterable[Network]) -> tuple[Network, ...]:
 def guarded(inventory: Inventory, host: Host) -> tuple[Guarded, ...]:
     """Return the ports of `host` and who may connect to each.
 
-    The hosts' own addresses are in every set they need: kbpg's tunnels end on the host itself, and its packets to
-    its own address have that address as their source (and come by the loopback interface, always accepted).
+    The hosts' own addresses are in every set that they need: kbpg's tunnels end on the host itself, and packets to
+    its own address have that address as their source (and arrive on the loopback interface, which is always open).
     """
     ports = inventory.ports
     databases = [ip_network(each.address) for each in inventory.db]
@@ -95,7 +97,7 @@ def guarded(inventory: Inventory, host: Host) -> tuple[Guarded, ...]:
         direct = [ip_network(each) for role in inventory.roles for each in role.direct_from]
         return (
             Guarded(ports.raft, "Raft", merged(databases)),
-            # Who scrapes reads what anybody may; changes want more than the way there (patroni.yml.j2, allowlist)
+            # Scrapers read only public data; changes need more than network access (patroni.yml.j2, allowlist)
             Guarded(ports.patroni, "Patroni's REST API", merged([*everywhere, *own])),
             Guarded(ports.postgresql, "PostgreSQL", merged([*everywhere, *direct])),
             *metrics,
@@ -118,7 +120,7 @@ def guarded(inventory: Inventory, host: Host) -> tuple[Guarded, ...]:
 
 
 def _metrics(inventory: Inventory, host: Host, everywhere: Sequence[Network]) -> tuple[Guarded, ...]:
-    """Return the ports of the exporters on `host`, for the hosts and who scrapes from elsewhere."""
+    """Return the exporter ports of `host`, open to the cluster's hosts and to external scrapers."""
     if inventory.monitoring is None:
         return ()
     ports = inventory.ports
@@ -132,7 +134,7 @@ def _metrics(inventory: Inventory, host: Host, everywhere: Sequence[Network]) ->
 
 
 def _load_balancer(inventory: Inventory) -> list[Network]:
-    """Return its address, where the inventory has one; a name is for its programs' networks in allowed_clients."""
+    """Return the load balancer's IP address, if any. One given by name needs its networks in allowed_clients."""
     try:
         return [ip_network(inventory.cluster.load_balancer or "")]
     except ValueError:
@@ -140,25 +142,24 @@ def _load_balancer(inventory: Inventory) -> list[Network]:
 
 
 def rules_path(inventory: Inventory) -> str:
-    """Return where a host keeps the rules for its next boot."""
+    """Return the path of the rules file that is loaded at boot."""
     return f"{Layout(inventory.cluster.base_dir).own}/firewall.nft"
 
 
 def rules_file(inventory: Inventory, host: Host) -> bytes:
-    """Return what `nft -f` reads: it replaces kbpg's own table in one transaction, and touches no other."""
+    """Return the input for `nft -f`, which replaces kbpg's table in one transaction and touches no other."""
     return render("firewall/firewall.nft.j2", guarded=guarded(inventory, host)).encode()
 
 
 def unit_file(inventory: Inventory) -> bytes:
-    """Return the systemd unit that loads the file at boot."""
     return render(f"firewall/{UNIT}.j2", path=rules_path(inventory)).encode()
 
 
-# --- The kernel's rules read back: `nft -j list table` in a normal form that does not depend on nft's version ---
-# libnftables-json(5) fixes the frame, but not every detail: masks of flags are a list, nested or flat `|`, a set of
-# one element may be the element itself, neighbouring networks may come as a range, and what a match implies may be
-# spelt out. So addresses are compared as addresses, flags as sets, and the order of a rule's matches does not count;
-# the order of rules does. What kbpg never writes is kept as it is: it is a difference, not something to be ignored.
+# --- Normalizing the output of `nft -j list table` across nft versions ---
+# libnftables-json(5) defines the structure, but not every detail: a flag mask may be a list, or a nested or flat `|`;
+# a set of one element may be the element itself; adjacent networks may come as a range; and implied matches may be
+# spelt out. So addresses are compared as addresses and flags as sets. The order of matches within a rule is ignored,
+# but not the order of rules. Anything that kbpg never writes is kept verbatim, so that it shows as a difference.
 
 
 TABLE, CHAIN = "kbpg", "input"
@@ -167,13 +168,13 @@ LOOPBACK = "iifname lo accept"
 NO_ATTEMPT = "tcp flags & ack,fin,rst,syn != syn accept"
 
 _FLAGS = ("fin", "syn", "rst", "psh", "ack", "urg", "ecn", "cwr")
-"""By their bit, from the lowest (RFC 9293, 3.1); some versions print a mask as a number."""
+"""In bit order, lowest first (RFC 9293, 3.1); some nft versions print a mask as a number."""
 _WORD = re.compile(r"[A-Za-z0-9_./:@-]{1,64}")
 _RULE = re.compile(r"(?:ip6? saddr (?P<sources>.+) )?tcp dport (?P<port>\d+) (?P<verdict>accept|drop)")
 
 
 def wanted(guarded: Sequence[Guarded]) -> tuple[str, ...]:
-    """Return the normal form of the rules for these ports."""
+    """Return the normalized rules for these ports."""
     lines = [CHAIN_LINE, LOOPBACK, NO_ATTEMPT]
     for each in guarded:
         if each.sources is not None:
@@ -186,19 +187,19 @@ def wanted(guarded: Sequence[Guarded]) -> tuple[str, ...]:
 
 
 def read(text: str) -> tuple[str, ...]:
-    """Return the normal form of a listing. Raises ValueError for what is no listing of nft's."""
+    """Return the normalized rules of a JSON listing. Raises ValueError if it is not nft output."""
     try:
         objects = [next(iter(each.items())) for each in json.loads(text)["nftables"]]
         found = [line for kind, body in objects if (line := _object(kind, body))]
     except (LookupError, AttributeError, StopIteration, TypeError) as error:
-        raise ValueError(f"no listing of nft: {error!r}") from error
-    # Rules keep their order; what else there is comes before them, wherever nft puts it
+        raise ValueError(f"could not parse the output of nft: {error!r}") from error
+    # Rules keep their order; all other objects come first, wherever nft lists them
     heads = sorted(line for is_rule, line in found if not is_rule)
     return (*heads, *(line for is_rule, line in found if is_rule))
 
 
 def read_reach(lines: Iterable[str]) -> dict[int, str]:
-    """Return, for each port that somebody is kept from, who is let through before that."""
+    """Return the allowed sources of each restricted port."""
     let: dict[int, list[str]] = {}
     closed: dict[int, str] = {}
     for line in lines:
@@ -218,7 +219,7 @@ def _object(kind: str, body: Mapping[str, Any]) -> tuple[bool, str] | None:
     if kind == "metainfo":
         return None
     if kind == "table":
-        flags = body.get("flags")  # dormant: the rules are there and do nothing
+        flags = body.get("flags")  # dormant: the rules exist but have no effect
         return (False, f"table flags {_plain(flags)}") if flags else None
     if kind == "chain":
         return False, _chain(body)
@@ -290,7 +291,7 @@ def _port(value: Any) -> int:
     if isinstance(value, dict):
         (value,) = value["set"]
     if isinstance(value, bool) or not isinstance(value, int):
-        raise TypeError("no port")
+        raise TypeError("not a port number")
     return value
 
 
@@ -305,10 +306,10 @@ def _flag_names(value: Any) -> set[str]:
         return set().union(*map(_flag_names, value))
     if isinstance(value, int):
         if not 0 <= value < 1 << len(_FLAGS):
-            raise ValueError("no flags of TCP")
+            raise ValueError("invalid TCP flag mask")
         return {name for bit, name in enumerate(_FLAGS) if value >> bit & 1}
     if value not in _FLAGS:
-        raise ValueError("no flag of TCP")
+        raise ValueError("unknown TCP flag")
     return {value}
 
 
@@ -322,7 +323,7 @@ def _networks(value: Any) -> list[Network]:
     if "prefix" in value:
         return [ip_network(f"{value['prefix']['addr']}/{value['prefix']['len']}")]
     first, last = (ip_address(text) for text in value["range"])
-    return list(summarize_address_range(first, last))  # TypeError where they are of two versions
+    return list(summarize_address_range(first, last))  # TypeError if the IP versions differ
 
 
 def _word(value: Any) -> str:
@@ -331,24 +332,24 @@ def _word(value: Any) -> str:
 
 
 def _plain(value: Any) -> str:
-    """Return JSON on one line, ASCII alone: what a host says may hold anything."""
+    """Return one line of ASCII-only JSON: a host's output may contain anything."""
     return json.dumps(value, sort_keys=True)
 
 
-# --- The question for the rules that a host's kernel has ---
+# --- Reading the rules from the kernel ---
 
 
 GUARD = "/run/kbpg-firewall-guard"
-"""A file that begins so holds the process that removes rules which kbpg has not confirmed."""
+"""Prefix of the pid file of the guard, the process that removes rules which kbpg has not confirmed."""
 _NO_TABLE, _NO_NFT, _NO_ANSWER = 44, 45, 46
 
 
 @dataclass(frozen=True)
 class Rules:
-    """What a host's kernel has in kbpg's table.
+    """The content of kbpg's nftables table on a host.
 
-    `lines` are in the normal form of `listing`, None without a table. `nft`: whether the program is there. `error` is
-    why it does not tell, or "". `unconfirmed`: rules that the host itself will remove, as kbpg was cut off.
+    `lines`: the normalized rules; None without a table. `nft`: whether nft is installed. `error`: why nft could not
+    list the rules, or "". `unconfirmed`: kbpg was disconnected after loading the rules, so the host will remove them.
     """
 
     lines: tuple[str, ...] | None = None
@@ -365,27 +366,26 @@ class RulesFact(ShellFact[Rules]):
 
     @property
     def script(self) -> str:
-        """Return the fragment: whether a guard waits, whether the table works, and it as JSON."""
+        """Print whether a guard is pending, whether the table is dormant, and the table as JSON."""
         return (
             f"command -v nft >/dev/null || exit {_NO_NFT}; "
             f"tables=$(nft list tables inet) || exit {_NO_ANSWER}; "
             f"printf '%s\\n' \"$tables\" | grep -qx 'table inet {TABLE}' || exit {_NO_TABLE}; "
             f"if ls {GUARD}.* >/dev/null 2>&1; then echo unconfirmed; else echo confirmed; fi; "
-            # Not every version's JSON tells that a table is switched off
+            # Some versions omit the dormant flag from the JSON output
             f"if nft list table inet {TABLE} | grep -q '^[[:space:]]*flags .*dormant'; then echo dormant; "
             "else echo awake; fi; "
             f"nft -j list table inet {TABLE}"
         )
 
     def parse(self, output: Output) -> Rules:
-        """Read the answer."""
         if output.status == _NO_NFT:
             return Rules(nft=False)
         if output.status == _NO_TABLE:
             return Rules()
         if not output.ok:
             said = (output.stderr.strip() or output.stdout.strip()).splitlines()
-            return Rules(error=f"nft does not tell its rules: {said[0] if said else output.status}")
+            return Rules(error=f"could not list the nftables rules: {said[0] if said else output.status}")
         guard, awake, text = (*output.stdout.split("\n", 2), "", "")[:3]
         try:
             lines = read(text)
@@ -396,16 +396,16 @@ class RulesFact(ShellFact[Rules]):
             raise NotKnown(str(error)) from error
 
 
-# --- The rules loaded into the kernel, and taken back should they shut kbpg out ---
+# --- Loading the rules, with automatic removal if they lock kbpg out ---
 
 
 GUARD_SECONDS = 30
-"""Seconds until a host opens its ports again by itself, unless kbpg has said that it still gets in; it says so in
-one round trip."""
+"""Seconds until a host removes new rules by itself, unless kbpg confirms that it still has access. The confirmation
+takes one round trip."""
 
 _PATH = "PATH=$PATH:/usr/local/sbin:/usr/sbin:/sbin\n"
-# Tried first, so that nothing has happened when nft refuses. The guard is armed before the rules are there. An
-# earlier one is for rules that are replaced now.
+# The rules are checked first, so that nothing changes if nft rejects them. The guard starts before they are loaded.
+# An earlier guard is cancelled, since its rules are being replaced.
 _LOAD = (
     _PATH
     + r"""
@@ -425,7 +425,7 @@ rm -f "$guard.$token"
 exit 1
 """
 )
-# Whoever removes the file has the say: either the rules stay, or the guard takes them away.
+# Whoever removes the file first wins: either the rules stay, or the guard removes them.
 _CONFIRM = r"""
 pid=$(cat "$1") && rm "$1" || exit 44
 kill -s TERM -- "-$pid" 2>/dev/null || :
@@ -440,7 +440,7 @@ nft delete table inet kbpg
 
 
 class FirewallRules(Resource):
-    """The kernel has these rules for these ports, and only these; or with `guarded` None no table of kbpg's."""
+    """kbpg's table has exactly these rules; if `guarded` is None, the table does not exist."""
 
     id = "firewall"
 
@@ -450,15 +450,14 @@ class FirewallRules(Resource):
         self.facts = (self._fact,)
 
     def want(self, facts: Facts) -> Want:
-        """Return who reaches each port, and the digest of all rules; or that there must be none."""
+        """Return the allowed sources of each port, and a digest of all rules."""
         return ABSENT if self._guarded is None else self._state(wanted(self._guarded))
 
     def have(self, facts: Facts) -> Want:
-        """Return the same from the kernel's rules."""
         found = facts.get(self._fact)
         if found.error and self._guarded is not None:
             raise NotKnown(found.error)
-        # Where nft cannot even list tables, as without the kernel's module, kbpg cannot have made one
+        # If nft cannot even list tables, for example without the kernel module, kbpg cannot have created one
         if found.lines is None:
             return ABSENT
         state = self._state(found.lines)
@@ -473,9 +472,9 @@ class FirewallRules(Resource):
         return {**ports, **others, "rules": f"{len(lines)} lines, {digest}"}
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        """Return who will reach each port; where that stays the same, the rules that differ."""
+        """Return the allowed sources of each port or, if those are unchanged, the rules that differ."""
         if isinstance(change.want, Absent):
-            return ["remove: every port is open again to whoever reaches the host"]
+            return ["remove: every port will be open to anyone who can reach the host"]
         if not isinstance(change.have, Mapping):
             return [f"{name}: {who}" for name, who in change.want.items() if name != "rules"]
         lines = [line for line in change.lines() if not line.startswith("rules: ")]
@@ -486,14 +485,13 @@ class FirewallRules(Resource):
         return [line for line in [*unified][2:] if not line.startswith("@@")]
 
     def fix(self, site: Site, change: Change) -> None:
-        """Replace the table in one transaction, under a guard; or remove it."""
         if isinstance(change.want, Absent):
             remove(site)
             return
         load(site, self._content)
 
     def undo(self, site: Site, change: Change) -> Undo | None:
-        """Return the load of the rules of before, as the kernel tells them; without any, the removal of the table."""
+        """Return an action that reloads the kernel's current rules, or removes the table if there are none."""
         before = site.host.run(["sh", "-c", _PATH + f"nft list table inet {TABLE}"], check=False)
         if not before.ok:
             return remove
@@ -502,35 +500,34 @@ class FirewallRules(Resource):
 
 
 def remove(site: Site) -> None:
-    """Take kbpg's table out of the kernel: every port is open again."""
+    """Delete kbpg's table, which opens every port again."""
     site.host.run(["sh", "-c", REMOVE, "kbpg-firewall", GUARD])
 
 
 def load(site: Site, content: bytes, seconds: float = GUARD_SECONDS) -> None:
-    """Load rules on the host of `site`, and confirm them by a command of its own.
+    """Load the rules on the host, and confirm them with a separate command.
 
-    Raises `CommandFailed` with nft's words where it refuses them, and then nothing has changed; `NotConverged` where
-    the host took them away after `seconds`, because it was not reached in time.
+    Raises `CommandFailed` if nft rejects them, in which case nothing has changed, and `NotConverged` if the host
+    removed them because the confirmation did not arrive within `seconds`.
     """
     token = secrets.token_hex(4)
     argv = ["sh", "-c", _LOAD, "kbpg-firewall", GUARD, token, f"{seconds:g}"]
     loaded = site.host.run(argv, stdin=content, check=False)
     if not loaded.ok:
-        raise CommandFailed(site.place, "nft -f (the firewall's rules)", loaded.status, loaded.stderr)
-    # A command that arrives is the proof that SSH still does
+        raise CommandFailed(site.place, "nft -f (firewall rules)", loaded.status, loaded.stderr)
+    # If this command arrives, SSH still works
     confirmed = site.host.run(["sh", "-c", _CONFIRM, "kbpg-firewall", f"{GUARD}.{token}"], check=False)
     if not confirmed.ok:
         raise NotConverged(
-            f"the host removed the firewall's rules: kbpg did not get back to it within {seconds:g} s",
-            hint="every port is open as before; look at the way from here to the host, then run kbpg again",
+            f"the host removed the new firewall rules because kbpg did not confirm them within {seconds:g} s",
+            hint="all ports are open again; check the network path to the host, then run kbpg again",
         )
 
 
-# --- Units of systemd, where it runs the host: what loads the firewall's rules at boot is one ---
+# --- systemd units ---
 
 
 def path_of(name: str) -> str:
-    """Return where a unit's file is that an administrator makes."""
     return f"/etc/systemd/system/{name}"
 
 
@@ -546,7 +543,7 @@ rm -f "$1" || exit
 
 @dataclass(frozen=True)
 class Unit:
-    """The unit as it is; `text` None where there is none. `systemd`: whether it runs the host."""
+    """A unit's current state. `text` is None if it does not exist; `systemd` is whether the host runs systemd."""
 
     systemd: bool
     text: str | None = None
@@ -562,12 +559,11 @@ class UnitFact(ShellFact[Unit]):
 
     @property
     def path(self) -> str:
-        """Return where the unit's file is."""
         return path_of(self.name)
 
     @property
     def script(self) -> str:
-        """Return the fragment: two words of systemctl, then the file."""
+        """Print the results of `is-enabled` and `is-active`, then the unit file."""
         return (
             f"[ -d /run/systemd/system ] || exit {_NO_SYSTEMD}; [ -e {self.path} ] || exit {_NO_UNIT}; "
             "for asked in is-enabled is-active; do "
@@ -576,19 +572,18 @@ class UnitFact(ShellFact[Unit]):
         )
 
     def parse(self, output: Output) -> Unit:
-        """Read the answer."""
         if output.status == _NO_SYSTEMD:
             return Unit(systemd=False)
         if output.status == _NO_UNIT:
             return Unit(systemd=True)
         if not output.ok:
-            raise NotKnown(f"{self.path} cannot be read: {output.stderr.strip() or output.status}")
+            raise NotKnown(f"could not read {self.path}: {output.stderr.strip() or output.status}")
         enabled, active, text = output.stdout.split("\n", 2)
         return Unit(True, text, enabled or "unknown", active or "unknown")
 
 
 class SystemdUnit(Resource):
-    """The unit has this content, is enabled and active; with `content` None, or without systemd, there is none."""
+    """The unit has this content and is enabled and active. It is absent if `content` is None, or without systemd."""
 
     def __init__(self, name: str, content: bytes | None = None) -> None:
         self.id = f"unit:{name}"
@@ -597,20 +592,18 @@ class SystemdUnit(Resource):
         self.facts = (self._fact,)
 
     def want(self, facts: Facts) -> Want:
-        """Return that it is there and in force; or that it is not."""
         if self._content is None or not facts.get(self._fact).systemd:
             return ABSENT
         return {"content": _digest(self._content), "at boot": "enabled", "now": "active"}
 
     def have(self, facts: Facts) -> Want:
-        """Return how it is."""
         found = facts.get(self._fact)
         if found.text is None:
             return ABSENT
         return {"content": _digest(found.text.encode()), "at boot": found.enabled, "now": found.active}
 
     def fix(self, site: Site, change: Change) -> None:
-        """Write, enable and start it (the firewall's loads its file's rules again then, all in one); or remove it."""
+        """Write, enable and start the unit, or remove it. Starting the firewall unit reloads its rules atomically."""
         path = self._fact.path
         if isinstance(change.want, Absent):
             site.host.run(["sh", "-c", REMOVE_UNIT, "remove", path, self._name])
@@ -621,7 +614,7 @@ class SystemdUnit(Resource):
 
 
 class FirewallUnit(SystemdUnit):
-    """What loads the firewall's rules when the host boots."""
+    """The unit that loads the firewall rules at boot."""
 
     def __init__(self, content: bytes | None = None) -> None:
         super().__init__(UNIT, content)

@@ -1,4 +1,4 @@
-"""What roles may do: on databases, in schemas with all that is and will be in them, and with what others make."""
+"""Privileges of roles: on databases, on current and future objects in schemas, and on what other roles create."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ select o.kind, n.nspname, o.relname, coalesce(r.rolname, 'everybody'), a.privile
   left join pg_catalog.pg_roles r on r.oid = a.grantee join pg_catalog.pg_roles g on g.oid = a.grantor
  where a.grantor <> o.relowner order by 6, 1, 3, 5
 """  # noqa: S608 - constants
-"""Rights that somebody else than the owner granted: kind, schema, object, who has it, what, who granted it."""
+"""Privileges not granted by the owner: kind, schema, object, grantee, privilege, grantor."""
 _HELD_IN_SCHEMAS = f"""
 with object as ({_OBJECTS})
 select distinct o.kind, n.nspname, o.relname, r.rolname, a.privilege_type
@@ -94,25 +94,25 @@ SCHEMA_RIGHTS: Mapping[str, Mapping[str, tuple[str, ...]]] = {
         "sequences": ("SELECT", "USAGE", "UPDATE"),
     },
 }
-"""What each kind of access means, by what it is about; views count as tables."""
+"""The privileges of each access level, by kind of object; views count as tables."""
 ALL_RIGHTS: Mapping[str, tuple[str, ...]] = {
     "database": DATABASE_RIGHTS["create"],
     "schema": ("USAGE", "CREATE"),
     "tables": ("SELECT", "INSERT", "UPDATE", "DELETE", "TRUNCATE", "REFERENCES", "TRIGGER"),
     "sequences": ("SELECT", "USAGE", "UPDATE"),
 }
-"""All that can be granted (PostgreSQL 16's manual, table 5.2), and so all that may be too much."""
+"""Every privilege that can be granted (PostgreSQL 16 manual, table 5.2), and so may have to be revoked."""
 KEYWORDS = {"database": "DATABASE", "schema": "SCHEMA", "tables": "TABLE", "sequences": "SEQUENCE"}
-"""What one thing of each kind is called in a GRANT."""
+"""The GRANT keyword for each kind of object."""
 Rows = Sequence[tuple[Any, ...]]
 
 
 Thing = tuple[str, str, str]
-"""Kind, schema and name of what a right is about."""
+"""Kind, schema and name of an object."""
 
 
 def members(inventory: Inventory, group: str) -> list[str]:
-    """Return the roles of the inventory that are members of a role, directly or by another one."""
+    """Return the inventory's roles that are direct or indirect members of `group`."""
     found = [group]
     for name in found:
         found += [role.name for role in inventory.roles if name in role.member_of and role.name not in found]
@@ -120,7 +120,7 @@ def members(inventory: Inventory, group: str) -> list[str]:
 
 
 def creators(inventory: Inventory, database: OwnDatabase, schema: str) -> list[str]:
-    """Return the roles that may make tables in a schema: what they make is theirs, and others have to be let in."""
+    """Return the roles that may create tables in a schema. They own those tables, so others need grants on them."""
     owner, place = inventory.owner_of(database), f"{database.name}.{schema}"
     granted = [
         role.name
@@ -138,10 +138,10 @@ def _text(rights: Iterable[str]) -> str:
 
 
 class PassedOn:
-    """What a role has too much of, and has granted to others: taking it away takes it from them (REVOKE … CASCADE).
+    """Excess privileges that a role has granted to others, who lose them too if they are revoked (REVOKE … CASCADE).
 
-    That is done only where the inventory says so (`cascade` of the role's entry); else the role keeps it, and all
-    else is done. `given` are the rows of rights that others than the owner granted, `wanted` the rights by kind.
+    They are revoked only if the role has `cascade` in the inventory; otherwise the role keeps them, and all other
+    changes are made. `given`: rows of privileges not granted by the owner. `wanted`: the desired privileges by kind.
     """
 
     def __init__(
@@ -156,7 +156,7 @@ class PassedOn:
                 self._others.setdefault(((kind, where, name), right), []).append(grantee)
 
     def kept(self, kind: str) -> dict[str, set[str]]:
-        """Return the rights on things of a kind that the role keeps, each with the names of these things."""
+        """Return the excess privileges that the role keeps on objects of this kind, each with the objects' names."""
         found: dict[str, set[str]] = {}
         for (of, _, name), right in () if self.cascade else self._others:
             if of == kind:
@@ -164,7 +164,7 @@ class PassedOn:
         return found
 
     def lines(self) -> list[str]:
-        """Return whose rights are in question, and what becomes of them."""
+        """Return one line per affected grantee and privilege, saying whether it is revoked or kept."""
         found: dict[tuple[str, str, str], list[str]] = {}
         for ((kind, schema, name), right), others in self._others.items():
             for other in others:
@@ -174,15 +174,15 @@ class PassedOn:
     def _line(self, other: str, right: str, kind: str, names: list[str]) -> str:
         what = f"{KEYWORDS[kind].lower()} {names[0]}" if len(names) == 1 else f"{len(names)} {kind}"
         if self.cascade:
-            return f"{other} loses {right} on {what} too, which it has from {self._role} (cascade)"
+            return f"{other} also loses {right} on {what}, which {self._role} granted to it (cascade)"
         return (
-            f"{self._role} keeps {right} on {what}, because {other} has it from {self._role} and would lose it: "
-            f"revoke it there, or set cascade: true for {self._role} in the inventory"
+            f"{self._role} keeps {right} on {what}, because it granted that privilege to {other}, who would lose it: "
+            f"revoke that grant, or set cascade: true for {self._role} in the inventory"
         )
 
 
 class DatabaseGrant(OnLeader):
-    """What a role may do on a database as such."""
+    """A role's database-level privileges."""
 
     def __init__(self, context: Context, role: str, database: str, access: str) -> None:
         super().__init__(context)
@@ -194,8 +194,7 @@ class DatabaseGrant(OnLeader):
         self.facts = (self._fact, self.given)
 
     def want(self, facts: Facts) -> Want:
-        """Return the rights."""
-        return {"rights": _text(self._wanted)}
+        return {"privileges": _text(self._wanted)}
 
     def _found(self, facts: Facts) -> list[str]:
         rows = facts.get(self._fact, self.leader(facts))
@@ -207,20 +206,17 @@ class DatabaseGrant(OnLeader):
         return PassedOn(self._context, self._role, here, {"database": self._wanted})
 
     def have(self, facts: Facts) -> Want:
-        """Return the rights on the leader, but for those that the role keeps for the sake of others."""
+        """Return the privileges on the primary, except those that are kept because other grants depend on them."""
         kept = self._passed_on(facts.get(self.given, self.leader(facts))).kept("database")
-        return {"rights": _text(right for right in self._found(facts) if right not in kept)}
+        return {"privileges": _text(right for right in self._found(facts) if right not in kept)}
 
     def remarks(self, facts: Facts) -> list[str]:
-        """Return what it keeps, and why."""
         return self._passed_on(facts.get(self.given, self.leader(facts))).lines()
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        """Return the difference, and whose rights go with it, or keep it from going."""
         return [*change.lines(), *self.remarks(facts)]
 
     def fix(self, site: Site, change: Change) -> None:
-        """Grant what is missing, revoke what is too much."""
         from psycopg.sql import SQL, Identifier
 
         given = [row for row in self.found_now(site, self.given) if row[2] == self._database]
@@ -232,7 +228,7 @@ class DatabaseGrant(OnLeader):
 
 
 class SchemaGrant(OnLeader):
-    """What a role may do in a schema: with all that is there, and what `creators` will create there."""
+    """A role's privileges on a schema, on its objects, and on those that `creators` will create in it."""
 
     def __init__(
         self, context: Context, role: str, database: str, schema: str, access: str, creators: Sequence[str]
@@ -244,11 +240,10 @@ class SchemaGrant(OnLeader):
         self._context = context
         self._fact = RowsFact(self._login, "grants in schemas", _IN_SCHEMAS)
         self.given = RowsFact(self._login, "grants in schemas by others", _GIVEN_IN_SCHEMAS)
-        self.held = RowsFact(self._login, "rights on objects", _HELD_IN_SCHEMAS)
+        self.held = RowsFact(self._login, "privileges on objects", _HELD_IN_SCHEMAS)
         self.facts = (self._fact, self.given)
 
     def want(self, facts: Facts) -> Want:
-        """Return the rights by what they are about."""
         future = {
             f"future {k} of {c}": _text(self._wanted[k])
             for c in self._creators
@@ -260,7 +255,7 @@ class SchemaGrant(OnLeader):
         return PassedOn(self._context, self._role, given, self._wanted, self._schema)
 
     def have(self, facts: Facts) -> Want:
-        """Return the rights on the leader, but for those that the role keeps for the sake of others."""
+        """Return the privileges on the primary, except those that are kept because other grants depend on them."""
         rows = facts.get(self._fact, self.leader(facts))
         passed = self._passed_on(facts.get(self.given, self.leader(facts)))
         on_schema = [right for right in self._held(rows, "schema") if right not in passed.kept("schema")]
@@ -273,26 +268,24 @@ class SchemaGrant(OnLeader):
         return shown
 
     def remarks(self, facts: Facts) -> list[str]:
-        """Return what it keeps, and why."""
         return self._passed_on(facts.get(self.given, self.leader(facts))).lines()
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        """Return the difference, and whose rights go with it, or keep it from going."""
         return [*change.lines(), *self.remarks(facts)]
 
     def _counted(self, rows: Rows, kind: str, role: str) -> dict[str, int]:
-        """Return how many objects of the schema each right of the role is about."""
+        """Return, for each privilege of the role, the number of objects in the schema that it has it on."""
         return {str(r[3]): int(r[4]) for r in rows if r[:3] == (kind, self._schema, role)}
 
     def _held(self, rows: Rows, kind: str, of: str = "") -> list[str]:
-        """Return the rights the role has on a kind of thing; with `of`, on what that role will create."""
+        """Return the role's privileges on a kind of object; with `of`, its default privileges from that role."""
         held = self._counted(rows, f"future {kind} of {of}" if of else kind, self._role)
         return [right for right in ALL_RIGHTS[kind] if right in held]
 
     def _on_all(self, rows: Rows, kind: str, kept: Mapping[str, set[str]]) -> str:
-        """Return the rights on all objects of a kind but the role's own; `3 of 5` where some lack it.
+        """Describe the privileges on all objects of a kind that the role does not own; `3 of 5` if some lack one.
 
-        Without those on the objects in `kept`.
+        Privileges on the objects in `kept` are not counted.
         """
         total = self._counted(rows, f"all {kind}", "").get("", 0)
         total -= self._counted(rows, f"own {kind}", self._role).get("", 0)
@@ -303,7 +296,7 @@ class SchemaGrant(OnLeader):
         return _text(right if n == total else f"{right} on {n} of {total}" for right, n in counts if n > 0)
 
     def fix(self, site: Site, change: Change) -> None:
-        """Grant what is missing, revoke what is too much; nothing that is right is taken away meanwhile."""
+        """Grant missing privileges and revoke excess ones. Correct privileges are never revoked, even briefly."""
         from psycopg.sql import SQL, Identifier
 
         rows = site.facts.get(self._fact, self.leader(site.facts))
@@ -334,7 +327,7 @@ class SchemaGrant(OnLeader):
         self.execute(site, *statements, *_by_others(given, self._role, self._wanted, passed))
 
     def _one_by_one(self, site: Site, kind: str, kept: Mapping[str, set[str]]) -> list[Composed]:
-        """Return what takes rights that the role keeps on some objects of the schema from all others there."""
+        """For privileges that the role keeps on some objects, return a REVOKE for each other object in the schema."""
         from psycopg.sql import Identifier
 
         if not kept:
@@ -356,7 +349,7 @@ select c.rolname, coalesce(n.nspname, ''),
   join pg_catalog.pg_roles c on c.oid = d.defaclrole, aclexplode(d.defaclacl) a
   join pg_catalog.pg_roles r on r.oid = a.grantee where d.defaclobjtype in ('r', 'S', 'n')
 """
-"""Who will have what on what a role makes, in a schema or (with no name) in any."""
+"""Default privileges: creator, schema (empty for all schemas), kind, grantee, privilege."""
 _MADE = f"""
 with object as ({_OBJECTS})
 select o.kind, n.nspname, o.relname, r.rolname
@@ -366,15 +359,15 @@ union all
 select 'schema', '', n.nspname, r.rolname
   from pg_catalog.pg_namespace n join pg_catalog.pg_roles r on r.oid = n.nspowner order by 1 desc, 2, 3
 """  # noqa: S608 - constants
-"""What there is, and who made it: kind, schema, name, owner."""
+"""Existing objects: kind, schema, name, owner."""
 
 
 class OwnerAccess(OnLeader):
-    """The owner of a database may use what other roles make there, as if it had made that itself.
+    """The owner of a database has all privileges on the objects that other roles create in it.
 
-    A member of the owner may make schemas too, so this is about all that it makes; of any other role it is about the
-    schemas where the inventory lets it make tables. Where the owner is let in anew, it is let into what the role has
-    made before as well; but not into the superuser's tables of before, which may be for nobody.
+    For members of the owner, who may also create schemas, this covers everything that they create. For other roles it
+    covers the schemas in which the inventory lets them create tables. When default privileges are first granted, the
+    role's existing objects are granted too, except the superuser's, which may be private.
     """
 
     def __init__(self, context: Context, database: OwnDatabase) -> None:
@@ -395,17 +388,16 @@ class OwnerAccess(OnLeader):
         self.facts = (self._fact, self._schemas)
 
     def _here(self, facts: Facts) -> list[tuple[str, str]]:
-        """Return the makers and their schemas, without public where somebody has dropped that."""
+        """Return (creator, schema) pairs, omitting schema public if it was dropped."""
         there = {row[0] for row in facts.get(self._schemas, self.leader(facts))}
         return [maker for maker in self._makers if maker[1] != "public" or "public" in there]
 
     def _kinds(self, schema: str) -> dict[str, str]:
-        """Return what a maker makes, and as what each of them counts in `ALL_RIGHTS`."""
+        """Return the kinds of object that a creator can create, each with its key in `ALL_PRIVILEGES`."""
         tables = {"tables": "tables", "sequences": "sequences"}
         return tables if schema else {**tables, "schemas": "schema"}
 
     def want(self, facts: Facts) -> Want:
-        """Return that it has all rights on what each role will make."""
         return {
             self._line(*maker, kind): "all" for maker in self._here(facts) for kind in self._kinds(maker[1])
         }
@@ -414,7 +406,6 @@ class OwnerAccess(OnLeader):
         return f"future {kind} of {name}" + (f" in {schema}" if schema else "")
 
     def have(self, facts: Facts) -> Want:
-        """Return the rights that it will have."""
         rows = facts.get(self._fact, self.leader(facts))
         shown = {}
         for name, schema in self._here(facts):
@@ -426,7 +417,7 @@ class OwnerAccess(OnLeader):
         return shown
 
     def fix(self, site: Site, change: Change) -> None:
-        """Let the owner in to what will be made, and to what was made by roles that did not let it in before."""
+        """Grant the missing default privileges, and privileges on the existing objects of the same creators."""
         from psycopg.sql import SQL, Identifier
 
         statements: list[SQL | Composed] = []
@@ -450,7 +441,7 @@ class OwnerAccess(OnLeader):
 
 
 def _target(kind: str, schema: str, name: str) -> Composed:
-    """Return `ON TABLE schema.name`, of any kind."""
+    """Return `ON TABLE schema.name`, or the equivalent for another kind."""
     from psycopg.sql import SQL, Identifier
 
     return SQL("ON {} {}").format(SQL(KEYWORDS[kind]), Identifier(*filter(None, (schema, name))))
@@ -465,10 +456,10 @@ def _changes(
     partly: bool = False,
     cascade: bool = False,
 ) -> list[Composed]:
-    """Return a GRANT of what is missing and a REVOKE of what is too much.
+    """Return a GRANT of the missing privileges and a REVOKE of the excess ones.
 
-    `partly`: what is held may be held on some objects only, so it is granted all the same. `cascade`: whoever has a
-    right from this role loses it too.
+    `partly`: held privileges may cover only some objects, so they are granted again. `cascade`: roles that got a
+    privilege from this role lose it too.
     """
     from psycopg.sql import SQL
 
@@ -486,11 +477,11 @@ def _changes(
 def _by_others(
     given: Rows, role: str, wanted: Mapping[str, Sequence[str]], passed: PassedOn
 ) -> list[SQL | Composed]:
-    """Return what takes from the role the rights that are too much and that others than the owner granted.
+    """Return statements that revoke the role's excess privileges that were not granted by the owner.
 
-    A superuser's REVOKE is the owner's and leaves those; GRANTED BY takes nobody but the current user
-    (ExecuteGrantStmt in PostgreSQL's aclchk.c). So each grantor revokes its own, object by object: of an object that
-    it has no right on, it may revoke nothing, and says so with an error.
+    A superuser's REVOKE acts as the owner and leaves those in place, and GRANTED BY accepts only the current user
+    (ExecuteGrantStmt in PostgreSQL's aclchk.c). So each grantor revokes its own grants, object by object: REVOKE
+    fails on an object on which the grantor has no privilege.
     """
     from psycopg.sql import SQL, Identifier
 

@@ -1,8 +1,8 @@
-"""Whose data this is: each db host records the cluster's name and PostgreSQL's system identifier.
+"""The cluster record: each db host records the cluster's name and PostgreSQL's system identifier.
 
-Before the first start a host is claimed (a record without identifier, and only where there is no data): data
-that appears afterwards is this cluster's own, even if kbpg is killed in between. When the cluster is born
-the identifier is filled in. Data that no record explains is foreign, and step 01 stops there.
+Before the first start, a host without data is claimed with a record that has no identifier. Data that appears later
+belongs to this cluster, even if kbpg is killed in between. The identifier is added once the cluster is initialized.
+Data without a matching record is foreign, and step 01 stops.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from kbpg.services.files import FileFact
 from kbpg.services.layout import Layout
 from kbpg.services.patroni import NodeFact, leader_of
 
-# --- Whether the cluster is born: Patroni may initialise one only while no db host knows or holds any ---
+# --- Initialization: Patroni may bootstrap a cluster only while no db host records or holds one ---
 
 
 def _facts(base_dir: str) -> tuple[FileFact, DataFact]:
@@ -29,7 +29,7 @@ def _facts(base_dir: str) -> tuple[FileFact, DataFact]:
 
 
 def signs(context: Context) -> Sequence[tuple[str, Fact[object]]]:
-    """Return what has to be asked to know it: every db host's record and data."""
+    """Return the facts that `is_cluster_initialized` needs: every db host's cluster record and data directory."""
     both = _facts(context.inventory.cluster.base_dir)
     return [(name, fact) for name in context.db_names for fact in both]
 
@@ -37,8 +37,8 @@ def signs(context: Context) -> Sequence[tuple[str, Fact[object]]]:
 def born(context: Context, facts: Facts) -> bool:
     """Return whether any db host records or holds a system identifier.
 
-    A host that does not tell counts as one that does: two empty hosts are a quorum, and would give birth to a
-    second cluster while the third, which holds the data, is away.
+    A host whose state is unknown counts as initialized: two empty hosts are a quorum, and would bootstrap a second
+    cluster while the third, which has the data, is down.
     """
     record, data = _facts(context.inventory.cluster.base_dir)
     for name in context.db_names:
@@ -54,9 +54,9 @@ def born(context: Context, facts: Facts) -> bool:
 
 
 def restores(context: Context, facts: Facts) -> str:
-    """Return the system identifier of the lost cluster whose backup becomes the first data; "" for a new cluster.
+    """Return the system identifier of the cluster whose backup is being restored; "" for a new, empty cluster.
 
-    The first db host records it, so that every later run goes on with that restore.
+    The first db host records it, so that every later run resumes that restore.
     """
     record, _ = _facts(context.inventory.cluster.base_dir)
     records = (facts.known(record, name) for name in context.db_names)
@@ -65,9 +65,9 @@ def restores(context: Context, facts: Facts) -> str:
 
 
 class Unborn(Resource):
-    """This db host neither holds nor records data: a restore from nothing would have to give way to it.
+    """This db host neither holds nor records data, as a restore onto empty hosts requires.
 
-    What a restore from nothing has left that was broken off is none: pg_control comes last.
+    The remains of an interrupted restore do not count as data: pg_control is written last.
     """
 
     id = "identity:unborn"
@@ -77,33 +77,31 @@ class Unborn(Resource):
         self.facts = (self._record, self._data)
 
     def want(self, facts: Facts) -> Want:
-        """Return that there is nothing."""
         return {"data": "none"}
 
     def have(self, facts: Facts) -> Want:
-        """Return what there is."""
         found, data = facts.get(self._record), facts.get(self._data)
         record = read_record(found.text if found else None)
         if record.get("restores") and not data.system_identifier:
             return {"data": "none"}
         recorded = record.get("system_identifier")
-        return {"data": data.path if data.present else f"recorded, {recorded}" if recorded else "none"}
+        return {
+            "data": data.path if data.present else f"recorded as cluster {recorded}" if recorded else "none"
+        }
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        """Return what is there, and what to do."""
         return [
-            f"this host has a cluster already: {'; '.join(change.lines())}",
-            "hint: kbpg apply-all brings it back, or goes on with a restore that was broken off; kbpg destroy "
+            f"this host already has a cluster: {'; '.join(change.lines())}",
+            "hint: kbpg apply-all starts it again, or resumes an interrupted restore; kbpg destroy "
             "--with-data removes it",
         ]
 
     def fix(self, site: Site, change: Change) -> None:
-        """Never: this is a requirement."""
-        raise Refused("a restore from nothing wants empty db hosts")
+        raise Refused("restoring into a new cluster requires empty db hosts")
 
 
 class RemovedFile(Resource):
-    """Nothing is at `path` any more: what was there has served its purpose earlier in the same step."""
+    """Removes a file that was needed only earlier in the same step."""
 
     def __init__(self, path: str) -> None:
         self.id = f"removed:{path}"
@@ -111,37 +109,34 @@ class RemovedFile(Resource):
         self.facts = (self._fact,)
 
     def want(self, facts: Facts) -> Want:
-        """Return that nothing is there."""
         return ABSENT
 
     def have(self, facts: Facts) -> Want:
-        """Return whether something is."""
         return ABSENT if facts.get(self._fact) is None else {"file": "present"}
 
     def fix(self, site: Site, change: Change) -> None:
-        """Remove the file."""
         site.host.run(["rm", "-f", self._path])
 
 
-# --- The record of whose data a db host holds ---
+# --- The cluster record ---
 
 
 NOT_RECORDED = "not recorded"
 
 
 def adopting(record: Mapping[str, Any]) -> bool:
-    """Return whether a record says that its cluster is being taken over, and not all of its nodes are yet."""
+    """Return whether the record says that an adoption has started and not finished."""
     return bool(record.get("adopting"))
 
 
 def fixed_ports(inventory: Inventory) -> dict[str, int]:
-    """Return the ports that a cluster keeps for life: Patroni and Raft know each other by them."""
+    """Return the ports that cannot change after initialization: Patroni and Raft identify members by them."""
     ports = inventory.ports
     return {"postgresql": ports.postgresql, "patroni": ports.patroni, "raft": ports.raft}
 
 
 class ClusterRecord(Resource):
-    """The record on one db host."""
+    """Base class of resources that read or write a db host's cluster record."""
 
     def __init__(self, context: Context) -> None:
         self._ports = fixed_ports(context.inventory)
@@ -155,24 +150,24 @@ class ClusterRecord(Resource):
         return read_record(found.text if found else None)
 
     def _require_own(self, change: Change) -> None:
-        """Raise `Refused` where the host is recorded as another cluster's."""
+        """Raise `Refused` if the host is recorded as part of another cluster."""
         if isinstance(change.have, Mapping) and change.have["cluster"] != self._name:
             raise Refused(
-                f"this host belongs to the cluster {change.have['cluster']}",
-                hint=f"if that cluster is gone for good, look at {self._path} and remove it",
+                f"this host belongs to cluster {change.have['cluster']}",
+                hint=f"if that cluster no longer exists, check {self._path} and remove it",
             )
 
     def _write(self, site: Site, identifier: str, **more: object) -> None:
         record: dict[str, object] = {"cluster": self._name, "system_identifier": identifier, **more}
-        if identifier:  # until the cluster is born its ports may still change
+        if identifier:  # the ports may change until the cluster is initialized
             record["ports"] = self._ports
         site.host.write(self._path, (json.dumps(record) + "\n").encode(), owner="0:0", mode=0o600)
 
 
 class PlaceNotHeld(Resource):
-    """This db host is no replica only because its disk has room for the data of before a restore alone.
+    """This db host is not waiting, for lack of disk space, for its pre-restore data to be discarded.
 
-    Until that is given up, the steps would wait for a replica that nobody makes.
+    Until that data is discarded the host cannot become a replica, and the steps would wait for it in vain.
     """
 
     id = "identity:place"
@@ -182,47 +177,41 @@ class PlaceNotHeld(Resource):
         self.facts = (self._data,)
 
     def want(self, facts: Facts) -> Want:
-        """Return that it has a replica's data, or gets it."""
-        return {"data": "the cluster's"}
+        return {"data": "current"}
 
     def have(self, facts: Facts) -> Want:
-        """Return what there is."""
-        return {"data": "that of before a restore" if facts.get(self._data).held else "the cluster's"}
+        return {"data": "pre-restore" if facts.get(self._data).held else "current"}
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        """Return what to do."""
         return [
-            "this host keeps the data of before a restore, and has no room for a replica's",
-            "hint: kbpg restore --discard, or --undo; or --limit with all other hosts",
+            "this host still has its pre-restore data directory, and not enough disk space for a replica",
+            "hint: run kbpg restore --discard or --undo, or exclude this host with --limit",
         ]
 
     def fix(self, site: Site, change: Change) -> None:
-        """Never: this is a requirement."""
-        raise Refused("a host keeps the data of before a restore", hint="kbpg restore --discard")
+        raise Refused("a host still has its pre-restore data directory", hint="kbpg restore --discard")
 
 
 class Claimed(ClusterRecord):
-    """The host belongs to this cluster. A claim is written once, where the preflight found no data."""
+    """The host belongs to this cluster. The claim is written once, after the preflight has found no data."""
 
     id = "identity:claimed"
 
     def want(self, facts: Facts) -> Want:
-        """Return the cluster's name."""
         return {"cluster": self._name}
 
     def have(self, facts: Facts) -> Want:
-        """Return the name recorded."""
         record = self._read(facts)
         return {"cluster": str(record["cluster"])} if "cluster" in record else ABSENT
 
     def fix(self, site: Site, change: Change) -> None:
-        """Write the claim. Raises `Refused` where another cluster's record stands."""
+        """Write the claim. Raises `Refused` if the host has another cluster's record."""
         self._require_own(change)
         self._write(site, "")
 
 
 class Identified(ClusterRecord):
-    """The record holds the system identifier of the cluster that the leader leads, and the ports it was born with."""
+    """The record has the primary's system identifier and the ports that the cluster was initialized with."""
 
     id = "identity:recorded"
 
@@ -231,19 +220,16 @@ class Identified(ClusterRecord):
         self._node, self._hosts = node, context.db_names
 
     def asks(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
-        """Ask the record here and every node for itself."""
         return [(place, self._fact), *((host, self._node) for host in self._hosts)]
 
     def want(self, facts: Facts) -> Want:
-        """Return the leader's system identifier and the ports. Raises `NotKnown` without a leader."""
         leader = leader_of(facts, self._node, self._hosts)
         identifier = facts.get(self._node, leader).system_identifier
         if not identifier:
-            raise NotKnown(f"{leader} does not tell its system identifier yet")
+            raise NotKnown(f"{leader} does not report its system identifier yet")
         return {"system_identifier": identifier, "ports": _shown(self._ports)}
 
     def have(self, facts: Facts) -> Want:
-        """Return the identifier and the ports recorded."""
         record = self._read(facts)
         identifier, ports = record.get("system_identifier"), record.get("ports")
         return {
@@ -252,13 +238,15 @@ class Identified(ClusterRecord):
         }
 
     def fix(self, site: Site, change: Change) -> None:
-        """Fill in what is not recorded. Raises `Refused` where another identifier or port stands."""
+        """Add what is missing. Raises `Refused` if a different identifier or port is recorded."""
         assert isinstance(change.have, Mapping)  # noqa: S101 (`have` above)
         assert isinstance(change.want, Mapping)  # noqa: S101 (`want` above)
         if change.have["system_identifier"] not in (NOT_RECORDED, change.want["system_identifier"]):
-            raise Refused(f"the data here belongs to another cluster: {'; '.join(change.lines())}")
+            raise Refused(f"the data on this host belongs to another cluster: {'; '.join(change.lines())}")
         if change.have["ports"] not in (NOT_RECORDED, change.want["ports"]):
-            raise Refused(f"the ports are fixed once the cluster is born: {'; '.join(change.lines())}")
+            raise Refused(
+                f"ports cannot be changed after the cluster is created: {'; '.join(change.lines())}"
+            )
         self._write(site, str(change.want["system_identifier"]))
 
 

@@ -1,8 +1,8 @@
-"""Images: built once, recognised by a label, sent to the hosts that lack them.
+"""Container images: built once, identified by a label, and sent to the hosts that lack them.
 
-An image's identity is its CPU architecture and the digest of what it is built from (`kbpg.inputs`). So an image
-that matches on any host is as good as one built now, and another builder does not restart a cluster. Each host keeps
-the image that was replaced last, for `kbpg images rollback`.
+An image is identified by its CPU architecture and the digest of its build inputs (`kbpg.inputs`). So a matching image
+on any host is as good as a new build, and changing the build host does not restart the cluster. Each host keeps the
+previous image for `kbpg images rollback`.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from kbpg.services.docker import LABEL_INPUTS, Image, ImagesFact, images_on
 from kbpg.services.machine import SystemFact, architecture_of
 
 BUILD_TIMEOUT = 1800.0
-"""Seconds for one build: packages come over the network."""
+"""Seconds for one build, which downloads packages."""
 SEND_TIMEOUT = 1800.0
-"""Seconds for one host to take its images: 200 MB over a slow line."""
+"""Seconds for one host to receive its images: 200 MB over a slow link."""
 ZSTD = ["sh", "-c", "command -v zstd"]
 SWAP = """
 new=$(docker image inspect --format '{{.Id}}' "$2") || exit
@@ -39,12 +39,13 @@ _NEEDS_INTERNET = (
     "kbpg images save and kbpg images load"
 )
 _ELSEWHERE = (
-    "bring it back, or let the controller build: Docker there, and build.on: controller in the inventory"
+    "make the host reachable, or build on the controller: install Docker there and set build.on: controller in the "
+    "inventory"
 )
 
 
 def previous_name(name: str) -> str:
-    """Return the name under which a host keeps the predecessor of an image."""
+    """Return the name under which a host keeps the previous version of an image."""
     return f"{name.rpartition(':')[0]}:previous"
 
 
@@ -52,7 +53,7 @@ def previous_name(name: str) -> str:
 class ImageSpec:
     """An image: its name, the digest of its inputs, and how to build it.
 
-    `files` returns the build context; it is called only for a build, as a wheel house is large.
+    `files` returns the build context. It is called only for a build, because a wheelhouse is large.
     """
 
     name: str
@@ -62,11 +63,10 @@ class ImageSpec:
 
     @property
     def previous(self) -> str:
-        """The name under which a host keeps the image that this one replaced."""
         return previous_name(self.name)
 
     def matches(self, image: Image | None, architecture: str) -> bool:
-        """Return whether an image is this one, for this `architecture` ("": any)."""
+        """Return whether `image` was built from these inputs for `architecture` ("" for any)."""
         return image is not None and image.inputs == self.inputs and architecture in ("", image.architecture)
 
     def build(self) -> list[str]:
@@ -81,10 +81,10 @@ class ImageSpec:
             label,
             *self.options,
             "-",
-        ]  # it may run beside a primary
+        ]  # low CPU priority: the build may run next to a primary
 
     def context(self) -> bytes:
-        """Return the build context as a tar archive, the same bytes for the same files."""
+        """Return the build context as a reproducible tar archive."""
         archive = io.BytesIO()
         with tarfile.open(fileobj=archive, mode="w", format=tarfile.PAX_FORMAT) as tar:
             for name, content in sorted(self.files().items()):
@@ -95,10 +95,10 @@ class ImageSpec:
 
 
 class Images(Resource):
-    """Every connected host of `hosts` has every image of `specs`. Lives on the controller: one build serves all.
+    """Every connected host in `hosts` has every image in `specs`. Runs on the controller, so one build serves all.
 
-    So `--limit` does not leave it out, and a host that is not connected is no difference: without `--limit` no run
-    begins then, and with it the others are to be mended before that one is back.
+    `--limit` therefore does not exclude it, and a disconnected host is not a difference: without `--limit` the run
+    does not start, and with it the other hosts are meant to be repaired before that one is back.
     """
 
     def __init__(self, name: str, specs: Sequence[ImageSpec], hosts: Sequence[str]) -> None:
@@ -107,15 +107,13 @@ class Images(Resource):
         self._fact = ImagesFact(tuple(spec.name for spec in specs))
 
     def asks(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
-        """Ask every host that needs the images."""
         return [(host, fact) for host in self.hosts for fact in (self._fact, SystemFact())]
 
     def want(self, facts: Facts) -> Want:
-        """Return the inputs' digest for each host and image."""
         return {f"{host} {s.name}": s.inputs[:12] for host in self._connected(facts) for s in self.specs}
 
     def have(self, facts: Facts) -> Want:
-        """Return what each host has. Raises `NotKnown` where the Docker of a connected one does not answer."""
+        """Raises `NotKnown` if Docker on a connected host is not responding."""
         return {
             f"{host} {s.name}": _shown(facts.get(self._fact, host).get(s.name), architecture_of(facts, host))
             for host in self._connected(facts)
@@ -126,7 +124,7 @@ class Images(Resource):
         return [host for host in self.hosts if not facts.away(self._fact, host)]
 
     def warnings(self, site: Site) -> list[str]:
-        """Return what the builder cannot get, if no machine has the images yet."""
+        """Return the sources that the build host cannot reach, if no machine has the images yet."""
         names = self._connected(site.facts)
         architecture = architecture_of(site.facts, names[0])
         try:
@@ -138,11 +136,11 @@ class Images(Resource):
             missing = unreachable_sources(source, site.context.inventory)
         except KbpgError as error:
             return [f"warning: {error.message}"]
-        lines = [f"warning: the build on {source.name} cannot get {each}" for each in missing]
+        lines = [f"warning: the build on {source.name} cannot fetch {each}" for each in missing]
         return [*lines, f"hint: {_NEEDS_INTERNET}"] if lines else []
 
     def fix(self, site: Site, change: Change) -> None:
-        """Go back to a previous image that fits, build if no host has one, and send it to those that lack it."""
+        """Reuse a matching previous image, build if no host has one, and send it to the hosts that lack it."""
         hosts = [site.hosts[name] for name in self._connected(site.facts)]
         architecture = architecture_of(site.facts, hosts[0].name)
         provided = at_once(lambda host: provide(host, self.specs, architecture), hosts)
@@ -174,11 +172,11 @@ def _shown(image: Image | None, architecture: str) -> str:
         return "missing"
     if architecture and image.architecture != architecture:
         return f"built for {image.architecture}"
-    return image.inputs[:12] or "not kbpg's"
+    return image.inputs[:12] or "not built by kbpg"
 
 
 def provide(host: Writer, specs: Sequence[ImageSpec], architecture: str) -> bool:
-    """Return whether a host has all the images, after swapping in those that it has as previous ones."""
+    """Return whether a host has all the images, after swapping in any that match under the `previous` tag."""
     found = images_on(host, (name for spec in specs for name in (spec.name, spec.previous)))
     outdated = [spec for spec in specs if not spec.matches(found.get(spec.name), architecture)]
     if not all(spec.matches(found.get(spec.previous), architecture) for spec in outdated):
@@ -224,7 +222,7 @@ def docker_architecture(host: Writer) -> str:
 def builder(site: Site, architecture: str) -> Writer:
     """Return where to build: the controller if its Docker has the hosts' architecture, else the first db host.
 
-    Raises `KbpgError` if `build.on` names a builder that cannot be used.
+    Raises `KbpgError` if `build.on` names a build host that cannot be used.
     """
     on, first = site.context.inventory.build.on, site.context.inventory.db[0].name
     own = "" if on == "first_db" else docker_architecture(site.controller)
@@ -237,9 +235,9 @@ def builder(site: Site, architecture: str) -> Writer:
         )
     if on == "controller":
         raise KbpgError(
-            "the controller has no usable Docker to build with",
-            hint="start it, or set build.on: first_db in the inventory",
+            "cannot build images on the controller: Docker is not available",
+            hint="start Docker, or set build.on: first_db in the inventory",
         )
     if first not in site.hosts:
-        raise HostError(first, "is not connected, and the images are to be built there", hint=_ELSEWHERE)
+        raise HostError(first, "is not connected, but the images must be built there", hint=_ELSEWHERE)
     return site.hosts[first]

@@ -1,7 +1,8 @@
-"""Containers go on while Docker's daemon restarts: `live-restore`, in daemon.json beside whatever is in it.
+"""Set `live-restore` in daemon.json, so that containers keep running while the Docker daemon restarts.
 
-The daemon takes the setting by SIGHUP, and nothing is restarted (reloadLiveRestore in Docker's daemon/reload.go). It
-does not go with Swarm. A host's daemon.json is its owner's: a note says what was there, and `taken_back` restores it.
+The daemon loads the setting on SIGHUP without restarting anything (reloadLiveRestore in Docker's daemon/reload.go).
+It is incompatible with Swarm. daemon.json belongs to the host's administrator, so other settings are kept, a state
+file records the original value, and `revert_live_restore` restores it.
 """
 
 from __future__ import annotations
@@ -21,9 +22,9 @@ from kbpg.services.machine import SystemFact, version
 
 NAME = "live-restore"
 DEADLINE = 15
-"""Seconds until the daemon has taken a setting; it takes milliseconds."""
+"""Seconds to wait for the daemon to load the setting; it normally takes milliseconds."""
 MARKS_READ = (23, 0)
-"""The first Docker that reads a daemon.json with a byte order mark."""
+"""The first Docker version that accepts a daemon.json with a byte order mark."""
 _NO_DAEMON = 45
 
 _RELOAD = """\
@@ -37,10 +38,10 @@ done
 
 @dataclass(frozen=True)
 class DaemonFile:
-    """The file that Docker's daemon reads its settings from: `content` None where there is none.
+    """The Docker daemon's configuration file; `content` is None if it does not exist.
 
-    `pid` is the daemon's, `options` are those of its command line by name, with their values ("" without one). Either
-    may hold a proxy's password.
+    `pid` is the daemon's. `options` maps its command-line options to their values ("" without one). Both `content`
+    and `options` may contain an HTTP proxy's password.
     """
 
     path: str
@@ -53,13 +54,13 @@ class DaemonFile:
 
 @dataclass(frozen=True)
 class DaemonFileFact(ShellFact[DaemonFile | None]):
-    """The running daemon's file; None where no daemon runs."""
+    """The running daemon's configuration file; None if no daemon is running."""
 
     key = "daemon.json"
 
     @property
     def script(self) -> str:
-        """Return the fragment: the daemon's pid and command line, and the file, where its links lead."""
+        """Print the daemon's pid and command line, and the file, following symbolic links."""
         return (
             "pid=; { read -r pid </run/docker.pid || :; } 2>/dev/null; "
             '[ "$pid" ] && [ -r "/proc/$pid/cmdline" ] || { pid=; for p in /proc/[0-9]*; do '
@@ -73,11 +74,10 @@ class DaemonFileFact(ShellFact[DaemonFile | None]):
         )
 
     def parse(self, output: Output) -> DaemonFile | None:
-        """Read the answer."""
         if output.status == _NO_DAEMON:
             return None
         if not output.ok:
-            raise NotKnown(f"daemon.json cannot be read: {output.stderr.strip() or output.status}")
+            raise NotKnown(f"could not read daemon.json: {output.stderr.strip() or output.status}")
         lines = [line.split("=", 1) for line in output.stdout.splitlines()]
         words = [value for name, value in lines if name == "word"]
         said = {name: value for name, value in lines if name != "word"}
@@ -95,7 +95,7 @@ class DaemonFileFact(ShellFact[DaemonFile | None]):
 
 
 def unreadable(facts: Facts, host: str | None = None) -> str:
-    """Return why Docker will not start again with its file as it is now, "" where it will, or nobody knows."""
+    """Return why Docker would fail to start with its current daemon.json; "" if it would start or that is unknown."""
     found, system = facts.known(DaemonFileFact(), host), facts.known(SystemFact(), host)
     if found is None or system is None or found.content is None:
         return ""
@@ -112,7 +112,7 @@ def unreadable(facts: Facts, host: str | None = None) -> str:
 
 
 class LiveRestore(Resource):
-    """The daemon has the setting, and its file too, for its next start; `note` is where what was there is kept."""
+    """`live-restore` is on in the running daemon and in daemon.json. The state file `note` has the original value."""
 
     id = f"docker:{NAME}"
 
@@ -121,43 +121,41 @@ class LiveRestore(Resource):
         self.facts = (SystemFact(), DaemonFileFact(), FileFact(note))
 
     def want(self, facts: Facts) -> Want:
-        """Return that both have it."""
         return {"daemon": True, "daemon.json": True}
 
     def have(self, facts: Facts) -> Want:
-        """Return whether they have; nothing is said where it cannot be."""
+        """No difference is reported where the setting cannot be enabled."""
         if self.remarks(facts):
             return self.want(facts)
         return _state(facts)
 
     def remarks(self, facts: Facts) -> list[str]:
-        """Return why it cannot be."""
+        """Return why the setting cannot be enabled."""
         system, found = facts.get(SystemFact()), facts.get(DaemonFileFact())
         if system.daemon.swarm:
             return [
-                "Docker is in a swarm, with which live-restore does not go: a restart of it stops the containers"
+                "Docker is in swarm mode, which does not support live-restore: restarting Docker stops the containers"
             ]
         if found is None:
             return []
         if NAME in found.options and not system.daemon.live_restore:
-            return [f"Docker's command line has --{NAME}=false: a restart of it stops the containers"]
+            return [f"Docker's command line has --{NAME}=false: restarting Docker stops the containers"]
         why = unreadable(facts)
         if why and found.content is not None and found.content.strip():
-            return [f"{why}: Docker will not start again; correct it, then run kbpg again"]
+            return [f"{why}: Docker will fail at its next start; correct the file, then run kbpg again"]
         return []
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        """Return what will be set."""
         return [
-            f"containers go on while Docker restarts: set {NAME} in daemon.json, loaded without a restart"
+            f"set {NAME} in daemon.json, so that containers survive a Docker restart (applied without a restart)"
         ]
 
     def fix(self, site: Site, change: Change) -> None:
-        """Note what is there, set it, and let the daemon take it. Raises `NotConverged`, with the file as it was."""
+        """Record the original value, set the option and reload. Restores the file before raising `NotConverged`."""
         facts = site.look({site.place: self.facts})
         found = facts.get(DaemonFileFact())
         if found is None:
-            raise NotConverged("Docker does not run", hint="on the host: `systemctl status docker`")
+            raise NotConverged("Docker is not running", hint="on the host: `systemctl status docker`")
         if facts.get(FileFact(self._note)) is None:
             site.host.write(self._note, _noted(found), owner="0:0", mode=0o600)
         site.host.run(["mkdir", "-p", str(PurePosixPath(found.path).parent)])
@@ -165,8 +163,8 @@ class LiveRestore(Resource):
         if not _reloaded(site, found, True):
             _write(site, found, found.content)
             raise NotConverged(
-                f"Docker did not take {NAME} from {found.path}, which is as it was",
-                hint="on the host: `journalctl -u docker -n 20`; with prepare.live_restore: off kbpg leaves it alone",
+                f"Docker did not load {NAME} from {found.path}; the file was restored",
+                hint="on the host: `journalctl -u docker -n 20`; or set prepare.live_restore: off to skip this",
             )
 
 
@@ -174,13 +172,13 @@ def _state(facts: Facts) -> State:
     system, found = facts.get(SystemFact()), facts.get(DaemonFileFact())
     if found is None:
         return {"daemon": False, "daemon.json": False}
-    given = NAME in found.options  # In both places, Docker would not start
+    given = NAME in found.options  # Docker does not start if it is set in both places
     kept = given or settings(found.content or b"").get(NAME) is True
     return {"daemon": system.daemon.live_restore, "daemon.json": kept}
 
 
 def _noted(found: DaemonFile) -> bytes:
-    """Return what was there: whether anything was in the file, and the setting in it (null without one)."""
+    """Return the state file: whether daemon.json had any content, and the setting's value (null if unset)."""
     before = settings(found.content or b"").get(NAME)
     return json.dumps({"file": bool((found.content or b"").strip()), NAME: before}).encode() + b"\n"
 
@@ -193,16 +191,16 @@ def _write(site: Site, found: DaemonFile, content: bytes | None) -> None:
 
 
 def _reloaded(site: Site, found: DaemonFile, wanted: bool) -> bool:
-    """Let the daemon read its file, and return whether it has the setting then."""
+    """Reload the daemon, and return whether the setting then has the expected value."""
     argv = ["sh", "-c", _RELOAD, "reload", str(found.pid), json.dumps(wanted), str(DEADLINE)]
     return site.host.run(argv, timeout=DEADLINE + 60, check=False).ok
 
 
 def taken_back(site: Site, note: str) -> bool:
-    """Restore what the note says was there, and return whether there was anything to do. May be done twice.
+    """Restore the setting that the state file `note` records, and return whether there was one. Idempotent.
 
-    The daemon is told `false` first: it keeps a setting that its file no longer has, and after its next restart the
-    host's containers would stay stopped.
+    The daemon is first reloaded with `false`: it would keep a setting that is merely removed from the file, and the
+    host's containers would stay stopped after its next restart.
     """
     facts = site.look({site.place: (FileFact(note), DaemonFileFact(), SystemFact())})
     noted, found = facts.known(FileFact(note)), facts.known(DaemonFileFact())
@@ -213,7 +211,7 @@ def taken_back(site: Site, note: str) -> bool:
         off = changed(found.content or b"", NAME, False)
         restored = changed(found.content or b"", NAME, before[NAME])
     except (ValueError, LookupError, TypeError):
-        return False  # A file that nobody can read is its owner's to mend
+        return False  # An invalid file is left for the administrator to fix
     if before[NAME] is not True:
         _write(site, found, off)
         _reloaded(site, found, False)

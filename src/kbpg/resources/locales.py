@@ -1,4 +1,4 @@
-"""Locales of databases: how PostgreSQL is told of them, and whether the image has them."""
+"""Database locales: the CREATE DATABASE clause, and a check that the image has them."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
 ALWAYS = frozenset({"C", "POSIX", "C.UTF-8", "C.utf8"})
 """Locales that are part of the C library."""
 SHOWN = 12
-"""Locales that a message names."""
+"""The most locales that a message lists."""
 
 
 def clause(locale: str) -> Composed:
-    """Return what CREATE DATABASE is told of a locale: the C library's, or one of ICU."""
+    """Return the CREATE DATABASE clause for a libc or ICU locale."""
     from psycopg.sql import SQL, Literal
 
     if locale.startswith(ICU):
@@ -35,7 +35,7 @@ def clause(locale: str) -> Composed:
 
 
 def same(one: str, other: str) -> bool:
-    """Return whether two names are one locale: de_DE.UTF-8 and de_DE.utf8, icu:de_DE and icu:de-DE."""
+    """Return whether two names mean the same locale: de_DE.UTF-8 and de_DE.utf8, icu:de_DE and icu:de-DE."""
 
     def plain(name: str) -> str:
         return name.lower().replace("_", "-").replace("utf-8", "utf8")
@@ -44,14 +44,14 @@ def same(one: str, other: str) -> bool:
 
 
 def wanted(inventory: Inventory) -> list[str]:
-    """Return the locales that the image has to have for this inventory, besides those that every image has."""
+    """Return the locales that this inventory needs in the image, besides the built-in ones."""
     names = [inventory.postgresql.locale, *(inventory.locale_of(each) for each in inventory.all_databases)]
     return [name for name in dict.fromkeys(names) if name not in ALWAYS and not name.startswith(ICU)]
 
 
 @dataclass(frozen=True)
 class LocalesFact(ShellFact[tuple[Mapping[str, str], Sequence[str]]]):
-    """The encodings of `names` in an image, "" where it does not have one, and all locales that it has."""
+    """The encoding of each of `names` in an image ("" if it is missing), and all locales that the image has."""
 
     image: str
     names: tuple[str, ...]
@@ -60,27 +60,25 @@ class LocalesFact(ShellFact[tuple[Mapping[str, str], Sequence[str]]]):
 
     @property
     def key(self) -> str:
-        """Return the name of the question."""
         return f"locales:{self.image}:{','.join(self.names)}"
 
     @property
     def script(self) -> str:
-        """Return the fragment: an encoding for each name, one a line, then the list."""
+        """Print one encoding per name, one per line, then all locales."""
         inside = 'all=$(locale -a); for l; do LC_ALL=$l locale charmap 2>/dev/null || echo; done; echo "$all"'
         run = ["docker", "run", "--pull", "never", *THROW_AWAY, "--entrypoint", "sh", self.image]
         return f"timeout 20 {shlex.join([*run, '-c', inside, 'sh', *self.names])}"
 
     def parse(self, output: Output) -> tuple[Mapping[str, str], Sequence[str]]:
-        """Read the answer; raises `NotKnown` where the image did not run."""
         lines = output.stdout.splitlines()
         if not output.ok or len(lines) <= len(self.names):
-            raise NotKnown(f"the image {self.image} does not tell its locales: {output.stderr.strip()}")
+            raise NotKnown(f"could not list the locales of image {self.image}: {output.stderr.strip()}")
         count = len(self.names)
         return dict(zip(self.names, lines[:count], strict=True)), lines[count:]
 
 
 class ImageLocales(Resource):
-    """The image has the locales of the inventory: without one, no database is made with it, and none opened."""
+    """The image has the inventory's locales: a database cannot be created or opened without its locale."""
 
     id = "locales"
 
@@ -91,36 +89,33 @@ class ImageLocales(Resource):
         self.facts = (self._built, self._fact)
 
     def want(self, facts: Facts) -> Want:
-        """Return that each is there."""
         return dict.fromkeys(self._fact.names, "UTF-8")
 
     def have(self, facts: Facts) -> Want:
-        """Return the encoding of each. Raises `NotKnown` until the image is there that the inventory describes."""
+        """Return each locale's encoding. Raises `NotKnown` until the image that the inventory describes exists."""
         built = facts.get(self._built).get(self._image)
         if built is None or built.inputs != self._inputs:
-            raise NotKnown(f"waits for the image {self._image}")
+            raise NotKnown(f"waiting for image {self._image}")
         found, _ = facts.get(self._fact)
-        # To a name that it does not know, the C library gives the encoding of the locale C
+        # For an unknown name, the C library reports the encoding of the C locale
         return {name: "missing" if code in ("", "ANSI_X3.4-1968") else code for name, code in found.items()}
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        """Return what is missing, and what there is."""
         if not isinstance(change.have, Mapping):
             return change.lines()
         lines = [
             f"the image has no locale {name}"
             if found == "missing"
-            else f"{name} is a locale in {found}: databases are in UTF-8"
+            else f"locale {name} uses encoding {found}, but databases must use UTF-8"
             for name, found in change.have.items()
             if found != "UTF-8"
         ]
         there = [name for name in facts.get(self._fact)[1] if name.lower().endswith(("utf8", "utf-8"))]
         more = f" and {len(there) - SHOWN} more" if len(there) > SHOWN else ""
-        return [*lines, f"it has {', '.join(there[:SHOWN])}{more}"]
+        return [*lines, f"available locales: {', '.join(there[:SHOWN])}{more}"]
 
     def fix(self, site: Site, change: Change) -> None:
-        """Never: the image is what the inventory says."""
         raise NotConverged(
             "; ".join(self.diff(change, site.facts)),
-            hint="build.packages: [locales-all] in the inventory puts all locales into the image",
+            hint="set build.packages: [locales-all] in the inventory to add all locales to the image",
         )

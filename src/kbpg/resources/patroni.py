@@ -1,4 +1,4 @@
-"""Patroni's dynamic configuration, pending restarts, and the order in which nodes may be taken away."""
+"""Patroni's dynamic configuration, pending restarts, and the cluster states that must be resolved before a run."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ from kbpg.services.running_config import WrittenSecretsFact
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.templates import sql_literal
 
-# --- Parameters of which a replica must have at least as much as its leader, and which way they are to go ---
-# PostgreSQL's documentation, "Hot Standby: Administrator's Overview": to grow them, replicas come first; to shrink
-# them, the leader. Patroni keeps to it: on any node but the leader it starts PostgreSQL with the larger of its
-# configuration and pg_controldata (`effective_configuration`, patroni/postgresql/config.py), and what
-# pg_controldata of a replica says shrinks only with a restart of the leader as leader.
+# --- Parameters that must be at least as high on a replica as on the primary ---
+# PostgreSQL manual, "Hot Standby: Administrator's Overview": increase them on the replicas first, decrease them on
+# the primary first. Patroni follows that: on a replica it starts PostgreSQL with the larger of its configuration and
+# pg_controldata (`effective_configuration`, patroni/postgresql/config.py), and a replica's pg_controldata value
+# decreases only when the primary is restarted as the primary.
 
 
 BOUNDS = {
@@ -39,19 +39,19 @@ BOUNDS = {
     "max_locks_per_transaction": (32, 64),
     "max_worker_processes": (2, 8),
 }
-"""Name → (least value that Patroni accepts, what it takes without one): CMDLINE_OPTIONS of the same module."""
+"""Name → (Patroni's minimum, Patroni's default), from CMDLINE_OPTIONS in the same module."""
 
 
 @dataclass(frozen=True)
 class Shift:
-    """The names of the bounds that are to grow, and of those that are to shrink."""
+    """The names of the `HOT_STANDBY_LIMITS` that will increase, and of those that will decrease."""
 
     grows: frozenset[str] = frozenset()
     shrinks: frozenset[str] = frozenset()
 
 
 def shift(in_force: Mapping[str, object], wanted: Mapping[str, object]) -> Shift:
-    """Return which bounds differ between a node's settings and Patroni's `postgresql.parameters`."""
+    """Compare the `HOT_STANDBY_LIMITS` in a node's current settings with Patroni's `postgresql.parameters`."""
     grows: set[str] = set()
     shrinks: set[str] = set()
     for name in BOUNDS:
@@ -64,7 +64,7 @@ def shift(in_force: Mapping[str, object], wanted: Mapping[str, object]) -> Shift
 
 
 def _effective(name: str, value: object) -> int:
-    """Return what Patroni makes of a configured value: its own default for one that it does not accept."""
+    """Return the value that Patroni uses: its default if the configured one is invalid."""
     least, default = BOUNDS[name]
     number = _number(value)
     return default if number is None or number < least else number
@@ -78,7 +78,7 @@ def _number(value: object) -> int | None:
 
 
 class LeaderSettings:
-    """What only a restart changes, as it is in force on the leader; `facts` are read on every db host."""
+    """The primary's current values of the parameters that need a restart; `facts` are read on every db host."""
 
     def __init__(self, context: Context) -> None:
         ports = context.inventory.ports
@@ -89,14 +89,14 @@ class LeaderSettings:
         self.facts: tuple[Fact[object], ...] = (self._node, self._config, self.settings)
 
     def in_force(self, facts: Facts) -> dict[str, Any]:
-        """Return the leader's settings by name; empty where they cannot be read."""
+        """Return the primary's settings by name; empty if they cannot be read."""
         try:
             return dict(facts.get(self.settings, leader_of(facts, self._node, self._hosts)))
         except NotKnown:
             return {}
 
     def shift(self, facts: Facts) -> Shift:
-        """Return which way the leader's bounds go when it is restarted; no way where that cannot be read."""
+        """Return the limits that a restart of the primary would change; none if that is unknown."""
         try:
             config = facts.get(self._config, leader_of(facts, self._node, self._hosts))
         except NotKnown:
@@ -105,14 +105,14 @@ class LeaderSettings:
         return shift(self.in_force(facts), wanted)
 
 
-# --- A rebuild of the consensus that was left half-way: nothing else may start or stop nodes until it is finished ---
+# --- Raft requirements ---
 
 
 class NoRebuildLeft(Resource):
-    """No note of an unfinished `kbpg raft rebuild` is on this host.
+    """This host has no state file of an unfinished `kbpg raft rebuild`. Nothing else may start or stop nodes then.
 
-    Some nodes then have an empty Raft directory, one may be without partners, and others still remember the old
-    consensus: to start them as they are could make two of one cluster.
+    Some nodes then have an empty Raft directory, one may have no partners, and others still have the old Raft state:
+    starting them as they are could split the cluster in two.
     """
 
     id = "raft:rebuild"
@@ -122,31 +122,27 @@ class NoRebuildLeft(Resource):
         self.facts = (self._fact,)
 
     def want(self, facts: Facts) -> Want:
-        """Return that there is none."""
         return {"unfinished since": "never"}
 
     def have(self, facts: Facts) -> Want:
-        """Return since when there is one."""
         found = facts.get(self._fact)
         return {"unfinished since": "never" if found is None else started_in(found) or "an unknown time"}
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        """Return what it is, and what to do."""
         return [
-            f"a rebuild of the consensus is not finished: {'; '.join(change.lines())}",
-            "hint: kbpg raft rebuild finishes it",
+            f"a Raft rebuild has not finished: {'; '.join(change.lines())}",
+            "hint: run kbpg raft rebuild to finish it",
         ]
 
     def fix(self, site: Site, change: Change) -> None:
-        """Never: this is a requirement."""
-        raise Refused("a rebuild of the consensus is not finished", hint="kbpg raft rebuild")
+        raise Refused("a Raft rebuild has not finished", hint="kbpg raft rebuild")
 
 
 class SameRaftPassword(Resource):
-    """The file has the password with which the members of Raft run.
+    """The credentials file has the Raft password that the members are running with.
 
-    With another one, from an old copy of the file or written by hand, each Patroni that starts would be alone in
-    Raft, and this run would overwrite the one that is in use.
+    With a different one, from an old copy of the file or a manual edit, every restarted Patroni would be cut off from
+    Raft, and this run would overwrite the password in use.
     """
 
     id = "raft:password"
@@ -158,48 +154,45 @@ class SameRaftPassword(Resource):
         self.facts = (self._written, DB_CONTAINERS)
 
     def want(self, facts: Facts) -> Want:
-        """Return that both are the same."""
-        return {"password of Raft": "the file's"}
+        return {"Raft password": "matches"}
 
     def have(self, facts: Facts) -> Want:
-        """Return whether they are. Where no Patroni was started yet, none is in use."""
+        """No password is in use on a host where Patroni has never been started."""
         used = facts.get(self._written)
         started = PATRONI in (facts.known(DB_CONTAINERS) or {})
         same = used is None or not started or used.raft in self._known
-        return {"password of Raft": "the file's" if same else "another"}
+        return {"Raft password": "matches" if same else "differs"}
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        """Return what differs, and what to do."""
         return [
-            f"RAFT_PASS in {self._path} is not the password with which Patroni runs on this host: nodes with "
-            "different ones do not hear each other",
-            "hint: remove the line RAFT_PASS=… from the file, and kbpg takes the password from the db hosts; "
-            "kbpg credentials rotate raft gives it a new one",
+            f"RAFT_PASS in {self._path} is not the password that Patroni is using on this host: nodes with "
+            "different passwords cannot communicate",
+            "hint: remove the RAFT_PASS=… line from the file, and kbpg reads the password from the db hosts; "
+            "to change it, run kbpg credentials rotate raft",
         ]
 
     def fix(self, site: Site, change: Change) -> None:
-        """Never: this is a requirement."""
-        raise Refused("the password of Raft is not replaced while Patroni runs with it")
+        raise Refused("cannot replace the Raft password while Patroni is using it")
 
 
-# --- The dynamic configuration, and the restarts that it leaves to do ---
+# --- Dynamic configuration and pending restarts ---
 
 
 PARAMETERS = "postgresql.parameters."
-"""How the flat names of PostgreSQL's parameters begin."""
+"""Prefix of PostgreSQL parameters in the flattened configuration."""
 TIMERS = ("ttl", "loop_wait", "retry_timeout")
-"""Patroni's timers that have to fit each other."""
+"""Patroni's timers that must be consistent with each other."""
 RELOAD_MARGIN = 5.0
-"""Seconds beyond two of Patroni's loops for a new configuration to be in force on every node."""
+"""Seconds, on top of two Patroni loops, for a new configuration to take effect on every node."""
 
 
 def wanted_configuration(
     context: Context, facts: Facts, present: Mapping[str, Any] | None = None
 ) -> dict[str, Any]:
-    """Return Patroni's dynamic configuration for the smallest db host, by `host_facts`. Raises `NotKnown`.
+    """Return Patroni's dynamic configuration, sized for the smallest db host (`sizing_facts`). Raises `NotKnown`.
 
-    `present` is the one that the cluster has, if there is a cluster: a `max_connections` that is enough stays. While
-    a host is away that `--limit` leaves out, nobody knows which is the smallest: what follows from that stays too.
+    `present` is the current configuration, if the cluster exists: a sufficient `max_connections` is kept. While a
+    host that `--limit` excludes is unreachable, the smallest host is unknown, so settings derived from it are kept.
     """
     inventory, away = context.inventory, _not_asked(context, facts) if present else []
     hardware = smallest(facts, [name for name in context.db_names if name not in away])
@@ -210,7 +203,7 @@ def wanted_configuration(
     parameters = postgres.parameters(memory, hardware.cores, inventory, disk, connections)
     if away:
         kept = postgres.FROM_HARDWARE & found.keys() - inventory.postgresql.parameters.keys()
-        # A parameter that is wanted off is so whatever the hardware is (CVE-2026-3172, services/postgres.py)
+        # A parameter that must be off is turned off whatever the hardware (CVE-2026-3172, services/postgres.py)
         parameters |= {name: found[name] for name, value in parameters.items() if name in kept and value != 0}
     wanted = patroni.configuration(inventory, parameters)
     if present and _keeps_timers(context, present):
@@ -219,9 +212,9 @@ def wanted_configuration(
 
 
 def _keeps_timers(context: Context, present: Mapping[str, Any]) -> bool:
-    """Return whether Patroni's timers wait for a run without `--limit`: the hosts left out may have an older image.
+    """Return whether changing the timers must wait for a run without `--limit`.
 
-    Their Patroni takes a `ttl` below `SMALLEST_TTL` for that.
+    The excluded hosts may have an older image, whose Patroni raises a lower `ttl` to `SMALLEST_TTL`.
     """
     before = int(present.get("ttl") or 30)  # Patroni's own default
     return bool(context.left_out) and context.inventory.timers.ttl < SMALLEST_TTL <= before
@@ -232,30 +225,30 @@ def _memory(context: Context, hardware: Hardware) -> int:
 
 
 def not_as_written(context: Context, facts: Facts) -> list[str]:
-    """Return which of the inventory's own parameters become something else, and why. Raises `NotKnown`."""
+    """Return which of the inventory's parameters get a different value, and why. Raises `NotKnown`."""
     asked = [name for name in context.db_names if facts.known(HardwareFact(), name) is not None]
     if not asked:
         return []
     found = postgres.adapted(_memory(context, smallest(facts, asked)), context.inventory)
     own = context.inventory.postgresql.parameters
-    return [f"{name}: {own[name]} becomes {value}: {why}" for name, (value, why) in found.items()]
+    return [f"{name}: {own[name]} is changed to {value}: {why}" for name, (value, why) in found.items()]
 
 
 def _not_asked(context: Context, facts: Facts) -> list[str]:
-    """Return the db hosts that `--limit` leaves out and that do not tell what hardware they have."""
+    """Return the db hosts that `--limit` excludes and whose hardware is unknown."""
     return [name for name in context.left_out if facts.known(HardwareFact(), name) is None]
 
 
 def host_facts(context: Context) -> tuple[Fact[object], ...]:
-    """Return what `wanted_configuration` needs to know of every db host."""
+    """Return the facts that `desired_configuration` needs from every db host."""
     return HardwareFact(), DiskSizeFact(context.inventory.cluster.base_dir)
 
 
 def flatten(tree: Mapping[str, Any], prefix: str = "") -> State:
     """Return a nested mapping as `a.b.c` → text.
 
-    Text, because a PATCH compares values by their text (`patch_config` in patroni/utils.py): a "200" that
-    somebody set where 200 is wanted stays, whatever is sent, and means the same to Patroni.
+    Values are text because PATCH compares them as text (`patch_config` in patroni/utils.py): a "200" that someone
+    set is never replaced by 200, and means the same to Patroni.
     """
     flat: dict[str, Value] = {}
     for key, value in tree.items():
@@ -268,7 +261,7 @@ def flatten(tree: Mapping[str, Any], prefix: str = "") -> State:
 
 
 def patch(have: Mapping[str, Any], want: Mapping[str, Any]) -> dict[str, Any]:
-    """Return what turns `have` into `want` by Patroni's PATCH: only differences, None removes a key."""
+    """Return the body of the PATCH request that turns `have` into `want`: only differences; None removes a key."""
     found: dict[str, Any] = {key: None for key in have if key not in want}
     for key, value in want.items():
         if isinstance(value, Mapping) and isinstance(have.get(key), Mapping):
@@ -280,11 +273,11 @@ def patch(have: Mapping[str, Any], want: Mapping[str, Any]) -> dict[str, Any]:
 
 
 OPERATORS = frozenset({"pause", "slots", "ignore_slots", "standby_cluster"})
-"""Keys of the dynamic configuration that belong to whoever set them: kbpg neither wants nor removes them."""
+"""Keys of the dynamic configuration that the administrator owns: kbpg neither sets nor removes them."""
 
 
 class DynamicConfig(Resource):
-    """Patroni's configuration in the consensus store is what the inventory says, but for OPERATORS' keys."""
+    """Patroni's dynamic configuration matches the inventory, except for `UNMANAGED_KEYS`."""
 
     id = "patroni:config"
 
@@ -296,7 +289,7 @@ class DynamicConfig(Resource):
         self._load = RowsFact(context.superuser(), "configuration load", query, live=True)
         self._leader = LeaderSettings(context)
         self.facts = (self._node, self._config, self._leader.settings, *host_facts(context))
-        # Those of extensions have a dot: PostgreSQL takes them before it knows them
+        # Extension parameters contain a dot: PostgreSQL accepts them before the extension is loaded
         self._own = [name for name in context.inventory.postgresql.parameters if "." not in name]
         names = ", ".join(sql_literal(name) for name in self._own)
         query = f"select lower(name) from pg_catalog.pg_settings where lower(name) in ({names})"  # noqa: S608
@@ -305,11 +298,9 @@ class DynamicConfig(Resource):
             self.facts = (*self.facts, self.present)
 
     def want(self, facts: Facts) -> Want:
-        """Return the wanted configuration, flat."""
         return flatten(self._wanted(facts))
 
     def have(self, facts: Facts) -> Want:
-        """Return the leader's view of it."""
         return flatten(self._present(facts))
 
     def _wanted(self, facts: Facts) -> dict[str, Any]:
@@ -318,32 +309,31 @@ class DynamicConfig(Resource):
         except NotKnown:
             if self._context.left_out:
                 raise
-            present = None  # nobody leads yet: the configuration is wanted all the same
+            present = None  # no primary yet, but the desired configuration can still be computed
         return wanted_configuration(self._context, facts, present)
 
     def remarks(self, facts: Facts) -> list[str]:
-        """Return what was not compared, and which wishes of the inventory cannot be had."""
+        """Return what was not compared, and which inventory settings cannot be applied as written."""
         away = _not_asked(self._context, facts)
-        kept = "what PostgreSQL's settings owe to the smallest host's memory, cores and disk stays as it is"
-        missed = [f"{kept}: {', '.join(away)} cannot be asked"] if away else []
+        kept = "settings derived from the smallest host's memory, cores and disk are left unchanged"
+        missed = [f"{kept}: could not reach {', '.join(away)}"] if away else []
         if self._context.left_out and _keeps_timers(self._context, self._present(facts)):
-            later = "Patroni's timers stay as they are until a run without --limit"
+            later = "Patroni's timers are left unchanged until a run without --limit"
             ttl = self._context.inventory.timers.ttl
             missed.append(f"{later}: a ttl of {ttl} s needs kbpg's image on every node")
         return [*missed, *self._not_had(facts)]
 
     def _not_had(self, facts: Facts) -> list[str]:
-        """Return which of the inventory's own parameters become something else, or nothing, and why."""
+        """Return which of the inventory's parameters are adjusted or ignored, and why."""
         leader = next((name for name in self._context.db_names if _leads(facts, self._node, name)), "")
         there = facts.known(self.present, leader) if self._own else None
         unknown = [] if there is None else [name for name in self._own if (name,) not in there]
         return [
             *not_as_written(self._context, facts),
-            *(f"{name}: this PostgreSQL has no such setting, and Patroni leaves it out" for name in unknown),
+            *(f"{name}: unknown to this PostgreSQL version, so Patroni ignores it" for name in unknown),
         ]
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        """Return the difference, and why some of it is not what the inventory has."""
         return [*change.lines(), *self._not_had(facts)]
 
     def _present(self, facts: Facts) -> dict[str, Any]:
@@ -352,9 +342,9 @@ class DynamicConfig(Resource):
         return {key: value for key, value in found.items() if key not in theirs}
 
     def impact(self, change: Change, facts: Facts) -> Impact:
-        """Return what the change comes to, the restarts of a later stage included; RELOAD where none is needed.
+        """Return the overall impact, including restarts in a later stage; RELOAD if none is needed.
 
-        SWITCHOVER for a parameter that only a restart changes; RESTART where the leader is restarted in place.
+        SWITCHOVER for a parameter that needs a restart; RESTART if the primary is restarted in place.
         """
         want = change.want if isinstance(change.want, Mapping) else {}
         differing = {name.removeprefix(PARAMETERS) for name in change.names() if name.startswith(PARAMETERS)}
@@ -366,7 +356,7 @@ class DynamicConfig(Resource):
         return Impact.RESTART if shrinks else Impact.SWITCHOVER
 
     def fix(self, site: Site, change: Change) -> None:
-        """PATCH the difference, then wait until every node has taken it over."""
+        """PATCH the difference, then wait until every node has applied it."""
         names = self._context.db_names
         leader = leader_of(site.facts, self._node, names)
         body = patch(self._present(site.facts), self._wanted(site.facts))
@@ -376,9 +366,9 @@ class DynamicConfig(Resource):
             self._taken_over(site, before)
 
     def undo(self, site: Site, change: Change) -> Undo | None:
-        """Return the PATCH that takes back what `fix` sets, whether Raft has made that change yet or makes it later.
+        """Return an action that reverts the PATCH, whether Raft has already committed it or does so later.
 
-        Writes may be away because nobody leads. So it waits for a leader, as long as a failover may take.
+        Writes may have stopped because there is no primary, so it waits for one as long as a failover may take.
         """
         body = patch(self._wanted(site.facts), self._present(site.facts))
 
@@ -398,12 +388,12 @@ class DynamicConfig(Resource):
         return {name: (facts.known(self._load, name) or ((None,),))[0][0] for name in self._context.db_names}
 
     def _taken_over(self, site: Site, before: Mapping[str, object]) -> None:
-        """Wait for every node's reload, and for Patroni to see whether a parameter waits for a restart.
+        """Wait until every node has reloaded, and Patroni has noticed any pending restart.
 
-        Patroni acts in its next loop, and looks for pending restarts 1 s after the reload
-        (patroni/postgresql/config.py, reload_config). A value that only reads differently (1GB, 1024MB) causes
-        no reload, so the end of the wait is not an error: what differs then is found by the comparison. Raises the
-        `HostError` of a node whose connection has ended.
+        Patroni acts in its next loop, and checks for pending restarts 1 s after the reload
+        (patroni/postgresql/config.py, reload_config). A value that is only spelt differently (1GB, 1024MB) causes no
+        reload, so a timeout is not an error: the next comparison finds any real difference. Raises `HostError` if
+        the connection to a node is lost.
         """
         seconds = 2 * self._context.inventory.timers.loop_wait + RELOAD_MARGIN
         away = _not_asked(self._context, site.facts)
@@ -428,7 +418,7 @@ def _leads(facts: Facts, node: NodeFact, host: str) -> bool:
 
 
 class ShortTtl(Resource):
-    """The node's Patroni takes a `ttl` below `SMALLEST_TTL`, by a label of its image."""
+    """The node's Patroni supports a `ttl` below `SMALLEST_TTL`, according to a label of its image."""
 
     id = "patroni:ttl"
     facts = (DB_CONTAINERS,)
@@ -437,28 +427,25 @@ class ShortTtl(Resource):
         self._ttl = context.inventory.timers.ttl
 
     def want(self, facts: Facts) -> Want:
-        """Return that it does."""
-        return {"taken": True}
+        return {"supported": True}
 
     def have(self, facts: Facts) -> Want:
-        """Return what the label of the container says, which is its image's. Raises `NotKnown`."""
+        """Read the container's label, which it inherits from its image. Raises `NotKnown`."""
         labels = (facts.get(DB_CONTAINERS).get(PATRONI) or {}).get("Config", {}).get("Labels") or {}
-        return {"taken": int(labels.get(LABEL_SMALLEST_TTL, SMALLEST_TTL)) <= self._ttl}
+        return {"supported": int(labels.get(LABEL_SMALLEST_TTL, SMALLEST_TTL)) <= self._ttl}
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        """Return what is in the way, and what to do."""
         return [
-            f"the image that Patroni runs in takes no ttl below {SMALLEST_TTL} s, and {self._ttl} is wanted",
-            "hint: kbpg apply-all replaces the image first; then this again",
+            f"the running Patroni image needs a ttl of at least {SMALLEST_TTL} s, but {self._ttl} s is configured",
+            "hint: run kbpg apply-all to replace the image, then repeat this command",
         ]
 
     def fix(self, site: Site, change: Change) -> None:
-        """Never: this is a requirement."""
-        raise Refused(f"Patroni's image takes no ttl below {SMALLEST_TTL} s")
+        raise Refused(f"the Patroni image does not support a ttl below {SMALLEST_TTL} s")
 
 
 class PendingRestart(Resource):
-    """No parameter of this node waits for a restart of PostgreSQL."""
+    """No parameter on this node is pending a restart of PostgreSQL."""
 
     id = "patroni:restart"
 
@@ -468,58 +455,59 @@ class PendingRestart(Resource):
         self._leader = LeaderSettings(context)
 
     def asks(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
-        """Ask this node for itself, and every db host what decides the order of restarts."""
+        """Also gather, from every db host, the facts that decide the order of restarts."""
         yield place, self._node
         yield from ((name, fact) for name in context.db_names for fact in self._leader.facts)
 
     def want(self, facts: Facts) -> Want:
-        """Return that nothing is pending."""
         return {"pending restart": False}
 
     def have(self, facts: Facts) -> Want:
-        """Return what the node says."""
         return {"pending restart": facts.get(self._node).pending_restart}
 
     def impact(self, change: Change, facts: Facts) -> Impact:
-        """Return SWITCHOVER on the leader, RESTART elsewhere, and where the leader is restarted in place."""
+        """Return SWITCHOVER on the primary; RESTART on a replica, or if the primary is restarted in place."""
         return Impact.RESTART if self._shrinking(facts) else node_impact(facts, self._node)
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        """Return the difference, and why clients of the leader wait."""
         names = ", ".join(self._shrinking(facts))
-        why = [f"the leader is restarted in place, and clients of PgBouncer wait meanwhile: {names} shrinks"]
+        why = [
+            f"lowering {names} restarts the primary without a switchover; PgBouncer clients wait meanwhile"
+        ]
         return change.lines() + (why if names else [])
 
     def _shrinking(self, facts: Facts) -> list[str]:
-        """Return the bounds because of which this node, the leader, has to be restarted in place."""
+        """Return the decreasing limits that force this node, if it is the primary, to restart in place."""
         status = facts.known(self._node)
         return sorted(self._leader.shift(facts).shrinks) if status and status.leads else []
 
     def advice(self, facts: Facts) -> str | None:
-        """Return why a replica still waits: it keeps what its leader has, which `--limit` may have left out."""
+        """Explain a replica's remaining pending restart: `--limit` may have excluded the primary."""
         status, names = facts.known(self._node), ", ".join(sorted(self._leader.shift(facts).shrinks))
         if not names or (status and status.leads):
             return None
-        return f"{names} shrinks, and a replica keeps the leader's until that was restarted: run it without --limit"
+        return (
+            f"a replica cannot lower {names} until the primary has been restarted: run again without --limit"
+        )
 
     def fix(self, site: Site, change: Change) -> None:
-        """Restart PostgreSQL through Patroni, unless it was restarted since: a switchover does that."""
+        """Restart PostgreSQL through Patroni, unless a switchover has already restarted it."""
         status = site.look({site.place: [self._node]}).known(self._node)
         if status is None or status.pending_restart:
             restart_postgresql(site)
 
 
 def node_impact(facts: Facts, node: NodeFact) -> Impact:
-    """Return what a restart of this node means to clients."""
+    """Return the impact on clients of restarting this node."""
     status = facts.known(node)
     return Impact.SWITCHOVER if status and status.leads else Impact.RESTART
 
 
-# --- Patroni's pause: somebody works by hand on the cluster, and kbpg keeps out of it ---
+# --- Maintenance mode ---
 
 
 class NotPaused(Resource):
-    """Patroni is not paused. A node that does not answer does not say that it is."""
+    """Patroni is not paused for manual maintenance. A node that is not responding counts as not paused."""
 
     id = "patroni:pause"
 
@@ -529,37 +517,33 @@ class NotPaused(Resource):
         self.facts = (self._node, self._config)
 
     def want(self, facts: Facts) -> Want:
-        """Return that it is not."""
         return {"paused": False}
 
     def have(self, facts: Facts) -> Want:
-        """Return what the node says."""
         node = facts.known(self._node)
         return {"paused": bool(node and node.paused)}
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        """Return what it means, and what to do."""
         asked = (facts.known(self._config) or {}).get(UNCONFIRMED_PAUSE)
         if asked:
             return [
-                f"Patroni is paused by a kbpg pause of {asked} that was not confirmed",
-                "hint: if nobody works on this cluster by hand: kbpg resume",
+                f"Patroni is paused by a kbpg pause command that was never confirmed ({asked})",
+                "hint: unless manual maintenance is in progress, run kbpg resume",
             ]
         return [
-            "Patroni is paused: somebody works on this cluster by hand",
-            "hint: when that is done: kbpg resume",
+            "Patroni is paused: the cluster is in maintenance mode",
+            "hint: when the maintenance is finished, run kbpg resume",
         ]
 
     def fix(self, site: Site, change: Change) -> None:
-        """Never: this is a requirement."""
         raise Refused("Patroni is paused")
 
 
-# --- No pause of PgBouncer's clients was left by a kbpg that could not end it itself ---
+# --- PgBouncer pauses left by an interrupted run ---
 
 
 class PauseEnded(Resource):
-    """No note of a pause is on this proxy: a guard that had to act leaves it, to be told of once."""
+    """This proxy has no state file of a pause. A guard that had to resume PgBouncer leaves one, reported once."""
 
     id = "pgbouncer:pause"
 
@@ -568,25 +552,21 @@ class PauseEnded(Resource):
         self.facts = (self._fact,)
 
     def left(self, facts: Facts) -> Left | None:
-        """Return what was left; None where nothing was."""
         found = facts.get(self._fact)
         return read_note(found.text) if found else None
 
     def want(self, facts: Facts) -> Want:
-        """Return that there is none."""
         return {"unfinished": False}
 
     def have(self, facts: Facts) -> Want:
-        """Return whether there is one."""
         return {"unfinished": self.left(facts) is not None}
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        """Return what the note says."""
         left = self.left(facts)
-        return ["an earlier kbpg did not end a pause of PgBouncer:", *(left.lines if left else ())]
+        return ["an earlier kbpg run paused PgBouncer and did not resume it:", *(left.lines if left else ())]
 
     def fix(self, site: Site, change: Change) -> None:
-        """Let clients go on where the guard could not, and forget it."""
+        """Resume PgBouncer if the guard could not, and remove the state file."""
         left = self.left(site.facts)
         if why := end(site, site.place, resume=left is None or not left.ended):
-            raise NotConverged(why, hint="see to Docker on that host, then again")
+            raise NotConverged(why, hint="fix Docker on that host, then run kbpg again")

@@ -1,4 +1,4 @@
-"""What a host must be before kbpg changes anything on it."""
+"""Preflight checks: the requirements that a host must meet before kbpg changes anything on it."""
 
 from __future__ import annotations
 
@@ -55,11 +55,11 @@ from kbpg.services.machine import (
 from kbpg.services.patroni import NodeFact
 from kbpg.services.volumes import MissingVolumesFact
 
-# --- Who listens on the ports that kbpg's programs need ---
+# --- Listening ports ---
 
 
 ANY = frozenset({"0.0.0.0", "*", "::"})  # noqa: S104 (recognised, not bound)
-"""Addresses of listeners that take every address. `ss` writes `*` for IPv6 and IPv4 in one, `[::]` for IPv6 alone."""
+"""Wildcard listen addresses. `ss` prints `*` for a dual-stack socket, and `[::]` for IPv6 only."""
 
 _CONTAINER = re.compile(r"[0-9a-f]{64}")
 _USER = re.compile(r'\("((?:[^"\\]|\\.)*)",pid=(\d+)')
@@ -67,7 +67,7 @@ _USER = re.compile(r'\("((?:[^"\\]|\\.)*)",pid=(\d+)')
 
 @dataclass(frozen=True)
 class Needed:
-    """A port that `container` will listen on, at each of `addresses`; `what` names it for a message."""
+    """A port that `container` will listen on, at each of `addresses`; `what` describes it in messages."""
 
     port: int
     what: str
@@ -77,8 +77,10 @@ class Needed:
 
 @dataclass(frozen=True)
 class ListeningSocket:
-    """One listening socket; `pid` 0 and no `process` where the kernel does not tell, or who held it is gone;
-    `containers` are the ids in the control groups of all who hold it, without the host's own."""
+    """A listening socket. `pid` is 0 and `process` is empty if the owner is unknown or has exited.
+
+    `containers` are the container ids in the cgroups of all its owners, except the host's own.
+    """
 
     address: str
     port: int
@@ -89,7 +91,7 @@ class ListeningSocket:
 
 @dataclass(frozen=True)
 class PortsInUse:
-    """The listeners on the ports asked for, and the host's own IPv4 addresses (empty: not known)."""
+    """The listeners on the requested ports, and the host's own IPv4 addresses (empty if unknown)."""
 
     listeners: tuple[ListeningSocket, ...] = ()
     addresses: frozenset[str] = field(default_factory=frozenset)
@@ -97,20 +99,19 @@ class PortsInUse:
 
 @dataclass(frozen=True)
 class PortsFact(ShellFact[PortsInUse]):
-    """The listeners on `ports`, by `ss`, or without it by /proc, which does not name the process."""
+    """The listeners on `ports`, from `ss`, or else from /proc, which does not name the process."""
 
     ports: tuple[int, ...]
 
     @property
     def script(self) -> str:
-        """Return the fragment."""
         wanted = " or ".join(f"sport = :{port}" for port in self.ports)
         return (
             "if command -v ss >/dev/null; then "
             f'found=$(ss -Hltnp "( {wanted} )") || exit; printf "%s\\n" "$found"; '
             'for pid in $(printf %s "$found" | grep -o "pid=[0-9]*" | sort -u); do pid=${pid#pid=}; '
             'while read -r line; do echo "cgroup $pid $line"; done 2>/dev/null </proc/$pid/cgroup; done; '
-            # Where the host is a container itself, that one is not the listener's
+            # If the host itself is a container, its id must not be attributed to the listener
             '[ "$found" ] && while read -r line; do echo "cgroup 0 $line"; done </proc/self/cgroup; '
             "else for f in tcp tcp6; do while read -r _ at _ state _; do "
             '[ "$state" = 0A ] && echo "proc $at"; done 2>/dev/null </proc/net/$f; done; fi; '
@@ -118,9 +119,8 @@ class PortsFact(ShellFact[PortsInUse]):
         )
 
     def parse(self, output: Output) -> PortsInUse:
-        """Read the answer."""
         if not output.ok:
-            raise NotKnown(f"`ss` fails: {output.stderr.strip() or output.status}")
+            raise NotKnown(f"`ss` failed: {output.stderr.strip() or output.status}")
         lines = [line.split() for line in output.stdout.splitlines() if line.strip()]
         groups: dict[int, list[str]] = {}
         for words in lines:
@@ -141,7 +141,7 @@ def _listeners(words: Sequence[str], groups: Mapping[int, Sequence[str]]) -> Ite
         # `%lo` names the device that a socket is bound to
         address = host.split("%")[0]
         users = [(process, int(pid)) for process, pid in _USER.findall(" ".join(words[5:]))]
-        # A child shares its parent's socket for a moment after a fork, and may be gone when its groups are read
+        # After a fork the child briefly shares its parent's socket, and may exit before its cgroups are read
         there = [user for user in users if user[1] in groups or not groups]
         process, pid = there[0] if there else ("", 0)
         containers = tuple(dict.fromkeys(each for _, holder in there for each in groups.get(holder, ())))
@@ -149,7 +149,7 @@ def _listeners(words: Sequence[str], groups: Mapping[int, Sequence[str]]) -> Ite
 
 
 def _from_proc(text: str) -> ListeningSocket:
-    """Read `0100007F:1538`: 32-bit words, each in the machine's (little-endian) byte order, and the port."""
+    """Parse `0100007F:1538`: 32-bit words, each in the machine's (little-endian) byte order, and the port."""
     host, port = text.split(":")
     raw = b"".join(bytes.fromhex(host[i : i + 8])[::-1] for i in range(0, len(host), 8))
     if len(raw) == 4 or raw.startswith(b"\0" * 10 + b"\xff\xff"):
@@ -162,44 +162,43 @@ def _from_proc(text: str) -> ListeningSocket:
 def collisions(
     needed: Sequence[Needed], ports: PortsInUse, containers: Mapping[str, Mapping[str, Any]]
 ) -> list[str]:
-    """Return one line for each port that somebody else holds.
+    """Return one line for each required port that another process is using; callers read its first word as the port.
 
-    `containers`: kbpg's own, by name, as `docker inspect` shows them; theirs are the only ones that may listen.
+    `containers`: kbpg's own containers by name, from `docker inspect`; only they may listen on these ports.
     """
     lines = []
     for need in needed:
         ours = containers.get(need.container)
         for each in ports.listeners:
             if each.port == need.port and _collides(each, need) and not _is(each, ours):
-                lines.append(f"{need.port} ({need.what}) is held on {each.address} by {_holder(each)}")
+                lines.append(f"{need.port} ({need.what}) is in use on {each.address} by {_holder(each)}")
     return list(dict.fromkeys(lines))
 
 
 def _collides(listener: ListeningSocket, need: Needed) -> bool:
     if listener.address in ANY or listener.address in need.addresses:
         return True
-    return (
-        EVERYWHERE in need.addresses and listener.address.count(".") == 3
-    )  # which no IPv6 address has alone
+    # An IPv4 wildcard does not conflict with an IPv6-only address
+    return EVERYWHERE in need.addresses and listener.address.count(".") == 3
 
 
 def _is(listener: ListeningSocket, container: Mapping[str, Any] | None) -> bool:
     if container is None:
         return False
     if not listener.pid:
-        # Who it is cannot be known: our container, if it runs.
+        # The owner is unknown: assume that it is our container if that is running.
         return bool(container.get("State", {}).get("Status") == "running")
     return str(container["Id"]) in listener.containers
 
 
 def _holder(listener: ListeningSocket) -> str:
     if not listener.pid:
-        return "a process that cannot be named"
+        return "an unknown process"
     inside = f" in container {listener.containers[-1][:12]}" if listener.containers else ""
     return f"{listener.process} (pid {listener.pid}){inside}"
 
 
-# --- What a check judges, and what it finds ---
+# --- Inputs and results of a check ---
 
 
 T = TypeVar("T")
@@ -207,7 +206,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class PreflightProblem:
-    """What is wrong, what was wanted, and what a person can do about it; `detail` are lines of their own."""
+    """What is wrong and how to fix it; `detail` holds additional lines."""
 
     text: str
     hint: str
@@ -216,7 +215,7 @@ class PreflightProblem:
 
 @dataclass(frozen=True)
 class Needs:
-    """What a role asks of its host: ports, open files per program, directories that need room, others to mount."""
+    """What a host needs for its role: ports, open files per service, directories with free space, and mounts."""
 
     containers: ContainersFact
     ports: tuple[Needed, ...]
@@ -231,7 +230,7 @@ class Needs:
 
     @property
     def containers_facts(self) -> tuple[ContainersFact, ...]:
-        """Return the questions for all containers of kbpg's that may hold the ports."""
+        """Return the facts for all of kbpg's containers that may be using the ports."""
         holders = {need.container for need in self.ports}
         others = (BACKUP_CONTAINER, DB_EXPORTERS, PROXY_EXPORTERS, PROMETHEUS_CONTAINERS)
         return (self.containers, *(fact for fact in others if holders.issuperset(fact.names)))
@@ -239,7 +238,7 @@ class Needs:
 
 @dataclass(frozen=True)
 class PreflightSubject:
-    """A host, what it is needed for, and what is known; `context` is there where the check is of a whole cluster."""
+    """A host, its requirements and the gathered facts. `context` is set when a whole cluster is checked."""
 
     inventory: Inventory
     host: Host
@@ -248,37 +247,35 @@ class PreflightSubject:
     context: Context | None = None
 
     def see(self, fact: Fact[T]) -> T:
-        """Return the host's answer; raises `NotKnown`."""
+        """Return the fact's value on this host. Raises `NotKnown`."""
         return self.facts.get(fact, self.host.name)
 
     def all(self, fact: Fact[T], *, db: bool = False) -> dict[str, T]:
-        """Return the answers of all (db) hosts that gave one, by name."""
+        """Return the fact's value by host name, for all hosts (or db hosts) on which it is known."""
         hosts = self.inventory.db if db else self.inventory.hosts
         found = {host.name: self.facts.known(fact, host.name) for host in hosts}
         return {name: answer for name, answer in found.items() if answer is not None}
 
 
-# --- The preflight's checks of PostgreSQL data: whose it is, and that all db hosts hold the same cluster ---
+# --- Data directories ---
 
 
 ADOPT = "kbpg apply-all --adopt"
-"""The command that says yes to taking over a cluster that kbpg did not start."""
+"""The command that takes over a cluster that kbpg did not create."""
 
 
 def data_fact(inventory: Inventory) -> DataFact:
-    """Return the question for a db host's PostgreSQL data."""
     return DataFact(Layout(inventory.cluster.base_dir).data)
 
 
 def record_fact(inventory: Inventory) -> FileFact:
-    """Return the question for a db host's record of whose it is."""
     return FileFact(record_path(inventory.cluster.base_dir))
 
 
 def born(subject: PreflightSubject) -> bool:
-    """Return whether this host belongs to a cluster that is born: its record has a system identifier.
+    """Return whether this host belongs to an initialized cluster: its record has a system identifier.
 
-    A proxy has no record, so that of any db host counts for it; a db host that is new still has to be installed.
+    A proxy has no record, so that of any db host counts. A new db host still has to be installed.
     """
     records = subject.all(record_fact(subject.inventory), db=True)
     if subject.host.role == "db":
@@ -287,7 +284,7 @@ def born(subject: PreflightSubject) -> bool:
 
 
 def data(subject: PreflightSubject) -> PreflightProblem | None:
-    """What lies in the data directory is this cluster's, or nothing."""
+    """The data directory is empty or belongs to this cluster."""
     inventory = subject.inventory
     seen, found = subject.see(data_fact(inventory)), subject.see(record_fact(inventory))
     record = Ownership.of(found.text if found else None)
@@ -295,36 +292,39 @@ def data(subject: PreflightSubject) -> PreflightProblem | None:
     if why is None:
         half = half_adopted(subject) and subject.context is not None and not subject.context.adopting
         return (
-            PreflightProblem("its cluster is only taken over in part", f"{ADOPT} finishes it")
+            PreflightProblem("the cluster is only partly adopted", f"run {ADOPT} to finish the adoption")
             if half
             else None
         )
     looks = ways_to_look(seen, inventory.images.pgvector)
     detail = (
-        ("look at it on the host, nothing is changed by:", *(f"  {line}" for line in looks)) if looks else ()
+        ("to inspect it without changing it, run on the host:", *(f"  {line}" for line in looks))
+        if looks
+        else ()
     )
-    leave = "kbpg does not touch it: move it away, or choose another cluster.base_dir"
+    leave = "kbpg will not touch this data: move it elsewhere, or choose another cluster.base_dir"
     proof = Proof(subject.context, subject.facts) if subject.context and unrecorded(subject) else None
     if proof is None or not (proof.led or proof.context.adopting):
         return PreflightProblem(why, leave, detail)
     if doubts := proof.doubts(subject.host.name):
-        mend = f"{leave}; or mend what keeps it from being adopted (docs/adopting.md)"
-        return PreflightProblem(why, mend, ("it is not adopted:", *(f"  {line}" for line in doubts), *detail))
+        hint = f"{leave}; or fix what prevents its adoption (docs/adopting.md)"
+        return PreflightProblem(
+            why, hint, ("the cluster cannot be adopted:", *(f"  {line}" for line in doubts), *detail)
+        )
     if proof.context.adopting:
         return None
     return PreflightProblem(
-        why, f"its cluster runs: {ADOPT} takes it over, one node at a time (docs/adopting.md)"
+        why, f"this cluster is running: {ADOPT} takes it over, one node at a time (docs/adopting.md)"
     )
 
 
 def half_adopted(subject: PreflightSubject) -> bool:
-    """Return whether this host's record says that its cluster is being taken over."""
     found = subject.facts.known(record_fact(subject.inventory), subject.host.name)
     return adopting(read_record(found.text if found else None))
 
 
 def unrecorded(subject: PreflightSubject) -> bool:
-    """Return whether there is data here with which nothing is wrong but that no record explains it."""
+    """Return whether the host has data whose only problem is that it has no cluster record."""
     inventory = subject.inventory
     seen, found = subject.see(data_fact(inventory)), subject.see(record_fact(inventory))
     if not seen.present or Ownership.of(found.text if found else None).cluster:
@@ -334,7 +334,7 @@ def unrecorded(subject: PreflightSubject) -> bool:
 
 
 def identity(subject: PreflightSubject) -> PreflightProblem | None:
-    """All db hosts hold the same cluster, by its system identifier."""
+    """All db hosts have the same system identifier."""
     inventory = subject.inventory
     states = subject.all(data_fact(inventory), db=True)
     records = subject.all(record_fact(inventory), db=True)
@@ -350,24 +350,23 @@ def identity(subject: PreflightSubject) -> PreflightProblem | None:
     if why is None:
         return None
     return PreflightProblem(
-        f"{why}: wanted one cluster's data everywhere",
-        f"find out which is right; kbpg does not touch {data_fact(inventory).mount}",
+        f"{why}: all db hosts must have the same cluster's data",
+        f"determine which data is correct; kbpg will not touch {data_fact(inventory).mount}",
     )
 
 
-# --- The preflight's checks of a cluster that is born: enough of its data is there, what is fixed is as it was ---
+# --- Initialized clusters ---
 
 
 def node_fact(inventory: Inventory) -> NodeFact:
-    """Return the question whether a db host leads."""
     return NodeFact(inventory.ports.patroni)
 
 
 def survivors(subject: PreflightSubject) -> PreflightProblem | None:
-    """A cluster that is recorded is led, or a majority of the db hosts that tell hold its data.
+    """A recorded cluster has a primary, or a majority of the db hosts have its data.
 
-    Empty hosts that are a majority have a quorum without those that hold the data. Where a node leads they only
-    clone; hosts that do not tell are not held against the others.
+    A majority of empty hosts would form a quorum without those that have the data. If there is a primary, they only
+    clone it. Hosts whose state is unknown do not count as empty.
     """
     inventory = subject.inventory
     records = subject.all(record_fact(inventory), db=True).values()
@@ -383,17 +382,17 @@ def survivors(subject: PreflightSubject) -> PreflightProblem | None:
     options = " ".join(f"--without {name}" for name in without)
     path = record_path(inventory.cluster.base_dir)
     return PreflightProblem(
-        f"no node leads, and of the cluster that is recorded (system identifier {'/'.join(sorted(recorded))}) "
-        f"{', '.join(without)} {'holds' if len(without) == 1 else 'hold'} no data: "
-        "wanted it on a majority of the db hosts",
-        f"bring the hosts with its data back, or `kbpg raft rebuild {options}` and then kbpg again: they clone"
+        f"there is no primary, and {', '.join(without)} {'has' if len(without) == 1 else 'have'} no data of the "
+        f"recorded cluster (system identifier {'/'.join(sorted(recorded))}): a majority of the db hosts must have it",
+        f"bring back the hosts with the data, or run `kbpg raft rebuild {options}` and then kbpg again to clone the "
+        "empty hosts"
         if holding
-        else f"bring the hosts with its data back; to begin a new, empty cluster remove {path} on every db host",
+        else f"bring back the hosts with the data; to create a new, empty cluster, remove {path} on every db host",
     )
 
 
 def fixed(subject: PreflightSubject) -> PreflightProblem | None:
-    """What a running cluster cannot change is as it was when the cluster was born."""
+    """Settings that cannot change after initialization still have their recorded values."""
     inventory = subject.inventory
     found = subject.facts.known(record_fact(inventory), subject.host.name)
     differing = _ports(inventory, read_record(found.text if found else None))
@@ -401,20 +400,19 @@ def fixed(subject: PreflightSubject) -> PreflightProblem | None:
     mount = data_fact(inventory).mount
     if PATRONI in containers and (source := _source(containers[PATRONI], mount)) != mount:
         base = source.removesuffix(Layout("").data) or "unknown"
-        differing.insert(0, f"cluster.base_dir: recorded {base}, wanted {inventory.cluster.base_dir}")
+        differing.insert(0, f"cluster.base_dir: recorded {base}, inventory has {inventory.cluster.base_dir}")
     if not differing:
         return None
-    verb = "is" if len(differing) == 1 else "are"
     return PreflightProblem(
-        f"{'; '.join(differing)}: {verb} fixed once the cluster is born",
-        "put the recorded value back into the inventory",
+        f"{'; '.join(differing)}: cannot be changed after the cluster is created",
+        "restore the recorded value in the inventory",
     )
 
 
 def _source(container: Mapping[str, Any], mount: str) -> str:
-    """Return the host's directory that the container mounts for data, "" without one.
+    """Return the host directory that the container mounts for data; "" if there is none.
 
-    One that was started by hand may mount it elsewhere, or what it is in.
+    A container that was started by hand may mount it at another path, or mount a parent directory.
     """
     if LABEL_SPEC not in ((container.get("Config") or {}).get("Labels") or {}) and any(
         covers(source, mount) for source in sources(container)
@@ -426,25 +424,25 @@ def _source(container: Mapping[str, Any], mount: str) -> str:
 
 
 def _ports(inventory: Inventory, record: Mapping[str, Any]) -> list[str]:
-    """Return the ports that are not as recorded; a record of an older kbpg has none, and says nothing."""
+    """Return the ports that differ from the record. Records from older kbpg versions have no ports."""
     recorded = record.get("ports")
     if not isinstance(recorded, dict):
         return []
     return [
-        f"ports.{name}: recorded {recorded[name]}, wanted {port}"
+        f"ports.{name}: recorded {recorded[name]}, inventory has {port}"
         for name, port in fixed_ports(inventory).items()
         if name in recorded and recorded[name] != port
     ]
 
 
-# --- How far apart the hosts' clocks are: Raft's leases, and so who may lead, depend on each node's wall clock ---
+# --- Clock skew: Raft's leases, and so the leader lock, depend on each node's wall clock ---
 
 
 def skew(here: str, offsets: Mapping[str, Offset], limit: float) -> float | None:
-    """Return by how many seconds `here` is away from the hosts' median, where that is a problem, else None.
+    """Return the offset in seconds of host `here` from the median of all hosts if it is a problem, else None.
 
-    It is one when another host's clock differs by more than `limit` beyond what both readings may be wrong, and
-    is not itself farther from the median.
+    It is a problem if another host's clock differs by more than `limit` plus the uncertainty of both readings, and
+    that host is no farther from the median.
     """
     mine = offsets[here]
     median = statistics.median(each.seconds for each in offsets.values())
@@ -456,11 +454,11 @@ def skew(here: str, offsets: Mapping[str, Offset], limit: float) -> float | None
     return None
 
 
-# --- Whether a host can have the firewall's rules ---
+# --- Firewall ---
 
 
 def firewall(subject: PreflightSubject) -> PreflightProblem | None:
-    """The kernel's rules can be set, or `nft` may be installed (`prepare.firewall: managed`)."""
+    """nftables works, or can be installed (`prepare.firewall: managed`)."""
     if subject.inventory.prepare.firewall != "managed":
         return None
     seen, rules = subject.see(SystemFact()), subject.see(RulesFact())
@@ -469,44 +467,43 @@ def firewall(subject: PreflightSubject) -> PreflightProblem | None:
     if rules.nft or seen.debian:
         return None
     return PreflightProblem(
-        f"no nft, and kbpg cannot install it on {seen.name}: wanted nftables",
+        f"nftables is required but not installed, and kbpg cannot install it on {seen.name}",
         "install nftables on the host, or set prepare.firewall: off",
     )
 
 
-# --- The checks of the preflight, each a pure function of what was read; `CHECKS` lists them all ---
+# --- Host checks: pure functions of the gathered facts, listed in `CHECKS` ---
 
 
 OLDEST_DOCKER = (20, 10)
-"""The oldest Docker that kbpg was tried with."""
+"""The oldest Docker version that kbpg was tested with."""
 MINIMUM_MEMORY = 448 << 20
-"""Bytes of a machine sold with 512 MB, after its kernel took its part."""
+"""Bytes available on a machine sold with 512 MB, after the kernel's share."""
 MEMORY_TOLERANCE = 1 / 16
-"""What kernel and firmware take of a machine's memory: `postgresql.memory: 8GB` is fine on one sold with 8 GB."""
+"""The share of memory that kernel and firmware take: `postgresql.memory: 8GB` is fine on an 8 GB machine."""
 MINIMUM_INODES = 20_000
-"""An installation makes about 2,000 files; a database makes one per table and index, and more per GB."""
+"""An installation creates about 2,000 files; a database has one per table and index, and another per GB."""
 
 
 IN_MEMORY = frozenset({"tmpfs", "ramfs"})
 """File systems that are empty after a reboot."""
 RUNNING_DISK = 256 << 20
-"""Bytes that must be free once the cluster is born: minimum_disk is for an installation, and a disk that its data
-has filled since must not keep kbpg from mending the cluster."""
+"""Bytes that must be free once the cluster is initialized. minimum_disk applies to installation only: a disk that
+has filled up since must not prevent kbpg from repairing the cluster."""
 
 
 def ports_fact(needs: Needs) -> PortsFact:
-    """Return the question for the listeners on the ports that a host needs."""
     return PortsFact(tuple(sorted({need.port for need in needs.ports})))
 
 
 def system(subject: PreflightSubject) -> PreflightProblem | None:
-    """Packages can be installed on Debian and Ubuntu; elsewhere Docker has to be there."""
+    """Packages can be installed on Debian and Ubuntu; other systems must already have Docker."""
     seen = subject.see(SystemFact())
     if seen.debian or seen.docker != "missing":
         return None
     return PreflightProblem(
-        f"{seen.name}, without Docker: wanted Debian or Ubuntu, or Docker installed",
-        "install Docker on the host by its own means, then run kbpg again",
+        f"{seen.name} has no Docker, and kbpg can install it only on Debian and Ubuntu",
+        "install Docker on the host, then run kbpg again",
     )
 
 
@@ -515,10 +512,13 @@ def architecture(subject: PreflightSubject) -> PreflightProblem | None:
     mine = subject.see(SystemFact()).machine
     first = subject.all(SystemFact()).get(subject.inventory.first_db.name)
     if mine not in ARCHITECTURES:
-        return PreflightProblem(f"{mine}: wanted {' or '.join(ARCHITECTURES)}", "use another host")
+        return PreflightProblem(
+            f"{mine} is not supported, expected {' or '.join(ARCHITECTURES)}", "use another host"
+        )
     if first and first.machine in ARCHITECTURES and first.machine != mine:
         return PreflightProblem(
-            f"{mine}, but {subject.inventory.first_db.name} is {first.machine}: wanted one architecture everywhere",
+            f"this host is {mine}, but {subject.inventory.first_db.name} is {first.machine}: all hosts must have the "
+            "same architecture",
             "images are built once for all hosts, and data files cannot move between architectures",
         )
     return None
@@ -526,52 +526,54 @@ def architecture(subject: PreflightSubject) -> PreflightProblem | None:
 
 UNFIT = {
     "podman": (
-        "`docker` is Podman's: wanted Docker, whose daemon starts containers again after a crash and a reboot",
-        "on the host: `apt-get remove podman-docker`, then kbpg again, which installs Docker beside Podman",
+        "`docker` is Podman; kbpg needs Docker, whose daemon restarts containers after a crash or a reboot",
+        "on the host: `apt-get remove podman-docker`; then run kbpg again, which installs Docker alongside Podman",
     ),
     "snap": (
-        "Docker comes from Snap, which lets it mount directories below /home only: wanted the distribution's or "
-        "Docker's own package",
-        "on the host: `snap remove docker`, with which its containers go, then kbpg again, which installs docker.io",
+        "Docker is installed as a Snap, which can only mount directories below /home; kbpg needs the distribution's "
+        "or Docker's own package",
+        "on the host: `snap remove docker` (this deletes its containers); then run kbpg again to install docker.io",
     ),
     "rootless": (
-        "Docker runs without root (rootless), in a network of its own: wanted one for the whole machine",
+        "Docker runs in rootless mode, with its own network namespace; kbpg needs a system-wide daemon",
         "on the host, as the user who runs it: `dockerd-rootless-setuptool.sh uninstall`; then as root "
         "`systemctl enable --now docker`",
     ),
 }
-"""What answers to `docker` and cannot do what kbpg needs: what is said of it, and what to do."""
+"""Unsupported providers of the `docker` command: the problem and the hint."""
 
 
 def docker(subject: PreflightSubject) -> PreflightProblem | None:
-    """Docker answers, is recent enough and has the whole machine, or may be installed."""
+    """Docker is responding, recent enough and system-wide, or may be installed."""
     seen = subject.see(SystemFact())
     if seen.daemon.kind in UNFIT:
         return PreflightProblem(*UNFIT[seen.daemon.kind])
     if seen.docker == "missing":
         if subject.inventory.prepare.install_docker or not seen.debian:
-            return None  # step 01 installs it, or `system` says so
+            return None  # step 01 installs it, or `check_operating_system` reports it
         return PreflightProblem(
-            "not installed: wanted Docker, and prepare.install_docker is false",
+            "Docker is not installed, and prepare.install_docker is false",
             "set prepare.install_docker: true, or run `apt-get install docker.io` on the host",
         )
     if seen.docker == "silent":
         return PreflightProblem(
-            f"installed, but does not answer: {seen.docker_error or 'no version'}",
+            f"Docker is installed but not responding: {seen.docker_error or 'it reports no version'}",
             "on the host: `systemctl status docker`, then `journalctl -u docker -n 50`",
         )
     if version(seen.docker) < OLDEST_DOCKER:
-        return PreflightProblem(f"version {seen.docker}: wanted 20.10 or newer", "upgrade Docker on the host")
+        return PreflightProblem(
+            f"Docker {seen.docker} is too old, 20.10 or newer is required", "upgrade Docker on the host"
+        )
     return None
 
 
 def time_service(subject: PreflightSubject) -> PreflightProblem | None:
-    """Something keeps the clock right, or may be installed (`prepare.clock: managed`)."""
+    """A time service is running, or can be installed (`prepare.clock: managed`)."""
     seen = subject.see(SystemFact())
     if subject.inventory.prepare.clock != "managed" or seen.time_service or seen.debian:
         return None
     return PreflightProblem(
-        f"none runs, and kbpg cannot install one on {seen.name}: wanted chrony, ntpd or systemd-timesyncd",
+        f"none of chrony, ntpd and systemd-timesyncd is running, and kbpg cannot install one on {seen.name}",
         "install and start chrony on the host, or set prepare.clock: report",
     )
 
@@ -584,55 +586,56 @@ def clock(subject: PreflightSubject) -> PreflightProblem | None:
     if away is None:
         return None
     return PreflightProblem(
-        f"{abs(away):.3f} s {'ahead of' if away > 0 else 'behind'} the other hosts: wanted at most {limit:g} s",
+        f"{abs(away):.3f} s {'ahead of' if away > 0 else 'behind'} the other hosts, at most {limit:g} s is allowed",
         "on the host: `chronyc tracking`, `chronyc makestep`; Raft's leases depend on the clock",
     )
 
 
 def memory(subject: PreflightSubject) -> PreflightProblem | None:
-    """There is enough memory, and what the inventory promises PostgreSQL is there."""
+    """The host has the minimum memory, and as much as `postgresql.memory` specifies."""
     have = subject.see(HardwareFact()).memory
     if have < MINIMUM_MEMORY:
         return PreflightProblem(
-            f"{rounded(have)}: wanted at least 512 MB", "use a larger host, or lift its cgroup limit"
+            f"the host has {rounded(have)} of memory, at least 512 MB is required",
+            "use a larger host, or raise its cgroup limit",
         )
     wanted = subject.inventory.postgresql.memory or 0
     if subject.host.role == "db" and have < wanted * (1 - MEMORY_TOLERANCE):
         return PreflightProblem(
-            f"{rounded(have)}: wanted {rounded(wanted)}, as postgresql.memory says",
-            "lower postgresql.memory, or leave it out: then the host's memory decides",
+            f"the host has {rounded(have)} of memory, but postgresql.memory is {rounded(wanted)}",
+            "lower postgresql.memory, or remove it to size PostgreSQL from the host's memory",
         )
     return None
 
 
 def disk(subject: PreflightSubject) -> PreflightProblem | None:
-    """There is room, on something that lasts."""
+    """There is enough disk space, on a persistent file system."""
     return next((p for path in subject.needs.directories if (p := _disk(subject, path))), None)
 
 
 def _disk(subject: PreflightSubject, path: str) -> PreflightProblem | None:
     seen, wanted = subject.see(DiskFact(path)), subject.inventory.prepare.minimum_disk
-    ways = "free some, or lower prepare.minimum_disk"
+    ways = "free up disk space, or lower prepare.minimum_disk"
     if born(subject) and wanted > RUNNING_DISK:
-        wanted, ways = RUNNING_DISK, "free some, or use a larger disk"
+        wanted, ways = RUNNING_DISK, "free up disk space, or use a larger disk"
     if seen.broken:
         return PreflightProblem(
-            f"{seen.broken} is no directory, nor a link to one: wanted a directory for {path}",
-            f"on the host: `ls -la {seen.broken}`, then mount or remove what is wrong",
+            f"{seen.broken} is neither a directory nor a link to one, but is needed for {path}",
+            f"on the host: `ls -la {seen.broken}`, then mount the missing volume or remove the entry",
         )
     if seen.read_only:
         return PreflightProblem(
             f"{seen.at} is mounted read-only",
-            "on the host: `dmesg | tail` may say why; then mount it writable",
+            "on the host: `dmesg | tail` may show why; then remount it read-write",
         )
     if seen.free < wanted:
         return PreflightProblem(
-            f"{rounded(seen.free)} free at {seen.at}: wanted {rounded(wanted)}",
+            f"{rounded(seen.free)} free at {seen.at}, {rounded(wanted)} required",
             f"on the host: `df -h {seen.at}`; {ways}",
         )
     if seen.inodes is not None and seen.inodes < MINIMUM_INODES:
         return PreflightProblem(
-            f"{seen.inodes} inodes free at {seen.at}: wanted {MINIMUM_INODES}",
+            f"{seen.inodes} inodes free at {seen.at}, {MINIMUM_INODES} required",
             f"on the host: `df -i {seen.at}`; remove small files, or use a larger file system",
         )
     if (
@@ -641,21 +644,21 @@ def _disk(subject: PreflightSubject, path: str) -> PreflightProblem | None:
         and not subject.see(data_fact(subject.inventory)).present
     ):
         return PreflightProblem(
-            f"{seen.at} is a {seen.kind}: wanted a file system that is still there after a reboot",
+            f"{seen.at} is a {seen.kind}, so its data would not survive a reboot",
             "mount a disk there, or choose another cluster.base_dir",
         )
     return None
 
 
 def mounts(subject: PreflightSubject) -> PreflightProblem | None:
-    """The directories to mount are there: Docker would make what is missing, for root, on the host's own disk."""
+    """The directories to mount exist: Docker would create a missing one, owned by root, on the host's own disk."""
     lost = [path for path in subject.needs.mounts if subject.see(DirectoryFact(path)) is None]
     if not lost:
         return None
     first = shlex.quote(lost[0])
     return PreflightProblem(
-        f"{', '.join(lost)} is not there: wanted it, for postgresql.mounts or backup",
-        f"mount it, or make it: install -d -m 0700 {first} && chown {OWNER} {first}",
+        f"missing directory for postgresql.mounts or backup: {', '.join(lost)}",
+        f"mount it, or create it: install -d -m 0700 {first} && chown {OWNER} {first}",
     )
 
 
@@ -670,7 +673,7 @@ def volumes(subject: PreflightSubject) -> PreflightProblem | None:
 
 
 def blocked_ports(subject: PreflightSubject) -> PreflightProblem | None:
-    """The other hosts reach the ports that they need on this one."""
+    """The other hosts can reach the ports that they need on this one."""
     inventory, host = subject.inventory, subject.host
     rules = subject.facts.known(RulesFact(), host.name)
     expected = wanted_rules(guarded(inventory, host)) if inventory.prepare.firewall == "managed" else None
@@ -702,19 +705,19 @@ def connectivity(subject: PreflightSubject) -> PreflightProblem | None:
 
 
 def address(subject: PreflightSubject) -> PreflightProblem | None:
-    """The programs can bind the address that the inventory gives the host."""
+    """The services can bind to the host's address in the inventory."""
     own, wanted = subject.see(ports_fact(subject.needs)).addresses, subject.host.address
     if not own or wanted in own:
         return None
     listed = ", ".join(sorted(own - {"127.0.0.1"})) or "only 127.0.0.1"
     return PreflightProblem(
-        f"{wanted} is not on any interface: wanted one of the host's own addresses ({listed})",
-        f"correct the address of {subject.host.name} in the inventory; an address that only SSH uses is ssh.host",
+        f"{wanted} is not assigned to any interface; the host's addresses are: {listed}",
+        f"correct the address of {subject.host.name} in the inventory; an address for SSH only belongs in ssh.host",
     )
 
 
 def ports(subject: PreflightSubject) -> PreflightProblem | None:
-    """The ports are free, or kbpg's own containers hold them."""
+    """The ports are free, or in use by kbpg's own containers."""
     containers: dict[str, Mapping[str, Any]] = {}
     for fact in subject.needs.containers_facts:
         containers |= subject.facts.known(fact, subject.host.name) or {}
@@ -722,28 +725,28 @@ def ports(subject: PreflightSubject) -> PreflightProblem | None:
     if not taken:
         return None
     return PreflightProblem(
-        f"{taken[0]}: wanted it free" if len(taken) == 1 else f"{len(taken)} are taken: wanted them free",
-        "stop that program on the host, or choose another port under `ports:`",
+        taken[0] if len(taken) == 1 else f"{len(taken)} required ports are in use",
+        "stop that process on the host, or choose another port under `ports:`",
         tuple(taken if len(taken) > 1 else ()),
     )
 
 
 def open_files(subject: PreflightSubject) -> PreflightProblem | None:
-    """A container may open as many files as its program needs; HAProxy restarts for ever with fewer."""
+    """Each container can open as many files as its service needs; with fewer, HAProxy restarts in a loop."""
     limit = subject.see(SystemFact()).open_files
     short = {name: need for name, need in subject.needs.open_files.items() if need > limit}
     if not short:
         return None
     wanted = ", ".join(f"{need} for {name}" for name, need in short.items())
     return PreflightProblem(
-        f"a container gets {limit} at most: wanted {wanted}",
-        "raise fs.nr_open, or LimitNOFILE of containerd.service and docker.service, or lower the connections in the "
-        "inventory",
+        f"containers can open at most {limit} files; required: {wanted}",
+        "raise fs.nr_open, or LimitNOFILE of containerd.service and docker.service, or lower the connection limits "
+        "in the inventory",
     )
 
 
 def rounded(size: int) -> str:
-    """Return bytes as people say them: exact where the inventory would spell it so, else to one decimal."""
+    """Format a size in bytes: exactly if the inventory's notation for it is short, else to one decimal place."""
     exact = human_size(size)
     if size and not exact.isdigit() and len(exact) <= 6:
         return exact
@@ -786,14 +789,14 @@ CHECKS = (
 )
 
 
-# --- The preflight of one host: all checks at once, and nothing is ever changed by it ---
+# --- The preflight resource: runs all checks of one host and changes nothing ---
 
 
 OK = "ok"
 
 
 class Preflight(Resource):
-    """The host meets every check of its role; a difference is a list of problems."""
+    """The host passes every check for its role; the difference is a list of problems."""
 
     id = "preflight"
 
@@ -805,7 +808,7 @@ class Preflight(Resource):
         return PreflightSubject(self._context.inventory, self._host, self._needs, facts, self._context)
 
     def asks(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
-        """Ask this host for itself, and the others for what has to agree."""
+        """Gather this host's facts, and those of the other hosts that must agree with them."""
         inventory = context.inventory
         own: list[Fact[object]] = [HardwareFact(), *self._needs.containers_facts, ports_fact(self._needs)]
         own += [DiskFact(path) for path in self._needs.directories]
@@ -827,11 +830,9 @@ class Preflight(Resource):
                     )
 
     def want(self, facts: Facts) -> Want:
-        """Return every check as ok."""
         return {check.name: OK for check in self._checks}
 
     def have(self, facts: Facts) -> Want:
-        """Return every check as ok, or its problem in words."""
         found = self._problems(facts)
         return {name: problem.text if problem else OK for name, problem in found.items()}
 
@@ -840,16 +841,15 @@ class Preflight(Resource):
         try:
             subject.see(SystemFact())
         except NotKnown as silence:
-            # One line, not one a check: a host that tells nothing tells nothing everywhere.
+            # Report an unresponsive host once, not once per check.
             names = {check.name: None for check in self._checks}
             return {
                 **names,
-                "host": PreflightProblem(f"cannot be looked at: {silence.reason}", "see `kbpg status`"),
+                "host": PreflightProblem(f"could not be checked: {silence.reason}", "see `kbpg status`"),
             }
         return {check.name: _judged(check, subject) for check in self._checks}
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        """Return each problem, with what was wanted, and below it how to look at it and what to do."""
         lines = []
         for name, problem in self._problems(facts).items():
             if problem:
@@ -864,8 +864,10 @@ class Preflight(Resource):
         return [f"{problem.text}: {'; '.join(problem.detail)}", problem.hint] if problem else []
 
     def fix(self, site: Site, change: Change) -> None:
-        """Never: a person has to. Raises `PreflightFailed`."""
-        raise PreflightFailed(f"{site.place} is not fit", detail=self.diff(change, site.facts))
+        """Only the administrator can fix these problems. Raises `PreflightFailed`."""
+        raise PreflightFailed(
+            f"{site.place} failed the preflight checks", detail=self.diff(change, site.facts)
+        )
 
 
 def _judged(check: PreflightCheck, subject: PreflightSubject) -> PreflightProblem | None:
@@ -873,5 +875,5 @@ def _judged(check: PreflightCheck, subject: PreflightSubject) -> PreflightProble
         return check.judge(subject)
     except NotKnown as silence:
         return PreflightProblem(
-            f"cannot be judged: {silence.reason}", "look at the host, then run kbpg again"
+            f"could not be checked: {silence.reason}", "check the host, then run kbpg again"
         )

@@ -1,4 +1,4 @@
-"""Waiting is a resource: a condition that has to come true by itself, within a deadline."""
+"""A resource that changes nothing and waits for a condition to become true within a timeout."""
 
 from __future__ import annotations
 
@@ -14,11 +14,12 @@ Sources = Sequence[tuple[str, Fact[object]]]
 
 
 class Probe(Resource):
-    """`see(facts)` must become `wanted` within `deadline` seconds.
+    """Waits up to `deadline` seconds for `see(facts)` to equal `wanted`.
 
-    `sources` are the facts it looks at, each with its host. `evidence_of` tells more when it does not come
-    true: "timeout" alone tells nobody anything. `remarks_of` tells what it does without where it is so. `clones`: a
-    replica that is being cloned, which every db host's `NodeFact` among the sources tells, puts the deadline off.
+    `sources`: the facts to poll, each with its host.
+    `evidence_of`: returns details that explain a timeout.
+    `remarks_of`: returns what was skipped although the condition holds, such as hosts that `--limit` excludes.
+    `clones`: extend the timeout while a replica is being cloned; `sources` must include every db host's `NodeFact`.
     """
 
     waits = True
@@ -41,19 +42,15 @@ class Probe(Resource):
         self._evidence_of, self._remarks_of = evidence_of, remarks_of
 
     def asks(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
-        """Return the sources."""
         return self._sources
 
     def want(self, facts: Facts) -> Want:
-        """Return what must be seen."""
         return self._wanted
 
     def have(self, facts: Facts) -> Want:
-        """Return what is seen. Raises `NotKnown`."""
         return self._see(facts)
 
     def remarks(self, facts: Facts) -> list[str]:
-        """Return what is not asked for, as `--limit` leaves it out."""
         return self._remarks_of(facts) if self._remarks_of else []
 
     def _seen(self, facts: Facts) -> Have:
@@ -63,26 +60,25 @@ class Probe(Resource):
             return Unknown(reason.reason)
 
     def fix(self, site: Site, change: Change) -> None:
-        """Look until it is so. Raises `NotConverged` at the deadline."""
         self.until(site)
 
     def until(self, site: Site) -> None:
-        """Look until it is so. Raises `NotConverged` at the deadline, with what was seen last, `HostError` of a host
-        whose connection has ended meanwhile.
+        """Poll until the condition holds.
+
+        Raises `NotConverged` with the last observed state on timeout, and `HostError` if a connection is lost.
         """
         patience = ClonePatience(site, self._deadline) if self._clones else Patience(self._deadline)
         by_host: dict[str, list[Fact[object]]] = {}
         for host, fact in self._sources:
             by_host.setdefault(host, []).append(fact)
-        have: Have = Unknown("was not looked at")
+        have: Have = Unknown("not checked yet")
         for _ in site.poll(each=by_host, over=patience.over):
             site.look(by_host)
             have = self._seen(site.facts)
             if have == self._wanted:
                 return
         seen = "; ".join(Change(have, self._wanted).lines())
-        raise NotConverged(f"not so within {patience.seconds:g} s: {seen}")
+        raise NotConverged(f"timed out after {patience.seconds:g} s: {seen}")
 
     def evidence(self, site: Site) -> list[str]:
-        """Return what explains it."""
         return self._evidence_of(site) if self._evidence_of else []

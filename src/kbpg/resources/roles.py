@@ -1,4 +1,4 @@
-"""The inventory's own roles: what they are, their passwords, whose members they are."""
+"""Roles: attributes, passwords, settings and memberships, and the privileges of kbpg's own roles."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from psycopg.sql import SQL, Composed
 
 
-# --- The function that PgBouncer's auth role looks passwords up with: its text, its owner and who may call it ---
+# --- PgBouncer's auth_query function ---
 
 
 _QUERY = """
@@ -44,7 +44,7 @@ select p.prosrc, p.prosecdef, coalesce(array_to_string(p.proconfig, ', '), ''), 
 
 
 class AuthQuery(OnLeader):
-    """Schema and function `pgbouncer.user_lookup` in database postgres, for PgBouncer's auth role alone."""
+    """Schema and function `pgbouncer.user_lookup` in database postgres, usable only by PgBouncer's auth role."""
 
     id = "function:pgbouncer.user_lookup"
 
@@ -55,7 +55,6 @@ class AuthQuery(OnLeader):
         self.facts = (self._fact,)
 
     def want(self, facts: Facts) -> Want:
-        """Return the text's digest, the owner and the grantees."""
         body = render("sql/pgbouncer_user_lookup.body.sql.j2", inventory=self._context.inventory)
         owner = self._context.inventory.cluster.superuser
         return _state(
@@ -63,12 +62,11 @@ class AuthQuery(OnLeader):
         )
 
     def have(self, facts: Facts) -> Want:
-        """Return what the leader has."""
         rows = facts.get(self._fact, self.leader(facts))
         return _state(*rows[0]) if len(rows) == 1 else ABSENT
 
     def fix(self, site: Site, change: Change) -> None:
-        """Create schema and function anew, in one transaction."""
+        """Recreate the schema and the function in one transaction."""
         from psycopg.sql import SQL
 
         text = render("sql/pgbouncer_auth.sql.j2", inventory=self._context.inventory)
@@ -79,21 +77,21 @@ def _state(
     source: Any, definer: Any, config: Any, owner: Any, callers: Any, users: Any
 ) -> dict[str, str | bool]:
     return {
-        "text": hashlib.sha256(str(source).encode()).hexdigest()[:12],
+        "definition": hashlib.sha256(str(source).encode()).hexdigest()[:12],
         "security definer": bool(definer),
         "settings": str(config),
         "owner": str(owner),
-        "may call it": str(callers),
-        "may use its schema": str(users),
+        "EXECUTE granted to": str(callers),
+        "schema USAGE granted to": str(users),
     }
 
 
-# --- Statements with a password that pg_stat_statements has recorded: every member of pg_monitor can read them ---
+# --- Passwords in pg_stat_statements, which every member of pg_monitor can read ---
 
 
 SETS_PASSWORD = r"\m(create|alter)\M.*\mpassword\M\s*(=\s*[^\s$]|(e|u&)?['$])"  # noqa: S105 (a pattern)
-"""What a statement looks like that sets a password: of a role, a user mapping, a subscription's connection. Constants
-of queries are recorded as $1, those of such statements as they are."""
+"""Matches a statement that sets the password of a role, a user mapping or a subscription's connection. Constants in
+queries are recorded as $1, but those in such statements are recorded verbatim."""
 _LITERAL = SETS_PASSWORD.replace("'", "''")
 _COUNT = f"""
 select n.nspname, substring(query_to_xml(
@@ -102,14 +100,14 @@ select n.nspname, substring(query_to_xml(
   from pg_catalog.pg_extension e join pg_catalog.pg_namespace n on n.oid = e.extnamespace
  where e.extname = 'pg_stat_statements' and current_setting('shared_preload_libraries') ~ 'pg_stat_statements'
 """  # noqa: S608 (constants)
-"""Where the extension is, and how many there are; no row where it is not: query_to_xml runs the text, which names a
-view that may not exist. From any database the view shows the statements of all."""
+"""The extension's schema and the number of such statements; no row without the extension. It uses query_to_xml
+because the view may not exist. The view shows the statements of all databases, whichever one it is queried in."""
 
 
 class NothingRecorded(Resource):
-    """On this node pg_stat_statements shows no statement that sets a password; each node has statistics of its own.
+    """pg_stat_statements on this node shows no statement that sets a password; each node has its own statistics.
 
-    Asked in the databases that the inventory names. Where the extension is in none of them, nobody reads it there.
+    Only the inventory's databases are checked. If none has the extension, nobody can read the statements there.
     """
 
     id = "passwords in pg_stat_statements"
@@ -122,21 +120,19 @@ class NothingRecorded(Resource):
         self.facts = tuple(self._facts.values())
 
     def want(self, facts: Facts) -> Want:
-        """Return that there are none."""
         return {"statements with a password": 0}
 
     def have(self, facts: Facts) -> Want:
-        """Return how many there are. Raises `NotKnown`."""
         facts.get(self._facts["postgres"])
         return {"statements with a password": max((count for _, _, count in self._found(facts)), default=0)}
 
     def _found(self, facts: Facts) -> list[tuple[str, str, int]]:
-        """Return the databases with the extension, its schema there, and what it shows."""
+        """Return each database that has the extension, with its schema and the number of such statements."""
         rows = ((name, facts.known(fact) or ()) for name, fact in self._facts.items())
         return [(name, str(schema), int(count)) for name, found in rows for schema, count in found]
 
     def fix(self, site: Site, change: Change) -> None:
-        """Let it forget these statements; the statistics of all others stay. Raises `HostError`."""
+        """Reset the statistics of these statements only. Raises `HostError`."""
         from psycopg.sql import SQL, Identifier, Literal
 
         from kbpg.hosts import sql
@@ -149,7 +145,7 @@ class NothingRecorded(Resource):
         sql.execute(site.host, self._context.superuser(database), forget)
 
 
-# --- What pg_rewind's role may do: read files of the leader, through four functions ---
+# --- pg_rewind's role reads the primary's files through four functions ---
 
 
 FUNCTIONS = (
@@ -158,11 +154,11 @@ FUNCTIONS = (
     "pg_catalog.pg_read_binary_file(text)",
     "pg_catalog.pg_read_binary_file(text, bigint, bigint, boolean)",
 )
-"""PostgreSQL's documentation of pg_rewind, and patroni/postgresql/bootstrap.py, which grants them once."""
+"""From the pg_rewind manual and patroni/postgresql/bootstrap.py, which grants them once."""
 
 
 class RewindRights(OnLeader):
-    """The role may execute what pg_rewind needs: else a former leader cannot rejoin after a failover."""
+    """The role may execute the functions that pg_rewind needs, so that an old primary can rejoin after a failover."""
 
     def __init__(self, context: Context, role: str) -> None:
         super().__init__(context)
@@ -170,20 +166,17 @@ class RewindRights(OnLeader):
         self._role = role
         checks = ", ".join(f"bool_and(has_function_privilege(r.oid, '{f}', 'execute'))" for f in FUNCTIONS)
         query = f"select {checks} from pg_catalog.pg_roles r where r.rolname = '{role}'"  # noqa: S608 (constants)
-        self._fact = RowsFact(self._login, "rewind rights", query)
+        self._fact = RowsFact(self._login, "pg_rewind privileges", query)
         self.facts = (self._fact,)
 
     def want(self, facts: Facts) -> Want:
-        """Return that all may be executed."""
-        return {"may execute": len(FUNCTIONS)}
+        return {"pg_rewind functions granted": len(FUNCTIONS)}
 
     def have(self, facts: Facts) -> Want:
-        """Return how many may be executed."""
         (row,) = facts.get(self._fact, self.leader(facts))
-        return {"may execute": sum(1 for allowed in row if allowed)}
+        return {"pg_rewind functions granted": sum(1 for allowed in row if allowed)}
 
     def fix(self, site: Site, change: Change) -> None:
-        """Grant them."""
         from psycopg.sql import SQL, Identifier
 
         grant = "GRANT EXECUTE ON FUNCTION {} TO {{}}"
@@ -191,7 +184,7 @@ class RewindRights(OnLeader):
         self.execute(site, *(SQL(grant.format(function)).format(role) for function in FUNCTIONS))
 
 
-# --- Settings of roles and databases: what PostgreSQL gives each session, whoever connects ---
+# --- Session defaults of roles and databases ---
 
 
 _SETTINGS = """
@@ -201,16 +194,16 @@ select case when s.setdatabase = 0 then 'ROLE' else 'DATABASE' end, coalesce(r.r
  where s.setdatabase = 0 or s.setrole = 0
 """
 _UNITS = {"us": 1e-6, "ms": 1e-3, "s": 1.0, "min": 60.0, "h": 3600.0, "d": 86400.0}
-"""Seconds of PostgreSQL's units of time (its manual, 20.1.1)."""
+"""PostgreSQL's time units in seconds (its manual, 20.1.1)."""
 _LISTS = ("search_path", "temp_tablespaces", "local_preload_libraries", "session_preload_libraries")
-"""Settings whose value is a list of names: in one pair of quotes it would be a single name (GUC_LIST_QUOTE in
+"""Settings whose value is a list of names; quoted as a whole, it would be a single name (GUC_LIST_QUOTE in
 PostgreSQL's guc_tables.c)."""
 _PGVECTOR = ("hnsw.", "ivfflat.")
 NOT_SET = "not set"
 
 
 def settings_of(context: Context, role: str) -> dict[str, Setting]:
-    """Return the settings that the inventory gives a role: timeouts have keys of their own."""
+    """Return a role's settings from the inventory, including the timeouts, which have their own keys."""
     inventory = context.inventory
     found: dict[str, Setting] = {}
     if role == inventory.cluster.app_user:
@@ -228,11 +221,10 @@ def _timeouts(idle_in_transaction: int | None, statement: int | None) -> dict[st
 
 
 class Settings(OnLeader):
-    """A role, or a database, has these settings; None for one that it has not. Its other settings stay.
+    """A role or a database has these settings; None resets one. Its other settings are kept.
 
-    PostgreSQL applies them as somebody logs in, so they hold for sessions that begin afterwards, those of PgBouncer's
-    pools among them: a pool is of one role and one database. Its sessions of before end within an hour
-    (`server_lifetime`).
+    PostgreSQL applies them at login, so they affect only new sessions. That includes PgBouncer's server connections,
+    since a pool is for one role and one database; its old connections close within an hour (`server_lifetime`).
     """
 
     def __init__(
@@ -246,11 +238,10 @@ class Settings(OnLeader):
         self.facts = (self._fact,)
 
     def want(self, facts: Facts) -> Want:
-        """Return the settings."""
         return {name: NOT_SET if value is None else value for name, value in self._wanted.items()}
 
     def have(self, facts: Facts) -> Want:
-        """Return what there is on the leader, in the inventory's words where it means the same."""
+        """Return the primary's values, in the inventory's spelling where they are equivalent."""
         found: dict[str, str] = {}
         for kind, name, entry in facts.get(self._fact, self.leader(facts)):
             if (kind, name) == (self._kind, self._name):
@@ -265,13 +256,12 @@ class Settings(OnLeader):
         return wanted if wanted is not None and _meaning(name, found) == _meaning(name, wanted) else found
 
     def fix(self, site: Site, change: Change) -> None:
-        """Set those that differ, and take back those that are not wanted."""
         from psycopg.sql import SQL, Identifier, Literal
 
         names = change.names()
         statements: list[SQL | Composed] = []
         if any(name.startswith(_PGVECTOR) for name in names):
-            statements.append(SQL("LOAD 'vector'"))  # else PostgreSQL takes any name and value
+            statements.append(SQL("LOAD 'vector'"))  # otherwise PostgreSQL accepts any name and value
         for name in names:
             value = self._wanted[name]
             alter = SQL("ALTER {} {} ").format(SQL(self._kind), Identifier(self._name))
@@ -286,7 +276,7 @@ class Settings(OnLeader):
 
 
 def as_text(name: str, value: Setting) -> str | None:
-    """Return a setting's value as PostgreSQL reads it; units only of its own settings, an extension's may be text."""
+    """Format a value for PostgreSQL. Units are converted only for built-in settings: an extension's may be text."""
     if value is None:
         return None
     if isinstance(value, bool):
@@ -297,14 +287,14 @@ def as_text(name: str, value: Setting) -> str | None:
 
 
 def _names(setting: str, text: str) -> list[str]:
-    """Return the names in a list as PostgreSQL reads them: in lower case, unless they are quoted or files."""
+    """Split a list of names as PostgreSQL does: folded to lower case, unless they are quoted or file names."""
     found = [match[0].strip() for match in re.finditer(r'(?:"(?:[^"]|"")*"|[^,"])+', text)] or [""]
     plain = str if setting.endswith("_libraries") else str.lower
     return [each[1:-1].replace('""', '"') if each[:1] == '"' else plain(each) for each in found]
 
 
 def _meaning(name: str, text: str) -> object:
-    """Return what compares equal for two values that mean the same: 10min and 600s, on and true."""
+    """Return a value that compares equal for equivalent spellings: 10min and 600s, on and true."""
     if name in _LISTS:
         return _names(name, text)
     match = re.fullmatch(r"\s*(\d+(?:\.\d+)?)\s*([a-zA-Z]*)\s*", text)
@@ -317,7 +307,7 @@ def _meaning(name: str, text: str) -> object:
     return float(match[1]) * UNITS.get(unit, 1), unit in UNITS
 
 
-# --- Roles: what they may do, their passwords and their memberships ---
+# --- Attributes, passwords and memberships ---
 
 
 _ATTRIBUTES = """
@@ -332,22 +322,21 @@ select r.rolname, g.rolname, w.rolname
   join pg_catalog.pg_roles g on g.oid = m.roleid join pg_catalog.pg_roles w on w.oid = m.grantor
  where m.grantor <> 10 order by 1, 2, 3
 """
-"""Memberships that somebody else than the first superuser (BOOTSTRAP_SUPERUSERID, 10) granted. From PostgreSQL 16 on
-there is one for each grantor; a superuser's GRANT and REVOKE are the first superuser's."""
+"""Memberships not granted by the bootstrap superuser (BOOTSTRAP_SUPERUSERID, 10). Since PostgreSQL 16 there is one
+row per grantor, and any superuser's GRANT and REVOKE act as the bootstrap superuser."""
 RIGHTS = ("createdb", "createrole", "bypassrls")
-"""What a role of the inventory does not have, besides being a superuser or a replication role; the first one it has
-where its entry says so."""
+"""Attributes that inventory roles do not have, besides SUPERUSER and REPLICATION; CREATEDB can be enabled."""
 NOT_WRITTEN_DOWN = "not in the credentials file"
-NOBODY_TELLS = "unknown, without a leader"
+NOBODY_TELLS = "unknown (there is no primary)"
 
 
 def attributes(context: Context) -> RowsFact:
-    """Return the question for the attributes and memberships of all roles."""
+    """Return the fact that lists the attributes and memberships of all roles."""
     return RowsFact(context.superuser(), "role attributes", _ATTRIBUTES)
 
 
 class ManagedRole(OnLeader):
-    """A role of the inventory: a password where it logs in, and no right beyond data but what its entry names."""
+    """A role of the inventory: it has a password if it can log in, and only the attributes that its entry names."""
 
     def __init__(self, context: Context, role: OwnRole) -> None:
         super().__init__(context)
@@ -362,21 +351,19 @@ class ManagedRole(OnLeader):
         self.facts = (self._roles, self._attributes)
 
     def want(self, facts: Facts) -> Want:
-        """Return the attributes, and that the password matches."""
         limit = self._role.connection_limit
         rights = "createdb" if self._role.create_databases else "none"
         shown = self._state(self._role.login, "none" if limit is None else limit, rights)
         return {**shown, "password": "matches"} if self._role.login else shown
 
     def have(self, facts: Facts) -> Want:
-        """Return what the leader has."""
         leader = self.leader(facts)
         found = facts.get(self._roles, leader).get(self.name)
         if found is None:
             return ABSENT
         row = next((row for row in facts.get(self._attributes, leader) if row[0] == self.name), None)
         if row is None:
-            raise NotKnown(f"the attributes of {self.name} cannot be read")
+            raise NotKnown(f"could not read the attributes of role {self.name}")
         has = [name for name in ("superuser", "replication") if found[name]]
         has += [name for name, on in zip(RIGHTS, row[2:5], strict=True) if on]
         has += [] if row[5] else ["noinherit"]
@@ -388,14 +375,14 @@ class ManagedRole(OnLeader):
 
     def _compared(self, verifier: str | None) -> str:
         if self._password is not None and scram.matches(verifier or "", self._password):
-            return "matches"  # made up in this run, it may be the role's by now
+            return "matches"  # a password generated in this run may already have been set
         return NOT_WRITTEN_DOWN if verifier and self._made_up else "differs"
 
     def _state(self, login: bool, limit: str | int, rights: str, valid: bool = True) -> dict[str, Any]:
-        return {"login": login, "connection limit": limit, "more rights": rights, "valid": valid}
+        return {"login": login, "connection limit": limit, "attributes": rights, "valid": valid}
 
     def fix(self, site: Site, change: Change) -> None:
-        """Create or alter the role. Raises `NotConverged` rather than replace a password that nobody told."""
+        """Create or alter the role. Raises `NotConverged` rather than replace a password that kbpg does not know."""
         from psycopg.sql import SQL, Identifier, Literal
 
         if isinstance(change.have, dict) and change.have.get("password") == NOT_WRITTEN_DOWN:
@@ -410,7 +397,7 @@ class ManagedRole(OnLeader):
         options.append(SQL("CONNECTION LIMIT {}").format(Literal(-1 if limit is None else limit)))
         if change.have is not ABSENT and "valid" in change.names():
             options.append(SQL("VALID UNTIL 'infinity'"))
-        # A new verifier of the same password would still shut out whoever PgBouncer has logged in before
+        # A new verifier, even for the same password, would lock out clients that PgBouncer has already authenticated
         if self._password is not None and (change.have is ABSENT or "password" in change.names()):
             options.append(SQL("PASSWORD {}").format(Literal(scram.verifier(self._password))))
         verb = SQL("CREATE") if change.have is ABSENT else SQL("ALTER")
@@ -420,7 +407,7 @@ class ManagedRole(OnLeader):
 
 
 class NoMetricsRole(OnLeader):
-    """Without monitoring there is no role for it: an earlier inventory's is dropped, unlike people's own."""
+    """Drops the monitoring role when monitoring is turned off. User-defined roles are never dropped."""
 
     id = f"role:{METRICS_ROLE}"
 
@@ -430,17 +417,15 @@ class NoMetricsRole(OnLeader):
         self.facts = (self._roles,)
 
     def want(self, facts: Facts) -> Want:
-        """Return that there is none."""
         return ABSENT
 
     def have(self, facts: Facts) -> Want:
-        """Return whether the leader has it."""
         return (
             {"role": METRICS_ROLE} if METRICS_ROLE in facts.get(self._roles, self.leader(facts)) else ABSENT
         )
 
     def fix(self, site: Site, change: Change) -> None:
-        """Drop it, and what it was granted on databases; sessions that it has go on until its exporters are gone."""
+        """Drop the role and its database privileges. Its sessions continue until the exporters are removed."""
         from psycopg.sql import SQL, Identifier
 
         name = Identifier(METRICS_ROLE)
@@ -448,18 +433,18 @@ class NoMetricsRole(OnLeader):
 
 
 def _lost(name: str) -> str:
-    return f"role {name} has a password that the credentials file does not have"
+    return f"role {name} has a password that is not in the credentials file"
 
 
 def _put_it(name: str) -> str:
     return (
-        f"put it there as {role_password_name(name)}=…; or, to have a new one generated: "
+        f"add it to the credentials file as {role_password_name(name)}=…; or, to have a new one generated, run "
         f"ALTER ROLE {name} PASSWORD NULL"
     )
 
 
 class PasswordKnown(OnLeader):
-    """No password is made up for a role that has one, or may have one: what applications use is not replaced."""
+    """No password is generated for a role that has or may have one, since applications may be using it."""
 
     def __init__(self, context: Context, role: str) -> None:
         super().__init__(context)
@@ -470,15 +455,14 @@ class PasswordKnown(OnLeader):
         self.facts = (self._roles,)
 
     def asks(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
-        """Ask the leader for the role, and all db hosts whether there is a cluster at all."""
+        """For a generated password, also check on all db hosts whether a cluster exists."""
         return [*super().asks(place, context), *(signs(context) if self._made_up else ())]
 
     def want(self, facts: Facts) -> Want:
-        """Return that the file has it, or that there is none."""
         return {"password": "known"}
 
     def have(self, facts: Facts) -> Want:
-        """Return whether a password is in use that the file lacks, or may be: a cluster is there, but no leader."""
+        """Return whether a password that the file lacks is in use, or may be, in a cluster without a primary."""
         if not self._made_up:
             return self.want(facts)
         try:
@@ -488,29 +472,27 @@ class PasswordKnown(OnLeader):
         return {"password": NOT_WRITTEN_DOWN if found and found["verifier"] else "known"}
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        """Return what there is, and what to do."""
         if isinstance(change.have, dict) and change.have.get("password") == NOBODY_TELLS:
             lacks = f"the credentials file has no password for role {self._name}"
             return [
-                f"{lacks}, and without a leader nobody tells whether the role has one",
+                f"{lacks}, and without a primary kbpg cannot check whether the role already has one",
                 f"hint: {_put_it_or_wait(self._name)}",
             ]
         return [_lost(self._name), f"hint: {_put_it(self._name)}"]
 
     def fix(self, site: Site, change: Change) -> None:
-        """Never: this is a requirement."""
         raise Refused(_lost(self._name))
 
 
 def _put_it_or_wait(name: str) -> str:
     return (
-        f"put it there as {role_password_name(name)}=…; or, if the role is new, take it out of the inventory until "
-        "the cluster has a leader again"
+        f"add it to the credentials file as {role_password_name(name)}=…; or, if the role is new, remove it from the "
+        "inventory until the cluster has a primary again"
     )
 
 
 class Membership(OnLeader):
-    """The roles that a role is a member of: those of the inventory and no others."""
+    """A role is a member of exactly the roles that the inventory lists."""
 
     def __init__(self, context: Context, role: OwnRole) -> None:
         super().__init__(context)
@@ -521,16 +503,15 @@ class Membership(OnLeader):
         self.facts = (self._fact, self.given)
 
     def want(self, facts: Facts) -> Want:
-        """Return the groups."""
         return _groups(self._groups)
 
     def have(self, facts: Facts) -> Want:
-        """Return the groups on the leader, but for those that it stays in for the sake of others."""
+        """Return the memberships on the primary, except those that are kept because other grants depend on them."""
         kept = {} if self._cascade else self._passed_on(facts.get(self.given, self.leader(facts)))
         return _groups([group for group in self._found(facts) if group not in kept])
 
     def _passed_on(self, given: Sequence[tuple[Any, ...]]) -> dict[str, list[str]]:
-        """Return the groups that are too much, and whom this role has made members of them."""
+        """Return the excess groups that this role has granted to others, each with those members."""
         found: dict[str, list[str]] = {}
         for member, group, grantor in given:
             if grantor == self._name and group not in self._groups:
@@ -538,31 +519,30 @@ class Membership(OnLeader):
         return found
 
     def remarks(self, facts: Facts) -> list[str]:
-        """Return which groups it stays in, and why."""
         found = self._passed_on(facts.get(self.given, self.leader(facts)))
         lines = [(group, ", ".join(members)) for group, members in found.items()]
         if self._cascade:
             return [
-                f"{who} leaves {group} too, made a member by {self._name} (cascade)" for group, who in lines
+                f"membership in {group} is also revoked from {who}, because {self._name} granted it (cascade)"
+                for group, who in lines
             ]
         return [
-            f"{self._name} stays a member of {group}, because it made {who} a member, who would leave it too: "
-            f"revoke that, or set cascade: true for {self._name} in the inventory"
+            f"{self._name} remains a member of {group}, because it granted that role to {who}, who would lose it: "
+            f"revoke that grant, or set cascade: true for {self._name} in the inventory"
             for group, who in lines
         ]
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        """Return the difference, and who leaves a group with this role, or keeps it there."""
         return [*change.lines(), *self.remarks(facts)]
 
     def _found(self, facts: Facts) -> list[str]:
         for row in facts.get(self._fact, self.leader(facts)):
             if row[0] == self._name:
                 return sorted(row[6])
-        raise NotKnown(f"waits for role {self._name}")
+        raise NotKnown(f"waiting for role {self._name} to be created")
 
     def fix(self, site: Site, change: Change) -> None:
-        """Grant what is missing, revoke what is too much, whoever granted it."""
+        """Grant missing memberships, and revoke excess ones whoever granted them."""
         from psycopg.sql import SQL, Identifier
 
         have, role = self._found(site.facts), Identifier(self._name)
@@ -585,13 +565,13 @@ def _groups(names: Sequence[str]) -> State:
     return {"member of": ", ".join(names) or "none"}
 
 
-# --- The superuser's password, mended through the way in that needs none: the socket inside the container ---
-# All other roles are read and altered as the superuser. When its own password in the credentials file was edited, or
-# its time is over, PostgreSQL refuses kbpg, and nothing else could be mended.
+# --- The superuser's password, reset through the container's Unix socket, which needs no password ---
+# All other roles are read and altered as the superuser. If its password was edited in the credentials file or has
+# expired, PostgreSQL rejects kbpg, and nothing else can be fixed.
 
 
 class SuperuserAccess(OnLeader):
-    """PostgreSQL lets the superuser in with the password of the credentials file."""
+    """PostgreSQL accepts the superuser's password from the credentials file."""
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -601,11 +581,10 @@ class SuperuserAccess(OnLeader):
         self.facts = (self._fact,)
 
     def want(self, facts: Facts) -> Want:
-        """Return that the password is taken."""
         return {"password": "accepted"}
 
     def have(self, facts: Facts) -> Want:
-        """Return whether it is. Raises `NotKnown` where PostgreSQL says neither."""
+        """Raises `NotKnown` if the connection fails for any reason other than authentication."""
         leader = self.leader(facts)
         try:
             facts.get(self._fact, leader)
@@ -616,9 +595,9 @@ class SuperuserAccess(OnLeader):
         return {"password": "accepted"}
 
     def fix(self, site: Site, change: Change) -> None:
-        """Set the verifier, valid for ever, through the socket, where the container's own user is the superuser.
+        """Set the verifier, without expiry, through the socket, where the container's user is the superuser.
 
-        The log gets none of it.
+        The statement is not logged.
         """
         from psycopg.sql import SQL, Identifier, Literal
 

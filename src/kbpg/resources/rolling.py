@@ -1,4 +1,4 @@
-"""The order in which db hosts are changed, and what must hold before and after each."""
+"""Rolling changes: the order in which hosts are changed, and the checks before and after each."""
 
 from __future__ import annotations
 
@@ -21,29 +21,29 @@ from kbpg.services.patroni import NodeFact, StreamingReplica, leader_of, streami
 from kbpg.services.raft import member_fact
 
 JOIN_DEADLINE = 180.0
-"""Seconds for nodes that were just started to stream, besides what their clones take, before one that serves is
-restarted."""
+"""Seconds, excluding cloning time, for newly started nodes to stream before a serving node is restarted."""
 LISTEN_DEADLINE = 10.0
-"""Seconds for a container that was just started to listen for Raft; measured: under 1 s."""
+"""Seconds for a newly started container to listen on the Raft port; measured: under 1 s."""
 COUNTED_DEADLINE = 20.0
-"""Seconds for a replica that streams to be synchronous again: a few of Patroni's rounds."""
+"""Seconds for a streaming replica to become synchronous again: a few Patroni loops."""
 NOT_COUNTED = "synchronous yet"
-"""How the problem ends that passes by itself."""
+"""Suffix of the problem messages that resolve by themselves."""
 
 
 class OneNodeAtATime:
-    """Changes to db hosts, one after another: first what restarts nothing, then replicas, the leader last.
+    """Changes db hosts one at a time: first those that need no restart, then the replicas, the primary last.
 
-    Before a node that serves is restarted every other one must be well: all replicas stream, and every
-    member of Raft sees a quorum. The leader is restarted only after a switchover. Of replicas those come first that
-    do not stream, such as one whose address has changed: nobody else could be restarted before. Nodes that are
-    down are started in the order of their Raft addresses, each when the one before listens: a member dials those
-    whose address sorts before its own, as text, once, and again only after a second (pysyncobj/transport.py,
-    connectionRetryTime; ADR 0022).
+    Before a serving node is restarted, all others must be healthy: every replica is streaming, and every Raft member
+    has a quorum. The primary is restarted only after a switchover. Replicas that are not streaming, for example
+    after an address change, come first, since no other node could be restarted before them.
+
+    Nodes that are down are started in the order of their Raft addresses, each once the previous one is listening: a
+    member connects to those whose address sorts before its own, as text, and retries only after a second
+    (pysyncobj/transport.py, connectionRetryTime; ADR 0022).
     """
 
     def __init__(self, context: Context, pause_options: PauseOptions = LENIENT) -> None:
-        """Take in what `pause_options` clients wait for a switchover."""
+        """`pause_options` controls how PgBouncer clients are paused during a switchover."""
         ports = context.inventory.ports
         self._context, self._manner = context, pause_options
         self._node = NodeFact(ports.patroni)
@@ -51,12 +51,10 @@ class OneNodeAtATime:
         self._members = {host.name: f"{host.address}:{ports.raft}" for host in context.inventory.db}
         self._joining = False
         self.problems: dict[str, str] = {}
-        """What is known, after switchovers, of clients that may wait longer, by proxy."""
+        """By proxy: problems during switchovers that may keep clients waiting longer."""
         self.facts: tuple[Fact[object], ...] = (self._node, self._raft)
 
     def waves(self, impacts: Mapping[str, Impact], facts: Facts) -> Sequence[Sequence[str]]:
-        """Return the places one by one."""
-
         def order(place: str) -> tuple[bool, bool, bool, str]:
             restarts = impacts[place] >= Impact.RESTART
             streams = restarts and self._streams(facts, place)
@@ -75,7 +73,7 @@ class OneNodeAtATime:
         return bool(status and status.leads)
 
     def before(self, site: Site, impact: Impact) -> None:
-        """Before a restart: all others are well, and somebody else leads. Raises `NotConverged`."""
+        """Before a restart, require that all other nodes are healthy, and switch over. Raises `NotConverged`."""
         if impact < Impact.RESTART:
             return
         began = time.monotonic()
@@ -85,8 +83,8 @@ class OneNodeAtATime:
             passing = COUNTED_DEADLINE if all(text.endswith(NOT_COUNTED) for text in problems) else 0.0
             if joining.over() if joining else time.monotonic() - began >= passing:
                 raise NotConverged(
-                    f"not restarted: {'; '.join(problems)}",
-                    hint="mend the other nodes first: kbpg diagnose",
+                    f"cannot restart this node safely: {'; '.join(problems)}",
+                    hint="repair the other nodes first: kbpg diagnose",
                 )
             time.sleep(INTERVAL)
         self._joining = False
@@ -96,30 +94,32 @@ class OneNodeAtATime:
             await_rewind(site, site.place)
 
     def _give_way(self, site: Site) -> None:
-        """Let the leader be changed: somebody else leads from now on."""
+        """Switch over to another node, so that this one can be restarted."""
         problems = switchover(site, leaving=site.place, pause_options=self._manner).problems
         for name, problem in problems.items():
             site.say(f"{name}: {problem}")
         self.problems |= problems
 
     def after(self, site: Site, impact: Impact) -> None:
-        """After a restart: the cluster is whole again. After a start: the node listens for Raft."""
+        """After a restart, wait for a healthy cluster; after a start, for the node's Raft port."""
         if impact < Impact.RESTART:
             self._listens(site)
             return
         self._whole(site)
 
     def _whole(self, site: Site) -> None:
-        """Wait until the cluster is whole. Raises `NotConverged`."""
+        """Raises `NotConverged` on timeout."""
         problems: list[str] = []
         for _ in site.poll(RETURN_DEADLINE, each=self._context.db_names):
             problems = self._problems(site.look(self._everywhere()), without=None)
             if not problems:
                 return
-        raise NotConverged(f"not whole again within {RETURN_DEADLINE:g} s: {'; '.join(problems)}")
+        raise NotConverged(
+            f"timed out after {RETURN_DEADLINE:g} s waiting for the cluster to be healthy: {'; '.join(problems)}"
+        )
 
     def _listens(self, site: Site) -> None:
-        """Wait for the Raft port; a node that does not come is for the probe that follows, with its log."""
+        """A timeout is not an error: the probe that follows reports it, with the node's log."""
         ends = time.monotonic() + LISTEN_DEADLINE
         while time.monotonic() < ends:
             with suppress(ConnectionError, TimeoutError):
@@ -131,22 +131,22 @@ class OneNodeAtATime:
         return dict.fromkeys(self._context.db_names, self.facts)
 
     def _problems(self, facts: Facts, without: str | None) -> list[str]:
-        """Return why the cluster cannot miss `without` now (None: why it is not whole)."""
+        """Return why the node `without` cannot be stopped now; if it is None, why the cluster is not healthy."""
         names = [name for name in self._context.db_names if name != without]
         try:
             leader = leader_of(facts, self._node, self._context.db_names)
             streaming = streaming_of(facts, self._node, leader, self._context.db_names)
         except NotKnown as reason:
             return [reason.reason]
-        problems = [f"{n} does not stream" for n in names if n != leader and n not in streaming]
+        problems = [f"{n} is not streaming" for n in names if n != leader and n not in streaming]
         problems += self._unsafe(streaming, without)
         return problems + [text for name in names for text in self._raft_problems(facts, name, without)]
 
     def _unsafe(self, streaming: Mapping[str, StreamingReplica], without: str | None) -> list[str]:
-        """Return which replicas commits do not wait for yet, though they should before another one goes.
+        """Return a problem for each replica that must become synchronous before another node is stopped.
 
-        A replica that comes back streams some seconds before Patroni counts it (`Ha._process_quorum_replication`); if
-        the other one went meanwhile, commits would wait for nobody, or for the one that is gone.
+        A returning replica streams for some seconds before Patroni counts it (`Ha._process_quorum_replication`). If
+        the other one stopped meanwhile, commits would wait for no replica, or for the one that is down.
         """
         if self._context.inventory.cluster.synchronous == "off":
             return []
@@ -156,34 +156,34 @@ class OneNodeAtATime:
         return [] if counted else [f"no replica is {NOT_COUNTED}"]
 
     def _raft_problems(self, facts: Facts, name: str, without: str | None) -> Iterable[str]:
-        """Return what this member lacks: a quorum, or a partner other than the one that may go."""
+        """Return whether this member lacks a quorum, or cannot reach a member other than `without`."""
         try:
             status = facts.get(self._raft, name)
         except NotKnown as reason:
             return [f"{name}: {reason.reason}"]
         if not status.has_quorum:
-            return [f"{name} sees no Raft quorum"]
+            return [f"{name} has no Raft quorum"]
         spared = self._members.get(without or "")
         away = [partner for partner in status.away if partner != spared]
-        return [f"{name} does not reach {partner}{self._ghost(partner)}" for partner in away]
+        return [f"{name} cannot reach Raft member {partner}{self._ghost(partner)}" for partner in away]
 
     def _ghost(self, partner: str) -> str:
-        """Return what to do about a member of Raft that is no host any more, such as a former address of one."""
+        """Return a hint for a Raft member that is no longer in the inventory, such as a host's old address."""
         if partner in self._members.values():
             return ""
-        return f", which is no host of the inventory (kbpg raft remove-member {shlex.quote(partner)})"
+        return f", which is not in the inventory (kbpg raft remove-member {shlex.quote(partner)})"
 
 
 class OneProxyAtATime:
-    """Proxies whose container is replaced come one after another, each when the one before serves again.
+    """Replaces proxy containers one at a time, each once the previous proxy is serving again.
 
-    An application that knows both of them always has one. What restarts nothing is done on all side by side.
+    An application that lists both proxies can always reach one. Changes without a restart run in parallel.
     """
 
     facts: tuple[Fact[object], ...] = ()
 
     def __init__(self, serves: Callable[[str], Probe]) -> None:
-        """Take the wait for a proxy, by its name, to serve."""
+        """`serves` returns the probe that waits for the named proxy to serve."""
         self._serves = serves
 
     def waves(self, impacts: Mapping[str, Impact], facts: Facts) -> Sequence[Sequence[str]]:
@@ -193,20 +193,20 @@ class OneProxyAtATime:
         return [together, *alone] if together else alone
 
     def before(self, site: Site, impact: Impact) -> None:
-        """Nothing has to hold: a proxy that does not serve is what is mended here."""
+        """Nothing is required: a proxy that is down may be the one being repaired."""
 
     def after(self, site: Site, impact: Impact) -> None:
-        """Wait until the proxy serves. Raises `NotConverged`."""
+        """Wait until the proxy is serving. Raises `NotConverged`."""
         if impact >= Impact.RESTART:
             self._serves(site.place).until(site)
 
 
 class RestartOrder(OneNodeAtATime):
-    """Restarts of PostgreSQL for its parameters: as above, but bounds that shrink begin with the leader, in place.
+    """The order of restarts for parameter changes: if a limit decreases, the primary restarts first, in place.
 
-    A replica keeps what its leader had until the leader itself, as leader, was restarted (see `bounds`), so a
-    switchover would change nothing, ever. Where other bounds grow with the same change, replicas are restarted
-    twice: before the leader to have enough for it, after it to have no more.
+    A replica keeps the primary's old value until the primary is restarted as the primary (see `HOT_STANDBY_LIMITS`),
+    so a switchover would never apply it. If other limits increase in the same change, the replicas restart twice:
+    before the primary for the increases, and after it for the decreases.
     """
 
     def __init__(self, context: Context, pause_options: PauseOptions = LENIENT) -> None:
@@ -215,7 +215,7 @@ class RestartOrder(OneNodeAtATime):
         self.facts = (*self.facts, *self._leader.facts)
 
     def waves(self, impacts: Mapping[str, Impact], facts: Facts) -> Sequence[Sequence[str]]:
-        """Return the places one by one; a place may come twice."""
+        """Return the hosts one by one; a host may appear twice."""
         order, shift = super().waves(impacts, facts), self._leader.shift(facts)
         leader = [wave for wave in order if self._leads(facts, wave[0])]
         if not shift.shrinks or not leader:
@@ -224,10 +224,12 @@ class RestartOrder(OneNodeAtATime):
         return [*(replicas if shift.grows else []), *leader, *replicas]
 
     def _give_way(self, site: Site) -> None:
-        """Prepare a restart in place, or hand over and wait until the old leader streams: demotion takes a while."""
+        """Announce a restart in place, or switch over and wait for the old primary to stream: demotion takes time."""
         shrinks = sorted(self._leader.shift(site.facts).shrinks)
         if shrinks:
-            site.say(f"{site.place} leads and is restarted in place: {', '.join(shrinks)} shrinks")
+            site.say(
+                f"restarting the primary {site.place} without a switchover to lower {', '.join(shrinks)}"
+            )
             return
         super()._give_way(site)
         self._whole(site)

@@ -1,4 +1,4 @@
-"""Programs that come from the distribution: Docker, something that keeps the clock right, nftables."""
+"""Distribution packages (Docker, a time service, nftables) and kernel settings."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ APT_TIMEOUT = 600.0
 """Seconds for a download and installation; Docker is about 100 MB."""
 UPGRADE_TIMEOUT = 3600.0
 LOCK_DEADLINE = 300.0
-"""Seconds to wait for another apt: a fresh machine updates itself after its first start."""
+"""Seconds to wait for another apt process: a new machine updates itself after its first boot."""
 START_DEADLINE = 60.0
-"""Seconds until an installed daemon answers; dockerd takes 1 to 5."""
+"""Seconds for a newly installed daemon to respond; dockerd takes 1 to 5."""
 INTERVAL = 0.5
 
 _APT = (
@@ -35,14 +35,14 @@ _APT = (
 
 
 def install(site: Site, packages: Sequence[str]) -> None:
-    """Install packages from the host's own sources, those that its release does not know left out.
+    """Install packages from the host's own sources, skipping optional ones that its release does not have.
 
-    Raises `CommandFailed`, after waiting up to 300 s for another apt to end.
+    Raises `CommandFailed`, after waiting up to 300 s for another apt process to finish.
     """
     _apt(site, "update")
     known = site.host.run(["apt-cache", "search", "--names-only", "^(" + "|".join(packages) + ")$"]).stdout
     there = {line.split(" ", 1)[0] for line in known.splitlines()}
-    # The first is what was asked for: a release without it is for apt-get to say.
+    # The first package is required: if the release lacks it, let apt-get report that.
     wanted = [name for name in packages if name in there or name == packages[0]]
     _apt(site, "install", "--no-install-recommends", *wanted)
 
@@ -66,19 +66,19 @@ def _apt(site: Site, *words: str, timeout: float = APT_TIMEOUT) -> None:
 
 
 def locked(output: Output) -> bool:
-    """Return whether apt gave up because another one runs."""
+    """Return whether apt failed because another apt process is running."""
     return "Could not get lock" in output.stderr or "Unable to lock" in output.stderr
 
 
 def start(site: Site, service: str, answers: str, *, deadline: float = START_DEADLINE) -> None:
-    """Start a service now and at every boot, and wait until the command `answers` (sh) is content.
+    """Start and enable a service, and wait until the shell command `answers` succeeds.
 
-    Raises `NotConverged` after `deadline` seconds, with what the command and the service's log say.
+    Raises `NotConverged` after `deadline` seconds, with the command's output and the service's log.
     """
     systemd = site.host.run(["test", "-d", "/run/systemd/system"], check=False).ok
     argv = ["systemctl", "enable", "--now", service] if systemd else ["service", service, "start"]
     started = site.host.run(argv, check=False)
-    # The host asks itself: one round trip, one line in the journal
+    # Poll on the host: one round trip and one journal entry
     wait = (
         "n=0; until said=$({} 2>&1); do n=$((n+1)); "
         '[ $n -le $1 ] || {{ printf "%s\\n" "$said"; exit 1; }}; sleep 0.5; done'
@@ -95,17 +95,17 @@ def start(site: Site, service: str, answers: str, *, deadline: float = START_DEA
     )
     told = [each.stdout + each.stderr for each in (started, output, site.host.run(log, check=False))]
     raise NotConverged(
-        f"{service} was installed, but does not answer within {deadline:g} s",
+        f"{service} was installed, but did not respond within {deadline:g} s",
         detail=[line for text in told for line in text.strip().splitlines()],
         hint=f"on the host: `{' '.join(argv)}`",
     )
 
 
 class Docker(Resource):
-    """Docker is installed, and can start containers; whether it answers and is recent enough, the preflight says.
+    """Docker is installed and can start containers. The preflight checks that it responds and is recent enough.
 
-    It only recommends AppArmor's program, which minimal systems lack, and some versions start no container without it
-    (`System.unconfinable`).
+    Docker's package only recommends apparmor, which minimal systems lack, and some versions cannot start a container
+    without it (`System.unconfinable`).
     """
 
     id = "package:docker"
@@ -114,23 +114,20 @@ class Docker(Resource):
         self.facts = (SystemFact(),)
 
     def want(self, facts: Facts) -> Want:
-        """Return that it is there, with AppArmor's program where it needs it."""
         return {"docker": "installed", "apparmor": True}
 
     def have(self, facts: Facts) -> Want:
-        """Return whether it is."""
         system = facts.get(SystemFact())
         if system.docker == "missing":
             return ABSENT
-        # Elsewhere than on Debian and Ubuntu nobody can install it
+        # kbpg can install it only on Debian and Ubuntu
         return {"docker": "installed", "apparmor": not (system.unconfinable and system.debian)}
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        """Return what will be installed."""
         return ["install docker.io" if change.have is ABSENT else "install apparmor, which this Docker needs"]
 
     def fix(self, site: Site, change: Change) -> None:
-        """Install it and wait for the daemon. The client is a package of its own since Debian 13."""
+        """Install Docker and wait for the daemon. The client is a separate package since Debian 13."""
         if change.have is ABSENT:
             site.say("installing Docker")
             system = system_of(site)
@@ -149,20 +146,18 @@ class DockerAtBoot(Resource):
     facts = (SystemFact(),)
 
     def want(self, facts: Facts) -> Want:
-        """Return that it is enabled."""
         return {"at boot": "enabled"}
 
     def have(self, facts: Facts) -> Want:
-        """Return whether it is."""
         return {"at boot": "disabled" if facts.get(SystemFact()).docker_disabled else "enabled"}
 
     def fix(self, site: Site, change: Change) -> None:
-        """Enable it; nothing is restarted."""
+        """Enable the unit; nothing is restarted."""
         site.host.run(["systemctl", "enable", "docker.service"])
 
 
 class TimeService(Resource):
-    """Something disciplines the clock (`TIME_SERVICES`); where nothing does, chrony."""
+    """A time service is running (`TIME_SERVICES`); if none is, chrony is installed."""
 
     id = "package:time-service"
 
@@ -170,26 +165,22 @@ class TimeService(Resource):
         self.facts = (SystemFact(),)
 
     def want(self, facts: Facts) -> Want:
-        """Return that one runs."""
         return {"time service": "running"}
 
     def have(self, facts: Facts) -> Want:
-        """Return whether one does."""
         return self.want(facts) if facts.get(SystemFact()).time_service else ABSENT
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        """Return what will be done."""
         return ["install and start chrony"]
 
     def fix(self, site: Site, change: Change) -> None:
-        """Install chrony, start it, and wait until it answers."""
         site.say("installing chrony")
         install(site, ["chrony"])
         start(site, "chrony", "chronyc -n tracking")
 
 
 class Nftables(Resource):
-    """The program `nft` is there; Debian's package starts no service and sets no rule."""
+    """`nft` is installed. Debian's package starts no service and adds no rules."""
 
     id = "package:nftables"
 
@@ -197,24 +188,20 @@ class Nftables(Resource):
         self.facts = (RulesFact(),)
 
     def want(self, facts: Facts) -> Want:
-        """Return that it is there."""
         return {"nftables": "installed"}
 
     def have(self, facts: Facts) -> Want:
-        """Return whether it is."""
         return self.want(facts) if facts.get(RulesFact()).nft else ABSENT
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        """Return what will be installed."""
         return ["install nftables"]
 
     def fix(self, site: Site, change: Change) -> None:
-        """Install it."""
         site.say("installing nftables")
         install(site, ["nftables"])
 
 
-# --- Kernel settings: read from /proc/sys, set there, and kept in a file for the next boot ---
+# --- Kernel settings: set in /proc/sys, and saved in a file for the next boot ---
 
 
 PATH = "/etc/sysctl.d/60-kbpg.conf"
@@ -222,67 +209,64 @@ PATH = "/etc/sysctl.d/60-kbpg.conf"
 
 @dataclass(frozen=True)
 class Setting:
-    """A kernel setting and its value; `at_least`: a larger one is left as it is."""
+    """A kernel setting and its value; with `at_least`, a larger value is kept."""
 
     name: str
     value: int
     at_least: bool = False
 
     def wanted(self, have: int) -> int:
-        """Return the value to have where `have` is."""
         return max(have, self.value) if self.at_least else self.value
 
 
 # vm.overcommit_memory stays as it is. PostgreSQL's documentation recommends 2 for dedicated machines, but with
-# it Docker's own programs, which reserve far more than they use, fail to start on hosts with little memory.
+# it Docker's own processes, which reserve far more than they use, fail to start on hosts with little memory.
 NETWORK = (
-    # Queues of connections not accepted yet; HAProxy, PgBouncer and PostgreSQL ask for up to this many.
+    # Length of the accept queue; HAProxy, PgBouncer and PostgreSQL request up to this many.
     Setting("net.core.somaxconn", 4096, at_least=True),
-    # A peer that vanished without a word is noticed after 120 s, not after 2 hours. The programs set shorter
-    # times for their own sockets; this is for those that set none.
+    # Detect a dead peer after 120 s instead of 2 hours. The services set shorter times on their own sockets; this
+    # covers sockets that set none.
     Setting("net.ipv4.tcp_keepalive_time", 60),
     Setting("net.ipv4.tcp_keepalive_intvl", 10),
     Setting("net.ipv4.tcp_keepalive_probes", 6),
-    # An attempt to connect is given up after 4 to 15 s (by the kernel's version), not after two minutes. Its packets
-    # are ever further apart: a walreceiver that began one at the start of a cut of one minute would try for the next
-    # time up to a minute after the cut. libpq's connect_timeout does not bound it (libpqwalreceiver.c).
+    # Fail a connection attempt after 4 to 15 s (depending on the kernel) instead of two minutes. Retransmissions back
+    # off, so a walreceiver that started connecting at the beginning of a one-minute partition would not retry until
+    # up to a minute after it. libpq's connect_timeout does not apply to it (libpqwalreceiver.c).
     Setting("net.ipv4.tcp_syn_retries", 3),
     Setting("fs.file-max", 1_000_000, at_least=True),
 )
-"""What every host gets."""
+"""Settings for every host."""
 DATABASE = (
     # Anonymous memory is swapped only to avoid running out: a swapped-out shared_buffers is worse than no cache.
     Setting("vm.swappiness", 1),
     *NETWORK,
 )
-"""What a db host gets."""
+"""Settings for db hosts."""
 
 
 @dataclass(frozen=True)
 class SysctlFact(ShellFact[Mapping[str, int]]):
-    """The values of `names`; what the kernel (or the network namespace) does not have is left out."""
+    """The values of `names`, omitting those that the kernel (or the network namespace) does not have."""
 
     names: tuple[str, ...]
 
     @property
     def script(self) -> str:
-        """Return the fragment: `vm/swappiness:60`, one a line. (A shell's `read` gets one digit of /proc/sys.)"""
+        """Print lines such as `vm/swappiness:60`. The shell's `read` would get only one digit from /proc/sys."""
         paths = " ".join(shlex.quote(name.replace(".", "/")) for name in self.names)
         return f"cd /proc/sys && {{ grep -H . {paths} 2>/dev/null; true; }}"
 
     def parse(self, output: Output) -> Mapping[str, int]:
-        """Read the answer."""
         lines = (line.partition(":") for line in output.stdout.splitlines())
         return {path.replace("/", "."): int(value) for path, _, value in lines}
 
 
 def fact(settings: Sequence[Setting]) -> SysctlFact:
-    """Return the question for the values of `settings`."""
     return SysctlFact(tuple(setting.name for setting in settings))
 
 
 def content(settings: Sequence[Setting], have: Mapping[str, int]) -> bytes:
-    """Return the file for the next boot: the wanted values of what the kernel has."""
+    """Return the sysctl.d file: the desired values of the settings that the kernel has."""
     lines = [f"{each.name} = {each.wanted(have[each.name])}" for each in settings if each.name in have]
     return "\n".join(
         ["# Written by kbpg; changes made here are undone by its next run.", *lines, ""]
@@ -300,18 +284,16 @@ class Sysctls(Resource):
         self.facts = (self._fact,)
 
     def want(self, facts: Facts) -> Want:
-        """Return the wanted value of every setting that the kernel has."""
         return {name: self._settings[name].wanted(value) for name, value in self._have(facts).items()}
 
     def have(self, facts: Facts) -> Want:
-        """Return the values now."""
         return dict(self._have(facts))
 
     def _have(self, facts: Facts) -> Mapping[str, int]:
         return facts.get(self._fact)
 
     def fix(self, site: Site, change: Change) -> None:
-        """Set those that differ, by the kernel's own files: `sysctl` need not be installed."""
+        """Write directly to /proc/sys, since `sysctl` may not be installed."""
         wanted: State = change.want if isinstance(change.want, Mapping) else {}
         for name in change.names():
             path = "/proc/sys/" + name.replace(".", "/")

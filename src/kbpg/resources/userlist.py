@@ -1,12 +1,11 @@
-"""PgBouncer's userlist.txt: its own role with the password, and verifiers of the roles whose passwords kbpg has.
+"""PgBouncer's userlist.txt: the password of its auth role, and verifiers of the roles whose passwords kbpg has.
 
-Who is in the file logs in while nobody leads; whoever is not is looked up in PostgreSQL, by a query. What the file
-says counts instead of PostgreSQL's word, so it has to follow that: a new password, a role that may not log in.
+Roles in the file can log in while there is no primary; all others are looked up in PostgreSQL with auth_query. The
+file takes precedence over PostgreSQL, so it must track changes there, such as a new password or NOLOGIN.
 
-A role that was in the file stays in it, with what PostgreSQL has now. PgBouncer 1.24 looks up nobody whom it has
-ever read in its file (`dynamic_passwd`, loader.c and objects.c), until it restarts; one who was taken out of the file
-has an empty password there. So a role that PostgreSQL refuses is not taken out: it gets a verifier that no password
-fits.
+A role is never removed from the file. Until it restarts, PgBouncer 1.24 does not look up a role that it has ever read
+from the file (`dynamic_passwd`, loader.c and objects.c), and treats a removed one as having an empty password. So a
+role that PostgreSQL rejects gets a verifier that no password matches.
 """
 
 from __future__ import annotations
@@ -30,12 +29,12 @@ from kbpg.services.sql_facts import RolesFact
 from kbpg.services.templates import render, userlist
 
 NOBODY = f"SCRAM-SHA-256$4096:{'A' * 22}==${'A' * 43}=:{'A' * 43}="
-"""A verifier whose keys are zeros: no password is known that has them."""
+"""A verifier whose keys are all zeros; no known password produces them."""
 
 
 @dataclass(frozen=True)
 class Userlist:
-    """What is in the file: digests of PgBouncer's own line and of all others, and whom those name."""
+    """The file's content: digests of the auth role's line and of all other lines, and the roles in the latter."""
 
     own: str
     others: str
@@ -44,13 +43,12 @@ class Userlist:
 
 @dataclass(frozen=True)
 class UserlistFact(ShellFact[Userlist | None]):
-    """The file at `path`, without any password or verifier; None where there is none."""
+    """The file at `path`, without any password or verifier; None if it does not exist."""
 
     path: str
 
     @property
     def script(self) -> str:
-        """Return the fragment."""
         path = shlex.quote(self.path)
         hashed = [
             f"{{ printf %s '{RUN_KEY}'; {part} {path}; }} | sha256sum" for part in ("head -n 1", "tail -n +2")
@@ -59,17 +57,16 @@ class UserlistFact(ShellFact[Userlist | None]):
         return f"[ -e {path} ] || exit {NOTHING_THERE}; {' && '.join(hashed)} && {names}"
 
     def parse(self, output: Output) -> Userlist | None:
-        """Read the answer."""
         if output.status == NOTHING_THERE:
             return None
         if not output.ok:
-            raise NotKnown(f"{self.path} cannot be read: {output.stderr.strip()}")
+            raise NotKnown(f"could not read {self.path}: {output.stderr.strip()}")
         own, others, *names = output.stdout.splitlines()
         return Userlist(own.split()[0], others.split()[0], tuple(n.replace('""', '"') for n in names))
 
 
 def verifier_of(context: Context, name: str, role: Mapping[str, Any] | None) -> str | None:
-    """Return the verifier with which a role of PostgreSQL may log in through PgBouncer, or None.
+    """Return a role's verifier, or None if the role may not log in through PgBouncer.
 
     The rules are those of pgbouncer_user_lookup.body.sql.j2.
     """
@@ -83,7 +80,7 @@ def verifier_of(context: Context, name: str, role: Mapping[str, Any] | None) -> 
 
 
 class OwnLogin(File):
-    """The file is there, with the password of PgBouncer's own role; what else is in it does not matter here."""
+    """The file exists and has the password of PgBouncer's auth role. Its other lines are not compared here."""
 
     def __init__(self, context: Context) -> None:
         path = f"{layout(context).pgbouncer}/{USERLIST}"
@@ -103,15 +100,12 @@ class OwnLogin(File):
         self.facts = (self._fact, self.listed)
 
     def asks(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
-        """Ask for the file here, and the leader for the roles."""
         return [*super().asks(place, context), (place, self.listed)]
 
     def want(self, facts: Facts) -> Want:
-        """Return owner, mode, and that the line matches."""
         return {"content": "matches", "owner": self.owner, "mode": f"{self.mode:04o}"}
 
     def have(self, facts: Facts) -> Want:
-        """Return what the host has."""
         found, listed = facts.get(self._fact), facts.get(self.listed)
         if found is None or listed is None:
             return ABSENT
@@ -120,19 +114,17 @@ class OwnLogin(File):
         return {"content": content, "owner": found.owner, "mode": f"{found.mode:04o}"}
 
     def fix(self, site: Site, change: Change) -> None:
-        """Write the file. Raises `NotConverged` where nobody tells the verifiers that belong into it."""
+        """Write the file. Raises `NotConverged` if the verifiers cannot be read from the primary."""
         try:
             super().fix(site, change)
         except NotKnown as reason:
-            raise NotConverged(
-                f"{self.path} cannot be written: {reason.reason}", hint="kbpg status"
-            ) from None
+            raise NotConverged(f"could not write {self.path}: {reason.reason}", hint="kbpg status") from None
 
     def _written(self, facts: Facts) -> bytes:
         return own_line(self._context) + self._other_lines(facts)
 
     def _other_lines(self, facts: Facts) -> bytes:
-        """Return the lines of all others. Raises `NotKnown` without a leader, unless there are none yet."""
+        """Return the lines of the other roles. Raises `NotKnown` without a primary, unless none is listed yet."""
         listed = facts.known(self.listed)
         names = listed.names if listed else ()
         try:
@@ -145,7 +137,7 @@ class OwnLogin(File):
         return "".join(f"{userlist(name)} {userlist(found[name])}\n" for name in found).encode()
 
     def _verifiers(self, roles: Mapping[str, Mapping[str, Any]], listed: Iterable[str]) -> dict[str, str]:
-        """Return the verifiers by role: of those whose password kbpg has, and of all who are listed already."""
+        """Return the verifiers of the roles whose passwords kbpg has, and of all that are already listed."""
         cluster = self._context.inventory.cluster
         known = {cluster.superuser, cluster.app_user, *self._context.inventory.login_roles}
         found = {}
@@ -157,15 +149,15 @@ class OwnLogin(File):
 
 
 def own_line(context: Context) -> bytes:
-    """Return the line of PgBouncer's own role, the only one with a password."""
+    """Return the line of PgBouncer's auth role, the only one with a plaintext password."""
     return render("pgbouncer/userlist.txt.j2", credentials=context.credentials).encode()
 
 
 class KnownLogins(OwnLogin):
-    """The file has the verifiers that PostgreSQL has, and PgBouncer has read them; nothing is said without a file.
+    """The file, if it exists, has PostgreSQL's current verifiers, and PgBouncer has loaded them.
 
-    PgBouncer is told at once, and keeps its server connections: those of a role whose password has just been changed
-    could not be opened anew before somebody has logged in with the new one.
+    PgBouncer is reloaded at once and keeps its server connections: after a password change, it could not reopen a
+    role's connections until a client had logged in with the new password.
     """
 
     loads = True
@@ -176,11 +168,10 @@ class KnownLogins(OwnLogin):
         self._loaded = FileFact(layout(context).marker(PGBOUNCER))
 
     def want(self, facts: Facts) -> Want:
-        """Return that they match."""
         return {"verifiers": "match"}
 
     def have(self, facts: Facts) -> Want:
-        """Return whether they do. Raises `NotKnown` without a leader."""
+        """Raises `NotKnown` without a primary."""
         listed = facts.get(self.listed)
         if listed is None:
             return self.want(facts)
@@ -189,7 +180,7 @@ class KnownLogins(OwnLogin):
         return {"verifiers": "match" if same else "differ"}
 
     def fix(self, site: Site, change: Change) -> None:
-        """Write the file and let PgBouncer read it, and note again what it has loaded, unless that was more."""
+        """Write the file and reload PgBouncer, then restore the marker, which the write removes, if there was one."""
         before = site.look({site.place: (self._loaded, PROXY_CONTAINERS)})
         super().fix(site, change)
         if not runs(before.get(PROXY_CONTAINERS), PGBOUNCER):
@@ -200,7 +191,6 @@ class KnownLogins(OwnLogin):
             site.host.write(self._loaded.path, loaded.text.encode(), owner=loaded.owner, mode=loaded.mode)
 
     def undo(self, site: Site, change: Change) -> Undo | None:
-        """Return that PgBouncer reads the file of before."""
         return _read_anew
 
 

@@ -1,8 +1,8 @@
-"""Which versions of PostgreSQL and pgvector the cluster has run with, and since when: kept in the database itself.
+"""The history of PostgreSQL and pgvector versions that the cluster has run, stored in the database itself.
 
-An index may be damaged by a version that it was written with, and stays so after the update, until it is built anew.
-It does not tell its age, but PostgreSQL tells which transaction made its present files. So kbpg notes from which
-transaction on a version runs, as a setting of the database `postgres` that nothing reads but kbpg.
+A buggy version may corrupt an index, which stays corrupt after the update until it is rebuilt. An index has no
+timestamp, but PostgreSQL shows which transaction created its current files. So kbpg records the first transaction id
+of each version, in a setting of the database `postgres` that only kbpg reads.
 """
 
 from __future__ import annotations
@@ -34,20 +34,19 @@ _ENTRY = re.compile(r"([0-9.]+)/([0-9.]+|none)@([0-9]+)")
 
 @dataclass(frozen=True)
 class RunningVersions:
-    """What runs from a transaction on; `pgvector` is what its library on disk is, "none" without one."""
+    """The versions in use since transaction `since`. `pgvector` is the library on disk, "none" if there is none."""
 
     postgresql: str
     pgvector: str
     since: int
 
     def text(self) -> str:
-        """Return it as it is kept."""
         return f"{self.postgresql}/{self.pgvector}@{self.since}"
 
 
 @dataclass(frozen=True)
 class KnownVersions:
-    """What runs now, and what was noted, oldest first; `cluster` is the system identifier."""
+    """The current versions and the recorded ones, oldest first; `cluster` is the system identifier."""
 
     now: RunningVersions
     cluster: str
@@ -55,12 +54,12 @@ class KnownVersions:
 
 
 def versions_fact(context: Context) -> RowsFact:
-    """Return the question for the versions; `known` reads the answer."""
+    """Return the fact for the versions; `parse_versions` reads its rows."""
     return RowsFact(context.superuser(), "versions", _QUERY)
 
 
 def known(rows: Sequence[tuple[Any, ...]]) -> KnownVersions:
-    """Return the answer to `versions_fact`. What was noted in another cluster, and came by a dump, is not counted."""
+    """Parse the rows of `versions_fact`. History that came from another cluster in a dump is ignored."""
     ((server, library, next_one, cluster, noted),) = rows
     now = RunningVersions(str(server), str(library or "none"), int(next_one))
     whose, _, text = str(noted or "").partition(" ")
@@ -69,7 +68,7 @@ def known(rows: Sequence[tuple[Any, ...]]) -> KnownVersions:
 
 
 class VersionsNoted(OnLeader):
-    """The versions that run now are the last that were noted."""
+    """The running versions are the last entry in the history."""
 
     id = "versions noted"
 
@@ -79,16 +78,14 @@ class VersionsNoted(OnLeader):
         self.facts = (self._fact,)
 
     def want(self, facts: Facts) -> Want:
-        """Return what runs on the leader."""
         return _state(known(facts.get(self._fact, self.leader(facts))).now)
 
     def have(self, facts: Facts) -> Want:
-        """Return what was noted last."""
         noted = known(facts.get(self._fact, self.leader(facts))).noted
         return _state(noted[-1]) if noted else ABSENT
 
     def fix(self, site: Site, change: Change) -> None:
-        """Note them; what was noted before stays. Raises `HostError`."""
+        """Append the running versions to the history. Raises `HostError`."""
         from psycopg.sql import SQL, Identifier, Literal
 
         found = known(self.found_now(site, self._fact))
@@ -102,7 +99,7 @@ class VersionsNoted(OnLeader):
 
 
 class VersionsBefore(VersionsNoted):
-    """The same before nodes are replaced, which may get other versions; nothing where nobody can be asked or told."""
+    """The same, before nodes are replaced and may change version. Skipped if the primary is unavailable."""
 
     id = "versions before"
 
@@ -111,21 +108,19 @@ class VersionsBefore(VersionsNoted):
         self._given_up = False
 
     def want(self, facts: Facts) -> Want:
-        """Return what runs on the leader, if there is one."""
         try:
             return {} if self._given_up else super().want(facts)
         except NotKnown:
             return {}
 
     def have(self, facts: Facts) -> Want:
-        """Return what was noted last, if there is a leader."""
         try:
             return {} if self._given_up else super().have(facts)
         except NotKnown:
             return {}
 
     def fix(self, site: Site, change: Change) -> None:
-        """Note them. A leader that does not take it, as with a full disk, keeps no node from being mended."""
+        """Ignore a failed write, for example on a full disk: it must not prevent repairing the nodes."""
         try:
             super().fix(site, change)
         except (HostError, NotKnown):
