@@ -25,7 +25,7 @@ from kbpg.services.machine import system_of
 
 
 def source_directory(context: Context) -> str:
-    """Return where the first db host has the source's repository settings and keys during the restore."""
+    """Return the directory on the first db host with the source's repository settings and keys during a restore."""
     return f"{layout(context).backup}/source"
 
 
@@ -44,11 +44,9 @@ class RestoredData(ClusterRecord):
         self._description = " ".join(filter(None, words)) + ", exclusive" * initial.target.exclusive
 
     def want(self, facts: Facts) -> Want:
-        """Return what is to be restored."""
         return {"cluster": self._name, "restored": self._description}
 
     def have(self, facts: Facts) -> Want:
-        """Return what was restored."""
         record = self._read(facts)
         if "cluster" not in record:
             return ABSENT
@@ -119,7 +117,7 @@ class RestoredData(ClusterRecord):
         if not job or job["request"].get("stanza") != request["stanza"]:
             return False
         clone, target = self._initial.source is not None, self._initial.target
-        # If the lost cluster has archived more since, the copy may lack commits, or have its timeline's number
+        # If the lost cluster has archived more since, the copy may lack commits, or reuse its timeline ID
         if not clone and job["request"]["timeline"] != request["timeline"]:
             return False
         if job["request"]["plan"] == request["plan"]:
@@ -127,7 +125,7 @@ class RestoredData(ClusterRecord):
         return (clone or target.kind == "time") and agent.has_target(job, self._description, target)
 
     def _choose_cluster(self, site: Site) -> str:
-        """Return the system identifier to restore: the one that was named, now or earlier, or the only one."""
+        """Return the system identifier to restore: the one given now or in an earlier run, or else the only one."""
         found: dict[str, str] = agent.call(site.host, "clusters")
         earlier = self._read(site.facts).get("restores")
         chosen = self._initial.identifier or (earlier if earlier in found else "")
@@ -139,7 +137,7 @@ class RestoredData(ClusterRecord):
         ]
         if not matching:
             which = f" with the system identifier {chosen}" if chosen else ""
-            raise Refused(f"no repository has a backup of a cluster {self._source}{which}", detail=detail)
+            raise Refused(f"no repository has a backup of cluster {self._source}{which}", detail=detail)
         raise Refused(
             f"{len(matching)} clusters named {self._source} have backups",
             detail=detail,
@@ -151,7 +149,7 @@ def _require_abandoned(site: Site, stanza: str) -> None:
     if agent.call(site.host, "is-archiving", stanza, timeout=3600):
         raise Refused(
             f"the cluster {stanza} is still running and archives into this repository",
-            hint="stop it first; to make a second cluster from its backups: kbpg restore --from ITS_INVENTORY",
+            hint="stop it first; or, to clone it from its backups: kbpg restore --from ITS_INVENTORY",
         )
 
 
@@ -166,22 +164,18 @@ class NoInterruptedRestore(ClusterRecord):
         self.facts = (*self.facts, self._data)
 
     def want(self, facts: Facts) -> Want:
-        """Return that none was."""
         return {"interrupted": False}
 
     def have(self, facts: Facts) -> Want:
-        """Return whether one was."""
         record = self._read(facts)
         pending = bool(record.get("restores")) and not record.get("restored")
         return {"interrupted": pending and not facts.get(self._data).system_identifier}
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        """Return how to continue."""
         return [
             "a restore onto these hosts has not finished",
             "hint: repeat that kbpg restore command; kbpg destroy --with-data abandons it",
         ]
 
     def fix(self, site: Site, change: Change) -> None:
-        """Never: this is a requirement."""
         raise Refused("a restore onto these hosts has not finished")

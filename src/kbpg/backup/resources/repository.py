@@ -1,4 +1,4 @@
-"""Whether hosts hold backups that pgBackRest could not read, or that would be forgotten."""
+"""Checks for existing backups that pgBackRest could not read, or that a change would leave behind."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ from kbpg.secret import Secret
 from kbpg.services.files import NOTHING_THERE
 
 PLAIN = b"[backrest]"
-"""How each list of backups begins (`infoSave`, info/info.c), where it is not encrypted."""
+"""The first bytes of an unencrypted backup.info (`infoSave`, info/info.c)."""
 SALTED = b"Salted__"
-"""How it begins where it is: as OpenSSL does it, followed by 8 bytes of salt."""
+"""The first bytes of an encrypted one, in OpenSSL's format; 8 bytes of salt follow."""
 HEAD = 32
 
 
 def readable(head: bytes, key: Secret | None) -> bool:
-    """Return whether a list of backups that begins so can be read with this key, or without one.
+    """Return whether a backup.info that starts with `head` can be read with this key (None: no encryption).
 
-    pgBackRest makes key and vector of the passphrase as `openssl enc -aes-256-cbc -md sha1` does.
+    pgBackRest derives the key and IV from the passphrase as `openssl enc -aes-256-cbc -md sha1` does.
     """
     if key is None or not head.startswith(SALTED):
         return key is None and head.startswith(PLAIN)
@@ -43,14 +43,13 @@ def readable(head: bytes, key: Secret | None) -> bool:
 
 @dataclass(frozen=True)
 class StanzasFact(ShellFact[Mapping[str, bytes]]):
-    """How the lists of backups begin that the repository in `path` has of clusters called `cluster`, by stanza."""
+    """The first bytes of backup.info, by stanza, for clusters named `cluster` in the repository at `path`."""
 
     path: str
     cluster: str
 
     @property
     def script(self) -> str:
-        """Return the fragment."""
         head = f"""$(od -An -v -tx1 -N{HEAD} "$stanza/$file" | tr -d ' \\n')"""
         return (
             f"cd {shlex.quote(f'{self.path}/backup')} 2>/dev/null || exit {NOTHING_THERE}; "
@@ -59,7 +58,6 @@ class StanzasFact(ShellFact[Mapping[str, bytes]]):
         )
 
     def parse(self, output: Output) -> Mapping[str, bytes]:
-        """Read the answer."""
         found = (line.split() for line in output.stdout.splitlines())
         return {
             words[0]: bytes.fromhex(words[1])
@@ -69,7 +67,7 @@ class StanzasFact(ShellFact[Mapping[str, bytes]]):
 
 
 class ReadableBackups(Resource):
-    """The backups that a repository holds already can be read with the key of this run."""
+    """The backups already in a repository can be read with the current backup key."""
 
     def __init__(self, context: Context, path: str) -> None:
         self.id = f"backups:{path}"
@@ -80,45 +78,41 @@ class ReadableBackups(Resource):
         self.facts = (self._there,)
 
     def want(self, facts: Facts) -> Want:
-        """Return that there are no others."""
-        return {"backups that cannot be read": "none"}
+        return {"unreadable backups": "none"}
 
     def have(self, facts: Facts) -> Want:
-        """Return which there are."""
-        return {"backups that cannot be read": ", ".join(self._others(facts)) or "none"}
+        return {"unreadable backups": ", ".join(self._others(facts)) or "none"}
 
     def _others(self, facts: Facts) -> list[str]:
         return [name for name, head in facts.get(self._there).items() if not readable(head, self._key)]
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        """Return where they are, and what a person can do."""
         return [*(self._said(name, facts.get(self._there)[name]) for name in self._others(facts)), self._hint]
 
     def _said(self, name: str, head: bytes) -> str:
         if not head.startswith(SALTED):
-            how = "are not encrypted, and those of this cluster are to be"
+            how = "are not encrypted, but backup.encrypt is true"
         elif self._key is None:
             how = "are encrypted, and backup.encrypt is false"
         else:
             how = f"{OTHER_KEY} in {self._credentials}"
-        return f"{self._path}/backup/{name}: the backups of a cluster that was built before {how}"
+        return f"{self._path}/backup/{name}: the backups of an earlier cluster {how}"
 
     @property
     def _hint(self) -> str:
         return (
-            f"hint: give their {BACKUP_KEY}, name another path in backup.repositories, or remove "
-            f"{self._path} yourself; kbpg removes no backups"
+            f"hint: set {BACKUP_KEY} to their key, choose another path in backup.repositories, or remove "
+            f"{self._path} yourself; kbpg does not delete these backups"
         )
 
     def fix(self, site: Site, change: Change) -> None:
-        """Never: this is a requirement."""
-        raise Refused("the repository holds backups that cannot be read")
+        raise Refused("the repository contains backups that cannot be read")
 
 
 class NoBackupsElsewhere(Resource):
-    """No proxy has backups that would be forgotten: the inventory names none for them, and the last one has none yet.
+    """No backups would be left behind on another proxy when the default repository host has none yet.
 
-    So it is where a proxy was added behind the one that has them.
+    That happens if the inventory names no repository host, and a proxy is added after the one with the backups.
     """
 
     id = "backups elsewhere"
@@ -130,15 +124,13 @@ class NoBackupsElsewhere(Resource):
         self.facts = (self._there,)
 
     def asks(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
-        """Ask every proxy."""
         return [(name, self._there) for name in context.proxy_names]
 
     def want(self, facts: Facts) -> Want:
-        """Return that none has."""
         return {"backups elsewhere": "none"}
 
     def have(self, facts: Facts) -> Want:
-        """Return which proxies have; a host that is away is no reason to stop."""
+        """Return the other proxies that have backups. Unreachable hosts are ignored."""
         return {"backups elsewhere": ", ".join(self._others(facts)) or "none"}
 
     def _others(self, facts: Facts) -> list[str]:
@@ -147,14 +139,13 @@ class NoBackupsElsewhere(Resource):
         return [name for name in self._proxies if facts.known(self._there, name)]
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        """Return where they are, and what a person can do."""
         others = self._others(facts)
         return [
-            f"{', '.join(others)}: {self._path} has backups of {self._cluster}; now {self._keeper} is to have them",
-            f"hint: write `host: {others[0]}` beside `type: host` in backup.repositories, and they go on there; with "
-            f"`host: {self._keeper}` they begin anew",
+            f"{', '.join(others)}: {self._path} contains backups of {self._cluster}, but the repository host is now "
+            f"{self._keeper}",
+            f"hint: add `host: {others[0]}` next to `type: host` in backup.repositories to keep using them, or "
+            f"`host: {self._keeper}` to start a new repository",
         ]
 
     def fix(self, site: Site, change: Change) -> None:
-        """Never: this is a requirement."""
-        raise Refused("another proxy has the backups")
+        raise Refused("the existing backups are on another proxy")

@@ -1,4 +1,4 @@
-"""The role that receives WAL on the proxy with a repository: it may replicate, and has no password."""
+"""The role that streams WAL to the proxy with a repository: it has REPLICATION and no password."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _WANTED: State = {"login": True, "valid": True, "superuser": False, "replication
 
 
 class StreamRole(OnLeader):
-    """It is there where it is `wanted`, else not. pg_hba.conf lets it in with that proxy's certificate alone."""
+    """The role exists only if `wanted`. pg_hba.conf admits it only with that proxy's client certificate."""
 
     id = f"role:{STREAM_ROLE}"
 
@@ -23,11 +23,9 @@ class StreamRole(OnLeader):
         self.facts = (self._roles,)
 
     def want(self, facts: Facts) -> Want:
-        """Return its attributes."""
         return _WANTED if self._wanted else ABSENT
 
     def have(self, facts: Facts) -> Want:
-        """Return what the leader has."""
         found = facts.get(self._roles, self.leader(facts)).get(STREAM_ROLE)
         if found is None:
             return ABSENT
@@ -35,7 +33,6 @@ class StreamRole(OnLeader):
         return {**shown, "password": "set" if found["verifier"] else "none"}
 
     def fix(self, site: Site, change: Change) -> None:
-        """Create, correct or drop it."""
         from psycopg.sql import SQL, Identifier
 
         name = Identifier(STREAM_ROLE)
