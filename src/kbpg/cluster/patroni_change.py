@@ -1,4 +1,4 @@
-"""Asking one Patroni for a change, as kbpg or, where it was not kbpg that configured it, as it wants to be asked."""
+"""Send write requests to Patroni's REST API, including a Patroni that kbpg did not configure."""
 
 from __future__ import annotations
 
@@ -31,25 +31,25 @@ if TYPE_CHECKING:
 
 UNAUTHORIZED = 401
 UNCERTAIN = (409, 503)
-"""What Patroni also answers where Raft has not told in time whether it took a change: the change stays in Raft's log,
-and is carried out once there is a quorum (`KVStoreTTL.retry` and `set`, patroni/dcs/raft.py)."""
+"""Statuses that Patroni also returns when Raft did not confirm a change in time. The change stays in the Raft log and
+is applied once there is a quorum (`KVStoreTTL.retry` and `set`, patroni/dcs/raft.py)."""
 CERTAIN = re.compile(
     "already in progress|already scheduled|not satisfied|(switch|fail)over failed|can not reinitialize", re.I
 )
-"""What it says with 503 where it has not done, and will not do, what it was asked for (patroni/api.py and ha.py)."""
-NO_TLS = "see on the host who listens there; a change of tls that was broken off is ended by kbpg apply-all"
+"""Texts of a 503 response which mean that the request was definitely rejected (patroni/api.py and ha.py)."""
+NO_TLS = "check which process listens on that port; kbpg apply-all finishes an interrupted change of tls"
 
 
 class PatroniRefused(HostError):
-    """Patroni answered, with an HTTP status that says that it does not do what it was asked for."""
+    """Patroni rejected the request with an HTTP error status."""
 
 
 class NotLetIn(PatroniRefused):
-    """Patroni takes none of the passwords that kbpg knows."""
+    """Patroni accepts none of the passwords that kbpg knows."""
 
 
 class OutcomeUnknown(HostError):
-    """Patroni was asked, and may do it, now or later, though it has not said so."""
+    """The request was sent but not confirmed. Patroni may still carry it out."""
 
 
 def ask(
@@ -62,12 +62,12 @@ def ask(
     *,
     anyway: bool = False,
 ) -> Response:
-    """Return Patroni's answer to a request that changes something.
+    """Send a write request to Patroni and return the response.
 
-    While a rotation of passwords is not ended, the one of before is tried too: Patroni goes on with it from a reload
-    until its next round. A node that is about to be adopted may have another user for its REST API: it is asked again
-    with its own. `anyway` also without the lock. Raises `OSError`, `http.client.HTTPException` or `HostError`, as
-    `rest.request` does.
+    During a password rotation the old password is tried too, because Patroni keeps it from a reload until its next HA
+    cycle. A node that is about to be adopted may have a different REST API user, so its own credentials are tried
+    last. With `anyway` the request is sent even if kbpg has lost its lock. Raises `OSError`,
+    `http.client.HTTPException` or `HostError`, as `rest.request` does.
     """
     port = context.inventory.ports.patroni
 
@@ -96,7 +96,7 @@ def ask(
 
 
 def _own_login(context: Context, host: Reader) -> tuple[str, Secret] | None:
-    """Return whom this node's own configuration lets in, None where it does not tell."""
+    """Return the REST API credentials from the node's own configuration, or None if they cannot be read."""
     fact = PatroniInUseFact(f"{layout(context).patroni}/secrets.yml")
     try:
         found = fact.parse(host.read([fact])[fact.key])
@@ -115,69 +115,72 @@ def change_by_rest(
     *,
     anyway: bool = False,
 ) -> None:
-    """Ask Patroni on `host` for a change, `anyway` also without the lock.
+    """Request a change from Patroni on `host`; with `anyway`, even if kbpg has lost its lock.
 
-    Raises `PatroniRefused` with its answer when it refuses, `NotLetIn` for 401, `LockLost` where it was not asked,
-    `OutcomeUnknown` where it may do it all the same, and another `HostError` where it could not be asked.
+    Raises `PatroniRefused` if it is rejected (`PatroniUnauthorized` for 401), `LockLost` if it was not sent,
+    `OutcomeUnknown` if Patroni may still carry it out, and another `HostError` if Patroni could not be reached.
     """
     asked = f"{method} {path}"
     try:
         answer = ask(context, host, method, path, body, timeout, anyway=anyway)
     except (rest.NoTls, ssl.SSLCertVerificationError, ConnectionRefusedError) as error:
         hint = NO_TLS if isinstance(error, rest.NoTls) else None
-        raise HostError(host.name, f"Patroni did not answer {asked}: {error}", hint=hint) from error
+        raise HostError(host.name, f"could not send {asked} to Patroni: {error}", hint=hint) from error
     except (OSError, http.client.HTTPException) as error:
-        why = f"Patroni did not answer {asked}: {error}; it may do it all the same"
+        why = f"Patroni did not respond to {asked}: {error}; the request may still take effect"
         raise OutcomeUnknown(host.name, why) from error
     if answer.status < 300:
         return
     said = words_of(answer)
     if answer.status in UNCERTAIN and not CERTAIN.search(said):
         why = said or "Raft did not confirm it in time"
-        raise OutcomeUnknown(host.name, f"Patroni has not done {asked} yet, and may do it later: {why}")
+        raise OutcomeUnknown(
+            host.name, f"Patroni has not completed {asked}, which may take effect later: {why}"
+        )
     kind = NotLetIn if answer.status == UNAUTHORIZED else PatroniRefused
-    raise kind(host.name, f"Patroni refused {asked} with {answer.status}{said and f': {said}'}")
+    raise kind(host.name, f"Patroni rejected {asked} with HTTP {answer.status}{said and f': {said}'}")
 
 
 def words_of(answer: Response) -> str:
-    """Return what Patroni says in an answer; "" for a page of HTML, which repeats the status (`send_error`)."""
+    """Return the message in a response; "" for an HTML page, which only repeats the status (`send_error`)."""
     text = str(answer.body or "").strip()
     return "" if text.startswith("<") else text
 
 
 def wake(context: Context, host: Reader) -> None:
-    """Let Patroni on `host` look at the cluster now, and not in its next round. Raises `HostError`.
+    """Make Patroni on `host` run its HA cycle now. Raises `HostError`.
 
-    With Raft nothing wakes a replica when somebody else gets the lock (`Raft._on_set`, patroni/dcs/raft.py, compares
-    a path with a time), so it would follow a new leader up to loop_wait later, and commits would wait for it. A PATCH
-    that changes nothing wakes it (`do_PATCH_config`, patroni/api.py): there is no such key to remove. So it is done
-    without the lock, too: clients may be waiting for it.
+    With Raft nothing wakes a replica when another node takes the leader lock (`Raft._on_set`, patroni/dcs/raft.py,
+    compares a path with a time), so it would follow a new primary up to loop_wait late, and commits would wait for
+    it. A PATCH that removes a nonexistent key wakes it (`do_PATCH_config`, patroni/api.py). As that changes nothing
+    and clients may be waiting, it is sent even if kbpg has lost its lock.
     """
     change_by_rest(context, host, "PATCH", "/config", {"kbpg_wakes_patroni": None}, 5.0, anyway=True)
 
 
-# --- Patroni's dynamic configuration is changed only where Raft has a quorum ---
-# A change that Raft does not confirm in time stays in the log of Raft's leader, and is made when the quorum is back
-# (`KVStoreTTL.retry`, patroni/dcs/raft.py): minutes after a command may have said that it failed.
+# --- Dynamic configuration ---
+# It is changed only while Raft has a quorum. A change that Raft does not confirm in time stays in the leader's log
+# and is applied when the quorum returns (`KVStoreTTL.retry`, patroni/dcs/raft.py), possibly minutes after the command
+# reported a failure.
 
 
 SETTLING = 40.0
-"""Seconds to wait for an outcome that is not known. A leader of Raft that has lost the others steps down after 30 s
+"""Seconds to wait for an unknown outcome to resolve. An isolated Raft leader steps down after 30 s
 (leaderFallbackTimeout, pysyncobj/config.py), and an election takes under 2 s."""
 ELECTION = 6.0
 """Seconds without a quorum before it counts as lost: an election takes under 2 s."""
 ANSWER = 20.0
-"""Seconds for Patroni's answer besides `retry_timeout`, for which it asks Raft."""
+"""Seconds allowed for Patroni's response on top of `retry_timeout`, which it may spend waiting for Raft."""
 
 
 def configure(
     site: Site, host: str, body: Mapping[str, Any], *, insist: bool = True, patience: float | None = None
 ) -> None:
-    """Ask Patroni on `host`, or on another where that one sees no quorum, for a PATCH of the configuration.
+    """PATCH the dynamic configuration through `host`, or through another node if `host` has no quorum.
 
-    Where the outcome is not known it is asked for again, unless told not to `insist`: a change that is there already
-    is confirmed too. Raises `NotConverged` where there is no quorum for `patience` seconds (`ELECTION`), and nothing
-    was asked; `PatroniRefused`; and, after `SETTLING` seconds, the `HostError` that says that it may still be made.
+    With `insist`, a request whose outcome is unknown is repeated: a change that was already applied is confirmed too.
+    Raises `NotConverged`, before sending anything, if there is no quorum for `patience` seconds (`ELECTION_TIMEOUT`);
+    `PatroniRefused`; and, after `UNKNOWN_OUTCOME_TIMEOUT`, a `HostError` saying that the change may still be applied.
     """
     seen = require_quorum(site, patience)
     unknown: HostError | None = None
@@ -196,7 +199,7 @@ def configure(
             else:
                 return
         if unknown and (not insist or time.monotonic() >= ends):
-            unknown.detail = (*unknown.detail, "Raft makes the change once it has a quorum again")
+            unknown.detail = (*unknown.detail, "Raft will apply the change once it has a quorum again")
             unknown.hint = unknown.hint or "kbpg raft status"
             raise unknown
         time.sleep(INTERVAL)
@@ -213,10 +216,10 @@ def _patch(site: Site, host: str, body: Mapping[str, Any]) -> None:
 
 
 def require_quorum(site: Site, patience: float | None = None) -> Consensus:
-    """Look, and return what the members of Raft say.
+    """Return the current status of the Raft members.
 
-    Raises `NotConverged` where those that answer see no quorum for `patience` seconds (`ELECTION`). Where none
-    answers, Patroni has to tell.
+    Raises `NotConverged` if those that respond have no quorum for `patience` seconds (`ELECTION_TIMEOUT`). If none
+    responds, the decision is left to Patroni.
     """
     for _ in poll(ELECTION if patience is None else patience, INTERVAL):
         seen = look(site)

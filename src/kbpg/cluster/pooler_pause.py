@@ -1,7 +1,7 @@
-"""Clients of the PgBouncers wait while the leader changes or restarts, and go on, whatever happens in between.
+"""Pause the PgBouncers during a switchover or a restart of the primary, and resume them whatever happens.
 
-PAUSE lets transactions end and closes the connections to the server; clients wait. Each proxy is by itself: what
-goes wrong with one does not hold up the clients of another.
+PAUSE lets transactions finish and closes the server connections while clients wait. The proxies are independent: a
+failure on one does not delay the clients of another.
 """
 
 from __future__ import annotations
@@ -37,16 +37,17 @@ if TYPE_CHECKING:
     from kbpg.engine.options import Options
 
 
-# --- Transactions that have been open for a while: PAUSE would wait for them, and all other clients with it ---
+# --- Long transactions ---
+# PAUSE would wait for them, and so would all other clients.
 
 
 QUIET_DEADLINE = 30.0
-"""Seconds to wait for a moment without a long one, while clients go on."""
+"""Seconds to wait, before pausing, until no long transaction is open."""
 INTERVAL = 0.5
-"""Seconds between two looks."""
+"""Seconds between polls."""
 
-# Long is what is open for a second: shorter ones end within a pause that nobody minds. The address is the proxy's
-# for whoever comes through one. Never the statement: it may hold data.
+# A transaction is long after one second; shorter ones do not prolong the pause noticeably. For clients of a proxy
+# the address is the proxy's. The statement text is never selected, because it may contain data.
 _QUERY = (
     "select pid, usename, datname, state, extract(epoch from clock_timestamp() - xact_start)::int,"
     " host(client_addr) from pg_stat_activity where backend_type = 'client backend' and pid <> pg_backend_pid()"
@@ -56,7 +57,7 @@ _QUERY = (
 
 @dataclass(frozen=True)
 class Open:
-    """A transaction on the leader that has been open for `seconds`; `proxy` is where it came through."""
+    """A transaction on the primary that came through `proxy` and has been open for `seconds`."""
 
     pid: int
     user: str
@@ -66,7 +67,6 @@ class Open:
     proxy: str
 
     def text(self) -> str:
-        """Return it in a line."""
         return (
             f"pid {self.pid}: {self.user} on {self.database} through {self.proxy}, {self.state}, "
             f"open for {self.seconds} s"
@@ -74,7 +74,7 @@ class Open:
 
 
 def long_open(site: Site, leader: str, proxies: Sequence[str]) -> list[Open]:
-    """Return the long transactions on `leader` that came through these proxies, the oldest first."""
+    """Return the long transactions on `leader` that came through these proxies, oldest first."""
     fact = RowsFact(site.context.superuser(), "open transactions", _QUERY, live=True)
     rows = site.look({leader: (fact,)}).known(fact, leader) or ()
     names = {str(site.context.inventory.host(name).address): name for name in proxies}
@@ -86,47 +86,47 @@ def long_open(site: Site, leader: str, proxies: Sequence[str]) -> list[Open]:
 
 
 def await_quiet(site: Site, leader: str, proxies: Sequence[str]) -> None:
-    """Wait until no long transaction is open. Raises `NotConverged` with those that are, at the deadline."""
+    """Wait until no long transaction is open. Raises `NotConverged`, listing them, on timeout."""
     ends, told = time.monotonic() + QUIET_DEADLINE, False
     while found := long_open(site, leader, proxies):
         if time.monotonic() > ends:
             raise NotConverged(
-                f"transactions on {leader} did not end within {QUIET_DEADLINE:g} s, so nothing was done",
+                f"timed out after {QUIET_DEADLINE:g} s waiting for transactions on {leader}; nothing was changed",
                 detail=[each.text() for each in found],
-                hint=f"wait until they have ended, or end one: select pg_terminate_backend({found[0].pid})",
+                hint=f"wait for them to finish, or terminate one: select pg_terminate_backend({found[0].pid})",
             )
         if not told:
-            site.say(f"waits for {len(found)} open transactions, such as {found[0].text()}")
+            site.say(f"waiting for {len(found)} open transactions, such as {found[0].text()}")
             told = True
         time.sleep(INTERVAL)
 
 
-# --- A guard on a proxy's own host: it ends PgBouncer's pause when kbpg is gone, or when it lasts too long ---
-# It runs before PAUSE is given, and reads its standard input, which is an SSH channel of kbpg's: a byte every
-# `BEAT` seconds says that kbpg lives. It ends the pause by PgBouncer's own signal (SIGUSR2 is RESUME; the manual's
-# "Signals"), so it needs no password, and tries again where that fails. A note beside the host's other state says
-# what went on, and stays when the guard had to act: the next command tells of it. See docs/adr/0010-pause-guard.md.
+# --- Pause guard ---
+# A script on each proxy that resumes PgBouncer if kbpg dies or the pause lasts too long. It starts before PAUSE and
+# reads a heartbeat byte every `HEARTBEAT_INTERVAL` from its standard input, an SSH channel. It resumes PgBouncer by
+# signal (SIGUSR2 is RESUME; "Signals" in the manual), so it needs no password, and retries on failure. It logs to a
+# state file, which stays if the guard had to act, for the next command to report. See docs/adr/0010-pause-guard.md.
 
 
 BEAT = 0.5
-"""Seconds between two signs of life."""
+"""Seconds between heartbeats."""
 SILENCE = 3
-"""Seconds without one until the guard acts: a cut cable says nothing, and a busy controller may miss a few."""
+"""Seconds without a heartbeat before the guard acts: a network cut is silent; a busy controller may miss a few."""
 LONGEST = 20
-"""Seconds a pause lasts at most, whoever lives; measured: 2 s."""
+"""Maximum duration of a pause in seconds, even while kbpg is alive; measured: 2 s."""
 ARM_TIMEOUT = 10.0
 """Seconds for the guard to start."""
 PERSISTENCE = 60
-"""Seconds for which the guard goes on trying to end a pause, once a second: Docker's daemon restarts within them."""
+"""Seconds for which the guard retries RESUME, once a second: long enough for the Docker daemon to restart."""
 DOCKER_TIMEOUT = 5
-"""Seconds for one answer of Docker's, which may hang; measured: 0.1 s."""
+"""Seconds for one Docker command, which may hang; measured: 0.1 s."""
 MARKER = "kbpg-guard:"
 RESUMED = "kbpg-guard:resumed"
 FAILED = "kbpg-guard:failed"
 
-# A byte at a time by dd: head and read may take more than they are asked for. While a handover is under way it
-# waits until HAProxy has the new leader: clients let go before would meet the old one as it shuts down. Nobody is
-# paused in a container that does not run.
+# dd reads one byte at a time; head and read may consume more than requested. During a switchover the guard waits
+# until HAProxy routes to the new primary: clients resumed earlier would reach the old one while it shuts down. A
+# stopped container counts as resumed. `LeftoverPause` searches the state file for "the guard " and "the guard let ".
 _SCRIPT = r"""
 trap '' HUP PIPE
 umask 077
@@ -148,22 +148,22 @@ resume() {
 let_go() {
   failed= ends=$(($(date +%s) + persistence))
   until resume; do
-    [ -n "$failed" ] || tell "$why: the guard cannot let the clients of $pooler go on yet, and tries again"
+    [ -n "$failed" ] || tell "$why: the guard could not resume $pooler yet and is retrying"
     failed=yes
     [ "$(date +%s)" -lt "$ends" ] || return 1
     sleep 1
   done
 }
-: >"$note" && tell "$7: clients of $pooler are made to wait" || exit 1
+: >"$note" && tell "$7: pausing the clients of $pooler" || exit 1
 echo kbpg-guard:armed
-under_way= asked_to= why="kbpg was heard no more, it was killed or cut off"
+under_way= asked_to= why="kbpg was killed or lost its connection"
 while :; do
-  in_time || { why="the pause had lasted $bound s"; break; }
+  in_time || { why="the pause reached its limit of $bound s"; break; }
   word=$(timeout "$silence" dd bs=1 count=1 2>/dev/null)
   case $word in
     .) ;;
-    h) under_way=yes; tell "the handover was asked for" ;;
-    r) asked_to=yes why="PgBouncer's console did not take RESUME"; break ;;
+    h) under_way=yes; tell "the switchover was requested" ;;
+    r) asked_to=yes why="RESUME failed on the PgBouncer console"; break ;;
     d) rm -f "$note"; exit 0 ;;
     *) break ;;
   esac
@@ -172,61 +172,59 @@ if [ -n "$under_way" ] && [ -n "$leaving" ] && [ -z "$asked_to" ]; then
   while in_time && ! leads; do sleep 0.2; done
 fi
 if ! let_go; then
-  tell "$why: the guard could not let the clients of $pooler go on"
+  tell "$why: the guard could not resume $pooler"
   echo kbpg-guard:failed
   exit 1
 fi
-[ -n "$asked_to" ] && rm -f "$note" || tell "$why: the guard let the clients of $pooler go on"
+[ -n "$asked_to" ] && rm -f "$note" || tell "$why: the guard let the clients of $pooler resume"
 echo kbpg-guard:resumed
 """
 
 
 class PauseGuard:
-    """A guard that runs on one proxy."""
+    """A handle on the guard script that runs on one proxy."""
 
     def __init__(self, holding: Holding) -> None:
         self._holding = holding
 
     @property
     def alive(self) -> bool:
-        """Return whether it still watches, as far as is known here."""
+        """Return whether the guard is still running, as far as the controller knows."""
         return self._holding.alive
 
     def beat(self) -> None:
-        """Say that kbpg lives."""
         self._holding.send(b".")
 
     def under_way(self) -> bool:
-        """Say that the handover is asked for; return whether the guard still watches."""
+        """Tell the guard that the switchover is being requested. Return whether it is still running."""
         return self._holding.send(b"h")
 
     def resume(self) -> str:
-        """Let the guard end the pause, and forget it; return RESUMED, FAILED or, where that is not known, ""."""
+        """Have the guard resume PgBouncer and remove its state file. Return RESUMED, FAILED, or "" if unknown."""
         self._holding.send(b"r")
         said = self._holding.release(PERSISTENCE + 3 * DOCKER_TIMEOUT)
         return next((word for word in (RESUMED, FAILED) if word in said), "")
 
     def dismiss(self) -> None:
-        """The pause is over: let the guard forget it."""
+        """Stop the guard and remove its state file, once the pause is over."""
         self._holding.send(b"d")
         self._holding.release()
 
 
 def note_path(context: Context) -> str:
-    """Return where the note is on a proxy."""
     return f"{layout(context).own}/pause"
 
 
 def bound(context: Context) -> int:
-    """Return the seconds that a pause may last: `LONGEST`, or less where PgBouncer gives its clients up sooner."""
+    """Return the time limit of a pause: `MAX_PAUSE_SECONDS`, or less if query_wait_timeout would expire first."""
     patience = context.inventory.pgbouncer.query_wait_timeout
     return max(2, min(LONGEST, int(patience * 2 / 3))) if patience else LONGEST
 
 
 def arm(context: Context, host: Writer, doing: str, leaving: str = "") -> PauseGuard:
-    """Start a guard on the proxy `host` before PAUSE; `doing` is for the note. Raises `HostError`.
+    """Start a guard on the proxy `host`, before PAUSE. Raises `HostError`.
 
-    `leaving` is who is going to be a leader no more, "" where that does not change.
+    `doing` is logged in the state file. `leaving` is the primary to be demoted, or "" if it stays the primary.
     """
     seconds = (str(PERSISTENCE), str(DOCKER_TIMEOUT))
     words = (
@@ -239,26 +237,26 @@ def arm(context: Context, host: Writer, doing: str, leaving: str = "") -> PauseG
         doing,
         *seconds,
     )
-    # setsid: it outlives the SSH session and whatever is sent to its processes
+    # With setsid the guard outlives the SSH session and any signal sent to its processes
     argv = ["setsid", "--wait", "sh", "-c", _SCRIPT, "kbpg-guard", *words]
     return PauseGuard(
-        host.hold(argv, shown="guard the pause", marker=MARKER, timeout=ARM_TIMEOUT, guarded=True)
+        host.hold(argv, shown="run the pause guard", marker=MARKER, timeout=ARM_TIMEOUT, guarded=True)
     )
 
 
 @dataclass(frozen=True)
 class Left:
-    """What a pause that kbpg did not end left behind on one proxy: the note's lines, each with its time."""
+    """The timestamped lines of the state file on a proxy whose pause kbpg did not end itself."""
 
     lines: tuple[str, ...]
 
     @property
     def ended(self) -> bool:
-        """Return whether the guard let the clients go on."""
+        """Return whether the guard resumed PgBouncer."""
         return any("the guard let " in line for line in self.lines)
 
     def lasts(self, now: float) -> bool:
-        """Return whether the pause may still be under way at `now` (Unix time): its guard is still there."""
+        """Return whether the pause and its guard may still be active at `now` (Unix time)."""
         if any("the guard " in line for line in self.lines):
             return False
         try:
@@ -269,27 +267,25 @@ class Left:
 
 
 def note_fact(context: Context) -> FileFact:
-    """Return the question for the note."""
     return FileFact(note_path(context))
 
 
 def read_note(text: str | None) -> Left | None:
-    """Return what the note says; None where there is none."""
     lines = tuple(line for line in (text or "").splitlines() if line.strip())
     return Left(lines) if lines else None
 
 
 def left_behind(notes: Mapping[str, str | None]) -> dict[str, Left]:
-    """Return what pauses left behind, by host, from the notes' texts."""
+    """Return the leftover pauses by host, given the contents of the state files."""
     found = {name: read_note(text) for name, text in notes.items()}
     return {name: left for name, left in found.items() if left}
 
 
-# --- PgBouncer's clients made to wait, on all proxies at once, and let go on ---
+# --- PAUSE and RESUME on all proxies ---
 
 
 TRANSACTION_DEADLINE = 2.5
-"""Seconds for the transactions in flight to end: all other clients wait for them."""
+"""Seconds for transactions in flight to finish; all other clients wait for them."""
 RESUME_TIMEOUT = 3.0
 """Seconds for RESUME, before the guard is told to do it."""
 
@@ -297,7 +293,7 @@ Result = TypeVar("Result")
 
 
 def serving(site: Site, without: Iterable[str] = ()) -> list[str]:
-    """Return the connected proxies whose PgBouncer runs, but those `without`."""
+    """Return the connected proxies whose PgBouncer is running, except those in `without`."""
     fact: ContainersFact = PROXY_CONTAINERS
     names = [name for name in site.context.proxy_names if name in site.hosts and name not in set(without)]
     facts = site.look(dict.fromkeys(names, (fact,)))
@@ -305,7 +301,7 @@ def serving(site: Site, without: Iterable[str] = ()) -> list[str]:
 
 
 class Clients:
-    """The clients of one PgBouncer. `problem` is why they may wait longer than needed."""
+    """Pauses and resumes one PgBouncer. `problem` explains why its clients may wait longer than necessary."""
 
     def __init__(self, context: Context, host: Writer) -> None:
         self.name, self.problem = host.name, ""
@@ -317,7 +313,7 @@ class Clients:
         self.over = False
 
     def get_ready(self, doing: str, leaving: str) -> None:
-        """Arm the guard and open the console, once to wait in PAUSE, once for RESUME. Raises `HostError`."""
+        """Start the guard and open two console connections, for PAUSE and for RESUME. Raises `HostError`."""
         import psycopg
 
         from kbpg.hosts import sql
@@ -332,23 +328,23 @@ class Clients:
         try:
             self._for_pause, self._for_resume = opened(), opened()
         except (OSError, psycopg.Error) as error:
-            why = f"PgBouncer's console does not answer: {sql.short(error)}"
+            why = f"could not connect to the PgBouncer console: {sql.short(error)}"
             raise HostError(self.name, why) from error
 
     def pause(self) -> None:
-        """Give PAUSE; `is_paused` waits for it."""
+        """Send PAUSE without waiting; `wait_until_paused` waits for it."""
         self._paused = _started(lambda: pgbouncer.give(self._host, self._for_pause, "PAUSE"))
 
     def is_paused(self, ends: float) -> bool:
-        """Return whether all transactions ended until `ends` (monotonic). Raises `HostError` when it was refused.
+        """Return whether all transactions finished by `ends` (monotonic). Raises `HostError` if PAUSE failed.
 
-        A pause that somebody else began is not ended here.
+        A pause that someone else started is left in place.
         """
         import psycopg
 
         from kbpg.hosts import sql
 
-        assert self._paused is not None  # noqa: S101 (`pause` comes before)
+        assert self._paused is not None  # noqa: S101 (`pause` is called first)
         try:
             self._paused.result(max(0.0, ends - time.monotonic()))
         except NotInTime:
@@ -358,24 +354,23 @@ class Clients:
                 self._paused = None
             raise HostError(
                 self.name,
-                f"PgBouncer did not take PAUSE: {sql.short(error)}",
-                hint="kbpg diagnose says whether somebody paused it; --repair ends that",
+                f"could not pause PgBouncer: {sql.short(error)}",
+                hint="kbpg diagnose shows whether it is already paused; --repair resumes it",
             ) from error
         return True
 
     def beat(self) -> None:
-        """Tell the guard that kbpg lives."""
         if self._guard and not self.over:
             self._guard.beat()
 
     def under_way(self) -> bool:
-        """Tell the guard that the handover is asked for; return whether it watches."""
+        """Tell the guard that the switchover is being requested. Return whether it is still running."""
         return bool(self._guard and self._guard.under_way())
 
     def go_on(self) -> None:
-        """RESUME, once, by the console or by the guard; never raises.
+        """Resume PgBouncer once, through the console or else the guard. Never raises.
 
-        Returns when it was taken, or when the guard has given up: whoever comes second waits for that too.
+        Blocks until that succeeded or the guard gave up, also for a concurrent second caller.
         """
         with self._lock:
             if self.over:
@@ -388,22 +383,22 @@ class Clients:
                 guard.dismiss()
 
     def _by_guard(self, guard: PauseGuard) -> str:
-        """Let the guard end the pause; return the problem where it could not, or where that is not known."""
+        """Have the guard resume PgBouncer. Return the problem if that failed or the outcome is unknown."""
         ended = guard.resume()
         if ended == FAILED:
             return (
-                "its clients still wait: neither PgBouncer's console nor its signal ended the pause, for "
-                f"{PERSISTENCE} s; once Docker answers there: kbpg step 04 --limit {self.name}"
+                "clients are still paused: could not resume PgBouncer by console or signal within "
+                f"{PERSISTENCE} s; once Docker responds there, run kbpg step 04 --limit {self.name}"
             )
         if ended != RESUMED:
             return (
-                "cannot be reached any more; a guard there lets its clients go on within "
-                f"{bound(self._context)} s of the pause"
+                "became unreachable; a guard script on the host resumes PgBouncer at most "
+                f"{bound(self._context)} s after the pause began"
             )
         return ""
 
     def _resumed(self) -> bool:
-        """Return whether PgBouncer took RESUME, or was not paused any more."""
+        """Return whether RESUME succeeded, or PgBouncer was no longer paused."""
         import psycopg
 
         from kbpg.hosts import sql
@@ -413,22 +408,22 @@ class Clients:
                 pgbouncer.give(self._host, self._for_resume, "RESUME")
         except (OSError, psycopg.Error) as error:
             return "not paused" in str(error)
-        except KbpgError:  # the journal cannot be written; the guard finds out whether it was taken
+        except KbpgError:  # the journal cannot be written; the guard makes sure that PgBouncer resumes
             return False
         return True
 
     def close(self) -> None:
-        """End the connections to the console; never raises."""
+        """Close the console connections. Never raises."""
         with suppress(Exception):
             self._stack.close()
 
 
 class PoolerPause:
-    """The clients of some PgBouncers: as a context, they go on at its end at the latest.
+    """A context manager that pauses several PgBouncers and resumes them on exit at the latest.
 
-    `doing` is for the note on the proxies, `leaving` who is going to be no leader ("" where that does not change).
-    With `lenient` a PgBouncer that cannot be paused is left out, and said: a rollout may be what mends it. One that
-    refuses PAUSE is a problem besides, because somebody else may have paused it.
+    `doing` is logged in the state file on each proxy. `leaving` is the primary to demote, or "". With `lenient`, a
+    PgBouncer that cannot be paused is reported and skipped, since a rollout may be what repairs it. One that rejects
+    PAUSE is also listed in `problems`, because someone else may have paused it.
     """
 
     def __init__(
@@ -460,11 +455,11 @@ class PoolerPause:
             self._leave_out(clients, error)
 
     def _leave_out(self, clients: Clients, error: HostError) -> None:
-        self._site.say(f"clients of {clients.name} cannot be made to wait: {error.reason}")
+        self._site.say(f"could not pause the clients of {clients.name}: {error.reason}")
         self.each.pop(clients.name)
 
     def _is_paused(self, clients: Clients, ends: float) -> bool:
-        """Return whether its clients wait at `ends`, or are left out. Raises `HostError` where it must not be."""
+        """Return whether this PgBouncer is paused by `ends`, or skipped. Raises `HostError` unless `lenient`."""
         try:
             return clients.is_paused(ends)
         except HostError as error:
@@ -482,10 +477,10 @@ class PoolerPause:
                 clients.beat()
 
     def pause(self, *, cut: bool = False) -> bool:
-        """Let clients wait once their transactions have ended; return whether they do.
+        """Pause all PgBouncers once their transactions have finished, and return whether they are paused.
 
-        Where some do not end within `TRANSACTION_DEADLINE` everybody goes on, unless they are to be `cut`. Raises
-        `HostError` where PAUSE is refused, unless that is to be `lenient`, or where a guard is gone.
+        If a transaction outlasts `TRANSACTION_TIMEOUT`, all are resumed, unless `cut` is set. Raises `HostError` if a
+        guard is gone, or if PAUSE is rejected and `lenient` is not set.
         """
         self.since = time.monotonic()
         ends = self.since + TRANSACTION_DEADLINE
@@ -497,23 +492,22 @@ class PoolerPause:
             return False
         lost = [name for name, clients in self.each.items() if not clients.under_way()]
         if lost:
-            raise HostError(lost[0], "the guard of the pause was lost, so nothing was done")
+            raise HostError(lost[0], "lost contact with the PgBouncer pause guard; nothing was changed")
         return True
 
     def go_on(self, name: str | None = None) -> None:
-        """Let the clients of one PgBouncer go on, or of all; never raises."""
+        """Resume one PgBouncer, or all of them. Never raises."""
         chosen = [clients for each, clients in self.each.items() if name in (None, each)]
         with suppress(Exception):
             at_once(Clients.go_on, chosen)
 
     @property
     def waiting(self) -> bool:
-        """Return whether clients of any proxy still wait."""
         return any(not clients.over for clients in self.each.values())
 
     @property
     def problems(self) -> dict[str, str]:
-        """Return what is known of clients that may wait longer, by proxy."""
+        """Return, by proxy, why clients may wait longer."""
         found = {name: clients.problem for name, clients in self.each.items() if clients.problem}
         return {**self._left_out, **found}
 
@@ -524,7 +518,7 @@ class PoolerPause:
             clients.close()
 
     def _side_by_side(self, work: Callable[[Clients], Result]) -> dict[str, Result]:
-        """Do it for each and return what came of it; raises the first `KbpgError` after all have ended."""
+        """Run `work` for each PgBouncer in parallel. Raises the first `KbpgError` after all have finished."""
         running = {name: _started(partial(work, clients)) for name, clients in list(self.each.items())}
         errors = [error for future in running.values() if (error := future.exception())]
         if errors:
@@ -533,32 +527,32 @@ class PoolerPause:
 
 
 def _started(work: Callable[[], Any]) -> Future[Any]:
-    """Do it in a thread that nobody has to wait for when the program ends."""
+    """Run `work` in a daemon thread, which does not delay the exit of the process."""
     future: Future[Any] = Future()
 
     def run() -> None:
         try:
             future.set_result(work())
-        except BaseException as error:  # noqa: BLE001 (raised again by whoever asks for the result)
+        except BaseException as error:  # noqa: BLE001 (raised again by Future.result)
             future.set_exception(error)
 
     threading.Thread(target=run, daemon=True).start()
     return future
 
 
-# --- A pause of all clients, begun at a moment when nobody else has to wait long for it ---
+# --- Pausing between long transactions ---
 
 
 ATTEMPTS = 3
-"""Times that PAUSE is given, each after a moment without long transactions."""
+"""How many times PAUSE is tried, each time after waiting until no long transaction is open."""
 
 
 @dataclass(frozen=True)
 class PauseOptions:
-    """How clients are made to wait.
+    """How to pause the PgBouncers.
 
-    `cut`: transactions that do not end are cut. `lenient`: a PgBouncer that cannot be paused is left out, and said.
-    `without`: proxies to leave out.
+    `cut`: abort transactions that do not finish. `lenient`: report and skip a PgBouncer that cannot be paused.
+    `without`: proxies to skip.
     """
 
     cut: bool = False
@@ -567,17 +561,17 @@ class PauseOptions:
 
 
 LENIENT = PauseOptions(lenient=True)
-"""The pause_options of a rollout, which may be what mends a PgBouncer."""
+"""The options for a rollout, which may be what repairs a broken PgBouncer."""
 
 
 @contextmanager
 def pause_clients(
     site: Site, on: str, doing: str, pause_options: PauseOptions, *, stays: bool = False
 ) -> Iterator[PoolerPause]:
-    """Let the clients of the connected PgBouncers wait for the length of the context, whatever happens in it.
+    """Keep the connected PgBouncers paused for the duration of the context, and resume them whatever happens in it.
 
-    `on` leads now, and `stays` the leader or does not; `doing` is for the note on the proxies. Raises `NotConverged`
-    where transactions do not end, `HostError`; nobody waits then.
+    `on` is the current primary, and `stays` is whether it remains so. `doing` is logged in the state file on each
+    proxy. Raises `NotConverged` if transactions do not finish, or `HostError`; no client is left paused then.
     """
     proxies = serving(site, pause_options.without)
     for _ in range(ATTEMPTS):
@@ -588,21 +582,22 @@ def pause_clients(
                 yield clients
                 return
     raise NotConverged(
-        f"transactions did not end within {TRANSACTION_DEADLINE:g} s, {ATTEMPTS} times, so nothing was done",
+        f"transactions did not finish within {TRANSACTION_DEADLINE:g} s in {ATTEMPTS} attempts to pause PgBouncer; "
+        "nothing was changed",
         hint="run the same command again; kbpg switchover --cut-transactions does not wait for them",
     )
 
 
-# --- What is left of a pause that kbpg could not end itself: found, told of, ended and forgotten ---
+# --- Leftover pauses ---
 
 NOT_RUNNING = ("is not running", "No such container")
-"""How Docker refuses a command in a container that does not run; a PgBouncer that starts anew is not paused."""
+"""Docker's errors for a command in a stopped container. A PgBouncer that starts again is not paused."""
 
 
 def forget(site: Site) -> dict[str, tuple[str, ...]]:
-    """End what may still be paused on the connected proxies, and return what there is to say, by proxy.
+    """End leftover pauses on the connected proxies, and return the lines to report, by proxy.
 
-    No guard is at work any more where the lock is held. Raises `HostError`.
+    The caller holds kbpg's lock, so no guard is still active. Raises `HostError`.
     """
     fact = note_fact(site.context)
     names = [name for name in site.context.proxy_names if name in site.hosts]
@@ -614,31 +609,31 @@ def forget(site: Site) -> dict[str, tuple[str, ...]]:
 
 
 def end(site: Site, name: str, *, resume: bool) -> str:
-    """Forget the note on a proxy; with `resume` its PgBouncer is told to go on first.
+    """Remove the state file on a proxy; with `resume`, resume its PgBouncer first.
 
-    Return why it could not be told, "" where it was; the note stays then. Raises `HostError`.
+    Return "", or why it could not be resumed, in which case the file stays. Raises `HostError`.
     """
     host = site.hosts[name]
     if resume:
         told = host.run(signalled(PGBOUNCER, "USR2"), check=False)
         if not told.ok and not any(text in told.stderr for text in NOT_RUNNING):
-            return f"PgBouncer cannot be told to go on: {told.stderr.strip() or f'exit status {told.status}'}"
+            return f"could not resume PgBouncer: {told.stderr.strip() or f'exit status {told.status}'}"
     host.run(["rm", "-f", note_path(site.context)])
     return ""
 
 
 class LeftPaused(Unfinished):
-    """Pauses that a killed kbpg left on proxies; only the proxies know of them."""
+    """Pauses left by a killed kbpg. They are recorded only on the proxies."""
 
     def end(self, opening: Opening) -> None:
-        """End and forget every pause on the connected proxies, and say what became of it. Raises `HostError`."""
+        """End and report every leftover pause on the connected proxies. Raises `HostError`."""
         site = site_of(opening.context, opening.hosts, LocalHost(opening.journal))
         for name, lines in forget(site).items():
-            opening.say(f"{name}: an earlier kbpg did not end a pause of PgBouncer")
+            opening.say(f"{name}: an earlier kbpg command paused PgBouncer and did not resume it")
             for line in lines:
                 opening.say(f"  {line}")
 
 
 def unfinished(context: Context, options: Options) -> Unfinished:
-    """Return what ends the pauses that are left, if there are any."""
+    """Return the handler for leftover pauses."""
     return LeftPaused()

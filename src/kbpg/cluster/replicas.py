@@ -1,4 +1,4 @@
-"""Who may take over from a leader, and why not: what its replicas look like, and what Patroni would say."""
+"""Decide which replicas can be promoted, and whether a replica can safely be stopped or reinitialized."""
 
 from __future__ import annotations
 
@@ -21,16 +21,13 @@ from kbpg.services.patroni import NodeFact, failover_lag, hosts_by_member, leade
 from kbpg.services.raft import RaftStatus, holds_without, member_fact
 from kbpg.services.sql_facts import RowsFact
 
-# --- How fast a clone is ---
-
-
 CLONE_RATE = 10 << 20
-"""Bytes a second that a clone makes at least; what is slower goes on, but is not waited for."""
+"""Assumed minimum clone speed in bytes per second. A slower clone continues, but kbpg stops waiting for it."""
 
 
-# --- Which nodes HAProxy has: clients would not find a leader whose address it has not got yet ---
-# Step 03 comes after step 02, so while hosts are added, or move to another address, there are nodes that stream and
-# could lead, and that no proxy leads to.
+# --- Nodes known to HAProxy ---
+# Step 03 runs after step 02, so while hosts are added or change address, some nodes stream and could be promoted
+# although no proxy routes to them. Clients would not find such a primary.
 
 
 @dataclass(frozen=True)
@@ -41,11 +38,9 @@ class ServersFact(ShellFact[frozenset[str]]):
 
     @property
     def script(self) -> str:
-        """Return the fragment."""
         return STATES
 
     def parse(self, output: Output) -> frozenset[str]:
-        """Read the answer."""
         return frozenset(server_states(output, "srv_addr"))
 
 
@@ -53,7 +48,7 @@ SERVERS = ServersFact()
 
 
 def why_unknown(context: Context, facts: Facts, host: str) -> str:
-    """Return which proxies that tell do not have the address of `host`, or ""."""
+    """Return a message naming the responding proxies that lack the address of `host`, or ""."""
     address = str(context.inventory.host(host).address)
     blind = [
         name
@@ -63,25 +58,25 @@ def why_unknown(context: Context, facts: Facts, host: str) -> str:
     return f"HAProxy on {' and '.join(blind)} does not have its address yet (kbpg step 03)" if blind else ""
 
 
-# --- The replicas as their leader sees them, and which of them may take over ---
+# --- Switchover candidates ---
 
 
 START = 4.0
-"""Seconds for a former leader to stream again; measured: 2 to 3."""
+"""Seconds for a former primary to start streaming; measured: 2 to 3."""
 ROUNDS = 3
-"""Rounds of Patroni in which it counts a replica that streams as synchronous; measured: 1 to 2."""
+"""Patroni HA cycles until a streaming replica becomes a synchronous standby; measured: 1 to 2."""
 
 SMALL = 1 << 20
-"""Bytes that are replayed in no time."""
+"""Bytes of WAL whose replay time is negligible."""
 LOOK = 0.2
-"""Seconds for which a replica's replay is watched, where more than that is left."""
+"""Seconds over which the replay rate is measured if the backlog is larger than that."""
 
 _REPLICAS = (
     "select application_name, state, sync_state,"
     " pg_wal_lsn_diff(pg_current_wal_lsn(), greatest(write_lsn, replay_lsn))::bigint"
     " from pg_stat_replication"
 )
-"""How far a replica lags, as Patroni counts it: it takes the larger of what was received and what was replayed
+"""Replication lag as Patroni computes it, from the larger of the received and the replayed position
 (`_MemberStatus.from_api_response`, patroni/ha.py; `get_postgresql_status`, patroni/api.py)."""
 _REPLAY = f"""
 select own.kind, own.event, own.left_over, pg_wal_lsn_diff(pg_last_wal_replay_lsn(), own.replayed)::bigint
@@ -89,25 +84,25 @@ select own.kind, own.event, own.left_over, pg_wal_lsn_diff(pg_last_wal_replay_ls
                pg_wal_lsn_diff(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn())::bigint left_over
           from pg_stat_activity where backend_type = 'startup' offset 0) own,
        lateral (select pg_sleep(case when own.left_over > {SMALL} then {LOOK} else 0 end) offset 0) watched
-"""  # noqa: S608 (numbers of this module)
-"""What the startup process of a replica waits for, how many bytes it has yet to replay, and how many it did in `LOOK`
-seconds."""
+"""  # noqa: S608 (constants of this module)
+"""The wait event of a replica's startup process, its replay backlog in bytes, and the bytes replayed during
+`REPLAY_SAMPLE_SECONDS`."""
 HELD_BACK = {
-    "RecoveryPause": "its replay is paused",
-    "RecoveryApplyDelay": "recovery_min_apply_delay holds its replay back",
+    "RecoveryPause": "WAL replay is paused",
+    "RecoveryApplyDelay": "recovery_min_apply_delay delays its replay",
 }
-"""What a startup process waits for that was told to (PostgreSQL's documentation, "Wait Events")."""
+"""Wait events of a startup process that is delayed on purpose (PostgreSQL's documentation, "Wait Events")."""
 SYNCHRONOUS = ("sync", "quorum")
-"""What PostgreSQL calls a replica that commits may wait for."""
-NOT_STREAMING = "it does not stream from the leader"
-NOT_SYNCHRONOUS = "it is not synchronous, so it may lack commits that were acknowledged"
+"""The sync_state values of a synchronous standby."""
+NOT_STREAMING = "it is not streaming from the primary"
+NOT_SYNCHRONOUS = "it is not a synchronous standby, so it may lack acknowledged commits"
 
 
 @dataclass(frozen=True)
 class Candidate:
-    """A replica as its leader sees it; `lag` is what it has not received, in bytes, None where unknown.
+    """A replica as seen from the primary. `lag` is the WAL it has not received, in bytes, or None if unknown.
 
-    `why_not` is why it cannot take over, "" where it can; `passing`: whether that may pass by itself in a moment.
+    `why_not` is why it cannot be promoted, or "". `passing` is whether that reason may be transient.
     """
 
     name: str
@@ -118,25 +113,24 @@ class Candidate:
     passing: bool = False
 
     def text(self) -> str:
-        """Return it in a line."""
         lag = "lag unknown" if self.lag is None else f"lag {self.lag} bytes"
         shown = f"{self.state}, {self.sync or 'not synchronous'}, {lag}" if self.state else "no connection"
         return f"{self.name}: {shown}" + (f": {self.why_not}" if self.why_not else "")
 
 
 def leader(site: Site) -> str:
-    """Return who leads now. Raises `Refused` without one, or with more."""
+    """Return the current primary. Raises `Refused` unless there is exactly one."""
     context = site.context
     node = NodeFact(context.inventory.ports.patroni)
     facts = site.look(dict.fromkeys(_connected(site), (node,)))
     try:
         return leader_of(facts, node, context.db_names)
     except NotKnown as reason:
-        raise Refused(f"no leader: {reason}", hint="kbpg diagnose") from None
+        raise Refused(f"could not find the primary: {reason}", hint="kbpg diagnose") from None
 
 
 def candidates(site: Site, leaving: str) -> list[Candidate]:
-    """Return the other db hosts as `leaving`, the leader, sees them now, the best first."""
+    """Return the other db hosts as the primary `leaving` sees them now, best candidate first."""
     node, fact = _facts(site.context)
     replay = _replay(site.context)
     wanted: dict[str, Sequence[Fact[object]]] = {
@@ -177,23 +171,22 @@ def _candidate(
         return Candidate(name, "", "", None, NOT_STREAMING, passing=answers)
     _, state, sync, lag = rows[name]
     found = Candidate(name, str(state), str(sync), int(str(lag)) if lag is not None else None)
-    if lasting := why_unknown(context, facts, name) if answers else "its Patroni does not answer":
+    if lasting := why_unknown(context, facts, name) if answers else "its Patroni is not responding":
         return replace(found, why_not=lasting)
     why_not = _why_not(context, found) or _why_late(facts.known(_replay(context), name))
-    named = (
-        synchronous_mode(context.inventory) is True
-    )  # then a replica that is not named never is synchronous
+    # With a single named standby, the other replicas never become synchronous
+    named = synchronous_mode(context.inventory) is True
     return replace(
         found, why_not=why_not, passing=bool(why_not) and not (named and why_not == NOT_SYNCHRONOUS)
     )
 
 
 def _why_not(context: Context, found: Candidate) -> str:
-    """Return why it should not lead now, or "".
+    """Return why this replica should not be promoted now, or "".
 
-    Either Patroni would refuse it (`Ha.is_failover_possible`, patroni/ha.py), or clients would wait: with synchronous
-    commit one that lags may take over, and the leader sends it the rest while it stops. A planned handover is put off
-    while that is more than readers accept.
+    Either Patroni would reject it (`Ha.is_failover_possible`, patroni/ha.py), or clients would have to wait: with
+    synchronous commit a lagging replica can be promoted, and the primary sends it the rest while shutting down. A
+    switchover is postponed while that lag exceeds the limit for read traffic.
     """
     limit, key = failover_lag(context.inventory), "timers.maximum_lag_on_failover"
     if limit is None:
@@ -203,16 +196,16 @@ def _why_not(context: Context, found: Candidate) -> str:
     if synchronous_mode(context.inventory) and found.sync not in SYNCHRONOUS:
         return NOT_SYNCHRONOUS
     if found.lag is None:
-        return "how far it lags is not known"
+        return "its replication lag is unknown"
     if found.lag > limit:
-        return f"it lags by {found.lag} bytes, and {limit} are allowed ({key})"
+        return f"its replication lag of {found.lag} bytes exceeds the limit of {limit} ({key})"
     return ""
 
 
 def _why_late(rows: Sequence[Sequence[Any]] | None) -> str:
-    """Return why a replica would lead much later than Patroni lets it, or "": it replays first what it has received.
+    """Return why the promotion would be slow, or "": a replica first replays all WAL that it has received.
 
-    `rows` are the answer to `_REPLAY`, None where the replica does not tell.
+    `rows` is the result of `_REPLAY`, or None if the replica did not respond.
     """
     if not rows:
         return ""
@@ -220,31 +213,33 @@ def _why_late(rows: Sequence[Sequence[Any]] | None) -> str:
     if not left:
         return ""
     if kind in ("Lock", "BufferPin") or event.startswith("RecoveryConflict"):
-        return "a query on it holds its replay back, for max_standby_streaming_delay at most"
+        return "a query on it is blocking WAL replay, for at most max_standby_streaming_delay"
     if left <= SMALL or done * LONGEST >= left * LOOK:
         return ""
-    return f"it has yet to replay {left} bytes: {HELD_BACK.get(event, 'clients would wait too long')}"
+    return (
+        f"it still has {left} bytes of WAL to replay: {HELD_BACK.get(event, 'clients would wait too long')}"
+    )
 
 
 def patience(context: Context) -> float:
-    """Return for how many seconds a replica is waited for that may take over in a moment. Clients go on meanwhile.
+    """Return how many seconds to wait for a replica that may soon be eligible. Clients are not paused meanwhile.
 
-    A leader that gave way a moment ago starts, streams, and is synchronous some of Patroni's rounds later; under load
-    lag goes up and down.
+    A recently demoted primary must start, stream, and become synchronous a few HA cycles later. Under load the lag
+    also fluctuates.
     """
     return START + ROUNDS * context.inventory.timers.loop_wait
 
 
 def choose(site: Site, leaving: str, to: str = "") -> Candidate:
-    """Return who takes over: `to`, or the best. Waits, for `patience`, where what is in the way may pass by itself.
+    """Return the replica to promote: `to`, or the best one. Waits up to `candidate_timeout` for transient problems.
 
-    Raises `UsageError` where `to` is no db host or leads already, `Refused` with what every replica lacks, and while
-    it waits the `HostError` of `leaving`, or `to`, where its connection has ended.
+    Raises `UsageError` if `to` is not a db host or is already the primary, `Refused` with each replica's problem, and
+    `HostError` if the connection to `leaving` or `to` is lost while waiting.
     """
     if to and to not in site.context.db_names:
-        raise UsageError(f"{to} is no db host", hint=f"db hosts: {', '.join(site.context.db_names)}")
+        raise UsageError(f"{to} is not a db host", hint=f"db hosts: {', '.join(site.context.db_names)}")
     if to == leaving:
-        raise UsageError(f"{to} leads already")
+        raise UsageError(f"{to} is already the primary")
     found, told = list[Candidate](), False
     for _ in site.poll(patience(site.context), each=[leaving, to]):
         found = [each for each in candidates(site, leaving) if to in ("", each.name)]
@@ -259,17 +254,17 @@ def choose(site: Site, leaving: str, to: str = "") -> Candidate:
     if to:
         raise Refused(f"{to} cannot take over from {leaving}: {found[0].why_not}", hint="kbpg status")
     detail = [each.text() for each in found]
-    raise Refused(f"nobody can take over from {leaving}", detail=detail, hint="kbpg status")
+    raise Refused(f"no replica can take over from {leaving}", detail=detail, hint="kbpg status")
 
 
 def await_fitness(site: Site, leaving: str) -> None:
-    """Wait until every replica that streams is fit, or `patience` is over; nobody waits for it.
+    """Wait up to `candidate_timeout` until every streaming replica is eligible. Clients are not paused meanwhile.
 
-    Raises the `HostError` of `leaving` where its connection has ended meanwhile: nobody else is asked to hand over.
+    A former primary that has just rejoined streams for a few seconds before Patroni makes it synchronous. A
+    switchover in that window would cost clients 2 s more: the only standby to confirm commits would be the demoted
+    primary, which takes 2 s to come back (`Ha.demote`, patroni/ha.py).
 
-    A former leader that has just come back streams some seconds before Patroni counts it. A switchover then would
-    cost clients 2 s more: commits could wait for nobody but the leader that leaves, which is back 2 s after it left
-    (`Ha.demote`, patroni/ha.py).
+    Raises `HostError` if the connection to `leaving` is lost, so that the switchover is not sent to another node.
     """
     for _ in site.poll(patience(site.context), each=[leaving]):
         if not any(each.passing and each.state == "streaming" for each in candidates(site, leaving)):
@@ -277,10 +272,10 @@ def await_fitness(site: Site, leaving: str) -> None:
 
 
 def any_will_do(site: Site, leaving: str) -> bool:
-    """Return whether the replicas may settle who takes over, as it was seen last.
+    """Return whether, by the last known facts, the choice of candidate can be left to the replicas.
 
-    Every other db host has to be fit, and Patroni not paused: then it wants a name (`do_POST_failover`,
-    patroni/api.py).
+    Every other db host must be eligible, and Patroni must not be paused, because it then requires a named candidate
+    (`do_POST_failover`, patroni/api.py).
     """
     node, _ = _facts(site.context)
     status = site.facts.known(node, leaving)
@@ -288,23 +283,23 @@ def any_will_do(site: Site, leaving: str) -> bool:
     return not paused and all(not each.why_not for each in _seen(site, site.facts, leaving))
 
 
-# --- What must hold before data, or a node, is taken away: facts in, a reason to refuse out. Nothing is done here ---
+# --- Safety checks before data is removed or a node is stopped (pure functions) ---
 
 
 RESERVE = 256 << 20
-"""Bytes that stay free beside a clone: WAL that is written while it is made."""
+"""Bytes kept free for the WAL that is written during a clone."""
 MARGIN = 1.1
-"""A clone takes so much of the leader's size: it grows while it is copied."""
+"""The size of a clone relative to the primary's data, which grows while it is copied."""
 
 
 @dataclass(frozen=True)
 class ReplicaState:
-    """What was seen a moment ago of a replica and of the leader it would be cloned from.
+    """A recent observation of a replica and of the primary that it would be cloned from.
 
-    Identifiers are PostgreSQL's system identifiers, "" where they cannot be read: `identifier` is that of the data
-    here, `recorded` the one in this host's record, `leader_identifier` the leader's own, from its PostgreSQL.
-    `foreign` is why the data here is not this cluster's, or None. `leads` is whether Patroni or PostgreSQL here says
-    that it leads. `size`, `leader_size` and `free` are bytes.
+    Identifiers are PostgreSQL system identifiers, "" if unreadable: `identifier` comes from the replica's data,
+    `recorded` from its host's ownership record, and `leader_identifier` from the running primary. `foreign` is why
+    the data does not belong to this cluster, or None. `leads` is whether Patroni or PostgreSQL on this host reports
+    being the primary. `size`, `leader_size` and `free` are in bytes.
     """
 
     host: str
@@ -323,67 +318,66 @@ class ReplicaState:
 
     @property
     def leader(self) -> str:
-        """Return the one leader; "" without one, or with more."""
+        """Return the primary, or "" unless there is exactly one."""
         return self.leaders[0] if len(self.leaders) == 1 else ""
 
 
 def why_not_replace(seen: ReplicaState) -> str | None:
-    """Return why the data of this replica must not be replaced by a clone of the leader's, or None."""
+    """Return why this replica's data must not be replaced by a clone of the primary, or None."""
     return _leaderless(seen) or _is_leader(seen) or _strangers(seen) or _no_way(seen)
 
 
 def _leaderless(seen: ReplicaState) -> str | None:
     if not seen.leaders:
-        return f"no healthy leader exists, so the data on {seen.host} may be the best copy there is"
+        return f"there is no healthy primary, so the data on {seen.host} may be the best remaining copy"
     if len(seen.leaders) > 1:
-        return f"{' and '.join(seen.leaders)} both lead: which of them is right must be settled first"
+        return f"{' and '.join(seen.leaders)} both claim to be the primary: resolve the split brain first"
     return None
 
 
 def _is_leader(seen: ReplicaState) -> str | None:
     if seen.host in seen.leaders or seen.leads:
-        return f"{seen.host} leads, and the leader's data is never touched"
+        return f"{seen.host} is the primary, whose data is never replaced"
     if not seen.writable:
-        return f"{seen.leader} says that it leads, but its PostgreSQL does not take writes"
+        return f"{seen.leader} claims to be the primary, but its PostgreSQL does not accept writes"
     if not seen.quorum:
-        return f"{seen.leader} leads without a quorum of Raft, and may lose the leadership at any moment"
+        return f"the primary {seen.leader} has no Raft quorum and may be demoted at any time"
     return None
 
 
 def _strangers(seen: ReplicaState) -> str | None:
     if not seen.leader_identifier:
-        return f"the system identifier of {seen.leader} cannot be read"
+        return f"could not read the system identifier of {seen.leader}"
     if not seen.recorded:
         return f"{seen.host} has no record of which cluster its data belongs to"
-    leads = f"{seen.leader} leads {seen.leader_identifier}"
+    leads = f"the primary {seen.leader} has {seen.leader_identifier}"
     if seen.recorded != seen.leader_identifier:
-        return f"the record on {seen.host} names the system {seen.recorded}, but {leads}"
+        return f"the ownership record on {seen.host} has system identifier {seen.recorded}, but {leads}"
     if seen.identifier and seen.identifier != seen.leader_identifier:
-        return f"the data on {seen.host} is of the system {seen.identifier}, but {leads}"
+        return f"the data on {seen.host} has system identifier {seen.identifier}, but {leads}"
     return seen.foreign
 
 
 def _no_way(seen: ReplicaState) -> str | None:
     if not seen.reaches_leader:
-        return f"{seen.host} does not reach PostgreSQL on {seen.leader}, so it could not be cloned from there"
+        return f"{seen.host} cannot connect to PostgreSQL on {seen.leader}, so cloning would fail"
     return None
 
 
 def needed(leader_size: int) -> int:
-    """Return the bytes that a clone of `leader_size` bytes takes."""
     return int(leader_size * MARGIN) + RESERVE
 
 
 def why_no_room(seen: ReplicaState, *, keep: bool) -> str | None:
-    """Return why there is no room for a clone, or None; with `keep` the data that is there now stays beside it."""
+    """Return why a clone does not fit on the disk, or None. With `keep`, the existing data stays next to it."""
     room = seen.free + (0 if keep else seen.size)
     if not seen.leader_size:
-        return f"the size of the data on {seen.leader} cannot be read"
+        return f"could not read the size of the data on {seen.leader}"
     if room < needed(seen.leader_size):
-        beside = " beside the data that is there" if keep else ""
+        beside = " in addition to the existing data" if keep else ""
         return (
             f"a clone needs {needed(seen.leader_size) >> 20} MB on {seen.host}{beside}, "
-            f"and {room >> 20} MB are free"
+            f"but only {room >> 20} MB are free"
         )
     return None
 
@@ -391,24 +385,24 @@ def why_no_room(seen: ReplicaState, *, keep: bool) -> str | None:
 def why_not_away(
     host: str, address: str, leaders: tuple[str, ...], raft: Mapping[str, RaftStatus]
 ) -> str | None:
-    """Return why Patroni on `host` (its Raft member: `address`) must not be stopped now, or None.
+    """Return why Patroni on `host`, whose Raft address is `address`, must not be stopped now, or None.
 
-    `raft` is what the members that answer say, by host. The leader is left alone, and so is a node without which
-    the others would have no quorum: of three Patronis two are never away at once, of five two may be.
+    `raft` has the status of each responding member, by host. Neither the primary nor a node that the quorum depends
+    on may be stopped: at most one of three nodes is down at a time, or two of five.
     """
     if host in leaders:
-        return f"{host} leads: hand over first"
+        return f"{host} is the primary: switch over first"
     if not leaders:
-        return "no node leads: the consensus may need every member that there is"
+        return "there is no primary, and Raft may need every remaining member"
     for name, status in raft.items():
         if name in leaders and not holds_without(status, address):
-            return f"without {host} Raft would lose its quorum, as {name} sees it"
+            return f"Raft would lose its quorum without {host}, according to {name}"
     if not any(name in raft for name in leaders):
-        return f"Raft on {leaders[0]} does not answer"
+        return f"Raft on {leaders[0]} is not responding"
     return None
 
 
-# --- Reading what the guards judge, from the hosts, at the moment it is asked for ---
+# --- Collecting the facts for the safety checks ---
 
 
 _SELF = "select pg_is_in_recovery(), (pg_control_system()).system_identifier::text"
@@ -416,7 +410,7 @@ _SELF = "select pg_is_in_recovery(), (pg_control_system()).system_identifier::te
 
 @dataclass(frozen=True)
 class RoomFact(ShellFact[tuple[int, int]]):
-    """Bytes that the directory `path` takes (0 where there is none), and bytes free at `mount`."""
+    """The size in bytes of the directory `path` (0 if it does not exist), and the free bytes at `mount`."""
 
     mount: str
     path: str
@@ -424,12 +418,11 @@ class RoomFact(ShellFact[tuple[int, int]]):
 
     @property
     def key(self) -> str:
-        """Return the name of the question."""
         return f"room:{self.path}"
 
     @property
     def script(self) -> str:
-        """Return the fragment; files that PostgreSQL removes meanwhile are no error. A link is followed."""
+        """Return the script. It follows a symlink and tolerates files that PostgreSQL removes meanwhile."""
         path, mount = shlex.quote(self.path), shlex.quote(self.mount)
         return (
             f"if [ -d {path} ]; then du -sk {path}/ 2>/dev/null | cut -f1; else echo 0; fi; "
@@ -437,20 +430,19 @@ class RoomFact(ShellFact[tuple[int, int]]):
         )
 
     def parse(self, output: Output) -> tuple[int, int]:
-        """Read the answer."""
         words = output.stdout.split()
         if len(words) != 2 or not all(word.isdigit() for word in words):
-            raise NotKnown(f"the size of {self.path} cannot be read: {output.stderr.strip()}")
+            raise NotKnown(f"could not read the size of {self.path}: {output.stderr.strip()}")
         return int(words[0]) << 10, int(words[1]) << 10
 
 
 def in_recovery(context: Context) -> RowsFact:
-    """Return the question to a node's own PostgreSQL: whether it is a replica, and its system identifier."""
-    return RowsFact(context.superuser(), "who leads", _SELF, live=True)
+    """Return the query for whether a node is in recovery, and for its system identifier."""
+    return RowsFact(context.superuser(), "recovery state", _SELF, live=True)
 
 
 class ReplicaQuestions:
-    """The questions about one replica, asked together."""
+    """Collects the facts about one replica in a single pass."""
 
     def __init__(self, context: Context, host: str) -> None:
         paths, ports = layout(context), context.inventory.ports
@@ -463,7 +455,6 @@ class ReplicaQuestions:
         self._self = in_recovery(context)
 
     def look(self, site: Site) -> ReplicaState:
-        """Return what is so now."""
         names, host = self._context.db_names, self._host
         everywhere: tuple[Fact[object], ...] = (self.node, self.raft, self._self, self._room)
         wanted: dict[str, tuple[Fact[object], ...]] = dict.fromkeys(names, everywhere)
@@ -477,7 +468,7 @@ class ReplicaQuestions:
         return self._judged(facts, self._of_leader(site, seen))
 
     def _of_leader(self, site: Site, seen: ReplicaState) -> ReplicaState:
-        """Add what is known of the leader, where there is exactly one."""
+        """Add the state of the primary, if there is exactly one."""
         facts, leader = site.facts, seen.leader
         if not leader:
             return seen
@@ -492,7 +483,7 @@ class ReplicaQuestions:
         )
 
     def _judged(self, facts: Facts, seen: ReplicaState) -> ReplicaState:
-        """Add whose data lies here; data without a readable identifier is judged by the host's record alone."""
+        """Add which cluster owns the data. Without a readable identifier, only the host's record decides."""
         data, record = facts.get(self._data, self._host), facts.get(self._record, self._host)
         owner, inventory = Ownership.of(record.text if record else None), self._context.inventory
         foreign = judge(data, owner, inventory.cluster.name, inventory.versions.postgresql)
@@ -504,7 +495,7 @@ class ReplicaQuestions:
         )
 
     def statuses(self, site: Site) -> dict[str, RaftStatus]:
-        """Return what the members of Raft that answer said at the last look."""
+        """Return the status of the Raft members that responded to the last `read_state`."""
         found = {name: site.facts.known(self.raft, name) for name in self._context.db_names}
         return {name: status for name, status in found.items() if status}
 

@@ -1,4 +1,4 @@
-"""PostgreSQL is restarted on one node, through Patroni; where it leads, clients of the PgBouncers wait meanwhile."""
+"""Restart PostgreSQL on one node through Patroni. For the primary, PgBouncer clients are paused meanwhile."""
 
 from __future__ import annotations
 
@@ -18,31 +18,30 @@ from kbpg.services.layout import layout
 from kbpg.services.patroni import CREATING, RESTORING, NodeFact, leader_of
 from kbpg.services.sql_facts import RowsFact
 
-# --- How long a wait lasts: to a deadline, which a replica that is visibly being cloned puts off ---
+# --- Timeouts ---
 
 
 SAY_EVERY = 60.0
-"""Seconds between two lines about what is waited for."""
+"""Seconds between progress messages."""
 
 
 class Patience:
-    """A wait of `seconds`, from now on."""
+    """A timeout of `seconds`, starting now."""
 
     def __init__(self, seconds: float) -> None:
         self.seconds = seconds
         self._began = time.monotonic()
 
     def over(self) -> bool:
-        """Return whether the wait has ended."""
         return time.monotonic() >= self._began + self.seconds
 
 
 class ClonePatience(Patience):
-    """A wait that goes on while Patroni says of a replica that it is being created, and for `seconds` after that.
+    """A timeout that is extended while Patroni reports a replica as being created, and ends `seconds` after that.
 
-    At most for `seconds` and what a clone of the leader's data takes at `CLONE_RATE`: the rule of a reinit. Whoever
-    waits looks at every node's `NodeFact` before each question; the leader's size is asked once. Where the first data
-    comes from a backup, whose size is not known here, the wait goes on until that has to begin anew.
+    As for a reinit, the limit is `seconds` plus the time to clone the primary at `MIN_CLONE_RATE`; the primary's size
+    is read once. The caller must refresh every node's `NodeFact` before each check. If the initial data comes from a
+    backup, whose size is unknown here, the timeout is extended until that restore has to start over.
     """
 
     def __init__(self, site: Site, seconds: float) -> None:
@@ -54,7 +53,7 @@ class ClonePatience(Patience):
         self._restored = 0
 
     def over(self) -> bool:
-        """Return whether the wait has ended, and say from time to time for whom it goes on. Raises `HostError`."""
+        """Return whether the timeout has expired, and report progress now and then. Raises `HostError`."""
         names, facts = self._site.context.db_names, self._site.facts
         statuses = {name: facts.known(self._node, name) for name in names}
         cloned = [name for name, status in statuses.items() if status and status.state == CREATING]
@@ -67,13 +66,13 @@ class ClonePatience(Patience):
         return super().over()
 
     def _await_restore(self, host: str) -> None:
-        """Wait on, unless this host has less data than it had before: its last try has failed."""
+        """Extend the timeout, unless the host's data has shrunk, which means that its last attempt failed."""
         size = self._size_on(host)
         if size < self._restored:
             return
         self._restored = size
         self.seconds = time.monotonic() - self._began + SAY_EVERY + self._after
-        self._site.say(f"{host} restores the first data from a backup, {size >> 20} MB so far")
+        self._site.say(f"{host} is restoring the initial data from a backup, {size >> 20} MB so far")
 
     def _go_on(self, cloned: list[str]) -> None:
         names = self._site.context.db_names
@@ -89,46 +88,45 @@ class ClonePatience(Patience):
         self.seconds = max(self.seconds, round(min(waited + self._after, most)))
         if now >= self._says_at:
             self._says_at = now + SAY_EVERY
-            verb = "clones" if len(cloned) == 1 else "clone"
-            what = f"{', '.join(cloned)} {verb} the data of {leader}, {self._size >> 20} MB"
-            self._site.say(f"{what}: waiting, {max(most - waited, 0) / 60:.0f} minutes more at most")
+            verb = "is" if len(cloned) == 1 else "are"
+            what = f"{', '.join(cloned)} {verb} cloning {leader}, {self._size >> 20} MB"
+            self._site.say(f"{what}: waiting up to {max(most - waited, 0) / 60:.0f} more minutes")
 
     def _size_on(self, leader: str) -> int:
-        """Return the bytes of a host's data directory, 0 where it does not tell."""
+        """Return the size in bytes of a host's data directory, or 0 if unknown."""
         paths = layout(self._site.context)
         room = RoomFact(paths.data, paths.pgdata)
         return (self._site.look({leader: (room,)}).known(room, leader) or (0, 0))[0]
 
 
-# --- Data that Patroni mends: whoever stops Patroni waits for it ---
+# --- Waiting for pg_rewind before Patroni is stopped ---
 
 
 REWIND_DEADLINE = 600.0
-"""Seconds for Patroni to bring back a former leader: crash recovery, then pg_rewind."""
+"""Seconds for Patroni to rejoin a former primary: crash recovery, then pg_rewind."""
 QUIET = 5.0
-"""Seconds without a program at work on the data, after which none is expected: Patroni starts them one after another,
+"""Seconds without crash recovery or pg_rewind, after which neither is expected. Patroni runs them in sequence,
 the first within 4 s of its own start on a busy host."""
 
 
 @dataclass(frozen=True)
 class MendingFact(ShellFact[bool]):
-    """Whether pg_rewind, or PostgreSQL's crash recovery for it, runs on a host."""
+    """Whether pg_rewind, or the crash recovery that precedes it, is running on a host."""
 
-    key = "data mended"
+    key = "rewind running"
     live = True
-    # The brackets keep the pattern from what it finds: it is in the command lines of grep and of the shell too
+    # The brackets keep the pattern from matching the command lines of grep and of the shell
     script = "grep -alsE '[p]g_rewind|[-]-single' /proc/[0-9]*/cmdline; true"
 
     def parse(self, output: Output) -> bool:
-        """Read the answer."""
         return bool(output.stdout.strip())
 
 
 def await_rewind(site: Site, host: str) -> None:
-    """Wait until the replica `host` streams, or Patroni has done what it can for its data.
+    """Wait until the replica `host` is streaming, or Patroni has stopped working on its data.
 
-    A pg_rewind that is broken off leaves data on which PostgreSQL does not start again: only a new clone helps then.
-    Raises `NotConverged` where it goes on for too long, and the `HostError` of a host whose connection has ended.
+    An interrupted pg_rewind leaves data that PostgreSQL cannot start on, and the node needs a new clone. Raises
+    `NotConverged` on timeout, and `HostError` if the connection to the host is lost.
     """
     node, mending = NodeFact(site.context.inventory.ports.patroni), MendingFact()
     at_work, told = time.monotonic(), False
@@ -140,26 +138,26 @@ def await_rewind(site: Site, host: str) -> None:
         if facts.known(mending, host):
             at_work = time.monotonic()
             if not told:
-                site.say(f"{host}: waiting until Patroni has rewound its data")
+                site.say(f"{host}: waiting for Patroni to finish pg_rewind")
             told = True
         elif time.monotonic() - at_work >= QUIET:
             return
-    raise NotConverged(f"{host} is not restarted: Patroni still rewinds its data", hint="kbpg status")
+    raise NotConverged(f"cannot restart {host}: Patroni is still running pg_rewind", hint="kbpg status")
 
 
-# --- PostgreSQL restarted on every node that waits for it, while clients wait ---
+# --- Restart ---
 
 
 RETURN_DEADLINE = 120.0
-"""Seconds for a node to stream again after a restart: crash recovery of a busy node takes a while."""
+"""Seconds for a node to stream again after a restart; crash recovery of a busy node takes a while."""
 START_TIMEOUT = 90
-"""Seconds for PostgreSQL to start, besides what it replays first. Without a word of ours that would be
-primary_start_timeout, which is 0: a leader would give its leadership away, and of a replica Patroni would say after
-60 s that the restart has failed (`Ha.restart`, patroni/ha.py; `Postgresql.start`, patroni/postgresql/__init__.py)."""
+"""Seconds for PostgreSQL to start, not counting WAL replay. Without an explicit value Patroni would use
+primary_start_timeout, which is 0: a primary would give up the leader lock, and a replica would be reported after
+60 s as having failed to restart (`Ha.restart`, patroni/ha.py; `Postgresql.start`, patroni/postgresql/__init__.py)."""
 REPLAY_RATE = 10 << 20
-"""Bytes of WAL a second that a node replays at least as it starts; what is slower goes on, but is not waited for."""
+"""Assumed minimum replay speed at startup, in bytes per second. A slower node continues, but kbpg stops waiting."""
 STARTING = frozenset({"starting", "restarting", "stopping"})
-"""What Patroni says of a PostgreSQL that is on its way."""
+"""Patroni's states for a PostgreSQL that is in the middle of a restart."""
 
 _TO_REPLAY = """
 select pg_wal_lsn_diff(greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()), redo_lsn)::bigint
@@ -168,11 +166,11 @@ select pg_wal_lsn_diff(greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_ls
 
 
 def restart_postgresql(site: Site, pause_options: PauseOptions = LENIENT) -> dict[str, str]:
-    """Restart PostgreSQL on `site.place` and return when Patroni says that it runs.
+    """Restart PostgreSQL on `site.place` and wait until Patroni reports it as running.
 
-    A leader is restarted in place; clients of the connected PgBouncers wait, as `pause_options` say, until a write
-    through their proxy has succeeded, and for the bound of a pause at most. Returns what is known of clients that may
-    wait longer, by proxy, and says it. Raises `HostError`, `NotConverged` where transactions do not end.
+    A primary is restarted in place. The connected PgBouncers are paused according to `pause_options` until a write
+    through their proxy succeeds, for at most `pause_time_limit`. Reports and returns, by proxy, why clients may wait
+    longer. Raises `HostError`, or `NotConverged` if transactions do not finish.
     """
     node = NodeFact(site.context.inventory.ports.patroni)
     status = site.look({site.place: [node]}).known(node)
@@ -196,9 +194,9 @@ def restart_postgresql(site: Site, pause_options: PauseOptions = LENIENT) -> dic
 
 
 def _replay(site: Site) -> int:
-    """Return for how many seconds a replica may replay before it takes connections again: from its last restartpoint.
+    """Return how many seconds a replica may replay, from its last restartpoint, before it accepts connections.
 
-    One is made first, so that this, and the shutdown, are short. 0 where PostgreSQL does not answer.
+    A restartpoint is made first, to shorten both the replay and the shutdown. 0 if PostgreSQL does not respond.
     """
     with suppress(HostError):
         checkpoint(site, site.place)
@@ -208,10 +206,10 @@ def _replay(site: Site) -> int:
 
 
 def _ask(site: Site, seconds: int) -> None:
-    """Ask Patroni, and again where it still does something else with PostgreSQL, such as to demote it.
+    """Request the restart, and retry while Patroni is busy with another action, such as a demotion.
 
-    PostgreSQL has `seconds` to start. Where Patroni does not wait for it, or gives no answer, it is looked at for as
-    long again. Raises `HostError` where it does not start.
+    PostgreSQL has `seconds` to start. If Patroni stops waiting for it, or does not respond, it is polled for that
+    long again. Raises `HostError` if it does not start.
     """
     node = NodeFact(site.context.inventory.ports.patroni)
     before = site.facts.known(node, site.place)
@@ -234,10 +232,10 @@ def _ask(site: Site, seconds: int) -> None:
 
 
 def _started(site: Site, former: str, seconds: float) -> bool:
-    """Wait until another PostgreSQL runs than the one that was started at `former`; return whether one does.
+    """Wait for a running postmaster other than the one started at `former`, and return whether there is one.
 
-    Patroni says of one that still replays that its restart has failed, and goes on. Not waited for is one that is not
-    on its way any more.
+    Patroni reports a failed restart while PostgreSQL is still replaying, but lets it continue. The wait ends early if
+    PostgreSQL is no longer starting.
     """
     node = NodeFact(site.context.inventory.ports.patroni)
     for _ in site.poll(seconds, each=[site.place]):

@@ -1,4 +1,4 @@
-"""Planned handover of the leadership, through Patroni, while the clients of the PgBouncers wait."""
+"""Switch the primary over through Patroni while PgBouncer clients are paused."""
 
 from __future__ import annotations
 
@@ -20,26 +20,26 @@ from kbpg.hosts import sql
 from kbpg.hosts.host import Reader
 from kbpg.services.patroni import NodeFact, leader_of, member_name
 
-# --- Whether a node takes writes, seen through each proxy: a write that is there to stay, and no table for it ---
+# --- Test writes through the proxies ---
 
 
 TRY_EVERY = 0.1
-"""Seconds between two tries."""
+"""Seconds between attempts."""
 TRIES = 8
-"""Tries through one proxy at a time."""
+"""Maximum number of concurrent attempts per proxy."""
 WRITE_TIMEOUT = 3.0
-"""Seconds for one try, the commit's wait for a replica included."""
+"""Seconds for one attempt, including the commit's wait for a synchronous standby."""
 
-# A message in the WAL is a write like any other: the commit waits for the synchronous standbys, and a replica
-# refuses it. Nothing reads it: there is no logical decoding here.
+# A WAL message is a durable write that needs no table: the commit waits for the synchronous standbys, and a replica
+# rejects it. Nothing reads it, as there is no logical decoding here.
 _WRITE = "select host(inet_server_addr()), pg_logical_emit_message(true, 'kbpg', 'written through a proxy')"
 
 
 @dataclass
 class Search:
-    """A wait for `leader` to take writes through each of some proxies.
+    """Waits until a test write reaches `leader` through each proxy.
 
-    `reached` is called with each proxy once it does, in a thread. `stop` ends the wait early.
+    `reached` is called in a thread with the name of each proxy that succeeds. `stop` ends the wait early.
     """
 
     site: Site
@@ -47,10 +47,10 @@ class Search:
     reached: Callable[[str], None]
     stop: threading.Event = field(default_factory=threading.Event)
     seen: dict[str, str] = field(default_factory=dict)
-    """Why the last try through each proxy failed."""
+    """Why the last attempt through each proxy failed."""
 
     def run(self, proxies: Sequence[str], ends: float) -> list[str]:
-        """Return the proxies through which it does not take writes at `ends` (monotonic)."""
+        """Return the proxies through which no write has succeeded by `ends` (monotonic)."""
         found = {name: threading.Event() for name in proxies}
         threads = [_thread(self._look, name, event, ends) for name, event in found.items()]
         for thread in threads:
@@ -58,11 +58,11 @@ class Search:
         return [name for name, event in found.items() if not event.is_set()]
 
     def missed(self, name: str) -> str:
-        """Return that no write came through this proxy, and what was seen instead."""
-        return f"no write reached {self.leader} through it: {self.seen.get(name, 'no try came to an end')}"
+        reason = self.seen.get(name, "no attempt finished")
+        return f"could not write to {self.leader} through this proxy: {reason}"
 
     def _look(self, name: str, found: threading.Event, ends: float) -> None:
-        """Begin a try every `INTERVAL`, whatever became of the others: HAProxy may hold one for seconds."""
+        """Start an attempt every `PROBE_INTERVAL`, without waiting for earlier ones: HAProxy may hold them."""
         tries: list[threading.Thread] = []
         while not (found.is_set() or self.stop.is_set()) and time.monotonic() < ends:
             tries = [thread for thread in tries if thread.is_alive()]
@@ -90,9 +90,9 @@ def _thread(work: Callable[..., None], *args: object) -> threading.Thread:
 
 @contextmanager
 def written(context: Context, proxy: Reader) -> Iterator[str]:
-    """Write through HAProxy on `proxy` and yield the address of who took it. Raises `HostError`.
+    """Write through HAProxy on `proxy` and yield the address of the server that committed. Raises `HostError`.
 
-    The connection is closed at the end of the context, because that takes longer than the write.
+    The connection is closed only on exit, because closing takes longer than the write.
     """
     import psycopg
 
@@ -106,10 +106,10 @@ def written(context: Context, proxy: Reader) -> Iterator[str]:
 
 
 def first_to_lead(site: Site, names: Sequence[str], ends: float, stop: threading.Event) -> str | None:
-    """Return the first of these replicas whose PostgreSQL leaves recovery; None where none does until `ends`.
+    """Return the first of these replicas to leave recovery, or None if none does by `ends` (monotonic).
 
-    `ends` is monotonic; `stop` ends the wait early. Every look is a connection of its own: one that is there
-    already may not notice for seconds that its server stands still.
+    `stop` ends the wait early. Each check opens a new connection: an existing one may take seconds to notice that its
+    server hangs.
     """
     found: list[str] = []
     over = threading.Event()
@@ -139,27 +139,27 @@ def _leads(site: Site, name: str) -> bool:
         return False
 
 
-# --- The leadership handed over, while clients wait ---
+# --- Switchover ---
 
 
 SETTLE = 60.0
-"""Seconds until Patroni says that the new leader leads; it says so within a loop of it."""
+"""Seconds for Patroni to report the new primary; it does so within one HA cycle."""
 ANSWER = 60.0
-"""Seconds for Patroni to answer a switchover; measured: 2 to 6 s."""
+"""Seconds for Patroni to respond to a switchover request; measured: 2 to 6 s."""
 CHECKPOINT_TIMEOUT = 600.0
-"""Seconds for the checkpoint before it: a busy node has much to write."""
+"""Seconds for the preceding checkpoint: a busy node has a lot to write."""
 SHUTDOWN = 0.3
-"""Seconds in which nobody can lead yet: Patroni looks every 0.3 s whether PostgreSQL has stopped (ADR 0023)."""
+"""Seconds before a promotion is possible: Patroni checks every 0.3 s whether PostgreSQL has stopped (ADR 0023)."""
 
 
 @dataclass(frozen=True)
 class Handover:
-    """A switchover that was done: who led, who leads, and for how many seconds clients waited, by proxy.
+    """The result of a switchover from `leaving` to `leader`.
 
-    `problems` are proxies whose clients may wait longer, and why; `proxies` those whose clients waited. When the time
-    went by is in seconds after PAUSE was given, as seen from here: `asked` is when everybody waited and Patroni was
-    asked, for `candidate` ("": for any), `led` when the new leader's PostgreSQL had left recovery, `written` when a
-    write through each proxy was committed.
+    `proxies` are those that were paused, `waited` is how long their clients waited, and `problems` explains where
+    clients may wait longer. Times are seconds since PAUSE, measured on the controller: at `asked` all clients were
+    paused and the request for `candidate` ("" for any) was sent to Patroni, at `led` the new primary had left
+    recovery, and at `written` a test write through each proxy had committed.
     """
 
     leaving: str
@@ -173,18 +173,18 @@ class Handover:
     written: dict[str, float] = field(default_factory=dict)
 
     def course(self) -> str:
-        """Return when each phase ended, in a line."""
-        phases = {"everybody waited": self.asked, f"{self.leader} led": self.led}
-        phases |= {f"a write came through {name}": seconds for name, seconds in self.written.items()}
+        """Return one line with the time at which each phase ended."""
+        phases = {"clients paused": self.asked, f"{self.leader} promoted": self.led}
+        phases |= {f"first write through {name}": seconds for name, seconds in self.written.items()}
         return "seconds after PAUSE: " + ", ".join(f"{what} {when:.1f}" for what, when in phases.items())
 
 
 def switchover(site: Site, *, leaving: str, to: str = "", pause_options: PauseOptions = LENIENT) -> Handover:
-    """Hand the leadership from `leaving` to `to`, or to the best replica, and return what was done.
+    """Switch over from `leaving` to `to`, or to the best replica.
 
-    Clients of the connected PgBouncers wait meanwhile, as `pause_options` say, and go on as soon as a write through
-    their proxy has succeeded. Raises `Refused` or `UsageError` where nobody can take over, `NotConverged` where
-    nothing was done or nobody leads in time, `HostError`.
+    The connected PgBouncers are paused according to `pause_options`, and each resumes as soon as a write through its
+    proxy succeeds. Raises `Refused` or `UsageError` without a candidate, `NotConverged` if nothing was done or no
+    node was promoted in time, and `HostError`.
     """
     require_quorum(site)
     candidate = choose(site, leaving, to)
@@ -199,18 +199,18 @@ def switchover(site: Site, *, leaving: str, to: str = "", pause_options: PauseOp
     done = replace(done, problems={**done.problems, **clients.problems})
     site.say(done.course())
     for name, seconds in done.waited.items():
-        site.say(f"{done.leader} leads; clients of {name} waited {seconds:.1f} s")
+        site.say(f"{done.leader} is the primary; clients of {name} waited {seconds:.1f} s")
     _settle(site, leaving, done.leader)
     return done
 
 
 def _hand_over(site: Site, leaving: str, candidate: str, clients: PoolerPause) -> Handover:
-    """Ask Patroni, and let the clients of each proxy go on once writes reach the new leader through it.
+    """Request the switchover, and resume each proxy once writes reach the new primary through it.
 
-    With no `candidate` ("") the replicas settle it among them. That is a little quicker: where one is named, Patroni
-    on the others sleeps before it follows (`Ha.process_unhealthy_cluster`, patroni/ha.py; ADR 0023), and the first
-    commit waits for them. Where who is to lead dies meanwhile, `leaving` mostly takes its lock back (ADR 0010), and
-    Patroni's answer ends the wait.
+    Without a `candidate` the replicas decide among themselves. That is slightly faster: if one is named, Patroni on
+    the others sleeps before following it (`Ha.process_unhealthy_cluster`, patroni/ha.py; ADR 0023), and the first
+    commit waits for them. If the candidate dies meanwhile, `leaving` usually takes the leader lock back (ADR 0010),
+    and Patroni's response ends the wait.
     """
     stop, refusals, silences = threading.Event(), list[HostError](), list[HostError]()
     asked = time.monotonic() - clients.since
@@ -219,7 +219,7 @@ def _hand_over(site: Site, leaving: str, candidate: str, clients: PoolerPause) -
     asking.start()
     ends = clients.since + bound(site.context)
     others = [name for name in site.context.db_names if name != leaving and name in site.hosts]
-    # A replica that follows at once confirms the first commit at once
+    # The sooner a replica follows the new primary, the sooner it confirms the first commit
     keep_waking(site, others, clients, ends, after=SHUTDOWN)
     leader = first_to_lead(site, others, ends, stop)
     led = time.monotonic() - clients.since
@@ -228,12 +228,16 @@ def _hand_over(site: Site, leaving: str, candidate: str, clients: PoolerPause) -
         _reach(site, done, clients, ends, stop)
     if refusals and (leader is None or done.problems):
         refused = refusals[0]
-        refused.detail = (*refused.detail, f"clients go on, with {leaving} or whoever leads now")
+        refused.detail = (
+            *refused.detail,
+            f"clients resume on the current primary, {leaving} or another node",
+        )
         refused.hint = refused.hint or "kbpg status"
         raise refused
     if leader is None:
         raise NotConverged(
-            f"nobody took over from {leaving} within {bound(site.context)} s; clients go on",
+            f"timed out after {bound(site.context)} s waiting for a replica to take over from {leaving}; "
+            "clients resume",
             detail=[silence.message for silence in silences],
             hint="kbpg status",
         )
@@ -241,7 +245,7 @@ def _hand_over(site: Site, leaving: str, candidate: str, clients: PoolerPause) -
 
 
 def _reach(site: Site, done: Handover, clients: PoolerPause, ends: float, stop: threading.Event) -> None:
-    """Let the clients of each proxy go on once a write through it is there, and note when, or why none is."""
+    """Resume each proxy once a write through it succeeds. Record the times, or the failures, in `done`."""
 
     def reached(proxy: str) -> None:
         done.written.setdefault(proxy, time.monotonic() - clients.since)
@@ -250,7 +254,7 @@ def _reach(site: Site, done: Handover, clients: PoolerPause, ends: float, stop: 
 
     search = Search(site, done.leader, reached, stop)
     for name in search.run(list(clients.each), ends):
-        if name not in done.written:  # a guard may still be at it to let its clients go on
+        if name not in done.written:  # the write succeeded, but the guard may still be resuming PgBouncer
             done.problems[name] = search.missed(name)
 
 
@@ -263,9 +267,9 @@ def keep_waking(
     after: float = 0.0,
     pause: float = INTERVAL,
 ) -> None:
-    """Let these Patronis look at the cluster again and again while clients wait, and not in their next round.
+    """Wake Patroni on these hosts repeatedly while clients are paused, so that none waits for its next HA cycle.
 
-    It begins `after` so many seconds, in threads of its own.
+    Runs in background threads and starts `after` seconds from now.
     """
 
     def wakes(name: str) -> None:
@@ -287,10 +291,10 @@ def _ask(
     silences: list[HostError],
     stop: threading.Event,
 ) -> None:
-    """Ask the leader's Patroni: it acts at once, and answers a second after the new leader has the lock.
+    """Send the request to the primary's Patroni, which acts at once and responds a second after the lock has moved.
 
-    Where it does not answer, or the connection is lost meanwhile, it may go on, with PostgreSQL stopped: clients must
-    wait. An answer that it does not, or a request that was not sent, sets `stop`.
+    If it does not respond, or the connection is lost, the switchover may continue with PostgreSQL stopped, so clients
+    must stay paused. Only a rejection, or a request that was never sent, sets `stop`.
     """
     node = NodeFact(site.context.inventory.ports.patroni)
     named = {"leader": leaving, **({"candidate": candidate} if candidate else {})}
@@ -305,9 +309,9 @@ def _ask(
 
 
 def _settle(site: Site, leaving: str, leader: str) -> None:
-    """Wait until Patroni, too, says that somebody else leads: `leader`, as PostgreSQL said.
+    """Wait until Patroni also reports a new primary; PostgreSQL has already shown it to be `leader`.
 
-    `leaving` may be away by now. Raises `NotConverged`, and `HostError` where the connection to `leader` has ended.
+    `leaving` may be down by now. Raises `NotConverged`, or `HostError` if the connection to `leader` is lost.
     """
     node = NodeFact(site.context.inventory.ports.patroni)
     names = [name for name in site.context.db_names if name in site.hosts]
@@ -316,11 +320,11 @@ def _settle(site: Site, leaving: str, leader: str) -> None:
         with suppress(NotKnown):
             if leader_of(facts, node, names) != leaving:
                 return
-    raise NotConverged(f"{leaving} still leads {SETTLE:g} s after a switchover was asked for")
+    raise NotConverged(f"{leaving} is still the primary {SETTLE:g} s after the switchover was requested")
 
 
 def checkpoint(site: Site, leader: str) -> None:
-    """Write what is dirty now, so that the shutdown that follows is short. Raises `HostError`."""
+    """Flush dirty buffers now, so that the following shutdown is short. Raises `HostError`."""
     from psycopg.sql import SQL
 
     statement = SQL("SET statement_timeout = 0; CHECKPOINT")
