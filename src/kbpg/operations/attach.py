@@ -1,4 +1,4 @@
-"""What is opened on a host for somebody to read or type: the log of a container, and psql."""
+"""Build the commands for interactive use on a host: container logs and psql."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from kbpg.services.saved_logs import READ
 
 COMPONENTS = (PATRONI, HAPROXY, PGBOUNCER, PGBACKREST, PGBACKREST_BACKUP, WAL_STREAM)
 LINES = 100
-"""Lines that are shown where nobody said since when."""
+"""Number of lines shown without `--since`."""
 LONGEST = 1 << 16
-"""Bytes of a line that is shown. Of a longer one only the length is: a secret might stand where it is cut."""
+"""Maximum line length in bytes. A longer line is replaced by its length, because truncation could split a secret."""
 _SINCE = re.compile(r"(\d+[hms])+|\d{4}-\d\d-\d\d(T\d\d:\d\d(:\d\d(\.\d+)?)?(Z|[+-]\d\d:\d\d)?)?")
 _OPEN = re.compile(r"\bPASSWORD\s*$", re.IGNORECASE)
 _UNITS = {"h": "hour", "m": "min", "s": "sec"}
-# The lines of former containers first, as many as the present one lacks. A program that writes nothing for hours
-# would not notice that nobody reads: the end of standard input tells.
+# Lines from former containers come first, as many as the current one lacks. A container that logs nothing for hours
+# would not reveal that the reader is gone, so the script exits when standard input is closed.
 _SCRIPT = (
     READ
     + """\
@@ -48,7 +48,7 @@ exit "$status"
 
 
 def container_of(context: Context, host: str, component: str) -> str:
-    """Return the container to look at. Raises `UsageError` where the host has no such component."""
+    """Return the container of a component. Raises `UsageError` if the host does not have it."""
     there = _components(context, host)
     if component in there:
         return component
@@ -58,16 +58,17 @@ def container_of(context: Context, host: str, component: str) -> str:
         ]
         lacks = "postgresql.mounts" if component == PGBACKREST_BACKUP else "backup.stream_wal"
         lacks = lacks if context.inventory.backup else "backup:"
-        runs = f"runs on {', '.join(others)}" if others else f"runs nowhere: the inventory has no `{lacks}`"
+        runs = (
+            f"runs on {', '.join(others)}" if others else f"is not installed: the inventory has no `{lacks}`"
+        )
         raise UsageError(
             f"{host} has no {component}", hint=f"{component} {runs}; {host} has {' and '.join(there)}"
         )
-    hint = f"on {host}: {' or '.join(there)}; PostgreSQL writes into {PATRONI}'s log"
+    hint = f"on {host}: {' or '.join(there)}; PostgreSQL's messages are in the {PATRONI} log"
     raise UsageError(f"unknown component {component}", hint=hint)
 
 
 def _components(context: Context, host: str) -> tuple[str, ...]:
-    """Return the containers of a host."""
     inventory = context.inventory
     there = (PATRONI,) if inventory.host(host).role == "db" else (HAPROXY, PGBOUNCER)
     keeper = inventory.repository_host
@@ -81,10 +82,10 @@ def _components(context: Context, host: str) -> tuple[str, ...]:
 
 @dataclass(frozen=True)
 class LogRequest:
-    """Which lines of a container's log are wanted, those of its former containers included.
+    """A selection of lines from the log of a container and of its predecessors.
 
-    `since` is a duration back from now ("90s", "10m", "1h30m") or a time in ISO 8601; `lines` are the last so many,
-    None for all since then, or for `LINES` where nobody said since when.
+    `since` is a duration before now ("90s", "10m", "1h30m") or an ISO 8601 time. `lines` is the number of last lines;
+    None means all since `since`, or `DEFAULT_LINES` without it.
     """
 
     container: str
@@ -93,7 +94,7 @@ class LogRequest:
     lines: int | None = None
 
     def __post_init__(self) -> None:
-        """Raise `UsageError` where `since` is no time."""
+        """Raise `UsageError` if `since` is invalid."""
         if self.since is not None and not _SINCE.fullmatch(self.since):
             raise UsageError(
                 f"--since: not a duration or time: {self.since}",
@@ -101,9 +102,9 @@ class LogRequest:
             )
 
     def command(self, directory: str) -> list[str]:
-        """Return the command that prints them, and ends when its standard input does.
+        """Return the command that prints the lines and exits when its standard input is closed.
 
-        `directory` has the logs of former containers.
+        `directory` holds the logs of former containers.
         """
         ago = re.sub(r"(\d+)([hms])", lambda found: f"-{found[1]} {_UNITS[found[2]]} ", self.since or "")
         since = self.since if self.since and "-" in self.since else ago.strip()
@@ -113,7 +114,7 @@ class LogRequest:
         return ["sh", "-c", _SCRIPT, "logs", *words, *self._words()]
 
     def shown(self) -> tuple[str, ...]:
-        """Return what the journal calls it: the command for the present container."""
+        """Return the simplified command for the journal, which covers only the current container."""
         return ("docker", "logs", *(["--follow"] if self.follow else []), *self._words())
 
     def _last(self) -> int | None:
@@ -126,15 +127,15 @@ class LogRequest:
 
 
 def masked_lines(chunks: Iterator[bytes], mask: Callable[[str], str]) -> Iterator[str]:
-    """Yield whole lines of `chunks`, masked: a secret never stands across the border of two pieces.
+    """Yield the masked lines of `chunks`. Only whole lines are masked, so a chunk boundary never splits a secret.
 
-    A statement may stand on several lines, with a password on the one after its word: they are masked together. Of a
-    line longer than `LONGEST` its length is told, and it counts as one that ends with that word.
+    A password may be on the line after the PASSWORD keyword, so such lines are masked together. A line longer than
+    `MAX_LINE_BYTES` is replaced by its length, and is assumed to end with that keyword.
     """
     before = ""
     for line in _lines(chunks):
         if isinstance(line, int):
-            yield f"… {line} bytes not shown: one line"
+            yield f"… one line of {line} bytes not shown"
             before = "PASSWORD"
             continue
         yield mask(f"{before}\n{line}").rpartition("\n")[2]
@@ -142,7 +143,7 @@ def masked_lines(chunks: Iterator[bytes], mask: Callable[[str], str]) -> Iterato
 
 
 def _lines(chunks: Iterator[bytes]) -> Iterator[str | int]:
-    """Yield each line, or the length in bytes of one that is longer than `LONGEST`, of which nothing is kept."""
+    """Yield each line, or only the length in bytes of one that exceeds `MAX_LINE_BYTES`."""
     line, dropped = b"", 0
     for chunk in chunks:
         for number, piece in enumerate(chunk.split(b"\n")):
@@ -156,15 +157,16 @@ def _lines(chunks: Iterator[bytes]) -> Iterator[str | int]:
         yield dropped or line.decode(errors="replace")
 
 
-# --- psql in a db host's own container: over the socket as the superuser, or through PgBouncer as the application ---
-# The socket asks for no password (`peer`, see templates/patroni/patroni.yml.j2). The one for PgBouncer goes into a
-# file in the container's memory, through standard input, and is removed when psql has had time to read it.
+# --- psql ---
+# It runs in the Patroni container: over the socket as the superuser, or through PgBouncer as the application. The
+# socket needs no password (`peer`, see templates/patroni/patroni.yml.j2). The password for PgBouncer is passed on
+# standard input into a file in the container's memory, which is removed once psql has had time to read it.
 
 
 CONNECT_TIMEOUT = 5
 """Seconds psql waits for each proxy."""
 NOT_RECORDED = "-c pg_stat_statements.track_utility=off"
-"""libpq's options for the superuser: what is typed may set a password, which members of pg_monitor would read."""
+"""libpq options for the superuser: a typed statement may set a password, which members of pg_monitor could read."""
 _LEAVE = """\
 umask 077
 file=$(mktemp /run/postgresql/kbpg-pass.XXXXXX) && cat >"$file" && printf %s "$file"
@@ -179,21 +181,21 @@ PGPASSFILE=$file exec psql "$@"
 def direct(context: Context, words: Sequence[str], *, terminal: str | None) -> list[str]:
     """Return the command for psql as the superuser, over the node's socket.
 
-    `words` are psql's own arguments; `terminal` is the terminal's kind, None where there is none.
+    `words` are psql's own arguments. `terminal` is the value of TERM, or None without a terminal.
     """
     settings = {
         "PGUSER": context.credentials.superuser,
         "PGDATABASE": context.inventory.cluster.database,
         "PGPORT": str(context.inventory.ports.postgresql),
     }
-    # Other arguments may lead elsewhere: only a superuser may set it, and PgBouncer knows no such option
+    # Other arguments may change the connection: only a superuser may set this option, and PgBouncer rejects it
     if all(word == "--command" for word in words[::2]):
         settings["PGOPTIONS"] = NOT_RECORDED
     return [*_exec(settings, terminal), "psql", *words]
 
 
 def pooled(context: Context, words: Sequence[str], *, terminal: str | None, password_file: str) -> list[str]:
-    """Return the command for psql as the application, through PgBouncer; `password_file` is from `leave_password`."""
+    """Return the command for psql as the application, through PgBouncer. See `write_password_file`."""
     proxies = context.inventory.proxies
     settings = {
         "PGUSER": context.credentials.app_user,
@@ -209,7 +211,7 @@ def pooled(context: Context, words: Sequence[str], *, terminal: str | None, pass
 
 
 def _exec(settings: dict[str, str], terminal: str | None) -> list[str]:
-    """Return the beginning of the command. What is typed is not kept: a statement may hold a password."""
+    """Return the `docker exec` prefix. History is disabled, because a statement may contain a password."""
     more = {"PSQL_HISTORY": "/dev/null", **({"TERM": terminal} if terminal else {})}
     named = [word for name, value in {**settings, **more}.items() for word in ("--env", f"{name}={value}")]
     start = ["docker", "exec", "--interactive", *(["--tty"] if terminal else []), "--user", OWNER]
@@ -217,12 +219,12 @@ def _exec(settings: dict[str, str], terminal: str | None) -> list[str]:
 
 
 def leave_password(context: Context, host: Writer) -> str:
-    """Put the application's password where `pooled` finds it and return the path. Raises `HostError`."""
+    """Write the application's password file for `pooled_psql_command` and return its path. Raises `HostError`."""
     argv = ["docker", "exec", "--interactive", "--user", OWNER, PATRONI, "sh", "-c", _LEAVE]
     return host.run(argv, stdin=_line(context.credentials.app_password).encode()).stdout
 
 
 def _line(password: Secret) -> str:
-    """Return the line of libpq's password file that fits every server."""
+    """Return a libpq password file line that matches every server."""
     escaped = password.reveal().replace("\\", "\\\\").replace(":", "\\:")
     return f"*:*:*:*:{escaped}\n"

@@ -1,14 +1,14 @@
-"""New values for PostgreSQL's parameters and Patroni's timers: in the inventory, in the cluster, in force.
+"""Change PostgreSQL parameters and Patroni timers in the inventory and in the running cluster.
 
-In this order, so that whatever happens in between, `kbpg apply-all` finishes the work:
+The order lets `kbpg apply-all` finish the work after an interruption at any point:
 
-1. Everything that can be refused is refused: by the inventory's rules without a connection, then by the running
-   PostgreSQL, then because the cluster is not whole. Nothing has been touched.
-2. The inventory is written. From here on a run that was killed is finished by the next `apply-all`.
-3. The stages of step 02 that settings need (and steps 03 and 04, for a failover preset) are applied, restarts one
-   node at a time in the order that `resources/rolling.py` knows.
-4. If the cluster refuses, the inventory gets its old content, and the same stages bring the cluster back to it.
-5. What is in force is read from every node, and compared with what PostgreSQL had made of the value in 1.
+1. Validate: against the inventory's rules without a connection, then against the running PostgreSQL, then that the
+   cluster is healthy. Nothing has changed yet.
+2. Write the inventory. From here on, the next `apply-all` finishes a killed run.
+3. Apply the stages of step 02 that settings need (and steps 03 and 04 for a failover preset). Nodes restart one at a
+   time, in the order of `resources/rolling.py`.
+4. On failure, restore the old inventory and roll the cluster back with the same stages.
+5. Read the effective values from every node, and compare them with PostgreSQL's interpretation from step 1.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from kbpg.services.patroni import ConfigFact, NodeFact, leader_of
 from kbpg.services.postgres import BUFFER, KB, LEAST_WAL_KEPT, MB
 from kbpg.steps import ALL, settings
 
-# --- PostgreSQL's settings as the running servers have them, and what the program itself says of a new value ---
+# --- Facts about PostgreSQL settings ---
 
 
 DATA = f"{DATA_INSIDE}/pgdata"
@@ -44,12 +44,12 @@ DATA = f"{DATA_INSIDE}/pgdata"
 INSIDE = ("docker", "exec", "-u", OWNER, PATRONI)
 PRELOADED = "shared_preload_libraries"
 DIGITS = 16
-"""Hexadecimal ones that tell a value from another in the name of a question."""
+"""Hexadecimal digits of the digest that distinguishes values in a fact key."""
 
 
 @dataclass(frozen=True)
 class ServerSetting:
-    """One line of pg_settings: the value in its unit and as SHOW prints it, and where it comes from."""
+    """A row of pg_settings: the value in its base unit and as SHOW prints it, and its source."""
 
     name: str
     text: str
@@ -62,44 +62,40 @@ class ServerSetting:
 
 @dataclass(frozen=True)
 class SettingsFact(SqlFact[Mapping[str, ServerSetting]]):
-    """All settings of a node by their names in lower case."""
+    """All settings of a node, by lowercase name."""
 
     login: Login
     live = True
 
     @property
     def query(self) -> str:
-        """Return the query."""
         return (
             "select name, setting, current_setting(name), context, pending_restart, source,"
             " coalesce(sourcefile, '') from pg_catalog.pg_settings order by name"
         )
 
     def parse(self, rows: Sequence[tuple[Any, ...]]) -> Mapping[str, ServerSetting]:
-        """Read the answer."""
         return {row[0].lower(): ServerSetting(*row) for row in rows}
 
 
 @dataclass(frozen=True)
 class FileErrorsFact(SqlFact[tuple[str, ...]]):
-    """What PostgreSQL refuses in its configuration files, as `name: reason`."""
+    """The errors in PostgreSQL's configuration files, as `name: reason`."""
 
     login: Login
     live = True
 
     @property
     def query(self) -> str:
-        """Return the query."""
         return "select coalesce(name, sourcefile), error from pg_catalog.pg_file_settings where error is not null"
 
     def parse(self, rows: Sequence[tuple[Any, ...]]) -> tuple[str, ...]:
-        """Read the answer."""
         return tuple(f"{name}: {error}" for name, error in rows)
 
 
 @dataclass(frozen=True)
 class ValueTrial:
-    """What PostgreSQL makes of a value: in the unit of pg_settings, or why it refuses it."""
+    """PostgreSQL's interpretation of a value, in the unit of pg_settings, or why it rejects the value."""
 
     text: str = ""
     refused: str = ""
@@ -107,10 +103,10 @@ class ValueTrial:
 
 @dataclass(frozen=True)
 class TrialFact(ShellFact[ValueTrial]):
-    """What PostgreSQL says of a value, asked without touching the running server.
+    """Validates a value with PostgreSQL, without affecting the running server.
 
-    `postgres -C NAME` prints a setting and ends; a value from its command line goes through the same parser, bounds
-    and check as one from the configuration file (src/backend/postmaster/postmaster.c, guc.c).
+    `postgres -C NAME` prints a setting and exits. A value on its command line goes through the same parser, range
+    check and check hook as one in the configuration file (src/backend/postmaster/postmaster.c, guc.c).
     """
 
     name: str
@@ -119,26 +115,25 @@ class TrialFact(ShellFact[ValueTrial]):
 
     @property
     def key(self) -> str:
-        """Return the name of the question, which the journal has: the value may hold a password."""
+        """Return a key with a digest of the value: keys go into the journal, and the value may hold a password."""
         return f"setting:{self.name}:{digest(self.value.encode(), secret=True)[:DIGITS]}"
 
     @property
     def script(self) -> str:
-        """Return the fragment: the program in the container of the running server."""
         base = f"/usr/lib/postgresql/{self.major}"
         given = f"{self.name}={self.value}"
         asked = [*INSIDE, f"{base}/bin/postgres", "-D", DATA, "-C", self.name, "-c", given]
         return f"{shlex.join(asked)} 2>&1"
 
     def parse(self, output: Output) -> ValueTrial:
-        """Read the answer; raises `NotKnown` where the program did not run."""
+        """Parse the output. Raises `NotKnown` if postgres did not run."""
         lines = output.stdout.strip().splitlines()
         if output.ok:
             return ValueTrial(text=lines[-1] if lines else "")
         said = [line.split(":  ", 1)[1] for line in lines if ":  " in line]
         if output.status != 1 or not said:
             raise NotKnown(
-                f"PostgreSQL could not be asked about {self.name}: {' '.join(lines) or output.stderr}"
+                f"could not validate {self.name} with PostgreSQL: {' '.join(lines) or output.stderr}"
             )
         return ValueTrial(refused="; ".join(text[:1].lower() + text[1:].rstrip(".") for text in said))
 
@@ -151,29 +146,26 @@ class LibraryDirectoryFact(SqlFact[str]):
 
     @property
     def query(self) -> str:
-        """Return the query."""
         return "select setting from pg_catalog.pg_config where name = 'PKGLIBDIR'"
 
     def parse(self, rows: Sequence[tuple[Any, ...]]) -> str:
-        """Read the answer."""
         return str(rows[0][0])
 
 
 @dataclass(frozen=True)
 class LibrariesFact(ShellFact[tuple[str, ...]]):
-    """Those of `names`, a value of shared_preload_libraries, that are not there: PostgreSQL would not start."""
+    """The missing libraries in `names`, a value of shared_preload_libraries. PostgreSQL would not start with them."""
 
     names: str
     directory: str
 
     @property
     def key(self) -> str:
-        """Return the name of the question."""
         return f"libraries:{self.names}"
 
     @property
     def script(self) -> str:
-        """Return the fragment: each library that is missing, one a line."""
+        """Return a script that prints each missing library on its own line."""
         found = []
         for name in self.names.translate({ord(quote): None for quote in "'\""}).replace(",", " ").split():
             plain = name.replace("$libdir", self.directory).removesuffix(".so")
@@ -184,24 +176,24 @@ class LibrariesFact(ShellFact[tuple[str, ...]]):
         return "\n".join([f"{shlex.join([*INSIDE, 'true'])} || exit 1", *found, "true"])
 
     def parse(self, output: Output) -> tuple[str, ...]:
-        """Read the answer; raises `NotKnown` where nobody could look."""
+        """Parse the output. Raises `NotKnown` if the check could not run."""
         if not output.ok:
-            raise NotKnown(f"the libraries could not be looked for: {output.stderr.strip()}")
+            raise NotKnown(f"could not check whether the libraries exist: {output.stderr.strip()}")
         return tuple(output.stdout.split())
 
 
-# --- New values tried, applied and looked at in the running servers ---
+# --- Validating, applying and verifying new values ---
 
 
-FIXED = {"internal": "it is fixed when PostgreSQL is built or its data directory made"}
+FIXED = {"internal": "cannot be changed: it is set when PostgreSQL is compiled or by initdb"}
 
 LEADER_DEADLINE = 60.0
-"""Seconds for somebody to lead again after a change that failed, before the way back is given up: a failover after a
-crash takes a few (docs/inventory.md), and a node that starts anew some more."""
+"""Seconds to wait for a primary after a failed change, before giving up the rollback. A failover after a crash takes
+a few seconds (docs/inventory.md), and a restarting node somewhat longer."""
 
 
 def steps_for(assignments: Sequence[SettingChange]) -> tuple[Step, ...]:
-    """Return the steps that bring these settings into force, step 02 cut down to what settings need."""
+    """Return the steps that apply these settings, with step 02 reduced to the stages that settings need."""
     proxies = [step for step in ALL if step.name in ("haproxy", "pgbouncer")]
     return (
         settings.SETTINGS_STEP,
@@ -210,10 +202,9 @@ def steps_for(assignments: Sequence[SettingChange]) -> tuple[Step, ...]:
 
 
 def tried(site: Site, assignments: Sequence[SettingChange]) -> dict[str, ValueTrial]:
-    """Return what the leader's PostgreSQL makes of each new value of its parameters.
+    """Return the primary's interpretation of each new PostgreSQL parameter value.
 
-    Raises `UsageError` with everything that is wrong with them, `NotConverged` where there is nobody to ask, or no
-    quorum of Raft to take them.
+    Raises `UsageError` with all problems found, and `NotConverged` if there is no primary or no Raft quorum.
     """
     require_quorum(site)
     context = site.context
@@ -236,7 +227,7 @@ def tried(site: Site, assignments: Sequence[SettingChange]) -> dict[str, ValueTr
         refuse(_too_little_wal(found))
     except NotKnown as silence:
         raise NotConverged(
-            f"nothing was changed: {silence.reason}", hint="mend the cluster first: kbpg diagnose"
+            f"nothing was changed: {silence.reason}", hint="repair the cluster first: kbpg diagnose"
         ) from silence
     return found
 
@@ -244,14 +235,14 @@ def tried(site: Site, assignments: Sequence[SettingChange]) -> dict[str, ValueTr
 def _why_unknown(name: str, known: Sequence[str]) -> str:
     if "." in name:
         return (
-            "the running PostgreSQL does not know it, so it cannot be checked: load its library first "
+            "the running PostgreSQL does not recognize it, so it cannot be validated: load its library first "
             "(shared_preload_libraries)"
         )
     return f"neither PostgreSQL nor Patroni has a setting of this name{similar(name, known)}"
 
 
 def _missing(site: Site, leader: str, names: str) -> list[str]:
-    """Return which libraries to preload are not there. Raises `NotKnown`."""
+    """Return a message for each library to preload that does not exist. Raises `NotKnown`."""
     if not names:
         return []
     directory = LibraryDirectoryFact(site.context.superuser())
@@ -262,35 +253,35 @@ def _missing(site: Site, leader: str, names: str) -> list[str]:
 
 
 def _too_large(found: Mapping[str, ValueTrial], memory: int) -> list[str]:
-    """Return what the `memory` of the smallest db host has no room for: PostgreSQL would not start, or be killed."""
+    """Return the values above the `memory` of the smallest db host: PostgreSQL would not start, or be killed."""
     units = {"shared_buffers": BUFFER, "maintenance_work_mem": KB}
     sizes = {name: int(found[name].text) * unit for name, unit in units.items() if name in found}
     return [
-        f"{name}: {size // MB} MB is more than the {memory // MB} MB of a db host"
+        f"{name}: {size // MB} MB exceeds the {memory // MB} MB of memory of the smallest db host"
         for name, size in sizes.items()
         if size > memory
     ]
 
 
 def _too_little_wal(found: Mapping[str, ValueTrial]) -> list[str]:
-    """Return that Patroni would set another value: it has a minimum of its own."""
+    """Return a message if wal_keep_size is below Patroni's minimum, as Patroni would substitute another value."""
     kept = found.get("wal_keep_size")
     if kept is None or int(kept.text) * MB >= LEAST_WAL_KEPT:
         return []
     return [
-        f"wal_keep_size: wanted {LEAST_WAL_KEPT // MB}MB or more: Patroni would set 128MB in place of less"
+        f"wal_keep_size: must be at least {LEAST_WAL_KEPT // MB}MB; Patroni replaces a smaller value with 128MB"
     ]
 
 
 def in_the_way(report: Report) -> list[ResourceOutcome]:
-    """Return why the planned steps cannot be carried out now: paused, not whole, or not known. Empty: they can."""
+    """Return the outcomes that block the planned steps: the cluster is paused, unhealthy, or its state unknown."""
     apart = [outcome for outcome in report.of(Status.DIFFERS) if outcome.resource.startswith("probe:")]
     return [*report.of(Status.FAILED, Status.UNKNOWN), *apart]
 
 
 @dataclass(frozen=True)
 class Applied:
-    """What became of a change: the engine's report; after a failure, the report of going back (None: not tried)."""
+    """The result of a change: the engine's report and, after a failure, that of the rollback (None if not tried)."""
 
     report: Report
     back: Report | None = None
@@ -300,10 +291,10 @@ class Applied:
 def apply(
     site: Site, edit: Edit, steps: Sequence[Step], forth: Callable[[], Run], back: Callable[[], Run]
 ) -> Applied:
-    """Write the inventory and apply `steps`; after a failure undo both.
+    """Write the inventory and apply `steps`; roll both back on failure.
 
-    `forth` makes the run for the new inventory, `back` that for the old one. Raises `UsageError` where the file
-    cannot be written; nothing else was done then.
+    `forth` creates the run for the new inventory, and `back` for the old one. Raises `UsageError` if the file cannot
+    be written, in which case nothing has changed.
     """
     edit.write()
     report = forth().apply(steps)
@@ -318,9 +309,9 @@ def apply(
 
 
 def _await_leader(site: Site) -> None:
-    """Wait until a node leads, which the way back needs; where none does, or can be asked, the way back says so.
+    """Wait for a primary, which the rollback needs. If there is none, the rollback itself reports that.
 
-    With a quorum: what Raft had not confirmed it has done by then, or never does.
+    A quorum is required too: by then Raft has either applied an unconfirmed change or dropped it for good.
     """
     names, node = site.context.db_names, NodeFact(site.context.inventory.ports.patroni)
     with suppress(HostError):
@@ -333,7 +324,7 @@ def _await_leader(site: Site) -> None:
 
 @dataclass(frozen=True)
 class Verified:
-    """What every node runs with afterwards, by host; a reason where that cannot be read."""
+    """The effective and pending settings of every node after a change, and any problems."""
 
     in_force: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     pending: Mapping[str, Sequence[str]] = field(default_factory=dict)
@@ -341,7 +332,7 @@ class Verified:
 
 
 def verify(site: Site, trials: Mapping[str, ValueTrial]) -> Verified:
-    """Read the settings of every node and compare them with what PostgreSQL made of the new values."""
+    """Read the settings of every node and compare them with PostgreSQL's interpretation of the new values."""
     context = site.context
     names = context.db_names
     server, errors = SettingsFact(context.superuser()), FileErrorsFact(context.superuser())
@@ -353,7 +344,7 @@ def verify(site: Site, trials: Mapping[str, ValueTrial]) -> Verified:
         found = _settings(facts, server, name, problems)
         in_force[name] = {key: s.shown for key in trials if (s := found.get(key))}
         pending[name] = [s.name for s in found.values() if s.pending_restart]
-        problems += [f"{name}: {key} waits for a restart" for key in pending[name]]
+        problems += [f"{name}: {key} is pending a restart" for key in pending[name]]
         problems += [f"{name}: {text}" for text in facts.known(errors, name) or ()]
         problems += [
             f"{name}: {key} is {s.shown}: {_source(s)}"
@@ -374,24 +365,24 @@ def _settings(
 
 
 def _differs(setting: ServerSetting, trial: ValueTrial) -> bool:
-    """Return whether a node runs with another value; -1 often means that PostgreSQL computes one itself."""
+    """Return whether a node runs with a different value. -1 often means that PostgreSQL computes the value."""
     return setting.text != trial.text and trial.text != "-1" and not setting.pending_restart
 
 
 def _source(setting: ServerSetting) -> str:
     if setting.file.endswith("postgresql.auto.conf"):
-        return f"ALTER SYSTEM has set it, ALTER SYSTEM RESET {setting.name} ends that"
+        return f"it was set with ALTER SYSTEM; undo that with ALTER SYSTEM RESET {setting.name}"
     return f"it comes from {setting.file or setting.source}"
 
 
-# --- Patroni's dynamic configuration as it is, what the inventory wants, and what waits for a restart ---
+# --- Comparing the dynamic configuration with the inventory ---
 
 
 @dataclass(frozen=True)
 class SettingRow:
-    """One setting: what the cluster has and what the inventory wants, None where there is none.
+    """The value of one setting in the cluster and in the inventory, None if unset.
 
-    `left_alone` is for what kbpg leaves to whoever set it, such as Patroni's pause.
+    `left_alone` marks settings that kbpg does not manage, such as Patroni's pause.
     """
 
     key: str
@@ -407,9 +398,9 @@ class SettingRow:
 
 @dataclass(frozen=True)
 class Shown:
-    """The configuration of the cluster; what each node has pending, or why that is not known.
+    """The cluster's configuration, and each node's pending restarts or why they are unknown.
 
-    `unknown` says why the inventory's wishes cannot be computed, such as a host whose memory is not known.
+    `unknown` is why the desired values cannot be computed, for example because a host's memory size is unknown.
     """
 
     leader: str
@@ -420,12 +411,11 @@ class Shown:
 
     @property
     def agrees(self) -> bool:
-        """Return whether the cluster is as the inventory wants it, and nothing waits for a restart."""
+        """Return whether the cluster matches the inventory and no restart is pending."""
         rows = any(row.differs for row in self.rows)
         return not (rows or self.unknown or self.silent or any(self.pending.values()))
 
     def document(self) -> dict[str, Any]:
-        """Return it as JSON shows it."""
         return {
             "leader": self.leader,
             "agrees": self.agrees,
@@ -446,7 +436,7 @@ class Shown:
 
 
 def look(site: Site, unreachable: Sequence[str] = ()) -> Shown:
-    """Read it from the hosts; raises `NotConverged` where no node leads, whose word is the one that counts."""
+    """Read the configuration from the hosts. Raises `NotConverged` without a primary, whose view is authoritative."""
     context = site.context
     ports, names = context.inventory.ports, context.db_names
     node, config = NodeFact(ports.patroni), ConfigFact(ports.patroni)
@@ -458,7 +448,7 @@ def look(site: Site, unreachable: Sequence[str] = ()) -> Shown:
         present = facts.get(config, leader)
     except NotKnown as silence:
         raise NotConverged(
-            f"the configuration cannot be read: {silence.reason}", hint="kbpg diagnose"
+            f"could not read the configuration: {silence.reason}", hint="kbpg diagnose"
         ) from silence
     unknown = ""
     wanted: Mapping[str, Any] = {key: value for key, value in present.items() if key not in OPERATORS}
@@ -471,7 +461,7 @@ def look(site: Site, unreachable: Sequence[str] = ()) -> Shown:
 
 
 def rows(present: Mapping[str, Any], wanted: Mapping[str, Any]) -> list[SettingRow]:
-    """Return every setting that is there or wanted: timers and modes first, then PostgreSQL's, by name."""
+    """Return every actual or desired setting: timers and modes first, then PostgreSQL's, by name."""
     have = flatten({key: value for key, value in present.items() if key not in OPERATORS})
     want = flatten(wanted)
     keys = sorted({*have, *want}, key=lambda key: (key.count("."), key))
@@ -490,14 +480,16 @@ def _text(value: object) -> str | None:
 def _pending(
     facts: Facts, node: NodeFact, server: SettingsFact, names: Sequence[str]
 ) -> tuple[dict[str, list[str]], dict[str, str]]:
-    """Return the parameters that wait for a restart on each node, and the nodes that cannot say."""
+    """Return the parameters pending a restart on each node, and the errors of nodes that could not be queried."""
     pending: dict[str, list[str]] = {}
     silent: dict[str, str] = {}
     for name in names:
         try:
             settings = facts.get(server, name)
             found = [each.name for each in settings.values() if each.pending_restart]
-            pending[name] = found or (["Patroni says so"] if facts.get(node, name).pending_restart else [])
+            pending[name] = found or (
+                ["reported by Patroni"] if facts.get(node, name).pending_restart else []
+            )
         except NotKnown as silence:
             silent[name] = silence.reason
     return pending, silent

@@ -1,7 +1,7 @@
-"""A lost credentials file, put together again from what the hosts themselves use: nothing is shown on the way.
+"""Rebuild a lost credentials file from the hosts' configuration, without displaying any secret.
 
-Patroni's secrets.yml, PgBouncer's userlist.txt and pgBackRest's configuration hold them in plain text. The
-application's password is nowhere: the server keeps a verifier of it, with which a remembered one can be checked.
+Patroni's secrets.yml, PgBouncer's userlist.txt and pgBackRest's configuration hold the secrets in plain text. The
+application's password is not stored anywhere, but a remembered one can be checked against the server's verifier.
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ from kbpg.services.running_config import PatroniInUseFact, PoolerInUseFact
 APP_PASSWORD = "POSTGRES_APP_PASS"  # noqa: S105 (a name)
 _POOLER = "PGBOUNCER_AUTH_PASS"
 RECOVERABLE = tuple(name for name in PASSWORDS if name != APP_PASSWORD)
-"""The names of the file whose passwords some host has, whether there are backups or not."""
+"""The credentials file keys whose passwords are on some host, with or without backups."""
 _VERIFIERS = "select rolname || ' ' || coalesce(rolpassword, '') from pg_catalog.pg_authid where rolcanlogin"
 
 
 @dataclass(frozen=True)
 class Remains:
-    """What the hosts still know. `passwords` by name of the file, `sources` the hosts that have it.
+    """The secrets found on the hosts. `passwords` is indexed by credentials file key; `sources` are their hosts.
 
-    `differing` are names of which hosts have several values; `verifiers` are the server's, by role, empty where no
-    PostgreSQL answers; `silent` is what could not be read, by host.
+    `differing` are keys on which the hosts disagree. `verifiers` are the server's, by role; empty if no PostgreSQL
+    responds. `silent` has the read errors, by host.
     """
 
     superuser: str = ""
@@ -45,17 +45,16 @@ class Remains:
 
     @property
     def missing(self) -> list[str]:
-        """Return the names that no host knows, but for the application's."""
+        """Return the keys that no host has, not counting the application's password."""
         return [name for name in RECOVERABLE if name not in self.passwords]
 
     @property
     def backup(self) -> dict[str, Secret]:
-        """Return the secrets of backups, by name."""
         return {name: value for name, value in self.passwords.items() if name in BACKUP}
 
 
 def look(site: Site) -> Remains:
-    """Read what the connected hosts have. Changes nothing, and writes nothing down."""
+    """Read the secrets from the connected hosts. Changes and stores nothing."""
     context, paths = site.context, layout(site.context)
     patroni = PatroniInUseFact(f"{paths.patroni}/secrets.yml")
     pooler, backups = PoolerInUseFact(f"{paths.pgbouncer}/userlist.txt"), SecretsFact(paths.base)
@@ -89,9 +88,9 @@ def look(site: Site) -> Remains:
 
 
 def _verifiers(site: Site, superuser: str) -> dict[str, str]:
-    """Return the verifiers of all roles that may log in, from the first node that tells; {} where none does.
+    """Return the verifiers of all login roles from the first node that responds, or {}.
 
-    Asked over the node's socket, which wants no password.
+    The query goes over the node's socket, which needs no password.
     """
     port = str(site.context.inventory.ports.postgresql)
     psql = ["psql", "-XAtq", "-U", superuser, "-p", port, "-d", "postgres", "-c", _VERIFIERS]
@@ -107,28 +106,28 @@ def _verifiers(site: Site, superuser: str) -> dict[str, str]:
 
 
 def why_not_recover(context: Context, seen: Remains) -> Refused | None:
-    """Return why no file can be made of this, or None."""
+    """Return why no credentials file can be built from `seen`, or None."""
     silent = [f"{name}: {why}" for name, why in seen.silent.items()]
     if seen.differing:
         return Refused(
-            "the hosts do not agree on their passwords",
+            "the hosts have different passwords",
             detail=[f"{name}: differs between {', '.join(hosts)}" for name, hosts in seen.differing.items()],
-            hint="a run was left half-way; which is in force, the server's logs tell",
+            hint="an earlier run was interrupted; the server logs show which password is in effect",
         )
     if seen.missing:
         return Refused(
             f"no host has {', '.join(seen.missing)}",
             detail=silent,
-            hint="bring a host with them back, or restore the file from your copy",
+            hint="bring back a host that has them, or restore the file from your own copy",
         )
     if unfit(seen.passwords):
         return _unfit(seen)
     written, used = _written(context).get(BACKUP_KEY), seen.backup.get(BACKUP_KEY)
     if written and used and written != used:
         return Refused(
-            f"{context.inventory.credentials_path} has another {BACKUP_KEY} than the hosts, which encrypt "
-            "backups with theirs",
-            hint="remove that line, or the file: the hosts' key is written into it",
+            f"{BACKUP_KEY} in {context.inventory.credentials_path} differs from the key that the hosts "
+            "encrypt backups with",
+            hint="remove that line, or the file; kbpg then writes the hosts' key into it",
         )
     wanted = context.inventory.cluster.superuser
     if seen.superuser != wanted:
@@ -138,23 +137,23 @@ def why_not_recover(context: Context, seen: Remains) -> Refused | None:
     wrong = [name for name, fits in checks(context, seen).items() if fits is False]
     if wrong:
         return Refused(
-            "the passwords on the hosts are not those of the server",
+            "the passwords in the hosts' configuration files do not match those in PostgreSQL",
             detail=wrong,
-            hint="they were changed by hand; set them back with kbpg psql, then again",
+            hint="they were changed manually; change them back with kbpg psql, then try again",
         )
     return None
 
 
 def _unfit(seen: Remains) -> Refused:
     return Refused(
-        "a credentials file cannot hold the passwords in use",
+        "the passwords in use are not valid in a credentials file",
         detail=[f"{name} {why}" for name, why in unfit(seen.passwords).items()],
-        hint="change them with kbpg psql and in the hosts' files, then again",
+        hint="change them with kbpg psql and in the hosts' files, then try again",
     )
 
 
 def checks(context: Context, seen: Remains) -> dict[str, bool | None]:
-    """Return of each role's password, by name, whether the server's verifier fits; None where it does not tell."""
+    """Return, by key, whether each role's password matches the server's verifier; None if unknown."""
     roles = {
         "POSTGRES_SUPERPASS": context.inventory.cluster.superuser,
         "POSTGRES_REPLICATION_PASS": REPLICATION_USER,
@@ -170,21 +169,21 @@ def checks(context: Context, seen: Remains) -> dict[str, bool | None]:
 
 
 def fits_application(context: Context, seen: Remains, password: Secret) -> bool:
-    """Return whether this is the application's password. Raises `Refused` where no server can tell."""
+    """Return whether this is the application's password. Raises `Refused` if no server can verify it."""
     stored = seen.verifiers.get(context.inventory.cluster.app_user)
     if stored is None:
         raise Refused(
-            "no PostgreSQL tells whether that is the application's password",
-            hint="start a db host, or --new-app-password",
+            "could not verify the application's password: no PostgreSQL server returned its verifier",
+            hint="start a db host, or use --new-app-password",
         )
     return scram.matches(stored, password)
 
 
 def credentials_of(context: Context, seen: Remains, app_password: Secret | None) -> Credentials:
-    """Return the credentials; without `app_password` a new one is made.
+    """Return the credentials. Without `app_password` a new one is generated.
 
-    Secrets of backups are those that the user wrote into the file, then those of the hosts, also where the inventory
-    wants no backups now: there may be some. None is made up.
+    Backup secrets come from the user's file, or else from the hosts, even if the inventory has no backups now: old
+    ones may exist. They are never generated.
     """
     cluster, found = context.inventory.cluster, seen.passwords
     return Credentials(
@@ -202,12 +201,12 @@ def credentials_of(context: Context, seen: Remains, app_password: Secret | None)
 
 
 def _written(context: Context) -> dict[str, Secret]:
-    """Return the secrets of backups that stand in the file: a user may have begun one."""
+    """Return the backup secrets in the credentials file, which the user may have started by hand."""
     known = context.credentials
     return {name: value for name, value in known.backup.items() if name not in known.generated}
 
 
 def unknown_of_backups(context: Context, seen: Remains) -> list[str]:
-    """Return the names that the inventory wants for backups, and that neither the file nor a host has."""
+    """Return the backup keys that the inventory requires and that neither the file nor a host has."""
     found = credentials_of(context, seen, None).backup
     return [name for name in Wanted.of(context.inventory).backup if name not in found]

@@ -1,4 +1,4 @@
-"""A leader made by hand, where there is none and Patroni makes none: the positions first, then its `/failover`."""
+"""Manual failover when Patroni elects no primary: compare the WAL positions, then call its `/failover`."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ from kbpg.services.layout import PATRONI, layout
 from kbpg.services.patroni import NodeFact, NodeStatus
 from kbpg.services.raft import Consensus
 
-# --- A cluster without a leader, and whether a node may be made one by hand: facts in, a reason or a loss out ---
+# --- Safety checks (pure functions) ---
 
 
 @dataclass(frozen=True)
 class Leaderless:
-    """What was found before a failover to `host`.
+    """The state of the cluster before a failover to `host`.
 
-    `nodes` are the db hosts as Patroni there says, or why it says nothing; `writable` those whose PostgreSQL is no
-    replica, whatever Patroni says; `positions` how far each one's data reaches, or why that is not known.
+    `nodes` has each Patroni's status, or why there is none. `writable` are the hosts whose PostgreSQL is not in
+    recovery, whatever Patroni reports. `positions` has each host's WAL position, or why it is unknown.
     """
 
     host: str
@@ -39,23 +39,22 @@ class Leaderless:
 
     @property
     def answering(self) -> dict[str, NodeStatus]:
-        """Return the nodes whose Patroni answers."""
         return {name: node for name, node in self.nodes.items() if isinstance(node, NodeStatus)}
 
     @property
     def leaders(self) -> list[str]:
-        """Return the nodes that say that they lead, or that take writes."""
+        """Return the nodes that report being the primary, or that accept writes."""
         found = self.answering
         return [n for n in self.nodes if n in self.writable or (n in found and found[n].leads)]
 
     @property
     def paused(self) -> bool:
-        """Return whether Patroni is paused, as any node says."""
+        """Return whether any node reports that Patroni is paused."""
         return any(node.paused for node in self.answering.values())
 
     @property
     def farther(self) -> dict[str, Position]:
-        """Return the nodes that are known to reach farther than `host`."""
+        """Return the nodes whose WAL is known to be ahead of that of `host`."""
         mine = self.positions.get(self.host)
         if not isinstance(mine, Position):
             return {}
@@ -64,7 +63,7 @@ class Leaderless:
 
     @property
     def unknown(self) -> dict[str, str]:
-        """Return the other nodes of which nobody can tell how far their data reaches, and why."""
+        """Return the other nodes whose WAL position is unknown, with the reason."""
         return {
             name: why
             for name, why in self.positions.items()
@@ -73,7 +72,7 @@ class Leaderless:
 
 
 def why_not_fail_over(seen: Leaderless) -> Refused | None:
-    """Return the refusal where `host` must not, or cannot, be made the leader; None where it can."""
+    """Return the error if `host` must not or cannot be promoted, or None."""
     return _led(seen) or _no_quorum(seen) or _unfit(seen)
 
 
@@ -81,15 +80,16 @@ def _led(seen: Leaderless) -> Refused | None:
     if seen.leaders:
         names = " and ".join(seen.leaders)
         if any(name not in seen.answering or not seen.answering[name].leads for name in seen.leaders):
-            hint = f"if it must not lead, stop the container {PATRONI} there first"
+            hint = f"if it must not be the primary, stop its {PATRONI} container first"
         else:
             hint = "kbpg status" if seen.host in seen.leaders else f"kbpg switchover --to {seen.host}"
-        return Refused(f"no failover: {names} leads", hint=hint)
+        role = "is the primary" if len(seen.leaders) == 1 else "are primaries"
+        return Refused(f"cannot fail over: {names} {role}", hint=hint)
     followers = [name for name, node in seen.answering.items() if node.receiving]
     if followers:
         return Refused(
-            f"no failover: {', '.join(followers)} streams from a leader that cannot be seen from here",
-            hint="kbpg status shows which host is not reached; mend the way to it",
+            f"cannot fail over: {', '.join(followers)} is streaming from a primary that kbpg cannot reach",
+            hint="kbpg status shows which host is unreachable; restore the connection to it",
         )
     return None
 
@@ -98,28 +98,30 @@ def _no_quorum(seen: Leaderless) -> Refused | None:
     if seen.consensus.with_quorum:
         return None
     return Refused(
-        "no failover: Raft has no quorum, so no leader can be written down",
+        "cannot fail over: Raft has no quorum, so no node can take the leader lock",
         detail=[f"{name}: {status}" for name, status in seen.nodes.items() if isinstance(status, str)],
-        hint="bring a second db host back, and a leader follows by itself; "
-        "if those hosts are gone for good, switch them off, then: kbpg raft rebuild",
+        hint="bring a second db host back, and a primary is elected automatically; "
+        "if those hosts are permanently lost, power them off and run kbpg raft rebuild",
     )
 
 
 def _unfit(seen: Leaderless) -> Refused | None:
     node, position = seen.nodes[seen.host], seen.positions[seen.host]
     if isinstance(node, str):
-        return Refused(f"no failover to {seen.host}: {node}", hint=_other(seen))
+        return Refused(f"cannot fail over to {seen.host}: {node}", hint=_other(seen))
     if isinstance(position, str):
-        return Refused(f"no failover to {seen.host}: {position}", hint=_other(seen))
+        return Refused(f"cannot fail over to {seen.host}: {position}", hint=_other(seen))
     if node.state not in ("running", "streaming", "in archive recovery"):
-        return Refused(f"no failover to {seen.host}: its PostgreSQL is `{node.state}`", hint=_other(seen))
+        return Refused(
+            f"cannot fail over to {seen.host}: its PostgreSQL is `{node.state}`", hint=_other(seen)
+        )
     systems = {name: p.identifier for name, p in seen.positions.items() if isinstance(p, Position)}
     strangers = [name for name, identifier in systems.items() if identifier != position.identifier]
     if strangers:
         return Refused(
-            f"no failover to {seen.host}: the data on {', '.join(strangers)} is of another system",
+            f"cannot fail over to {seen.host}: the data on {', '.join(strangers)} belongs to a different cluster",
             detail=[f"{name}: system identifier {identifier}" for name, identifier in systems.items()],
-            hint="kbpg diagnose says whose is whose",
+            hint="kbpg diagnose shows which data belongs to this cluster",
         )
     return None
 
@@ -131,63 +133,65 @@ def _other(seen: Leaderless) -> str:
 
 
 def what_is_lost(seen: Leaderless) -> list[str]:
-    """Return what would be lost for certain, one line for each node that reaches farther than `host`."""
+    """Return what would certainly be lost, one line for each node that is ahead of `host`."""
     mine = seen.positions[seen.host]
-    assert isinstance(mine, Position)  # noqa: S101 (`_unfit` has made sure)
+    assert isinstance(mine, Position)  # noqa: S101 (checked by `_check_candidate`)
     return [
         f"{name} has {p.lsn - mine.lsn} bytes of WAL that {seen.host} does not have"
         if p.timeline == mine.timeline
-        else f"{name} is on timeline {p.timeline}; all that was written on it since the switch is lost"
+        else f"{name} is on timeline {p.timeline}; everything written on it since the timeline switch is lost"
         for name, p in seen.farther.items()
     ]
 
 
 def what_may_be_lost(seen: Leaderless, synchronous: str) -> list[str]:
-    """Return what is not known, one line for each node that tells nothing.
+    """Return what may be lost, one line for each node whose position is unknown.
 
-    With synchronous commit (`quorum`, `strict`) an acknowledged write is on two nodes: one that is missing
-    has nothing alone, as long as the leader had a replica.
+    With synchronous commit (`quorum`, `strict`) an acknowledged write is on two nodes, so a single missing node has
+    none that the others lack, provided that the primary had a replica.
     """
     worth = (
-        "; acknowledged writes were on a replica too, unless it had none then"
+        "; acknowledged writes are also on a replica, unless none was streaming at the time"
         if synchronous != "off" and len(seen.unknown) == 1
         else ""
     )
-    return [f"{name}: {why}: what only it has is lost{worth}" for name, why in seen.unknown.items()]
+    return [
+        f"{name}: {why}: data that exists only there is lost{worth}" for name, why in seen.unknown.items()
+    ]
 
 
 def refuse_loss(seen: Leaderless) -> Refused:
-    """Return the refusal where something would be lost for certain."""
+    """Return the error for a failover that would certainly lose data."""
     best = most_advanced({n: p for n, p in seen.positions.items() if n in seen.answering})
     other = f"kbpg failover --to {best}, or " if best in seen.farther else ""
     away = [name for name in seen.farther if name not in seen.answering]
     back = f"start {', '.join(away)}, or " if away else ""
     return Refused(
-        f"no failover: {seen.host} is not the most advanced node",
+        f"cannot fail over: {seen.host} is not the most advanced node",
         detail=what_is_lost(seen),
-        hint=f"{other}{back}go on with --accept-loss",
+        hint=f"{other}{back}proceed with --accept-loss",
     )
 
 
-# --- The look before a failover, the request for it, and the wait for the new leader ---
+# --- Failover ---
 
 
 DEADLINE = 120.0
-"""Seconds for the chosen node to lead and take writes: it replays what it has first."""
+"""Seconds for the candidate to be promoted and accept writes; it replays its WAL first."""
 ANSWER = 60.0
-"""Seconds for Patroni's answer to `/failover`: it waits for the outcome itself, some rounds long."""
+"""Seconds for Patroni's response to `/failover`; it waits several HA cycles for the outcome."""
 REFUSALS = (400, 401, 403, 412)
-"""What Patroni answers where it will not even try (`do_POST_failover` in patroni/api.py)."""
+"""Statuses with which Patroni rejects the request without trying (`do_POST_failover` in patroni/api.py)."""
 
 
 def look(site: Site, host: str) -> Leaderless:
-    """Return what is so now of a cluster in which `host` is to lead. Changes nothing."""
+    """Read the state of the cluster for a failover to `host`. Changes nothing."""
     consensus, nodes, writable = _who_leads(site)
     return Leaderless(host, consensus, nodes, writable, _positions(site))
 
 
 def _who_leads(site: Site) -> tuple[Consensus, dict[str, NodeStatus | str], tuple[str, ...]]:
-    """Return what Raft says, what each node's Patroni says, and whose PostgreSQL takes writes; quick to read."""
+    """Return the Raft status, each Patroni's status, and the hosts that accept writes. This is fast."""
     context = site.context
     names, node, self_ = context.db_names, NodeFact(context.inventory.ports.patroni), in_recovery(context)
     consensus = look_at_raft(site)
@@ -201,17 +205,17 @@ def _said(facts: Facts, node: NodeFact, name: str) -> NodeStatus | str:
     try:
         return facts.get(node, name)
     except NotKnown as reason:
-        return f"Patroni does not answer: {reason.reason}"
+        return f"Patroni is not responding: {reason.reason}"
 
 
 def _positions(site: Site) -> dict[str, Position | str]:
-    """Return how far each node's data reaches, or why that is not known. May take minutes (`position.TIMEOUT`)."""
+    """Return each node's WAL position, or why it is unknown. May take minutes (`position.TIMEOUT`)."""
     data = DataFact(layout(site.context).data)
     facts = site.look(dict.fromkeys(site.context.db_names, (data,)))
 
     def reach(name: str) -> Position | str:
         if name not in site.hosts:
-            return "cannot be reached"
+            return "host is unreachable"
         found = facts.known(data, name)
         if found is not None and not found.present:
             return NO_DATA
@@ -222,43 +226,43 @@ def _positions(site: Site) -> dict[str, Position | str]:
 
 
 def fail_over(site: Site, seen: Leaderless, *, accept_loss: bool) -> int:
-    """Make `seen.host` the leader and return its new timeline.
+    """Promote `seen.host` and return its new timeline.
 
-    Raises `Refused` where it must not lead, as was seen or as it is now, or where something would be lost that
-    `accept_loss` does not cover, `HostError` when Patroni refuses, `NotConverged` when it does not lead in time.
+    Raises `Refused` if the earlier or the current state forbids it, or if data would be lost without `accept_loss`;
+    `HostError` if Patroni rejects it; and `NotConverged` on timeout.
     """
     refusal = why_not_fail_over(seen) or (refuse_loss(seen) if seen.farther and not accept_loss else None)
     refusal = refusal or why_not_fail_over(_again(site, seen))
     if refusal:
         raise refusal
-    site.say(f"{seen.host} is to lead, from {seen.positions[seen.host]}")
+    site.say(f"promoting {seen.host} at {seen.positions[seen.host]}")
     _ask(site, seen.host)
     return _await(site, seen.host)
 
 
 def _again(site: Site, seen: Leaderless) -> Leaderless:
-    """Return `seen` with who leads as it is now: a leader may have come up while positions were read.
+    """Return `seen` with the current roles: a primary may have appeared while the positions were read.
 
-    Patroni would not mind: whether a candidate is synchronous it asks for a switchover alone, and who leads only
-    where the request names a leader (`is_failover_possible`, patroni/api.py).
+    Patroni would not catch that. It checks whether a candidate is synchronous only for a switchover, and checks the
+    current leader only if the request names one (`is_failover_possible`, patroni/api.py).
     """
     consensus, nodes, writable = _who_leads(site)
     return replace(seen, consensus=consensus, nodes=nodes, writable=writable)
 
 
 def _ask(site: Site, host: str) -> None:
-    """Ask Patroni on `host` itself. An answer that says nothing certain is no error: what follows is looked at."""
+    """Send the request to Patroni on `host`. An inconclusive response is no error: the caller polls the outcome."""
     try:
         answer = ask(site.context, site.hosts[host], "POST", "/failover", {"candidate": host}, ANSWER)
     except TimeoutError:
         return
     except (OSError, http.client.HTTPException) as error:
-        raise HostError(host, f"Patroni did not answer the failover: {error}") from error
+        raise HostError(host, f"Patroni did not respond to the failover request: {error}") from error
     if answer.status in REFUSALS:
         said = words_of(answer)
         raise HostError(
             host,
-            f"Patroni refused the failover with {answer.status}{said and f': {said}'}",
+            f"Patroni rejected the failover with HTTP {answer.status}{said and f': {said}'}",
             hint="kbpg diagnose",
         )
 
@@ -273,9 +277,11 @@ def _await(site: Site, host: str) -> int:
         if leaders == [host] and mine and rows and rows[0][0] is False:
             return mine.timeline
         if leaders and host not in leaders:
-            raise NotConverged(f"{' and '.join(leaders)} leads, not {host}", hint="kbpg status")
+            raise NotConverged(
+                f"{' and '.join(leaders)} became the primary instead of {host}", hint="kbpg status"
+            )
     raise NotConverged(
-        f"{host} does not lead within {DEADLINE:g} s",
+        f"timed out after {DEADLINE:g} s waiting for {host} to become the primary",
         detail=log_lines(site, PATRONI, host),
         hint="kbpg diagnose",
     )

@@ -29,7 +29,9 @@ def save(context: Context, controller: Writer, path: Path, say: Callable[[str], 
     """Write the images to `path`, building those that this machine lacks. Return their architecture."""
     architecture = image.docker_architecture(controller)
     if not architecture:
-        raise Refused("this machine has no usable Docker", hint="run this where Docker and the internet are")
+        raise Refused(
+            "this machine has no usable Docker", hint="run this on a machine with Docker and internet access"
+        )
     specs = [spec for spec, _ in cluster_images(context).values()]
     manifest = json.dumps(
         {"architecture": architecture, "images": {s.name: s.inputs for s in specs}}

@@ -1,9 +1,9 @@
-"""Passwords that the credentials file lacks are taken over from the cluster that uses them, never made up anew.
+"""Fill in passwords that the credentials file lacks from the running cluster, instead of generating new ones.
 
-Nodes with different Raft passwords do not hear each other, and a replication password that only the file knows
-stops every replica at its next connection. So a file that holds no more than POSTGRES_SUPERUSER, POSTGRES_SUPERPASS,
-POSTGRES_APP_USER and POSTGRES_APP_PASS is completed from the hosts. The same goes for the key of backups, without
-which nobody can read them.
+Nodes with different Raft passwords cannot communicate, and a replication password that is only in the file would stop
+every replica at its next connection. So a file with only POSTGRES_SUPERUSER, POSTGRES_SUPERPASS, POSTGRES_APP_USER
+and POSTGRES_APP_PASS is completed from the hosts. The same applies to the backup key, without which the backups are
+unreadable.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ from kbpg.services.patroni import REST_USER
 from kbpg.services.running_config import PatroniInUse, PatroniInUseFact, PoolerInUseFact
 
 VITAL = "RAFT_PASS"
-"""The one password that must not be made up while a node runs: with another one the members part."""
+"""The one password that must not be generated while a node runs: a different one would split the Raft cluster."""
 
 
 @dataclass(frozen=True)
 class Taken:
-    """The passwords found on the hosts, by their names in the file, and what came in the way.
+    """The passwords found on the hosts, by credentials file key, and the problems encountered.
 
-    `differing`: for a name, what the hosts say in different ways; `unread`: hosts whose Patroni cannot be read;
-    `unfit`: for a name, why the password that is in use cannot stand in the file.
+    `differing` has, by key, the hosts that disagree. `unread` are hosts whose Patroni configuration is unreadable.
+    `unfit` has, by key, why the password in use is not valid in the file.
     """
 
     values: Mapping[str, Secret] = field(default_factory=dict)
@@ -43,13 +43,13 @@ class Taken:
     seen: Sequence[Secret] = ()
 
     def completing(self, found: Found) -> Found:
-        """Return the file as if it held what it lacks and the hosts told."""
+        """Return the file's contents with the missing values filled in from the hosts."""
         more = {name: value for name, value in self.values.items() if name in found.missing}
         return replace(found, values={**found.values, **more})
 
 
 def passwords_of(running: PatroniInUse) -> dict[str, Secret]:
-    """Return what one Patroni tells, by names of the file: those of kbpg's own role names alone."""
+    """Return one Patroni's passwords by credentials file key, only for roles that have kbpg's own names."""
     found = {"RAFT_PASS": running.raft} if running.raft else {}
     users = {"replication": ("POSTGRES_REPLICATION_PASS", REPLICATION_USER)}
     users["rewind"] = ("POSTGRES_REWIND_PASS", REWIND_USER)
@@ -63,7 +63,7 @@ def passwords_of(running: PatroniInUse) -> dict[str, Secret]:
 
 
 def compared(told: Mapping[str, Mapping[str, Secret]]) -> tuple[dict[str, Secret], dict[str, list[str]]]:
-    """Return what all hosts that tell agree on, and for the other names the hosts that differ. Pure."""
+    """Return the values on which all hosts agree and, for the other keys, the hosts that disagree."""
     agreed: dict[str, Secret] = {}
     differing: dict[str, list[str]] = {}
     for name in dict.fromkeys(name for each in told.values() for name in each):
@@ -76,13 +76,13 @@ def compared(told: Mapping[str, Mapping[str, Secret]]) -> tuple[dict[str, Secret
 
 
 def unfit(passwords: Mapping[str, Secret]) -> dict[str, str]:
-    """Return those that a credentials file cannot hold, by its names, and why: a host's answer may be anything."""
+    """Return, by key, why a password is not valid in a credentials file. A host may return anything."""
     problems = {name: next(value_problems(name, value), "") for name, value in passwords.items()}
     return {name: why for name, why in problems.items() if why}
 
 
 def take_over(inventory: Inventory, hosts: Mapping[str, Reader]) -> Taken:
-    """Ask the connected hosts what they run with. Nothing is changed and nothing is raised."""
+    """Read the passwords in use on the connected hosts. Changes nothing and never raises."""
     paths = Layout(inventory.cluster.base_dir)
     patroni = PatroniInUseFact(f"{paths.patroni}/secrets.yml")
     pooler, backups = PoolerInUseFact(f"{paths.pgbouncer}/userlist.txt"), SecretsFact(paths.base)
@@ -118,28 +118,28 @@ def take_over(inventory: Inventory, hosts: Mapping[str, Reader]) -> Taken:
 
 
 def completed(found: Found, taken: Taken, *, strict: bool) -> Found:
-    """Return the file with what it lacks from the hosts; what nobody tells stays missing.
+    """Return the file's contents, completed from the hosts. What no host has stays missing.
 
-    Raises `CredentialsError` with `strict` where a password that is missing is in use and cannot be told: making
-    up another one would part the members of Raft, or lock somebody out.
+    With `strict`, raises `CredentialsError` if a missing password is in use but cannot be determined: generating a
+    new one would split the Raft cluster or lock a client out.
     """
     whole = taken.completing(found)
     problems = [f"{found.path}: {problem}" for problem in _in_the_way(taken, whole.missing)]
     if strict and problems:
         change = any(name in whole.missing for name in taken.unfit)
-        hint = "put the passwords that are in use into the file by hand"
+        hint = "add the passwords that are in use to the file manually"
         raise CredentialsError("\n".join(problems), hint="change it on the hosts first" if change else hint)
     return whole
 
 
 def _in_the_way(taken: Taken, missing: Collection[str]) -> Iterator[str]:
-    """Yield why names that are missing cannot be told."""
+    """Yield why missing keys cannot be filled in."""
     for name, hosts in taken.differing.items():
         if name in missing:
-            yield f"{name}: missing, and the hosts use different ones: {', '.join(hosts)}"
+            yield f"{name}: missing, and it differs between the hosts: {', '.join(hosts)}"
     for name, why in taken.unfit.items():
         if name in missing:
             yield f"{name}: missing, and the one in use {why}"
     if VITAL in missing:
         for host, why in taken.unread.items():
-            yield f"{VITAL}: missing, and {host} has one that cannot be read: {why}"
+            yield f"{VITAL}: missing, and could not read the one in use on {host}: {why}"

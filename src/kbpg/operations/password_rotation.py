@@ -1,25 +1,25 @@
-"""Put new passwords into force, and prove that each one is let in and the old one refused.
+"""Put new passwords into effect, and verify that each is accepted and the old one rejected.
 
-Raft's goes from one member to the next, in an order in which a majority never is on both sides.
-Patroni reads the password at its start only, and members with different ones do not hear each other. With three of
-them, A and C replicas and B the leader:
+The Raft password is changed one member at a time, in an order in which the old and the new side never both have a
+majority. Patroni reads it only at startup, and members with different passwords cannot communicate. With replicas A
+and C and primary B:
 
-1. A restarts with the new password. It is alone in Raft, and streams from B; B and C are the majority.
-2. B restarts with it, while clients wait (PAUSE): now A and B are the majority. C is alone, and follows what it knew.
-   A takes over, or B takes its lock up again: Patroni decides.
+1. A restarts with the new password. It is alone in Raft and streams from B; B and C are the majority.
+2. B restarts with it while clients are paused. Now A and B are the majority, and C is alone and keeps following the
+   primary that it last knew. Patroni decides whether A takes over or B reacquires the leader lock.
 3. C restarts with it.
 
-Nobody is promoted without a majority, and the two majorities, before and after 2., have B in common, whose journal of
-Raft outlives its restart: there are never two leaders, whatever dies when. B must not give its lock back as it stops:
-C would take it, and lose it with the majority. Nor may its Patroni see that PostgreSQL is stopped. So Patroni is
-frozen, PostgreSQL stopped cleanly, and the container restarted, by one script on B's own host, which goes on should
-kbpg be killed; should it be ended too, the watchdog ends a frozen Patroni. From 1. to 3. one member is missing,
-and a leader that dies is replaced by nobody until it is back.
+No node is promoted without a majority, and the majorities before and after step 2 share B, whose Raft journal
+survives the restart. So there are never two primaries, whichever node fails at any point. B must not release the lock
+as it stops: C would take it and then lose it along with the majority. Nor may B's Patroni notice that PostgreSQL has
+stopped. So a single script on B freezes Patroni, stops PostgreSQL cleanly and restarts the container. The script
+continues if kbpg is killed; if it is killed too, the watchdog kills the frozen Patroni. From step 1 to step 3 one
+member is missing, so a failed primary is not replaced until it comes back.
 
-Where Patroni has one synchronous standby by name (before 4.0), that is C in 2. It cannot take over, and B hesitates a
-few seconds more.
+If Patroni has a single named synchronous standby (before 4.0), that is C in step 2. It cannot take over, and B takes
+a few seconds longer.
 
-What was done is asked of the members themselves, so a rotation that was killed is ended by the same call.
+Progress is read from the members themselves, so the same call finishes an interrupted rotation.
 """
 
 from __future__ import annotations
@@ -71,14 +71,14 @@ if TYPE_CHECKING:
     from kbpg.engine.context import Context
 
 
-# --- Which members of Raft have the new password and which the old one, and who comes next: pure but for `look` ---
-# Members with different passwords do not hear each other, so each side counts the other as away. Whoever changes goes
-# from one side to the other; a majority of all is on one side at most, and nobody is promoted without one.
+# --- Order of the Raft password change ---
+# Members with different passwords cannot communicate, so each side sees the other as down. At most one side has a
+# majority, and no node is promoted without one.
 
 
 @dataclass(frozen=True)
 class Sides:
-    """What the members that have the `new` and the `old` password say, by host; and why the others are `silent`."""
+    """The status of the members with the `new` and the `old` password, and the errors of the others, by host."""
 
     new: Mapping[str, RaftStatus]
     old: Mapping[str, RaftStatus]
@@ -86,26 +86,23 @@ class Sides:
 
     @property
     def count(self) -> int:
-        """Return how many members there are."""
         return len(self.new) + len(self.old) + len(self.silent)
 
     @property
     def majority(self) -> int:
-        """Return how many members make a quorum."""
         return self.count // 2 + 1
 
     @property
     def may_lead(self) -> bool:
-        """Return whether one side has the members for a quorum, so that somebody leads, or soon will."""
+        """Return whether one side has enough members for a quorum, so that there is or soon will be a primary."""
         return max(len(self.new), len(self.old)) >= self.majority
 
     def of(self, host: str) -> RaftStatus | None:
-        """Return what this host's member says."""
         return self.new.get(host) or self.old.get(host)
 
 
 def look(site: Site) -> Sides:
-    """Ask every member now, with the new password and then with the old one."""
+    """Query every member with the new password, and then with the old one."""
     context = site.context
     port, own = context.inventory.ports.raft, context.credentials.raft_password
     before = (context.former or context.credentials).raft_password
@@ -134,12 +131,12 @@ def look(site: Site) -> Sides:
 
 
 def next_one(seen: Sides, leader: str, addresses: Mapping[str, str]) -> str:
-    """Return which host with the old password comes next; `leader` leads now, "" where nobody does.
+    """Return the next host to restart with the new password. `leader` is the current primary, or "".
 
-    Replicas, as long as the others of the old side are a majority; then the leader, with which the majority goes to
-    the new side; then the rest. `addresses` are those of Raft, by host: a member that starts dials at once those
-    whose address sorts before its own, and is dialled by others up to a second later (`_shouldConnect`
-    and connectionRetryTime of pysyncobj; ADR 0022). So those that the leader will dial come first.
+    Replicas go first, as long as the old side keeps its majority; then the primary, which moves the majority to the
+    new side; then the rest. `addresses` are the Raft addresses, by host. A starting member connects at once to those
+    whose address sorts before its own, while the others connect to it up to a second later (`_shouldConnect` and
+    connectionRetryTime of pysyncobj; ADR 0022). So the members that the primary will connect to go first.
     """
     if leader in seen.old and len(seen.old) - 1 < seen.majority:
         return leader
@@ -151,44 +148,46 @@ def _order(name: str, leader: str, addresses: Mapping[str, str]) -> tuple[bool, 
 
 
 def why_not_replica(seen: Sides, host: str, leader: str, addresses: Mapping[str, str]) -> str | None:
-    """Return why Raft cannot miss the member of `host`, a replica, or None."""
+    """Return why Raft cannot do without the replica `host`, or None."""
     status = seen.of(leader)
     if status is None or not status.has_quorum:
-        return f"{leader} sees no Raft quorum"
+        return f"{leader} has no Raft quorum"
     if not holds_without(status, addresses[host]):
-        return f"without {host} Raft would lose its quorum, as {leader} sees it"
+        return f"Raft would lose its quorum without {host}, according to {leader}"
     return None
 
 
 def why_not_leader(seen: Sides) -> str | None:
-    """Return why the leader cannot go over to the new side, or None: it needs a majority there."""
+    """Return why the primary cannot move to the new side, or None. It needs a majority there."""
     if len(seen.new) + 1 >= seen.majority:
         return None
-    return f"{len(seen.new)} of {seen.count} members have the new password: with the leader no majority"
+    return (
+        f"only {len(seen.new)} of {seen.count} members have the new password, too few for a majority with it"
+    )
 
 
 def unsafe(counted: Sequence[str], host: str, *, any_of: bool) -> bool:
-    """Return whether commits would wait for nobody once `host` restarts, or already do.
+    """Return whether commits would have no synchronous standby once `host` restarts, or already have none.
 
-    `counted` are the synchronous standbys; `any_of`: for any of them, so that each of them may go but the last. Where
-    they are named (Patroni before 4.0), commits wait until Patroni names another.
+    `counted` are the synchronous standbys. With `any_of` (quorum commit), any but the last may be restarted. With
+    named standbys (Patroni before 4.0), commits wait until Patroni names another.
     """
     return not (set(counted) - {host} if any_of else counted)
 
 
-# --- Raft's password changed on one member after the other ---
+# --- Raft password rotation ---
 
 
 ANSWER_DEADLINE = 30.0
-"""Seconds for members to answer that may just be starting."""
+"""Seconds for members that may still be starting to respond."""
 READY_DEADLINE = 60.0
-"""Seconds for a leader to be there, and for replicas to stream and to be counted, before another member goes."""
+"""Seconds to wait, before the next restart, for a primary and for streaming, synchronous replicas."""
 LEADER_STOP = 10
-"""Seconds for the leader's PostgreSQL to stop; after them it is killed, which costs no commit but a recovery."""
+"""Seconds for the primary's PostgreSQL to stop. It is then killed, which loses no commit but needs crash recovery."""
 
-# Without a time to stop in: PostgreSQL is down by then, and a frozen Patroni obeys nobody. `restart` is one order to
-# Docker, carried out whatever becomes of who gave it. Should this end before it, the watchdog beside Patroni ends the
-# frozen one (docs/adr/0016-watchdog.md).
+# No grace period: PostgreSQL is down by then, and a frozen Patroni does not handle signals. `restart` is a single
+# request that Docker completes even if the caller dies. If the script dies before that, the watchdog kills the frozen
+# Patroni (docs/adr/0016-watchdog.md).
 _OVER = r"""
 trap '' HUP PIPE TERM
 exec >/dev/null
@@ -198,17 +197,15 @@ docker restart -t 0 "$1"
 _STOP = f'{FREEZE} && pg_ctl stop -D "$PGDATA" -m fast -s -t {LEADER_STOP}'
 
 Write = Callable[[str], None]
-"""Writes the files of Patroni on a host, with the new password; nothing reads them yet."""
+"""Writes Patroni's files on a host with the new password, without reloading them."""
 
 
 def raft_obstacles(site: Site) -> list[str]:
-    """Return why it cannot begin: every member must hear every other, and every replica stream."""
+    """Return why the rotation cannot start: all members must be connected, and all replicas streaming."""
     seen = raft_members.look(site)
     lines = seen.apart
     if not seen.healthy and not lines:
-        lines.append(
-            "the members of Raft are not those of the inventory, or see no quorum (kbpg raft status)"
-        )
+        lines.append("the Raft members do not match the inventory, or have no quorum (kbpg raft status)")
     return lines or _not_streaming(site)
 
 
@@ -217,20 +214,19 @@ def _not_streaming(site: Site) -> list[str]:
         leader, streaming = _streaming(site)
     except NotKnown as reason:
         return [reason.reason]
-    return [f"{n} does not stream" for n in site.context.db_names if n != leader and n not in streaming]
+    return [f"{n} is not streaming" for n in site.context.db_names if n != leader and n not in streaming]
 
 
 def rotate_raft_password(site: Site, write: Write, pause_options: PauseOptions) -> list[str]:
-    """Bring all members to the new password, and return what that cost, in lines.
+    """Move all members to the new password, and return lines that describe the impact.
 
-    Raises `NotConverged` where something is in the way of the next one, `HostError`; --resume goes on from there.
+    Raises `NotConverged` if the next member cannot be restarted, or `HostError`; --resume continues from there.
     """
     began, lines = time.monotonic(), list[str]()
     while (seen := _answered(site)).old:
         if not lines:
             site.say(
-                "until every member of Raft has the new password, a minute or two, nobody takes over from a leader "
-                "that dies"
+                "automatic failover is unavailable for a minute or two, until every Raft member has the new password"
             )
         _require_unpaused(site)
         leader = _leader(site, seen)
@@ -242,34 +238,36 @@ def rotate_raft_password(site: Site, write: Write, pause_options: PauseOptions) 
             lines.append(f"{host} was restarted")
     if seen.silent:
         raise NotConverged(
-            f"Raft on {' and '.join(seen.silent)} does not answer",
+            f"Raft on {' and '.join(seen.silent)} is not responding",
             detail=list(seen.silent.values()),
             hint="kbpg diagnose",
         )
-    _await(site, "the members of Raft are not whole", RETURN_DEADLINE, lambda: not raft_obstacles(site))
+    _await(site, "all Raft members to reconnect", RETURN_DEADLINE, lambda: not raft_obstacles(site))
     if lines:
         lines.append(f"automatic failover was off for {time.monotonic() - began:.0f} s")
     return lines
 
 
 def _require_unpaused(site: Site) -> None:
-    """Raise `Refused` under Patroni's pause: a Patroni that starts then leaves PostgreSQL stopped (patroni/ha.py).
+    """Raise `Refused` if Patroni is paused: after a restart it would leave PostgreSQL stopped (patroni/ha.py).
 
-    The pause is the cluster's: one node's word is enough, and one that is away may be the next to be mended. Where no
-    node says anything it is not known. Raises `NotConverged` then.
+    The pause is cluster-wide, so one node's response is enough; a node that is down may be the next to be repaired.
+    Raises `NotConverged` if no node responds.
     """
     names, node = site.context.db_names, NodeFact(site.context.inventory.ports.patroni)
     odd, silent = differing(site, node, paused=False)
     if odd:
-        raise Refused("Patroni is paused: no node may be restarted now", hint=f"kbpg resume, then {RESUME}")
+        raise Refused("cannot restart nodes while Patroni is paused", hint=f"kbpg resume, then {RESUME}")
     if len(silent) == len(names):
         raise NotConverged(
-            "no node says whether Patroni is paused", detail=tuple(silent.values()), hint="kbpg diagnose"
+            "could not determine whether Patroni is paused: no node responded",
+            detail=tuple(silent.values()),
+            hint="kbpg diagnose",
         )
 
 
 def _answered(site: Site) -> Sides:
-    """Return the sides once every member answers, or at the deadline."""
+    """Return the members' state once all of them respond, or at the timeout."""
     for _ in poll(ANSWER_DEADLINE, INTERVAL):
         seen = look(site)
         if not seen.silent:
@@ -278,7 +276,7 @@ def _answered(site: Site) -> Sides:
 
 
 def _leader(site: Site, seen: Sides) -> str:
-    """Return who leads; "" where no side has the members for that, so that the next one is what mends it."""
+    """Return the primary, or "" if neither side has a majority, in which case the next restart restores one."""
     found = [""]
 
     def known() -> bool:
@@ -287,7 +285,7 @@ def _leader(site: Site, seen: Sides) -> str:
         return bool(found[0])
 
     if seen.may_lead:
-        _await(site, "nobody leads", READY_DEADLINE, known)
+        _await(site, "a primary", READY_DEADLINE, known)
     return found[0]
 
 
@@ -295,22 +293,22 @@ def _replica_over(site: Site, seen: Sides, host: str, leader: str, write: Write)
     """Restart the Patroni of a replica with the new password, and wait until it streams again."""
     if leader:
         if why := why_not_replica(seen, host, leader, addresses(site.context)):
-            raise NotConverged(f"{host} is not restarted: {why}", hint="kbpg raft status")
+            raise NotConverged(f"cannot restart {host}: {why}", hint="kbpg raft status")
         _await_ready(site, seen, host)
         if host not in _streaming(site)[1]:
             await_rewind(site, host)
     write(host)
-    site.say(f"{host} restarts with the new password")
+    site.say(f"restarting {host} with the new password")
     site.hosts[host].run(["docker", "restart", "-t", str(PATRONI_STOP), PATRONI], timeout=PATRONI_STOP + 60.0)
-    _await(site, f"{host} has no new password", READY_DEADLINE, lambda: host in look(site).new, host)
+    _await(site, f"{host} to use the new password", READY_DEADLINE, lambda: host in look(site).new, host)
     if leader:
-        _await(site, f"{host} does not stream", RETURN_DEADLINE, lambda: host in _streaming(site)[1], host)
+        _await(site, f"{host} to start streaming", RETURN_DEADLINE, lambda: host in _streaming(site)[1], host)
 
 
 def _await_ready(site: Site, seen: Sides, host: str) -> None:
-    """Wait until commits do not depend on `host` alone, and all stream that can.
+    """Wait until commits do not depend on `host` alone, and every replica that can stream does.
 
-    A replica that stayed on the old side follows what it knew, which may be a leader that is none any more.
+    A replica on the old side follows the primary that it last knew, which may have been demoted.
     """
     crossed = len(seen.new) >= seen.majority
     needed = set(seen.new if crossed else site.context.db_names) - {host}
@@ -323,37 +321,35 @@ def _await_ready(site: Site, seen: Sides, host: str) -> None:
         off = site.context.inventory.cluster.synchronous == "off"
         return off or not unsafe([*kinds], host, any_of="quorum" in kinds.values())
 
-    _await(
-        site, f"the others do not stream, or no commit waits for them, without {host}", READY_DEADLINE, ready
-    )
+    _await(site, f"the replicas other than {host} to stream and confirm commits", READY_DEADLINE, ready)
 
 
 def _lead_over(site: Site, seen: Sides, leader: str, write: Write, pause_options: PauseOptions) -> str:
-    """Take the leader to the new side, and the majority with it, while clients wait; return what that was like."""
+    """Move the primary, and with it the majority, to the new side while clients are paused. Return a summary."""
     if why := why_not_leader(seen):
-        raise NotConverged(f"{leader}, which leads, is not restarted: {why}", hint="kbpg raft status")
+        raise NotConverged(f"cannot restart the primary {leader}: {why}", hint="kbpg raft status")
     _await(
         site,
-        f"{' and '.join(seen.new)} does not stream",
+        f"{' and '.join(seen.new)} to start streaming",
         READY_DEADLINE,
         lambda: not set(seen.new) - set(_streaming(site)[1]),
     )
     checkpoint(site, leader)
-    with pause_clients(site, leader, "a new password for Raft", pause_options, stays=True) as clients:
+    with pause_clients(site, leader, "Raft password rotation", pause_options, stays=True) as clients:
         write(leader)
-        site.say(f"{leader} leads and restarts with the new password; clients wait")
+        site.say(f"restarting the primary {leader} with the new password; clients are paused")
         argv = ["setsid", "--wait", "sh", "-c", _OVER, "kbpg-raft", PATRONI, _STOP]
         site.hosts[leader].run(argv, timeout=LEADER_STOP + 60.0)
         leads, text = _taken_up(site, clients, [leader, *seen.new])
     for name, problem in clients.problems.items():
         site.say(f"{name}: {problem}")
     if not leads:
-        _await(site, "nobody leads", RETURN_DEADLINE, lambda: bool(_streaming(site)[0]), leader)
+        _await(site, "a primary", RETURN_DEADLINE, lambda: bool(_streaming(site)[0]), leader)
     return text
 
 
 def _taken_up(site: Site, clients: PoolerPause, names: list[str]) -> tuple[str, str]:
-    """Wait for one of these to lead, let clients go on, and return who leads ("" for nobody) and how that went."""
+    """Wait for one of `names` to become the primary and resume clients. Return it, or "", and a summary."""
     ends = clients.since + bound(site.context)
     keep_waking(site, names, clients, ends)
     leads = first_to_lead(site, names, ends, Event()) or ""
@@ -361,12 +357,12 @@ def _taken_up(site: Site, clients: PoolerPause, names: list[str]) -> tuple[str, 
     seconds = time.monotonic() - clients.since
     clients.go_on()
     if late:
-        return leads, f"no write reached a leader through {' and '.join(late)} within {seconds:.1f} s"
-    return leads, f"{leads} leads; clients waited {seconds:.1f} s"
+        return leads, f"could not write to a primary through {' and '.join(late)} within {seconds:.1f} s"
+    return leads, f"{leads} is the primary; clients waited {seconds:.1f} s"
 
 
 def _streaming(site: Site) -> tuple[str, dict[str, StreamingReplica]]:
-    """Return who leads, and what streams from it. Raises `NotKnown`."""
+    """Return the primary and its streaming replicas. Raises `NotKnown`."""
     node = NodeFact(site.context.inventory.ports.patroni)
     facts = site.look(dict.fromkeys(site.context.db_names, (node,)))
     leader = leader_of(facts, node, site.context.db_names)
@@ -374,40 +370,42 @@ def _streaming(site: Site) -> tuple[str, dict[str, StreamingReplica]]:
 
 
 def _await(site: Site, what: str, seconds: float, so: Callable[[], bool], host: str = "") -> None:
-    """Wait until it is so. Raises `NotConverged` with `what`, and the log of `host`, at the deadline.
+    """Wait until `so` returns true. On timeout, raises `NotConverged` with `what` and the log of `host`.
 
-    The rotation comes to no end without every member: raises the `HostError` of one whose connection has ended.
+    The rotation needs every member, so a lost connection to any of them raises `HostError`.
     """
     for _ in site.poll(seconds, each=site.context.db_names):
         with suppress(NotKnown, HostError):
             if so():
                 return
     detail = log_lines(site, PATRONI, host) if host else ()
-    raise NotConverged(f"{what} after {seconds:g} s", detail=detail, hint="kbpg diagnose")
+    raise NotConverged(
+        f"timed out after {seconds:g} s waiting for {what}", detail=detail, hint="kbpg diagnose"
+    )
 
 
-# --- The proof of a rotation: each new password is let in wherever it has to be, and the old one nowhere ---
-# A door is one way in. Each is tried with the new password until it is let in, and then with the old one until that
-# is refused: a reload takes Patroni's next round, a replica replays an ALTER ROLE a moment later.
+# --- Verification ---
+# Each endpoint is tried with the new password until it is accepted, and then with the old one until it is rejected.
+# Retries are needed: a reload waits for Patroni's next HA cycle, and a replica replays ALTER ROLE with a delay.
 
 
 WORKERS = 16
-"""Doors that are tried at the same time."""
+"""Number of endpoints that are tested concurrently."""
 _QUERY = "select 1"
 _CONSOLE = "show version"
 _DATABASES = "select datname from pg_catalog.pg_database where datallowconn"
 
 Try = Callable[[Secret], bool]
-"""Returns whether a password is let in (True) or refused (False); raises `Untold` where neither is told."""
+"""Returns whether a password is accepted. Raises `LoginInconclusive` if it is neither accepted nor rejected."""
 
 
 class Untold(Exception):
-    """Nobody said whether the password is the right one, and why."""
+    """A login attempt did not show whether the password is correct."""
 
 
 @dataclass(frozen=True)
 class Door:
-    """A way in: the name in the file of its password, where it is in words, and how it is tried."""
+    """A place to log in: the credentials file key of its password, a description, and how to test it."""
 
     name: str
     where: str
@@ -415,9 +413,9 @@ class Door:
 
 
 def prove(site: Site, names: Collection[str]) -> list[str]:
-    """Try every door of the passwords `names` and return a line for each password.
+    """Test every endpoint of the passwords `names`, and return one line per password.
 
-    Raises `NotConverged` with each door that does not let the new password in, or lets the old one in, in time.
+    Raises `NotConverged` with each endpoint that, at the timeout, rejects the new password or accepts the old one.
     """
     context = site.context
     new, old = context.credentials.values(), (context.former or context.credentials).values()
@@ -427,16 +425,16 @@ def prove(site: Site, names: Collection[str]) -> list[str]:
         tried = pool.map(lambda door: _wrong(door, new[door.name], old[door.name], deadline), doors)
         wrong = [f"{door.where}: {why}" for door, why in zip(doors, tried, strict=True) if why]
     if wrong:
-        raise NotConverged("the new passwords are not proven", detail=wrong)
+        raise NotConverged("could not verify the new passwords", detail=wrong)
     counts = {name: sum(door.name == name for door in doors) for name in names}
     return [
-        f"{word}: the new password is let in, the old one refused ({counts[name]} ways in)"
+        f"{word}: the new password is accepted, the old one rejected ({counts[name]} endpoints)"
         for name, word in zip(names, words_for(names), strict=True)
     ]
 
 
 def _wrong(door: Door, new: Secret, old: Secret, deadline: float) -> str:
-    """Return what is wrong with a door at the deadline (seconds), "" where it is as it should be."""
+    """Return what is still wrong with an endpoint after `deadline` seconds, or ""."""
     ends = time.monotonic() + deadline
     return _until(door, new, ends, wanted=True) or (
         _until(door, old, ends, wanted=False) if old != new else ""
@@ -449,19 +447,18 @@ def _until(door: Door, password: Secret, ends: float, *, wanted: bool) -> str:
         try:
             if door.lets_in(password) is wanted:
                 return ""
-            why = f"{which} is {'refused' if wanted else 'still let in'}"
+            why = f"{which} is {'rejected' if wanted else 'still accepted'}"
         except Untold as reason:
-            why = f"{which} could not be tried: {reason}"
+            why = f"could not test {which}: {reason}"
         if time.monotonic() >= ends:
             return why
         time.sleep(INTERVAL)
 
 
-# --- the doors ---------------------------------------------------------------------------------------
+# --- Login endpoints ---
 
 
 def _doors(site: Site, name: str) -> Iterator[Door]:
-    """Yield the ways in of one password."""
     context = site.context
     ports, own = context.inventory.ports, context.credentials
     on_servers = {
@@ -489,15 +486,15 @@ def _doors(site: Site, name: str) -> Iterator[Door]:
 
 
 def _application(own: Credentials, name: str) -> str:
-    """Return the application's role, or the inventory's, whose password this is; "" for another."""
+    """Return the application role or inventory role that has this password key, or ""."""
     users = {role_password_name(role): role for role in own.roles}
     return users.get(name, own.app_user if PASSWORDS.get(name) == "app_password" else "")
 
 
 def _of_application(site: Site, name: str, user: str) -> Iterator[Door]:
-    """Yield the ways in of a role, past PgBouncer and through it, to each pool that it has there.
+    """Yield the endpoints of a role: bypassing PgBouncer, and through each of the role's pools.
 
-    A pool outlives its database, and leads nowhere then.
+    A pool outlives its database; such pools are skipped.
     """
     context = site.context
     inventory = context.inventory
@@ -520,7 +517,7 @@ def _of_application(site: Site, name: str, user: str) -> Iterator[Door]:
 
 
 def _login(user: str, database: str, port: int) -> Login:
-    """Return a login whose password is still to be put in, and which has no other."""
+    """Return a login with an empty password to be filled in later, and no fallback password."""
     return Login(user, Secret(""), database, port)
 
 
@@ -551,7 +548,7 @@ def _by_sql(site: Site, name: str, host: str, login: Login, query: str, *, repli
 
 
 def _member(port: int, host: Reader, password: Secret) -> bool:
-    """Ask a member of Raft for its status, with this password and no other."""
+    """Request a Raft member's status with only this password."""
     try:
         status_now(host, port, password)
     except OtherPassword:
@@ -562,7 +559,7 @@ def _member(port: int, host: Reader, password: Secret) -> bool:
 
 
 def _asked(context: Context, host: Reader, password: Secret) -> bool:
-    """Ask Patroni for a change that changes nothing, with this password and no other."""
+    """Send Patroni a PATCH that changes nothing, with only this password."""
     body: dict[str, Any] = {"kbpg_wakes_patroni": None}
     port, login = context.inventory.ports.patroni, (REST_USER, password)
     try:
@@ -574,44 +571,45 @@ def _asked(context: Context, host: Reader, password: Secret) -> bool:
     except (OSError, http.client.HTTPException) as error:
         raise Untold(str(error) or type(error).__name__) from error
     if answer.status != UNAUTHORIZED and answer.status >= 300:
-        raise Untold(f"Patroni answered {answer.status}")
+        raise Untold(f"Patroni responded with HTTP {answer.status}")
     return answer.status != UNAUTHORIZED
 
 
-# --- New passwords into force, in an order in which nobody who has the right one is refused for long ---
-# The context has the new passwords as its credentials, and those of before as `former`. Everything is done by
-# stages of the steps, which compare before they change, so a rotation that was killed is ended by the same calls:
+# --- Rotation ---
+# The order keeps the time short during which a client with the right password is rejected. The context has the new
+# passwords as its credentials, and the old ones as `former`. All work is done by stages that compare before they
+# change, so the same calls finish an interrupted rotation:
 #
-# 1. The roles that db hosts log in with (superuser, replicator, rewind_user), then Patroni's files and a reload,
-#    node by node, which is what REST's password needs too. Connections that exist go on, streaming replication
-#    included. A replica that connects anew in between is refused, and tries again every wal_retrieve_retry_interval
-#    (500 ms, `services/postgres.py`) until its Patroni has read the file, which a request makes it do at once.
-#    Patroni itself comes over the socket, where no password is asked for.
-# 2. PgBouncer's own role, together with its files on all proxies. PgBouncer looks every client's password up with it,
-#    over connections that it opens and closes as it likes; one that it opens between the ALTER ROLE and the reload is
-#    refused, and clients that are logging in get an error. So the files are written first, then clients wait (PAUSE:
-#    it closes those connections, and logins wait as queries do), the role is altered, each PgBouncer reloads, each
-#    node has replayed the role, and clients go on. The guard of the pause lets them go on if kbpg is killed; between
-#    the ALTER ROLE and the reload, a fraction of a second, that leaves logins refused until the rotation is resumed.
-# 3. The roles of applications, last, because from their ALTER ROLE on the old password is refused and nobody has the
-#    new one yet. Sessions that exist go on. PgBouncer keeps the keys of the last login of each user in each database,
-#    and opens server connections with them: the proof logs in to each of its pools, so that sessions of before get
-#    new server connections too. It also has the verifiers of these roles and of the superuser in its file, which
-#    follows at once: until then it lets the old password in, and from then on the new one. That comes after 2., whose
+# 1. The roles that db hosts log in with (superuser, replicator, rewind_user), then Patroni's files and a reload, node
+#    by node, which also covers the REST API password. Existing connections continue, including streaming replication.
+#    A replica that reconnects in between is rejected, and retries every wal_retrieve_retry_interval (500 ms,
+#    `services/postgres.py`) until its Patroni has read the file, which a request triggers at once. Patroni itself
+#    connects over the socket, which needs no password.
+# 2. PgBouncer's own role, together with its files on all proxies. PgBouncer uses that role to look up every client's
+#    password, over connections that it opens and closes at will. One opened between the ALTER ROLE and the reload is
+#    rejected, and clients that are logging in get an error. So the files are written first, and PAUSE closes those
+#    connections and holds logins like queries. Then the role is altered, the PgBouncers reload, each node replays the
+#    change, and clients resume. The pause guard resumes them if kbpg is killed. If that happens in the fraction of a
+#    second between the ALTER ROLE and the reload, logins are rejected until the rotation is resumed.
+# 3. Application roles come last, because from their ALTER ROLE on the old password is rejected and no client has the
+#    new one yet. Existing sessions continue. PgBouncer keeps the keys of each user's last login to each database and
+#    opens server connections with them; the verification logs in to each pool, so that older sessions get new server
+#    connections too. PgBouncer's file also has the verifiers of these roles and the superuser, and is updated right
+#    away: until then PgBouncer accepts the old password, afterwards the new one. This must follow step 2, whose
 #    password is in the same file. The exporters, which log in as one of these roles, start with its new password.
-# 4. Raft's password, which is rotated by itself (`rotate_raft_password`).
-# 5. The proof: each new password is let in, each old one refused (`prove`).
+# 4. The Raft password, which is rotated separately (`rotate_raft_password`).
+# 5. Verification that each new password is accepted and each old one rejected (`verify_passwords`).
 
 
 OF_SERVERS = frozenset(
     {"POSTGRES_SUPERPASS", "POSTGRES_REPLICATION_PASS", "POSTGRES_REWIND_PASS", "PATRONI_REST_PASS"}
 )
-"""Names of the passwords that are on the db hosts."""
+"""Keys of the passwords that are stored on the db hosts."""
 OF_POOLER = "PGBOUNCER_AUTH_PASS"
 
 
 class Apply(Protocol):
-    """Makes steps so, with the new credentials, and says how that went; `watched` as in `Run`."""
+    """Applies steps with the new credentials and returns the report; `watched` as in `Run`."""
 
     def __call__(self, steps: Sequence[Step], *, watched: bool = True) -> Report: ...
 
@@ -620,21 +618,21 @@ class Stopped(KbpgError):
     """A step of the rotation failed; the report says where."""
 
     def __init__(self, report: Report) -> None:
-        super().__init__("the passwords are not all in force yet")
+        super().__init__("not all new passwords are in effect yet")
         self.report = report
 
 
 def rotate(site: Site, names: Collection[str], apply: Apply, pause_options: PauseOptions) -> list[str]:
-    """Put the new passwords of `names` into force, prove them, and return what was proven and what it cost, in lines.
+    """Put the new passwords of `names` into effect and verify them. Return lines on the verification and the impact.
 
-    `names` are one of `rotation.parts`. What a rotation that was killed has done stays done. Raises `Stopped`,
-    `NotConverged` where clients cannot be made to wait or a proof fails, `HostError`.
+    `names` is one of `rotation.parts`. Work done by an interrupted rotation is kept. Raises `RotationStepFailed`,
+    `NotConverged` if clients cannot be paused or the verification fails, and `HostError`.
     """
     cost: list[str] = []
     if rotation.ALONE in names:
         write = partial(_write_file, apply)
         cost = rotate_raft_password(site, write, pause_options)
-        # Their files are on all nodes by now, and read; what was killed before it was noted is noted here
+        # All nodes have loaded the new files by now; this records any that an interrupted run did not record
         _made(apply([steps.SERVERS_STEP]))
     if OF_SERVERS & set(names):
         _made(apply([steps.SERVERS_STEP]))
@@ -647,12 +645,12 @@ def rotate(site: Site, names: Collection[str], apply: Apply, pause_options: Paus
         _made(apply([steps.APPLICATIONS_STEP]))
     _made(apply([steps.LOGINS_STEP]))
     _made(apply([steps.CONSUMERS_STEP]))
-    site.say("proving the new passwords")
+    site.say("verifying the new passwords")
     return [*prove(site, names), *cost]
 
 
 def _write_file(apply: Apply, host: str) -> None:
-    """Write Patroni's files on a host; nothing reads them yet, and clients may be waiting."""
+    """Write Patroni's files on a host without reloading them. Clients may be paused meanwhile."""
     _made(apply([steps.node_file(host)], watched=False))
 
 
@@ -662,33 +660,33 @@ def _made(report: Report) -> None:
 
 
 def _take_at_once(site: Site) -> None:
-    """Let each Patroni do now what it does in its next round: take the new settings, write its password file."""
+    """Make each Patroni load the new settings and write its password file now, instead of in its next HA cycle."""
     for name in site.context.db_names:
-        with suppress(HostError):  # then it is the next round, up to loop_wait later
+        with suppress(HostError):  # it then happens up to loop_wait later
             wake(site.context, site.hosts[name])
 
 
 def _switch_pooler(site: Site, apply: Apply, pause_options: PauseOptions) -> None:
-    """Alter PgBouncer's role and reload all PgBouncers while clients wait.
+    """Alter PgBouncer's role and reload all PgBouncers while clients are paused.
 
-    Where a rotation was killed after the role was altered, waiting would only make it longer for those who log in.
+    If an interrupted rotation has already altered the role, pausing would only prolong the login failures.
     """
     if _altered(site):
         _made(apply([steps.POOLER_SWITCH_STEP]))
         return
     with pause_clients(
-        site, leader(site), "a new password for PgBouncer", pause_options, stays=True
+        site, leader(site), "PgBouncer password rotation", pause_options, stays=True
     ) as clients:
         report = apply([steps.POOLER_SWITCH_STEP], watched=False)
         clients.go_on()
     _made(report)
     problems = [f"{name}: {text}" for name, text in clients.problems.items()]
     if problems:
-        raise NotConverged("clients may wait longer", detail=problems, hint="kbpg status")
+        raise NotConverged("some PgBouncer clients may still be paused", detail=problems, hint="kbpg status")
 
 
 def _altered(site: Site) -> bool:
-    """Return whether the leader has the new password of PgBouncer's role already."""
+    """Return whether PgBouncer's role already has the new password on the primary."""
     context, node = site.context, NodeFact(site.context.inventory.ports.patroni)
     fact = RolesFact(context.superuser())
     on = leader(site)
@@ -698,21 +696,21 @@ def _altered(site: Site) -> bool:
 
 
 def in_the_way(report: Report) -> list[str]:
-    """Return what is not as the old file wants it, from a plan with that one; empty where a rotation may begin."""
+    """Return the differences in a plan made with the old credentials. A rotation may start only if there are none."""
     odd = [outcome for outcome in report.outcomes if outcome.status is not Status.OK]
     return [f"{each.place}: {each.resource}: {'; '.join(each.lines) or each.status}" for each in odd]
 
 
 def unfinished(context: Context, options: Options) -> Unfinished:
-    """Return what a session says of a rotation that is under way, or was broken off."""
+    """Return the warning and the error for a rotation that is in progress or was interrupted."""
     path = context.inventory.credentials_path
     new = rotation.new_path(path)
-    in_force = f"each password in force is that of {path.name} or of {new.name}"
+    in_force = f"each password in effect is in either {path.name} or {new.name}"
     if rotation.under_way(path):
-        refusal = LockHeld("passwords are being rotated", hint="wait for its end")
-        return Unfinished(f"a rotation of passwords is under way: {in_force}", refusal)
-    text = "a rotation of passwords was broken off"
+        refusal = LockHeld("passwords are being rotated", hint="wait for the rotation to finish")
+        return Unfinished(f"a password rotation is in progress: {in_force}", refusal)
+    text = "a password rotation was interrupted"
     return Unfinished(
-        f"{text}: {in_force}; {rotation.RESUME} ends it",
+        f"{text}: {in_force}; finish it with {rotation.RESUME}",
         CredentialsError(f"{new}: {text}", hint=rotation.RESUME),
     )

@@ -1,7 +1,7 @@
-"""Patroni's maintenance mode, set in its dynamic configuration and seen on every node.
+"""Turn Patroni's maintenance mode (pause) on or off, and confirm it on every node.
 
-A pause that kbpg asks for has a mark beside it until every node that answers has confirmed it. So everybody can tell
-one that Raft made later, after `kbpg pause` had failed, and that nobody knows of.
+A pause requested by kbpg carries a marker until every responding node has confirmed it. The marker identifies an
+unexpected pause that Raft applied late, after `kbpg pause` had already failed.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from kbpg.local import poll
 from kbpg.resources.patroni import RELOAD_MARGIN
 from kbpg.services.patroni import UNCONFIRMED_PAUSE, ConfigFact, NodeFact
 
-# --- Signals to Patroni itself, past the container's first process: shell scripts to run inside the container ---
+# --- Scripts that signal Patroni itself, not the container's first process; run them inside the container ---
 
 
-# What Patroni starts for a moment has its name too, and is its child.
+# Patroni's short-lived child processes have the same name, and are excluded by their parent.
 _PATRONI = r"""
 for status in /proc/[0-9]*/status; do
   awk '/^Name:/ { name = $2 } /^Pid:/ { pid = $2 } /^PPid:/ { parent = "/proc/" $2 "/comm" }
@@ -34,18 +34,18 @@ CONTINUE = f'pids=$({_PATRONI.strip()}); [ -z "$pids" ] || kill -CONT $pids'
 CRASH = f"kill -KILL $({_PATRONI.strip()})"
 
 
-# --- The pause set and ended, and seen on every node ---
+# --- Pause and resume ---
 
 
 NO_PAUSE = {"pause": None, UNCONFIRMED_PAUSE: None}
-"""What ends a pause, in Patroni's dynamic configuration."""
+"""The patch to Patroni's dynamic configuration that ends a pause."""
 
 
 @dataclass(frozen=True)
 class PauseObservation:
-    """What the nodes say: `confirmed` are those that are as wanted, `silent` those that do not answer, and why.
+    """`confirmed` are the nodes in the requested state; `silent` those that did not respond, with the reason.
 
-    A silent node reads the consensus when it comes back, and then does as the others do.
+    An unresponsive node picks the state up from Raft when it comes back.
     """
 
     paused: bool
@@ -55,27 +55,27 @@ class PauseObservation:
 
 
 def pause(site: Site) -> PauseObservation:
-    """Switch automatic failover off and wait until every node that answers says so.
+    """Turn automatic failover off and wait until every responding node confirms it.
 
-    Raises `HostError`; `NotConverged` where one says otherwise at the deadline, or none says anything.
+    Raises `HostError`, or `NotConverged` if at the timeout a node disagrees or none responds.
     """
     return _set(site, paused=True)
 
 
 def resume(site: Site) -> PauseObservation:
-    """Switch automatic failover on again and wait until every node that answers says so. Raises like `pause`."""
+    """Turn automatic failover back on and wait until every responding node confirms it. Raises like `pause`."""
     return _set(site, paused=False)
 
 
 def _set(site: Site, *, paused: bool) -> PauseObservation:
-    """Change it through any node that answers: whichever it is, the consensus passes it on."""
+    """Make the change through any responding node; Raft passes it on to the others."""
     port = site.context.inventory.ports.patroni
     names, node, config = site.context.db_names, NodeFact(port), ConfigFact(port)
     facts = site.look(dict.fromkeys(names, (node, config)))
     answering = [name for name in names if facts.known(node, name)]
     if not answering:
         raise NotConverged(
-            "Patroni answers on no host, so none can be told",
+            "could not change maintenance mode: Patroni is not responding on any host",
             detail=tuple(_said(facts, node, names).values()),
         )
     changed = any(facts.get(node, name).paused is not paused for name in answering)
@@ -84,13 +84,13 @@ def _set(site: Site, *, paused: bool) -> PauseObservation:
         _change(site, answering[0], paused=paused)
     for _ in poll(2 * site.context.inventory.timers.loop_wait + RELOAD_MARGIN, INTERVAL):
         odd, silent = differing(site, node, paused)
-        # Who answered before may be busy with just this
+        # A node that responded earlier may be busy applying this very change
         if not (odd or silent.keys() & {*answering}):
             break
     confirmed = tuple(name for name in names if name not in odd and name not in silent)
     wanted = "paused" if paused else "not paused"
     if odd or not confirmed:
-        doubt = f"{', '.join(odd)} does not say" if odd else "no node says"
+        doubt = f"{', '.join(odd)} did not confirm" if odd else "no node confirmed"
         error = NotConverged(
             f"{doubt} that Patroni is {wanted}",
             detail=() if odd else tuple(silent.values()),
@@ -105,7 +105,7 @@ def _set(site: Site, *, paused: bool) -> PauseObservation:
 
 
 def _change(site: Site, host: str, *, paused: bool) -> None:
-    """Ask for it. A pause whose outcome is not known is taken back."""
+    """Request the change. A pause whose outcome is unknown is rolled back."""
     if not paused:
         configure(site, host, NO_PAUSE)
         return
@@ -116,21 +116,21 @@ def _change(site: Site, host: str, *, paused: bool) -> None:
 
 
 def _take_back(site: Site, host: str, cause: KbpgError) -> NoReturn:
-    """End a pause that not every node has confirmed, because of `cause`. Raises what became of it.
+    """Roll back a pause that not every node confirmed because of `cause`, and raise an error with the result.
 
-    A leader that is cut off steps down, and nobody takes over in a paused cluster.
+    An isolated primary demotes itself, and a paused cluster would not replace it.
     """
     try:
-        # A value that was not there before comes after what Raft still has in its log, and proves that it is done
+        # A new value is applied after whatever is still in the Raft log, so it proves that the log has been drained
         mark = {"pause": False, UNCONFIRMED_PAUSE: f"{_now()}, taken back"}
         configure(site, host, mark, patience=SETTLING)
         configure(site, host, NO_PAUSE)
     except KbpgError as error:
-        cause.detail = (f"it could not be taken back: {error.message}", *error.detail)
-        cause.hint = "once Raft has a quorum again: kbpg resume"
+        cause.detail = (f"could not roll the pause back: {error.message}", *error.detail)
+        cause.hint = "once Raft has a quorum again, run kbpg resume"
         raise cause from error
     raise NotConverged(
-        "not paused: not every node confirmed it, and the pause was taken back",
+        "could not pause Patroni: not every node confirmed the pause, so it was rolled back",
         detail=[cause.message, *cause.detail],
         hint="kbpg status",
     ) from cause
@@ -141,8 +141,7 @@ def _now() -> str:
 
 
 def differing(site: Site, node: NodeFact, paused: bool) -> tuple[list[str], dict[str, str]]:
-    """Look, and return which nodes say that Patroni is paused, or is not, other than `paused`; and which say nothing,
-    with the reason. Those agree with nobody."""
+    """Return the nodes whose pause state differs from `paused`, and the unresponsive nodes with the reason."""
     names = site.context.db_names
     facts = site.look(dict.fromkeys(names, (node,)))
     odd = [name for name in names if (found := facts.known(node, name)) and found.paused is not paused]
@@ -150,7 +149,7 @@ def differing(site: Site, node: NodeFact, paused: bool) -> tuple[list[str], dict
 
 
 def _said(facts: Facts, node: NodeFact, names: list[str]) -> dict[str, str]:
-    """Return why a node says nothing, by host."""
+    """Return the error of each unresponsive node, by host."""
     found = {}
     for name in names:
         try:

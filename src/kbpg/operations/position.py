@@ -1,4 +1,4 @@
-"""How far a node's data reaches, read from the data itself, whether PostgreSQL runs or not."""
+"""Read a node's WAL position from its data directory, whether or not PostgreSQL is running."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from kbpg.services.layout import OWNER, layout
 from kbpg.steps.images import patroni_image
 
 NO_DATA = "holds no data"
-"""What is said of a node that certainly has none; every other text means that its data may be the best there is."""
+"""The result for a node that certainly has no data. Any other text means that its data may be the most advanced."""
 TIMEOUT = 300.0
-"""Seconds to read all WAL since the last checkpoint; pg_waldump reads some 100 MB a second."""
+"""Seconds to read all WAL since the last checkpoint; pg_waldump reads about 100 MB per second."""
 
-# The end of the WAL and not the checkpoint of pg_control: what a replica has acknowledged is on its disk, and
-# it may be far beyond its last restart point. The newest timeline's segments are the ones that count; a segment
-# that holds the switch repeats what came before it, so reading may begin there.
+# This finds the end of the WAL, not the checkpoint in pg_control: WAL that a replica has acknowledged is on its disk
+# and may be far beyond its last restartpoint. Only the newest timeline's segments count. The segment that contains
+# the timeline switch repeats the earlier records, so reading can start there.
 _SCRIPT = r"""
 set -u
 control=$(pg_controldata /data/pgdata) || exit 3
@@ -42,7 +42,7 @@ exit 0
 
 @dataclass(frozen=True, order=True)
 class Position:
-    """How far data reaches: a higher timeline is newer whatever its LSN, then the higher LSN. `lsn` is in bytes."""
+    """A WAL position, ordered by timeline and then by LSN. `lsn` is in bytes."""
 
     timeline: int
     lsn: int
@@ -53,12 +53,12 @@ class Position:
 
 
 def parse(text: str) -> Position:
-    """Return the position from what the script printed. Raises `ValueError` where something is missing."""
+    """Return the position from the script's output. Raises `ValueError` if it is incomplete."""
     parts = [line.partition(":") for line in text.splitlines()]
     values = {name.strip(): value.strip() for name, _, value in parts}
     segments = re.search(r"^kbpg-segments (\w+) (\w+)$", text, re.MULTILINE)
     if "Database system identifier" not in values or segments is None:
-        raise ValueError("pg_controldata told no system identifier")
+        raise ValueError("pg_controldata reported no system identifier")
     found = [
         (int(values["Latest checkpoint's TimeLineID"]), parse_lsn(values["Latest checkpoint location"])),
         (
@@ -91,9 +91,9 @@ def _start(segment: str, size: int) -> int:
 
 
 def read_position(context: Context, host: Writer) -> Position | str:
-    """Return how far the data on `host` reaches, or why that cannot be told. Changes nothing.
+    """Return the WAL position on `host`, or why it is unknown. Changes nothing.
 
-    A throw-away container without network reads it, as the data's owner, from a read-only mount.
+    A temporary container without network reads it from a read-only mount, as the data's owner.
     """
     mount = f"{layout(context).data}:/data:ro"
     image = patroni_image(context).name
@@ -102,21 +102,21 @@ def read_position(context: Context, host: Writer) -> Position | str:
         output = host.run([*argv, "--entrypoint", "sh", image, "-c", _SCRIPT], timeout=TIMEOUT)
         return parse(output.stdout)
     except (KbpgError, ValueError, KeyError) as error:
-        return f"the position of its data cannot be read: {str(error).splitlines()[0]}"
+        return f"could not read its WAL position: {str(error).splitlines()[0]}"
 
 
 def most_advanced(positions: Mapping[str, Position | str]) -> str | None:
-    """Return the host whose data reaches farthest, the first of equals; None where no position is known."""
+    """Return the host with the highest position, the first one in a tie, or None if no position is known."""
     known = {name: found for name, found in positions.items() if isinstance(found, Position)}
     best = max(((found.timeline, found.lsn) for found in known.values()), default=None)
     return next((name for name, found in known.items() if (found.timeline, found.lsn) == best), None)
 
 
 def unread(positions: Mapping[str, Position | str], without: Sequence[str] = ()) -> str | None:
-    """Return which nodes hold data, or may hold some, of which nobody knows how far it reaches, or None.
+    """Return a message about nodes that have or may have data at an unknown position, or None.
 
-    One of them may be the most advanced, and a node that starts from less rewinds it. `without` names nodes that
-    the user goes on without.
+    One of them may be the most advanced, and a primary that starts from an earlier position would rewind it.
+    `without` are the nodes that the user has excluded.
     """
     found = {
         name: why
@@ -126,6 +126,6 @@ def unread(positions: Mapping[str, Position | str], without: Sequence[str] = ())
     if not found:
         return None
     listed = "; ".join(f"{name}: {why}" for name, why in found.items())
-    return f"{listed}; that data may be the most advanced; mend that, or go on with --without " + (
+    return f"{listed}; that data may be the most advanced; fix the problem, or proceed with --without " + (
         " --without ".join(found)
     )

@@ -1,8 +1,8 @@
-"""A consensus that lost its quorum for good is built anew from the most advanced node; data is never touched.
+"""Rebuild a Raft cluster that permanently lost its quorum, from the most advanced node. Data is never modified.
 
-Everything stops, the Raft directories are moved aside, the node whose data reaches farthest starts without
-partners and leads, and the others join it one by one. A note on every host says that this is going on: a run that
-is killed is taken up by the next one, which looks at what there is and not at what was done.
+All nodes stop, and the Raft directories are moved aside. The most advanced node starts without partners and becomes
+the primary, and the others join one by one. A state file on every host marks the rebuild as in progress, so that the
+next run can finish an interrupted one, based on the observed state and not on a record of completed steps.
 """
 
 from __future__ import annotations
@@ -42,20 +42,20 @@ from kbpg.services.sql_facts import RowsFact
 from kbpg.steps.node import SECRETS, secrets_of, settings_of
 from kbpg.unfinished import Opening, Unfinished
 
-# --- A member whose Raft log cannot be read starts with an empty one ---
+# --- Resetting an unreadable Raft log ---
 
 
 MEMBER_DEADLINE = 60.0
-"""Seconds for a member to be one again after its start: Patroni starts in a few, and members dial each other every
-second (ADR 0022)."""
+"""Seconds for a member to rejoin after its start: Patroni starts in a few seconds, and members try to connect to each
+other every second (ADR 0022)."""
 
 
 def renew(site: Site, host: str) -> str:
-    """Give the member on `host` an empty Raft log in place of one that it cannot read, and return what was done.
+    """Replace the unreadable Raft log on `host` with an empty one, and return a summary.
 
-    The old directory stays beside the new one. The data directory is not touched. Raises `Refused` where the member
-    answers, where it leads, where nobody does, or where the others have no quorum (`why_not_away`), before and again
-    once Patroni is stopped; `HostError`; `NotConverged` when it is no member again at the deadline.
+    The old directory is kept, and the data directory is not touched. Raises `Refused` if the member responds, the
+    host is the primary, there is no primary, or the others have no quorum (`why_not_stop_patroni`); this is checked
+    before and after stopping Patroni. Also raises `HostError`, and `NotConverged` if it does not rejoin in time.
     """
     watch = ReplicaQuestions(site.context, host)
     _allowed(site, watch, host)
@@ -65,17 +65,17 @@ def renew(site: Site, host: str) -> str:
     site.say(f"{host}: the damaged Raft log is kept in {aside}")
     _await_member(site, host)
     gone = by_hand(site, host, f"rm -rf {aside}")
-    return f"{host} is a member of Raft again, with a log of its partners; once the old one is not needed: {gone}"
+    return f"{host} has rejoined Raft with a log from the other members; to remove the old log later: {gone}"
 
 
 def move_aside(host: Writer, raft: str, when: str) -> str:
-    """Move the Raft directory aside, once for each `when`, put an empty one in its place, and return where it is."""
+    """Move the Raft directory aside, once per `when`, and create an empty one. Return the old one's new path."""
     aside = f"{raft}.before-{when}"
 
     def there(path: str) -> bool:
         return host.run(["test", "-d", path], check=False).ok
 
-    # There is none where an earlier run was killed between the move and the making
+    # The directory is missing if an earlier run was killed between moving it and creating the new one
     if there(raft) and not there(aside):
         host.run(["mv", "-T", raft, aside])
     make_directory(host, raft, OWNER, 0o700)
@@ -83,51 +83,52 @@ def move_aside(host: Writer, raft: str, when: str) -> str:
 
 
 def _allowed(site: Site, watch: ReplicaQuestions, host: str) -> None:
-    """Look. Raises `Refused` where the log of `host` must not be taken away."""
+    """Raise `Refused` if the Raft log of `host` must not be reset."""
     seen = watch.look(site)
     statuses = watch.statuses(site)
     if host in statuses:
-        raise Refused(f"the Raft log on {host} is left alone: its member answers", hint="kbpg raft status")
+        raise Refused(
+            f"refusing to reset the Raft log on {host}: the member is responding", hint="kbpg raft status"
+        )
     if why := why_not_away(host, addresses(site.context)[host], seen.leaders, statuses):
-        raise Refused(f"the Raft log on {host} is left alone: {why}", hint="kbpg raft status")
+        raise Refused(f"refusing to reset the Raft log on {host}: {why}", hint="kbpg raft status")
 
 
 def _await_member(site: Site, host: str) -> None:
-    """Raises `NotConverged` with the container's log, `HostError` where the connection to `host` has ended."""
+    """Raises `NotConverged` with the container's log, or `HostError` if the connection to `host` is lost."""
     for _ in site.poll(MEMBER_DEADLINE, each=(host,)):
         if _is_member(look(site), host):
             return
     raise NotConverged(
-        f"{host} is no member of Raft again within {MEMBER_DEADLINE:g} s",
+        f"timed out after {MEMBER_DEADLINE:g} s waiting for {host} to rejoin Raft",
         detail=log_lines(site, PATRONI, host),
         hint="kbpg raft status",
     )
 
 
 def _is_member(seen: Consensus, host: str) -> bool:
-    """Return whether the member sees a quorum, and all others that answer are connected to it."""
+    """Return whether the member has a quorum, and all other responding members are connected to it."""
     others = [status for name, status in seen.answering.items() if name != host]
     return host in seen.with_quorum and all(status.partners.get(seen.members[host]) for status in others)
 
 
-# --- What is left of a consensus that lost its quorum, and whether it may be built anew: facts in, a reason out ---
+# --- Safety checks before a rebuild (pure functions) ---
 
 
 RECEIVER_TIMEOUT = "wal_receiver_timeout"
-"""PostgreSQL's setting, 60 s by default: how long a replica takes a leader that is gone for one that is there."""
+"""The PostgreSQL setting, 60 s by default, for how long a replica takes to notice that its primary is gone."""
 UNKNOWN = "unknown"
-"""The state of a container where Docker does not answer."""
+"""The state of a container when Docker does not respond."""
 
 
 @dataclass(frozen=True)
 class BeforeRebuild:
-    """What was found before a rebuild.
+    """The state of the cluster before a rebuild.
 
-    `started` is the id of one that was left half-way, "" without one; `states` are the containers' by host, "missing"
-    where there is none, `UNKNOWN` where nobody tells; `recorded` the system identifiers in the hosts' records. `lost`
-    are the db hosts that are not connected, `without` those that the user goes on without. `has_up` are, by proxy
-    that tells it, the db hosts that its HAProxy has up; `streams_from` the names of those from whom nodes receive
-    WAL, by node, "" where that is not known.
+    `started` is the id of an interrupted rebuild, or "". `states` has Patroni's container state by host: "missing"
+    if there is none, or `UNKNOWN`. `recorded` has the system identifiers from the ownership records. `lost` are
+    the unreachable db hosts, and `without` those that the user excluded. `has_up` has, by responding proxy, the db
+    hosts that HAProxy reports as up. `streams_from` has each streaming node's upstream, or "" if that is unknown.
     """
 
     consensus: Consensus
@@ -148,46 +149,46 @@ class BeforeRebuild:
 
     @property
     def half_done(self) -> bool:
-        """Return whether an earlier run got as far as a node that leads, so that only the others have to join."""
+        """Return whether an earlier run already produced a primary, so that only the other nodes have to join."""
         return bool(self.started and len(self.leaders) == 1 and self.consensus.with_quorum)
 
     @property
     def bare(self) -> tuple[str, ...]:
-        """Return the connected hosts that the user goes on without, and where nothing is, or can be, stopped."""
+        """Return the connected, excluded hosts whose container is missing or cannot be stopped."""
         return tuple(
             n for n, state in self.states.items() if state in ("missing", UNKNOWN) and n in self.without
         )
 
     @property
     def silent(self) -> tuple[str, ...]:
-        """Return the connected hosts whose Docker does not answer."""
+        """Return the connected hosts whose Docker does not respond."""
         return tuple(n for n, state in self.states.items() if state == UNKNOWN)
 
     @property
     def at_large(self) -> tuple[str, ...]:
-        """Return the hosts that the user goes on without, and where nothing can be stopped from here."""
+        """Return the excluded hosts on which kbpg cannot stop anything."""
         return tuple(n for n in self.without if n in self.lost or n in self.bare)
 
     @property
     def left_out(self) -> tuple[str, ...]:
-        """Return the connected nodes that the user goes on without: no position is known, so they stay stopped."""
+        """Return the connected, excluded nodes whose position is unknown. They stay stopped."""
         return tuple(n for n in self.without if isinstance(self.positions.get(n), str))
 
 
 def why_not_rebuild(seen: BeforeRebuild) -> str | None:
-    """Return why the consensus must not be rebuilt, or None."""
+    """Return why Raft must not be rebuilt, or None."""
     if seen.consensus.with_quorum and not seen.started:
-        return f"{', '.join(seen.consensus.with_quorum)} sees a quorum: there is nothing to rebuild"
+        return f"Raft has a quorum on {', '.join(seen.consensus.with_quorum)}: there is nothing to rebuild"
     if seen.leaders and not seen.started:
-        return f"{', '.join(seen.leaders)} leads"
+        return f"{', '.join(seen.leaders)} is running as the primary"
     if len(seen.leaders) > 1:
         return (
-            f"{' and '.join(seen.leaders)} lead both; stop the container {PATRONI} of the one that must not"
+            f"{' and '.join(seen.leaders)} are both primaries; stop the {PATRONI} container on the wrong one"
         )
     if missing := [name for name in seen.lost if name not in seen.without]:
         return (
-            f"{', '.join(missing)} cannot be reached, and its data may be the most advanced; bring it back, or, "
-            "gone for good and switched off, go on with --without " + " --without ".join(missing)
+            f"{', '.join(missing)} is unreachable, and its data may be the most advanced; bring it back or, if it "
+            "is permanently lost and powered off, proceed with --without " + " --without ".join(missing)
         )
     if why := _unstoppable(seen) or (None if seen.half_done else _alive(seen)):
         return why
@@ -197,45 +198,43 @@ def why_not_rebuild(seen: BeforeRebuild) -> str | None:
         if state in ("exited", "created", "missing", "paused") and name not in seen.bare
     ]
     if stopped and not seen.started:
-        return (
-            f"the container {PATRONI} does not run on {', '.join(stopped)}: start it first, that may be all"
-        )
+        return f"the {PATRONI} container is not running on {', '.join(stopped)}: start it first, which may be enough"
     return _strangers(seen) or (None if seen.half_done else unread(seen.positions, seen.without))
 
 
 def _unstoppable(seen: BeforeRebuild) -> str | None:
-    """Return which node cannot be stopped, as its Docker is silent, and is not left out, or is alive; or None."""
+    """Return a message about a node with unresponsive Docker that is not excluded, or is still alive; or None."""
     if missed := [name for name in seen.silent if name not in seen.without]:
         return (
-            f"Docker on {', '.join(missed)} does not answer, so {PATRONI} there cannot be stopped; mend that, or "
-            "go on with --without " + " --without ".join(missed)
+            f"Docker on {', '.join(missed)} is not responding, so {PATRONI} cannot be stopped there; fix Docker, or "
+            "proceed with --without " + " --without ".join(missed)
         )
-    # It would bring the lost consensus to those who make a new one; of a half-done rebuild it is a member already
+    # It would bring the old Raft state into the new cluster. In a half-done rebuild it is already a new member
     if alive := [n for n in seen.silent if n in seen.consensus.answering and not seen.half_done]:
         return (
-            f"Raft on {', '.join(alive)} still answers, and its Docker does not, so it cannot be stopped; mend "
-            "Docker there, or switch the host off"
+            f"Raft on {', '.join(alive)} is still running and cannot be stopped, because Docker is not responding; "
+            "fix Docker there, or power the host off"
         )
     return None
 
 
 def _alive(seen: BeforeRebuild) -> str | None:
-    """Return which host that cannot be stopped is alive, by its proxies or its replicas; or None.
+    """Return a message if the proxies or replicas show that a host that cannot be stopped is alive, or None.
 
-    It may lead with others that cannot be seen from here: with a consensus built anew there would be two leaders.
+    It may be the primary, with a quorum among nodes that kbpg cannot reach. A rebuild would then cause split brain.
     """
     for name in seen.at_large:
         if proxies := [proxy for proxy, up in seen.has_up.items() if name in up]:
             return (
-                f"HAProxy on {' and '.join(proxies)} has {name} up, so it is alive and may lead, out of sight from "
-                "here; mend the way to it, or switch the host off"
+                f"HAProxy on {' and '.join(proxies)} reports {name} as up, so it is running and may be the primary, "
+                "although kbpg cannot reach it; restore the connection to it, or power the host off"
             )
     stopped = [name for name in seen.states if name not in seen.bare]
     followers = [name for name, sender in seen.streams_from.items() if sender not in stopped]
     if seen.at_large and followers:
         return (
-            f"{', '.join(followers)} streams from a leader that cannot be seen from here; mend the way to it, or "
-            f"switch its host off: within a minute ({RECEIVER_TIMEOUT}) nobody streams from it any more"
+            f"{', '.join(followers)} is streaming from a primary that kbpg cannot reach; restore the connection to "
+            f"it, or power its host off, after which streaming stops within a minute ({RECEIVER_TIMEOUT})"
         )
     return None
 
@@ -243,20 +242,24 @@ def _alive(seen: BeforeRebuild) -> str | None:
 def _strangers(seen: BeforeRebuild) -> str | None:
     found = {name: p.identifier for name, p in seen.positions.items() if isinstance(p, Position)}
     if not found:
-        return "no node's data can be read: " + "; ".join(f"{n}: {p}" for n, p in seen.positions.items())
+        return "could not read the data of any node: " + "; ".join(
+            f"{n}: {p}" for n, p in seen.positions.items()
+        )
     every = {*found.values(), *(identifier for identifier in seen.recorded.values() if identifier)}
     if len(every) > 1:
-        return f"the nodes hold data of different systems: {', '.join(f'{n}: {i}' for n, i in found.items())}"
+        return (
+            f"the nodes have different system identifiers: {', '.join(f'{n}: {i}' for n, i in found.items())}"
+        )
     return None
 
 
-# --- The rebuild: one node alone at first, then the others as its partners ---
+# --- Rebuild ---
 
 
 LEAD_DEADLINE = 120.0
-"""Seconds for the node alone to lead: PostgreSQL replays what it has first; measured: 8 s."""
+"""Seconds for the first node to become the primary; PostgreSQL replays its WAL first. Measured: 8 s."""
 ASK_AGAIN = 5.0
-"""Seconds for a partner to become a member by itself; after that it is added."""
+"""Seconds for a partner to join by itself before it is added explicitly."""
 WATCHED = 6.0
 """Seconds without a quorum before it counts as lost: an election takes under 2 s."""
 
@@ -266,7 +269,7 @@ Result = TypeVar("Result")
 
 
 def alone(text: str) -> str:
-    """Return Patroni's configuration without partners, from its whole one."""
+    """Return the given Patroni configuration without Raft partners."""
     settings = yaml.safe_load(text)
     settings["raft"]["partner_addrs"] = []
     return "# Written by kbpg raft rebuild, for the time in which this node is alone.\n" + yaml.safe_dump(
@@ -275,12 +278,12 @@ def alone(text: str) -> str:
 
 
 def whole(context: Context, host: str) -> str:
-    """Return Patroni's whole configuration, as step 02 writes it."""
+    """Return Patroni's full configuration, as step 02 writes it."""
     return settings_of(context, context.inventory.host(host))
 
 
 def _state(containers: Mapping[str, Mapping[str, Any]] | None) -> str:
-    """Return the state of Patroni's container: "missing" where there is none, `UNKNOWN` where Docker is silent."""
+    """Return the state of the Patroni container: "missing" if there is none, `UNKNOWN` if Docker did not respond."""
     if containers is None:
         return UNKNOWN
     found = containers.get(PATRONI)
@@ -288,7 +291,7 @@ def _state(containers: Mapping[str, Mapping[str, Any]] | None) -> str:
 
 
 class Rebuild:
-    """The rebuild of one cluster, on the hosts that are connected; `say` gets a place and what goes on there."""
+    """Rebuilds the Raft cluster on the connected hosts."""
 
     def __init__(self, site: Site, without: tuple[str, ...] = ()) -> None:
         self.site, self._context, self._without = site, site.context, without
@@ -301,12 +304,12 @@ class Rebuild:
         self._data = DataFact(paths.data)
         self._node = NodeFact(site.context.inventory.ports.patroni)
         self._haproxy = HaproxyFact(site.context.inventory.ports.stats)
-        self._sender = RowsFact(site.context.superuser(), "from whom it streams", _SENDER, live=True)
+        self._sender = RowsFact(site.context.superuser(), "WAL sender host", _SENDER, live=True)
 
-    # --- looking -------------------------------------------------------------------------------------
+    # --- Inspection ---
 
     def look(self) -> BeforeRebuild:
-        """Return what is so now. Changes nothing; waits some seconds for a quorum that is about to form."""
+        """Read the current state, waiting a few seconds for a quorum that is about to form. Changes nothing."""
         site = self.site
         for _ in poll(WATCHED, INTERVAL):
             consensus = look(site)
@@ -337,7 +340,7 @@ class Rebuild:
         )
 
     def _has_up(self) -> dict[str, frozenset[str]]:
-        """Return which db hosts HAProxy has up, for writes or for reads, by proxy that tells it."""
+        """Return, by responding proxy, the db hosts that HAProxy reports as up for writes or reads."""
         proxies = [name for name in self._context.proxy_names if name in self.site.hosts]
         facts = self.site.look(dict.fromkeys(proxies, (self._haproxy,)))
         said = {name: facts.known(self._haproxy, name) for name in proxies}
@@ -348,7 +351,7 @@ class Rebuild:
         }
 
     def _streams_from(self, nodes: Mapping[str, NodeStatus]) -> dict[str, str]:
-        """Return from whom each connected node receives WAL; PostgreSQL says it, Patroni where it does not."""
+        """Return each connected node's upstream according to PostgreSQL, with Patroni as a fallback."""
         facts = self.site.look(dict.fromkeys(self.names, (self._sender,)))
         names = {str(host.address): host.name for host in self._context.inventory.db}
         found = {}
@@ -365,7 +368,7 @@ class Rebuild:
         return {name: found for name in self.names if (found := facts.known(self._node, name))}
 
     def _positions(self, states: Mapping[str, str]) -> dict[str, Position | str]:
-        """Return how far each node's data reaches, or why that is not known; Docker reads it, where it answers."""
+        """Return each node's WAL position, or why it is unknown. Reading it needs Docker."""
         facts = self.site.look(dict.fromkeys(self.names, (self._data,)))
 
         def reach(name: str) -> Position | str:
@@ -373,7 +376,7 @@ class Rebuild:
             if found is not None and not found.present:
                 return NO_DATA
             if states.get(name) == UNKNOWN:
-                return "the position of its data cannot be read: Docker does not answer"
+                return "could not read its WAL position: Docker is not responding"
             return read_position(self._context, self.site.hosts[name])
 
         return self._each(reach)
@@ -381,12 +384,12 @@ class Rebuild:
     def _each(self, work: Callable[[str], Result]) -> dict[str, Result]:
         return dict(zip(self.names, at_once(work, self.names), strict=True))
 
-    # --- doing ---------------------------------------------------------------------------------------
+    # --- Execution ---
 
     def run(self, before: BeforeRebuild) -> str:
-        """Rebuild, or finish what an earlier run began, and return the host that leads.
+        """Rebuild, or finish an interrupted rebuild, and return the primary.
 
-        Raises `Refused` where what holds after the stop does not allow it, `NotConverged`, `HostError`.
+        Raises `Refused` if the state after stopping the nodes does not allow it, `NotConverged` and `HostError`.
         """
         self.names = [name for name in self.names if name not in before.bare]
         if before.half_done:
@@ -416,12 +419,12 @@ class Rebuild:
         self._each(lambda name: move_aside(site.hosts[name], self._raft, started))
         self._configure(chosen, alone(whole(self._context, chosen)))
         site.hosts[chosen].run(["docker", "start", PATRONI])
-        site.say(f"{chosen} starts without partners")
-        self._await(chosen, "lead", LEAD_DEADLINE, [chosen], lambda: self._leads(chosen))
+        site.say(f"starting {chosen} as the only Raft member")
+        self._await(chosen, "become the primary", LEAD_DEADLINE, [chosen], lambda: self._leads(chosen))
         return chosen
 
     def _given_up(self, positions: dict[str, Position | str], before: BeforeRebuild) -> Refused:
-        """Start what ran before, forget a rebuild that has not begun, and return what to raise."""
+        """Restart what was running, remove the state file unless an earlier run wrote it, and return the error."""
         again = [name for name in self.names if before.states.get(name) in ("running", "restarting")]
         left = [f"{name}: {position}" for name, position in positions.items()]
         for name in self.names:
@@ -431,10 +434,10 @@ class Rebuild:
                 if not before.started:
                     self.site.hosts[name].run(["rm", "-f", self._note])
             except HostError as error:
-                left.append(f"{name} is not as it was: {error.reason}")
+                left.append(f"could not return {name} to its previous state: {error.reason}")
         left.append(f"no Raft directory was moved; started again: {', '.join(again) or 'none'}")
-        why = unread(positions, self._without) or "no node's data can be read"
-        return Refused(f"not rebuilt: {why}", detail=left)
+        why = unread(positions, self._without) or "could not read the data of any node"
+        return Refused(f"cannot rebuild Raft: {why}", detail=left)
 
     def _write_note(self, name: str, started: str) -> None:
         text = json.dumps({"id": started, "doing": "kbpg raft rebuild"}) + "\n"
@@ -448,7 +451,7 @@ class Rebuild:
         context, host = self._context, self.site.hosts[name]
         former = context.former
         if former and former.raft_password != context.credentials.raft_password:
-            # A rotation of it was broken off: members would start with different ones, and never meet
+            # After an interrupted rotation, members would start with different passwords and never connect
             secrets = secrets_of(context, context.inventory.host(name))
             host.write(self._secrets, secrets.encode(), owner=OWNER, mode=0o600)
         host.write(self._config, text.encode(), owner=OWNER, mode=0o600)
@@ -458,27 +461,27 @@ class Rebuild:
         return bool(node and node.leads and status and status.has_quorum)
 
     def _restore(self, leader: str) -> None:
-        """Give every node its whole configuration again; the one that leads reads it, and stays a leader."""
+        """Write every node's full configuration again. The primary reloads it and stays the primary."""
         for name in self.names:
             self._configure(name, whole(self._context, name))
         change_by_rest(self._context, self.site.hosts[leader], "POST", "/reload", {})
 
     def _join(self, name: str, leader: str, started: str) -> None:
-        """Start a partner and wait until it is a member of the consensus and streams."""
+        """Start a partner and wait until it is a Raft member and is streaming."""
         site = self.site
         state = _state(site.look({name: (DB_CONTAINERS,)}).known(DB_CONTAINERS, name))
         if state == UNKNOWN:
-            raise HostError(name, "Docker does not answer", hint="run the same command again to go on")
+            raise HostError(name, "Docker is not responding", hint="run the same command again to resume")
         if state == "missing":
-            raise HostError(name, f"there is no container {PATRONI}", hint="kbpg step 02 makes it")
+            raise HostError(name, f"there is no container {PATRONI}", hint="kbpg step 02 creates it")
         if state != "running":
             move_aside(site.hosts[name], self._raft, started)
             site.hosts[name].run(["docker", "start", PATRONI])
-        site.say(f"{name} joins {leader}")
+        site.say(f"{name} is joining {leader}")
         asked = time.monotonic() + ASK_AGAIN
         self._await(
             name,
-            "stream",
+            "start streaming",
             CLONE_START,
             [name, leader],
             lambda: self._joined(name, leader, add=time.monotonic() > asked),
@@ -501,7 +504,7 @@ class Rebuild:
         try:
             tell(self._context, self.site.hosts[leader], ["add", address])
         except NotKnown as silence:
-            self.site.say(f"{address} is not added yet: {silence.reason}")
+            self.site.say(f"could not add {address} to Raft yet: {silence.reason}")
 
     def _await(
         self, name: str, what: str, seconds: float, needed: Sequence[str], so: Callable[[], bool]
@@ -510,29 +513,31 @@ class Rebuild:
             if so():
                 return
         raise NotConverged(
-            f"{name} does not {what} within {seconds:g} s",
+            f"timed out after {seconds:g} s waiting for {name} to {what}",
             detail=log_lines(self.site, PATRONI, name),
-            hint="run the same command again to go on",
+            hint="run the same command again to resume",
         )
 
 
-# --- A rebuild that was left half-way: the db hosts know of it, and only `kbpg raft rebuild` finishes it ---
+# --- Interrupted rebuild ---
 
 
 class LeftRebuild(Unfinished):
-    """A rebuild whose note is still on a db host."""
+    """A rebuild whose state file is still on a db host. Only `kbpg raft rebuild` finishes it."""
 
     def end(self, opening: Opening) -> None:
-        """Say where it is noted: what must not be done before it is finished refuses by itself."""
+        """Only report it: operations that are unsafe during a rebuild check for it themselves."""
         context, note = opening.context, rebuild_note(opening.context)
         names = [name for name in context.db_names if name in opening.hosts]
         site = site_of(context, opening.hosts, LocalHost(opening.journal))
         facts = site.look(dict.fromkeys(names, (note,)))
         if left := [name for name in names if facts.known(note, name)]:
             where = ", ".join(left)
-            opening.say(f"a rebuild of the consensus is not finished (noted on {where}): kbpg raft rebuild")
+            opening.say(
+                f"a Raft rebuild was interrupted (state file on {where}); finish it with kbpg raft rebuild"
+            )
 
 
 def unfinished(context: Context, options: Options) -> Unfinished:
-    """Return what tells of a rebuild that is not finished, if there is one."""
+    """Return the handler that reports an interrupted rebuild."""
     return LeftRebuild()

@@ -1,4 +1,4 @@
-"""A replica is given a new copy of the leader's data: through Patroni, or with the old data moved aside."""
+"""Reinitialize a replica from the primary, either through Patroni or by moving its old data aside."""
 
 from __future__ import annotations
 
@@ -29,34 +29,34 @@ from kbpg.services.patroni import NodeFact, streaming_of
 from kbpg.services.raft import addresses, refuse_amid_rebuild
 
 CLONE_START = 180.0
-"""Seconds, besides, for Patroni to start, clone, and catch up."""
+"""Seconds for Patroni to start, clone and catch up, in addition to the time that depends on the data size."""
 
 
 def reinitialize(site: Site, host: str) -> str:
-    """Replace the data of the replica `host` by a clone of the leader's and return what was done.
+    """Replace the data of the replica `host` with a clone of the primary, and return a summary.
 
-    Where Patroni answers it does so itself (and removes the old data); where it does not, the old data is moved
-    aside and kept. Raises `Refused` with the reason, `HostError`, or `NotConverged` when it does not stream.
+    If Patroni responds, it does the work and removes the old data. Otherwise the old data is moved aside and kept.
+    Raises `Refused`, `HostError`, or `NotConverged` if the replica does not start streaming.
     """
     watch = ReplicaQuestions(site.context, host)
     seen = allowed(site, watch, host)
     if site.facts.known(watch.node, host) is None:
         return set_aside(site, host)
     _room(seen, keep=False)
-    site.say(f"{host}: Patroni clones it anew from {seen.leader}, {seen.leader_size >> 20} MB")
-    # Once more, as close to the act as it can be
+    site.say(f"{host}: Patroni is cloning {seen.leader}, {seen.leader_size >> 20} MB")
+    # Check again, as close to the request as possible
     allowed(site, watch, host)
     node = site.facts.known(watch.node, host)
     change_by_rest(site.context, site.hosts[host], "POST", "/reinitialize", {"force": True})
-    # Patroni answers before it begins: what streams now may be the old data
+    # Patroni responds before it starts, so the old data may still be streaming
     await_streaming(site, host, clone=seen.leader_size, former=node.started if node else "")
-    return f"{host} was cloned anew from {seen.leader} and streams"
+    return f"{host} was reinitialized from {seen.leader} and is streaming"
 
 
 def set_aside(site: Site, host: str) -> str:
-    """Move the data of the replica `host` aside, let Patroni clone it anew, and return what was done.
+    """Move the data of the replica `host` aside, let Patroni clone the primary, and return a summary.
 
-    The old data stays beside the new as `pgdata.broken-<UTC time>`. Raises like `reinitialize`.
+    The old data is kept as `pgdata.broken-<UTC time>`. Raises like `reinitialize`.
     """
     watch = ReplicaQuestions(site.context, host)
     seen = allowed(site, watch, host)
@@ -70,23 +70,25 @@ def set_aside(site: Site, host: str) -> str:
     site.say(f"{host}: the old data is kept in {aside}")
     await_streaming(site, host, clone=seen.leader_size)
     gone = by_hand(site, host, f"rm -rf {aside}")
-    return f"{host} was cloned anew from {seen.leader}; once it is not needed: {gone}"
+    return (
+        f"{host} was reinitialized from {seen.leader}; to remove the old data when no longer needed: {gone}"
+    )
 
 
 def now() -> str:
-    """Return the time in UTC, as names of directories that are moved aside have it: 20261123T154501Z."""
+    """Return the current UTC time as used in the names of directories that are moved aside: 20261123T154501Z."""
     return f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
 
 
 @contextmanager
 def stopped(site: Site, host: str) -> Iterator[None]:
-    """Stop Patroni, where there is a container, for the length of the context, and start it whatever happens.
+    """Stop Patroni, if its container exists, for the duration of the context, and start it again whatever happens.
 
-    Docker by itself does not start what was stopped by hand. Raises the first error. If the start fails too,
-    that is added to it.
+    Docker does not restart a container that was stopped explicitly. Raises the first error; if the start fails too,
+    that is added to its details.
     """
     there = PATRONI in _containers(site, host, DB_CONTAINERS)
-    # A stop that does not end in time may end later: a start before that would do nothing
+    # A stop that times out may still complete later, and a plain start before that would do nothing
     again = ["restart", "--time", str(PATRONI_STOP)]
     try:
         if there:
@@ -106,7 +108,7 @@ def _docker(site: Site, host: str, *words: str) -> None:
 
 
 def _start_after(error: BaseException, site: Site, host: str, words: Sequence[str]) -> None:
-    """Start Patroni, and add to `error` that this could not be done."""
+    """Start Patroni. If that fails, add the failure to `error`."""
     try:
         _docker(site, host, *words)
     except HostError as problem:
@@ -114,15 +116,15 @@ def _start_after(error: BaseException, site: Site, host: str, words: Sequence[st
             command = by_hand(site, host, f"docker start {PATRONI}")
             error.detail = (
                 *error.detail,
-                f"Patroni was not started again: {problem.reason}; once that is mended: {command}",
+                f"could not start Patroni again: {problem.reason}; once that is fixed, run: {command}",
             )
 
 
 def allowed(site: Site, watch: ReplicaQuestions, host: str) -> ReplicaState:
-    """Look, and return what was seen. Raises `Refused` where the data of `host` must not be replaced."""
+    """Read and return the replica's state. Raises `Refused` if the data of `host` must not be replaced."""
     seen = watch.look(site)
     if why := why_not_replace(seen):
-        raise Refused(f"the data on {host} is left alone: {why}", hint=_data_by_hand(site, host))
+        raise Refused(f"refusing to replace the data on {host}: {why}", hint=_data_by_hand(site, host))
     return seen
 
 
@@ -130,8 +132,8 @@ def _data_by_hand(site: Site, host: str) -> str:
     path = layout(site.context).pgdata
     command = f"docker stop {PATRONI} && mv {path} {path}.old && docker start {PATRONI}"
     return (
-        f"if you are sure that its data is not needed: {by_hand(site, host, command)}; the risk: if it is the best "
-        "copy, what only it has is no longer served"
+        f"if you are sure that its data is not needed: {by_hand(site, host, command)}; if it is the most advanced "
+        "copy, data that exists only there becomes unavailable"
     )
 
 
@@ -145,21 +147,21 @@ def by_hand(site: Site, host: str, command: str) -> str:
 def _room(seen: ReplicaState, *, keep: bool) -> None:
     if why := why_no_room(seen, keep=keep):
         raise Refused(
-            f"not cloned: {why}",
-            hint=f"make room for {needed(seen.leader_size) >> 20} MB on {seen.host}, then kbpg diagnose --repair",
+            f"cannot clone the primary: {why}",
+            hint=f"make {needed(seen.leader_size) >> 20} MB available on {seen.host}, then kbpg diagnose --repair",
         )
 
 
 def allow_away(site: Site, watch: ReplicaQuestions, seen: ReplicaState) -> None:
-    """Raise `Refused` where Patroni on that replica's host must not be stopped."""
+    """Raise `Refused` if Patroni on the replica's host must not be stopped."""
     member = addresses(site.context)[seen.host]
     refuse_amid_rebuild(site, seen.host)
     if why := why_not_away(seen.host, member, seen.leaders, watch.statuses(site)):
-        raise Refused(f"Patroni on {seen.host} is not stopped: {why}", hint="kbpg raft status")
+        raise Refused(f"refusing to stop Patroni on {seen.host}: {why}", hint="kbpg raft status")
 
 
 def _containers(site: Site, host: str, fact: ContainersFact) -> Mapping[str, Mapping[str, Any]]:
-    """Return the host's containers, by name, as they are now. Raises `HostError` where Docker does not answer."""
+    """Return the host's current containers, by name. Raises `HostError` if Docker does not respond."""
     try:
         return site.look({host: (fact,)}).get(fact, host)
     except NotKnown as silence:
@@ -169,12 +171,12 @@ def _containers(site: Site, host: str, fact: ContainersFact) -> Mapping[str, Map
 def await_streaming(
     site: Site, host: str, *, clone: int = 0, seconds: float = CLONE_START, former: str | None = None
 ) -> None:
-    """Wait `seconds` at most until `host` streams from the leader, and longer for `clone` bytes copied before.
+    """Wait up to `seconds`, plus the time to copy `clone` bytes, until `host` streams from the primary.
 
-    `former` is when the postmaster of the data that is to be replaced was started ("": it did not say): then another
-    one must run. Patroni stops PostgreSQL, clones, and only then starts it again (`_do_reinitialize`, patroni/ha.py).
-    Raises `NotConverged` at the deadline, with what Patroni says and the last lines of its log, and the `HostError`
-    of `host`, or of the node that led last, once its connection has ended; what was begun there goes on.
+    `former` is the start time of the postmaster whose data is being replaced ("" if unknown); a different postmaster
+    must then be running. Patroni stops PostgreSQL, clones, and then starts it (`_do_reinitialize`, patroni/ha.py).
+    Raises `NotConverged` on timeout, with Patroni's state and last log lines, and `HostError` if the connection to
+    `host` or to the last known primary is lost. Work that has started there continues.
     """
     context = site.context
     node = NodeFact(context.inventory.ports.patroni)
@@ -191,21 +193,21 @@ def await_streaming(
             if anew and host in streaming_of(facts, node, name, context.db_names):
                 return
         site.require_connected([leads])
-    shown = f"Patroni says `{found.state}`" if found else "Patroni does not answer"
+    shown = f"Patroni reports `{found.state}`" if found else "Patroni is not responding"
     if found and former and found.started == former:
-        shown += ", and PostgreSQL still runs on the old data"
+        shown += ", and PostgreSQL is still running on the old data"
     raise NotConverged(
-        f"{host} does not stream yet: {shown}",
+        f"{host} is not streaming yet: {shown}",
         detail=log_lines(site, PATRONI, host),
         hint="kbpg status",
     )
 
 
 def restart_patroni(site: Site, host: str) -> str:
-    """Restart the Patroni container of the replica `host` and return what was done.
+    """Restart the Patroni container of the replica `host`, and return a summary.
 
-    Raises `Refused` where it leads, where nobody does, where Raft would have no quorum without it
-    (`why_not_away`), or where a rebuild of the consensus is not finished; `HostError`, `NotConverged`.
+    Raises `Refused` if it is the primary, there is no primary, Raft would lose its quorum (`why_not_stop_patroni`) or
+    a Raft rebuild is unfinished. Also raises `HostError` and `NotConverged`.
     """
     watch = ReplicaQuestions(site.context, host)
     allow_away(site, watch, watch.look(site))
@@ -214,13 +216,13 @@ def restart_patroni(site: Site, host: str) -> str:
         ["docker", "restart", "--time", str(PATRONI_STOP), PATRONI], timeout=PATRONI_STOP + 60
     )
     await_streaming(site, host)
-    return f"Patroni on {host} was restarted and streams"
+    return f"Patroni on {host} was restarted, and the replica is streaming"
 
 
 def start_container(site: Site, host: str, name: str) -> str:
-    """Start, or wake, a container as it is and return what was done.
+    """Start or unpause an existing container, and return a summary.
 
-    Raises `HostError`; `Refused` for Patroni's while a rebuild of the consensus is not finished.
+    Raises `HostError`, or `Refused` for the Patroni container while a Raft rebuild is unfinished.
     """
     if name == PATRONI:
         refuse_amid_rebuild(site, host)

@@ -1,8 +1,8 @@
-"""A cluster is removed from its hosts; its data only when that was asked for. Every step may be done twice.
+"""Uninstall a cluster from its hosts, removing its data only on request. Every step is idempotent.
 
-The order: clients' way in first, then the replicas, the leader last: a replica would take over from one that goes
-before it. Stopped last, the leader has all that they have, and data that is kept comes back from it. Then
-configuration. Data goes before the record that says whose it is: a run that is killed leaves nothing unexplained.
+The proxies go first, then the replicas, and the primary last, so that no replica takes over. The primary then has all
+data that the replicas have, and a cluster with kept data restarts from it. Configuration is removed next. Data is
+removed before its ownership record, so an interrupted run leaves no data of unknown origin.
 """
 
 from __future__ import annotations
@@ -58,20 +58,20 @@ from kbpg.services.saved_logs import remove_former
 from kbpg.services.sql_facts import RowsFact
 from kbpg.steps.images import exporters_image, patroni_image, prometheus_image, proxy_images
 
-# --- What a cluster has on its hosts, and whether it is this cluster's: facts in, reasons to leave it alone out ---
+# --- What is on the hosts, and whether it belongs to this cluster ---
 
 
 _SERVER = re.compile(r"^\s*server\s+\S+\s+([0-9a-fA-F.:]+):\d+", re.MULTILINE)
 
 NOBODY = Ownership()
-"""What a host without a record says."""
+"""The ownership of a host that has no record."""
 
 
 @dataclass(frozen=True)
 class HostFootprint:
-    """What one host has. `images` are by name; `size` of the data in bytes.
+    """What is installed on one host. `images` is indexed by name, and `size` is that of the data in bytes.
 
-    `routes` are the addresses that a proxy's HAProxy leads to. `problem` is why the host did not tell, or None.
+    `routes` are the addresses that a proxy's HAProxy routes to. `problem` is why the host could not be read, or None.
     """
 
     host: str
@@ -85,7 +85,7 @@ class HostFootprint:
 
 
 def take_stock(site: Site) -> dict[str, HostFootprint]:
-    """Look at every connected host, and return what it has, by name. Changes nothing."""
+    """Return what is installed on every connected host, by name. Changes nothing."""
     names = [host.name for host in site.context.inventory.hosts if host.name in site.hosts]
     facts = site.look({name: _questions(site.context, name) for name in names})
     return {name: _read(site.context, facts, name) for name in names}
@@ -103,14 +103,14 @@ def _questions(context: Context, name: str) -> tuple[Fact[object], ...]:
 
 
 def _optional(context: Context, name: str) -> tuple[ContainersFact, ...]:
-    """Return the questions for containers that not every cluster has: an earlier inventory may have wanted them."""
+    """Return the facts for optional containers, which an earlier inventory may have enabled."""
     if _is_db(context, name):
         return BACKUP_CONTAINER, ContainersFact((PGBACKREST_BACKUP,)), DB_EXPORTERS
     return BACKUP_CONTAINER, STREAM_CONTAINER, PROXY_EXPORTERS, PROMETHEUS_CONTAINERS
 
 
 def _names(context: Context) -> tuple[str, ...]:
-    """Return the images that any of its hosts may have."""
+    """Return the names of all images that a host of this cluster may have."""
     images = (
         patroni_image(context),
         *proxy_images(context),
@@ -155,7 +155,7 @@ def _read(context: Context, facts: Facts, name: str) -> HostFootprint:
 
 
 def strangers(context: Context, stock: Mapping[str, HostFootprint]) -> list[str]:
-    """Return every reason why something on these hosts is not this cluster's own, each beginning with the host."""
+    """Return every reason why something on these hosts does not belong to this cluster, prefixed with the host."""
     identifiers = {
         name: frozenset(
             each for each in (b.owner.system_identifier, b.data.system_identifier if b.data else "") if each
@@ -180,7 +180,7 @@ def _data(context: Context, belongings: HostFootprint) -> str | None:
 
 
 def _routes(context: Context, belongings: HostFootprint) -> str | None:
-    """Return that this proxy serves another cluster, where none of its servers is ours."""
+    """Return a message if none of this proxy's backend servers belongs to this cluster."""
     ours = {str(host.address) for host in context.inventory.db}
     if belongings.routes and not belongings.routes & ours:
         return f"its HAProxy serves another cluster: {', '.join(sorted(belongings.routes))}"
@@ -188,18 +188,18 @@ def _routes(context: Context, belongings: HostFootprint) -> str | None:
 
 
 def _container(context: Context, container: Mapping[str, Any]) -> str | None:
-    """Return why this is no container of kbpg's for this base_dir, or None."""
+    """Return why this container does not belong to kbpg with this base_dir, or None."""
     name = str(container["Name"]).lstrip("/")
     ours = [f"{layout(context).base}/", *(f"{path}:" for path in _mounted(context))]
     ours += [f"{path}{end}" for path in _copy_tablespaces(context) for end in ":/"]
-    ours += ["/:"] if name == HOST_METRICS else []  # it sees how full every disk is
+    ours += ["/:"] if name == HOST_METRICS else []  # it reports the usage of every disk
     if LABEL_SPEC not in (container["Config"].get("Labels") or {}):
         return f"the container {name} was not started by kbpg"
     elsewhere = [
         bind for bind in container["HostConfig"].get("Binds") or [] if not bind.startswith(tuple(ours))
     ]
     if elsewhere:
-        return f"the container {name} works on {', '.join(elsewhere)}, not below {ours[0]}"
+        return f"the container {name} mounts {', '.join(elsewhere)}, outside {ours[0]}"
     return None
 
 
@@ -209,7 +209,7 @@ def _copy_tablespaces(context: Context) -> list[str]:
 
 
 def _mounted(context: Context) -> list[str]:
-    """Return the directories of the user's own that containers may have."""
+    """Return the user's own directories that containers may mount."""
     backup = context.inventory.backup
     return [
         *context.inventory.postgresql.mounts,
@@ -217,7 +217,7 @@ def _mounted(context: Context) -> list[str]:
     ]
 
 
-# --- Who is connected to the cluster now, besides kbpg, Patroni, exporters and the stream of WAL to backups ---
+# --- Connected clients, other than kbpg, Patroni, exporters and WAL streaming for backups ---
 
 
 _SESSIONS = f"""\
@@ -229,13 +229,13 @@ from pg_catalog.pg_stat_activity where pid <> pg_backend_pid()
 
 @dataclass(frozen=True)
 class PoolFact(CallFact[tuple[int, tuple[int, ...]]]):
-    """How many clients a PgBouncer has, and which processes of PostgreSQL serve it."""
+    """The number of clients of a PgBouncer, and the pids of its PostgreSQL backends."""
 
     login: Login
     live = True
 
     def ask(self, reader: Reader) -> tuple[int, tuple[int, ...]]:
-        """Ask its console. Raises `NotKnown` where it does not answer."""
+        """Query the console. Raises `NotKnown` if it does not respond."""
         import psycopg
 
         try:
@@ -249,10 +249,10 @@ class PoolFact(CallFact[tuple[int, tuple[int, ...]]]):
 
 
 def connected(site: Site) -> dict[str, int]:
-    """Return how many clients there are, by the way they come; only ways with clients, and only what answers.
+    """Return the number of clients by connection path, omitting unused paths and unresponsive hosts.
 
-    A session that comes from a proxy is a client's of HAProxy, unless a PgBouncer names its process. PgBouncer's
-    sessions that served kbpg last still bear its name.
+    A session from a proxy is an HAProxy client unless a PgBouncer lists its pid. PgBouncer's server connections that
+    last served kbpg still have its application_name.
     """
     context = site.context
     pool = PoolFact(pgbouncer.console(context))
@@ -262,7 +262,9 @@ def connected(site: Site) -> dict[str, int]:
     pools = [found for name in context.proxy_names if (found := facts.known(pool, name))]
     rows = [row for name in context.db_names for row in facts.known(sessions, name) or ()]
     proxies = {str(proxy.address) for proxy in context.inventory.proxies}
-    through = Counter(int(pid) for where, _, pid in rows if where in proxies)  # two hosts may use one number
+    through = Counter(
+        int(pid) for where, _, pid in rows if where in proxies
+    )  # two hosts may use the same pid
     pooled = Counter(pid for _, servers in pools for pid in servers)
     ways = {
         "through PgBouncer": sum(clients for clients, _ in pools),
@@ -272,10 +274,10 @@ def connected(site: Site) -> dict[str, int]:
     return {way: count for way, count in ways.items() if count}
 
 
-# --- The firewall's rules and what loads them at boot are removed from a host whose cluster goes ---
+# --- Firewall ---
 
 
-# Whatever the inventory says now: rules of an earlier `managed` would close the ports to whoever comes after.
+# Runs whatever the inventory says now: rules from an earlier `managed` would block the ports for the host's next use.
 _SCRIPT = r"""
 PATH=$PATH:/usr/local/sbin:/usr/sbin:/sbin
 unit=$1 name=$2 guard=$3
@@ -295,20 +297,20 @@ fi
 
 
 def remove_firewall(host: Writer, *, unit: str = PATH, guard: str = GUARD) -> bool:
-    """Remove the rules and their unit from `host`; return whether there was anything. Raises `HostError`.
+    """Remove the rules and their systemd unit from `host`, and return whether there were any. Raises `HostError`.
 
-    The rules' file is among the files below base_dir. May be done twice.
+    The rules file is removed with the other files under base_dir. Idempotent.
     """
     return bool(host.run(["sh", "-c", _SCRIPT, "kbpg-firewall", unit, UNIT, guard]).stdout.strip())
 
 
-# --- The cluster removed: containers, files, images ---
+# --- Containers, files and images ---
 
 
 REMOVE_TIMEOUT = 1800.0
 """Seconds to remove the files of a large database."""
-# Files first, so that what cannot be removed is an error; then directories, of which a mount point stays. What is on
-# another file system is not followed.
+# Files first, so that failing to remove one is an error; then directories, where a mount point may remain. Other file
+# systems are not entered.
 _EMPTY = """\
 set -e
 for directory; do
@@ -317,16 +319,16 @@ for directory; do
   find "$directory" -xdev -depth -type d -exec rmdir {} + 2>/dev/null || true
 done
 """
-# The directory of the data may be a link to a larger disk, where other things may lie too
+# The data directory may be a symlink to a larger disk that also holds unrelated files
 _EMPTY_LINKED = (
     '[ -L "$1" ] || exit 0; find "$1/" -xdev -mindepth 1 -maxdepth 1 '
     r'\( -name "pgdata*" -o -name "copy-restored*" -o -name "copy-proof*" -o -name .archive \) -exec rm -rf {} +'
 )
-# Backups stay, whatever else goes
+# Backups are never removed
 _BUT_BACKUPS = (
     '[ -d "$1" ] || exit 0; find "$1" -xdev -mindepth 1 -maxdepth 1 ! -name repository -exec rm -rf {} +'
 )
-# Whose the data is, and what was left half-way; not how a container of before kbpg was started, with its passwords
+# Keeps the ownership record and state files, but not the pre-adoption container definitions, which contain passwords
 _KEEP = (
     '[ -d "$1" ] || exit 0; rm -rf "$1/before-adoption"; '
     'find "$1" -xdev -mindepth 1 ! -type d ! -name "*.json" -delete'
@@ -335,7 +337,7 @@ _KEEP = (
 
 @dataclass(frozen=True)
 class RemovalOptions:
-    """What was asked for: the data too; although clients are connected or hosts away; without the images."""
+    """Whether to remove the data too, to ignore connected clients and unreachable hosts, and to keep the images."""
 
     with_data: bool = False
     force: bool = False
@@ -344,7 +346,7 @@ class RemovalOptions:
 
 @dataclass(frozen=True)
 class BeforeRemoval:
-    """What was found: what each host has, who is connected, which nodes lead, who is away, whether it is paused."""
+    """The state before removal: what is installed, clients, primaries, unreachable hosts and maintenance mode."""
 
     stock: Mapping[str, HostFootprint]
     clients: Mapping[str, int]
@@ -360,12 +362,12 @@ class RemovedItems:
     items: dict[str, list[str]] = field(default_factory=dict)
 
     def note(self, host: str, what: str) -> None:
-        """Remember something; several hosts at once."""
+        """Record a removed item. May be called for several hosts concurrently."""
         self.items.setdefault(host, []).append(what)
 
 
 def look(site: Site) -> BeforeRemoval:
-    """Return what is so now. Changes nothing."""
+    """Read the current state. Changes nothing."""
     context = site.context
     node = NodeFact(context.inventory.ports.patroni)
     facts = site.look(dict.fromkeys(context.db_names, (node,)))
@@ -377,28 +379,28 @@ def look(site: Site) -> BeforeRemoval:
 
 
 def why_not_destroy(site: Site, before: BeforeRemoval, wanted: RemovalOptions) -> Refused | None:
-    """Return the refusal, or None. Whose it is cannot be forced."""
+    """Return why the cluster must not be destroyed, or None. --force does not override the ownership check."""
     if reasons := strangers(site.context, before.stock):
         return Refused(
-            "not destroyed: not everything here is this cluster's own",
+            "refusing to destroy: not everything on these hosts belongs to this cluster",
             detail=reasons,
-            hint="is it the right inventory? what is not kbpg's is yours to remove",
+            hint="check that this is the right inventory; manually remove anything that kbpg did not install",
         )
     if before.clients and not wanted.force:
         return Refused(
-            "not destroyed: the cluster serves clients",
+            "refusing to destroy: clients are connected",
             detail=[f"{count} {way}" for way, count in before.clients.items()],
-            hint="stop the applications first, or --force",
+            hint="stop the applications first, or use --force",
         )
     if before.paused and not wanted.with_data and not wanted.force:
         return Refused(
-            "not destroyed: Patroni is paused, and a paused Patroni does not start PostgreSQL from the kept data",
-            hint="kbpg resume first",
+            "refusing to destroy: Patroni is paused, and would not start PostgreSQL from the kept data later",
+            hint="run kbpg resume first",
         )
     if before.away and not wanted.force:
         return Refused(
-            f"not destroyed: {', '.join(before.away)} cannot be reached",
-            hint="bring it back, or --force: what it has stays there, until it is destroyed by a later run",
+            f"refusing to destroy: {', '.join(before.away)} is unreachable",
+            hint="bring it back, or use --force, which leaves that host unchanged until a later kbpg destroy",
         )
     return None
 
@@ -406,7 +408,7 @@ def why_not_destroy(site: Site, before: BeforeRemoval, wanted: RemovalOptions) -
 def destroy(site: Site, before: BeforeRemoval, wanted: RemovalOptions) -> RemovedItems:
     """Remove what belongs to the cluster and return what was removed.
 
-    Raises `Refused` where `why_not_destroy` says so, `KbpgError` with every host's failure; run it again then.
+    Raises `Refused` (see `why_not_destroy`), or `KbpgError` with every host's failure; it can then be run again.
     """
     if refusal := why_not_destroy(site, before, wanted):
         raise refusal
@@ -418,7 +420,7 @@ def destroy(site: Site, before: BeforeRemoval, wanted: RemovalOptions) -> Remove
         if names:
             site.say(f"removing the containers of {', '.join(names)}")
         _each(names, lambda name: _containers(site, before.stock[name], removed, keeper=name in proxies))
-    # Until now: a PostgreSQL that stops wants to archive its last WAL, and would wait for who keeps it
+    # Only now the repository server: a stopping PostgreSQL archives its last WAL, and would wait for that server
     _each(proxies, lambda name: _containers(site, before.stock[name], removed))
     names = [*proxies, *replicas, *leaders]
     site.say(f"removing {'data and configuration' if wanted.with_data else 'configuration'}")
@@ -431,7 +433,7 @@ def destroy(site: Site, before: BeforeRemoval, wanted: RemovalOptions) -> Remove
 def _containers(
     site: Site, belongings: HostFootprint, removed: RemovedItems, *, keeper: bool = False
 ) -> None:
-    """Remove a host's containers, but what is removed already; of a `keeper` of backups, not yet its server."""
+    """Remove a host's remaining containers. With `keeper`, the pgBackRest repository server stays for now."""
     host, gone = site.hosts[belongings.host], removed.items.get(belongings.host, [])
     for name in belongings.containers:
         if (keeper and name == PGBACKREST) or f"container {name}" in gone:
@@ -443,7 +445,7 @@ def _containers(
 
 
 def _files(site: Site, name: str, removed: RemovedItems, *, with_data: bool) -> None:
-    """Remove what kbpg wrote; the record of whose the data is, and Raft's memory, go with the data only."""
+    """Remove the files that kbpg wrote. The ownership record and the Raft state are removed only with the data."""
     paths, host = layout(site.context), site.hosts[name]
     remove_former(host)
     if taken_back(site.at(name), paths.live_restore):
@@ -467,7 +469,7 @@ def _files(site: Site, name: str, removed: RemovedItems, *, with_data: bool) -> 
         removed.note(name, "configuration")
     if site.context.inventory.prepare.sysctls == "managed":
         host.run(["rm", "-f", SYSCTLS])
-    # Last: until then the rules keep others from what still runs
+    # Last, because the rules protect whatever is still running
     if remove_firewall(host):
         removed.note(name, "firewall rules")
     host.run(["rmdir", paths.base], check=False)
@@ -478,7 +480,7 @@ def _run(run: Callable[..., object], script: str, *words: str) -> None:
 
 
 def _images(site: Site, belongings: HostFootprint, removed: RemovedItems) -> None:
-    """Remove kbpg's images by their label, also those that a newer one has replaced; others keep theirs."""
+    """Remove the images with kbpg's label, including superseded ones. Other images stay."""
     host = site.hosts[belongings.host]
     ours = [name for name, image in belongings.images.items() if image.inputs]
     if not belongings.images and not belongings.containers:
@@ -499,7 +501,7 @@ def _images(site: Site, belongings: HostFootprint, removed: RemovedItems) -> Non
 
 
 def _each(names: Sequence[str], work: Callable[[str], None]) -> None:
-    """Work on all hosts side by side. Raises one error for all that failed, when all have ended."""
+    """Run `work` for all hosts in parallel. When all have finished, raises one error for all failures."""
     failures: list[KbpgError] = []
 
     def attempt(name: str) -> None:

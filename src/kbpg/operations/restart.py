@@ -1,4 +1,4 @@
-"""PostgreSQL is restarted on one node after another, gated as every rollout is."""
+"""Restart PostgreSQL on one node after another, with the same health checks as any rollout."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kbpg.services.patroni import NodeFact
 
 @dataclass
 class Restarted:
-    """The db hosts that were restarted, in order, and what is known of clients that may wait longer, by proxy."""
+    """The db hosts that were restarted, in order, and why clients may wait longer, by proxy."""
 
     hosts: list[str] = field(default_factory=list)
     problems: dict[str, str] = field(default_factory=dict)
@@ -25,18 +25,18 @@ class Restarted:
 def restart_nodes(
     site: Site, hosts: Sequence[str], *, pending: bool = False, without: Sequence[str] = ()
 ) -> Restarted:
-    """Restart PostgreSQL on these db hosts, replicas first, the leader last, and return what came of it.
+    """Restart PostgreSQL on these db hosts, replicas first and the primary last.
 
-    With `pending` only where a parameter waits for it. The leader hands over first, except where a parameter
-    shrinks that only its restart in place can shrink; clients of PgBouncer wait either way, but for those of the
-    proxies `without`. Raises `Refused` without a leader, or where a node is not connected or its Patroni silent,
-    `NotConverged` where the others are not well.
+    With `pending`, only nodes with a pending restart are restarted. The primary is switched over first, unless a
+    parameter is being lowered that needs a restart in place. Either way PgBouncer clients are paused, except on the
+    proxies in `without`. Raises `Refused` if there is no primary, a node is unreachable or its Patroni is not
+    responding, and `NotConverged` if the other nodes are unhealthy.
     """
     leader(site)
     missing = [name for name in site.context.db_names if name not in site.hosts]
     if missing:
         raise Refused(
-            f"nothing is restarted while {', '.join(missing)} cannot be reached: it may be the only other copy",
+            f"cannot restart while {', '.join(missing)} is unreachable: it may hold the only other copy of the data",
             hint="kbpg diagnose",
         )
     pause_options = replace(LENIENT, without=without)
@@ -45,7 +45,7 @@ def restart_nodes(
     silent = [name for name in site.context.db_names if facts.known(node, name) is None]
     if silent:
         raise Refused(
-            f"not restarted: Patroni on {' and '.join(silent)} does not answer", hint="kbpg diagnose"
+            f"cannot restart: Patroni on {' and '.join(silent)} is not responding", hint="kbpg diagnose"
         )
     chosen = [n for n in hosts if not pending or ((s := facts.known(node, n)) and s.pending_restart)]
     done = Restarted()
@@ -53,7 +53,7 @@ def restart_nodes(
         there = site.at(place)
         rollout.before(there, Impact.RESTART)
         if not pending or _waits(there, node):
-            site.say(f"{place}: PostgreSQL restarts")
+            site.say(f"{place}: restarting PostgreSQL")
             done.problems |= restart_postgresql(there, pause_options)
             done.hosts.append(place)
         rollout.after(there, Impact.RESTART)
@@ -62,6 +62,6 @@ def restart_nodes(
 
 
 def _waits(site: Site, node: NodeFact) -> bool:
-    """Return whether a parameter waits for a restart here: a switchover has restarted the old leader."""
+    """Return whether a restart is still pending here: a switchover has already restarted the old primary."""
     status = site.look({site.place: [node]}).known(node)
     return status is None or status.pending_restart
