@@ -1,8 +1,8 @@
-"""The whole cluster goes back to a moment: a copy is restored beside it, proven, and clients change over to it.
+"""Point-in-time recovery of the whole cluster: restore a copy next to it, verify it, and cut clients over.
 
-The copy is made on a replica's host while the cluster serves. Then Patroni is paused, the copy becomes that host's
-data, and runs there without the leader's lock, which a paused Patroni lets it do. Clients wait from when the old
-leader stops until the copy has the lock: about two seconds, whatever its size. The old leader's data is kept. See
+The copy is made on a replica's host while the cluster is serving. Then Patroni is paused, and the copy becomes that
+host's data directory and runs without the leader lock, which a paused Patroni allows. Clients wait from when the old
+primary stops until the copy has the lock: about two seconds, whatever its size. The old primary's data is kept. See
 docs/adr/0027-restore-beside.md.
 """
 
@@ -57,19 +57,19 @@ from kbpg.steps.restored import LOGINS_STEP, ROLES_STEP
 from kbpg.unfinished import Opening, Unfinished
 
 COPY = "restored"
-"""The copy's name: one at a time."""
+"""The name of the copy; there is only one at a time."""
 ELECTED = 60.0
-"""Seconds for another node to lead, where the leader's host was lost."""
-# After a power cut postmaster.pid names a PostgreSQL that runs no more, and its number may be a thread of Patroni now
+"""Seconds for another node to be promoted after the primary's host was lost."""
+# After a power loss postmaster.pid is stale, and its pid may now belong to a Patroni thread
 _RUNS = 'exec 2>/dev/null; [ "$(cat "/proc/$(head -n 1 "$PGDATA/postmaster.pid")/comm")" = postgres ]'
 STOP = [
     *("docker", "exec", PATRONI, "sh", "-c"),
-    f'({_RUNS}) || {{ echo "PostgreSQL does not run" >&2; exit 1; }}; '
+    f'({_RUNS}) || {{ echo "PostgreSQL is not running" >&2; exit 1; }}; '
     f"exec pg_ctl stop --mode=fast --wait --timeout={PATRONI_STOP}",
 ]
 
 
-# --- The copy, beside the living data ---
+# --- The restored copy ---
 
 
 def current_primary(site: Site) -> tuple[str, int]:
@@ -99,7 +99,7 @@ def discard_pending_copy(site: Site) -> str:
 
 
 def discard_copy(site: Site, host: str) -> None:
-    """Remove the copy. Its host becomes a replica again, where its data gave way. Raises `HostError`."""
+    """Remove the copy. A host whose data was removed for it becomes a replica again. Raises `HostError`."""
     removed = _remove_copy(site, host)
     if holds(site, host):
         give_place(site, host)
@@ -108,9 +108,9 @@ def discard_copy(site: Site, host: str) -> None:
 
 
 def _remove_copy(site: Site, name: str) -> bool:
-    """Remove the copy on a host as soon as somebody leads: before, it might be all there is.
+    """Remove the copy on a host as soon as there is a primary; until then it might be the only data left.
 
-    Return whether it is gone: not where nobody leads for `ELECTED` seconds.
+    Return whether it was removed, which is false if there is no primary for `ELECTION_TIMEOUT` seconds.
     """
     with suppress(HostError):
         for _ in site.poll(ELECTED, each=[name]):
@@ -120,12 +120,12 @@ def _remove_copy(site: Site, name: str) -> bool:
     return False
 
 
-# --- Clients change over ---
+# --- Cutover ---
 
 
 @dataclass
 class ChangedOver:
-    """What came of it: for how many seconds clients waited, by proxy, and what is known of those that wait longer."""
+    """The result of a cutover: by proxy, how many seconds clients waited, and why they may wait longer."""
 
     leader: str
     waited: dict[str, float] = field(default_factory=dict)
@@ -133,9 +133,9 @@ class ChangedOver:
 
 
 SILENCE = 5
-"""Seconds without a sign of kbpg until the guard acts."""
+"""Seconds without a heartbeat from kbpg before the guard acts."""
 BEAT = 1.0
-# It runs on the host of the copy. Once that has the leader's lock, all that is left can wait for the next kbpg.
+# Runs on the copy's host. Once the copy has the leader lock, the remaining work can wait for the next kbpg command.
 _GUARD = r"""
 trap '' HUP PIPE
 echo kbpg-copy:guarded
@@ -154,15 +154,15 @@ $program resume
 
 
 def change_over(site: Site, change: Change) -> ChangedOver:
-    """Let clients change over from the leader to a copy, and return what came of it.
+    """Cut clients over from the primary to a copy.
 
-    A note on the db hosts says so until all is done: the next kbpg, from wherever, ends what is left. Raises
-    `KbpgError`; the old leader goes on then, or the copy leads already.
+    A state file stays on the db hosts until all is done, so the next kbpg command, from any machine, can finish the
+    work. Raises `KbpgError`; then either the old primary continues, or the copy is already the primary.
     """
     change = _prepare(site, change)
     _pause(site, change)
     done = ChangedOver(change.to)
-    site.say(f"{change.to}: the copy takes the place of its data")
+    site.say(f"{change.to}: replacing its data directory with the restored data")
     with _guarded(site, change) as guard:
         try:
             _start_copy(site, change)
@@ -172,12 +172,12 @@ def change_over(site: Site, change: Change) -> ChangedOver:
                 _take_lead(site, change, done)
             _require_lock(site, change, done)
         except BaseException as error:
-            # Once clients go on, the copy has commits of theirs
+            # Once clients have resumed, the copy has their commits
             if _take_back(site, replace(change, stage=SERVING) if done.waited else change):
                 forget(site, change.to)
             elif isinstance(error, KbpgError):
-                error.detail = (*error.detail, f"the restored data serves, on {change.to}")
-                error.hint = "once every host is back: kbpg apply-all, which ends what is left"
+                error.detail = (*error.detail, f"the restored data is live on {change.to}")
+                error.hint = "once every host is back, run kbpg apply-all to finish the restore"
             raise
         finally:
             guard.send(b"d")
@@ -210,9 +210,9 @@ def _apply(site: Site, context: Context, step: Step) -> dict[str, str]:
 
 
 def _pause(site: Site, change: Change) -> None:
-    """Note the change-over and pause Patroni, so that nobody takes over any more. The copy goes where that fails.
+    """Record the cutover and pause Patroni to prevent a failover. If that fails, the copy is discarded.
 
-    Raises `Refused` where somebody has taken over since the copy was made, `NotConverged`, `HostError`.
+    Raises `Refused` if the primary has changed since the copy was made, `NotConverged` and `HostError`.
     """
     paused = False
     try:
@@ -234,15 +234,15 @@ def _pause(site: Site, change: Change) -> None:
 
 
 def _require_same_leader(site: Site, change: Change) -> None:
-    """Raise `Refused` where the leader, or its timeline, is another than before the copy was made.
+    """Raise `Refused` if the primary or its timeline has changed since the copy was made.
 
-    The copy may have the number of the new timeline for its own. Patroni would rewind nobody then, and the archive
-    would have two files of one name.
+    The copy might have the same number as the new timeline. Patroni would then rewind no node, and the archive would
+    get two files with the same name.
     """
     leading, timeline = current_primary(site)
     if (leading, timeline) != (change.leaving, change.timeline):
         raise Refused(
-            "the leader has changed since the copy was made, so clients do not change over to it",
+            "cannot cut over to the copy: the primary has changed since the copy was made",
             detail=[
                 f"before: {change.leaving or 'no primary'}, timeline {change.timeline}",
                 f"now: {leading or 'no primary'}, timeline {timeline}",
@@ -253,7 +253,7 @@ def _require_same_leader(site: Site, change: Change) -> None:
 
 @contextmanager
 def _guarded(site: Site, change: Change) -> Iterator[Holding]:
-    """Have a guard on the copy's host that takes all back where kbpg is heard no more, and feed it."""
+    """Run a guard on the copy's host, which rolls the cutover back if kbpg's heartbeats stop."""
     rounds = str(site.context.inventory.timers.loop_wait + 1)
     words = [
         "setsid",
@@ -269,7 +269,7 @@ def _guarded(site: Site, change: Change) -> Iterator[Holding]:
         place_command(site, change),
     ]
     guard = site.hosts[change.to].hold(
-        words, shown="guard the copy", marker="kbpg-copy:guarded", timeout=10.0, guarded=True
+        words, shown="run the cutover guard", marker="kbpg-copy:guarded", timeout=10.0, guarded=True
     )
     ended = threading.Event()
 
@@ -286,10 +286,10 @@ def _guarded(site: Site, change: Change) -> Iterator[Holding]:
 
 
 def place_command(site: Site, change: Change) -> str:
-    """Return the shell's command that says where the copy is, on the host that it is for.
+    """Return a shell command, for the copy's host, that prints where the copy is.
 
-    `beside` the host's own data; `instead` of it; or it `led` there: then it has had the leader's lock, for which
-    `archive.hold` was removed (`backup.agent.host.HOLD`). Nothing, where it is on its way.
+    `beside`: next to the host's own data. `instead`: in its place. `led`: it has held the leader lock, for which
+    `archive.hold` was removed (`backup.agent.host.HOLD`). Nothing is printed while it is being moved.
     """
     paths = layout(site.context)
     beside = f"{paths.data}/copy-{COPY}" if change.name == COPY else f"{paths.pgdata}.{change.name}"
@@ -305,7 +305,7 @@ def _place(site: Site, change: Change) -> str:
 
 
 def _start_copy(site: Site, change: Change) -> None:
-    """Let the copy run in place of the replica's data, without the leader's lock. Raises `HostError`."""
+    """Start the copy in place of the replica's data, without the leader lock. Raises `HostError`."""
     host = site.hosts[change.to]
     if change.leaving:
         host.run(STOP, timeout=PATRONI_STOP + 30, check=not holds(site, change.to))
@@ -318,7 +318,7 @@ def _start_copy(site: Site, change: Change) -> None:
     for _ in site.poll(60.0, each=[change.to]):
         if site.look({change.to: (writable,)}).known(writable, change.to) == ((True,),):
             return
-    raise HostError(change.to, "the copy does not take writes")
+    raise HostError(change.to, "the restored copy does not accept writes")
 
 
 def _await_paused_patroni(site: Site, name: str) -> None:
@@ -333,29 +333,29 @@ _SET_ASIDE = f"""\
 [ -e "$2" ] && exit 0
 if [ -e "$1/postmaster.pid" ]; then
     said=$(docker exec {PATRONI} sh -c {shlex.quote(f"{_RUNS} && echo runs || echo stopped")}) || exit
-    [ "$said" = stopped ] || {{ echo "PostgreSQL still runs" >&2; exit 1; }}
+    [ "$said" = stopped ] || {{ echo "PostgreSQL is still running" >&2; exit 1; }}
 fi
 exec mv -T "$1" "$2"
 """
 
 
 def set_aside_command(pgdata: str, stamp: str) -> list[str]:
-    """Return the command that keeps the data of a leader that was stopped, as it is. It may be run twice.
+    """Return the idempotent command that moves the data of a stopped primary aside, unchanged.
 
-    Clients wait meanwhile, so the host's shell does it: the backup program would take 0.3 s to start.
+    Clients are waiting, so the host's shell does it: the backup agent would take 0.3 s to start.
     """
     return ["sh", "-c", _SET_ASIDE, "set-aside", pgdata, f"{pgdata}.before-{stamp}"]
 
 
 def _take_lead(site: Site, change: Change, done: ChangedOver) -> None:
-    """Stop the old leader, keep its data, and let clients go on once a write through their proxy is in the copy.
+    """Stop the old primary, keep its data, and resume each proxy once a write through it reaches the copy.
 
-    What comes of it is in `done`. Raises `KbpgError`, where the old leader may have been stopped.
+    The result is recorded in `done`. Raises `KbpgError`, possibly after the old primary was stopped.
     """
     leaving = site.hosts[change.leaving]
-    # In one command: Patroni must never find this data stopped and in its place, it would let it follow the copy
+    # One command: if Patroni found this data stopped and in place, it would make it follow the copy
     stop = f"{shlex.join(STOP)} && {shlex.join(set_aside_command(layout(site.context).pgdata, change.stamp))}"
-    with pause_clients(site, change.leaving, f"restore, {change.leaving} gives way", LENIENT) as clients:
+    with pause_clients(site, change.leaving, f"restore cutover from {change.leaving}", LENIENT) as clients:
         leaving.run(["sh", "-c", f"trap '' HUP PIPE; {stop}"], timeout=PATRONI_STOP + 60)
 
         def reached(proxy: str) -> None:
@@ -363,8 +363,8 @@ def _take_lead(site: Site, change: Change, done: ChangedOver) -> None:
             done.waited.setdefault(proxy, time.monotonic() - clients.since)
 
         search, ends = Search(site, change.to, reached), clients.since + bound(site.context)
-        # One gives the lock up, the other takes it. A new leader's Patroni lets commits go on without replicas only
-        # when it looks again after `loop_wait`
+        # One releases the lock and the other takes it. The new primary's Patroni allows commits without replicas only
+        # in its next HA cycle, after `loop_wait`
         keep_waking(site, (change.leaving, change.to), clients, ends, pause=0.1)
         late = search.run(list(clients.each), ends)
     done.problems |= {name: search.missed(name) for name in late} | clients.problems
@@ -372,9 +372,9 @@ def _take_lead(site: Site, change: Change, done: ChangedOver) -> None:
 
 def _require_lock(site: Site, change: Change, done: ChangedOver) -> None:
     if not _leads(site, change.to, 30.0):
-        raise NotConverged(f"{change.to} has not got the leader's lock", hint="kbpg status")
+        raise NotConverged(f"{change.to} did not acquire the leader lock", hint="kbpg status")
     for name, seconds in done.waited.items():
-        site.say(f"{change.to} leads; clients of {name} waited {seconds:.1f} s")
+        site.say(f"{change.to} is the primary; clients of {name} waited {seconds:.1f} s")
 
 
 def _leads(site: Site, host: str, seconds: float) -> bool:
@@ -388,10 +388,10 @@ def _leads(site: Site, host: str, seconds: float) -> bool:
 
 
 def _take_back(site: Site, change: Change) -> bool:
-    """Let the copy's host have its own data again, and return whether it has.
+    """Give the copy's host its own data back, and return whether that was done.
 
-    Not where the copy leads, or has led: it may have commits that nobody else has. Patroni decides who leads then.
-    Raises `HostError`.
+    It is not done if the copy is or has been the primary, because it may have commits that no other node has. Patroni
+    then decides on the primary. Raises `HostError`.
     """
     host = site.hosts[change.to]
     if change.stage == SERVING or (place := _place(site, change)) == "led":
@@ -401,7 +401,7 @@ def _take_back(site: Site, change: Change) -> bool:
             return False
         host.run(STOP, timeout=PATRONI_STOP + 30, check=False)
     call(host, "give-back", change.name, change.stamp, timeout=LONGEST)
-    with suppress(HostError):  # it may have lost its power: then it gets a clone, and this is kept beside
+    with suppress(HostError):  # it may have lost power; it then gets a clone, and its old data is kept
         _bring_back(site, change)
     patroni_pause.resume(site)
     if change.name == COPY:
@@ -410,7 +410,7 @@ def _take_back(site: Site, change: Change) -> bool:
 
 
 def _bring_back(site: Site, change: Change) -> None:
-    """Let the leader that was stopped have its data again, where that was set aside. Raises `HostError`."""
+    """Put the stopped primary's data back, if it was set aside. Raises `HostError`."""
     leaving, paths = site.hosts.get(change.leaving), layout(site.context)
     aside = f"test -e {paths.data}/pgdata.before-{change.stamp} && test ! -e {paths.pgdata}/global/pg_control"
     if leaving is None or not leaving.run(["sh", "-c", aside], check=False).ok:
@@ -419,15 +419,15 @@ def _bring_back(site: Site, change: Change) -> None:
     found = site.look({change.leaving: (node,)}).known(node, change.leaving)
     if found and found.paused:
         call(leaving, "bring-back", change.stamp)
-    else:  # Patroni may be cloning, and removes what it finds where that fails
+    else:  # Patroni may be cloning, and removes the data directory if that fails
         while_stopped(site, change.leaving, "bring-back", change.stamp)
 
 
 def _may_have_led(site: Site, change: Change) -> bool:
-    """Return whether nobody leads, and after the old leader stopped nobody but the copy could.
+    """Return whether there is no primary, and only the copy could have been one since the old primary stopped.
 
-    It may have led for a moment, until its host failed. To let it lead loses nothing: the old leader's data is kept.
-    Raises `HostError`.
+    It may have been the primary briefly, until its host failed. Promoting it loses nothing, because the old primary's
+    data is kept. Raises `HostError`.
     """
     leaving, aside = site.hosts.get(change.leaving), f"{layout(site.context).pgdata}.before-{change.stamp}"
     if (
@@ -444,10 +444,10 @@ def _may_have_led(site: Site, change: Change) -> bool:
 
 
 def _serving(site: Site, change: Change) -> str:
-    """Return who leads the restored data. Raises `HostError`, `NotConverged`.
+    """Return the primary that serves the restored data. Raises `HostError`, `NotConverged`.
 
-    Where nobody does and Patroni is paused, it starts no PostgreSQL, and once resumed it may choose the data of
-    before. So the copy is started first, and takes the lock.
+    Without a primary, a paused Patroni starts no PostgreSQL, and once resumed it might choose the old data. So the
+    copy is started first and takes the leader lock.
     """
     host, node = site.hosts[change.to], NodeFact(site.context.inventory.ports.patroni)
     for _ in site.poll(ELECTED, each=[change.to]):
@@ -459,11 +459,11 @@ def _serving(site: Site, change: Change) -> str:
         found = site.facts.known(node, change.to)
         if found and found.paused and not found.leads:
             change_by_rest(site.context, host, "POST", "/restart", {"timeout": 600}, 660.0)
-    raise NotConverged("nobody leads the restored data", hint="kbpg status")
+    raise NotConverged("there is no primary for the restored data", hint="kbpg status")
 
 
 def finish(site: Site, change: Change) -> None:
-    """Do what is left once the copy has led: the others follow it, and what is not needed goes. May be done twice."""
+    """Finish after the copy became the primary: make the other nodes follow it, and clean up. Idempotent."""
     _note_serving(site, change)
     call(site.hosts[change.to], "let-archive")
     if change.leaving:
@@ -493,26 +493,28 @@ def _retire_old_primary(site: Site, change: Change) -> None:
     if leaving is None:
         raise HostError(
             change.leaving,
-            "it cannot be reached, and has the data of before the restore",
-            hint="bring it back, then: kbpg resume; until then Patroni stays paused, or that data would be lost",
+            "is unreachable, and holds the data from before the restore",
+            hint="bring it back, then run kbpg resume; until then Patroni stays paused, or that data would be lost",
         )
     pgdata = layout(site.context).pgdata
-    # Both are there where an earlier run resumed Patroni: that host follows the restored data by now, or even leads
+    # Both exist if an earlier run resumed Patroni: that host now follows the restored data, or is even the primary
     cloned = f"[ -e {pgdata}.before-{change.stamp} ] && [ -e {pgdata}/PG_VERSION ]"
     if not leaving.run(["sh", "-c", cloned], check=False).ok:
         leaving.run(STOP, timeout=PATRONI_STOP + 30, check=False)
         leaving.run(set_aside_command(pgdata, change.stamp))
         _keep_for_undo(site, change, change.leaving)
         if hold_where_full(site, change.leaving, change.to):
-            site.say(f"{change.leaving} has no room for a clone beside the data of before: it is no replica")
+            site.say(
+                f"{change.leaving} has no disk space for a clone next to the old data, so it is not a replica"
+            )
 
 
 REWINDING = 60.0
-"""Seconds for Patroni to rewind a replica, before one that does not start gets a clone."""
+"""Seconds for Patroni to rewind a replica, after which one that does not start is reinitialized."""
 
 
 def _await_replicas(site: Site) -> None:
-    """Wait until all follow whose data's place is not held. Raises `Refused`, `NotConverged`, `HostError`."""
+    """Wait until every replica without a placeholder is streaming. Raises `Refused`, `NotConverged`, `HostError`."""
     leading = leader(site)
     size, idle = room_on(site, leading).data, held(site)
     since = time.monotonic()
@@ -520,7 +522,7 @@ def _await_replicas(site: Site) -> None:
         if name in idle:
             continue
         if _cannot_follow(site, name, since):
-            site.say(f"{name}: it cannot be rewound")
+            site.say(f"{name}: could not be rewound, and needs a new clone")
             reinitialize(site, name)
         else:
             await_streaming(site, name, clone=size, seconds=CLONE_START)
@@ -543,14 +545,14 @@ NOT_TO_HAVE = (
     "could not receive timeline history file",
     "has already been removed",
 )
-"""What a replica says of WAL that its leader does not have (walreceiver.c, walsender.c)."""
+"""What a replica logs about WAL that its primary does not have (walreceiver.c, walsender.c)."""
 
 
 def _waits_in_vain(site: Site, host: str) -> bool:
-    """Return whether a replica's PostgreSQL asks for WAL that the leader never had, or has no more: it cannot start.
+    """Return whether a replica cannot start because it requests WAL that the primary never had or has removed.
 
-    pg_rewind could not help it, as where the WAL from before a clone is missing. One that has much to replay is in
-    its start too, and is left alone.
+    pg_rewind could not help it, for example because the WAL from before a clone is missing. A replica with a lot to
+    replay is also still starting, and is left alone.
     """
     return _logged(site, host, NOT_TO_HAVE, 15)
 
@@ -560,11 +562,11 @@ def _logged(site: Site, host: str, texts: Sequence[str], seconds: float) -> bool
     return any(text in log.stdout + log.stderr for text in texts)
 
 
-# --- What is kept of before ---
+# --- Data kept from before a restore ---
 
 
 def kept(site: Site) -> dict[str, list[str]]:
-    """Return the data that is kept of before restores, by host: the stamps in its names, the oldest first."""
+    """Return, by host, the timestamps of the data directories kept from before restores, oldest first."""
     found = {}
     for name in (name for name in site.context.db_names if name in site.hosts):
         listed = site.hosts[name].run(["ls", "-1", layout(site.context).data]).stdout.split()
@@ -577,9 +579,9 @@ def kept(site: Site) -> dict[str, list[str]]:
 
 
 def discard(site: Site) -> dict[str, list[str]]:
-    """Remove all of it, and return what was removed, by host. Who had no room for more is a replica again.
+    """Remove all kept data and return what was removed, by host. Hosts that lacked space become replicas again.
 
-    Raises `Refused` without a leader, `HostError`, `NotConverged`.
+    Raises `Refused` if there is no primary, `HostError` and `NotConverged`.
     """
     removed = {host: [f"copy-{COPY}"]} if (host := discard_pending_copy(site)) else {}
     for name in kept(site):
@@ -597,34 +599,39 @@ def discard(site: Site) -> dict[str, list[str]]:
 def prepare_undo(site: Site) -> Change:
     """Return the cutover to the data that the last restore replaced.
 
-    Raises `Refused` where there is none, or where its host leads.
+    Raises `Refused` if there is none, or if its host is the primary.
     """
     found = kept(site)
     if not found:
-        raise Refused("nothing is kept of before a restore", hint="kbpg restore --to goes to any moment")
+        raise Refused(
+            "there is no data from before a restore to return to",
+            hint="kbpg restore --to recovers to any point in time",
+        )
     host = max(found, key=lambda name: found[name][-1])
     leading, timeline = current_primary(site)
     if leading == host:
         raise Refused(
-            f"the data of before is on {host}, which leads now", hint="kbpg switchover, then this again"
+            f"the data from before the restore is on {host}, which is now the primary",
+            hint="run kbpg switchover, then try again",
         )
     discard_pending_copy(site)
     return Change(leading, host, f"before-{found[host][-1]}", now(), timeline)
 
 
-# --- A note on the db hosts, for whoever comes next where kbpg is killed meanwhile ---
+# --- State file, for the next command if kbpg is killed ---
 
 
 def write(site: Site, change: Change) -> None:
-    """Note it on every db host, last on that of the copy, which decides (`broken_off`). Raises `HostError`."""
+    """Write the state file on every db host; last on the copy's host, whose file decides. Raises `HostError`."""
     for name in reversed(_copy_first(site, change.to)):
         _write_on(site, name, change)
 
 
 def _note_serving(site: Site, change: Change) -> None:
-    """Note on every db host that answers that the restored data has led: from now on nothing is taken back.
+    """Record on every responding db host that the copy has been the primary; from now on there is no rollback.
 
-    Patroni stays paused until then, so nobody takes over from the copy before. Raises the `HostError` of its host.
+    Patroni stays paused until then, so no node takes over from the copy earlier. Raises `HostError` only for the
+    copy's host.
     """
     for name in _copy_first(site, change.to):
         with suppress(*(() if name == change.to else (HostError,))):
@@ -637,7 +644,7 @@ def _write_on(site: Site, name: str, change: Change) -> None:
 
 
 def forget(site: Site, copy_on: str) -> None:
-    """All is done. Raises `HostError` where the host of the copy is lost; what others still have does not count."""
+    """Remove the state files. Raises `HostError` only for the copy's host: files left on other hosts are ignored."""
     for name in _copy_first(site, copy_on):
         with suppress(*(() if name == copy_on else (HostError,))):
             site.hosts[name].run(["rm", "-f", restore_note(site.context).path])
@@ -659,10 +666,9 @@ def pending(site: Site) -> Change | None:
 
 
 class LeftRestore(Unfinished):
-    """A restore that had begun when kbpg was killed; the db hosts know of it."""
+    """A restore that was interrupted when kbpg was killed, as recorded on the db hosts."""
 
     def end(self, opening: Opening) -> None:
-        """End it, one way or the other, and say which. Raises `KbpgError`."""
         end_broken_off(
             site_of(
                 opening.context, opening.hosts, LocalHost(opening.journal), lambda _, text: opening.say(text)
@@ -671,7 +677,7 @@ class LeftRestore(Unfinished):
 
 
 def end_broken_off(site: Site) -> None:
-    """End a restore that was broken off, if there is one, one way or the other. Raises `KbpgError`."""
+    """Finish or roll back an interrupted restore, if there is one, and report which. Raises `KbpgError`."""
     found = _state_files(site)
     change = broken_off(found)
     if change is None:
@@ -682,7 +688,7 @@ def end_broken_off(site: Site) -> None:
         _end(site, change, site.say)
     except KbpgError as error:
         path = restore_note(site.context).path
-        given_up = f"a restore to {change.to} was broken off; to give it up, remove {path} on the db hosts"
+        given_up = f"a restore on {change.to} was interrupted; to abandon it, remove {path} on the db hosts"
         error.detail = (*error.detail, given_up)
         raise
 
@@ -692,18 +698,18 @@ def _end(site: Site, change: Change, say: Callable[[str], None]) -> None:
         return
     host = site.hosts.get(change.to)
     if host is None:
-        raise HostError(change.to, "a restore was broken off there, and it cannot be reached")
+        raise HostError(change.to, "is unreachable, and a restore on it was interrupted")
     if not _may_have_led(site, change) and _take_back(site, change):
         forget(site, change.to)
-        say("a restore was broken off: the data of before serves, and nothing was restored")
-        call(host, "holds-lock", timeout=30)  # It waits until somebody leads
+        say("an interrupted restore was rolled back: the original data is live, and nothing was restored")
+        call(host, "holds-lock", timeout=30)  # waits until there is a primary
         _await_replicas(site)
     else:
         serving = _serving(site, change)
-        say(f"a restore was broken off: the restored data serves, on {serving}; what was left is done now")
+        say(f"finishing an interrupted restore: the restored data is live on {serving}")
         finish(site, change)
 
 
 def unfinished(context: Context, options: Options) -> Unfinished:
-    """Return what ends a restore that was broken off, if there is one."""
+    """Return the handler for an interrupted restore."""
     return LeftRestore()

@@ -1,9 +1,9 @@
-"""Where a restored copy lies: beside a replica's data, or in its place where no disk has room for both.
+"""Choose where a restored copy goes: next to a replica's data, or in its place if no disk has space for both.
 
-Such a replica's data is removed while a leader and another replica serve. And a leader that gives way keeps its data
-until `kbpg restore --discard`: where its disk has no room for a clone besides, it is no replica until then. In both
-cases the place of the data is held (`backup.agent.datadirs.add_placeholder`): Patroni goes on as a member of Raft,
-and clones nothing.
+Such a replica's data is removed only while the primary and another replica are running. The old primary keeps its
+data until `kbpg restore --discard`; if its disk has no space for a clone as well, it is not a replica until then. In
+both cases a placeholder replaces the data directory (`backup.agent.datadirs.add_placeholder`), so that Patroni stays
+a Raft member but does not clone.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from kbpg.services.layout import PATRONI, PATRONI_STOP, layout
 
 @dataclass(frozen=True)
 class Room:
-    """Bytes that the data on a host takes, and that are free beside it."""
+    """The size of a host's data and its free disk space, in bytes."""
 
     data: int
     free: int
@@ -31,9 +31,9 @@ class Room:
 
 @dataclass(frozen=True)
 class Ground:
-    """Where a copy is made: on `host`, whose own data gives way to it where `vacated`.
+    """The `host` for a copy; with `vacated`, its own data is removed to make space.
 
-    `full` is the leader where its host has no room for a clone beside its own data, "" where it has.
+    `full` is the primary if it has no space for a clone next to its own data, otherwise "".
     """
 
     host: str
@@ -42,15 +42,15 @@ class Ground:
 
     @property
     def tight(self) -> bool:
-        """Return whether there will be a replica less than without a restore."""
+        """Return whether the restore leaves the cluster with fewer replicas."""
         return self.vacated or bool(self.full)
 
 
 def choose(rooms: Mapping[str, Room], leading: str, wanted: int, *, clients: bool) -> Ground | None:
-    """Return where a copy that takes `wanted` bytes is made, None without room; `rooms` are those of `leading` and of
-    the replicas that stream.
+    """Return the placement for a copy of `wanted` bytes, or None if it does not fit.
 
-    No replica gives way that is the only one. Where `clients` are to have the copy, the leader's data is kept.
+    `rooms` covers the primary `leading` and the streaming replicas. The data of the only replica is never removed.
+    With `clients`, the copy will serve clients, and the primary's data is kept.
     """
     replicas = {name: room for name, room in rooms.items() if name != leading}
     full = leading if clients and rooms[leading].free < wanted else ""
@@ -90,12 +90,10 @@ def choose_ground(rooms: Mapping[str, Room], leading: str, size: int, *, clients
 
 
 def shown(rooms: Mapping[str, Room]) -> list[str]:
-    """Return what is free, a line for each host."""
     return [f"{name}: {room.free >> 20} MB free" for name, room in rooms.items()]
 
 
 def rooms_on(site: Site, names: Sequence[str]) -> dict[str, Room]:
-    """Look on all these hosts at once, and return what room there is on each."""
     paths = layout(site.context)
     fact = RoomFact(paths.data, paths.pgdata)
     facts = site.look(dict.fromkeys(names, (fact,)))
@@ -103,32 +101,33 @@ def rooms_on(site: Site, names: Sequence[str]) -> dict[str, Room]:
 
 
 def room_on(site: Site, host: str) -> Room:
-    """Look, and return what room there is."""
     return rooms_on(site, [host])[host]
 
 
-# --- The place of the data is held, and given back ---
+# --- Data directory placeholders ---
 
 
 def vacate(site: Site, host: str) -> None:
-    """Remove the data of the replica `host`, and hold its place. Raises `Refused`, `HostError`."""
+    """Replace the data of the replica `host` with a placeholder. Raises `Refused`, `HostError`."""
     watch, remote = ReplicaQuestions(site.context, host), site.hosts[host]
     seen = allowed(site, watch, host)
     if not any(each.state == "streaming" for each in candidates(site, seen.leader) if each.name != host):
-        raise Refused(f"the data on {host} is left alone: no other replica streams", hint="kbpg status")
+        raise Refused(
+            f"refusing to remove the data on {host}: no other replica is streaming", hint="kbpg status"
+        )
     allow_away(site, watch, seen)
-    site.say(f"{host}: the replica's data is removed, to make room for the copy")
+    site.say(f"{host}: removing the replica's data to free disk space for the copy")
     while_stopped(site, host, "hold-place", "--vacate")
-    # It waits until Patroni here knows who leads, as the removal has to
+    # This waits until the local Patroni knows the primary, which the removal requires
     call(remote, "holds-lock", timeout=30)
     allowed(site, watch, host)
     call(remote, "remove", "vacated", timeout=LONGEST)
 
 
 def hold_where_full(site: Site, host: str, like: str) -> bool:
-    """Hold the place of the data of `host`, which was set aside, where there is no room for a clone of `like`.
+    """Add a placeholder on `host`, whose data was set aside, if it has no space for a clone of `like`.
 
-    Return whether it is held.
+    Return whether it has a placeholder.
     """
     rooms = rooms_on(site, [host, like])
     if rooms[host].data + rooms[host].free < needed(rooms[like].data):
@@ -137,10 +136,7 @@ def hold_where_full(site: Site, host: str, like: str) -> bool:
 
 
 def while_stopped(site: Site, host: str, *words: str) -> None:
-    """Run a command of the backups' program while Patroni is stopped; it ends without kbpg too.
-
-    Raises `HostError`.
-    """
+    """Run a backup agent command while Patroni is stopped. It completes even if kbpg dies. Raises `HostError`."""
     command = " ".join(argv(*words))
     script = (
         f"trap '' HUP PIPE; docker stop --time {PATRONI_STOP} {PATRONI} >/dev/null && {command}; status=$?; "
@@ -150,17 +146,16 @@ def while_stopped(site: Site, host: str, *words: str) -> None:
 
 
 def holds(site: Site, host: str) -> bool:
-    """Return whether `host` has no data, and its place is held. Raises `HostError`."""
+    """Return whether `host` has a placeholder instead of data. Raises `HostError`."""
     return host in _held_on(site, [host])
 
 
 def held(site: Site) -> list[str]:
-    """Return the db hosts whose data's place is held. Raises `HostError`."""
+    """Return the connected db hosts that have a placeholder. Raises `HostError`."""
     return _held_on(site, [name for name in site.context.db_names if name in site.hosts])
 
 
 def _held_on(site: Site, names: Sequence[str]) -> list[str]:
-    """Look on all these hosts at once, and return those whose data's place is held. Raises `HostError`."""
     fact = DataFact(layout(site.context).data)
     facts, found = site.look(dict.fromkeys(names, (fact,))), list[str]()
     for name in names:
@@ -172,8 +167,8 @@ def _held_on(site: Site, names: Sequence[str]) -> list[str]:
 
 
 def give_place(site: Site, host: str) -> None:
-    """Let Patroni clone the data into its place again. Raises `HostError`."""
+    """Remove the placeholder, so that Patroni clones the primary. Raises `HostError`."""
     site.hosts[host].run(["docker", "start", PATRONI])
     call(site.hosts[host], "holds-lock", timeout=30)
     call(site.hosts[host], "give-place", timeout=LONGEST)
-    site.say(f"{host}: it becomes a replica again, by a clone of the leader's data")
+    site.say(f"{host}: cloning the primary to become a replica again")
