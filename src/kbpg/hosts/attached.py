@@ -21,11 +21,11 @@ if TYPE_CHECKING:
 from kbpg.hosts.sudo import BEGIN, SILENT, at_terminal
 
 START_TIMEOUT = 30.0
-"""Seconds until the command is started."""
+"""Seconds to wait for the command to start."""
 
 
 class Attached:
-    """A running command; `status` is its exit status once `output` has ended."""
+    """A running command. `status` is its exit status once `output` is exhausted."""
 
     def __init__(self, output: Iterator[tuple[int, bytes]]) -> None:
         self.output = output
@@ -36,10 +36,10 @@ class Attached:
 def attached(
     host: SshHost, argv: Sequence[str], *, shown: Sequence[str], stdin: bytes | Iterable[bytes] | None = None
 ) -> Iterator[Attached]:
-    """Run `argv` as root on `host`; `stdin` None keeps its standard input open, so its end means: let go.
+    """Run `argv` as root on `host`. If `stdin` is None, standard input stays open, so EOF tells the command to exit.
 
-    `output` yields (1 or 2, bytes). At the end of the context the command loses its input and its output.
-    Raises `ConnectionLost`, `HostError`.
+    `output` yields (1 or 2, bytes). The command's input and output are closed when the block exits. Raises
+    `ConnectionLost` and `HostError`.
     """
     link = host._link
     with (
@@ -61,9 +61,9 @@ def attached(
 
 
 def interact(host: SshHost, argv: Sequence[str], *, shown: Sequence[str], terminal: Terminal) -> int:
-    """Run `argv` as root on `host` in a terminal of its own, joined to `terminal`; return its exit status.
+    """Run `argv` as root on `host` in a pseudo-terminal connected to `terminal`, and return its exit status.
 
-    Raises `ConnectionLost` when the connection ends before the command does, `HostError`.
+    Raises `ConnectionLost` if the connection closes before the command exits, and `HostError`.
     """
     import paramiko
 
@@ -86,12 +86,12 @@ def interact(host: SshHost, argv: Sequence[str], *, shown: Sequence[str], termin
         except (paramiko.SSHException, EOFError) as exc:
             if not link.alive:
                 raise link.lost(shlex.join(shown)) from exc
-            raise HostError(host.name, f"sshd gives no terminal: {exc}") from exc
+            raise HostError(host.name, f"could not allocate a terminal over SSH: {exc}") from exc
         return int(record.status)
 
 
 def _let_in(channel: Any, host: SshHost, password: Secret) -> None:
-    """Give sudo its password, as `at_terminal` wants it. Raises `HostError`."""
+    """Send the password to sudo, following the protocol of `sudo_command_for_terminal`. Raises `HostError`."""
     channel.settimeout(START_TIMEOUT)
     for wanted, answer in ((SILENT, password.reveal()), (BEGIN, BEGIN)):
         shown = bytearray()

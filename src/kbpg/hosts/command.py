@@ -1,7 +1,7 @@
-"""One command on one SSH channel: its input fed, both outputs drained, its end awaited, up to a deadline.
+"""Run one command on one SSH channel: send its input, read both outputs, and wait for its exit until a deadline.
 
-Where sudo wants a password it gets that alone. The command's input follows when the command has begun: sudo-rs 0.2.5
-and 0.2.6 throw away whatever comes together with the password.
+If sudo needs a password, the password is sent on its own, and the command's input only after the command has started:
+sudo-rs 0.2.5 and 0.2.6 discard any input that arrives together with the password.
 """
 
 from __future__ import annotations
@@ -33,94 +33,93 @@ from kbpg.hosts.settings import HeldLock, Recorder
 from kbpg.hosts.tunnel import ChannelSocket
 from kbpg.secret import Secret
 
-# --- The line that a host's login shell gets, and the marks by which the command's output is told from all other ---
-# The login shell may be bash, tcsh, fish or another, and its startup files, PAM and sudo may print what they like. So
-# the line is one `sh -c` without a character that shells read differently: the command is spelled in octal. The `sh`
-# that is root's prints a random mark on both streams before the command and after it. What stands outside them is no
-# answer.
+# --- Command lines and output markers ---
+# The login shell may be bash, tcsh, fish or another, and its startup files, PAM and sudo may print anything. The line
+# is therefore a single `sh -c` without characters that shells interpret differently: those are encoded in octal.
+# Root's `sh` prints a random marker on both streams before and after the command, and other output is ignored.
 
 
 KILL_AFTER = 5
-"""Seconds between the TERM and the KILL that end a command at its deadline."""
+"""Seconds between SIGTERM and SIGKILL when a command times out."""
 
 EXPIRED = (124, 137)
-"""Exit statuses of timeout(1) when it ended the command with TERM, or had to use KILL."""
+"""Exit statuses of timeout(1) after it terminated the command with SIGTERM or SIGKILL."""
 
 _WORD = 900
-"""Characters in a word of the line: csh takes 1024."""
+"""Maximum characters per word of the command line. csh accepts 1024."""
 
 _SPELLED = re.compile(r"[^A-Za-z0-9 ,./:=_+@-]")
-"""What is spelled in octal."""
+"""Characters that are encoded in octal."""
 _ALIKE = re.compile(rf"[ \"-&(-\[\]-~]{{0,{_WORD}}}")
-"""A word that all shells read alike between single quotes: printable, without ', \\ and !."""
+"""A word that all shells parse the same way in single quotes: printable, without ', \\ and !."""
 
 _DECODE = """sh -c 'IFS=; eval "unset IFS; $(printf %b "$*")"' sh"""
 
-# All of this stands between single quotes, too
+# These fragments are also placed in single quotes
 _START = (
     "LC_ALL=C.UTF-8; export LC_ALL; "
     'kbpg_mark() { printf "\\001%s" "$m"; printf "\\001%s" "$m" >&2; }; kbpg_mark; '
 )
-# What sudo has left of its own input, such as the password, is not the command's. A shell's `read` takes one
-# character after the other where it cannot seek, and so nothing of what follows (POSIX).
+# Input that sudo left unread, such as the password, must not reach the command. On input that is not seekable, the
+# shell's `read` consumes one character at a time, so it takes nothing beyond the marker line (POSIX).
 _INPUT = 'l=; until [ "$l" = "$m" ]; do IFS= read -r l || exit 126; done; '
-# The shell's own word on a command that a signal has ended is not the command's
+# The shell's own message about a command that was killed by a signal is not part of the command's output
 _RUN = 'exec 3>&2 2>/dev/null; (exec "$@" 2>&3 3>&-); s=$?; exec 2>&3; kbpg_mark; exit $s'
 
 
 @dataclass(frozen=True)
 class Sudo:
-    """What comes before commands so that they run as root, and the password it wants on standard input, if any."""
+    """The command prefix for running as root, and the password to send on standard input, if any."""
 
     words: tuple[str, ...] = ()
     password: Secret | None = None
 
 
 def for_any_shell(command: str) -> str:
-    """Return the line that runs the sh command `command` from whatever shell a user has."""
+    """Return a command line that runs the sh command `command` under any login shell."""
     spelled = _SPELLED.sub(lambda found: "".join(f"\\0{byte:03o}" for byte in found[0].encode()), command)
     words = re.findall(rf"(?:\\0[0-7]{{3}}|[^\\]){{1,{_WORD // 5}}}", spelled)
     return " ".join([_DECODE, *(f"'{word}'" for word in words)])
 
 
 def marked_line(argv: Sequence[str], sudo: Sudo, mark: str) -> str:
-    """Return the line that runs `argv` as root, with `mark` around its output.
+    """Return a command line that runs `argv` as root and prints `mark` before and after its output.
 
-    Where sudo wants a password, the command's input begins after a line that is `mark`: it is to be sent when the
-    first mark has come. Messages come in English, and text in UTF-8.
+    If sudo needs a password, the command's input starts after a line equal to `mark`, which must be sent once the
+    first marker has arrived. The locale is C.UTF-8, so messages are in English.
     """
     body = _START + (_INPUT if sudo.password else "") + _RUN
     if sudo.words:
         words = (*sudo.words, "sh", "-c", f"m=$0; {body}", mark, *argv)
         return for_any_shell(f"LC_ALL=C.UTF-8 exec {shlex.join(words)}")
     if all(_ALIKE.fullmatch(word) for word in argv):
-        # Most commands, and some processes less than by the line below
+        # The common case, which needs fewer processes than the line below
         return " ".join(["sh -c", *(f"'{word}'" for word in (f"m=$0; {body}", mark, *argv))])
     return for_any_shell(f"m={mark}; set -- {shlex.join(argv)}; {body}")
 
 
 def limited(argv: Sequence[str], timeout: float, guard: HeldLock | None) -> tuple[str, ...]:
-    """Return the command that runs `argv` for `timeout` seconds at most, whatever becomes of the controller.
+    """Return a command that runs `argv` for at most `timeout` seconds, even if the controller dies.
 
-    The `guard`'s file is kept locked meanwhile.
+    The `guard`'s file is locked while it runs.
     """
-    # 0 would be no limit at all
+    # 0 would disable the timeout
     limit = ("timeout", f"--kill-after={KILL_AFTER}", f"{max(timeout, 0.001):g}")
     return under((*limit, *argv), guard)
 
 
 def under(argv: Sequence[str], guard: HeldLock | None) -> tuple[str, ...]:
-    """Return the command that runs `argv` and keeps the `guard`'s file locked meanwhile."""
-    # --close: flock itself keeps the lock while the command runs; a daemon that the command starts would
-    # inherit it and keep it for ever.
+    """Return a command that runs `argv` while holding a shared lock on the `guard`'s file."""
+    # --close: only flock itself holds the lock. Otherwise a daemon that the command starts would inherit the lock and
+    # never release it.
     return (*(("flock", "--shared", "--close", guard.path) if guard else ()), *argv)
 
 
 class Marked:
-    """What a command prints on one of its streams, taken from between the marks."""
+    """Extracts a command's output on one stream from between the markers."""
 
     _KEPT = 1 << 16
-    """Bytes before the first mark that are kept: they say why none comes."""
+    """Bytes to keep from before the first marker. They explain the failure if no marker arrives."""
 
     def __init__(self, mark: str) -> None:
         self._mark = b"\x01" + mark.encode()
@@ -129,7 +128,7 @@ class Marked:
         self.ended = False
 
     def add(self, data: bytes) -> bytes:
-        """Return what `data` adds to the command's output. What may be the beginning of a mark is held back."""
+        """Return the part of `data` that is command output. A possible partial marker is held back."""
         data = self._held + data
         self._held = b""
         if not self.begun:
@@ -150,33 +149,33 @@ class Marked:
         return inside
 
     def rest(self) -> bytes:
-        """Return what is left when the stream has ended: all of it where the command was never started."""
+        """Return what was held back when the stream has ended: everything, if the command never started."""
         held, self._held = self._held, b""
         return held
 
     @property
     def before(self) -> bytes:
-        """Return what was printed so far by others than the command, which has not begun."""
+        """Return what other programs have printed so far, as long as the command has not started."""
         return b"" if self.begun else self._held
 
 
-# --- One command on its channel, from its start to its exit status ---
+# --- Command sessions ---
 
 
 STDOUT, STDERR = 1, 2
 
 _CHUNK = 32704
-"""Bytes per packet: what OpenSSH accepts (32 KiB), less the 64 that paramiko takes off."""
+"""Bytes per packet: OpenSSH's limit of 32 KiB, minus the 64 bytes that paramiko reserves."""
 
 _AFTERGLOW = 1.0
-"""Seconds to wait for more output when the command has ended but what it started holds its output open."""
+"""Seconds to wait for more output if the command has exited but a child process keeps its output open."""
 
 _REFUSED_FOR = 3.0
-"""Seconds for which sshd may refuse a session before that is an error."""
+"""Seconds to keep retrying if sshd refuses a session."""
 
 
 WRONG_PASSWORD = re.compile("try again|incorrect (password|authentication)", re.IGNORECASE)
-"""What sudo says of a password that it does not take."""
+"""Matches sudo's message for a wrong password."""
 
 
 class DeadlinePassed(Exception):
@@ -184,11 +183,11 @@ class DeadlinePassed(Exception):
 
 
 class SessionLost(Exception):
-    """The channel or the whole connection ended before the command told its exit status."""
+    """The channel or the connection closed before the command reported its exit status."""
 
 
 class _Wake:
-    """An event for several sources; clearing is the waiter's business, so no wake-up is lost."""
+    """An event with several sources. Only the waiter clears it, so no wake-up is lost."""
 
     def __init__(self) -> None:
         self._event = threading.Event()
@@ -197,11 +196,11 @@ class _Wake:
         self.reset = self._event.clear
 
     def clear(self) -> None:
-        """Ignore that one source has run dry: another may not have."""
+        """Do nothing: one source is empty, but another may still have data."""
 
 
 class _StatusEvent(threading.Event):
-    """paramiko's event for an exit status, which also wakes the reader."""
+    """paramiko's exit status event, extended to wake the reader."""
 
     def __init__(self, wake: _Wake) -> None:
         super().__init__()
@@ -232,7 +231,7 @@ class CommandSession:
         self._mark = secrets.token_hex(8)
         self._marked = {STDOUT: Marked(self._mark), STDERR: Marked(self._mark)}
         self._waiting: list[bytes | Iterable[bytes]] | None = None
-        """The input that is to be sent when the command has begun; None where none has to wait."""
+        """Input to send once the command has started, or None if input can be sent immediately."""
         self._request(marked_line(argv, sudo, self._mark))
         if sudo.password:
             self._send_aside(f"{sudo.password.reveal()}\n")
@@ -250,16 +249,16 @@ class CommandSession:
             try:
                 return self._transport.open_session(timeout=timeout)
             except paramiko.SSHException as exc:
-                # paramiko keeps one exception per connection: where another thread took it, this is what is left
+                # paramiko stores one exception per connection; this message appears if another thread consumed it
                 refused = isinstance(exc, paramiko.ChannelException) or str(exc) == "Unable to open channel."
-                # A session that is closed here still counts in sshd (MaxSessions) until its process is reaped.
+                # A session closed on this side counts against sshd's MaxSessions until its process is reaped.
                 if not refused or not self._transport.is_active() or time.monotonic() > patience:
                     raise
                 time.sleep(0.02)
 
     def _request(self, line: str) -> None:
-        # As Channel.exec_command, without waiting for the answer: that would be one more round trip.
-        # A refusal closes the channel, and is noticed as such.
+        # Like Channel.exec_command, but without waiting for the reply, which saves a round trip.
+        # A refusal closes the channel, and is detected that way.
         request = paramiko.Message()
         request.add_byte(paramiko.common.cMSG_CHANNEL_REQUEST)
         request.add_int(self._channel.remote_chanid)
@@ -269,7 +268,7 @@ class CommandSession:
         self._transport._send_user_message(request)
 
     def feed(self, data: bytes | Iterable[bytes]) -> None:
-        """Send the command's whole standard input and its end; in the background unless it fits at once."""
+        """Send the command's entire standard input and EOF, in the background unless it fits in the window."""
         if self._waiting is not None:
             self._waiting.append(data)
             return
@@ -289,12 +288,12 @@ class CommandSession:
                     return
             self._channel.shutdown_write()
         except BaseException as exc:  # noqa: BLE001
-            # Without an end of input, so that the command cannot take half of it for the whole.
+            # Close without sending EOF, so that the command cannot mistake partial input for complete input.
             self._broken_input = exc
             self._channel.close()
 
     def _send(self, data: bytes) -> bool:
-        """Send all of `data`; return False when the command ended first, whose exit status will tell why."""
+        """Send all of `data`. Return False if the command exited first; its exit status gives the reason."""
         view = memoryview(data)
         while view:
             if self._channel.closed or self._channel.eof_sent:
@@ -312,13 +311,13 @@ class CommandSession:
         self._send(data)
 
     def _send_aside(self, line: str) -> None:
-        """Send what is not the command's, and so does not count."""
+        """Send a line that is not command input, and is not counted in `sent`."""
         before = self.sent
         self._send(line.encode())
         self.sent = before
 
     def _look_for_the_start(self) -> None:
-        """Send the command its input if it has begun, or sudo the end of its own if that refuses the password."""
+        """Send the queued input once the command has started, or send EOF to sudo if it rejects the password."""
         if self._waiting is None:
             return
         if self._marked[STDOUT].begun:
@@ -331,9 +330,9 @@ class CommandSession:
             self._channel.shutdown_write()
 
     def output(self) -> Iterator[tuple[int, bytes]]:
-        """Yield (STDOUT or STDERR, bytes) until the command ends. Where it has not begun, what was said instead.
+        """Yield (STDOUT or STDERR, bytes) until the command exits. If it never started, yield the other output.
 
-        Raises `DeadlinePassed`, `SessionLost`, or what the iterator of standard input raised.
+        Raises `DeadlinePassed`, `SessionLost`, or the exception of the standard input iterator.
         """
         channel = self._channel
         quiet_since: float | None = None
@@ -389,25 +388,24 @@ class CommandSession:
         return int(channel.exit_status)
 
     def ending(self) -> str:
-        """Return how the command ended, for a message: its exit status, or what is known instead."""
+        """Describe how the command exited, for an error message."""
         channel = self._channel
-        channel.status_event.wait(0.5)  # it may come after the end of the output
+        channel.status_event.wait(0.5)  # the status may arrive after the end of the output
         if channel.status_event.is_set() and channel.exit_status >= 0:
-            return f"status {channel.exit_status}"
-        return "without a status" if channel.eof_received else "its channel closed"
+            return f"exit status {channel.exit_status}"
+        return "no exit status" if channel.eof_received else "SSH channel closed"
 
     @property
     def alive(self) -> bool:
-        """Return whether the command still runs, as far as is known here."""
+        """Return whether the command is still running, as far as the controller knows."""
         channel = self._channel
         return bool(self._transport.is_active() and not (channel.closed or channel.eof_received))
 
     def expire_at(self, deadline: float) -> None:
-        """Set the deadline, in the seconds of `time.monotonic`; infinity for none."""
+        """Set the deadline as a `time.monotonic` value. Infinity disables it."""
         self._deadline = deadline
 
     def end_input(self) -> None:
-        """Close the command's standard input."""
         if not self._channel.closed:
             self._channel.shutdown_write()
 
@@ -418,11 +416,11 @@ class CommandSession:
             self._feeder.join(timeout=1.0)
 
 
-# --- A command that runs until it is let go, or until the connection ends ---
+# --- Background commands ---
 
 
 class Held:
-    """A command that was started to hold something; `answer` is what it said came of that."""
+    """A command that runs until it is released or the connection closes. `answer` is the rest of its marker line."""
 
     def __init__(self, session: CommandSession, output: Iterator[tuple[int, bytes]], answer: str) -> None:
         self.answer = answer
@@ -431,19 +429,18 @@ class Held:
 
     @property
     def alive(self) -> bool:
-        """Return whether it still runs, as far as is known here."""
         return self._session.alive
 
     def send(self, data: bytes) -> bool:
-        """Write to its input, which stays open; return whether that could be done, as far as is known here."""
+        """Write to its standard input without closing it, and return whether it still appears to be running."""
         with contextlib.suppress(Exception):
             self._session.write(data)
         return self.alive
 
     def release(self, seconds: float = RELEASE_TIMEOUT) -> str:
-        """Close its input, wait so many seconds at most until it has ended, and return what it printed since."""
+        """Close its standard input, wait up to `seconds` for it to exit, and return its remaining output."""
         deadline, said = time.monotonic() + seconds, b""
-        # Whatever went wrong with the connection, the host lets go by itself.
+        # If the connection has failed, the command exits on the host anyway.
         with contextlib.suppress(Exception):
             self._session.expire_at(deadline)
             self._session.end_input()
@@ -453,29 +450,29 @@ class Held:
         return said.decode(errors="replace")
 
 
-# --- A logged-in connection to a host: sessions and streams on it, and its failures as kbpg's errors ---
+# --- Authenticated connections ---
 
 
 MAX_SESSIONS = 8
-"""Commands that run at once on one connection: sshd allows 10 (MaxSessions), and the lock holds one."""
+"""Concurrent commands per connection. sshd allows 10 (MaxSessions), and the lock uses one."""
 
 NETWORK_GRACE = 5.0
-"""Seconds the controller waits beyond a deadline for the host to report that it ended the command."""
+"""Seconds that the controller waits past a deadline for the host to report that it terminated the command."""
 
 Running = Callable[[], str]
-"""Names what is running, for the message when it does not end well."""
+"""Returns the name of the running command, for error messages."""
 
 
 @dataclass
 class CommandRecord:
-    """What the journal will say of a command."""
+    """What the journal will record about a command."""
 
     status: int | str = "failed"
     session: CommandSession | None = None
 
 
 class Link:
-    """The connection to the host `name`; `transports` are those of jump hosts and, last, the host's own."""
+    """The connection to the host `name`. `transports` are those of the jump hosts, followed by the host's own."""
 
     def __init__(self, name: str, transports: list[SshTransport], journal: Recorder) -> None:
         self.name = name
@@ -484,11 +481,11 @@ class Link:
         self._transport = self.transport = transports[-1]
         self._slots = threading.BoundedSemaphore(MAX_SESSIONS)
         self.sudo = Sudo()
-        """How its commands become root's."""
+        """How commands are run as root."""
 
     @property
     def alive(self) -> bool:
-        """Return whether the connection is up, as far as is known here."""
+        """Return whether the connection is up, as far as the controller knows."""
         return self._transport.alive
 
     def close(self) -> None:
@@ -497,7 +494,7 @@ class Link:
 
     @contextlib.contextmanager
     def session(self, argv: Sequence[str], timeout: float, running: Running) -> Iterator[CommandSession]:
-        """Run `argv`, `timeout` seconds and a grace at most.
+        """Run `argv` for at most `timeout` seconds plus `NETWORK_GRACE`.
 
         Raises `CommandTimeout`, `ConnectionLost`, `HostError`.
         """
@@ -509,9 +506,9 @@ class Link:
             yield session
 
     def hold(self, argv: Sequence[str], shown: str, *, marker: str, timeout: float) -> Held:
-        """Run `argv` until it is let go; wait `timeout` seconds at most for the line that begins with `marker`.
+        """Run `argv` until it is released. Wait up to `timeout` seconds for a line that starts with `marker`.
 
-        Raises `CommandTimeout`, `ConnectionLost`, `HostError` when it ends without having said that.
+        Raises `CommandTimeout`, `ConnectionLost`, and `HostError` if it exits without printing that line.
         """
         with self._translated(lambda: shown, timeout), contextlib.ExitStack() as stack:
             session = stack.enter_context(
@@ -534,7 +531,7 @@ class Link:
             )
 
     def stream(self, peer: tuple[str, int], timeout: float) -> ChannelSocket:
-        """Open a TCP stream from the host to `peer`; reads and writes on it time out after `timeout` too.
+        """Open a TCP connection from the host to `peer`. `timeout` also applies to reads and writes.
 
         Raises `ConnectionRefusedError`, `TimeoutError`, `ConnectionLost`, `HostError`.
         """
@@ -547,19 +544,21 @@ class Link:
             if isinstance(exc, paramiko.ChannelException) and exc.code == 1:
                 raise HostError(
                     self.name,
-                    "sshd forbids forwarded connections",
+                    "sshd does not allow TCP forwarding",
                     hint="set `AllowTcpForwarding yes` in its sshd_config",
                 ) from exc
             if str(exc).startswith("Timeout"):
-                raise TimeoutError(f"{self.name}: no answer from {where} within {timeout:g} s") from exc
-            # Also without a reason: paramiko keeps one exception per connection, and another thread took it.
-            raise ConnectionRefusedError(f"{self.name}: nothing answers on {where}") from exc
+                raise TimeoutError(
+                    f"{self.name}: connection to {where} timed out after {timeout:g} s"
+                ) from exc
+            # Also if no reason is given: paramiko stores one exception per connection, and another thread took it.
+            raise ConnectionRefusedError(f"{self.name}: could not connect to {where}") from exc
         channel.settimeout(timeout)
         return ChannelSocket(channel)
 
     @contextlib.contextmanager
     def recorded(self, command: Sequence[str]) -> Iterator[CommandRecord]:
-        """Write `command` into the journal when the block ends, however it ends."""
+        """Record `command` in the journal when the block exits, even on an error."""
         record = CommandRecord()
         started = time.monotonic()
         try:
@@ -594,37 +593,35 @@ class Link:
                 raise self.lost(running()) from exc
             if str(exc).startswith("Timeout"):
                 raise self.too_late(running(), timeout) from exc
-            raise HostError(self.name, f"sshd opens no session: {exc}") from exc
+            raise HostError(self.name, f"could not open an SSH session: {exc}") from exc
 
     def too_late(self, command: str, timeout: float) -> CommandTimeout:
-        """Return the error for a command that went past its `timeout` seconds."""
-        return CommandTimeout(self.name, f"`{command}` did not end within {timeout:g} s")
+        return CommandTimeout(self.name, f"`{command}` timed out after {timeout:g} s")
 
     def lost(self, command: str | None = None) -> ConnectionLost:
-        """Return the error for a connection that broke, `command` being what ran."""
+        """Return the error for a lost connection. `command` is what was running at the time."""
         why = f" ({self._transport.gave_up})" if self._transport.gave_up else ""
-        during = f" while `{command}` ran" if command else ""
+        during = f" while running `{command}`" if command else ""
         return ConnectionLost(
             self.name,
             f"the SSH connection was lost{during}{why}",
-            hint="what was done stays done; run the same command again when the host is back",
+            hint="completed changes are kept; run the same command again when the host is reachable",
         )
 
 
-# --- The user's own terminal, handed over to a program on a host for as long as that runs ---
+# --- Interactive terminal ---
 
 
 _ROUND = 0.5
-"""Seconds between two looks whether the connection lives, while nothing is typed or written."""
+"""Seconds between connection checks while the terminal is idle."""
 _TERMINAL_CHUNK = 1 << 15
 
 
 class Terminal:
-    """Standard input and output, which both are a terminal."""
+    """The user's terminal, on both standard input and standard output."""
 
     @property
     def kind(self) -> str:
-        """Return what programs need to know to draw on it."""
         return os.environ.get("TERM") or "dumb"
 
     @staticmethod
@@ -634,9 +631,9 @@ class Terminal:
         return columns, rows
 
     def join(self, channel: Any, link: Link) -> None:
-        """Pass what is typed to the channel and what it writes to the screen, until it ends or the link does.
+        """Relay keystrokes to the channel and its output to the screen, until the channel or the connection closes.
 
-        Every key goes to the program, Ctrl-C too. The terminal is as before when this returns or raises.
+        Every key is passed to the remote program, including Ctrl-C. The terminal settings are always restored.
         """
         with self._raw(), self._following_size(channel):
             while not channel.closed:
@@ -661,12 +658,11 @@ class Terminal:
         if not data:
             channel.shutdown_write()
             return
-        with contextlib.suppress(OSError):  # it has just ended
+        with contextlib.suppress(OSError):  # the program has just exited
             channel.sendall(data)
 
     @contextlib.contextmanager
     def _raw(self) -> Iterator[None]:
-        """Let the terminal pass every key on."""
         sys.stdout.flush()
         before = termios.tcgetattr(sys.stdin)
         try:
@@ -677,7 +673,7 @@ class Terminal:
 
     @contextlib.contextmanager
     def _following_size(self, channel: Any) -> Iterator[None]:
-        """Tell the program when the window changes its size."""
+        """Notify the remote program when the window is resized."""
         if threading.current_thread() is not threading.main_thread():
             yield
             return

@@ -1,4 +1,4 @@
-"""Connecting to all hosts of an inventory side by side."""
+"""Connect to all hosts of an inventory in parallel."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def _ssh(inventory: Inventory, name: str, patience: float | None) -> HostSshSettings:
-    """Return how the inventory wants a host reached; what it leaves open stays open, for `~/.ssh/config`."""
+    """Return the inventory's SSH settings for a host. Unset values are left to `~/.ssh/config`."""
     host = inventory.host(name)
     ssh = inventory.ssh_for(host)
     if patience is None or inventory.sets_connect_timeout(host):
@@ -37,12 +37,14 @@ def connect_all(
     only: Collection[str] = (),
     connected: Callable[[SshHost], object] = lambda host: None,
 ) -> tuple[dict[str, SshHost], dict[str, HostError]]:
-    """Connect to every host side by side; return those that answered, and the others' errors.
+    """Connect to all hosts (or `only` these) in parallel. Return the connected hosts, and the errors of the others.
 
-    With `only`, to no others. Questions are asked in the caller's thread; Ctrl-C there waits for no host. `connected`
-    is called with each connected host, in the thread that connected it; what it raises is raised here.
+    Prompts run in the caller's thread, where Ctrl-C does not wait for any host. `connected` is called with each
+    connected host in the thread that connected it, and its exceptions are raised here.
     """
-    from kbpg.hosts.ssh import connect  # after the inventory is known to be right: paramiko is 0.1 s
+    from kbpg.hosts.ssh import (
+        connect,
+    )  # importing paramiko takes 0.1 s, so wait until the inventory is validated
 
     trust = Trust(directory_of(inventory), inventory.tls.mode, authority=authority_file(inventory))
 
@@ -91,9 +93,9 @@ def connect_all(
 def refuse(
     unreachable: Mapping[str, HostError], limit: frozenset[str], besides: Callable[[], Sequence[str]] = tuple
 ) -> None:
-    """Raise one error for all hosts that are needed and cannot be reached.
+    """Raise a single error for all required hosts that are unreachable.
 
-    `besides` is asked then for more that is wrong: lines below it.
+    In that case `besides` is called for further problems, which are added as detail lines.
     """
     needed = [error for name, error in unreachable.items() if not limit or name in limit]
     if not needed:
@@ -105,5 +107,5 @@ def refuse(
     detail = [line for error in needed for line in (str(error), *(f"  {line}" for line in error.detail))]
     hints = list(dict.fromkeys(error.hint for error in needed if error.hint))
     raise KbpgError(
-        f"{len(needed)} hosts cannot be used", detail=[*detail, *more], hint="; ".join(hints) or None
+        f"could not connect to {len(needed)} hosts", detail=[*detail, *more], hint="; ".join(hints) or None
     )

@@ -1,4 +1,4 @@
-"""An authenticated SSH connection to one host, by way of jump hosts if need be."""
+"""Open an authenticated SSH connection to one host, through jump hosts if necessary."""
 
 from __future__ import annotations
 
@@ -24,31 +24,31 @@ from kbpg.local import Ask
 # paramiko's log repeats, with tracebacks, what kbpg reports in one line
 logging.getLogger("paramiko").setLevel(logging.CRITICAL + 1)
 
-# --- A channel on which nothing follows its end ---
-# paramiko makes a message under the channel's lock and sends it after letting go of that. In between another thread,
-# its own when the host ends the channel, may have sent the channel's end. Then sshd has forgotten the channel's
-# number, and ends the whole connection for a message to it ("ieof packet referred to nonexistent channel"); or it has
-# given the number to the next channel, whose input ends half-way.
+# --- Workaround for a race in paramiko's channels ---
+# paramiko builds a message under the channel's lock, and sends it after releasing it. In between, another thread
+# (paramiko's own, if the host closes the channel) may have closed the channel. sshd has then either forgotten the
+# channel number and drops the whole connection ("ieof packet referred to nonexistent channel"), or reused the number
+# for the next channel, whose input is then truncated.
 
 
 class Channel(paramiko.Channel):
-    """paramiko's channel, but for the moment in which it sends."""
+    """A paramiko channel that never sends a message after it was closed."""
 
     transport: Any
     lock: Any
 
     def shutdown(self, how: int) -> None:
-        """End reading (0), writing (1) or both (2), as a socket does."""
+        """Shut down reading (0), writing (1) or both (2), like a socket."""
         if how in (0, 2):
             super().shutdown(0)
         if how in (1, 2):
             with self.lock:
-                message = self._send_eof()  # type: ignore[attr-defined]  # private, but this is what has to change
+                message = self._send_eof()  # type: ignore[attr-defined]  # private, but the fix needs it
             if message is not None:
                 self._send_unless_closed(message)
 
     def _send(self, data: bytes, message: paramiko.Message) -> int:
-        """Send what fits of `data` after the head `message`; return how much. Its last step is ours."""
+        """Send as much of `data` as fits after the header `message`, and return the number of bytes sent."""
         with self.lock:
             if self.closed:
                 raise OSError("Socket is closed")
@@ -60,10 +60,10 @@ class Channel(paramiko.Channel):
         return size
 
     def _send_unless_closed(self, message: paramiko.Message) -> None:
-        """Send `message` unless this channel has ended: looked at when nothing else can be sent in between.
+        """Send `message` unless the channel is closed, which is checked while no other thread can send.
 
-        During a key exchange it waits. Where the connection is lost, or the channel has ended, nobody waits for the
-        message any more. Raises `paramiko.SSHException` for a key exchange that does not end.
+        Waits during a key exchange. The message is dropped if the connection is lost or the channel is closed, since
+        nothing is waiting for it then. Raises `paramiko.SSHException` if a key exchange times out.
         """
         transport = self.transport
         until = time.monotonic() + transport.clear_to_send_timeout
@@ -76,19 +76,19 @@ class Channel(paramiko.Channel):
                             transport._send_message(message)
                     return
             if time.monotonic() > until:
-                raise paramiko.SSHException("the key exchange did not end")
+                raise paramiko.SSHException("key exchange timed out")
 
 
-# paramiko's transports make their channels by this name, and can be told of another class in no other way
+# paramiko's transports create channels through this name, and offer no other way to substitute the class
 _transport: Any = importlib.import_module("paramiko.transport")
 _transport.Channel = Channel
 
 
-# --- The TCP connection under an SSH connection, and why there is none ---
+# --- TCP connection ---
 
 
 DEAD_AFTER = 15
-"""Seconds of silence after which a host counts as lost."""
+"""Seconds without a response after which a host is considered unreachable."""
 
 
 def dial(target: Target) -> socket.socket:
@@ -98,7 +98,7 @@ def dial(target: Target) -> socket.socket:
     except (OSError, UnicodeError) as exc:
         raise _unreachable(target, exc) from exc
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    # Written data that nobody acknowledges is beyond the reach of pings: the writer itself is stuck.
+    # Keepalives cannot detect written data that is never acknowledged, because the writer itself is blocked.
     user_timeout = getattr(socket, "TCP_USER_TIMEOUT", None)
     if user_timeout is not None:
         sock.setsockopt(socket.IPPROTO_TCP, user_timeout, DEAD_AFTER * 1000)
@@ -109,44 +109,46 @@ def _unreachable(target: Target, exc: OSError | UnicodeError) -> Unreachable:
     if isinstance(exc, (socket.gaierror, UnicodeError)):
         return Unreachable(
             target.name,
-            f"the name {target.host} cannot be resolved",
+            f"could not resolve host name {target.host}",
             hint="check `ssh.host` in the inventory and HostName in ~/.ssh/config",
         )
     if isinstance(exc, ConnectionRefusedError):
         return Unreachable(
-            target.name, f"{target.where} refused the connection", hint="is sshd running there, on that port?"
+            target.name,
+            f"{target.where} refused the connection",
+            hint="check that sshd is running on that port",
         )
     if isinstance(exc, TimeoutError):
         return Unreachable(
             target.name,
-            f"no answer from {target.where} within {target.connect_timeout:g} s",
-            hint="is the host up, and does a firewall let the controller in?",
+            f"connection to {target.where} timed out after {target.connect_timeout:g} s",
+            hint="check that the host is up and that no firewall blocks the controller",
         )
     if exc.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH):
         return Unreachable(
             target.name,
             f"no route to {target.where}",
-            hint="is the controller on that network? `ssh.jump` reaches hosts through another one",
+            hint="check that the controller can reach that network, or set `ssh.jump` to use a jump host",
         )
-    return Unreachable(target.name, f"cannot connect to {target.where}: {exc.strerror or exc}")
+    return Unreachable(target.name, f"could not connect to {target.where}: {exc.strerror or exc}")
 
 
-# --- An SSH connection to a host, through its jump hosts ---
+# --- SSH connection ---
 
 
 PING_AFTER = 5
-"""Seconds of silence after which a host is asked for a sign of life."""
+"""Idle seconds after which a keepalive request is sent."""
 
-# AES-GCM moves 250-300 MB/s through paramiko on a 2-core machine, AES-CTR with any SHA-2 MAC 140-190
-# (measured with 200 MB through `cat`). The key exchanges cost the same within the noise, so the one that is
-# safe against quantum computers comes first. CBC, 3DES, SHA-1 and MD5 are left out.
+# AES-GCM moves 250-300 MB/s through paramiko on a 2-core machine, and AES-CTR with any SHA-2 MAC 140-190 MB/s
+# (measured with 200 MB through `cat`). The key exchanges cost about the same, so the post-quantum one comes first.
+# CBC, 3DES, SHA-1 and MD5 are excluded.
 CIPHERS = ("aes128-gcm@openssh.com", "aes256-gcm@openssh.com", "aes128-ctr", "aes192-ctr", "aes256-ctr")
 MACS = ("hmac-sha2-256-etm@openssh.com", "hmac-sha2-512-etm@openssh.com", "hmac-sha2-256", "hmac-sha2-512")
 KEX = ("mlkem768x25519-sha256", "curve25519-sha256@libssh.org", "ecdh-sha2-nistp256", "ecdh-sha2-nistp384")
 
 
 class _Packetizer(Packetizer):
-    """Remembers since when a ping has gone unanswered, and that nothing will be read any more."""
+    """Tracks since when a keepalive has been unanswered, and whether reading has stopped."""
 
     waiting_since: float | None = None
     ended = False
@@ -154,7 +156,7 @@ class _Packetizer(Packetizer):
     def read_message(self) -> Any:
         try:
             message = super().read_message()
-        except (EOFError, OSError, paramiko.SSHException):  # each ends paramiko's thread
+        except (EOFError, OSError, paramiko.SSHException):  # each of these terminates paramiko's thread
             self.ended = True
             raise
         self.waiting_since = None
@@ -162,17 +164,17 @@ class _Packetizer(Packetizer):
 
 
 _STOCK: Any = paramiko.Transport
-"""paramiko's transport with its private tables, which the type stubs leave out."""
+"""paramiko's transport class, untyped for access to the private tables that the type stubs omit."""
 
 
 class SshTransport(paramiko.Transport):
-    """A paramiko transport that prefers cheap algorithms, notices a dead peer, and reports exit signals."""
+    """A paramiko transport that prefers fast algorithms, detects a dead peer, and reports exit signals."""
 
     gave_up: str | None = None
-    """Why this end closed the connection, when the other had been silent for too long."""
+    """Why this side closed the connection, if the peer was unresponsive for too long."""
 
     certified = False
-    """Whether the host's key may have a certificate of an authority that is known."""
+    """Whether a known CA may have signed a certificate for the host key."""
 
     packetizer: _Packetizer
     _preferred_ciphers = CIPHERS
@@ -193,47 +195,47 @@ class SshTransport(paramiko.Transport):
         }
 
     def run(self) -> None:
-        """Serve the connection until it ends.
+        """Serve the connection until it closes.
 
-        When the connection below this one (through a jump host) ends first, paramiko's thread may still want to
-        close a channel on it. That is no news: whoever used this connection has been told.
+        If the underlying connection (through a jump host) closes first, paramiko's thread may still try to close a
+        channel on it. That error is ignored: the users of this connection have already received one.
         """
         with contextlib.suppress(EOFError, OSError):
             super().run()
 
     @property
     def preferred_keys(self) -> tuple[str, ...]:
-        """Return the types of host key to ask for: certificates first where an authority is known."""
+        """Return the host key types to request, with certificates first if a CA is known."""
         names: tuple[str, ...] = _STOCK.preferred_keys.fget(self)
         return tuple(sorted(names, key=lambda name: "-cert-" not in name)) if self.certified else names
 
     def prefer_host_keys(self, known: list[str]) -> None:
-        """Ask first for the types of host key that are known, so that a known host is recognised."""
+        """Request the known host key types first, so that a known host is recognised."""
         first = [name for kind in known for name in _algorithms(kind) if name in self._preferred_keys]
         self._preferred_keys = tuple(dict.fromkeys((*first, *self._preferred_keys)))
 
     def watch(self) -> None:
-        """From now on, ask a silent peer for a sign of life, and give up when none comes."""
+        """Send keepalive requests to an idle peer from now on, and close the connection if it does not respond."""
         self.packetizer.set_keepalive(PING_AFTER, self._ping)
 
     @property
     def alive(self) -> bool:
-        """Return whether the connection is up. No more so, once one of its channels has ended with it.
+        """Return whether the connection is up. This is False as soon as any channel has seen it close.
 
-        paramiko's `is_active` says yes until all channels have been told of the end, so who reads from one, sees it
-        end and asks at once would blame the service at its other end.
+        paramiko's `is_active` stays True until all channels have been notified. A reader that sees its channel close
+        and checks immediately would therefore blame the service at the other end.
         """
         return self.is_active() and not self.packetizer.ended
 
     def silent_for(self) -> float:
-        """Return for how many seconds a sign of life has been overdue; 0 when none is."""
+        """Return the seconds since the unanswered keepalive was sent, or 0 if there is none."""
         since = self.packetizer.waiting_since
         return 0.0 if since is None else time.monotonic() - since
 
     def _send_user_message(self, message: paramiko.Message) -> None:
-        """Send a message. paramiko drops one when the connection is dead, and now also when it dies meanwhile.
+        """Send a message. paramiko drops it if the connection is dead; also drop it if the connection dies meanwhile.
 
-        Otherwise threads that copy what a forwarded port receives end with a traceback.
+        Otherwise the threads that copy data for a forwarded port exit with a traceback.
         """
         with contextlib.suppress(EOFError):
             super()._send_user_message(message)  # type: ignore[misc]  # private
@@ -247,8 +249,8 @@ class SshTransport(paramiko.Transport):
             ping.add_boolean(True)
             self._send_user_message(ping)
         elif self.silent_for() >= DEAD_AFTER - PING_AFTER - 0.5:
-            self.gave_up = f"no answer for {DEAD_AFTER} s"
-            # No OSError: paramiko's thread dies of one that has not two arguments, and tells nobody who waits.
+            self.gave_up = f"no response for {DEAD_AFTER} s"
+            # Not an OSError: one without exactly two arguments kills paramiko's thread without waking any waiter.
             raise paramiko.SSHException(self.gave_up)
 
 
@@ -257,7 +259,7 @@ def _algorithms(kind: str) -> tuple[str, ...]:
 
 
 def _on_channel_request(channel: Any, message: Any) -> None:
-    """Pass a request on, but turn `exit-signal`, which paramiko ignores, into a shell's 128 + number."""
+    """Handle a channel request. Convert `exit-signal`, which paramiko ignores, to exit status 128 + signal number."""
     start = message.packet.tell()
     if message.get_text() != "exit-signal":
         message.packet.seek(start)
@@ -272,9 +274,9 @@ def _on_channel_request(channel: Any, message: Any) -> None:
 def open_connection(
     target: Target, settings: HostSshSettings, *, ask: Ask | None, accept_new: bool
 ) -> list[SshTransport]:
-    """Connect and log in; return the transports of the jump hosts, in order, and the host's own as the last.
+    """Connect and log in. Return the transports of the jump hosts in order, followed by the host's own.
 
-    Raises `Unreachable`, `HostKeyError`, `AccessDenied`. Nothing stays open when it raises.
+    Raises `Unreachable`, `HostKeyError` and `AccessDenied`, after closing everything that was opened.
     """
     opened: list[SshTransport] = []
     hops = resolve_jumps(target, settings)
@@ -291,7 +293,7 @@ def open_connection(
 def close_all(transports: list[SshTransport]) -> None:
     """Close the transports, last first."""
     for transport in reversed(transports):
-        # Wakes the transport's thread, which otherwise looks every 0.1 s whether it is to end.
+        # Wakes the transport's thread, which otherwise checks only every 0.1 s whether it should exit.
         with contextlib.suppress(OSError):
             transport.sock.shutdown(socket.SHUT_RDWR)
         transport.close()
@@ -303,7 +305,7 @@ def _open_one(
     transport = _handshake(target, through)
     try:
         if _check_host_key(transport, target, ask=ask, accept_new=accept_new):
-            # A person was asked, which may have taken longer than the host allows for a login.
+            # The user was prompted, which may have taken longer than sshd's login grace time.
             transport.close()
             transport = _handshake(target, through)
             _check_host_key(transport, target, ask=None, accept_new=False)
@@ -316,12 +318,12 @@ def _open_one(
 
 
 def _handshake(target: Target, through: SshTransport | None) -> SshTransport:
-    # First: a file that cannot be used must not leave a connection behind
+    # Read these first, so that an unusable file does not leave a connection open
     known = known_keys(target.known_hosts, target.key_name, host=target.name, old_name=target.old_key_name)
     besides = known_without_port(target.known_hosts, target.key_name, host=target.name)
     sock = dial(target) if through is None else _dial_through(target, through)
     transport = SshTransport(sock)
-    # A known key that is not pinned is of no use: the host may have another one, of another type, that is
+    # A known key that is not pinned is useless: the pinned one may be of another type
     preferred = [
         entry for entry in (*known, *besides) if not target.pinned or entry.fingerprint in target.pinned
     ]
@@ -343,19 +345,21 @@ def _handshake(target: Target, through: SshTransport | None) -> SshTransport:
 
 def _no_handshake(target: Target, exc: Exception, seconds: float) -> HostError:
     if isinstance(exc, IncompatiblePeer):
-        return Unreachable(target.name, f"{target.where} and kbpg share no SSH algorithm", detail=(str(exc),))
-    # By the clock: paramiko says the same of a peer that is silent and of one that hangs up.
+        return Unreachable(
+            target.name, f"{target.where} and kbpg have no SSH algorithm in common", detail=(str(exc),)
+        )
+    # Decided by elapsed time: paramiko reports an unresponsive peer and one that disconnects in the same way.
     if seconds > 0.9 * target.connect_timeout:
         return Unreachable(
             target.name,
-            f"{target.where} accepts connections but does not speak SSH within {target.connect_timeout:g} s",
-            hint="is it an SSH port, and is the host alive?",
+            f"SSH handshake with {target.where} timed out after {target.connect_timeout:g} s",
+            hint="the port accepts connections; check that it is the SSH port and that the host is responsive",
         )
     return Unreachable(
         target.name,
-        f"{target.where} closed the connection before the login",
+        f"{target.where} closed the connection before authentication",
         detail=(str(exc),) if str(exc) else (),
-        hint="is it an SSH port? sshd also closes when too many logins are going on (MaxStartups)",
+        hint="check that this is the SSH port; sshd also disconnects if too many logins are pending (MaxStartups)",
     )
 
 
@@ -387,10 +391,10 @@ def _dial_through(target: Target, through: SshTransport) -> Any:
         )
     except paramiko.SSHException as exc:
         if not through.is_active():
-            raise ConnectionLost(target.name, "the connection to its jump host is lost") from exc
+            raise ConnectionLost(target.name, "the connection to its jump host was lost") from exc
         raise Unreachable(
             target.name,
-            f"the jump host cannot reach {target.where}",
+            f"the jump host could not connect to {target.where}",
             detail=(str(exc),),
-            hint="is the host up, and does the jump host allow TCP forwarding?",
+            hint="check that the host is up and that the jump host allows TCP forwarding",
         ) from exc

@@ -1,4 +1,4 @@
-"""The machine kbpg runs on, as a host: commands run here, as whoever runs kbpg."""
+"""The controller as a host: commands run locally, as the user who runs kbpg."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _CHUNK = 1 << 18
 
 
 class LocalHost(Writer):
-    """The controller. `name` and `address` are how messages call it."""
+    """The controller. `name` and `address` identify it in messages."""
 
     def __init__(self, journal: Recorder | None = None, *, name: str = "controller") -> None:
         self.name = name
@@ -35,7 +35,7 @@ class LocalHost(Writer):
     def read(
         self, questions: Iterable[Question], *, timeout: float = DEFAULT_TIMEOUT
     ) -> Mapping[str, Output]:
-        """Answer all questions in one execution of one script. Raises `CommandTimeout`, `HostError`."""
+        """Run all queries in one script. Raises `CommandTimeout` and `HostError`."""
         composed = host.compose(list(questions), secrets.token_hex(16))
         if not composed.keys:
             return {}
@@ -46,7 +46,7 @@ class LocalHost(Writer):
         reading.add(True, stdout)
         reading.add(False, stderr)
         if status != 0 or not reading.complete:
-            raise HostError(self.name, f"reading stopped at {reading.current()}")
+            raise HostError(self.name, f"the fact-gathering script exited early at `{reading.current()}`")
         return reading.answers(seconds)
 
     def run(
@@ -65,7 +65,7 @@ class LocalHost(Writer):
         return output
 
     def stream(self, argv: Sequence[str], *, timeout: float = DEFAULT_TIMEOUT) -> Iterator[bytes]:
-        """Run one command and yield its standard output; raises as `run` does, at the end."""
+        """Run one command and yield its standard output. Raises the same errors as `run`, after the output."""
         started = time.monotonic()
         process = self._start(argv)
         errors = bytearray()
@@ -91,7 +91,6 @@ class LocalHost(Writer):
             raise self._failed(argv, status, _text(bytes(errors)))
 
     def write(self, path: str, content: bytes, *, owner: str, mode: int) -> None:
-        """Put `content` at `path` atomically, as a host does."""
         argv = host.write_command(path, size=len(content), owner=owner, mode=mode)
         shown = ("write", path, owner, f"{mode:04o}")
         status, _, stderr, _ = self._execute(argv, content, DEFAULT_TIMEOUT, shown=shown)
@@ -99,26 +98,26 @@ class LocalHost(Writer):
             raise self._failed(shown, status, _text(stderr))
 
     def dial(self, port: int, *, address: str | None = None, timeout: float = 5.0) -> socket.socket:
-        """Open a TCP stream to a port of this machine; nothing else is reached from here."""
+        """Open a TCP connection to a local port. Other addresses are rejected."""
         if address not in (None, "127.0.0.1", "::1"):
-            raise HostError(self.name, f"kbpg dials no address but this machine's own from here: {address}")
+            raise HostError(
+                self.name, f"cannot connect to {address}: only loopback addresses are supported here"
+            )
         return socket.create_connection((address or self.address, port), timeout=timeout)
 
     def forward(self, port: int, *, address: str | None = None) -> AbstractContextManager[int]:
-        """Raise `HostError`: a port of this machine needs no forwarding."""
-        raise HostError(self.name, f"port {port} of this machine needs no forwarding")
+        raise HostError(self.name, f"cannot forward port {port}: it is already local")
 
     def note(self, command: Sequence[str], *, status: int | str, seconds: float) -> None:
-        """Write into the journal what a service was asked to change."""
         self._journal.record(self.name, command, status=status, seconds=seconds)
 
     def hold(
         self, argv: Sequence[str], *, shown: str, marker: str, timeout: float, guarded: bool = False
     ) -> Holding:
-        """Raise `HostError`: nothing on this machine has to outlive kbpg."""
-        raise HostError(self.name, f"nothing is held on this machine: {shown}")
+        """Raise `HostError`: nothing on the controller needs to outlive kbpg."""
+        raise HostError(self.name, f"background commands are not supported on the controller: {shown}")
 
-    # --- processes -----------------------------------------------------------------------------------
+    # --- Processes ---
 
     def _execute(
         self, argv: Sequence[str], stdin: bytes | Iterator[bytes], timeout: float, *, shown: Sequence[str]
@@ -143,12 +142,14 @@ class LocalHost(Writer):
         pipe = subprocess.PIPE
         environment = {**os.environ, "LC_ALL": "C.UTF-8"}
         try:
-            # A session of its own, so that its whole process group can be ended at the deadline
+            # A new session, so that the whole process group can be killed on timeout
             return subprocess.Popen(
                 list(argv), stdin=pipe, stdout=pipe, stderr=pipe, env=environment, start_new_session=True
             )
         except OSError as exc:
-            raise HostError(self.name, f"cannot run {argv[0]}: {(exc.strerror or str(exc)).lower()}") from exc
+            raise HostError(
+                self.name, f"could not run {argv[0]}: {(exc.strerror or str(exc)).lower()}"
+            ) from exc
 
     def _failed(self, argv: Sequence[str], status: int, output: str) -> CommandFailed:
         command = self._journal.mask(shlex.join(argv))
@@ -156,11 +157,11 @@ class LocalHost(Writer):
 
     def _too_late(self, argv: Sequence[str], timeout: float) -> CommandTimeout:
         command = self._journal.mask(shlex.join(argv))
-        return CommandTimeout(self.name, f"`{command}` did not end within {timeout:g} s")
+        return CommandTimeout(self.name, f"`{command}` timed out after {timeout:g} s")
 
 
 class _Feeder(threading.Thread):
-    """Writes a process's standard input piece by piece: an image does not fit into memory twice."""
+    """Writes a process's standard input in chunks, because an image may not fit into memory twice."""
 
     def __init__(self, process: subprocess.Popen[bytes], stdin: bytes | Iterator[bytes]) -> None:
         super().__init__(daemon=True)
@@ -172,7 +173,7 @@ class _Feeder(threading.Thread):
         self.start()
 
     def run(self) -> None:
-        """Write until there is no more, or the process has had enough."""
+        """Write until the input is exhausted or the process closes the pipe."""
         try:
             with contextlib.suppress(BrokenPipeError), self._pipe:
                 for chunk in self._chunks:
@@ -181,19 +182,19 @@ class _Feeder(threading.Thread):
             self._error = error
 
     def join(self, timeout: float | None = None) -> None:
-        """Wait, and raise what the source of the input raised."""
+        """Wait for the thread, and raise any exception from the input iterator."""
         super().join(timeout)
         if self._error:
             raise self._error
 
 
 def _status(code: int) -> int:
-    """Return an exit status as a shell has it: 128 + n after signal n."""
+    """Return the exit status as a shell reports it: 128 + n after signal n."""
     return 128 - code if code < 0 else code
 
 
 def _kill(process: subprocess.Popen[bytes]) -> None:
-    """Kill the process group, and leave the pipes to whoever reads them."""
+    """Kill the process group, and leave the pipes open for their readers."""
     with contextlib.suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGKILL)
 

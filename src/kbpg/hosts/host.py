@@ -1,8 +1,8 @@
-"""What kbpg needs of a host: the port behind which SSH, and the fake of the tests, stand.
+"""The interface to a host, implemented over SSH and by the fake host of the tests.
 
-A `Reader` only looks: it answers shell questions (`read`, many in one execution) and opens TCP streams to
-the host's services (`dial`). A `Writer` is the only way to change a host: every command is an argument list,
-so no value ever reaches a shell unquoted, and what is secret travels by standard input alone.
+A `Reader` is read-only: it runs shell queries (`read`, many in one script) and opens TCP connections to the host's
+services (`open_tcp`). A `Writer` is the only way to change a host. Every command is an argument list, so no value
+reaches a shell unquoted, and secrets are passed only on standard input.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from kbpg.hosts.trust import Trust
 
 
-# --- The command that puts a file in place atomically, from its standard input ---
+# --- Atomic file writes ---
 
 
 _SCRIPT = """\
@@ -38,44 +38,44 @@ t=$(mktemp "$1.XXXXXXXX")
 trap 'rm -f "$t"' EXIT
 trap 'exit 1' HUP INT PIPE TERM
 cat >"$t"
-if [ "$(stat -c %s "$t")" != "$2" ]; then echo "the content did not arrive whole" >&2; exit 1; fi
+if [ "$(stat -c %s "$t")" != "$2" ]; then echo "file content was truncated in transfer" >&2; exit 1; fi
 chown "$3" "$t"
 chmod "$4" "$t"
 sync "$t"
 mv -fT "$t" "$1"
 sync "${1%/*}/"
 """
-# The size is checked because a connection that breaks looks like the end of the content.
-# `sync FILE` is fsync(2) since coreutils 8.24; the directory's makes the rename last.
+# The size is checked because a lost connection looks like the end of the input.
+# `sync FILE` is fsync(2) since coreutils 8.24. Syncing the directory makes the rename durable.
 
 
 def write_command(path: str, *, size: int, owner: str, mode: int) -> tuple[str, ...]:
-    """Return the command that replaces `path` by its standard input of `size` bytes.
+    """Return the command that replaces `path` with its standard input of `size` bytes.
 
-    `path` is absolute, `owner` "uid:gid". The temporary file is 0600 and beside `path`; it is removed when
-    anything fails.
+    `path` is absolute, and `owner` is "uid:gid". The temporary file is created next to `path` with mode 0600, and is
+    removed on any failure.
     """
     return ("sh", "-c", _SCRIPT, "write", path, str(size), owner, f"{mode:04o}")
 
 
-# --- The ssh command that does by hand what kbpg does ---
+# --- Equivalent ssh command lines ---
 
 
 def ssh_command(name: str, address: str, settings: HostSshSettings, command: str) -> str:
-    """Return an `ssh` that runs the shell command `command` as root on the host `name`.
+    """Return an `ssh` command line that runs the shell command `command` as root on the host `name`.
 
-    Like kbpg's own connection it takes what the inventory leaves open from ~/.ssh/config, where the host may stand
-    under another name than the address that is dialled here: so all of it is spelled out.
+    Like kbpg's own connection, it takes settings that the inventory omits from ~/.ssh/config. The host may be listed
+    there under another name than the address used here, so all settings are spelled out.
     """
     try:
         target = resolve(name, address, settings)
         jumps = list(target.jumps)
         if settings.jump and "@" not in settings.jump:
-            # ssh goes there as whoever calls it, kbpg as root
+            # ssh logs in to a jump host as the local user, but kbpg logs in as root
             login = resolve_jump(target, settings.jump, settings).user
             jumps = [settings.jump if login == user() else f"{login}@{settings.jump}"]
     except KbpgError:
-        # A ~/.ssh/config that kbpg cannot use: ssh itself may
+        # kbpg cannot use this ~/.ssh/config, but ssh may be able to
         return shlex.join(["ssh", name, command])
     words = ["ssh", *(("-p", str(target.port)) if target.port != 22 else ())]
     for key in [target.key] if target.key else target.more_keys:
@@ -85,13 +85,13 @@ def ssh_command(name: str, address: str, settings: HostSshSettings, command: str
     words += _known_as(target)
     rights = "" if target.user == "root" or not target.sudo else "sudo "
     if rights and any(sign in command for sign in ("&", ";", "|", ">")):
-        # sudo takes one command, the shell before it would run the rest
+        # sudo takes one command; the login shell would run the rest
         command = shlex.join(["sh", "-c", command])
     return shlex.join([*words, f"{target.user}@{target.host}", rights + command])
 
 
 def as_option(path: Path) -> str:
-    """Return a path as one value of an option of ssh: it splits at spaces, and % is the start of a token."""
+    """Quote a path as the value of an ssh option, in which spaces separate values and % starts a token."""
     text = str(path).replace("%", "%%")
     if not any(sign in text for sign in " \t\"'\\#"):
         return text
@@ -99,7 +99,7 @@ def as_option(path: Path) -> str:
 
 
 def _known_as(target: Target) -> list[str]:
-    """Return the options for a file of known hosts, and a name in it, that ssh would not use by itself."""
+    """Return the options for the known_hosts file and host key alias, if they differ from ssh's defaults."""
     own, words = home(), list[str]()
     if own is None or target.known_hosts[0] != own / ".ssh" / "known_hosts":
         words += ["-o", f"UserKnownHostsFile={as_option(target.known_hosts[0])}"]
@@ -107,18 +107,18 @@ def _known_as(target: Target) -> list[str]:
     return words if alias == target.host.lower() else [*words, "-o", f"HostKeyAlias={alias}"]
 
 
-# --- What every host can do, however it is reached: answer questions, run commands, take files ---
+# --- Host interfaces ---
 
 
 RELEASE_TIMEOUT = 2.0
-"""Seconds a released command may take to end, where it has nothing left to do."""
+"""Seconds to wait for a released background command to exit, if it has no work left."""
 DEFAULT_TIMEOUT = 60.0
-"""Seconds a command may take when nobody said otherwise: it never waits for ever."""
+"""Default timeout of a command, in seconds. No command runs without one."""
 
 
 @dataclass(frozen=True)
 class Output:
-    """What a command left behind: exit status, what it printed, and how long it took in seconds."""
+    """The result of a command: exit status, output and duration in seconds."""
 
     status: int
     stdout: str
@@ -127,12 +127,12 @@ class Output:
 
     @property
     def ok(self) -> bool:
-        """Return whether the command ended with exit status 0."""
+        """Return whether the exit status is 0."""
         return self.status == 0
 
 
 class Question(Protocol):
-    """One read-only question to a host's shell: `key` is unique, `script` is a POSIX sh fragment."""
+    """A read-only shell query. `key` is unique, and `script` is a POSIX sh fragment."""
 
     @property
     def key(self) -> str: ...
@@ -143,12 +143,12 @@ class Question(Protocol):
 
 @dataclass(frozen=True)
 class Joint:
-    """Several questions that share their processes on the host, which cost it more than what they print.
+    """Several queries that share their processes, because starting processes is most of their cost.
 
-    `prepare` is an sh command that does once what all of them need; where it fails, each is asked by its own
-    `script`. `shorts` are fragments, one a question and in their order, that set `s` to the status and do not exit.
-    They stand in the script as they are, in one subshell: they share its variables and positional parameters, and a
-    mistake in the syntax of one spoils the script.
+    `prepare` is an sh command that does the common work once. If it fails, each query runs its own `script`. `shorts`
+    has one fragment per query, in order; each sets `s` to its status and does not exit. The fragments are inserted
+    verbatim into one subshell: they share its variables and positional parameters, and a syntax error in one breaks
+    the whole script.
     """
 
     prepare: str
@@ -156,94 +156,93 @@ class Joint:
 
 
 class Sociable(Question, Protocol):
-    """A question that can be asked together with others whose `kind` is the same."""
+    """A query that can be batched with others of the same `kind`."""
 
     @property
     def kind(self) -> str: ...
 
     @staticmethod
     def together(questions: Sequence[Any]) -> Joint:
-        """Return how to ask all of them, two at least."""
+        """Return the batched form of two or more queries."""
         ...
 
 
 class Reader(Protocol):
-    """A host that can be looked at.
+    """Read-only access to a host.
 
-    `name` is the inventory's, `address` the one on the cluster network.
+    `name` is its name in the inventory, and `address` is its address on the cluster network.
     """
 
     name: str
     address: str
     trust: Trust | None = None
-    """How its services prove who they are; None where nobody said."""
+    """The TLS settings for verifying its services, or None if not configured."""
 
     def read(
         self, questions: Iterable[Question], *, timeout: float = DEFAULT_TIMEOUT
     ) -> Mapping[str, Output]:
-        """Answer all questions as root, in one execution; keys are the questions' keys.
+        """Run all queries as root in one script, and return their output by key.
 
-        The composed script travels by standard input, so it may hold a hash key. Raises `HostError`.
+        The script is sent on standard input, so it may contain a hash key. Raises `HostError`.
         """
         ...
 
     def dial(self, port: int, *, address: str | None = None, timeout: float = 5.0) -> socket.socket:
-        """Open a TCP stream, from the host, to `address` (default: its own cluster address) and `port`.
+        """Open a TCP connection from the host to `address` (default: its own cluster address) and `port`.
 
-        What returns behaves like a connected socket. Raises `ConnectionRefusedError` or `TimeoutError` when
-        nothing answers there, `HostError` when the host itself is lost.
+        The result behaves like a connected socket. Raises `ConnectionRefusedError` or `TimeoutError` if the port does
+        not respond, and `HostError` if the connection to the host is lost.
         """
         ...
 
     def forward(self, port: int, *, address: str | None = None) -> AbstractContextManager[int]:
-        """Listen on a free port of 127.0.0.1 of the controller and pass connections on, as `dial` would."""
+        """Listen on a free port on the controller's 127.0.0.1, and forward its connections as `open_tcp` does."""
         ...
 
     def note(self, command: Sequence[str], *, status: int | str, seconds: float) -> None:
-        """Write into the journal what a service of the host was asked to change through such a stream.
+        """Record in the journal a change that was sent to one of the host's services over such a connection.
 
-        `command` begins with the service's language (PATCH, SQL) and holds no secret; `status` is its answer, 0 where
-        it has none but "done". A host without a journal does nothing.
+        `command` starts with the method or language (PATCH, SQL) and contains no secret. `status` is the response, or
+        0 for plain success. A host without a journal does nothing.
         """
         return
 
     def lock_lost(self) -> bool:
-        """Return whether this host was locked for kbpg, and is no more although it is still connected.
+        """Return whether kbpg has lost its lock on this host although it is still connected.
 
-        Somebody has ended the process that held the lock, and another kbpg may be at work. Where nothing was locked
-        nothing is lost.
+        The process that held the lock was killed, so another kbpg may be running. False if no lock was taken.
         """
         return False
 
     def connection_error(self) -> HostError | None:
-        """Return why this host can be asked nothing more, None where it can.
+        """Return the error if the connection to this host was lost, else None.
 
-        A connection that has ended is not made again in the same run: what waits for this host waits for nothing.
+        A lost connection is not reopened during a run, so there is no point in waiting for such a host.
         """
         return None
 
 
 class Holding(Protocol):
-    """A process on a host that runs until it is let go; `answer` is what it said first."""
+    """A process on a host that runs until it is released. `answer` is the rest of its marker line."""
 
     answer: str
 
     @property
     def alive(self) -> bool:
-        """Return whether it still runs, as far as is known here."""
+        """Return whether it is still running, as far as the controller knows."""
         ...
 
     def send(self, data: bytes) -> bool:
-        """Write to its standard input, which stays open; return whether that could be done."""
+        """Write to its standard input without closing it, and return whether that succeeded."""
         ...
 
     def release(self, seconds: float = RELEASE_TIMEOUT) -> str:
-        """End its standard input, wait so many seconds at most for its end, and return what it printed since."""
+        """Close its standard input, wait up to `seconds` for it to exit, and return its remaining output."""
         ...
 
 
 class Writer(Reader, Protocol):
-    """A host that may be changed."""
+    """A host that can be changed."""
 
     def run(
         self,
@@ -253,18 +252,18 @@ class Writer(Reader, Protocol):
         timeout: float = DEFAULT_TIMEOUT,
         check: bool = True,
     ) -> Output:
-        """Run one command as root, `stdin` (never journalled) on its standard input, until `timeout` seconds.
+        """Run one command as root, for at most `timeout` seconds. `stdin` is never written to the journal.
 
-        Raises `CommandFailed` on a non-zero exit when `check`, `CommandTimeout`, `ConnectionLost`.
+        Raises `CommandFailed` on a non-zero exit status if `check` is set, `CommandTimeout` and `ConnectionLost`.
         """
         ...
 
     def stream(self, argv: Sequence[str], *, timeout: float = DEFAULT_TIMEOUT) -> Iterator[bytes]:
-        """Run one command as root and yield what it writes to standard output; raise like `run`."""
+        """Run one command as root and yield its standard output. Raises the same errors as `run`."""
         ...
 
     def write(self, path: str, content: bytes, *, owner: str, mode: int) -> None:
-        """Put `content` at `path` atomically (temporary file beside it, fsync, rename).
+        """Write `content` to `path` atomically (temporary file in the same directory, fsync, rename).
 
         `owner` is numeric, "uid:gid"; the file never exists with a wider mode than `mode`.
         """
@@ -273,30 +272,30 @@ class Writer(Reader, Protocol):
     def hold(
         self, argv: Sequence[str], *, shown: str, marker: str, timeout: float, guarded: bool = False
     ) -> Holding:
-        """Start a command as root that runs until its standard input ends, as it does with this connection.
+        """Start a command as root that runs until its standard input closes, at the latest with this connection.
 
-        Waits `timeout` seconds at most for the line that begins with `marker`; `shown` is what errors call it.
-        What is `guarded` keeps others from taking the lock while it runs. Raises `HostError`.
+        Waits up to `timeout` seconds for a line that starts with `marker`. `shown` names the command in errors. A
+        `guarded` command prevents others from taking the lock while it runs. Raises `HostError`.
         """
         ...
 
 
-# --- Changes sent to a service, such as an SQL statement: made under the lock, noted in the journal ---
+# --- Changes sent to a service ---
 
 
 @dataclass
 class JournalNote:
-    """What the journal will say of it: 0 once it was done, else why not."""
+    """The status for the journal: 0 on success, else the reason for the failure."""
 
     status: int | str = "failed"
 
 
 @contextlib.contextmanager
 def noted(host: Reader, command: Sequence[str], *, anyway: bool = False) -> Iterator[JournalNote]:
-    """Note `command` in the journal when the block ends, however it ends; `Reader.note` says what it may hold.
+    """Record `command` in the journal when the block exits. See `Reader.record_in_journal` for its format.
 
-    The status is 0 when the block ends well, unless it has set another. Raises `LockLost` before the block where the
-    host's lock is held no more; not so for what is done `anyway`, as clients wait for it.
+    The status is 0 if the block succeeds without setting another. Raises `LockLost` before the block if the host's
+    lock was lost, unless `anyway` is set, which is for actions that clients are waiting for.
     """
     if not anyway and host.lock_lost():
         raise LockLost(host.name, " ".join(command))
@@ -309,20 +308,20 @@ def noted(host: Reader, command: Sequence[str], *, anyway: bool = False) -> Iter
         host.note(command, status=note.status, seconds=time.monotonic() - started)
 
 
-# --- Many questions in one execution: the sh script that asks them, and the reading of what it prints ---
-# Each fragment runs by `eval` in a subshell of its own: `exit`, an unbalanced quote, a heredoc or a changed
-# variable stays inside it, and a fork costs less than another `sh`. After each one, a boundary nobody can guess
-# is printed on both streams, so standard output and standard error stay apart without temporary files. Questions
-# that can be asked together (`Sociable`) share one subshell, and the processes that answer them.
+# --- Running many queries in one script ---
+# Each fragment runs through `eval` in its own subshell, which contains any `exit`, unbalanced quote, heredoc or
+# changed variable; a fork also costs less than another `sh`. After each one, a random boundary is printed on both
+# streams, so standard output and standard error stay separate without temporary files. Batchable queries
+# (`BatchableQuery`) share one subshell and its processes.
 
 
 _PREAMBLE = "PATH=$PATH:/usr/local/sbin:/usr/sbin:/sbin; LC_ALL=C.UTF-8; export PATH LC_ALL"
-"""Administration tools are found, and messages come in English, whatever the login's environment is."""
+"""Puts the administration tools on the path and forces English messages, whatever the login environment is."""
 
 
 @dataclass(frozen=True)
 class Script:
-    """A composed script: `text` goes to `sh -s`, `keys` are its questions in the order of their answers."""
+    """A composed script. `text` is sent to `sh -s`, and `keys` identify its queries in the order of their output."""
 
     text: bytes
     keys: tuple[str, ...]
@@ -330,7 +329,7 @@ class Script:
 
 
 class ScriptAnswers:
-    """The answers to a script as they come in."""
+    """Collects a script's output as it arrives, and splits it by query."""
 
     def __init__(self, script: Script) -> None:
         self._keys = script.keys
@@ -340,27 +339,27 @@ class ScriptAnswers:
         self._error_mark = f"\n{script.boundary}\n".encode()
 
     def add(self, is_stdout: bool, data: bytes) -> bool:
-        """Take in what was printed; return whether the last answer is there."""
+        """Append output, and return whether the result of the last query has arrived."""
         (self._stdout if is_stdout else self._stderr).extend(data)
         return self._stderr.endswith(self._error_mark) and self.complete
 
     @property
     def complete(self) -> bool:
-        """Return whether every question has been answered, on both streams."""
+        """Return whether every query has finished, on both streams."""
         wanted = len(self._keys)
-        # The quick count first: this is asked each time that something is printed
+        # The cheaper count first: this runs for every chunk of output
         return self._stderr.count(self._error_mark) == wanted and self._answered() == wanted
 
     def current(self) -> str:
-        """Return the key of the question that is being answered, or of the first of those that are asked together."""
+        """Return the key of the running query, or of the first query in the running batch."""
         return self._keys[min(self._answered(), len(self._keys) - 1)]
 
     def last_words(self) -> str:
-        """Return the last of what was printed, for the message when the script broke off."""
+        """Return the end of the output, for the error message if the script exits early."""
         return bytes(self._stderr or self._stdout)[-500:].decode(errors="replace")
 
     def answers(self, seconds: float) -> dict[str, Output]:
-        """Return each question's answer, by key; bytes that are not UTF-8 are replaced."""
+        """Return the output of each query by key. Invalid UTF-8 is replaced."""
         parts = self._mark.split(bytes(self._stdout))
         errors = bytes(self._stderr).split(self._error_mark)
         return {
@@ -378,14 +377,14 @@ class ScriptAnswers:
 
 
 def compose(questions: Sequence[Question], boundary: str) -> Script:
-    """Return the script that answers `questions`; `boundary` is a random word.
+    """Return the script that runs `questions`. `boundary` is a random word.
 
-    Raises `ValueError` when two questions have one key.
+    Raises `ValueError` if two queries have the same key.
     """
     keys = [question.key for question in questions]
     if len(set(keys)) != len(keys):
         twice = sorted({key for key in keys if keys.count(key) > 1})
-        raise ValueError(f"one key for several questions: {', '.join(twice)}")
+        raise ValueError(f"duplicate query keys: {', '.join(twice)}")
     told = f"told() {{ printf '\\n%s %s\\n' {boundary} $1; printf '\\n%s\\n' {boundary} >&2; }}"
     lines = [_PREAMBLE, told]
     groups = _groups(questions)
@@ -396,7 +395,7 @@ def compose(questions: Sequence[Question], boundary: str) -> Script:
 
 
 def _groups(questions: Iterable[Question]) -> list[list[Question]]:
-    """Return questions of one kind together, in the order of the first of each; any other by itself."""
+    """Group batchable queries by kind, in order of first appearance. Every other query is a group of its own."""
     groups: dict[tuple[str | None, str | None], list[Question]] = {}
     for question in questions:
         kind = cast("Sociable", question).kind if hasattr(question, "together") else None

@@ -1,6 +1,6 @@
-"""Host keys: known ones pass, unknown ones are asked about, changed ones always stop.
+"""Verify SSH host keys: accept known keys, prompt for unknown keys, and always reject changed keys.
 
-Where the inventory pins a host's fingerprints, those pass, all others stop, and nobody is asked.
+If the inventory pins a host's fingerprints, only those are accepted, and there is no prompt.
 
 The file format is that of sshd(8), "SSH_KNOWN_HOSTS FILE FORMAT".
 """
@@ -26,18 +26,18 @@ from paramiko.pkey import UnknownKeyType
 from kbpg.errors import HostKeyError
 from kbpg.local import Ask
 
-# --- Certificates of hosts, which an authority of known_hosts signed: PROTOCOL.certkeys in the sources of OpenSSH ---
+# --- Host certificates (PROTOCOL.certkeys in the OpenSSH sources) ---
 
 
 _HOST = 2
-"""The type of a host's certificate; a user's is 1."""
+"""The type of a host certificate. A user certificate has type 1."""
 _NUMBERS = {"ssh-ed25519": 1, "ssh-rsa": 2}
-"""How many fields a public key has; an ECDSA key has 2."""
+"""The number of fields in a public key, by type. An ECDSA key has 2."""
 
 
 @dataclass(frozen=True)
 class HostCertificate:
-    """What a certificate says, and who signed it."""
+    """The contents and signature of an SSH host certificate."""
 
     kind: int
     principals: tuple[str, ...]
@@ -45,20 +45,20 @@ class HostCertificate:
     """Seconds since 1970."""
     critical: bytes
     authority: bytes
-    """The public key of who signed it, in its wire form."""
+    """The CA's public key, in wire format."""
     signed: bytes
     signature: bytes
 
     @classmethod
     def read(cls, blob: bytes) -> HostCertificate:
-        """Return what is in a certificate's wire form."""
+        """Parse a certificate in wire format."""
         message = paramiko.Message(blob)
         name = message.get_text().partition("-cert-")[0]
         for _ in range(1 + _NUMBERS.get(name, 2)):  # the nonce and the key
             message.get_binary()
-        message.get_int64()  # its number
+        message.get_int64()  # serial number
         kind = message.get_int()
-        message.get_binary()  # its name
+        message.get_binary()  # key id
         listed = paramiko.Message(message.get_binary())
         principals = []
         while listed.get_remainder():
@@ -72,7 +72,7 @@ class HostCertificate:
         return cls(kind, tuple(principals), valid, critical, authority, signed, message.get_binary())
 
     def proves(self, host: str) -> bool:
-        """Return whether it is one for `host`, valid at this time, and signed by its authority."""
+        """Return whether the certificate is for `host`, is currently valid, and has a valid signature by its CA."""
         return (
             self.kind == _HOST
             and (not self.principals or host in self.principals)
@@ -85,7 +85,7 @@ class HostCertificate:
         signature = paramiko.Message(self.signature)
         algorithm = signature.get_text()
         signature.rewind()
-        if algorithm == "ssh-rsa":  # by SHA-1, which OpenSSH does not take either
+        if algorithm == "ssh-rsa":  # SHA-1, which OpenSSH rejects too
             return False
         try:
             kind = paramiko.Message(self.authority).get_text()
@@ -95,22 +95,22 @@ class HostCertificate:
             return False
 
 
-# --- A host's key, looked up in the files of known hosts, and put to the user where it is in none ---
+# --- known_hosts files ---
 
 
 _one_at_a_time = threading.Lock()
-"""Questions and file writes of connections that run in parallel must not interleave."""
+"""Serializes the prompts and file writes of parallel connections."""
 
 
 def fingerprint_of(blob: bytes) -> str:
-    """Return the fingerprint of a public key in its wire form: `SHA256:…`, spelled as `ssh-keygen -l` does."""
+    """Return the fingerprint of a public key in wire format, as `ssh-keygen -l` prints it: `SHA256:…`."""
     digest = base64.b64encode(hashlib.sha256(blob).digest()).decode().rstrip("=")
     return f"SHA256:{digest}"
 
 
 @dataclass(frozen=True)
 class HostKey:
-    """A public key as a host showed it: its type (`ssh-ed25519`), its wire form, and its certificate's, if any."""
+    """A public key that a host presented: its type (`ssh-ed25519`), with key and certificate in wire format."""
 
     kind: str
     blob: bytes
@@ -118,18 +118,18 @@ class HostKey:
 
     @property
     def fingerprint(self) -> str:
-        """Return `SHA256:…`, spelled as `ssh-keygen -l` does."""
+        """Return `SHA256:…`, as `ssh-keygen -l` prints it."""
         return fingerprint_of(self.blob)
 
     @property
     def encoded(self) -> str:
-        """Return the key in base64, as known_hosts spells it."""
+        """Return the key in base64, as known_hosts stores it."""
         return base64.b64encode(self.blob).decode()
 
 
 @dataclass(frozen=True)
 class KnownHostsLine:
-    """A line of a known_hosts file that speaks of the host in question."""
+    """A line of a known_hosts file that matches the host."""
 
     path: Path
     line: int
@@ -140,17 +140,16 @@ class KnownHostsLine:
 
     @property
     def revoked(self) -> bool:
-        """Return whether the key must not be taken."""
         return self.marker == "@revoked"
 
     @property
     def authority(self) -> bool:
-        """Return whether the key is not the host's, but that of who signs its certificate."""
+        """Return whether this is the key of a CA that signs host certificates, rather than a host key."""
         return self.marker == "@cert-authority"
 
     @property
     def fingerprint(self) -> str:
-        """Return `SHA256:…`, nothing where the line holds no key."""
+        """Return `SHA256:…`, or an empty string if the line has no valid key."""
         try:
             return fingerprint_of(base64.b64decode(self.encoded, validate=True))
         except (binascii.Error, ValueError):
@@ -160,10 +159,10 @@ class KnownHostsLine:
 def known_keys(
     paths: Sequence[Path], name: str, *, host: str = "", old_name: str | None = None
 ) -> list[KnownHostsLine]:
-    """Return what the files say about the host `name` (`host` or `[host]:port`), and what about `old_name`.
+    """Return the entries for the host `name` (`host` or `[host]:port`) and for `old_name`.
 
-    Files that are missing or not readable say nothing. Raises `HostKeyError`, about `host` (default: `name`),
-    for what is no file, such as a directory.
+    Missing and unreadable files are skipped. Raises `HostKeyError` for `host` (default: `name`) if a path is not a
+    file, such as a directory.
     """
     try:
         names = (name, old_name) if old_name else (name,)
@@ -172,21 +171,21 @@ def known_keys(
         reason = (exc.strerror or str(exc)).lower()
         raise HostKeyError(
             host or name,
-            f"its host key cannot be looked up in {exc.filename}: {reason}",
+            f"could not look up the host key in {exc.filename}: {reason}",
             hint="check `known_hosts` in the inventory and UserKnownHostsFile in ~/.ssh/config",
         ) from exc
 
 
 def known_without_port(paths: Sequence[Path], name: str, *, host: str = "") -> list[KnownHostsLine]:
-    """Return what the files say about `[host]:port` as a host of any port; nothing where `name` is without one.
+    """Return the entries for `[host]:port` that are listed without a port. Empty if `name` has no port.
 
-    It may speak for a key, as with ssh, and not against one.
+    As in ssh, such an entry can confirm a key but cannot reject one.
     """
     return known_keys(paths, place_of(name), host=host or name) if place_of(name) != name else []
 
 
 def place_of(name: str) -> str:
-    """Return `host` of `host` or `[host]:port`."""
+    """Return the `host` part of `host` or `[host]:port`."""
     return name[1:].partition("]")[0] if name.startswith("[") else name
 
 
@@ -240,11 +239,11 @@ def verify(
     pinned: Sequence[str] = (),
     old_name: str | None = None,
 ) -> bool:
-    """Check the key that `host` showed; return whether a person was asked about it (which takes its time).
+    """Verify the key that `host` presented. Return whether the user was prompted, which takes time.
 
-    Of `pinned` fingerprints it must have one, and then needs no entry in known_hosts. A new key that is accepted
-    otherwise is appended to `paths[0]`. Raises `HostKeyError` for a key that is unknown and not accepted, not pinned,
-    changed, or revoked.
+    If there are `pinned` fingerprints, the key must match one, and needs no known_hosts entry. Otherwise a newly
+    accepted key is appended to `paths[0]`. Raises `HostKeyError` if the key is unknown and not accepted, not pinned,
+    changed or revoked.
     """
     known = known_keys(paths, name, host=host, old_name=old_name)
     if pinned:
@@ -256,7 +255,7 @@ def verify(
     if _is_known(key, host, where, [entry for entry in besides if entry.encoded == key.encoded]):
         return False
     with _one_at_a_time:
-        # Somebody may have accepted it while this thread waited for its turn.
+        # The key may have been accepted while this thread waited for the lock.
         if _is_known(key, host, where, known_keys(paths, name, host=host, old_name=old_name)):
             return False
         if not accept_new:
@@ -272,18 +271,18 @@ def _check_pinned(
         have = [f"the inventory has {fingerprint}" for fingerprint in pinned]
         raise HostKeyError(
             host,
-            f"the host key of {where} is none of those that the inventory pins",
-            detail=(f"it shows a {key.kind} key with fingerprint {key.fingerprint}", *have),
-            hint="on the host's own console, not through SSH: for f in /etc/ssh/ssh_host_*_key.pub; do ssh-keygen "
-            "-lf $f; done; only if it prints what is shown here, correct `ssh.fingerprint` (of a jump host "
-            "`ssh.jump_fingerprint`)",
+            f"the host key of {where} does not match any fingerprint in the inventory",
+            detail=(f"the host presented an {key.kind} key with fingerprint {key.fingerprint}", *have),
+            hint="on the host's console, not over SSH, run: for f in /etc/ssh/ssh_host_*_key.pub; do ssh-keygen "
+            "-lf $f; done; only if that prints the fingerprint presented here, correct `ssh.fingerprint` "
+            "(`ssh.jump_fingerprint` for a jump host)",
         )
-    # An entry of another type contradicts nothing: a host has a key of each.
+    # An entry of another type is no conflict: a host has one key of each type.
     _is_known(key, host, where, [entry for entry in known if entry.revoked or entry.kind == key.kind])
 
 
 def _is_certified(key: HostKey, host: str, name: str, known: Sequence[KnownHostsLine]) -> bool:
-    """Return whether an authority of known_hosts has signed the key for the host that is called `name`."""
+    """Return whether a CA in known_hosts has signed the key for the host `name`."""
     if not key.certificate:
         return False
 
@@ -297,7 +296,7 @@ def _is_certified(key: HostKey, host: str, name: str, known: Sequence[KnownHosts
             raise HostKeyError(
                 host,
                 f"its host key is revoked in {entry.path}, line {entry.line}",
-                hint="give the host a new key",
+                hint="generate a new host key",
             )
     return any(entry.authority for entry in signers) and certificate.proves(place_of(name))
 
@@ -308,20 +307,20 @@ def _is_known(key: HostKey, host: str, where: str, known: Sequence[KnownHostsLin
             raise HostKeyError(
                 host,
                 f"its host key is revoked in {entry.path}, line {entry.line}",
-                hint="give the host a new key",
+                hint="generate a new host key",
             )
     valid = [entry for entry in known if not entry.marker]
     if any(entry.encoded == key.encoded for entry in valid):
         return True
     if valid:
-        # Also when only the type differs: the known type was asked for first, so an honest host shows it.
+        # Also if only the type differs: the known type was requested first, so the real host would present it.
         old = next((entry for entry in valid if entry.kind == key.kind), valid[0])
         raise HostKeyError(
             host,
             f"the host key of {where} has changed",
             detail=(
-                f"it shows a {key.kind} key with fingerprint {key.fingerprint}",
-                f"{old.path}, line {old.line}, has another {old.kind} key",
+                f"the host presented an {key.kind} key with fingerprint {key.fingerprint}",
+                f"{old.path}, line {old.line}, has a different {old.kind} key",
             ),
             hint=f"only if the host was reinstalled: remove line {old.line} of {old.path}",
         )
@@ -333,11 +332,11 @@ def _put_to_user(key: HostKey, host: str, where: str, ask: Ask | None) -> None:
         raise HostKeyError(
             host,
             f"the host key of {where} is unknown",
-            detail=(f"it shows a {key.kind} key with fingerprint {key.fingerprint}",),
-            hint="compare it with the host's own (`ssh-keygen -lf` there), then add --accept-new-host-keys",
+            detail=(f"the host presented an {key.kind} key with fingerprint {key.fingerprint}",),
+            hint="compare it with the output of `ssh-keygen -lf` on the host, then add --accept-new-host-keys",
         )
     question = (
-        f"{host} ({where}) shows an unknown {key.kind} key with fingerprint {key.fingerprint}. Trust it?"
+        f"{host} ({where}) presented an unknown {key.kind} key with fingerprint {key.fingerprint}. Trust it?"
     )
     if not ask(question):
         raise HostKeyError(host, f"the host key of {where} was not accepted")
@@ -354,4 +353,4 @@ def _remember(key: HostKey, host: str, name: str, path: Path) -> None:
             before = "\n" if unfinished else ""
             file.write(f"{before}{name} {key.kind} {key.encoded}\n".encode())
     except OSError as exc:
-        raise HostKeyError(host, f"its host key cannot be remembered in {path}: {exc.strerror}") from exc
+        raise HostKeyError(host, f"could not save the host key in {path}: {exc.strerror}") from exc

@@ -1,4 +1,4 @@
-"""Log in to a host by SSH with a public key, which is in the ssh-agent or in a file."""
+"""SSH public key authentication, with keys from ssh-agent or from files."""
 
 from __future__ import annotations
 
@@ -22,46 +22,45 @@ if TYPE_CHECKING:
     from kbpg.hosts.settings import Target
 
 
-# --- The ssh-agent: its keys, and signatures with them, for which nobody waits for ever ---
+# --- ssh-agent ---
 
 
 BROKEN = (OSError, paramiko.SSHException, ValueError)
-"""What becomes of talking to an agent that is gone, is silent, refuses, or says what cannot be read."""
+"""The errors from an agent that has exited, times out, refuses a request, or sends an invalid response."""
 
 
 class AgentKey(paramiko.AgentKey):
-    """A key of the agent's. Where the agent does not sign the signature is empty, and `tell` gets why.
+    """An agent key. If the agent does not sign, the signature is empty and `tell` receives the reason.
 
-    paramiko asks for it in the connection's own thread, which would end, and the connection with it. The host refuses
-    an empty signature as it does a wrong one, and the next key can be tried.
+    paramiko requests the signature in the connection's own thread, where an exception would close the connection. The
+    host rejects an empty signature like a wrong one, so the next key can be tried.
     """
 
     lost = False
-    """Whether the agent can be asked nothing more: an answer of it may still come."""
+    """Whether the agent connection is unusable, because a late response may still arrive on it."""
 
     def __init__(self, key: paramiko.AgentKey, tell: Callable[[str], object]) -> None:
         super().__init__(key.agent, key.blob, key.comment)
         self._tell = tell
 
     def text(self) -> str:
-        """Return what it is called."""
         return f"agent key {self.comment or self.get_name()}"
 
     def sign_ssh_data(self, *data: Any, **more: Any) -> Any:
-        """Return the signature, b"" where there is none."""
+        """Return the signature, or b"" if the agent did not sign."""
         try:
             return super().sign_ssh_data(*data, **more)
         except BROKEN as exc:
             self.lost = isinstance(exc, OSError)
-            self._tell(f"{self.text()}: the agent did not sign ({_reason(exc)})")
+            self._tell(f"{self.text()}: the agent could not sign with it ({_reason(exc)})")
             return b""
 
 
 class _Agent(paramiko.Agent):
-    """paramiko's, but each of its answers has a deadline, in seconds. Raises one of `BROKEN`."""
+    """paramiko's agent client with a timeout, in seconds, for each response. Raises one of `AGENT_ERRORS`."""
 
     def __init__(self, path: str, seconds: float) -> None:
-        # Not paramiko.Agent's, which connects without a deadline
+        # Skip paramiko.Agent.__init__, which connects without a timeout
         super(paramiko.Agent, self).__init__()
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
@@ -77,15 +76,15 @@ class _Agent(paramiko.Agent):
 def agent_keys(
     path: str, seconds: float, tell: Callable[[str], object], first: Sequence[bytes] = (), only: bool = False
 ) -> Iterator[AgentKey]:
-    """Yield the keys of the agent at the socket `path`: those whose public key is among `first`, then all others.
+    """Yield the keys of the agent at the socket `path`: those whose public key is in `first`, then all others.
 
-    With `only`, no others. The agent has so many `seconds` for each answer. What is wrong with it goes to `tell`, and
-    nothing is raised.
+    With `only`, the others are omitted. `seconds` is the timeout for each response. Errors are passed to `tell` and
+    are not raised.
     """
     try:
         agent = _Agent(path, seconds)
     except BROKEN as exc:
-        tell(f"the agent at {path} gives no keys: {_reason(exc)}")
+        tell(f"could not get keys from the SSH agent at {path}: {_reason(exc)}")
         return
     try:
         places = {public: place for place, public in reversed(list(enumerate(first)))}
@@ -102,17 +101,17 @@ def _reason(exc: Exception) -> str:
     return (exc.strerror if isinstance(exc, OSError) else None) or str(exc) or type(exc).__name__
 
 
-# --- Keys in files, in each format that ssh-keygen and openssl write ---
+# --- Key files ---
 
 
 _OPENSSH = re.compile(rb"-----BEGIN OPENSSH PRIVATE KEY-----(.*?)-----END", re.DOTALL)
 _MAGIC = b"openssh-key-v1\0"
-"""What an OpenSSH private key begins with: PROTOCOL.key in the sources of OpenSSH."""
+"""The magic bytes of an OpenSSH private key (PROTOCOL.key in the OpenSSH sources)."""
 _PUBLIC = re.compile(rb"(?:ssh-|ecdsa-|sk-)\S+ +(\S+)")
 
 
 class Unusable(Exception):
-    """A key file that kbpg cannot log in with, and why. An agent can where `by_agent`."""
+    """kbpg cannot log in with a key file. `by_agent` is set if an agent could use the key."""
 
     def __init__(self, why: str, *, by_agent: bool = False) -> None:
         super().__init__(why)
@@ -120,30 +119,27 @@ class Unusable(Exception):
 
 
 def private_key(path: Path, certificates: Sequence[Path] = ()) -> paramiko.PKey:
-    """Return the key in the file `path`, with its certificate: beside it, or one of `certificates`.
+    """Load the key in `path`, with its certificate from the same directory or from `certificates`.
 
-    The file may have a byte order mark, be in UTF-16, or end its lines as on Windows. Raises `Unusable`.
+    All formats of ssh-keygen and openssl are accepted, also with a byte order mark, in UTF-16, or with Windows line
+    endings. Raises `UnusableKey`.
     """
     try:
         saved = path.read_bytes()
     except OSError as exc:
-        raise Unusable(f"cannot be read: {exc.strerror or exc}") from exc
+        raise Unusable(f"could not be read: {exc.strerror or exc}") from exc
     content = _clean(saved)
     if content.startswith(b"PuTTY-User-Key-File-"):
-        raise Unusable(f"is PuTTY's: puttygen {path} -O private-openssh -o KEY")
+        raise Unusable(f"is a PuTTY key; convert it with: puttygen {path} -O private-openssh -o KEY")
     kind = _kind(_embedded(content) or b"")
     if kind.startswith("sk-"):
         raise Unusable("is a FIDO key, which only an agent can use", by_agent=True)
     if kind == "ssh-dss":
-        raise Unusable("is a DSA key, which kbpg does not use")
+        raise Unusable("is a DSA key, which kbpg does not support")
     if b"PRIVATE KEY-----" not in content:
         public = _PUBLIC.match(content)
         what = "a certificate" if public and b"-cert-" in public[0] else "a public key" if public else None
-        why = (
-            f"is {what}, and no agent offered its private key"
-            if what
-            else "is not a private key that can be read"
-        )
+        why = f"is {what}, and no agent offered its private key" if what else "is not a valid private key"
         raise Unusable(why, by_agent=bool(what))
     try:
         known = content == saved and b"BEGIN PRIVATE KEY" not in content
@@ -152,18 +148,18 @@ def private_key(path: Path, certificates: Sequence[Path] = ()) -> paramiko.PKey:
             _certify(key, certificates)
         return key
     except (paramiko.PasswordRequiredException, TypeError) as exc:
-        # TypeError is cryptography's word for "encrypted, and no password given"
-        raise Unusable("is encrypted and no agent offered it", by_agent=True) from exc
+        # cryptography raises TypeError for an encrypted key without a password
+        raise Unusable("is encrypted, and no agent offered it", by_agent=True) from exc
     except Unusable:
         raise
     except UnknownKeyType as exc:
-        raise Unusable("is a key of a type that kbpg does not use") from exc
-    except Exception as exc:  # the libraries below have many ways to fail, and there may be another key
-        raise Unusable("is not a private key that can be read") from exc
+        raise Unusable("has a key type that kbpg does not support") from exc
+    except Exception as exc:  # the libraries raise many exception types, and another key may work
+        raise Unusable("is not a valid private key") from exc
 
 
 def _certify(key: paramiko.PKey, certificates: Sequence[Path]) -> None:
-    """Give the key the first certificate that is its own: after a random field it has the key's own fields."""
+    """Attach the first matching certificate to the key. A certificate contains its key's fields after a nonce."""
     own = paramiko.Message(key.asbytes())
     own.get_binary()
     for path in certificates:
@@ -186,14 +182,14 @@ def _clean(saved: bytes) -> bytes:
 
 
 def _converted(path: Path, content: bytes) -> paramiko.PKey:
-    """Return the key in `content`, which paramiko does not read as it was saved, or as openssl writes it."""
+    """Load a key that paramiko cannot read directly, because of its encoding or because it is in openssl's format."""
     from cryptography.hazmat.primitives import serialization as as_text
     from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
     by_ssh = b"BEGIN OPENSSH" in content
     loaded = (as_text.load_ssh_private_key if by_ssh else as_text.load_pem_private_key)(content, None)
     if not isinstance(loaded, (ec.EllipticCurvePrivateKey, ed25519.Ed25519PrivateKey, rsa.RSAPrivateKey)):
-        raise Unusable("is a key of a type that kbpg does not use")
+        raise Unusable("has a key type that kbpg does not support")
     text = loaded.private_bytes(as_text.Encoding.PEM, as_text.PrivateFormat.OpenSSH, as_text.NoEncryption())
     kind: type[paramiko.PKey] = paramiko.RSAKey
     if isinstance(loaded, ec.EllipticCurvePrivateKey):
@@ -208,13 +204,13 @@ def _converted(path: Path, content: bytes) -> paramiko.PKey:
 
 
 def public_keys(path: Path) -> Iterator[bytes]:
-    """Yield the public keys that belong to the key file `path`, in their wire form: its certificate's, its own."""
+    """Yield the public keys for the key file `path` in wire format: its certificate first, then its own."""
     for name in (f"{path.name}-cert.pub", path.name, f"{path.name}.pub"):
         yield from _public(path.with_name(name))
 
 
 def _public(path: Path) -> Iterator[bytes]:
-    """Yield the public key in one file, nothing where there is none to be read."""
+    """Yield the public key in one file, or nothing if none can be read."""
     with suppress(OSError, binascii.Error, Unusable):
         content = _clean(path.read_bytes())
         if embedded := _embedded(content):
@@ -226,7 +222,7 @@ def _public(path: Path) -> Iterator[bytes]:
 
 
 def _embedded(content: bytes) -> bytes | None:
-    """Return the public key of an OpenSSH private key, which is legible even where the rest is encrypted."""
+    """Return the public key inside an OpenSSH private key, which is readable even if the rest is encrypted."""
     found = _OPENSSH.search(content)
     if not found:
         return None
@@ -245,7 +241,7 @@ def _kind(public: bytes) -> str:
     return paramiko.Message(public).get_binary().decode(errors="replace")
 
 
-# --- Logging in with a public key: the one the inventory names, the agent's, or those ssh(1) would try ---
+# --- Authentication ---
 
 
 MAX_ATTEMPTS = 5
@@ -253,14 +249,14 @@ MAX_ATTEMPTS = 5
 
 
 class _Candidates:
-    """The keys to try, in order, loaded only when their turn comes; and why some could not be tried."""
+    """The keys to try, in order and loaded on demand, and the reasons why others could not be used."""
 
     def __init__(self, target: Target) -> None:
         self._target = target
         self.tried: list[str] = []
         self.unusable: list[str] = []
         self.for_an_agent: list[Path] = []
-        """Key files that would do if an agent held their keys."""
+        """Key files that would be usable if an agent held their keys."""
         self._offered: set[bytes] = set()
 
     def __iter__(self) -> Iterator[paramiko.PKey]:
@@ -284,7 +280,7 @@ class _Candidates:
                     self.for_an_agent.append(path)
                 continue
             if key.public_blob is not None:
-                # KEY-cert.pub is beside it. Like ssh, the bare key comes after it: that may be authorized
+                # KEY-cert.pub exists. Like ssh, try the plain key next, because it may be authorized itself
                 self.tried.append(f"{path} with its certificate")
                 yield key
                 key.public_blob = None
@@ -292,11 +288,11 @@ class _Candidates:
             yield key
 
     def _from_agent(self, named: tuple[Path, ...]) -> Iterator[paramiko.PKey]:
-        """Yield the agent's keys, as ssh does first those whose files are named: a host takes few attempts."""
+        """Yield the agent's keys. Like ssh, start with those of the named files, because hosts allow few attempts."""
         target = self._target
         if not target.agent:
             return
-        # The certificates of an agent are named by their own files
+        # An agent's certificates are identified by their own files
         first = [public for path in (*target.certificates, *named) for public in public_keys(path)]
         keys = agent_keys(
             target.agent, target.connect_timeout, self.unusable.append, first, target.identities_only
@@ -310,11 +306,11 @@ class _Candidates:
 def log_in(transport: paramiko.Transport, target: Target) -> None:
     """Authenticate `transport` as the target's user.
 
-    Raises `AccessDenied`, saying which keys were tried, or `ConnectionLost`.
+    Raises `AccessDenied` with the keys that were tried, or `ConnectionLost`.
     """
     candidates = _Candidates(target)
     for key in candidates:
-        # The agent's time to sign is not the host's
+        # Allow extra time for the agent to sign
         transport.auth_timeout = target.connect_timeout * (2 if isinstance(key, AgentKey) else 1)
         try:
             if transport.auth_publickey(target.user, key) == []:
@@ -322,21 +318,24 @@ def log_in(transport: paramiko.Transport, target: Target) -> None:
         except paramiko.BadAuthenticationType as exc:
             raise AccessDenied(
                 target.name,
-                f"{target.where} accepts no key from {target.user}, only {', '.join(exc.allowed_types)}",
+                f"{target.where} does not allow public key authentication for {target.user}, "
+                f"only {', '.join(exc.allowed_types)}",
                 hint=f"allow PubkeyAuthentication for {target.user} in its sshd_config",
             ) from exc
         except paramiko.AuthenticationException:
             if not transport.is_active():
                 break
         except (paramiko.SSHException, EOFError, OSError) as exc:
-            raise ConnectionLost(target.name, f"{target.where} closed the connection at the login") from exc
+            raise ConnectionLost(
+                target.name, f"{target.where} closed the connection during authentication"
+            ) from exc
         if len(candidates.tried) >= MAX_ATTEMPTS:
             break
     raise _denied(target, candidates)
 
 
 def _denied(target: Target, candidates: _Candidates) -> AccessDenied:
-    tried = [f"refused: {key}" for key in candidates.tried]
+    tried = [f"key rejected: {key}" for key in candidates.tried]
     if candidates.for_an_agent and not candidates.tried:
         hint = f"ssh-add {candidates.for_an_agent[0]}"
     elif not candidates.tried:
@@ -345,7 +344,7 @@ def _denied(target: Target, candidates: _Candidates) -> AccessDenied:
         hint = f"ssh-copy-id -p {target.port} {target.user}@{target.host}, or set `ssh.user` and `ssh.key`"
     return AccessDenied(
         target.name,
-        f"{target.where} refused the login as {target.user}",
+        f"SSH authentication failed for user {target.user} at {target.where}",
         detail=(*tried, *candidates.unusable),
         hint=hint,
     )

@@ -1,4 +1,4 @@
-"""Connections to hosts that may go away and come back: a lost one is made again."""
+"""Host connections that are reopened after they are lost."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ if TYPE_CHECKING:
     from kbpg.inventory.model import Inventory
 
 AGAIN_AFTER = 0.5
-"""Seconds between two attempts to reach a host that somebody waits for."""
+"""Seconds between connection attempts while waiting for a host."""
 
 Result = TypeVar("Result")
 
 
 def connect_one(inventory: Inventory, options: ConnectOptions, journal: Recorder, name: str) -> SshHost:
-    """Connect to one host, which the caller closes; nobody is asked about its key. Raises `HostError`."""
+    """Connect to one host, without prompting for its host key. The caller closes it. Raises `HostError`."""
     with ExitStack() as stack:
         hosts, errors = connect_all(inventory, options, journal, None, stack, (name,))
         if name in errors:
@@ -35,10 +35,10 @@ def connect_one(inventory: Inventory, options: ConnectOptions, journal: Recorder
 
 
 class Links:
-    """A connection to every host, as a context: what was opened here is closed at its end.
+    """A connection to every host. As a context manager, it closes the connections that it opened itself.
 
-    `connect` connects to the host of a name, or raises `HostError`; `lost` is why hosts are not connected now. Each
-    host is connected by one thread at a time.
+    `connect` connects to a host by name, or raises `HostError`. `lost` has the errors of the hosts that are not
+    connected now. Only one thread at a time connects to a given host.
     """
 
     def __init__(
@@ -65,7 +65,7 @@ class Links:
         return dict(self._hosts)
 
     def ask(self, name: str, question: Callable[[Writer], Result]) -> Result:
-        """Return what `question` says of the host; after a `HostError`, which is raised, connect anew next time."""
+        """Return the result of `question` for the host. A `HostError` is raised, and the next call reconnects."""
         with self._lock(name):
             host = self._hosts.get(name) or self._again(name)
         try:
@@ -75,7 +75,7 @@ class Links:
             raise
 
     def within(self, name: str, seconds: float, question: Callable[[Writer], Result]) -> Result:
-        """Ask again until the host answers, `seconds` at most. Raises the last `HostError`."""
+        """Retry `question` for up to `seconds` until the host responds. Raises the last `HostError`."""
         ends = time.monotonic() + seconds
         while True:
             try:
@@ -86,11 +86,11 @@ class Links:
             time.sleep(AGAIN_AFTER)
 
     def forget(self, name: str) -> None:
-        """Connect anew when the host is asked next."""
+        """Make the next call for this host reconnect."""
         self._hosts.pop(name, None)
 
     def now(self) -> tuple[dict[str, Writer], dict[str, HostError]]:
-        """Return the connected hosts, and why the others are not; connecting to those goes on in the background."""
+        """Return the connected hosts and the errors of the others, which are reconnected in the background."""
         for name, host in self.connected.items():
             if error := host.connection_error():
                 self._lost[name] = error
@@ -106,7 +106,7 @@ class Links:
         return self._locks.setdefault(name, threading.Lock())
 
     def _try(self, name: str) -> None:
-        """Connect to a host whose lock is held, and let go of that."""
+        """Connect to a host whose mutex the caller has acquired, then release the mutex."""
         try:
             self._again(name)
         except HostError as error:
@@ -119,7 +119,7 @@ class Links:
         with self._closing:
             if self._closed:
                 host.close()
-                raise Unreachable(name, "no connection")
+                raise Unreachable(name, "not connected")
             self._stack.callback(host.close)
         self._hosts[name] = host
         return host

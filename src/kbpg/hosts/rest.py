@@ -1,4 +1,4 @@
-"""Patroni's REST API, spoken through a stream that a host opens."""
+"""A client for Patroni's REST API, over a TCP connection that the host opens."""
 
 from __future__ import annotations
 
@@ -16,24 +16,24 @@ from kbpg.hosts.tunnel import certificate_of, secured
 from kbpg.secret import Secret, without_secrets
 
 TIMEOUT = 5.0
-"""Seconds for one question: Patroni answers from memory, so a slower answer is a finding."""
+"""Seconds per request. Patroni responds from memory, so a slower response indicates a problem."""
 
 WANTS_TLS = "HTTP request to an HTTPS server"
-"""What servers written in Go, as exporters are, answer in clear to who does not speak TLS (net/http, server.go)."""
+"""The plain-text reply of a Go HTTPS server, such as an exporter, to a client without TLS (net/http, server.go)."""
 
 
 class NoTls(OSError):
-    """Somebody without TLS has the port of a Patroni that should speak it, and was not sent the password."""
+    """The server on Patroni's port does not use TLS although it should, so the password was not sent."""
 
     def __init__(self, why: object) -> None:
         super().__init__(
-            f"it does not speak TLS, as it should by now, and a password is not sent in clear ({why})"
+            f"the server does not use TLS although TLS is required, so the password was not sent ({why})"
         )
 
 
 @dataclass(frozen=True)
 class Response:
-    """HTTP status and the decoded JSON body (or the text, where it is not JSON)."""
+    """The HTTP status and the decoded JSON body, or the text if the body is not JSON."""
 
     status: int
     body: Any
@@ -73,12 +73,12 @@ def request(
     timeout: float = TIMEOUT,
     anyway: bool = False,
 ) -> Response:
-    """Ask the REST API on `reader`; `body` is sent as JSON, `login` is user and password for unsafe methods.
+    """Send a request to the REST API on `reader`. `body` is sent as JSON, and `login` authenticates unsafe methods.
 
-    Those are in the journal, without values of settings that may be secrets, and are not sent where the host's lock
-    was lost, unless `anyway`. With `tls: require` a login goes to who does not speak TLS only if `in_clear`, which is
-    asked then: a local user may have taken the port of a Patroni that is down. Raises `OSError` (refused, timed out,
-    `NoTls`), `http.client.HTTPException` or `HostError`.
+    Unsafe requests are recorded in the journal, without setting values that may be secret. They are not sent if the
+    host's lock was lost, unless `anyway` is set. With `tls: require`, a login is sent without TLS only if
+    `in_clear()` allows it: a local user may have taken over the port while Patroni is down. Raises `OSError`
+    (refused, timed out, `TlsRequired`), `http.client.HTTPException` or `HostError`.
     """
     text = None if body is None else json.dumps(body)
     if method == "GET":
@@ -109,10 +109,10 @@ def _exchange(
     secure = trust is not None and trust.speaks(reader.name, port)
 
     def refused() -> bool:
-        """Return whether nobody who does not speak TLS may get this."""
+        """Return whether this request must not be sent without TLS."""
         return bool(login and trust and trust.mode == "require" and not in_clear())
 
-    if trust and not secure and refused():  # what was heard on this port may have been somebody else's word
+    if trust and not secure and refused():  # the earlier plain-text reply may have come from another process
         if not trust.ca.exists():
             raise NoTls(f"{trust.ca} is missing")
         secure = True
@@ -123,7 +123,7 @@ def _exchange(
             status, text = _answer(connection, secure)
             break
         except (ssl.SSLError, http.client.BadStatusLine, ConnectionResetError) as error:
-            # The other side speaks the other way: while `tls` is being changed. Nothing was done by it then.
+            # The server is in the other TLS mode, because `tls` is being changed. It has not processed the request.
             if (
                 last
                 or trust is None
@@ -145,7 +145,7 @@ def _exchange(
 
 
 def _answer(connection: http.client.HTTPConnection, secure: bool) -> tuple[int, str]:
-    """Return status and text. Raises `BadStatusLine` for what is said to who should have spoken TLS."""
+    """Return the status and text. Raises `BadStatusLine` if the server replies that it requires TLS."""
     answer = connection.getresponse()
     text = answer.read().decode("utf-8", "replace")
     if not secure and answer.status == 400 and WANTS_TLS in text:
@@ -154,9 +154,9 @@ def _answer(connection: http.client.HTTPConnection, secure: bool) -> tuple[int, 
 
 
 def certificate(reader: Reader, port: int, timeout: float = TIMEOUT) -> str | None:
-    """Return the certificate, in PEM, that the REST API on `reader` shows now, None where it does not speak TLS.
+    """Return the PEM certificate that the REST API on `reader` presents, or None if it does not use TLS.
 
-    Raises `OSError` where it does not answer at all, or shows one of another authority.
+    Raises `OSError` if it does not respond, or presents a certificate from another CA.
     """
     if reader.trust is None:
         return None

@@ -1,4 +1,4 @@
-"""What a connection needs to be told: the inventory's SSH settings, and where commands are recorded."""
+"""Connection settings: the inventory's SSH settings merged with OpenSSH's, and the journal and lock interfaces."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from kbpg.local import home, user
 
 
 class HostSshSettings(Protocol):
-    """How the inventory wants one host reached; what is None is left to `~/.ssh/config`, then to a default."""
+    """The inventory's SSH settings for one host. None falls back to `~/.ssh/config`, then to a default."""
 
     @property
     def host(self) -> str | None: ...
@@ -42,7 +42,7 @@ class HostSshSettings(Protocol):
 
     @property
     def connect_timeout(self) -> float:
-        """Return the seconds a host may take for each stage of the login."""
+        """Return the timeout in seconds for each phase of the login."""
         ...
 
     @property
@@ -50,21 +50,21 @@ class HostSshSettings(Protocol):
 
     @property
     def fingerprints(self) -> tuple[str, ...]:
-        """Return the only host keys that the host may show, as `SHA256:…`; none: known_hosts says which."""
+        """Return the pinned host keys, as `SHA256:…`. If there are none, known_hosts is used."""
         ...
 
     @property
     def jump_fingerprints(self) -> tuple[str, ...]:
-        """Return the same of its jump host, of several: of each of them."""
+        """Return the pinned host keys of the jump host. With several jump hosts, they apply to each."""
         ...
 
 
 class HeldLock(Protocol):
-    """A lock that is held on a host, as its commands need to know it."""
+    """The lock on a host, as seen by the commands that run under it."""
 
     @property
     def path(self) -> str:
-        """Return the lock file that commands keep locked, shared, while they run."""
+        """Return the file on which running commands hold a shared lock."""
         ...
 
     @property
@@ -74,7 +74,7 @@ class HeldLock(Protocol):
 
 
 class Recorder(Protocol):
-    """Where every command run on a host is written down (the journal)."""
+    """Records every command that runs on a host. The journal implements it."""
 
     def record(
         self,
@@ -86,7 +86,7 @@ class Recorder(Protocol):
         sent: int = 0,
         received: int = 0,
     ) -> None:
-        """Write down one command: exit status (or why there is none), seconds, bytes to and from it."""
+        """Record one command: its exit status (or why it has none), duration and bytes transferred."""
         ...
 
     def mask(self, text: str) -> str:
@@ -95,7 +95,7 @@ class Recorder(Protocol):
 
 
 class Silence:
-    """A recorder that records nothing and knows no secret."""
+    """A recorder that records nothing and masks nothing."""
 
     def record(
         self,
@@ -107,46 +107,45 @@ class Silence:
         sent: int = 0,
         received: int = 0,
     ) -> None:
-        """Do nothing."""
+        pass
 
     def mask(self, text: str) -> str:
-        """Return `text` as it is."""
         return text
 
 
-# --- Where a connection goes and with what: the inventory's settings, completed from OpenSSH's configuration ---
-# `ssh -G` says what OpenSSH makes of that. Where it is not installed, kbpg reads the files itself (`ssh_config.py`).
+# --- Resolving connection targets ---
+# `ssh -G` evaluates OpenSSH's configuration. If ssh is not installed, kbpg parses the files itself (`ssh_config.py`).
 
 
 SYSTEM_KNOWN_HOSTS = Path("/etc/ssh/ssh_known_hosts")
 DEFAULT_KEYS = ("id_ed25519", "id_ecdsa", "id_rsa", "id_ed25519_sk", "id_ecdsa_sk")
-"""The key files that ssh(1) tries by itself."""
+"""The key files that ssh(1) tries by default."""
 
 _SILENT = "kbpg-default"
-"""Stands last among the files that a configuration names. Where it stands alone, that names none."""
+"""A placeholder that is appended to each list of files. If it is the only entry, the configuration names no file."""
 _KNOWN_HOSTS = ("userknownhostsfile", "globalknownhostsfile")
 _SILENCE: Said = {option: [_SILENT] for option in ("identityfile", *_KNOWN_HOSTS)}
 _DECISIVE = (
     *("port", "user", "hostkeyalias", "identitiesonly", "identityagent", "proxycommand", "proxyjump"),
     *("identityfile", "certificatefile", *_KNOWN_HOSTS),
 )
-"""Options that decide on a connection, besides its host's name."""
+"""The options that affect a connection, besides the host name."""
 _IN_FULL = ("hostname", "identityagent", *_KNOWN_HOSTS)
-"""Options whose values are known in full, so that a % in them is one."""
+"""Options whose values are already expanded, so that a % in them is literal."""
 _NOBODY = "kbpg-nobody"
-"""A host of which no configuration speaks, but together with all."""
+"""A host name that only wildcard blocks of a configuration match."""
 _LONGEST = 8
-"""Jump hosts on one way."""
+"""Maximum length of a chain of jump hosts."""
 
 
 @dataclass(frozen=True)
 class Target:
-    """One SSH server to log in to, everything decided.
+    """One SSH server to log in to, with all settings resolved.
 
-    `known_hosts[0]` is the file that learns new keys; `key_name` the name the host has in it, and `old_key_name` one
-    that kbpg has written before. `pinned` are the fingerprints of the only host keys that are taken; where there are
-    none, known_hosts says which are. `agent` is the agent's socket, None where none is to be asked; with
-    `identities_only` it is asked for `more_keys` alone. `certificates` are files that need not lie beside their keys.
+    New keys are saved in `known_hosts[0]`. `key_name` is the host's name in that file, and `old_key_name` is the name
+    that earlier kbpg versions wrote. `pinned` are the fingerprints of the only acceptable host keys; if there are
+    none, known_hosts is used. `agent` is the agent's socket, or None for no agent; with `identities_only`, only
+    `more_keys` are requested from it. `certificates` are files that need not be next to their keys.
     """
 
     name: str
@@ -174,19 +173,19 @@ class Target:
 
 
 def resolve(name: str, address: str, settings: HostSshSettings) -> Target:
-    """Return where and how to reach the host `name`.
+    """Return the connection target for the host `name`.
 
-    What the inventory leaves open comes from OpenSSH's configuration, looked up under `ssh.host` if that is stated,
-    else under `name`, and where it says nothing of that, from what it says of `address` alone; then from defaults:
-    port 22, root, `~/.ssh/known_hosts`. Raises `Unreachable` for a configuration that cannot be honoured.
+    Settings that the inventory omits come from OpenSSH's configuration, looked up under `ssh.host` if that is set,
+    else under `name` and then from the settings specific to `address`. The defaults are port 22, root and
+    `~/.ssh/known_hosts`. Raises `Unreachable` if the configuration cannot be honoured.
     """
     return _resolve(name, settings.host or name, None if settings.host else address, settings, as_root=True)
 
 
 def resolve_jumps(target: Target, settings: HostSshSettings) -> list[Target]:
-    """Return the jump hosts on the way to `target`, in order; their key, files and timeout are the target's.
+    """Return the jump hosts for `target`, in order. They use the target's key, files and timeout.
 
-    As with ssh, the first of those that are named may have jump hosts of its own. Raises `Unreachable`.
+    As in ssh, the first jump host may have jump hosts of its own. Raises `Unreachable`.
     """
     found = [resolve_jump(target, jump, settings) for jump in target.jumps]
     while found and (before := found[0].jumps):
@@ -195,14 +194,14 @@ def resolve_jumps(target: Target, settings: HostSshSettings) -> list[Target]:
             way = ", ".join(hop.where for hop in found[:3])
             raise Unreachable(
                 target.name,
-                f"its jump hosts lead through each other: {way} …",
-                hint="check ProxyJump in ~/.ssh/config: `Host * !GATE` leaves out the jump host itself",
+                f"its jump hosts form a loop: {way} …",
+                hint="check ProxyJump in ~/.ssh/config: use `Host * !GATE` to exclude the jump host itself",
             )
     return found
 
 
 def resolve_jump(target: Target, jump: str, settings: HostSshSettings) -> Target:
-    """Return where `target`'s jump host `[user@]host[:port]` is; key, files and timeout are the target's."""
+    """Resolve the jump host `[user@]host[:port]` of `target`. It uses the target's key, files and timeout."""
     login, _, place = jump.rpartition("@")
     host, port = _split(target.name, place)
     own = _JumpSettings(
@@ -214,13 +213,13 @@ def resolve_jump(target: Target, jump: str, settings: HostSshSettings) -> Target
         connect_timeout=settings.connect_timeout,
         fingerprints=settings.jump_fingerprints,
     )
-    # One of the inventory is root's, as the hosts are; one of the configuration is that of whoever calls ssh
+    # The default user is root for a jump host from the inventory, and the local user for one from ssh's configuration
     return _resolve(f"{target.name}: jump host {host}", host, None, own, as_root=bool(settings.jump))
 
 
 @dataclass(frozen=True)
 class _JumpSettings:
-    """The settings of a jump host: its own place and user, the target's key, files and timeout."""
+    """The settings of a jump host: its own address and user, and the target's key, files and timeout."""
 
     host: str
     port: int | None
@@ -245,18 +244,20 @@ def _split(name: str, place: str) -> tuple[str, int | None]:
 
 def _port(name: str, text: str) -> int:
     if not text.isascii() or not text.isdigit() or not 0 < int(text) < 65536:
-        raise Unreachable(name, f"not a port: {text}", hint="check Port and ProxyJump in ~/.ssh/config")
+        raise Unreachable(
+            name, f"invalid port number: {text}", hint="check Port and ProxyJump in ~/.ssh/config"
+        )
     return int(text)
 
 
 def _resolve(
     name: str, alias: str, address: str | None, settings: HostSshSettings, *, as_root: bool
 ) -> Target:
-    """Return the target that the configuration calls `alias`; `address` is where it is if that does not say.
+    """Return the target that the configuration calls `alias`. `address` is the fallback if it sets no host name.
 
-    Where no user is stated it is root, or whoever runs kbpg.
+    If no user is configured, the user is root with `as_root`, else the user who runs kbpg.
     """
-    given: Said = {}  # the inventory's own, so that conditions of the configuration see them
+    given: Said = {}  # the inventory's settings, so that Match conditions see them
     if settings.user:
         given["user"] = [settings.user]
     if settings.port:
@@ -274,13 +275,13 @@ def _resolve(
     except ConfigError as exc:
         raise Unreachable(
             name,
-            f"the configuration of ssh cannot be used: {exc}",
-            hint=f"`ssh -G {alias}` shows what ssh makes of it",
+            f"could not use the SSH client configuration: {exc}",
+            hint=f"run `ssh -G {alias}` to see how ssh interprets it",
         ) from exc
 
 
 def _stated_user(alias: str, given: Said, defaults: Said) -> list[str]:
-    """Return the user that the configuration states, else root: ssh prints its caller for one that is not stated."""
+    """Return the configured user, else root. This is needed because ssh prints the local user if none is set."""
     defaults = {"user": ["root"], **defaults}
     try:
         return _read(alias, given, defaults)["user"]
@@ -289,12 +290,12 @@ def _stated_user(alias: str, given: Said, defaults: Said) -> list[str]:
 
 
 def _of_address(address: str, given: Said, defaults: Said) -> Said:
-    """Return what the configuration says of `address` alone, for a host whose name it may not know.
+    """Return the settings that are specific to `address`, for a host whose name may not be in the configuration.
 
-    Not what it says of all hosts: blocks such as `Host * !db-1` are not for each of them.
+    Wildcard settings are excluded, because a block such as `Host * !db-1` does not apply to every host.
     """
     try:
-        # ssh is asked once for each host; what kbpg's own reader makes of a file is the same, or it refuses it
+        # Avoids more than one ssh call per host; kbpg's own parser either gives the same result or rejects the file
         said, of_all = (_read(alias, given, defaults, instead=address) for alias in (address, _NOBODY))
     except ConfigError:
         said, of_all = (_look_up(alias, given, defaults) for alias in (address, _NOBODY))
@@ -314,17 +315,17 @@ def _sources() -> Sources:
 
 
 def _read(alias: str, given: Said, defaults: Said, *, instead: str = "") -> Said:
-    """Return what kbpg's own reader makes of the configuration for `alias`. Raises `ConfigError`."""
+    """Evaluate the configuration for `alias` with kbpg's own parser. Raises `ConfigError`."""
     return ssh_config.read(alias, given, defaults, _sources(), instead=instead)
 
 
 def _ask(alias: str, given: Said, defaults: Said) -> Said:
-    """Return the same as ssh has it, where that is installed and the user has a configuration."""
+    """Evaluate the configuration with `ssh -G`, if ssh is installed and the user has one; else with kbpg's parser."""
     sources = _sources()
     if not sources.content():
         with suppress(ConfigError):
             return _read(alias, given, defaults)
-    # ssh wants its user to have a name, which one of a container may not
+    # ssh requires a passwd entry for the user, which may be missing in a container
     program = ssh_config.program() if sources.home_of_ssh else None
     said = ssh_config.ask(program, alias, given, defaults, sources) if program else None
     if said is None:
@@ -335,7 +336,7 @@ def _ask(alias: str, given: Said, defaults: Said) -> Said:
 
 
 def _look_up(alias: str, given: Said, defaults: Said) -> Said:
-    """Return what the configuration says of `alias`. Raises `ConfigError`."""
+    """Return the configuration for `alias`. Raises `ConfigError`."""
     directly = {**given, "proxyjump": ["none"]}
     try:
         said = _ask(alias, given, defaults)
@@ -343,15 +344,15 @@ def _look_up(alias: str, given: Said, defaults: Said) -> Said:
         if "jumphost loop" not in str(exc):
             raise
         return _ask(alias, directly, defaults)
-    # `Host *` with a ProxyJump counts for the jump host too, which is reached directly
+    # A ProxyJump under `Host *` also matches the jump host itself, which must be reached directly
     last = said.get("proxyjump", [""])[0].rpartition(",")[2].rpartition("@")[2]
     return _ask(alias, directly, defaults) if _split(alias, last)[0] in (alias, *said["hostname"]) else said
 
 
 def _files(text: str, option: str, alias: str, given: Said, defaults: Said) -> list[str]:
-    """Return the files of a line of `ssh -G`, which leaves out the quotes around a name with a space.
+    """Split a file list printed by `ssh -G`, which does not quote names that contain spaces.
 
-    It also takes `~` for the home directory of the password database, whatever $HOME is.
+    ssh also expands `~` to the home directory in the password database, regardless of $HOME.
     """
     if text == _SILENT:
         return [text]
@@ -376,7 +377,7 @@ def _target(name: str, alias: str, settings: HostSshSettings, said: Said) -> Tar
     keys = tuple(file_name(file, values) for file in stated if file.lower() != "none")
     if not stated:
         keys = tuple(path for key in DEFAULT_KEYS for path in _own(key) if path.is_file())
-    # The notation of sshd(8), "SSH_KNOWN_HOSTS FILE FORMAT"; an alias stands there without a port
+    # The notation of sshd(8), "SSH_KNOWN_HOSTS FILE FORMAT". An alias is listed without a port
     by_place = host.lower() if port == 22 else f"[{host.lower()}]:{port}"
     return Target(
         name=name,
@@ -403,13 +404,13 @@ def _one(said: Said, option: str) -> str | None:
 
 
 def _own(name: str) -> tuple[Path, ...]:
-    """Return the file of that name in ~/.ssh, nothing where there is no home directory."""
+    """Return the path of this file in ~/.ssh, or an empty tuple if there is no home directory."""
     directory = home()
     return (directory / ".ssh" / name,) if directory else ()
 
 
 def _agent(stated: str | None) -> str | None:
-    """Return the socket of the agent that is to be asked, None for none."""
+    """Return the path of the agent's socket, or None if no agent is to be used."""
     if stated is None or stated == "SSH_AUTH_SOCK":
         return os.environ.get("SSH_AUTH_SOCK") or None
     if stated.startswith("$"):
@@ -431,14 +432,14 @@ def _jumps(name: str, settings: HostSshSettings, said: Said, values: Mapping[str
     if command != "none":
         raise Unreachable(
             name,
-            "~/.ssh/config has a ProxyCommand for it, which kbpg does not run",
-            hint="use ProxyJump there, or `ssh.jump` in the inventory",
+            "~/.ssh/config sets a ProxyCommand for this host, which kbpg does not support",
+            hint="use ProxyJump instead, or set `ssh.jump` in the inventory",
         )
     return ()
 
 
 def _jump_by(command: str) -> str | None:
-    """Return the jump host of a ProxyCommand that does what ProxyJump does: `ssh -W %h:%p [USER@]GATE`."""
+    """Return the jump host of a ProxyCommand that is equivalent to ProxyJump: `ssh -W %h:%p [USER@]GATE`."""
     try:
         program, *words = shlex.split(command.removeprefix("exec "))
         found, rest = getopt.getopt(words, "qxaTW:p:l:")
@@ -460,7 +461,7 @@ def _known_hosts(settings: HostSshSettings, said: Said) -> tuple[Path, ...]:
     found = []
     for option, defaults in zip(_KNOWN_HOSTS, (_own("known_hosts"), (SYSTEM_KNOWN_HOSTS,)), strict=True):
         stated = [Path(file) for file in said.get(option, []) if file not in (_SILENT, "none")]
-        # ssh also reads a second file of each, if there is one
+        # ssh also reads known_hosts2 and ssh_known_hosts2, if they exist
         more = [file for path in defaults if (file := path.with_name(f"{path.name}2")).is_file()]
         found += stated or [*defaults, *more]
     return tuple(found)

@@ -1,4 +1,4 @@
-"""SQL through a stream that a host opens: psycopg over a local forwarder."""
+"""Run SQL on a host: psycopg over a forwarded local port."""
 
 from __future__ import annotations
 
@@ -14,25 +14,25 @@ from kbpg.errors import HostError
 from kbpg.hosts.host import Reader, noted
 from kbpg.secret import Secret, without_passwords
 
-if TYPE_CHECKING:  # 0.1 s that commands without a database do not pay: functions import it
+if TYPE_CHECKING:  # importing psycopg takes 0.1 s, so functions import it only when they need it
     import psycopg
     from psycopg.sql import SQL, Composed
 
 REFUSED = "authentication failed"
-"""What PostgreSQL ("password authentication failed for user", auth_failed in auth.c) and PgBouncer ("SASL
-authentication failed") say to a wrong password, and PostgreSQL to one that has expired: get_role_password in crypt.c
-tells that to its log alone. kbpg's servers speak English."""
+"""Part of the error for a wrong password, from PostgreSQL ("password authentication failed for user", auth_failed in
+auth.c) and PgBouncer ("SASL authentication failed"). PostgreSQL sends the same for an expired password:
+get_role_password in crypt.c reports the reason only to the server log. kbpg's servers use English messages."""
 PASSWORD_TAKEN = ("permission denied for database", "too many connections for")
-"""How PostgreSQL refuses a login after its password was the right one: no right to connect (CheckMyDatabase), the
-limit of the role (InitializeSessionUserId) or of the database is reached."""
+"""Login errors that PostgreSQL raises after accepting the password: no CONNECT privilege (CheckMyDatabase), or the
+connection limit of the role (InitializeSessionUserId) or of the database."""
 
 
 @dataclass(frozen=True)
 class Login:
-    """Who asks SQL questions, and where: a port on the host, a database, a user and the password.
+    """Connection parameters: a user and password, a database, and a port on the host.
 
-    `former` is the password that may still be in force while a rotation is not ended: it is tried where `password` is
-    refused (`sql.connect`).
+    `former` is the old password, which may still be in effect during an unfinished rotation. `connect` tries it if
+    `password` is rejected.
     """
 
     user: str
@@ -46,9 +46,9 @@ class Login:
 
 
 CONNECT_TIMEOUT = 5
-"""Seconds; a PostgreSQL that accepts connections answers in milliseconds."""
+"""Seconds. A PostgreSQL that accepts connections responds within milliseconds."""
 STATEMENT_TIMEOUT = 30_000
-"""Milliseconds a statement of kbpg's own may take before the server ends it."""
+"""The statement_timeout for kbpg's own statements, in milliseconds."""
 UNLOGGED = {
     "log_statement": "none",
     "log_min_duration_statement": "-1",
@@ -59,23 +59,23 @@ UNLOGGED = {
     "pgaudit.log": "none",
     "track_activities": "off",
 }
-"""Settings, the superuser's to make, with which nobody can read a session's statements: one may hold a verifier.
+"""Superuser settings that hide a session's statements, which may contain a password verifier.
 
-PostgreSQL's log gets none by itself, for taking long, with an error or with a wait for a lock (manual, 20.8).
-pg_stat_statements and pg_stat_activity show the text of statements to every member of pg_monitor, and pgaudit writes
-it into the log. Where an extension is not loaded, its setting is a placeholder that does nothing.
+They keep statements out of the server log, including slow, failed and lock-waiting ones (manual, 20.8).
+pg_stat_statements and pg_stat_activity show statement text to every member of pg_monitor, and pgaudit writes it to
+the log. If an extension is not loaded, its setting is a placeholder without effect.
 
-Patroni does the same as a cluster is born, where it makes the superuser and the roles of replication and pg_rewind
-with their plaintext: `SET log_statement TO none` and more in `create_or_update_role` of
-patroni/postgresql/bootstrap.py, read in 3.3.11 and 4.1.5.
+Patroni does the same at bootstrap, when it creates the superuser, replication and pg_rewind roles with plaintext
+passwords: see `SET log_statement TO none` and more in `create_or_update_role` of patroni/postgresql/bootstrap.py
+(3.3.11 and 4.1.5).
 """
 CATALOG = {"search_path": "pg_catalog,pg_temp"}
-"""Settings with which a superuser may ask questions in a database of somebody else: who owns it may define functions
-and operators in its schema public, and set its search path, and what is found there would run as the superuser."""
+"""Settings that make it safe for a superuser to query another user's database. Its owner can define functions and
+operators in schema public and set its search_path, and these would otherwise run as the superuser."""
 NO_TLS = "server does not support SSL"
-"""What libpq says where a server has TLS switched off: while `tls` is being changed."""
+"""libpq's error if the server has TLS turned off, which happens while `tls` is being changed."""
 SESSION_DEADLINE = 60.0
-"""Seconds until a connection is cut from this side: a server that is frozen keeps no time."""
+"""Seconds after which the client closes a connection, because a frozen server enforces no timeout."""
 
 
 @contextmanager
@@ -90,11 +90,11 @@ def connect(
 ) -> Iterator[psycopg.Connection[Any]]:
     """Open an autocommit connection to `login.port` on the host, as `login.user`.
 
-    `pooled`: through PgBouncer, which takes neither start-up options nor statements prepared by name. `unlogged`: a
-    superuser's, not `pooled`, with `UNLOGGED` from the start. `catalog`: not `pooled`, with `CATALOG`. Where the
-    password is refused, `login.former` is tried, if there is one: a rotation of it is not ended. After `seconds` the
-    connection is cut, whatever it waits for: a frozen server does not hold kbpg for ever. Raises `psycopg.Error` or
-    `HostError`.
+    `pooled`: connect through PgBouncer, which accepts neither startup options nor named prepared statements.
+    `unlogged`: start with `NO_LOGGING_SETTINGS`; for a superuser, and not with `pooled`. `catalog`: start with
+    `SAFE_SEARCH_PATH`; not with `pooled`. If the password is rejected, `login.former` from an unfinished rotation is
+    tried. The connection is closed after `seconds`, whatever it is waiting for, so that a frozen server cannot block
+    kbpg. Raises `psycopg.Error` or `HostError`.
     """
     with reader.forward(login.port) as port:
         connection = _opened(reader, port, login, _options(pooled=pooled, unlogged=unlogged, catalog=catalog))
@@ -107,7 +107,7 @@ def _options(*, pooled: bool, unlogged: bool = False, catalog: bool = False) -> 
         return None
     settings = {
         "statement_timeout": str(STATEMENT_TIMEOUT),
-        "role": "none",  # a database may have another one set, by its owner
+        "role": "none",  # the owner of a database can set another default role
         **(UNLOGGED if unlogged else {}),
         **(CATALOG if catalog else {}),
     }
@@ -115,7 +115,7 @@ def _options(*, pooled: bool, unlogged: bool = False, catalog: bool = False) -> 
 
 
 def _opened(reader: Reader, port: int, login: Login, options: str | None) -> psycopg.Connection[Any]:
-    """Connect, with the password of before where this one is refused. Raises `psycopg.Error`."""
+    """Connect, and retry with the old password if the current one is rejected. Raises `psycopg.Error`."""
     import psycopg
 
     try:
@@ -131,15 +131,15 @@ def _opened(reader: Reader, port: int, login: Login, options: str | None) -> psy
 def through(
     reader: Reader, login: Login, local: int, *, named: bool = True, **more: Any
 ) -> psycopg.Connection[Any]:
-    """Connect to a port of this machine that leads to `login.port` of the host.
+    """Connect to a local port that is forwarded to `login.port` on the host.
 
-    Where the host's services are expected to speak TLS, and do, this one must prove itself by the host's address.
-    With `named` off, any host of the cluster will do. `more` are libpq's options; what nobody says is its default, as
-    kbpg has taken its variables out of the environment. Raises `psycopg.Error`.
+    If the service is expected to use TLS and does, its certificate must match the host's address. With `named` off,
+    the certificate of any host in the cluster is accepted. `more` are libpq options; all others have their defaults,
+    because kbpg removes libpq's variables from the environment. Raises `psycopg.Error`.
     """
     import psycopg
 
-    # A server that has not proved who it is does not get the password itself (libpq's manual, 34.1.2; new in 16)
+    # Never send a cleartext password to an unverified server (libpq manual, 34.1.2; new in 16)
     not_in_clear = {"require_auth": "!password"} if psycopg.pq.version() >= 160000 else {}
     trust, checked = reader.trust, "verify-full" if named else "verify-ca"
     secure = trust is not None and trust.speaks(reader.name, login.port)
@@ -176,11 +176,11 @@ def lets_in(
     replication: bool = False,
     seconds: float = SESSION_DEADLINE,
 ) -> bool:
-    """Return whether `login.password`, and no other, is taken (True) or refused (False).
+    """Return whether `login.password` is accepted. `login.former` is not tried.
 
-    `query` is run too ("": none), because PgBouncer lets a client in before PostgreSQL is asked. PostgreSQL looks at
-    the password before anything else of a role, so another refusal (`PASSWORD_TAKEN`) tells the right one. Raises
-    `psycopg.Error`, `OSError` or `HostError` where neither is told.
+    `query`, unless empty, is run too, because PgBouncer accepts a client before it connects to PostgreSQL. PostgreSQL
+    checks the password before any other property of a role, so the `ERRORS_AFTER_AUTHENTICATION` mean that it is
+    correct. Raises `psycopg.Error`, `OSError` or `HostError` if the result is inconclusive.
     """
     import psycopg
 
@@ -208,7 +208,7 @@ def lets_in(
 
 @contextmanager
 def cut_after(connection: psycopg.Connection[Any], seconds: float) -> Iterator[None]:
-    """End the connection's stream at the deadline; whoever waits on it gets a `psycopg.OperationalError`."""
+    """Shut down the connection's socket after `seconds`. A waiting caller gets `psycopg.OperationalError`."""
     stream = socket.socket(fileno=os.dup(connection.fileno()))
     timer = threading.Timer(seconds, _shut, (stream,))
     timer.daemon = True
@@ -226,17 +226,18 @@ def _shut(stream: socket.socket) -> None:
 
 
 def ask(connection: psycopg.Connection[Any], query: str) -> list[tuple[Any, ...]]:
-    """Run one query that only reads and return its rows."""
+    """Run one read-only query and return its rows."""
     return cast(list[tuple[Any, ...]], connection.execute(query.encode()).fetchall())
 
 
 def execute(
     reader: Reader, login: Login, *statements: SQL | Composed, seconds: float = SESSION_DEADLINE
 ) -> None:
-    """Run statements that change something, each in its own transaction, and note them in the journal.
+    """Run modifying statements, each in its own transaction, and record them in the journal.
 
-    `login` is a superuser's, past PgBouncer. PostgreSQL's log gets none of them: any may set a password's verifier.
-    Raises `HostError` with the server's message, which names the object and holds no password.
+    `login` is a superuser's and bypasses PgBouncer. The statements are kept out of the server log, because any of
+    them may set a password verifier. Raises `HostError` with the server's message, which names the object and
+    contains no password.
     """
     import psycopg
 
@@ -246,16 +247,16 @@ def execute(
                 with noted(reader, ("SQL", login.database, _shown(statement, connection))):
                     connection.execute(statement)
     except (OSError, psycopg.Error) as error:
-        raise HostError(reader.name, f"a change in PostgreSQL failed: {short(error)}") from error
+        raise HostError(reader.name, f"SQL statement failed: {short(error)}") from error
 
 
 def _shown(statement: SQL | Composed, connection: psycopg.Connection[Any]) -> str:
-    """Return a statement as the journal may have it: without verifiers of passwords."""
+    """Return a statement for the journal, without password verifiers."""
     return without_passwords(statement.as_string(connection))
 
 
 def short(error: Exception) -> str:
-    """Return the sentence of a database error that says why: the server's own, or libpq's first."""
+    """Return the reason from a database error: the server's message, else libpq's first line."""
     lines = [line.strip() for line in str(error).splitlines() if line.strip()]
     told = [line for line in lines if "FATAL:" in line or "ERROR:" in line]
     text = (told or lines or [type(error).__name__])[0]

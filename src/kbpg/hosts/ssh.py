@@ -1,4 +1,4 @@
-"""A host reached by SSH: one connection, many channels, usable from several threads at once."""
+"""A host reached over SSH: one connection with many channels, safe for use by several threads."""
 
 from __future__ import annotations
 
@@ -41,11 +41,11 @@ def connect(
     accept_new: bool = False,
     passwords: SudoPasswords | None = None,
 ) -> SshHost:
-    """Connect to a host, log in, and make sure that it can be changed as root.
+    """Connect to a host, log in, and verify that commands can run as root.
 
-    `name` and `address` are the inventory's; `ask` is asked whether an unknown host key is to be trusted; an `Asking`
-    also for the password that sudo may want, unless it is one of `passwords`.
-    Raises `Unreachable`, `HostKeyError`, `AccessDenied`.
+    `name` and `address` come from the inventory. `ask` prompts whether to trust an unknown host key and, if it can
+    prompt for secrets, for a sudo password that is not in `passwords`. Raises `Unreachable`, `HostKeyError` and
+    `AccessDenied`.
     """
     target = resolve(name, address, settings)
     transports = open_connection(target, settings, ask=ask, accept_new=accept_new)
@@ -60,10 +60,10 @@ def connect(
 
 
 class SshHost(Writer):
-    """A host behind an SSH connection; close it, or use it as a context manager.
+    """A host with an open SSH connection. Close it, or use it as a context manager.
 
-    `guard` is set by whoever holds the host's lock: while it is, every command that may change something keeps the
-    guard's lock file locked, shared, as long as it runs, even when the controller has died meanwhile.
+    The holder of the host's lock sets `guard`. While it is set, every command that may change something holds a
+    shared lock on the guard's file for as long as it runs, even if the controller dies.
     """
 
     def __init__(self, name: str, address: str, link: Link) -> None:
@@ -85,15 +85,15 @@ class SshHost(Writer):
 
     @property
     def alive(self) -> bool:
-        """Return whether the connection is up, as far as is known here."""
+        """Return whether the connection is up, as far as the controller knows."""
         return self._link.alive
 
     def read(
         self, questions: Iterable[Question], *, timeout: float = DEFAULT_TIMEOUT
     ) -> Mapping[str, Output]:
-        """Answer all questions as root, in one execution of one script.
+        """Run all queries as root in one script.
 
-        Raises `CommandTimeout`, which names the question that did not end, and `ConnectionLost`.
+        Raises `CommandTimeout`, which names the query that timed out, and `ConnectionLost`.
         """
         composed = host.compose(list(questions), secrets.token_hex(16))
         if not composed.keys:
@@ -106,7 +106,7 @@ class SshHost(Writer):
                 record.session = session
                 session.feed(composed.text)
                 for stream, data in session.output():
-                    # Without waiting for the end: what a question left running may hold the output open.
+                    # Do not wait for EOF: a process that a query left running may keep the output open.
                     if reading.add(stream == STDOUT, data):
                         break
             seconds = time.monotonic() - started
@@ -123,22 +123,23 @@ class SshHost(Writer):
         if not self.alive:
             return self._link.lost(reading.current())
         said = self._link.journal.mask(reading.last_words())
-        how = f"after {seconds:.1f} s, {session.ending()}"
+        how = f"after {seconds:.1f} s ({session.ending()})"
         return HostError(
-            self.name, f"the script ended at `{reading.current()}` {how}", detail=said.splitlines()
+            self.name,
+            f"the fact-gathering script exited early at `{reading.current()}` {how}",
+            detail=said.splitlines(),
         )
 
     def dial(self, port: int, *, address: str | None = None, timeout: float = 5.0) -> socket.socket:
-        """Open a TCP stream from the host to `address` (default: its own cluster address) and `port`.
+        """Open a TCP connection from the host to `address` (default: its own cluster address) and `port`.
 
-        Reads and writes on it time out after `timeout` seconds too, until `settimeout`. Raises `TimeoutError` or
-        `ConnectionRefusedError` when nothing answers there, `HostError` when the host is lost or forbids forwarding.
+        `timeout` also applies to reads and writes, until `settimeout` is called. Raises `TimeoutError` or
+        `ConnectionRefusedError` if the port does not respond, and `HostError` if the connection to the host is lost
+        or sshd does not allow forwarding.
         """
         return cast("socket.socket", self._link.stream((address or self.address, port), timeout))
 
     def forward(self, port: int, *, address: str | None = None) -> AbstractContextManager[int]:
-        """Listen on a free port of 127.0.0.1 and pass connections on, as `dial` would."""
-
         def dial() -> socket.socket:
             stream = self.dial(port, address=address)
             stream.settimeout(None)
@@ -147,16 +148,14 @@ class SshHost(Writer):
         return Forward(dial)
 
     def note(self, command: Sequence[str], *, status: int | str, seconds: float) -> None:
-        """Write into the journal what a service was asked to change."""
         self._link.journal.record(self.name, command, status=status, seconds=seconds)
 
     def lock_lost(self) -> bool:
-        """Return whether the guard is gone and the connection is not: a broken one is told as that."""
+        """Return whether the lock was lost while the connection is up. A lost connection is reported separately."""
         guard = self.guard
         return guard is not None and not guard.alive and self.alive
 
     def connection_error(self) -> HostError | None:
-        """Return that the connection has ended."""
         return None if self.alive else self._link.lost()
 
     def run(
@@ -167,11 +166,11 @@ class SshHost(Writer):
         timeout: float = DEFAULT_TIMEOUT,
         check: bool = True,
     ) -> Output:
-        """Run one command as root; the host itself ends it after `timeout` seconds, controller alive or not.
+        """Run one command as root. The host terminates it after `timeout` seconds, even if the controller has died.
 
-        An iterator is read in another thread; when it raises, so does `run`. A connection that breaks looks to the
-        command like the end of its input, so what takes a part for the whole must check. One that died of signal n
-        has status 128 + n. Raises `CommandFailed` when `check`, `CommandTimeout`, `ConnectionLost`.
+        An iterator is read in another thread, and its exception is raised here. To the command, a lost connection
+        looks like EOF, so it must check for truncated input itself. A command killed by signal n has status 128 + n.
+        Raises `CommandFailed` if `check` is set, `CommandTimeout` and `ConnectionLost`.
         """
         return self._run(argv, argv, stdin=stdin, timeout=timeout, check=check)
 
@@ -184,7 +183,7 @@ class SshHost(Writer):
         timeout: float,
         check: bool,
     ) -> Output:
-        """Run `argv`; `shown` is what errors and the journal say."""
+        """Run `argv`. `shown` is the command as it appears in errors and in the journal."""
         outputs = {STDOUT: bytearray(), STDERR: bytearray()}
         command = self._link.journal.mask(shlex.join(shown))
         started = time.monotonic()
@@ -202,9 +201,9 @@ class SshHost(Writer):
         return output
 
     def stream(self, argv: Sequence[str], *, timeout: float = DEFAULT_TIMEOUT) -> Iterator[bytes]:
-        """Run one command as root and yield its standard output; raises as `run` does, at the end.
+        """Run one command as root and yield its standard output. Raises the same errors as `run`, after the output.
 
-        A consumer that stops early closes the command's output, of which most commands die.
+        A consumer that stops early closes the command's output, which terminates most commands.
         """
         errors = bytearray()
         for stream, data in self._exchange(argv, argv, b"", timeout, outcome := _Outcome()):
@@ -219,7 +218,7 @@ class SshHost(Writer):
             raise CommandFailed(self.name, mask(shlex.join(argv)), outcome.status, said)
 
     def write(self, path: str, content: bytes, *, owner: str, mode: int) -> None:
-        """Put `content` at `path` atomically; a broken connection leaves the old file. Raises like `run`."""
+        """Write `content` to `path` atomically. A lost connection leaves the old file in place."""
         argv = host.write_command(path, size=len(content), owner=owner, mode=mode)
         shown = ("write", path, owner, f"{mode:04o}")
         self._run(argv, shown, stdin=content, timeout=DEFAULT_TIMEOUT, check=True)
@@ -227,11 +226,11 @@ class SshHost(Writer):
     def hold(
         self, argv: Sequence[str], *, shown: str, marker: str, timeout: float, guarded: bool = False
     ) -> Held:
-        """Start a command as root that runs until its input ends, that is, until this connection does.
+        """Start a command as root that runs until its standard input closes, at the latest with this connection.
 
-        Waits `timeout` seconds at most until it prints a line beginning with `marker`, and returns what holds
-        it, with the rest of that line. `shown` is what errors call it. What is `guarded` keeps others from taking the
-        lock while it runs. Raises `CommandTimeout`, `ConnectionLost`, `HostError` when it ends without the line.
+        Waits up to `timeout` seconds for a line that starts with `marker`, and returns a handle with the rest of that
+        line. `shown` names the command in errors. A `guarded` command prevents others from taking the lock while it
+        runs. Raises `CommandTimeout`, `ConnectionLost`, and `HostError` if it exits without printing the line.
         """
         command = under(argv, self.guard if guarded else None)
         with self._link.recorded((shown,)) as record:
@@ -247,7 +246,7 @@ class SshHost(Writer):
         timeout: float,
         outcome: _Outcome,
     ) -> Iterator[tuple[int, bytes]]:
-        """Run `argv`, yield its output as it comes, and leave its exit status in `outcome`."""
+        """Run `argv`, yield its output as it arrives, and store its exit status in `outcome`."""
         command = self._link.journal.mask(shlex.join(shown))
         if self.lock_lost():
             raise LockLost(self.name, command)
@@ -264,6 +263,6 @@ class SshHost(Writer):
 
 
 class _Outcome:
-    """Where a generator leaves the exit status, which it can only yield beside its items."""
+    """Receives the exit status from a generator that yields only output."""
 
     status: int = -1

@@ -1,7 +1,7 @@
-"""OpenSSH's client configuration, read by kbpg itself: for machines without OpenSSH.
+"""Evaluate OpenSSH's client configuration, with `ssh -G` or, on machines without OpenSSH, with kbpg's own parser.
 
-The format is that of ssh_config(5). What kbpg does not know is refused, because a condition that is taken for another
-might lead to another machine.
+The format is that of ssh_config(5). The parser rejects anything that it does not support, because a misinterpreted
+condition could connect to the wrong machine.
 """
 
 from __future__ import annotations
@@ -24,20 +24,19 @@ from pathlib import Path
 from kbpg.local import expanded, user
 
 Said = dict[str, list[str]]
-"""What a configuration says, by option in lower case; one value but for `LISTS`."""
+"""Configuration values by lower-case option name. Only `MULTI_VALUE_OPTIONS` have more than one value."""
 
 LISTS = frozenset({"identityfile", "certificatefile", "userknownhostsfile", "globalknownhostsfile"})
-"""Options that may have several values."""
 _ADDED = frozenset({"identityfile", "certificatefile"})
-"""Those that add up over the lines of a file; of all others the first line counts."""
+"""Options whose values accumulate over several lines. For all others, the first line wins."""
 _USED = LISTS | {
     *("hostname", "port", "user", "hostkeyalias", "identitiesonly", "identityagent"),
     *("proxyjump", "proxycommand", "canonicalizehostname"),
 }
 _RAW = frozenset({"proxycommand", "localcommand", "remotecommand", "knownhostscommand"})
-"""Options whose value is the rest of the line as it stands."""
-# ssh_config(5), without what is read here, and what ssh ignores because it is of the past. None of it changes where a
-# connection goes or who logs in.
+"""Options whose value is the rest of the line, verbatim."""
+# The remaining options of ssh_config(5), and obsolete ones that ssh ignores. None of them affects the destination or
+# the user of a connection.
 _WITHOUT_EFFECT = frozenset(
     re.findall(
         r"\w+",
@@ -64,57 +63,57 @@ _WITHOUT_EFFECT = frozenset(
     )
 )
 _DEPTH = 16
-"""Files that may include each other."""
+"""Maximum nesting depth of Include."""
 _EXEC_TIMEOUT = 10
 """Seconds that a `Match exec` command may take."""
 
 
 class ConfigError(Exception):
-    """A configuration that cannot be used, and why."""
+    """The SSH configuration cannot be used."""
 
 
 class _Placed(ConfigError):
-    """The same, with the file and the line."""
+    """A `ConfigError` whose message already has the file name and line number."""
 
 
 @dataclass(frozen=True)
 class Sources:
-    """The files of the configuration: the user's, then the system's."""
+    """The configuration files: the user's, then the system's."""
 
     own: Path | None
     system: Path = Path("/etc/ssh/ssh_config")
 
     @property
     def home_of_ssh(self) -> Path | None:
-        """Return the home directory that ssh takes for `~`, whatever $HOME is."""
+        """Return the home directory that ssh uses for `~`, regardless of $HOME."""
         try:
             return Path(pwd.getpwuid(os.getuid()).pw_dir)
         except KeyError:
             return None
 
     def content(self) -> str:
-        """Return what is in the user's file, which may change while kbpg runs."""
+        """Return the content of the user's file, which may change while kbpg runs."""
         try:
             return self.own.read_text(encoding="utf-8", errors="replace") if self.own else ""
         except OSError:
             return ""
 
     def includes(self) -> Iterator[str]:
-        """Yield the lines that read them."""
+        """Yield an Include line for each file."""
         for path in (self.own, self.system):
             if path:
                 yield f"Include {quoted(glob.escape(str(path)))}"
 
 
 def quoted(text: str) -> str:
-    """Return `text` as one word of a configuration line."""
+    """Quote `text` as a single word of a configuration line."""
     if text and not re.search(r"""[\s"'\\#=]""", text):
         return text
     return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
 def lines_of(said: Said) -> Iterator[str]:
-    """Yield what was `said` as lines of a configuration."""
+    """Yield the options as configuration lines."""
     for option, values in said.items():
         if option in _ADDED:
             yield from (f"{option} {quoted(value)}" for value in values)
@@ -125,9 +124,9 @@ def lines_of(said: Said) -> Iterator[str]:
 
 
 def read(alias: str, given: Said, defaults: Said, sources: Sources, *, instead: str = "") -> Said:
-    """Return what `ssh alias` would use, with options `given` in its command line and `defaults` behind all files.
+    """Return the settings of `ssh alias`, with `given` on its command line and `defaults` after all files.
 
-    Commands of the configuration run for the host `instead`, where that is stated. Raises `ConfigError`.
+    If `instead` is set, `Match exec` commands run for that host. Raises `ConfigError`.
     """
     reader = _Reader(alias, {option: list(values) for option, values in given.items()}, instead or alias)
     reader.read_all(sources, defaults)
@@ -136,9 +135,9 @@ def read(alias: str, given: Said, defaults: Said, sources: Sources, *, instead: 
         reader.read_all(sources, defaults)
     said = reader.said
     if said.get("canonicalizehostname", ["no"])[0].lower() not in ("no", "false", "none"):
-        raise ConfigError("kbpg does not know CanonicalizeHostname")
+        raise ConfigError("kbpg does not support CanonicalizeHostname")
     said["hostname"] = [reader.hostname]
-    # As `ssh -G` prints them: these in full, the names of key files as they stand
+    # Like `ssh -G`, expand these options but leave the names of key files unexpanded
     values = tokens(reader.values)
     for option in ("userknownhostsfile", "globalknownhostsfile", "identityagent"):
         if option in said:
@@ -151,16 +150,16 @@ class _Reader:
     alias: str
     said: Said
     for_commands: str
-    """The host that commands are told of."""
+    """The host name that is passed to `Match exec` commands."""
     active: bool = True
     ignored: list[str] = field(default_factory=list)
     wants_final: bool = False
-    """Whether there is a `Match final`: then all is read once more, as if ssh had been called with the real name."""
+    """Whether there is a `Match final`, which causes a second pass as if ssh were called with the real host name."""
     final: str = ""
-    """That name, while this is done."""
+    """The real host name during that pass."""
 
     def read_all(self, sources: Sources, defaults: Said) -> None:
-        """Take in the user's file, the system's, and the defaults."""
+        """Parse the user's file, the system's file and the defaults."""
         for path, directory in ((sources.own, None), (sources.system, sources.system.parent)):
             if path:
                 self.read(path, directory or path.parent)
@@ -169,21 +168,21 @@ class _Reader:
 
     @property
     def hostname(self) -> str:
-        """Return where the connection would go, as far as is known."""
+        """Return the destination host name, based on the lines parsed so far."""
         stated = self.said.get("hostname")
         return expand(stated[0], {"h": self.alias}) if stated else self.alias
 
     @property
     def values(self) -> dict[str, str]:
-        """Return what the %-tokens of this host stand for, as far as is known."""
+        """Return the values of this host's %-tokens, based on the lines parsed so far."""
         alias = self.said.get("hostkeyalias", [self.alias])[0]
         port, login = self.said.get("port", ["22"])[0], self.said.get("user", [user()])[0]
         return {"h": self.hostname, "n": self.alias, "p": port, "r": login, "k": alias}
 
     def read(self, path: Path, directory: Path, depth: int = 0) -> None:
-        """Take in a file, of which relative names of other files start in `directory`."""
+        """Parse one file. Relative Include paths are resolved against `directory`."""
         if depth > _DEPTH:
-            raise ConfigError(f"{path}: too many files include each other")
+            raise ConfigError(f"{path}: Include directives are nested too deeply")
         try:
             text = path.read_text(encoding="utf-8-sig")
         except FileNotFoundError:
@@ -204,18 +203,18 @@ class _Reader:
 
     def _include(self, name: str, directory: Path, depth: int) -> None:
         if "%" in name or "$" in name:
-            raise ConfigError(f"kbpg does not know what {name} stands for in Include")
+            raise ConfigError(f"kbpg cannot expand {name} in Include")
         for found in sorted(glob.glob(str(directory / expanded(name)))):  # noqa: PTH207 (absolute, or not)
             self.read(Path(found), directory, depth + 1)
 
     def take(self, line: str, *, within: bool = True) -> Sequence[str]:
-        """Take in one line; return the files that it includes. `within` a block that does not hold, none does."""
+        """Parse one line and return the files that it includes. If `within` is false, no block matches."""
         line = line.strip()
         if not line or line.startswith("#"):
             return ()
         found = re.match(r'"?([^\s="]+)"?(?:\s*=\s*|\s+|$)(.*)', line)
         if not found:
-            raise ConfigError(f"kbpg cannot read this: {line}")
+            raise ConfigError(f"could not parse line: {line}")
         option, rest = found[1].lower(), found[2]
         if option in _RAW:
             if self.active and option == "proxycommand":
@@ -240,14 +239,14 @@ class _Reader:
             and not option.startswith("gssapi")
             and not matches(option, self.ignored)
         ):
-            raise ConfigError(f"kbpg does not know the option {found[1]}")
+            raise ConfigError(f"kbpg does not support the option {found[1]}")
         return ()
 
     def _set(self, option: str, words: list[str]) -> None:
         if option not in LISTS and option not in _RAW and len(words) > 1:
-            raise ConfigError(f"more than one value: {' '.join(words)}")
+            raise ConfigError(f"expected a single value: {' '.join(words)}")
         if option in ("proxyjump", "proxycommand") and {"proxyjump", "proxycommand"} & set(self.said):
-            return  # of the two, the first counts
+            return  # whichever of the two comes first wins
         if option in _ADDED:
             known = self.said.setdefault(option, [])
             known += [word for word in words if word not in known]
@@ -255,7 +254,7 @@ class _Reader:
             self.said.setdefault(option, words)
 
     def _holds(self, words: list[str], within: bool) -> bool:
-        """Return whether all criteria of a Match hold."""
+        """Return whether all criteria of a Match line are satisfied."""
         holds, rest = within, iter(words)
         for word in rest:
             name = word.lower().removeprefix("!")
@@ -264,7 +263,7 @@ class _Reader:
                 holds = holds and (name == "all" or bool(self.final)) != word.startswith("!")
                 continue
             if name not in ("host", "originalhost", "user", "localuser", "exec"):
-                raise ConfigError(f"kbpg does not know `Match {word}`")
+                raise ConfigError(f"kbpg does not support `Match {word}`")
             value = next(rest, None)
             if value is None:
                 raise ConfigError(f"`Match {word}` has no value")
@@ -281,7 +280,7 @@ class _Reader:
 
 
 def split(text: str) -> list[str]:
-    """Return the words of a line: quotes hold one together, and # at the start of one begins a comment."""
+    """Split a line into words. Quotes group a word, and # at the start of a word begins a comment."""
     words, word, quote, at = list[str](), None, "", 0
     while at < len(text):
         sign = text[at]
@@ -300,12 +299,12 @@ def split(text: str) -> list[str]:
             word = (word or "") + sign
         at += 1
     if quote:
-        raise ConfigError(f"a quote is not closed: {text}")
+        raise ConfigError(f"unterminated quoted string: {text}")
     return [*words, word] if word is not None else words
 
 
 def matches(text: str, patterns: Sequence[str]) -> bool:
-    """Return whether one of the patterns is for `text`, and none with ! is: ssh_config(5), PATTERNS."""
+    """Return whether a pattern matches `text` and no negated (!) pattern does: ssh_config(5), PATTERNS."""
     found = False
     for pattern in patterns:
         parts = (
@@ -320,27 +319,27 @@ def matches(text: str, patterns: Sequence[str]) -> bool:
 
 
 def tokens(values: Mapping[str, str]) -> dict[str, str]:
-    """Return what %-tokens stand for: `values`, and what is known of this machine and its user."""
+    """Return `values` plus the %-tokens for the local machine and user."""
     name = socket.gethostname()
     local = {"u": user(), "i": str(os.getuid()), "d": str(expanded("~")), "l": name, "L": name.split(".")[0]}
     return {**local, **values}
 
 
 def expand(text: str, values: Mapping[str, str]) -> str:
-    """Return `text` with its %-tokens replaced. Raises `ConfigError` for one that is not among `values`."""
+    """Replace the %-tokens in `text`. Raises `ConfigError` for a token that is not in `values`."""
 
     def value(found: re.Match[str]) -> str:
         if found[1] == "%":
             return "%"
         if found[1] not in values:
-            raise ConfigError(f"kbpg does not know what %{found[1]} stands for in {text}")
+            raise ConfigError(f"kbpg does not support the token %{found[1]} in {text}")
         return values[found[1]]
 
     return re.sub(r"%(.?)", value, text, flags=re.DOTALL)
 
 
 def file_name(text: str, values: Mapping[str, str]) -> Path:
-    """Return the file that `text` names, with `~`, ${VARIABLES} and %-tokens. Raises `ConfigError`."""
+    """Expand `~`, ${VARIABLES} and %-tokens in a path. Raises `ConfigError`."""
 
     def variable(found: re.Match[str]) -> str:
         if found[1] not in os.environ:
@@ -362,12 +361,12 @@ def _succeeds(command: str) -> bool:
     return done.returncode == 0
 
 
-# --- What OpenSSH's own client makes of its configuration: `ssh -G` prints it, and connects to nothing ---
-# Each question is asked once in a run: threads that need the same answer at the same time wait for it.
+# --- Evaluation with `ssh -G`, which makes no connection ---
+# Each distinct call runs once per kbpg run. Threads that need the same result wait for it.
 
 
 _TIMEOUT = 30
-"""Seconds for the answer: a `Match exec` in the configuration runs its command."""
+"""Seconds to wait for `ssh -G`, which runs the commands of any `Match exec`."""
 
 
 _answers: dict[tuple[str, ...], Future[Said | None]] = {}
@@ -375,14 +374,14 @@ _asking = threading.Lock()
 
 
 def program() -> str | None:
-    """Return where the client is, None where there is none."""
+    """Return the path of the ssh client, or None if it is not installed."""
     return shutil.which("ssh")
 
 
 def ask(ssh: str, alias: str, given: Said, defaults: Said, sources: Sources) -> Said | None:
-    """Return what `ssh alias` would use, with options `given` in its command line; None where this is no OpenSSH.
+    """Return the settings that `ssh alias` would use with `given` on its command line, or None if it is not OpenSSH.
 
-    The `defaults` hold where the configuration is silent. Raises `ConfigError` with the reason that ssh gives.
+    `defaults` apply to options that the configuration does not set. Raises `ConfigError` with ssh's error message.
     """
     files = "".join(f"{line}\n" for line in (*sources.includes(), "Match all", *lines_of(defaults)))
     options = [word for line in lines_of(given) for word in ("-o", line)]
@@ -407,15 +406,15 @@ def _ask(command: list[str], alias: str, files: str) -> Said | None:
             words = [*command, "-F", file.name, "--", alias]
             done = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, timeout=_TIMEOUT)
     except subprocess.TimeoutExpired as exc:
-        raise ConfigError(f"ssh does not answer within {_TIMEOUT} s what it makes of it") from exc
+        raise ConfigError(f"`ssh -G` timed out after {_TIMEOUT} s") from exc
     except OSError as exc:
-        raise ConfigError(f"ssh cannot be asked: {exc.strerror or exc}") from exc
+        raise ConfigError(f"could not run `ssh -G`: {exc.strerror or exc}") from exc
     if done.returncode:
         said = [line.strip() for line in done.stderr.decode(errors="replace").splitlines() if line.strip()]
         if any(line.lower().startswith("usage:") for line in said):
             return None
         reasons = [line for line in said if not line.startswith("Pseudo-terminal")]
-        raise ConfigError(reasons[0] if reasons else f"ssh ended with exit code {done.returncode}")
+        raise ConfigError(reasons[0] if reasons else f"`ssh -G` failed with exit code {done.returncode}")
     return _read(done.stdout.decode(errors="replace"))
 
 

@@ -1,9 +1,9 @@
-"""How commands become root's: at no cost for a root login, by sudo for others, with a password where that wants one.
+"""Run commands as root: directly for a root login, otherwise through sudo, with a password if sudo needs one.
 
-The password goes to `sudo -S` on standard input, before what the command is to read: never into an argument, an
-environment or a file. With `-k`, sudo uses nothing that it remembers, so each command needs it. Should sudo take none
-all the same, the command must not read it for its own: PostgreSQL would log it. So what sudo starts is always a shell
-that drops all lines up to a known one, and then runs the command (`command.marked_line`).
+The password is sent to `sudo -S` on standard input, ahead of the command's own input, and never appears in an
+argument, the environment or a file. With `-k`, sudo ignores cached credentials, so every command needs the password.
+If sudo does not read it after all, the command must not receive it: PostgreSQL would log it. So sudo always starts a
+shell that discards all lines up to a marker and then runs the command (`command.command_line_with_markers`).
 """
 
 from __future__ import annotations
@@ -21,25 +21,25 @@ from kbpg.secret import Secret
 FREE = ("sudo", "-n", "--")
 WITH_PASSWORD = ("sudo", "-S", "-k", "-p", "", "--")
 BEGIN = "kbpg: input begins"
-"""The line after which a command's own input begins, at a terminal."""
+"""In a terminal, the line after which the command's own input begins."""
 SILENT = "kbpg: a password may come"
-"""What a terminal shows once it no longer shows what is typed."""
+"""Printed in a terminal once echo has been turned off."""
 _DROP_AT_TERMINAL = (
     'echo "$0"; while IFS= read -r line; do [ "$line" = "$0" ] && stty echo && exec "$@"; done'
 )
 TRIES = 3
-"""How often somebody may mistype."""
+"""Number of times that the user is prompted for the password."""
 _ANSWER = 15.0
-"""Seconds for sudo's answer: PAM makes a wrong password wait for 2 or 3."""
+"""Seconds to wait for sudo's response. PAM delays a wrong password by 2 or 3 s."""
 _ASKS = re.compile("password|authentication", re.IGNORECASE)
-"""What `sudo -n` says where a password may help; that of sudo-rs speaks of authentication."""
+"""Matches the message of `sudo -n` when a password is needed. sudo-rs says "authentication"."""
 
 
 def at_terminal(argv: Sequence[str]) -> str:
-    """Return the line that runs `argv` with a password in a terminal, which must not show that.
+    """Return a command line that runs `argv` through sudo in a terminal, without echoing the password.
 
-    It prints `SILENT`, wants the password; it prints `BEGIN`, wants the same line: sudo, having read the password,
-    throws away what a terminal holds besides. Then the terminal is the command's.
+    It prints `ECHO_OFF_MARKER` and expects the password. Then it prints `INPUT_MARKER` and expects the same line
+    back, because sudo discards pending terminal input after reading the password. The command then takes over.
     """
     command = shlex.join((*WITH_PASSWORD, "sh", "-c", _DROP_AT_TERMINAL, BEGIN, *argv))
     return f"stty -echo && echo {shlex.quote(SILENT)} && LC_ALL=C.UTF-8 exec {command}"
@@ -48,10 +48,11 @@ def at_terminal(argv: Sequence[str]) -> str:
 def way_to_root(
     link: Link, target: Target, *, passwords: SudoPasswords | None = None, asking: Asking | None = None
 ) -> Sudo:
-    """Return how commands run as root on a host: as they are, or by sudo.
+    """Determine how to run commands as root on a host: directly or through sudo.
 
-    As they are too when the inventory says `sudo: false`. A password that sudo wants is the one that another host
-    took from this user, the environment's, or `asking` is asked for it; three times at most. Raises `AccessDenied`.
+    With `sudo: false` in the inventory, they run directly. If sudo needs a password, this tries the one that another
+    host accepted for this user, then the one in the environment, then prompts up to three times through `asking`.
+    Raises `AccessDenied`.
     """
     if target.user == "root":
         return Sudo()
@@ -59,7 +60,7 @@ def way_to_root(
     answers = _answers(link, line, b"", target.connect_timeout)
     if answers[0] == "0" or not target.sudo:
         return Sudo()
-    # Not only: sudo also complains, and goes on, when the host's own name cannot be resolved.
+    # There may be other lines: sudo prints a warning and continues if it cannot resolve the host's own name.
     if "0" in answers[1:]:
         return Sudo(FREE)
     said = [line for line in answers[1:] if line.strip()]
@@ -72,12 +73,12 @@ def way_to_root(
 def _password(
     link: Link, target: Target, passwords: SudoPasswords, asking: Asking | None, said: list[str]
 ) -> Secret:
-    """Return the password that sudo takes."""
+    """Return a password that sudo accepts."""
     tried = passwords.of(target.user)
     if tried and _takes(link, target, tried):
         return tried
     with passwords.turn:
-        # Another host's thread may have asked meanwhile
+        # Another host's thread may have prompted in the meantime
         known = passwords.of(target.user)
         if known and known != tried and _takes(link, target, known):
             return known
@@ -86,15 +87,15 @@ def _password(
                 passwords.taken(target.user, passwords.given)
                 return passwords.given
             passwords.given, passwords.settled = None, True
-            said = [f"sudo does not take the password in {SUDO_PASSWORD_VARIABLE}"]
+            said = [f"sudo rejected the password in {SUDO_PASSWORD_VARIABLE}"]
         if asking is None or passwords.settled:
             raise _refused(link, target, said)
         return _asked(link, target, passwords, asking)
 
 
 def _asked(link: Link, target: Target, passwords: SudoPasswords, asking: Asking) -> Secret:
-    other = "another " if passwords.of(target.user) else ""
-    question = f"sudo on {link.name} wants {other}password of {target.user} (not shown, not kept):"
+    other = "different " if passwords.of(target.user) else ""
+    question = f"sudo on {link.name} needs a {other}password for {target.user} (not echoed, not saved):"
     for _ in range(TRIES):
         password = asking.secret(question)
         if not password:
@@ -103,16 +104,16 @@ def _asked(link: Link, target: Target, passwords: SudoPasswords, asking: Asking)
         if _takes(link, target, password):
             passwords.taken(target.user, password)
             return password
-        question = f"sudo on {link.name} did not take that, the password of {target.user}:"
+        question = f"sudo on {link.name} rejected that password. Password for {target.user}:"
     passwords.settled = True
-    raise _refused(link, target, ["sudo was given no password that it takes"])
+    raise _refused(link, target, ["no valid sudo password was entered"])
 
 
 def _takes(link: Link, target: Target, password: Secret) -> bool:
-    """Return whether sudo takes `password`. Raises `AccessDenied` where it does and refuses nevertheless.
+    """Return whether sudo accepts `password`. Raises `AccessDenied` if it does but still denies access.
 
-    Sent alone, and without what drops it: the end of the input is sudo's second try, so a wrong password is one
-    failure of the account and not three.
+    The password is sent alone, without the shell that discards it. sudo's second attempt then reads EOF, so a wrong
+    password counts as one failed login instead of three.
     """
     line = f"LC_ALL=C.UTF-8 {shlex.join((*WITH_PASSWORD, 'id', '-u'))} 2>&1"
     answers = _answers(link, line, f"{password.reveal()}\n".encode(), max(target.connect_timeout, _ANSWER))
@@ -123,9 +124,9 @@ def _takes(link: Link, target: Target, password: Secret) -> bool:
         return False
     raise AccessDenied(
         link.name,
-        f"{target.user} may not become root, even with the right password",
+        f"user {target.user} is not allowed to run commands as root with sudo, although the password is correct",
         detail=said,
-        hint=f"with visudo add `{target.user} ALL=(ALL) ALL`, or set `ssh.user: root`",
+        hint=f"add `{target.user} ALL=(ALL) ALL` with visudo, or set `ssh.user: root`",
     )
 
 
@@ -142,8 +143,8 @@ def _answers(link: Link, line: str, stdin: bytes, timeout: float) -> list[str]:
 def _refused(link: Link, target: Target, said: list[str]) -> AccessDenied:
     return AccessDenied(
         link.name,
-        f"{target.user} may not become root without a password",
+        f"user {target.user} is not allowed to run commands as root with sudo without a password",
         detail=said,
-        hint=f"with visudo add `{target.user} ALL=(ALL) NOPASSWD: ALL`, or set `ssh.user: root`; at a terminal kbpg "
-        f"asks for the password, elsewhere {SUDO_PASSWORD_VARIABLE} may hold it",
+        hint=f"add `{target.user} ALL=(ALL) NOPASSWD: ALL` with visudo, or set `ssh.user: root`; in a terminal kbpg "
+        f"prompts for the password, otherwise set {SUDO_PASSWORD_VARIABLE}",
     )

@@ -1,8 +1,8 @@
-"""How kbpg knows that a host's services are who they should be, and proves to them who it is.
+"""The TLS settings of each service, and how kbpg verifies services and authenticates to them.
 
-While `tls` is being changed some of them speak TLS and others do not yet: what a service does not speak is found out,
-and remembered. Everything travels through SSH to the host itself (or its own sockets), so without TLS it is not in
-clear on any network; whoever speaks TLS must prove itself.
+While `tls` is being changed, some services use TLS and others do not yet, so kbpg detects and remembers the mode of
+each. All traffic goes through SSH to the host itself (or its own sockets), so it is never unencrypted on a network,
+even without TLS. A service that does use TLS must present a valid certificate.
 """
 
 from __future__ import annotations
@@ -23,22 +23,22 @@ if TYPE_CHECKING:
     from kbpg.inventory.model import Inventory
 
 
-# --- What each hop speaks, for the inventory's `tls` and on the way from one mode to the other: pure ---
-# A change of mode goes through a state in between, in which everybody accepts both (docs/adr/0020-tls-modes.md). It
-# is the same state in both directions but for Patroni's REST API, which speaks what it spoke before until every
-# HAProxy checks it both ways.
+# --- TLS settings per mode ---
+# A mode change passes through an intermediate state in which all services accept both (docs/adr/0020-tls-modes.md).
+# That state is the same in both directions, except that Patroni's REST API keeps its old mode until every HAProxy
+# checks it in both modes.
 
 
 Mode = Literal["off", "require"]
 DIRECTORY: Final = "tls"
-"""Below each program's own directory of configuration, on the host and in its container."""
+"""A subdirectory of each service's configuration directory, on the host and in its container."""
 CA_FILE: Final = "ca.crt"
 CERTIFICATE: Final = "server.crt"
 KEY: Final = "server.key"
 BUNDLE: Final = "server.pem"
 """Certificate and key in one file, as HAProxy reads them (its manual, 5.1, `crt`)."""
 OLD_SUFFIX: Final = ".old"
-"""Ends the name of a server that HAProxy checks in the mode that is on its way out."""
+"""The name suffix of the HAProxy servers that are checked in the old TLS mode."""
 
 
 def other(mode: Mode) -> Mode:
@@ -48,64 +48,62 @@ def other(mode: Mode) -> Mode:
 
 @dataclass(frozen=True)
 class TlsState:
-    """What the hops speak: `mode`, or with `between` both, on the way there."""
+    """The TLS mode of all connections: `mode`, or with `between` both modes, during the change to `mode`."""
 
     mode: Mode
     between: bool = False
 
     @property
     def tag(self) -> str:
-        """Return what the files on the hosts say of themselves."""
+        """Return the description of this state that is written into the configuration files."""
         return f"from {other(self.mode)} to {self.mode}" if self.between else self.mode
 
     @property
     def rest(self) -> bool:
-        """Return whether Patroni's REST API speaks TLS."""
         return (self.mode == "require") != self.between
 
     @property
     def checks(self) -> tuple[bool, ...]:
-        """Return how HAProxy asks it: with TLS, without, or both ways."""
+        """Return how HAProxy checks Patroni: with TLS (True), without (False), or both."""
         return (False, True) if self.between else (self.mode == "require",)
 
     @property
     def hba(self) -> str:
-        """Return the type of the lines in pg_hba.conf: `hostssl` refuses connections without TLS."""
+        """Return the record type for pg_hba.conf. `hostssl` rejects connections without TLS."""
         return "hostssl" if self.mode == "require" and not self.between else "host"
 
     @property
     def client(self) -> str:
-        """Return what a server that clients come to asks of them (PgBouncer's client_tls_sslmode)."""
         return "allow" if self.between else {"off": "disable", "require": "require"}[self.mode]
 
     @property
     def pooler(self) -> str:
-        """Return what PgBouncer asks of PostgreSQL (its server_tls_sslmode): a certificate of the cluster's.
+        """Return PgBouncer's server_tls_sslmode, which requires a certificate from the cluster's CA.
 
-        Not `verify-full`: it takes the whole list in `host=127.0.0.1,OTHER` for the name (seen with 1.24.1), and one
-        address alone would not outlive this host's HAProxy. Behind HAProxy any db host is right anyway, and the
-        authority signs nobody but this cluster's hosts.
+        Not `verify-full`: PgBouncer takes the whole list in `host=127.0.0.1,OTHER` for the name (seen with 1.24.1),
+        and a single address would fail together with this host's HAProxy. Behind HAProxy any db host is acceptable
+        anyway, and the CA signs only this cluster's hosts.
         """
         return "prefer" if self.between else {"off": "disable", "require": "verify-ca"}[self.mode]
 
     @property
     def server(self) -> str:
-        """Return what a client of PostgreSQL asks of it (libpq's sslmode)."""
+        """Return the sslmode for PostgreSQL clients."""
         return "prefer" if self.between else {"off": "disable", "require": "verify-full"}[self.mode]
 
 
-# --- The authority that services are checked against, and kbpg's own certificate ---
+# --- CA and client certificate ---
 
 
 def directory_of(inventory: Inventory) -> Path:
-    """Return where the certificates are on the controller: kbpg's own, or the user's."""
+    """Return the certificate directory on the controller: the user's if configured, else kbpg's own."""
     return inventory.own_certificates_path or inventory.pki_path
 
 
 def authority_file(inventory: Inventory) -> Path:
-    """Return the file with the authority's certificate, for programs that take a path.
+    """Return the CA certificate file, for programs that take a path.
 
-    Where a user's own is saved so that these could not read it (UTF-16, DER), it is a copy that they can.
+    If the user's file is in a format that they cannot read (UTF-16, DER), this returns a converted copy.
     """
     file = directory_of(inventory) / certificate_file(CA)
     with suppress(OSError, EncodingError):
@@ -122,10 +120,10 @@ def authority_file(inventory: Inventory) -> Path:
 
 @dataclass
 class Trust:
-    """The authority's certificate and kbpg's own, as files in `directory`; `mode` is what is expected.
+    """The CA certificate and kbpg's client certificate, as files in `directory`. `mode` is the expected TLS mode.
 
-    `authority`: the file with the authority's certificate, where it is another one than that in `directory`.
-    `changing`: this run changes `tls`, so a service may rightly not speak as `mode` wants it.
+    `authority`: the CA certificate file, if it is not the one in `directory`.
+    `changing`: this run changes `tls`, so a service may legitimately still be in the other mode.
     """
 
     directory: Path
@@ -137,20 +135,18 @@ class Trust:
 
     @property
     def ca(self) -> Path:
-        """Return the authority's certificate."""
         return self.authority or self.directory / certificate_file(CA)
 
     def speaks(self, host: str, port: int) -> bool:
-        """Return whether a service is expected to speak TLS: as it did last, or as the inventory says."""
+        """Return whether a service is expected to use TLS: as last observed, else as the inventory specifies."""
         return self._spoken.get((host, port), self.mode == "require") and self.ca.exists()
 
     def learn(self, host: str, port: int, speaks: bool) -> None:
-        """Remember what a service speaks."""
         self._spoken[host, port] = speaks
 
     @property
     def client(self) -> ssl.SSLContext:
-        """Return what verifies Patroni's REST API, and shows kbpg's own certificate. Raises `OSError`."""
+        """Return a context that verifies Patroni's REST API and presents kbpg's certificate. Raises `OSError`."""
         # Step 00 may replace an expired certificate after it was first used
         certificate = (self.directory / certificate_file(CLIENT)).read_bytes()
         if certificate not in self._clients:
@@ -169,11 +165,11 @@ class Trust:
 
     @cached_property
     def anyone(self) -> ssl.SSLContext:
-        """Return what verifies a server, and shows no certificate: PgBouncer refuses one it did not ask for."""
+        """Return a context without a client certificate: PgBouncer rejects one that it did not request."""
         return self._verifying()
 
     def _verifying(self) -> ssl.SSLContext:
-        """Return what verifies as PostgreSQL's and HAProxy's clients do, with every version of Python."""
+        """Return a context that verifies like PostgreSQL's and HAProxy's clients, on every Python version."""
         context = ssl.create_default_context(cafile=str(self.ca))
         context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST
         return context

@@ -1,4 +1,4 @@
-"""A forwarded TCP stream that behaves like a connected socket."""
+"""Forwarded TCP connections: a local listener, a socket wrapper for SSH channels, and TLS on top of them."""
 
 from __future__ import annotations
 
@@ -14,22 +14,22 @@ from typing import Any
 
 from kbpg.errors import KbpgError
 
-# --- A listener on 127.0.0.1 of the controller whose connections end at a port behind a host ---
+# --- Local port forwarding ---
 
 
 Dial = Callable[[], socket.socket]
-"""Opens the far end of one connection; raises `OSError` or `KbpgError` when nothing answers."""
+"""Opens the remote end of one connection. Raises `OSError` or `KbpgError` on failure."""
 
 _RESET = struct.pack("ii", 1, 0)
-"""SO_LINGER with no time: closing sends a reset, which says "refused" better than an orderly end does."""
+"""SO_LINGER with a zero timeout: closing sends a reset, which signals "refused" better than an orderly close."""
 
 
 FAREWELL = 0.5
-"""Seconds that are left, at the end, for what was sent to arrive and for the server to hang up."""
+"""Seconds allowed on exit for pending data to arrive and for the server to disconnect."""
 
 
 class Forward:
-    """Listens from entering to leaving the context, whose value is the port."""
+    """A context manager that listens on the controller's 127.0.0.1, yields the port, and forwards its connections."""
 
     def __init__(self, dial: Dial) -> None:
         self._dial = dial
@@ -50,12 +50,12 @@ class Forward:
         with contextlib.suppress(OSError):
             self._listener.shutdown(socket.SHUT_RDWR)  # wakes accept() on Linux
         self._listener.close()
-        # What a client said last is still on its way: a TLS session that ends without a word is a line in a log
+        # Deliver the client's last data first: servers log a TLS session that ends without a close message
         self._end(self._near, socket.SHUT_RD, FAREWELL)
         self._end(self._open, socket.SHUT_RDWR, 5.0)
 
     def _end(self, ends: set[socket.socket], how: int, seconds: float) -> None:
-        """Shut `ends` down and wait, `seconds` at most, for their threads."""
+        """Shut down the sockets in `ends`, and wait up to `seconds` for their threads."""
         with self._lock:
             for end in ends:
                 with contextlib.suppress(OSError):
@@ -109,7 +109,7 @@ class Forward:
 
 
 def _copy(source: socket.socket, sink: socket.socket) -> None:
-    """Pass bytes on until the source ends, then end the sink's input."""
+    """Copy bytes until the source reaches EOF, then shut down the sink for writing."""
     with contextlib.suppress(OSError):
         while data := source.recv(65536):
             sink.sendall(data)
@@ -117,15 +117,15 @@ def _copy(source: socket.socket, sink: socket.socket) -> None:
         sink.shutdown(socket.SHUT_WR)
 
 
-# --- A stream behind a host, for what wants a socket ---
+# --- Socket wrapper ---
 
 
 class ChannelSocket:
-    """What http.client and kbpg's own conversations need of a socket, on top of a paramiko channel.
+    """The socket methods that http.client and kbpg's own protocols need, on top of a paramiko channel.
 
-    As with a socket, a file made by `makefile` keeps the stream open after `close` until it is closed too. A real
-    socket would need two threads that copy: with them a request over HTTP took 4.4 ms instead of 2.7, and twice the
-    CPU time (measured on a 2-core machine, Python 3.11).
+    As with a socket, a file from `makefile` keeps the stream open after `close` until the file is closed too. A real
+    socket would need two copying threads, with which an HTTP request takes 4.4 ms instead of 2.7 ms and twice the CPU
+    time (measured on a 2-core machine, Python 3.11).
     """
 
     def __init__(self, channel: Any) -> None:
@@ -140,19 +140,19 @@ class ChannelSocket:
         self.close()
 
     def recv(self, size: int) -> bytes:
-        """Return up to `size` bytes, none at the end. Raises `TimeoutError`."""
+        """Return up to `size` bytes, or b"" at EOF. Raises `TimeoutError`."""
         return bytes(self._channel.recv(size))
 
     def send(self, data: Any) -> int:
-        """Send some of `data` and return how many bytes. Raises `BrokenPipeError`, `TimeoutError`."""
+        """Send some of `data` and return the number of bytes sent. Raises `BrokenPipeError`, `TimeoutError`."""
         try:
             sent = int(self._channel.send(bytes(data)))
         except TimeoutError:
             raise
         except OSError as exc:
-            raise BrokenPipeError("the stream is closed") from exc
+            raise BrokenPipeError("connection is closed") from exc
         if not sent and len(data):
-            raise BrokenPipeError("the stream is closed")
+            raise BrokenPipeError("connection is closed")
         return sent
 
     def sendall(self, data: Any) -> None:
@@ -162,19 +162,18 @@ class ChannelSocket:
             view = view[self.send(view[:32704]) :]
 
     def makefile(self, mode: str) -> io.BufferedReader:
-        """Return a file that reads the stream's bytes, which is all that is wanted: `mode` is "rb"."""
+        """Return a binary file that reads from the stream. Only `mode` "rb" is supported."""
         return io.BufferedReader(_RawStream(self))
 
     def settimeout(self, seconds: float | None) -> None:
-        """Let reads and writes raise `TimeoutError` after `seconds`; None waits for ever."""
+        """Make reads and writes raise `TimeoutError` after `seconds`. None disables the timeout."""
         self._channel.settimeout(seconds)
 
     def shutdown(self, how: int) -> None:
-        """End one direction or both."""
         self._channel.shutdown(how)
 
     def close(self) -> None:
-        """Close the stream, once the files made of it are closed."""
+        """Close the stream once all files from `makefile` are closed."""
         self._closed = True
         if self._files == 0:
             self._channel.close()
@@ -210,17 +209,17 @@ class _RawStream(io.RawIOBase):
             self._stream._file_closed()
 
 
-# --- TLS over a stream that need not be a socket: Python's `ssl` wraps sockets only, a forwarded stream is none ---
+# --- TLS over a forwarded stream (Python's `ssl` can wrap only real sockets) ---
 
 
 CHUNK = 1 << 14
-"""Bytes; a record of TLS holds no more (RFC 8446, 5.1)."""
+"""The maximum size of a TLS record, in bytes (RFC 8446, 5.1)."""
 
 
 def secured(stream: Any, context: ssl.SSLContext, name: str) -> ChannelSocket:
-    """Return a stream that speaks TLS over `stream` with a server that proved to be `name` (a name or an address).
+    """Start TLS on `stream`, and verify that the server's certificate matches `name` (a host name or an address).
 
-    Raises `ssl.SSLCertVerificationError` where it did not, `ssl.SSLError` where it speaks something else, `OSError`.
+    Raises `ssl.SSLCertVerificationError` on a mismatch, `ssl.SSLError` if the server does not use TLS, and `OSError`.
     """
     channel = _Channel(stream, context, name)
     channel.handshake()
@@ -228,7 +227,7 @@ def secured(stream: Any, context: ssl.SSLContext, name: str) -> ChannelSocket:
 
 
 def certificate_of(stream: Any, context: ssl.SSLContext, name: str) -> str:
-    """Return the certificate, in PEM, with which a server proves to be `name`, and hang up. Raises as `secured`."""
+    """Return the server's verified certificate in PEM, and disconnect. Raises the same errors as `wrap_with_tls`."""
     channel = _Channel(stream, context, name)
     channel.handshake()
     shown = channel.certificate
@@ -237,7 +236,7 @@ def certificate_of(stream: Any, context: ssl.SSLContext, name: str) -> str:
 
 
 class _Channel:
-    """The part of a paramiko channel that `ChannelSocket` needs."""
+    """A TLS stream with the paramiko channel methods that `ChannelSocket` needs."""
 
     def __init__(self, stream: Any, context: ssl.SSLContext, name: str) -> None:
         self._stream = stream
@@ -261,7 +260,7 @@ class _Channel:
         return int(self._until_done(lambda: self._tls.write(data)))
 
     def _until_done(self, work: Any) -> Any:
-        """Do `work`, passing on what TLS wants to send, and feeding it what it waits for."""
+        """Run the TLS operation `work` to completion, sending and receiving records as it requires."""
         while True:
             try:
                 done = work()
