@@ -1,10 +1,10 @@
-"""A light writer through every proxy while a run changes a cluster that serves: it notices when writes are away.
+"""Detect write outages during a run by sending small writes through every proxy, and roll back their cause.
 
-It begins with the first change. Each proxy that takes writes then, by PgBouncer's port and by the primary port, is
-watched until the run ends; one that does not is left alone, so a broken cluster can be mended.
+The canary starts with the first change. Each proxy that accepts writes at that time, on both the PgBouncer port and
+the primary port, is monitored until the run ends. Others are ignored, so that a broken cluster can be repaired.
 
-The write is a message in the WAL: it needs no table, nothing reads it, and its commit waits for the synchronous
-replicas as any other. Every write has a connection of its own: what a change breaks may be the next login.
+The write is a WAL message: it needs no table, nothing reads it, and its commit waits for the synchronous standbys
+like any other. Each write opens a new connection, because a change may break only new logins.
 """
 
 from __future__ import annotations
@@ -29,19 +29,19 @@ from kbpg.inventory.prediction import Fault, recovery_time
 from kbpg.local import at_once, poll
 
 LONGEST_GAP = 5.0
-"""Seconds without a write, beyond what was announced, until they count as away: HAProxy may hold a connection for 3 s
-before it tries another server (`timeout connect`)."""
+"""Seconds without a write, beyond the expected downtime, that count as an outage. HAProxy may hold a connection for
+3 s before it tries another server (`timeout connect`)."""
 FIRST = 2.0
-"""Seconds for the first write through each way: one that takes longer is not served, and not watched."""
+"""Seconds allowed for the first write on each route. A slower route is not monitored."""
 INTERVAL = 0.5
-"""Seconds between two writes through one way."""
+"""Seconds between writes on one route."""
 TRIES = 6
-"""Writes through one way at a time: one that hangs must not hide that the next comes through."""
+"""Concurrent writes per route, so that a hung write does not hide the success of the next one."""
 LIMIT = 20.0
-"""Seconds until a write that hangs is given up."""
+"""Seconds after which a hung write is abandoned."""
 
 LOOK = 0.05
-"""Seconds between two looks at what the writers saw."""
+"""Seconds between checks of the writers' results."""
 
 WRITE = (
     "select pg_logical_emit_message(true, 'kbpg', 'written through a proxy')"
@@ -51,9 +51,9 @@ WRITE = (
 
 @dataclass
 class Route:
-    """A port of a proxy that leads to the leader, and the login that a write came through with.
+    """A proxy port that routes to the primary, and the login used to write through it.
 
-    Times are monotonic: when the last write that was committed had begun, and had ended.
+    `begun` and `ended` are the monotonic start and end times of the last committed write.
     """
 
     proxy: Reader
@@ -61,17 +61,17 @@ class Route:
     pooled: bool
     begun: float = float("-inf")
     ended: float = float("-inf")
-    seen: str = "no answer"
-    """Why the last write that failed did."""
+    seen: str = "no response"
+    """The error of the last failed write."""
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     @property
     def name(self) -> str:
-        """Return the proxy and the port."""
+        """Return `proxy:port`."""
         return f"{self.proxy.name}:{self.login.port}"
 
     def write(self) -> bool:
-        """Write once; return whether it was committed."""
+        """Send one write, and return whether it was committed."""
         import psycopg
 
         begun = time.monotonic()
@@ -91,9 +91,9 @@ class Route:
 
 
 class Canary:
-    """Writes through the proxies from the first change until `end`; `error` tells when writes are away.
+    """Writes through the proxies from the first change until `stop`. `error` is set when it detects an outage.
 
-    What went wrong once stays wrong: whoever has taken the change back asks `again` whether writes came back.
+    The error is never cleared. After a rollback, `wait_for_failing_routes` shows whether writes have resumed.
     """
 
     def __init__(self, context: Context, hosts: Mapping[str, Reader]) -> None:
@@ -106,10 +106,10 @@ class Canary:
         self.error: WritesAway | None = None
 
     def begin(self) -> None:
-        """Find the proxies that serve, and go on writing through them; once.
+        """Find the proxies that accept writes, and keep writing through them. Only the first call has an effect.
 
-        Both ports of a proxy have to: while the primary port becomes another one, PgBouncer has no way to the leader
-        until step 04.
+        Both ports of a proxy must work: when the primary port is changed, PgBouncer cannot reach the primary until
+        step 04.
         """
         if self._begun:
             return
@@ -125,12 +125,11 @@ class Canary:
             _thread(self._go_on, way)
 
     def end(self) -> None:
-        """Write no more."""
         self._over.set()
 
     @contextmanager
     def announced(self, impacts: Mapping[str, Impact]) -> Iterator[None]:
-        """Allow writes to be away for as long as changes with these impacts, by place, say that they will be."""
+        """Within the block, tolerate the downtime expected of changes with these impacts, by place."""
         self._announced = dict(impacts)
         try:
             yield
@@ -140,14 +139,14 @@ class Canary:
             self._announced = {}
 
     def check(self) -> None:
-        """Raise `WritesAway` where writes that came through before are away for longer than announced."""
+        """Raise an error if writes that worked before have been unavailable for longer than expected."""
         with self._lock:
             self.error = self.error or self._judged(time.monotonic())
         if self.error:
             raise self.error
 
     def settled(self, since: float) -> bool:
-        """Return whether writes go on after a change at `since` (monotonic) and the next checks of HAProxy."""
+        """Wait for writes begun after `since` (monotonic) and HAProxy's next checks. Return False on an outage."""
         since += self._notice
         try:
             self.check()
@@ -159,11 +158,11 @@ class Canary:
         return True
 
     def harmless(self) -> float:
-        """Return until when (monotonic) changes were made after which all writes went on."""
+        """Return the monotonic time up to which changes are known not to have interrupted writes."""
         return min((way.begun for way in self.ways), default=float("-inf")) - self._notice
 
     def again(self, since: float, seconds: float) -> list[Route]:
-        """Return the ways through which no write begun after `since` (monotonic) comes within so many seconds."""
+        """Wait up to `seconds` for writes begun after `since` (monotonic). Return the routes that still have none."""
         for _ in poll(seconds, LOOK):
             away = [way for way in self.ways if way.begun < since]
             if not away:
@@ -172,14 +171,14 @@ class Canary:
 
     @property
     def _notice(self) -> float:
-        """The seconds in which HAProxy's checks notice a change."""
+        """The seconds that HAProxy's health checks need to detect a change."""
         haproxy = self._context.inventory.haproxy
         return (haproxy.check_interval + haproxy.check_fall * haproxy.check_fast_interval) / 1000
 
     def _judged(self, now: float) -> WritesAway | None:
-        """Return what is wrong with the way that was silent for too long, None where none was.
+        """Return an error if a route has had no successful write for too long.
 
-        While images are built and sent, nothing is changed that a program uses, and hosts may be slow.
+        No outage is reported while images are built and transferred: no service is changed, and hosts may be slow.
         """
         if CONTROLLER in self._announced:
             return None
@@ -187,23 +186,24 @@ class Canary:
         for way in self.ways:
             allowed = self._allowed(way, worst)
             if now - max(way.ended, self._excused) > LONGEST_GAP + allowed:
-                said = f"{allowed:.0f} s at most" if allowed else "none"
+                downtime = f"at most {allowed:.0f} s of downtime" if allowed else "no downtime"
                 return WritesAway(
-                    f"no write came through {way.name} for {now - way.ended:.0f} s (announced: {worst}, {said})",
+                    f"no write succeeded through {way.name} for {now - way.ended:.0f} s "
+                    f"(expected impact: {worst}, {downtime})",
                     detail=[f"{way.name}: {way.seen}" for way in self.ways if now - way.ended > LONGEST_GAP],
                 )
         return None
 
     def _allowed(self, way: Route, worst: Impact) -> float:
-        """Return for how many seconds this way may be silent, as announced."""
+        """Return the expected downtime of this route, in seconds."""
         if worst < Impact.RESTART:
             return 0.0
         if self._announced.get(way.proxy.name, Impact.NONE) >= Impact.RESTART:
-            return float("inf")  # its rollout waits for it, and says when it does not come back
+            return float("inf")  # the rollout waits for this proxy, and fails if it does not come back
         return recovery_time(self._context.inventory, Fault.SWITCHOVER).high
 
     def _possible(self) -> list[list[Route]]:
-        """Return, for each port that leads to the leader, the ways to write through it: as the application first."""
+        """Return the candidate routes for each port to the primary, with the application's login first."""
         context, ports = self._context, self._context.inventory.ports
         user, found = context.credentials.superuser, []
         for proxy in self._proxies:
@@ -213,13 +213,13 @@ class Canary:
         return found
 
     def _find(self, ways: Sequence[Route], found: list[Route]) -> None:
-        """Put the first of these ways that serves among those `found`."""
+        """Append the first of these routes that accepts a write to `found`."""
         way = next((way for way in ways if way.write()), None)
         if way:
             found.append(way)
 
     def _go_on(self, way: Route) -> None:
-        """Begin a write every `INTERVAL`, whatever became of the others."""
+        """Start a write every `WRITE_INTERVAL`, without waiting for earlier ones."""
         tries: list[threading.Thread] = []
         while not self._over.wait(INTERVAL):
             tries = [each for each in tries if each.is_alive()]
@@ -233,21 +233,21 @@ def _thread(work: Callable[..., object], *args: object) -> threading.Thread:
     return thread
 
 
-# --- What a run has changed, so that its last change can be taken back ---
-# Files come back first, those that were changed last before the others, then programs load them again. A change stays
-# when its program has loaded it and writes went on. Nothing of it is on the hosts: what was there is in memory.
+# --- Rollback ---
+# Files are restored first, in reverse order of their changes, and then services reload them. A change is kept if its
+# service has loaded it and writes continued. The previous contents are held in memory, not on the hosts.
 
 
 _READ = (
     'for path; do if [ -e "$path" ]; then stat -c "%u:%g %a" "$path"; base64 -w 0 "$path"; echo;'
     " else echo none; echo; fi; done"
 )
-"""Prints two lines a path: owner and mode, and the content, or `none` and nothing."""
+"""Prints two lines per path: owner and mode, then the content. For a missing file: `none` and an empty line."""
 
 
 @dataclass(frozen=True)
 class Former:
-    """A file as it was."""
+    """A file as it was before a change."""
 
     content: bytes
     owner: str
@@ -256,7 +256,7 @@ class Former:
 
 @dataclass
 class Made:
-    """A change at a place: `files` are those that it replaces, as they were; `at` is when it was made (monotonic)."""
+    """A change at one place. `files` are the previous versions of its files, and `at` is its monotonic end time."""
 
     placed: Placed
     files: Mapping[str, Former | None]
@@ -265,17 +265,16 @@ class Made:
 
     @property
     def name(self) -> str:
-        """Return where and what."""
+        """Return the place and the resource id."""
         return f"{self.placed.place} · {self.placed.resource.id}"
 
     @property
     def reversible(self) -> bool:
-        """Return whether something takes it back."""
         return bool(self.undo or self.placed.resource.writes)
 
 
 class Changes:
-    """The changes of a run, in order. `site_of` returns where a place is changed."""
+    """The changes of a run, in order. `site_of` returns the site for a place."""
 
     def __init__(self, site_of: Callable[[str], Site]) -> None:
         self._site_of = site_of
@@ -283,11 +282,11 @@ class Changes:
 
     @property
     def last(self) -> float:
-        """Return when the last change was made (monotonic)."""
+        """Return the monotonic time of the last completed change."""
         return max((each.at for each in self._made if each.at < float("inf")), default=float("-inf"))
 
     def begin(self, site: Site, todo: Sequence[Comparison]) -> dict[Placed, Made]:
-        """Keep what these changes at one place are about to replace. Raises `HostError`."""
+        """Save the files and undo actions for these changes at one place. Raises `HostError`."""
         todo = [found for found in todo if not found.placed.resource.waits]
         files = _read(site, {path for found in todo for path in _paths(found.placed)})
         made = {}
@@ -302,7 +301,7 @@ class Changes:
 
     @contextmanager
     def making(self, made: Made | None) -> Iterator[None]:
-        """Note a change (None: it is not kept) when it begins, and that it was made when the context ends well."""
+        """Record a change (unless None) when the block starts, and its completion time if the block succeeds."""
         if made:
             self._made.append(made)
         yield
@@ -310,12 +309,12 @@ class Changes:
             made.at = time.monotonic()
 
     def take_back(self, harmless: float) -> tuple[list[Made], list[str]]:
-        """Take back what was not harmless, made after that moment (monotonic) or loaded by no program before it.
+        """Roll back the changes that were made after `harmless` (monotonic), or that no service had loaded by then.
 
-        Return what was taken back, and lines about what was not.
+        Return the changes that were rolled back, and a message for each one that was not.
         """
         last = [each for each in self._made if not self._stays(each, harmless)]
-        problems = [f"{each.name}: nothing takes it back" for each in last if not each.reversible]
+        problems = [f"{each.name}: this change cannot be undone" for each in last if not each.reversible]
         back = [each for each in last if each.reversible]
         by_place = {
             each.placed.place: [e for e in back if e.placed.place == each.placed.place] for each in back
@@ -325,7 +324,7 @@ class Changes:
         return [each for each in back if each.name not in failed[each.placed.place]], problems
 
     def _stays(self, made: Made, harmless: float) -> bool:
-        """Return whether writes went on after this change had come into force."""
+        """Return whether writes continued after this change took effect."""
         place, resource = made.placed.place, made.placed.resource
         if resource.loads or resource.marker is None:
             return made.at < harmless
@@ -338,13 +337,13 @@ class Changes:
         return min(loaded, default=float("inf")) < harmless
 
     def _put_back(self, changes: Sequence[Made]) -> dict[str, str]:
-        """Take back the changes at one place; return what failed, by the change's name."""
+        """Roll back the changes at one place. Return the error messages by change name."""
         failed = {}
         site = self._site_of(changes[0].placed.place)
         for made in reversed(changes):
             try:
                 _write(site, made.files)
-            except Exception as error:  # noqa: BLE001 (the others are to be taken back all the same)
+            except Exception as error:  # noqa: BLE001 (the other changes must still be rolled back)
                 failed[made.name] = f"{made.name}: {explained(error).message}"
         again = {made.placed.resource.id: made for made in reversed(changes) if made.undo}
         for made in reversed(again.values()):
@@ -363,7 +362,7 @@ def _paths(placed: Placed) -> tuple[str, ...]:
 
 
 def _read(site: Site, paths: Iterable[str]) -> dict[str, Former | None]:
-    """Return the files at these paths. Raises `HostError`."""
+    """Return the current state of these files, None for a missing one. Raises `HostError`."""
     wanted = sorted(paths)
     if not wanted:
         return {}
@@ -373,7 +372,7 @@ def _read(site: Site, paths: Iterable[str]) -> dict[str, Former | None]:
         owner, _, mode = stat.partition(" ")
         found[path] = Former(base64.b64decode(content), owner, int(mode, 8)) if mode else None
     if len(found) != len(wanted):
-        raise HostError(site.place, "files that are about to be changed cannot be read")
+        raise HostError(site.place, "could not read the files that are about to be changed")
     return found
 
 
@@ -386,6 +385,6 @@ def _write(site: Site, files: Mapping[str, Former | None]) -> None:
 
 
 def _forget_loaded(site: Site, made: Made) -> None:
-    """Let the next run find that a program has not loaded its files, where this cannot be said."""
+    """Remove the loaded marker after a failed rollback, so that the next run makes the service reload its files."""
     if made.placed.place not in (CLUSTER, CONTROLLER) and made.placed.resource.marker:
         site.host.run(["rm", "-f", made.placed.resource.marker], check=False)

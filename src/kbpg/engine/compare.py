@@ -1,4 +1,4 @@
-"""The one comparison: what a resource wants against what is."""
+"""Compare the desired state of a resource with its actual state, and collect the results of a run."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from kbpg.errors import KbpgError
 
 @dataclass(frozen=True)
 class Comparison:
-    """A placed resource, its difference (None when there is none) and what mending it would do.
+    """A placed resource, its difference (None if there is none) and the impact of fixing it.
 
-    `lines` are the difference; without one, what is worth a remark all the same.
+    `lines` describe the difference or, if there is none, hold the resource's notes for `plan`.
     """
 
     placed: Placed
@@ -26,28 +26,27 @@ class Comparison:
 
     @property
     def unknown(self) -> bool:
-        """Return whether the present state could not be read."""
+        """Return whether the actual state could not be read."""
         return self.change is not None and isinstance(self.change.have, Unknown)
 
     @property
     def fixable(self) -> bool:
-        """Return whether there is a difference that the resource's fix can work on now."""
+        """Return whether there is a difference that can be fixed now."""
         return self.change is not None and (not self.unknown or self.placed.resource.waits)
 
     @property
     def status(self) -> Status:
-        """Return how the resource stands."""
         if self.change is None:
             return Status.OK
         return Status.UNKNOWN if self.unknown else Status.DIFFERS
 
 
 def compare(placed: Placed, facts: Facts) -> Comparison:
-    """Compare one resource; what cannot be known yet is a difference with a reason. Raises nothing."""
+    """Compare one resource. Never raises: a state that cannot be read becomes an `Unknown` difference."""
     try:
         return _compared(placed, facts)
-    except NotKnown as silence:
-        reason = silence.reason
+    except NotKnown as unknown:
+        reason = unknown.reason
     except Exception as error:  # noqa: BLE001 (one resource that fails here must not hide all the others)
         shown = explained(error)
         reason = "; ".join([shown.message, *shown.detail])
@@ -64,12 +63,12 @@ def _compared(placed: Placed, facts: Facts) -> Comparison:
     return Comparison(placed, change, resource.impact(change, facts), tuple(resource.diff(change, facts)))
 
 
-# --- What became of each resource, and what a run adds up to ---
+# --- Results and progress ---
 
 
 @dataclass(frozen=True)
 class ResourceOutcome:
-    """One resource at one place: how it ended or stands, and why."""
+    """The result for one resource at one place."""
 
     step: Step
     place: str
@@ -93,14 +92,14 @@ class ResourceOutcome:
         commands: tuple[str, ...] = (),
         seconds: float = 0.0,
     ) -> ResourceOutcome:
-        """Return the outcome of a compared resource; `lines` default to its difference."""
+        """Return the outcome of a compared resource. `lines` default to its difference."""
         item = found.placed
         shown = found.lines if lines is None else lines
         return cls(step, item.place, item.resource.id, status, shown, found.impact, error, commands, seconds)
 
     @property
     def title(self) -> str:
-        """Return where and what: `db-slave-01 · 02 patroni · container:patroni`."""
+        """Return the place, step and resource: `db-slave-01 · 02 patroni · container:patroni`."""
         return f"{self.place} · {self.step.label} · {self.resource}"
 
 
@@ -112,48 +111,44 @@ class Report:
     seconds: dict[str, float] = field(default_factory=dict)
 
     def of(self, *statuses: Status) -> list[ResourceOutcome]:
-        """Return the outcomes with one of these statuses."""
         return [outcome for outcome in self.outcomes if outcome.status in statuses]
 
     @property
     def failed(self) -> bool:
-        """Return whether any resource failed."""
         return bool(self.of(Status.FAILED))
 
 
 class Listener(Protocol):
-    """Who wants to see a run as it goes."""
+    """Receives progress events during a run."""
 
-    def step_started(self, step: Step) -> None:
-        """A step begins."""
+    def step_started(self, step: Step) -> None: ...
 
-    def stage_started(self, step: Step, stage: Stage) -> None:
-        """A stage begins."""
+    def stage_started(self, step: Step, stage: Stage) -> None: ...
 
     def resource_done(self, outcome: ResourceOutcome) -> None:
-        """A resource has reached its final status in this run."""
+        """Called when a resource has reached its final status in this run."""
 
     def step_finished(self, step: Step, seconds: float, outcomes: Sequence[ResourceOutcome]) -> None:
-        """A step ended, well or not."""
+        """Called when a step has finished, successfully or not."""
 
     def note(self, place: str, text: str) -> None:
-        """Something worth a line goes on at a place, such as an image being sent."""
+        """Report activity at a place, such as an image transfer."""
 
 
 class Silent:
-    """A listener that shows nothing."""
+    """A listener that ignores all events."""
 
     def step_started(self, step: Step) -> None:
-        """Show nothing."""
+        pass
 
     def stage_started(self, step: Step, stage: Stage) -> None:
-        """Show nothing."""
+        pass
 
     def resource_done(self, outcome: ResourceOutcome) -> None:
-        """Show nothing."""
+        pass
 
     def step_finished(self, step: Step, seconds: float, outcomes: Sequence[ResourceOutcome]) -> None:
-        """Show nothing."""
+        pass
 
     def note(self, place: str, text: str) -> None:
-        """Show nothing."""
+        pass

@@ -1,4 +1,4 @@
-"""What every step is a function of."""
+"""The inputs from which every step computes its stages."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 class InitialData:
     """The backup that a new cluster starts from: its own, or with `source` another cluster's.
 
-    `text` is `target` as the user wrote it. `identifier` chooses among several clusters of the same name.
+    `text` is `target` as the user entered it. `identifier` selects one of several clusters with the same name.
     """
 
     text: str
@@ -30,13 +30,13 @@ class InitialData:
 
 @dataclass(frozen=True)
 class Context:
-    """The inventory, the credentials and the certificates: all that decides what must be.
+    """Everything that determines the desired state: the inventory, the credentials and the certificates.
 
-    `between`: everything accepts connections with TLS and without, on the way to the inventory's mode.
-    `adopting`: a cluster that is provably this one, and that kbpg did not start, is taken over. `initial_data`: a
-    new cluster starts from a backup. `former` are the previous credentials during an unfinished rotation. `limit` are
-    the hosts that `--limit` names; empty: all. `future_primary`: roles and databases are applied on this host, which
-    runs a restored copy, instead of on the primary.
+    `between`: all services accept connections with and without TLS, during a change to the inventory's TLS mode.
+    `adopting`: take over a cluster that kbpg did not start, once it is verified to match the inventory.
+    `initial_data`: a new cluster starts from this backup. `former`: the previous credentials during an unfinished
+    rotation. `limit`: the hosts named by `--limit`; empty means all. `future_primary`: roles and databases are
+    applied on this host, which runs a restored copy, instead of on the primary.
     """
 
     inventory: Inventory
@@ -51,35 +51,34 @@ class Context:
 
     @property
     def tls(self) -> TlsState:
-        """Return what every hop speaks."""
         return TlsState(self.inventory.tls.mode, self.between)
 
     def login(self, user: str, field: str, database: str, port: int) -> Login:
-        """Return a login with the password that the credentials have as `field`, and with the one of before."""
+        """Return a login with the password in the credentials' `field`, and the previous one as a fallback."""
         password = getattr(self.credentials, field)
         former = getattr(self.former, field) if self.former else password
         return Login(user, password, database, port, former if former != password else None)
 
     def superuser(self, database: str = "postgres") -> Login:
-        """Return how kbpg asks a db host's own PostgreSQL."""
+        """Return the superuser's login for PostgreSQL on a db host."""
         port = self.inventory.ports.postgresql
         return self.login(self.credentials.superuser, "superuser_password", database, port)
 
     def application(self, port: int) -> Login:
-        """Return how an application reaches its database through `port` of a proxy."""
+        """Return the application's login for its database, through `port` on a proxy."""
         return self.login(self.credentials.app_user, "app_password", self.inventory.cluster.database, port)
 
     @property
     def db_names(self) -> list[str]:
-        """Return the names of the db hosts, in the inventory's order."""
+        """Return the names of the db hosts, in inventory order."""
         return [host.name for host in self.inventory.db]
 
     @property
     def left_out(self) -> list[str]:
-        """Return the names of the db hosts that `--limit` leaves out, in the inventory's order."""
+        """Return the names of the db hosts that `--limit` excludes, in inventory order."""
         return [name for name in self.db_names if self.limit and name not in self.limit]
 
     @property
     def proxy_names(self) -> list[str]:
-        """Return the names of the proxies, in the inventory's order."""
+        """Return the names of the proxies, in inventory order."""
         return [host.name for host in self.inventory.proxies]

@@ -1,8 +1,8 @@
-"""Facts: questions to hosts, each with a pure parser, and what has been answered so far.
+"""Facts: read-only queries of a host, each with a pure parser, and the store of their results.
 
-Five kinds, for five ways to ask: `ShellFact` (all of a host's go into one execution), `RestFact` (Patroni's HTTP
-API), `SqlFact` (one connection per login), `CallFact` (another protocol) and `LocalFact` (the controller). A fact is
-a value: two resources that need the same answer name the same fact, and it is asked once.
+There is one kind per transport: `ShellFact` (all facts of a host run in one script), `RestFact` (Patroni's REST API),
+`SqlFact` (one connection per login), `CallFact` (another protocol) and `LocalFact` (the controller). A fact is a
+value object: if two resources name the same fact, it is queried once.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ T_co = TypeVar("T_co", covariant=True)
 
 
 class NotKnown(Exception):
-    """A fact has no answer now; the reason is what a user is shown."""
+    """A fact has no value at present. The reason is shown to the user."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
@@ -28,24 +28,24 @@ class NotKnown(Exception):
 
 
 class NotConnected(NotKnown):
-    """There is no connection to the host: it was away, and `--limit` or the command leaves it out."""
+    """The host is not connected: it was unreachable, and `--limit` or the command skips it."""
 
 
 class Late(NotKnown):
-    """Nobody answered in time, and nobody refused to: there may be an answer later."""
+    """The query timed out without being refused, so a later one may succeed."""
 
 
 class Fact(ABC, Generic[T_co]):
-    """A question, as a frozen dataclass. `live` facts are asked again after any change anywhere."""
+    """A query, as a frozen dataclass. `live` facts are queried again after any change on any host."""
 
     live: bool = False
 
     @property
     def key(self) -> str:
-        """Return the name of the question, unique on a host: `DiskSizeFact("/opt")` is `disk size:/opt`.
+        """Return a key that is unique on a host: `DiskSizeFact("/opt")` has the key `disk size:/opt`.
 
-        The journal and error messages show it. A class has its own where a field may hold a secret that is no
-        `Secret`, or does not tell questions apart.
+        It appears in the journal and in error messages. A subclass overrides it if a field may hold a secret that is
+        not a `Secret`, or does not distinguish queries.
         """
         values: list[object] = []
         for value in vars(self).values():
@@ -55,44 +55,44 @@ class Fact(ABC, Generic[T_co]):
 
 
 def _escaped(value: object) -> str:
-    """Return `value` as text in which a comma does not pass for the end of it."""
+    """Return `value` as text with its commas escaped, so that they are not taken for separators."""
     return str(value).replace("\\", "\\\\").replace(",", "\\,")
 
 
 @cache
 def _words(name: str) -> str:
-    """Return the name of a class as words: `DiskSize` is `disk size`."""
+    """Convert `DiskSize` to `disk size`."""
     return re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower()
 
 
 class ShellFact(Fact[T_co]):
-    """A question to a host's shell; `asks_docker` where it hangs if Docker's daemon does."""
+    """A shell query. `asks_docker` is set if it hangs when the Docker daemon does."""
 
     asks_docker: ClassVar[bool] = False
 
     @property
     @abstractmethod
     def script(self) -> str:
-        """Return a POSIX sh fragment that only reads."""
+        """Return a read-only POSIX sh fragment."""
 
     @abstractmethod
     def parse(self, output: Output) -> T_co:
-        """Turn what the fragment printed into the answer; raises `NotKnown`."""
+        """Parse the fragment's output. Raises `NotKnown`."""
 
 
 class RestFact(Fact[T_co]):
-    """A GET of Patroni's REST API on the host."""
+    """A GET request to Patroni's REST API on the host."""
 
     port: int
     path: str
 
     @abstractmethod
     def parse(self, status: int, body: Any) -> T_co:
-        """Turn HTTP status and decoded JSON into the answer; raises `NotKnown`."""
+        """Parse the HTTP status and the decoded JSON body. Raises `NotKnown`."""
 
 
 class SqlFact(Fact[T_co]):
-    """A query, asked on the host as `login`."""
+    """An SQL query, run on the host as `login`."""
 
     login: Login
     pooled: bool = False
@@ -100,111 +100,108 @@ class SqlFact(Fact[T_co]):
     @property
     @abstractmethod
     def query(self) -> str:
-        """Return a query that only reads."""
+        """Return a read-only query."""
 
     @abstractmethod
     def parse(self, rows: Sequence[tuple[Any, ...]]) -> T_co:
-        """Turn the rows into the answer; raises `NotKnown`."""
+        """Parse the result rows. Raises `NotKnown`."""
 
 
 class CallFact(Fact[T_co]):
-    """A question in another protocol (Raft's), asked through a stream that the host opens."""
+    """A query in another protocol, such as Raft's, sent over a TCP connection that the host opens."""
 
     @abstractmethod
     def ask(self, reader: Reader) -> T_co:
-        """Ask and return the answer; raises `NotKnown`, `OSError` or `HostError`."""
+        """Run the query and return its result. Raises `NotKnown`, `OSError` or `HostError`."""
 
 
 class LocalFact(Fact[T_co]):
-    """A question to the controller itself."""
+    """A query of the controller itself."""
 
     @abstractmethod
     def read(self) -> T_co:
-        """Look and return the answer; raises `NotKnown`."""
+        """Return the current value. Raises `NotKnown`."""
 
 
 ByHost = Mapping[str, Sequence[Fact[object]]]
-"""What to ask which hosts."""
+"""The facts to query, by host name."""
 
 
 class Knowledge:
-    """All answers so far, by host and key. Written by the gatherer only."""
+    """All results so far, by host and fact key. Only the gatherer writes to it."""
 
     def __init__(self) -> None:
         self._answers: dict[str, dict[str, object]] = {}
 
     def put(self, host: str, answers: Mapping[str, object]) -> None:
-        """Keep answers; a `NotKnown` instance is an answer too."""
+        """Store results. A failed query is stored as a `NotKnown` instance."""
         self._answers.setdefault(host, {}).update(answers)
 
     def take(self, newer: Knowledge) -> None:
-        """Keep all answers of `newer` instead of these; the others stay."""
+        """Copy all results from `newer`, replacing those with the same key."""
         for host, answers in newer._answers.items():
             self.put(host, answers)
 
     def get(self, host: str, key: str) -> object:
-        """Return the answer; raises `NotKnown` where there is none, or the reason, which was kept."""
+        """Return a result. Raises `NotKnown` if the fact was not queried or its query failed."""
         answer = self._answers.get(host, {}).get(key, NotKnown("was not asked"))
         if isinstance(answer, NotKnown):
-            raise type(answer)(answer.reason)  # a new one: several threads may ask
+            raise type(answer)(answer.reason)  # a new instance, because several threads may raise it
         return answer
 
     def missing(self, host: str, facts: Sequence[Fact[object]]) -> list[Fact[object]]:
-        """Return those of `facts` that the host has not been asked."""
+        """Return those of `facts` that have not been queried on the host."""
         known = self._answers.get(host, {})
         return [fact for fact in facts if fact.key not in known]
 
     def forget(self, host: str) -> None:
-        """Drop what is known of a host, because something was changed there."""
+        """Discard all results of a host after a change there."""
         self._answers.pop(host, None)
 
     def drop(self, host: str, keys: set[str]) -> None:
-        """Drop these answers of one host."""
         answers = self._answers.get(host, {})
         for key in keys:
             answers.pop(key, None)
 
     def forget_keys(self, keys: set[str]) -> None:
-        """Drop these answers on every host."""
         for host in self._answers:
             self.drop(host, keys)
 
 
 class Facts:
-    """What is known, as seen from one place; resources read through it."""
+    """A read-only view of the fact store for one place. Resources read facts through it."""
 
     def __init__(self, knowledge: Knowledge, here: str) -> None:
         self._knowledge = knowledge
         self.here = here
 
     def at(self, place: str) -> Facts:
-        """Return the same knowledge, seen from another place."""
+        """Return a view of the same store for another place."""
         return Facts(self._knowledge, place)
 
     def get(self, fact: Fact[T_co], host: str | None = None) -> T_co:
-        """Return the answer to `fact` on `host` (default: here). Raises `NotKnown` with the reason."""
+        """Return the value of `fact` on `host` (default: this place). Raises `NotKnown` with the reason."""
         return cast(T_co, self._knowledge.get(host or self.here, fact.key))
 
     def known(self, fact: Fact[T_co], host: str | None = None) -> T_co | None:
-        """Return the answer, or None when it is not known."""
         try:
             return self.get(fact, host)
         except NotKnown:
             return None
 
     def asked(self, fact: Fact[object], host: str) -> bool:
-        """Return whether `host` was asked, whatever came of it."""
+        """Return whether the fact was queried on `host`, successfully or not."""
         return not self._knowledge.missing(host, [fact])
 
     def joined(self, newer: Facts) -> Facts:
-        """Return what both know, from here; where both have an answer, the newer one's."""
+        """Return a view of both sets of results for this place. Those in `newer` take precedence."""
         both = Knowledge()
         both.take(self._knowledge)
         both.take(newer._knowledge)
         return Facts(both, self.here)
 
     def away(self, fact: Fact[object], host: str) -> bool:
-        """Return whether `fact` is not known because the host is not connected."""
+        """Return whether `fact` is unknown because the host is not connected."""
         try:
             self.get(fact, host)
         except NotConnected:
@@ -215,14 +212,13 @@ class Facts:
 
 
 class CountedFacts(Facts):
-    """The same facts; `missed` counts how often one was wanted that is not known."""
+    """A view of the same facts that counts, in `missed`, the lookups of unknown facts."""
 
     def __init__(self, facts: Facts) -> None:
         super().__init__(facts._knowledge, facts.here)
         self.missed = 0
 
     def get(self, fact: Fact[T_co], host: str | None = None) -> T_co:
-        """Return the answer as `Facts` does. Raises `NotKnown`."""
         try:
             return super().get(fact, host)
         except NotKnown:

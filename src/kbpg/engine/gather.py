@@ -1,4 +1,4 @@
-"""Reading the state of all hosts: per host one shell execution, one REST worker and one worker a login."""
+"""Gather facts from all hosts in parallel. Each host gets one shell script, one REST worker and one per SQL login."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from kbpg.hosts.host import Reader, Writer
 from kbpg.hosts.sql import Login
 
 WORKERS = 32
-"""Threads that wait on streams; they compute next to nothing."""
+"""Maximum number of threads. They wait for I/O and use almost no CPU."""
 READ_TIMEOUT = 60.0
 """Seconds for one host's whole shell script."""
 
@@ -39,9 +39,9 @@ Job = Callable[[], Answers]
 
 
 def gather(readers: Mapping[str, Reader], knowledge: Knowledge, wanted: ByHost) -> None:
-    """Ask every host of `wanted` what it has not been asked yet, all side by side, and keep the answers.
+    """Query, in parallel, the facts in `wanted` that are not in the store yet, and store the results.
 
-    A question that fails is kept as `NotKnown` with its reason; nothing is raised for it.
+    A failed query is stored as `NotKnown` with its reason, and does not raise.
     """
     jobs: list[tuple[str, Job]] = []
     for name, facts in wanted.items():
@@ -60,10 +60,10 @@ def gather(readers: Mapping[str, Reader], knowledge: Knowledge, wanted: ByHost) 
 
 
 def gather_again(readers: Mapping[str, Reader], knowledge: Knowledge, wanted: ByHost) -> None:
-    """Ask every host of `wanted`, all side by side, and put the answers in place of those of before.
+    """Query all facts in `wanted` in parallel, then replace their stored results.
 
-    Those stay until then: several fixes look at the same time, and none may find that another's question was not
-    asked. What fails is kept as in `gather`.
+    The old results remain until then: several fixes poll concurrently, and none may find a fact missing. Failures are
+    stored as in `gather`.
     """
     newer = Knowledge()
     gather(readers, newer, wanted)
@@ -91,14 +91,14 @@ def _jobs(reader: Reader, facts: Iterable[Fact[object]]) -> list[Job]:
 
 
 def _attempt(call: Callable[[], object]) -> object:
-    """Return what `call` returns, or the `NotKnown` that says why there is nothing."""
+    """Return the result of `call`, or a `NotKnown` with the reason why it failed."""
     try:
         return call()
     except NotKnown as reason:
         return reason
     except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError) as error:
-        # A parser met something it was not written for: the answer is unknown, not a traceback
-        return NotKnown(f"unexpected answer ({type(error).__name__}: {error})")
+        # Input that a parser does not expect makes the fact unknown instead of causing a traceback
+        return NotKnown(f"unexpected response ({type(error).__name__}: {error})")
 
 
 def _shell(reader: Reader, facts: Sequence[ShellFact[object]]) -> Answers:
@@ -117,7 +117,7 @@ def _web(reader: Reader, fact: RestFact[object]) -> object:
     except (OSError, http.client.HTTPException, json.JSONDecodeError) as error:
         kind = Late if isinstance(error, TimeoutError) else NotKnown
         return _unknown(
-            reader, kind(f"no answer from port {fact.port} ({str(error) or type(error).__name__})")
+            reader, kind(f"no response from port {fact.port} ({str(error) or type(error).__name__})")
         )
     return _attempt(lambda: fact.parse(answer.status, answer.body))
 
@@ -133,13 +133,13 @@ def _call(reader: Reader, fact: CallFact[object]) -> object:
 
 
 def _unknown(reader: Reader, seems: NotKnown) -> NotKnown:
-    """Return why a service did not answer: that the connection to its host ended, rather than what it seems then."""
+    """Return the lost SSH connection as the reason if there is one, else the apparent reason `seems`."""
     lost = reader.connection_error()
     return NotKnown(lost.reason) if lost else seems
 
 
 def _sql(reader: Reader, login: Login, pooled: bool, facts: Sequence[SqlFact[object]]) -> Answers:
-    import psycopg  # 0.1 s that commands without a database do not pay
+    import psycopg  # takes 0.1 s, which commands without SQL should not pay
 
     answers: Answers = {}
     try:
@@ -161,18 +161,18 @@ def _query(connection: Any, fact: SqlFact[object]) -> object:
     try:
         rows = sql.ask(connection, fact.query)
     except psycopg.Error as error:
-        # What a server refuses may be an OperationalError too: a query cancelled, a lock not had, a file missing
+        # Server errors can be OperationalError too: a cancelled query, a lock timeout, a missing file
         if connection.closed:
             raise
         return NotKnown(sql.short(error))
     return _attempt(lambda: fact.parse(rows))
 
 
-# --- What one run knows of its hosts: asked once, asked again where a fix has made it stale ---
+# --- Fact cache of a run ---
 
 
 class FactGatherer:
-    """The connected hosts and all answers so far. `note(place, text)` is told what goes on at a place."""
+    """The connected hosts and the facts gathered so far. `note(place, text)` receives progress messages."""
 
     def __init__(
         self,
@@ -188,11 +188,11 @@ class FactGatherer:
         self._complete = False
 
     def asks(self, item: Placed) -> list[tuple[str, Fact[object]]]:
-        """Return what a resource needs asked, and where."""
+        """Return the (host, fact) pairs that a resource needs."""
         return list(item.resource.asks(item.place, self.context))
 
     def gather(self, items: Iterable[Placed]) -> None:
-        """Ask, in one pass over all hosts, what `items` need and nobody has been asked yet."""
+        """Query, in one pass over all hosts, the facts that `items` need and that are not in the store yet."""
         if self._complete:
             return
         wanted: dict[str, list[Fact[object]]] = {}
@@ -204,20 +204,18 @@ class FactGatherer:
         self.ask(wanted)
 
     def gather_all(self, items: Iterable[Placed]) -> None:
-        """Do the same for all items that there are: until something is forgotten, nothing is left to be asked."""
+        """Gather the facts for all items of the run, so that `gather` can be skipped until the next invalidation."""
         self.gather(items)
         self._complete = True
 
     def ask(self, wanted: ByHost) -> None:
-        """Ask what has not been asked yet."""
         gather(self.hosts, self.knowledge, wanted)
 
     def refresh(self, wanted: ByHost) -> None:
-        """Ask again."""
         gather_again(self.hosts, self.knowledge, wanted)
 
     def forget(self, items: Iterable[Placed]) -> None:
-        """Drop what fixes made stale: all of their hosts' facts, what they looked at, live facts anywhere."""
+        """Discard what fixes made stale: all facts of their hosts, the facts they use, and all live facts."""
         self._complete = False
         for item in items:
             self.knowledge.forget(item.place)
@@ -229,7 +227,6 @@ class FactGatherer:
         self.knowledge.forget_keys(self._live)
 
     def facts(self, place: str) -> Facts:
-        """Return what is known, as seen from a place."""
         return Facts(self.knowledge, place)
 
     def site(
@@ -239,9 +236,9 @@ class FactGatherer:
         controller: Writer | None = None,
         heed: Callable[[], None] = lambda: None,
     ) -> Site:
-        """Return where a fix at `place` works; `hosts` and `controller` may be ones that record what is done.
+        """Return the site for a fix at `place`. `hosts` and `controller` may be recording wrappers.
 
-        `heed` is as `Site` has it.
+        For `heed`, see `Site`.
         """
         note = self._note
         return Site(
@@ -256,7 +253,7 @@ class FactGatherer:
         )
 
 
-# --- A place to work on outside of a run of the engine: fresh facts, and a line for what is done ---
+# --- Sites outside an engine run ---
 
 
 def site_of(
@@ -265,9 +262,9 @@ def site_of(
     controller: Writer,
     say: Callable[[str, str], None] = lambda place, text: None,
 ) -> Site:
-    """Return the cluster as a place; `site.at(host)` is one of its hosts. `hosts` are the connected ones.
+    """Return a site for the cluster with an empty fact store. `site.for_place(host)` gives one for a host.
 
-    `say` gets a place and what goes on there.
+    `hosts` are the connected hosts. `say(place, text)` receives progress messages.
     """
     knowledge = Knowledge()
 

@@ -1,7 +1,7 @@
-"""The journal: every command run on a host, one JSON object a line, without secrets and without input.
+"""The journal: every command run on a host, as one JSON object per line, without secrets or standard input.
 
-The first line says who ran which kbpg (`event: begin`), the last how that ended (`event: end`); a file without the
-last is of a kbpg that still runs, which then has a lock on it (flock), or was killed. `read` reads one.
+The first line records who ran which kbpg command (`event: begin`), and the last line the result (`event: end`).
+Without the last line, that kbpg was killed or is still running; a running one holds a lock (flock) on the file.
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ if TYPE_CHECKING:
     from kbpg.engine.context import Context
 
 
-# --- Journals, read: who ran what, on which hosts, and how that ended ---
-# A journal may be of an older kbpg (without the lines that say who and how), cut off, damaged, or not ours at all:
-# what cannot be read is counted, never an error. Nothing of it is trusted: texts come without control characters.
+# --- Parsing ---
+# A journal may come from an older kbpg (no begin and end lines), be truncated or corrupt, or not be ours at all.
+# Unreadable lines are counted and never raise. The content is not trusted: control characters are escaped.
 
 
 _LOOKS = (
@@ -60,14 +60,14 @@ _LOOKS = (
     ("journalctl",),
     ("PATCH", "/config", '{"kbpg_wakes_patroni": null}'),
 )
-"""How the commands begin of which it is known that they change nothing; the last one only wakes Patroni."""
+"""Prefixes of commands that are known to change nothing. The last one only wakes Patroni."""
 
 
 @dataclass(frozen=True)
 class JournalEntry:
-    """One command on a host, or one request to a service there: when it began (UTC), status, seconds, bytes.
+    """One command on a host, or one request to a service there: start time (UTC), status, duration and bytes.
 
-    `status` is 0 where it went well, else the exit status, or in words why there is none.
+    `status` is the exit status (0 for success), or the reason why there is none.
     """
 
     time: datetime
@@ -80,18 +80,18 @@ class JournalEntry:
 
     @property
     def looks(self) -> bool:
-        """Return whether it is known to have changed nothing; of all others nobody can tell from the journal."""
+        """Return whether the command is known to change nothing. For all others, the journal cannot tell."""
         return any(self.command[: len(words)] == words for words in _LOOKS)
 
 
 @dataclass(frozen=True)
 class RunRecord:
-    """One journal: a run of kbpg.
+    """One journal, that is, one run of kbpg.
 
-    `id` is the file's name without its end, `started` in UTC. What begins as None is not in the file: `who`
-    (user@host of the controller), `sudo_user` (who became that user), `kbpg` (version), `arguments`, `inventory`; at
-    its end `code`, `ending` (why, in words; empty where it is as it should be) and `seconds`. `damaged` are lines
-    that cannot be read, `running` whether that kbpg still runs.
+    `id` is the file name without its suffix, and `started` is in UTC. These fields are None if the file lacks them:
+    `who` (user@host of the controller), `sudo_user` (who ran sudo), `kbpg` (version), `arguments`, `inventory`, and
+    from the last line `code`, `ending` (the reason for a failure, else empty) and `seconds`. `damaged` counts the
+    unreadable lines, and `running` is whether that kbpg is still running.
     """
 
     id: str
@@ -121,14 +121,14 @@ class RunRecord:
 
     @property
     def took(self) -> float:
-        """Return the seconds from its start to its end, or to that of the last command that is written down."""
+        """Return the duration of the run or, without an end line, the time until its last command finished."""
         if self.seconds is not None:
             return self.seconds
         ends = [entry.time + timedelta(seconds=entry.seconds) for entry in self.entries]
         return max(0.0, (max(ends, default=self.started) - self.started).total_seconds())
 
     def only(self, hosts: Iterable[str] = (), *, acts: bool = False) -> RunRecord:
-        """Return it with the commands on these hosts alone (none: all), and with `acts` without mere looks."""
+        """Return a copy with only the commands on these hosts (default: all). `acts` omits read-only commands."""
         wanted = frozenset(hosts)
         kept = (
             entry
@@ -139,9 +139,9 @@ class RunRecord:
 
 
 def parse(name: str, text: str, *, running: bool = False) -> RunRecord:
-    """Return the journal of the file `name` (`<UTC time>-<command>-<pid>.jsonl`) that holds `text`.
+    """Parse `text`, the content of the journal file `name` (`<UTC time>-<command>-<pid>.jsonl`).
 
-    Commands are in the order in which they began. Raises `ValueError` for a name of another kind.
+    Commands are sorted by start time. Raises `ValueError` if the name has another format.
     """
     stem = name.removesuffix(".jsonl")
     when, _, rest = stem.partition("-")
@@ -159,7 +159,7 @@ def parse(name: str, text: str, *, running: bool = False) -> RunRecord:
 
 
 def _taken(record: RunRecord, line: Any, entries: list[JournalEntry]) -> RunRecord:
-    """Return the record with what one line says; a command is added to `entries`."""
+    """Return the record updated from one line. A command is appended to `entries` instead."""
     if not isinstance(line, dict):
         raise TypeError(type(line).__name__)
     event = line.get("event")
@@ -179,7 +179,7 @@ def _taken(record: RunRecord, line: Any, entries: list[JournalEntry]) -> RunReco
     if event == "end":
         seconds, code, ending = _seconds(line["seconds"]), _count(line["exit"]), _text(line["ending"])
         return replace(record, seconds=seconds, code=code, ending=ending)
-    # of a newer kbpg
+    # an event from a newer kbpg
     raise ValueError(event)
 
 
@@ -197,7 +197,7 @@ def _entry(line: dict[str, Any]) -> JournalEntry:
 
 
 def _text(value: Any) -> str:
-    """Return a text with what is not to be printed escaped, but line ends and tabs; raises `TypeError`."""
+    """Return a string with unprintable characters escaped, except newlines and tabs. Raises `TypeError`."""
     if not isinstance(value, str):
         raise TypeError(type(value).__name__)
     return "".join(c if c.isprintable() or c in "\n\t" else ascii(c)[1:-1] for c in value)
@@ -217,7 +217,7 @@ def _count(value: Any) -> int:
 
 def _seconds(value: Any) -> float:
     if type(value) not in (int, float) or not math.isfinite(value) or not 0 <= value < 1e9:
-        raise ValueError("no number of seconds")
+        raise ValueError("invalid number of seconds")
     return float(value)
 
 
@@ -225,14 +225,14 @@ def _time(value: Any) -> datetime:
     """Return a time in UTC; raises `ValueError` and `TypeError`."""
     found = datetime.fromisoformat(_text(value))
     if found.tzinfo is None or not 2000 <= found.year < 2200:
-        raise ValueError("no time with its zone")
+        raise ValueError("timestamp is out of range or has no time zone")
     return found.astimezone(UTC)
 
 
 def matching_runs(name: str, ids: Sequence[str]) -> list[str]:
-    """Return the `ids` that `name` means: the newest for `last`, else the equal one, else all that begin with it.
+    """Return the `ids` that `name` selects: the newest for `last`, else an exact match, else all with that prefix.
 
-    The time may be written as it is shown, 2026-11-28T06:10:03Z.
+    The time may be given as it is displayed: 2026-11-28T06:10:03Z.
     """
     if name == "last":
         return list(ids[:1])
@@ -242,25 +242,26 @@ def matching_runs(name: str, ids: Sequence[str]) -> list[str]:
     return exact or [each for each in ids if short and each.startswith(short)]
 
 
-# --- Masking of secrets in text that is shown or written down: belt and braces, for none should be there ---
-# A secret is known in every spelling it may take on its way through kbpg and the programs kbpg runs.
+# --- Redaction ---
+# A second line of defence: output and journals should contain no secrets in the first place. Each secret is matched
+# in every encoding that kbpg, or a program that it runs, may give it.
 
 
 SHORTEST = 4
-"""Characters: a shorter value is not looked for, or every text would be full of masks."""
+"""Shorter values are not redacted, because they would match too much ordinary text."""
 
 
 SHORTEST_LINE = 16
-"""Characters of the lines of a key that are looked for: 96 bits. A shorter one is the last, and tells little."""
+"""Minimum length of a key line to redact (96 bits). Only the last line can be shorter, and it reveals little."""
 _KEY = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(?:-----END [A-Z ]*PRIVATE KEY-----|\Z)", re.DOTALL)
-"""A private key in PEM, whoever's it is; one that is cut off, to the end of the text."""
+"""Any PEM private key. A truncated key matches up to the end of the text."""
 
 
 class Redactor:
-    """Masks secrets in texts. Usable from several threads; secrets may be added at any time."""
+    """Masks secrets in text. It is thread-safe, and secrets may be added at any time."""
 
     def __init__(self, secrets: Iterable[Secret] = (), *, keys: Iterable[Secret] = ()) -> None:
-        """`keys` are private keys in PEM: every line of one is a secret, and so is one that nobody knows of."""
+        """`keys` are PEM private keys, each line of which is a secret. Unknown PEM keys are masked as well."""
         self._spellings = frozenset(line for key in keys for line in _key_lines(key.reveal()))
         self._pattern: re.Pattern[str] | None = None
         self._lock = threading.Lock()
@@ -268,7 +269,7 @@ class Redactor:
 
     @classmethod
     def of(cls, context: Context) -> Redactor:
-        """Return what knows every secret of `context`, in an unfinished rotation the passwords of before too."""
+        """Return a redactor for all secrets in `context`, including the old passwords of an unfinished rotation."""
         redactor = cls(all_secrets(context.credentials), keys=context.pki.private_keys())
         if context.former:
             redactor.add(all_secrets(context.former))
@@ -277,35 +278,34 @@ class Redactor:
         return redactor
 
     def add(self, secrets: Iterable[Secret]) -> None:
-        """Know these secrets too."""
         more = frozenset[str]().union(*(_spellings_of(secret.reveal()) for secret in secrets))
         with self._lock:
             spellings = self._spellings | more
-            # The longest first: a spelling may begin with another.
+            # Longest first: one variant may be a prefix of another.
             ordered = sorted(spellings, key=len, reverse=True)
             self._pattern = re.compile("|".join(map(re.escape, ordered))) if ordered else None
             self._spellings = spellings
 
     def mask(self, text: str) -> str:
-        """Return `text` with every spelling of every secret replaced by `***`, and any password in a statement."""
+        """Replace every encoding of every secret, and any password in an SQL statement, with `***`."""
         pattern = self._pattern
         return without_passwords(_KEY.sub(MASK, pattern.sub(MASK, text) if pattern else text))
 
 
 def _key_lines(pem: str) -> Iterator[str]:
-    """Yield the lines of base64 of a key. None of its characters is quoted by a shell, JSON, YAML or SQL."""
+    """Yield the base64 lines of a key. They contain no character that a shell, JSON, YAML or SQL would quote."""
     for line in pem.splitlines():
         if len(line) >= SHORTEST_LINE and "-" not in line:
             yield line
 
 
-@lru_cache(maxsize=256)  # 1 ms each, and a command has several redactors that know the same
+@lru_cache(maxsize=256)  # takes 1 ms per secret, and a command has several redactors with the same secrets
 def _spellings_of(value: str) -> frozenset[str]:
     return frozenset(spelling for spelling in _spellings(value) if len(spelling) >= SHORTEST)
 
 
 def _spellings(value: str) -> Iterator[str]:
-    """Yield how `value` looks raw, quoted for a language, encoded, and quoted by one shell or two."""
+    """Yield `value` raw, quoted for each language, encoded, and quoted by one or two shells."""
     for spelling in {value, *_quoted(value)}:
         yield spelling
         once = _in_shell(spelling)
@@ -316,7 +316,7 @@ def _spellings(value: str) -> Iterator[str]:
 
 
 def _quoted(value: str) -> Iterator[str]:
-    """Yield the inside of the quotes of each language that kbpg writes."""
+    """Yield `value` escaped for each language that kbpg writes, without the surrounding quotes."""
     yield quote(value, safe="")
     yield quote(value)
     yield quote_plus(value)
@@ -334,15 +334,15 @@ def _quoted(value: str) -> Iterator[str]:
 
 
 def _in_shell(text: str) -> str:
-    """Return the inside of the quotes that `shlex.quote` puts around `text`."""
+    """Return `text` as `shlex.quote` escapes it, without the surrounding quotes."""
     return text.replace("'", "'\"'\"'")
 
 
 def _base64(value: str) -> Iterator[str]:
-    """Yield what base64 makes of `value`, alone or in the middle of something else.
+    """Yield the base64 encodings of `value`, on its own and embedded in other data.
 
-    Of a value that starts one or two bytes into a group of three, the characters it shares with its
-    neighbours are left out.
+    If the value starts one or two bytes into a three-byte group, the characters that it shares with its neighbours
+    are omitted.
     """
     data = value.encode("utf-8", "surrogatepass")
     for encode in (base64.b64encode, base64.urlsafe_b64encode):
@@ -355,24 +355,24 @@ def _base64(value: str) -> Iterator[str]:
                 yield whole[first:last]
 
 
-# --- The journal of this run, as it is written ---
+# --- Writing ---
 
 
 LONGEST = 2000
-"""Characters of one argument that are written; the rest of a long script tells nobody anything."""
+"""Maximum number of characters written per argument. The rest of a long script is of no use."""
 KEPT = 200
-"""Files that are kept, the newest ones. The largest of 635 that were looked at had 70 kB, so this is 14 MB."""
+"""Number of journal files to keep. A large one has about 70 kB, so they take about 14 MB at most."""
 NAME = re.compile(r"\d{8}T\d{6}Z-.*\d+\.jsonl")
-"""The names of journals: UTC time, command, process id."""
+"""Journal file names: UTC time, command and process id."""
 KEPT_WATCHES = 20
-"""Of these, files of `monitoring watch`: it writes hundreds a day, which would push out what people did."""
+"""How many of them may be from `monitoring watch`, whose hundreds of files a day would displace those of users."""
 _WATCH = re.compile(r"[^-]+-monitoring-watch-\d+\.jsonl")
 
 
 def author(arguments: Sequence[str], inventory: Path) -> dict[str, object]:
-    """Return what a journal's first line says: who runs which kbpg, with which arguments, on which inventory.
+    """Return the fields of a journal's first line: user, kbpg version, arguments and inventory.
 
-    `arguments` are without secrets already. `sudo_user` is who became root to do it, as sudo says.
+    `arguments` are already free of secrets. `sudo_user` is the user who ran sudo, from $SUDO_USER.
     """
     sudo = os.environ.get("SUDO_USER")
     return {
@@ -385,11 +385,11 @@ def author(arguments: Sequence[str], inventory: Path) -> dict[str, object]:
 
 
 class Journal:
-    """Writes down commands; usable from several threads, and as a context manager that closes it.
+    """Records commands. It is thread-safe, and a context manager that closes the file.
 
-    The file is `<UTC time>-<command>-<pid>.jsonl` in `directory`. It comes into being with the first command,
-    so what touches no host leaves no file. Directory and file are their owner's alone (0700, 0600). A new file
-    takes the place of the oldest where there are `KEPT` of them.
+    The file is `<UTC time>-<command>-<pid>.jsonl` in `directory`. It is created with the first command, so a run that
+    contacts no host leaves no file. Only the owner can access the directory and the file (0700, 0600). Creating a
+    file deletes the oldest ones beyond `MAX_JOURNALS`.
     """
 
     def __init__(
@@ -399,7 +399,7 @@ class Journal:
         redactor: Redactor,
         about: Mapping[str, object] | None = None,
     ) -> None:
-        """Prepare the journal of `command`. `about` is what its first line says (`author`); there may be none."""
+        """Prepare the journal of `command`. `about` is the optional first line, from `run_metadata`."""
         self._started = started = datetime.now(UTC)
         self._about = dict(about or {})
         name = re.sub(r"[^A-Za-z0-9.]+", "-", command).strip("-")
@@ -429,9 +429,9 @@ class Journal:
         sent: int = 0,
         received: int = 0,
     ) -> None:
-        """Write down one command that ended now: its status (or why there is none), seconds, bytes to and from it.
+        """Record a command that has just finished: its status (or why it has none), duration and bytes transferred.
 
-        The time that is written is that of its start. Raises `KbpgError` when the journal cannot be written.
+        The recorded time is its start time. Raises `KbpgError` if the journal cannot be written.
         """
         entry = {
             "time": _before(seconds),
@@ -445,9 +445,9 @@ class Journal:
         self._write(entry)
 
     def end(self, code: int, ending: str) -> None:
-        """Write down how kbpg ends: its exit code, and why in words, empty where it is as it should be.
+        """Record kbpg's exit code and the reason for a failure (empty on success), and close the file.
 
-        A journal without a command stays without a file. Raises `KbpgError` when it cannot be written.
+        No file is created if no command was recorded. Raises `KbpgError` if the journal cannot be written.
         """
         if not self._made:
             return
@@ -457,7 +457,7 @@ class Journal:
         self.close()
 
     def close(self) -> None:
-        """Close the file; recording again opens it again."""
+        """Close the file. The next record reopens it."""
         with self._lock:
             if self._descriptor is not None:
                 os.close(self._descriptor)
@@ -468,14 +468,14 @@ class Journal:
             try:
                 os.write(self._open(), _line(entry))
             except OSError as exc:
-                raise KbpgError(f"the journal {self.path} cannot be written: {exc.strerror}") from exc
+                raise KbpgError(f"could not write journal {self.path}: {exc.strerror}") from exc
 
     def _open(self) -> int:
         if self._descriptor is None:
             self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC
             self._descriptor = os.open(self.path, flags, 0o600)
-            # Whoever reads it sees by this lock that kbpg still runs; a file system without locks does not matter
+            # The lock tells readers that kbpg is still running; a file system without locks is not an error
             with contextlib.suppress(OSError):
                 fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             _forget_oldest(self.path)
@@ -500,11 +500,11 @@ def _line(entry: Mapping[str, object]) -> bytes:
 
 
 def _forget_oldest(new: Path) -> None:
-    """Remove the journals beside `new` that are beyond `KEPT` or `KEPT_WATCHES`.
+    """Delete the oldest journals in the directory of `new`, beyond `MAX_JOURNALS` or `MAX_WATCH_JOURNALS`.
 
-    Anything else in that directory is left alone.
+    Other files are not touched.
     """
-    # Names begin with the time; who is not allowed to remove them can still work
+    # Names sort by time. A user without permission to delete them can still run kbpg
     with contextlib.suppress(OSError):
         names = sorted(each.name for each in new.parent.iterdir() if NAME.fullmatch(each.name))
         watches = [name for name in names if _WATCH.fullmatch(name)][:-KEPT_WATCHES]
@@ -515,7 +515,7 @@ def _forget_oldest(new: Path) -> None:
 
 
 def _before(seconds: float) -> str:
-    """Return the time that was so many seconds ago, in ISO 8601 and UTC."""
+    """Return the time `seconds` ago, in ISO 8601 and UTC."""
     then = datetime.now(UTC) - timedelta(seconds=seconds)
     return then.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
@@ -524,21 +524,21 @@ def _shortened(word: str) -> str:
     return word if len(word) <= LONGEST else f"{word[:LONGEST]}… {len(word) - LONGEST} more characters"
 
 
-# --- The directory of the journals: which there are, and what is in them ---
+# --- Reading the journal directory ---
 
 
 MAX_BYTES = 64 << 20
-"""Of one file that are read: `status --watch` may write for days. What is beyond counts as one damaged line."""
+"""Bytes to read from one file, since `status --watch` may write for days. The rest counts as one damaged line."""
 
 
 class UnreadableJournal(Exception):
-    """A journal that cannot be read, and why in words."""
+    """A journal cannot be read. The message gives the reason."""
 
 
 def names(directory: Path) -> list[str]:
-    """Return the names of the journals in `directory`, newest first; other files are left out.
+    """Return the names of the journal files in `directory`, newest first.
 
-    A directory that does not exist has none. Raises `UnreadableJournal`.
+    A missing directory has none. Raises `UnreadableJournal`.
     """
     try:
         found = [each.name for each in directory.iterdir() if NAME.fullmatch(each.name)]
@@ -557,7 +557,7 @@ def read(directory: Path, name: str) -> RunRecord:
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOFOLLOW)
         with os.fdopen(descriptor, "rb") as file:
             if not stat.S_ISREG(os.fstat(descriptor).st_mode):
-                raise UnreadableJournal(f"{path}: not a file")
+                raise UnreadableJournal(f"{path}: not a regular file")
             running = is_locked(descriptor)  # by the kbpg that writes it
             data = file.read(MAX_BYTES)
     except OSError as problem:
@@ -565,11 +565,11 @@ def read(directory: Path, name: str) -> RunRecord:
     try:
         return parse(name, data.decode("utf-8", "replace"), running=running)
     except ValueError as problem:
-        raise UnreadableJournal(f"{path}: its name has no time") from problem
+        raise UnreadableJournal(f"{path}: file name has no valid timestamp") from problem
 
 
 def read_records(directory: Path, found: list[str]) -> Iterator[RunRecord | UnreadableJournal]:
-    """Yield the journals of these names, or why one cannot be read."""
+    """Yield each named journal, or the error if it cannot be read."""
     for name in found:
         try:
             yield read(directory, name)
@@ -577,17 +577,17 @@ def read_records(directory: Path, found: list[str]) -> Iterator[RunRecord | Unre
             yield problem
 
 
-# --- One stream of bytes to several consumers at the pace of the slowest that still listens ---
+# --- Copying a byte stream to several consumers ---
 
 
 DEPTH = 64
-"""Chunks that wait for a consumer before the producer does: at most 64 × 256 kB a consumer."""
+"""Chunks queued per consumer before the producer blocks: at most 64 × 256 kB each."""
 
 Consumer = Callable[[Iterator[bytes]], object]
 
 
 class _Pipe:
-    """A bounded queue that its consumer may leave at any time."""
+    """A bounded queue whose consumer may stop reading at any time."""
 
     def __init__(self) -> None:
         self._chunks: queue.Queue[bytes | None] = queue.Queue(DEPTH)
@@ -614,12 +614,11 @@ class _Pipe:
 
 
 def tee(chunks: Iterable[bytes], consumers: Sequence[Consumer]) -> None:
-    """Give every chunk to every consumer; return when all are done.
+    """Pass every chunk to every consumer, at the pace of the slowest, and return when all have finished.
 
-    A consumer that fails does not stop the others; its error is raised at the end, or as soon as none is left:
-    nobody waits for the rest of a stream that nobody reads. When the source fails,
-    the consumers see the stream end early (and notice: an archive that stops half-way does not load), and
-    the source's error is the one raised.
+    A consumer that fails does not stop the others. Its error is raised at the end, or as soon as no consumer is left.
+    If the source fails, the consumers see a truncated stream (which they detect: a partial archive does not load),
+    and the source's error is raised.
     """
     pipes = [_Pipe() for _ in consumers]
 

@@ -1,12 +1,12 @@
-"""One kbpg at a time: a lock on every reachable host, which frees itself when its holder dies.
+"""Allow only one kbpg at a time: a lock on every reachable host that is released when its holder dies.
 
-Two lock files, both held with flock(2), so that the kernel frees them with the last process that has them:
+There are two lock files. Both are held with flock(2), so the kernel releases them when the last holder exits:
 
-- `kbpg.lock`, exclusively, by a process whose standard input is an SSH channel of ours. However the controller
-  ends, the channel ends with it, and the process with the channel.
-- `kbpg.commands.lock`, shared, by each command that kbpg runs. A command outlives a controller that is killed,
-  so whoever takes the lock must also have had this file exclusively for a moment: then no such command is left. Most
-  end soon, and are waited for.
+- `kbpg.lock` is held exclusively by a process whose standard input is one of our SSH channels. However the controller
+  exits, the channel closes and the process exits with it.
+- `kbpg.commands.lock` is held shared by each command that kbpg runs. A command outlives a killed controller, so a new
+  lock holder must also briefly lock this file exclusively, to be sure that no such command is left. Most finish
+  quickly, so it waits for them.
 """
 
 from __future__ import annotations
@@ -27,18 +27,18 @@ from kbpg.hosts.settings import HeldLock
 from kbpg.local import at_once
 
 DIRECTORY = "/run"
-"""Where the files are: root's alone, and empty after a reboot, as locks should be."""
+"""The directory of the lock files: writable only by root, and empty after a reboot."""
 
 ACQUIRE_TIMEOUT = 20.0
-"""Seconds a host may take to answer; longer than a dead one takes to be noticed."""
+"""Seconds to wait for a host's response. This is longer than it takes to detect a dead host."""
 LAST_COMMAND_DEADLINE = 10
-"""Seconds for the last command of a kbpg that was killed to end; a node restarts within them."""
+"""Seconds to wait for the last command of a killed kbpg to finish. This is enough for a node to restart."""
 
 _MARKER = "kbpg-lock:"
 
 
-# The name is written before the wait: others are told a pid to kill. After a wait in vain the file says again whose
-# command it was. `flock` waits without the first file: it would hold the lock in place of a shell that was killed.
+# The holder file is written before the wait, so that others get a pid to kill. If the wait times out, the previous
+# holder is restored. The waiting `flock` closes the first file: otherwise it would keep the lock of a killed shell.
 _SCRIPT = """\
 umask 077
 exec 8>>"$1/kbpg.lock" 9>>"$1/kbpg.commands.lock" || exit 1
@@ -58,7 +58,7 @@ exec cat >/dev/null
 
 
 class Lockable(Protocol):
-    """A host that can be locked: what `SshHost` and `FakeHost` have."""
+    """A host that can be locked, such as `SshHost` or `FakeHost`."""
 
     name: str
     guard: HeldLock | None
@@ -70,7 +70,7 @@ class Lockable(Protocol):
 
 @dataclass(frozen=True)
 class _Taken:
-    """The lock on one host; also the `guard` of the commands that run there."""
+    """The lock on one host. It is also the `guard` of the commands that run there."""
 
     host: Lockable
     holding: Holding
@@ -86,7 +86,7 @@ class _Taken:
 
 
 class Locks:
-    """Locks that are held for the length of a context."""
+    """Host locks that are held for the duration of a `with` block."""
 
     @staticmethod
     @contextlib.contextmanager
@@ -98,12 +98,12 @@ class Locks:
         directory: str = DIRECTORY,
         patience: int = LAST_COMMAND_DEADLINE,
     ) -> Iterator[None]:
-        """Lock all `hosts` or none, side by side, and let go at the end of the context.
+        """Lock either all `hosts` or none, in parallel, and release them when the block exits.
 
-        `who` ("root@install-01") and `doing` ("apply-all") are what others are told. `patience` is for how many
-        seconds the last command of a kbpg that was killed is waited for, on all hosts at once. A lock that is lost
-        in between is noticed by whoever would change the host next (`Reader.lock_lost`). Raises `LockHeld` with who
-        has it, since when and doing what, or the `HostError` of a host where it could not be tried.
+        `who` ("root@install-01") and `doing` ("apply-all") are reported to others. `patience` is the number of
+        seconds to wait, on all hosts at once, for the last command of a killed kbpg. A lock that is lost later is
+        detected before the next change to that host (`Reader.has_lost_lock`). Raises `LockHeld` with the holder, its
+        start time and its command, or the `HostError` of a host on which locking could not be attempted.
         """
         since = datetime.now(UTC).isoformat(timespec="seconds")
         words = [" ".join(word.split()) for word in (directory, who, since, doing)]
@@ -151,32 +151,32 @@ def _take(host: Lockable, argv: Sequence[str], path: str, timeout: float) -> _Ta
 
 
 def _held(host: str, state: str, *lines: str) -> LockHeld:
-    """Return the error for a host where `state` is "held" or "running"; `lines` are its holder file's."""
+    """Return the error for a host whose `state` is "held" or "running". `lines` come from its holder file."""
     holder = dict(line.split(" ", 1) for line in lines if " " in line)
-    who, doing = holder.get("who", "somebody"), holder.get("doing", "something")
+    who, doing = holder.get("who", "another user"), holder.get("doing", "unknown command")
     since = f"since {holder['since']}" if "since" in holder else "since just now"
     if state == "running":
         return LockHeld(
-            f"{host}: a command of {who}'s {doing} still runs there, though that kbpg is gone",
-            detail=(f"it began {since}",),
-            hint="wait until it ends: kbpg ends each command at its deadline",
+            f"{host}: a command started by {who} ({doing}) is still running, although that kbpg process has exited",
+            detail=(f"running {since}",),
+            hint="wait for it to finish; every command is terminated when its timeout expires",
         )
     pid = holder.get("pid")
-    gone = f"; if that kbpg is gone for good: ssh {host} kill {pid}" if pid else ""
-    return LockHeld(f"{host}: {who} is changing it, {since}: {doing}", hint=f"wait until it is done{gone}")
+    gone = f"; if that kbpg process no longer exists: ssh {host} kill {pid}" if pid else ""
+    return LockHeld(f"{host}: locked by {who} ({doing}) {since}", hint=f"wait for it to finish{gone}")
 
 
-# --- Exceptions that nobody meant to raise: one line to show and where it came from, instead of a lost run ---
+# --- Unexpected exceptions ---
 
 
 FRAMES = 3
-"""Innermost places of the code that are named: enough to find it, little enough to read."""
+"""Number of innermost stack frames to show."""
 
 
 def explained(error: Exception) -> KbpgError:
-    """Return `error` as what a user can be shown; a `KbpgError` as it is.
+    """Convert `error` to a `KbpgError` that can be shown to the user.
 
-    An `OSError` or `NotKnown` may be nobody's fault. Anything else is a defect of kbpg's, and is called one.
+    An `OSError` or `NotKnown` can have an external cause. Any other exception is reported as a bug in kbpg.
     """
     if isinstance(error, KbpgError):
         return error
@@ -185,16 +185,16 @@ def explained(error: Exception) -> KbpgError:
     else:
         kind, frames = type(error).__name__, traceback.extract_tb(error.__traceback__)[-FRAMES:]
         where = [f"{PurePath(frame.filename).name}:{frame.lineno} in {frame.name}" for frame in frames]
-        hint = None if isinstance(error, OSError) else "this is a defect of kbpg: please report these lines"
+        hint = None if isinstance(error, OSError) else "this is a bug in kbpg: please report these lines"
         shown = KbpgError(f"unexpected {kind}: {error}", detail=where, hint=hint)
     shown.__cause__ = error
     return shown
 
 
 def lost(error: Exception, hosts: Mapping[str, Reader]) -> HostError | None:
-    """Return that the connection to the host that `error` names has ended, None where it has not, or says so itself.
+    """Return the lost SSH connection that caused `error`. None if it is still up, or if `error` already reports it.
 
-    A service that is asked through the connection seems to close in the middle of its answer.
+    When the connection is lost, a service that is reached through it appears to disconnect in mid-response.
     """
     if not isinstance(error, HostError) or isinstance(error, ConnectionLost) or error.host not in hosts:
         return None

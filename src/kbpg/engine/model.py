@@ -1,7 +1,7 @@
-"""The one abstraction: a resource says what it wants, recognises what is, and can fix the difference.
+"""The resource model: a resource declares its desired state, reads its actual state, and fixes the difference.
 
-Plan, apply, verify and drift detection are the same comparison of two flat mappings, used in different ways.
-Nothing here does anything: side effects are in `Resource.fix` alone, and the engine decides when.
+Plan, apply, verify and drift detection all use the same comparison of two flat mappings. Side effects are confined to
+`Resource.fix`, and the engine decides when to call it.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ if TYPE_CHECKING:
     from kbpg.engine.context import Context
 
 
-# --- Where a fix works: the hosts it may change, what is known of them, and a record of what it ran ---
+# --- Sites ---
 
 
 INTERVAL = 0.25
-"""Seconds between two looks of a wait."""
+"""Seconds between polls."""
 
 
 class Recorded(Writer):
-    """A writer that remembers the commands it ran, for the message when they did not help."""
+    """A writer that records the commands it runs, for the error message if a fix has no effect."""
 
     def __init__(self, host: Writer) -> None:
         self._host = host
@@ -43,27 +43,21 @@ class Recorded(Writer):
     def read(
         self, questions: Iterable[Question], *, timeout: float = DEFAULT_TIMEOUT
     ) -> Mapping[str, Output]:
-        """Answer questions, as the host does."""
         return self._host.read(questions, timeout=timeout)
 
     def dial(self, port: int, *, address: str | None = None, timeout: float = 5.0) -> socket.socket:
-        """Open a stream, as the host does."""
         return self._host.dial(port, address=address, timeout=timeout)
 
     def forward(self, port: int, *, address: str | None = None) -> AbstractContextManager[int]:
-        """Forward a port, as the host does."""
         return self._host.forward(port, address=address)
 
     def note(self, command: Sequence[str], *, status: int | str, seconds: float) -> None:
-        """Write into the journal, as the host does."""
         self._host.note(command, status=status, seconds=seconds)
 
     def lock_lost(self) -> bool:
-        """Return whether the host's lock is gone, as the host does."""
         return self._host.lock_lost()
 
     def connection_error(self) -> HostError | None:
-        """Return why the host can be asked nothing more, as the host does."""
         return self._host.connection_error()
 
     def run(
@@ -74,26 +68,22 @@ class Recorded(Writer):
         timeout: float = DEFAULT_TIMEOUT,
         check: bool = True,
     ) -> Output:
-        """Run a command and remember it with its exit code."""
         self.ran.append(f"`{shlex.join(argv)}`")
         output = self._host.run(argv, stdin=stdin, timeout=timeout, check=check)
         self.ran[-1] += f", exit {output.status}"
         return output
 
     def stream(self, argv: Sequence[str], *, timeout: float = DEFAULT_TIMEOUT) -> Iterator[bytes]:
-        """Stream a command's output and remember the command."""
         self.ran.append(f"`{shlex.join(argv)}`")
         return self._host.stream(argv, timeout=timeout)
 
     def write(self, path: str, content: bytes, *, owner: str, mode: int) -> None:
-        """Write a file and remember its path."""
         self.ran.append(f"write {path}")
         self._host.write(path, content, owner=owner, mode=mode)
 
     def hold(
         self, argv: Sequence[str], *, shown: str, marker: str, timeout: float, guarded: bool = False
     ) -> Holding:
-        """Start what is held, and remember what it is called."""
         self.ran.append(f"`{shown}`")
         return self._host.hold(argv, shown=shown, marker=marker, timeout=timeout, guarded=guarded)
 
@@ -103,10 +93,10 @@ Refresh = Callable[[ByHost], None]
 
 @dataclass
 class Site:
-    """What `Resource.fix` gets.
+    """The environment in which `Resource.fix` runs: hosts, facts and progress output.
 
-    `place` is a host's name, CLUSTER or CONTROLLER; `hosts` are all connected hosts by name; `controller`
-    is where kbpg runs. `heed` is called at every look: it raises where the run has to stop.
+    `place` is a host name, CLUSTER or CONTROLLER. `hosts` are all connected hosts by name, and `controller` is the
+    machine that runs kbpg. `heed` is called before every refresh of facts, and raises if the run must stop.
     """
 
     place: str
@@ -120,11 +110,11 @@ class Site:
 
     @property
     def host(self) -> Writer:
-        """Return the host that this place is."""
+        """Return the host named by `place`."""
         return self.hosts[self.place]
 
     def look(self, wanted: ByHost) -> Facts:
-        """Ask the facts of each host again, all side by side, and return the view with the new answers."""
+        """Query these facts again, on all hosts in parallel, and return the updated view."""
         self.heed()
         self.refresh(wanted)
         return self.facts
@@ -137,12 +127,12 @@ class Site:
         some: Collection[str] = (),
         over: Callable[[], bool] | None = None,
     ) -> Iterator[None]:
-        """Yield for each look of a wait of so many seconds: at once, then every `INTERVAL`, last after the deadline.
+        """Yield immediately, then every `POLL_INTERVAL` for `seconds`, and one last time after the deadline.
 
-        `over` says instead when it ends, where that is decided on the way.
+        `over` replaces the deadline if the end of the wait is not known in advance.
 
-        The wait needs `each` of these hosts, and one of `some`: raises the `HostError` of one that it needs and whose
-        connection has ended, after a look in vain. Hosts that were not connected to begin with do not count.
+        The wait needs all hosts in `each` and at least one in `some`. After an unsuccessful poll, raises the
+        `HostError` of a needed host whose connection was lost. Hosts that were never connected are ignored.
         """
         for _ in poll(seconds, INTERVAL, over=over):
             yield
@@ -152,13 +142,13 @@ class Site:
                 self.require_connected(some)
 
     def require_connected(self, names: Iterable[str]) -> None:
-        """Raise the `HostError` of the first of these hosts whose connection has ended."""
+        """Raise the `HostError` of the first of these hosts whose connection was lost."""
         for name in names:
             if name in self.hosts and (reason := self.hosts[name].connection_error()):
                 raise reason
 
     def at(self, place: str) -> Site:
-        """Return the same site seen from another place."""
+        """Return a copy of this site for another place."""
         return Site(
             place,
             self.hosts,
@@ -171,16 +161,16 @@ class Site:
         )
 
 
-# --- What can be wanted, and in which stages and steps it is compared and fixed ---
+# --- Resources, stages and steps ---
 
 
 Value = str | int | bool
 State = Mapping[str, Value]
-"""Flat, comparable, printable; never a secret."""
+"""A flat, comparable and printable mapping. It never contains a secret."""
 
 
 class Absent(Enum):
-    """The state of what is not there."""
+    """The state of a resource that does not exist."""
 
     ABSENT = "absent"
 
@@ -193,7 +183,7 @@ ABSENT: Final = Absent.ABSENT
 
 @dataclass(frozen=True)
 class Unknown:
-    """The state of what cannot be read now, and why ("waits for PostgreSQL")."""
+    """The state of a resource that cannot be read now, with the reason."""
 
     reason: str
 
@@ -202,13 +192,13 @@ Want = State | Absent
 Have = State | Absent | Unknown
 
 CLUSTER: Final = "cluster"
-"""The place of what exists once, on whichever host leads."""
+"""The place of cluster-wide resources, which are changed on the current primary."""
 CONTROLLER: Final = "controller"
-"""The place of what exists where kbpg runs."""
+"""The place of resources on the machine that runs kbpg."""
 
 
 class Impact(IntEnum):
-    """What a change does to clients, worst last."""
+    """The effect of a change on clients, from least to most disruptive."""
 
     NONE = 0
     RELOAD = 1
@@ -220,7 +210,7 @@ class Impact(IntEnum):
 
 
 class Status(StrEnum):
-    """How a resource ended, or stands."""
+    """The result of comparing or fixing a resource."""
 
     OK = "ok"
     CHANGED = "changed"
@@ -232,25 +222,25 @@ class Status(StrEnum):
 
 @dataclass(frozen=True)
 class Change:
-    """What is, what must be: the difference that a fix has to remove."""
+    """The actual and the desired state, whose difference a fix must remove."""
 
     have: Have
     want: Want
 
     def names(self) -> list[str]:
-        """Return the names of the values that differ, in the order of `want`."""
+        """Return the keys whose values differ, in the order of `want`."""
         have = self.have if isinstance(self.have, Mapping) else {}
         want = self.want if isinstance(self.want, Mapping) else {}
         names = [*want, *(name for name in have if name not in want)]
         return [name for name in names if have.get(name) != want.get(name)]
 
     def only(self, *names: str) -> bool:
-        """Return whether nothing but `names` differs between two present states."""
+        """Return whether the resource exists in both states and only these keys differ."""
         both = isinstance(self.have, Mapping) and isinstance(self.want, Mapping)
         return both and set(self.names()) <= set(names)
 
     def lines(self) -> list[str]:
-        """Return the difference as text, one line a value: `mode: 0755 → 0700`."""
+        """Return the difference as one line per value: `mode: 0755 → 0700`."""
         if isinstance(self.have, Unknown):
             return [f"not known yet: {self.have.reason}"]
         if not isinstance(self.have, Mapping):
@@ -261,58 +251,58 @@ class Change:
 
 
 Undo = Callable[["Site"], None]
-"""Takes a fix back, at its place. Raises `KbpgError`."""
+"""Rolls back a fix at its place. Raises `KbpgError`."""
 
 
 class Resource(ABC):
-    """One thing that must be so.
+    """One item of desired state, such as a file, a container or a role.
 
-    `id` names it within its place ("file:/opt/keybuzz/haproxy/haproxy.cfg"). `want` and `have` are pure; they
-    may raise `NotKnown`, which the engine turns into `Unknown`.
+    `id` is unique within its place ("file:/opt/keybuzz/haproxy/haproxy.cfg"). `want` and `have` are pure functions.
+    They may raise `NotKnown`, which the engine turns into `Unknown`.
     """
 
     id: str
     facts: tuple[Fact[object], ...] = ()
     waits: bool = False
-    """Whether `fix` is also for a state that cannot be read yet: it waits until it can."""
+    """Whether `fix` also runs if the state cannot be read yet, in which case it waits until it can."""
     writes: tuple[str, ...] = ()
-    """Files on the host that `fix` replaces or removes: what takes it back puts them back."""
+    """Files on the host that `fix` replaces or removes. A rollback restores them."""
     marker: str | None = None
-    """The file that notes what a program has loaded, where that program reads `writes`, or `fix` makes it do so."""
+    """The file that records what a service has loaded, if the service reads `writes` or `fix` makes it reload."""
     loads: bool = False
-    """Whether `fix` lets that program load its files: only from then on a change of them can do harm."""
+    """Whether `fix` makes that service load its files. Changed files can do no harm until then."""
 
     def asks(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
-        """Return where each fact is read: at the place, or on every db host for the cluster."""
+        """Return (host, fact) pairs to gather: on the place itself, or on every db host for `CLUSTER`."""
         names = context.db_names if place == CLUSTER else [place]
         return [(name, fact) for name in names for fact in self.facts]
 
     @abstractmethod
     def want(self, facts: Facts) -> Want:
-        """Return what must be; may depend on facts (memory decides shared_buffers)."""
+        """Return the desired state. It may depend on facts: memory determines shared_buffers."""
 
     @abstractmethod
     def have(self, facts: Facts) -> Want:
-        """Return what is."""
+        """Return the actual state."""
 
     @abstractmethod
     def fix(self, site: Site, change: Change) -> None:
         """Remove the difference. The only place with side effects. Raises `KbpgError`."""
 
     def impact(self, change: Change, facts: Facts) -> Impact:
-        """Return what the fix will do to clients."""
+        """Return how the fix will affect clients."""
         return Impact.NONE
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        """Return the difference as lines to show."""
+        """Return the difference as lines to display."""
         return change.lines()
 
     def advice(self, facts: Facts) -> str | None:
-        """Return the hint for a difference that stayed after its fix; None where there is nothing to say."""
+        """Return the hint to show if the resource still differs after its fix."""
         return None
 
     def remarks(self, facts: Facts) -> list[str]:
-        """Return what is worth a line though nothing differs; `plan` shows it."""
+        """Return notes that `plan` shows although the resource has no difference."""
         return []
 
     def warnings(self, site: Site) -> list[str]:
@@ -320,17 +310,17 @@ class Resource(ABC):
         return []
 
     def evidence(self, site: Site) -> list[str]:
-        """Return what explains a failure, such as the last lines of a log; called after one."""
+        """Return details that explain a failure, such as the last lines of a log."""
         return []
 
     def undo(self, site: Site, change: Change) -> Undo | None:
-        """Return, before the fix, what takes it back once `writes` are as they were; None where nothing does."""
+        """Called before the fix: return the rollback action, if any, to run after `writes` have been restored."""
         return None
 
 
 @dataclass(frozen=True)
 class Placed:
-    """A resource and where it belongs: a host's name, `CLUSTER` or `CONTROLLER`."""
+    """A resource and its place: a host name, `CLUSTER` or `CONTROLLER`."""
 
     place: str
     resource: Resource
@@ -338,10 +328,10 @@ class Placed:
 
 @dataclass(frozen=True)
 class Stage:
-    """Resources that are compared and fixed together: per place in order, the places side by side.
+    """Resources that are compared and fixed together: in order within a place, and places in parallel.
 
-    `requirement`: compared for all steps before anything changes; a difference, or a state that cannot be
-    read, stops the run. `unlimited`: compared on every host, also those that `--limit` leaves out.
+    `requirement`: the stage is checked, for all steps, before anything is changed. A difference or an unreadable
+    state stops the run. `unlimited`: the stage applies to every host, including those excluded by `--limit`.
     """
 
     title: str
@@ -362,42 +352,41 @@ class Step:
 
     @property
     def label(self) -> str:
-        """Return the number and the name, as shown everywhere: `03 haproxy`."""
+        """Return the number and name for display: `03 haproxy`."""
         return f"{self.number:02d} {self.name}"
 
 
-# --- In which order the hosts of a stage are changed, and what must hold before and after each ---
+# --- Rollout order ---
 
 
 class Rollout(Protocol):
-    """The order of a stage's hosts; `facts` are read on every db host before `waves` is asked."""
+    """The order in which a stage changes its hosts. `facts` are gathered on every db host before `plan_batches`."""
 
     facts: tuple[Fact[object], ...]
 
     def waves(self, impacts: Mapping[str, Impact], facts: Facts) -> Sequence[Sequence[str]]:
-        """Return the places in groups; a group is changed side by side, the groups one after another."""
+        """Return the places in batches. Batches run in sequence, and the places in a batch in parallel."""
         ...
 
     def before(self, site: Site, impact: Impact) -> None:
-        """Make sure that the host may be changed with this impact now, or raise `KbpgError`."""
+        """Ensure that a change with this impact is safe on the host now, or raise `KbpgError`."""
         ...
 
     def after(self, site: Site, impact: Impact) -> None:
-        """Wait until the host is back and the next may follow, or raise `KbpgError`."""
+        """Wait until the host is healthy again and the next one can be changed, or raise `KbpgError`."""
         ...
 
 
 class AllAtOnce:
-    """Every host side by side."""
+    """Changes all hosts in parallel, without checks."""
 
     facts: tuple[Fact[object], ...] = ()
 
     def waves(self, impacts: Mapping[str, Impact], facts: Facts) -> Sequence[Sequence[str]]:
-        """Return one group with every place."""
         return [list(impacts)]
 
     def before(self, site: Site, impact: Impact) -> None:
-        """Nothing has to hold."""
+        pass
 
     def after(self, site: Site, impact: Impact) -> None:
-        """Nothing has to hold."""
+        pass

@@ -1,4 +1,4 @@
-"""The options that every command has."""
+"""The options shared by all commands."""
 
 from __future__ import annotations
 
@@ -45,20 +45,20 @@ class Options(ConnectOptions):
     ending: str = ""
 
     def masked(self, text: str) -> str:
-        """Return `text` without the secrets that are known now: `mask` becomes another as a session is opened."""
+        """Redact the secrets known at the time of the call. `mask` is replaced when a session is opened."""
         return self.mask(text)
 
     @property
     def inventory(self) -> Path:
-        """Return the inventory's path: the option, else $KBPG_INVENTORY, else inventory.yaml."""
+        """Return the inventory path: from the option, else $KBPG_INVENTORY, else inventory.yaml."""
         return self.chosen or Path(os.environ.get(INVENTORY_VARIABLE) or DEFAULT_INVENTORY)
 
     @property
     def state(self) -> Path:
-        """Return the absolute path of `STATE`."""
+        """Return the absolute path of the state directory."""
         return self.inventory.absolute().parent / STATE
 
     @property
     def journal(self) -> Path:
-        """Return the absolute path of the directory of the journals."""
+        """Return the absolute path of the journal directory."""
         return self.state / "journal"

@@ -1,8 +1,8 @@
-"""Plan and apply: gather, compare, fix what differs, gather again what was touched, compare again.
+"""Plan and apply: gather facts, compare, fix the differences, gather the affected facts again, and compare again.
 
-A stage is done when a comparison finds nothing left. Within it every resource may be fixed once: one that
-still differs after its fix is `NotConverged`. What a fix makes differ (a rewritten configuration file, its
-`Loaded` marker) is found by the next comparison, so there are no handlers and no triggers.
+A stage is complete when a comparison finds no difference. Within a stage each resource is fixed at most once, and one
+that still differs afterwards fails with `NotConverged`. A difference that a fix causes (a rewritten config file
+no longer matches its loaded marker) is found by the next comparison, so there are no handlers or triggers.
 """
 
 from __future__ import annotations
@@ -34,26 +34,26 @@ from kbpg.errors import HostError, KbpgError, NotConverged, WritesAway
 from kbpg.hosts.host import Writer
 from kbpg.local import at_once
 
-# --- Fixing what differs in a stage: wave by wave, the places of a wave side by side, per place in order ---
+# --- Fixing a stage ---
 
 
 Outcomes = dict[Placed, ResourceOutcome]
-STOPPED = "stopped: writes were away"
+STOPPED = "stopped because writes were unavailable"
 RETURN = 30.0
-"""Seconds for writes to come through again once a change was taken back: HAProxy's checks, PgBouncer's next login."""
+"""Seconds to wait for writes to resume after a rollback. This covers HAProxy's checks and PgBouncer's next login."""
 
 
 @dataclass(frozen=True)
 class WritesWatch:
-    """Who notices that writes are away, and what was changed until then."""
+    """The canary that detects a write outage, and the changes that can be rolled back if it does."""
 
     canary: Canary
     changes: Changes
 
     def may_begin(self, impacts: Mapping[str, Impact]) -> bool:
-        """Return whether changes with these impacts, by place, may begin: writes go on, as far as they did before.
+        """Return whether changes with these impacts, by place, may begin: writes that worked before still work.
 
-        Nothing is restarted before it is sure that they do with what was changed last.
+        Before a restart, this waits until writes have been verified after the previous change.
         """
         if set(impacts) == {CONTROLLER}:
             return True
@@ -62,29 +62,27 @@ class WritesWatch:
         return self.canary.settled(self.changes.last if restarts else float("-inf"))
 
     def take_back(self) -> tuple[WritesAway, list[Made]]:
-        """Take back the change that keeps writes away; return the error that tells of it, and what was taken back."""
+        """Roll back the changes that caused the write outage. Return the error to report, and those changes."""
         away = self.canary.error
         assert away is not None  # noqa: S101 (it is why this is called)
         back, problems = self.changes.take_back(self.canary.harmless())
         since = time.monotonic()
         silent = self.canary.again(since, RETURN)
-        lines = [f"taken back: {made.name}" for made in back]
-        lines += [f"not taken back: {text}" for text in problems]
+        lines = [f"rolled back: {made.name}" for made in back]
+        lines += [f"not rolled back: {text}" for text in problems]
         if silent:
-            lines += [f"still no write comes through {way.name}: {way.seen}" for way in silent]
+            lines += [f"writes through {way.name} still fail: {way.seen}" for way in silent]
             hint = "kbpg diagnose"
         else:
-            lines.append(f"writes come through again, {time.monotonic() - since:.1f} s after that")
-            hint = (
-                "what was changed before stays; mend the inventory, and see with kbpg plan what is left to do"
-            )
+            lines.append(f"writes resumed {time.monotonic() - since:.1f} s after the rollback")
+            hint = "earlier changes remain in place; fix the inventory, then run kbpg plan to see what is left to do"
         return WritesAway(away.message, detail=[*away.detail, *lines], hint=hint), back
 
 
 def apply_fixes(
     reading: FactGatherer, step: Step, stage: Stage, todo: Sequence[Comparison], watch: WritesWatch
 ) -> Outcomes:
-    """Fix `todo` and return an outcome for each. A wave with a failure is the last."""
+    """Fix `todo` batch by batch, and return an outcome for each item. Stops after a batch with a failure."""
     rollout: Rollout = stage.rollout or AllAtOnce()
     impacts = {place: max(c.impact for c in todo if c.placed.place == place) for place in _places(todo)}
     reading.ask(dict.fromkeys(reading.context.db_names, rollout.facts))
@@ -97,30 +95,29 @@ def apply_fixes(
             for done in at_once(lambda place: _mend_place(reading, step, rollout, place, todo, watch), wave):
                 outcomes |= done
         reading.forget(c.placed for c in todo if c.placed.place in wave)
-    why = STOPPED if watch.canary.error else "another host failed before"
+    why = STOPPED if watch.canary.error else "another host failed first"
     for missed in todo:
         outcomes.setdefault(missed.placed, not_attempted(step, missed, why))
     return outcomes
 
 
 def not_attempted(step: Step, found: Comparison, why: str) -> ResourceOutcome:
-    """Return the outcome of a difference that nothing was done about."""
     return ResourceOutcome.of(step, found, Status.NOT_ATTEMPTED, lines=(why,))
 
 
 def evidence(found: Comparison, site: Site) -> list[str]:
-    """Return what explains a failure of this resource; never raises."""
+    """Return details that explain the failure of this resource. Never raises."""
     try:
         return found.placed.resource.evidence(site)
-    except Exception as error:  # noqa: BLE001 (what would explain a failure must not take its place)
-        return [f"nothing more can be told: {explained(error).message}"]
+    except Exception as error:  # noqa: BLE001 (an error here must not hide the original failure)
+        return [f"could not collect further details: {explained(error).message}"]
 
 
 def advice(found: Comparison, facts: Facts) -> str | None:
-    """Return the hint for a difference that stayed; never raises."""
+    """Return the hint for a resource that still differs after its fix. Never raises."""
     try:
         return found.placed.resource.advice(facts)
-    except Exception:  # noqa: BLE001 (as above: the failure itself is what must be shown)
+    except Exception:  # noqa: BLE001 (as above)
         return None
 
 
@@ -142,7 +139,7 @@ def _mend_place(
     try:
         rollout.before(site, impact)
         if impact >= Impact.SWITCHOVER and not watch.canary.settled(time.monotonic()):
-            watch.canary.check()  # the former leader stays as it is: writes do not reach the new one
+            watch.canary.check()  # leave the old primary unchanged: writes do not reach the new one
         made = watch.changes.begin(site, mine) if watch.canary.ways else {}
         for current in mine:
             with watch.changes.making(made.get(current.placed)):
@@ -152,11 +149,11 @@ def _mend_place(
     except WritesAway:
         for rest in mine:
             outcomes.setdefault(rest.placed, not_attempted(step, rest, STOPPED))
-    except Exception as error:  # noqa: BLE001 (whatever it is, it must not cost the other hosts' outcomes)
+    except Exception as error:  # noqa: BLE001 (no error may discard the outcomes of the other hosts)
         why_failed = lost(error, reading.hosts) or explained(error)
         outcomes[current.placed] = ResourceOutcome.of(step, current, Status.FAILED, error=why_failed)
         for rest in mine:
-            why = f"{current.placed.resource.id} failed before it"
+            why = f"{current.placed.resource.id} failed earlier"
             outcomes.setdefault(rest.placed, not_attempted(step, rest, why))
     return outcomes
 
@@ -181,16 +178,16 @@ def _places(todo: Iterable[Comparison]) -> list[str]:
     return list(dict.fromkeys(c.placed.place for c in todo))
 
 
-# --- A run: its steps in order, stage by stage, up to the report ---
+# --- Runs ---
 
 
 Staged = tuple[Step, Stage]
 
 
 class Run:
-    """One run of kbpg against connected hosts. Stages that are `known` already are not computed again.
+    """One run of kbpg against connected hosts. Stages in `known` are not computed again.
 
-    Whether writes go on while it changes something is `watched`, unless clients are made to wait anyway.
+    `watched` enables the write canary. Callers turn it off when clients are paused anyway.
     """
 
     def __init__(
@@ -211,14 +208,14 @@ class Run:
         self._watch = WritesWatch(Canary(context, hosts if watched else {}), Changes(self.reading.site))
 
     def stages(self, steps: Sequence[Step]) -> list[Staged]:
-        """Return the stages of these steps, each step's computed once. Raises what a step raises."""
+        """Return the stages of these steps, computing each step only once. Errors of a step propagate."""
         for step in steps:
             if step not in self._known:
                 self._known[step] = step.stages(self.context)
         return [(step, stage) for step in steps for stage in self._known[step]]
 
     def plan(self, steps: Sequence[Step]) -> Report:
-        """Compare everything and change nothing. A requirement that is not met has failed."""
+        """Compare all resources without changing anything. An unmet requirement counts as failed."""
         staged = self.stages(steps)
         self.reading.gather(item for _, stage in staged for item in self._items(stage))
         for step, stage in staged:
@@ -230,10 +227,10 @@ class Run:
         return self.report
 
     def apply(self, steps: Sequence[Step], after: Sequence[Step] = ()) -> Report:
-        """Make it so. The first stage that fails ends the run, and so does a change that keeps writes away.
+        """Apply the steps. The run stops at the first stage that fails, or at a change that causes a write outage.
 
-        Before anything is changed, the requirements of all `steps` must be met, and those of the steps that
-        come before them (`after`): one step alone is no way around the preflight.
+        Before anything is changed, the requirements of all `steps` and of the preceding steps (`after`) must be met,
+        so that running a single step does not bypass the preflight checks.
         """
         required = [(step, stage) for step, stage in self.stages([*after, *steps]) if stage.requirement]
         staged = required + [(step, s) for step, s in self.stages(steps) if not s.requirement]
@@ -250,9 +247,9 @@ class Run:
         return self.report
 
     def unmet(self, steps: Sequence[Step]) -> list[ResourceOutcome]:
-        """Compare the requirements alone, on those hosts that are connected, and return those that are not met.
+        """Check only the requirements, on the connected hosts, and return those that are not met.
 
-        What cannot be known, because another host is needed for it, is none of them. Nothing is changed.
+        A requirement that cannot be checked without another host is omitted. Nothing is changed.
         """
         there = {*self.reading.hosts, CONTROLLER}
         required = [
@@ -273,13 +270,13 @@ class Run:
             if found.change and not found.unknown
         ]
 
-    # --- one step, one stage -------------------------------------------------------------------------
+    # --- Steps and stages ---
 
     def _ahead(self, stages: Sequence[Stage]) -> list[list[Placed]]:
-        """Return, for each stage, what to ask when it begins: its items, and those of stages after it.
+        """Return, for each stage, the items whose facts to gather when it begins: its own and those of later stages.
 
-        A change makes much of what is known stale. What then is only looked at again, as nothing differs there
-        now, is asked in one pass; before a stage that changes something that would be for nothing.
+        A change invalidates many facts. Consecutive stages without a difference only need to be checked again, so
+        their facts are gathered in one pass. Prefetching past a stage that makes changes would be wasted.
         """
         ahead: list[list[Placed]] = []
         later: list[Placed] = []
@@ -310,16 +307,16 @@ class Run:
         self.listener.step_finished(step, seconds, self.report.outcomes[first:])
 
     def _heed(self, step: Step) -> None:
-        """Take the last change back where writes are away, and let the run fail with what became of it."""
+        """If writes are unavailable, roll back the last change and fail the run with the result."""
         if not self._watch.canary.error:
             return
-        self.listener.note(CLUSTER, f"{self._watch.canary.error.message}: the last change is taken back")
+        self.listener.note(CLUSTER, f"{self._watch.canary.error.message}: rolling back the last change")
         error, back = self._watch.take_back()
         names = {(made.placed.place, made.placed.resource.id) for made in back}
         for at, outcome in enumerate(self.report.outcomes):
             if outcome.status is Status.CHANGED and (outcome.place, outcome.resource) in names:
                 self.report.outcomes[at] = replace(
-                    outcome, status=Status.NOT_ATTEMPTED, lines=("taken back",)
+                    outcome, status=Status.NOT_ATTEMPTED, lines=("rolled back",)
                 )
         self._finish(ResourceOutcome(step, CLUSTER, "writes", Status.FAILED, error=error))
 
@@ -330,7 +327,7 @@ class Run:
 
     def _skip(self, step: Step, stage: Stage) -> None:
         failed = self.report.of(Status.FAILED)[0]
-        why = (f"{failed.step.label} failed at {failed.place}",)
+        why = (f"{failed.step.label} failed on {failed.place}",)
         for item in self._items(stage):
             self._finish(ResourceOutcome(step, item.place, item.resource.id, Status.NOT_ATTEMPTED, why))
 
@@ -350,7 +347,7 @@ class Run:
                 break
             ended = {outcome.status for outcome in outcomes.values()}
             if Status.FAILED in ended:
-                if Status.CHANGED in ended:  # what those fixes left to be done is told as it is now
+                if Status.CHANGED in ended:  # report the remaining differences as they are after those fixes
                     self.reading.gather(items)
                     found = self._compare(stage)
                 break
@@ -359,7 +356,7 @@ class Run:
     def _conclude(
         self, step: Step, found: Sequence[Comparison], mended: Mapping[Placed, ResourceOutcome]
     ) -> None:
-        """Turn the last comparison and what was done into one outcome a resource."""
+        """Combine the last comparison and the results of the fixes into one outcome per resource."""
         broken = any(outcome.status is not Status.CHANGED for outcome in mended.values())
         stays = any(last.change and last.placed in mended for last in found)
         for last in found:
@@ -374,17 +371,17 @@ class Run:
                 self._finish(self._not_converged(step, last, done))
 
     def _not_converged(self, step: Step, last: Comparison, done: ResourceOutcome | None) -> ResourceOutcome:
-        wanted = "could not be read" if last.unknown else "did not converge"
+        problem = "could not read the current state" if last.unknown else "did not reach the desired state"
         ran = [f"ran {command}" for command in (done.commands if done else ())]
         site = self.reading.site(last.placed.place)
         error = NotConverged(
-            f"{wanted}: {'; '.join(last.lines)}",
+            f"{problem}: {'; '.join(last.lines)}",
             detail=[*ran, *evidence(last, site)],
             hint=advice(last, site.facts),
         )
         return ResourceOutcome.of(step, last, Status.FAILED, error=error)
 
-    # --- outcomes ------------------------------------------------------------------------------------
+    # --- Outcomes ---
 
     def _items(self, stage: Stage) -> list[Placed]:
         limit, everywhere = self.context.limit, (CLUSTER, CONTROLLER)
