@@ -1,4 +1,4 @@
-"""Backups: the repositories that keep them, when they are made and how long they are kept."""
+"""The inventory's `backup` section: repositories, schedule and retention."""
 
 from __future__ import annotations
 
@@ -24,41 +24,41 @@ from kbpg.inventory.types import (
 
 DAY = 86400
 LONGEST = 3650 * DAY
-"""Seconds: ten years."""
+"""Ten years, in seconds."""
 HOUR = 3600
 
 
 def _directory(value: str) -> str:
-    """Check a path that stands in pgBackRest's configuration, on whatever machine it is."""
+    """Validate a path that is written into pgBackRest's configuration, for any type of repository."""
     if not re.fullmatch(r"(/[A-Za-z0-9._-]+)+", value) or {".", ".."} & set(value.split("/")):
         raise ValueError(
-            "wanted an absolute path of letters, digits and . _ - (no spaces, no .., no / at the end), "
+            "expected an absolute path of letters, digits and . _ - (no spaces, no .., no trailing /), "
             f"got {shown(value)}"
         )
     return value
 
 
 def _name(value: str) -> str:
-    """Check a name that a store gives: of a bucket, a region, an account."""
+    """Validate the name of a bucket, region or storage account."""
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]*", value):
-        raise ValueError(f"wanted a name of letters, digits and . _ -, got {shown(value)}")
+        raise ValueError(f"expected a name of letters, digits and . _ -, got {shown(value)}")
     return value
 
 
 def _times(value: Any) -> Any:
-    """Return times of the day as a tuple of HH:MM, in order; one may stand without a list."""
+    """Return one time of day, or a list of them, as a sorted tuple of HH:MM."""
     if value in ([], (), None):
-        raise ValueError("wanted a time of the day in UTC such as 02:00, or a list of them, got none")
+        raise ValueError("expected a time of day in UTC such as 02:00, or a list of them, got none")
     return tuple(sorted({_time(each) for each in (value if isinstance(value, (list, tuple)) else [value])}))
 
 
 def _time(value: Any) -> str:
-    """Check a time of the day. Only text is one: other programs make 750 of 12:30, which could be 7:50 too."""
+    """Validate a time of day. Numbers are rejected: YAML 1.1 turns 12:30 into 750, which could also mean 7:50."""
     found = (
         re.fullmatch(r"([01]?[0-9]|2[0-3]):([0-5][0-9])", value.strip()) if isinstance(value, str) else None
     )
     if found is None:
-        raise ValueError(f"wanted a time of the day in UTC, from 00:00 to 23:59, got {shown(value)}")
+        raise ValueError(f"expected a time of day in UTC, from 00:00 to 23:59, got {shown(value)}")
     return f"{int(found[1]):02}:{found[2]}"
 
 
@@ -87,18 +87,19 @@ KEYS: Mapping[str, tuple[tuple[str, ...], tuple[str, ...]]] = MappingProxyType(
         "gcs": (("bucket", "key"), ("path",)),
     }
 )
-"""The keys of each type of repository besides `type`: those it needs, and those it may have."""
+"""The required and the optional keys of each repository type, besides `type`."""
 
 
 class Repository(Section):
-    """One place that keeps the backups and the archived WAL."""
+    """A repository for backups and archived WAL."""
 
     type: Annotated[Kind, BeforeValidator(as_plain)] = Field(
-        description="what keeps it: host, the disk of a proxy, over TLS; directory, one that all db hosts share; "
-        "sftp, a server; s3, azure, gcs, a bucket of Amazon S3 or what speaks like it, of Azure or Google"
+        description="kind of storage: host, a proxy's disk, over TLS; directory, a directory shared by all db hosts; "
+        "sftp, an SFTP server; s3, Amazon S3 or a compatible store; azure, Azure Blob Storage; gcs, Google Cloud "
+        "Storage"
     )
     host: HostName | None = Field(
-        None, description="host: the proxy whose disk holds the repository (null: the last one)"
+        None, description="host: the proxy whose disk holds the repository (null: the last proxy)"
     )
     path: Directory | None = Field(
         None,
@@ -107,75 +108,77 @@ class Repository(Section):
     )
     address: Endpoint | None = Field(
         None,
-        description="address or name of the server. sftp: required; s3: required, such as "
-        "s3.eu-west-1.amazonaws.com; azure: of the service (null: Azure's own)",
+        description="address or host name of the server. sftp: required; s3: required, such as "
+        "s3.eu-west-1.amazonaws.com; azure: the service endpoint (null: Azure's default)",
     )
     port: StorePort | None = Field(
-        None, description="sftp, s3, azure: the server's TCP port (null: 22 of sftp, else 443)"
+        None, description="sftp, s3, azure: the server's TCP port (null: 22 for sftp, otherwise 443)"
     )
-    user: Text | None = Field(None, description="sftp: the login, required")
+    user: Text | None = Field(None, description="sftp: the user name, required")
     key: LocalPath | None = Field(
         None,
-        description="file on the machine with kbpg, required. sftp: the login's private key; gcs: the service "
-        "account's key, as JSON",
+        description="file on the controller, required. sftp: the user's private key; gcs: the service account's key, "
+        "as JSON",
     )
     fingerprint: Fingerprints = Field(
         (),
         description="sftp: fingerprint of the server's ECDSA key, or of its Ed25519 key if it has no ECDSA key, "
-        "SHA256:… as ssh-keygen -l prints it; required, no other key is taken",
+        "SHA256:… as ssh-keygen -l prints it; required, and no other key is accepted",
     )
     bucket: StoreName | None = Field(
         None,
-        description="s3, azure, gcs: the bucket, which Azure calls container; required, and there already",
+        description="s3, azure, gcs: the bucket (in Azure, the container); required, and must already exist",
     )
     region: StoreName | None = Field(None, description="s3: the bucket's region, required")
     account: StoreName | None = Field(None, description="azure: the storage account, required")
     path_style: bool = Field(
         False,
-        description="s3, azure: whether the bucket stands in the path of URLs and not in the host's name, as many "
-        "stores of one's own want it",
+        description="s3, azure: whether to use path-style URLs, with the bucket in the path instead of the host "
+        "name, as many self-hosted stores require",
     )
     ca: LocalPath | None = Field(
         None,
-        description="s3, azure: PEM file with the authority that signed the server's certificate (null: the public "
-        "ones)",
+        description="s3, azure: PEM file with the CA that signed the server's certificate (null: the public CAs)",
     )
 
 
 class Backup(Section):
-    """Where backups go, when they are made and how long they are kept."""
+    """Backup repositories, schedule and retention."""
 
     repositories: Annotated[
         tuple[Repository, ...], Field(strict=False, json_schema_extra={"minItems": 1}), EmptyList
     ] = Field(
-        description="where backups and archived WAL go, each to all of these: up to four, each type once"
+        description="repositories, each of which receives all backups and archived WAL: up to four, one per type"
     )
-    at: Times = Field(("02:00",), description="when a backup is made: a time of the day in UTC, or a list")
+    at: Times = Field(
+        ("02:00",), description="daily backup schedule: a time of day in UTC, or a list of times"
+    )
     full_every: Duration = Field(
         7 * DAY,
         ge=DAY,
         le=LONGEST,
-        description="seconds between two full backups, such as 7d; those between them hold what has changed",
+        description="seconds between full backups, such as 7d; the backups in between contain only changes",
     )
     keep: Duration = Field(
         14 * DAY,
         ge=DAY,
         le=LONGEST,
-        description="seconds back to which every moment can be restored, such as 14d; at least full_every",
+        description="seconds of retention, such as 14d: how far back point-in-time recovery reaches; at least "
+        "full_every",
     )
     prove_every: Duration = Field(
         7 * DAY,
         ge=0,
         le=LONGEST,
-        description="seconds between two proofs, in which the newest backup is restored, checked and thrown away; an "
-        "hour at least; 0: never",
+        description="seconds between restore tests, which restore the latest backup, verify it and discard the copy; "
+        "at least an hour; 0: never",
     )
     archive_timeout: Duration = Field(
         60,
         ge=10,
         le=HOUR,
-        description="seconds after which WAL is archived though its file is not full: no more is lost with all db "
-        "hosts",
+        description="seconds after which a partly filled WAL segment is archived, which limits the data loss if all "
+        "db hosts are lost",
     )
     disk_reserve: int = Field(
         5,
@@ -186,11 +189,11 @@ class Backup(Section):
     )
     stream_wal: bool = Field(
         False,
-        description="whether the proxy with the repository of type host receives WAL as it is written, so that no "
-        "more than 5 s are lost with all db hosts; it has that WAL unencrypted until it is archived",
+        description="whether to stream WAL to the proxy with the repository of type host, so that at most 5 s of "
+        "commits are lost if all db hosts are lost; that WAL is stored there unencrypted until it is archived",
     )
     encrypt: bool = Field(
         True,
-        description="whether the repositories are encrypted, with BACKUP_KEY of the credentials file; fixed once "
-        "there are backups",
+        description="whether to encrypt the repositories with BACKUP_KEY from the credentials file; cannot be "
+        "changed once there are backups",
     )

@@ -1,9 +1,8 @@
-"""YAML into plain values, with the line of each key and value, and nothing a reader could trip over.
+"""Parse YAML into plain values, with the position of each key and value, and validate single values.
 
-Built on PyYAML's event stream rather than its loaders, because kbpg must survive hostile or odd files:
-anchors, tags, duplicate keys, deep nesting and several documents are refused with their line. Plain scalars
-are read as YAML 1.2 does (only `true` and `false` are booleans); words that YAML 1.1 takes for booleans are
-kept as `Word`.
+Uses PyYAML's event stream instead of its loaders, because kbpg must survive hostile or odd files: anchors, tags,
+duplicate keys, deep nesting and multiple documents are rejected with their line number. Plain scalars are read as in
+YAML 1.2 (only `true` and `false` are booleans); words that YAML 1.1 reads as booleans are kept as `Yaml11Boolean`.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ import yaml
 from kbpg.local import EncodingError, decode
 
 MAX_BYTES = 1_000_000
-"""Larger files are no inventory: five hosts need about 1 kB."""
+"""Size limit of an inventory file; five hosts need about 1 kB."""
 MAX_DEPTH = 16
 MAX_NODES = 20_000
 
@@ -38,18 +37,17 @@ Loc = tuple[str | int, ...]
 
 
 class Word(str):
-    """An unquoted yes, no, on, off, y or n: text here, true or false to readers of YAML 1.1."""
+    """An unquoted yes, no, on, off, y or n: a string here, but a boolean in YAML 1.1."""
 
     __slots__ = ()
 
 
 class Padded(float):
-    """An unquoted whole number with zeros in front: decimal here, octal to readers of YAML 1.1."""
+    """An unquoted integer with leading zeros: decimal here, but octal in YAML 1.1. `written` keeps its digits."""
 
     __slots__ = ("written",)
 
     def __new__(cls, written: str) -> Padded:
-        """Return the number, which remembers its digits."""
         made = super().__new__(cls, written)
         made.written = written
         return made
@@ -59,7 +57,7 @@ class Padded(float):
 
 @dataclass(frozen=True)
 class InventoryProblem:
-    """Something wrong at a line (1-based, 0 for the file as a whole) and a path of the inventory."""
+    """An error at a line (1-based; 0 for the whole file) and path of the inventory."""
 
     line: int
     loc: Loc
@@ -67,7 +65,7 @@ class InventoryProblem:
 
 
 class DocumentError(Exception):
-    """The file is no YAML that kbpg reads; `problem` says where and why."""
+    """The file is not YAML that kbpg accepts; `problem` has the line and reason."""
 
     def __init__(self, line: int, text: str) -> None:
         super().__init__(text)
@@ -76,10 +74,10 @@ class DocumentError(Exception):
 
 @dataclass
 class Node:
-    """A value with its line, its text as written (plain scalars), and its children by key or index.
+    """A value with its line, its source text (for plain scalars), and its children by key or index.
 
-    `key`, `start` and `end` are where its key begins and its value begins and ends, in characters from the start of
-    the text; the end is exact for scalars and for what is in brackets (`flow`), a null that is not written has none.
+    `key`, `start` and `end` are the character offsets of its key and of the start and end of its value. `end` is
+    exact for scalars and flow-style collections (`flow`); an implicit null has no extent.
     """
 
     line: int
@@ -92,7 +90,7 @@ class Node:
     flow: bool = False
 
     def find(self, loc: Loc) -> tuple[int, Node | None]:
-        """Return the line nearest to `loc`, and the node there (None if there is none)."""
+        """Return the line nearest to `loc`, and the node at `loc` or None."""
         node = self
         for part in loc:
             child = node.children.get(part)
@@ -103,7 +101,7 @@ class Node:
 
 
 def read(data: bytes | str) -> tuple[Node, list[InventoryProblem]]:
-    """Return the root of one YAML document and its duplicate keys; raises DocumentError."""
+    """Parse one YAML document; return its root and the errors for duplicate keys. Raises DocumentError."""
     text = text_of(data) if isinstance(data, bytes) else data
     _refuse_controls(text)
     try:
@@ -113,33 +111,32 @@ def read(data: bytes | str) -> tuple[Node, list[InventoryProblem]]:
         where = f" (column {mark.column + 1})" if mark else ""
         what = ", ".join(part for part in (exc.context, exc.problem) if part)
         line = mark.line if mark else 0
-        raise _explained(text, line) or DocumentError(line + 1, f"not YAML: {what}{where}") from exc
+        raise _explained(text, line) or DocumentError(line + 1, f"invalid YAML: {what}{where}") from exc
 
 
 def _explained(text: str, number: int) -> DocumentError | None:
-    """Return what is wrong in line `number` (from 0), or the one before it, where that is known by sight."""
+    """Return a clearer error for a common mistake in line `number` (0-based) or the line before it."""
     lines = text.splitlines()
     for at in (number, number - 1):
         line = lines[at] if 0 <= at < len(lines) else ""
         if line.startswith("```"):
             return DocumentError(
-                at + 1, "``` is the frame of text copied from a chat or a README: remove the line"
+                at + 1,
+                "``` is a Markdown code fence, probably copied from a chat or a README: remove the line",
             )
         if re.match(" *\t", line):
-            return DocumentError(at + 1, "begins with a tab: indent with spaces")
+            return DocumentError(at + 1, "line is indented with a tab: use spaces")
         if found := _BLANKS.search(line.partition(" #")[0]):
             return DocumentError(at + 1, _blank(found[0]))
     return None
 
 
 def _blank(character: str) -> str:
-    return (
-        f"has U+{ord(character):04X}, a special space, as in text copied from a web page: type a plain space"
-    )
+    return f"contains the special space U+{ord(character):04X}, perhaps pasted from a web page: use a plain space"
 
 
 def text_of(data: bytes) -> str:
-    """Return the text of an inventory file. Raises DocumentError."""
+    """Decode the content of an inventory file. Raises DocumentError."""
     if len(data) > MAX_BYTES:
         raise DocumentError(1, f"too large for an inventory, the limit is {MAX_BYTES} bytes")
     try:
@@ -152,13 +149,11 @@ def _refuse_controls(text: str) -> None:
     control = _CONTROL.search(text)
     if control:
         line = text.count("\n", 0, control.start()) + 1
-        raise DocumentError(
-            line, f"the control character U+{ord(control[0]):04X} does not belong in a text file"
-        )
+        raise DocumentError(line, f"the control character U+{ord(control[0]):04X} is not allowed")
 
 
 class _Composer:
-    """Builds nodes from YAML events, without recursion so deep that Python's stack ends first."""
+    """Builds nodes from YAML events, limiting the depth so that Python's stack cannot overflow."""
 
     def __init__(self, text: str) -> None:
         self._events: Iterator[yaml.Event] = yaml.parse(text, Loader=_LOADER)
@@ -170,10 +165,12 @@ class _Composer:
         for event in self._events:
             if isinstance(event, yaml.DocumentStartEvent):
                 if root is not None:
-                    raise DocumentError(_line(event), "a second document starts here: wanted one")
+                    raise DocumentError(
+                        _line(event), "a second YAML document starts here: only one is allowed"
+                    )
                 root = self._node(next(self._events), ())
         if root is None:
-            raise DocumentError(1, "the file is empty: wanted cluster:, db: and proxies:")
+            raise DocumentError(1, "the file is empty: expected cluster:, db: and proxies:")
         return root, self._problems
 
     def _node(self, event: yaml.Event, loc: Loc) -> Node:
@@ -237,11 +234,11 @@ class _Composer:
 
 
 def _refuse_typography(event: yaml.ScalarEvent) -> None:
-    """Raise DocumentError for characters that look like YAML's own and are part of an unquoted text instead."""
+    """Raise DocumentError for typographic quotes and special spaces, which YAML would treat as part of the value."""
     if found := _BLANKS.search(event.value):
         raise DocumentError(_line(event), _blank(found[0]))
     if event.value[:1] and event.value[0] in _QUOTES:
-        raise DocumentError(_line(event), f"{event.value[0]} is no quote to YAML: write \" or '")
+        raise DocumentError(_line(event), f"{event.value[0]} is not a valid quote in YAML: use \" or '")
 
 
 def _line(event: yaml.Event) -> int:
@@ -257,7 +254,7 @@ def _end(event: yaml.Event) -> int:
 
 
 def plain_value(raw: str) -> object:
-    """Return what a plain scalar means: null, true, false, a number, a `Word`, or text."""
+    """Convert a plain scalar to None, a boolean, a number, a `Yaml11Boolean` or a string."""
     if raw in {"", "~", "null", "Null", "NULL"}:
         return None
     if raw in {"true", "True", "TRUE"}:
@@ -275,15 +272,15 @@ def plain_value(raw: str) -> object:
     return raw
 
 
-# --- Values as text: how messages and the reference show what an inventory holds ---
+# --- Formatting values ---
 
 
 UNITS = {"kB": 1024, "MB": 1024**2, "GB": 1024**3, "TB": 1024**4}
-"""Units of sizes, in bytes: PostgreSQL's own spelling and meaning (kB is 1024 bytes)."""
+"""Size units in bytes, spelled and defined as in PostgreSQL (kB is 1024 bytes)."""
 
 
 def shown(value: object) -> str:
-    """Return `value` as an inventory has it, cut to 60 characters, control characters escaped."""
+    """Format `value` for a message, in YAML notation, cut to 60 characters and with control characters escaped."""
     if value is None:
         return "null"
     if isinstance(value, bool):
@@ -299,7 +296,7 @@ def shown(value: object) -> str:
 
 
 def escaped(text: str) -> str:
-    r"""Return `text` with everything a terminal would obey as `\xNN` or `\uNNNN`."""
+    r"""Return `text` with unprintable characters escaped as `\xNN` or `\uNNNN`, so it is safe for a terminal."""
     return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
 
 
@@ -311,9 +308,8 @@ def human_size(size: int) -> str:
     return str(size)
 
 
-# --- Checks of single values: text, names, addresses, paths, versions ---
-# Each returns the value and raises `ValueError` with a sentence that says what was wanted; `load.py` adds the
-# place.
+# --- Validators for single values ---
+# Each returns the value, or raises `ValueError` saying what was expected; `load.py` adds the line and path.
 
 
 SHARED_DIRECTORIES = frozenset({"home", "media", "mnt", "opt", "root", "srv", "var"})
@@ -322,13 +318,13 @@ SYSTEM_DIRECTORIES = frozenset(
 )
 
 _NUMERIC = re.compile(r"[0-9.]+|(?=.*:)[0-9a-fA-F:.]+")
-"""What can only be meant as an address, IPv4 or IPv6."""
+"""Matches what can only be intended as an IPv4 or IPv6 address."""
 
 
 def text(value: Any) -> Any:
-    """Check one line of text that is not empty; what is no text at all is left to the type."""
+    """Validate one non-empty line of text. Other types are left to pydantic's type check."""
     if isinstance(value, Word):
-        raise ValueError(f'write "{value}", in quotes: many YAML readers take {value} for a boolean')  # noqa: TRY004
+        raise ValueError(f'write "{value}" in quotes: many YAML parsers read {value} as a boolean')  # noqa: TRY004
     if isinstance(value, str):
         if not value.strip():
             raise ValueError("must not be empty")
@@ -337,74 +333,73 @@ def text(value: Any) -> Any:
 
 
 def free_text(value: Any) -> Any:
-    """Check one line of text that may be empty."""
+    """Validate one line of text, which may be empty."""
     return value if value == "" else text(value)
 
 
 def printable(value: str) -> str:
-    """Check one line without control characters."""
+    """Reject line breaks and control characters."""
     bad = next((c for c in value if not c.isprintable()), None)
     if bad is not None:
         what = "a line break" if bad in "\r\n\u2028\u2029" else f"the control character U+{ord(bad):04X}"
-        raise ValueError(f"wanted one line of printable text, got {what} in {shown(value)}")
+        raise ValueError(f"expected one line of printable text, got {what} in {shown(value)}")
     return value
 
 
 def identifier(value: str) -> str:
-    """Check the name of a role or a database."""
+    """Validate a role or database name."""
     if len(value.encode()) > 63:
         length = len(value.encode())
         raise ValueError(
-            f"wanted at most 63 bytes (PostgreSQL cuts off the rest), got {length}: {shown(value)}"
+            f"expected at most 63 bytes (PostgreSQL truncates longer names), got {length}: {shown(value)}"
         )
     if not re.fullmatch(r"[a-z_][a-z0-9_]*", value):
         raise ValueError(
-            "wanted lower-case letters, digits and _, no digit first (such names mean the same with and "
+            "expected lower-case letters, digits and _, not starting with a digit (such names mean the same with and "
             f"without quotes in SQL, psql, pg_hba.conf and pgbouncer.ini), got {shown(value)}"
         )
     if value.startswith("pg_"):
-        raise ValueError(f"PostgreSQL keeps names that start with pg_ for itself: {shown(value)}")
+        raise ValueError(f"names that start with pg_ are reserved by PostgreSQL: {shown(value)}")
     return value
 
 
 def cluster_name(value: str) -> str:
-    """Check Patroni's scope."""
     if not re.fullmatch(r"[a-z][a-z0-9_-]{0,39}", value):
         raise ValueError(
-            "wanted 1 to 40 lower-case letters, digits, _ and -, a letter first (it is Patroni's scope and "
+            "expected 1 to 40 lower-case letters, digits, _ and -, starting with a letter (it is Patroni's scope and "
             f"part of file names), got {shown(value)}"
         )
     return value
 
 
 def host_name(value: str) -> str:
-    """Check an inventory name: one lower-case RFC 1123 label, so that no two members share a slot name."""
+    """Require one lower-case RFC 1123 label, so that no two hosts get the same replication slot name."""
     if not re.fullmatch(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", value):
         raise ValueError(
-            "wanted 1 to 63 lower-case letters, digits and -, no - at the ends (it becomes Patroni's member "
-            f"name and, with _ for -, a replication slot), got {shown(value)}"
+            "expected 1 to 63 lower-case letters, digits and -, not starting or ending with - (it becomes the "
+            f"Patroni member name and, with _ for -, a replication slot name), got {shown(value)}"
         )
     return value
 
 
 def address(value: str) -> str:
-    """Check the IPv4 address of a host."""
+    """Validate a host's IPv4 address."""
     try:
         parsed = ipaddress.ip_address(value)
     except ValueError:
         raise ValueError(_no_address(value)) from None
     if parsed.version != 4:
-        raise ValueError(f"wanted an IPv4 address, IPv6 is not supported yet: {shown(value)}")
+        raise ValueError(f"expected an IPv4 address (IPv6 is not supported yet), got {shown(value)}")
     return _names_one_host(value, parsed)
 
 
 def _names_one_host(value: str, parsed: ipaddress.IPv4Address | ipaddress.IPv6Address) -> str:
     for refused, what in (
-        (parsed.is_loopback, "a loopback address: nobody else can reach it"),
-        (parsed.is_unspecified, "the unspecified address: it names no host"),
-        (parsed.is_multicast, "a multicast address: it names no single host"),
-        (value == "255.255.255.255", "the broadcast address: it names no single host"),
-        (parsed.is_link_local, "a link-local address: it is not routed"),
+        (parsed.is_loopback, "a loopback address, which other hosts cannot reach"),
+        (parsed.is_unspecified, "the unspecified address, which does not identify a host"),
+        (parsed.is_multicast, "a multicast address, which does not identify a single host"),
+        (value == "255.255.255.255", "the broadcast address, which does not identify a single host"),
+        (parsed.is_link_local, "a link-local address, which is not routed"),
     ):
         if refused:
             raise ValueError(f"{shown(value)} is {what}")
@@ -413,17 +408,17 @@ def _names_one_host(value: str, parsed: ipaddress.IPv4Address | ipaddress.IPv6Ad
 
 def _no_address(value: str) -> str:
     if value == "localhost":
-        return '"localhost" is each host itself: wanted the address by which the other hosts reach it'
+        return '"localhost" cannot be used: give the address at which the other hosts reach this one'
     if re.search(r"[a-zA-Z]", value) and ":" not in value and "/" not in value:
         return (
-            f"wanted an IP address, not a host name: {shown(value)} (Raft compares addresses as strings, "
+            f"expected an IP address, not a host name: {shown(value)} (Raft compares addresses as strings, "
             "and a name may resolve differently on each host)"
         )
     return f"not an IP address: {shown(value)}"
 
 
 def endpoint(value: str) -> str:
-    """Check an address or DNS name that kbpg passes on; digits and dots alone must be an address."""
+    """Validate an IP address or DNS name; a value of only digits and dots must be an address."""
     if _NUMERIC.fullmatch(value):
         try:
             ipaddress.ip_address(value)
@@ -432,34 +427,36 @@ def endpoint(value: str) -> str:
         return value
     label = r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
     if len(value) > 253 or not re.fullmatch(rf"{label}(\.{label})*\.?", value):
-        raise ValueError(f"wanted an IP address or a host name, got {shown(value)}")
+        raise ValueError(f"expected an IP address or a host name, got {shown(value)}")
     return value
 
 
 def outside_endpoint(value: str) -> str:
-    """Check an address or DNS name that clients use."""
+    """Validate an IP address or DNS name that clients connect to."""
     endpoint(value)
     if value.rstrip(".").lower() == "localhost":
-        raise ValueError('"localhost" is each client itself: wanted an address or a name that clients reach')
+        raise ValueError('"localhost" cannot be used: give an address or name that clients can reach')
     if _NUMERIC.fullmatch(value):
         return _names_one_host(value, ipaddress.ip_address(value))
     return value
 
 
 def base_dir(value: str) -> str:
-    """Check the directory on the hosts: it stands in shell commands and in configuration files."""
+    """Validate a directory on the hosts, which is used in shell commands and configuration files."""
     if not re.fullmatch(r"(/[A-Za-z0-9._-]+)+", value) or {".", ".."} & set(value.split("/")):
         raise ValueError(
-            "wanted an absolute path of letters, digits and . _ - (no spaces, nothing a shell or a "
-            f"configuration file would read, no .., no / at the end), got {shown(value)}"
+            "expected an absolute path of letters, digits and . _ - (no spaces or other special characters, no .., "
+            f"no trailing /), got {shown(value)}"
         )
     first = value.split("/")[1]
     if value.count("/") == 1 and first in SHARED_DIRECTORIES:
         raise ValueError(
-            f"{value} is shared with others: wanted a directory of its own such as {value}/keybuzz"
+            f"{value} is shared with other software: use a dedicated directory such as {value}/keybuzz"
         )
     if first in SYSTEM_DIRECTORIES:
-        raise ValueError(f"/{first} is the system's, or emptied at boot: wanted a place such as /opt/keybuzz")
+        raise ValueError(
+            f"/{first} is a system directory or is emptied at boot: use a path such as /opt/keybuzz"
+        )
     return value
 
 
@@ -469,30 +466,28 @@ def overlap(one: str, other: str) -> bool:
 
 
 def local_path(value: str) -> str:
-    """Check a path on the controller."""
+    """Validate a path on the controller."""
     if value.startswith("~") and not value.startswith("~/"):
-        raise ValueError(f"only ~/ is expanded, another user's home is not: {shown(value)}")
+        raise ValueError(f"only ~/ is expanded, not another user's home directory: {shown(value)}")
     return value
 
 
 def user(value: str) -> str:
-    """Check a login name."""
     if not re.fullmatch(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,31}", value):
-        raise ValueError(f"wanted a login name, got {shown(value)}")
+        raise ValueError(f"expected a login name, got {shown(value)}")
     return value
 
 
 def jump(value: str) -> str:
-    """Check a jump host."""
     split_jump(value)
     return value
 
 
 def split_jump(value: str) -> tuple[str | None, str, int | None]:
-    """Return user, host and port of `[user@]host[:port]`, None where not given; IPv6 is in brackets."""
+    """Split `[user@]host[:port]`; omitted parts are None. An IPv6 address must be in brackets."""
     match = re.fullmatch(r"(?:([^@\s:]+)@)?(\[[0-9a-fA-F:.]+\]|[^@\s:]+)(?::(\d{1,5}))?", value)
     if not match or not 1 <= int(match[3] or 22) <= 65535:
-        raise ValueError(f"wanted user@host or user@host:port, got {shown(value)}")
+        raise ValueError(f"expected user@host or user@host:port, got {shown(value)}")
     return (
         user(match[1]) if match[1] else None,
         endpoint(match[2].strip("[]")),
@@ -501,64 +496,63 @@ def split_jump(value: str) -> tuple[str | None, str, int | None]:
 
 
 def fingerprints(value: Any) -> Any:
-    """Return the fingerprints of host keys, given as one or as a list; none where nothing is given."""
+    """Validate one host key fingerprint, a list of them or null, and return a tuple."""
     if value is None:
         return ()
     return tuple(map(_fingerprint, value if isinstance(value, list | tuple) else [value]))
 
 
 def _fingerprint(value: Any) -> str:
-    """Check a fingerprint as ssh-keygen prints it: the base64 of a SHA-256, 32 bytes, without padding."""
+    """Validate a fingerprint as ssh-keygen prints it: a 32-byte SHA-256 digest in base64, without padding."""
     digest = value.removeprefix("SHA256:") if isinstance(value, str) else ""
     try:
         whole = base64.b64decode(f"{digest}=", validate=True)
-        # The last character has two bits to spare: 43 characters that no ssh-keygen prints would never match
+        # The last character has two spare bits; a non-canonical encoding would never match a real fingerprint
         if len(digest) == 43 and base64.b64encode(whole).decode() == f"{digest}=" and digest != value:
             return f"SHA256:{digest}"
     except (binascii.Error, ValueError):
         pass
     raise ValueError(
-        "wanted the fingerprint of a host key, SHA256: and 43 characters of base64 (the second word of "
+        "expected a host key fingerprint, SHA256: followed by 43 characters of base64 (the second field of "
         f"ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub on that host), got {shown(value)}"
     )
 
 
 def release(value: str) -> str:
-    """Check a version of three numbers."""
     if not re.fullmatch(r"(0|[1-9]\d{0,4})(\.(0|[1-9]\d{0,4})){2}", value, re.ASCII):
-        raise ValueError(f"wanted a full version such as 4.1.5, got {shown(value)}")
+        raise ValueError(f"expected a full version such as 4.1.5, got {shown(value)}")
     return value
 
 
 def not_a_number(value: Any) -> Any:
-    """Check that a version of three numbers was not cut to two, which YAML reads as a number."""
+    """Reject a version with only two components, which YAML reads as a number."""
     if isinstance(value, (int, float)):
-        raise ValueError("wanted a full version such as 4.1.5, got a number")  # noqa: TRY004
+        raise ValueError("expected a full version such as 4.1.5, got a number")  # noqa: TRY004
     return value
 
 
 def python_release(value: str) -> str:
-    """Check a version of Python: 3.11 to 3.14 have wheels of all that Patroni needs."""
+    """Accept Python 3.11 to 3.14, for which all of Patroni's dependencies have wheels."""
     if value not in {"3.11", "3.12", "3.13", "3.14"}:
-        raise ValueError(f'wanted a Python version such as "3.12" (3.11 to 3.14), got {shown(value)}')
+        raise ValueError(f'expected a Python version such as "3.12" (3.11 to 3.14), got {shown(value)}')
     return value
 
 
 def image(value: str) -> str:
-    """Check an image reference, with or without a digest."""
+    """Validate an image reference, with or without a digest."""
     name, pinned, digest = value.partition("@")
     if not re.fullmatch(r"[a-z0-9]([a-zA-Z0-9._/:-]*[a-zA-Z0-9])?", name):
-        raise ValueError(f"wanted an image reference such as debian:trixie-slim, got {shown(value)}")
+        raise ValueError(f"expected an image reference such as debian:trixie-slim, got {shown(value)}")
     if pinned and not re.fullmatch(r"sha256:[0-9a-f]{64}", digest):
-        raise ValueError(f"wanted a digest of sha256: and 64 hexadecimal digits after @, got {shown(value)}")
+        raise ValueError(f"expected sha256: and 64 hexadecimal digits after @, got {shown(value)}")
     return value
 
 
 def version_tuple(value: str) -> tuple[int, ...]:
-    """Return `4.1.5` as (4, 1, 5), which compares as versions do."""
+    """Convert `4.1.5` to (4, 1, 5) for comparison."""
     return tuple(int(part) for part in value.split("."))
 
 
 def is_patroni_4(version: str) -> bool:
-    """Return whether such a Patroni knows quorum commit, and slots that outlive a member's key: new in 4.0.0."""
+    """Return whether this is Patroni 4.0 or newer, which has quorum commit and slots that outlive a member's key."""
     return version_tuple(version) >= (4, 0, 0)

@@ -1,9 +1,9 @@
-"""Changes to the text of an inventory: a value given, replaced or taken out, every other character as it was.
+"""Edit the text of an inventory: set, replace or remove a value and leave every other character unchanged.
 
-A loader that writes back what it read would put its own indentation, quotes and line widths into a file that people
-keep, and comments move where a section has nothing but comments, as in the shipped inventory. So the text itself is
-edited, at the places that `document.py` found, and read again: what it then says must be what it said before, but for
-the change. A commented default (`#ttl: 20`) becomes the line of its key.
+A round trip through a YAML library would impose its own indentation, quoting and line width, and would move the
+comments of sections that have only comments, as in the shipped inventory. So the text is edited at the positions that
+`document.py` found, and then parsed again to verify that nothing else changed. A commented default (`#ttl: 20`) is
+replaced by the new line for its key.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from kbpg.inventory.model import Inventory
 from kbpg.inventory.services import Timers, check_name
 from kbpg.inventory.types import for_postgresql, whole
 
-# --- KEY=VALUE for the cluster's configuration: which key of the inventory each means ---
+# --- Parsing KEY=VALUE arguments ---
 
 
 PARAMETERS = ("postgresql", "parameters")
@@ -36,13 +36,13 @@ _OWN_KEYS = {
     "max_connections": ("postgresql", "max_connections"),
     **{name: ("timers", name) for name in Timers.model_fields},
 }
-"""What has a key of its own in the inventory; every other name is a PostgreSQL setting under `parameters`."""
+"""Settings with a dedicated inventory key; any other name is a PostgreSQL setting under `parameters`."""
 _PREFIXES = ("postgresql.parameters.", "postgresql.", "timers.")
 
 
 @dataclass(frozen=True)
 class SettingChange:
-    """A setting by the name that PostgreSQL or Patroni has for it, and its text; None takes it out."""
+    """A PostgreSQL or Patroni setting, its inventory path and its new value; None removes it."""
 
     name: str
     path: tuple[str, ...]
@@ -50,23 +50,23 @@ class SettingChange:
 
     @property
     def of_postgresql(self) -> bool:
-        """Return whether PostgreSQL reads it, rather than Patroni or the proxies."""
+        """Whether this is a PostgreSQL setting, rather than one for Patroni or the proxies."""
         return self.path[0] == "postgresql"
 
     def __str__(self) -> str:
-        return f"{self.name}={self.value}" if self.value is not None else f"{self.name} taken out"
+        return f"{self.name}={self.value}" if self.value is not None else f"{self.name} unset"
 
 
 def assignments(words: Sequence[str], unset: Sequence[str] = ()) -> tuple[SettingChange, ...]:
-    """Return what `KEY=VALUE …` and the names to take out mean. Raises `UsageError` with every mistake."""
+    """Parse `KEY=VALUE` arguments and the names to unset. Raises `UsageError` listing every mistake."""
     found: list[SettingChange] = []
     problems: list[str] = []
     for word in words:
         name, equals, value = word.partition("=")
         if not equals or not name:
-            problems.append(f"wanted KEY=VALUE, got {word}")
+            problems.append(f"expected KEY=VALUE, got {word}")
         elif not value:
-            problems.append(f"{name}: has no value; --unset {name} takes it out of the inventory")
+            problems.append(f"{name}: has no value; use --unset {name} to remove it from the inventory")
         else:
             found.append(_assignment(name, value, problems))
     found += [_assignment(name, None, problems) for name in unset]
@@ -101,39 +101,39 @@ def _assignment(name: str, value: str | None, problems: list[str]) -> SettingCha
 
 
 def similar(name: str, known: Sequence[str]) -> str:
-    """Return a guess for an unknown name, as the end of a sentence; empty where nothing is like it."""
+    """Return a "did you mean" suffix for an unknown name; empty if there is no close match."""
     close = difflib.get_close_matches(name, [*known, *_OWN_KEYS], n=1)
     return f", did you mean {close[0]}?" if close else ""
 
 
-# --- The text of an inventory changed in one place ---
+# --- Editing the text ---
 
 
 INDENT = 2
-"""Columns that a key stands further in than its section, where no other key shows how many."""
+"""Indentation of a key within its section, if no sibling key shows what the file uses."""
 _PLAIN = re.compile(r"[A-Za-z0-9_./][A-Za-z0-9_./%+-]*( [A-Za-z0-9_./%+-]+)*|[-+][0-9.]+")
-"""What needs no quotes, in brackets either."""
+"""Matches scalars that need no quotes, even in flow style."""
 
 
 def given(text: str, path: Sequence[str], value: str) -> str:
-    """Return `text` with `value`, as somebody typed it, at `path`. Raises `UsageError` where it cannot be edited."""
+    """Set `path` to `value` as typed, which may be a number or boolean. Raises `UsageError` if that fails."""
     scalar = spelled(value)
     return _given(text, path, value, scalar, document.plain_value(value) if scalar == value else value)
 
 
 def given_text(text: str, path: Sequence[str], value: str) -> str:
-    """Return `text` with `value` at `path`, where text is wanted: `on` is a word there. Raises `UsageError`."""
+    """Set `path` to the string `value`, quoting it if needed, as for `on`. Raises `UsageError`."""
     return _given(text, path, value, quoted(value), value)
 
 
 def listed(text: str, key: str, entry: Mapping[str, str]) -> str:
-    """Return `text` with one more entry, of texts by name, in the list `key` of the inventory.
+    """Return `text` with `entry` appended to the top-level list `key`.
 
-    Raises `UsageError` where it cannot be edited.
+    Raises `UsageError` if the text cannot be edited.
     """
     shown = f"{{{', '.join(f'{name}: {quoted(value)}' for name, value in entry.items())}}}"
     root = _read(text)
-    wanted = _placed(root.value, (key,), [*_entries(root, key), dict(entry)])
+    expected = _placed(root.value, (key,), [*_entries(root, key), dict(entry)])
     if root.find((key,))[1] is None:
         text = _with_new(text, root, (key,), "[]")
         root = _read(text)
@@ -143,11 +143,11 @@ def listed(text: str, key: str, entry: Mapping[str, str]) -> str:
         found = text[: node.end].rstrip("] \t\r\n,") + f"{comma}{shown}]" + text[node.end :]
     else:
         found = _with_item(text, node, shown)
-    return _kept(found, wanted, (key,), shown)
+    return _kept(found, expected, (key,), shown)
 
 
 def _entries(root: Node, key: str) -> list[object]:
-    """Return what the list `key` has. Raises `UsageError` where it is none."""
+    """Return the entries of the list `key`. Raises `UsageError` if it is not a list."""
     value = root.children[key].value if key in root.children else None
     if value is not None and not isinstance(value, list):
         raise _no_way((key,), "a list")
@@ -155,7 +155,7 @@ def _entries(root: Node, key: str) -> list[object]:
 
 
 def _with_item(text: str, node: Node, shown: str) -> str:
-    """Return `text` with a line for one more entry, behind the last one; an empty list gets its first."""
+    """Return `text` with a line for a new entry at the end of the list, which may be empty."""
     last, column, behind = node, INDENT, node.key
     if node.children:
         column = _column(text, text.rfind("-", 0, node.children[0].start))
@@ -184,33 +184,33 @@ def _given(text: str, path: Sequence[str], value: str, scalar: str, meant: objec
 
 
 def taken_out(text: str, path: Sequence[str]) -> str:
-    """Return `text` without the key at `path`, where it is there. Raises `UsageError` where it cannot be edited."""
+    """Return `text` without the key at `path`, if present. Raises `UsageError` if the text cannot be edited."""
     root = _read(text)
     node = root.find(tuple(path))[1]
     parent = root.find(tuple(path[:-1]))[1]
     if node is None or parent is None:
         return text
-    if len(path) > 2 and len(parent.children) == 1:  # nothing is left of `parameters`
+    if len(path) > 2 and len(parent.children) == 1:  # `parameters` would be left empty
         return taken_out(text, path[:-1])
     found = _without_in_brackets(text, parent, node) if parent.flow else _without_lines(text, node)
     return _kept(found, _placed(root.value, path, None), path, None)
 
 
 def spelled(value: str) -> str:
-    """Return `value` as a YAML scalar that means what was typed: in quotes where it would read as something else."""
+    """Format `value` as a YAML scalar, quoted only if parsing would not preserve what was typed."""
     meant = document.plain_value(value)
     same = isinstance(meant, (Word, bool)) or (meant is not None and str(meant) == value)
     return value if same and _PLAIN.fullmatch(value) else json.dumps(value, ensure_ascii=False)
 
 
 def quoted(value: str) -> str:
-    """Return `value` as a YAML scalar that is text: in quotes where it would read as something else."""
+    """Format `value` as a YAML string, quoted if it would otherwise parse as something else."""
     plain = type(document.plain_value(value)) is str and _PLAIN.fullmatch(value)
     return value if plain else json.dumps(value, ensure_ascii=False)
 
 
 def _with_new(text: str, root: Node, path: Sequence[str], scalar: str) -> str:
-    """Return `text` with a key that is not there yet, below the sections that are."""
+    """Return `text` with a new key, creating any missing sections on its path."""
     depth, section = 0, root
     while depth < len(path) and path[depth] in section.children:
         section, depth = section.children[path[depth]], depth + 1
@@ -226,7 +226,7 @@ def _with_new(text: str, root: Node, path: Sequence[str], scalar: str) -> str:
 
 
 def _with_lines(text: str, root: Node, section: Node, rest: Sequence[str], scalar: str) -> str:
-    """Return `text` with a line for the key: that of its commented default, else behind all others of its section."""
+    """Return `text` with a line for the key, in place of its commented default or at the end of its section."""
     lines = text.splitlines(keepends=True)
     end = "\r\n" if lines and lines[0].endswith("\r\n") else "\n"
     top = section is root
@@ -250,7 +250,7 @@ def _with_lines(text: str, root: Node, section: Node, rest: Sequence[str], scala
 
 
 def _section_end(lines: Sequence[str], first: int, outer: int) -> int:
-    """Return the number of the line before which a section ends that begins after line `first` at column `outer`."""
+    """Return the index of the line after the section that starts at line `first`, with its key at column `outer`."""
     for number in range(first, len(lines)):
         line = lines[number]
         if line.strip() and not line.lstrip().startswith("#") and len(line) - len(line.lstrip()) <= outer:
@@ -259,7 +259,7 @@ def _section_end(lines: Sequence[str], first: int, outer: int) -> int:
 
 
 def _behind(lines: Sequence[str], first: int, last: int) -> int:
-    """Return the line after the last one that is neither empty nor a comment."""
+    """Return the index after the last line that is neither blank nor a comment."""
     while last > first and (not lines[last - 1].strip() or lines[last - 1].lstrip().startswith("#")):
         last -= 1
     return last
@@ -274,7 +274,7 @@ def _without_in_brackets(text: str, section: Node, node: Node) -> str:
 
 def _without_lines(text: str, node: Node) -> str:
     begin = text.rfind("\n", 0, node.key) + 1
-    while node.children:  # the end of a block is that of the last value in it
+    while node.children:  # a block ends where its last value ends
         node = list(node.children.values())[-1]
     end = text.find("\n", node.end)
     return text[:begin] + (text[end + 1 :] if end >= 0 else "")
@@ -285,7 +285,7 @@ def _column(text: str, position: int) -> int:
 
 
 def _placed(tree: object, path: Sequence[str], value: object) -> object:
-    """Return a copy of the plain values with `value` at `path`; None takes the key out."""
+    """Return a copy of `tree` with `value` at `path`; None removes the key."""
     found: dict[str, Any] = copy.deepcopy(tree) if isinstance(tree, dict) else {}
     section = found
     for key in path[:-1]:
@@ -300,7 +300,7 @@ def _placed(tree: object, path: Sequence[str], value: object) -> object:
 
 
 def _kept(text: str, wanted: object, path: Sequence[str], value: str | None) -> str:
-    """Return `text` if it reads as `wanted`. Raises `UsageError`."""
+    """Return `text` if it parses to `wanted`. Raises `UsageError` otherwise."""
     try:
         same = _filled(_read(text).value) == _filled(wanted)
     except UsageError:
@@ -311,7 +311,7 @@ def _kept(text: str, wanted: object, path: Sequence[str], value: str | None) -> 
 
 
 def _filled(tree: object) -> object:
-    """Return plain values in which an empty section is the same as none; text and numbers stay apart."""
+    """Normalize for comparison: an empty section equals null, and values of different types stay unequal."""
     if isinstance(tree, dict):
         return {key: _filled(value) for key, value in tree.items()} or None
     if isinstance(tree, list):
@@ -330,19 +330,19 @@ def _read(text: str) -> Node:
 
 
 def _no_way(path: Sequence[str], value: str | None) -> UsageError:
-    what = "take it out" if value is None else f"give it the value {value}"
+    what = "remove it" if value is None else f"set it to {value}"
     return UsageError(
-        f"{'.'.join(path)}: this inventory is not written in a way that kbpg can edit",
+        f"{'.'.join(path)}: kbpg cannot edit this key because of how the inventory is formatted",
         hint=f"{what} by hand, then: kbpg apply-all",
     )
 
 
-# --- An inventory file before and after a change that kbpg makes to it, and how it gets onto the disk ---
+# --- Writing the file ---
 
 
 @dataclass(frozen=True)
 class Edit:
-    """The file's content as it was read, as it is to be, and the inventory that the latter is."""
+    """A change to the inventory file: its content before and after, and the resulting inventory."""
 
     path: Path
     before: bytes
@@ -351,15 +351,14 @@ class Edit:
 
     @property
     def changes(self) -> bool:
-        """Return whether the file changes at all."""
         return self.before != self.after
 
     def write(self) -> None:
-        """Put the new content in place. Raises `UsageError` where the file is not the one that was read."""
+        """Write the new content. Raises `UsageError` if the file has changed since it was read."""
         self._replace(self.before, self.after)
 
     def restore(self) -> None:
-        """Put the old content back. Raises `UsageError` where somebody else has changed the file since."""
+        """Restore the old content. Raises `UsageError` if someone else has changed the file since."""
         self._replace(self.after, self.before)
 
     def _replace(self, old: bytes, new: bytes) -> None:
@@ -367,7 +366,9 @@ class Edit:
             return
         try:
             if self.path.read_bytes() != old:
-                raise UsageError(f"{self.path}: was changed by somebody else just now", hint="run it again")
+                raise UsageError(
+                    f"{self.path}: was modified by another process", hint="run the command again"
+                )
             replace(self.path, new)
         except OSError as error:
             raise UsageError(
@@ -376,10 +377,10 @@ class Edit:
 
 
 def edit(path: Path, assignments: Sequence[SettingChange]) -> Edit:
-    """Return the change of the inventory at `path`; nothing is written.
+    """Prepare an edit that applies `assignments` to the inventory at `path`; nothing is written.
 
-    A file that changes is UTF-8 afterwards, its lines end with LF, whatever it was before.
-    Raises `InventoryError` for a file that was wrong before, `UsageError` for values that make it wrong.
+    A changed file is always UTF-8 with LF line endings. Raises `InventoryError` if the file was already invalid, and
+    `UsageError` if the new values make it invalid.
     """
 
     def change(text: str) -> str:
@@ -391,7 +392,7 @@ def edit(path: Path, assignments: Sequence[SettingChange]) -> Edit:
 
 
 def edited(path: Path, change: Callable[[str], str]) -> Edit:
-    """Return what `change` makes of the text of the inventory at `path`, as `edit` does."""
+    """Like `prepare_settings_edit`, for an arbitrary `change` to the inventory's text."""
     before = content(path)
     parse(before, path)
     read = document.text_of(before)
@@ -402,17 +403,16 @@ def edited(path: Path, change: Callable[[str], str]) -> Edit:
     except InventoryError as error:
         problems = [problem.removeprefix(f"{path}:").partition(": ")[2] for problem in error.problems]
         raise UsageError(
-            problems[0] if len(problems) == 1 else "the inventory would not be right",
+            problems[0] if len(problems) == 1 else "the change would make the inventory invalid",
             detail=problems if len(problems) > 1 else (),
-            hint="docs/inventory.md has the bounds of every key",
+            hint="see docs/inventory.md for the allowed values of each key",
         ) from error
 
 
 def replace(path: Path, content: bytes) -> None:
-    """Make `content` the content of `path`, with its mode and owner; a symbolic link is followed.
+    """Atomically replace the content of `path`, keeping its mode and owner and following a symbolic link.
 
-    The file is always the old one or the new one, whenever the process is killed. Raises OSError; it is then
-    unchanged.
+    Raises OSError; the file is then unchanged.
     """
     file = Path(os.path.realpath(path))
     status = file.stat()

@@ -1,4 +1,4 @@
-"""Reading an inventory file: every problem at once, or an `Inventory`."""
+"""Load an inventory file into an `Inventory`, or report all its errors at once."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ if TYPE_CHECKING:
     from pydantic_core import ErrorDetails
 
 
-# --- From what pydantic reports to sentences with a line and a path ---
+# --- Translating pydantic's errors ---
 
 
 MAX_SHOWN = 200
-"""A file with more problems is no inventory; nobody reads on."""
+"""The maximum number of errors reported for one file."""
 
 _WANTED = {
     "string_type": "text",
@@ -59,7 +59,7 @@ _LIMITS = {
 
 
 def path_of(loc: Loc) -> str:
-    """Return ("proxies", 0, "address") as `proxies[0].address`."""
+    """Format ("proxies", 0, "address") as `proxies[0].address`."""
     text = ""
     for part in loc:
         name = f"[{part}]" if isinstance(part, int) else part if len(part) <= 80 else f"{part[:80]}…"
@@ -81,12 +81,12 @@ def render(file: str, problems: Iterable[InventoryProblem]) -> list[str]:
 
 
 def clean(loc: Loc) -> Loc:
-    """Return where the inventory has it: pydantic marks the key of a mapping with a last part of its own."""
+    """Strip the `[key]` marker that pydantic appends to the location of an invalid mapping key."""
     return loc[:-1] if loc and loc[-1] == "[key]" else loc
 
 
 def as_written(loc: Loc, root: Node) -> Loc:
-    """Return where the inventory has it: a plain word in place of a section stands at the section."""
+    """Return the section's path if the section is written in shorthand (`tls: require`), otherwise `loc`."""
     model = model_at(loc[:-1]) if loc else None
     if model and model.word == loc[-1]:
         node = root.find(loc[:-1])[1]
@@ -96,7 +96,6 @@ def as_written(loc: Loc, root: Node) -> Loc:
 
 
 def translate(error: ErrorDetails, root: Node) -> InventoryProblem:
-    """Return one of pydantic's errors as a problem."""
     loc = as_written(clean(error["loc"]), root)
     line, node = root.find(loc)
     return InventoryProblem(line, loc, _sentence(error, loc, node))
@@ -110,7 +109,7 @@ def _sentence(error: ErrorDetails, loc: Loc, node: Node | None) -> str:
         "extra_forbidden": lambda: _unknown(loc),
         "value_error": lambda: str(context["error"]),
         "literal_error": lambda: (
-            f"wanted {str(context['expected']).replace(chr(39), '')}, got {_written(node)}"
+            f"expected {str(context['expected']).replace(chr(39), '')}, got {_written(node)}"
         ),
     }
     if kind in special:
@@ -119,14 +118,14 @@ def _sentence(error: ErrorDetails, loc: Loc, node: Node | None) -> str:
         name, phrase = _LIMITS[kind]
         description = _description(loc)
         limit = human_size(context[name]) if description.startswith("bytes") else f"{context[name]:.12g}"
-        return f"wanted {phrase.format(limit)}, got {_written(node)} ({description})"
+        return f"expected {phrase.format(limit)}, got {_written(node)} ({description})"
     if kind in _WANTED:
-        return f"wanted {_WANTED[kind]}, got {_written(node)}{_quoting(kind, node)}"
+        return f"expected {_WANTED[kind]}, got {_written(node)}{_quoting(kind, node)}"
     return str(error["msg"])
 
 
 def _written(node: Node | None) -> str:
-    """Return the value as the file has it, text in quotes."""
+    """Format a value as written in the file, with strings in quotes."""
     if node is None or node.value is None:
         return "nothing"
     plain = node.raw and (isinstance(node.value, Word) or not isinstance(node.value, str))
@@ -135,13 +134,13 @@ def _written(node: Node | None) -> str:
 
 def _quoting(kind: str, node: Node | None) -> str:
     if node is not None and kind in ("int_type", "float_type") and isinstance(node.value, Padded):
-        return f": write {node.value:.0f}, some readers take a number that begins with 0 for octal"
+        return f": write {node.value:.0f}, because some YAML parsers read a leading 0 as octal"
     if node is not None and kind in ("int_type", "float_type") and isinstance(node.value, str):
         return separators(node.value)
     if kind != "string_type" or node is None or not isinstance(node.value, (bool, int, float)):
         return ""
     what = "true or false" if isinstance(node.value, bool) else f"the number {node.value:.12g}"
-    return f', which YAML reads as {what}: write "{node.raw}", in quotes'
+    return f', which YAML reads as {what}: write "{node.raw}" in quotes'
 
 
 def _unknown(loc: Loc) -> str:
@@ -153,7 +152,7 @@ def _unknown(loc: Loc) -> str:
     elsewhere = [name for name, inner in _sections().items() if loc[-1] in inner.model_fields]
     if elsewhere and not set(elsewhere) & {loc[0]}:
         return f"unknown key here, it belongs under {' or '.join(elsewhere)}"
-    return f"unknown key, wanted one of {', '.join(keys)}"
+    return f"unknown key, expected one of {', '.join(keys)}"
 
 
 @functools.cache
@@ -163,7 +162,7 @@ def _sections() -> dict[str, type[Section]]:
 
 
 def model_at(loc: Loc) -> type[Section] | None:
-    """Return the model of the section at `loc`, None where there is none."""
+    """Return the model of the section at `loc`, if any."""
     model: type[Section] | None = Inventory
     for part in loc:
         if isinstance(part, int):
@@ -174,7 +173,7 @@ def model_at(loc: Loc) -> type[Section] | None:
 
 
 def field_at(loc: Loc) -> FieldInfo | None:
-    """Return the field at `loc`, None where there is none."""
+    """Return the field at `loc`, if any."""
     model = model_at(loc[:-1])
     return model.model_fields.get(str(loc[-1])) if model and loc else None
 
@@ -184,7 +183,7 @@ def _description(loc: Loc) -> str:
     return (field.description or "").partition(" (null")[0] if field else ""
 
 
-# --- An inventory read from its file, and checked ---
+# --- Loading and validation ---
 
 
 _CHECK_HINT = "correct the file, then: kbpg inventory check"
@@ -199,17 +198,19 @@ def load(path: str | os.PathLike[str]) -> Inventory:
 
 
 def content(path: str | os.PathLike[str]) -> bytes:
-    """Return what is in the file, of one that is too large the beginning; raises InventoryError."""
+    """Read the file, up to one byte more than the size limit; raises InventoryError."""
     file = os.fspath(path)
     try:
         with Path(path).open("rb") as stream:
             return stream.read(document.MAX_BYTES + 1)
     except FileNotFoundError as exc:
         raise InventoryError(
-            [f"{file}: no such file"], hint="kbpg init writes one, -i PATH names another"
+            [f"{file}: no such file"], hint="create one with kbpg init, or specify another with -i PATH"
         ) from exc
     except IsADirectoryError as exc:
-        raise InventoryError([f"{file}: is a directory"], hint="name the inventory with -i PATH") from exc
+        raise InventoryError(
+            [f"{file}: is a directory"], hint="specify the inventory file with -i PATH"
+        ) from exc
     except OSError as exc:
         raise InventoryError([f"{file}: cannot be read: {(exc.strerror or str(exc)).lower()}"]) from exc
 
@@ -225,14 +226,16 @@ def parse(data: bytes | str, path: str | os.PathLike[str]) -> Inventory:
 
 
 def examine(data: bytes | str) -> tuple[Inventory | None, list[InventoryProblem]]:
-    """Return the inventory in `data`, None where it cannot be made, and every problem."""
+    """Return the inventory in `data` (None if it cannot be built) and all its errors."""
     try:
         root, problems = document.read(data)
     except DocumentError as exc:
         return None, [exc.problem]
     if not isinstance(root.value, dict):
         what = (
-            "is empty" if root.value is None else "wanted keys and values such as cluster:, db: and proxies:"
+            "is empty"
+            if root.value is None
+            else "expected keys and values such as cluster:, db: and proxies:"
         )
         return None, [InventoryProblem(1, (), what)]
     inventory, found = _validate(root)
@@ -259,9 +262,9 @@ def _validate(root: Node) -> tuple[Inventory | None, list[InventoryProblem]]:
 
 
 def _draft(value: Any, wrong: list[Loc]) -> Inventory | None:
-    """Return an inventory of what is right, with defaults and stand-ins for the rest, for the rules."""
+    """Build an inventory in which defaults and placeholders replace invalid values, so that the rules can run."""
     data = copy.deepcopy(value)
-    # Of an entry with a list in it, the whole list goes: its other parts can still be judged
+    # An error inside an entry's list drops the whole list; the rest of the entry can still be checked
     whole = {loc[:3] if loc[:1] in (("databases",), ("roles",)) else loc for loc in wrong}
     whole = {loc[:2] if loc[:2] == ("prepare", "allowed_clients") else loc for loc in whole}
     whole = {loc[:1] if loc[:1] == ("backup",) and _vital_to_backups(loc[-1]) else loc for loc in whole}
@@ -287,7 +290,7 @@ def _draft(value: Any, wrong: list[Loc]) -> Inventory | None:
 
 
 def _vital_to_backups(part: str | int) -> bool:
-    """Return whether nothing can be said of backups without this: an entry of repositories, its type, or the list."""
+    """Return whether `backup` cannot be checked without this: the repository list, an entry of it, or its type."""
     return isinstance(part, int) or part in ("repositories", "type")
 
 

@@ -1,4 +1,4 @@
-"""The inventory as a whole."""
+"""The inventory's top-level model, with hosts, databases, roles and failover presets."""
 
 from __future__ import annotations
 
@@ -64,38 +64,40 @@ from kbpg.inventory.types import (
 )
 from kbpg.local import expanded
 
-# --- Databases and roles besides the application's own: what a list entry of each may say ---
+# --- Additional databases and roles ---
 
 
 def _extension(value: str) -> str:
     if not re.fullmatch(r"[a-z][a-z0-9_-]{0,62}", value):
-        raise ValueError(f"wanted the name of an extension such as pg_trgm or uuid-ossp, got {shown(value)}")
+        raise ValueError(
+            f"expected the name of an extension such as pg_trgm or uuid-ossp, got {shown(value)}"
+        )
     return value
 
 
 def _target(value: str) -> str:
     parts = value.split(".")
     if len(parts) > 2:
-        raise ValueError(f"wanted a database or DATABASE.SCHEMA, got {shown(value)}")
+        raise ValueError(f"expected a database or DATABASE.SCHEMA, got {shown(value)}")
     for part in parts:
         document.identifier(part)
     return value
 
 
 def _group(value: str) -> str:
-    """Check the name of a role to be a member of: PostgreSQL's own are named in the rules."""
+    """Validate a role name in `member_of`. It may start with pg_; rules.py lists the predefined roles allowed."""
     if not re.fullmatch(r"[a-z_][a-z0-9_]{0,62}", value):
-        raise ValueError(f"wanted the name of a role, got {shown(value)}")
+        raise ValueError(f"expected the name of a role, got {shown(value)}")
     return value
 
 
 def _lower(value: Any) -> Any:
-    """Return the name of a setting in the case that it is compared in: PostgreSQL writes some as TimeZone."""
+    """Lower-case a setting's name for comparison: PostgreSQL spells some in mixed case, such as TimeZone."""
     return value.lower() if isinstance(value, str) else value
 
 
 def _setting(value: Any) -> Any:
-    """Check the value of a setting: text as it is written, a number, true or false, names as a list, or null."""
+    """Validate a setting's value: text (kept as written), a number, a boolean, a list of names, or null."""
     if isinstance(value, (list, tuple)) and all(isinstance(each, str) for each in value):
         return tuple(document.text(each) for each in value)
     if isinstance(value, Word):
@@ -106,20 +108,20 @@ def _setting(value: Any) -> Any:
         return document.printable(value)
     if value is None or (isinstance(value, (int, float)) and math.isfinite(value)):
         return value
-    raise ValueError(f"wanted text, a number, true, false, null or a list of names, got {shown(value)}")
+    raise ValueError(f"expected text, a number, true, false, null or a list of names, got {shown(value)}")
 
 
 ICU = "icu:"
-"""How the name of a locale begins that is not the C library's, but ICU's."""
+"""Prefix of a locale name that selects the ICU provider instead of libc."""
 UNNAMED = "unnamed_entry_of_"
-"""How the name begins that an entry without a usable one has while the rest of the inventory is judged."""
+"""Prefix of the placeholder name for an entry without a valid name, so that the rest can still be validated."""
 
 Extension = Annotated[Text, AfterValidator(_extension), WithJsonSchema({"type": "string"})]
 Target = Annotated[Text, AfterValidator(_target), WithJsonSchema({"type": "string"})]
 Group = Annotated[Text, AfterValidator(_group), WithJsonSchema({"type": "string"})]
 Access = Annotated[Literal["none", "connect", "read", "write", "create"], BeforeValidator(as_plain)]
 Setting = str | int | float | bool | tuple[str, ...] | None
-"""The value of a setting as the inventory has it; null takes it back."""
+"""A setting's value in the inventory; null resets the setting."""
 Settings = Annotated[
     dict[
         Annotated[SettingName, BeforeValidator(_lower)],
@@ -134,108 +136,113 @@ Settings = Annotated[
 
 
 class OwnDatabase(Section):
-    """One more database, or what the application's has more; PgBouncer serves it by its name, and as NAME_ro."""
+    """An additional database, or additions to the application database. PgBouncer serves it as NAME and NAME_ro."""
 
-    name: Identifier = Field(description="the database's name")
+    name: Identifier = Field(description="database name")
     owner: Identifier | None = Field(
-        None, description="who owns it: a role of the inventory (null: cluster.app_user)"
+        None, description="owner, which must be a role in the inventory (null: cluster.app_user)"
     )
     schemas: Annotated[tuple[Identifier, ...], Field(strict=False), EmptyList] = Field(
-        (), description="schemas besides public, owned by the database's owner"
+        (), description="schemas to create in addition to public, owned by the database's owner"
     )
     extensions: Annotated[tuple[Extension, ...], Field(strict=False), EmptyList] = Field(
-        (), description="extensions to create; vector has the version of versions.pgvector"
+        (), description="extensions to create; versions.pgvector sets the version of vector"
     )
     pool_size: int = Field(
         20,
         ge=1,
         le=10_000,
-        description="server connections of one PgBouncer to it, all roles together; as many again for reads",
+        description="server connections from each PgBouncer to this database, for all roles together; the read-only "
+        "pool has the same size",
     )
     locale: Text | None = Field(
         None,
-        description="how text is sorted and put into upper case: de_DE.UTF-8 of the C library, or icu:de of ICU; "
-        "fixed once the database is made (null: postgresql.locale)",
+        description="locale for collation and case conversion, such as de_DE.UTF-8 (libc) or icu:de (ICU); cannot be "
+        "changed once the database exists (null: postgresql.locale)",
     )
     settings: Settings = Field(
         {},
-        description="PostgreSQL's settings for sessions in it, such as {search_path: [sales, public]}; a role's own "
-        "go first. null takes one back; one that is removed here stays",
+        description="PostgreSQL settings for sessions in this database, such as {search_path: [sales, public]}; a "
+        "role's settings take precedence. null resets a setting; removing it here leaves it set",
     )
 
 
 class Grant(Section):
-    """What a role may do in one place. What the inventory names is made so; what it does not name stays."""
+    """A role's privileges on one database or schema. Privileges on objects not listed here are left unchanged."""
 
     on: Target = Field(description="a database, or DATABASE.SCHEMA")
     access: Access = Field(
-        description="on a database: connect, create (also schemas), none; in a schema: read, write, create (also "
-        "tables), none. A grant in a schema lets the role connect to its database"
+        description="on a database: connect, create (may also create schemas), none; on a schema: read, write, "
+        "create (may also create tables), none. A grant on a schema also lets the role connect to its database"
     )
 
 
 class OwnRole(Section):
-    """One more role, whose password is in the credentials file as POSTGRES_ROLE_NAME_PASS, or the application's."""
+    """An additional role, or additions to the application role.
 
-    name: Identifier = Field(description="the role's name")
-    login: bool = Field(True, description="whether it logs in; false: a group for others to be members of")
+    An additional role's password is POSTGRES_ROLE_NAME_PASS in the credentials file.
+    """
+
+    name: Identifier = Field(description="role name")
+    login: bool = Field(True, description="whether the role can log in; false: a group role")
     create_databases: bool = Field(
         False,
-        description="whether it may create databases, which are its own (CREATEDB): for tests that make one each",
+        description="whether the role may create databases (CREATEDB), which it then owns; useful for tests that "
+        "each create one",
     )
     connection_limit: Annotated[int, Field(ge=1, le=10_000)] | None = Field(
-        None, description="connections it may have, at least one for each proxy (null: no limit)"
+        None, description="maximum number of connections, at least one per proxy (null: no limit)"
     )
     idle_in_transaction_timeout: Duration | None = Field(
         None,
         ge=0,
         le=LONGEST_TIMEOUT,
-        description="seconds it may leave a transaction open and idle before PostgreSQL ends its session; 0: forever "
-        "(null: none is set, and one set by hand stays)",
+        description="seconds a session may be idle in a transaction before PostgreSQL terminates it; 0: no timeout "
+        "(null: not managed; a value set by hand is kept)",
     )
     statement_timeout: Duration | None = Field(
         None,
         ge=0,
         le=LONGEST_TIMEOUT,
-        description="seconds one of its statements may take; 0: forever (null: none is set, and one set by hand "
-        "stays)",
+        description="seconds a statement may run; 0: no timeout (null: not managed; a value set by hand is kept)",
     )
     settings: Settings = Field(
         {},
-        description="PostgreSQL's settings for its sessions, such as {hnsw.ef_search: 100, work_mem: 64MB}. null "
-        "takes one back; one that is removed here stays",
+        description="PostgreSQL settings for the role's sessions, such as {hnsw.ef_search: 100, work_mem: 64MB}. "
+        "null resets a setting; removing it here leaves it set",
     )
     member_of: Annotated[tuple[Group, ...], Field(strict=False), EmptyList] = Field(
         (),
-        description="roles whose rights it has: others of the inventory, or PostgreSQL's own such as pg_monitor",
+        description="roles whose privileges it inherits: other roles in the inventory, or predefined roles such as "
+        "pg_monitor",
     )
     grants: Annotated[tuple[Grant, ...], Field(strict=False), EmptyList] = Field(
-        (), description="what it may do where: entries with on and access"
+        (), description="privileges on databases and schemas: entries with on and access"
     )
     cascade: bool = Field(
         False,
-        description="whether others lose what they have from this role when it is taken from the role itself (false: "
-        "the role keeps that, and plan and apply-all say who has it)",
+        description="whether revoking a privilege from this role also revokes the grants that depend on it (false: "
+        "the role keeps the privilege, and plan and apply-all report who depends on it)",
     )
     direct_from: Annotated[tuple[IPv4Network, ...], Field(strict=False), EmptyList] = Field(
         (),
-        description="networks and addresses from which it may also connect to the db hosts themselves, past the "
-        "proxies, such as [10.30.0.7]: for a program that has to reach each node",
+        description="networks and addresses from which the role may also connect directly to the db hosts, bypassing "
+        "the proxies, such as [10.30.0.7]: for a client that must reach every node",
     )
 
 
-# --- The hosts and how SSH reaches them ---
+# --- Hosts and SSH ---
 
 
 Role = Literal["db", "proxy"]
 
 
 class SshSettings(Section):
-    """How SSH reaches the hosts, unless a host says otherwise."""
+    """SSH settings for all hosts; a host may override them."""
 
     user: UserName | None = Field(
         None,
-        description="login, root or a user who may sudo everything (null: ~/.ssh/config, else root)",
+        description="SSH user: root, or a user with unrestricted sudo (null: ~/.ssh/config, else root)",
     )
     port: SshPort | None = Field(None, description="SSH port of the hosts (null: ~/.ssh/config, else 22)")
     key: LocalPath | None = Field(
@@ -244,64 +251,65 @@ class SshSettings(Section):
     )
     jump: JumpHost | None = Field(
         None,
-        description="host to go through, as user@host:port, root if no user is named (null: ~/.ssh/config, else "
-        "directly)",
+        description="jump host, as user@host:port; the user defaults to root (null: ~/.ssh/config, else no jump "
+        "host)",
     )
     jump_fingerprint: Fingerprints = Field(
         (),
-        description="fingerprint of the jump host's key, SHA256:…, or a list; no other is taken (empty: known_hosts)",
+        description="fingerprint of the jump host's key, SHA256:…, or a list; no other key is accepted (empty: "
+        "known_hosts)",
     )
     known_hosts: LocalPath | None = Field(
-        None, description="file with the hosts' keys (null: ~/.ssh/config, else ~/.ssh/known_hosts)"
+        None, description="file with the host keys (null: ~/.ssh/config, else ~/.ssh/known_hosts)"
     )
     connect_timeout: Seconds = Field(
         10,
         ge=1,
         le=600,
-        description="seconds each stage of a login may take; unless it is set, status and diagnose give up sooner",
+        description="seconds each stage of a login may take; if not set, status and diagnose use a shorter timeout",
     )
     sudo: bool = Field(
         True,
-        description="whether to use sudo where the login is not root; a password that it wants is asked for once",
+        description="whether to use sudo if the SSH user is not root; kbpg prompts once if sudo needs a password",
     )
 
 
 class HostSsh(Section):
-    """What is different about SSH to this host; what is not given comes from `ssh:`."""
+    """SSH overrides for one host; the other settings come from `ssh:`."""
 
     host: Endpoint | None = Field(
-        None, description="address or name SSH connects to (null: ~/.ssh/config, else the host's address)"
+        None, description="address or name to connect to (null: ~/.ssh/config, else the host's address)"
     )
-    user: UserName | None = Field(None, description="login on this host")
+    user: UserName | None = Field(None, description="SSH user on this host")
     port: SshPort | None = Field(None, description="SSH port of this host")
     key: LocalPath | None = Field(None, description="private key file for this host")
-    jump: JumpHost | None = Field(None, description="host to go through, as user@host:port")
+    jump: JumpHost | None = Field(None, description="jump host, as user@host:port")
     jump_fingerprint: Fingerprints = Field(
         (),
-        description="fingerprint of this jump host's key; comes from `ssh:` only together with jump",
+        description="fingerprint of the jump host's key; inherited from `ssh:` only if jump is inherited too",
     )
     fingerprint: Fingerprints = Field(
         (),
         description="fingerprint of this host's key, SHA256:… as ssh-keygen -l prints it, or a list for several key "
-        "types; no other key is taken, and nobody is asked (empty: known_hosts)",
+        "types; no other key is accepted, and kbpg does not prompt (empty: known_hosts)",
     )
     known_hosts: LocalPath | None = Field(None, description="file with this host's key")
     connect_timeout: Seconds | None = Field(
         None, ge=1, le=600, description="seconds each stage of a login may take"
     )
-    sudo: bool | None = Field(None, description="whether to use sudo where the login is not root")
+    sudo: bool | None = Field(None, description="whether to use sudo if the SSH user is not root")
 
 
 class Host(Section):
-    """One server. Compares and hashes by value, so it can be a dictionary's key."""
+    """One server. Compared and hashed by value, so it can be a dictionary key."""
 
     role: ClassVar[Role]
 
-    name: HostName = Field(description="the host's name; on a db host also Patroni's member name")
+    name: HostName = Field(description="host name; for a db host, also its Patroni member name")
     address: Address = Field(
-        description="IPv4 address in the cluster's network, by which the other hosts reach this one"
+        description="IPv4 address in the cluster's network, at which the other hosts reach this one"
     )
-    ssh: HostSsh = Field(HostSsh(), description="what is different about SSH to this host")
+    ssh: HostSsh = Field(HostSsh(), description="SSH overrides for this host")
 
     def __str__(self) -> str:
         return self.name
@@ -321,10 +329,9 @@ class ProxyHost(Host):
 
 @dataclass(frozen=True)
 class Ssh:
-    """How the inventory wants one host reached: the host's own settings over those of all, paths absolute.
+    """The effective SSH settings of one host: its overrides merged with `ssh:`, with absolute paths.
 
-    None is what the inventory does not say: there ~/.ssh/config decides, then SSH's defaults and the host's
-    address.
+    None means not set in the inventory: ~/.ssh/config applies, then SSH's defaults and the host's address.
     """
 
     host: str | None
@@ -339,15 +346,15 @@ class Ssh:
     jump_fingerprints: tuple[str, ...] = ()
 
 
-# --- Failover presets: timers of Patroni, HAProxy and PgBouncer that belong together ---
-# A preset is the default of the keys it names, each of which may still be given by itself. The less a preset waits,
-# the more often a short disturbance (a paused virtual machine, a switch that restarts) costs a failover that was not
-# needed. Patroni wants `loop_wait + 2 * retry_timeout <= ttl`, and PgBouncer must let clients wait longer than a
-# failover takes (`inventory/prediction.py`); tests/unit/inventory/test_presets.py keeps both.
+# --- Failover presets ---
+# A preset provides matching defaults for Patroni, HAProxy and PgBouncer timers; each key can still be set explicitly.
+# The shorter the timers, the more often a brief disturbance (a paused virtual machine, a restarting switch) causes an
+# unnecessary failover. Patroni requires `loop_wait + 2 * retry_timeout <= ttl`, and PgBouncer must let clients wait
+# longer than a failover takes (`inventory/prediction.py`); tests/unit/inventory/test_presets.py checks both.
 
 
 DEFAULT: Final = "fast"
-"""What an inventory means that names none. New ones name theirs (inventory.yaml)."""
+"""The preset of an inventory without `failover`. New inventories set the key explicitly (inventory.yaml)."""
 
 PRESETS: Mapping[str, Mapping[str, Mapping[str, int]]] = {
     "instant": {
@@ -375,9 +382,9 @@ PRESETS: Mapping[str, Mapping[str, Mapping[str, int]]] = {
 
 
 def with_preset(value: Any) -> Any:
-    """Return the raw inventory with the keys of its preset filled in where it does not give them itself.
+    """Return the raw inventory with its preset's values filled in for the keys that it does not set.
 
-    What is no mapping, or names no preset, is returned as it is: the models say what is wrong with it.
+    A value that is not a mapping, or has an unknown preset, is returned unchanged for the models to reject.
     """
     if not isinstance(value, Mapping):
         return value
@@ -391,65 +398,68 @@ def with_preset(value: Any) -> Any:
     return filled
 
 
-# --- The inventory itself ---
+# --- The inventory ---
 
 
 Failover = Annotated[Literal["instant", "fast", "balanced", "tolerant"], BeforeValidator(as_plain)]
 
 
 METRICS_CONNECTIONS = 6
-"""Connections that the exporter may have to its PostgreSQL: one that stays, and one for each scrape under way."""
+"""The exporter's connection limit in PostgreSQL: one persistent connection, plus one per scrape in progress."""
 
 
 class Inventory(Section):
-    """What must be. Made by `kbpg.inventory.load`, which also checks the rules between the fields."""
+    """The desired state of a cluster. Created by `kbpg.inventory.load`, which also checks the cross-field rules."""
 
-    cluster: Cluster = Field(description="the cluster's names and its promise about acknowledged commits")
+    cluster: Cluster = Field(description="the cluster's names, client endpoints and replication mode")
     credentials: LocalPath = Field(
         "credentials/postgres.env", description="the credentials file, relative to the inventory"
     )
     versions: Versions = Field(Versions(), description="the versions to install")
     failover: Failover = Field(
         DEFAULT,
-        description="preset of the timers of Patroni, HAProxy and PgBouncer: the defaults of the keys listed under "
-        "Failover presets",
+        description="preset for the timers of Patroni, HAProxy and PgBouncer; it sets the defaults of the keys "
+        "listed under Failover presets",
     )
     timers: Timers = Field(
         Timers(),
         description="Patroni's timers; loop_wait + 2 * retry_timeout <= ttl",
     )
     ports: Ports = Field(Ports(), description="TCP ports, 1024 or higher")
-    postgresql: Postgresql = Field(Postgresql(), description="what PostgreSQL may use, and its settings")
-    haproxy: Haproxy = Field(Haproxy(), description="HAProxy's limits and how fast it notices")
+    postgresql: Postgresql = Field(Postgresql(), description="PostgreSQL's resources and settings")
+    haproxy: Haproxy = Field(Haproxy(), description="HAProxy's limits, health checks and routing")
     pgbouncer: Pgbouncer = Field(Pgbouncer(), description="PgBouncer's pools (transaction mode)")
     tls: Tls = Field(
-        Tls(), description="encryption between all programs and to clients; a plain word is the mode"
+        Tls(), description="encryption between all services and to clients; a single word sets the mode"
     )
     databases: Annotated[tuple[OwnDatabase, ...], Field(strict=False), EmptyList] = Field(
         (),
-        description="databases besides cluster.database, and what that one has more; one that is removed here is "
+        description="additional databases, and additions to cluster.database; a database that is removed here is "
         "reported, never dropped",
     )
     roles: Annotated[tuple[OwnRole, ...], Field(strict=False), EmptyList] = Field(
         (),
-        description="roles besides the superuser and the application's, and more about the application's; one that "
-        "is removed here is reported, never dropped",
+        description="additional roles, and additions to cluster.app_user; a role that is removed here is reported, "
+        "never dropped",
     )
-    backup: Backup | None = Field(None, description="backups, and where they go (null: none are made)")
+    backup: Backup | None = Field(
+        None, description="backup repositories, schedule and retention (null: no backups)"
+    )
     monitoring: Monitoring | None = Field(
         None,
-        description="metrics of all hosts and programs, and alarms (null: none but HAProxy's and Patroni's own)",
+        description="metrics of all hosts and services, and alerts (null: only HAProxy's and Patroni's built-in "
+        "metrics)",
     )
     ssh: SshSettings = Field(
-        SshSettings(), description="how SSH reaches the hosts, unless a host says otherwise"
+        SshSettings(), description="SSH settings for all hosts; a host may override them"
     )
     build: Build = Field(Build(), description="where and how the images are built")
     prepare: Prepare = Field(
-        Prepare(), description="what may be changed on the hosts, and what is asked of them"
+        Prepare(), description="what kbpg may change on the hosts, and what it requires of them"
     )
-    drills: Drills = Field(Drills(), description="how kbpg drill switches hosts off and on")
+    drills: Drills = Field(Drills(), description="how kbpg drill powers hosts off and on")
     db: Annotated[tuple[DbHost, ...], Field(strict=False, json_schema_extra={"minItems": 3})] = Field(
-        description="the hosts that run PostgreSQL: three, or a larger odd number; the first starts as leader"
+        description="the hosts that run PostgreSQL: three, or a larger odd number; the first is the initial primary"
     )
     proxies: Annotated[tuple[ProxyHost, ...], Field(strict=False, json_schema_extra={"minItems": 1})] = Field(
         description="the hosts that run HAProxy and PgBouncer: at least one, two for high availability"
@@ -464,12 +474,12 @@ class Inventory(Section):
 
     @property
     def path(self) -> Path:
-        """The inventory file, as it was given."""
+        """The path of the inventory file, as given."""
         return self._path
 
     @property
     def directory(self) -> Path:
-        """The absolute directory of the inventory file; relative paths in it start here."""
+        """The absolute directory of the inventory file, against which relative paths are resolved."""
         return self._path.absolute().parent
 
     @property
@@ -503,10 +513,10 @@ class Inventory(Section):
         return (*self.db, *self.proxies)
 
     def with_metrics_role(self) -> Inventory:
-        """Return it with the role of the exporters among its own, where there is monitoring.
+        """Return the inventory with the exporters' role added to `roles`, if monitoring is enabled.
 
-        So that one has a password, gets into PostgreSQL and PgBouncer, and is rotated as any other. It belongs in
-        after the rules have judged what the user wrote.
+        That role then gets a password, access to PostgreSQL and PgBouncer, and rotation like any other. Its name is
+        reserved, so call this after validation.
         """
         if self.monitoring is None:
             return self
@@ -521,13 +531,13 @@ class Inventory(Section):
 
     @property
     def monitoring_host(self) -> Host | None:
-        """The proxy that runs Prometheus and Alertmanager, None where there is none."""
+        """The proxy that runs Prometheus and Alertmanager, if any."""
         name = self.monitoring.server if self.monitoring else None
         return next((host for host in self.proxies if host.name == name), None)
 
     @property
     def repository_host(self) -> Host | None:
-        """The proxy whose disk holds backups, None where there is no repository of that type."""
+        """The proxy that holds the repository of type host, if any."""
         for repository in self.backup.repositories if self.backup else ():
             if repository.type == "host":
                 return self.host(repository.host) if repository.host else self.proxies[-1]
@@ -535,12 +545,12 @@ class Inventory(Section):
 
     @property
     def first_db(self) -> DbHost:
-        """The db host that leads after a first install."""
+        """The db host that is the primary after the first install."""
         return self.db[0]
 
     @property
     def images(self) -> BaseImages:
-        """The base images: those of `build.images`, or the ones that follow from `versions`."""
+        """The base images: from `build.images`, or derived from `versions`."""
         chosen, versions = self.build.images, self.versions
         return BaseImages(
             python=chosen.python or f"python:{versions.python}-slim-trixie",
@@ -550,51 +560,50 @@ class Inventory(Section):
         )
 
     def listens_at(self, proxy: Host) -> tuple[str, ...]:
-        """Return the addresses at which a proxy takes clients."""
+        """Return the addresses on which a proxy accepts clients."""
         return (EVERYWHERE,) if self.cluster.proxy_listen == "any" else (proxy.address, LOOPBACK)
 
     @property
     def login_roles(self) -> tuple[str, ...]:
-        """The names of the roles besides the application's that log in, and so have a password of their own."""
+        """The names of the additional roles that can log in, and therefore have a password."""
         return tuple(role.name for role in self.roles if role.login and role.name != self.cluster.app_user)
 
     @property
     def application_database(self) -> OwnDatabase:
-        """The application's database, with what `databases:` adds to it."""
+        """The application database, with its entry in `databases:` if it has one."""
         name = self.cluster.database
         return next((each for each in self.databases if each.name == name), OwnDatabase(name=name))
 
     @property
     def other_databases(self) -> tuple[OwnDatabase, ...]:
-        """The databases besides the application's."""
+        """All databases except the application database."""
         return tuple(each for each in self.databases if each.name != self.cluster.database)
 
     @property
     def all_databases(self) -> tuple[OwnDatabase, ...]:
-        """The application's database, then the others."""
+        """The application database, then the others."""
         return (self.application_database, *self.other_databases)
 
     @property
     def database_names(self) -> tuple[str, ...]:
-        """The names of the application's database and of all others."""
+        """The names of all databases, the application database first."""
         return tuple(database.name for database in self.all_databases)
 
     def owner_of(self, database: OwnDatabase) -> str:
-        """Return who owns a database of the list."""
         return database.owner or self.cluster.app_user
 
     def locale_of(self, database: OwnDatabase) -> str:
-        """Return the locale that a database gets when it is made."""
+        """Return the locale with which a database is created."""
         return database.locale or self.postgresql.locale
 
     @property
     def first_locale(self) -> str:
-        """The locale of the databases that a cluster is born with: the C library's in any case."""
+        """The locale for initdb, which is always a libc locale."""
         locale = self.postgresql.locale
         return "C.UTF-8" if locale.startswith(ICU) else locale
 
     def host(self, name: str) -> Host:
-        """Return the host of that name; raises UsageError."""
+        """Return the host with this name; raises UsageError."""
         for host in self.hosts:
             if host.name == name:
                 return host
@@ -606,15 +615,15 @@ class Inventory(Section):
         )
 
     def resolve(self, path: str) -> Path:
-        """Return `path` absolute: `~/` expanded, relative to the inventory's directory."""
+        """Return `path` as an absolute path, expanding `~/` and resolving it against the inventory's directory."""
         return self.directory / expanded(path)
 
     def sets_connect_timeout(self, host: Host) -> bool:
-        """Return whether the inventory itself gives a `connect_timeout` for `host`."""
+        """Return whether the inventory explicitly sets `connect_timeout` for `host`."""
         return bool(host.ssh.connect_timeout) or "connect_timeout" in self.ssh.model_fields_set
 
     def ssh_for(self, host: Host) -> Ssh:
-        """Return how SSH reaches `host`: its own settings first, then those of all hosts."""
+        """Return the effective SSH settings of `host`: its overrides, then those of `ssh:`."""
         own, shared = host.ssh, self.ssh
         key = own.key or shared.key
         known_hosts = own.known_hosts or shared.known_hosts
@@ -628,6 +637,6 @@ class Inventory(Section):
             connect_timeout=own.connect_timeout or shared.connect_timeout,
             sudo=shared.sudo if own.sudo is None else own.sudo,
             fingerprints=own.fingerprint,
-            # Of another jump host than all others' they would be wrong
+            # The shared fingerprints do not apply to a different jump host
             jump_fingerprints=own.jump_fingerprint or (() if own.jump else shared.jump_fingerprint),
         )

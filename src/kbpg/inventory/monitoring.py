@@ -1,4 +1,4 @@
-"""Monitoring: who reads the metrics, and the host that keeps them and sends alarms."""
+"""The inventory's `monitoring` section: who may scrape the metrics, and which host stores them and sends alerts."""
 
 from __future__ import annotations
 
@@ -12,29 +12,29 @@ DAY = 86400
 
 
 class Monitoring(Section):
-    """Exporters on every host, and, where `server` names a host, Prometheus and Alertmanager."""
+    """Exporters on every host, plus Prometheus and Alertmanager if `server` is set."""
 
     scrape_from: Annotated[tuple[Network, ...], Field(strict=False), EmptyList] = Field(
         (),
-        description="networks and addresses from which a Prometheus of your own reads the metrics, such as "
-        "[10.20.0.5], with prepare.firewall: managed; the hosts always may",
+        description="networks and addresses from which your own Prometheus may scrape the metrics, such as "
+        "[10.20.0.5]; requires prepare.firewall: managed. The cluster's hosts are always allowed",
     )
     server: HostName | None = Field(
         None,
-        description="the proxy that runs Prometheus and Alertmanager (null: none does; your own may read "
-        "the metrics)",
+        description="the proxy that runs Prometheus and Alertmanager (null: none; scrape the metrics with your own "
+        "Prometheus)",
     )
     keep: Duration = Field(
         15 * DAY,
         ge=3600,
         le=3650 * DAY,
-        description="seconds that this Prometheus keeps metrics, such as 15d",
+        description="seconds for which Prometheus on monitoring.server retains metrics, such as 15d",
     )
     receivers: LocalPath | None = Field(
         None,
-        description="file on the machine with kbpg that says who gets the alarms, in Alertmanager's own words "
-        "(null: nobody, they are shown only)",
+        description="file on the controller that defines the alert receivers, in Alertmanager's syntax "
+        "(null: alerts are displayed but not sent)",
     )
     check_every: Duration = Field(
-        300, ge=60, le=DAY, description="seconds between two looks of kbpg monitoring watch"
+        300, ge=60, le=DAY, description="seconds between the health checks of kbpg monitoring watch"
     )

@@ -1,4 +1,4 @@
-"""`docs/inventory.md` from the models: `python -m kbpg.inventory.reference > docs/inventory.md`."""
+"""Generate the inventory's JSON Schema and reference: `python -m kbpg.inventory.reference > docs/inventory.md`."""
 
 from __future__ import annotations
 
@@ -16,26 +16,26 @@ if TYPE_CHECKING:
     from pydantic.fields import FieldInfo
 
 
-# --- The presets as a table, with the recovery times predicted from them ---
+# --- Failover presets and their predicted recovery times ---
 
 
 PRESET_INTRODUCTION = f"""\
 ## Failover presets
 
-`failover` names the preset. The inventory that comes with kbpg names `instant`; one without this key has
-`{DEFAULT}`. A preset gives the defaults of the keys below, and a key that stands in its section wins. A leader that
-goes silent costs about its `ttl`. The longer the timers, the longer a network may stutter, or a virtual machine
-stand still, without a failover: [measurements](benchmarks.md#unnecessary-failovers).
+`failover` selects the preset. The inventory that comes with kbpg sets `instant`; without this key, the preset is
+`{DEFAULT}`. A preset provides the defaults of the keys below, and a key that you set overrides it. Failover from an
+unresponsive primary takes about `ttl`. Longer timers tolerate longer network interruptions and virtual machine pauses
+without a failover: [measurements](benchmarks.md#unnecessary-failovers).
 """
 PREDICTION = """\
-Predicted recovery times follow from these timers alone (`kbpg status` computes them from the inventory at hand): how
-long one client that writes through PgBouncer usually waits between two acknowledged writes, and in brackets from the
-luckiest moment for the fault to the unluckiest.
+Predicted recovery times follow from these timers alone; `kbpg status` computes them for your inventory. Each is the
+typical gap between two acknowledged writes of a client that connects through PgBouncer. The range in parentheses runs
+from the best to the worst timing of the fault.
 """
 
 
 def preset_inventory(name: str) -> Inventory:
-    """Return a smallest inventory with the preset `name`; its hosts have addresses for documentation (RFC 5737)."""
+    """Return a minimal inventory with the preset `name` and documentation addresses (RFC 5737)."""
     hosts = [{"name": f"host-{number}", "address": f"192.0.2.{number}"} for number in range(1, 5)]
     return Inventory.model_validate(
         {"cluster": {"name": "preset"}, "failover": name, "db": hosts[:3], "proxies": hosts[3:]}
@@ -43,7 +43,7 @@ def preset_inventory(name: str) -> Inventory:
 
 
 def preset_reference() -> str:
-    """Return the section: the keys of each preset, and its predicted recovery times."""
+    """Return the Markdown section with each preset's keys and predicted recovery times."""
     inventories = {name: preset_inventory(name) for name in PRESETS}
     keys = [(section, key) for section, values in PRESETS[DEFAULT].items() for key in values]
     values = {f"`{s}.{k}`": [f"`{PRESETS[name][s][k]}`" for name in PRESETS] for s, k in keys}
@@ -66,7 +66,7 @@ def _line(cells: Iterable[str]) -> str:
     return f"| {' | '.join(cells)} |"
 
 
-# --- The sections and keys as tables ---
+# --- Tables of sections and keys ---
 
 
 INTRODUCTION = """\
@@ -74,72 +74,72 @@ INTRODUCTION = """\
 
 <!-- Written by `python -m kbpg.inventory.reference`; change the models, not this file. -->
 
-One YAML file says what must be; `kbpg` reads it with `-i PATH`, by default `inventory.yaml` here.
-`cluster`, `db` and `proxies` are required. The file that comes with kbpg has every other key with its
-default, commented out.
+One YAML file describes the desired state of the cluster. `kbpg` reads `inventory.yaml` in the current directory, or
+the file given with `-i PATH`. `cluster`, `db` and `proxies` are required. The file that comes with kbpg lists every
+other key with its default, commented out.
 
-- `kbpg inventory check` names every problem of the file at once, with line and path; it contacts no host.
+- `kbpg inventory check` reports all errors in the file at once, with line and path, without contacting any host.
 - `kbpg inventory schema` prints its JSON Schema, for editors.
 
 How values are read:
 
-- The file is text in UTF-8, or in UTF-16 or UTF-32 as some editors on Windows save it, with any line ends and with or
-  without a byte order mark. Where `kbpg config set` changes it, it is UTF-8 with LF afterwards.
-- Sizes are bytes, or `kB`, `MB`, `GB`, `TB`, in upper or lower case. Each counts by 1024: `1.5GB`, `1.5 GiB` and
-  `1536M` are the same. Durations are seconds, or `90s`, `30m`, `1.5h`, `1h30m`, `2 days`.
-- A number may be in quotes, and may have `_` between its digits. A comma in a number is refused, and so is a
-  number that begins with 0: both mean different things to different readers.
+- The file may be in UTF-8, or in UTF-16 or UTF-32 as some Windows editors save it, with any line endings and with or
+  without a byte order mark. When `kbpg config set` changes it, it writes UTF-8 with LF.
+- Sizes are bytes, or `kB`, `MB`, `GB`, `TB`, in upper or lower case. Units are multiples of 1024: `1.5GB`, `1.5 GiB`
+  and `1536M` are the same. Durations are seconds, or `90s`, `30m`, `1.5h`, `1h30m`, `2 days`.
+- A number may be quoted, and may have `_` between its digits. Commas and leading zeros are rejected as ambiguous.
 - `tls: off` and `tls: require` are short for a section with this `mode`.
 - Paths are relative to the inventory's directory; `~/` is expanded.
-- Where `true` or `false` is wanted, `yes`, `on`, `no` and `off` mean the same. Where text is wanted they are refused
-  without quotes, and so is an unquoted `3.10`, because other YAML readers take them for something else.
-- Values under `postgresql.parameters` are PostgreSQL's. Units in another spelling get PostgreSQL's: `64M` becomes
-  `64MB`, `1h30m` becomes `90min`. `5m` is refused: it could be minutes or megabytes.
-- Names of roles and databases are lower-case letters, digits and `_`: such names mean the same with and
+- A boolean may also be written as `yes`, `on`, `no` or `off`. Where text is expected, these words must be quoted, and
+  so must `3.10`, because YAML parsers read them as other types.
+- Values under `postgresql.parameters` are passed to PostgreSQL, with units converted to its spelling: `64M` becomes
+  `64MB`, `1h30m` becomes `90min`. `5m` is rejected: it could be minutes or megabytes.
+- Role and database names consist of lower-case letters, digits and `_`: such names mean the same with and
   without quotes in SQL, psql, `pg_hba.conf` and `pgbouncer.ini`.
-- Anchors, aliases, merge keys, tags, duplicate keys and a second document are refused.
+- Anchors, aliases, merge keys, tags, duplicate keys and multiple documents are rejected.
 """
 
 RULES = """\
-## Rules between the keys
+## Validation rules
 
-- Three db hosts, or a larger odd number; at least one proxy. Names and addresses differ across both lists.
-- Addresses are IPv4 addresses, not names: Raft compares them as strings. Loopback, multicast, link-local and
-  unspecified addresses are refused.
-- `loop_wait + 2 * retry_timeout <= ttl`, or Patroni refuses the timers.
-- With a `ttl` below 20 s, `prepare.max_clock_skew` is at most `ttl - loop_wait - retry_timeout - 1`.
-- Ports differ where they meet: `postgresql`, `patroni`, `raft` and SSH on the db hosts; `primary`,
+- There must be three db hosts, or a larger odd number, and at least one proxy. Names and addresses must be unique
+  across both lists.
+- Addresses must be IPv4 addresses, not names, because Raft compares them as strings. Loopback, multicast, link-local
+  and unspecified addresses are rejected.
+- Patroni requires `loop_wait + 2 * retry_timeout <= ttl`.
+- With a `ttl` below 20 s, `prepare.max_clock_skew` must be at most `ttl - loop_wait - retry_timeout - 1`.
+- Ports on the same host must differ: `postgresql`, `patroni`, `raft` and SSH on the db hosts; `primary`,
   `replicas`, `stats`, `pgbouncer` and SSH on the proxies.
-- No host is called `ca` or `kbpg`: their certificates' files are not a host's.
-- With `firewall: managed` no SSH port, whichever way SSH goes, is one of the ports of kbpg on that host.
-  `allowed_clients` needs it, holds networks without host bits, no names, and not everyone's addresses.
-- `load_balancer` is none of the hosts. `app_user` is not the superuser.
-- `fingerprint` is one `SHA256:…` or a list, 43 characters of base64, as `ssh-keygen -lf` prints it on the host.
-  Which of its keys a host shows is agreed in the connection: pin all of them, or at least the ed25519 one, which
-  kbpg asks for first. Pinned, no other key is taken, not with `--accept-new-host-keys` either, and no entry in
-  known_hosts is needed; an entry of the same type with another key, or a revoked key, still stops.
-- Names under `databases` and `roles` are all different, also from `cluster.superuser` and from `NAME_ro`, by which
-  PgBouncer serves each database for reads. Owners, groups and the places of grants are in the inventory.
-- An entry of `databases` may name `cluster.database`, and one of `roles` `cluster.app_user`: it adds to what these
-  have anyway. The application's role owns the application's database, whose pools are `pgbouncer.pool_size` and
-  `pgbouncer.read_pool_size`.
-- Patroni is 3.3.6 or newer, 3.3 or 4.x. `synchronous: quorum` needs Patroni 4; with 3.3 it becomes Patroni's
-  `synchronous_mode: true` with named replicas: the death of one stalls commits for up to `ttl`.
-- `haproxy.memory_limit`, where it is given, is at least 128 MB and 105 kB for each of `max_connections`;
-  `pgbouncer.memory_limit` at least 64 MB and 64 kB for each client and each connection of its pools
-  (`src/kbpg/inventory/rules.py`). Left out, it is as much, and never less than 1 GB.
-- `max_parallel_maintenance_workers` stays 0 while pgvector is 0.6.0 to 0.8.1 (CVE-2026-3172).
-- `wal_keep_size` below 16 MB becomes 16 MB, the least that Patroni takes. `maintenance_work_mem` becomes what
-  `shared_buffers` leave of the smallest db host's memory, where it is more: a parallel build of an HNSW index
-  takes all of it at once. `plan` and `apply-all` say so. The container's `/dev/shm` is as large as
-  `maintenance_work_mem` and `work_mem` need, and 8 GB at least; a larger one replaces the containers, one after the
-  other.
-- `backup.repositories` has each type once, with the keys that the table names for it. `backup.keep` is at least
-  `backup.full_every`. With `backup`, `archive_mode`, `archive_command`, `archive_library` and `archive_timeout` may
-  not stand under `postgresql.parameters`.
-- `synchronous_commit` may not be `off` or `local`, unless `cluster.synchronous` is `off`.
-- `wal_level` is `replica` or `logical`. A change restarts every node; before the way back logical slots have to be
-  dropped (see [configuration.md](configuration.md#logical-replication)).
+- A host cannot be named `ca` or `kbpg`, because kbpg already uses certificate files with these names.
+- With `firewall: managed`, a host's SSH port must differ from kbpg's ports on that host, even if SSH uses another
+  address. `allowed_clients` requires `firewall: managed`. It takes networks without host bits, not names, and must
+  not cover all addresses.
+- `load_balancer` must not be one of the hosts. `app_user` must not be the superuser.
+- `fingerprint` is one `SHA256:…` value (43 characters of base64, as `ssh-keygen -lf` prints it on the host) or a
+  list. The host key type is negotiated per connection, so pin all keys, or at least the ed25519 key, which kbpg
+  prefers. With a pinned key, no other key is accepted, even with `--accept-new-host-keys`, and no known_hosts entry
+  is needed. An entry with a different key of the same type, or a revoked key, is still an error.
+- Names under `databases` and `roles` must be unique, and must differ from `cluster.superuser` and from `NAME_ro`,
+  PgBouncer's read-only name for each database. Owners, groups and the objects of grants must be in the inventory.
+- An entry in `databases` may name `cluster.database`, and an entry in `roles` may name `cluster.app_user`, to add to
+  their configuration. The application role always owns the application database, whose pool sizes are
+  `pgbouncer.pool_size` and `pgbouncer.read_pool_size`.
+- Patroni must be 3.3 (3.3.6 or newer) or 4.x. `synchronous: quorum` needs Patroni 4; with 3.3 it becomes
+  `synchronous_mode: true` with named synchronous standbys, and losing one stalls commits for up to `ttl`.
+- `haproxy.memory_limit`, if set, must be at least 128 MB plus 105 kB for each of `max_connections`.
+  `pgbouncer.memory_limit` must be at least 64 MB plus 64 kB for each client and server connection
+  (`src/kbpg/inventory/rules.py`). The default is that minimum or 1 GB, whichever is larger.
+- `max_parallel_maintenance_workers` must stay 0 with pgvector 0.6.0 to 0.8.1 (CVE-2026-3172).
+- A `wal_keep_size` below 16 MB is raised to 16 MB, Patroni's minimum. `maintenance_work_mem` is capped at the memory
+  that `shared_buffers` leaves on the smallest db host, because a parallel HNSW index build allocates all of it at
+  once. `plan` and `apply-all` report these adjustments. The container's `/dev/shm` is sized for
+  `maintenance_work_mem` and `work_mem`, and is at least 8 GB; increasing it recreates the containers one at a time.
+- `backup.repositories` may have one repository of each type, with the keys that the table lists for that type.
+  `backup.keep` must be at least `backup.full_every`. With `backup`, you cannot set `archive_mode`, `archive_command`,
+  `archive_library` or `archive_timeout` under `postgresql.parameters`.
+- `synchronous_commit` must not be `off` or `local`, unless `cluster.synchronous` is `off`.
+- `wal_level` must be `replica` or `logical`. A change restarts every node. Drop all logical slots before changing it
+  back to `replica` (see [configuration.md](configuration.md#logical-replication)).
 """
 
 
@@ -255,7 +255,7 @@ def _owned() -> str:
     lines = [
         "## PostgreSQL settings that cannot be set",
         "",
-        "Everything else PostgreSQL knows can stand under `postgresql.parameters`, in lower case.",
+        "Any other PostgreSQL setting can be set under `postgresql.parameters`, in lower case.",
         "",
         "| setting | why |",
         "|---|---|",
@@ -264,7 +264,12 @@ def _owned() -> str:
 
 
 def _reserved() -> str:
-    lines = ["## Reserved names", "", "Besides all names that start with `pg_`.", ""]
+    lines = [
+        "## Reserved names",
+        "",
+        "All names that start with `pg_` are reserved, as are the following.",
+        "",
+    ]
     for title, names in (("roles", {**RESERVED_ROLES}), ("databases", RESERVED_DATABASES)):
         lines.append(f"- {title}: " + ", ".join(f"`{name}` ({why})" for name, why in names.items()))
     lines.append("- the application role also cannot be `postgres`")
@@ -275,13 +280,13 @@ if __name__ == "__main__":
     sys.stdout.write(reference())
 
 
-# --- The JSON Schema of the inventory, for editors ---
+# --- JSON Schema ---
 
 
 def json_schema() -> dict[str, Any]:
     """Return the JSON Schema (2020-12) of an inventory file, with descriptions and defaults.
 
-    It knows single values only: the rules between fields are `kbpg inventory check`'s.
+    It validates single values only; `kbpg inventory check` also checks the cross-field rules.
     """
     schema = Inventory.model_json_schema(mode="validation")
     definitions = schema["$defs"]
@@ -312,14 +317,14 @@ def sections(model: type[Section]) -> Iterator[type[Section]]:
 
 
 def _word(schema: dict[str, Any]) -> dict[str, Any]:
-    """Return the schema of a plain word that stands for a section: that of the key it means."""
+    """Return the schema of a section's scalar shorthand, given the schema of the key that it sets."""
     return {key: schema[key] for key in ("enum", "type") if key in schema}
 
 
 def _bounds(schema: dict[str, Any], metadata: list[Any]) -> None:
-    """Put in the bounds that a kind of value with a schema of its own (sizes, durations) leaves out.
+    """Add the bounds that types with a custom schema (sizes, durations) omit.
 
-    Where the value may be null, pydantic writes them in words of its own, which no editor knows.
+    For nullable values, pydantic emits them under its own keywords, which editors do not understand.
     """
     value = next((each for each in schema.get("anyOf", ()) if each.get("type") != "null"), schema)
     for bound in metadata:

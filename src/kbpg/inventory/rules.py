@@ -1,7 +1,7 @@
-"""What must hold between the fields of an inventory.
+"""Validation rules that involve several fields of an inventory.
 
-A rule names the paths it reads; it is left out when one of them is wrong by itself, so that one mistake gives
-one problem.
+Each rule lists the paths that it reads, and is skipped if one of them is invalid, so that one mistake produces one
+error.
 """
 
 from __future__ import annotations
@@ -23,22 +23,22 @@ from kbpg.inventory.types import (
     read_name,
 )
 
-# --- What must hold between the hosts: how many, all different, each reachable ---
+# --- Hosts and ports ---
 
 
 Found = tuple[Loc, str]
-"""Where a rule is broken, and how."""
+"""The path at which a rule is violated, and the error message."""
 
 DB_PORTS = ("postgresql", "patroni", "raft")
 PROXY_PORTS = ("primary", "replicas", "stats", "pgbouncer")
 DB_METRICS = ("host_metrics", "postgresql_metrics")
 PROXY_METRICS = ("host_metrics", "pgbouncer_metrics")
 SERVER_PORTS = ("prometheus", "alertmanager")
-"""With monitoring; the last on the proxy that `monitoring.server` names."""
+"""The ports on the proxy that `monitoring.server` names."""
 METRICS_PORTS = (*dict.fromkeys((*DB_METRICS, *PROXY_METRICS)), *SERVER_PORTS)
 
 SSH_PORT = 22
-"""Unless the inventory says otherwise; what ~/.ssh/config says is looked at when a connection is made."""
+"""The default if the inventory sets no port; ~/.ssh/config is consulted only when connecting."""
 
 
 def db_count(inventory: Inventory) -> Iterator[Found]:
@@ -46,18 +46,18 @@ def db_count(inventory: Inventory) -> Iterator[Found]:
     if count < 3:
         yield (
             ("db",),
-            f"wanted at least three hosts, got {count}: a quorum that survives one host needs three",
+            f"expected at least three hosts, got {count}: a quorum needs three to survive the loss of one",
         )
     elif count % 2 == 0:
         yield (
             ("db",),
-            f"wanted an odd number of hosts, got {count}: {count} survive no more failures than {count - 1}",
+            f"expected an odd number of hosts, got {count}: {count} tolerate no more failures than {count - 1}",
         )
 
 
 def proxy_count(inventory: Inventory) -> Iterator[Found]:
     if not inventory.proxies:
-        yield ("proxies",), "wanted at least one host"
+        yield ("proxies",), "expected at least one host"
 
 
 def _placed(inventory: Inventory) -> list[tuple[Loc, str, str]]:
@@ -78,7 +78,7 @@ def unique_hosts(inventory: Inventory) -> Iterator[Found]:
 def names_of_files(inventory: Inventory) -> Iterator[Found]:
     for loc, name, _ in _placed(inventory):
         if name in TAKEN:
-            yield (*loc, "name"), f'"{name}" is reserved: {name}.crt and {name}.key are not those of a host'
+            yield (*loc, "name"), f'"{name}" is reserved: kbpg already uses {name}.crt and {name}.key'
 
 
 def unique_ssh(inventory: Inventory) -> Iterator[Found]:
@@ -89,7 +89,7 @@ def unique_ssh(inventory: Inventory) -> Iterator[Found]:
         first = seen.setdefault((server, port, ssh.jump), host)
         if first is not host and first.address != address and first.name != name:
             place = (*loc, "ssh", "host") if ssh.host else (*loc, "address")
-            yield place, f"SSH to {server} port {port} already reaches {first.name}"
+            yield place, f"{server} port {port} is already the SSH address of {first.name}"
 
 
 def load_balancer_is_no_host(inventory: Inventory) -> Iterator[Found]:
@@ -97,18 +97,18 @@ def load_balancer_is_no_host(inventory: Inventory) -> Iterator[Found]:
         if inventory.cluster.load_balancer == address:
             yield (
                 ("cluster", "load_balancer"),
-                f'"{address}" is the address of {name}: wanted one outside the cluster, or null',
+                f'"{address}" is the address of {name}: use an address outside the cluster, or null',
             )
 
 
 def _ports_by_hosts(inventory: Inventory) -> tuple[tuple[tuple[Host, ...], tuple[str, ...]], ...]:
-    """Return the hosts that listen on ports, and the keys of these ports."""
-    keeper, server = inventory.repository_host, inventory.monitoring_host
+    """Return groups of hosts, each with the keys of the ports that they listen on."""
+    repository_host, server = inventory.repository_host, inventory.monitoring_host
     monitored = inventory.monitoring is not None
     return (
         (inventory.db, DB_PORTS),
         (inventory.proxies, PROXY_PORTS),
-        ((keeper,) if keeper else (), ("backup",)),
+        ((repository_host,) if repository_host else (), ("backup",)),
         (inventory.hosts if monitored else (), ("host_metrics",)),
         (inventory.db if monitored else (), ("postgresql_metrics",)),
         (inventory.proxies if monitored else (), ("pgbouncer_metrics",)),
@@ -117,31 +117,31 @@ def _ports_by_hosts(inventory: Inventory) -> tuple[tuple[tuple[Host, ...], tuple
 
 
 def backup_port(inventory: Inventory) -> Iterator[Found]:
-    """The port of backups counts where a proxy keeps some: other inventories may use its number for another."""
+    """The backup port must be unique only if a proxy holds a repository; otherwise it is not used."""
     port = inventory.ports.backup
     same = [key for key in PROXY_PORTS if getattr(inventory.ports, key) == port]
     if inventory.repository_host and same:
-        yield ("ports", "backup"), f"{port} is also ports.{same[0]}, both are on a proxy"
+        yield ("ports", "backup"), f"{port} is already used by ports.{same[0]} on a proxy"
 
 
 def metrics_ports(inventory: Inventory) -> Iterator[Found]:
-    """So do those of monitoring: each differs from all others on its hosts."""
+    """With monitoring, each of its ports must differ from all other ports on the same hosts."""
     if inventory.monitoring is None:
         return
-    keeper, server = inventory.repository_host, inventory.monitoring_host
+    repository_host, server = inventory.repository_host, inventory.monitoring_host
     on_proxies = (
         *PROXY_PORTS,
-        *(("backup",) if keeper else ()),
+        *(("backup",) if repository_host else ()),
         *PROXY_METRICS,
         *(SERVER_PORTS if server else ()),
     )
-    told = set[str]()
+    reported = set[str]()
     for keys, where in (((*DB_PORTS, *DB_METRICS), "the db hosts"), (on_proxies, "a proxy")):
         for first, second in combinations(keys, 2):
             port = getattr(inventory.ports, second)
-            if second in METRICS_PORTS and second not in told and port == getattr(inventory.ports, first):
-                told.add(second)
-                yield ("ports", second), f"{port} is also ports.{first}, both are on {where}"
+            if second in METRICS_PORTS and second not in reported and port == getattr(inventory.ports, first):
+                reported.add(second)
+                yield ("ports", second), f"{port} is already used by ports.{first} on {where}"
 
 
 def ssh_ports(inventory: Inventory) -> Iterator[Found]:
@@ -154,7 +154,7 @@ def ssh_ports(inventory: Inventory) -> Iterator[Found]:
 
 
 def _ssh_port(inventory: Inventory, host: Host) -> int | None:
-    """Return the port SSH listens on at the host's address, None where SSH goes another way."""
+    """Return the SSH port at the host's own address; None if SSH uses a different address."""
     ssh = inventory.ssh_for(host)
     return (ssh.port or SSH_PORT) if (ssh.host or host.address) == host.address else None
 
@@ -166,14 +166,14 @@ def no_jump_to_itself(inventory: Inventory) -> Iterator[Found]:
             _, server, port = split_jump(ssh.jump)
             if (server, port or SSH_PORT) == (ssh.host or address, ssh.port or SSH_PORT):
                 place: Loc = (*loc, "ssh", "jump") if host.ssh.jump else ("ssh", "jump")
-                yield place, f"{name} cannot be reached through itself"
+                yield place, f"{name} cannot be its own jump host"
 
 
-# --- What must hold between databases, roles and grants: known names, no two alike, nothing reserved ---
+# --- Databases, roles and grants ---
 
 
 LONGEST_DATABASE = 63 - len(READ_SUFFIX)
-"""NAMEDATALEN - 1, less what PgBouncer's name for reads adds; names are ASCII."""
+"""NAMEDATALEN - 1, minus the suffix of PgBouncer's read-only name; names are ASCII."""
 
 GROUPS = frozenset(
     {
@@ -190,31 +190,31 @@ GROUPS = frozenset(
 )
 """PostgreSQL 16's predefined roles (manual, 22.5) that a role may be a member of."""
 DANGEROUS = frozenset({"pg_execute_server_program", "pg_read_server_files", "pg_write_server_files"})
-"""Those whose members can become superuser, as the manual says there."""
+"""The predefined roles whose members can gain superuser privileges (same section of the manual)."""
 
 ON_DATABASE = ("connect", "create", "none")
 IN_SCHEMA = ("read", "write", "create", "none")
 
 
 def too_long(name: str) -> str | None:
-    """Return why PgBouncer could not serve a database of that name; None where it can."""
+    """Return an error message if the name is too long for PgBouncer to serve, otherwise None."""
     if len(name) <= LONGEST_DATABASE:
         return None
     return (
-        f"wanted at most {LONGEST_DATABASE} characters (PgBouncer also serves it as {read_name('NAME')}), "
+        f"expected at most {LONGEST_DATABASE} characters (PgBouncer also serves it as {read_name('NAME')}), "
         f"got {len(name)}: {shown(name)}"
     )
 
 
 def database_names(inventory: Inventory) -> Iterator[Found]:
-    """Names of databases: not reserved, not too long, and no two the same, not even for reads.
+    """Database names must not be reserved or too long, and must be unique, including their read-only names.
 
-    One entry may have the name of the application's database.
+    One entry may have the name of the application database.
     """
     c = inventory.cluster
     taken = {
         c.database: "cluster.database",
-        read_name(c.database): f"PgBouncer's name for reads of {c.database}",
+        read_name(c.database): f"PgBouncer's read-only name for {c.database}",
     }
     for index, database in enumerate(inventory.databases):
         place: Loc = ("databases", index, "name")
@@ -231,14 +231,14 @@ def database_names(inventory: Inventory) -> Iterator[Found]:
         elif read_name(name) in taken:
             yield (
                 place,
-                f"PgBouncer's name for reads of it, {read_name(name)}, is also {taken[read_name(name)]}",
+                f"its read-only name in PgBouncer, {read_name(name)}, is also {taken[read_name(name)]}",
             )
         taken.setdefault(name, f"the name of databases[{index}]")
-        taken.setdefault(read_name(name), f"PgBouncer's name for reads of {name}")
+        taken.setdefault(read_name(name), f"PgBouncer's read-only name for {name}")
 
 
 def application_database(inventory: Inventory) -> Iterator[Found]:
-    """What an entry for the application's database may not say: it is said elsewhere, or holds anyway."""
+    """The entry for the application database must not change its owner or pool size, which are set elsewhere."""
     user = inventory.cluster.app_user
     for index, database in enumerate(inventory.databases):
         if database.name != inventory.cluster.database:
@@ -246,13 +246,13 @@ def application_database(inventory: Inventory) -> Iterator[Found]:
         if database.owner not in (None, user):
             yield (
                 ("databases", index, "owner"),
-                f"wanted {user} or nothing: the application's role owns the application's database",
+                f"must be {user} or omitted: the application role owns the application database",
             )
         if "pool_size" in database.model_fields_set:
             yield (
                 ("databases", index, "pool_size"),
-                "the pools of the application's database are those of pgbouncer.pool_size, for each role, and "
-                "pgbouncer.read_pool_size: set these",
+                "cannot be set for the application database: set pgbouncer.pool_size (per role) and "
+                "pgbouncer.read_pool_size instead",
             )
 
 
@@ -260,23 +260,23 @@ APPLICATION_TIMEOUTS = {
     "idle_in_transaction_timeout": "app_idle_in_transaction_timeout",
     "statement_timeout": "app_statement_timeout",
 }
-"""Keys of a role's entry, and the keys of `postgresql` that mean the same for the application's role."""
+"""Maps keys of a role's entry to the equivalent `postgresql` keys for the application role."""
 
 
 def application_role(inventory: Inventory) -> Iterator[Found]:
-    """What an entry for the application's role may not say."""
+    """The entry for the application role must not disable login or repeat a timeout set under `postgresql`."""
     for index, role in enumerate(inventory.roles):
         if role.name != inventory.cluster.app_user:
             continue
         if not role.login:
-            yield ("roles", index, "login"), "the application logs in as this role: wanted true, or nothing"
+            yield ("roles", index, "login"), "must be true or omitted: the application logs in as this role"
         for key, other in APPLICATION_TIMEOUTS.items():
             if getattr(role, key) is not None and other in inventory.postgresql.model_fields_set:
-                yield ("roles", index, key), f"postgresql.{other} says it too: keep one of the two"
+                yield ("roles", index, key), f"also set by postgresql.{other}: remove one of them"
 
 
 def database_lists(inventory: Inventory) -> Iterator[Found]:
-    """Owners are known, no schema or extension stands twice."""
+    """Owners must be known roles, and no schema or extension may be listed twice."""
     known = {
         inventory.cluster.superuser,
         inventory.cluster.app_user,
@@ -289,11 +289,14 @@ def database_lists(inventory: Inventory) -> Iterator[Found]:
             yield from _twice(("databases", index, key), names)
         for position, schema in enumerate(database.schemas):
             if schema in ("public", "information_schema"):
-                yield ("databases", index, "schemas", position), f'"{schema}" is in every database already'
+                yield (
+                    ("databases", index, "schemas", position),
+                    f'"{schema}" already exists in every database',
+                )
 
 
 def _no_role(name: str, known: Iterable[str]) -> str:
-    return f"no role {shown(name)} in this inventory, wanted one of {_listed(known)}"
+    return f"no role {shown(name)} in this inventory, expected one of {_listed(known)}"
 
 
 def _listed(names: Iterable[str]) -> str:
@@ -304,14 +307,14 @@ def _twice(place: Loc, names: Iterable[str]) -> Iterator[Found]:
     seen: set[str] = set()
     for position, name in enumerate(names):
         if name in seen:
-            yield (*place, position), f'"{name}" stands here twice'
+            yield (*place, position), f'"{name}" is listed twice'
         seen.add(name)
 
 
 def role_list(inventory: Inventory) -> Iterator[Found]:
-    """Names of roles: not reserved, not the superuser's, no two the same; limits that proxies can share.
+    """Role names must be unique, not reserved and not the superuser's.
 
-    What holds for sessions is for roles that have some.
+    A connection limit must allow one connection per proxy. Session options require a role that can log in.
     """
     taken = {inventory.cluster.superuser: "cluster.superuser"}
     for index, role in enumerate(inventory.roles):
@@ -319,49 +322,47 @@ def role_list(inventory: Inventory) -> Iterator[Found]:
         if role.name in RESERVED_ROLES:
             yield place, f'"{role.name}" is reserved: {RESERVED_ROLES[role.name]}'
         elif role.name == "postgres":
-            yield place, '"postgres" is reserved: by tradition a superuser, not an application'
+            yield place, '"postgres" is reserved: by convention it is a superuser, not an application role'
         elif role.name in taken:
             yield place, f'"{role.name}" is also {taken[role.name]}'
         taken.setdefault(role.name, f"the name of roles[{index}]")
         if role.direct_from and not role.login:
             yield (
                 ("roles", index, "direct_from"),
-                f'"{role.name}" does not log in: wanted login: true, or no list',
+                f'"{role.name}" cannot log in: set login: true, or remove this list',
             )
         for key in ("idle_in_transaction_timeout", "statement_timeout"):
             if getattr(role, key) is not None and not role.login:
-                # What is set for a role holds for its own sessions, not for its members'
+                # A role's settings apply to its own sessions, not to those of its members
                 yield (
                     ("roles", index, key),
-                    f'"{role.name}" does not log in: wanted login: true, or no timeout',
+                    f'"{role.name}" cannot log in: set login: true, or remove this timeout',
                 )
         limit, proxies = role.connection_limit, len(inventory.proxies)
         if limit is not None and limit < proxies:
             yield (
                 ("roles", index, "connection_limit"),
-                f"wanted {proxies} or more, one for each proxy's PgBouncer, got {limit}",
+                f"expected {proxies} or more, one for each proxy's PgBouncer, got {limit}",
             )
 
 
-NOT_OWN = dict.fromkeys(
-    ("role", "session_authorization"), "sessions have to be those of the role that logged in"
-)
+NOT_OWN = dict.fromkeys(("role", "session_authorization"), "sessions must run as the role that logged in")
 NOT_OWN |= {name: why for name, why in OWNED.items() if name != "default_transaction_read_only"}
-"""Settings that no role and no database may have of its own, and why."""
+"""Settings that cannot be set on any role or database, and why."""
 NOT_SHARED = {
-    "default_transaction_read_only": "kbpg and the application write there",
-    "idle_session_timeout": "it would end connections that PgBouncer keeps for the next client",
+    "default_transaction_read_only": "kbpg and the application need to write",
+    "idle_session_timeout": "it would terminate PgBouncer's idle server connections",
 }
-"""Settings that a database may not have, nor the application's role."""
+"""Settings that cannot be set on a database or on the application role, and why."""
 TIMEOUTS = {
     "idle_in_transaction_session_timeout": "idle_in_transaction_timeout",
     "statement_timeout": "statement_timeout",
 }
-"""Settings that have keys of their own in a role's entry."""
+"""Maps the settings that have a dedicated key in a role's entry to that key."""
 
 
 def own_settings(inventory: Inventory) -> Iterator[Found]:
-    """Settings of roles and databases: none that kbpg or PgBouncer fail with, none that is said twice."""
+    """Role and database settings must not break kbpg or PgBouncer, or duplicate a dedicated key."""
     for index, database in enumerate(inventory.databases):
         application = database.name == inventory.cluster.database
         yield from _settings(inventory, ("databases", index), database.settings, NOT_SHARED, application)
@@ -370,15 +371,18 @@ def own_settings(inventory: Inventory) -> Iterator[Found]:
         application = role.name == inventory.cluster.app_user
         yield from _settings(inventory, place, role.settings, NOT_SHARED if application else {}, application)
         if role.settings and not role.login:
-            yield (*place, "settings"), f'"{role.name}" does not log in: wanted login: true, or no settings'
+            yield (
+                (*place, "settings"),
+                f'"{role.name}" cannot log in: set login: true, or remove the settings',
+            )
         for name, key in TIMEOUTS.items():
             if name not in role.settings:
                 continue
             if getattr(role, key) is not None:
-                yield (*place, "settings", name), f"{key} of this role says it too: keep one of the two"
+                yield (*place, "settings", name), f"also set by this role's {key}: remove one of them"
             elif application and APPLICATION_TIMEOUTS[key] in inventory.postgresql.model_fields_set:
                 other = f"postgresql.{APPLICATION_TIMEOUTS[key]}"
-                yield (*place, "settings", name), f"{other} says it too: keep one of the two"
+                yield (*place, "settings", name), f"also set by {other}: remove one of them"
 
 
 def _settings(
@@ -405,7 +409,7 @@ def _settings(
 
 
 def memberships(inventory: Inventory) -> Iterator[Found]:
-    """Who is a member of what: known groups, no way to become superuser, no circles."""
+    """Memberships must name known roles, must not lead to superuser privileges, and must not form a cycle."""
     c = inventory.cluster
     known = {c.app_user, *(role.name for role in inventory.roles)}
     above = {role.name: set(role.member_of) for role in inventory.roles}
@@ -416,7 +420,7 @@ def memberships(inventory: Inventory) -> Iterator[Found]:
             if group in DANGEROUS or group == c.superuser:
                 yield place, f"members of {group} can become superuser"
             elif group not in known | GROUPS:
-                yield place, f"{_no_role(group, known)}, or of PostgreSQL's {_listed(GROUPS)}"
+                yield place, f"{_no_role(group, known)}, or a predefined role: {_listed(GROUPS)}"
             elif role.name in _reached(group, above):
                 yield place, f"{role.name} would be a member of itself"
 
@@ -431,7 +435,7 @@ def _reached(start: str, above: dict[str, set[str]]) -> set[str]:
 
 
 def grants(inventory: Inventory) -> Iterator[Found]:
-    """Grants: known databases and schemas, the kinds of access each has, none twice."""
+    """Grants must name a known database or schema, only once, with an access level that applies to it."""
     schemas = {database.name: {"public", *database.schemas} for database in inventory.all_databases}
     schemas[inventory.cluster.database].add(inventory.cluster.app_user)
     owners = {database.name: inventory.owner_of(database) for database in inventory.all_databases}
@@ -442,65 +446,65 @@ def grants(inventory: Inventory) -> Iterator[Found]:
             database, _, schema = grant.on.partition(".")
             if database not in schemas:
                 names = _listed(schemas)
-                yield (*place, "on"), f'no database "{database}" in this inventory, wanted one of {names}'
+                yield (*place, "on"), f'no database "{database}" in this inventory, expected one of {names}'
             elif schema and schema not in schemas[database]:
                 names = ", ".join(sorted(schemas[database]))
                 yield (
                     (*place, "on"),
-                    f'no schema "{schema}" of {database} in this inventory, wanted one of {names}',
+                    f'no schema "{schema}" of {database} in this inventory, expected one of {names}',
                 )
             elif owners.get(database) == role.name:
-                yield (*place, "on"), f"{role.name} owns {database}: it may do everything there"
+                yield (*place, "on"), f"{role.name} owns {database} and already has all privileges on it"
             allowed = IN_SCHEMA if schema else ON_DATABASE
             if grant.access not in allowed:
-                where = "in a schema" if schema else "on a database"
-                yield (*place, "access"), f"wanted {', '.join(allowed)} {where}, got {grant.access}"
+                where = "on a schema" if schema else "on a database"
+                yield (*place, "access"), f"expected one of {', '.join(allowed)} {where}, got {grant.access}"
 
 
-# --- Rules for the firewall ---
+# --- Firewall ---
 
 
 def ssh_is_no_port(inventory: Inventory) -> Iterator[Found]:
-    """A rule must never judge SSH, whichever way it goes: also through an address that is not the host's own."""
+    """The firewall must never filter an SSH port, even if SSH uses an address other than the host's own."""
     if inventory.prepare.firewall != "managed":
         return
-    told = {loc for loc, _ in ssh_ports(inventory)}
+    reported = {loc for loc, _ in ssh_ports(inventory)}
     for hosts, keys in _ports_by_hosts(inventory):
         for key in keys:
             port = getattr(inventory.ports, key)
             taken = [host.name for host in hosts if (inventory.ssh_for(host).port or SSH_PORT) == port]
-            if taken and ("ports", key) not in told:
+            if taken and ("ports", key) not in reported:
                 yield (
                     ("ports", key),
-                    f"{port} is also the SSH port of {', '.join(taken)}: with prepare.firewall: managed it would be "
-                    "closed to others; wanted another port",
+                    f"{port} is also the SSH port of {', '.join(taken)}, which prepare.firewall: managed would "
+                    "block: use another port",
                 )
 
 
 def not_everyone(inventory: Inventory) -> Iterator[Found]:
-    """Networks that add up to all addresses are no list of clients, and nft would not take them as one."""
+    """The allowed clients must not add up to all addresses, which restricts nothing and which nft rejects."""
     for version in _covers_everything(inventory.prepare.allowed_clients or ()):
         yield (
             ("prepare", "allowed_clients"),
-            f"these networks together are every IPv{version} address: for everyone, leave it out (null)",
+            f"these networks together cover every IPv{version} address: to allow everyone, omit the key (null)",
         )
 
 
 def not_all_direct(inventory: Inventory) -> Iterator[Found]:
-    """Nor are those of the roles that may connect to the db hosts themselves."""
+    """The `direct_from` networks of all roles must not add up to all addresses."""
     listed: list[str] = []
     for index, role in enumerate(inventory.roles):
         listed += role.direct_from
         if role.direct_from and any(_covers_everything(listed)):
             yield (
                 ("roles", index, "direct_from"),
-                "with those above, these networks are every IPv4 address: wanted those that are meant",
+                "together with those of earlier roles, these networks cover every IPv4 address: list narrower ones",
             )
             return
 
 
 def _covers_everything(networks: Iterable[str]) -> list[int]:
-    """Return the versions of IP of which the networks together are every address."""
+    """Return the IP versions (4, 6) whose whole address space the networks cover."""
     listed = [ip_network(text) for text in networks]
     four = collapse_addresses(each for each in listed if isinstance(each, IPv4Network))
     six = collapse_addresses(each for each in listed if isinstance(each, IPv6Network))
@@ -508,88 +512,94 @@ def _covers_everything(networks: Iterable[str]) -> list[int]:
 
 
 def clients_without_firewall(inventory: Inventory) -> Iterator[Found]:
-    """A list that nothing enforces would be believed."""
+    """An allow list that is not enforced would give a false sense of security."""
     if inventory.prepare.allowed_clients is not None and inventory.prepare.firewall != "managed":
         yield (
             ("prepare", "allowed_clients"),
-            "nothing enforces it while prepare.firewall is off: wanted firewall: managed, or no list (null)",
+            "is not enforced while prepare.firewall is off: set firewall: managed, or remove the list",
         )
 
 
-# --- Rules for monitoring ---
+# --- Monitoring ---
 
 
 def monitoring(inventory: Inventory) -> Iterator[Found]:
-    """Who may scrape is enforced; Prometheus runs on a proxy, and what is said about it needs one."""
-    wanted = inventory.monitoring
-    if wanted is None:
+    """`scrape_from` requires the firewall, `server` must be a proxy, and `receivers` requires `server`."""
+    section = inventory.monitoring
+    if section is None:
         return
-    if wanted.scrape_from and inventory.prepare.firewall != "managed":
+    if section.scrape_from and inventory.prepare.firewall != "managed":
         yield (
             ("monitoring", "scrape_from"),
-            "nothing enforces it while prepare.firewall is off: wanted firewall: managed, or an empty list",
+            "is not enforced while prepare.firewall is off: set firewall: managed, or leave the list empty",
         )
-    for version in _covers_everything(wanted.scrape_from):
+    for version in _covers_everything(section.scrape_from):
         yield (
             ("monitoring", "scrape_from"),
-            f"these networks together are every IPv{version} address: wanted those that are meant",
+            f"these networks together cover every IPv{version} address: list narrower ones",
         )
-    if wanted.server in [host.name for host in inventory.db]:
+    if section.server in [host.name for host in inventory.db]:
         yield (
             ("monitoring", "server"),
-            f'"{wanted.server}" is a db host: PostgreSQL needs its memory, wanted a proxy',
+            f'"{section.server}" is a db host, whose memory PostgreSQL needs: use a proxy',
         )
-    elif wanted.server is not None and inventory.monitoring_host is None:
+    elif section.server is not None and inventory.monitoring_host is None:
         names = ", ".join(host.name for host in inventory.proxies)
-        yield ("monitoring", "server"), f'no proxy "{wanted.server}" in this inventory, wanted one of {names}'
-    elif wanted.server is None and wanted.receivers is not None:
-        yield ("monitoring", "receivers"), "nobody sends alarms without monitoring.server: name a proxy there"
+        yield (
+            ("monitoring", "server"),
+            f'no proxy "{section.server}" in this inventory, expected one of {names}',
+        )
+    elif section.server is None and section.receivers is not None:
+        yield (
+            ("monitoring", "receivers"),
+            "alerts cannot be sent without monitoring.server: set it to a proxy",
+        )
 
 
-# --- What must hold between the limits of memory of the proxies' programs and the connections that they accept ---
-# A program that reaches its limit is ended by the kernel, and with it all its connections: so there has to be room
-# for as many as it accepts. What the kernel buffers for a connection counts as the program's.
+# --- Memory limits of HAProxy and PgBouncer ---
+# The kernel kills a process that reaches its limit, which drops all its connections, so the limit must cover as many
+# connections as the process accepts. Kernel socket buffers count towards the limit.
 
 
 MB = 1 << 20
 USUAL = 1024 * MB
-"""Bytes that each may use where the inventory names no limit, and its connections need no more."""
+"""The memory limit of each service if the inventory sets none and its connections need no more."""
 ITSELF = 64 * MB
-"""Bytes of a program without connections. Measured: HAProxy 3.0.11 with 2 threads 6 MB, with 64, the most that it
-starts by itself, 24 MB; PgBouncer 1.24.1 3 MB; program and libraries 20 MB each. The rest is for health checks, the
-file system in memory (4 MB at most), prepared statements."""
+"""Bytes that a service needs without connections. Measured: HAProxy 3.0.11 uses 6 MB with 2 threads and 24 MB with
+64, its default maximum; PgBouncer 1.24.1 uses 3 MB; executable and libraries add 20 MB to each. The rest is for
+health checks, tmpfs (at most 4 MB) and prepared statements."""
 HAPROXY_CONNECTION = (1 << 30) // 20_000
-"""Bytes of a connection through HAProxy whose buffers are full, the system's included: 20,000 a GB (HAProxy's starter
-guide, 3.6 Sizing). Two of `tune.bufsize`, 16 kB each, are HAProxy's own. Measured when idle: 3.4 kB."""
+"""Bytes per HAProxy connection with full buffers, including the kernel's: 20,000 per GB (HAProxy's starter guide,
+3.6 Sizing). HAProxy's own share is two buffers of `tune.bufsize`, 16 kB each. Measured when idle: 3.4 kB."""
 PGBOUNCER_CONNECTION = 64 * 1024
-"""Bytes of a connection of PgBouncer. Measured with TLS, when idle: a client's 23 kB (1.2 kB without TLS), one to a
-server 56 kB (PgBouncer 1.24.1, OpenSSL 3.5.9). While data pass, `pkt_buf`, 4 kB, and two TLS records, 17 kB each, are
-added, which go afterwards (SSL_MODE_RELEASE_BUFFERS in libusual's tls.c): never on all connections at once."""
+"""Bytes per PgBouncer connection. Measured idle with TLS: 23 kB for a client connection (1.2 kB without TLS), 56 kB
+for a server connection (PgBouncer 1.24.1, OpenSSL 3.5.9). Traffic adds `pkt_buf` (4 kB) and two TLS records (17 kB
+each), but never on all connections at once: they are freed again (SSL_MODE_RELEASE_BUFFERS in libusual's tls.c)."""
 POOLS = ("memory_limit", "max_client_connections", "pool_size", "reserve_pool_size", "read_pool_size")
-"""Keys of `pgbouncer` that the rule about it reads."""
+"""The keys of `pgbouncer` that `check_pgbouncer_memory_limit` reads."""
 
 
 def haproxy(inventory: Inventory) -> Iterator[Found]:
-    """A limit that is given has room for the connections that are accepted."""
+    """An explicit memory limit must be enough for `max_connections`."""
     own = inventory.haproxy
     of = f"max_connections ({own.max_connections})"
     yield from _too_small("haproxy", own.memory_limit, _haproxy_needs(inventory), of)
 
 
 def pgbouncer(inventory: Inventory) -> Iterator[Found]:
-    """The same for clients and pools."""
+    """An explicit memory limit must be enough for the clients and pools."""
     own = inventory.pgbouncer
     of = f"max_client_connections ({own.max_client_connections}) and pools"
     yield from _too_small("pgbouncer", own.memory_limit, _pgbouncer_needs(inventory), of)
 
 
 def haproxy_memory(inventory: Inventory) -> int:
-    """Return the bytes one HAProxy may use; 0 is no limit."""
+    """Return each HAProxy's memory limit in bytes; 0 means no limit."""
     return _limit(inventory.haproxy.memory_limit, _haproxy_needs(inventory))
 
 
 def pgbouncer_memory(inventory: Inventory) -> int:
-    """Return the bytes one PgBouncer may use; 0 is no limit."""
+    """Return each PgBouncer's memory limit in bytes; 0 means no limit."""
     return _limit(inventory.pgbouncer.memory_limit, _pgbouncer_needs(inventory))
 
 
@@ -598,12 +608,12 @@ def _limit(given: int | None, needed: int) -> int:
 
 
 def _haproxy_needs(inventory: Inventory) -> int:
-    """After a reload the old worker keeps its connections, until `drain_timeout`: twice as much as one needs."""
+    """Return enough for two workers: after a reload, the old one keeps its connections until `drain_timeout`."""
     return _whole(2 * (ITSELF + inventory.haproxy.max_connections * HAPROXY_CONNECTION))
 
 
 def _pgbouncer_needs(inventory: Inventory) -> int:
-    """Clients and pools; a reload starts no second process."""
+    """Return enough for the clients and pools; a reload does not start a second process."""
     return _whole(ITSELF + pooled_connections(inventory) * PGBOUNCER_CONNECTION)
 
 
@@ -615,29 +625,29 @@ def _too_small(section: str, limit: int | None, needed: int, of: str) -> Iterato
     if limit is not None and 0 < limit < needed:
         yield (
             (section, "memory_limit"),
-            f"wanted {human_size(needed)} or more for {of}, got {human_size(limit)}: give more memory, accept fewer "
-            "connections, or leave it out, which is enough; 0 is no limit",
+            f"expected {human_size(needed)} or more for {of}, got {human_size(limit)}: raise the limit, allow fewer "
+            "connections, or omit the key to have it computed; 0 means no limit",
         )
 
 
 def pooled_connections(inventory: Inventory) -> int:
-    """Return how many connections one PgBouncer may have: its clients', and those of its pools.
+    """Return the maximum number of client and server connections of one PgBouncer.
 
-    Databases that the inventory does not name have pools too: room for a few of them.
+    Includes an allowance for the pools of a few databases that are not in the inventory.
     """
     own = inventory.pgbouncer
     listed = own.read_pool_size + sum(2 * database.pool_size for database in inventory.other_databases)
     return own.max_client_connections + 10 * (own.pool_size + own.reserve_pool_size) + listed
 
 
-# --- Rules for names, versions, timers, PostgreSQL's parameters and mounts ---
+# --- Names, versions, timers, PostgreSQL parameters and mounts ---
 
 
 Rule = Callable[[Inventory], Iterator[Found]]
 
 SUPPORTED_POSTGRESQL = (16,)
 OLDEST_PATRONI = "3.3.6"
-"""The oldest that kbpg installs. Its tests run 3.3.11 and the default of `versions.patroni`."""
+"""The oldest version that kbpg installs. The tests run 3.3.11 and the default of `versions.patroni`."""
 
 PATRONI_MINIMUMS = {
     "max_wal_senders": 3,
@@ -646,16 +656,16 @@ PATRONI_MINIMUMS = {
     "max_locks_per_transaction": 32,
     "max_prepared_transactions": 0,
 }
-"""`CMDLINE_OPTIONS` of patroni/postgresql/config.py; less is replaced by Patroni's default."""
+"""From `CMDLINE_OPTIONS` in patroni/postgresql/config.py; Patroni replaces a lower value with its default."""
 
 WAL_LEVELS = ("replica", "logical")
-"""What the same options leave of PostgreSQL's words for `wal_level`: anything else becomes Patroni's default."""
+"""The `wal_level` values that `CMDLINE_OPTIONS` allows; Patroni replaces any other with its default."""
 
 INSIDE = ("/var/lib/postgresql", "/var/lib/raft", "/var/run")
-"""What Patroni's container has in places where a host's directory may be mounted (steps/node.py)."""
+"""Directories that the Patroni container uses, which a mount must not hide (steps/node.py)."""
 
 STOP = 1
-"""Seconds for a leader that has given up its lock to stop PostgreSQL, as in templates/patroni/watchdog.py."""
+"""Seconds that a primary needs to stop PostgreSQL after giving up the lock, as in templates/patroni/watchdog.py."""
 
 FIXED_HNSW = (0, 8, 2)
 """pgvector 0.6.0 to 0.8.1 overflow a buffer in parallel HNSW builds (CVE-2026-3172), fixed in 0.8.2."""
@@ -667,20 +677,20 @@ def timers(inventory: Inventory) -> Iterator[Found]:
     if needed > t.ttl:
         yield (
             ("timers", "ttl"),
-            f"Patroni wants loop_wait + 2 * retry_timeout <= ttl, got {t.loop_wait} + 2 * {t.retry_timeout} "
+            f"Patroni requires loop_wait + 2 * retry_timeout <= ttl, got {t.loop_wait} + 2 * {t.retry_timeout} "
             f"= {needed} > {t.ttl}",
         )
 
 
 def clocks(inventory: Inventory) -> Iterator[Found]:
-    """Who holds the lock reckons its end by its own clock, and Raft's leader by another one."""
+    """The primary and the Raft leader each compute the leader lock's expiry from their own clock."""
     t, skew = inventory.timers, inventory.prepare.max_clock_skew
-    room = t.ttl - t.loop_wait - t.retry_timeout - STOP
-    if t.ttl < SMALLEST_TTL and skew > room:
+    margin = t.ttl - t.loop_wait - t.retry_timeout - STOP
+    if t.ttl < SMALLEST_TTL and skew > margin:
         yield (
             ("prepare", "max_clock_skew"),
-            f"wanted {room} or less with a ttl of {t.ttl} s, got {skew:g}: a replica could be promoted before the "
-            "old leader has stopped",
+            f"expected {margin} or less with a ttl of {t.ttl} s, got {skew:g}: a replica could be promoted before "
+            "the old primary has stopped",
         )
 
 
@@ -699,12 +709,18 @@ def role_names(inventory: Inventory) -> Iterator[Found]:
         if value in RESERVED_ROLES:
             yield ("cluster", key), f'"{value}" is reserved: {RESERVED_ROLES[value]}'
     if c.app_user == "postgres":
-        yield ("cluster", "app_user"), '"postgres" is reserved: by tradition a superuser, not an application'
+        yield (
+            ("cluster", "app_user"),
+            '"postgres" is reserved: by convention it is a superuser, not an application role',
+        )
 
 
 def two_roles(inventory: Inventory) -> Iterator[Found]:
     if inventory.cluster.superuser == inventory.cluster.app_user:
-        yield ("cluster", "app_user"), "is the superuser as well: the application must not be one"
+        yield (
+            ("cluster", "app_user"),
+            "must differ from cluster.superuser: the application must not be a superuser",
+        )
 
 
 def database_name(inventory: Inventory) -> Iterator[Found]:
@@ -718,27 +734,27 @@ def database_name(inventory: Inventory) -> Iterator[Found]:
 def postgresql_version(inventory: Inventory) -> Iterator[Found]:
     version = inventory.versions.postgresql
     if version not in SUPPORTED_POSTGRESQL:
-        yield ("versions", "postgresql"), f"wanted 16, got {version}: only 16 is supported now"
+        yield ("versions", "postgresql"), f"expected 16, got {version}: only 16 is supported"
 
 
 def patroni_version(inventory: Inventory) -> Iterator[Found]:
     text = inventory.versions.patroni
     if version_tuple(text) < version_tuple(OLDEST_PATRONI):
-        yield ("versions", "patroni"), f"wanted {OLDEST_PATRONI} or newer, got {text}"
+        yield ("versions", "patroni"), f"expected {OLDEST_PATRONI} or newer, got {text}"
     elif version_tuple(text)[0] > 4:
         yield (
             ("versions", "patroni"),
-            f"wanted 3.3 or 4.x, got {text}: kbpg was not made for it, Raft may be gone",
+            f"expected 3.3 or 4.x, got {text}: newer versions are not supported and may lack Raft",
         )
 
 
 def _distinct(first: str, second: str, where: str) -> tuple[tuple[Loc, ...], Rule]:
-    """Return the rule that two ports on the same hosts differ, with what it needs."""
+    """Return a rule that two ports on the same hosts must differ, with the paths that it reads."""
 
     def rule(inventory: Inventory) -> Iterator[Found]:
         port = getattr(inventory.ports, second)
         if port == getattr(inventory.ports, first):
-            yield ("ports", second), f"{port} is also ports.{first}, both are on {where}"
+            yield ("ports", second), f"{port} is already used by ports.{first} on {where}"
 
     return _paths("ports", (first, second)), rule
 
@@ -748,7 +764,7 @@ def haproxy_intervals(inventory: Inventory) -> Iterator[Found]:
     if h.check_fast_interval > h.check_interval:
         yield (
             ("haproxy", "check_fast_interval"),
-            f"wanted no more than check_interval ({h.check_interval}), got {h.check_fast_interval}",
+            f"expected no more than check_interval ({h.check_interval}), got {h.check_fast_interval}",
         )
 
 
@@ -776,7 +792,7 @@ def _loses_commits(inventory: Inventory, value: Setting) -> bool:
 
 def _lost_commits(value: Setting) -> str:
     return (
-        f'"{str(value).lower()}" would lose acknowledged commits in a failover: if that is meant, '
+        f'"{str(value).lower()}" can lose acknowledged commits in a failover: if that is intended, '
         "set cluster.synchronous to off"
     )
 
@@ -785,8 +801,8 @@ def wal_level(inventory: Inventory) -> Iterator[Found]:
     value = inventory.postgresql.parameters.get("wal_level")
     if value is None or value in WAL_LEVELS:
         return
-    why = ": replicas could not follow" if value == "minimal" else ""
-    yield ("postgresql", "parameters", "wal_level"), f"wanted replica or logical, got {shown(value)}{why}"
+    why = ": replication would not work" if value == "minimal" else ""
+    yield ("postgresql", "parameters", "wal_level"), f"expected replica or logical, got {shown(value)}{why}"
 
 
 def parameter_minimums(inventory: Inventory) -> Iterator[Found]:
@@ -796,16 +812,19 @@ def parameter_minimums(inventory: Inventory) -> Iterator[Found]:
             continue
         where: Loc = ("postgresql", "parameters", name)
         if isinstance(value, bool) or not str(value).isdecimal():
-            yield where, f"wanted a whole number, got {shown(value)}"
+            yield where, f"expected a whole number, got {shown(value)}"
         elif int(value) < minimum:
-            yield where, f"wanted {minimum} or more, got {value}: Patroni ignores less"
+            yield where, f"expected {minimum} or more, got {value}: Patroni ignores lower values"
 
 
 def commit_timestamps(inventory: Inventory) -> Iterator[Found]:
-    """Yield what Patroni's parse_bool does not read: it would leave them off, without a word."""
+    """Reject values that Patroni's parse_bool cannot parse: it would silently leave the setting off."""
     value = inventory.postgresql.parameters.get("track_commit_timestamp")
     if value is not None and str(value).lower() not in ("on", "true", "yes", "1", "off", "false", "no", "0"):
-        yield ("postgresql", "parameters", "track_commit_timestamp"), f"wanted on or off, got {shown(value)}"
+        yield (
+            ("postgresql", "parameters", "track_commit_timestamp"),
+            f"expected on or off, got {shown(value)}",
+        )
 
 
 def mounts(inventory: Inventory) -> Iterator[Found]:
@@ -813,92 +832,91 @@ def mounts(inventory: Inventory) -> Iterator[Found]:
     for number, path in enumerate(inventory.postgresql.mounts):
         where: Loc = ("postgresql", "mounts", number)
         if path in seen:
-            yield where, f"{path} is there twice"
+            yield where, f"{path} is listed twice"
         elif why := _unmountable(inventory, path):
             yield where, why
         seen.add(path)
 
 
 def _unmountable(inventory: Inventory, path: str) -> str | None:
-    """Return why PostgreSQL's container cannot have a directory of the host at the same path; None where it can."""
+    """Return why `path` cannot be mounted into PostgreSQL's container at the same path, or None if it can."""
     if why := _not_apart(inventory, path):
         return why
     hidden = next((each for each in INSIDE if overlap(path, each)), None)
-    return (
-        f"{path} would hide the container's own {hidden}: wanted a place such as /srv/backup"
-        if hidden
-        else None
-    )
+    return f"{path} would hide {hidden} in the container: use a path such as /srv/backup" if hidden else None
 
 
 def _not_apart(inventory: Inventory, path: str) -> str | None:
     own = inventory.cluster.base_dir
     if overlap(path, own):
-        return f"wanted a directory apart from cluster.base_dir ({own}), got {path}"
+        return f"expected a directory that does not overlap cluster.base_dir ({own}), got {path}"
     return None
 
 
-# --- Backups: each type of repository has keys of its own ---
+# --- Backups ---
 
 
 MOST_REPOSITORIES = 4
 ARCHIVING = ("archive_mode", "archive_command", "archive_library", "archive_timeout")
-"""Settings of PostgreSQL that `backup:` sets."""
+"""PostgreSQL settings that `backup:` manages."""
 _INSTEAD = {
-    "archive_command": "; what it archived until now stays where it is, see docs/backup.md",
+    "archive_command": "; WAL that it has already archived stays where it is, see docs/backup.md",
     "archive_timeout": " (backup.archive_timeout)",
 }
 
 
 def repositories(inventory: Inventory) -> Iterator[Found]:
-    """Repositories: one to four, no type twice, and each with the keys of its type."""
+    """There must be one to four repositories, one per type, each with the keys of its type."""
     if inventory.backup is None:
         return
     place: Loc = ("backup", "repositories")
     listed = inventory.backup.repositories
     if not listed:
-        yield place, 'wanted at least one, such as "- type: host", the disk of the last proxy'
+        yield place, 'expected at least one, such as "- type: host", which uses the disk of the last proxy'
     elif len(listed) > MOST_REPOSITORIES:
-        yield place, f"wanted at most {MOST_REPOSITORIES}, got {len(listed)}"
+        yield place, f"expected at most {MOST_REPOSITORIES}, got {len(listed)}"
     seen = set[str]()
     for index, repository in enumerate(listed):
         if repository.type in seen:
             yield (
                 (*place, index, "type"),
-                f"a repository of type {repository.type} is there already: wanted each type once",
+                f"there is already a repository of type {repository.type}: only one per type is allowed",
             )
         seen.add(repository.type)
         for key, text in _misfits(repository):
             yield (*place, index, key), text
     if inventory.backup.stream_wal and "host" not in seen:
-        yield ("backup", "stream_wal"), "wanted a repository of type host: its proxy receives the WAL"
+        yield ("backup", "stream_wal"), "requires a repository of type host, whose proxy receives the WAL"
 
 
 def _misfits(repository: Repository) -> Iterator[tuple[str, str]]:
-    """Yield the keys that a repository of this type lacks, or cannot have."""
+    """Yield an error for each key that is missing, or not allowed for this repository type."""
     needed, possible = KEYS[repository.type]
     for key, field in Repository.model_fields.items():
         given = key != "type" and getattr(repository, key) != field.default
         if key in needed and not given:
-            yield key, f"missing: a repository of type {repository.type} needs it"
+            yield key, f"missing: required for a repository of type {repository.type}"
         elif given and key not in (*needed, *possible):
             owners = " or ".join(kind for kind, (must, may) in KEYS.items() if key in (*must, *may))
-            yield key, f"belongs to a repository of type {owners}, not to one of type {repository.type}"
+            yield key, f"applies to repositories of type {owners}, not {repository.type}"
     if len(repository.fingerprint) > 1:
         yield (
             "fingerprint",
-            "wanted one: that of the server's ECDSA key, or of its Ed25519 key if it has no other",
+            "expected only one: that of the server's ECDSA key, or of its Ed25519 key if it has no ECDSA key",
         )
 
 
 def repository_places(inventory: Inventory) -> Iterator[Found]:
-    """A repository on hosts is on a proxy, or where PostgreSQL's container can have it, and hides nothing there."""
+    """A `host` repository must be on a proxy and outside base_dir; a `directory` repository must be mountable."""
     for index, repository in enumerate(inventory.backup.repositories if inventory.backup else ()):
         place: Loc = ("backup", "repositories", index)
         if repository.type == "host" and repository.host:
             name = repository.host
             if name in (host.name for host in inventory.db):
-                yield (*place, "host"), f'"{name}" is a db host: backups have to survive it, wanted a proxy'
+                yield (
+                    (*place, "host"),
+                    f'"{name}" is a db host, and backups must survive its loss: use a proxy',
+                )
             elif name not in (host.name for host in inventory.proxies):
                 yield (*place, "host"), f'no proxy "{name}" in this inventory'
         if repository.type in ("host", "directory") and repository.path:
@@ -912,19 +930,19 @@ def repository_places(inventory: Inventory) -> Iterator[Found]:
 
 
 def backup_spans(inventory: Inventory) -> Iterator[Found]:
-    """What a moment is restored from has to be kept as long; a proof takes its time."""
+    """Retention must cover the interval between full backups, and restore tests need time to finish."""
     backup = inventory.backup
     if backup is None:
         return
     if backup.keep < backup.full_every:
         yield (
             ("backup", "keep"),
-            f"wanted full_every ({_days(backup.full_every)}) or more, got {_days(backup.keep)}",
+            f"expected full_every ({_days(backup.full_every)}) or more, got {_days(backup.keep)}",
         )
     if 0 < backup.prove_every < HOUR:
         yield (
             ("backup", "prove_every"),
-            f"wanted an hour or more, or 0 for never, got {backup.prove_every} s: write days as 7d",
+            f"expected an hour or more, or 0 for never, got {backup.prove_every} s: write days as 7d",
         )
 
 
@@ -933,11 +951,11 @@ def _days(seconds: int) -> str:
 
 
 def archiving(inventory: Inventory) -> Iterator[Found]:
-    """What `backup:` sets is said nowhere else."""
+    """Archiving settings that `backup:` manages must not also be set under `postgresql.parameters`."""
     for name in ARCHIVING if inventory.backup else ():
         if name in inventory.postgresql.parameters:
             more = _INSTEAD.get(name, "")
-            yield ("postgresql", "parameters", name), f"remove it, the section backup sets it{more}"
+            yield ("postgresql", "parameters", name), f"remove it, because the backup section sets it{more}"
 
 
 def _paths(section: str, keys: Iterable[str]) -> tuple[Loc, ...]:
@@ -994,13 +1012,13 @@ ALL: tuple[tuple[tuple[Loc, ...], Rule], ...] = (
     (_paths("backup", ("keep", "full_every", "prove_every")), backup_spans),
     ((("backup",),), archiving),
 )
-"""Every rule with the paths it needs to be right by themselves."""
+"""Every rule, with the paths that must be valid for it to run."""
 
 
 def broken_rules(inventory: Inventory, wrong: Iterable[Loc] = ()) -> Iterator[Found]:
-    """Yield path and sentence of every broken rule, but for rules that need a path in `wrong`.
+    """Yield the path and message of every rule violation.
 
-    Nor is anything more said of such a path.
+    `wrong` are paths already known to be invalid. Rules that read them are skipped, and they get no further errors.
     """
     bad = set(wrong)
     for needs, rule in ALL:

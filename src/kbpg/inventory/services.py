@@ -1,4 +1,4 @@
-"""Settings of the services: PostgreSQL, HAProxy, PgBouncer."""
+"""Inventory sections for the cluster, its services (PostgreSQL, HAProxy, PgBouncer), images and host preparation."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from kbpg.inventory.types import (
 )
 from kbpg.inventory.types import Network as ClientNetwork
 
-# --- How images are built, and what is done to the hosts before ---
+# --- Image builds and host preparation ---
 
 
 _GB = 1024**3
@@ -41,20 +41,20 @@ _GB = 1024**3
 
 def _argument_name(value: str) -> str:
     if not value.isascii() or not value.isidentifier():
-        raise ValueError(f"wanted the name of a build argument: {shown(value)}")
+        raise ValueError(f"expected the name of a build argument, got {shown(value)}")
     return value
 
 
 def _network(value: str) -> str:
     if any(c.isspace() for c in value) or value.startswith("-"):
-        raise ValueError(f"wanted the name of a Docker network such as host: {shown(value)}")
+        raise ValueError(f"expected the name of a Docker network such as host, got {shown(value)}")
     return value
 
 
 def _package(value: str) -> str:
     # Debian Policy 5.6.1, and 5.6.12 for the version
     if not re.fullmatch(r"[a-z0-9][a-z0-9+.-]+(=[A-Za-z0-9][A-Za-z0-9.+~:-]*)?", value):
-        raise ValueError(f"wanted the name of a Debian package such as pgbackrest: {shown(value)}")
+        raise ValueError(f"expected the name of a Debian package such as pgbackrest, got {shown(value)}")
     return value
 
 
@@ -67,7 +67,7 @@ Switch = Annotated[Literal["managed", "off"], BeforeValidator(as_plain)]
 
 
 class BuildImages(Section):
-    """Base images, where they are not the ones that follow from `versions`."""
+    """Overrides for the base images, which are otherwise derived from `versions`."""
 
     python: Image | None = Field(
         None, description="base of the Patroni image (null: python:PYTHON-slim-trixie)"
@@ -83,7 +83,7 @@ class BuildImages(Section):
 
 @dataclass(frozen=True)
 class BaseImages:
-    """The base images to use: the inventory's, or those that follow from the versions."""
+    """The effective base images: from `build.images`, or derived from `versions`."""
 
     python: str
     pgvector: str
@@ -95,14 +95,15 @@ class Build(Section):
 
     on: Builder = Field(
         "auto",
-        description="controller, first_db, or auto: the controller if its Docker has the architecture of the hosts",
+        description="where to build: controller, first_db, or auto, which uses the controller if its Docker has the "
+        "hosts' CPU architecture",
     )
     ca_bundle: LocalPath | None = Field(
         None,
-        description="PEM file with the certificate authorities that builds trust (null: the base image's)",
+        description="PEM file with the CA certificates that builds trust (null: those of the base image)",
     )
     args: dict[ArgumentName, FreeText] = Field(
-        {}, description="build arguments, such as a proxy's address; no secrets"
+        {}, description="build arguments, such as the address of an HTTP proxy; no secrets"
     )
     network: Network | None = Field(
         None, description="Docker network of the build, such as host (null: Docker's default)"
@@ -112,8 +113,7 @@ class Build(Section):
     )
     packages: Annotated[tuple[PackageName, ...], Field(strict=False)] = Field(
         (),
-        description="Debian packages that the Patroni image has besides, such as [pgbackrest]; a version may be "
-        "pinned with =",
+        description="additional Debian packages for the Patroni image, such as [pgbackrest]; pin a version with =",
     )
     patch_patroni: bool = Field(
         True,
@@ -122,44 +122,47 @@ class Build(Section):
     revision: FreeText = Field(
         "", description="any text; a change rebuilds the images. kbpg images update sets it"
     )
-    images: BuildImages = Field(BuildImages(), description="base images, where they are not the default ones")
+    images: BuildImages = Field(BuildImages(), description="overrides for the default base images")
 
 
 class Prepare(Section):
-    """What step 01 may change on the hosts, and what it asks of them."""
+    """What step 01 may change on the hosts, and what it requires of them."""
 
     install_docker: bool = Field(True, description="whether to install Docker where it is missing")
     sysctls: Care = Field(
-        "managed", description="managed: kernel settings are set; report: they are only read"
+        "managed", description="managed: kbpg sets kernel parameters; report: it only checks them"
     )
     clock: Care = Field(
-        "managed", description="managed: a time service is set up; report: the clock is only read"
+        "managed", description="managed: kbpg sets up time synchronization; report: it only checks the clock"
     )
     live_restore: Switch = Field(
         "managed",
-        description="managed: containers go on while Docker restarts (live-restore in the hosts' daemon.json, beside "
-        "what is there; not in a swarm); off: daemon.json is left as it is",
+        description="managed: containers keep running while Docker restarts (adds live-restore to the hosts' "
+        "daemon.json; not in a swarm); off: daemon.json is left unchanged",
     )
     firewall: Switch = Field(
         "off",
-        description="managed: rules of the hosts' kernel (nftables) say who may connect to kbpg's ports, and to "
-        "nothing else, docs/firewall.md; off: no rules, those of an earlier managed are removed",
+        description="managed: nftables rules on each host restrict access to kbpg's ports, and to no other ports "
+        "(docs/firewall.md); off: no rules, and any that kbpg installed earlier are removed",
     )
     allowed_clients: Annotated[tuple[ClientNetwork, ...], Field(strict=False)] | None = Field(
         None,
-        description="networks and addresses whose programs may connect to the proxies with firewall: managed, such "
-        "as [10.20.0.0/16]; the hosts always may (null: everyone)",
+        description="networks and addresses that may connect to the proxies, such as [10.20.0.0/16]; requires "
+        "firewall: managed. The cluster's hosts are always allowed (null: everyone)",
     )
     minimum_disk: Size = Field(
         5 * _GB,
-        description="bytes that must be free under base_dir to install; 256 MB once the host holds the cluster",
+        description="bytes that must be free under base_dir to install; 256 MB once the cluster is installed",
     )
     max_clock_skew: Seconds = Field(
-        0.5, gt=0, le=60, description="seconds the hosts' clocks may differ; Raft's leases depend on them"
+        0.5,
+        gt=0,
+        le=60,
+        description="seconds by which the hosts' clocks may differ; Raft's leases depend on them",
     )
 
 
-# --- What the cluster is: names, versions, timers, ports ---
+# --- Names, versions, timers and ports ---
 
 
 Synchronous = Annotated[Literal["quorum", "strict", "off"], BeforeValidator(as_plain)]
@@ -167,162 +170,166 @@ Listen = Annotated[Literal["host", "any"], BeforeValidator(as_plain)]
 
 
 class Cluster(Section):
-    """The cluster's names and its promise about acknowledged commits."""
+    """The cluster's names, client endpoints and replication mode."""
 
     name: ClusterName = Field(
-        description="name of the cluster, Patroni's scope; fixed once the cluster is born"
+        description="cluster name, used as Patroni's scope; cannot be changed after install"
     )
-    database: Identifier = Field("keybuzz", description="the application's database")
-    superuser: Identifier = Field("kb_admin", description="the cluster's superuser, for people and for kbpg")
+    database: Identifier = Field("keybuzz", description="the application database")
+    superuser: Identifier = Field("kb_admin", description="the superuser, used by administrators and by kbpg")
     app_user: Identifier = Field("kb_app", description="the role the application connects as")
     base_dir: BaseDir = Field(
         "/opt/keybuzz",
-        description="directory on every host that holds kbpg's files and data; fixed once the cluster is born",
+        description="directory on every host that holds kbpg's files and data; cannot be changed after install",
     )
     load_balancer: OutsideEndpoint | None = Field(
         None,
-        description="address or name of a load balancer in front of the proxies; it is outside kbpg, and stands in "
-        "connection strings (null: all proxies do), in the certificates and, where it is an address, in the rules "
-        "of prepare.firewall",
+        description="address or name of a load balancer in front of the proxies. kbpg does not manage it, but adds "
+        "it to the certificates, to the rules of prepare.firewall if it is an address, and to connection strings "
+        "(null: connection strings list all proxies)",
     )
     proxy_listen: Listen = Field(
         "host",
-        description="where the proxies take clients: host, at the proxy's address and 127.0.0.1; any, at all its "
-        "IPv4 addresses, as a virtual address that moves between the proxies needs (docs/connecting.md). HAProxy's "
-        "statistics stay at the proxy's address",
+        description="where the proxies listen for clients: host, on the proxy's address and 127.0.0.1; any, on all "
+        "its IPv4 addresses, as a virtual IP address requires (docs/connecting.md). HAProxy's statistics stay on the "
+        "proxy's address",
     )
     synchronous: Synchronous = Field(
         "quorum",
-        description="quorum: a commit waits for any replica (any two, of five hosts), and with no replica left the "
-        "leader goes on alone and kbpg says so; strict: with no replica left writes stop; off: asynchronous, a "
-        "failover may lose acknowledged commits. Patroni before 4.0 has no quorum commit: there quorum means named "
-        "replicas",
+        description="quorum: a commit waits for any one replica (any two with five hosts); with no replica left, the "
+        "primary keeps accepting writes and kbpg reports it; strict: with no replica left, writes stop; off: "
+        "asynchronous, so a failover may lose acknowledged commits. Patroni before 4.0 has no quorum commit and uses "
+        "named synchronous standbys instead",
     )
 
 
 class Versions(Section):
     """The versions to install."""
 
-    postgresql: int = Field(16, description="major version of PostgreSQL; 16 is the supported one")
-    patroni: Release = Field("4.1.5", description="Patroni's version, 3.3.6 or newer")
+    postgresql: int = Field(16, description="PostgreSQL major version; only 16 is supported")
+    patroni: Release = Field("4.1.5", description="Patroni version, 3.3.6 or newer")
     pgvector: Release = Field(
-        "0.8.1", description="pgvector's version; the shipped inventory names a newer one"
+        "0.8.1", description="pgvector version; the shipped inventory sets a newer one than this default"
     )
     pgbackrest: Release = Field(
-        "2.55.1", description="pgBackRest's version, which the base image's package sources must have"
+        "2.55.1",
+        description="pgBackRest version, which must be available in the base image's package sources",
     )
     python: PythonRelease = Field(
-        "3.12", description="Python in the Patroni image; in quotes, 3.10 would be 3.1"
+        "3.12", description="Python version in the Patroni image; quote it, because YAML reads 3.10 as 3.1"
     )
 
 
 SMALLEST_TTL = 20
-"""Seconds: the smallest `ttl` of a Patroni as its authors release it. That of kbpg's image takes less (ADR 0025)."""
+"""The smallest `ttl`, in seconds, that unpatched Patroni accepts. kbpg's patches allow less (ADR 0025)."""
 
 
 class Timers(Section):
-    """Patroni's timers; it wants `loop_wait + 2 * retry_timeout <= ttl`."""
+    """Patroni's timers, which must satisfy `loop_wait + 2 * retry_timeout <= ttl`."""
 
     ttl: Duration = Field(
         20,
         ge=10,
         le=3600,
-        description="seconds after which a silent leader loses its lock; at least 10",
+        description="seconds after which the leader lock of an unresponsive primary expires; at least 10",
     )
     loop_wait: Duration = Field(
-        2, ge=1, le=600, description="seconds between two rounds of Patroni; at least 1"
+        2, ge=1, le=600, description="seconds between runs of Patroni's HA loop; at least 1"
     )
     retry_timeout: Duration = Field(
         5,
         ge=3,
         le=600,
-        description="seconds Patroni retries PostgreSQL and Raft before the leader steps down; at least 3",
+        description="seconds for which Patroni retries PostgreSQL and Raft operations before it demotes the primary; "
+        "at least 3",
     )
     primary_start_timeout: Duration = Field(
         0,
         ge=0,
         le=86400,
-        description="seconds a crashed leader may take to start again; 0: another takes over at once",
+        description="seconds a crashed primary may take to restart before a failover; 0: fail over immediately",
     )
     maximum_lag_on_failover: Size = Field(
         1024**2,
-        description="bytes a replica may be behind and still become leader, with `synchronous: off`; otherwise the "
-        "replicas' votes decide, and it has no effect",
+        description="bytes of replication lag up to which a replica can be promoted; applies only with "
+        "`synchronous: off`, because otherwise the synchronous standbys decide",
     )
     member_slots_ttl: Duration = Field(
         86400,
         ge=0,
         le=86400 * 30,
-        description="seconds the leader keeps WAL for a replica that is away, up to `max_slot_wal_keep_size`; "
-        "Patroni before 4.0 keeps none once `ttl` has passed",
+        description="seconds for which the primary retains WAL for a replica that is down, up to "
+        "`max_slot_wal_keep_size`; Patroni before 4.0 retains it only for `ttl`",
     )
 
 
 class Ports(Section):
     """TCP ports. 1024 or higher, because nothing in the containers runs as root."""
 
-    postgresql: Port = Field(5432, description="PostgreSQL on the db hosts; fixed once the cluster is born")
+    postgresql: Port = Field(5432, description="PostgreSQL on the db hosts; cannot be changed after install")
     patroni: Port = Field(
-        8008, description="Patroni's REST API on the db hosts; fixed once the cluster is born"
+        8008, description="Patroni's REST API on the db hosts; cannot be changed after install"
     )
     raft: Port = Field(
-        7000, description="Raft, the consensus store, on the db hosts; fixed once the cluster is born"
+        7000, description="Raft, the consensus store, on the db hosts; cannot be changed after install"
     )
-    primary: Port = Field(5432, description="HAProxy to the leader, on the proxies")
-    replicas: Port = Field(5433, description="HAProxy to the replicas, read-only, on the proxies")
+    primary: Port = Field(5432, description="HAProxy's route to the primary, on the proxies")
+    replicas: Port = Field(5433, description="HAProxy's read-only route to the replicas, on the proxies")
     stats: Port = Field(8404, description="HAProxy's statistics and metrics, on the proxies")
     pgbouncer: Port = Field(6432, description="PgBouncer on the proxies")
-    backup: Port = Field(8432, description="pgBackRest's server, on the proxy that keeps backups")
-    host_metrics: Port = Field(9100, description="metrics of every host, with monitoring")
+    backup: Port = Field(8432, description="pgBackRest's server, on the proxy that holds the repository")
+    host_metrics: Port = Field(9100, description="host metrics on every host, if monitoring is enabled")
     postgresql_metrics: Port = Field(
-        9187, description="metrics of PostgreSQL on the db hosts, with monitoring"
+        9187, description="PostgreSQL metrics on the db hosts, if monitoring is enabled"
     )
-    pgbouncer_metrics: Port = Field(9127, description="metrics of PgBouncer on the proxies, with monitoring")
+    pgbouncer_metrics: Port = Field(
+        9127, description="PgBouncer metrics on the proxies, if monitoring is enabled"
+    )
     prometheus: Port = Field(9090, description="Prometheus, on monitoring.server")
     alertmanager: Port = Field(9093, description="Alertmanager, on monitoring.server")
 
 
-# --- What fault drills need to know of the hosts ---
+# --- Fault drills ---
 
 
 Command = Annotated[tuple[Text, ...], Field(strict=False, min_length=1)]
 
 
 class Drills(Section):
-    """How `kbpg drill` switches hosts off and on; a lab's hosts need none of it."""
+    """How `kbpg drill` powers hosts off and on; not needed for a lab."""
 
     power_off: Command | None = Field(
         None,
-        description="command of the controller that cuts a host's power, as a list of words, in which {host} and "
-        "{address} are replaced (null: drills that need it are refused)",
+        description="command, run on the controller, that cuts a host's power: a list of arguments, in which {host} "
+        "and {address} are replaced (null: drills that need it cannot run)",
     )
     power_on: Command | None = Field(
-        None, description="command of the controller that switches a host on; one that is on stays on"
+        None, description="command, run on the controller, that powers a host on; a running host must stay on"
     )
 
 
-# --- PostgreSQL settings under `postgresql.parameters`: which are taken, and which somebody else owns ---
-# Owned by Patroni: `CMDLINE_OPTIONS` and the recovery parameters of patroni/postgresql/config.py, and what
-# https://patroni.readthedocs.io/en/latest/patroni_configuration.html calls controlled by Patroni. Owned by
-# kbpg: what the inventory says elsewhere, and what acknowledged commits depend on.
+# --- Settings under `postgresql.parameters` ---
+# Patroni manages `CMDLINE_OPTIONS` and the recovery parameters of patroni/postgresql/config.py, and those that
+# https://patroni.readthedocs.io/en/latest/patroni_configuration.html lists as controlled by Patroni. kbpg manages
+# those that have their own inventory key, and those on which the durability of commits depends.
 
 
 Parameter = str | int | float | bool
 
-_RECOVERY = "Patroni writes the recovery settings of every node itself"
-_FILES = "kbpg decides where files are"
+_RECOVERY = "Patroni manages the recovery settings of every node"
+_FILES = "kbpg manages file locations"
 
 OWNED: dict[str, str] = {
     "listen_addresses": "Patroni sets it from the host's address",
     "port": "set ports.postgresql",
     "cluster_name": "Patroni sets it to cluster.name",
     "max_connections": "set postgresql.max_connections",
-    "synchronous_standby_names": "Patroni sets it from the replicas that are there: set cluster.synchronous",
-    "password_encryption": "kbpg wants SCRAM-SHA-256 everywhere",
+    "synchronous_standby_names": "Patroni sets it from the available replicas; set cluster.synchronous",
+    "password_encryption": "kbpg requires SCRAM-SHA-256",
     "hot_standby": "Patroni sets it",
-    "wal_log_hints": "Patroni keeps it on, pg_rewind needs it",
-    "full_page_writes": "it stays on, pg_rewind needs it",
-    "fsync": "it stays on: without it a power cut destroys the data",
+    "wal_log_hints": "Patroni keeps it on because pg_rewind needs it",
+    "full_page_writes": "it must stay on because pg_rewind needs it",
+    "fsync": "it must stay on, or a power failure can corrupt the data",
     "data_directory": _FILES,
     "hba_file": _FILES,
     "ident_file": _FILES,
@@ -332,7 +339,7 @@ OWNED: dict[str, str] = {
     "include": _FILES,
     "include_dir": _FILES,
     "include_if_exists": _FILES,
-    "default_transaction_read_only": "whether a node takes writes is what Patroni decides",
+    "default_transaction_read_only": "Patroni decides whether a node accepts writes",
     **dict.fromkeys(
         (
             "primary_conninfo",
@@ -362,10 +369,10 @@ _NAME = re.compile(r"[a-z_][a-z0-9_$]*(\.[a-z_][a-z0-9_$]*)?")
 
 
 def check_name(value: str) -> str:
-    """Return the setting's name; raises ValueError for an owned one, and for upper case."""
+    """Return the setting's name; raises ValueError if it is invalid, managed by kbpg or Patroni, or upper case."""
     name = value.lower()
     if not _NAME.fullmatch(name):
-        raise ValueError(f"not the name of a PostgreSQL setting: {shown(value)}")
+        raise ValueError(f"invalid name for a PostgreSQL setting: {shown(value)}")
     if name in OWNED:
         raise ValueError(f"cannot be set here: {OWNED[name]}")
     if name != value:
@@ -374,9 +381,8 @@ def check_name(value: str) -> str:
 
 
 def _setting_name(value: str) -> str:
-    """Return the name of a setting; raises ValueError for what is none."""
     if not _NAME.fullmatch(value):
-        raise ValueError(f"not the name of a PostgreSQL setting: {shown(value)}")
+        raise ValueError(f"invalid name for a PostgreSQL setting: {shown(value)}")
     return value
 
 
@@ -384,13 +390,13 @@ SettingName = Annotated[Text, AfterValidator(_setting_name), WithJsonSchema({"ty
 
 
 def check_value(value: Any) -> Parameter:
-    """Return a setting's value: one line of text, a number or a boolean; raises ValueError for all else."""
+    """Return a setting's value: one line of text, a number or a boolean. Raises ValueError for anything else."""
     if value is None:
-        raise ValueError("has no value: remove the key to get back what kbpg computes")
+        raise ValueError("has no value: remove the key to use the value that kbpg computes")
     if isinstance(value, (list, dict)):
-        raise ValueError(f"wanted text, a number, true or false, got {shown(value)}")  # noqa: TRY004
+        raise ValueError(f"expected text, a number, true or false, got {shown(value)}")  # noqa: TRY004
     if isinstance(value, float) and not math.isfinite(value):
-        raise ValueError("wanted a finite number")
+        raise ValueError("expected a finite number")
     if isinstance(value, Word):
         return str(value)
     if isinstance(value, Padded):
@@ -399,19 +405,19 @@ def check_value(value: Any) -> Parameter:
         return for_postgresql(printable(value))
     if isinstance(value, (int, float)):
         return value
-    raise ValueError(f"wanted text, a number, true or false, got {shown(value)}")
+    raise ValueError(f"expected text, a number, true or false, got {shown(value)}")
 
 
 def bytes_of(value: Parameter, unit: int) -> int | None:
-    """Return the bytes that PostgreSQL reads in a setting of memory; `unit` is what a bare number counts in.
+    """Return a memory setting in bytes, as PostgreSQL reads it; `unit` is the unit of a bare number, in bytes.
 
-    None where it is no size, which PostgreSQL itself will refuse.
+    Returns None for an invalid size, which PostgreSQL will reject itself.
     """
     match = re.fullmatch(r"\s*([0-9]+(?:\.[0-9]*)?)\s*(B|kB|MB|GB|TB)?\s*", str(value))
     return round(float(match[1]) * ({"B": 1, **UNITS}[match[2]] if match[2] else unit)) if match else None
 
 
-# --- The programs: PostgreSQL, HAProxy and PgBouncer ---
+# --- PostgreSQL, HAProxy and PgBouncer ---
 
 
 MB = 1024**2
@@ -431,7 +437,7 @@ Parameters = dict[
 
 
 class Postgresql(Section):
-    """What PostgreSQL may use, and settings that override what kbpg computes."""
+    """PostgreSQL's resources, and settings that override what kbpg computes."""
 
     memory: Annotated[Size, Field(ge=256 * MB)] | None = Field(
         None,
@@ -446,76 +452,77 @@ class Postgresql(Section):
     )
     mounts: Annotated[tuple[BaseDir, ...], Field(strict=False)] = Field(
         (),
-        description="directories of the db hosts that PostgreSQL's container has too, at the same path, such as "
+        description="directories on the db hosts to mount into PostgreSQL's container at the same path, such as "
         "[/srv/backup]: for archived WAL and backups (docs/backup.md)",
     )
     app_idle_in_transaction_timeout: Duration | None = Field(
         600,
         ge=0,
         le=LONGEST_TIMEOUT,
-        description="seconds the application's role may leave a transaction open and idle before PostgreSQL ends its "
-        "session; 0: forever (null: none is set, and one set by hand stays)",
+        description="seconds a session of the application role may be idle in a transaction before PostgreSQL "
+        "terminates it; 0: no timeout (null: not managed; a value set by hand is kept)",
     )
     app_statement_timeout: Duration | None = Field(
         None,
         ge=0,
         le=LONGEST_TIMEOUT,
-        description="seconds a statement of the application's role may take; 0: forever (null: none is set, and one "
-        "set by hand stays)",
+        description="seconds a statement of the application role may run; 0: no timeout (null: not managed; a value "
+        "set by hand is kept)",
     )
     locale: Text = Field(
-        "C.UTF-8", description="locale of new databases; C.UTF-8 does not change with the image"
+        "C.UTF-8",
+        description="locale of new databases; the collation of C.UTF-8 is stable across image updates",
     )
 
 
 class Haproxy(Section):
-    """HAProxy's limits and how fast it notices."""
+    """HAProxy's limits, health checks and routing."""
 
-    max_connections: int = Field(5000, ge=10, le=1_000_000, description="connections one HAProxy accepts")
+    max_connections: int = Field(5000, ge=10, le=1_000_000, description="connections each HAProxy accepts")
     memory_limit: Size | None = Field(
         None,
-        description="bytes one HAProxy may use, its workers of before a reload included (null: 1GB, or more where "
-        "`max_connections` need it; 0: no limit)",
+        description="bytes of memory each HAProxy may use, including old workers after a reload (null: 1GB, or more "
+        "if `max_connections` requires it; 0: no limit)",
     )
     check_interval: Milliseconds = Field(
-        500, ge=50, le=60_000, description="milliseconds between two health checks of a node"
+        500, ge=50, le=60_000, description="milliseconds between health checks of a node"
     )
     check_fast_interval: Milliseconds = Field(
-        250, ge=50, le=60_000, description="milliseconds between two checks while a node changes state"
+        250, ge=50, le=60_000, description="milliseconds between health checks while a node is changing state"
     )
     check_fall: int = Field(
         2,
         ge=1,
         le=100,
-        description="failed checks until a node is out; with TLS twice as many, faster",
+        description="failed checks before a node is marked down; with TLS, twice as many at shorter intervals",
     )
-    check_rise: int = Field(2, ge=1, le=100, description="good checks until a node is in")
+    check_rise: int = Field(2, ge=1, le=100, description="successful checks before a node is marked up")
     replica_max_lag: Size = Field(
-        16 * MB, description="bytes a replica may be behind the leader and still serve the read-only port"
+        16 * MB, description="bytes of replication lag up to which a replica serves the read-only port"
     )
     read_fallback: Fallback = Field(
         "primary",
-        description="who serves reads when no replica is fit to: primary, the leader does; none, readers wait or "
-        "are refused",
+        description="where reads go when no replica is available: primary, to the primary; none, clients wait or are "
+        "refused",
     )
     balance: Balance = Field(
         "leastconn",
-        description="which replica a new connection to ports.replicas gets: leastconn, the one with the fewest; "
-        "roundrobin, each in turn; source, the same for the same client address, so that every driver can cancel its "
-        "queries. PgBouncer's own use all replicas in any case",
+        description="how a replica is chosen for a new connection to ports.replicas: leastconn, fewest connections; "
+        "roundrobin, in turn; source, by client address, so that query cancellation works with every driver. "
+        "PgBouncer's connections are always spread over all replicas",
     )
     client_timeout: Duration = Field(
         86400,
         ge=1,
         le=86400 * 30,
-        description="seconds without a byte from either side, a statement that runs included, until HAProxy closes "
-        "a connection",
+        description="seconds without traffic in either direction before HAProxy closes a connection, even while a "
+        "statement is running",
     )
     drain_timeout: Duration = Field(
         3600,
         ge=1,
         le=86400 * 30,
-        description="seconds after a reload of HAProxy until connections of before it are closed",
+        description="seconds for which existing connections may stay open after HAProxy is reloaded",
     )
 
 
@@ -523,15 +530,15 @@ class Pgbouncer(Section):
     """PgBouncer's pools (transaction mode)."""
 
     max_client_connections: int = Field(
-        2000, ge=1, le=1_000_000, description="client connections one PgBouncer accepts"
+        2000, ge=1, le=1_000_000, description="client connections each PgBouncer accepts"
     )
     memory_limit: Size | None = Field(
         None,
-        description="bytes one PgBouncer may use (null: 1GB, or more where its clients and pools need it; "
+        description="bytes of memory each PgBouncer may use (null: 1GB, or more if its clients and pools require it; "
         "0: no limit)",
     )
     pool_size: int = Field(
-        50, ge=1, le=10_000, description="server connections per user of the application's database"
+        50, ge=1, le=10_000, description="server connections per user to the application database"
     )
     reserve_pool_size: int = Field(
         10, ge=0, le=10_000, description="additional server connections when clients wait too long"
@@ -540,54 +547,55 @@ class Pgbouncer(Section):
         20,
         ge=1,
         le=10_000,
-        description="server connections for reads of the application's database (NAME_ro), all roles together",
+        description="server connections in the application database's read-only pool (NAME_ro), for all roles "
+        "together",
     )
     max_prepared_statements: int = Field(
         200,
         ge=0,
         le=100_000,
-        description="prepared statements kept per connection; 0: none in transaction mode",
+        description="prepared statements cached per connection; 0: clients cannot use prepared statements",
     )
     query_wait_timeout: Duration = Field(
         60,
         ge=0,
         le=86400,
-        description="seconds a query may wait for a server connection, above a failover; 0: forever",
+        description="seconds a query may wait for a server connection; should be longer than a failover takes; 0: no "
+        "timeout",
     )
     superuser_access: bool = Field(True, description="whether the superuser may connect through PgBouncer")
     isolation: Isolation = Field(
         "idle",
-        description="when a server connection is cleaned of what a client left in its session (settings, locks, "
-        "temporary tables): idle, before it is used again after a moment without work; strict, after every "
-        "transaction, which costs a round trip each",
+        description="when the session state (settings, locks, temporary tables) of a server connection is reset: "
+        "idle, before it is reused after being idle briefly; strict, after every transaction, at the cost of a round "
+        "trip",
     )
     ignored_parameters: Annotated[tuple[SettingName, ...], Field(strict=False)] = Field(
         ("extra_float_digits", "geqo", "jit"),
-        description="settings that clients may name when they connect, by themselves or in `options=-c NAME=VALUE`, "
-        "without effect; any other one that a transaction pool cannot keep is refused",
+        description="startup parameters that are accepted but ignored, whether sent directly or in "
+        "`options=-c NAME=VALUE`; any other parameter that transaction pooling cannot preserve is rejected",
     )
 
 
-# --- Whether connections are encrypted and verified, and whose certificates they use ---
+# --- TLS ---
 
 
 Mode = Literal["off", "require"]
 DEFAULT_MODE: Mode = "require"
-"""The mode of an inventory that says nothing."""
 
 
 class Tls(Section):
-    """Encryption between all programs and to clients. `tls: require` is short for `tls: {mode: require}`."""
+    """Encryption between all services and to clients. `tls: require` is short for `tls: {mode: require}`."""
 
     word: ClassVar[str] = "mode"
 
     mode: Annotated[Mode, BeforeValidator(as_plain)] = Field(
         DEFAULT_MODE,
-        description="off: nothing is required, passwords are SCRAM, data travel in clear; require: every hop is "
-        "encrypted and verified",
+        description="off: TLS is not required, passwords use SCRAM, and data is sent unencrypted; require: every "
+        "connection is encrypted and verified",
     )
     certificates: LocalPath | None = Field(
         None,
-        description="directory with certificates of your own authority: ca.crt, and NAME.crt and NAME.key for every "
-        "host and for kbpg (null: kbpg issues them, under pki/ beside the credentials file)",
+        description="directory with certificates from your own CA: ca.crt, and NAME.crt and NAME.key for every host "
+        "and for kbpg (null: kbpg issues them, in pki/ next to the credentials file)",
     )

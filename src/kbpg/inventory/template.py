@@ -1,4 +1,4 @@
-"""The inventory of a new cluster: the one that kbpg ships, with a person's hosts in place of its examples."""
+"""Generate a new cluster's inventory: the shipped template, with the user's hosts in place of the examples."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kbpg.local import shipped
 
 
 class NamedAddress(NamedTuple):
-    """A host as a person gives it."""
+    """A host's name and address, as the user entered them."""
 
     name: str
     address: str
@@ -28,7 +28,7 @@ class NamedAddress(NamedTuple):
 
 @dataclass(frozen=True)
 class Answers:
-    """What a person says of a new cluster; None is what was not said yet, an empty text that there is none."""
+    """The user's answers to `kbpg init`. None means not answered yet; an empty string means "none"."""
 
     name: str | None = None
     db: tuple[NamedAddress, ...] | None = None
@@ -44,21 +44,22 @@ _PLACES: dict[str, tuple[str, ...]] = {
     "user": ("ssh", "user"),
     "load_balancer": ("cluster", "load_balancer"),
 }
-"""Where the inventory has each answer."""
+"""The inventory path of each answer."""
 
 
-# --- Hosts as people write them ---
+# --- Parsing host lists ---
 
 
 _EQUALS = re.compile(r"\s*=\s*|(?<=\w):\s+")
 _ADDRESS = re.compile(r"\d+(\.\d+)+|.*:.*")
-"""What is meant as an address; whether it is one, the inventory's own rules say."""
+"""Matches what looks like an address; inventory validation decides whether it is valid."""
 
 
 def hosts_in(text: str, prefix: str) -> tuple[NamedAddress, ...]:
-    """Return the hosts that a line names: `db1=192.0.2.11 db2=192.0.2.12`, `db1 192.0.2.11, …`, or addresses alone.
+    """Parse a list of hosts: `db1=192.0.2.11 db2=192.0.2.12`, `db1 192.0.2.11, …`, or bare addresses.
 
-    Those are called `prefix`-1, `prefix`-2 and so on, by their place. Raises `UsageError` for a name without address.
+    Bare addresses are named `prefix`-1, `prefix`-2 and so on, by position. Raises `UsageError` for a name without an
+    address.
     """
     found: list[NamedAddress] = []
     name = ""
@@ -78,20 +79,20 @@ def hosts_in(text: str, prefix: str) -> tuple[NamedAddress, ...]:
     return tuple(found)
 
 
-# --- What is wrong with the answers, by the inventory's own rules ---
+# --- Validating the answers ---
 
 
 _ENTRY = re.compile(r"(?<= of )(db|proxies)\[(\d+)\]$")
 
 
 def problems_of(answers: Answers) -> list[str]:
-    """Return what is wrong with what was said so far, as sentences; what was not said yet is no problem."""
-    said = {name: value for name in _PLACES if (value := getattr(answers, name)) is not None}
-    _, problems = examine(_as_document(said))
-    whole = [escaped(problem.text) for problem in problems if not problem.loc]
-    return whole + [
-        _sentence(problem, name, said)
-        for name in said
+    """Return the validation errors in the answers given so far; unanswered questions are ignored."""
+    given = {name: value for name in _PLACES if (value := getattr(answers, name)) is not None}
+    _, problems = examine(_as_document(given))
+    general = [escaped(problem.text) for problem in problems if not problem.loc]
+    return general + [
+        _sentence(problem, name, given)
+        for name in given
         for problem in problems
         if problem.loc[: len(_PLACES[name])] == _PLACES[name]
     ]
@@ -105,14 +106,14 @@ def _as_document(said: dict[str, Any]) -> str:
         for each in sections:
             section = section.setdefault(each, {})
         section[key] = [host._asdict() for host in value] if isinstance(value, tuple) else value or None
-    # JSON is YAML, but for characters that YAML does not take as they are: people paste anything. Half characters, as
-    # in a word of the command line that is not UTF-8, it takes in no form
+    # JSON is YAML, except for characters that YAML accepts only when escaped, and users paste anything. YAML accepts
+    # no lone surrogates at all; they come from command-line arguments that are not UTF-8.
     text = re.sub("[\ud800-\udfff]", "\N{REPLACEMENT CHARACTER}", json.dumps(tree, ensure_ascii=False))
     return "".join(c if c.isprintable() else f"\\U{ord(c):08x}" for c in text)
 
 
 def _sentence(problem: InventoryProblem, name: str, said: dict[str, Any]) -> str:
-    """Return a problem with the host's own words in place of its number in the inventory."""
+    """Format a problem, naming hosts as the user entered them instead of by their index in the inventory."""
     text = _ENTRY.sub(lambda match: str(said[match[1]][int(match[2])]), problem.text)
     loc: Loc = problem.loc
     subject = str(said[name][loc[1]]) if len(loc) > 1 and isinstance(loc[1], int) else _SUBJECTS[name]
@@ -120,7 +121,7 @@ def _sentence(problem: InventoryProblem, name: str, said: dict[str, Any]) -> str
 
 
 _SUBJECTS = {
-    "name": "the cluster's name",
+    "name": "cluster name",
     "db": "db hosts",
     "proxies": "proxies",
     "user": "SSH user",
@@ -128,23 +129,22 @@ _SUBJECTS = {
 }
 
 
-# --- The file ---
+# --- Filling in the template ---
 
 
 def template_path() -> Path:
-    """Return where the shipped inventory is."""
     return shipped("inventory.yaml")
 
 
 def filled(answers: Answers) -> str:
-    """Return the text of the shipped inventory with the answers in it, of which `problems_of` finds none wrong."""
+    """Return the shipped inventory with the answers filled in. They must have passed `validate_answers`."""
     path = template_path()
     try:
         text = document.text_of(path.read_bytes())
     except OSError as error:
         raise KbpgError(
-            f"{path}: kbpg's own template cannot be read: {(error.strerror or str(error)).lower()}",
-            hint="install kbpg again",
+            f"{path}: could not read kbpg's inventory template: {(error.strerror or str(error)).lower()}",
+            hint="reinstall kbpg",
         ) from error
     for name in ("name", "user", "load_balancer"):
         value = getattr(answers, name)
@@ -155,15 +155,15 @@ def filled(answers: Answers) -> str:
 
 
 def _with_repository_on(text: str, proxy: str) -> str:
-    """Return `text` with the backups on this proxy, by its name: one that is added later must not take them over."""
+    """Name `proxy` as the repository host. The default is the last proxy, which changes when one is added."""
     _, name = document.read(text)[0].find(("backup", "repositories", 0, "host"))
     return text[: name.start] + quoted(proxy) + text[name.end :] if name else text
 
 
 def _with_hosts(text: str, key: str, hosts: tuple[NamedAddress, ...]) -> str:
-    """Return `text` with these entries in the list `key` in place of all that it has."""
+    """Return `text` with the entries of the list `key` replaced by `hosts`."""
     node = last = document.read(text)[0].children[key]
-    while last.children and not last.flow:  # the end of a block is that of the last value in it
+    while last.children and not last.flow:  # a block ends where its last value ends
         last = list(last.children.values())[-1]
     end = text.find("\n", last.end)
     entries = "".join(f"\n  - name: {quoted(host.name)}\n    address: {host.address}" for host in hosts)

@@ -1,4 +1,4 @@
-"""The kinds of values an inventory holds, as annotated types: their checks and their JSON Schema."""
+"""Annotated types for inventory values, with their parsing, validation and JSON Schema."""
 
 from __future__ import annotations
 
@@ -23,18 +23,18 @@ from pydantic import (
 from kbpg.inventory import document
 from kbpg.inventory.document import UNITS, Padded, Word, shown
 
-# --- Names of certificates that are no host's ---
+# --- Reserved certificate names ---
 
 
 CA = "ca"
 CLIENT = "kbpg"
 """Common name of kbpg's own client certificate, and the name of its files."""
 TAKEN = (CA, CLIENT)
-"""Names that no host may have: their files are not a host's."""
+"""Names that a host cannot have, because its certificate files would collide with these."""
 
 
-# --- Numbers, sizes and durations as people write them ---
-# A comma is never read: 1,000 is a thousand to some and one to others.
+# --- Numbers, sizes and durations ---
+# Commas are never accepted: 1,000 means a thousand in some locales and one in others.
 
 
 SPANS = {"ms": Fraction(1, 1000), "s": Fraction(1), "min": Fraction(60), "h": Fraction(3600)}
@@ -47,7 +47,7 @@ _SIZES |= {
     for unit in UNITS
     for spelling in (unit[0].lower(), f"{unit[0].lower()}b", f"{unit[0].lower()}ib")
 }
-"""Spellings of the units of sizes, in lower case: every one counts by 1024, as PostgreSQL does."""
+"""Accepted spellings of size units, in lower case. All are multiples of 1024, as in PostgreSQL."""
 _LONG = {
     "ms": ("msec", "msecs", "millisecond", "milliseconds"),
     "s": ("sec", "secs", "second", "seconds"),
@@ -66,37 +66,37 @@ _BOOLEANS |= {"false": False, "no": False, "off": False, "n": False}
 
 
 def whole(text: str) -> int | None:
-    """Return the whole number that `text` is, None where it is none."""
+    """Parse an integer; return None if `text` is not one."""
     digits = _joined(text)
     return int(digits) if _WHOLE.fullmatch(digits) else None
 
 
 def decimal(text: str) -> float | None:
-    """Return the number that `text` is, None where it is none."""
+    """Parse a decimal number; return None if `text` is not one."""
     digits = _joined(text)
     return float(digits) if re.fullmatch(rf"[-+]?{_DIGITS}", digits) else None
 
 
 def boolean(text: str) -> bool | None:
-    """Return what a word for true or false means, None for all other text."""
+    """Parse true, yes, on, y or their opposites; return None for anything else."""
     return _BOOLEANS.get(text.strip().lower())
 
 
 def size(text: str) -> int:
-    """Return the bytes that `text` means: 1.5GB, 512 MB, 1 GiB, 16M, 4096. Raises ValueError."""
+    """Parse a size into bytes: 1.5GB, 512 MB, 1 GiB, 16M, 4096. Raises ValueError."""
     match = _QUANTITY.fullmatch(_joined(text))
     if not match or match[2].lower() not in _SIZES:
         raise ValueError(
-            f"wanted a size such as 16MB, 1GB or a number of bytes, got {shown(text)}{separators(text)}"
+            f"expected a size such as 16MB, 1GB or a number of bytes, got {shown(text)}{separators(text)}"
         )
     unit = _SIZES[match[2].lower()]
     return round(Fraction(match[1]) * (UNITS[unit] if unit else 1))
 
 
 def seconds(text: str, *, plain: str = "s") -> Fraction | None:
-    """Return the seconds that `text` means: 90s, 1.5h, 1h30m, 2 hours. None where it is no duration.
+    """Parse a duration into seconds: 90s, 1.5h, 1h30m, 2 hours. Return None if `text` is not a duration.
 
-    `plain` is the unit of a number without one.
+    `plain` is the unit of a bare number.
     """
     written = _joined(text)
     if re.fullmatch(_DIGITS, written):
@@ -112,16 +112,16 @@ def seconds(text: str, *, plain: str = "s") -> Fraction | None:
 
 
 def separators(text: str) -> str:
-    """Return what to write instead where a comma or a blank stands between digits, as the end of a sentence."""
+    """Return a hint to append to an error message if `text` has a comma, apostrophe or space between digits."""
     if re.search(r"[0-9][,'’ \u00a0\u202f][0-9]", text):
-        return ": write a point before decimals, and nothing between thousands"
+        return ": use a decimal point, and no thousands separator"
     return ""
 
 
 def for_postgresql(text: str) -> str:
-    """Return a parameter's value with the unit as PostgreSQL spells it; all that is no number with a unit, as it is.
+    """Return a parameter value with its unit in PostgreSQL's spelling; other values are returned unchanged.
 
-    Raises ValueError for a unit that could be two.
+    Raises ValueError for an ambiguous unit.
     """
     if re.fullmatch(r"[1-9][0-9]{0,2}(_[0-9]{3})+", text.strip()):
         return _joined(text)
@@ -143,11 +143,11 @@ def for_postgresql(text: str) -> str:
 
 
 def _joined(text: str) -> str:
-    """Return `text` without blanks around it, and without the _ that may stand between digits."""
+    """Strip surrounding whitespace, and underscores between digits."""
     return re.sub(r"(?<=[0-9])_(?=[0-9])", "", text.strip())
 
 
-# --- The types themselves ---
+# --- Annotated types ---
 
 
 _TEXT = {"type": "string"}
@@ -163,10 +163,10 @@ def _duration(value: Any) -> Any:
         found = seconds(value)
         if found is None:
             raise ValueError(
-                f"wanted seconds or a duration such as 90s, 30m or 1h, got {shown(value)}{separators(value)}"
+                f"expected seconds or a duration such as 90s, 30m or 1h, got {shown(value)}{separators(value)}"
             )
         if found.denominator != 1:
-            raise ValueError(f"wanted whole seconds, got {shown(value)}")
+            raise ValueError(f"expected whole seconds, got {shown(value)}")
         return int(found)
     return value
 
@@ -182,19 +182,19 @@ def _milliseconds(value: Any) -> Any:
         found = seconds(value, plain="ms")
         if found is None or (found * 1000).denominator != 1:
             raise ValueError(
-                f"wanted milliseconds such as 500 or 500ms, got {shown(value)}{separators(value)}"
+                f"expected milliseconds such as 500 or 500ms, got {shown(value)}{separators(value)}"
             )
         return int(found * 1000)
     return value
 
 
 def as_plain(value: Any) -> Any:
-    """Turn an unquoted yes, no, on or off into ordinary text, for choices that have such an answer."""
+    """Convert an unquoted yes, no, on or off to a plain string, for keys that have it among their choices."""
     return str(value) if isinstance(value, Word) else value
 
 
 def none_is_empty(value: Any) -> Any:
-    """Turn a list with nothing in it, which YAML reads as null, into an empty one."""
+    """Convert a list without entries, which YAML reads as null, to an empty tuple."""
     return () if value is None else value
 
 
@@ -242,7 +242,7 @@ Fingerprints = Annotated[
         }
     ),
 ]
-"""One or a list, as a tuple."""
+"""One fingerprint or a list of them, as a tuple."""
 Release = Annotated[
     Text,
     AfterValidator(document.release),
@@ -263,43 +263,43 @@ Duration = Annotated[
     int, BeforeValidator(_duration), _number_or(r"^[0-9.]+( ?[a-zA-Z]+( ?[0-9.]+ ?[a-zA-Z]+)*)?$")
 ]
 Seconds = Annotated[float, BeforeValidator(_exact_seconds)]
-"""A span that may have a fraction."""
+"""A duration that may be fractional."""
 LONGEST_TIMEOUT = 24 * 86400
-"""Seconds: PostgreSQL counts a session's timeouts in milliseconds, in 31 bits, which is 24.8 days."""
+"""In seconds. PostgreSQL stores session timeouts as milliseconds in 31 bits, which allows 24.8 days."""
 Milliseconds = Annotated[int, BeforeValidator(_milliseconds), _number_or(r"^[0-9]+(\.[0-9]+)? ?[a-zA-Z]*$")]
 
 
-# --- Networks in CIDR notation, as the inventory names the clients of a firewall ---
+# --- Networks in CIDR notation ---
 
 
 LOOPBACK = "127.0.0.1"
-"""How a host reaches its own programs."""
-EVERYWHERE = "0.0.0.0"  # noqa: S104 (the inventory says whether)
-"""What listens on it takes every IPv4 address of the host."""
+EVERYWHERE = "0.0.0.0"  # noqa: S104 (only if the inventory asks for it)
 
 _CHARACTERS = re.compile(r"[0-9A-Fa-f:./]+")
 
 
 def network(value: str) -> str:
-    """Return a network as its canonical text; raises ValueError for what is none, or is everybody."""
-    if not _CHARACTERS.fullmatch(value):  # Python also reads zones, fe80::1%eth0, with any text in them
+    """Return a network in canonical form; raises ValueError if it is invalid or covers all addresses."""
+    if not _CHARACTERS.fullmatch(
+        value
+    ):  # Python also accepts zone ids (fe80::1%eth0), which may hold any text
         raise ValueError(_no_network(value))
     try:
         parsed = ipaddress.ip_network(value, strict=False)
     except ValueError:
         raise ValueError(_no_network(value)) from None
     if parsed.prefixlen == 0:
-        raise ValueError(f"{shown(value)} is everyone: wanted the networks that are meant")
+        raise ValueError(f"{shown(value)} matches every address: list specific networks")
     given = value.partition("/")[0]
     if ipaddress.ip_address(given) != parsed.network_address:
         raise ValueError(
-            f"{shown(value)} has host bits set: wanted the network {parsed}, or one address without /"
+            f"{shown(value)} has host bits set: write the network {parsed}, or a single address without /"
         )
     if isinstance(parsed, ipaddress.IPv6Network) and parsed.network_address.ipv4_mapped:
-        raise ValueError(f"{shown(value)} stands for IPv4 addresses: wanted them written as IPv4")
+        raise ValueError(f"{shown(value)} is an IPv4-mapped address: write it as IPv4")
     for refused, what in (
-        (parsed.is_loopback, "loopback, which is always accepted"),
-        (parsed.is_multicast, "multicast: nobody connects from there"),
+        (parsed.is_loopback, "a loopback address, which is always allowed"),
+        (parsed.is_multicast, "a multicast address, from which no client can connect"),
     ):
         if refused:
             raise ValueError(f"{shown(value)} is {what}")
@@ -308,14 +308,14 @@ def network(value: str) -> str:
 
 def _no_network(value: str) -> str:
     if any(c.isalpha() for c in value) and ":" not in value:
-        return f"wanted addresses, not a name (rules of the kernel hold no names), got {shown(value)}"
-    return f"wanted a network such as 10.20.0.0/16, 2001:db8::/48 or one address, got {shown(value)}"
+        return f"expected an address or network (firewall rules cannot use host names), got {shown(value)}"
+    return f"expected a network such as 10.20.0.0/16 or 2001:db8::/48, or one address, got {shown(value)}"
 
 
 def _ipv4(value: str) -> str:
     if ":" in value:
         raise ValueError(
-            f"PostgreSQL listens on the hosts' IPv4 addresses, nobody connects from {shown(value)}"
+            f"PostgreSQL listens only on IPv4 addresses, so no client can connect from {shown(value)}"
         )
     return value
 
@@ -324,23 +324,23 @@ Network = Annotated[Text, AfterValidator(network), WithJsonSchema({"type": "stri
 IPv4Network = Annotated[Network, AfterValidator(_ipv4)]
 
 
-# --- Names that roles and databases cannot have, each with whose they are ---
+# --- Reserved role and database names ---
 
 
 READ_SUFFIX = "_ro"
-"""PgBouncer serves each database of the inventory twice: by its name, and with this, for reads."""
+"""PgBouncer serves each database under its own name, and read-only under the name with this suffix."""
 
 
 def read_name(database: str) -> str:
-    """Return the name by which PgBouncer serves `database` for reads."""
+    """Return the name under which PgBouncer serves `database` read-only."""
     return database + READ_SUFFIX
 
 
 METRICS_ROLE = "kbpg_metrics"
-"""Who the exporters log in as, in PostgreSQL and at PgBouncer's console."""
+"""The role that the exporters log in as, in PostgreSQL and on PgBouncer's admin console."""
 
 STREAM_ROLE = "kbpg_wal_stream"
-"""Who receives WAL on the proxy with a repository, where the inventory wants that (`backup.stream_wal`)."""
+"""The role that streams WAL to the repository host, with `backup.stream_wal`."""
 
 RESERVED_ROLES = {
     "replicator": "kbpg's replication role",
@@ -348,43 +348,43 @@ RESERVED_ROLES = {
     "pgbouncer_auth": "kbpg's role for PgBouncer's auth_query",
     METRICS_ROLE: "kbpg's role for monitoring",
     STREAM_ROLE: "kbpg's role for receiving WAL",
-    "pgbouncer": "PgBouncer's own name for its console",
-    "public": "SQL's word for all roles",
-    "none": "SQL's word for no role",
-    "all": "pg_hba.conf's word for all",
-    "replication": "pg_hba.conf's word for replication connections",
-    "sameuser": "a word of pg_hba.conf",
-    "samerole": "a word of pg_hba.conf",
-    "samegroup": "a word of pg_hba.conf",
-    "current_user": "a word of SQL",
-    "session_user": "a word of SQL",
-    "current_role": "a word of SQL",
-    "user": "a word of SQL",
+    "pgbouncer": "PgBouncer's admin console user",
+    "public": "an SQL keyword for all roles",
+    "none": "an SQL keyword for no role",
+    "all": "a pg_hba.conf keyword",
+    "replication": "a pg_hba.conf keyword",
+    "sameuser": "a pg_hba.conf keyword",
+    "samerole": "a pg_hba.conf keyword",
+    "samegroup": "a pg_hba.conf keyword",
+    "current_user": "an SQL keyword",
+    "session_user": "an SQL keyword",
+    "current_role": "an SQL keyword",
+    "user": "an SQL keyword",
 }
 DRILL_DATABASE = "kbpg_drill"
-"""The database that a drill's clients write to, for as long as it lasts."""
+"""The temporary database that a drill's clients write to."""
 RESERVED_DATABASES = {
     "postgres": "the maintenance database",
-    "template0": "PostgreSQL's template",
-    "template1": "PostgreSQL's template",
-    "pgbouncer": "PgBouncer's console",
-    read_name("postgres"): "where PgBouncer looks passwords of readers up",
-    DRILL_DATABASE: "a drill makes it, and removes it",
-    "all": "pg_hba.conf's word for all",
-    "replication": "pg_hba.conf's word for replication connections",
-    "sameuser": "a word of pg_hba.conf",
-    "samerole": "a word of pg_hba.conf",
-    "samegroup": "a word of pg_hba.conf",
+    "template0": "a template database",
+    "template1": "a template database",
+    "pgbouncer": "PgBouncer's admin console",
+    read_name("postgres"): "PgBouncer's auth_query database for read-only connections",
+    DRILL_DATABASE: "the temporary database of kbpg drill",
+    "all": "a pg_hba.conf keyword",
+    "replication": "a pg_hba.conf keyword",
+    "sameuser": "a pg_hba.conf keyword",
+    "samerole": "a pg_hba.conf keyword",
+    "samegroup": "a pg_hba.conf keyword",
 }
 
 
-# --- The base of every model of the inventory ---
+# --- Base model ---
 
 
 class Section(BaseModel):
-    """Frozen, strict about types, no unknown keys; a section with nothing in it is all defaults.
+    """Base of all inventory models: frozen, strictly typed, no unknown keys. An empty section has all defaults.
 
-    `word` is the key that a plain word in place of the section means, None where that means nothing.
+    `word` is the key that a scalar in place of the section sets (`tls: require`), or None if there is no shorthand.
     """
 
     word: ClassVar[str | None] = None
@@ -407,7 +407,7 @@ _Plain = type[bool] | type[int] | type[float]
 
 @cache
 def _plain_kinds(model: type[Section]) -> dict[str, _Plain]:
-    """Return which fields are a number, or true or false, and never text."""
+    """Return the type of each numeric or boolean field that does not also accept text."""
     found: dict[str, _Plain] = {}
     for name, field in model.model_fields.items():
         kinds = set(_leaves(field.annotation))
@@ -418,7 +418,7 @@ def _plain_kinds(model: type[Section]) -> dict[str, _Plain]:
 
 
 def _leaves(annotation: Any) -> Iterator[Any]:
-    """Yield the types in an annotation, those in `X | None` and `Annotated[X, …]`, not those in a list."""
+    """Yield the types in an annotation, unwrapping `X | None` and `Annotated[X, …]` but not lists."""
     if getattr(annotation, "__metadata__", ()):
         yield from _leaves(annotation.__origin__)
     elif isinstance(annotation, UnionType) or get_origin(annotation) is Union:
@@ -429,9 +429,9 @@ def _leaves(annotation: Any) -> Iterator[Any]:
 
 
 def _as_meant(kind: _Plain, value: object) -> object:
-    """Return a value that was written as text (`"200"`, `yes`) as what its field holds, if it can only mean that."""
+    """Convert text (`"200"`, `yes`) to the field's type if that is unambiguous."""
     if isinstance(value, Padded):
-        return value.written  # refused with the file's own digits
+        return value.written  # so that the error quotes the digits as written
     if not isinstance(value, str):
         return value
     readers = {bool: boolean, int: whole, float: decimal}
@@ -440,7 +440,7 @@ def _as_meant(kind: _Plain, value: object) -> object:
 
 
 def section_of(annotation: Any) -> type[Section] | None:
-    """Return the section an annotation is, or holds; None if it is no section."""
+    """Return the `Section` subclass that an annotation is or contains, if any."""
     for candidate in (annotation, *get_args(annotation)):
         if isinstance(candidate, type) and issubclass(candidate, Section):
             return candidate
