@@ -1,4 +1,4 @@
-"""The directory of certificates and keys on the controller: read as it is, and written."""
+"""Read and write the directory of certificates and keys on the controller."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ if TYPE_CHECKING:
     from kbpg.inventory.model import Inventory
 
 
-# --- What the certificates and keys of a cluster are, and the files they stand in ---
+# --- Certificates, keys and their file names ---
 
 
 RENEW_BEFORE = timedelta(days=455)
-"""Step 00 renews a certificate that has less time left, so a cluster runs for 15 months after any apply-all."""
+"""Step 00 renews a certificate that expires sooner, so certificates are valid for 15 months after any apply-all."""
 WARN_BEFORE = timedelta(days=30)
-"""`kbpg diagnose` warns of a certificate that has less time left."""
+"""`kbpg diagnose` warns about a certificate that expires sooner."""
 
 
 @dataclass(frozen=True)
 class Leaf:
-    """Somebody's certificate, followed by intermediate ones if a user gave such, and its key; both PEM.
+    """A leaf certificate, followed by any intermediate certificates that the user supplied, and its key, in PEM.
 
-    The key is PKCS #8 and not encrypted where kbpg made it, in any PEM form where a user gave it.
+    A key that kbpg generated is unencrypted PKCS #8; one that the user supplied may be in any PEM format.
     """
 
     certificate: bytes
@@ -44,13 +44,13 @@ class Leaf:
 
 @dataclass(frozen=True)
 class Pki:
-    """Every certificate that the cluster uses, and the keys.
+    """All certificates and keys that the cluster uses.
 
-    `ca` is the PEM of whom everybody trusts, `ca_key` its key, None where the certificates are the user's own.
-    `hosts` is by the inventory's names, `client` is kbpg's own. `fresh` are the names of the files whose content
-    was made just now: nobody has written it down yet. `exposed` are the keys on the controller, or their directory,
-    that others have a right to, with their mode, where that was no reason to refuse them. `notes` say which of the
-    user's own certificates strict programs refuse, though none of the cluster's does.
+    `ca` is the PEM of the trusted CA, and `ca_key` its key, or None if the user supplies the certificates. `hosts` is
+    keyed by host name; `client` is kbpg's client certificate. `fresh` lists the files that were just generated and
+    have not been saved yet. `exposed` has the mode of each key, or of their directory, that other users can access,
+    if that was tolerated. `notes` are warnings about user-supplied certificates that the cluster's services accept
+    but strict TLS clients reject.
     """
 
     ca: bytes
@@ -62,12 +62,12 @@ class Pki:
     notes: tuple[str, ...] = field(default=(), compare=False)
 
     def private_keys(self) -> tuple[Secret, ...]:
-        """Return every private key, for whoever removes secrets from what is shown."""
+        """Return every private key, so that they can be masked in output."""
         own = () if self.ca_key is None else (self.ca_key,)
         return (*own, self.client.key, *(leaf.key for leaf in self.hosts.values()))
 
     def files(self) -> dict[str, Secret]:
-        """Return the content of every file by its name; empty where the certificates are the user's own."""
+        """Return the content of every file by name; empty if the user supplies the certificates."""
         if self.ca_key is None:
             return {}
         found = {certificate_file(CA): Secret(self.ca.decode()), key_file(CA): self.ca_key}
@@ -78,37 +78,35 @@ class Pki:
 
 
 def certificate_file(name: str) -> str:
-    """Return the name of the file with a certificate: a host's, `CA` or `CLIENT`."""
+    """Return the certificate's file name for a host name, `CA` or `CLIENT`."""
     return f"{name}.crt"
 
 
 def key_file(name: str) -> str:
-    """Return the name of the file with a key."""
     return f"{name}.key"
 
 
-# --- Which names and addresses each host's certificate must be good for ---
+# --- Subject alternative names ---
 
 
 IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 LOCAL = ("localhost", "127.0.0.1")
-"""What a host's own programs call it by: health checks, Patroni, PgBouncer to HAProxy."""
+"""The names used for local connections: by health checks, by Patroni, and from PgBouncer to HAProxy."""
 
 
 @dataclass(frozen=True)
 class Names:
-    """DNS names (lower case, no dot at the end) and IP addresses, each once, in the order of the inventory."""
+    """Unique DNS names (lower case, no trailing dot) and IP addresses, in inventory order."""
 
     dns: tuple[str, ...]
     addresses: tuple[IpAddress, ...]
 
     def texts(self) -> tuple[str, ...]:
-        """Return all of them as text."""
         return (*self.dns, *map(str, self.addresses))
 
     @classmethod
     def of(cls, texts: Iterable[str]) -> Names:
-        """Return what `texts` are: an IP address where one can be read as such, else a DNS name."""
+        """Sort `texts` into IP addresses and DNS names."""
         dns: dict[str, None] = {}
         addresses: dict[IpAddress, None] = {}
         for text in texts:
@@ -120,41 +118,43 @@ class Names:
 
 
 def names_of(inventory: Inventory) -> dict[str, Names]:
-    """Return the names that each host's certificate must be good for, by the host's name.
+    """Return the subject alternative names that each host's certificate needs, by host name.
 
-    A client connects to a proxy or to the load balancer and, HAProxy passing TLS through, sees PostgreSQL's own
-    certificate: a db host's is good for every name that a client may have used. Of the proxies, a client sees the
-    certificate of the one that it connected to.
+    HAProxy passes TLS through, so a client that connects to a proxy or the load balancer sees PostgreSQL's
+    certificate. A db host's certificate must therefore cover every name that a client may use. A proxy's certificate
+    is seen only by clients of that proxy.
     """
     balancer = inventory.cluster.load_balancer
     shared = [balancer] if balancer else []
-    doors = [text for proxy in inventory.proxies for text in (proxy.name, proxy.address)]
-    found = {host.name: Names.of((host.name, host.address, *LOCAL, *doors, *shared)) for host in inventory.db}
+    proxies = [text for proxy in inventory.proxies for text in (proxy.name, proxy.address)]
+    found = {
+        host.name: Names.of((host.name, host.address, *LOCAL, *proxies, *shared)) for host in inventory.db
+    }
     for proxy in inventory.proxies:
         found[proxy.name] = Names.of((proxy.name, proxy.address, *LOCAL, *shared))
     return found
 
 
-# --- The text of a certificate or key file as programs read it, from whatever a person saved: no cryptography ---
+# --- Normalizing PEM text ---
 
 
 KINDS = {
     ".crt": ("CERTIFICATE", "X509 CERTIFICATE"),
     ".key": ("PRIVATE KEY", "RSA PRIVATE KEY", "EC PRIVATE KEY", "ENCRYPTED PRIVATE KEY"),
 }
-"""What a file holds, by the end of its name: the words behind BEGIN."""
+"""The PEM labels (the words after BEGIN) expected in a file, by suffix."""
 _BLOCK = re.compile(r"[ \t]*-----BEGIN ([A-Z0-9 ]+)-----.*?-----END \1-----", re.DOTALL)
 _PARAMETERS = "EC PARAMETERS"
-"""OpenSSL writes them before a key, and every program skips them."""
+"""OpenSSL writes this block before a key, and every program skips it."""
 _DER = re.compile(rb"\x30[\x81-\x84]")
 
 
 def text_of(data: bytes, suffix: str) -> str:
-    """Return a file's PEM text; `suffix` says what it holds.
+    """Return a file's content as PEM text; `suffix` says what it should contain.
 
-    Text around the PEM stays, as programs skip it, and so does a file that holds nothing of its kind. Taken out is
-    what would mislead a program or does not belong there: a private key in a certificate's file, characters that are
-    not ASCII, blanks in front of a line. Raises `EncodingError`.
+    Text around the PEM blocks is kept, since programs skip it, and so is a file without a block of the expected kind.
+    Anything that could confuse a program or does not belong is removed: a private key in a certificate file,
+    non-ASCII characters, leading whitespace. Raises `EncodingError`.
     """
     if suffix == ".crt" and _DER.match(data):
         lines = base64.encodebytes(data).decode("ascii").replace("\n", "")
@@ -170,7 +170,7 @@ def text_of(data: bytes, suffix: str) -> str:
 
 
 def only_pem(text: str) -> str:
-    """Return the certificates or keys in `text`, without what stands around them."""
+    """Return the certificates or keys in `text`, without the surrounding text."""
     return _joined(match[0] for match in _BLOCK.finditer(text) if match[1] != _PARAMETERS)
 
 
@@ -178,23 +178,22 @@ def _joined(blocks: Iterable[str]) -> str:
     return "".join("\n".join(line.strip() for line in block.splitlines()) + "\n" for block in blocks)
 
 
-# --- The directory of certificates and keys on the controller: read as it is, and written ---
+# --- Reading and writing the directory ---
 
 
 FILE_MODE = 0o600
 OTHERS = 0o077
-"""Rights of anybody but the owner: a key has none of them, and neither has its directory."""
+"""Group and other permissions, which neither a key nor its directory may have."""
 MAX_BYTES = 262_144
-"""A larger file is no certificate: one takes 1 to 3 kB, a whole system's bundle of authorities about 220 kB."""
+"""Size limit of a file: a certificate takes 1 to 3 kB, a system's whole CA bundle about 220 kB."""
 SUFFIXES = (".crt", ".key")
 
 
 @dataclass(frozen=True)
 class Stored:
-    """What the directory holds: the content of each file by its name. Empty where there is no directory.
+    """The content of each file in the directory, by name; empty if the directory does not exist.
 
-    `exposed` are the keys, or the directory, that others have a right to, with their mode, where that was no reason
-    to refuse them.
+    `exposed` has the mode of each key, or of the directory, that other users can access, if that was tolerated.
     """
 
     directory: Path
@@ -202,11 +201,10 @@ class Stored:
     exposed: Mapping[Path, int] = field(default_factory=dict, hash=False, compare=False)
 
     def path(self, name: str) -> Path:
-        """Return where a file is, or would be."""
         return self.directory / name
 
     def differing(self, pki: Pki) -> dict[str, str]:
-        """Return what of `pki` the directory lacks: the files' names, and `missing` or `outdated`."""
+        """Return the files of `pki` that need to be written, each as `missing` or `outdated`."""
         return {
             name: "outdated" if name in self.files else "missing"
             for name, content in pki.files().items()
@@ -215,11 +213,11 @@ class Stored:
 
 
 def load(directory: str | os.PathLike[str], *, lenient: bool = False) -> Stored:
-    """Return what `directory` holds, as it is. Raises CredentialsError with every file that cannot be used.
+    """Read `directory`. Raises CredentialsError listing every unusable file.
 
-    Only files that end in one of `SUFFIXES` are looked at. A key, or the directory, that others have a right to is
-    refused (`lenient`: told of in `Stored.exposed`, for who only looks), and so is a symbolic link: it would be
-    replaced by a file, and not followed.
+    Only files that end in one of `SUFFIXES` are read. A key or directory that other users can access is an error;
+    with `lenient`, for read-only commands, it is reported in `exposed` instead. A symbolic link is always an error,
+    because writing would replace it instead of following it.
     """
     place = Path(directory)
     problems: list[str] = []
@@ -231,8 +229,8 @@ def load(directory: str | os.PathLike[str], *, lenient: bool = False) -> Stored:
     except OSError as error:
         raise CredentialsError(f"{place}: cannot be read: {_reason(error)}") from error
     if not stat.S_ISDIR(status.st_mode):
-        kind = "a symbolic link" if stat.S_ISLNK(status.st_mode) else "no directory"
-        raise CredentialsError(f"{place}: {kind}: wanted a directory", hint="move it away")
+        kind = "a symbolic link" if stat.S_ISLNK(status.st_mode) else "a file"
+        raise CredentialsError(f"{place}: expected a directory, found {kind}", hint="move it elsewhere")
     if status.st_mode & OTHERS:
         exposed[place] = stat.S_IMODE(status.st_mode)
     files = _files(place, problems, exposed)
@@ -240,14 +238,15 @@ def load(directory: str | os.PathLike[str], *, lenient: bool = False) -> Stored:
         problems = [*(too_open(path, mode) for path, mode in exposed.items()), *problems]
     if problems:
         raise CredentialsError(
-            "\n".join(problems), hint=f"chmod -R go= {place} keeps others out; move away what is no file"
+            "\n".join(problems),
+            hint=f"restrict access with chmod -R go= {place}; move out anything that is not a regular file",
         )
     return Stored(place, files, exposed)
 
 
 def too_open(path: Path, mode: int) -> str:
-    """Return what is wrong with a key, or the directory, that others have a right to."""
-    return f"{path}: mode {mode:04o}: wanted {'0600' if path.suffix == '.key' else '0700'}"
+    """Return the error message for a key or directory that other users can access."""
+    return f"{path}: has mode {mode:04o}, expected {'0600' if path.suffix == '.key' else '0700'}"
 
 
 def _files(place: Path, problems: list[str], exposed: dict[Path, int]) -> dict[str, Secret]:
@@ -265,21 +264,21 @@ def _files(place: Path, problems: list[str], exposed: dict[Path, int]) -> dict[s
 
 
 def read_file(path: Path, *, follow: bool, exposed: dict[Path, int] | None = None) -> Secret:
-    """Return the text of a file; a key must be its owner's alone. Raises CredentialsError with one line.
+    """Read a certificate or key file; only its owner may have access to a key. Raises a one-line CredentialsError.
 
-    `follow`: whether it may be a symbolic link, as where somebody else (a secret store) puts the files there.
-    `exposed`: gets the mode of each key that others may read; without it such a key is an error.
+    `follow`: allow a symbolic link, for files that something else (a secret store) provides.
+    `exposed`: collects the mode of each key that others can access; if it is None, such a key is an error.
     """
     # O_NONBLOCK: opening a named pipe would wait for a writer.
     flags = os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK | (0 if follow else os.O_NOFOLLOW)
     if not follow and path.is_symlink():
-        raise CredentialsError(f"{path}: a symbolic link: wanted a file")
+        raise CredentialsError(f"{path}: expected a file, found a symbolic link")
     try:
         descriptor = os.open(path, flags)
         try:
             status = os.fstat(descriptor)
             if not stat.S_ISREG(status.st_mode):
-                raise CredentialsError(f"{path}: not a file")
+                raise CredentialsError(f"{path}: not a regular file")
             if path.suffix == ".key" and status.st_mode & OTHERS:
                 if exposed is None:
                     raise CredentialsError(too_open(path, stat.S_IMODE(status.st_mode)))
@@ -293,22 +292,22 @@ def read_file(path: Path, *, follow: bool, exposed: dict[Path, int] | None = Non
     except OSError as error:
         raise CredentialsError(f"{path}: cannot be read: {_reason(error)}") from error
     if len(data) > MAX_BYTES:
-        raise CredentialsError(f"{path}: more than {MAX_BYTES} bytes: wanted PEM")
+        raise CredentialsError(f"{path}: too large for a PEM file (more than {MAX_BYTES} bytes)")
     try:
         text = text_of(data, path.suffix)
     except EncodingError as error:
-        raise CredentialsError(f"{path}: {error}") from None  # it quotes a part of the file
+        raise CredentialsError(f"{path}: {error}") from None  # the cause quotes part of the file
     if not text.isascii():
-        raise CredentialsError(f"{path}: not text: wanted PEM")
+        raise CredentialsError(f"{path}: not a text file: expected PEM format")
     return Secret(text)
 
 
 def write(pki: Pki, stored: Stored) -> tuple[str, ...]:
-    """Write what `stored.directory` lacks of `pki` and return the names; what is the same is left alone.
+    """Write the files of `pki` that are missing or outdated in `stored.directory`, and return their names.
 
-    Each file is always the old one or the new one, and no certificate ever stands beside a key that it does not
-    fit, whenever the process is killed: before a key is replaced its certificate is removed, and `complete` makes a
-    certificate for a key that has none. Raises CredentialsError.
+    Each file is replaced atomically. A crash never leaves a certificate next to a key that it does not match: the
+    certificate is removed before its key is replaced, and `complete_pki` issues a certificate for a key that has
+    none. Raises CredentialsError.
     """
     names = tuple(stored.differing(pki))
     if not names:
@@ -323,7 +322,8 @@ def write(pki: Pki, stored: Stored) -> tuple[str, ...]:
                 replace_file(path, contents[name].reveal().encode("ascii"), mode=FILE_MODE)
     except BlockingIOError as error:
         raise CredentialsError(
-            f"{stored.directory}: another kbpg is writing it", hint="try again when it has ended"
+            f"{stored.directory}: another kbpg process is writing to it",
+            hint="try again when it has finished",
         ) from error
     except OSError as error:
         raise CredentialsError(f"{stored.directory}: cannot be written: {_reason(error)}") from error
@@ -331,16 +331,16 @@ def write(pki: Pki, stored: Stored) -> tuple[str, ...]:
 
 
 def demand_written(pki: Pki, directory: Path) -> None:
-    """Raise CredentialsError where a part of `pki` is nowhere but in memory: it must not reach a host."""
+    """Raise CredentialsError if part of `pki` has not been saved: it must not be deployed to a host."""
     if pki.fresh:
         raise CredentialsError(
-            f"{directory}: {', '.join(sorted(pki.fresh))}: missing, or not what the inventory asks for",
+            f"{directory}: {', '.join(sorted(pki.fresh))}: missing, or out of date with the inventory",
             hint="run kbpg step 00 first",
         )
 
 
 def _keys_first(name: str) -> tuple[bool, bool]:
-    """Return the place in the order of writing: the authority before all others, keys before certificates."""
+    """Sort key for writing: the CA first, and keys before certificates."""
     return not name.startswith(f"{CA}."), name.endswith(".crt")
 
 

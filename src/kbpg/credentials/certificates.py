@@ -1,4 +1,4 @@
-"""The cluster's certificates: issued by its own authority, or read from `tls.certificates`; both are checked."""
+"""Issue the cluster's certificates from its own CA, or read them from `tls.certificates`, and validate them."""
 
 from __future__ import annotations
 
@@ -50,58 +50,60 @@ if TYPE_CHECKING:
     from kbpg.inventory.model import Inventory
 
 
-# --- PEM to certificates and keys, and what can be said of them. Pure; every problem is a sentence ---
+# --- Parsing and inspecting certificates and keys ---
 
 
 PrivateKey = EllipticCurvePrivateKey | RSAPrivateKey
-"""Kinds of keys that all programs can use; channel binding of SCRAM has no hash for others (RFC 5929, 4.1)."""
+"""The key types that all services can use; SCRAM channel binding defines no hash for others (RFC 5929, 4.1)."""
 SERVER, CLIENT_USAGE = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
 _PURPOSES = {SERVER: "serverAuth", CLIENT_USAGE: "clientAuth"}
 
 
 class UnusableError(Exception):
-    """A file that holds no certificate or key as wanted; the text says what, and never a part of it."""
+    """A file does not contain a usable certificate or key. The message never quotes its content."""
 
 
 @dataclass(frozen=True)
 class Purpose:
-    """What a certificate must be good for."""
+    """The names and extended key usages that a certificate must have."""
 
     names: Names
     usages: tuple[x509.ObjectIdentifier, ...]
 
 
 def parse_certificates(pem: bytes) -> list[x509.Certificate]:
-    """Return the certificates in `pem`, one at least. Raises `UnusableError`."""
+    """Return the certificates in `pem`, at least one. Raises `UnusablePemError`."""
     try:
         found = x509.load_pem_x509_certificates(pem)
         for certificate in found:
-            _ = certificate.extensions  # parsed when it is first looked at
+            _ = certificate.extensions  # parsed lazily, so force any error now
     except (ValueError, x509.DuplicateExtension) as error:
         if b"BEGIN CERTIFICATE REQUEST" in pem or b"BEGIN NEW CERTIFICATE REQUEST" in pem:
-            raise UnusableError("holds a request, which the authority has to sign first") from error
-        raise UnusableError("no certificate can be read in it: wanted PEM") from error
+            raise UnusableError(
+                "contains a certificate signing request, which the CA must sign first"
+            ) from error
+        raise UnusableError("could not read a certificate: expected PEM format") from error
     return found
 
 
 def private_key(text: Secret) -> PrivateKey:
-    """Return the key in a PEM text. Raises `UnusableError`."""
+    """Parse a private key in PEM. Raises `UnusablePemError`."""
     try:
-        # The check of an RSA key takes 0.1 s and looks for wrong keys; that it fits its certificate is enough
+        # Validating an RSA key takes 0.1 s; checking that it matches its certificate is enough
         found = load_pem_private_key(text.reveal().encode("ascii"), None, unsafe_skip_rsa_key_validation=True)
     except TypeError:
         raise UnusableError(
-            "the key is encrypted, and there is nobody to ask: wanted one without a passphrase"
+            "the key is encrypted, and the services cannot prompt for a passphrase: use an unencrypted key"
         ) from None
-    except (ValueError, UnsupportedAlgorithm):  # their texts could quote what was read
-        raise UnusableError("no private key can be read in it: wanted PEM") from None
+    except (ValueError, UnsupportedAlgorithm):  # their messages could quote the key
+        raise UnusableError("could not read a private key: expected PEM format") from None
     if not isinstance(found, (EllipticCurvePrivateKey, RSAPrivateKey)):
-        raise UnusableError("the key is of another kind: wanted one for elliptic curves (EC) or RSA")
+        raise UnusableError("unsupported key type: use an elliptic curve (EC) or RSA key")
     return found
 
 
 def in_order(found: list[x509.Certificate], key: PrivateKey) -> list[x509.Certificate]:
-    """Return the key's own certificate first, then each one's issuer, as TLS wants them; as it is where none fits."""
+    """Order a chain for TLS: the key's certificate, then each issuer. Unchanged if none matches the key."""
     own = next((each for each in found if fits(key, each)), None)
     if own is None or (own == found[0] and all(issued_by(*pair) for pair in pairwise(found))):
         return found
@@ -113,13 +115,12 @@ def in_order(found: list[x509.Certificate], key: PrivateKey) -> list[x509.Certif
 
 
 def fits(key: PrivateKey, certificate: x509.Certificate) -> bool:
-    """Return whether the key is the certificate's."""
     form = (Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     return key.public_key().public_bytes(*form) == certificate.public_key().public_bytes(*form)
 
 
 def issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
-    """Return whether `issuer`, by name and signature, has issued the certificate."""
+    """Return whether `issuer` issued the certificate, by name and signature."""
     try:
         certificate.verify_directly_issued_by(issuer)
     except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
@@ -141,16 +142,16 @@ def is_authority(certificate: x509.Certificate) -> bool:
 
 
 def out_of_date(certificate: x509.Certificate, now: datetime) -> str | None:
-    """Return why the certificate is not valid at `now`, None where it is."""
+    """Return why the certificate is not valid at `now`, or None if it is valid."""
     if certificate.not_valid_after_utc <= now:
         return f"expired on {certificate.not_valid_after_utc:%Y-%m-%d}"
     if certificate.not_valid_before_utc > now:
-        return f"is valid from {certificate.not_valid_before_utc:%Y-%m-%d %H:%M} UTC on: is the clock right?"
+        return f"is not valid until {certificate.not_valid_before_utc:%Y-%m-%d %H:%M} UTC: check the clock"
     return None
 
 
 def names_in(certificate: x509.Certificate) -> Names:
-    """Return the names that the certificate is good for; the common name is none (RFC 9525)."""
+    """Return the certificate's subject alternative names; the common name does not count (RFC 9525)."""
     try:
         found = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:
@@ -160,13 +161,13 @@ def names_in(certificate: x509.Certificate) -> Names:
 
 
 def common_name(certificate: x509.Certificate) -> str:
-    """Return the subject's common name; empty where there is none."""
+    """Return the subject's common name; empty if there is none."""
     found = certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
     return str(found[0].value) if found else ""
 
 
 def uncovered(certificate: x509.Certificate, wanted: Names) -> list[str]:
-    """Return which wanted names the certificate is not good for; `*.` stands for one label (RFC 9525, 6.3)."""
+    """Return the names in `wanted` that the certificate lacks; `*.` matches one label (RFC 9525, 6.3)."""
     has = names_in(certificate)
     dns = [name for name in wanted.dns if name not in has.dns and _wildcard(name) not in has.dns]
     return [*dns, *(str(address) for address in wanted.addresses if address not in has.addresses)]
@@ -177,7 +178,7 @@ def _wildcard(name: str) -> str:
 
 
 def usages(certificate: x509.Certificate) -> frozenset[x509.ObjectIdentifier] | None:
-    """Return what the certificate may be used for, None where it says nothing and so anything goes."""
+    """Return the certificate's extended key usages; None if it has no such extension and allows any use."""
     try:
         found = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
     except x509.ExtensionNotFound:
@@ -186,30 +187,29 @@ def usages(certificate: x509.Certificate) -> frozenset[x509.ObjectIdentifier] | 
 
 
 def unusable_for(certificate: x509.Certificate, wanted: tuple[x509.ObjectIdentifier, ...]) -> list[str]:
-    """Return which of the wanted usages the certificate forbids, by name."""
+    """Return the names of the usages in `wanted` that the certificate does not allow."""
     has = usages(certificate)
     if has is None or ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE in has:
         return []
     return [_PURPOSES[usage] for usage in wanted if usage not in has]
 
 
-# --- New keys and certificates. `now` is UTC; nothing is written ---
-# P-256 with SHA-256 is what every client of PostgreSQL that speaks TLS 1.2 knows, and what costs a handshake least
-# (docs/adr/0018-certificate-authority.md).
+# --- Generating keys and certificates ---
+# `now` is UTC, and nothing is written to disk. Every PostgreSQL client with TLS 1.2 supports P-256 with SHA-256, and
+# it has the cheapest handshake (docs/adr/0018-certificate-authority.md).
 
 
 CA_LIFE = timedelta(days=3652)
-"""Ten years: replacing an authority means a new ca.crt for every client, which nobody wants to do often."""
+"""Ten years, because replacing the CA means giving every client a new ca.crt."""
 LEAF_LIFE = timedelta(days=825)
-"""Backdating included. Apple's TLS library refuses a longer lifetime, even from a private CA."""
+"""Includes the backdating. Apple's TLS library rejects a longer lifetime, even from a private CA."""
 BACKDATED = timedelta(hours=1)
-"""How much earlier than now a certificate begins. It is used seconds after it was made, on hosts and by clients whose
-clocks may be behind the controller's; preflight bounds the hosts' clocks to a second, nobody bounds the clients'. An
-hour also covers a clock that a time zone or summer time was set wrong on by one."""
+"""How far a certificate's validity starts in the past. It is used seconds after it is issued, by hosts and clients
+whose clocks may be behind the controller's; preflight limits the hosts' skew to a second, but not the clients'. An
+hour also covers a clock that is off because of a wrong time zone or daylight saving time."""
 
 
 def new_key() -> ec.EllipticCurvePrivateKey:
-    """Return a new key."""
     return ec.generate_private_key(ec.SECP256R1())
 
 
@@ -219,12 +219,11 @@ def key_pem(key: PrivateKey) -> Secret:
 
 
 def certificate_pem(certificate: x509.Certificate) -> bytes:
-    """Return the certificate as PEM."""
     return certificate.public_bytes(Encoding.PEM)
 
 
 def make_authority(key: PrivateKey, cluster: str, now: datetime) -> x509.Certificate:
-    """Return the certificate of the cluster's authority, which issues leaves and no other authority."""
+    """Return a self-signed CA certificate that can issue leaf certificates but no intermediate CAs."""
     name = _name(f"kbpg {cluster}")
     return (
         _begun(name, name, key.public_key(), now, now - BACKDATED + CA_LIFE)
@@ -243,7 +242,7 @@ def leaf(
     now: datetime,
     life: timedelta = LEAF_LIFE,
 ) -> x509.Certificate:
-    """Return a certificate for `key`; it ends with its issuer's at the latest."""
+    """Issue a certificate for `key`, which expires no later than its issuer."""
     end = min(now - BACKDATED + life, issuer.not_valid_after_utc)
     builder = (
         _begun(_name(common_name), issuer.subject, key.public_key(), now, end)
@@ -305,11 +304,11 @@ def _key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
     )
 
 
-# --- From what is stored to all that a cluster needs: good certificates are kept, the others issued, in memory ---
+# --- Completing the stored certificates, in memory ---
 
 
 HOST_USAGES = (SERVER, CLIENT_USAGE)
-"""A host's certificate serves, and is shown by its programs where they are clients of other hosts."""
+"""A host's certificate is also the client certificate of its services when they connect to other hosts."""
 
 
 @dataclass(frozen=True)
@@ -329,13 +328,15 @@ def complete(
     renew: bool = False,
     early: bool = True,
 ) -> Pki:
-    """Return the certificates of a cluster: those stored that are good, byte for byte, and new ones.
+    """Return a cluster's certificates: the stored ones that are still valid, byte for byte, and new ones.
 
     A certificate is issued if it is missing, has the wrong names, is from another CA, or has less than
-    `RENEW_BEFORE` left. It keeps its key, so that the two files on a host always match.
-    `renew`: every leaf is issued anew, with a new key. `early=False`: dates are not looked at, for
-    commands that would not write down what they issue, and that must not fail because time went by. Write it
-    afterwards. Raises CredentialsError with every file that is broken, or where the authority's key is lost.
+    `RENEW_BEFORE` left. It keeps its key, so that the two files on a host always match. The caller must write the
+    result.
+
+    `renew`: reissue every leaf certificate, with a new key. `early=False`: ignore expiry dates, for commands that do
+    not save what they issue and must not fail because time has passed. Raises CredentialsError listing every broken
+    file, or if the CA's key is lost.
     """
     moment = now or datetime.now(UTC)
     work = _Work(stored, moment)
@@ -364,12 +365,14 @@ def complete(
     return Pki(authority.pem, authority.key_pem, leaves, client, frozenset(work.fresh), stored.exposed)
 
 
-_HINT = "restore the files from a backup; a host's or kbpg's .crt and .key may also be removed, and are issued anew"
-_NEW_AUTHORITY = "docs/tls.md says how a cluster gets a new authority"
+_HINT = (
+    "restore the files from a backup, or remove the .crt and .key of a host or of kbpg to have them reissued"
+)
+_NEW_AUTHORITY = "see docs/tls.md for how to replace the cluster's CA"
 
 
 class _Work:
-    """What is made of the stored files, and the problems on the way."""
+    """Parses the stored files, issues what is missing, and collects errors."""
 
     def __init__(self, stored: Stored, now: datetime) -> None:
         self._stored, self._now = stored, now
@@ -377,23 +380,23 @@ class _Work:
         self.fresh: set[str] = set()
 
     def authority(self, cluster: str) -> _Authority | None:
-        """Return the authority, a new one where there is none; None where something is wrong with it."""
+        """Return the CA, creating one if there is none; None if its files are unusable."""
         certificate_name, key_name = certificate_file(CA), key_file(CA)
         key, certificate = self.pair(CA)
         files = self._stored.files
         if key is None and key_name not in files:
             if certificate_name in files:
-                self._wrong(key_name, f"missing, though {certificate_name} is there")
+                self._wrong(key_name, f"missing, although {certificate_name} exists")
                 return None
             key = new_key()
             self.fresh.add(key_name)
         if key is None or (certificate is None and certificate_name in files):
             return None
-        if certificate is None:  # of the same name and key it is as good as the one that was lost
+        if certificate is None:  # with the same name and key, a new one is equivalent to the lost one
             certificate = make_authority(key, cluster, self._now)
             self.fresh.add(certificate_name)
         elif not is_authority(certificate) or not issued_by(certificate, certificate):
-            self._wrong(certificate_name, "is not the certificate of an authority (CA) that signed itself")
+            self._wrong(certificate_name, "is not a self-signed CA certificate")
         pem = files[certificate_name].reveal().encode() if certificate_name in files else None
         return _Authority(
             certificate,
@@ -403,7 +406,7 @@ class _Work:
         )
 
     def pair(self, name: str) -> tuple[PrivateKey | None, x509.Certificate | None]:
-        """Return the stored key and certificate, None for each that is missing or wrong."""
+        """Return the stored key and certificate, with None for one that is missing or invalid."""
         key: PrivateKey | None = None
         certificate: x509.Certificate | None = None
         files = self._stored.files
@@ -418,11 +421,10 @@ class _Work:
             except UnusableError as error:
                 self._wrong(file, str(error))
         if key and certificate and not fits(key, certificate):
-            self._wrong(certificate_file(name), f"does not belong to the key in {key_file(name)}")
+            self._wrong(certificate_file(name), f"does not match the key in {key_file(name)}")
         return key, certificate if key else None
 
     def kept(self, name: str) -> Leaf:
-        """Return what is stored."""
         files = self._stored.files
         return Leaf(files[certificate_file(name)].reveal().encode(), files[key_file(name)])
 
@@ -433,7 +435,7 @@ class _Work:
         purpose: Purpose,
         authority: _Authority,
     ) -> Leaf:
-        """Return a new certificate, for a new key where there is none."""
+        """Issue a certificate, generating a key if there is none."""
         self.fresh.add(certificate_file(name))
         text = self._stored.files.get(key_file(name)) if key else None
         if key is None or text is None:
@@ -448,7 +450,7 @@ class _Work:
 
 
 def _good(certificate: x509.Certificate, name: str, purpose: Purpose, authority: _Authority) -> bool:
-    """Return whether a leaf says what a new one would say, whatever its dates."""
+    """Return whether a leaf certificate has the names, usages and issuer that a new one would have."""
     has = names_in(certificate)
     return (
         common_name(certificate) == name
@@ -459,37 +461,37 @@ def _good(certificate: x509.Certificate, name: str, purpose: Purpose, authority:
 
 
 def _lasting(certificate: x509.Certificate, authority: _Authority, now: datetime) -> bool:
-    """Return whether a leaf is valid, and long enough: `RENEW_BEFORE`, or as long as its issuer."""
+    """Return whether a leaf certificate is valid now and for `RENEW_BEFORE` more, or for as long as its issuer."""
     enough = min(now + RENEW_BEFORE, authority.certificate.not_valid_after_utc)
     return out_of_date(certificate, now) is None and certificate.not_valid_after_utc >= enough
 
 
-# --- Certificates judged by OpenSSL itself, as the cluster's programs will: a handshake in memory ---
-# Python 3.13 and newer, and urllib3 on it, which Patroni asks its members with, also want what RFC 5280 asks of a
-# certificate's form (`VERIFY_X509_STRICT`). PostgreSQL, libpq, HAProxy and PgBouncer do not.
+# --- Verification by OpenSSL, with an in-memory handshake ---
+# Python 3.13 and newer, and urllib3 on it, which Patroni uses to query other members, also require certificates to
+# conform to RFC 5280 (`VERIFY_X509_STRICT`). PostgreSQL, libpq, HAProxy and PgBouncer do not.
 
 
 PLAIN = ssl.VERIFY_X509_TRUSTED_FIRST
-"""What OpenSSL's programs check. Python 3.13 adds strictness, and trust in an authority without its root."""
+"""OpenSSL's default checks. Python 3.13 adds strict mode, and trusts an intermediate CA without its root."""
 _DATES = (9, 10)
-"""OpenSSL's codes for not yet valid and expired: whether these matter is judged elsewhere."""
+"""OpenSSL's error codes for "not yet valid" and "expired", which are checked elsewhere."""
 _CIPHERS = "DEFAULT:@SECLEVEL=2"
-"""Debian's level, which the images have, whatever the controller's is: no RSA below 2048 bits, no SHA-1."""
+"""Debian's security level, as in the images, regardless of the controller's: no RSA below 2048 bits, no SHA-1."""
 
 _PIPE = 65_536
-"""Bytes that a pipe holds while nobody reads it yet."""
+"""Bytes that can be written to a pipe before it is read."""
 
 
 @dataclass(frozen=True)
 class Judgement:
-    """Why OpenSSL refuses a certificate: always, or only where it is strict. None: it does not."""
+    """Why OpenSSL rejects a certificate: always (`refused`) or only in strict mode (`strictly`); None if accepted."""
 
     refused: str | None = None
     strictly: str | None = None
 
 
 def judge_certificates(server: Leaf, client: Leaf, authority: str) -> Judgement:
-    """Return what two programs make of each other that show these certificates and trust `authority`."""
+    """Run a mutual TLS handshake between peers that present these certificates and trust the CA `authority`."""
     strictly = _refusal(server, client, authority, PLAIN | ssl.VERIFY_X509_STRICT)
     if strictly is None:
         return Judgement()
@@ -502,7 +504,7 @@ def _refusal(server: Leaf, client: Leaf, authority: str, flags: ssl.VerifyFlags)
         ends = [_context(ssl.PROTOCOL_TLS_SERVER, server), _context(ssl.PROTOCOL_TLS_CLIENT, client)]
         for end in ends:
             end.verify_flags = flags
-            end.check_hostname = False  # names are judged by `uncovered`, all of them
+            end.check_hostname = False  # `missing_alt_names` checks all names
             end.verify_mode = ssl.CERT_REQUIRED
             end.load_verify_locations(cadata=authority)
         shake(*ends)
@@ -522,7 +524,7 @@ def _context(protocol: ssl._SSLMethod, leaf: Leaf) -> ssl.SSLContext:
 
 
 def shake(serving: ssl.SSLContext, asking: ssl.SSLContext) -> None:
-    """Shake hands. Raises `ssl.SSLError` where one side refuses the other."""
+    """Run a TLS handshake in memory. Raises `ssl.SSLError` if one side rejects the other."""
     there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
     client = asking.wrap_bio(back, there, server_side=False)
     server = serving.wrap_bio(there, back, server_side=True)
@@ -533,7 +535,7 @@ def shake(serving: ssl.SSLContext, asking: ssl.SSLContext) -> None:
 
 
 def show(context: ssl.SSLContext, leaf: Leaf) -> None:
-    """Let `context` show this certificate, whose key is nowhere on the disk for it. Raises `ssl.SSLError`."""
+    """Load the certificate and key into `context` without writing the key to disk. Raises `ssl.SSLError`."""
     chain, secret = only_pem(leaf.certificate.decode()), only_pem(leaf.key.reveal())
     with _readable(chain) as certificate, _readable(secret) as key:
         context.load_cert_chain(certificate, key, password=lambda: b"")
@@ -541,7 +543,7 @@ def show(context: ssl.SSLContext, leaf: Leaf) -> None:
 
 @contextmanager
 def _readable(content: str) -> Iterator[str]:
-    """Yield a path at which `content` can be read once: OpenSSL takes keys from files alone."""
+    """Yield a path from which `content` can be read once: OpenSSL loads keys only from files."""
     if len(content) > _PIPE:
         raise ValueError("too many certificates in one file")
     reading, writing = os.pipe()
@@ -554,7 +556,7 @@ def _readable(content: str) -> Iterator[str]:
 
 
 def informal(certificate: x509.Certificate, *, root: bool) -> list[str]:
-    """Return all that strict programs miss in a certificate (RFC 5280, 4.2); OpenSSL tells the first alone."""
+    """Return everything that strict verification rejects (RFC 5280, 4.2); OpenSSL reports only the first error."""
     extensions = {each.oid: each for each in certificate.extensions}
     basic = extensions.get(ExtensionOID.BASIC_CONSTRAINTS)
     issues = basic is not None and basic.value.ca
@@ -570,14 +572,14 @@ def informal(certificate: x509.Certificate, *, root: bool) -> list[str]:
     return found
 
 
-# --- The user's own certificates (`tls.certificates`): read and checked, never written or issued ---
+# --- User-supplied certificates (`tls.certificates`), which are never written or issued ---
 
 
 STRICT_PYTHON = (3, 13)
-"""From this version on Python's programs want the form that RFC 5280 gives a certificate."""
-_KIND = "is signed with a key of a kind that a login with SCRAM has no hash for (RFC 5929, 4.1),"
+"""The first Python version that requires certificates to conform to RFC 5280."""
+_KIND = "is signed with an algorithm that SCRAM channel binding does not support (RFC 5929, 4.1),"
 LONGEST_CHAIN = 8
-"""Certificates between a leaf and an authority; real ones have one or two."""
+"""The maximum number of certificates between a leaf and a CA; real chains have one or two."""
 
 
 def given(
@@ -589,13 +591,14 @@ def given(
     lenient: bool = False,
     python: str = "3.12",
 ) -> Pki:
-    """Return the certificates in `directory`. Raises CredentialsError with everything that is wrong with them.
+    """Load the user's certificates from `directory`. Raises CredentialsError listing every error.
 
-    `ca.crt` may hold several authorities. A leaf's file may hold the intermediate certificates after the leaf.
-    `dates`: whether a certificate that has expired is wrong, and one that the cluster's programs refuse for its form;
-    without it a cluster that runs with such can still be operated. `python` is the version in the Patroni image: 3.13
-    and newer are strict, and what only they refuse is told of in `Pki.notes` with an older one. `lenient`: a key that
-    others may read is told of in `Pki.exposed`, for who only looks.
+    `ca.crt` may hold several CAs. A leaf's file may hold the intermediate certificates after the leaf.
+
+    `dates`: reject certificates that have expired or that the cluster's services would reject; turn it off to operate
+    a cluster that already runs with such certificates. `python` is the version in the Patroni image. 3.13 and newer
+    are strict; with an older version, what only they reject is reported in `Pki.notes`. `lenient`, for read-only
+    commands: report a key that others can read in `Pki.exposed` instead of failing.
     """
     reader = _Reader(directory, (now or datetime.now(UTC)) if dates else None, lenient=lenient)
     trusted = reader.authorities()
@@ -607,14 +610,14 @@ def given(
     if reader.problems or client is None:
         raise CredentialsError(
             "\n".join(reader.problems),
-            hint="correct the files; kbpg issues none where the inventory has tls.certificates (docs/tls.md)",
+            hint="correct the files; kbpg does not issue certificates when tls.certificates is set (docs/tls.md)",
         )
     notes = tuple(dict.fromkeys(reader.notes))
     return Pki(reader.authority, None, found, client, exposed=reader.exposed or {}, notes=notes)
 
 
 def own_leaf(directory: Path, name: str) -> Leaf:
-    """Return one certificate and its key as programs need them, whatever its mode. Raises OSError."""
+    """Load one certificate, with its chain in order, and its key, ignoring the key's mode. Raises OSError."""
     try:
         certificate = read_file(directory / certificate_file(name), follow=True).reveal().encode()
         key = read_file(directory / key_file(name), follow=True, exposed={})
@@ -625,12 +628,12 @@ def own_leaf(directory: Path, name: str) -> Leaf:
 
 
 def _in_order(text: bytes, chain: list[x509.Certificate], ordered: list[x509.Certificate]) -> bytes:
-    """Return the text of a file with `chain` as it is, or anew where the order is another."""
+    """Return `text` if `chain` is already in order, otherwise the PEM of `ordered`."""
     return text if ordered == chain else b"".join(map(certificate_pem, ordered))
 
 
 class _Reader:
-    """Reads one directory and notes what is wrong."""
+    """Reads the user's certificates from one directory and collects errors."""
 
     def __init__(self, directory: Path, now: datetime | None, *, lenient: bool) -> None:
         self._directory, self._now = directory, now
@@ -640,18 +643,18 @@ class _Reader:
         self.notes: list[str] = []
 
     def authorities(self) -> list[x509.Certificate]:
-        """Return whom everybody is to trust; empty where that is not known, which was noted."""
+        """Return the trusted CA certificates; empty, with an error recorded, if they cannot be read."""
         file = certificate_file(CA)
         found = self._certificates(file)
         for certificate in found:
             if not is_authority(certificate):
-                self._wrong(file, f"{_called(certificate)} is no authority (CA)")
+                self._wrong(file, f"{_called(certificate)} is not a CA certificate")
             elif late := self._late(certificate):
                 self._wrong(file, f"{_called(certificate)} {late}")
         return found
 
     def leaf(self, name: str, purpose: Purpose, trusted: list[x509.Certificate]) -> Leaf | None:
-        """Return one certificate and its key, None where there are none."""
+        """Read and validate one certificate and its key; None if either cannot be read."""
         file = certificate_file(name)
         chain, key = self._certificates(file), self._key(key_file(name))
         if not chain or key is None:
@@ -660,52 +663,55 @@ class _Reader:
         ordered = in_order(chain, parsed)
         own = ordered[0]
         if not fits(parsed, own):
-            self._wrong(file, f"does not belong to the key in {key_file(name)}")
+            self._wrong(file, f"does not match the key in {key_file(name)}")
         if late := self._late(own):
             self._wrong(file, late)
         if missing := uncovered(own, purpose.names):
-            self._wrong(file, f"is not good for {', '.join(missing)} (subject alternative names)")
+            self._wrong(file, f"is not valid for {', '.join(missing)} (subject alternative names)")
         if missing := unusable_for(own, purpose.usages):
-            self._wrong(file, f"is not for {' and '.join(missing)} (extended key usage)")
+            self._wrong(file, f"does not allow {' and '.join(missing)} (extended key usage)")
         if own.signature_hash_algorithm is None:
-            self._wrong(file, f"{_KIND} {own.signature_algorithm_oid._name}: wanted one for EC or RSA")
+            self._wrong(file, f"{_KIND} {own.signature_algorithm_oid._name}: use a CA with an EC or RSA key")
         if trusted and not self._reaches(own, ordered[1:], trusted):
             self._wrong(
-                file, f"was not issued by {certificate_file(CA)}, nor through certificates in this file"
+                file,
+                f"was not issued by {certificate_file(CA)}, directly or through an intermediate CA in this file",
             )
         return Leaf(_in_order(self._text(file).reveal().encode(), chain, ordered), text)
 
     def judge(
         self, hosts: Mapping[str, Leaf], client: Leaf, trusted: list[x509.Certificate], python: str
     ) -> None:
-        """Let OpenSSL judge each certificate beside its authority, and note what it refuses."""
+        """Have OpenSSL verify each certificate against the CA, and record what it rejects."""
         authority = self.authority.decode()
         strict = tuple(map(int, python.split("."))) >= STRICT_PYTHON
         good = None
         for name, shown in (*hosts.items(), (CLIENT, client)):
             file = certificate_file(name)
             server = good if name == CLIENT else shown
-            if server is None:  # kbpg's own serves nobody, so it takes a server's that is good to judge it
+            if (
+                server is None
+            ):  # kbpg's certificate is client-only, so testing it needs a valid server certificate
                 continue
             found = judge_certificates(server, shown, authority)
             if found.refused:
-                self._wrong(file, f"programs refuse it: {found.refused}")
+                self._wrong(file, f"rejected by OpenSSL: {found.refused}")
                 continue
             good = server
             if found.strictly:
-                informal = self._informal(file, shown, trusted) or [
+                violations = self._informal(file, shown, trusted) or [
                     f"{self._directory / file}: {found.strictly}"
                 ]
                 if strict:
-                    by = f"Python {python}, which Patroni runs on (versions.python), refuses it"
+                    by = f"Python {python}, which Patroni runs on (versions.python), rejects it"
                     self.problems += [
-                        line for each in informal if (line := f"{each}: {by}") not in self.problems
+                        line for each in violations if (line := f"{each}: {by}") not in self.problems
                     ]
                 else:
-                    self.notes += [f"{each}: Python 3.13 and newer refuse it" for each in informal]
+                    self.notes += [f"{each}: Python 3.13 and newer reject it" for each in violations]
 
     def _informal(self, file: str, leaf: Leaf, trusted: list[x509.Certificate]) -> list[str]:
-        """Return what strict programs miss in a certificate, and in those that lead to the authority."""
+        """Return the RFC 5280 violations in a certificate, its intermediates and the trusted CAs."""
         found = []
         for place, certificates in (
             (certificate_file(CA), trusted),
@@ -719,7 +725,7 @@ class _Reader:
     def _reaches(
         self, leaf: x509.Certificate, between: list[x509.Certificate], trusted: list[x509.Certificate]
     ) -> bool:
-        """Return whether a chain of valid issuers leads from the leaf to one that is trusted."""
+        """Return whether a chain of valid issuers leads from the leaf to a trusted CA."""
         at = leaf
         for _ in range(LONGEST_CHAIN):
             if any(issued_by(at, root) for root in trusted):
@@ -768,10 +774,10 @@ class _Reader:
 
 
 def _called(certificate: x509.Certificate) -> str:
-    return certificate.subject.rfc4514_string() or "a certificate without a name"
+    return certificate.subject.rfc4514_string() or "a certificate without a subject"
 
 
-# --- The certificates for an inventory, wherever they come from ---
+# --- The certificates of an inventory ---
 
 
 def pki_of(
@@ -782,10 +788,10 @@ def pki_of(
     early: bool = True,
     lenient: bool = False,
 ) -> Pki:
-    """Return the inventory's certificates: the user's own, or those stored, completed in memory.
+    """Return the inventory's certificates: those the user supplies, or the stored ones, completed in memory.
 
-    `renew` and `early` are those of `complete`. The user's own are never issued: of them, `early` says whether one is
-    refused that has expired, or that the cluster's programs would refuse. `lenient` is that of `load`. Raises
+    `renew` and `early` are as in `complete_pki`. For user-supplied certificates, which are never issued, `early`
+    rejects those that have expired or that the cluster's services would reject. `lenient` is as in `load`. Raises
     CredentialsError.
     """
     names = names_of(inventory)

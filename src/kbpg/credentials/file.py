@@ -1,9 +1,9 @@
-"""The credentials file (`credentials/postgres.env`): read, with every problem of it at once, completed and written.
+"""Read, validate, complete and write the credentials file (`credentials/postgres.env`).
 
-Step 00 in one go::
+Step 00 amounts to::
 
     found = load(path)
-    credentials = complete(found) if found else generate(superuser, app_user)
+    credentials = complete_credentials(found) if found else generate(superuser, app_user)
     write(path, render(credentials, found))
 """
 
@@ -37,29 +37,29 @@ from kbpg.errors import CredentialsError
 from kbpg.local import EncodingError, decode, locked, replace_file
 from kbpg.secret import Secret
 
-# --- What a password may hold so that every part of the cluster and every client carries it unchanged ---
+# --- Password validation: every service and client must handle a password unchanged ---
 
 
 MIN_CHARACTERS = 8
 """NIST SP 800-63B, 5.1.1.2: the shortest password a person may choose."""
 LONGEST_PASSWORD = 1023
-"""PgBouncer 1.24.1 logs in to the server with up to 1024 bytes; above that clients wait until they give up.
+"""PgBouncer 1.24.1 can log in to a server with at most 1024 bytes; with more, clients wait until they time out.
 
-Measured, with PostgreSQL 15 behind it; the limit is that of its SASLprep. Its userlist.txt holds 2047 bytes, where
-a double quote counts twice: 1023 of them fit. PostgreSQL and libpq carry more.
+Measured against PostgreSQL 15; the limit comes from PgBouncer's SASLprep. Its userlist.txt allows 2047 bytes, in
+which a double quote counts twice, so 1023 always fit. PostgreSQL and libpq allow more.
 """
 MAX_NAME_BYTES = 63
-"""NAMEDATALEN - 1: PostgreSQL cuts longer names."""
+"""NAMEDATALEN - 1: PostgreSQL truncates longer names."""
 
 _HASHED = re.compile(r"md5[0-9a-f]{32}|SCRAM-SHA-256\$.*", re.DOTALL)
 _REASONS = {
-    "Cc": "a control character, which not every file and client carries",
+    "Cc": "a control character, which some files and clients cannot handle",
     "Cf": "an invisible character, which SASLprep (RFC 4013) drops or prohibits",
     "Co": "a private-use character, which SASLprep (RFC 4013) prohibits",
-    "Cs": "not a character of UTF-8",
-    "Zl": "a line separator, which ends a line for some readers",
-    "Zp": "a paragraph separator, which ends a line for some readers",
-    "Zs": "a special space, which SASLprep (RFC 4013) makes a plain one",
+    "Cs": "which is not valid in UTF-8",
+    "Zl": "a line separator, which some programs treat as a line break",
+    "Zp": "a paragraph separator, which some programs treat as a line break",
+    "Zs": "a special space, which SASLprep (RFC 4013) converts to a plain space",
 }
 _ASCII_ONLY = {
     "PATRONI_REST_PASS": "Patroni's client sends it as Latin-1 while its server expects UTF-8",
@@ -67,65 +67,65 @@ _ASCII_ONLY = {
 
 
 def password_problems(name: str, password: Secret) -> Iterator[str]:
-    """Yield what is wrong with the password of `name` (a name of the file), in words without the password."""
+    """Yield the errors in the password of the variable `name`. The messages never include the password."""
     value = password.reveal()
     if not value:
-        yield "is empty: wanted a password"
+        yield "is empty: expected a password"
         return
     yield from _odd_characters(value)
     if len(value) < MIN_CHARACTERS:
-        yield f"is {len(value)} characters long: wanted {MIN_CHARACTERS} or more (NIST SP 800-63B)"
+        yield f"is {len(value)} characters long: at least {MIN_CHARACTERS} are required (NIST SP 800-63B)"
     size = len(value.encode("utf-8", "surrogatepass"))
     if size > LONGEST_PASSWORD:
-        yield f"is {size} bytes long: wanted {LONGEST_PASSWORD} or fewer (PgBouncer cannot log in with more)"
+        yield f"is {size} bytes long: at most {LONGEST_PASSWORD} are allowed (PgBouncer cannot log in with more)"
     if _HASHED.fullmatch(value):
-        yield "looks like a stored hash and would be taken for one by PostgreSQL: wanted a plain password"
+        yield "looks like a password hash, and PostgreSQL would treat it as one: use a plaintext password"
     if name in _ASCII_ONLY and not value.isascii():
-        yield f"has a character that is not ASCII: {_ASCII_ONLY[name]}"
+        yield f"contains a non-ASCII character: {_ASCII_ONLY[name]}"
 
 
 def backup_problems(value: str) -> Iterator[str]:
-    """Yield what is wrong with a secret of backups, which a line of pgBackRest's configuration has to carry."""
+    """Yield the errors in a backup secret, which must fit on one line of pgBackRest's configuration."""
     if not value:
-        yield "is empty: wanted a value"
+        yield "is empty: expected a value"
     elif not value.isprintable():
-        yield "has a character that cannot be printed: wanted one line of printable characters"
+        yield "contains an unprintable character: use one line of printable characters"
     elif value != value.strip():
-        yield "has a space at an end, which pgBackRest drops: wanted it without"
+        yield "has a leading or trailing space, which pgBackRest would strip: remove it"
 
 
 def user_problems(user: str) -> Iterator[str]:
-    """Yield what is wrong with a user's name."""
     if not user:
-        yield "is empty: wanted a name"
+        yield "is empty: expected a user name"
     yield from _odd_characters(user)
     size = len(user.encode("utf-8", "surrogatepass"))
     if size > MAX_NAME_BYTES:
-        yield f"is {size} bytes long: wanted {MAX_NAME_BYTES} or fewer (PostgreSQL's limit)"
+        yield f"is {size} bytes long: at most {MAX_NAME_BYTES} are allowed (PostgreSQL's limit)"
 
 
 def _odd_characters(value: str) -> Iterator[str]:
-    """Yield one problem for each kind of unusable character, naming the code point but not its place."""
+    """Yield one error for each kind of unusable character, naming the code point but not its position."""
     seen: set[str] = set()
     for char in value:
         reason = _describe_limit(char)
         if reason and reason not in seen:
             seen.add(reason)
-            yield f"has U+{ord(char):04X}, {reason}: wanted printable characters and plain spaces"
+            yield f"contains U+{ord(char):04X}, {reason}: use only printable characters and plain spaces"
 
 
 def _describe_limit(char: str) -> str | None:
     if char == " ":
         return None
     if ord(char) & 0xFFFE == 0xFFFE or 0xFDD0 <= ord(char) <= 0xFDEF:
-        return "not a character of Unicode"
+        return "a Unicode noncharacter"
     return _REASONS.get(unicodedata.category(char))
 
 
-# --- The part of a POSIX shell's grammar that a credentials file may use, read without running anything ---
-# A line is blank, a comment, or one assignment, `export` in front of it or not. A value is a row of bare,
-# 'single' and "double" quoted pieces (POSIX.1-2024, XCU 2.2). What a shell would expand or run is refused: kbpg
-# and the shell that sources the file must always see the same value.
+# --- Shell syntax ---
+# The file uses a subset of POSIX shell syntax, which is parsed without running anything. A line is blank, a comment,
+# or one assignment, optionally preceded by `export`. A value is a sequence of unquoted, 'single' and "double" quoted
+# pieces (POSIX.1-2024, XCU 2.2). Anything that a shell would expand or run is rejected: kbpg and a shell that sources
+# the file must always see the same value.
 
 
 BLANK = " \t"
@@ -133,13 +133,13 @@ _START = re.compile(r"[ \t]*(?P<export>export[ \t]+)?(?P<name>[A-Za-z_][A-Za-z0-
 _OPERATORS = "&|;<>()"
 _PATTERNS = "*?[{"
 _ESCAPED_IN_DOUBLE_QUOTES = '$`"\\'
-_IN_SINGLE_QUOTES = "wanted the value in single quotes"
+_IN_SINGLE_QUOTES = "put the value in single quotes"
 
 
 class ShellSyntaxError(Exception):
-    """A line that a shell would not take as one plain assignment.
+    """A line that a shell would not read as one plain assignment.
 
-    `name` is the name assigned to, None where there is none. The text never holds a part of the value.
+    `name` is the variable assigned to, if any. The message never includes part of the value.
     """
 
     def __init__(self, name: str | None, text: str) -> None:
@@ -150,7 +150,7 @@ class ShellSyntaxError(Exception):
 
 @dataclass(frozen=True)
 class Assignment:
-    """One assignment; `start` and `end` are where the value, with its quotes, stands in the line."""
+    """One assignment; `start` and `end` are the offsets of the value, including its quotes, in the line."""
 
     name: str
     value: Secret
@@ -159,7 +159,7 @@ class Assignment:
 
 
 def assignment(line: str) -> Assignment | None:
-    """Return the assignment in `line` (without its line end), None for a blank line or a comment.
+    """Parse `line` (without its line ending); return None for a blank line or a comment.
 
     Raises ShellSyntaxError.
     """
@@ -168,24 +168,22 @@ def assignment(line: str) -> Assignment | None:
         return None
     found = _START.match(line)
     if not found:
-        raise ShellSyntaxError(None, "not an assignment: wanted NAME=value, with no space around the =")
+        raise ShellSyntaxError(None, "not an assignment: expected NAME=value, with no spaces around the =")
     reader = _Reader(line, found.end(), found["name"], exported=bool(found["export"]))
     value = reader.value()
     rest = line[reader.at :].lstrip(BLANK)
     if rest and not rest.startswith("#"):
-        raise ShellSyntaxError(
-            found["name"], f"the value ends at a space and more follows: {_IN_SINGLE_QUOTES}"
-        )
+        raise ShellSyntaxError(found["name"], f"more text follows an unquoted space: {_IN_SINGLE_QUOTES}")
     return Assignment(found["name"], Secret(value), found.end(), reader.at)
 
 
 def quote(value: str) -> str:
-    """Return `value` in single quotes, as every POSIX shell reads it back. It holds no line end, no NUL."""
+    """Single-quote `value` for a POSIX shell. It must not contain a line break or NUL."""
     return "'" + value.replace("'", "'\\''") + "'"
 
 
 class _Reader:
-    """Reads one value, from just behind the = to the first unquoted blank."""
+    """Reads one value, from just after the = to the first unquoted blank."""
 
     def __init__(self, line: str, at: int, name: str, *, exported: bool) -> None:
         self.line = line
@@ -210,7 +208,7 @@ class _Reader:
             return self._escaped()
         self._refuse_expansion(char)
         if char in self.special:
-            raise self._refused(f"an unquoted {char}, which means something to a shell: {_IN_SINGLE_QUOTES}")
+            raise self._refused(f"an unquoted {char}, which is special to a shell: {_IN_SINGLE_QUOTES}")
         if char == "~" and self.line[self.at - 1] in "=:":
             raise self._refused(f"an unquoted ~, which a shell may expand: {_IN_SINGLE_QUOTES}")
         self.at += 1
@@ -244,28 +242,28 @@ class _Reader:
 
     def _escaped(self) -> str:
         if self.at + 1 == len(self.line):
-            raise self._refused("a \\ at the end of the line: wanted the whole value in one line")
+            raise self._refused("a \\ at the end of the line: put the whole value on one line")
         self.at += 2
         return self.line[self.at - 1]
 
     def _refuse_expansion(self, char: str) -> None:
         if self.line.startswith(("$'", '$"'), self.at) and char == "$":
-            raise self._refused(f"$ before a quote, which not every shell knows: {_IN_SINGLE_QUOTES}")
+            raise self._refused(f"$ before a quote, which not every shell supports: {_IN_SINGLE_QUOTES}")
         if char in "$`":
             raise self._refused(f"an unescaped {char}, which a shell expands: {_IN_SINGLE_QUOTES}")
 
     def _unclosed(self, kind: str) -> ShellSyntaxError:
-        return self._refused(f"a {kind} quote is not closed in its line: wanted the whole value in one line")
+        return self._refused(f"unterminated {kind} quote: close it, and put the whole value on one line")
 
     def _refused(self, text: str) -> ShellSyntaxError:
         return ShellSyntaxError(self.name, text)
 
 
-# --- What a credentials file holds, and every problem of it at once ---
+# --- Loading and parsing ---
 
 
 MAX_BYTES = 65_536
-"""Larger files are no credentials: nine lines need 600 bytes."""
+"""Size limit of a credentials file; the nine standard lines need 600 bytes."""
 
 _OWN_PREFIXES = ("POSTGRES_", "PGBOUNCER_", "RAFT_", "PATRONI_")
 _NOT_UTF8 = re.compile("[\ud800-\udfff]")
@@ -274,12 +272,12 @@ _CORRECT = "correct the file, then: kbpg credentials show"
 
 @dataclass(frozen=True)
 class Found:
-    """A credentials file that can be used.
+    """A parsed, valid credentials file.
 
-    `text` is the whole file, `values` kbpg's own names in it, `lines` (from 1) and `spans` (offsets in
-    `text`, quotes included) where their values stand. `mode` is the file's permission bits or None. `wanted` is what
-    it should have besides `NAMES`. `for_shells` is false where the file has another encoding or other
-    line ends than `text`: kbpg reads it, a shell would find other values in it.
+    `text` is the whole file, and `values` has kbpg's variables. `lines` (1-based) and `spans` (offsets in `text`,
+    including quotes) locate their values. `mode` is the file's permission bits, or None. `wanted` has the secrets
+    that the file should hold in addition to `NAMES`. `for_shells` is false if the file's encoding or line endings
+    differ from `text`: kbpg can read it, but a shell would see different values.
     """
 
     path: Path
@@ -293,30 +291,29 @@ class Found:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The names that it should have."""
+        """The variables that the file should have."""
         return (*NAMES, *self.wanted.names)
 
     @property
     def missing(self) -> tuple[str, ...]:
-        """The names that `complete` would generate a value for."""
+        """The variables for which `complete_credentials` would generate a value."""
         return tuple(name for name in self.names if name not in self.values)
 
     @property
     def begun(self) -> bool:
-        """Whether it has only secrets of backups: a user's beginning of a file, no credentials of a cluster."""
+        """Whether the file has only backup secrets, which the user wrote before the cluster had credentials."""
         return not any(name in self.values for name in NAMES)
 
     @property
     def too_open(self) -> bool:
-        """Whether anybody but the owner has a right to the file."""
         return self.mode is not None and bool(self.mode & 0o077)
 
 
 def load(path: str | os.PathLike[str], wanted: Wanted = NO_MORE) -> Found | None:
-    """Return what the file `path` holds, None where there is no such file. `wanted` is what it should have besides.
+    """Load the file `path`; None if it does not exist. `wanted` has the secrets needed in addition to `NAMES`.
 
-    Nothing is run or changed: a file that others may read is reported by `Found.too_open`. Raises
-    CredentialsError with every problem, and for what is no readable file: a directory, a dangling link.
+    Nothing is run or changed; loose permissions are only reported, by `is_accessible_to_others`. Raises
+    CredentialsError listing every error, or if `path` is not a readable file (a directory, a dangling link).
     """
     file = Path(path)
     try:
@@ -324,7 +321,7 @@ def load(path: str | os.PathLike[str], wanted: Wanted = NO_MORE) -> Found | None
     except FileNotFoundError as exc:
         if file.is_symlink():
             raise CredentialsError(
-                f"{file}: a symbolic link to {file.readlink()}, where there is no file",
+                f"{file}: is a symbolic link to {file.readlink()}, which does not exist",
                 hint="mount or restore what the link points to, or remove the link",
             ) from exc
         return None
@@ -332,17 +329,17 @@ def load(path: str | os.PathLike[str], wanted: Wanted = NO_MORE) -> Found | None
         raise CredentialsError(f"{file}: cannot be read: {_reason(exc)}") from exc
     if not stat.S_ISREG(status.st_mode):
         raise CredentialsError(
-            f"{file}: {_kind(status.st_mode)}: wanted a file",
-            hint="move it away, or name another file with credentials: in the inventory",
+            f"{file}: expected a file, found {_kind(status.st_mode)}",
+            hint="move it elsewhere, or set credentials: in the inventory to another file",
         )
     if len(data) > MAX_BYTES:
-        raise CredentialsError(f"{file}: more than {MAX_BYTES} bytes: not a credentials file")
+        raise CredentialsError(f"{file}: too large for a credentials file (more than {MAX_BYTES} bytes)")
     try:
         text = decode(data, errors="surrogateescape")
     except EncodingError as exc:
         raise CredentialsError(
             f"{file}:{exc.line}: {exc}", hint=_CORRECT
-        ) from None  # it quotes a part of the file
+        ) from None  # the cause quotes part of the file
     found = parse(text, path=file, mode=stat.S_IMODE(status.st_mode), wanted=wanted)
     return replace(found, for_shells=text.encode("utf-8") == data)
 
@@ -350,10 +347,10 @@ def load(path: str | os.PathLike[str], wanted: Wanted = NO_MORE) -> Found | None
 def parse(
     text: str, *, path: str | os.PathLike[str], mode: int | None = None, wanted: Wanted = NO_MORE
 ) -> Found:
-    """Return what `text` holds as if it had been read from `path`; raises CredentialsError with them all.
+    """Parse `text` as if it had been read from `path`. Raises CredentialsError listing every error.
 
-    Bytes that are not UTF-8 are expected as surrogates (`surrogateescape` of Python's codecs). Values that
-    are not kbpg's own are only checked for what a shell would do with them.
+    Bytes that are not UTF-8 are expected as surrogates (Python's `surrogateescape`). Variables that are not kbpg's
+    are checked only for shell syntax.
     """
     reading = _Reading((*NAMES, *wanted.backup))
     offset = 0
@@ -361,12 +358,14 @@ def parse(
         reading.line(number, offset, line)
         offset += len(line) + 1
     last_line = text.rstrip("\n").count("\n") + 1
-    begun = any(name in reading.lines for name in wanted.backup) and not any(
+    backup_only = any(name in reading.lines for name in wanted.backup) and not any(
         n in reading.lines for n in NAMES
     )
-    for name in () if begun else REQUIRED:
+    for name in () if backup_only else REQUIRED:
         if name not in reading.lines:
-            reading.problem(last_line, name, "missing: wanted it, or no file at all to have one generated")
+            reading.problem(
+                last_line, name, "missing: add it (kbpg generates it only if the file does not exist)"
+            )
     for name in wanted.given:
         if name not in reading.lines:
             reading.problem(last_line, name, f"missing: {_LINE.format(name)}")
@@ -377,23 +376,23 @@ def parse(
     return Found(Path(path), Secret(text), reading.values, reading.lines, reading.spans, mode, wanted)
 
 
-_LINE = "write the line {}='…', with what the owner of the store gave you"
+_LINE = "add the line {}='…', with the value from your storage provider"
 
 
 def refuse_without(path: str | os.PathLike[str], wanted: Wanted) -> None:
-    """Raise CredentialsError where there is no file yet, but values are wanted that only the user has."""
+    """Raise CredentialsError if `wanted` has secrets that only the user can supply. Call it if there is no file."""
     if wanted.given:
         raise CredentialsError(
             "\n".join(f"{os.fspath(path)}: {name}: missing: {_LINE.format(name)}" for name in wanted.given),
-            hint="the file may hold nothing else: kbpg adds the passwords",
+            hint="create the file with only these lines; kbpg adds the passwords",
         )
 
 
 @dataclass
 class _Reading:
-    """What has been read so far. A line with a problem still counts as the place of its name.
+    """The parser's state. A line with an error still counts as defining its variable.
 
-    `known` are the names that are kbpg's own, besides those of roles' passwords.
+    `known` lists kbpg's variables, except for role passwords.
     """
 
     known: tuple[str, ...]
@@ -415,7 +414,9 @@ class _Reading:
             self._place(number, self._name_in(line))
             return
         if "\0" in line:
-            self.problem(number, self._shown(self._name_in(line)), "has a zero byte, which no shell keeps")
+            self.problem(
+                number, self._shown(self._name_in(line)), "contains a NUL byte, which shells cannot store"
+            )
             self._place(number, self._name_in(line))
             return
         try:
@@ -435,7 +436,7 @@ class _Reading:
                 self._place(number, self._nearest(name))
             return
         if name in self.lines:
-            self.problem(number, name, f"given again, first in line {self.lines[name]}: wanted it once")
+            self.problem(number, name, f"duplicate variable, first set in line {self.lines[name]}")
             return
         self._place(number, name)
         self.values[name] = found.value
@@ -451,14 +452,14 @@ class _Reading:
         return next((name for name in self.known if re.match(rf"[ \t]*(export[ \t]+)?{name}=", line)), None)
 
     def _shown(self, name: str | None) -> str | None:
-        """A name that is not kbpg's own is not shown: it may be part of a secret pasted into the file."""
+        """Return `name` only if it looks like kbpg's: any other may be part of a secret pasted into the file."""
         return name if name and (name in self.known or self._looks_own(name)) else None
 
     def _is_own(self, name: str) -> bool:
         return name in self.known or ROLE.fullmatch(name) is not None
 
     def _looks_own(self, name: str) -> bool:
-        if name in BACKUP:  # of an inventory that has no use for it now
+        if name in BACKUP:  # valid, but not needed by this inventory
             return False
         return name.upper().startswith(_OWN_PREFIXES) or self._nearest(name) is not None
 
@@ -468,13 +469,13 @@ class _Reading:
     def _unknown(self, name: str) -> str:
         nearest = self._nearest(name)
         if nearest:
-            return f"unknown name: did you mean {nearest}?"
+            return f"unknown variable: did you mean {nearest}?"
         known = ", ".join(self.known)
-        return f"unknown name: wanted one of {known}, or a name that does not look like one of kbpg's"
+        return f"unknown variable: expected one of {known}, or a name that does not resemble kbpg's"
 
 
 def value_problems(name: str, value: Secret) -> Iterator[str]:
-    """Return what is wrong with the value of one of kbpg's own names."""
+    """Yield the errors in the value of one of kbpg's variables."""
     if name in USERS:
         return user_problems(value.reveal())
     return backup_problems(value.reveal()) if name in BACKUP else password_problems(name, value)
@@ -486,7 +487,7 @@ def _kind(mode: int) -> str:
 
 
 def _read(file: Path) -> tuple[bytes, os.stat_result]:
-    """Return the first `MAX_BYTES` + 1 bytes of a file (none of what is no regular file), and what it is."""
+    """Return the first `MAX_BYTES` + 1 bytes of a file (none if it is not a regular file), and its status."""
     # O_NONBLOCK: opening a named pipe would wait for a writer.
     descriptor = os.open(file, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
     try:
@@ -505,11 +506,11 @@ def _reason(exc: OSError) -> str:
     return (exc.strerror or str(exc)).lower()
 
 
-# --- From a credentials file to credentials: the users are the inventory's, passwords it lacks are generated ---
+# --- Building credentials from a file ---
 
 
 def complete(found: Found) -> Credentials:
-    """Return the credentials of a file; passwords it lacks are generated: write the file afterwards."""
+    """Return the file's credentials, generating missing passwords. The caller must then write the file."""
     users = {field_: found.values[name].reveal() for name, field_ in USERS.items()}
     passwords = {field_: found.values.get(name) or generate_password() for name, field_ in PASSWORDS.items()}
     wanted, names = found.wanted, frozenset(found.missing)
@@ -521,7 +522,7 @@ def complete(found: Found) -> Credentials:
 
 
 def check_users(found: Found, *, superuser: str, app_user: str) -> None:
-    """Raise CredentialsError where the file's users are not those of the inventory."""
+    """Raise CredentialsError if the user names in the file differ from those in the inventory."""
     wanted = {"POSTGRES_SUPERUSER": superuser, "POSTGRES_APP_USER": app_user}
     keys = {"POSTGRES_SUPERUSER": "cluster.superuser", "POSTGRES_APP_USER": "cluster.app_user"}
     problems = [
@@ -531,26 +532,26 @@ def check_users(found: Found, *, superuser: str, app_user: str) -> None:
         if name in found.values and found.values[name].reveal() != user
     ]
     if problems:
-        raise CredentialsError("\n".join(problems), hint="give both files the same user names")
+        raise CredentialsError("\n".join(problems), hint="use the same user names in both files")
 
 
-# --- The text of a credentials file, and how it gets onto the disk ---
+# --- Rendering and writing ---
 
 
 FILE_MODE = 0o600
 
 _HEADER = """\
 # Credentials of the PostgreSQL cluster, generated by kbpg. Keep a copy in a safe place.
-# One NAME='value' a line, as sh reads it (. ./postgres.env).
+# One NAME='value' per line, in shell syntax (. ./postgres.env).
 """
 _ADDED = "# added by kbpg\n"
 
 
 def render(credentials: Credentials, existing: Found | None = None) -> Secret:
-    """Return the text of the file, one that every POSIX shell can source.
+    """Return the text of the file, which any POSIX shell can source.
 
-    With `existing`, every byte of it stays but the values that differ from `credentials`; names that it lacks
-    are appended, as far as `credentials` has them. So the same credentials give back `existing.text` unchanged.
+    With `existing`, only the values that differ from `credentials` are replaced, and missing variables that
+    `credentials` has are appended. So the same credentials return `existing.text` unchanged.
     """
     values = credentials.values()
     if existing is None:
@@ -567,10 +568,9 @@ def render(credentials: Credentials, existing: Found | None = None) -> Secret:
 
 
 def write(path: str | os.PathLike[str], text: Secret) -> None:
-    """Make `text` the content of `path`, mode 0600; a directory that is missing gets mode 0700.
+    """Atomically write `text` to `path` with mode 0600, creating a missing directory with mode 0700.
 
-    The file is always the old one or the new one, whenever the process is killed. A symbolic link is
-    followed, not replaced. Raises CredentialsError; the file is then unchanged.
+    A symbolic link is followed, not replaced. Raises CredentialsError; the file is then unchanged.
     """
     file = Path(os.path.realpath(path))
     try:
@@ -578,7 +578,7 @@ def write(path: str | os.PathLike[str], text: Secret) -> None:
             replace_file(file, text.reveal().encode("utf-8"), mode=FILE_MODE)
     except BlockingIOError as exc:
         raise CredentialsError(
-            f"{path}: another kbpg is writing it", hint="try again when it has ended"
+            f"{path}: another kbpg process is writing to it", hint="try again when it has finished"
         ) from exc
     except OSError as exc:
         raise CredentialsError(f"{path}: cannot be written: {(exc.strerror or str(exc)).lower()}") from exc

@@ -1,4 +1,4 @@
-"""What the credentials are, and where new passwords come from."""
+"""The cluster's credentials, their variable names in the credentials file, and password generation."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 USERS: Mapping[str, str] = MappingProxyType(
     {"POSTGRES_SUPERUSER": "superuser", "POSTGRES_APP_USER": "app_user"}
 )
-"""Names in the file of what is no secret, and the fields of `Credentials` they become."""
+"""Maps the file's variables for user names, which are not secret, to fields of `Credentials`."""
 PASSWORDS: Mapping[str, str] = MappingProxyType(
     {
         "POSTGRES_SUPERPASS": "superuser_password",
@@ -30,40 +30,39 @@ PASSWORDS: Mapping[str, str] = MappingProxyType(
         "PATRONI_REST_PASS": "rest_password",
     }
 )
-"""Names in the file of the passwords, and the fields of `Credentials` they become."""
+"""Maps the file's variables for passwords to fields of `Credentials`."""
 REQUIRED = ("POSTGRES_SUPERUSER", "POSTGRES_SUPERPASS", "POSTGRES_APP_USER", "POSTGRES_APP_PASS")
-"""A file has all of these; the others are added where they are missing."""
+"""The variables that a file must have; kbpg adds the others if they are missing."""
 NAMES = (*REQUIRED, *(name for name in PASSWORDS if name not in REQUIRED))
-"""All names, in the order they are written."""
+"""The variables that every cluster has, in the order they are written."""
 
 ROLE = re.compile(r"POSTGRES_ROLE_[A-Z_][A-Z0-9_]*_PASS")
-"""The names of the passwords of the inventory's own roles; those of roles that left it stay in the file."""
+"""Matches the password variables of additional roles. They stay in the file when a role leaves the inventory."""
 
 BACKUP_KEY = "BACKUP_KEY"
-"""The name of the key that encrypts the repositories of backups."""
+"""The variable for the key that encrypts the backup repositories."""
 STORE_SECRETS: Mapping[str, tuple[str, ...]] = MappingProxyType(
     {"s3": ("BACKUP_S3_KEY", "BACKUP_S3_SECRET"), "azure": ("BACKUP_AZURE_KEY",)}
 )
-"""By the type of a repository, the names of what the owner of the store gives: nobody can make it up."""
+"""The variables for storage credentials, by repository type. The user must supply them."""
 BACKUP = (BACKUP_KEY, *(name for names in STORE_SECRETS.values() for name in names))
-"""All names that are about backups. A file has those that its inventory wants; others are not looked at."""
+"""All backup variables. Those that the inventory does not need are ignored."""
 
 ALPHABET = string.ascii_letters + string.digits
-"""What generated passwords are made of: needs no quoting in a shell, URL, YAML, ini or SQL text."""
+"""The characters of generated passwords, which need no quoting in a shell, URL, YAML, ini or SQL text."""
 LENGTH = 32
-"""Characters of a generated password: 32 of 62 kinds are 190 bits."""
+"""The length of a generated password: 32 characters out of 62 give 190 bits."""
 
 
 @dataclass(frozen=True)
 class Wanted:
-    """What an inventory wants in the file besides `NAMES`: its own roles' passwords, and names of `BACKUP`."""
+    """The secrets that an inventory needs in addition to `NAMES`: role passwords and backup secrets."""
 
     roles: tuple[str, ...] = ()
     backup: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, inventory: Inventory) -> Wanted:
-        """Return what this inventory wants."""
         backup = inventory.backup
         if backup is None:
             return cls(inventory.login_roles)
@@ -73,12 +72,12 @@ class Wanted:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The names in the file, in the order they are written."""
+        """The variable names, in the order they are written."""
         return (*map(role_password_name, self.roles), *self.backup)
 
     @property
     def given(self) -> tuple[str, ...]:
-        """The names whose values only the user has."""
+        """The variables whose values kbpg cannot generate."""
         return tuple(name for name in self.backup if name != BACKUP_KEY)
 
 
@@ -89,9 +88,8 @@ NO_MORE = Wanted()
 class Credentials:
     """Every user and password that kbpg sets.
 
-    `roles` are the passwords of the inventory's own roles, `backup` the secrets of backups by their names in the
-    file. `generated` are the names of the file whose passwords
-    were made up just now: nobody has written them down yet.
+    `roles` has the passwords of the additional roles, `backup` the backup secrets by variable name. `generated` lists
+    the variables whose values were just generated and have not been saved yet.
     """
 
     superuser: str
@@ -108,7 +106,7 @@ class Credentials:
     generated: frozenset[str] = field(default=frozenset(), compare=False)
 
     def values(self) -> dict[str, Secret]:
-        """Return the value of every name of the file, in the order they are written."""
+        """Return the value of every variable, in the order they are written."""
         fields = {**USERS, **PASSWORDS}
         found = {name: getattr(self, fields[name]) for name in NAMES}
         shown = {name: value if isinstance(value, Secret) else Secret(value) for name, value in found.items()}
@@ -117,7 +115,7 @@ class Credentials:
 
 
 def role_password_name(role: str) -> str:
-    """Return the name in the file of a role's password. Roles' names are lower case, so no two get the same."""
+    """Return the variable name for a role's password. Role names are lower case, so these cannot collide."""
     return f"POSTGRES_ROLE_{role.upper()}_PASS"
 
 
@@ -132,9 +130,9 @@ def generate(
     wanted: Wanted = NO_MORE,
     given: Mapping[str, Secret] = MappingProxyType({}),
 ) -> Credentials:
-    """Return new credentials for these users and what the inventory wants, every password its own.
+    """Return new credentials for these users and the extra secrets in `wanted`, each with a random password.
 
-    `given` are secrets of backups that the user has, by their names in the file: all of `wanted.given`, or more.
+    `given` has the user's backup secrets by variable name, and must include all of `wanted.user_supplied_names`.
     """
     passwords = {field_: generate_password() for field_ in PASSWORDS.values()}
     own = {role: generate_password() for role in wanted.roles}
@@ -144,7 +142,7 @@ def generate(
 
 
 def backup_secrets(wanted: Wanted, given: Mapping[str, Secret]) -> dict[str, Secret]:
-    """Return the secrets of backups: those that are given, and a new key where it is missing."""
+    """Return the backup secrets from `given`, generating the backup key if it is missing."""
     return {
         name: generate_password() if name == BACKUP_KEY and name not in given else given[name]
         for name in wanted.backup
@@ -152,6 +150,6 @@ def backup_secrets(wanted: Wanted, given: Mapping[str, Secret]) -> dict[str, Sec
 
 
 def all_secrets(credentials: Credentials) -> tuple[Secret, ...]:
-    """Return every password, for whoever removes secrets from what is shown."""
+    """Return every password and backup secret, so that they can be masked in output."""
     passwords = (getattr(credentials, field_) for field_ in PASSWORDS.values())
     return (*passwords, *credentials.roles.values(), *credentials.backup.values())

@@ -1,9 +1,9 @@
-"""New passwords on their way into force: the whole new file beside the old one, until it is proven.
+"""Track a password rotation in a complete new credentials file, kept next to the old one until it is verified.
 
-`postgres.env.new` is all there is to know of a rotation: what differs from `postgres.env` is being rotated. While it
-is there each of these passwords in the cluster is the old or the new one, and the old file is untouched. Once the new
-ones are proven it takes the old one's place by one rename, so that at whatever moment kbpg is killed, both
-files are whole and the passwords in force are in one of them.
+`postgres.env.new` is the rotation's only state: whatever differs from `postgres.env` is being rotated. While it
+exists, the cluster has either the old or the new value of each such password, and the old file is untouched. Once the
+new passwords are verified, a single rename replaces the old file. So whenever kbpg is killed, both files are intact
+and every password in use is in one of them.
 """
 
 from __future__ import annotations
@@ -31,18 +31,18 @@ KINDS = MappingProxyType(
         "raft": "RAFT_PASS",
     }
 )
-"""What can be rotated, as it is called on the command line, and its name in the file."""
+"""Maps the command-line name of each password that can be rotated to its variable."""
 ALONE = "RAFT_PASS"
-"""It is rotated by itself, and last: each node gets the file with it just before its restart."""
+"""Rotated separately and last, because each node gets the new value just before it restarts."""
 RESUME = "kbpg credentials rotate --resume"
 LOOK = 1.0
-"""Seconds after which a lock on the new file is no mere look (`under_way`), which takes a moment."""
+"""Seconds to wait for the lock on the new file, which `is_in_progress` also takes briefly."""
 
 
 def names_for(words: Sequence[str], roles: Sequence[str]) -> tuple[str, ...]:
-    """Return the names in the file for the words of a command line; `roles` are the inventory's that log in.
+    """Return the variables that command-line arguments select; `roles` are the inventory's login roles.
 
-    Raises `UsageError` for a word that is none, and for a role that is none.
+    Raises `UsageError` for an unknown argument or role.
     """
     names: list[str] = []
     rest = iter(words)
@@ -50,8 +50,10 @@ def names_for(words: Sequence[str], roles: Sequence[str]) -> tuple[str, ...]:
         if word == "role":
             role = next(rest, "")
             if role not in roles:
-                what = f"role {role}: no role of the inventory that logs in" if role else "role: which one?"
-                raise UsageError(what, hint=f"one of: {', '.join(roles) or 'there is none'}")
+                what = (
+                    f"role {role}: not a login role in the inventory" if role else "role: missing role name"
+                )
+                raise UsageError(what, hint=f"login roles: {', '.join(roles) or 'none'}")
             names.append(role_password_name(role))
         elif word == "all":
             names += [*KINDS.values(), *map(role_password_name, roles)]
@@ -59,32 +61,32 @@ def names_for(words: Sequence[str], roles: Sequence[str]) -> tuple[str, ...]:
             names.append(KINDS[word])
         elif word.upper().replace("-", "_") in ("BACKUP", BACKUP_KEY):
             raise UsageError(
-                f"{word}: {BACKUP_KEY} stays: with another key no backup of before could be read"
+                f"{word}: {BACKUP_KEY} cannot be rotated: existing backups would become unreadable"
             )
         else:
             raise UsageError(
-                f"{word}: nothing that can be rotated", hint=f"one of {', '.join(KINDS)}, role NAME, all"
+                f"{word}: not a password that can be rotated",
+                hint=f"use one of {', '.join(KINDS)}, role NAME, all",
             )
     return tuple(dict.fromkeys(names))
 
 
 def parts(names: Collection[str]) -> list[tuple[str, ...]]:
-    """Return what is rotated together, one after another: each with a new file of its own."""
+    """Split `names` into batches that are rotated one after another, each with its own new file."""
     together = tuple(name for name in names if name != ALONE)
     return [part for part in (together, (ALONE,) if ALONE in names else ()) if part]
 
 
 def new_path(path: str | os.PathLike[str]) -> Path:
-    """Return where the new file is while it is not proven: beside the old one, also where that is a link's target."""
+    """Return the path of the new file: next to the old one, or next to its target if that is a symbolic link."""
     file = Path(os.path.realpath(path))
     return file.with_name(f"{file.name}.new")
 
 
 def begin(found: Found, names: Collection[str], make: Callable[[], Secret] = generate_password) -> Found:
-    """Write the new file, with new passwords for `names`, and return what is in it.
+    """Start a rotation: write the new file, with new passwords for `names`, and return its content.
 
-    Every other byte is the old file's. From here on the rotation is under way. Raises `CredentialsError`; there is no
-    new file then.
+    Every other byte is copied from the old file. Raises `CredentialsError`, and then leaves no new file behind.
     """
     values = {name: make() if name in names else value for name, value in found.values.items()}
     text = render(complete(_with(found, values)), found)
@@ -93,16 +95,16 @@ def begin(found: Found, names: Collection[str], make: Callable[[], Secret] = gen
     try:
         return _written(path, found, names)
     except CredentialsError:
-        # It would be a rotation under way; none of its passwords is in use yet
+        # The file would count as a rotation in progress, and none of its passwords is in use yet
         path.unlink(missing_ok=True)
         raise
 
 
 def _written(path: Path, found: Found, names: Collection[str]) -> Found:
-    """Return what is in the new file. Raises `CredentialsError` where other passwords than `names` are new."""
+    """Read the new file back. Raises `CredentialsError` unless exactly the passwords in `names` changed."""
     written = load(path, found.wanted)
     if written is None or changed(found, written) != tuple(n for n in found.names if n in names):
-        raise CredentialsError(f"{path}: not what was written there")
+        raise CredentialsError(f"{path}: content differs from what kbpg just wrote")
     return written
 
 
@@ -111,28 +113,28 @@ def _with(found: Found, values: dict[str, Secret]) -> Found:
 
 
 def left(path: str | os.PathLike[str], wanted: Wanted = NO_MORE) -> Found | None:
-    """Return the new file of a rotation that is not ended, None where there is none.
+    """Return the new file of an unfinished rotation, if any.
 
-    Raises `CredentialsError` where it cannot be read, or lacks a name.
+    Raises `CredentialsError` if it cannot be read or lacks a variable.
     """
     new = load(new_path(path), wanted)
     if new is not None and new.missing:
         old = load(path, wanted)
         if old is not None and set(new.missing) <= set(old.missing):
             raise CredentialsError(
-                f"a rotation of passwords was broken off, and the inventory has come to want more: "
+                f"a password rotation was interrupted, and the inventory now needs additional secrets: "
                 f"{', '.join(new.missing)}",
-                hint=f"take what is new there out again until {RESUME} has ended",
+                hint=f"remove the new entries from the inventory until {RESUME} has finished",
             )
         raise CredentialsError(
-            f"{new.path}: {', '.join(new.missing)} missing: not a file that kbpg wrote for a rotation",
-            hint="move it away, if you put it there",
+            f"{new.path}: {', '.join(new.missing)} missing: this file was not written by a kbpg password rotation",
+            hint="if you created it, move it elsewhere",
         )
     return new
 
 
 def under_way(path: str | os.PathLike[str]) -> bool:
-    """Return whether a kbpg on this controller is rotating now; it is in nobody's way."""
+    """Return whether a kbpg process on this controller is rotating passwords, without blocking it."""
     try:
         with new_path(path).open("rb") as file:
             return is_locked(file.fileno())
@@ -141,9 +143,9 @@ def under_way(path: str | os.PathLike[str]) -> bool:
 
 
 def hold(new: Found) -> int:
-    """Say, until the descriptor that is returned is closed, or kbpg ends, that the rotation is under way.
+    """Lock the new file to mark the rotation as in progress, until the returned descriptor is closed or kbpg exits.
 
-    Raises `LockHeld` where another kbpg says so.
+    Raises `LockHeld` if another kbpg process holds the lock.
     """
     descriptor = os.open(new.path, os.O_RDONLY | os.O_CLOEXEC)
     for _ in poll(LOOK, LOOK / 20):
@@ -151,12 +153,13 @@ def hold(new: Found) -> int:
             return descriptor
     os.close(descriptor)
     raise LockHeld(
-        "passwords are being rotated by another kbpg", hint=f"wait for its end; what it leaves: {RESUME}"
+        "another kbpg process is rotating passwords",
+        hint=f"wait for it to finish; if it is interrupted: {RESUME}",
     )
 
 
 def _locked(descriptor: int) -> bool:
-    """Return whether the file is locked now, for nobody else."""
+    """Try to take an exclusive lock without waiting, and return whether that succeeded."""
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -165,18 +168,18 @@ def _locked(descriptor: int) -> bool:
 
 
 def changed(old: Found, new: Found) -> tuple[str, ...]:
-    """Return the names whose values differ, in the file's order: what is being rotated."""
+    """Return the variables that are being rotated: those whose values differ, in file order."""
     return tuple(name for name in new.names if new.values.get(name) != old.values.get(name))
 
 
 def end(old: Found, new: Found) -> None:
-    """Let the new file take the old one's place. Raises `CredentialsError` where somebody edited one meanwhile."""
+    """Replace the old file with the new one. Raises `CredentialsError` if either was edited in the meantime."""
     for each in (old, new):
         now = load(each.path, each.wanted)
         if now is None or now.text != each.text:
             raise CredentialsError(
-                f"{each.path}: was changed while the passwords were rotated",
-                hint=f"look at both files; {RESUME} goes on",
+                f"{each.path}: was modified during the password rotation",
+                hint=f"check both files, then: {RESUME}",
             )
     file = Path(os.path.realpath(old.path))
     try:
@@ -185,12 +188,12 @@ def end(old: Found, new: Found) -> None:
     except OSError as exc:
         raise CredentialsError(
             f"{old.path}: cannot be replaced by {new.path.name}: {(exc.strerror or str(exc)).lower()}",
-            hint=f"the new passwords are in force; when it can be: {RESUME}",
+            hint=f"the new passwords are already in effect; fix the cause, then: {RESUME}",
         ) from exc
 
 
 def words_for(names: Collection[str]) -> list[str]:
-    """Return what the names are called on the command line: `app`, `role reporting`."""
+    """Return the command-line names of the variables: `app`, `role reporting`."""
     kinds = {name: word for word, name in KINDS.items()}
     return [kinds.get(name) or f"role {_role(name)}" for name in names]
 

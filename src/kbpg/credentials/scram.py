@@ -1,8 +1,7 @@
 """SCRAM-SHA-256 verifiers as PostgreSQL stores them in `pg_authid.rolpassword`.
 
-A verifier lets kbpg set a role's password without sending it, and tell whether a role has the password it
-should have without logging in. The format is `SCRAM-SHA-256$<iterations>:<salt>$<StoredKey>:<ServerKey>`,
-the keys are those of RFC 5802.
+A verifier lets kbpg set a role's password without sending it, and check a role's password without logging in. The
+format is `SCRAM-SHA-256$<iterations>:<salt>$<StoredKey>:<ServerKey>`, with the keys defined in RFC 5802.
 """
 
 from __future__ import annotations
@@ -80,7 +79,7 @@ def matches(stored: str | None, password: Secret) -> bool:
 
 
 def saslprep(password: str) -> str | None:
-    """Return `password` as SASLprep (RFC 4013) prepares it, or None where RFC 4013 does not allow it.
+    """Return `password` normalized by SASLprep (RFC 4013), or None if SASLprep prohibits it.
 
     Follows `pg_saslprep` in PostgreSQL's `src/common/saslprep.c`: ASCII is left as it is, control characters
     included, and characters that Unicode 3.2 did not have yet are not allowed.
@@ -92,14 +91,14 @@ def saslprep(password: str) -> str | None:
         for char in password
         if stringprep.in_table_c12(char) or not stringprep.in_table_b1(char)
     )
-    # RFC 4013 prohibits characters in the normalised text, PostgreSQL in the text before it: its way counts.
+    # RFC 4013 checks for prohibited characters after normalization, PostgreSQL before it; follow PostgreSQL.
     if not mapped or any(table(char) for char in mapped for table in _PROHIBITED):
         return None
     return unicodedata.normalize("NFKC", mapped) if _bidirectional_rules_hold(mapped) else None
 
 
 def _bidirectional_rules_hold(text: str) -> bool:
-    """RFC 3454, section 6: right-to-left text stands at both ends, with no left-to-right text in between."""
+    """RFC 3454, section 6: right-to-left text must start and end as such, and have no left-to-right characters."""
     right_to_left = [stringprep.in_table_d1(char) for char in text]
     if not any(right_to_left):
         return True
@@ -111,7 +110,7 @@ def _keys(password: Secret, salt: bytes, iterations: int) -> tuple[bytes, bytes]
     """Return StoredKey and ServerKey (RFC 5802, section 3)."""
     given = password.reveal()
     prepared = saslprep(given)
-    # PostgreSQL, libpq and PgBouncer all take the password as it is where SASLprep does not allow it.
+    # PostgreSQL, libpq and PgBouncer all use the raw password if SASLprep prohibits it.
     raw = (given if prepared is None else prepared).encode("utf-8", "surrogateescape")
     salted = hashlib.pbkdf2_hmac("sha256", raw, salt, iterations)
     client_key = hmac.digest(salted, b"Client Key", "sha256")
