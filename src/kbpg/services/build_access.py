@@ -16,23 +16,21 @@ TIMEOUT = 90.0
 
 @dataclass(frozen=True)
 class BuildAccessFact(ShellFact[list[str]]):
-    """What a machine cannot download, each with the reason. `arguments` are those of build-access.sh."""
+    """What a machine cannot download, with the reasons. `arguments` are passed to build-access.sh."""
 
     arguments: tuple[str, ...]
 
     @property
     def key(self) -> str:
-        """Return a name without the arguments, which may hold a proxy's password."""
+        """Return a key that hides the arguments, which may contain an HTTP proxy's password."""
         return f"build access:{digest(repr(self.arguments).encode(), secret=True)[:12]}"
 
     @property
     def script(self) -> str:
-        """Return the fragment."""
         text = (templates_directory() / "docker/build-access.sh").read_text(encoding="utf-8")
         return shlex.join(["sh", "-c", text, "build-access", *self.arguments])
 
     def parse(self, output: Output) -> list[str]:
-        """Read the answer."""
         return sorted(output.stdout.splitlines())
 
 

@@ -1,4 +1,4 @@
-"""How to connect: what a client has to know of a database, and how each driver wants it written."""
+"""Connection settings for clients, in the format of each driver."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ if TYPE_CHECKING:
     from kbpg.inventory.model import Inventory
 
 
-# --- What a client has to know ---
+# --- Connection settings ---
 
 
 CONNECT_TIMEOUT = 3
-"""Seconds a client gives one address before it tries the next, or fails and can try again; libpq's minimum is 2.
-Without it a client waits minutes for an address that does not answer."""
+"""Seconds that a client waits for one address before it tries the next or fails; libpq's minimum is 2. Without it a
+client waits minutes for an unresponsive address."""
 
 
 class UriKind(StrEnum):
-    """The ways in: HAProxy to the leader, PgBouncer to it, and each of them to the replicas."""
+    """The route of a connection: to the primary or the replicas, through HAProxy alone or through PgBouncer."""
 
     DIRECT = "direct"
     POOLED = "pooled"
@@ -45,10 +45,10 @@ class UriKind(StrEnum):
 
 @dataclass(frozen=True)
 class Endpoint:
-    """A database, where it is served, and who logs in; without a password, `***` is shown in its place.
+    """A database, its addresses and a login. Without a password, `***` is shown in its place.
 
-    `ca_file` is the certificate that every server is verified with, None where `tls` is off. `read_write`: the server
-    has to accept writes. `read_only`: the session has to refuse them.
+    `ca_file` is the CA certificate that verifies every server, None if `tls` is off. With `read_write` the server
+    must accept writes; with `read_only` the session must reject them.
     """
 
     hosts: tuple[str, ...]
@@ -73,10 +73,9 @@ class Endpoint:
         database: str | None = None,
         show_password: bool = False,
     ) -> Endpoint:
-        """Return the load balancer, or else every proxy, for a database of the inventory.
+        """Return the endpoint of an inventory database: the load balancer if there is one, otherwise every proxy.
 
-        `database` is by default the application's; `role`, in place of `user`, one of the inventory's own that logs
-        in.
+        `database` defaults to the application's. `role` names a login role of the inventory and overrides `user`.
         """
         name = credentials.app_user if user == "app" else credentials.superuser
         password = credentials.app_password if user == "app" else credentials.superuser_password
@@ -96,46 +95,45 @@ class Endpoint:
             password=password if show_password else None,
             ca_file=authority(inventory),
             pooled=kind.pooled,
-            # Right after a failover HAProxy may still lead to the old leader. Not through PgBouncer: it repeats
-            # the in_hot_standby of its first server connection to every client (pgbouncer issue 859), so that one
-            # connection made during a promotion would lock out clients with target_session_attrs for good.
+            # Right after a failover HAProxy may still route to the old primary. Not set for PgBouncer: it reports
+            # the in_hot_standby of its first server connection to every client (pgbouncer issue 859), so one
+            # connection made during a promotion would permanently lock out clients that use target_session_attrs.
             read_write=kind is UriKind.DIRECT,
-            # Replicas refuse writes by themselves; the leader, where it serves reads, because the session asks for it
+            # Replicas reject writes anyway; a primary that serves reads does so only if the session requests it
             read_only=kind is UriKind.READ_ONLY and inventory.haproxy.read_fallback == "primary",
         )
 
     @property
     def shown_password(self) -> str:
-        """Return the password, or what stands in its place."""
         return MASK if self.password is None else self.password.reveal()
 
 
 def authority(inventory: Inventory) -> str | None:
-    """Return the file with the certificate that every server is verified with; None where `tls` is off."""
+    """Return the path of the CA certificate that verifies every server; None if `tls` is off."""
     return None if inventory.tls.mode == "off" else str(authority_file(inventory))
 
 
 def verified(ca_file: str | None) -> dict[str, str]:
-    """Return libpq's options for a connection whose server proves who it is; none without a certificate."""
+    """Return libpq's options for verifying the server; none without a CA certificate."""
     return {"sslmode": "verify-full", "sslrootcert": ca_file} if ca_file else {}
 
 
-# --- libpq: psql, psycopg, Ruby's pg and all others that are made of it (PostgreSQL's manual, 34.1.1.2) ---
+# --- libpq: psql, psycopg, Ruby's pg and other drivers built on it (PostgreSQL manual, 34.1.1.2) ---
 
 
 READ_ONLY = "-c default_transaction_read_only=on"
-"""What a session for reads asks for, in the startup parameter `options`."""
+"""The startup parameter `options` of a read-only session."""
 
 
 def libpq(to: Endpoint) -> str:
-    """Return a URI that names every address. Every option in it is known to libpq 12 and newer."""
+    """Return a URI that lists every address. All its options are supported by libpq 12 and newer."""
     return _url("postgresql", to, _libpq_options(to))
 
 
 def _libpq_options(to: Endpoint) -> dict[str, str]:
-    """Return the options besides address, database and login, by libpq's names."""
+    """Return the libpq options other than address, database and login."""
     options = verified(to.ca_file)
-    # With one address too: a load balancer that moves to another machine leaves its clients as silent a connection.
+    # Also needed with a single address: a load balancer that moves to another machine leaves dead connections too.
     options["connect_timeout"] = str(CONNECT_TIMEOUT)
     options["tcp_user_timeout"] = str(TCP_USER_TIMEOUT)
     options["keepalives_idle"] = str(KEEPALIVE_IDLE)
@@ -171,11 +169,11 @@ def _encoded(text: str) -> str:
     return quote(text, safe="")
 
 
-# --- URLs of other drivers: each refuses, or sends to the server, what it does not know ---
+# --- URLs for other drivers, which reject unknown options or pass them to the server ---
 
 
 def jdbc(to: Endpoint) -> str:
-    """Return the URL of Java's driver; its options have names of their own (documentation of pgJDBC)."""
+    """Return the URL for pgJDBC, which has its own option names."""
     login = {"user": to.user, "password": to.shown_password}
     options = {**verified(to.ca_file), "connectTimeout": str(CONNECT_TIMEOUT), "tcpKeepAlive": "true"}
     if to.read_write:
@@ -186,26 +184,26 @@ def jdbc(to: Endpoint) -> str:
 
 
 def plain_url(to: Endpoint, **more: str) -> str:
-    """Return a URL with one address and no option but those of TLS and the session, and `more`: what most take."""
+    """Return a URL that most drivers accept: one address, and only the TLS and session options plus `more`."""
     return _url("postgresql", replace(to, hosts=to.hosts[:1]), verified(to.ca_file) | more | _session(to))
 
 
 def lib_pq(to: Endpoint) -> str:
-    """Return the URL of Go's lib/pq.
+    """Return the URL for Go's lib/pq.
 
-    It prepares a query with values without a name, and sends the values later on: PgBouncer may give them to another
-    server connection. With `binary_parameters` it sends both at once.
+    It prepares a parameterized query as an unnamed statement and sends the values later, so PgBouncer may pass them
+    to another server connection. With `binary_parameters` it sends both at once.
     """
     return plain_url(to, binary_parameters="yes") if to.pooled else plain_url(to)
 
 
 def asyncpg(to: Endpoint) -> str:
-    """Return the URL of Python's asyncpg: what it does not know becomes a setting of the session."""
+    """Return the URL for Python's asyncpg, which treats unknown options as session settings."""
     return _url("postgresql", to, verified(to.ca_file) | _read_write(to) | _session(to))
 
 
 def pgx(to: Endpoint) -> str:
-    """Return the URL of Go's pgx: what it does not know becomes a setting of the session."""
+    """Return the URL for Go's pgx, which treats unknown options as session settings."""
     timeout = {"connect_timeout": str(CONNECT_TIMEOUT)}
     return _url("postgresql", to, verified(to.ca_file) | timeout | _read_write(to) | _session(to))
 
@@ -215,7 +213,7 @@ def _read_write(to: Endpoint) -> dict[str, str]:
 
 
 def sqlalchemy(to: Endpoint) -> str:
-    """Return the URL of SQLAlchemy with psycopg: several addresses are an option, `host`, that is repeated."""
+    """Return the URL for SQLAlchemy with psycopg. Multiple addresses are given as repeated `host` options."""
     if len(to.hosts) == 1:
         return _url("postgresql+psycopg", to, _libpq_options(to))
     hosts = "&".join(f"host={_encoded(f'{host}:{to.port}')}" for host in to.hosts)
@@ -224,15 +222,15 @@ def sqlalchemy(to: Endpoint) -> str:
     )
 
 
-# --- Source code and configuration of applications ---
+# --- Application source code and configuration ---
 
 
 def django(to: Endpoint) -> str:
-    """Return the DATABASES of Django's settings."""
+    """Return DATABASES for Django's settings."""
     options = "".join(
         f"\n            {_json(name)}: {_json(text)}," for name, text in _libpq_options(to).items()
     )
-    # A cursor of the server's lives in a session, which a transaction pool gives to others
+    # A server-side cursor belongs to a session, which a transaction pool shares between clients
     cursors = '\n        "DISABLE_SERVER_SIDE_CURSORS": True,' if to.pooled else ""
     return f"""\
 DATABASES = {{
@@ -250,7 +248,7 @@ DATABASES = {{
 
 
 def rails(to: Endpoint) -> str:
-    """Return the entry of Rails' config/database.yml, which is a template of ERB before it is YAML."""
+    """Return the entry for Rails' config/database.yml, which is processed by ERB before it is parsed as YAML."""
     keys: dict[str, str | int | bool] = {
         "adapter": "postgresql",
         "host": ",".join(to.hosts),
@@ -261,8 +259,8 @@ def rails(to: Endpoint) -> str:
         **_libpq_options(to),
     }
     if to.pooled:
-        # It ends prepared statements by SQL, and PgBouncer has them under other names: the transaction is lost.
-        # Migrations lock the database for a session, which a pool has none of
+        # Rails deallocates prepared statements with SQL, but PgBouncer has renamed them, so the transaction aborts.
+        # Migrations take a session-level advisory lock, which does not work in a transaction pool
         keys |= {"prepared_statements": False, "advisory_locks": False}
     lines = [f"  {name}: {_json(value)}".replace("<%", r"\u003c%") for name, value in keys.items()]
     return "\n".join(["production:", *lines])
@@ -272,10 +270,10 @@ def php(to: Endpoint) -> str:
     """Return the expression that connects with PHP's PDO."""
     options = ["PDO::ATTR_ERRMODE => PDO::ERRMODE_EXCEPTION", f"PDO::ATTR_TIMEOUT => {CONNECT_TIMEOUT}"]
     if to.pooled:
-        # PDO ends prepared statements by SQL, and PgBouncer has them under other names: the transaction is lost,
-        # and commit() returns true. Without them values still travel apart from the statement
+        # PDO deallocates prepared statements with SQL, but PgBouncer has renamed them, so the transaction aborts
+        # while commit() returns true. With prepares disabled, values are still sent separately from the statement
         options.append("PDO::PGSQL_ATTR_DISABLE_PREPARES => true")
-    # PDO adds a connect_timeout of its own, which wins
+    # PDO appends its own connect_timeout, which takes precedence
     words = {name: text for name, text in _libpq_options(to).items() if name != "connect_timeout"}
     texts = (f"pgsql:{_words(to, words)}", to.user, to.shown_password)
     return f"new PDO({', '.join(map(_single_quoted, texts))}, [{', '.join(options)}])"
@@ -285,13 +283,13 @@ def perl(to: Endpoint) -> str:
     """Return the expression that connects with Perl's DBI and DBD::Pg."""
     options = ["RaiseError => 1", "AutoCommit => 1"]
     if to.pooled:
-        options.append("pg_server_prepare => 0")  # for the reason that PHP has
+        options.append("pg_server_prepare => 0")  # for the same reason as in PHP
     texts = (f"dbi:Pg:{_words(to, _libpq_options(to))}", to.user, to.shown_password)
     return f"DBI->connect({', '.join(map(_single_quoted, texts))}, {{{', '.join(options)}}})"
 
 
 def _words(to: Endpoint, options: Mapping[str, str]) -> str:
-    """Return libpq's other notation, as PDO and DBI want it: with semicolons for spaces, texts in quotes."""
+    """Return libpq's keyword/value format as PDO and DBI expect it: separated by semicolons instead of spaces."""
     words = {"host": ",".join(to.hosts), "port": str(to.port), "dbname": to.database, **options}
     return ";".join(f"{name}={_word(text)}" for name, text in words.items())
 
@@ -299,42 +297,42 @@ def _words(to: Endpoint, options: Mapping[str, str]) -> str:
 def _word(text: str) -> str:
     if ";" in text:
         raise UsageError(
-            f"{text}: PHP and Perl take the ; for the end of an option", hint="use another --format"
+            f'{text}: PHP and Perl treat ";" as the end of an option', hint="use another --format"
         )
     return text if re.fullmatch(r"[\w.,:/-]+", text, re.ASCII) else _single_quoted(text)
 
 
 def _single_quoted(text: str) -> str:
-    """Return a text in quotes, as PHP, Perl and libpq read it."""
+    """Quote a string for PHP, Perl and libpq."""
     escaped = text.replace("\\", "\\\\").replace("'", "\\'")
     return f"'{escaped}'"
 
 
 def _json(value: str | int | bool) -> str:
-    """Return a value as JSON has it, which is also one of YAML, and a text of Python."""
+    """Return a JSON literal, which is also valid YAML and, for a string, valid Python."""
     return json.dumps(value, ensure_ascii=False)
 
 
-# --- The environment of a process, as files of it are written ---
+# --- Environment files ---
 
 
 _BARE = re.compile(r"[\w.,:/@%+=-]*", re.ASCII)
-"""What every reader takes as it stands."""
+"""Values that no parser needs quoted."""
 
 
 def env(to: Endpoint) -> str:
-    """Return a .env file that shells, Docker Compose and dotenv libraries read the same.
+    """Return a .env file that shells, Docker Compose and dotenv libraries all parse the same way.
 
-    A variable that has no notation in which they agree is left out, with a word about it: only a password can be one,
-    and DATABASE_URL has that too.
+    A variable that cannot be quoted portably is replaced by a comment. That can only be the password, which is also
+    in DATABASE_URL.
     """
     lines = [
-        "# docker run --env-file takes quotes for a part of the value: kbpg uri --format docker is for it"
+        "# docker run --env-file treats quotes as part of the value: use kbpg uri --format docker for that"
     ]
     for name, value in _environment(to).items():
         quoted = _in_env(value)
         lines.append(
-            f"# {name}: readers of this file would not agree about it; it is in DATABASE_URL"
+            f"# {name}: omitted because it cannot be quoted portably; it is in DATABASE_URL"
             if quoted is None
             else f"{name}={quoted}"
         )
@@ -342,12 +340,12 @@ def env(to: Endpoint) -> str:
 
 
 def docker(to: Endpoint) -> str:
-    """Return the file for `docker run --env-file`, which takes every character after the = for the value."""
+    """Return a file for `docker run --env-file`, which takes everything after the = literally."""
     return "\n".join(f"{name}={value}" for name, value in _environment(to).items())
 
 
 def _environment(to: Endpoint) -> dict[str, str]:
-    """Return DATABASE_URL, which most frameworks read, and libpq's own variables (PostgreSQL's manual, 34.15)."""
+    """Return DATABASE_URL, which most frameworks read, and libpq's variables (PostgreSQL manual, 34.15)."""
     names = {
         "sslmode": "PGSSLMODE",
         "sslrootcert": "PGSSLROOTCERT",
@@ -368,10 +366,10 @@ def _environment(to: Endpoint) -> dict[str, str]:
 
 
 def _in_env(value: str) -> str | None:
-    """Return a value in the quotes that it needs; None where readers differ, whatever the quotes.
+    """Quote a value as needed; return None if parsers would disagree with any quoting.
 
-    In single quotes, a shell knows no escapes and others do; in double quotes, each has its own. Python's dotenv
-    replaces ${NAME} in both.
+    In single quotes, shells have no escapes but other parsers do; in double quotes, each has its own. Python's
+    dotenv expands ${NAME} in both.
     """
     if _BARE.fullmatch(value):
         return value
@@ -380,14 +378,14 @@ def _in_env(value: str) -> str | None:
     return None if re.search(r'["$`\\!]', value) else f'"{value}"'
 
 
-# --- All of them, by name ---
+# --- All formats ---
 
 
 @dataclass(frozen=True)
 class Format:
-    """How a connection is written, and for whom.
+    """An output format: `of` describes the clients that use it.
 
-    `one_address` is what of it names a single address, the first one, because that is all its readers take.
+    `one_address` names the part that contains only the first address, because those clients accept only one.
     """
 
     of: str
@@ -395,18 +393,18 @@ class Format:
     one_address: str = ""
 
     def alone(self, to: Endpoint) -> str:
-        """Return what has to be said of the addresses that are left out, empty where none is."""
+        """Return a warning if the format omits addresses, otherwise ""."""
         if not self.one_address or len(to.hosts) == 1:
             return ""
         return (
-            f"{self.one_address} names {to.hosts[0]} alone, as its readers take one address: without that proxy they "
-            "cannot connect; a load balancer before the proxies helps (docs/connecting.md)"
+            f"{self.one_address} contains only {to.hosts[0]}, because these clients accept a single address: they "
+            "cannot connect while that proxy is down; a load balancer avoids this (docs/connecting.md)"
         )
 
 
 DEFAULT = "libpq"
 FORMATS: Mapping[str, Format] = {
-    DEFAULT: Format("psql, psycopg, Ruby's pg and all that use libpq", libpq),
+    DEFAULT: Format("psql, psycopg, Ruby's pg and other libpq clients", libpq),
     "jdbc": Format("Java", jdbc),
     "node": Format("Node.js: pg", plain_url, one_address="the URL"),
     "sqlalchemy": Format("Python: SQLAlchemy with psycopg", sqlalchemy),
@@ -420,4 +418,4 @@ FORMATS: Mapping[str, Format] = {
     "env": Format("a .env file", env, one_address="DATABASE_URL"),
     "docker": Format("a file for docker run --env-file", docker, one_address="DATABASE_URL"),
 }
-"""What `kbpg uri --format` knows, in the order of its help."""
+"""The values of `kbpg uri --format`, in the order of its help."""

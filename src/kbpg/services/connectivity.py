@@ -1,4 +1,4 @@
-"""Whether the hosts can reach the ports that they need on each other, and which firewall is in the way."""
+"""Check that the hosts can reach the required ports on each other, and detect which firewall blocks them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ PortState = Literal["open", "refused", "timeout"]
 
 
 def required_ports(inventory: Inventory, source: Host, target: Host) -> tuple[int, ...]:
-    """Return the ports of `target` that `source` must reach. For a host itself, all that any other must."""
+    """Return the ports of `target` that `source` must reach; for the host itself, all that any other host must."""
     ports, own = inventory.ports, source == target
     from_db, from_proxy = own or source.role == "db", own or source.role == "proxy"
     if target.role == "db":
@@ -38,7 +38,7 @@ class ConnectivityFact(CallFact[Mapping[Endpoint, PortState]]):
 
     @classmethod
     def of(cls, inventory: Inventory, source: Host) -> ConnectivityFact:
-        """Return the check of all ports that `source` needs, and of its own."""
+        """Return the check of all ports that `source` needs, including its own."""
         return cls(
             tuple((h.address, p) for h in inventory.hosts for p in required_ports(inventory, source, h))
         )
@@ -64,14 +64,12 @@ class FirewallNameFact(ShellFact[str]):
 
     @property
     def script(self) -> str:
-        """Return the fragment."""
         return (
             "if [ -e /etc/ufw/ufw.conf ] && grep -qi '^ENABLED=yes' /etc/ufw/ufw.conf; then echo ufw; "
             "elif [ -d /run/firewalld ]; then echo firewalld; fi"
         )
 
     def parse(self, output: Output) -> str:
-        """Read the answer."""
         return output.stdout.strip()
 
 
@@ -100,7 +98,7 @@ def blocked(inventory: Inventory, facts: Facts, target: Host) -> Iterator[Blocke
     """Yield the hosts that cannot reach `target`.
 
     A port is blocked if it responds to its own host, but not in the same way to another one. So this also works
-    before anything listens, and a hung service or a slow SSH connection is not taken for a firewall.
+    before anything listens, and a hung service or a slow SSH connection is not mistaken for a firewall.
     """
     local = facts.known(ConnectivityFact.of(inventory, target), target.name) or {}
     for source in (each for each in inventory.hosts if each != target):

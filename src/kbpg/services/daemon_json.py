@@ -1,4 +1,4 @@
-"""Docker's daemon.json: one setting is read, set and taken out again; every other byte stays as a person wrote it."""
+"""Read, set and remove one setting in Docker's daemon.json, preserving every other byte."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ _ENCODINGS = (
 
 
 class UnreadableDaemonJson(ValueError):
-    """The file is none that Docker could read."""
+    """Docker could not parse the file."""
 
 
 @dataclass(frozen=True)
 class _Member:
-    """A name and a value of the outermost object, by where they begin and end in the text."""
+    """A member of the top-level object, with its offsets in the text."""
 
     name: str
     begins: int
@@ -31,7 +31,7 @@ class _Member:
 
 
 def settings(content: bytes) -> dict[str, Any]:
-    """Return what the file says; nothing of an empty one. Raises `UnreadableDaemonJson`, which names the cause."""
+    """Return the settings; none for an empty file. Raises `UnreadableDaemonJson` with the cause."""
     text = _text(content)[0]
     if not text.strip():
         return {}
@@ -40,15 +40,15 @@ def settings(content: bytes) -> dict[str, Any]:
     except json.JSONDecodeError as error:
         line = text.splitlines()[error.lineno - 1].strip() if text.splitlines()[error.lineno - 1 :] else ""
         if re.match(r"//|/\*|#", text[error.pos :]) or line.startswith(("//", "/*", "#")):
-            raise UnreadableDaemonJson(f"line {error.lineno}: a comment, which JSON does not have") from None
+            raise UnreadableDaemonJson(f"line {error.lineno}: JSON does not allow comments") from None
         raise UnreadableDaemonJson(f"line {error.lineno}, column {error.colno}: {error.msg}") from None
     if not isinstance(found, dict):
-        raise UnreadableDaemonJson("it is no object: wanted { … }")
+        raise UnreadableDaemonJson("not a JSON object: expected { … }")
     return found
 
 
 def changed(content: bytes, name: str, value: bool | None) -> bytes:
-    """Return the file with `name` set to `value`, or without it for None. Raises like `settings`."""
+    """Return the file with `name` set to `value`, or removed if that is None. Raises `UnreadableDaemonJson`."""
     settings(content)
     text, encoding, mark = _text(content)
     if not text.strip():
@@ -65,17 +65,17 @@ def changed(content: bytes, name: str, value: bool | None) -> bytes:
 
 
 def _text(content: bytes) -> tuple[str, str, bytes]:
-    """Return the text, its encoding, and the mark that tells it: an editor of Windows writes one."""
+    """Return the text, its encoding and its byte order mark, which Windows editors write."""
     mark, encoding = next(((m, e) for m, e in _ENCODINGS if content.startswith(m)), (b"", "utf-8"))
     encoding = "utf-8" if mark == codecs.BOM_UTF8 else encoding
     try:
         return content[len(mark) :].decode(encoding), encoding, mark
     except UnicodeDecodeError as error:
-        raise UnreadableDaemonJson(f"byte {error.start + len(mark) + 1}: it is no text in UTF-8") from None
+        raise UnreadableDaemonJson(f"byte {error.start + len(mark) + 1}: invalid UTF-8") from None
 
 
 def _members(text: str) -> list[_Member]:
-    """Return the members of the outermost object of a text that is known to be JSON."""
+    """Return the members of the top-level object. `text` must be valid JSON."""
     decoder, found = json.JSONDecoder(), []
     at = _after_space(text, text.index("{") + 1)
     while text[at] != "}":
@@ -94,7 +94,7 @@ def _after_space(text: str, at: int) -> int:
 
 
 def _with(text: str, members: list[_Member], member: str) -> str:
-    """Return the text with a first member more, as the others are written."""
+    """Insert `member` first, indented like the others."""
     opening = text.index("{") + 1
     if members:
         return f"{text[:opening]}{text[opening : members[0].begins]}{member},{text[opening:]}"

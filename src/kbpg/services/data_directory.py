@@ -1,4 +1,4 @@
-"""What PostgreSQL data a db host holds, and whether it is this cluster's: read without PostgreSQL, never touched."""
+"""Inspect the data directory of a db host, read-only and without PostgreSQL, and check which cluster owns it."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.hosts.host import Output
 from kbpg.services.layout import Layout
 
-# --- The record on a db host that says whose data it holds ---
+# --- The ownership record ---
 
 
 def record_path(base_dir: str) -> str:
-    """Return where the record is kept on a db host."""
+    """Return the path of the ownership record on a db host."""
     return f"{Layout(base_dir).own}/cluster.json"
 
 
 def read_record(text: str | None) -> dict[str, Any]:
-    """Return the record in `text`; empty when there is none or it cannot be read."""
+    """Parse a JSON object; return {} if it is missing or invalid."""
     try:
         found = json.loads(text or "{}")
     except ValueError:
@@ -29,16 +29,16 @@ def read_record(text: str | None) -> dict[str, Any]:
     return found if isinstance(found, dict) else {}
 
 
-# --- Whose data lies on a db host, and whether it is this cluster's ---
+# --- The data directory ---
 
 
 @dataclass(frozen=True)
 class DataState:
-    """What lies at `path`.
+    """The data directory at `path`.
 
-    `present`: whether anything is there at all. `version` is PG_VERSION's, "" without one. `system_identifier` is
-    decimal, "" where there is no pg_control (a clone in progress has none until its end). `readable` is False for
-    a pg_control that holds no identifier. `modified` is when it was last written, in seconds since 1970.
+    `present` is whether it contains anything. `version` comes from PG_VERSION, "" without one. `system_identifier` is
+    decimal, "" without a pg_control (a clone has none until it finishes). `readable` is False if pg_control contains
+    no identifier. `modified` is its modification time in Unix seconds.
     """
 
     path: str
@@ -50,23 +50,23 @@ class DataState:
 
     @property
     def held(self) -> bool:
-        """Return whether there is no data, and a placeholder stands in for it (`backup.agent.datadirs`)."""
+        """Return whether the directory holds only a placeholder (`backup.agent.datadirs`)."""
         return bool(self.system_identifier) and not self.version
 
 
 @dataclass(frozen=True)
 class DataFact(ShellFact[DataState]):
-    """The data at `mount`/pgdata, or right in `mount`, where kbpg never puts any.
+    """The data in `mount`/pgdata, or directly in `mount`, where kbpg never puts any.
 
     The system identifier is the first 8 bytes of global/pg_control (PostgreSQL's catalog/pg_control.h,
-    `ControlFileData`), an unsigned integer in the byte order of the machine that wrote it: this one.
+    `ControlFileData`), an unsigned integer in the byte order of this host, which wrote it.
     """
 
     mount: str
 
     @property
     def script(self) -> str:
-        """Return the fragment: path, PG_VERSION, identifier and time, one a line; nothing where nothing is."""
+        """Print path, PG_VERSION, identifier and modification time, one per line; nothing if there is no data."""
         return (
             f"m={shlex.quote(self.mount)}; p=$m/pgdata; "
             '[ -e "$m/PG_VERSION" ] || [ -e "$m/global/pg_control" ] && p=$m; '
@@ -77,12 +77,11 @@ class DataFact(ShellFact[DataState]):
         )
 
     def parse(self, output: Output) -> DataState:
-        """Read the answer."""
         lines = output.stdout.splitlines()
         if not lines:
             return DataState(f"{self.mount}/pgdata", present=False)
         if len(lines) < 4:
-            raise NotKnown(f"{self.mount} cannot be read: {output.stderr.strip() or output.stdout.strip()}")
+            raise NotKnown(f"could not read {self.mount}: {output.stderr.strip() or output.stdout.strip()}")
         path, version, control, modified = (line.strip() for line in lines[:4])
         identifier = control if control.isdigit() and int(control) else ""
         readable = bool(identifier) or control == "missing"
@@ -91,48 +90,47 @@ class DataFact(ShellFact[DataState]):
 
 @dataclass(frozen=True)
 class Ownership:
-    """What a host's own record says: whose it is. Both empty where there is no record."""
+    """The cluster that a host belongs to according to its ownership record. Both are empty without a record."""
 
     cluster: str = ""
     system_identifier: str = ""
 
     @classmethod
     def of(cls, text: str | None) -> Ownership:
-        """Return what the text of a record says."""
         record = read_record(text)
         return cls(str(record.get("cluster") or ""), str(record.get("system_identifier") or ""))
 
 
 def judge(data: DataState, record: Ownership, cluster: str, major: int) -> str | None:
-    """Return why what is there is not `cluster`'s own, or None.
+    """Return why the data does not belong to `cluster`, or None if it does.
 
-    A record without identifier is a claim, made where there was no data: what appeared afterwards is ours.
+    A record without an identifier is a claim, made while there was no data: whatever appeared afterwards is ours.
     """
     if record.cluster and record.cluster != cluster:
         return (
-            f"this host's record says that it belongs to the cluster {record.cluster}, not to {cluster}; "
-            "cluster.name is fixed once the cluster is born"
+            f"according to its ownership record, this host belongs to cluster {record.cluster}, not {cluster}; "
+            "cluster.name cannot be changed after the cluster is created"
         )
     if not data.present:
         return None
     what = describe(data)
     if not data.path.endswith("/pgdata"):
-        return f"{what}, where kbpg never puts any"
+        return f"{what}, where kbpg never stores data"
     if not record.cluster:
-        return f"{what}, and no record of kbpg's explains it"
+        return f"{what}, and kbpg has no record of it"
     if not data.readable:
         return f"{what}, and its global/pg_control cannot be read"
     if record.system_identifier and data.system_identifier not in ("", record.system_identifier):
-        return f"{what}, but this host's record names the identifier {record.system_identifier}"
+        return f"{what}, but this host's ownership record has system identifier {record.system_identifier}"
     if data.version and data.version != str(major):
-        return f"{what}, but the inventory wants PostgreSQL {major}"
+        return f"{what}, but the inventory specifies PostgreSQL {major}"
     return None
 
 
 def damaged(data: DataState, record: Ownership, cluster: str, major: int) -> bool:
-    """Return whether this is `cluster`'s own data by the host's record, and only its pg_control cannot be read.
+    """Return whether the data belongs to `cluster` according to the record, but its pg_control is unreadable.
 
-    The record must name a system identifier: a mere claim does not say whose data is there.
+    The record must have a system identifier: a mere claim does not establish who owns the data.
     """
     if not data.present or data.readable or not record.system_identifier:
         return False
@@ -140,15 +138,14 @@ def damaged(data: DataState, record: Ownership, cluster: str, major: int) -> boo
 
 
 def describe(data: DataState) -> str:
-    """Return what was found, for a message."""
     version = f"PostgreSQL {data.version} data" if data.version else "files without a PG_VERSION"
     identifier = f"system identifier {data.system_identifier or 'unknown'}"
     written = datetime.fromtimestamp(data.modified, UTC).strftime("%Y-%m-%d %H:%M UTC")
-    return f"{version} in {data.path} ({identifier}, last written {written})"
+    return f"{version} in {data.path} ({identifier}, last modified {written})"
 
 
 def ways_to_look(data: DataState, image: str) -> tuple[str, ...]:
-    """Return the commands, to be typed on the host, that show what is there and change nothing."""
+    """Return read-only commands that the user can run on the host to inspect the data."""
     if not data.present:
         return ()
     path = shlex.quote(data.path)
@@ -160,9 +157,9 @@ def ways_to_look(data: DataState, image: str) -> tuple[str, ...]:
 
 
 def odd_one_out(here: str, identifiers: dict[str, frozenset[str]]) -> str | None:
-    """Return how the identifiers of host `here` disagree with those of most hosts, or None.
+    """Describe how the system identifiers of host `here` differ from the majority's, or return None.
 
-    `identifiers`: per host what its data and its record name. Without a majority every host is told.
+    `identifiers` has, per host, those in its data and in its record. Without a majority every host is reported.
     """
     mine = identifiers.get(here, frozenset())
     votes = {

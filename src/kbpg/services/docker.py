@@ -1,4 +1,4 @@
-"""What Docker says: containers and images of a host, asked in one call where all of them exist."""
+"""Inspect the containers and images of a host, in a single Docker call if all of them exist."""
 
 from __future__ import annotations
 
@@ -24,34 +24,34 @@ from kbpg.services.layout import (
 )
 
 LABEL_INPUTS = "kbpg.inputs"
-"""Image label, inherited by containers: the digest of all that the image was built from."""
+"""Image label, inherited by containers: the digest of the image's build inputs."""
 LABEL_REVISION = "kbpg.revision"
 """Image label: the `build.revision` that it was built with."""
 LABEL_SMALLEST_TTL = "kbpg.smallest-ttl"
-"""Label of Patroni's image: the smallest `ttl` that its Patroni takes, in seconds."""
+"""Label of the Patroni image: the smallest `ttl` that its Patroni accepts, in seconds."""
 LABEL_SPEC = "kbpg.spec"
 """Container label: the digest of the options it was started with."""
 
 
 def signalled(container: str, signal: str) -> list[str]:
-    """Return the command that sends a signal (`HUP`) to a container's first process, from inside it.
+    """Return the command that sends a signal such as `HUP` to PID 1 of a container, from inside it.
 
-    `docker kill` would do, but Docker takes whatever it sends for a stop by hand (daemon/kill.go sets
-    HasBeenManuallyStopped for every signal): after a crash or a reboot it would not start the container again.
+    Docker treats any `docker kill` as a manual stop (daemon/kill.go sets HasBeenManuallyStopped for every signal),
+    and would not restart the container after a crash or a reboot.
     """
     return ["docker", "exec", container, "sh", "-c", f"kill -{signal} 1"]
 
 
 def runs(found: Mapping[str, Mapping[str, Any]] | None, name: str) -> bool:
-    """Return whether this container is among those `found`, and runs; what is not known (None) does not."""
+    """Return whether container `name` is in `found` and running; False if `found` is unknown (None)."""
     return bool(found and name in found and found[name]["State"]["Status"] == "running")
 
 
 def _inspect(kind: str, names: tuple[str, ...]) -> str:
-    """Return a fragment that prints a JSON array of those of `names` that exist.
+    """Return a script that prints a JSON array of those `names` that exist.
 
-    Docker exits with 1 when any of them is missing; only an empty answer can mean that the daemon is down,
-    so only then a second call tells the two apart.
+    Docker exits with 1 if any of them is missing. Only empty output can mean that the daemon is down, so only then
+    does a second call distinguish the two cases.
     """
     asked = " ".join(shlex.quote(name) for name in names)
     return (
@@ -63,10 +63,10 @@ def _inspect(kind: str, names: tuple[str, ...]) -> str:
 
 
 def _together(questions: Sequence[ContainersFact | ImagesFact]) -> Joint:
-    """Return how containers and images are asked in one call; each question reads its own from what is found.
+    """Inspect containers and images in one call; each fact picks its own objects from the output.
 
-    Only where Docker has found them all: what it does not say of one may be a failure. For a name without a kind it
-    looks for a container, then for an image, then for much else, which the questions do not take for theirs.
+    The output is used only if Docker found all of them, since a missing object could also be an error. Without a
+    type, Docker looks for a container, then an image, then other objects, which the facts ignore.
     """
     asked = " ".join(shlex.quote(name) for question in questions for name in question.names)
     prepare = f"command -v docker >/dev/null && found=$(docker inspect {asked} 2>/dev/null)"
@@ -75,9 +75,9 @@ def _together(questions: Sequence[ContainersFact | ImagesFact]) -> Joint:
 
 def _decode(output: Output) -> list[dict[str, Any]]:
     if output.status == 45:
-        return []  # without Docker there is no container and no image
+        return []  # Docker is not installed
     if output.status == 46:
-        raise NotKnown("Docker does not answer")
+        raise NotKnown("Docker is not responding")
     found: list[dict[str, Any]] = json.loads(output.stdout or "[]")
     return found
 
@@ -93,11 +93,9 @@ class ContainersFact(ShellFact[Mapping[str, Mapping[str, Any]]]):
 
     @property
     def script(self) -> str:
-        """Return the fragment."""
         return _inspect("container", self.names)
 
     def parse(self, output: Output) -> Mapping[str, Mapping[str, Any]]:
-        """Read the answer."""
         containers = {found["Name"].lstrip("/"): found for found in _decode(output) if "State" in found}
         return {name: found for name, found in containers.items() if name in self.names}
 
@@ -105,17 +103,17 @@ class ContainersFact(ShellFact[Mapping[str, Mapping[str, Any]]]):
 DB_CONTAINERS = ContainersFact((PATRONI,))
 PROXY_CONTAINERS = ContainersFact((HAPROXY, PGBOUNCER))
 BACKUP_CONTAINER = ContainersFact((PGBACKREST,))
-"""Asked by itself: not every cluster has backups, and not every proxy keeps some."""
+"""A separate fact: not every cluster has backups, and not every proxy has a repository."""
 STREAM_CONTAINER = ContainersFact((WAL_STREAM,))
 DB_EXPORTERS = ContainersFact((HOST_METRICS, POSTGRESQL_METRICS))
 PROXY_EXPORTERS = ContainersFact((HOST_METRICS, PGBOUNCER_METRICS))
 PROMETHEUS_CONTAINERS = ContainersFact((PROMETHEUS, ALERTMANAGER))
-"""The same goes for monitoring."""
+"""Separate facts, because monitoring is optional too."""
 
 
 @dataclass(frozen=True)
 class Image:
-    """An image on a host: its labels ("" if missing), and its CPU architecture by Docker's name."""
+    """An image on a host: its labels ("" if missing), and its CPU architecture as Docker names it."""
 
     inputs: str
     revision: str = ""
@@ -133,11 +131,9 @@ class ImagesFact(ShellFact[Mapping[str, Image]]):
 
     @property
     def script(self) -> str:
-        """Return the fragment."""
         return _inspect("image", self.names)
 
     def parse(self, output: Output) -> Mapping[str, Image]:
-        """Read the answer."""
         return {
             tag: _image(found)
             for found in _decode(output)
@@ -152,7 +148,7 @@ def _image(found: Mapping[str, Any]) -> Image:
 
 
 def images_on(host: Reader, names: Iterable[str]) -> Mapping[str, Image]:
-    """Return those of the images that a host has now; none if its Docker does not respond. Raises `HostError`."""
+    """Return those of the images that the host has; none if Docker is not responding. Raises `HostError`."""
     fact = ImagesFact(tuple(names))
     try:
         return fact.parse(host.read([fact])[fact.key])

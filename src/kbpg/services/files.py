@@ -1,4 +1,4 @@
-"""What is at a path on a host."""
+"""Read the owner, mode and contents of files on a host."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from typing import ClassVar
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.hosts.host import Joint, Output, Writer
 
-# --- Questions about many paths, asked with one `stat` for all of them ---
+# --- One `stat` for many paths ---
 
 
 NOTHING_THERE = 44
-"""Exit status of a fragment that has found nothing at its path."""
+"""Exit status of a script whose path does not exist."""
 
 
 def statted(paths: Sequence[str], options: str, then: Sequence[str]) -> Joint:
-    """Return how `stat` with `options` prints its line about each of `paths`, or the status `NOTHING_THERE`.
+    """Return a batch that prints the `stat` line for each of `paths`, or sets the status `NOT_FOUND_STATUS`.
 
-    `then` are fragments, one a path, that print what else is to be said of what is there; their status is the
-    answer's. What disappears meanwhile makes `stat` fail, and with it the joint question.
+    `then` has one script per path, which runs if the path exists and determines that result's status. If a path
+    disappears meanwhile, `stat` fails, and so does the whole batch.
     """
     quoted = " ".join(map(shlex.quote, paths))
     prepare = (
@@ -40,17 +40,17 @@ def statted(paths: Sequence[str], options: str, then: Sequence[str]) -> Joint:
     return Joint(prepare, tuple(shorts))
 
 
-# --- What is in a file, and who owns it ---
+# --- File contents and ownership ---
 
 
 _STAT = "-c '%u:%g %a'"
 RUN_KEY = secrets.token_hex(16)
-"""Keys the digests of files with secrets: one that leaks is worth nothing outside this run."""
+"""Key for the digests of secret files, so that a leaked digest is useless outside this run."""
 
 
 @dataclass(frozen=True)
 class FileState:
-    """What is at a path: owner "uid:gid", mode, digest, and the text unless the file is secret."""
+    """A file's owner ("uid:gid"), mode, digest and, unless it is secret, text."""
 
     owner: str
     mode: int
@@ -60,7 +60,7 @@ class FileState:
 
 @dataclass(frozen=True)
 class FileFact(ShellFact[FileState | None]):
-    """What is at `path`; None when nothing is there."""
+    """The file at `path`; None if it does not exist."""
 
     path: str
     secret: bool = False
@@ -68,12 +68,11 @@ class FileFact(ShellFact[FileState | None]):
 
     @property
     def key(self) -> str:
-        """Return the name of the question."""
         return f"file:{self.path}"
 
     @property
     def script(self) -> str:
-        """Return the fragment: a line from stat, and the content or, of what is secret, a digest."""
+        """Print a line from stat, then the contents or, for a secret file, a digest."""
         path = shlex.quote(self.path)
         return f"[ -e {path} ] || exit {NOTHING_THERE}; stat {_STAT} {path} && {self._content}"
 
@@ -84,16 +83,15 @@ class FileFact(ShellFact[FileState | None]):
 
     @staticmethod
     def together(questions: Sequence[FileFact]) -> Joint:
-        """Return how many of them are asked at once."""
+        """Read several files with one `stat`."""
         contents = [question._content for question in questions]
         return statted([question.path for question in questions], _STAT, contents)
 
     def parse(self, output: Output) -> FileState | None:
-        """Read the answer."""
         if output.status == NOTHING_THERE:
             return None
         if not output.ok:
-            raise NotKnown(f"{self.path} cannot be read: {output.stderr.strip() or output.stdout.strip()}")
+            raise NotKnown(f"could not read {self.path}: {output.stderr.strip() or output.stdout.strip()}")
         stat, _, rest = output.stdout.partition("\n")
         owner, mode = stat.split()
         if self.secret:
@@ -102,7 +100,7 @@ class FileFact(ShellFact[FileState | None]):
 
 
 def combined(contents: Iterable[bytes]) -> str:
-    """Return one digest over several files; kept beside them on the host, so it opens nothing new."""
+    """Return one digest of several files. It is stored on the same host as they are, so it reveals nothing new."""
     total = hashlib.sha256()
     for content in contents:
         total.update(hashlib.sha256(content).digest())
@@ -110,7 +108,7 @@ def combined(contents: Iterable[bytes]) -> str:
 
 
 def digest(content: bytes, *, secret: bool = False) -> str:
-    """Return the digest of what `FileFact` finds: of a secret file, the one that the host computes."""
+    """Return the digest that `FileFact` reports for a file with this content."""
     key = RUN_KEY.encode() if secret else b""
     return hashlib.sha256(key + content).hexdigest()
 

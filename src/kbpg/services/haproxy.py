@@ -1,4 +1,4 @@
-"""What HAProxy says of its servers: the CSV of its statistics, parsed."""
+"""Read the status of HAProxy's servers from its CSV statistics and its admin socket."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from kbpg.services.layout import HAPROXY
 _RISING = re.compile(r"DOWN [1-9]\d*/\d+")
 _DRAINING = re.compile(r"DRAIN \d+/\d+")
 STATES = f"""docker exec {HAPROXY} sh -c 'echo "show servers state primary" | socat -t 2 - /run/haproxy/admin.sock'"""
-"""Prints what HAProxy knows of the servers for writes (management.txt, "show servers state")."""
+"""Prints the state of the servers in the backend `primary` (management.txt, "show servers state")."""
 _NOT_CHECKED = {"0", "1", "2"}
 """HCHK_STATUS_UNKNOWN, _INI and _START."""
 _IN_PROGRESS = "* "
-"""Stands before the result of the last check while the next one is under way."""
+"""Precedes the result of the last health check while the next one is running."""
 
 
 @dataclass(frozen=True)
 class Server:
-    """A line of HAProxy's statistics: a server of a proxy, whether it is up, and what its check last said.
+    """A row of HAProxy's statistics: a backend server, its status and the result of its last health check.
 
     `status` is one of these (srv_hlt_st in HAProxy's stats-proxy.c, 3.0; n counts checks): `UP`, `UP n/m` about to go
     down, `no check`; `DOWN`, `DOWN n/m` about to come up, `DOWN (agent)`; `NOLB`, `NOLB n/m`, `DRAIN`, `DRAIN n/m`,
@@ -43,15 +43,15 @@ class Server:
 
     @property
     def rising(self) -> bool:
-        """Return whether it is down, and its latest checks were good: it is up in a moment.
+        """Return whether it is down but passed its latest health checks, and so is about to come up.
 
-        A bad check takes the count back to nothing, and the status to `DOWN` (set_server_check_status in check.c).
+        A failed check resets the count, and the status to `DOWN` (set_server_check_status in check.c).
         """
         return bool(_RISING.fullmatch(self.status))
 
     @property
     def held(self) -> bool:
-        """Return whether somebody took it out of service, through HAProxy's socket: no check brings it back."""
+        """Return whether it was taken out of service through HAProxy's socket; health checks do not undo that."""
         return self.status in ("MAINT", "DRAIN") or bool(_DRAINING.fullmatch(self.status))
 
 
@@ -64,10 +64,9 @@ class HaproxyFact(RestFact[tuple[Server, ...]]):
     live = True
 
     def parse(self, status: int, body: Any) -> tuple[Server, ...]:
-        """Read the answer."""
         text = body if isinstance(body, str) else ""
         if status != 200 or not text.startswith("# "):
-            raise NotKnown(f"HAProxy's statistics answer {status}")
+            raise NotKnown(f"HAProxy's statistics page returned HTTP {status}")
         rows = csv.DictReader(io.StringIO(text.removeprefix("# ")))
         return tuple(
             Server(
@@ -83,9 +82,9 @@ class HaproxyFact(RestFact[tuple[Server, ...]]):
 
 @dataclass(frozen=True)
 class CheckedFact(ShellFact[bool]):
-    """Whether HAProxy has checked all servers for writes: until then it takes each of them for the leader.
+    """Whether HAProxy has checked every server in the backend `primary`. Until then it routes writes to all of them.
 
-    From "show servers state" (management.txt), whose column srv_check_status is a number of check-t.h.
+    From "show servers state" (management.txt); the values of srv_check_status are defined in check-t.h.
     """
 
     key = "haproxy:checked"
@@ -93,23 +92,21 @@ class CheckedFact(ShellFact[bool]):
 
     @property
     def script(self) -> str:
-        """Return the fragment."""
         return STATES
 
     def parse(self, output: Output) -> bool:
-        """Read the answer."""
         return not {*server_states(output, "srv_check_status")} & _NOT_CHECKED
 
 
 def server_states(output: Output, column: str) -> list[str]:
-    """Return a column of what `STATES` printed: a version, a line of names after `#`, and a line for each server.
+    """Return one column of the output of `SHOW_SERVERS_STATE`. Raises `NotKnown`.
 
-    Raises `NotKnown`.
+    The output is a version, a line of column names after `#`, and one line per server.
     """
     lines = [line.split() for line in output.stdout.splitlines()]
     names = next((words[1:] for words in lines if words[:1] == ["#"]), [])
     if not output.ok or column not in names:
-        raise NotKnown("HAProxy does not tell its servers")
+        raise NotKnown("could not read HAProxy's server states")
     at = names.index(column)
     found = [words[at] for words in lines if len(words) > at and words[0] != "#"]
     if not found:
@@ -118,5 +115,5 @@ def server_states(output: Output, column: str) -> list[str]:
 
 
 def _check(status: str, said: str) -> str:
-    """Return the result of the last check, such as `L7OK`, and what the server said to it."""
+    """Return the result of the last health check, such as `L7OK`, and the server's response."""
     return " ".join(word for word in (status.removeprefix(_IN_PROGRESS), said) if word)

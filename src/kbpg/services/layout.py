@@ -1,4 +1,4 @@
-"""Where things are on a host, and the names that several steps share."""
+"""Paths on the hosts, and the names that several steps share."""
 
 from __future__ import annotations
 
@@ -21,25 +21,25 @@ POSTGRESQL_METRICS = "kbpg-postgresql-metrics"
 PGBOUNCER_METRICS = "kbpg-pgbouncer-metrics"
 
 USER = 999
-"""Who runs the programs in all containers, and the user's group; the official PostgreSQL image's `postgres`."""
+"""The uid and gid of the services in all containers: `postgres` in the official PostgreSQL image."""
 OWNER = f"{USER}:{USER}"
 
 PROMETHEUS, ALERTMANAGER = "kbpg-prometheus", "kbpg-alertmanager"
 """On the proxy that `monitoring.server` names."""
 
 ENDS_CONTAINERS = "kbpg-containers.service"
-"""The unit that ends the containers when the host shuts down."""
+"""The systemd unit that stops the containers when the host shuts down."""
 PATRONI_STOP = 120
 """Seconds for a clean shutdown of PostgreSQL, its last checkpoint included, before Docker kills it."""
 
 DATA_INSIDE = "/var/lib/postgresql/data"
-"""Where Patroni's container has the directory `Layout.data`."""
+"""Where `Layout.data_mount` is mounted in Patroni's container."""
 
 REPLICATION_USER = "replicator"
 REWIND_USER = "rewind_user"
 POOLER_USER = "pgbouncer_auth"
 USERLIST = "userlist.txt"
-"""PgBouncer's file of users, in `Layout.pgbouncer`."""
+"""PgBouncer's auth file, in `Layout.pgbouncer_dir`."""
 
 
 @dataclass(frozen=True)
@@ -50,17 +50,17 @@ class Layout:
 
     @property
     def own(self) -> str:
-        """What kbpg itself has to remember of this host: records, notes, markers."""
+        """kbpg's own state on this host: records, state files and markers."""
         return f"{self.base}/kbpg"
 
     @property
     def postgres(self) -> str:
-        """The directories of PostgreSQL's data and of Raft."""
+        """The parent of PostgreSQL's and Raft's data directories."""
         return f"{self.base}/postgres"
 
     @property
     def data(self) -> str:
-        """The mount that holds the data directory. Patroni renames that, so it is a directory inside."""
+        """The mount that holds the data directory. Patroni renames the data directory, so it is a subdirectory."""
         return f"{self.base}/postgres/data"
 
     @property
@@ -95,26 +95,26 @@ class Layout:
 
     @property
     def backup(self) -> str:
-        """pgBackRest's configuration, and on the db hosts kbpg's program that runs it."""
+        """pgBackRest's configuration and, on the db hosts, the backup agent."""
         return f"{self.base}/backup"
 
     @property
     def wal_stream(self) -> str:
-        """The program that receives WAL on a proxy, and its certificate."""
+        """The WAL receiver on a proxy, and its certificate."""
         return f"{self.base}/wal-stream"
 
     @property
     def monitoring(self) -> str:
-        """What monitoring needs, a directory for each of its programs."""
+        """The monitoring files, in one directory per service."""
         return f"{self.base}/monitoring"
 
     def monitoring_of(self, container: str) -> str:
-        """The directory of one of these programs, by its container."""
+        """The directory of the monitoring service in `container`."""
         return f"{self.monitoring}/{container.removeprefix('kbpg-')}"
 
     @property
     def metrics(self) -> str:
-        """Files of metrics (*.prom) that the exporter of host metrics passes on."""
+        """Metrics files (*.prom) that the node exporter publishes."""
         return f"{self.monitoring}/metrics"
 
     @property
@@ -123,22 +123,22 @@ class Layout:
         return f"{self.own}/loaded"
 
     def marker(self, container: str) -> str:
-        """The marker of what `container` has loaded."""
+        """The marker file that records which configuration `container` has loaded."""
         return f"{self.markers}/{container}"
 
     @property
     def logs(self) -> str:
-        """The logs of former containers."""
+        """The saved logs of removed containers."""
         return f"{self.own}/logs"
 
     @property
     def end_containers(self) -> str:
-        """The script that ends the containers when the host shuts down."""
+        """The script that stops the containers when the host shuts down."""
         return f"{self.own}/end-containers.sh"
 
     @property
     def live_restore(self) -> str:
-        """The note of what Docker's daemon.json had before kbpg changed it."""
+        """The state file that records Docker's daemon.json setting from before kbpg changed it."""
         return f"{self.own}/live-restore.json"
 
 

@@ -1,4 +1,4 @@
-"""What a host is: its system, memory, processors, disks and clock, as it says itself."""
+"""Facts about a host: its operating system, memory, CPUs, disks and clock."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from kbpg.engine.model import Site
 from kbpg.hosts.host import Output, Reader
 from kbpg.services.data_directory import read_record
 
-# --- Its distribution, architecture, Docker, time service and limits ---
+# --- Distribution, architecture, Docker, time service and limits ---
 
 
 ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
-"""Docker's names of the architectures that the base images are published for, by the kernel's."""
+"""The architectures that the base images are published for: Docker's name by the kernel's."""
 TIME_SERVICES = frozenset(
     {
         "VBoxService",  # VirtualBox's guest additions
@@ -35,10 +35,10 @@ TIME_SERVICES = frozenset(
 )
 """Processes that discipline the clock, as /proc/PID/comm spells them (15 characters)."""
 CAP_SYS_RESOURCE, CAP_SYS_TIME = 24, 25
-"""linux/capability.h: who has the first may raise hard limits, up to fs.nr_open for open files; the second sets the
-clock."""
-MACHINE_BELOW = "the machine below"
-"""Who keeps the clock of a host that may not set it: a container has that of the machine it runs on."""
+"""From linux/capability.h. The first allows raising hard limits (for open files, up to fs.nr_open), the second
+setting the clock."""
+MACHINE_BELOW = "the container host"
+"""The time service of a host that may not set its clock: a container uses the clock of the machine it runs on."""
 _INFO = (
     '{"version":{{json .ServerVersion}},"root":{{json .DockerRootDir}},"security":{{json .SecurityOptions}},'
     '"live_restore":{{json .LiveRestoreEnabled}},"swarm":{{json .Swarm.LocalNodeState}}}'
@@ -47,10 +47,10 @@ _INFO = (
 
 @dataclass(frozen=True)
 class Daemon:
-    """What Docker says of itself.
+    """The Docker daemon.
 
-    `kind` is "docker", or what kbpg cannot use in its place: "podman", "snap", "rootless". `security` are its
-    security options by name, such as "userns". `swarm`: whether it is a member of one.
+    `kind` is "docker", or one of the unsupported variants "podman", "snap" and "rootless". `security` has the names
+    of its security options, such as "userns". `swarm` is whether it is a swarm member.
     """
 
     kind: str = "docker"
@@ -61,10 +61,13 @@ class Daemon:
 
 @dataclass(frozen=True)
 class System:
-    """`docker`: "missing", "silent" (no answer from the daemon) or its version; `open_files`: what a container may
-    get at most; `inherited_files`: what it gets where nobody says how many. `apparmor`: whether the program that
-    loads profiles is there, where the kernel asks for them. `private_root`: a container that has `/` never sees what
-    is mounted later, as on hosts without systemd. `docker_disabled`: systemd does not start it at boot."""
+    """A host's operating system and Docker installation.
+
+    `docker` is "missing", "silent" (the daemon is not responding) or the version. `open_files` is the highest limit
+    that a container can get, `inherited_files` the limit that it gets by default. `apparmor` is False if the kernel
+    has AppArmor enabled but apparmor_parser is missing. With `private_root`, a container that mounts `/` does not see
+    later mounts, as on hosts without systemd. With `docker_disabled`, systemd does not start Docker at boot.
+    """
 
     id: str
     like: str
@@ -83,47 +86,47 @@ class System:
 
     @property
     def remapped(self) -> bool:
-        """Return whether users in containers are others on the host (`userns-remap`), unless a container says no."""
+        """Return whether Docker remaps container users (`userns-remap`), unless a container opts out."""
         return "userns" in self.daemon.security
 
     @property
     def debian(self) -> bool:
-        """Return whether this is Debian, Ubuntu or a relative, with apt: where packages can be installed."""
+        """Return whether this is Debian, Ubuntu or a derivative with apt, so that kbpg can install packages."""
         family = {self.id, *self.like.split()}
         return self.apt and bool(family & {"debian", "ubuntu"})
 
     @property
     def unconfinable(self) -> bool:
-        """Return whether Docker starts no container for want of AppArmor's program.
+        """Return whether Docker cannot start containers because apparmor_parser is missing.
 
-        Before version 23 it loads its profile wherever the kernel has AppArmor; later ones look for the program first
-        (HostSupports in containerd's pkg/apparmor).
+        Before version 23, Docker loads its profile whenever the kernel has AppArmor; later versions check for the
+        parser first (HostSupports in containerd's pkg/apparmor).
         """
         return not self.apparmor and (0, 0) < version(self.docker) < (23, 0)
 
 
 CAPABILITIES = "sed -n 's/^CapEff:[[:space:]]*/capabilities=/p' $d/status"
-"""What the process `$d` may do, in hexadecimal. bash reads a line by going back in the file, whose beginning may have
-another length by then: `while read` loses lines of a busy process.
+"""Prints the capabilities of process `$d` in hexadecimal. `while read` would lose lines for a busy process: bash
+seeks back in the file after each line, and the preceding lines may have changed length by then.
 """
 
 
 @dataclass(frozen=True)
 class SystemFact(ShellFact[System]):
-    """What the host is."""
+    """The host's `System`."""
 
     asks_docker = True
 
     @property
     def script(self) -> str:
-        """Return the fragment: `name=value` lines; one pass over /proc without starting a process."""
+        """Print `name=value` lines. The scan of /proc is a single pass that forks no process."""
         services = "|".join(sorted(TIME_SERVICES))
         return (
             "if [ -r /etc/os-release ]; then . /etc/os-release; fi; "
             'echo "id=$ID"; echo "like=$ID_LIKE"; echo "name=$PRETTY_NAME"; echo "machine=$(uname -m)"; '
             "command -v apt-get >/dev/null && echo apt=yes; "
             '[ -d /run/systemd/system ] && echo "boot=$(systemctl is-enabled docker.service 2>/dev/null)"; '
-            # What it prints beside the answer, such as a warning about its own configuration, is no part of it
+            # Discard stderr, such as warnings about the client's configuration
             "if command -v docker >/dev/null; then "
             f"v=$(docker info --format '{_INFO}' 2>/dev/null) && echo \"info=$v\" || "
             '{ echo docker=silent; echo "client=$(docker --version 2>/dev/null)"; '
@@ -132,18 +135,18 @@ class SystemFact(ShellFact[System]):
             "d= r= t=; for p in /proc/[0-9]*; do { read -r c <$p/comm; } 2>/dev/null || continue; "
             f'case $c in {services}) echo "time_service=$c";; '
             'dockerd) [ "$d" ] || d=$p;; rootlesskit) echo rootless=yes;; vmtoolsd) t=1;; '
-            # Who starts the containers hands its limits down: of several, Docker's own, or the system's service
+            # Containers inherit containerd's limits. Of several, prefer Docker's own, then the system service
             "containerd) grep -qs '/containerd[.]service$' $p/cgroup && r=$p || r=${r:-$p};; esac; done; "
             '[ "$t" ] && [ "$(vmware-toolbox-cmd timesync status 2>/dev/null)" = Enabled ] && '
             "echo time_service=vmtoolsd; "
-            # The daemon that this host's Docker talks to, should there be several
+            # If there are several daemons, use the one that this host's Docker client talks to
             "{ read -r pid </run/docker.pid || :; } 2>/dev/null; "
             '[ "$pid" ] && [ -r /proc/$pid/limits ] && d=/proc/$pid; pid=; '
             "{ read -r pid </run/docker/containerd/containerd.pid || :; } 2>/dev/null; "
             '[ "$pid" ] && [ -r /proc/$pid/limits ] && r=/proc/$pid; d=${r:-${d:-/proc/self}}; '
             'while read -r a b c soft hard _; do [ "$a$b$c" = Maxopenfiles ] && echo "hard=$hard"; done <$d/limits; '
             f"{CAPABILITIES}; "
-            # dash's `read` reads single bytes, of which /proc/sys gives the first alone
+            # dash's `read` reads one byte at a time, and /proc/sys then returns only the first
             'echo "nr_open=$(cat /proc/sys/fs/nr_open)"; '
             # Fields of proc(5): the fifth is the mount point, propagation begins at the seventh
             r"m=$(sed -n 's|^\([^ ]* \)\{4\}/ [^ ]*||p' /proc/self/mountinfo | tail -n 1); "
@@ -153,10 +156,9 @@ class SystemFact(ShellFact[System]):
         )
 
     def parse(self, output: Output) -> System:
-        """Read the answer."""
         said = dict(line.split("=", 1) for line in output.stdout.splitlines() if "=" in line)
         if not {"hard", "capabilities"} <= said.keys():
-            raise NotKnown("Docker's daemon ended while it was looked at")
+            raise NotKnown("the Docker daemon exited while it was being inspected")
         info = read_record(said.get("info"))
         most = int(said["nr_open"])
         hard = min(int(said["hard"]), most) if said["hard"].isdigit() else most
@@ -187,13 +189,13 @@ def architecture_of(facts: Facts, host: str) -> str:
 
 
 def system_of(site: Site) -> System | None:
-    """Return what this place's host is, asked anew where it was forgotten; None where it does not tell."""
+    """Return the `System` of the site's host, reading it again if it is not cached; None if it cannot be read."""
     fact = SystemFact()
     return site.facts.known(fact) or site.look({site.place: (fact,)}).known(fact)
 
 
 def _daemon(said: dict[str, str], info: dict[str, Any]) -> Daemon:
-    """Return the daemon, by what `docker info` shows and, where it fails, by who else could be meant."""
+    """Identify the daemon from `docker info` or, if that failed, from the client and the running processes."""
     options = [str(option).split(",")[0] for option in info.get("security") or ()]
     security = frozenset(option.removeprefix("name=") for option in options)
     root, client = str(info.get("root") or ""), said.get("client", "").lower()
@@ -210,21 +212,21 @@ def _daemon(said: dict[str, str], info: dict[str, Any]) -> Daemon:
 
 
 def version(text: str) -> tuple[int, int]:
-    """Return the first two numbers of Docker's version, such as 26.1.5+dfsg1; zeros where there are none."""
+    """Return the first two numbers of a Docker version such as 26.1.5+dfsg1; zeros if there are none."""
     found = re.match(r"(\d+)\.(\d+)", text)
     return (int(found[1]), int(found[2])) if found else (0, 0)
 
 
-# --- What a host has to offer PostgreSQL: memory, processors, and the size of the file system ---
+# --- Memory, CPUs and file system size ---
 
 
 UNLIMITED = 1 << 60
-"""Bytes: control groups spell "no limit" as max, or as a number near 2**63."""
+"""Bytes. Control groups express "no limit" as max, or as a number near 2**63."""
 
 
 @dataclass(frozen=True)
 class Hardware:
-    """Memory in bytes (the control group's limit where there is one) and processors."""
+    """Memory in bytes (the cgroup limit, if there is one) and the number of CPU cores."""
 
     memory: int
     cores: int
@@ -232,16 +234,15 @@ class Hardware:
 
 @dataclass(frozen=True)
 class HardwareFact(ShellFact[Hardware]):
-    """Memory and processors that this host may use."""
+    """The memory and CPU cores that this host may use."""
 
     @property
     def script(self) -> str:
-        """Return the fragment: total kB, limits of control groups v2 and v1, processors."""
+        """Print total memory, the number of cores, and the memory limits of cgroup v2 and v1."""
         groups = "/sys/fs/cgroup/memory.max /sys/fs/cgroup/memory/memory.limit_in_bytes"
         return f"awk '/^MemTotal/ {{print $2 * 1024}}' /proc/meminfo; nproc; cat {groups} 2>/dev/null; true"
 
     def parse(self, output: Output) -> Hardware:
-        """Read the answer."""
         total, cores, *limits = output.stdout.split()
         numbers = [int(limit) for limit in limits if limit.isdigit() and int(limit) < UNLIMITED]
         return Hardware(min([int(float(total)), *numbers]), int(cores))
@@ -249,48 +250,51 @@ class HardwareFact(ShellFact[Hardware]):
 
 @dataclass(frozen=True)
 class DiskSizeFact(ShellFact[int]):
-    """The size in bytes of the file system that holds `path`, or its nearest parent that exists."""
+    """The size in bytes of the file system that holds `path`, or its nearest existing parent."""
 
     path: str
 
     @property
     def script(self) -> str:
-        """Return the fragment: blocks and their size, as statfs(2) says."""
+        """Print the block count and block size from statfs(2)."""
         return (
             f"p={shlex.quote(self.path)}; "
             'while [ ! -e "$p" ] && [ -n "$p" ]; do p=${p%/*}; done; stat -f -c "%b %S" "${p:-/}"'
         )
 
     def parse(self, output: Output) -> int:
-        """Read the answer; raises `NotKnown` where there is none, or a file system without a size."""
+        """Raises `NotKnown` if there is no output, or the file system reports no size."""
         words = output.stdout.split()
         size = int(words[0]) * int(words[1]) if len(words) == 2 else 0
         if size <= 0:
             raise NotKnown(
-                f"the size of the file system of {self.path} is not known: {output.stderr.strip()}"
+                f"could not determine the size of the file system at {self.path}: {output.stderr.strip()}"
             )
         return size
 
 
 def smallest_disk(facts: Facts, hosts: Sequence[str], path: str) -> int | None:
-    """Return the size of the smallest file system that holds `path` on `hosts`; None where none is known."""
+    """Return the size of the smallest file system that holds `path` on `hosts`; None if all are unknown."""
     found = (facts.known(DiskSizeFact(path), host) for host in hosts)
     return min((size for size in found if size is not None), default=None)
 
 
 def smallest(facts: Facts, hosts: Sequence[str]) -> Hardware:
-    """Return the least memory and the fewest processors of `hosts`: any of them may have to lead."""
+    """Return the least memory and the fewest cores among `hosts`, since any of them may become the primary."""
     found = [facts.get(HardwareFact(), host) for host in hosts]
     return Hardware(min(h.memory for h in found), min(h.cores for h in found))
 
 
-# --- Room on the file system that will hold a directory ---
+# --- Free disk space ---
 
 
 @dataclass(frozen=True)
 class Disk:
-    """`at` is the directory or its nearest parent there is; `free` in bytes; `inodes` free, None where the file
-    system has no fixed number; `broken` names a link to nowhere or what is no directory on the way."""
+    """The file system at `at`, which is the requested directory or its nearest existing parent.
+
+    `free` is in bytes. `inodes` is the number of free inodes, None if the file system has no fixed number. `broken`
+    is a component of the path that is a dangling symlink or not a directory.
+    """
 
     at: str
     free: int = 0
@@ -302,16 +306,16 @@ class Disk:
 
 @dataclass(frozen=True)
 class DiskFact(ShellFact[Disk]):
-    """The file system below `path`, or below its nearest parent that exists."""
+    """The file system that holds `path`, or its nearest existing parent."""
 
     path: str
 
     @property
     def script(self) -> str:
-        """Return the fragment: the directory, and what statfs(2) and the mount's options say."""
+        """Print the directory, its statfs(2) values and its mount options."""
         return (
             f"p={shlex.quote(self.path)}; "
-            'say() { printf "%s\\n" "$1"; }; '  # echo would read a backslash in a name
+            'say() { printf "%s\\n" "$1"; }; '  # echo would interpret a backslash in a name
             'while [ ! -e "$p" ]; do [ -L "$p" ] && { say "$p"; exit 44; }; p=${p%/*}; p=${p:-/}; done; '
             '[ -d "$p" ] || { say "$p"; exit 44; }; '
             'say "$p"; stat -f -c "%a %S %d %c %T" "$p"; '
@@ -320,7 +324,6 @@ class DiskFact(ShellFact[Disk]):
         )
 
     def parse(self, output: Output) -> Disk:
-        """Read the answer."""
         lines = output.stdout.splitlines()
         if output.status == 44:
             return Disk(lines[0], broken=lines[0])
@@ -332,30 +335,30 @@ class DiskFact(ShellFact[Disk]):
         return Disk(lines[0], int(blocks) * int(size), inodes, kind, "ro" in options)
 
 
-# --- How far a host's clock is from the controller's ---
+# --- Clock offset from the controller ---
 
 
 TRIES = 3
-"""Readings at most; a busy controller or line makes the first one vague."""
+"""A busy controller or network makes the first reading imprecise."""
 GOOD_ENOUGH = 0.1
-"""Seconds of uncertainty with which no further reading is made."""
+"""Seconds of uncertainty that make further readings unnecessary."""
 TOLERABLE = 0.2
-"""Seconds of uncertainty with which none is made of a clock that is certainly near the controller's."""
+"""The same for a clock that is certainly close to the controller's."""
 BEHIND = 0.2
-"""How much of the limit a clock that is near may be behind the controller's; the rest is how much it may be ahead."""
+"""The fraction of the limit by which a close clock may be behind the controller's; it may be ahead by the rest."""
 
 
 @dataclass(frozen=True)
 class Offset:
-    """A host's clock minus the controller's, and by how much that may be wrong; seconds."""
+    """A host's clock minus the controller's, and the uncertainty of that value, in seconds."""
 
     seconds: float
     uncertainty: float
 
     def certainly_near(self, limit: float) -> bool:
-        """Return whether it is known well enough, and any two for which this is true are within `limit` seconds.
+        """Return whether the reading is precise enough, and within `limit` seconds of any other that passes.
 
-        Most of a reading's time passes before the host looks at its clock, so a vague reading seems ahead.
+        Most of the round trip passes before the host reads its clock, so an imprecise reading appears to be ahead.
         """
         earliest, latest = self.seconds - self.uncertainty, self.seconds + self.uncertainty
         return (
@@ -365,7 +368,7 @@ class Offset:
 
 @dataclass(frozen=True)
 class _Question:
-    """The time; `date` by its name, as everything on the host finds it."""
+    """Reads the time with the `date` on the host's PATH, like everything else on the host."""
 
     key: str = "date"
     script: str = "date +%s.%N"
@@ -373,19 +376,19 @@ class _Question:
 
 @dataclass(frozen=True)
 class ClockFact(CallFact[Offset]):
-    """The host's clock against the controller's, in an execution of its own: among other questions the answer
-    would be as old as the slowest of them.
+    """The offset of the host's clock. It is read in a command of its own, since in a batch the reading would be as
+    old as the slowest command.
 
-    Clocks that are certainly within `limit` seconds of each other need not be known that well. One of them and a
-    third that is farther away must be told apart still, so the uncertainty is `TOLERABLE` at most. `limit` is how
-    the question is asked, not which one it is: `key` has it not.
+    Clocks that are certainly within `limit` seconds of each other need less precision. They must still be
+    distinguishable from a third clock that is further off, so the uncertainty is at most `MAX_UNCERTAINTY`. `limit`
+    affects only how the clock is read, so it is not part of `key`.
     """
 
     limit: float = 0.0
     key = "clock"
 
     def ask(self, reader: Reader) -> Offset:
-        """Ask up to three times, and return the most certain reading."""
+        """Take up to three readings, and return the most precise one."""
         readings: list[Offset] = []
         while len(readings) < TRIES:
             sent = time.time()
@@ -398,10 +401,13 @@ class ClockFact(CallFact[Offset]):
 
 
 def offset(sent: float, output: Output, received: float) -> Offset:
-    """Return the offset of a clock read somewhere between two of the controller's times. Raises `NotKnown`."""
+    """Return the offset of a clock that was read between the controller's times `sent` and `received`.
+
+    Raises `NotKnown`.
+    """
     try:
         there = float(output.stdout.strip())
     except ValueError:
         said = (output.stderr or output.stdout).strip()
-        raise NotKnown(f"`date +%s.%N` does not tell the time: {said[:80]}") from None
+        raise NotKnown(f"could not read the time with `date +%s.%N`: {said[:80]}") from None
     return Offset(there - (sent + received) / 2, max(0.0, received - sent) / 2)

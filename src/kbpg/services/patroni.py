@@ -1,4 +1,4 @@
-"""What Patroni says of itself and of the cluster, parsed from its REST API, never searched as text."""
+"""Patroni's dynamic configuration, and the node and cluster status from its REST API."""
 
 from __future__ import annotations
 
@@ -15,20 +15,19 @@ if TYPE_CHECKING:
     from kbpg.inventory.model import Inventory
 
 
-# --- Patroni's dynamic configuration: what all nodes share, kept in Raft and changed through PATCH /config ---
+# --- Dynamic configuration: shared by all nodes, stored in Raft, changed with PATCH /config ---
 
 
 NO_LIMIT = 1 << 50
-"""Bytes that no replica is ever behind (1024 TB): Patroni has no word for "as far as it may be"."""
+"""A lag in bytes that no replica ever reaches (1024 TB). Patroni has no value for "unlimited"."""
 
 
 def configuration(inventory: Inventory, parameters: Mapping[str, Parameter]) -> dict[str, Any]:
-    """Return the whole dynamic configuration, as `bootstrap.dcs` and as what GET /config must answer.
+    """Return the complete dynamic configuration, for `bootstrap.dcs` and as the expected result of GET /config.
 
-    `parameters` are PostgreSQL's, from `postgres.parameters`. Every setting that kbpg cares about is written
-    out, also where it is Patroni's default, so that a hand-made change of it differs from what is wanted.
-    Times are seconds, lags bytes. Keys checked against patroni/validator.py and patroni/global_config.py of
-    3.3.11 and 4.1.5.
+    `parameters` are PostgreSQL's, from `postgres.compute_parameters`. Every setting that kbpg manages is explicit,
+    even if it is Patroni's default, so that a manual change shows up as drift. Times are in seconds, lags in bytes.
+    The keys were checked against patroni/validator.py and patroni/global_config.py of 3.3.11 and 4.1.5.
     """
     timers = inventory.timers
     return {
@@ -37,9 +36,9 @@ def configuration(inventory: Inventory, parameters: Mapping[str, Parameter]) -> 
         "retry_timeout": timers.retry_timeout,
         "maximum_lag_on_failover": NO_LIMIT if (limit := failover_lag(inventory)) is None else limit,
         "primary_start_timeout": timers.primary_start_timeout,
-        "check_timeline": True,  # a replica on an older timeline does not become leader
-        # A leader that lost Raft's quorum steps down, even if it still reaches every node. Failsafe mode
-        # would keep it writing, but Patroni's own tests skip it with Raft (features/environment.py).
+        "check_timeline": True,  # a replica on an older timeline is not promoted
+        # A primary that loses the Raft quorum is demoted, even if it still reaches every node. Failsafe mode
+        # would keep it writable, but Patroni's own tests skip that mode with Raft (features/environment.py).
         "failsafe_mode": False,
         "synchronous_mode": synchronous_mode(inventory),
         "synchronous_mode_strict": inventory.cluster.synchronous == "strict",
@@ -50,11 +49,11 @@ def configuration(inventory: Inventory, parameters: Mapping[str, Parameter]) -> 
 
 
 def failover_lag(inventory: Inventory) -> int | None:
-    """Return how many bytes behind a replica may still take over from a dead leader, None where that is no question.
+    """Return the maximum replication lag in bytes of a failover candidate; None if there is no limit.
 
-    Patroni compares them in every mode (`Ha.is_lagging`, patroni/ha.py). With synchronous commit the replicas' votes,
-    or their names, say who has every acknowledged commit. Who has them all may be far behind what the leader wrote
-    without acknowledging it, as during a bulk load: a limit would leave the cluster without a leader.
+    Patroni checks the lag in every mode (`Ha.is_lagging`, patroni/ha.py). With synchronous replication, the quorum
+    or the list of synchronous standbys determines who has every acknowledged commit. Such a replica may still be far
+    behind the primary's unacknowledged WAL, as during a bulk load, so a limit could prevent any failover.
     """
     if inventory.cluster.synchronous == "off":
         return inventory.timers.maximum_lag_on_failover
@@ -62,41 +61,41 @@ def failover_lag(inventory: Inventory) -> int | None:
 
 
 def synchronous_mode(inventory: Inventory) -> str | bool:
-    """Return Patroni's synchronous_mode: `quorum` where it is known (since 4.0), else true; false for off."""
+    """Return Patroni's synchronous_mode: `quorum` if supported (since 4.0), otherwise true; false for off."""
     if inventory.cluster.synchronous == "off":
         return False
     return "quorum" if is_patroni_4(inventory.versions.patroni) else True
 
 
 def synchronous_nodes(nodes: int) -> int:
-    """Return how many replicas acknowledge a commit, of a cluster of `nodes` members.
+    """Return how many replicas must acknowledge a commit in a cluster of `nodes` members.
 
-    As many as may be lost together with Raft still having a quorum: (nodes - 1) / 2. With fewer, the loss of
-    the leader and one replica of five would leave Patroni unable to tell whether a survivor has every commit.
+    That is as many nodes as Raft can lose and keep its quorum: (nodes - 1) / 2. With fewer, the loss of the primary
+    and one replica out of five nodes would leave Patroni unable to tell whether a survivor has every commit.
     """
     return max(1, (nodes - 1) // 2)
 
 
-# --- What Patroni says of a node and of the cluster ---
+# --- Node and cluster status ---
 
 
 REST_USER = "kbpg"
-"""Who asks Patroni's REST API for changes; templates/patroni/secrets.yml.j2 has the name by this constant."""
+"""The user for write requests to Patroni's REST API; also used by templates/patroni/secrets.yml.j2."""
 LEADER_ROLES = frozenset({"primary", "master", "standby_leader", "leader"})
-"""How versions call it: `/patroni` says master (3.3) or primary (4.x), `/cluster` says leader in both."""
+"""The primary's role: `/patroni` reports master (3.3) or primary (4.x), `/cluster` reports leader in both."""
 CREATING = "creating replica"
 """The state of a node that is being cloned (`create_replica`, patroni/postgresql/bootstrap.py)."""
 RESTORING = frozenset({"running custom bootstrap script", "starting after custom bootstrap"})
-"""What a node says while the first data comes from a backup, and while it replays the WAL of after that."""
+"""The states of a node that is being bootstrapped from a backup, and then replays its WAL."""
 
 UNCONFIRMED_PAUSE = "kbpg_unconfirmed_pause"
-"""The key of the dynamic configuration with the time (UTC) of a `kbpg pause` that has not ended well, or not yet.
-Patroni keeps keys that it does not know, and does nothing with them."""
+"""The dynamic configuration key that holds the time (UTC) of a `kbpg pause` that is in progress or has failed.
+Patroni stores unknown keys and ignores them."""
 
 
 @dataclass(frozen=True)
 class StreamingReplica:
-    """A connection of the leader's `pg_stat_replication`, as `/patroni` lists it."""
+    """A row of the primary's `pg_stat_replication`, as `/patroni` lists it."""
 
     name: str
     state: str
@@ -106,9 +105,9 @@ class StreamingReplica:
 
 @dataclass(frozen=True)
 class NodeStatus:
-    """One node's own view of itself (`GET /patroni`). `lag` is unknown there; `replication` is the leader's.
+    """A node's own status (`GET /patroni`). It does not include the lag; only the primary has `replicas`.
 
-    `started` is when its postmaster was started, as PostgreSQL writes it; "" while PostgreSQL does not answer.
+    `started` is the postmaster's start time in PostgreSQL's format; "" while PostgreSQL is not responding.
     """
 
     state: str
@@ -126,18 +125,18 @@ class NodeStatus:
 
     @property
     def leads(self) -> bool:
-        """Return whether this node runs PostgreSQL as the leader."""
+        """Return whether this node runs PostgreSQL as the primary."""
         return self.role in LEADER_ROLES and self.state == "running"
 
     @property
     def runs(self) -> bool:
-        """Return whether PostgreSQL has just answered Patroni: what does not is `unknown` (patroni/api.py)."""
+        """Return whether PostgreSQL just responded to Patroni; if not, the state is `unknown` (patroni/api.py)."""
         return self.state in ("running", "streaming", "in archive recovery")
 
 
 @dataclass(frozen=True)
 class Member:
-    """One line of `GET /cluster`; `lag` in bytes, None where unknown."""
+    """A member in `GET /cluster`. `lag` is in bytes, None if unknown."""
 
     name: str
     role: str
@@ -150,16 +149,15 @@ class Member:
 
 @dataclass(frozen=True)
 class NodeFact(RestFact[NodeStatus]):
-    """The node's own status. It answers with 503 while PostgreSQL is not running, and the body says so."""
+    """The node's own status. While PostgreSQL is not running, Patroni returns it with HTTP 503."""
 
     port: int
     path: str = "/patroni"
     live = True
 
     def parse(self, status: int, body: Any) -> NodeStatus:
-        """Read the answer; raises `NotKnown` where there is no status in it."""
         if not isinstance(body, dict) or "state" not in body:
-            raise NotKnown(f"Patroni answered {status} without a status")
+            raise NotKnown(f"Patroni returned HTTP {status} without a node status")
         return NodeStatus(
             state=str(body["state"]),
             role=str(body.get("role", "unknown")),
@@ -177,7 +175,7 @@ class NodeFact(RestFact[NodeStatus]):
 
 
 def _replicas(rows: Iterable[Mapping[str, Any]]) -> Iterable[StreamingReplica]:
-    """Yield the replicas. A proxy that receives WAL is none, though it is listed with them."""
+    """Yield the replicas, skipping the WAL receiver on a proxy, which is listed with them."""
     for row in rows:
         user = str(row.get("usename") or "")
         if user != STREAM_ROLE:
@@ -187,16 +185,15 @@ def _replicas(rows: Iterable[Mapping[str, Any]]) -> Iterable[StreamingReplica]:
 
 @dataclass(frozen=True)
 class ClusterFact(RestFact[tuple[Member, ...]]):
-    """The cluster as this node remembers it: stale on a node that was cut off or just restarted."""
+    """The cluster as this node last saw it: stale on a node that was cut off or has just restarted."""
 
     port: int
     path: str = "/cluster"
     live = True
 
     def parse(self, status: int, body: Any) -> tuple[Member, ...]:
-        """Read the answer; raises `NotKnown` where there are no members in it."""
         if status != 200 or not isinstance(body, dict):
-            raise NotKnown(f"Patroni answered {status} to /cluster")
+            raise NotKnown(f"Patroni returned HTTP {status} for /cluster")
         return tuple(_member(row) for row in body.get("members", ()))
 
 
@@ -222,34 +219,33 @@ class ConfigFact(RestFact[Mapping[str, Any]]):
     live = True
 
     def parse(self, status: int, body: Any) -> Mapping[str, Any]:
-        """Read the answer; raises `NotKnown` where there is none."""
         if status != 200 or not isinstance(body, dict):
-            raise NotKnown(f"Patroni answered {status} to /config")
+            raise NotKnown(f"Patroni returned HTTP {status} for /config")
         return body
 
 
 def leader_of(facts: Facts, fact: NodeFact, hosts: Iterable[str]) -> str:
-    """Return the host that says of itself that it leads.
+    """Return the host that reports itself as the primary.
 
-    A node's word about itself is current, its memory of the others may not be. Raises `NotKnown` when no
-    host says so, or more than one.
+    A node's own status is current, while its view of the others may be stale. Raises `NotKnown` unless exactly one
+    host reports that role.
     """
     leaders = [host for host in hosts if (node := facts.known(fact, host)) and node.leads]
     if not leaders:
-        raise NotKnown("waits for a leader")
+        raise NotKnown("there is no primary")
     if len(leaders) > 1:
-        raise NotKnown(f"{' and '.join(leaders)} both say that they lead")
+        raise NotKnown(f"{' and '.join(leaders)} both claim to be the primary")
     return leaders[0]
 
 
 def member_name(facts: Facts, fact: NodeFact, host: str) -> str:
-    """Return what Patroni on `host` calls itself: until it is restarted, the name that the host had before."""
+    """Return the Patroni member name of `host`. A renamed host keeps its old one until Patroni restarts."""
     status = facts.known(fact, host)
     return (status.name if status else "") or host
 
 
 def hosts_by_member(facts: Facts, fact: NodeFact, hosts: Iterable[str]) -> dict[str, str]:
-    """Return the hosts by what Patroni on each calls itself."""
+    """Return the host names by Patroni member name."""
     return {member_name(facts, fact, host): host for host in hosts}
 
 

@@ -1,4 +1,4 @@
-"""PgBouncer's console, asked through a stream that a host opens."""
+"""Run commands on PgBouncer's admin console, through a connection that the host opens."""
 
 from __future__ import annotations
 
@@ -24,24 +24,24 @@ if TYPE_CHECKING:
 
 
 QUIET: Final = 5
-"""Looks in a row that find nothing being opened, until it is believed."""
+"""How many consecutive polls must find that no server connection is being opened."""
 GO_ON: Final = ("RESUME", "ENABLE")
-"""Commands that clients wait for: they are given even where the host's lock was lost."""
+"""Commands that clients are waiting for. They are run even if the host's lock was lost."""
 LOGIN_DEADLINE: Final = 5.0
-"""Seconds for connections that are being opened to be open: each takes milliseconds. A long transaction keeps one
-that is to be replaced for longer, and nobody waits for that."""
+"""Seconds to wait for server logins in progress, which take milliseconds each. A long transaction delays the
+replacement of its connection for longer, and is not waited for."""
 
 
 def console(context: Context) -> Login:
-    """Return how kbpg reaches PgBouncer's console: as the auth role, which the console trusts."""
+    """Return the login for PgBouncer's console: the auth role, which is a console admin."""
     port = context.inventory.ports.pgbouncer
     return context.login(POOLER_USER, "pgbouncer_password", "pgbouncer", port)
 
 
 def give(host: Reader, connection: psycopg.Connection[Any], text: str) -> None:
-    """Give a console command to an open connection, and note it in the journal.
+    """Run a console command on an open connection, and record it in the journal.
 
-    Raises `psycopg.Error`, and `LockLost` for all but `GO_ON`.
+    Raises `psycopg.Error`, and `LockLost` except for `RESUME_COMMANDS`.
     """
     with noted(host, ("PgBouncer", text), anyway=text.split()[0] in GO_ON):
         connection.execute(text.encode())
@@ -55,17 +55,17 @@ def command(context: Context, host: Reader, text: str) -> None:
         with sql.connect(host, console(context), pooled=True) as connection:
             give(host, connection, text)
     except (OSError, psycopg.Error) as error:
-        raise HostError(host.name, f"PgBouncer did not take {text}: {sql.short(error)}") from error
+        raise HostError(host.name, f"could not run {text} on PgBouncer: {sql.short(error)}") from error
 
 
 def reconnect(context: Context, host: Reader, through: str | None = None) -> None:
-    """Let every server connection be opened anew once its transaction has ended. Raises `HostError`.
+    """Make PgBouncer reopen every server connection once its transaction has ended. Raises `HostError`.
 
-    With `through`, an address, only where one of them leads there.
+    With `through`, do so only if some server connection goes to that address.
 
-    RECONNECT drops connections that are being opened, and clients that wait for one are told so ("server login has
-    been failing, cached error: connect string changed", seen with 1.24.1): it is given when none is or soon will be,
-    and of two that want it of the same PgBouncer, such as both proxies' reloads, the second looks after the first.
+    RECONNECT drops connections that are being opened, and clients waiting for them get an error ("server login has
+    been failing, cached error: connect string changed" in 1.24.1). So it is sent only when no login is in progress or
+    imminent, and concurrent calls for one PgBouncer, as from the reloads of both proxies, are serialized.
     """
     import psycopg
 
@@ -79,7 +79,7 @@ def reconnect(context: Context, host: Reader, through: str | None = None) -> Non
                 time.sleep(0.02)
             give(host, connection, "RECONNECT")
     except (OSError, psycopg.Error) as error:
-        raise HostError(host.name, f"PgBouncer did not take RECONNECT: {sql.short(error)}") from error
+        raise HostError(host.name, f"could not run RECONNECT on PgBouncer: {sql.short(error)}") from error
 
 
 def has_invalid_certificate(error: HostError) -> bool:
@@ -89,15 +89,16 @@ def has_invalid_certificate(error: HostError) -> bool:
 
 @cache
 def _turn(host: str) -> threading.Lock:
-    """Return what only one reconnect of a host's PgBouncer at a time holds."""
+    """Return the lock that serializes reconnects of a host's PgBouncer."""
     return threading.Lock()
 
 
 def _settled(connection: psycopg.Connection[Any]) -> bool:
-    """Return whether no server connection is being opened or wanted, nor left for an earlier RECONNECT to replace.
+    """Return whether no server connection is being opened, waited for, or still due to be replaced by a RECONNECT.
 
-    Two HAProxies that are reloaded together give two of them, and PgBouncer opens one connection of a pool at a time:
-    between two it looks quiet for a moment. In a PAUSE none is opened, and all clients wait. Raises `psycopg.Error`.
+    Reloading two HAProxies together causes two RECONNECTs, and PgBouncer opens a pool's connections one at a time, so
+    it briefly appears idle between two logins. During a PAUSE all clients wait, but no connection is opened. Raises
+    `psycopg.Error`.
     """
     if any(row["key"] == "paused" and row["value"] == "yes" for row in rows(connection, "STATE")):
         return True
@@ -121,12 +122,12 @@ def shown(context: Context, host: Reader, what: str) -> list[dict[str, Any]]:
         with sql.connect(host, console(context), pooled=True) as connection:
             return rows(connection, what)
     except (OSError, psycopg.Error) as error:
-        raise HostError(host.name, f"PgBouncer did not answer SHOW {what}: {sql.short(error)}") from error
+        raise HostError(host.name, f"could not run SHOW {what} on PgBouncer: {sql.short(error)}") from error
 
 
 @dataclass(frozen=True)
 class Pooler:
-    """What PgBouncer's console shows, each SHOW as rows of names and values."""
+    """The output of PgBouncer's SHOW commands, as rows by column name."""
 
     pools: tuple[Mapping[str, Any], ...] = ()
     databases: tuple[Mapping[str, Any], ...] = ()
@@ -138,13 +139,12 @@ class Pooler:
 
 @dataclass(frozen=True)
 class PoolerFact(CallFact[Pooler]):
-    """PgBouncer's console, all in one connection."""
+    """PgBouncer's status, read over a single console connection."""
 
     login: Login
     live = True
 
     def ask(self, reader: Reader) -> Pooler:
-        """Ask; raises `NotKnown` where the console does not answer."""
         import psycopg
 
         try:

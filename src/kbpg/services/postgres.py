@@ -1,4 +1,4 @@
-"""PostgreSQL's parameters from a db host's memory and cores, and from what the inventory asks for.
+"""Compute PostgreSQL's parameters from a db host's memory and cores, and from the inventory.
 
 Sources: the chapter "Resource Consumption" of PostgreSQL's documentation (shared_buffers 25 % of memory), the
 formulas of PgTune (https://github.com/le0pard/pgtune, web application on SSDs), and Patroni's CMDLINE_OPTIONS
@@ -24,35 +24,35 @@ BUFFER = 8 * KB
 """Bytes of one of PostgreSQL's buffers, the unit of `shared_buffers`."""
 
 AUTH_CONNECTIONS = 5
-"""Server connections one PgBouncer keeps at most for its auth query; pgbouncer.ini.j2 sets the same limit."""
+"""The most server connections that one PgBouncer keeps for its auth query; pgbouncer.ini.j2 sets the same limit."""
 SUPERUSER_CONNECTIONS = 10
 """The same for the cluster's superuser, in each database."""
 OTHER_CONNECTIONS = 5
-"""The same for any other role in `postgres`, where nobody works for long and where passwords are looked up."""
+"""The same for any other role in `postgres`, which is used only briefly and for password lookups."""
 UNLISTED_CONNECTIONS = 12
-"""The same in a database that the inventory does not name, for all roles together: one for each client of a drill,
-whose database is such a one, also while a single proxy serves them all."""
+"""The same for all roles together in a database that is not in the inventory. A drill uses such a database, and needs
+one connection per client even while a single proxy serves them all."""
 DIRECT_CONNECTIONS = 40
-"""Room for connections past the pools: through HAProxy, Patroni, kbpg, backups, monitoring. It is also all there is
-for a second database that the inventory does not name: see `connections_needed`."""
+"""Allowance for connections that bypass the pools: through HAProxy, Patroni, kbpg, backups, monitoring. It also
+covers any second database that is not in the inventory: see `connections_needed`."""
 SPARE_CONNECTIONS = 120
-"""Room for databases that come later, in each PgBouncer: three with pools of the default size, for writes and for
-reads. Only a restart changes `max_connections`."""
+"""Allowance per PgBouncer for future databases: three with write and read pools of the default size. Changing
+`max_connections` requires a restart."""
 RESERVED_CONNECTIONS = 5
-"""superuser_reserved_connections: Patroni and a human always get in."""
+"""superuser_reserved_connections, so that Patroni and an administrator can always connect."""
 STEP = 256 * MB
-"""Memory counts in whole steps: a kernel that keeps 3 MB more for itself must not restart PostgreSQL."""
+"""Memory is rounded down to this, so that a kernel that reserves 3 MB more does not cause a PostgreSQL restart."""
 WAL_SHARES = {"max_wal_size": 10, "wal_keep_size": 5, "max_slot_wal_keep_size": 25}
-"""Percent of the data's file system that each limit may come to: together they leave more than half to the data."""
+"""The maximum of each limit in percent of the data file system. Together they leave more than half for the data."""
 LEAST_WAL = 256 * MB
-"""Bytes that no disk lowers these limits below: 16 segments."""
+"""The minimum of these limits in bytes, however small the disk: 16 segments."""
 
 LEAST_WAL_KEPT = 16 * MB
-"""Bytes: where it is told less, Patroni sets `wal_keep_size` to 128 MB (CMDLINE_OPTIONS)."""
+"""Bytes. Patroni replaces a smaller `wal_keep_size` with 128 MB (CMDLINE_OPTIONS)."""
 MOST_BUILD_MEMORY, MOST_WORK_MEMORY, MOST_GATHERED = 2 * GB, 256 * MB, 4
 """The largest `maintenance_work_mem`, `work_mem` and `max_parallel_workers_per_gather` that kbpg computes."""
 USUAL_SHARED_MEMORY = 8 * GB
-"""Bytes of /dev/shm in PostgreSQL's container: enough for all that kbpg computes. A limit and not a reservation."""
+"""Bytes of /dev/shm in PostgreSQL's container: enough for any computed settings. A limit, not a reservation."""
 
 FROM_HARDWARE = frozenset(
     {
@@ -62,10 +62,10 @@ FROM_HARDWARE = frozenset(
         "max_parallel_maintenance_workers",
     }
 )
-"""Parameters that follow from the smallest db host's memory, cores or disk."""
+"""Parameters that are derived from the smallest db host's memory, cores or disk."""
 
 FIXED: dict[str, Parameter] = {
-    # Promises: what acknowledged commits, pg_rewind and SCRAM rest on.
+    # Required for durable commits, pg_rewind and SCRAM.
     "synchronous_commit": "on",
     "password_encryption": "scram-sha-256",
     "wal_level": "replica",
@@ -75,14 +75,14 @@ FIXED: dict[str, Parameter] = {
     "tcp_keepalives_interval": 10,
     "tcp_keepalives_count": 3,
     "client_connection_check_interval": "10s",
-    # A leader that is cut off stops, and is ready to follow, only when the connections to its replicas have timed out
-    # (a fast shutdown waits for them); by default after 60 s. The price: a replica whose disk stalls for longer
-    # than this has to connect again.
+    # A primary that is cut off can shut down and rejoin only after its replication connections have timed out (a fast
+    # shutdown waits for them), by default after 60 s. The cost: a replica whose disk stalls for longer than this has
+    # to reconnect.
     "wal_sender_timeout": "20s",
-    # A replica that lost its leader waits so long between two attempts, by default 5 s. A promotion that is asked
-    # for at the wrong moment is noticed at the next (seen: 2 s after `pg_ctl promote`).
+    # A replica that lost its primary sleeps this long between attempts, by default 5 s. A promotion requested during
+    # the sleep is delayed until the next attempt (measured: 2 s after `pg_ctl promote`).
     "wal_retrieve_retry_interval": "500ms",
-    # SSDs (PgTune); JIT costs more than it gives in short queries, as they come through a transaction pool.
+    # For SSDs (PgTune). JIT costs more than it saves on the short queries that are typical of a transaction pool.
     "random_page_cost": "1.1",
     "effective_io_concurrency": 200,
     "jit": "off",
@@ -91,9 +91,9 @@ FIXED: dict[str, Parameter] = {
     "checkpoint_completion_target": "0.9",
     "wal_compression": "pglz",
     "superuser_reserved_connections": RESERVED_CONNECTIONS,
-    # To stderr, that is to the container's log. Who came and went, and what was done to roles, rights and tables;
-    # kbpg itself sets passwords in sessions whose statements are not logged (hosts/sql.py). Statements are not logged
-    # for being slow, because a statement may hold data: pg_stat_statements shows slow ones without their values.
+    # Log to stderr, which is the container's log: connections, and changes to roles, privileges and tables. kbpg sets
+    # passwords in sessions with statement logging off (hosts/sql.py). Slow statements are not logged, because they
+    # may contain data; pg_stat_statements shows them without their values.
     "shared_preload_libraries": "pg_stat_statements",
     "logging_collector": "off",
     "log_line_prefix": "%m [%p] %q%u@%d %a ",
@@ -105,7 +105,7 @@ FIXED: dict[str, Parameter] = {
     "log_temp_files": "64MB",
     "log_autovacuum_min_duration": "10s",
 }
-"""Parameters that depend on nothing."""
+"""Parameters that are the same in every cluster."""
 
 
 def parameters(
@@ -113,11 +113,12 @@ def parameters(
 ) -> dict[str, Parameter]:
     """Return PostgreSQL's parameters for hosts of `memory` bytes and `cores` cores, sorted by name.
 
-    `disk` is the size in bytes of the smallest file system that holds data; None where it is not known. `connections`
-    is the `max_connections` that the cluster has; None where there is no cluster yet.
-    They are the same on all nodes (a replica with a smaller max_connections than its leader does not start),
-    so give the smallest host's figures. Values are written as SHOW prints them: `1GB`, not `1024MB`; `on`, not
-    true. Those of `inventory.postgresql.parameters` come last and win.
+    `disk` is the size in bytes of the smallest data file system; None if unknown. `connections` is the cluster's
+    current `max_connections`; None if there is no cluster yet.
+
+    The parameters are the same on all nodes (a replica with a smaller max_connections than its primary does not
+    start), so pass the values of the smallest host. Values are formatted as SHOW prints them: `1GB`, not `1024MB`;
+    `on`, not true. `inventory.postgresql.parameters` override the computed ones.
     """
     memory = max(memory // STEP, 1) * STEP
     own = {name: _plain(value) for name, value in inventory.postgresql.parameters.items()}
@@ -133,7 +134,7 @@ def parameters(
 
 
 def _archiving(inventory: Inventory) -> dict[str, Parameter]:
-    """Return what lets PostgreSQL archive its WAL; nothing without backups."""
+    """Return the WAL archiving parameters; none without backups."""
     if inventory.backup is None:
         return {}
     # Until step 07 has run, the command fails and WAL waits. A script without archive.env is an older version's,
@@ -156,18 +157,18 @@ def _time(seconds: int) -> str:
 
 
 def adapted(memory: int, inventory: Inventory) -> dict[str, tuple[Parameter, str]]:
-    """Return those of the inventory's own parameters that cannot be had: what they become, and why."""
+    """Return the inventory's parameters that cannot be used as given, each with its adjusted value and the reason."""
     own, found = inventory.postgresql.parameters, dict[str, tuple[Parameter, str]]()
     kept = bytes_of(own.get("wal_keep_size", ""), MB)
     if kept is not None and kept < LEAST_WAL_KEPT:
-        found["wal_keep_size"] = size(LEAST_WAL_KEPT), "Patroni takes no less, and would set 128MB"
+        found["wal_keep_size"] = size(LEAST_WAL_KEPT), "Patroni would replace a smaller value with 128MB"
     memory = max(memory // STEP, 1) * STEP
     buffers = bytes_of(own.get("shared_buffers", ""), BUFFER) or _shared_buffers(memory)
     most = max(memory - buffers, 64 * MB)
     if (bytes_of(own.get("maintenance_work_mem", ""), KB) or 0) > most:
         why = (
-            f"the smallest db host has {size(memory)}, shared_buffers take {size(buffers)} of it, and a parallel "
-            "build of an index takes all of maintenance_work_mem at once"
+            f"the smallest db host has {size(memory)} of memory, shared_buffers uses {size(buffers)}, and a parallel "
+            "index build allocates all of maintenance_work_mem at once"
         )
         found["maintenance_work_mem"] = size(most), why
     return found
@@ -176,9 +177,9 @@ def adapted(memory: int, inventory: Inventory) -> dict[str, tuple[Parameter, str
 def shared_memory(inventory: Inventory) -> int:
     """Return the bytes of /dev/shm that PostgreSQL's container may use.
 
-    A parallel HNSW build takes all of `maintenance_work_mem` there at once, and a parallel hash join `work_mem`,
-    times `hash_mem_multiplier`, for each process: room for one of each. It is a power of two, and no less than
-    `USUAL_SHARED_MEMORY`, since a change of it replaces the container.
+    A parallel HNSW build allocates all of `maintenance_work_mem` there at once, and a parallel hash join `work_mem`
+    times `hash_mem_multiplier` per process; the result allows for one of each. It is a power of two and at least
+    `DEFAULT_SHARED_MEMORY`, because changing it replaces the container.
     """
     own = inventory.postgresql.parameters
     build = bytes_of(own.get("maintenance_work_mem", ""), KB) or MOST_BUILD_MEMORY
@@ -191,7 +192,7 @@ def shared_memory(inventory: Inventory) -> int:
 
 
 def _number(own: Mapping[str, Parameter], name: str, usual: float) -> float:
-    """Return a parameter of the inventory's own as a number; `usual` where it is none, or is not there."""
+    """Return an inventory parameter as a number; `usual` if it is missing or not numeric."""
     try:
         return float(own[name])
     except (KeyError, ValueError):
@@ -201,13 +202,14 @@ def _number(own: Mapping[str, Parameter], name: str, usual: float) -> float:
 def max_connections(inventory: Inventory, present: int | None = None) -> int:
     """Return max_connections: the inventory's, or enough for all pools of all PgBouncers to be full at once.
 
-    A pool that PostgreSQL refuses to fill is an error for the application, one that is full is a short wait. A change
-    restarts PostgreSQL, so the `present` value stays while it is enough, and a new one has room for more databases.
+    A connection that PostgreSQL refuses is an error for the application, whereas a full pool is only a short wait.
+    A change restarts PostgreSQL, so the `present` value is kept while it suffices, and a new value allows for more
+    databases.
     """
     if inventory.postgresql.max_connections is not None:
         return inventory.postgresql.max_connections
     needed, spare = connections_needed(inventory), _spare(inventory)
-    # Twice the room may stay: PostgreSQL does not restart because a database went
+    # Tolerate twice the allowance, so that dropping a database does not restart PostgreSQL
     if present is not None and needed <= present <= _rounded(needed + 2 * spare):
         return present
     return _rounded(needed + spare)
@@ -222,9 +224,9 @@ def _rounded(connections: int) -> int:
 
 
 def _sharing(inventory: Inventory, present: int | None) -> int:
-    """Return how many connections share the memory: without the room for later databases.
+    """Return how many connections share the memory, excluding the allowance for future databases.
 
-    It changes with `max_connections` alone, so that a new database changes no setting while there is room for it.
+    It changes only with `max_connections`, so a new database changes no setting while it fits in the allowance.
     """
     connections = max_connections(inventory, present)
     if inventory.postgresql.max_connections is not None:
@@ -234,13 +236,13 @@ def _sharing(inventory: Inventory, present: int | None) -> int:
 
 
 def connections_needed(inventory: Inventory) -> int:
-    """Return the connections of all full pools, and those that go past the pools.
+    """Return the connections of all pools when full, plus those that bypass the pools.
 
-    Every database in pgbouncer.ini has a `max_db_connections`; this is the sum of them in all PgBouncers. A database
-    that the inventory does not name has one too, but PgBouncer has no limit for how many of these it serves (its
-    `max_user_connections` is one for each user, whose number has no limit either): one of them is counted.
+    Every database in pgbouncer.ini has a `max_db_connections`; this is their sum over all PgBouncers. Databases that
+    are not in the inventory have one too, but PgBouncer cannot limit how many of them it serves (its
+    `max_user_connections` is per user, and the number of users is unlimited too), so one such database is counted.
     """
-    # Reads count too: when no replica serves them, the leader does
+    # Reads count too: the primary serves them when no replica can
     own = database_connections(inventory) + inventory.pgbouncer.read_pool_size
     named = sum(2 * database.pool_size for database in inventory.other_databases)
     one = own + named + 2 * maintenance_connections(inventory) + UNLISTED_CONNECTIONS
@@ -248,18 +250,18 @@ def connections_needed(inventory: Inventory) -> int:
 
 
 def database_connections(inventory: Inventory) -> int:
-    """Return the server connections that one PgBouncer opens at most to the application's database.
+    """Return the most server connections that one PgBouncer opens to the application's database.
 
-    That is what the pools of the application and of the superuser come to; other roles share it with them.
+    That is the sum of the application's and the superuser's pools; other roles share the limit with them.
     """
     pool = inventory.pgbouncer
     return pool.pool_size + pool.reserve_pool_size + _superuser_connections(inventory)
 
 
 def maintenance_connections(inventory: Inventory) -> int:
-    """Return the server connections that one PgBouncer opens at most to `postgres`, and as many for reads of it.
+    """Return the most server connections that one PgBouncer opens to `postgres`; its read pool gets as many.
 
-    A full pool of the superuser and one of another role leave the auth query its own: whoever logs in needs it.
+    Even with full pools of the superuser and one other role, some remain for the auth query, which every login needs.
     """
     return AUTH_CONNECTIONS + _superuser_connections(inventory) + OTHER_CONNECTIONS
 
@@ -277,7 +279,7 @@ def _memory(memory: int, connections: int) -> dict[str, Parameter]:
     return {
         "shared_buffers": size(buffers),
         "effective_cache_size": size(max(memory * 3 // 4, 256 * MB)),
-        # A sort may use work_mem several times and hashes twice of it, so a third of an even share.
+        # A query may use work_mem several times and a hash twice as much, hence a third of an even share.
         "work_mem": size(_between((memory - buffers) // (connections * 3), 4 * MB, MOST_WORK_MEMORY)),
         # Three autovacuum workers and one index build at a time stay within a quarter of the memory.
         "maintenance_work_mem": size(_between(memory // 16, 64 * MB, MOST_BUILD_MEMORY)),
@@ -287,13 +289,13 @@ def _memory(memory: int, connections: int) -> dict[str, Parameter]:
 def _wal(memory: int, nodes: int, disk: int | None) -> dict[str, Parameter]:
     memory_allows = _between(memory // 2, GB, 8 * GB)
     most = _fitting("max_wal_size", memory_allows, disk)
-    # Per replica one stream and one more for pg_basebackup, four to spare.
+    # Per replica one stream and one more for pg_basebackup, plus four spare.
     senders = max(10, 2 * (nodes - 1) + 4)
     return {
         "max_wal_size": size(most),
         "min_wal_size": size(most // 4),
         "wal_keep_size": size(_fitting("wal_keep_size", memory_allows // 4, disk)),
-        # A replica that is away longer is cloned again; without a limit it would fill the leader's disk.
+        # A replica that falls further behind is cloned again; without a limit its slot would fill the primary's disk.
         "max_slot_wal_keep_size": size(_fitting("max_slot_wal_keep_size", memory_allows * 4, disk)),
         "max_wal_senders": senders,
         "max_replication_slots": senders,
@@ -301,10 +303,10 @@ def _wal(memory: int, nodes: int, disk: int | None) -> dict[str, Parameter]:
 
 
 def _fitting(name: str, wanted: int, disk: int | None) -> int:
-    """Return `wanted` bytes, or less where the disk is too small for it.
+    """Return `wanted` bytes, or less if the disk is too small for that.
 
-    Sizes count in steps of an eighth of the power of two below them, so that a file system that lost a few blocks
-    to its own bookkeeping changes no setting.
+    The disk size is rounded down to an eighth of the power of two below it, so that losing a few blocks to file
+    system metadata changes no setting.
     """
     if disk is None:
         return wanted
@@ -325,7 +327,7 @@ def _workers(cores: int, inventory: Inventory) -> dict[str, Parameter]:
 
 
 def size(amount: int) -> str:
-    """Return `amount` bytes, rounded down to whole MB, as PostgreSQL prints it: in GB where that divides."""
+    """Format `amount` bytes as PostgreSQL prints it: rounded down to MB, or in GB if that divides evenly."""
     megabytes = amount // MB
     return f"{megabytes // 1024}GB" if megabytes % 1024 == 0 else f"{megabytes}MB"
 

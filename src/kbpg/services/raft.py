@@ -1,8 +1,8 @@
-"""Raft's own view, asked of each member: the `status` command of pysyncobj's wire protocol.
+"""Query the Raft members with the utility commands of pysyncobj's wire protocol, and assess the Raft cluster.
 
-The messages are zlib-compressed pickles, encrypted by a key derived from the Raft password (`encryptor.py`
-and `tcp_connection.py` of pysyncobj 0.3.17). Unpickling executes code for whoever holds that password, so
-this reader accepts plain values and the class of a node's address, nothing else.
+Messages are zlib-compressed pickles, encrypted with a key derived from the Raft password (`encryptor.py` and
+`tcp_connection.py` of pysyncobj 0.3.17). Unpickling would let anyone with that password execute code, so this client
+accepts only plain values and the class of a node's address.
 """
 
 from __future__ import annotations
@@ -40,35 +40,33 @@ if TYPE_CHECKING:
     from kbpg.engine.model import Site
 
 
-# --- The note on a db host that a rebuild of the consensus goes on, or was left half-way ---
+# --- The state file of a Raft rebuild ---
 
 
 NOTE = "raft-rebuild.json"
-"""The file that says that a rebuild is going on; its id is when it began, in UTC."""
+"""Exists on a db host while a rebuild is in progress or interrupted. Its id is the start time, in UTC."""
 
 
 def rebuild_note(context: Context) -> FileFact:
-    """Return the question for the note on a db host."""
     return FileFact(f"{layout(context).own}/{NOTE}")
 
 
 def started_in(note: FileState | None) -> str:
-    """Return when the rebuild began that a note tells of, such as 20261123T154501Z; "" without one."""
+    """Return the start time in a rebuild's state file, such as 20261123T154501Z; "" without a file."""
     return str(read_record(note.text).get("id") or "") if note else ""
 
 
 def refuse_amid_rebuild(site: Site, host: str) -> None:
-    """Look, and raise `Refused` where a rebuild was left half-way: Patroni on `host` must not be started then.
+    """Raise `Refused` if a rebuild is unfinished, because Patroni on `host` must not be started then.
 
-    The note of any db host counts: each may be the only one that is left (`operations/raft.py`). Raises `HostError`
-    where `host` itself does not tell.
+    A state file on any db host counts, since it may be the only one left (`operations/raft.py`). Raises `HostError`
+    if `host` itself cannot be checked.
     """
     note, names = rebuild_note(site.context), site.context.db_names
     facts = site.look(dict.fromkeys(names, (note,)))
     if left := [name for name in names if facts.known(note, name)]:
         raise Refused(
-            f"Patroni on {host} is not started: a rebuild of the consensus is not finished (noted on "
-            f"{', '.join(left)})",
+            f"cannot start Patroni on {host}: a Raft rebuild is unfinished (state file on {', '.join(left)})",
             hint="kbpg raft rebuild",
         )
     try:
@@ -77,33 +75,33 @@ def refuse_amid_rebuild(site: Site, host: str) -> None:
         raise HostError(host, silence.reason, hint="kbpg diagnose") from None
 
 
-# --- One member of Raft, asked over its own protocol ---
+# --- One Raft member ---
 
 
 SALT = b"\x15%q\xe6\xbb\x02\xa6\xf8\x13q\x90\xcf6+\x1e\xeb"  # pysyncobj/encryptor.py
 ITERATIONS = 100_000  # the same
 TIMEOUT = 3.0
-"""Seconds: a member answers between two ticks of 50 ms; pysyncobj's own tool would wait 900 s."""
+"""Seconds. A member responds between two ticks of 50 ms; pysyncobj's own tool would wait 900 s."""
 SETTLING = 2.0
-"""Seconds after which a partner that is not connected counts as away: two of the image's `connectionRetryTime`
-(ADR 0022). Followers send each other nothing, and pysyncobj drops a connection that was silent for 3.5 s as soon as
-one of them does speak: at each election, for about 25 ms (measured; `__processConnectionTimeout` in
-tcp_connection.py), and for more than a second where the other one gets no CPU to answer the new call (seen once)."""
+"""Seconds before a disconnected partner counts as unreachable: twice the image's `connectionRetryTime` (ADR 0022).
+Followers send each other nothing, and pysyncobj drops a connection that was idle for 3.5 s as soon as one side sends
+(`__processConnectionTimeout` in tcp_connection.py). That happens at each election, for about 25 ms, or for more than
+a second if the other side gets no CPU time to accept the new connection."""
 LOOK_AGAIN = 0.1
-"""Seconds between two looks in that time: two of pysyncobj's ticks."""
+"""Seconds between polls during that time: two pysyncobj ticks."""
 STATES = {0: "follower", 1: "candidate", 2: "leader"}  # _RAFT_STATE in pysyncobj/syncobj.py
 MAX_MESSAGE = 1 << 20
 """Bytes; a status is under 2 kB."""
 UNFORESEEN = (ArithmeticError, AttributeError, ImportError, LookupError, TypeError, ValueError)
-"""What reading an answer may raise that is none: pickle names some, and rules none out (its manual, "Exceptions")."""
+"""What parsing a malformed response may raise. pickle's manual ("Exceptions") names some and rules out none."""
 
 
 @dataclass(frozen=True)
 class RaftStatus:
-    """What one member says of the consensus.
+    """One member's view of the Raft cluster.
 
-    `address`, `leader` and the keys of `partners` are "address:port" as the member spells them; a partner maps
-    to whether it is connected. `state` is follower, candidate or leader.
+    `address`, `leader` and the keys of `partners` are "address:port" as the member reports them; `partners` maps
+    each to whether it is connected. `state` is follower, candidate or leader.
     """
 
     leader: str | None
@@ -117,24 +115,23 @@ class RaftStatus:
 
     @property
     def size(self) -> int:
-        """Return how many members the consensus has, as this member knows it."""
+        """Return the number of Raft members, according to this one."""
         return len(self.partners) + 1
 
     @property
     def away(self) -> tuple[str, ...]:
-        """Return the partners that are not connected."""
         return tuple(partner for partner, connected in self.partners.items() if not connected)
 
 
 class OtherPassword(NotKnown):
-    """The member has another password, or closed the connection as one that has does."""
+    """The member uses a different password, or closed the connection as it would in that case."""
 
 
 @dataclass(frozen=True)
 class RaftFact(CallFact[RaftStatus]):
-    """The Raft status of the host's own member; `former` is the password of before, in a rotation.
+    """The Raft status of the host's own member. `former` is the previous password during a rotation.
 
-    `settling` are seconds that take the place of `SETTLING` for who shows what is, and changes nothing for it.
+    `settling` overrides `RECONNECT_GRACE`, for callers that only display the status and do not act on it.
     """
 
     port: int
@@ -145,13 +142,12 @@ class RaftFact(CallFact[RaftStatus]):
 
     @property
     def key(self) -> str:
-        """Return the name of the question."""
         return f"raft:{self.port}"
 
     def ask(self, reader: Reader) -> RaftStatus:
-        """Return the status; raises `NotKnown` where the member does not answer or the password differs.
+        """Return the status. Raises `NotKnown` if the member is not responding or the password differs.
 
-        A partner in it that is not connected was away for `SETTLING` seconds, or `settling`.
+        A partner is reported as disconnected only after `RECONNECT_GRACE` or `settling` seconds.
         """
         for _ in poll(SETTLING if self.settling is None else self.settling, LOOK_AGAIN):
             status = status_now(reader, self.port, self.password, former=self.former)
@@ -161,7 +157,7 @@ class RaftFact(CallFact[RaftStatus]):
 
 
 def status_now(reader: Reader, port: int, password: Secret, *, former: Secret | None = None) -> RaftStatus:
-    """Return what the host's member says in this moment; raises as `command` does."""
+    """Return the current status of the host's member. Raises the same errors as `run_raft_command`."""
     return _status(command(reader, port, password, ["status"], former=former))
 
 
@@ -174,11 +170,11 @@ def command(
     timeout: float = TIMEOUT,
     former: Secret | None = None,
 ) -> Any:
-    """Return what the host's member answers to a utility command, within `timeout` seconds for each password.
+    """Run a utility command on the host's member and return its response, allowing `timeout` seconds per password.
 
-    The commands are in `transport.py` and `syncobj.py` of pysyncobj; all but `status` are in the journal. Raises
-    `NotKnown` where it does not answer, or not in a way that can be read, `OtherPassword` where it knows neither,
-    `HostError` where the host is lost.
+    The commands are in `transport.py` and `syncobj.py` of pysyncobj; all except `status` are recorded in the journal.
+    Raises `NotKnown` if the response is missing or malformed, `RaftPasswordMismatch` if the member accepts neither
+    password, and `HostError` if the host is unreachable.
     """
     with nullcontext() if words == ["status"] else noted(reader, ("Raft", *words)):
         try:
@@ -195,23 +191,26 @@ def _answer(reader: Reader, port: int, password: Secret, words: list[str], timeo
             stream.settimeout(timeout)
             return _Conversation(stream, _shared(password)).ask(words)
     except EOFError:
-        raise OtherPassword(f"Raft on port {port}: closed the connection: another password?") from None
+        # health/checks/raft.py matches "another password" and "closed" in these messages
+        raise OtherPassword(
+            f"Raft on port {port} closed the connection; it may use another password"
+        ) from None
     except OSError as error:
         raise NotKnown(f"Raft on port {port}: {error}") from None
     except (InvalidToken, zlib.error, pickle.UnpicklingError, struct.error):
-        raise OtherPassword(f"Raft on port {port} speaks with another password") from None
+        raise OtherPassword(f"Raft on port {port} uses another password") from None
     except UNFORESEEN as error:
         raise NotKnown(f"Raft on port {port}: {_unexpected(error)}") from None
 
 
 def _unexpected(error: Exception) -> str:
-    return f"unexpected answer ({type(error).__name__}: {error})"
+    return f"unexpected response ({type(error).__name__}: {error})"
 
 
 def _status(answer: Any) -> RaftStatus:
-    """Return the status that a member answered; raises `NotKnown` where it is none."""
+    """Parse a member's response to `status`. Raises `NotKnown` if it is malformed."""
     if not isinstance(answer, dict):
-        raise NotKnown(f"Raft answered {type(answer).__name__} where its status was asked")
+        raise NotKnown(f"Raft returned {type(answer).__name__} instead of its status")
     try:
         return _read(answer)
     except UNFORESEEN as error:
@@ -237,7 +236,7 @@ _DERIVING = threading.Lock()
 
 
 def _shared(password: Secret) -> Fernet:
-    """Return the cipher; the members are asked side by side, and its 30 ms of CPU are spent once."""
+    """Return the cipher. Members are queried in parallel; the lock makes the 30 ms key derivation run once."""
     with _DERIVING:
         return _cipher(password)
 
@@ -249,7 +248,7 @@ def _cipher(password: Secret) -> Fernet:
 
 
 class _Node:
-    """Stands for pysyncobj.node.TCPNode: an address."""
+    """Stand-in for pysyncobj.node.TCPNode that keeps only the address."""
 
     def __setstate__(self, state: Any) -> None:
         self.address = str(state["_id"])
@@ -259,7 +258,7 @@ class _Node:
 
 
 class _Unpickler(pickle.Unpickler):
-    """Builds plain values, bytes (which protocol 2 spells as a call) and the address of a node."""
+    """Accepts only plain values, bytes (which protocol 2 encodes as a call) and a node's address."""
 
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) == ("pysyncobj.node", "TCPNode"):
@@ -270,11 +269,11 @@ class _Unpickler(pickle.Unpickler):
 
 
 def _unpacked(packed: bytes) -> bytes:
-    """Return what was compressed, which may not be larger than a message either."""
+    """Decompress a message, up to `MAX_MESSAGE` bytes."""
     inflating = zlib.decompressobj()
     data = inflating.decompress(packed, MAX_MESSAGE)
     if not inflating.eof:
-        raise pickle.UnpicklingError("a message that is cut off, or grows beyond all measure")
+        raise pickle.UnpicklingError("message is truncated or too large")
     return data
 
 
@@ -299,10 +298,10 @@ class _Conversation:
     def _receive(self) -> Any:
         (length,) = struct.unpack("i", self._exactly(4))
         if not 0 < length <= MAX_MESSAGE:
-            raise pickle.UnpicklingError(f"a message of {length} bytes")
+            raise pickle.UnpicklingError(f"invalid message length {length}")
         key, message = _Unpickler(io.BytesIO(_unpacked(self._cipher.decrypt(self._exactly(length))))).load()
         if key != self._mine:
-            raise pickle.UnpicklingError("an answer to somebody else")
+            raise pickle.UnpicklingError("response belongs to another connection")
         return message
 
     def _exactly(self, count: int) -> bytes:
@@ -315,15 +314,15 @@ class _Conversation:
         return data
 
 
-# --- The consensus as all its members see it, and what may be asked of them: pure judgements, but for `tell` ---
+# --- The whole Raft cluster ---
 
 
 @dataclass(frozen=True)
 class Consensus:
-    """All members side by side.
+    """The views of all members.
 
-    `members` are the addresses ("address:port") that the inventory wants, by host name; `seen` what each host's
-    own member says, or the reason why it says nothing.
+    `members` has the inventory's addresses ("address:port") by host name. `seen` has the status of each host's
+    member, or the reason why it is unknown.
     """
 
     members: Mapping[str, str]
@@ -331,15 +330,15 @@ class Consensus:
 
     @property
     def answering(self) -> dict[str, RaftStatus]:
-        """Return the statuses of the members that answer, by host name."""
+        """Return the statuses of the members that responded, by host name."""
         return {name: status for name, status in self.seen.items() if isinstance(status, RaftStatus)}
 
     @property
     def quorate(self) -> list[str]:
-        """Return the hosts whose member sees a quorum; not those whose leader answers that it sees none.
+        """Return the hosts whose member reports a quorum, unless its leader reports none.
 
-        A member that lost its log counts those it is configured with until a leader has told it of the others. It may
-        take for a quorum what the leader knows is none (seen on the lab, for some seconds, with ghosts).
+        A member that lost its log counts only its configured partners until a leader tells it about the others. With
+        ghost members, it may therefore report a quorum for a few seconds while the leader knows that there is none.
         """
         answering = self.answering
         without = {self.members[name] for name, status in answering.items() if not status.has_quorum}
@@ -347,12 +346,12 @@ class Consensus:
 
     @property
     def with_quorum(self) -> list[str]:
-        """Return the `quorate` hosts whose member names a leader."""
+        """Return the `hosts_with_quorum` whose member knows a leader."""
         return [name for name in self.quorate if self.answering[name].leader]
 
     @property
     def ghosts(self) -> dict[str, list[str]]:
-        """Return the members that the inventory does not know, each with the hosts that count it."""
+        """Return the members that are not in the inventory, each with the hosts that still count it."""
         known, found = set(self.members.values()), dict[str, list[str]]()
         for name, status in self.answering.items():
             for partner in status.partners:
@@ -362,16 +361,16 @@ class Consensus:
 
     @property
     def apart(self) -> list[str]:
-        """Return which members do not answer, and which do not reach which, a line each."""
+        """Return one line for each unresponsive member, and for each partner that a member cannot reach."""
         silent = [f"{name}: {why}" for name, why in self.seen.items() if isinstance(why, str)]
         found = self.answering.items()
         return silent + [
-            f"{name} does not reach {partner}" for name, status in found for partner in status.away
+            f"{name} cannot reach {partner}" for name, status in found for partner in status.away
         ]
 
     @property
     def healthy(self) -> bool:
-        """Return whether every member answers, reaches every other, sees the same leader, and counts no ghost."""
+        """Return whether all members respond, reach each other, agree on the leader, and count no ghost member."""
         statuses = list(self.answering.values())
         whole = len(statuses) == len(self.members) and not any(s.away for s in statuses)
         sizes = {s.size for s in statuses} == {len(self.members)}
@@ -383,7 +382,6 @@ class Consensus:
         )
 
     def document(self) -> dict[str, Any]:
-        """Return it as JSON shows it."""
         return {
             "healthy": self.healthy,
             "quorum": bool(self.with_quorum),
@@ -409,25 +407,25 @@ class Consensus:
 
 
 def addresses(context: Context) -> dict[str, str]:
-    """Return the Raft addresses that the inventory wants, by host name."""
+    """Return the inventory's Raft addresses by host name."""
     return {host.name: f"{host.address}:{context.inventory.ports.raft}" for host in context.inventory.db}
 
 
 def member_fact(context: Context) -> RaftFact:
-    """Return the question to a member, with the password of before too while a rotation of it is not ended."""
+    """Return the fact for a member's status. During an unfinished rotation it also tries the previous password."""
     own = context.credentials.raft_password
     before = context.former.raft_password if context.former else own
     return RaftFact(context.inventory.ports.raft, own, before if before != own else None)
 
 
 def tell(context: Context, host: Reader, words: list[str]) -> Any:
-    """Return the answer of the host's member to a command, as `raft.command` does. Raises `NotKnown`."""
+    """Call `run_raft_command` with the cluster's port and passwords. Raises `NotKnown`."""
     fact = member_fact(context)
     return command(host, fact.port, fact.password, words, former=fact.former)
 
 
 def consensus(facts: Facts, context: Context) -> Consensus:
-    """Return what the members said, from facts that were gathered."""
+    """Return the views of all members, from facts that were already gathered."""
     fact = member_fact(context)
     seen: dict[str, RaftStatus | str] = {}
     for name in context.db_names:
@@ -439,9 +437,9 @@ def consensus(facts: Facts, context: Context) -> Consensus:
 
 
 def holds_without(status: RaftStatus, address: str) -> bool:
-    """Return whether the consensus keeps its quorum, by this member's view, when `address` goes away for a while.
+    """Return whether, in this member's view, Raft keeps its quorum while `address` is down.
 
-    Raft needs more than half of all members it counts, ghosts included (`__onTick` of pysyncobj/syncobj.py).
+    Raft needs more than half of all members that it counts, including ghosts (`__onTick` in pysyncobj/syncobj.py).
     """
     connected = [partner for partner, up in status.partners.items() if up and partner != address]
     present = len(connected) + (status.address != address)
@@ -449,17 +447,17 @@ def holds_without(status: RaftStatus, address: str) -> bool:
 
 
 def why_not_remove(seen: Consensus, address: str) -> str | None:
-    """Return why `address` must not be removed from the consensus, or None.
+    """Return why `address` must not be removed from Raft, or None.
 
-    A member that the inventory wants and that answers would add itself again at once; one that it wants and
-    that does not answer counts for the quorum on purpose.
+    A responding member that is in the inventory would add itself again at once. An unresponsive one that is in the
+    inventory counts towards the quorum on purpose.
     """
     if not seen.with_quorum:
-        return "no member sees a quorum, and only a quorum can change the members"
+        return "Raft has no quorum, which is required to change its members"
     host = next((name for name, wanted in seen.members.items() if wanted == address), None)
     if host and host in seen.answering:
-        return f"{address} is {host}, a member of the inventory that answers"
+        return f"{address} is {host}, which is in the inventory and is responding"
     counted = [name for name, status in seen.answering.items() if address in status.partners]
     if not counted:
-        return f"no member counts {address}"
+        return f"{address} is not a Raft member"
     return None

@@ -1,4 +1,4 @@
-"""What a Patroni or a PgBouncer runs with: read from its own configuration, whoever wrote that."""
+"""Read the names and passwords that a running Patroni or PgBouncer uses, even if kbpg did not configure it."""
 
 from __future__ import annotations
 
@@ -54,15 +54,16 @@ print(json.dumps({
     "roles": {kind: [each.get("username"), each.get("password")] for kind, each in roles.items()},
 }))
 """
-"""Patroni's own reading of its configuration (patroni/config.py, `Config`): files, directories, environment. It runs
-beside the Patroni that is asked about, in its container, with its arguments and its environment."""
+"""Loads the configuration with Patroni's own code (patroni/config.py, `Config`): files, directories and environment.
+It runs in Patroni's container, with the arguments and environment of the running Patroni."""
 
 
 @dataclass(frozen=True)
 class PatroniInUse:
-    """What one Patroni runs with; `rest` is who may change something through its REST API, None for anybody.
+    """The names and passwords that one Patroni uses.
 
-    `roles` are PostgreSQL's by what Patroni needs them for: superuser, replication, rewind.
+    `rest` is the login for write requests to its REST API, None if they need no authentication. `roles` are the
+    PostgreSQL logins by purpose: superuser, replication, rewind.
     """
 
     scope: str
@@ -72,16 +73,15 @@ class PatroniInUse:
     roles: Mapping[str, tuple[str, Secret]] = field(default_factory=dict)
 
     def secrets(self) -> tuple[Secret, ...]:
-        """Return every password."""
         logins = [*self.roles.values(), *([self.rest] if self.rest else [])]
         return (*(password for _, password in logins), *([self.raft] if self.raft else []))
 
 
 @dataclass(frozen=True)
 class PatroniInUseFact(ShellFact[PatroniInUse | None]):
-    """What the container `patroni` runs with, or, where it does not run, what kbpg wrote for it to `secrets`.
+    """The configuration of the running container `patroni` or, if it is not running, kbpg's file `secrets`.
 
-    None where there is neither. Raises `NotKnown` for one whose configuration cannot be read.
+    None if there is neither. Raises `NotKnown` if the container exists but its configuration cannot be read.
     """
 
     secrets: str
@@ -89,7 +89,7 @@ class PatroniInUseFact(ShellFact[PatroniInUse | None]):
 
     @property
     def script(self) -> str:
-        """Return the fragment: the program's JSON, or the file's YAML after a line `file`."""
+        """Print the JSON from `_READ_CONFIG_SCRIPT`, or the line `file` followed by the file's YAML."""
         interpreter = (
             "for p in /proc/[0-9]*; do "
             "w=$(tr '\\0' '\\n' <$p/cmdline 2>/dev/null | head -n 1); "
@@ -106,35 +106,32 @@ class PatroniInUseFact(ShellFact[PatroniInUse | None]):
         )
 
     def parse(self, output: Output) -> PatroniInUse | None:
-        """Read the answer."""
         if output.status == NOTHING_THERE:
             return None
         if not output.ok:
             said = (output.stderr.strip().splitlines() or [f"exit status {output.status}"])[-1]
-            raise NotKnown(f"what Patroni runs with cannot be read: {said}")
+            raise NotKnown(f"could not read the running Patroni's configuration: {said}")
         head, _, rest = output.stdout.partition("\n")
         return _of_file(rest) if head == "file" else _of_program(json.loads(output.stdout))
 
 
 @dataclass(frozen=True)
 class WrittenSecretsFact(ShellFact[PatroniInUse | None]):
-    """What kbpg wrote to `path` for the Patroni of this host; None where there is no such file, or another one."""
+    """The secrets file that kbpg wrote to `path` for Patroni; None if it is missing or in another format."""
 
     path: str
     key = f"written:{PATRONI}"
 
     @property
     def script(self) -> str:
-        """Return the fragment."""
         path = shlex.quote(self.path)
         return f"[ -e {path} ] || exit {NOTHING_THERE}; cat {path}"
 
     def parse(self, output: Output) -> PatroniInUse | None:
-        """Read the answer."""
         if output.status == NOTHING_THERE:
             return None
         if not output.ok:
-            raise NotKnown(f"{self.path} cannot be read: {output.stderr.strip()}")
+            raise NotKnown(f"could not read {self.path}: {output.stderr.strip()}")
         import yaml
 
         try:
@@ -152,7 +149,7 @@ def _of_program(found: Mapping[str, Any]) -> PatroniInUse:
 
 
 def _of_file(text: str) -> PatroniInUse:
-    """Read kbpg's own file; it has no scope and no name."""
+    """Parse kbpg's secrets file, which has no scope and no name."""
     found = yaml.safe_load(text)
     rest = found["restapi"]["authentication"]
     roles = found["postgresql"]["authentication"]
@@ -173,9 +170,9 @@ def _login(user: object, password: object) -> tuple[str, Secret] | None:
 
 @dataclass(frozen=True)
 class PoolerInUseFact(ShellFact[Secret | None]):
-    """The password of `POOLER_USER` in PgBouncer's userlist.txt, in its container or at `path`; None without one.
+    """The password of `POOLER_USER` in PgBouncer's userlist.txt, at `path` or in its container.
 
-    A file that holds a hash does not tell the password.
+    None if the user is not listed, or the file has only a hash.
     """
 
     path: str
@@ -183,7 +180,6 @@ class PoolerInUseFact(ShellFact[Secret | None]):
 
     @property
     def script(self) -> str:
-        """Return the fragment."""
         path = shlex.quote(self.path)
         return (
             f"if [ -r {path} ]; then cat {path}; exit; fi; command -v docker >/dev/null && "
@@ -191,7 +187,7 @@ class PoolerInUseFact(ShellFact[Secret | None]):
         )
 
     def parse(self, output: Output) -> Secret | None:
-        """Read the answer: `"user" "password"` lines, a double quote in them doubled."""
+        """Parse `"user" "password"` lines, in which double quotes are doubled."""
         line = re.compile(rf'^"{POOLER_USER}"\s+"((?:[^"]|"")+)"', re.MULTILINE)
         found = line.search(output.stdout)
         if found is None or re.match(r"md5[0-9a-f]{32}$|SCRAM-SHA-256\$", found[1]):

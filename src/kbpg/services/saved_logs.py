@@ -1,8 +1,8 @@
-"""Logs of former containers: the host keeps them when kbpg replaces or removes a container, and shows them again.
+"""Save the log of a container that kbpg replaces or removes, and read saved logs.
 
-Docker removes a log with its container. So a container that goes is only renamed, which takes no time while clients
-wait for the next one. Once that one runs, the host itself packs the log and removes the container, in the background.
-Until then the log is read from the renamed container, also where the host went down in between.
+Docker deletes a log together with its container. So the old container is only renamed, which is instant while clients
+wait for its replacement. Once that is running, a background job on the host compresses the log and removes the old
+container. Until then the log is read from the renamed container, even if the host went down in between.
 """
 
 from __future__ import annotations
@@ -16,27 +16,27 @@ from kbpg.hosts.host import Writer
 from kbpg.services.layout import layout
 
 LIMIT = 100_000_000
-"""Bytes of all packed logs on a host: the oldest go first. Measured: a full log of PostgreSQL's, 100 MB, is 6 MB."""
+"""Total bytes of saved logs per host; the oldest are deleted first. 100 MB of PostgreSQL log compress to 6 MB."""
 ROOM = 1_000_000_000
-"""Bytes that have to be free for a log to be packed: PostgreSQL's data is on the same disk."""
+"""Bytes that must be free for a log to be saved: PostgreSQL's data is on the same disk."""
 LINES = 2_000_000
-"""Lines of a log that are packed at most: more than kbpg's own containers have, which another's may."""
+"""Lines saved per log. kbpg's own containers keep fewer, but an adopted one may have more."""
 PREFIX = "kbpg-former-"
-"""How the name of a container begins that only waits for its log to be packed: PREFIX, its name, the time."""
+"""A container whose log is waiting to be saved is named with this prefix, its old name and the time."""
 
-# --- A container that goes: renamed, then packed ---
+# --- Saving logs ---
 
 
-# Docker never starts it again: two PostgreSQLs must not work on one directory. What does not stop, or cannot be
-# renamed, goes with its log.
+# Docker must never restart it: two PostgreSQL servers must not share a data directory. A container that cannot be
+# stopped or renamed is removed together with its log.
 _TAKE_AWAY = f"""\
 docker stop --time "$2" "$1" && docker update --restart=no "$1" &&
   docker rename "$1" "{PREFIX}$1-$(date -u +%Y%m%dT%H%M%S.%3NZ)" && exit
 docker rm --force "$1"
 """
-# One at a time on a host, and with what processors have left. ulimit counts blocks of 512 bytes. Docker's logger may
-# not be one that can be read; then, as where the disk is full, the log is lost. Anonymous volumes go too, but not
-# those of a container that kbpg did not start: data may be in them.
+# Runs one at a time per host, at the lowest CPU priority. ulimit counts 512-byte blocks. The log is lost if Docker's
+# logging driver cannot be read or the disk is full. Anonymous volumes are removed too, except those of a container
+# that kbpg did not start, which may hold data.
 _PACK = rf"""
 directory=$1 limit=$2 room=$3 lines=$4
 umask 077
@@ -67,16 +67,16 @@ setsid timeout 900 nice -n 19 sh -c "$@" >/dev/null 2>&1 </dev/null &
 
 @contextlib.contextmanager
 def taken_away(site: Site, container: str, seconds: int) -> Iterator[None]:
-    """Stop a container and take it away before the block; its log is packed after the block, however that ends.
+    """Stop and rename a container before the block, and save its log afterwards, even if the block raises.
 
-    It has so many seconds to end cleanly, and its data stays. Raises `HostError` where it is still there.
+    The container gets `seconds` to stop cleanly, and its data is kept. Raises `HostError` if it could not be removed.
     """
     script = ["sh", "-c", _TAKE_AWAY, "kbpg-take-away", container, str(seconds)]
     site.host.run(script, timeout=seconds + 30)
     try:
         yield
     finally:
-        # A host that is lost is somebody else's error
+        # An unreachable host is reported elsewhere
         with contextlib.suppress(HostError):
             words = (layout(site.context).logs, str(LIMIT), str(ROOM), str(LINES))
             site.host.run(
@@ -85,14 +85,14 @@ def taken_away(site: Site, container: str, seconds: int) -> Iterator[None]:
 
 
 def remove_former(host: Writer) -> None:
-    """Remove the containers whose logs are not packed yet, with their logs."""
+    """Remove the renamed containers whose logs have not been saved yet, together with their logs."""
     asked = ["docker", "ps", "--all", "--quiet", "--filter", f"name={PREFIX}"]
     if found := host.run(asked, check=False).stdout.split():
-        # Docker refuses where the host itself has begun to remove one
+        # Docker refuses if the background job is already removing one
         host.run(["docker", "rm", "--force", "--volumes", *found], check=False)
 
 
-# --- The same logs, read: those of one name, in order ---
+# --- Reading saved logs ---
 
 
 READ = rf"""
@@ -125,5 +125,5 @@ former_lines() {{
   for former in $chosen; do log_of "$former"; done | if [ "$lines" ]; then tail -n "$lines"; else cat; fi
 }}
 """
-"""Functions of sh. They take `directory`, `name` of the container, `from` (a time in UTC as Docker writes it, or "")
-and `lines` (how many, or "")."""
+"""Shell functions. They use the variables `directory`, `name` (of the container), `from` (a UTC time in Docker's
+format, or "") and `lines` (a count, or "")."""

@@ -1,8 +1,7 @@
-"""Files from templates: configuration, Dockerfiles and SQL.
+"""Render templates: configuration files, Dockerfiles and SQL.
 
-Each value goes through the filter of the language it lands in. A `Secret` that meets anything but `reveal` is
-an error rather than `***` in a configuration file, and `reveal` works only in the templates named in
-SECRET_TEMPLATES, whose files are 0600.
+Each value is escaped by the filter for its target language. Using a `Secret` without `reveal` is an error rather than
+`***` in a configuration file, and `reveal` works only in SECRET_TEMPLATES, whose files have mode 0600.
 """
 
 from __future__ import annotations
@@ -33,22 +32,21 @@ if TYPE_CHECKING:
 SECRET_TEMPLATES = frozenset(
     {"backup/pgbackrest.conf.j2", "patroni/secrets.yml.j2", "pgbouncer/userlist.txt.j2"}
 )
-"""Templates that may use the filter `reveal`; what they render is written 0600 and never shown."""
+"""Templates that may use the filter `reveal`. Their output is written with mode 0600 and never shown."""
 
 _YAML_ESCAPED = re.compile(r"[^ !#-\[\]-~]")
 _DOCKER_SPECIAL = re.compile(r'(["\\$])')
 
 
 def templates_directory() -> Path:
-    """Return where the templates are."""
     return shipped("templates")
 
 
 def render(name: str, /, **context: Any) -> str:
-    """Return the text of template `name` (a path below templates/) for `context`.
+    """Render template `name`, a path below templates/.
 
-    Raises jinja2.UndefinedError for a name the context lacks, TypeError for a secret outside `reveal`,
-    ValueError for a value the target language cannot hold (a line break in an ini file, a NUL in SQL).
+    Raises jinja2.UndefinedError for a name that is missing from `context`, TypeError for a secret without `reveal`,
+    and ValueError for a value that the target language cannot represent (a line break in an ini file, a NUL in SQL).
     """
     return _environment().get_template(name).render(**context)
 
@@ -56,7 +54,7 @@ def render(name: str, /, **context: Any) -> str:
 def yaml(value: str | int | float | bool | None) -> str:
     """Return one scalar as YAML on one line: strings double-quoted, all that is not printable ASCII escaped.
 
-    YAML's escapes, not JSON's: JSON writes characters beyond U+FFFF as two halves that YAML reads as two.
+    It uses YAML's escapes: JSON writes a character beyond U+FFFF as a surrogate pair, which YAML reads as two.
     """
     value = _shown(value)
     if value is None:
@@ -67,12 +65,12 @@ def yaml(value: str | int | float | bool | None) -> str:
 
 
 def yaml_block(value: object) -> str:
-    """Return a mapping or list as block YAML in its own order, without a line break at the end."""
+    """Return a mapping or list as block YAML in its original order, without a trailing newline."""
     return pyyaml.safe_dump(value, sort_keys=False, default_flow_style=False, width=1000).rstrip("\n")
 
 
 def sql_literal(value: str) -> str:
-    """Return a string constant, whatever standard_conforming_strings says; raises ValueError for a NUL."""
+    """Return a string constant that is valid with any standard_conforming_strings. Raises ValueError for a NUL."""
     text = _one(_shown(value), "SQL", "\0")
     quoted = text.replace("'", "''")
     return " E'" + quoted.replace("\\", "\\\\") + "'" if "\\" in text else f"'{quoted}'"
@@ -84,30 +82,30 @@ def sql_identifier(value: str) -> str:
 
 
 def pgbouncer_ini(value: object) -> str:
-    """Return a value of a connection string in pgbouncer.ini: single quotes, doubled inside."""
+    """Quote a connection string value for pgbouncer.ini: single quotes, doubled inside."""
     return "'" + _one(str(_shown(value)), "pgbouncer.ini", "\0\n\r").replace("'", "''") + "'"
 
 
 def userlist(value: str) -> str:
-    """Return a field of PgBouncer's userlist.txt: double quotes, doubled inside."""
+    """Quote a field of PgBouncer's userlist.txt: double quotes, doubled inside."""
     return '"' + _one(_shown(value), "userlist.txt", "\0\n\r").replace('"', '""') + '"'
 
 
 def haproxy(value: object) -> str:
-    """Return a word of haproxy.cfg in strong quotes, in which nothing is special but the quote itself."""
+    """Quote a word for haproxy.cfg with strong quotes, in which only the quote itself is special."""
     return "'" + _one(str(_shown(value)), "haproxy.cfg", "\0\n\r").replace("'", "'\\''") + "'"
 
 
 def pgbackrest(value: object) -> str:
-    """Return a value of pgbackrest.conf: all of the line behind the =, but for blanks around it."""
+    """Check a value for pgbackrest.conf, which takes the rest of the line after the = and trims whitespace."""
     text = _one(str(_shown(value)), "pgbackrest.conf", "\0\n\r")
     if text != text.strip():
-        raise ValueError("a value begins or ends with a blank, which pgbackrest.conf cannot hold")
+        raise ValueError("a value begins or ends with whitespace, which is not allowed in pgbackrest.conf")
     return text
 
 
 def fingerprint(value: str) -> str:
-    """Return a key's fingerprint, SHA256:BASE64 as OpenSSH writes it, in hexadecimal digits."""
+    """Convert a key fingerprint from OpenSSH's format SHA256:BASE64 to hexadecimal."""
     digest = value.partition(":")[2]
     return base64.b64decode(digest + "=" * (-len(digest) % 4)).hex()
 
@@ -118,14 +116,14 @@ def dockerfile(value: object) -> str:
 
 
 def reveal(context: Context, secret: Secret) -> str:
-    """Return a secret's value; raises TypeError in a template that SECRET_TEMPLATES does not name."""
+    """Return a secret's value. Raises TypeError in a template that is not in SECRET_TEMPLATES."""
     if context.name not in SECRET_TEMPLATES:
-        raise TypeError(f"{context.name} is no template of a secret file")
+        raise TypeError(f"template {context.name} is not allowed to reveal secrets")
     return secret.reveal()
 
 
 def _compiled() -> BytecodeCache | None:
-    """Return where compiled templates are kept: beside them, as Python keeps its modules, if it may."""
+    """Return the cache of compiled templates: a __pycache__ next to them, if it exists or can be created."""
     from jinja2 import FileSystemBytecodeCache
 
     class Beside(FileSystemBytecodeCache):
@@ -145,7 +143,9 @@ def _environment() -> Environment:
     from jinja2 import Environment, FileSystemLoader, StrictUndefined, pass_context  # 50 ms
 
     environment = Environment(
-        loader=FileSystemLoader([templates_directory()]),  # a path alone costs 40 ms: is it iterable?
+        loader=FileSystemLoader(
+            [templates_directory()]
+        ),  # a bare path costs 40 ms for Jinja's iterable check
         undefined=StrictUndefined,
         bytecode_cache=_compiled(),
         autoescape=False,  # noqa: S701 - no HTML; each language has its own filter
@@ -189,13 +189,13 @@ def _environment() -> Environment:
 
 def _shown(value: Any) -> Any:
     if isinstance(value, Secret):
-        raise TypeError("a secret reaches a file through the filter reveal only")
+        raise TypeError("a secret can be written to a file only with the reveal filter")
     return value
 
 
 def _one(text: str, language: str, refused: str) -> str:
     if any(character in text for character in refused):
-        raise ValueError(f"a value holds a character that {language} cannot hold")
+        raise ValueError(f"a value contains a character that is not allowed in {language}")
     return text
 
 

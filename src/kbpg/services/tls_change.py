@@ -1,7 +1,7 @@
-"""From `tls: off` to `require`, or back, without an outage: whether the hosts still speak the other mode.
+"""Detect a change between `tls: off` and `require`, which is made without an outage.
 
-First everything is made to accept both, then everything to want the new one (docs/adr/0020-tls-modes.md). Each file
-of configuration says for which mode it was written, so a change that was broken off goes on where it was.
+First every service is configured to accept both modes, then to require the new one (docs/adr/0020-tls-modes.md). Each
+configuration file records the mode that it was written for, so an interrupted change can be resumed.
 """
 
 from __future__ import annotations
@@ -19,19 +19,18 @@ from kbpg.hosts.trust import other
 from kbpg.services.layout import layout
 
 BEFORE = "off"
-"""What a file says that says nothing: it was written by a kbpg that did not know TLS."""
+"""The mode of a file that records none: it was written by a version of kbpg without TLS support."""
 
 
 @dataclass(frozen=True)
 class TlsFact(ShellFact[frozenset[str]]):
-    """For which modes those of `paths` that exist were written."""
+    """The TLS modes that the existing files among `paths` were written for."""
 
     paths: tuple[str, ...]
     live = True
 
     @property
     def script(self) -> str:
-        """Return the fragment."""
         names = " ".join(map(shlex.quote, self.paths))
         return (
             f'for file in {names}; do [ -e "$file" ] || continue; '
@@ -39,9 +38,9 @@ class TlsFact(ShellFact[frozenset[str]]):
         )
 
     def parse(self, output: Output) -> frozenset[str]:
-        """Read the answer: a line a file."""
+        """Parse one line per file."""
         if not output.ok:
-            raise NotKnown("the configuration cannot be read")
+            raise NotKnown("could not read the configuration files")
         return frozenset(
             line[2:].strip() or BEFORE for line in output.stdout.splitlines() if line[:2] == "is"
         )
@@ -63,7 +62,7 @@ def _fact(context: Context) -> TlsFact:
 
 
 def asked(context: Context) -> dict[str, list[Fact[object]]]:
-    """Return what tells for which modes the files on each host were written."""
+    """Return, by host, the facts that show which TLS modes its files were written for."""
     return {host.name: [_fact(context)] for host in context.inventory.hosts}
 
 
@@ -75,10 +74,10 @@ def _ask(fact: TlsFact, host: Reader) -> frozenset[str]:
 
 
 def changes(context: Context, hosts: Mapping[str, Reader], known: Knowledge) -> bool:
-    """Return whether some host is still as the other mode wants it. Raises `HostError`.
+    """Return whether any host is still configured for the other mode. Raises `HostError`.
 
-    Who is `known` to have been asked is not asked again.
-    While any host is not yet as this mode wants it, what the hosts trust says that `tls` is changing.
+    Facts that are already in `known` are not read again. While any host is not yet fully configured for the new
+    mode, this sets `trust.changing` on every host.
     """
     mode, fact, found = context.inventory.tls.mode, _fact(context), list[frozenset[str]]()
     gather(hosts, known, asked(context))
@@ -87,7 +86,7 @@ def changes(context: Context, hosts: Mapping[str, Reader], known: Knowledge) -> 
             found.append(Facts(known, name).get(fact))
         except NotKnown as error:
             raise HostError(name, error.reason) from error
-    # A cluster that is taken over may have its files elsewhere, and knows nothing of this authority
+    # An adopted cluster may have its files elsewhere, and does not know kbpg's CA
     foreign = context.adopting and not all(found) and mode != BEFORE
     for trust in [host.trust for host in hosts.values() if host.trust]:
         trust.changing = foreign or any(each - {mode} for each in found)
@@ -95,10 +94,10 @@ def changes(context: Context, hosts: Mapping[str, Reader], known: Knowledge) -> 
 
 
 def in_clear(context: Context, host: Reader) -> bool:
-    """Return whether Patroni on `host` may rightly not speak TLS, so that a password may go to it in clear.
+    """Return whether Patroni on `host` may legitimately lack TLS, so that a password may be sent to it unencrypted.
 
-    So it is while this run changes `tls`, and where its configuration was not yet written for the new mode. Raises
-    `HostError`.
+    That is the case while this run changes `tls`, and if its configuration has not been written for the new mode yet.
+    Raises `HostError`.
     """
     if host.trust and host.trust.changing:
         return True
@@ -107,8 +106,9 @@ def in_clear(context: Context, host: Reader) -> bool:
 
 
 def refuse_part(context: Context, part: str) -> None:
-    """Raise `Refused`: a change of `tls` is made everywhere, or nowhere."""
+    """Raise `Refused`: `tls` must be changed on all hosts and services in one run."""
     raise Refused(
-        f"tls: {context.inventory.tls.mode} is new to these hosts: {part} would change a part of them",
+        f"changing to tls: {context.inventory.tls.mode} affects the whole cluster, but {part} would change only "
+        "part of it",
         hint="kbpg apply-all",
     )

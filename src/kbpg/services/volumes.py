@@ -1,4 +1,4 @@
-"""Volumes that /etc/fstab lists for the cluster's directories, and that are not mounted."""
+"""Find volumes for the cluster's directories that are listed in /etc/fstab but not mounted."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class MissingVolumesFact(ShellFact[Mapping[str, str]]):
 
     @property
     def script(self) -> str:
-        """Return the fragment: the paths without symbolic links, fstab, and what is mounted."""
+        """Print the paths with symbolic links resolved, then fstab, then the current mounts."""
         separator = f"printf '\\n%s\\n' '{_SEPARATOR}'"
         return (
             f"realpath -m -- {shlex.join(self.paths)}; {separator}; cat /etc/fstab 2>/dev/null; {separator}; "
@@ -30,7 +30,6 @@ class MissingVolumesFact(ShellFact[Mapping[str, str]]):
         )
 
     def parse(self, output: Output) -> Mapping[str, str]:
-        """Read the answer."""
         resolved, fstab, mounts = output.stdout.split(f"\n{_SEPARATOR}\n")
         missing = _mount_points(fstab) - _mount_points(mounts) - {PurePosixPath("/")}
         return {
@@ -42,7 +41,7 @@ class MissingVolumesFact(ShellFact[Mapping[str, str]]):
 
 
 def _mount_points(table: str) -> set[PurePosixPath]:
-    """Return the mount points in the format of fstab(5), without those that are only mounted by hand."""
+    """Return the mount points of a table in fstab(5) format, except `noauto` ones."""
     rows = (line.split() for line in table.splitlines() if not line.lstrip().startswith("#"))
     return {
         PurePosixPath(re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), row[1]))
