@@ -1,4 +1,4 @@
-"""The steps, in order. Commands, help texts and documentation derive from this one tuple."""
+"""The installation steps, in order. Commands, help texts and documentation are derived from this tuple."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kbpg.engine.model import Stage, Step
 
 
 def _step(number: int, name: str, summary: str) -> Step:
-    """Return a step; its module, such as `s03_haproxy`, is imported when its stages are wanted."""
+    """Return a step. Its module, such as `s03_haproxy`, is imported only when its stages are needed."""
     module = f"{__name__}.s{number:02d}_{name}"
 
     def stages(context: Context) -> Sequence[Stage]:
@@ -22,7 +22,7 @@ def _step(number: int, name: str, summary: str) -> Step:
 
 ALL: tuple[Step, ...] = (
     _step(0, "credentials", "generate or complete credentials/postgres.env and the certificates"),
-    _step(1, "prepare", "check the hosts, then Docker, directories, kernel settings, clock, firewall"),
+    _step(1, "prepare", "check the hosts; set up Docker, directories, kernel settings, clock, firewall"),
     _step(2, "patroni", "build the Patroni image, start the cluster, wait until it is healthy"),
     _step(3, "haproxy", "HAProxy on the proxies: one port to the primary, one to the replicas"),
     _step(4, "pgbouncer", "PgBouncer on the proxies: transaction pools to the primary"),
@@ -36,6 +36,6 @@ ALL: tuple[Step, ...] = (
         "diagnostics",
         "check the primary, replicas, quorum, pgvector, routes, and a query as the application",
     ),
-    _step(7, "backup", "pgBackRest: repositories, archived WAL, backups on a schedule"),
+    _step(7, "backup", "pgBackRest: repositories, WAL archiving, scheduled backups"),
     _step(8, "monitoring", "metrics exporters on every host, and Prometheus"),
 )

@@ -1,4 +1,4 @@
-"""The images: what they are built from, and the digest that identifies them."""
+"""The container images: their build inputs, and the digest that identifies each."""
 
 from __future__ import annotations
 
@@ -24,23 +24,23 @@ PROMETHEUS_IMAGE = "kbpg-prometheus:latest"
 
 
 def patroni_image(context: Context) -> ImageSpec:
-    """Return PostgreSQL with pgvector, Python and Patroni."""
+    """Return the image with PostgreSQL, pgvector, Python and Patroni."""
     return _spec(context, PATRONI_IMAGE, "patroni/Dockerfile.j2")
 
 
 def proxy_images(context: Context) -> tuple[ImageSpec, ImageSpec]:
-    """Return HAProxy and PgBouncer: one layer below both, so they are built and sent together."""
+    """Return the HAProxy and PgBouncer images. They share a layer, so they are built and transferred together."""
     haproxy = _spec(context, HAPROXY_IMAGE, "haproxy/Dockerfile.j2")
     return haproxy, _spec(context, PGBOUNCER_IMAGE, "pgbouncer/Dockerfile.j2")
 
 
 def exporters_image(context: Context) -> ImageSpec:
-    """Return the exporters: one image for all hosts."""
+    """Return the image with the exporters for all hosts."""
     return _spec(context, EXPORTERS_IMAGE, "monitoring/exporters.Dockerfile.j2")
 
 
 def prometheus_image(context: Context) -> ImageSpec:
-    """Return Prometheus and Alertmanager, with the programs that check their files."""
+    """Return the image with Prometheus, Alertmanager and their configuration checkers."""
     return _spec(context, PROMETHEUS_IMAGE, "monitoring/server.Dockerfile.j2")
 
 
@@ -64,22 +64,22 @@ def _patches(dockerfile: str) -> Mapping[str, bytes]:
 
 
 def inputs(inventory: Inventory, template: str) -> str:
-    """Return the digest that identifies an image: what goes into it, not where it was built.
+    """Return the digest that identifies an image by its contents, wherever it was built.
 
-    A builder's certificate bundle, wheel house or network leave no trace in the programs, so two builders
-    agree on the digest (docs/adr/0002-image-identity.md). `build.revision` is in it: changing that rebuilds.
+    A builder's CA bundle, wheelhouse and network do not affect the installed software, so two builders agree on the
+    digest (docs/adr/0002-image-identity.md). It includes `build.revision`, so changing that forces a rebuild.
     """
     build = inventory.build
     neutral = build.model_copy(update={"ca_bundle": None, "wheels": None, "args": {}})
     text = render(template, inventory=inventory.model_copy(update={"build": neutral}))
-    # Without comments and explanations: rewording them must not restart a cluster
+    # Exclude comments and patch descriptions: rewording them must not restart a cluster
     code = [line for line in text.splitlines() if not line.startswith("#")]
     diffs = [patch.decode().partition("\n--- ")[2] for patch in _patches(text).values()]
     return hashlib.sha256(json.dumps([template, code, diffs, dict(build.args)]).encode()).hexdigest()
 
 
 def _files(inventory: Inventory, dockerfile: str) -> Mapping[str, bytes]:
-    """Return the build context: the Dockerfile, the builder's certificates, its wheel house."""
+    """Return the build context: the Dockerfile, patches, the builder's CA bundle and its wheelhouse."""
     files = {"Dockerfile": dockerfile.encode(), **_patches(dockerfile)}
     if inventory.ca_bundle_path:
         files["ca-bundle.crt"] = build_authorities(inventory.ca_bundle_path)
@@ -89,7 +89,7 @@ def _files(inventory: Inventory, dockerfile: str) -> Mapping[str, bytes]:
 
 
 def build_authorities(path: Path) -> bytes:
-    """Return the certificates that builds trust, as programs read them. Raises `CredentialsError`."""
+    """Return the CA certificates that builds trust, as PEM in UTF-8. Raises `CredentialsError`."""
     try:
         text = text_of(path.read_bytes(), ".crt")
     except (OSError, EncodingError) as error:
@@ -99,7 +99,7 @@ def build_authorities(path: Path) -> bytes:
         ) from error
     if "-----BEGIN" not in text:
         raise CredentialsError(
-            f"{path}: no certificate in it: wanted PEM", hint="correct build.ca_bundle in the inventory"
+            f"{path}: no PEM certificate found", hint="correct build.ca_bundle in the inventory"
         )
     return text.encode("utf-8", "surrogateescape")
 

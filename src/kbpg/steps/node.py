@@ -1,4 +1,4 @@
-"""One db host's Patroni: its files, its container, and that it has loaded them."""
+"""Patroni on one db host: its files, its container, and reloading its configuration."""
 
 from __future__ import annotations
 
@@ -47,11 +47,11 @@ from kbpg.services.postgres import max_connections, shared_memory
 from kbpg.services.templates import render, templates_directory
 from kbpg.steps.images import patroni_image
 
-# --- A host's certificates ---
+# --- Certificates ---
 
 
 PUBLIC = frozenset({CA_FILE, CERTIFICATE})
-"""Files that hold no key, so that a difference may be shown."""
+"""Files without a private key, whose diff may be shown."""
 
 
 class CertificateFile(File):
@@ -59,7 +59,7 @@ class CertificateFile(File):
 
 
 def certificate_files(context: Context, host: Host, *, bundle: bool = False) -> Mapping[str, bytes]:
-    """Return the files by name: apart, or for HAProxy, which reads them so, certificate and key as a `bundle`."""
+    """Return the TLS files by name. With `bundle`, certificate and key share one file, as HAProxy requires."""
     leaf = context.pki.hosts[host.name]
     key = leaf.key.reveal().encode()
     if bundle:
@@ -76,7 +76,7 @@ def certificates(
     bundle: bool = False,
     owner: str = OWNER,
 ) -> list[File]:
-    """Return them as files below `directory`, whose program notes in `marker` what it has loaded."""
+    """Return the TLS files as resources below `directory`. `marker` records what their service has loaded."""
     return [
         CertificateFile(
             f"{directory}/{DIRECTORY}/{name}",
@@ -91,20 +91,20 @@ def certificates(
     ]
 
 
-# --- The wait for a whole cluster: one leader, every other node streaming from it ---
+# --- Waiting for a healthy cluster ---
 
 
 FORM_DEADLINE = 180.0
-"""Seconds until one node leads and the others stream, besides what clones take. Measured on empty hosts: 7 s."""
+"""Seconds until there is a primary and all replicas stream, not counting clones. Measured on empty hosts: 7 s."""
 
 
 def formed(context: Context) -> Probe:
-    """Return the wait for one leader and every other node streaming from it, but for those `--limit` leaves out."""
+    """Return the probe for one primary that all other nodes stream from, except those excluded by `--limit`."""
     names, left = context.db_names, context.left_out
     node = NodeFact(context.inventory.ports.patroni)
 
     def lacking(facts: Facts) -> list[str]:
-        """Return who neither leads nor streams. Raises `NotKnown`."""
+        """Return the replicas that are not streaming. Raises `NotKnown`."""
         leader = patroni.leader_of(facts, node, names)
         streaming = patroni.streaming_of(facts, node, leader, names)
         return [name for name in names if name != leader and name not in streaming]
@@ -112,8 +112,8 @@ def formed(context: Context) -> Probe:
     def see(facts: Facts) -> State:
         away = lacking(facts)
         if left:
-            return {"leaders": 1, "not streaming": ", ".join(n for n in away if n not in left) or "none"}
-        return {"leaders": 1, "streaming": len(names) - 1 - len(away)}
+            return {"primaries": 1, "not streaming": ", ".join(n for n in away if n not in left) or "none"}
+        return {"primaries": 1, "streaming": len(names) - 1 - len(away)}
 
     def remarks(facts: Facts) -> list[str]:
         try:
@@ -122,21 +122,21 @@ def formed(context: Context) -> Probe:
             return []
         missing = [name for name in away if name in left]
         streaming = f"{len(names) - 1 - len(away)} of {len(names) - 1} replicas streaming"
-        return [f"{streaming}; {', '.join(missing)} {verb(missing)} left out by --limit"] if missing else []
+        return [f"{streaming}; {', '.join(missing)} {verb(missing)} excluded by --limit"] if missing else []
 
     def evidence(site: Site) -> list[str]:
         lines = []
         for name in names:
             found = site.facts.known(node, name)
-            shown = f"{found.role}, {found.state}" if found else "no answer from Patroni"
+            shown = f"{found.role}, {found.state}" if found else "Patroni is not responding"
             lines += [f"{name}: {shown}", *(f"  {line}" for line in log_lines(site, PATRONI, name))]
         return lines
 
     title = f"1 leader, {len(names) - 1} streaming"
-    wanted: State = {"leaders": 1, "streaming": len(names) - 1}
+    wanted: State = {"primaries": 1, "streaming": len(names) - 1}
     if left:
         title = f"1 leader, the others streaming, {', '.join(left)} left out by --limit"
-        wanted = {"leaders": 1, "not streaming": "none"}
+        wanted = {"primaries": 1, "not streaming": "none"}
     sources = [(name, node) for name in names]
     return Probe(
         title,
@@ -151,27 +151,26 @@ def formed(context: Context) -> Probe:
 
 
 def verb(names: list[str]) -> str:
-    """Return "is" or "are"."""
     return "is" if len(names) == 1 else "are"
 
 
-# --- Patroni's files and container on one db host ---
+# --- Patroni's files and container ---
 
 
 SECRETS = "secrets.yml"
-"""Patroni merges all files of its directory; the passwords are in this one alone."""
+"""The only file with passwords. Patroni merges all files in its configuration directory."""
 WATCHDOG = "watchdog.py"
-"""Starts Patroni, and ends a leader whose Patroni stands still: docs/adr/0016-watchdog.md."""
+"""Starts Patroni, and kills a primary whose Patroni hangs: docs/adr/0016-watchdog.md."""
 RELOAD_POSTGRESQL = '[ ! -e "$PGDATA/postmaster.pid" ] || kill -HUP "$(head -n 1 "$PGDATA/postmaster.pid")"'
 ROUND_MARGIN = 1.0
-"""Seconds by which a round of Patroni may be late before a reload that was asked for counts as done."""
+"""Seconds by which Patroni's HA loop may be late before a requested reload counts as done."""
 TLS_MARGIN = 10.0
-"""Seconds besides two rounds of Patroni for its REST API to speak as its files say."""
-FORMER = "it still shows its former certificate"
+"""Seconds, on top of two HA loop cycles, for Patroni's REST API to apply its new TLS settings."""
+FORMER = "it still presents its previous certificate"
 
 
 class NodeContainer(Container):
-    """Patroni's container: one that leads is replaced after a switchover."""
+    """Patroni's container. On the primary it is replaced after a switchover."""
 
     def __init__(self, spec: ContainerSpec, config: Configuration, node: NodeFact) -> None:
         super().__init__(spec, DB_CONTAINERS, config)
@@ -179,12 +178,12 @@ class NodeContainer(Container):
         self.facts = (*self.facts, node)
 
     def impact(self, change: Change, facts: Facts) -> Impact:
-        """Return SWITCHOVER where a leader is replaced."""
+        """Return SWITCHOVER if the primary's container is replaced."""
         impact = super().impact(change, facts)
         return impact if impact < Impact.RESTART else node_impact(facts, self._node)
 
     def undo(self, site: Site, change: Change) -> Undo | None:
-        """Return nothing: while writes are away no node is restarted that may be needed for them."""
+        """Do not roll back: during a write outage, do not restart a node that may be needed to end it."""
         return None
 
 
@@ -192,19 +191,19 @@ def files_of(context: Context, host: Host) -> list[File]:
     """Return the files that Patroni on `host` reads when it starts and at every reload."""
     marker = layout(context).marker(PATRONI)
     own = [_file(context, name, text, marker) for name, text in _contents(context, host).items()]
-    # the certificates first: what is written after them names them
+    # Certificates first, because the other files refer to them
     return [*certificates(context, host, layout(context).patroni, marker), *own]
 
 
 def node_of(context: Context, host: Host) -> list[Placed]:
-    """Return the container on `host`, that its memory has no limit (ADR 0019), and that it has loaded its files."""
+    """Return the resources for Patroni on `host`: the container, no memory limit (ADR 0019), and the reload."""
     container, loaded = _program(context, host)
     limit = MemoryLimit(container.spec, DB_CONTAINERS)
     return [Placed(host.name, resource) for resource in (container, limit, loaded)]
 
 
 def ahead_of(context: Context, host: Host) -> Placed:
-    """Return the reload of a Patroni that will be restarted: its pg_hba knows new hosts before they want to clone."""
+    """Return an early reload of a Patroni that will be restarted, so that pg_hba admits new hosts when they clone."""
     container, loaded = _program(context, host)
     return Placed(host.name, LoadedAhead(loaded, container, NodeFact(context.inventory.ports.patroni)))
 
@@ -229,7 +228,7 @@ def _contents(context: Context, host: Host) -> dict[str, bytes]:
 
 
 def settings_of(context: Context, host: Host) -> str:
-    """Return Patroni's configuration on `host`, but for the passwords."""
+    """Return Patroni's configuration on `host`, without the passwords."""
     return render(
         "patroni/patroni.yml.j2",
         inventory=context.inventory,
@@ -240,7 +239,7 @@ def settings_of(context: Context, host: Host) -> str:
 
 
 def secrets_of(context: Context, host: Host) -> str:
-    """Return Patroni's passwords, as it reads them on `host`."""
+    """Return Patroni's secrets file on `host`."""
     return render(
         "patroni/secrets.yml.j2",
         inventory=context.inventory,
@@ -288,8 +287,8 @@ def _container(context: Context, host: Host) -> ContainerSpec:
         ),
         stop_timeout=PATRONI_STOP,
         shm_size=shared_memory(context.inventory),
-        # The first: the socket, password files of Patroni's and of `kbpg psql`. The second: what initdb and
-        # patronictl write for themselves, and Python's temporary files.
+        # /run/postgresql: the socket, and the password files of Patroni and `kbpg psql`. /tmp: the temporary files
+        # of initdb, patronictl and Python.
         tmpfs=(memory("/run/postgresql", 16, "0755"), memory("/tmp", 64, "1777")),  # noqa: S108
         restart_for=_restart_for(context, host),
         user=OWNER,
@@ -311,7 +310,7 @@ def _ready(address: str, superuser: str) -> str:
 
 
 def _restart_for(context: Context, host: Host) -> str:
-    """Return a digest of what is read only at the start: name, scope, Raft's addresses, the watchdog."""
+    """Return a digest of what is read only at startup: name, scope, Raft addresses and the watchdog."""
     ports = context.inventory.ports
     members = sorted(f"{each.address}:{ports.raft}" for each in context.inventory.db)
     parts = [context.inventory.cluster.name, host.name, host.address, ports.patroni, *members]
@@ -320,12 +319,12 @@ def _restart_for(context: Context, host: Host) -> str:
 
 
 def _reload(context: Context, site: Site) -> None:
-    """Ask Patroni to read its files. Raises `HostError`, with its log where it does not answer.
+    """Make Patroni reload its files. Raises `HostError`, with its log if it is not responding.
 
-    One that only starts answers nobody before Raft has a quorum, which may need the other nodes. It has read
-    the files if its container was started after they were written, as when a run was killed between the two. One
-    that does not know this password yet, or whose certificate has expired, gets SIGHUP, which needs neither: tini,
-    the container's first process, passes it on.
+    A starting Patroni does not respond until Raft has a quorum, which may need the other nodes. It has already read
+    the files if its container started after they were written, as when an earlier run was killed in between. A
+    Patroni that does not know the new password yet, or whose certificate has expired, gets SIGHUP instead, which
+    tini, the container's PID 1, forwards.
     """
     try:
         change_by_rest(context, site.host, "POST", "/reload", {})
@@ -339,16 +338,16 @@ def _reload(context: Context, site: Site) -> None:
         else:
             error.detail = (*error.detail, *log_lines(site, PATRONI))
             raise
-    # Patroni reloads PostgreSQL where its settings have changed; a renewed certificate is none
+    # Patroni reloads PostgreSQL only if its settings have changed, not for a renewed certificate
     site.host.run(["docker", "exec", PATRONI, "sh", "-c", RELOAD_POSTGRESQL])
     _await_tls(context, site)
 
 
 def _reload_former(context: Context, site: Site) -> None:
-    """Let Patroni and PostgreSQL load files that were put back, the certificate included. Raises `HostError`.
+    """Make Patroni and PostgreSQL reload the rolled-back files, including the certificate. Raises `HostError`.
 
-    The signal needs no password, and Patroni may know another one by now. It takes a certificate only in a round that
-    finds nothing else changed (see `_await_tls`).
+    This uses a signal, because Patroni may have a different password by now. It loads a certificate only in a cycle
+    in which nothing else has changed (see `_wait_for_rest_tls`).
     """
     port, path = context.inventory.ports.patroni, f"{layout(context).patroni}/tls/{CERTIFICATE}"
     wanted = "".join(site.host.run(["cat", path]).stdout.split())
@@ -364,15 +363,15 @@ def _reload_former(context: Context, site: Site) -> None:
                 if shown is None or "".join(shown.split()) in wanted:
                     return
             time.sleep(0.2)
-    raise HostError(site.place, "Patroni's REST API did not take its former certificate")
+    raise HostError(site.place, "Patroni's REST API did not reload its previous certificate")
 
 
 def _await_tls(context: Context, site: Site) -> None:
-    """Wait until the REST API speaks as its files say: it loads them in Patroni's next round. Raises `HostError`.
+    """Wait until the REST API applies its TLS settings, in Patroni's next HA loop cycle. Raises `HostError`.
 
-    Where they have another certificate, too: it closes its port to take it, and whoever asks then hears nobody. It
-    takes none in a round that finds its configuration changed as well (`local or sighup and
-    reload_local_certificate()`, patroni/__main__.py, 4.1.5), so after such a round it is asked to reload once more.
+    Also wait for a new certificate: Patroni closes its port to load it, and requests fail meanwhile. It does not load
+    one in a cycle in which its configuration has changed too (`local or sighup and reload_local_certificate()`,
+    patroni/__main__.py, 4.1.5), so after such a cycle it is reloaded once more.
     """
     one_round = context.inventory.timers.loop_wait + ROUND_MARGIN
     began = asked = time.monotonic()
@@ -389,7 +388,7 @@ def _await_tls(context: Context, site: Site) -> None:
             problem = str(error) or type(error).__name__
         now = time.monotonic()
         if now - began > 2 * one_round + TLS_MARGIN:
-            raise HostError(site.place, f"Patroni's REST API did not take its new settings: {problem}")
+            raise HostError(site.place, f"Patroni's REST API did not apply its new settings: {problem}")
         if problem == FORMER and now - asked > one_round:
             site.host.run(signalled(PATRONI, "HUP"))
             asked = now
@@ -397,9 +396,9 @@ def _await_tls(context: Context, site: Site) -> None:
 
 
 def _behind(context: Context, host: str, shown: str | None) -> str:
-    """Return what a REST API that shows this certificate (PEM; None: none) has not taken of its files yet, or ""."""
+    """Return how a REST API that presents certificate `shown` (PEM; None without TLS) is out of date, or ""."""
     if (shown is not None) != context.tls.rest:
-        return "it still speaks TLS" if shown else "it does not speak TLS"
+        return "it still uses TLS" if shown else "it does not use TLS"
     own = "".join(context.pki.hosts[host].certificate.decode().split())
     return "" if not shown or "".join(shown.split()) in own else FORMER
 

@@ -1,4 +1,4 @@
-"""The parts of the steps that a rotation of passwords or certificates applies."""
+"""The parts of the steps that a password or certificate rotation applies."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from kbpg.steps.node import CertificateFile, files_of
 from kbpg.steps.settings import titled
 
 REPLAY_DEADLINE = 10.0
-"""Seconds for the replicas to replay a new verifier while clients wait: half the bound of the pause; a replica that
-streams takes milliseconds."""
+"""Seconds for the replicas to replay a new verifier while clients are paused: half the limit of the pause. A
+streaming replica takes milliseconds."""
 GATES = (
     s02_patroni.NOT_PAUSED,
     s02_patroni.NO_REBUILD_LEFT,
@@ -29,8 +29,8 @@ GATES = (
 """Titles of the stages of step 02 that are requirements."""
 ROLES = (s02_patroni.SUPERUSER, s02_patroni.ROLES)
 LOADED = (s02_patroni.NODES, s02_patroni.FORMED)
-"""Titles of the stages of step 02 around Patroni's files, in the order of a rotation: what logs in with an old
-password is refused from the ALTER ROLE on, so the files follow at once. `nodes` reloads one Patroni after another."""
+"""Titles of the stages of step 02 that follow the writing of Patroni's files. Logins with an old password fail from
+the ALTER ROLE on, so the files are written immediately after it. `nodes` reloads one Patroni at a time."""
 
 
 def servers(context: Context) -> Sequence[Stage]:
@@ -43,7 +43,7 @@ def servers(context: Context) -> Sequence[Stage]:
 
 
 def node_file(host: str) -> Step:
-    """Return the step that writes Patroni's files on one db host; nothing is loaded."""
+    """Return the step that writes Patroni's files on one db host, without a reload."""
 
     def stages(context: Context) -> Sequence[Stage]:
         files = files_of(context, context.inventory.host(host))
@@ -53,22 +53,22 @@ def node_file(host: str) -> Step:
 
 
 def pooler_file(context: Context) -> Sequence[Stage]:
-    """Return the stages that write PgBouncer's files; nothing is loaded."""
+    """Return the stages that write PgBouncer's files, without a reload."""
     return (Stage("userlist", _pooler_nodes(context, File)),)
 
 
 def pooler_switch(context: Context) -> Sequence[Stage]:
-    """Return the stages that belong into one pause of the clients: the auth role, the reload, the role on every node.
+    """Return the stages to run within one client pause: change the auth role, reload, wait for the replicas.
 
-    The reload does not wait for the nodes: one that lags must not keep PgBouncer from the leader.
+    The reload does not wait for the replicas: a lagging one must not keep PgBouncer from connecting to the primary.
     """
     (role,) = titled(s04_pgbouncer.stages(context), (s04_pgbouncer.ROLE,))
     seen = Stage("role on every node", (Placed(CLUSTER, _replayed(context)),))
-    return (role, Stage("loaded", _pooler_nodes(context, Loaded)), seen)
+    return (role, Stage("reload", _pooler_nodes(context, Loaded)), seen)
 
 
 def answers(context: Context) -> Sequence[Stage]:
-    """Return the wait until every PgBouncer serves."""
+    """Return the stage that waits until every PgBouncer serves queries."""
     return titled(s04_pgbouncer.stages(context), (s04_pgbouncer.ANSWERS,))
 
 
@@ -78,7 +78,7 @@ def applications(context: Context) -> Sequence[Stage]:
 
 
 def logins(context: Context) -> Sequence[Stage]:
-    """Return the stage that lets PgBouncer know the verifiers of roles."""
+    """Return the stage that gives PgBouncer the roles' verifiers."""
     return (s04_pgbouncer.logins(context),)
 
 
@@ -106,15 +106,15 @@ def certificate_steps(context: Context) -> list[Step]:
 
 
 def _pooler_nodes(context: Context, kind: type[Resource]) -> tuple[Placed, ...]:
-    """Return the resources of this kind of PgBouncer's nodes: the rest of that stage does not belong into a pause."""
+    """Return the resources of this kind from PgBouncer's `nodes` stage, the rest of which must not run in a pause."""
     (nodes,) = titled(s04_pgbouncer.stages(context), (s04_pgbouncer.NODES,))
     return tuple(item for item in nodes.items if isinstance(item.resource, kind))
 
 
 def _replayed(context: Context) -> Probe:
-    """Return the wait until every node has the auth role as the leader has it.
+    """Return the probe that every node has the primary's verifier for the auth role.
 
-    PgBouncer looks the passwords of readers up on replicas: one that has not replayed it would refuse PgBouncer.
+    PgBouncer looks up the passwords of read-only clients on replicas, and one that lags would reject its login.
     """
     fact, names = RolesFact(context.superuser()), context.db_names
 
@@ -129,9 +129,9 @@ def _replayed(context: Context) -> Probe:
 SERVERS_STEP = Step(2, "patroni", "passwords that the db hosts log in with", servers)
 POOLER_FILE_STEP = Step(4, "pgbouncer", "PgBouncer's files", pooler_file)
 POOLER_SWITCH_STEP = Step(4, "pgbouncer", "PgBouncer's password", pooler_switch)
-ANSWERS_STEP = Step(4, "pgbouncer", "every PgBouncer serves", answers)
+ANSWERS_STEP = Step(4, "pgbouncer", "wait until every PgBouncer serves queries", answers)
 APPLICATIONS_STEP = Step(5, "pgvector", "passwords that applications log in with", applications)
-LOGINS_STEP = Step(4, "pgbouncer", "passwords that PgBouncer knows", logins)
+LOGINS_STEP = Step(4, "pgbouncer", "PgBouncer's password verifiers", logins)
 CONSUMERS_STEP = Step(8, "monitoring", "passwords that other services log in with", consumers)
 EVERYTHING = (
     SERVERS_STEP,
@@ -142,4 +142,4 @@ EVERYTHING = (
     LOGINS_STEP,
     CONSUMERS_STEP,
 )
-"""What must be as the old file wants it before a rotation begins: then it changes passwords, and nothing else."""
+"""These must match the old credentials file before a rotation begins, so that it changes nothing but passwords."""

@@ -1,4 +1,4 @@
-"""Step 01: whether the hosts are fit, all checks at once; then Docker, directories, sysctls, clock, firewall."""
+"""Step 01: run all preflight checks at once, then set up Docker, directories, sysctls, clock and firewall."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def stages(context: Context) -> Sequence[Stage]:
         found.append(Stage("sysctls", tuple(p for host in hosts for p in _sysctls(host))))
     if prepare.clock == "managed":
         found.append(Stage("clock", tuple(Placed(host.name, TimeService()) for host in hosts)))
-    # Before step 02: a new host is let in by all others before it joins
+    # Before step 02: the other hosts must admit a new host before it joins
     if prepare.firewall == "managed":
         found.append(Stage("nftables", tuple(Placed(host.name, Nftables()) for host in hosts)))
     found.append(Stage("firewall", tuple(p for host in hosts for p in _firewall(context, host))))
@@ -66,7 +66,7 @@ def stages(context: Context) -> Sequence[Stage]:
 
 
 def needs(context: Context, host: Host) -> Needs:
-    """Return what the host's role asks of it."""
+    """Return the ports, open files and directories that the host's role requires."""
     paths, inventory = layout(context), context.inventory
     if host.role == "db":
         backup = inventory.backup.repositories if inventory.backup else ()
@@ -100,7 +100,7 @@ def _proxy_ports(context: Context, host: Host) -> tuple[Needed, ...]:
     keeps = context.inventory.repository_host == host
     return (
         *([Needed(ports.backup, "pgBackRest's server", PGBACKREST, (host.address,))] if keeps else []),
-        Needed(ports.primary, "HAProxy to the leader", HAPROXY, clients),
+        Needed(ports.primary, "HAProxy to the primary", HAPROXY, clients),
         Needed(ports.replicas, "HAProxy to the replicas", HAPROXY, clients),
         Needed(ports.stats, "HAProxy's statistics", HAPROXY, (host.address,)),
         Needed(ports.pgbouncer, "PgBouncer", PGBOUNCER, clients),
@@ -112,9 +112,9 @@ def _metrics_ports(context: Context, host: Host) -> tuple[Needed, ...]:
         return ()
     ports, at = context.inventory.ports, (host.address,)
     program = (
-        Needed(ports.postgresql_metrics, "metrics of PostgreSQL", POSTGRESQL_METRICS, at)
+        Needed(ports.postgresql_metrics, "PostgreSQL metrics", POSTGRESQL_METRICS, at)
         if host.role == "db"
-        else Needed(ports.pgbouncer_metrics, "metrics of PgBouncer", PGBOUNCER_METRICS, at)
+        else Needed(ports.pgbouncer_metrics, "PgBouncer metrics", PGBOUNCER_METRICS, at)
     )
     server = (
         Needed(ports.prometheus, "Prometheus", PROMETHEUS, (LOOPBACK,)),
@@ -122,7 +122,7 @@ def _metrics_ports(context: Context, host: Host) -> tuple[Needed, ...]:
     )
     here = context.inventory.monitoring_host == host
     return (
-        Needed(ports.host_metrics, "metrics of the host", HOST_METRICS, at),
+        Needed(ports.host_metrics, "host metrics", HOST_METRICS, at),
         program,
         *(server if here else ()),
     )
@@ -145,19 +145,19 @@ def _directories(context: Context, host: Host) -> list[Placed]:
             Directory(f"{paths.patroni}/{DIRECTORY}", owner=OWNER, mode=0o700),
             DataDirectoryOwner(paths.pgdata, uid=uid, gid=gid),
         ]
-        if context.inventory.backup:  # PostgreSQL's container has it from the beginning
+        if context.inventory.backup:  # PostgreSQL's container mounts it from its first start
             resources.append(Directory(paths.backup, owner=OWNER, mode=0o700))
     else:
-        # Who runs in the containers has to come in; the files with passwords are 0600 themselves.
+        # The container user must be able to enter these; the files with passwords are 0600 themselves.
         for path in (paths.haproxy, paths.pgbouncer):
             resources += [Directory(path), Directory(f"{path}/{DIRECTORY}", owner=OWNER, mode=0o700)]
     return [Placed(host.name, resource) for resource in resources]
 
 
 def _docker_restarts(context: Context, host: Host) -> list[Placed]:
-    """Return what lets containers go on while Docker restarts, and ends them in order when the host shuts down.
+    """Return the resources that keep containers running while Docker restarts, and stop them in order at shutdown.
 
-    The second also where the inventory leaves daemon.json alone: it may have the setting all the same.
+    The shutdown unit is installed even if kbpg does not manage daemon.json, which may enable live-restore anyway.
     """
     paths = layout(context)
     script = (templates_directory() / "docker/end-containers.sh").read_bytes()
@@ -191,9 +191,9 @@ def _sysctls(host: Host) -> list[Placed]:
 
 
 def _firewall(context: Context, host: Host) -> list[Placed]:
-    """Return the rules, then their file and the unit that loads it at boot; with `off` that none of it is there.
+    """Return the rules, then their file and the unit that loads it at boot; with `off`, their removal.
 
-    In this order: what has not proved to leave SSH alone must not come back at the next boot.
+    The order matters: rules must not be loaded at the next boot until they are known not to block SSH.
     """
     inventory = context.inventory
     path = firewall.rules_path(inventory)
@@ -206,6 +206,6 @@ def _firewall(context: Context, host: Host) -> list[Placed]:
             FirewallUnit(firewall.unit_file(inventory)),
         ]
     else:
-        # The unit first: stopped, it would take the rules with it, and started again bring them back
+        # The unit first: stopping it would remove the rules, and starting it again would bring them back
         resources = [FirewallUnit(), FirewallRules(), File(path, b"", absent=lambda _: True)]
     return [Placed(host.name, resource) for resource in resources]

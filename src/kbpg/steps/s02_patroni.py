@@ -1,4 +1,4 @@
-"""Step 02: the Patroni image, one container on each db host, and a cluster of them."""
+"""Step 02: build the Patroni image, start a container on each db host, and form the cluster."""
 
 from __future__ import annotations
 
@@ -47,20 +47,19 @@ from kbpg.steps.images import patroni_image
 from kbpg.steps.node import ahead_of, files_of, formed, node_of
 from kbpg.steps.s03_haproxy import reload as reload_haproxy
 
-NOT_PAUSED, NO_REBUILD_LEFT, REPLICAS = "not paused", "no rebuild left", "replicas"
-RAFT_PASSWORD = "password of Raft"  # noqa: S105 (a title)
-"""Titles of the gates, which are requirements."""
+NOT_PAUSED, NO_REBUILD_LEFT, REPLICAS = "not paused", "no unfinished Raft rebuild", "replicas"
+RAFT_PASSWORD = "Raft password"  # noqa: S105 (a title)
+"""Titles of the stages that are requirements."""
 NODES, FORMED, SUPERUSER, CONFIGURATION = "nodes", "cluster", "superuser", "configuration"
 RESTARTS, ROLES = "restarts", "roles"
-"""Titles of stages that procedures take by themselves."""
+"""Titles of the stages that other operations select."""
 
 
 def stages(context: Context) -> Sequence[Stage]:
-    """Return the stages of step 02."""
     names = context.db_names
     node = NodeFact(context.inventory.ports.patroni)
     image, needed = patroni_image(context), wanted_locales(context.inventory)
-    # Who keeps backups needs it later, in step 07: sent together it costs less
+    # The repository host needs the image in step 07, and it is cheaper to transfer it now
     keepers = [host.name] if (host := context.inventory.repository_host) else []
     return (
         Stage(NOT_PAUSED, tuple(Placed(name, NotPaused(context)) for name in names), requirement=True),
@@ -78,7 +77,10 @@ def stages(context: Context) -> Sequence[Stage]:
         *(_adopting(context) if context.adopting else _claiming(context)),
         Stage(FORMED, (Placed(CLUSTER, formed(context)),)),
         Stage("identity", tuple(Placed(name, Identified(context, node)) for name in names)),
-        Stage("born", (Placed(context.inventory.first_db.name, RemovedFile(_bootstrap(context).path)),)),
+        Stage(
+            "finish bootstrap",
+            (Placed(context.inventory.first_db.name, RemovedFile(_bootstrap(context).path)),),
+        ),
         Stage(SUPERUSER, (Placed(CLUSTER, SuperuserAccess(context)),)),
         Stage(CONFIGURATION, (Placed(CLUSTER, DynamicConfig(context)),)),
         Stage(
@@ -91,41 +93,43 @@ def stages(context: Context) -> Sequence[Stage]:
 
 
 def _empty(context: Context) -> Stage:
-    """Return the requirement of an initial restore, empty db hosts; or that none was interrupted."""
+    """Return the requirement that the db hosts are empty for an initial restore, or that none was interrupted."""
     if context.initial_data:
         return Stage(
-            "nothing there", tuple(Placed(n, Unborn(context)) for n in context.db_names), requirement=True
+            "db hosts are empty",
+            tuple(Placed(n, Unborn(context)) for n in context.db_names),
+            requirement=True,
         )
     first = context.inventory.first_db.name
     return Stage("no interrupted restore", (Placed(first, NoInterruptedRestore(context)),), requirement=True)
 
 
 def _claiming(context: Context) -> Sequence[Stage]:
-    """Return how the nodes of kbpg's own cluster come into being, or are changed."""
+    """Return the stages that create or update the nodes of a cluster that kbpg manages."""
     hosts = context.inventory.db
     files = tuple(Placed(host.name, file) for host in hosts for file in files_of(context, host))
     nodes = tuple(p for host in hosts for p in node_of(context, host))
     return (
-        Stage("names", tuple(Placed(name, _names(context)) for name in context.proxy_names)),
+        Stage("certificate names", tuple(Placed(name, _names(context)) for name in context.proxy_names)),
         Stage("files", files),
-        Stage("claim", tuple(Placed(host.name, Claimed(context)) for host in hosts)),
-        Stage("birth", (Placed(context.inventory.first_db.name, _bootstrap(context)),)),
-        Stage("versions before", (Placed(CLUSTER, VersionsBefore(context)),)),
-        Stage("ahead", tuple(ahead_of(context, host) for host in hosts)),
+        Stage("ownership record", tuple(Placed(host.name, Claimed(context)) for host in hosts)),
+        Stage("bootstrap", (Placed(context.inventory.first_db.name, _bootstrap(context)),)),
+        Stage("previous versions", (Placed(CLUSTER, VersionsBefore(context)),)),
+        Stage("reload before restart", tuple(ahead_of(context, host) for host in hosts)),
         Stage(NODES, nodes, OneNodeAtATime(context)),
     )
 
 
 def _names(context: Context) -> CheckedNames:
-    """Return that HAProxy takes the certificates that db hosts with other names are about to get."""
+    """Return the resource that makes HAProxy accept the new certificates of renamed db hosts."""
     return CheckedNames(context, partial(reload_haproxy, context))
 
 
 def _adopting(context: Context) -> Sequence[Stage]:
-    """Return how the nodes of a proven cluster become kbpg's (docs/adopting.md).
+    """Return the stages that adopt the nodes of a verified existing cluster (docs/adopting.md).
 
-    The roles come first: a node that was replaced logs in with the passwords of the credentials file. A host is
-    recorded only then, and its files are written when its turn comes, since the old container may mount them.
+    The roles come first, because a replaced node logs in with the passwords from the credentials file. Only then are
+    the hosts recorded. A host's files are written when its turn comes, since the old container may mount them.
     """
     hosts, credentials = context.inventory.db, context.credentials
     roles = [*_roles(context), Role(context, credentials.app_user, credentials.app_password)]
@@ -135,20 +139,20 @@ def _adopting(context: Context) -> Sequence[Stage]:
         return [*(Placed(host.name, each) for each in before), *node_of(context, host)]
 
     return (
-        Stage("roles in use", tuple(Placed(CLUSTER, role) for role in roles)),
-        Stage("rewind in use", (Placed(CLUSTER, RewindRights(context, REWIND_USER)),)),
-        Stage("handover", (Placed(CLUSTER, HandoverFirst(context)),)),
+        Stage("existing roles", tuple(Placed(CLUSTER, role) for role in roles)),
+        Stage("pg_rewind privileges", (Placed(CLUSTER, RewindRights(context, REWIND_USER)),)),
+        Stage("switchover", (Placed(CLUSTER, HandoverFirst(context)),)),
         Stage("adopt", tuple(Placed(host.name, Adopted(context)) for host in hosts)),
         Stage(NODES, tuple(p for host in hosts for p in adopted(host)), AdoptionOrder(context)),
-        Stage("adopted", tuple(Placed(host.name, AdoptionDone(context)) for host in hosts)),
+        Stage("finish adoption", tuple(Placed(host.name, AdoptionDone(context)) for host in hosts)),
     )
 
 
 def _bootstrap(context: Context) -> File:
-    """Return the file that only the first db host has, and only until the cluster is born.
+    """Return bootstrap.yml, which exists only on the first db host and only until the cluster is initialized.
 
-    Patroni initialises a cluster wherever it is; a later stage removes it, so that nothing gives birth twice. A
-    Patroni that was started without it has to reload to see it: hence the marker.
+    Patroni initializes a cluster wherever this file exists, so a later stage removes it to prevent a second initdb. A
+    Patroni that was started without it must reload to see it, hence the marker.
     """
 
     def content(facts: Facts) -> bytes:
@@ -170,7 +174,7 @@ def _bootstrap(context: Context) -> File:
 
 
 def _roles(context: Context) -> list[Role]:
-    """Return the roles that Patroni made when the cluster was born: their passwords must stay in step."""
+    """Return the roles that Patroni created at bootstrap, whose passwords must match the credentials file."""
     credentials = context.credentials
     return [
         # initdb gives its superuser REPLICATION too

@@ -1,4 +1,4 @@
-"""Step 03: HAProxy on each proxy, 5432 to the leader and 5433 to the replicas."""
+"""Step 03: HAProxy on each proxy, with port 5432 to the primary and 5433 to the replicas."""
 
 from __future__ import annotations
 
@@ -45,46 +45,45 @@ from kbpg.steps.node import certificate_files, certificates
 
 CHECKED = CheckedFact()
 ROUTE_DEADLINE = 30.0
-"""Seconds until HAProxy has found the leader: two good checks, so about a second."""
+"""Seconds for HAProxy to find the primary. It needs two successful health checks, about a second."""
 PAUSED_CHECKS = 5.0
 """Seconds that PgBouncer clients wait at most for a new HAProxy to find the primary."""
 RELOAD_DEADLINE = 20.0
-"""Seconds until a HAProxy that was just started takes commands."""
+"""Seconds for a newly started HAProxy to accept commands."""
 STOP_TIMEOUT = 10
-"""Seconds; HAProxy ends its connections at once on SIGTERM."""
+"""Seconds; HAProxy closes its connections immediately on SIGTERM."""
 HEALTH = Health(
     'echo "show info" | socat -t 2 - UNIX-CONNECT:/run/haproxy/admin.sock | grep -q "^Name: HAProxy"'
 )
-"""Whether the running worker answers on its socket; whether it has a leader is what its statistics say."""
+"""Checks that the running worker responds on its socket, not that it has found a primary."""
 UP = "2"
 """srv_op_state (HAProxy's management guide, "show servers state")."""
 KNOWN = 'cd /run/haproxy && echo "show servers state" | socat -t 2 - ./admin.sock >servers.state;'
-"""The new worker begins with what the old one knows of the servers: by itself it takes all for up until its first
-checks, and sends writes to replicas."""
+"""Passes the server states to the new worker. Otherwise it considers all servers up until its first health checks,
+and sends writes to replicas."""
 CONFIGURATION = "/etc/haproxy/haproxy.cfg"
-"""In the container."""
+"""The path in the container."""
 SCRIPTS = ("await_leader.lua", "cancel.lua", "old_worker.lua", "session_loss.lua")
-"""What it loads from beside it."""
+"""Loaded from the same directory as the configuration."""
 NAMED = (
     """ awk 'NR == FNR { if ($1 == "server") { split($3, at, ":"); gsub(/\\047/, "", $2);"""
     f""" if ($2 !~ /\\{OLD_SUFFIX}$/) name[at[1]] = $2 }} next }}"""
     f""" $5 in name {{ old = $4 ~ /\\{OLD_SUFFIX}$/; $4 = name[$5] (old ? "{OLD_SUFFIX}" : "") }} {{ print }}'"""
     f" {CONFIGURATION} servers.state >servers.named && mv servers.named servers.state;"
 )
-"""A worker finds a server there by its name, and a db host may have got another: it is known by its address."""
+"""A worker looks up server states by name, so update the names of renamed db hosts, matching them by address."""
 TWICE = f" sed -i -E 's/^([0-9]+ [^ ]+ [0-9]+ [^ ]+)( .*)$/&\\n\\1{OLD_SUFFIX}\\2/' servers.state;"
-"""What is known of a server is known of the one that is checked the old way, too."""
+"""During a TLS change, copies each server's state to its duplicate that is checked in the old mode."""
 TOO_EARLY = (
     f""" awk '$2 == "primary" {{ if ($4 ~ /\\{OLD_SUFFIX}$/) old = 1; else if ($6 == {UP}) up = 1 }}"""
     """ END { exit !(old && !up) }' servers.state && rm servers.state && exit;"""
 )
-"""Where nodes are checked both ways, until one is up by the check that stays: without it nobody would be."""
+"""While nodes are checked in both TLS modes, skips the reload until one is up in the new mode; else none would be."""
 RELOAD = " echo reload | socat -t 15 - ./master.sock; rm -f servers.state"
-"""The master answers `Success=1` once the new worker runs, or says why it kept the old one."""
+"""The master replies `Success=1` once the new worker runs, or with the reason why it kept the old one."""
 
 
 def stages(context: Context) -> Sequence[Stage]:
-    """Return the stages of step 03."""
     names = context.proxy_names
     return (
         Stage("images", (Placed(CONTROLLER, Images("proxies", proxy_images(context), names)),)),
@@ -138,7 +137,6 @@ class HaproxyContainer(Container):
     """
 
     def fix(self, site: Site, change: Change) -> None:
-        """Start or replace it."""
         facts = site.facts
         if self.impact(change, facts) < Impact.RESTART or not runs(facts.known(PROXY_CONTAINERS), PGBOUNCER):
             super().fix(site, change)
@@ -173,7 +171,7 @@ def _container(context: Context) -> ContainerSpec:
         ),
         mounts=(f"{layout(context).haproxy}:/etc/haproxy:ro",),
         stop_timeout=STOP_TIMEOUT,
-        tmpfs=(memory("/run/haproxy", 4),),  # its sockets, and the servers' state during a reload
+        tmpfs=(memory("/run/haproxy", 4),),  # its sockets, and the server states during a reload
         user=OWNER,
         read_only=True,
         cap_drop=ALL,
@@ -185,19 +183,19 @@ def _container(context: Context) -> ContainerSpec:
 
 
 def nofile(connections: int) -> int:
-    """Return the open files HAProxy needs: two a connection, and some (measured: 10,000 need 20,034).
+    """Return how many open files HAProxy needs: two per connection, plus a margin (measured: 20,034 for 10,000).
 
-    The container gets what the host can give, up to which HAProxy raises its own limit, so that a reload does for a
-    change of `max_connections`.
+    The container gets the host's maximum, and HAProxy raises its own limit up to that, so a change of
+    `max_connections` needs only a reload.
     """
     return 2 * connections + 200
 
 
 def _check(context: Context, site: Site, content: bytes) -> None:
-    """Let the program itself read the new configuration before the running HAProxy sees it.
+    """Validate a new configuration with `haproxy -c` before the running HAProxy sees it.
 
-    That is a process of its own: beside the running one if its container has the wanted image, which saves
-    0.3 s, else in a throw-away container without a network. Raises `NotConverged` with what HAProxy says.
+    The check runs in the existing container if that is up to date, which saves 0.3 s, or else in a temporary
+    container without a network. Raises `NotConverged` with HAProxy's output.
     """
     image, _ = proxy_images(context)
     running, spec = site.facts.get(PROXY_CONTAINERS).get(HAPROXY), _container(context)
@@ -208,7 +206,7 @@ def _check(context: Context, site: Site, content: bytes) -> None:
     output = site.host.run([*argv, "haproxy", "-c", "-q", "-f", "/dev/stdin"], stdin=content, check=False)
     if not output.ok:
         said = (output.stdout + output.stderr).strip().splitlines()[-8:]
-        raise NotConverged("HAProxy would not load the new configuration", detail=said)
+        raise NotConverged("HAProxy rejected the new configuration", detail=said)
 
 
 def _reload_command(context: Context, anyway: bool) -> list[str]:
@@ -217,12 +215,12 @@ def _reload_command(context: Context, anyway: bool) -> list[str]:
 
 
 def reload(context: Context, site: Site) -> None:
-    """Reload without dropping a connection, then make the PgBouncers open new ones.
+    """Reload without dropping connections, then make the PgBouncers reconnect.
 
-    The old worker keeps its connections but checks no servers any more (haproxy issue 3330), so those of
-    the PgBouncers must not stay on it: of this proxy's, and of one that came here when its own HAProxy was away.
-    Raises `HostError`, also where this proxy's PgBouncer does not take it: once the marker is there, nothing would
-    move its connections away. What is wrong with another's is said: a proxy does not need the others to be well.
+    The old worker keeps its connections but stops checking servers (haproxy issue 3330), so PgBouncer connections
+    must not stay on it. That applies to the local PgBouncer, and to any that came here while its HAProxy was down.
+    Raises `HostError`, also if the local PgBouncer fails to reconnect: once the marker is written, nothing would move
+    its connections. A failure on another proxy is only reported, since a proxy does not depend on the others.
     """
     ends = time.monotonic() + RELOAD_DEADLINE
     while True:
@@ -232,7 +230,7 @@ def reload(context: Context, site: Site) -> None:
             break
         if late:
             said = (output.stdout + output.stderr).strip().splitlines()[-8:]
-            raise HostError(site.place, "HAProxy did not reload", detail=[*said, *log_lines(site, HAPROXY)])
+            raise HostError(site.place, "could not reload HAProxy", detail=[*said, *log_lines(site, HAPROXY)])
         time.sleep(0.2)
     for name in context.proxy_names:
         if name in site.hosts and runs(site.facts.known(PROXY_CONTAINERS, name), PGBOUNCER):
@@ -240,7 +238,7 @@ def reload(context: Context, site: Site) -> None:
 
 
 def _reconnect(context: Context, site: Site, name: str) -> None:
-    """Reconnect a PgBouncer that is connected through this place's HAProxy. Raises `HostError`, see `reload`."""
+    """Reconnect the PgBouncer on `name` if it uses this site's HAProxy. For errors, see `reload_haproxy_config`."""
     mine = name == site.place
     try:
         pgbouncer.reconnect(context, site.hosts[name], through=LOOPBACK if mine else site.host.address)
@@ -249,23 +247,20 @@ def _reconnect(context: Context, site: Site, name: str) -> None:
             return
         if mine or isinstance(error, LockLost):
             raise
-        site.say(
-            f"{error.message}; connections that it has through {site.place} stay on the old worker there"
-        )
+        site.say(f"{error.message}; its connections through {site.place} remain on the old HAProxy worker")
 
 
 class _Route(Probe):
-    """A wait for the leader that HAProxy has found by its checks, not by chance."""
+    """Waits for HAProxy's first health checks, so that the probe does not reach the primary merely by chance."""
 
     def until(self, site: Site) -> None:
-        """Look until it is so. Raises `NotConverged`, `HostError`."""
         ((proxy, _),) = self._sources
         _await_health_checks(site, proxy, ROUTE_DEADLINE)
         super().until(site)
 
 
 def route(context: Context, proxy: str) -> Probe:
-    """Return the wait until this proxy's port leads to a PostgreSQL that takes writes."""
+    """Return the probe that this proxy's primary port reaches a writable PostgreSQL."""
     user, port = context.credentials.superuser, context.inventory.ports.primary
     login = context.login(user, "superuser_password", "postgres", port)
     fact = RowsFact(login, "route", "select not pg_is_in_recovery()", live=True)

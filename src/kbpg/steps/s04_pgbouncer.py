@@ -1,4 +1,4 @@
-"""Step 04: PgBouncer on each proxy, and in PostgreSQL what it looks passwords up with."""
+"""Step 04: PgBouncer on each proxy, and its auth role and auth query in PostgreSQL."""
 
 from __future__ import annotations
 
@@ -43,13 +43,13 @@ from kbpg.steps.images import proxy_images
 from kbpg.steps.node import certificate_files, certificates
 
 ANSWER_DEADLINE = 30.0
-"""Seconds until a query comes back through a PgBouncer that was just started."""
+"""Seconds for a newly started PgBouncer to serve a query."""
 RELOAD_DEADLINE = 5.0
 """Seconds for a reload; it takes milliseconds."""
 ATTEMPTS = 3
-"""Times that clients are made to wait, where transactions do not end."""
+"""How often to try pausing the clients if open transactions do not finish."""
 STOP_TIMEOUT = 30
-"""Seconds for transactions to end after SIGINT."""
+"""Seconds for transactions to finish after SIGINT."""
 START = (
     # PgBouncer only warns about an address that the host does not have yet, and would listen on loopback alone
     'until socat -u /dev/null "UDP4-SENDTO:127.0.0.1:9,bind=$0" 2>/dev/null; do sleep 0.5; done; '
@@ -58,12 +58,11 @@ START = (
 )
 
 
-ROLE, NODES, ANSWERS, LOGINS = "role", "nodes", "answers", "logins"
-"""Titles of stages that a rotation takes by themselves."""
+ROLE, NODES, ANSWERS, LOGINS = "role", "nodes", "test query", "logins"
+"""Titles of the stages that a rotation selects."""
 
 
 def stages(context: Context) -> Sequence[Stage]:
-    """Return the stages of step 04."""
     names = context.proxy_names
     role = Role(context, POOLER_USER, context.credentials.pgbouncer_password)
     return (
@@ -80,7 +79,7 @@ def stages(context: Context) -> Sequence[Stage]:
 
 
 def logins(context: Context) -> Stage:
-    """Return the stage that lets PgBouncer know the passwords of roles: it belongs after whatever sets them."""
+    """Return the stage that gives PgBouncer the roles' verifiers. It must follow the stages that set passwords."""
     return Stage(LOGINS, tuple(Placed(name, KnownLogins(context)) for name in context.proxy_names))
 
 
@@ -100,7 +99,7 @@ def _node(context: Context, host: Host) -> list[Placed]:
         ),
         OwnLogin(context),
     ]
-    # The verifiers of other roles count by themselves: see `logins`
+    # The verifiers of other roles are tracked separately: see `userlist_stage`
     read = [ini.encode(), own_line(context), *certificate_files(context, host).values()]
     config = Configuration(PGBOUNCER, marker, combined(read))
     spec = _container(context, host)
@@ -111,9 +110,9 @@ def _node(context: Context, host: Host) -> list[Placed]:
 
 def _container(context: Context, host: Host) -> ContainerSpec:
     _, image = proxy_images(context)
-    # What it opens when it starts; 127.0.0.1, where it is one, is as old as the container
+    # The listen address and port are read only at startup; an additional 127.0.0.1 never changes
     ports, at = context.inventory.ports, context.inventory.listens_at(host)[0]
-    # With this isolation alone PgBouncer keeps one more setting for each client
+    # Only with this isolation does PgBouncer track an extra parameter per client
     tracks = " tracks" if context.inventory.pgbouncer.isolation == "idle" else ""
     return ContainerSpec(
         name=PGBOUNCER,
@@ -145,17 +144,16 @@ def _health_command(address: str, port: int) -> str:
 
 
 def nofile(inventory: Inventory) -> int:
-    """Return the open files PgBouncer needs: one a connection, and some."""
+    """Return how many open files PgBouncer needs: one per connection, plus a margin."""
     return pooled_connections(inventory) + 200
 
 
 def _reload(context: Context, site: Site) -> None:
-    """Reload, and let every server connection be opened anew once its transaction has ended.
+    """Reload, and reopen every server connection once its transaction has ended. Raises `HostError`.
 
-    A connection keeps the password and the encryption that it began with. Where the encryption itself changes, a
-    reload closes connections amid their login, and clients that wait for one are told so ("connect string changed",
-    seen with 1.24.1): no connection is opened while clients wait in PAUSE, so then it is made there. Raises
-    `HostError`.
+    A connection keeps the password and TLS mode that it was opened with. If the TLS mode changes, a reload closes
+    connections that are logging in, and clients waiting for them get an error ("connect string changed" in 1.24.1).
+    No connection is opened during a PAUSE, so in that case the reload is done while paused.
     """
     try:
         encryption = _encryption(context, site)
@@ -173,12 +171,12 @@ def _reload(context: Context, site: Site) -> None:
             if clients.pause():
                 _reload_encryption(context, site)
                 return
-    site.say(f"{site.place}: transactions do not end, so some clients may see an error")
+    site.say(f"{site.place}: open transactions did not finish, so some clients may see an error")
     _reload_encryption(context, site)
 
 
 def _reload_encryption(context: Context, site: Site) -> None:
-    """Reload, and return when the new encryption is in force. Raises `HostError`."""
+    """Reload, and wait until the new server_tls_sslmode is in effect. Raises `HostError`."""
     site.host.run(signalled(PGBOUNCER, "HUP"))
     for _ in poll(RELOAD_DEADLINE, 0.05):
         try:
@@ -189,26 +187,26 @@ def _reload_encryption(context: Context, site: Site) -> None:
             if not pgbouncer.has_invalid_certificate(error):
                 raise
     raise HostError(
-        site.place, "PgBouncer did not take its new configuration", detail=log_lines(site, PGBOUNCER)
+        site.place, "PgBouncer did not load its new configuration", detail=log_lines(site, PGBOUNCER)
     )
 
 
 def _encryption(context: Context, site: Site) -> str:
-    """Return what PgBouncer asks of PostgreSQL now (server_tls_sslmode), "" where it does not say."""
+    """Return PgBouncer's current server_tls_sslmode; "" if it reports none."""
     rows = pgbouncer.shown(context, site.host, "CONFIG")
     return next((str(row["value"]) for row in rows if row["key"] == "server_tls_sslmode"), "")
 
 
 def serves(context: Context, proxy: str) -> Probe:
-    """Return the wait until a query comes back through this PgBouncer, as its own role."""
+    """Return the probe that this proxy's PgBouncer serves a query from the auth role."""
     login = context.login(POOLER_USER, "pgbouncer_password", "postgres", context.inventory.ports.pgbouncer)
     fact = RowsFact(login, "answers", "select 1", pooled=True, live=True)
 
     def see(facts: Facts) -> State:
-        return {"answers": facts.get(fact, proxy) == ((1,),)}
+        return {"responding": facts.get(fact, proxy) == ((1,),)}
 
     name = f"port {login.port} answers"
     evidence = partial(log_lines, name=PGBOUNCER)
     return Probe(
-        name, {"answers": True}, see, [(proxy, fact)], deadline=ANSWER_DEADLINE, evidence_of=evidence
+        name, {"responding": True}, see, [(proxy, fact)], deadline=ANSWER_DEADLINE, evidence_of=evidence
     )

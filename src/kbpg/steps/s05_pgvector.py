@@ -1,4 +1,4 @@
-"""Step 05: the application's role and database, pgvector on every node, the inventory's own databases and roles."""
+"""Step 05: the application's role and database, pgvector on every node, and the inventory's databases and roles."""
 
 from __future__ import annotations
 
@@ -32,40 +32,39 @@ from kbpg.resources.roles import (
 from kbpg.services.sql_facts import RowsFact
 from kbpg.steps.s04_pgbouncer import logins
 
-# --- The parts of steps 00 and 05 that are about the inventory's own databases and roles ---
+# --- The inventory's databases and roles ---
 
 
 ROLES, DATABASES = "roles", "databases"
-"""Titles of the stages of the inventory's own roles, of which there may be none, and of all databases."""
+"""Titles of the stage for the inventory's roles, which may be absent, and of the stage for all databases."""
 
 
 def requirements(context: Context) -> Iterator[Stage]:
-    """Yield what must hold before anything is changed: no password is made up for a role that has one."""
+    """Yield the check, run in step 00, that no password is generated for a role that already has one."""
     known = [PasswordKnown(context, name) for name in context.inventory.login_roles]
     if known:
-        yield Stage("passwords of roles", _placed(known), requirement=True)
+        yield Stage("role passwords", _placed(known), requirement=True)
 
 
 def roles(context: Context) -> Iterator[Stage]:
-    """Yield the stages that make the roles."""
     own, application = context.inventory.roles, context.inventory.cluster.app_user
     others = [role for role in own if role.name != application]
     if others:
         yield Stage(ROLES, _placed([ManagedRole(context, role) for role in others]))
     if context.inventory.monitoring is None:
-        yield Stage("former roles", _placed([NoMetricsRole(context)]))
-    # Those that the application's role was given by hand stay, unless its entry says what they are
+        yield Stage("remove unused roles", _placed([NoMetricsRole(context)]))
+    # Memberships granted manually to the application's role are kept, unless its entry has `member_of`
     members = [role for role in own if role.name != application or "member_of" in role.model_fields_set]
     if members:
         yield Stage("memberships", _placed([Membership(context, role) for role in members]))
     found = {name: settings_of(context, name) for name in (application, *(role.name for role in others))}
     limited = [Settings(context, "ROLE", name, settings) for name, settings in found.items() if settings]
     if limited:
-        yield Stage("settings of roles", _placed(limited))
+        yield Stage("role settings", _placed(limited))
 
 
 def application_role(context: Context) -> Resource:
-    """Return the application's role: as any of the inventory, where that has an entry for it."""
+    """Return the application's role, managed like any other role if the inventory has an entry for it."""
     credentials = context.credentials
     listed = [role for role in context.inventory.roles if role.name == credentials.app_user]
     if listed:
@@ -74,10 +73,10 @@ def application_role(context: Context) -> Resource:
 
 
 def databases(context: Context) -> Iterator[Stage]:
-    """Yield the stages that make the databases, what is in them, and who may do what there."""
+    """Yield the stages for the databases, their schemas and extensions, and privileges."""
     inventory = context.inventory
     yield Stage(DATABASES, _placed([Database(context, each) for each in inventory.all_databases]))
-    # For `kbpg queries`, and whoever else asks: it counts the statements of all databases
+    # For `kbpg queries` and other readers; it covers the statements of all databases
     counted = Extension(context, OwnDatabase(name="postgres"), "pg_stat_statements", None)
     inside: list[Resource] = [PublicRights(context, "postgres"), counted]
     for each in inventory.all_databases:
@@ -93,15 +92,15 @@ def databases(context: Context) -> Iterator[Stage]:
     yield Stage("grants", _placed(list(_grants(context))))
     settled = [Settings(context, "DATABASE", e.name, e.settings) for e in inventory.databases if e.settings]
     if settled:
-        yield Stage("settings of databases", _placed(settled))
+        yield Stage("database settings", _placed(settled))
     yield Stage("not in the inventory", _placed([Unmanaged(context)]))
 
 
 def _schemas(inventory: Inventory, database: OwnDatabase) -> list[str]:
-    """Return the schemas to make, besides public.
+    """Return the schemas to create, besides public.
 
-    Older clusters have one in the application's database that is named like the application's role, and comes first
-    in its search path. It stays there; a new cluster gets it only where a grant names it.
+    In older clusters the application's database has a schema that is named after the application's role and comes
+    first in its search path. That one is kept; a new cluster gets it only if a grant refers to it.
     """
     own = inventory.cluster.app_user
     named = {grant.on for role in inventory.roles for grant in role.grants}
@@ -126,7 +125,7 @@ def _grants(context: Context) -> Iterator[Resource]:
         for on, kind in access.items():
             database, _, schema = on.partition(".")
             if schema and kind != "none":
-                access = {database: "connect"} | access  # without it, what is in the schema cannot be reached
+                access = {database: "connect"} | access  # a schema privilege is useless without CONNECT
         for on, kind in access.items():
             database, _, schema = on.partition(".")
             if schema:
@@ -140,21 +139,20 @@ def _placed(resources: Sequence[Resource]) -> tuple[Placed, ...]:
     return tuple(Placed(CLUSTER, resource) for resource in resources)
 
 
-# --- The stages of step 05, and the proof that vectors can be searched ---
+# --- Stages and pgvector probes ---
 
 
 REPLAY_DEADLINE = 30.0
-"""Seconds until a replica has replayed what the leader just did; measured: milliseconds."""
+"""Seconds for a replica to replay the primary's latest change; measured: milliseconds."""
 QUERY_DEADLINE = 30.0
-"""Seconds until a query as the application comes back: a new pool logs in first."""
+"""Seconds for a query as the application to return; a new pool has to log in first."""
 
 
 ROLE = "role"
-"""Title of the stage of the application's role."""
+"""Title of the stage for the application's role."""
 
 
 def stages(context: Context) -> Sequence[Stage]:
-    """Return the stages of step 05."""
     return (
         Stage(ROLE, (Placed(CLUSTER, application_role(context)),)),
         *roles(context),
@@ -169,14 +167,14 @@ def stages(context: Context) -> Sequence[Stage]:
 
 
 def version_here(context: Context, host: str) -> Probe:
-    """Return the wait until this node has the extension at the wanted version."""
+    """Return the probe that this node has the expected version of pgvector."""
     fact = extensions(context, context.inventory.cluster.database)
     version = context.inventory.versions.pgvector
 
     def see(facts: Facts) -> State:
         found = dict(facts.get(fact, host))
         if "vector" not in found:
-            raise NotKnown("vector is not there")
+            raise NotKnown('extension "vector" is not installed')
         return {"vector": found["vector"]}
 
     wanted: State = {"vector": version}
@@ -184,14 +182,14 @@ def version_here(context: Context, host: str) -> Probe:
 
 
 def vector_query(context: Context, proxy: str) -> Probe:
-    """Return the wait until the application gets a distance of vectors through this proxy's PgBouncer."""
+    """Return the probe that the application can compute a vector distance through this proxy's PgBouncer."""
     login = context.application(context.inventory.ports.pgbouncer)
     fact = RowsFact(login, "vector", DISTANCE, pooled=True, live=True)
 
     def see(facts: Facts) -> State:
         rows = facts.get(fact, proxy)
         if not rows:
-            raise NotKnown("vector is not there")
+            raise NotKnown('extension "vector" is not installed')
         return {"distance": rows[0][0]}
 
     name = f"a vector query as {login.user} through port {login.port}"

@@ -1,4 +1,4 @@
-"""Step 06: is it whole? The checks that end apply-all and are `kbpg diagnose`, from reads already made."""
+"""Step 06: verify that the cluster is healthy, reusing the facts that earlier steps have read."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from kbpg.steps.s03_haproxy import route
 from kbpg.steps.s05_pgvector import vector_query, version_here
 
 SETTLE_DEADLINE = 30.0
-"""Seconds for what follows a change by itself: a replica that catches up, a view that is refreshed."""
+"""Seconds for the cluster to settle after a change, such as for a replica to catch up or a node's view to refresh."""
 
 
 def stages(context: Context) -> Sequence[Stage]:
-    """Return the stages of step 06: one, every check side by side."""
+    """Return a single stage, so that all checks run in parallel."""
     cluster = [_leader_agreed(context), _streaming(context), _scram(context), _safe_parameters(context)]
     nodes = [
         Placed(name, check(context, name)) for name in context.db_names for check in (_quorum, version_here)
@@ -39,7 +39,7 @@ def stages(context: Context) -> Sequence[Stage]:
 
 
 def _leader_agreed(context: Context) -> Probe:
-    """Every node's memory of the cluster names the leader that says so of itself; not asked: who is left out."""
+    """Every node, except those excluded by `--limit`, agrees on which one is the primary."""
     ports, names, left = context.inventory.ports, context.db_names, context.left_out
     node, cluster = NodeFact(ports.patroni), ClusterFact(ports.patroni)
 
@@ -47,23 +47,23 @@ def _leader_agreed(context: Context) -> Probe:
         leader = patroni.leader_of(facts, node, names)
         seen = {name: _leader_seen(facts.get(cluster, name)) for name in names if name not in left}
         called = patroni.member_name(facts, node, leader)
-        wrong = [f"{name} thinks it is {who}" for name, who in seen.items() if who != called]
-        return {"leader": "; ".join(wrong) or "agreed"}
+        wrong = [f"{name} reports {who}" for name, who in seen.items() if who != called]
+        return {"primary": "; ".join(wrong) or "agreed"}
 
     sources = [(name, fact) for name in names for fact in (node, cluster)]
     return Probe(
-        "every node sees the same leader", {"leader": "agreed"}, see, sources, deadline=SETTLE_DEADLINE
+        "every node sees the same leader", {"primary": "agreed"}, see, sources, deadline=SETTLE_DEADLINE
     )
 
 
 def _leader_seen(members: Sequence[patroni.Member]) -> str:
-    return next((m.name for m in members if m.role in patroni.LEADER_ROLES), "nobody")
+    return next((m.name for m in members if m.role in patroni.LEADER_ROLES), "no primary")
 
 
 def _streaming(context: Context) -> Probe:
-    """Every replica streams, on the leader's timeline, no farther behind than HAProxy lets it serve reads.
+    """Every replica streams on the primary's timeline, within the lag up to which HAProxy sends it reads.
 
-    Nothing is asked of one that `--limit` leaves out.
+    Replicas excluded by `--limit` are not checked.
     """
     names, node = context.db_names, NodeFact(context.inventory.ports.patroni)
     asked = [name for name in names if name not in context.left_out]
@@ -78,7 +78,7 @@ def _streaming(context: Context) -> Probe:
         leader = patroni.leader_of(facts, node, names)
         streaming = patroni.streaming_of(facts, node, leader, names)
         timeline, behind = facts.get(node, leader).timeline, dict(facts.get(lags, leader))
-        problems = [f"{name} does not stream" for name in asked if name != leader and name not in streaming]
+        problems = [f"{name} is not streaming" for name in asked if name != leader and name not in streaming]
         for name in (each for each in asked if each in streaming):
             own, lag = facts.get(node, name).timeline, behind.get(streaming[name].name) or 0
             if own != timeline:
@@ -92,7 +92,7 @@ def _streaming(context: Context) -> Probe:
 
 
 def _quorum(context: Context, host: str) -> Probe:
-    """This member of Raft sees a quorum and all its partners, but for those that `--limit` leaves out."""
+    """This Raft member has a quorum and reaches all its partners, except those excluded by `--limit`."""
     inventory = context.inventory
     fact = member_fact(context)
     spared = {f"{inventory.host(name).address}:{inventory.ports.raft}" for name in context.left_out}
@@ -102,28 +102,28 @@ def _quorum(context: Context, host: str) -> Probe:
         return {
             "quorum": status.has_quorum,
             "partners": len(status.partners),
-            "away": ", ".join(each for each in status.away if each not in spared) or "none",
+            "unreachable": ", ".join(each for each in status.away if each not in spared) or "none",
         }
 
-    wanted: State = {"quorum": True, "partners": len(inventory.db) - 1, "away": "none"}
+    wanted: State = {"quorum": True, "partners": len(inventory.db) - 1, "unreachable": "none"}
     return Probe("Raft quorum, all partners", wanted, see, [(host, fact)], deadline=SETTLE_DEADLINE)
 
 
 def _reads(context: Context, proxy: str) -> Probe:
-    """A query of the application's for reads comes back through this proxy's PgBouncer."""
+    """The application can query its read-only database through this proxy's PgBouncer."""
     login = context.application(context.inventory.ports.pgbouncer)
     login = replace(login, database=read_name(login.database))
     fact = RowsFact(login, "reads", "select 1", pooled=True, live=True)
 
     def see(facts: Facts) -> State:
-        return {"answers": facts.get(fact, proxy) == ((1,),)}
+        return {"responding": facts.get(fact, proxy) == ((1,),)}
 
     name = f"{login.database} on port {login.port} answers"
-    return Probe(name, {"answers": True}, see, [(proxy, fact)], deadline=SETTLE_DEADLINE)
+    return Probe(name, {"responding": True}, see, [(proxy, fact)], deadline=SETTLE_DEADLINE)
 
 
 def _scram(context: Context) -> Probe:
-    """kbpg's own roles are all there with a SCRAM verifier, and no other role has a weaker one."""
+    """All of kbpg's own roles exist and have a SCRAM verifier, and no other role has a weaker one."""
     names, node = context.db_names, NodeFact(context.inventory.ports.patroni)
     roles, credentials = RolesFact(context.superuser()), context.credentials
     ours = (credentials.superuser, credentials.app_user, REPLICATION_USER, REWIND_USER, POOLER_USER)
@@ -144,7 +144,7 @@ def _scram(context: Context) -> Probe:
 
 
 def _safe_parameters(context: Context) -> Probe:
-    """What protects acknowledged writes is really on in the running leader."""
+    """The settings that protect data and passwords are in effect on the running primary."""
     names, node = context.db_names, NodeFact(context.inventory.ports.patroni)
     query = (
         "select name, setting from pg_catalog.pg_settings where name in"
@@ -162,7 +162,7 @@ def _safe_parameters(context: Context) -> Probe:
     def see(facts: Facts) -> State:
         found = dict(facts.get(fact, patroni.leader_of(facts, node, names)))
         if not found:
-            raise NotKnown("the leader shows no settings")
+            raise NotKnown("the primary returned no settings")
         return {name: found[name] for name in wanted}
 
     sources = [(name, each) for name in names for each in (node, fact)]

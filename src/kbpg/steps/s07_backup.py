@@ -31,11 +31,11 @@ from kbpg.steps.images import patroni_image
 
 
 def stages(context: Context) -> Sequence[Stage]:
-    """Return the stages of step 07; without `backup:`, what an earlier inventory had is removed, and backups stay."""
+    """Return the stages of step 07. Without `backup:`, they remove the backup services but keep the backups."""
     inventory = context.inventory
     if inventory.backup is None:
         gone = tuple(Placed(host.name, Removed(context)) for host in inventory.hosts)
-        return (*wal_stream.stages(context), Stage("no backups", gone))
+        return (*wal_stream.stages(context), Stage("remove backup services", gone))
     keeper = inventory.repository_host
     names = [*context.db_names, *([keeper.name] if keeper else [])]
     found = [
@@ -51,7 +51,10 @@ def stages(context: Context) -> Sequence[Stage]:
         others = [host for host in inventory.proxies if host != keeper]
         if others:
             found.append(
-                Stage("former repositories", tuple(Placed(host.name, Removed(context)) for host in others))
+                Stage(
+                    "remove unused repository servers",
+                    tuple(Placed(host.name, Removed(context)) for host in others),
+                )
             )
     hosts = tuple(Placed(host.name, each) for host in inventory.db for each in agent_resources(context, host))
     return (

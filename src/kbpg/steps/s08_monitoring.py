@@ -23,11 +23,11 @@ from kbpg.steps.images import exporters_image
 
 
 def stages(context: Context) -> Sequence[Stage]:
-    """Return the stages of step 08; without `monitoring:`, what an earlier inventory had is removed."""
+    """Return the stages of step 08. Without `monitoring:`, they remove what was installed earlier."""
     inventory = context.inventory
     if inventory.monitoring is None:
         gone = tuple(Placed(host.name, removed_exporters(context, host)) for host in inventory.hosts)
-        return (*prometheus.server(context), Stage("no monitoring", gone))
+        return (*prometheus.server(context), Stage("remove exporters", gone))
     names = [host.name for host in inventory.hosts]
     each = [(host, exporter) for host in inventory.hosts for exporter in exporters(context, host)]
     directories = tuple(p for host in inventory.hosts for p in exporter_directories(context, host))

@@ -1,4 +1,4 @@
-"""The part of step 02 that a change of settings needs."""
+"""The part of step 02 that applies changed settings."""
 
 from __future__ import annotations
 
@@ -10,28 +10,28 @@ from kbpg.inventory.services import SMALLEST_TTL
 from kbpg.resources.patroni import ShortTtl
 from kbpg.steps import s02_patroni
 
-# --- The stages of a step that a procedure takes out of it, by their titles ---
+# --- Selecting stages by title ---
 
 
 def titled(every: Sequence[Stage], titles: Sequence[str], optional: Sequence[str] = ()) -> list[Stage]:
-    """Return the stages with these titles, in the order of `titles`, then the `optional` ones that are there.
+    """Return the stages with these titles, in the order of `titles`, followed by the `optional` ones that exist.
 
-    Raises `KeyError` where one of `titles` is missing: it may be a gate that nobody would miss.
+    Raises `KeyError` if one of `titles` is missing: it may be a safety check, which must not be silently skipped.
     """
     by_title = {stage.title: stage for stage in every}
     return [by_title[title] for title in (*titles, *(title for title in optional if title in by_title))]
 
 
-# --- The stages that bring new settings into force ---
+# --- Applying settings ---
 
 
 NEEDED = (s02_patroni.NOT_PAUSED, s02_patroni.CONFIGURATION, s02_patroni.FORMED, s02_patroni.RESTARTS)
-"""Titles of stages, in order. The configuration comes before the cluster: a node that a bad setting keeps from
-starting starts with a good one."""
+"""Stage titles, in order. The configuration precedes the wait for the cluster, so that a node that a bad setting
+prevents from starting gets the corrected one."""
 
 
 def settings_stages(context: Context) -> Sequence[Stage]:
-    """Return those stages, for a cluster that is there. Its images stay as they are: they must take the timers."""
+    """Return the stages for an existing cluster. Its images are not rebuilt, so they must support the timers."""
     needed = titled(s02_patroni.stages(context), NEEDED)
     if context.inventory.timers.ttl >= SMALLEST_TTL:
         return needed
@@ -40,5 +40,5 @@ def settings_stages(context: Context) -> Sequence[Stage]:
 
 
 SETTINGS_STEP = Step(
-    2, "patroni", "Patroni's dynamic configuration, and the restarts that it needs", settings_stages
+    2, "patroni", "Patroni's dynamic configuration, and any restarts that it requires", settings_stages
 )
