@@ -60,7 +60,6 @@ class ArchiverFact(SqlFact[Archiver | None]):
 
     @property
     def query(self) -> str:
-        """Return the query."""
         return f"""
 select last_archived_wal, last_failed_wal, waiting,
        case when waiting > 0 then extract(epoch from clock_timestamp() - greatest(oldest, since)) else 0 end::float8,
@@ -74,5 +73,4 @@ select last_archived_wal, last_failed_wal, waiting,
  where not pg_is_in_recovery() and current_setting('archive_mode') <> 'off'"""  # noqa: S608 (a constant)
 
     def parse(self, rows: Sequence[tuple[Any, ...]]) -> Archiver | None:
-        """Read the answer."""
         return Archiver(*rows[0]) if rows else None

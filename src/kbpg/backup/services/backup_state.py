@@ -36,7 +36,7 @@ class ArchiveGap:
 
     def __str__(self) -> str:
         segments = self.first if self.first == self.last else f"{self.first} to {self.last}"
-        return f"repository {self.repository} lacks {segments}"
+        return f"repository {self.repository} is missing WAL {segments}"
 
 
 @dataclass(frozen=True)
@@ -47,7 +47,7 @@ class ArchiveConflict:
     segment: str
 
     def __str__(self) -> str:
-        return f"repository {self.repository} holds a different {self.segment}"
+        return f"repository {self.repository} has a different WAL segment {self.segment}"
 
 
 @dataclass(frozen=True)
@@ -120,7 +120,7 @@ class BackupStateFact(ShellFact[BackupState | None]):
 
     @property
     def script(self) -> str:
-        """Return the fragment. It prints the host's time, so ages do not depend on the controller's clock."""
+        """Print the state files and the host's time, so that ages do not depend on the controller's clock."""
         paths = Layout(self.base)
         directory = shlex.quote(paths.backup)
         sections = (
@@ -135,7 +135,7 @@ class BackupStateFact(ShellFact[BackupState | None]):
         return f"[ -e {directory}/state/state.json ] || exit {NOTHING_THERE}; {read}"
 
     def parse(self, output: Output) -> BackupState | None:
-        """Read the answer. Raises `NotKnown` if state.json is malformed; the other files are optional."""
+        """Raises `NotKnown` if state.json is malformed; the other files are optional."""
         if output.status == NOTHING_THERE:
             return None
         try:

@@ -32,19 +32,19 @@ if TYPE_CHECKING:
     from kbpg.inventory.model import Host
 
 
-# --- What is on the hosts ---
+# --- Files on the hosts ---
 
 
 INSIDE = "/etc/pgbackrest"
-"""Where containers have the directory `Layout.backup`."""
+"""Where `Layout.backup_config_dir` is mounted in the containers."""
 CONFIGURATION = "pgbackrest.conf"
 PROGRAM, AGENT = "backup.py", "agent.zip"
 """The backup agent's launcher and its code."""
 SCHEDULE = "backup.json"
 PUBLIC = frozenset({"archive.sh", "archive.env", PROGRAM, SCHEDULE})
-"""Text files without a secret, so that a difference may be shown."""
+"""Text files without secrets, whose diff may be shown."""
 REPOSITORY = "/repository"
-"""Where the container on a proxy has the repository that is on its disk."""
+"""Where a proxy's repository is mounted in its container."""
 
 
 def tablespace_mounts(context: Context) -> list[str]:
@@ -61,7 +61,7 @@ def backup_container(context: Context) -> str:
 
 
 def mounts(context: Context) -> tuple[str, ...]:
-    """Return what a container of a db host needs to reach every repository; nothing without backups."""
+    """Return the mounts that a container on a db host needs to reach every repository; none without backups."""
     backup = context.inventory.backup
     if backup is None:
         return ()
@@ -77,12 +77,12 @@ def repository_path(context: Context) -> str:
 
 
 def files(context: Context, host: Host, restoring_into: Context | None = None) -> dict[str, bytes]:
-    """Return the files in `Layout.backup` on a host, in the order to write them. Raises `CredentialsError`.
+    """Return a host's files in `Layout.backup_config_dir`, in the order to write them. Raises `CredentialsError`.
 
     `restoring_into` is the cluster whose host gets them, if that is another one.
     """
     backup, inventory = context.inventory.backup, context.inventory
-    assert backup is not None  # noqa: S101 (only asked where the inventory has it)
+    assert backup is not None  # noqa: S101 (only called if the inventory has it)
     numbers = range(1, len(backup.repositories) + 1)
 
     def configuration(only: int = 0) -> bytes:
@@ -135,7 +135,7 @@ def _agent_zip() -> bytes:
 
 
 def configured(context: Context, host: Host) -> str:
-    """Return the digest of the files that lead a db host to the repositories. Raises `CredentialsError`."""
+    """Return the digest of a db host's repository configuration. Raises `CredentialsError`."""
     return str(json.loads(files(context, host)[SCHEDULE])["configuration"])
 
 
@@ -145,7 +145,7 @@ _KEYS = {"sftp": "sftp.key", "gcs": "gcs.json"}
 def _schedule(context: Context, version: str, mounts: Iterable[str]) -> bytes:
     inventory = context.inventory
     backup = inventory.backup
-    assert backup is not None  # noqa: S101 (see `files`)
+    assert backup is not None  # noqa: S101 (see `render_backup_files`)
     settings = AgentSettings(
         cluster=inventory.cluster.name,
         superuser=inventory.cluster.superuser,
@@ -166,7 +166,7 @@ def _schedule(context: Context, version: str, mounts: Iterable[str]) -> bytes:
 
 
 def _common_names(context: Context) -> list[str]:
-    """Return how the server of a repository knows the db hosts: by name, where kbpg issues their certificates.
+    """Return the common names of the db hosts' certificates. If kbpg issues them, these are the host names.
 
     Raises `CredentialsError`.
     """
@@ -181,8 +181,8 @@ def _common_names(context: Context) -> list[str]:
     for host, name in names.items():
         if not name:
             raise CredentialsError(
-                f"the certificate of {host} has no common name, by which pgBackRest tells who may write backups",
-                hint="have it issued with one, or take another type of repository",
+                f"the certificate of {host} has no common name, which pgBackRest needs to authorize the host",
+                hint="reissue it with a common name, or use another type of repository",
             )
     return list(dict.fromkeys(names.values()))
 
@@ -204,7 +204,7 @@ _SECRETS = {
     "s3-key-secret": "BACKUP_S3_SECRET",
     "azure-key": "BACKUP_AZURE_KEY",
 }
-"""Options of a repository that hold a secret, and its name in the credentials file."""
+"""The repository options that hold a secret, each with its name in the credentials file."""
 _SECRET_LINE = re.compile(rf"^repo\d+-({'|'.join(_SECRETS)})=(.+)$", re.MULTILINE)
 
 
@@ -216,25 +216,24 @@ class SecretsFact(ShellFact[Mapping[str, Secret]]):
 
     @property
     def script(self) -> str:
-        """Return the fragment."""
         path = shlex.quote(f"{Layout(self.base).backup}/{CONFIGURATION}")
         return f"[ -e {path} ] || exit {NOTHING_THERE}; cat {path}"
 
     def parse(self, output: Output) -> Mapping[str, Secret]:
-        """Read the answer; empty where this host makes no backups."""
+        """Return no secrets if this host takes no backups."""
         if output.status not in (0, NOTHING_THERE):
-            raise NotKnown(f"its configuration of backups cannot be read: {output.stderr.strip()}")
+            raise NotKnown(f"could not read the backup configuration: {output.stderr.strip()}")
         return {_SECRETS[name]: Secret(value) for name, value in _SECRET_LINE.findall(output.stdout)}
 
 
-# --- What it says of the backups ---
+# --- Output of `pgbackrest info` ---
 
 
 @dataclass(frozen=True)
 class Stanza:
-    """What the repositories hold of one cluster: `name` has its system identifier.
+    """The backups of one cluster in all repositories. `name` includes the cluster's system identifier.
 
-    `unread` are the numbers of those with a problem: what they hold is not known.
+    `unread` has the numbers of the repositories that reported a problem, whose contents are unknown.
     """
 
     name: str
@@ -244,7 +243,7 @@ class Stanza:
 
 
 def stanzas(info: Iterable[Mapping[str, Any]]) -> list[Stanza]:
-    """Return what `pgbackrest info --output=json` says."""
+    """Parse the output of `pgbackrest info --output=json`."""
     return [_stanza(each) for each in info]
 
 

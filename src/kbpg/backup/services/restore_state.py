@@ -1,4 +1,4 @@
-"""The note on the db hosts of a restore that has begun, for whoever comes next where kbpg is killed."""
+"""The state file on the db hosts that allows an interrupted restore to be resumed."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ if TYPE_CHECKING:
 
 
 COPYING, CHANGING, SERVING = "copying", "changing", "serving"
-"""How far a restore is: a copy is made beside the living data; clients change over; the restored data has led."""
+"""The stages of a restore: copying next to the live data; the cutover; the restored data has become the primary."""
 
 
 @dataclass(frozen=True)
 class Change:
-    """A change-over: from which leader, to the data `name` on which host; `stamp` is in the names of what is kept.
+    """A cutover from the primary `leaving` to the copy `name` on host `to`. `stamp` is used to name the kept data.
 
-    `timeline` is the leader's from before the copy was made, 0 where it is not known. `leaving` is "" if the cluster
-    has no primary. `new_timeline` is the copy's, once it is ready for the cutover.
+    `timeline` is the primary's from before the copy was made, 0 if unknown. `leaving` is "" if the cluster has no
+    primary. `new_timeline` is the copy's, once it is ready for the cutover.
     """
 
     leaving: str
@@ -37,27 +37,26 @@ class Change:
     new_timeline: int = 0
 
     def text(self) -> str:
-        """Return the note."""
+        """Return the contents of the state file."""
         return json.dumps(self.__dict__) + "\n"
 
 
 def restore_note(context: Context) -> FileFact:
-    """Return the question for the note on a db host."""
     return FileFact(f"{layout(context).own}/restore.json")
 
 
 def asked(context: Context) -> dict[str, list[Fact[object]]]:
-    """Return what tells whether there is a note, and whom to ask."""
+    """Return the facts that read the state file, by db host."""
     return {name: [restore_note(context)] for name in context.db_names}
 
 
 def is_noted(context: Context, facts: Facts) -> bool:
-    """Return whether a db host has a note."""
+    """Return whether any db host has the state file."""
     return any(facts.known(restore_note(context), name) for name in context.db_names)
 
 
 def noted(context: Context, facts: Facts, names: Iterable[str]) -> dict[str, Change | None]:
-    """Return what each of these db hosts that answers has noted."""
+    """Return the recorded cutover, or None, for each of these db hosts that responds."""
     found = dict[str, Change | None]()
     for name in names:
         with suppress(NotKnown):
@@ -74,10 +73,10 @@ def _read(text: str | None) -> Change | None:
 
 
 def broken_off(noted: dict[str, Change | None]) -> Change | None:
-    """Return the restore that is not ended, as far as any host knows that it got; None without one.
+    """Return the unfinished restore at the furthest stage that any host has recorded; None if there is none.
 
-    The host of the copy knows. Where it does not answer, all others have to agree: a single one may have been away
-    when the restore ended.
+    The host with the copy is authoritative. If it is not responding, all others must agree, since any one of them may
+    have been down when the restore finished.
     """
     for change in filter(None, noted.values()):
         same = {name: each for name, each in noted.items() if each and _same(each, change)}
@@ -87,5 +86,5 @@ def broken_off(noted: dict[str, Change | None]) -> Change | None:
 
 
 def _same(one: Change, other: Change) -> bool:
-    """Return whether these are notes of one restore, however far it was."""
+    """Return whether both records belong to the same restore, at whatever stage."""
     return replace(one, stage=other.stage, new_timeline=other.new_timeline) == other

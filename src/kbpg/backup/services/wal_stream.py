@@ -1,4 +1,4 @@
-"""The stream of WAL to the proxy with a repository: who receives it, and what is safe when all db hosts are lost."""
+"""WAL streaming to the proxy that has a repository, and how much data would be lost with all db hosts."""
 
 from __future__ import annotations
 
@@ -19,21 +19,20 @@ if TYPE_CHECKING:
 
 
 DIRECTORY = "stream"
-"""Below the repository, whose server gives it to a db host that restores."""
+"""Inside the repository, so that the repository server can serve it to a db host during a restore."""
 PROGRAM = "stream.py"
-"""Receives the WAL: see its first lines."""
+"""The WAL receiver, in templates/backup/."""
 MOST = 5.0
-"""Seconds of changes that are lost at most with all db hosts, while WAL is streamed."""
+"""The most seconds of changes that are lost with all db hosts while WAL is streamed."""
 
 
 def wanted(context: Context) -> bool:
-    """Return whether the inventory wants the stream."""
     backup = context.inventory.backup
     return bool(backup and backup.stream_wal)
 
 
 def receiver(context: Context) -> str:
-    """Return the common name in the certificate of the proxy that receives WAL, "" where none does.
+    """Return the common name in the certificate of the proxy that receives WAL; "" if none does.
 
     Raises `CredentialsError` for a certificate without one.
     """
@@ -47,43 +46,44 @@ def receiver(context: Context) -> str:
     name = common_name(parse_certificates(context.pki.hosts[keeper.name].certificate)[0])
     if not name or '"' in name:
         raise CredentialsError(
-            f"the certificate of {keeper.name} has no common name that pg_ident.conf can hold, by which PostgreSQL "
-            "tells who may receive its WAL",
-            hint="have it issued with one, or leave backup.stream_wal off",
+            f"the certificate of {keeper.name} has no common name that is valid in pg_ident.conf, which PostgreSQL "
+            "needs to authenticate the WAL receiver",
+            hint="reissue it with a common name, or turn off backup.stream_wal",
         )
     return name
 
 
 def path(context: Context) -> str:
-    """Return the directory of what was received."""
+    """Return the directory of the received WAL."""
     return f"{pgbackrest.repository_path(context)}/{DIRECTORY}"
 
 
 @dataclass(frozen=True)
 class Safe:
-    """How many seconds of changes would be lost with all db hosts: without the stream, and with it; None: not known,
-    or nobody receives.
+    """How many seconds of changes would be lost with all db hosts, with only the archive and with the WAL stream.
+
+    None if unknown, or if no receiver is connected.
     """
 
     archived: float | None
     streamed: float | None
 
     def until(self, now: datetime) -> datetime | None:
-        """Return the newest moment that could be had; None: not known."""
+        """Return the latest point in time that could be recovered; None if unknown."""
         known = [each for each in (self.archived, self.streamed) if each is not None]
         return now - timedelta(seconds=min(known)) if known else None
 
 
 @dataclass(frozen=True)
 class SafeFact(SqlFact[Safe]):
-    """That, as the primary knows it.
+    """The current `DataLossWindow`, according to the primary.
 
     What a node counted as archived while it was a standby may only be spooled, so it is ignored. Timeline history
     files are archived ahead of older segments, so they show no progress.
 
-    A segment's file in archive_status is made when the segment is complete, and only renamed when it is archived. If
-    none waits, nothing older than `archive_timeout` is missing: by then a segment ends in which something was written
-    (`CheckArchiveTimeout`, checkpointer.c). The receiver says once a second how far it is.
+    A segment's file in archive_status is created when the segment is complete, and only renamed when it is archived.
+    If none is waiting, nothing older than `archive_timeout` is missing, because by then PostgreSQL switches any
+    segment that was written to (`CheckArchiveTimeout`, checkpointer.c). The receiver reports once a second.
     """
 
     login: Login
@@ -91,7 +91,7 @@ class SafeFact(SqlFact[Safe]):
 
     @property
     def query(self) -> str:
-        """Return the query. The clock of `reply_time` is the receiver's."""
+        """Note that `reply_time` comes from the receiver's clock."""
         return f"""
 with files as (select name, modification from pg_catalog.pg_ls_archive_statusdir())
 select case when not pg_is_in_recovery() and last_archived_wal is not null then least(
@@ -106,5 +106,4 @@ select case when not pg_is_in_recovery() and last_archived_wal is not null then 
   from pg_catalog.pg_stat_archiver"""  # noqa: S608 (a constant)
 
     def parse(self, rows: Sequence[tuple[Any, ...]]) -> Safe:
-        """Read the answer."""
         return Safe(*rows[0])

@@ -47,27 +47,26 @@ from kbpg.steps.images import patroni_image
 from kbpg.steps.node import certificate_files, certificates
 
 STOP_TIMEOUT = 10
-"""Seconds for a backup that is under way to notice: it is made anew by whoever is due next."""
+"""Seconds for a running backup to stop. The next host that is due takes it again."""
 GIVES_WAY = 64
-"""Shares of busy processors, of which PostgreSQL's container has 1024: backups and proofs take what it leaves."""
+"""PostgreSQL's container has 1024 CPU shares, so backups and restore tests get only what it leaves."""
 ANSWER_DEADLINE = 60.0
-"""Seconds until the leader has seen the repositories: it looks when it starts or has a new configuration, and once a
-minute.
-"""
+"""Seconds for the primary's agent to read the repositories. It does so at startup, after a configuration change, and
+once a minute."""
 
 
 def existing_backup_checks(context: Context, keeper: Host | None) -> list[Stage]:
-    """Return what has to hold before anything changes: backups that hosts have can be read, and are not forgotten."""
+    """Return the requirements that existing backups on the hosts are readable, and are not being abandoned."""
     backup = context.inventory.backup
     repositories = backup.repositories if backup else ()
     shared = [each.path for each in repositories if each.type == "directory"]
     places = [(context.db_names[0], path) for path in shared if path]
     places += [(keeper.name, pgbackrest.repository_path(context))] if keeper else []
     items = tuple(Placed(name, ReadableBackups(context, path)) for name, path in places)
-    found = [Stage("former backups", items, requirement=True)] if items else []
+    found = [Stage("existing backups", items, requirement=True)] if items else []
     if keeper and not any(each.host for each in repositories if each.type == "host"):
         elsewhere = NoBackupsElsewhere(context, pgbackrest.repository_path(context), keeper.name)
-        found.append(Stage("backups elsewhere", (Placed(CLUSTER, elsewhere),), requirement=True))
+        found.append(Stage("backups on other proxies", (Placed(CLUSTER, elsewhere),), requirement=True))
     return found
 
 
@@ -81,7 +80,7 @@ def client_certificate(source: Context) -> Mapping[str, bytes]:
 
 
 def repository_server(context: Context, host: Host) -> list[Resource]:
-    """Return the server of a repository on this proxy's disk."""
+    """Return the resources of the pgBackRest server for a repository on this proxy's disk."""
     paths, image = layout(context), patroni_image(context)
     path, marker = pgbackrest.repository_path(context), paths.marker(PGBACKREST)
     contents = pgbackrest.files(context, host)
@@ -116,12 +115,11 @@ def repository_server(context: Context, host: Host) -> list[Resource]:
 
 
 def _reload(site: Site) -> None:
-    """Let the server read its files: it does so on SIGHUP."""
     site.host.run(signalled(PGBACKREST, "HUP"))
 
 
 def agent_container(context: Context, name: str, configuration: Sequence[str]) -> ContainerSpec:
-    """Return a container of the backup agent; `configuration` are the mounts that lead it to the repositories.
+    """Return a container of the backup agent. `configuration` has the mounts that it needs to reach the repositories.
 
     Backups need the live tablespaces at their real paths, and copies must not find them there. So with
     `postgresql.mounts`, backups get a container of their own.
@@ -195,7 +193,7 @@ def _file(context: Context, name: str, content: bytes, marker: str | None = None
 
 
 def answers(context: Context) -> Probe:
-    """Return the wait until the leader's host has seen every repository."""
+    """Return the probe that the primary's backup agent has read every repository."""
     node, state = (
         NodeFact(context.inventory.ports.patroni),
         BackupStateFact(context.inventory.cluster.base_dir),
@@ -207,12 +205,14 @@ def answers(context: Context) -> Probe:
         leader = leader_of(facts, node, context.db_names)
         found = facts.get(state, leader)
         if found is None or not found.leads or found.configuration != configured[leader]:
-            raise NotKnown(f"{leader} has not looked yet")
-        return {"repositories": found.error or "; ".join(found.own.problems if found.own else ()) or "answer"}
+            raise NotKnown(f"{leader} has not checked the repositories yet")
+        return {
+            "repositories": found.error or "; ".join(found.own.problems if found.own else ()) or "reachable"
+        }
 
     sources = [(name, fact) for name in context.db_names for fact in (node, state)]
     evidence = partial(_evidence, context)
-    wanted: State = {"repositories": "answer"}
+    wanted: State = {"repositories": "reachable"}
     return Probe(
         "the repositories answer", wanted, see, sources, deadline=ANSWER_DEADLINE, evidence_of=evidence
     )
@@ -225,7 +225,7 @@ def _evidence(context: Context, site: Site) -> list[str]:
 
 
 class Removed(Resource):
-    """Neither pgBackRest's container nor its configuration is on this host, once there were some; backups stay."""
+    """Removes pgBackRest's containers and configuration from a host that had them. The backups are kept."""
 
     id = f"container:{PGBACKREST}"
 
@@ -235,15 +235,13 @@ class Removed(Resource):
         self.facts = (self._marker,)
 
     def want(self, facts: Facts) -> Want:
-        """Return that there is none."""
         return ABSENT
 
     def have(self, facts: Facts) -> Want:
-        """Return whether the marker says that there is one."""
         return ABSENT if facts.get(self._marker) is None else {"container": PGBACKREST}
 
     def fix(self, site: Site, change: Change) -> None:
-        """Remove it. The marker goes last: a run that dies before goes on."""
+        """Remove the marker last, so that an interrupted run is resumed."""
         with taken_away(site, PGBACKREST, STOP_TIMEOUT):
             site.host.run(["docker", "rm", "--force", PGBACKREST_BACKUP], check=False)
             site.host.run(["sh", "-c", 'rm -f "$0"/*.conf', self._paths.backup])

@@ -1,4 +1,4 @@
-"""A part of step 07: the proxy with a repository receives WAL as it is written (`backup.stream_wal`)."""
+"""Part of step 07: stream WAL to the proxy that has a repository (`backup.stream_wal`)."""
 
 from __future__ import annotations
 
@@ -36,36 +36,35 @@ from kbpg.steps.images import patroni_image
 from kbpg.steps.node import certificate_files, certificates
 
 INSIDE = "/etc/wal-stream"
-"""Where the container has its files."""
 STOP_TIMEOUT = 10
-"""Seconds for the receiver to end; it goes on from where it was."""
+"""Seconds for the receiver to stop; it resumes where it left off."""
 MEMORY = 128 << 20
-"""Bytes that it may use; it needs 9 MB."""
+"""The receiver's memory limit in bytes; it needs 9 MB."""
 DEADLINE = 30.0
-"""Seconds until the leader streams to it."""
+"""Seconds for the primary to start streaming to the receiver."""
 
 
 def stages(context: Context) -> Sequence[Stage]:
-    """Return the stages; where none is wanted, what an earlier inventory had is removed."""
+    """Return the stages. If WAL streaming is off, they remove what was installed earlier."""
     keeper = context.inventory.repository_host if wal_stream.wanted(context) else None
-    role = Stage("role of the stream", (Placed(CLUSTER, StreamRole(context, wanted=keeper is not None)),))
+    role = Stage("WAL streaming role", (Placed(CLUSTER, StreamRole(context, wanted=keeper is not None)),))
     others = tuple(
         Placed(each.name, _removed(context)) for each in context.inventory.proxies if each != keeper
     )
-    gone = [Stage("former streams", others)] if others else []
+    gone = [Stage("remove unused WAL receivers", others)] if others else []
     if keeper is None:
         return (*gone, role)
     receiver = tuple(Placed(keeper.name, each) for each in _receiver(context, keeper))
     return (
         *gone,
         role,
-        Stage("stream", receiver),
+        Stage("WAL receiver", receiver),
         Stage("streaming", (Placed(CLUSTER, _streams(context, keeper)),)),
     )
 
 
 def _removed(context: Context) -> RemovedContainers:
-    """Return that nobody receives WAL on this proxy, and that none of it lies there."""
+    """Return the resource that removes the WAL receiver, and the WAL that it has received, from a proxy."""
     paths = layout(context)
     markers = {WAL_STREAM: paths.marker(WAL_STREAM)}
     return RemovedContainers("stream of WAL", markers, (wal_stream.path(context), paths.wal_stream))
@@ -116,20 +115,20 @@ def _receiver(context: Context, keeper: Host) -> list[Resource]:
 
 
 def _restart(site: Site) -> None:
-    """Let it read its files anew."""
+    """Restart the receiver, so that it rereads its files."""
     site.host.run(["docker", "restart", "--time", str(STOP_TIMEOUT), WAL_STREAM], timeout=STOP_TIMEOUT + 30)
 
 
 def _streams(context: Context, keeper: Host) -> Probe:
-    """Return the wait until the leader streams to the receiver."""
+    """Return the probe that the primary streams to the receiver."""
     node, safe = NodeFact(context.inventory.ports.patroni), SafeFact(context.superuser())
 
     def see(facts: Facts) -> State:
-        return {"receives": facts.get(safe, leader_of(facts, node, context.db_names)).streamed is not None}
+        return {"streaming": facts.get(safe, leader_of(facts, node, context.db_names)).streamed is not None}
 
     return Probe(
         f"{keeper.name} receives WAL",
-        {"receives": True},
+        {"streaming": True},
         see,
         [(name, fact) for name in context.db_names for fact in (node, safe)],
         deadline=DEADLINE,
