@@ -1,36 +1,36 @@
 # The panels of Grafana's dashboards. After a change: python -m kbpg.monitoring.services.dashboards
 #
-# queries: what a curve is called, and PromQL. $here is the matcher of the cluster, $hosts that of the cluster and the
-# chosen hosts, $pools that of PgBouncer's pools there, without its console; $__rate_interval is Grafana's.
-# unit: one of Grafana's. limits: colours from a value on. job: of which hosts one may choose. Defaults: width 12 (of
+# queries: PromQL by legend. $here matches the cluster, $hosts the cluster and the selected hosts, $pools PgBouncer's
+# pools on those hosts, except its console; $__rate_interval is Grafana's.
+# unit: a Grafana unit. limits: colours by threshold. job: the job whose hosts can be selected. Defaults: width 12 (of
 # 24), height 8, kind curves.
 
 cluster:
   title: Cluster
   panels:
-    - title: Leader
+    - title: Primary
       kind: name
       width: 6
       height: 4
       queries:
         "{{host}}": max by (host) (patroni_primary{$here}) == 1
-    - title: Proxies that find the leader
+    - title: Proxies that reach the primary
       kind: number
       width: 6
       height: 4
       limits: {0: red, 1: orange, 2: green}
       queries:
         proxies: sum(haproxy_backend_active_servers{$here, proxy="primary"} == bool 1)
-    - title: Replicas that confirm commits
-      about: "With cluster.synchronous: off there is none."
+    - title: Synchronous standbys
+      about: "There are none with cluster.synchronous: off."
       kind: number
       width: 6
       height: 4
       limits: {0: red, 1: green}
       queries:
         replicas: sum({__name__=~"patroni_(quorum|sync)_standby", $here})
-    - title: kbpg looked this long ago
-      about: What is wrong, below, is as old. kbpg monitoring watch looks.
+    - title: Time since the last health check
+      about: The age of the findings below. kbpg monitoring watch runs the checks.
       kind: number
       width: 6
       height: 4
@@ -38,45 +38,45 @@ cluster:
       limits: {0: green, 900: orange, 3600: red}
       queries:
         ago: time() - max(kbpg_check_finished_seconds{$here})
-    - title: What is wrong
-      about: What kbpg diagnose finds, and what mends it. Without a row nothing is wrong.
+    - title: Findings
+      about: The problems that kbpg diagnose has found, and how to fix them. An empty table means that there are none.
       kind: findings
       width: 24
       queries:
-        # Of several proxies that pass findings on, one may have an old file
+        # Several proxies export the findings, and one may have a stale file
         "": >-
           max by (severity, on, title, remedy) (kbpg_finding{$here} and on (host) kbpg_check_finished_seconds{$here}
           == on () group_left () max(kbpg_check_finished_seconds{$here}))
-    - title: Who leads
+    - title: Node roles
       kind: roles
       queries:
         "{{host}}": max by (host) (patroni_primary{$here})
     - title: Commits
-      about: Per second, on all nodes, by database. What only reads counts too.
+      about: Per second and database, on all nodes. Includes read-only transactions.
       unit: ops
       queries:
         "{{datname}}": >-
           sum by (datname) (rate(pg_stat_database_xact_commit{$here, datname!~"template.*|"}[$__rate_interval]))
-    - title: PostgreSQL's connections in use
+    - title: PostgreSQL connections in use
       unit: percentunit
       most: 1
       limits: {0: green, 0.85: red}
       queries:
         "{{host}}": >-
           sum by (host) (pg_stat_activity_count{$here}) / on (host) max by (host) (pg_settings_max_connections{$here})
-    - title: Clients that wait for PgBouncer
-      about: All connections of their pool are in use, or there is no leader.
+    - title: Waiting PgBouncer clients
+      about: Clients wait when all connections in their pool are in use, or there is no primary.
       queries:
         "{{host}}": sum by (host) (pgbouncer_pools_client_waiting_connections{$here, database!="pgbouncer"})
-    - title: How long writes stop after a fault of the leader
-      about: At most, by the configured timers, and for how long they did in the last kbpg drill.
+    - title: Write downtime after a primary failure (RTO)
+      about: The worst case predicted from the configured timers, and the time measured in the last kbpg drill.
       kind: bars
       unit: s
       queries:
         "{{fault}}, predicted": max by (fault) (kbpg_recovery_predicted_seconds{$here, case="worst"})
         "{{fault}}, measured": max by (fault) (kbpg_recovery_measured_seconds{$here})
-    - title: Certificates last
-      about: ca is the authority's, kbpg is kbpg's own. kbpg apply-all renews those with less than 455 days left.
+    - title: Time until certificates expire
+      about: ca is the CA certificate, kbpg is kbpg's own. kbpg apply-all renews those with less than 455 days left.
       kind: bars
       unit: s
       limits: {0: red, 1209600: orange, 2592000: green}
@@ -87,20 +87,20 @@ hosts:
   title: Hosts
   job: host
   panels:
-    - title: Processors in use
+    - title: CPU usage
       unit: percentunit
       most: 1
       limits: {0: green, 0.9: red}
       queries:
         "{{host}}": 1 - avg by (host) (rate(node_cpu_seconds_total{$hosts, mode="idle"}[$__rate_interval]))
-    - title: Load for each processor
-      about: Processes that run, or wait for a processor or a disk. Above 1 some wait.
+    - title: Load average per CPU
+      about: Processes that are running, or waiting for a CPU or a disk. Above 1, some are waiting.
       queries:
         "{{host}}": >-
           max by (host) (node_load1{$hosts})
           / on (host) count by (host) (node_cpu_seconds_total{$hosts, mode="idle"})
     - title: Memory in use
-      about: Without what the system would give back, such as its cache of files.
+      about: Excludes reclaimable memory, such as the page cache.
       unit: percentunit
       most: 1
       limits: {0: green, 0.9: red}
@@ -113,8 +113,8 @@ hosts:
       queries:
         "{{host}} {{device}}": >-
           1 - min by (host, device) (node_filesystem_avail_bytes{$hosts} / node_filesystem_size_bytes{$hosts})
-    - title: Disks busy
-      about: The share of time in which a disk had something to do.
+    - title: Disk utilization
+      about: The fraction of time that a disk was busy.
       unit: percentunit
       most: 1
       limits: {0: green, 0.9: red}
@@ -132,14 +132,14 @@ queries:
   title: Queries
   job: postgresql
   panels:
-    - title: Statements that take most time
-      about: Seconds of work in each second. kbpg queries shows the text of a queryid.
+    - title: Top statements by total time
+      about: Execution seconds per second. kbpg queries shows the text of a queryid.
       width: 24
       queries:
         "{{datname}} {{queryid}}": >-
           topk(10, sum by (datname, queryid) (rate(pg_stat_statements_seconds_total{$hosts}[$__rate_interval])))
-    - title: Time of one call
-      about: Of the statements that take most time.
+    - title: Mean time per call
+      about: For the top statements by total time.
       unit: s
       queries:
         "{{datname}} {{queryid}}": >-
@@ -147,18 +147,18 @@ queries:
           / (sum by (datname, queryid) (rate(pg_stat_statements_calls_total{$hosts}[$__rate_interval])) > 0)
           and topk(10, sum by (datname, queryid) (rate(pg_stat_statements_seconds_total{$hosts}[$__rate_interval])))
     - title: Calls
-      about: Of the statements that are called most, per second.
+      about: Per second, for the most frequently called statements.
       unit: ops
       queries:
         "{{datname}} {{queryid}}": >-
           topk(10, sum by (datname, queryid) (rate(pg_stat_statements_calls_total{$hosts}[$__rate_interval])))
     - title: Rows
-      about: Of the statements that return or change most, per second.
+      about: Per second, for the statements that return or change the most rows.
       unit: ops
       queries:
         "{{datname}} {{queryid}}": >-
           topk(10, sum by (datname, queryid) (rate(pg_stat_statements_rows_total{$hosts}[$__rate_interval])))
-    - title: Read past PostgreSQL's own memory
+    - title: Buffer cache misses
       about: Blocks of 8 kB per second that were not in shared_buffers.
       unit: ops
       queries:
@@ -170,7 +170,7 @@ queries:
         "{{host}} {{datname}}": >-
           max by (host, datname) (pg_stat_activity_max_tx_duration{$hosts, datname!~"template.*"})
     - title: Temporary files
-      about: What sorts and joins write because it is more than work_mem.
+      about: Written by sorts and joins that exceed work_mem.
       unit: Bps
       queries:
         "{{host}} {{datname}}": >-
@@ -196,13 +196,13 @@ pooler:
       queries:
         "{{host}} {{database}}": >-
           sum by (host, database) (rate(pgbouncer_stats_queries_pooled_total{$pools}[$__rate_interval]))
-    - title: Time of one query
+    - title: Mean query time
       unit: s
       queries:
         "{{host}} {{database}}": >-
           sum by (host, database) (rate(pgbouncer_stats_queries_duration_seconds_total{$pools}[$__rate_interval]))
           / (sum by (host, database) (rate(pgbouncer_stats_queries_pooled_total{$pools}[$__rate_interval])) > 0)
-    - title: Connections to PostgreSQL at work
+    - title: Active server connections
       queries:
         "{{host}} {{database}}": sum by (host, database) (pgbouncer_pools_server_active_connections{$pools})
 
@@ -210,7 +210,7 @@ replication:
   title: Replication
   job: postgresql
   panels:
-    - title: Replicas behind the leader
+    - title: Replication lag
       unit: bytes
       limits: {0: green, 16777216: red}
       about: WAL that a replica has not replayed. Above haproxy.replica_max_lag (16 MB) it serves no reads.
@@ -221,14 +221,14 @@ replication:
     - title: WAL written
       unit: Bps
       queries:
-        # Each position is 0 where it has no meaning; together they go on when another node leads
-        leader: rate(max(patroni_xlog_location{$here} + patroni_xlog_replayed_location{$here})[5m:15s])
-    - title: Replicas that confirm commits
+        # Each position is 0 where it does not apply, so their sum is continuous across a change of primary
+        primary: rate(max(patroni_xlog_location{$here} + patroni_xlog_replayed_location{$here})[5m:15s])
+    - title: Synchronous standbys
       limits: {0: red, 1: green}
       queries:
         replicas: sum({__name__=~"patroni_(quorum|sync)_standby", $here})
-    - title: WAL kept for a slot
-      about: The leader removes none that a slot still wants. One that nobody uses fills the disk.
+    - title: WAL retained by replication slots
+      about: The primary keeps all WAL that a slot still needs. An unused slot fills the disk.
       unit: bytes
       queries:
         "{{slot_name}}": >-
@@ -245,25 +245,25 @@ replication:
 backups:
   title: Backups
   panels:
-    - title: Newest backup ended this long ago
+    - title: Time since the last backup
       kind: number
       unit: s
       limits: {0: green, 93600: red}
       queries:
         ago: time() - max(kbpg_backup_newest_seconds{$here})
-    - title: A backup was proven this long ago
-      about: It was restored beside the cluster, and was good.
+    - title: Time since the last successful restore test
+      about: A restore test restores a backup next to the live cluster and verifies it.
       kind: number
       unit: s
       limits: {0: green, 691200: red}
       queries:
         ago: time() - max(kbpg_backup_proof_seconds{$here})
-    - title: WAL was archived this long ago
-      about: Where nothing is written nothing is archived. As long as that a restore may go back at least.
+    - title: Time since WAL was last archived
+      about: An idle cluster archives nothing. A restore from the archive may be missing the changes made since then.
       unit: s
       queries:
         "{{host}}": max by (host) (pg_stat_archiver_last_archive_age{$here} and on (host) patroni_primary{$here} == 1)
-    - title: Files of WAL archived, and failed attempts
+    - title: Archived WAL segments and failed attempts
       about: Segments of 16 MB per second, on the primary.
       unit: ops
       queries:

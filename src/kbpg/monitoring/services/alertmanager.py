@@ -1,4 +1,4 @@
-"""What Alertmanager reads: the user's receivers in its own words, and when they are told."""
+"""Alertmanager's configuration: the user's receivers, plus kbpg's default route and inhibition rules."""
 
 from __future__ import annotations
 
@@ -20,26 +20,26 @@ if TYPE_CHECKING:
 CONFIGURATION = "alertmanager.yml"
 
 KEYS = ("receivers", "route", "global", "time_intervals", "inhibit_rules")
-"""What a file of receivers may hold. `templates` are files, which are not on the proxy."""
+"""The keys allowed in the receivers file. `templates` is not, because it refers to files that the proxy lacks."""
 ROUTE: Mapping[str, Any] = {
     "group_by": ["alertname", "cluster"],
     "group_wait": "15s",
     "group_interval": "1m",
     "repeat_interval": "12h",
 }
-"""Where the user's route says nothing else. One group for all alarms would repeat the whole list at each change."""
+"""Defaults for the user's route. A single group for all alerts would resend the whole list at each change."""
 NOBODY = "nobody"
-"""The receiver where the inventory names none: alarms are shown only."""
+"""The receiver if the inventory names none: alerts are displayed, but not sent."""
 
 
 class _Plain(str):
-    """A word that stands without quotes in the user's file, so that Alertmanager reads it as it would there."""
+    """An unquoted scalar in the user's file. It stays so, since quotes would change its type in Alertmanager."""
 
     __slots__ = ()
 
 
 def configuration(context: Context) -> bytes:
-    """Return Alertmanager's configuration, which holds secrets. Raises `UsageError` where receivers are no use."""
+    """Return Alertmanager's configuration, which holds secrets. Raises `UsageError` for an invalid receivers file."""
     monitoring = context.inventory.monitoring
     wanted: dict[str, Any] = {"receivers": [{"name": NOBODY}]}
     if monitoring and monitoring.receivers:
@@ -51,10 +51,8 @@ def configuration(context: Context) -> bytes:
 
 
 def _document(file: Path) -> Node:
-    """Return the user's file, once it has the form that the rest needs. Raises `UsageError`."""
-    hint = (
-        "correct the file that monitoring.receivers of the inventory names; docs/monitoring.md has examples"
-    )
+    """Read the receivers file and check its structure. Raises `UsageError`."""
+    hint = "correct the file named by monitoring.receivers in the inventory; docs/monitoring.md has examples"
     try:
         root, problems = read(file.read_bytes())
     except OSError as error:
@@ -69,26 +67,26 @@ def _document(file: Path) -> Node:
 
 
 def _misfits(root: Node) -> Iterator[tuple[int, str]]:
-    """Yield where the file has another form. The rest is Alertmanager's to judge."""
+    """Yield the line and message of each structural error. Alertmanager validates the rest."""
     if not isinstance(root.value, dict):
-        yield root.line, "wanted receivers:, with a list below it"
+        yield root.line, "expected receivers: followed by a list"
         return
     for key, node in root.children.items():
         if key not in KEYS:
-            yield node.line, f"{shown(key)} is not taken: wanted {', '.join(KEYS)}"
+            yield node.line, f"{shown(key)} is not supported: expected one of {', '.join(KEYS)}"
     receivers = root.children.get("receivers")
     if receivers is None or not isinstance(receivers.value, list) or not receivers.value:
-        yield (receivers or root).line, "receivers: wanted a list of them, each with a name"
+        yield (receivers or root).line, "receivers: expected a list of receivers, each with a name"
     elif not all(isinstance(each, dict) and each.get("name") for each in receivers.value):
-        yield receivers.line, "receivers: each wants a name"
-    for key, kind, what in (("route", dict, "keys and values"), ("inhibit_rules", list, "a list")):
+        yield receivers.line, "receivers: every receiver needs a name"
+    for key, kind, what in (("route", dict, "a mapping"), ("inhibit_rules", list, "a list")):
         given = root.children.get(key)
         if given is not None and given.value is not None and not isinstance(given.value, kind):
-            yield given.line, f"{key}: wanted {what}"
+            yield given.line, f"{key}: expected {what}"
 
 
 def _words(node: Node) -> Any:
-    """Return what is below a node, with plain words as they are written."""
+    """Convert a node to Python values, keeping unquoted scalars exactly as written."""
     if isinstance(node.value, dict):
         return {str(key): _words(child) for key, child in node.children.items()}
     if isinstance(node.value, list):
@@ -97,10 +95,9 @@ def _words(node: Node) -> Any:
 
 
 class _Dumper(yaml.SafeDumper):
-    """Writes each value out, and plain words without quotes."""
+    """Writes no YAML aliases, and leaves unquoted scalars unquoted."""
 
     def ignore_aliases(self, data: Any) -> bool:
-        """Return that nothing is written as a reference to what was before."""
         return True
 
 
@@ -112,7 +109,7 @@ def _plain(dumper: yaml.SafeDumper, word: _Plain) -> yaml.ScalarNode:
 _Dumper.add_representer(_Plain, _plain)
 
 
-# --- What may be shown of a refusal ---
+# --- Masking secrets in amtool's errors ---
 
 
 _SECRET = re.compile("url|pass|key|token|secret|credential|auth|header|user|chat|sid")
@@ -120,8 +117,8 @@ _QUOTED = re.compile(r'"((?:[^"\\]|\\.)*)"|`([^`]*)`')
 
 
 def without_secrets(said: Sequence[str], content: bytes) -> list[str]:
-    """Return what amtool says of a configuration without the secrets in it, which it quotes whole or in part."""
-    secrets = list(_secrets(yaml.load(content, Loader=yaml.BaseLoader)))  # noqa: S506 (makes nothing but text)
+    """Mask the configuration's secrets in amtool's output, which quotes them in whole or in part."""
+    secrets = list(_secrets(yaml.load(content, Loader=yaml.BaseLoader)))  # noqa: S506 (constructs only strings)
 
     def hide(found: re.Match[str]) -> str:
         text = (found[1] or found[2] or "").removesuffix("...")
@@ -131,7 +128,7 @@ def without_secrets(said: Sequence[str], content: bytes) -> list[str]:
 
 
 def _secrets(value: Any, within: bool = False) -> Iterator[str]:
-    """Yield the texts below keys that may name a secret."""
+    """Yield the values below any key whose name suggests a secret."""
     if isinstance(value, Mapping):
         for key, each in value.items():
             yield from _secrets(each, within or bool(_SECRET.search(str(key))))

@@ -1,7 +1,7 @@
-"""The alarms: when each fires, what it says, and which ones keep quiet beside which others.
+"""The alert rules and Alertmanager's inhibition rules.
 
-Few, so that nobody switches them off: none fires in a planned switchover or restart, and one fault gives one alarm.
-Most such exclusions stand in the expressions, as a Prometheus of the user's own has an Alertmanager of its own.
+There are few alerts, so that nobody turns them off: none fires during a planned switchover or restart, and one fault
+causes one alert. Most exclusions are in the expressions, because the user's own Prometheus has its own Alertmanager.
 """
 
 from __future__ import annotations
@@ -15,28 +15,28 @@ if TYPE_CHECKING:
     from kbpg.inventory.model import Inventory
 
 CRITICAL = "critical"
-"""Clients notice, or data is at risk."""
+"""Clients are affected, or data is at risk."""
 WARNING = "warning"
-"""Nobody notices yet."""
+"""Clients are not affected yet."""
 OF_FINDING = ""
 """The severity is that of kbpg's finding."""
 
 MINUTE, HOUR, DAY = 60, 3600, 86400
 SEGMENT = 16 << 20
-"""Bytes of a file of WAL."""
+"""Bytes of a WAL segment."""
 DISKS = 'mountpoint!~"/boot.*"'
-"""File systems that anything grows on; a full /boot is not the cluster's business."""
+"""The file systems to watch. A full /boot does not affect the cluster."""
 TOLD = "backup-late|certificate-expires|patroni-paused"
-"""Findings that have an alarm of their own here."""
+"""Findings that have a dedicated alert here."""
 
 
 @dataclass(frozen=True)
 class Alarm:
-    """One alarm: it fires once `when`, in PromQL, has held for `seconds`.
+    """An alert rule. It fires once the PromQL expression `when` has been true for `seconds`.
 
-    In `when`, `$here` stands for the matcher of the cluster, `$disks` for `DISKS`, others for an entry of `numbers`.
-    `summary` says what is wrong and where, `cause` why that may be, `runbook` what to do; in them `{{ … }}` is
-    Prometheus's.
+    In `when`, `$here` is replaced by the cluster's label matcher, `$disks` by `DISK_MATCHER`, and other variables by
+    entries of `numbers`. `summary` says what is wrong and where, `cause` the likely reason, `runbook` what to do;
+    they may use Prometheus's `{{ … }}` templates.
     """
 
     name: str
@@ -49,7 +49,6 @@ class Alarm:
     numbers: Mapping[str, int] = field(default_factory=dict)
 
     def rule(self, cluster: str) -> dict[str, Any]:
-        """Return the rule as Prometheus reads it."""
         expression = Template(self.when).substitute(self.numbers, here=f'cluster="{cluster}"', disks=DISKS)
         labels = {"cluster": cluster} | ({"severity": self.severity} if self.severity else {})
         return {
@@ -67,8 +66,8 @@ ALWAYS = (
         MINUTE,
         CRITICAL,
         '(max(haproxy_backend_active_servers{$here, proxy="primary"}) or vector(0)) == 0',
-        "Nobody can write: no proxy finds a leader",
-        "the db hosts have no quorum, no node is fit to lead, or both proxies are down",
+        "Writes are unavailable: no proxy can find a primary",
+        "the db hosts have no quorum, no node is eligible for promotion, or both proxies are down",
         "kbpg diagnose",
     ),
     Alarm(
@@ -76,8 +75,8 @@ ALWAYS = (
         MINUTE,
         CRITICAL,
         "sum(patroni_primary{$here}) > 1",
-        "{{ $value }} nodes say that they lead",
-        "a former leader does not notice that another one has taken over",
+        "{{ $value }} nodes claim to be the primary",
+        "a former primary has not noticed that another node was promoted",
         "kbpg diagnose",
     ),
     Alarm(
@@ -85,8 +84,8 @@ ALWAYS = (
         3 * MINUTE,
         CRITICAL,
         "max by (host) (up{$here}) == 0",
-        "{{ $labels.host }} does not answer",
-        "the host is off or cut off; the others do its work, and the next failure may stop the cluster",
+        "{{ $labels.host }} is not responding",
+        "the host is down or unreachable; the other hosts have taken over, but another failure may stop the cluster",
         "start {{ $labels.host }} again; if it lost its disk: kbpg apply-all",
     ),
     Alarm(
@@ -97,8 +96,8 @@ ALWAYS = (
         min by (host, job) (pgbouncer_up{$here} == 0 or up{$here, job="haproxy"} == 0)
         and on (host) max by (host) (up{$here}) == 1
         """,
-        "{{ $labels.job }} on {{ $labels.host }} does not answer",
-        "its container was stopped or cannot start; clients that use this proxy get no connection",
+        "{{ $labels.job }} on {{ $labels.host }} is not responding",
+        "its container was stopped or cannot start; clients cannot connect through this proxy",
         "kbpg apply-all --limit {{ $labels.host }}",
     ),
     Alarm(
@@ -109,8 +108,8 @@ ALWAYS = (
         min by (host) (haproxy_backend_active_servers{$here, proxy="primary"}) == 0
         and on () max(haproxy_backend_active_servers{$here, proxy="primary"}) > 0
         """,
-        "HAProxy on {{ $labels.host }} finds no leader, the other one does",
-        "the network between this proxy and the leader, or a firewall",
+        "HAProxy on {{ $labels.host }} cannot find the primary, but another proxy can",
+        "a network problem or a firewall between this proxy and the primary",
         "kbpg diagnose",
     ),
     Alarm(
@@ -122,18 +121,19 @@ ALWAYS = (
         or patroni_postgres_streaming{$here} == 0 unless on (host) patroni_primary{$here} == 1)
         and on (host) max by (host) (up{$here}) == 1
         """,
-        "{{ $labels.host }} does not follow the leader",
-        "its container was stopped, PostgreSQL does not start there, or its data has left the leader's way",
-        "kbpg diagnose; if that says that its data is of no use: kbpg reinit {{ $labels.host }}",
+        "{{ $labels.host }} is not streaming from the primary",
+        "its container was stopped, PostgreSQL cannot start there, or its data has diverged from the primary's",
+        "kbpg diagnose; if it reports that the data is unusable: kbpg reinit {{ $labels.host }}",
     ),
     Alarm(
         "PoolerQueue",
         MINUTE,
         WARNING,
         "max by (host, database) (pgbouncer_pools_client_maxwait_seconds{$here}) > 5",
-        "Clients of {{ $labels.database }} wait {{ $value | humanizeDuration }} for PgBouncer on {{ $labels.host }}",
-        "all connections of the pool are in use, by slow queries or by transactions left open",
-        "kbpg top shows who has them; if all do honest work, raise pgbouncer.pool_size in the inventory",
+        "Clients of {{ $labels.database }} have been waiting {{ $value | humanizeDuration }} for PgBouncer on "
+        "{{ $labels.host }}",
+        "all connections in the pool are in use, by slow queries or by transactions left open",
+        "kbpg top shows who is using them; if the load is legitimate, raise pgbouncer.pool_size in the inventory",
     ),
     Alarm(
         "ConnectionsNearlyUsedUp",
@@ -143,9 +143,9 @@ ALWAYS = (
         sum by (host) (pg_stat_activity_count{$here})
         / on (host) max by (host) (pg_settings_max_connections{$here}) > 0.85
         """,
-        "{{ $value | humanizePercentage }} of PostgreSQL's connections on {{ $labels.host }} are taken",
-        "clients that connect past PgBouncer, and keep what they have",
-        "kbpg top; let them connect through PgBouncer",
+        "{{ $value | humanizePercentage }} of PostgreSQL's connections on {{ $labels.host }} are in use",
+        "clients bypass PgBouncer and keep their connections open",
+        "kbpg top; make them connect through PgBouncer",
     ),
     Alarm(
         "IdleTransaction",
@@ -157,9 +157,9 @@ ALWAYS = (
         """,
         "{{ $labels.usename }} has left a transaction open in {{ $labels.datname }} for "
         "{{ $value | humanizeDuration }}, on {{ $labels.host }}",
-        "an application waits for something else between two statements, or has forgotten to commit; its locks stay, "
-        "and vacuum removes nothing",
-        "kbpg top shows whose it is",
+        "an application is waiting for something else between two statements, or did not commit; the transaction "
+        "holds its locks and prevents vacuum from removing dead rows",
+        "kbpg top shows the session",
     ),
     Alarm(
         "DiskNearlyFull",
@@ -169,9 +169,9 @@ ALWAYS = (
         min by (host, device)
         (node_filesystem_avail_bytes{$here, $disks} / node_filesystem_size_bytes{$here, $disks}) < 0.10
         """,
-        "{{ $value | humanizePercentage }} of the disk {{ $labels.device }} on {{ $labels.host }} is free",
-        "data that grows, WAL that is kept for a replica or an archive, or files of others",
-        "kbpg diagnose says what takes the room that is kbpg's",
+        "Only {{ $value | humanizePercentage }} of disk {{ $labels.device }} on {{ $labels.host }} is free",
+        "data growth, WAL retained for a replica or for archiving, or unrelated files",
+        "kbpg diagnose shows what uses the space in kbpg's directories",
     ),
     Alarm(
         "DiskFullSoon",
@@ -181,8 +181,8 @@ ALWAYS = (
         min by (host, device) (predict_linear(node_filesystem_avail_bytes{$here, $disks}[1h], $horizon) < 0
         and node_filesystem_avail_bytes{$here, $disks} / node_filesystem_size_bytes{$here, $disks} < 0.4)
         """,
-        "The disk {{ $labels.device }} on {{ $labels.host }} will be full in less than 4 hours",
-        "it fills as fast as in the last hour: a load of data, or WAL that is kept for a replica or an archive",
+        "Disk {{ $labels.device }} on {{ $labels.host }} will be full in less than 4 hours",
+        "predicted from the last hour's growth: a bulk load, or WAL retained for a replica or for archiving",
         "kbpg diagnose; PostgreSQL stops when the disk is full",
         {"horizon": 4 * HOUR},
     ),
@@ -191,8 +191,8 @@ ALWAYS = (
         10 * MINUTE,
         WARNING,
         "max(pg_database_wraparound_age_datfrozenxid_seconds{$here}) > 5e8",
-        "A database has used {{ $value | humanize }} transaction IDs since it was frozen last",
-        "vacuum does not keep up, or an old transaction or slot holds it back; at 2.1 billion writes stop",
+        "A database has used {{ $value | humanize }} transaction IDs since it was last frozen",
+        "vacuum is not keeping up, or an old transaction or slot holds it back; writes stop at 2.1 billion",
         "kbpg top shows old transactions; docs/monitoring.md has the query for slots",
     ),
     Alarm(
@@ -201,7 +201,7 @@ ALWAYS = (
         WARNING,
         "max(patroni_is_paused{$here}) == 1",
         "Automatic failover is off",
-        "somebody has paused Patroni: if the leader dies now, nobody takes over",
+        "Patroni is in maintenance mode: if the primary fails, no replica is promoted",
         "kbpg resume",
     ),
     Alarm(
@@ -212,9 +212,9 @@ ALWAYS = (
         min by (host, job) (up{$here, job=~"host|postgresql|pgbouncer"}) == 0
         and on (host) max by (host) (up{$here}) == 1
         """,
-        "The metrics of {{ $labels.job }} on {{ $labels.host }} are missing",
-        "the exporter's container was stopped or cannot start, or a firewall is between; alarms that need them are "
-        "silent",
+        "The {{ $labels.job }} metrics of {{ $labels.host }} are missing",
+        "the exporter's container was stopped or cannot start, or a firewall blocks it; alerts that need these "
+        "metrics cannot fire",
         "kbpg apply-all --limit {{ $labels.host }}",
     ),
     Alarm(
@@ -232,9 +232,9 @@ ALWAYS = (
         10 * MINUTE,
         WARNING,
         "max by (name) (kbpg_certificate_expires_seconds{$here}) - time() < $left",
-        "The certificate {{ $labels.name }} ends in {{ $value | humanizeDuration }}",
-        "only a run of kbpg renews certificates, and there was none for long",
-        "kbpg apply-all; if it stays: kbpg diagnose",
+        "Certificate {{ $labels.name }} expires in {{ $value | humanizeDuration }}",
+        "certificates are renewed only when kbpg runs, and it has not run for a long time",
+        "kbpg apply-all; if the alert persists: kbpg diagnose",
         {"left": 14 * DAY},
     ),
     Alarm(
@@ -242,16 +242,16 @@ ALWAYS = (
         MINUTE,
         WARNING,
         "time() - max(kbpg_check_finished_seconds{$here}) > 3 * max(kbpg_check_every_seconds{$here})",
-        "kbpg has not looked at the cluster for {{ $value | humanizeDuration }}",
-        "kbpg monitoring watch has ended, or reaches no host; its findings are old",
-        "start kbpg monitoring watch again",
+        "kbpg has not checked the cluster for {{ $value | humanizeDuration }}",
+        "kbpg monitoring watch has stopped, or cannot reach any host; its findings are stale",
+        "restart kbpg monitoring watch",
     ),
 )
-"""Those of every cluster."""
+"""The alerts that every cluster has."""
 
 
 def alarms(inventory: Inventory) -> Iterator[Alarm]:
-    """Yield the alarms of this cluster, the worst first."""
+    """Yield the alerts for this cluster, critical ones first."""
     yield from sorted(
         [*ALWAYS, *_of_replication(inventory), *_of_backups(inventory), _finding(inventory)],
         key=lambda alarm: alarm.severity != CRITICAL,
@@ -267,8 +267,8 @@ def _of_replication(inventory: Inventory) -> Iterator[Alarm]:
         max by (host) (scalar(max(patroni_xlog_location{$here})) - patroni_xlog_replayed_location{$here}
         and patroni_replica{$here} == 1 and patroni_postgres_running{$here} == 1) > $lag
         """,
-        "{{ $labels.host }} is {{ $value | humanize1024 }}B behind the leader",
-        "its disk or the network is too slow, or a long query holds up replay; reads go to the others meanwhile",
+        "{{ $labels.host }} is {{ $value | humanize1024 }}B behind the primary",
+        "its disk or the network is too slow, or a long query delays WAL replay; reads go to other nodes meanwhile",
         "kbpg status",
         {"lag": inventory.haproxy.replica_max_lag},
     )
@@ -278,9 +278,9 @@ def _of_replication(inventory: Inventory) -> Iterator[Alarm]:
             2 * MINUTE,
             CRITICAL,
             'sum({__name__=~"patroni_(quorum|sync)_standby", $here}) == 0',
-            "No replica confirms commits",
-            "all replicas are away, or none keeps up: what is committed now is on the leader's disk alone, or waits "
-            "(cluster.synchronous: strict)",
+            "There is no synchronous standby",
+            "all replicas are down or lagging: new commits exist only on the primary, or block (with "
+            "cluster.synchronous: strict)",
             "kbpg diagnose",
         )
 
@@ -310,7 +310,7 @@ def _of_backups(inventory: Inventory) -> Iterator[Alarm]:
         )
     if not backup:
         return
-    # How old it was when kbpg last looked: that nobody looks has an alarm of its own
+    # The age at kbpg's last check. If the checks stop, KbpgSilent fires instead
     age = "max(kbpg_check_finished_seconds{$here}) - max(%s{$here}) > $oldest"
     yield Alarm(
         "BackupTooOld",
@@ -318,8 +318,8 @@ def _of_backups(inventory: Inventory) -> Iterator[Alarm]:
         WARNING,
         age % "kbpg_backup_newest_seconds",
         "The newest backup is {{ $value | humanizeDuration }} old",
-        "the last one failed or was not begun; a restore takes the longer",
-        "kbpg backup, which says what is in its way",
+        "the last backup failed or did not start; a restore would take longer",
+        "kbpg backup, which reports why it cannot take one",
         {"oldest": 26 * HOUR},
     )
     if backup.prove_every:
@@ -328,18 +328,18 @@ def _of_backups(inventory: Inventory) -> Iterator[Alarm]:
             10 * MINUTE,
             WARNING,
             age % "kbpg_backup_proof_seconds",
-            "No backup was proven for {{ $value | humanizeDuration }}",
-            "the trial restore failed, or there is no room for it: nobody knows whether the backups are good",
+            "No restore test has passed for {{ $value | humanizeDuration }}",
+            "the restore test failed, or there is not enough disk space for it; the backups are unverified",
             "kbpg backup list",
             {"oldest": backup.prove_every + DAY},
         )
 
 
 def _finding(inventory: Inventory) -> Alarm:
-    """Return the alarm for what `kbpg diagnose` finds, in its words.
+    """Return the alert that forwards the findings of `kbpg diagnose`.
 
-    The metrics come from several hosts, and an old file on one of them says what was once: the newest counts. One
-    look may fall into a switchover, so a second has to find it too; who looks seldom is not kept waiting for that.
+    Several hosts export them, and one may have a stale file, so only the newest counts. A single check may coincide
+    with a switchover, so a second one must confirm the finding, unless that would take more than an hour.
     """
     every = inventory.monitoring.check_every if inventory.monitoring else 0
     return Alarm(
@@ -353,12 +353,12 @@ def _finding(inventory: Inventory) -> Alarm:
         ), "host", "$$1", "on", "(.*)")
         """,
         "{{ $labels.on }}: {{ $labels.title }}",
-        "kbpg diagnose says why it matters, and what was seen",
+        "kbpg diagnose shows the details and the impact",
         "{{ $labels.remedy }}",
     )
 
 
-# --- Alertmanager: one fault, one message ---
+# --- Inhibition rules ---
 
 
 INHIBITIONS: Sequence[Mapping[str, Any]] = (
@@ -378,4 +378,4 @@ INHIBITIONS: Sequence[Mapping[str, Any]] = (
         "equal": ["cluster", "host", "device"],
     },
 )
-"""Who is silent beside whom: what follows from another fault."""
+"""Suppress alerts that are only consequences of another fault."""

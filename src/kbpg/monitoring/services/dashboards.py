@@ -1,4 +1,4 @@
-"""Grafana's dashboards, made of templates/monitoring/panels.yaml: `python -m kbpg.monitoring.services.dashboards`."""
+"""Generate the Grafana dashboards from templates/monitoring/panels.yaml. Run this module with `python -m`."""
 
 from __future__ import annotations
 
@@ -16,9 +16,8 @@ HERE = 'cluster="$cluster"'
 HOSTS = f'{HERE}, host=~"$host"'
 POOLS = f'{HOSTS}, database!="pgbouncer"'
 COLUMNS = 24
-"""Of a dashboard."""
 SCHEMA = 39
-"""Of Grafana 10.4; newer ones bring it up to theirs."""
+"""The schema version of Grafana 10.4; newer versions migrate it."""
 SOURCE = {"type": "prometheus", "uid": "${datasource}"}
 KINDS = {
     "curves": "timeseries",
@@ -30,18 +29,17 @@ KINDS = {
 }
 """Grafana's names for the kinds of panels."""
 FINDINGS = ("severity", "on", "title", "remedy")
-"""Columns of the table of findings."""
+"""Columns of the findings table."""
 
 Json = dict[str, Any]
 
 
 def directory() -> Path:
-    """Return where the dashboards are."""
     return templates_directory() / "monitoring" / "dashboards"
 
 
 def dashboards() -> dict[str, str]:
-    """Return the text of each dashboard by the name of its file."""
+    """Return the JSON text of each dashboard, by file name."""
     found = yaml.safe_load((directory().parent / "panels.yaml").read_text(encoding="utf-8"))
     return {
         f"{name}.json": json.dumps(_dashboard(name, each), indent=1, ensure_ascii=False) + "\n"
@@ -78,11 +76,11 @@ _LINKS = {
     "tooltip": "",
     "url": "",
 }
-"""From each dashboard to the others, for the same cluster and time."""
+"""Links from each dashboard to the others, keeping the cluster and time range."""
 
 
 def _variables(job: str | None) -> Iterable[Json]:
-    """Yield what one may choose: the Prometheus, the cluster, and with `job` some of the hosts that have it."""
+    """Yield the dashboard variables: the data source, the cluster and, with `job`, the hosts of that job."""
     yield {"type": "datasource", "name": "datasource", "label": "Prometheus", "query": "prometheus"}
     yield _labels("cluster", "Cluster", "label_values(up, cluster)")
     if job:
@@ -119,7 +117,7 @@ def _placed(panels: Iterable[Mapping[str, Any]]) -> Iterable[Json]:
 def _panel(wanted: Mapping[str, Any]) -> Json:
     kind = wanted.get("kind", "curves")
     limits = wanted.get("limits") or {0: "blue"}
-    # The first colour is that of all below the next limit, which Grafana spells null
+    # The first colour applies to everything below the next threshold; Grafana writes its value as null
     steps = [{"color": color, "value": value or None} for value, color in limits.items()]
     ends = {"min": 0, "max": wanted["most"]} if "most" in wanted else {}
     return {
@@ -216,8 +214,8 @@ _ROLES = [
     {
         "type": "value",
         "options": {
-            "0": {"text": "follows", "color": "green", "index": 0},
-            "1": {"text": "leads", "color": "blue", "index": 1},
+            "0": {"text": "replica", "color": "green", "index": 0},
+            "1": {"text": "primary", "color": "blue", "index": 1},
         },
     }
 ]
@@ -226,7 +224,7 @@ _AS_COLUMNS = {
     "options": {
         "excludeByName": {"Time": True, "Value": True},
         "indexByName": {name: index for index, name in enumerate(FINDINGS)},
-        "renameByName": {"title": "what", "remedy": "what mends it"},
+        "renameByName": {"title": "problem", "remedy": "fix"},
     },
 }
 

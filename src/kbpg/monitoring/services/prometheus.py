@@ -1,4 +1,4 @@
-"""What Prometheus and Alertmanager read: targets, rules, and who gets the alarms."""
+"""Prometheus's configuration: scrape targets, alert rules and the Alertmanager address."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ _KEPT = "__tmp_keep"
 DROPPED: Mapping[str, tuple[str, str]] = {
     "postgresql": ("pg_settings_max_connections", "pg_settings_|pg_stat_wal_receiver_|pg_roles_"),
 }
-"""By job: a metric to keep, and how the names of metrics begin that nobody needs, besides those of every exporter's
-own program."""
+"""By job: one metric to keep, and the name prefixes of metrics to drop. The exporters' own runtime metrics are
+dropped for every job."""
 OF_EXPORTERS = "go_|promhttp_"
 
 
 def files(context: Context, *, alertmanager: str | None = None) -> dict[str, bytes]:
-    """Return the contents of Prometheus's files by name: configuration, rules, and the authority's certificate.
+    """Return Prometheus's files by name: the configuration, the rules and the CA certificate.
 
-    They name each other without a directory, so they may be put anywhere. `alertmanager`: ADDRESS:PORT of the one
-    that gets the alarms; a Prometheus of the user's own has one of its own.
+    They refer to each other by relative paths, so they can be installed anywhere. `alertmanager` is the ADDRESS:PORT
+    to send alerts to; it is omitted for the user's own Prometheus, which has its own Alertmanager.
     """
     cluster = context.inventory.cluster.name
     rules = {"groups": [{"name": cluster, "rules": [a.rule(cluster) for a in alarms(context.inventory)]}]}
@@ -76,7 +76,7 @@ def _job(context: Context, job: str, those: Iterable[Target]) -> dict[str, Any]:
 
 
 def _relabelling(job: str) -> Iterable[dict[str, Any]]:
-    """Yield what leaves out metrics that nobody needs: half of all series."""
+    """Yield the relabelling rules that drop unused metrics, which are half of all series."""
     kept, dropped = DROPPED.get(job, ("", ""))
     begins = "|".join(filter(None, (dropped, OF_EXPORTERS)))
     if not kept:

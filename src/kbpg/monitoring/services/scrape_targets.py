@@ -1,4 +1,4 @@
-"""The exporters: which there are, on which hosts, at which ports."""
+"""The scrape targets: which metrics are served on which hosts and ports."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Target:
-    """What a Prometheus scrapes: `/metrics` of one program on one host. `job` names the kind of program."""
+    """The `/metrics` endpoint of one service on one host. `job` is the kind of service."""
 
     job: str
     host: Host
@@ -20,7 +20,7 @@ class Target:
 
 
 def targets(inventory: Inventory) -> Iterator[Target]:
-    """Yield all that has metrics, job by job."""
+    """Yield all targets, grouped by job."""
     ports = inventory.ports
     for job, port, hosts in (
         ("patroni", ports.patroni, inventory.db),

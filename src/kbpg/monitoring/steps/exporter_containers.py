@@ -37,34 +37,33 @@ from kbpg.steps.images import exporters_image
 from kbpg.steps.node import certificate_files, certificates
 
 HOST_USER, LOGIN_USER = "64200:64200", "64201:64201"
-"""Who runs the exporter of host metrics, and the two that log in somewhere. The first sees all files of the host that
-everybody may read, so that it must own none with a password."""
+"""The users of the node exporter, and of the two exporters that log in to a service. The node exporter sees the
+host's whole file system, so its user must not own any file with a password."""
 INSIDE = "/etc/exporter"
-"""Where an exporter has its files."""
 WEB = "web.yml"
 PROGRAM = "/usr/bin/prometheus-{}-exporter"
 MEMORY = 128 << 20
-"""Bytes that one exporter may use."""
+"""The memory limit of one exporter, in bytes."""
 STOP_TIMEOUT = 5
-"""Seconds for an exporter to end; it has nothing to lose."""
+"""Seconds for an exporter to stop; it has no state to save."""
 GIVES_WAY = 64
-"""Shares of busy processors, of which PostgreSQL's container has 1024."""
+"""PostgreSQL's container has 1024 CPU shares."""
 ANSWER_DEADLINE = 30.0
-"""Seconds until an exporter that was just started has reached its program."""
+"""Seconds for a newly started exporter to reach its service."""
 COLLECTORS = (
     *("cpu", "diskstats", "filefd", "filesystem", "loadavg", "meminfo", "netdev", "pressure", "stat"),
     *("textfile", "timex", "uname", "vmstat"),
 )
-"""What the exporter tells of a host."""
+"""The enabled collectors of the node exporter."""
 NOT_WATCHED = "^/(dev|proc|run|sys|var/lib/docker/.+)($|/)"
-"""Mount points that are no disks. Debian's own list has /mnt and /media too, where data may be."""
+"""Mount points that are not disks. Debian's default also excludes /mnt and /media, which may hold data."""
 
 
 @dataclass(frozen=True)
 class Exporter:
-    """One exporter on one host: its container, what it listens on, its own options, files and mounts.
+    """One exporter on one host: its container, port, options, files and mounts.
 
-    `metric` begins a line of its page once it has reached what it tells of.
+    A line of its output starts with `metric` once it has reached the service that it monitors.
     """
 
     container: str
@@ -79,7 +78,6 @@ class Exporter:
 
 
 def exporters(context: Context, host: Host) -> tuple[Exporter, Exporter]:
-    """Return the exporters of a host."""
     ports, password = context.inventory.ports, context.credentials.roles[METRICS_ROLE].reveal()
     system = Exporter(
         HOST_METRICS,
@@ -100,7 +98,7 @@ def exporters(context: Context, host: Host) -> tuple[Exporter, Exporter]:
         tmpfs=("/host/run:mode=0755,size=1m",),  # hides the sockets of Docker and others
     )
     if host.role == "db":
-        # This database has the extension whose statistics it reads, and they are about all databases
+        # pg_stat_statements is installed in this database, and covers all databases
         uri = f"{host.address}:{ports.postgresql}/postgres?{_tls(context)}"
         return system, Exporter(
             POSTGRESQL_METRICS,
@@ -123,7 +121,7 @@ def exporters(context: Context, host: Host) -> tuple[Exporter, Exporter]:
 
 
 def _tls(context: Context) -> str:
-    """Return how an exporter connects; it knows no `prefer`, and both ends take either while `tls` is changed."""
+    """Return an exporter's TLS options. It does not support `prefer`, but servers accept both during a TLS change."""
     if context.inventory.tls.mode == "off":
         return "sslmode=disable"
     return f"sslmode=verify-full&sslrootcert={INSIDE}/{DIRECTORY}/{CA_FILE}"
@@ -139,7 +137,7 @@ def exporter_directories(context: Context, host: Host) -> list[Placed]:
 
 
 def exporter_resources(context: Context, host: Host, exporter: Exporter) -> list[Resource]:
-    """Return an exporter's files, its container, and that it has read them."""
+    """Return the resources for an exporter: its files, its container, and a restart when the files change."""
     paths = layout(context)
     path, marker = paths.monitoring_of(exporter.container), paths.marker(exporter.container)
     encrypted = context.inventory.tls.mode == "require"
@@ -177,7 +175,7 @@ def _container(context: Context, host: Host, exporter: Exporter) -> ContainerSpe
             PROGRAM.format(exporter.program),
             f"--web.listen-address={host.address}:{exporter.port}",
             f"--web.config.file={INSIDE}/{WEB}",
-            "--log.level=warn",  # one of them has a line for each scrape
+            "--log.level=warn",  # one exporter logs a line for each scrape
             *exporter.options,
         ),
         mounts=(f"{layout(context).monitoring_of(exporter.container)}:{INSIDE}:ro", *exporter.mounts),
@@ -193,25 +191,24 @@ def _container(context: Context, host: Host, exporter: Exporter) -> ContainerSpe
 
 
 def _web(*, encrypted: bool) -> bytes:
-    """Return what the exporters read about their own pages: with TLS where the cluster has it, else as HTTP."""
+    """Return the exporters' web.yml: HTTPS if the cluster uses TLS, otherwise HTTP."""
     if not encrypted:
         return b"{}\n"
     return f"tls_server_config:\n  cert_file: {DIRECTORY}/{CERTIFICATE}\n  key_file: {DIRECTORY}/{KEY}\n".encode()
 
 
 def _restart(container: str, site: Site) -> None:
-    """Let an exporter read its files: it reads most of them once."""
+    """Restart an exporter, which reads most of its files only at startup."""
     site.host.run(["docker", "restart", "--time", str(STOP_TIMEOUT), container], timeout=STOP_TIMEOUT + 30)
 
 
 def containers(host: Host) -> ContainersFact:
-    """Return the question for a host's exporters."""
     return DB_EXPORTERS if host.role == "db" else PROXY_EXPORTERS
 
 
 @dataclass(frozen=True)
 class MetricsFact(RestFact[bool]):
-    """Whether the page of metrics at `port` has a line that begins with `metric`."""
+    """Whether the metrics at `port` have a line that starts with `metric`."""
 
     port: int
     metric: str
@@ -219,20 +216,19 @@ class MetricsFact(RestFact[bool]):
     live = True
 
     def parse(self, status: int, body: Any) -> bool:
-        """Read the answer."""
         if status != 200 or not isinstance(body, str):
-            raise NotKnown(f"port {self.port} answers {status}")
+            raise NotKnown(f"port {self.port} returned HTTP {status}")
         return f"\n{self.metric}" in body
 
 
 def metrics_probe(host: Host, exporter: Exporter) -> Probe:
-    """Return the wait until an exporter tells of its program."""
+    """Return the probe that an exporter serves the metrics of its service."""
     fact, title = MetricsFact(exporter.port, exporter.metric), f"port {exporter.port} has metrics"
     return prometheus.answers(host, exporter.container, title, exporter.metric.strip(), fact, ANSWER_DEADLINE)
 
 
 def removed_exporters(context: Context, host: Host) -> RemovedContainers:
-    """Return that neither exporters nor their files are on this host. Others may have something beside them."""
+    """Return the resource that removes the exporters and their files, but nothing else in the same directory."""
     paths, names = layout(context), containers(host).names
     markers = {name: paths.marker(name) for name in names}
     directories = (paths.metrics, *map(paths.monitoring_of, names))

@@ -1,6 +1,6 @@
 """Prometheus and Alertmanager on the proxy that `monitoring.server` names.
 
-Neither has a password, and both tell everything about the cluster: they listen on that host's loopback address alone.
+Neither has authentication, and both expose everything about the cluster, so they listen only on the loopback address.
 """
 
 from __future__ import annotations
@@ -48,26 +48,26 @@ from kbpg.services.layout import ALERTMANAGER, OWNER, PROMETHEUS, layout
 from kbpg.steps.images import prometheus_image
 
 STOP_TIMEOUT = 30
-"""Seconds for Prometheus to write what it has in memory; what it does not write it reads again at its start."""
+"""Seconds for Prometheus to flush its in-memory data; it replays anything unflushed at its next start."""
 GIVES_WAY = 64
-"""Shares of busy processors, of which HAProxy's container has 1024."""
+"""HAProxy's container has 1024 CPU shares."""
 ANSWER_DEADLINE = 120.0
-"""Seconds until both answer: Prometheus first reads again what it had in memory, up to three hours of metrics."""
+"""Seconds for both to become ready. Prometheus first replays its WAL, up to three hours of metrics."""
 MB = 1 << 20
 DAILY = 50
-"""MB of disk for the metrics of one host and day. On the lab a host gave 58 samples a second; at the two bytes that
-Prometheus's manual reckons for one that is 10 MB."""
+"""MB of disk per host and day. A lab host produces 58 samples per second, which is 10 MB at the two bytes per sample
+that Prometheus's manual estimates."""
 AT_LEAST = 1000
-"""MB of disk in any case: Prometheus counts what it writes ahead, which is there for some hours."""
+"""MB of disk regardless of retention: Prometheus's size limit includes its WAL, which covers several hours."""
 HUP = 'kill -HUP "$(docker inspect --format "{{.State.Pid}}" "$1")"'
-"""From outside, as the image has no shell; and not by `docker kill`, see `signalled` in services/docker.py."""
+"""Sent from the host, because the image has no shell. For why not `docker kill`, see services/docker.py."""
 
 
 @dataclass(frozen=True)
 class Program:
-    """One of the two: its container, how it is started, its files, and how each is checked by its own tool.
+    """Prometheus or Alertmanager: its container, command line and files.
 
-    `checks` are command lines that read the file with this name from standard input.
+    `checks` has, by file name, the command that validates the file from standard input.
     """
 
     container: str
@@ -80,14 +80,14 @@ class Program:
 
 
 CONFIGURATION, DATA = "/etc/kbpg", "/data"
-"""Where a container has its files and what it keeps."""
+"""The configuration and data directories in the containers."""
 
 
 def server(context: Context) -> Sequence[Stage]:
-    """Return the stages of the server; on proxies that are not it, what an earlier inventory had is removed."""
+    """Return the stages that install the monitoring server, and remove it from the other proxies."""
     host = context.inventory.monitoring_host
     others = [each.name for each in context.inventory.proxies if each != host]
-    former = [Stage("former Prometheus", tuple(Placed(name, Removed(context)) for name in others))]
+    former = [Stage("remove unused Prometheus", tuple(Placed(name, Removed(context)) for name in others))]
     if host is None:
         return former
     image = Images("Prometheus", [prometheus_image(context)], [host.name])
@@ -96,9 +96,9 @@ def server(context: Context) -> Sequence[Stage]:
     resources += [each for program in programs for each in _resources(context, program)]
     return (
         *(former if others else ()),
-        Stage("Prometheus's image", (Placed(CONTROLLER, image),)),
+        Stage("Prometheus image", (Placed(CONTROLLER, image),)),
         Stage("Prometheus", tuple(Placed(host.name, each) for each in resources)),
-        Stage("Prometheus answers", tuple(Placed(host.name, _ready(host, each)) for each in programs)),
+        Stage("wait for Prometheus", tuple(Placed(host.name, _ready(host, each)) for each in programs)),
     )
 
 
@@ -149,10 +149,9 @@ def _alertmanager(context: Context) -> Program:
 
 
 class _Read(Loaded):
-    """What a program has read, which no client of the cluster notices either."""
+    """A configuration reload that does not affect the cluster's clients."""
 
     def impact(self, change: Change, facts: Facts) -> Impact:
-        """Return NONE."""
         return Impact.NONE
 
 
@@ -199,7 +198,7 @@ def _resources(context: Context, program: Program) -> list[Resource]:
 
 
 def _check(image: str, command: tuple[str, ...]) -> Callable[[Site, bytes], None]:
-    """Return what lets a program's own tool read a new file before the program sees it."""
+    """Return a function that validates a new file with `command` before the service sees it."""
 
     def check(site: Site, content: bytes) -> None:
         argv = ["docker", "run", "--interactive", *THROW_AWAY, image, *command]
@@ -209,29 +208,30 @@ def _check(image: str, command: tuple[str, ...]) -> Callable[[Site, bytes], None
         said = [line.strip() for line in (output.stdout + output.stderr).splitlines() if line.strip()]
         if command[0] == "amtool":
             raise NotConverged(
-                "Alertmanager would not load the receivers; what it had before stays",
+                "Alertmanager rejected the receivers; its previous configuration remains in effect",
                 detail=alertmanager.without_secrets(said, content),
-                hint="correct the file that monitoring.receivers of the inventory names",
+                hint="correct the file named by monitoring.receivers in the inventory",
             )
-        raise NotConverged("Prometheus would not load this file; what it had before stays", detail=said[-8:])
+        raise NotConverged(
+            "Prometheus rejected this file; its previous configuration remains in effect", detail=said[-8:]
+        )
 
     return check
 
 
 def _reload(container: str, site: Site) -> None:
-    """Let a program read its files; it goes on meanwhile."""
+    """Make a service reload its files without a restart."""
     site.host.run(["sh", "-c", HUP, "sh", container])
 
 
 @dataclass(frozen=True)
 class ReadyFact(CallFact[bool]):
-    """Whether the program at this port of the host's loopback address does its work."""
+    """Whether the service at this loopback port reports that it is ready."""
 
     port: int
     live = True
 
     def ask(self, reader: Reader) -> bool:
-        """Ask. Raises `NotKnown`, `OSError` and `HostError`."""
         with reader.dial(self.port, address=LOOPBACK) as stream:
             stream.sendall(b"GET /-/ready HTTP/1.0\r\n\r\n")
             answer = stream.recv(64).split()
@@ -246,7 +246,7 @@ def _ready(host: Host, program: Program) -> Probe:
 
 
 def answers(host: Host, container: str, title: str, word: str, fact: Fact[bool], deadline: float) -> Probe:
-    """Return the wait until `fact`, which `word` stands for, is true; the container's log tells why it is not."""
+    """Return the probe that `fact`, shown as `word`, becomes true. On failure it shows the container's log."""
 
     def see(facts: Facts) -> State:
         return {word: facts.get(fact, host.name)}
@@ -256,7 +256,7 @@ def answers(host: Host, container: str, title: str, word: str, fact: Fact[bool],
 
 
 class Removed(RemovedContainers):
-    """Neither program is on this host, nor what it has kept, once there were some."""
+    """Removes Prometheus, Alertmanager and their data from a host that had them."""
 
     def __init__(self, context: Context) -> None:
         paths, names = layout(context), PROMETHEUS_CONTAINERS.names
@@ -264,5 +264,5 @@ class Removed(RemovedContainers):
         super().__init__(f"container:{PROMETHEUS}", markers, map(paths.monitoring_of, names))
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        """Return what goes, as it does not come back."""
-        return ["remove, with the metrics that it has kept"]
+        """Mention the metrics, because they cannot be recovered."""
+        return ["remove, including its stored metrics"]
