@@ -1,4 +1,4 @@
-"""Every drill, in the order in which `kbpg drill all` runs them. Help, documentation and report derive from it."""
+"""All drills, in the order in which `kbpg drill all` runs them. Help, documentation and reports derive from this."""
 
 from __future__ import annotations
 
@@ -18,55 +18,53 @@ from kbpg.local import poll
 from kbpg.operations.restart import restart_nodes
 from kbpg.services.layout import PATRONI, PGBOUNCER, layout
 
-# --- The faults, each a function of the ground and its target: what breaks, or what is done while clients work ---
+# --- Faults ---
 
 
 STOP = "60"
-"""Seconds for a clean end of Patroni and PostgreSQL."""
-# Its log and snapshots are put aside, not removed, until it is back in the consensus
+"""Seconds for a clean shutdown of Patroni and PostgreSQL."""
+# The log and snapshots are only moved aside; the undo step deletes them
 _LOSE_RAFT = 'docker stop --time "$2" "$3" >/dev/null && mv "$1" "$1.drill-aside"'
 
 
 def postmaster_crash(ground: Ground, target: str) -> None:
-    """PostgreSQL's first process is killed on the leader."""
     ground.links.ask(target, host_faults.crash_postmaster)
 
 
 def patroni_crash(ground: Ground, target: str) -> None:
-    """Patroni is killed on the leader; its container ends and Docker starts it again."""
+    """Kill Patroni on the primary; its container exits and Docker restarts it."""
     ground.links.ask(target, host_faults.crash_patroni)
 
 
 def patroni_frozen(ground: Ground, target: str) -> None:
-    """Patroni stands still on the leader, while PostgreSQL there goes on."""
+    """Freeze Patroni on the primary, while PostgreSQL keeps running."""
     ground.links.ask(target, host_faults.freeze_patroni)
 
 
 def pgbouncer_crash(ground: Ground, target: str) -> None:
-    """PgBouncer is killed on one proxy."""
     ground.links.ask(target, lambda host: host_faults.crash_container(host, PGBOUNCER))
 
 
 def power_cut(ground: Ground, target: str) -> None:
-    """The target loses its power; without a target every host does, all at once."""
+    """Power off the target or, without a target, all hosts at once."""
     names = (target,) if target else tuple(host.name for host in ground.context.inventory.hosts)
     host_faults.off(ground.context, ground.controller, *names)
 
 
 def power_cut_in_a_load(ground: Ground, target: str) -> None:
-    """The leader loses its power while its replicas are behind: what they lack is gone."""
+    """Power off the primary while its replicas lag: the WAL that they have not received is lost."""
     power_cut(ground, target)
     host_faults.go_on_receiving(ground, target)
 
 
 def partition(ground: Ground, target: str) -> None:
-    """The target is cut off from every other host."""
+    """Cut the target off from every other host."""
     peers = [str(host.address) for host in ground.context.inventory.hosts if host.name != target]
     ground.links.ask(target, lambda host: host_faults.cut(host, peers))
 
 
 def raft_member_loss(ground: Ground, target: str) -> None:
-    """A replica's Patroni ends, and its Raft log is lost."""
+    """Stop Patroni on a replica and take away its Raft log."""
     words = (layout(ground.context).raft, STOP, PATRONI)
     ground.links.ask(
         target, lambda host: host.run(["sh", "-c", _LOSE_RAFT, "kbpg-drill", *words], timeout=90)
@@ -74,91 +72,85 @@ def raft_member_loss(ground: Ground, target: str) -> None:
 
 
 def planned_switchover(ground: Ground, target: str) -> None:
-    """The leader hands over."""
     switchover(ground.site, leaving=target)
 
 
 def rolling_restart(ground: Ground, target: str) -> None:
-    """PostgreSQL is restarted on one node after the other, the leader last."""
+    """Restart PostgreSQL on one node at a time, the primary last."""
     restart_nodes(ground.site, ground.context.db_names)
 
 
 def disk_full(ground: Ground, target: str) -> None:
-    """The disk that the leader's data is on fills up."""
+    """Fill the disk that holds the primary's data."""
     ground.links.ask(target, lambda host: host_faults.fill(ground.context, host))
 
 
 def no_fault(ground: Ground, target: str) -> None:
-    """Nothing breaks, or all of it belongs to what is done `meanwhile`."""
+    """Do nothing: for drills that have no fault, or inject it in `meanwhile`."""
 
 
-# --- what takes them back ----------------------------------------------------------------------------------
+# --- Undo steps ---
 
 
 def nothing(context: Context, target: str) -> tuple[Undo, ...]:
-    """Nothing is left to be taken back."""
     return ()
 
 
 def start_again(context: Context, target: str) -> tuple[Undo, ...]:
-    """Start the target's containers, should Docker not have done it."""
+    """Start the target's containers, in case Docker has not."""
     return (Undo(UndoKind.START, target),)
 
 
 def go_on(context: Context, target: str) -> tuple[Undo, ...]:
-    """Let the stopped program go on."""
     return (Undo(UndoKind.CONTINUE, target),)
 
 
 def switch_on(context: Context, target: str) -> tuple[Undo, ...]:
-    """Switch the target on, or every host."""
+    """Power on the target or, without a target, every host."""
     names = (target,) if target else tuple(host.name for host in context.inventory.hosts)
     return tuple(Undo(UndoKind.POWER_ON, name) for name in names)
 
 
 def end_the_load(context: Context, target: str) -> tuple[Undo, ...]:
-    """Switch the target on; the others receive again, should the drill have been killed before."""
+    """Power on the target, and resume the other nodes' WAL receivers in case the drill was killed before it did."""
     others = [name for name in context.db_names if name != target]
     return (*switch_on(context, target), *(Undo(UndoKind.RECEIVE, name) for name in others))
 
 
 def rejoin(context: Context, target: str) -> tuple[Undo, ...]:
-    """Give the target its network back."""
     return (Undo(UndoKind.REJOIN, target),)
 
 
 def start_without_raft(context: Context, target: str) -> tuple[Undo, ...]:
-    """Start Patroni with an empty Raft log: its partners send it what it needs."""
+    """Start Patroni with an empty Raft log, which the other members fill."""
     return (Undo(UndoKind.RAFT, target),)
 
 
 def reach_repository(context: Context, target: str) -> tuple[Undo, ...]:
-    """Let every db host reach the repository again."""
     return tuple(Undo(UndoKind.REPOSITORY, name) for name in context.db_names)
 
 
 def serve_data_of_before(context: Context, target: str) -> tuple[Undo, ...]:
-    """Let the data serve that the target led with, and remove what else the drill made."""
+    """Return to the target's pre-restore data, and remove everything else that the drill created."""
     return (Undo(UndoKind.BEFORE, target),)
 
 
 def make_room(context: Context, target: str) -> tuple[Undo, ...]:
-    """Give the disk its space back, and the node its own disk."""
+    """Free the disk space, then return the node to its original data directory."""
     return (Undo(UndoKind.DISK, target), Undo(UndoKind.LARGE, target))
 
 
-# --- Before and after the drill with the full disk: a replica on a small file system leads for a while ---
+# --- Setup and teardown ---
 
 
 FIT = 60.0
-"""Seconds for a replica that has just started to be synchronous."""
+"""Seconds for a replica that has just started to become synchronous."""
 INTERVAL = 0.5
-"""Seconds between two looks."""
 
 
 def begin(ground: Ground, target: str) -> None:
-    """Put the target's data on a small file system, and let it lead. Raises `KbpgError`."""
-    ground.say(f"{target} gets a small file system, and leads")
+    """Move the target's data to a small file system, and switch over to it. Raises `KbpgError`."""
+    ground.say(f"moving {target} to a small file system and making it the primary")
     ground.links.ask(target, lambda host: host_faults.make_small(ground.context, host))
     await_whole(ground)
     _await_fit(ground, target)
@@ -167,27 +159,27 @@ def begin(ground: Ground, target: str) -> None:
 
 
 def _await_fit(ground: Ground, target: str) -> None:
-    """Wait until the target may take over. Raises `NotConverged` with what it lacks."""
+    """Wait until the target can be promoted. Raises `NotConverged` with the reason why it cannot."""
     for _ in poll(FIT, INTERVAL):
-        lack = next(c.why_not for c in candidates(ground.site, ground.leader()) if c.name == target)
-        if not lack:
+        reason = next(c.why_not for c in candidates(ground.site, ground.leader()) if c.name == target)
+        if not reason:
             return
-    raise NotConverged(f"{target} cannot take over: {lack}", hint="kbpg diagnose")
+    raise NotConverged(f"{target} cannot become the primary: {reason}", hint="kbpg diagnose")
 
 
 def discard_restored(ground: Ground, target: str) -> None:
-    """Remove what the restores left, once the target's data serves. Raises `KbpgError`."""
+    """Make sure that the target's original data is live, and remove what the restores left. Raises `KbpgError`."""
     backups.bring_back(ground.site, target)
 
 
 def end(ground: Ground, target: str) -> None:
-    """See that the target is a replica, so that it may run on its own data again. Raises `KbpgError`."""
+    """Make sure that the target is a replica, so that it can return to its original data. Raises `KbpgError`."""
     if ground.leader() == target:
         switchover(ground.site, leaving=target)
         await_whole(ground)
 
 
-# --- Every drill: its fault, what it is made on, and what takes it back ---
+# --- The drills ---
 
 
 def _no_preparation(ground: Ground, target: str) -> None:
@@ -200,15 +192,18 @@ def _nothing_more(scene: Scene) -> None:
 
 @dataclass(frozen=True)
 class Drill:
-    """A fault, what it is made on, and what takes it back.
+    """A fault, its target, and how to undo it.
 
-    `aim` chooses the target ("" for the whole cluster). `undo` are the acts that take the fault back. They belong to
-    the drill where it `mends`, `hold` seconds after clients go on, or after the fault where nobody `recovers` before.
-    Else the cluster has to recover by itself, and they are for a drill that is killed. `goals` is the longest time
-    without an acknowledged write, in seconds, by failover preset. `lab`: only on lab hosts. `power`: hosts are
-    switched off. `inside`: a client is connected to the target's PostgreSQL itself. `planned`: it is over when
-    `strike` is. `approach` is done before the fault, while clients work; `meanwhile` after it, and `afterwards` once
-    it is mended. `backups`: the inventory has to have some. `timed`: a person may say how long it `hold`s.
+    `aim` chooses the target ("" for the whole cluster), and `strike` injects the fault. `undo` returns the undo
+    steps. If `mends` is set, the drill runs them after the fault has lasted `hold` seconds and, with `recovers`,
+    clients have resumed. Otherwise the cluster must recover by itself, and the steps only serve a killed drill.
+
+    `approach` runs before the fault while clients are active, `meanwhile` after the fault, and `afterwards` after
+    the repair. `goals` is the longest time without an acknowledged write, in seconds, by failover preset.
+
+    Flags: `lab`, runs only on lab hosts; `power`, powers hosts off; `inside`, one client connects directly to the
+    target's PostgreSQL; `planned`, an operation that is complete when `strike` returns; `backups`, needs `backup:`
+    in the inventory; `timed`, `--minutes` overrides `hold`.
     """
 
     name: str
@@ -236,19 +231,19 @@ class Drill:
 
 
 def _within(seconds: float) -> Mapping[str, float]:
-    """Return the goal of a drill in which no lock has to expire."""
+    """Return the goals of a drill in which the leader lock does not have to expire."""
     return {"instant": seconds, "fast": seconds}
 
 
 SILENT = {"instant": 12.5, "fast": 23.0}
-"""Goals where the leader falls silent: its lock has to expire."""
+"""Goals of drills in which the primary stops responding, so that its leader lock has to expire."""
 
 
 ALL = (
     Drill(
         "postmaster-crash",
-        "PostgreSQL crashes on the leader",
-        "PostgreSQL's first process is killed with -9 on the leader",
+        "PostgreSQL crashes on the primary",
+        "the postmaster is killed with SIGKILL on the primary",
         Ground.leader,
         postmaster_crash,
         start_again,
@@ -257,8 +252,8 @@ ALL = (
     ),
     Drill(
         "patroni-crash",
-        "Patroni crashes on the leader",
-        "Patroni is killed with -9 on the leader; its container ends, PostgreSQL with it, and Docker starts it",
+        "Patroni crashes on the primary",
+        "Patroni is killed with SIGKILL on the primary; PostgreSQL exits with the container, which Docker restarts",
         Ground.leader,
         patroni_crash,
         start_again,
@@ -267,8 +262,8 @@ ALL = (
     ),
     Drill(
         "leader-poweroff",
-        "the leader's host loses power",
-        "the leader's host is switched off, and on again after a replica leads",
+        "the primary's host loses power",
+        "the primary's host is powered off, and powered on again after a replica has been promoted",
         Ground.leader,
         power_cut,
         switch_on,
@@ -279,8 +274,8 @@ ALL = (
     ),
     Drill(
         "load-poweroff",
-        "the leader's host loses power during a bulk load",
-        "the leader's host is switched off while one transaction writes, and the replicas are 40 MB behind",
+        "the primary's host loses power during a bulk load",
+        "the primary's host is powered off during a large transaction, while the replicas are 40 MB behind",
         Ground.leader,
         power_cut_in_a_load,
         end_the_load,
@@ -292,8 +287,8 @@ ALL = (
     ),
     Drill(
         "leader-partition",
-        "the leader's host is cut off the network",
-        "packets between the leader's host and every other host are dropped, in silence, until a replica leads",
+        "a network partition isolates the primary",
+        "packets between the primary and all other hosts are silently dropped until a replica has been promoted",
         Ground.leader,
         partition,
         rejoin,
@@ -305,8 +300,8 @@ ALL = (
     ),
     Drill(
         "patroni-frozen",
-        "Patroni stands still on the leader",
-        "Patroni is stopped (SIGSTOP) on the leader for 30 s, while PostgreSQL there goes on",
+        "Patroni hangs on the primary",
+        "Patroni is frozen with SIGSTOP on the primary for 30 s, while PostgreSQL keeps running",
         Ground.leader,
         patroni_frozen,
         go_on,
@@ -319,7 +314,7 @@ ALL = (
     Drill(
         "replica-poweroff",
         "a replica's host loses power",
-        "the host of the replica that is next in line is switched off for some seconds",
+        "the host of the best failover candidate is powered off for a few seconds",
         Ground.replica,
         power_cut,
         switch_on,
@@ -332,7 +327,7 @@ ALL = (
     Drill(
         "proxy-poweroff",
         "a proxy loses power",
-        "the first proxy is switched off for some seconds; clients know both addresses",
+        "the first proxy is powered off for a few seconds; clients have the addresses of both proxies",
         Ground.proxy,
         power_cut,
         switch_on,
@@ -345,7 +340,7 @@ ALL = (
     Drill(
         "pgbouncer-crash",
         "PgBouncer crashes on a proxy",
-        "PgBouncer is killed with -9 on the first proxy; Docker starts it again",
+        "PgBouncer is killed with SIGKILL on the first proxy; Docker restarts it",
         Ground.proxy,
         pgbouncer_crash,
         start_again,
@@ -355,7 +350,7 @@ ALL = (
     Drill(
         "raft-member-loss",
         "a replica loses its Raft log",
-        "Patroni on a replica ends, and comes back some seconds later without its Raft log and snapshots",
+        "Patroni is stopped on a replica, and restarted a few seconds later without its Raft log and snapshots",
         Ground.replica,
         raft_member_loss,
         start_without_raft,
@@ -378,7 +373,7 @@ ALL = (
     Drill(
         "rolling-restart",
         "PostgreSQL is restarted on every node",
-        "kbpg restart: one node after the other, the leader last, after a switchover",
+        "kbpg restart: one node at a time, the primary last, after a switchover",
         Ground.everything,
         rolling_restart,
         nothing,
@@ -388,8 +383,8 @@ ALL = (
     ),
     Drill(
         "repository-away",
-        "the repository of backups cannot be reached",
-        "what db hosts send to the repository of backups is dropped, in silence, for a minute or for --minutes",
+        "the backup repository is unreachable",
+        "packets from the db hosts to the backup repository are silently dropped for one minute, or for --minutes",
         Ground.everything,
         no_fault,
         reach_repository,
@@ -404,8 +399,8 @@ ALL = (
     ),
     Drill(
         "disk-full",
-        "the leader's disk fills up",
-        "the file system of the leader's data is filled to the last byte, and has room again 15 s later",
+        "the primary's disk fills up",
+        "the file system with the primary's data is filled completely, and the space is freed 15 s later",
         Ground.replica,
         disk_full,
         make_room,
@@ -421,7 +416,7 @@ ALL = (
     Drill(
         "all-hosts-reboot",
         "every host loses power",
-        "all hosts are switched off at one moment, and on again",
+        "all hosts are powered off at the same time, then powered on again",
         Ground.everything,
         power_cut,
         switch_on,
@@ -434,8 +429,8 @@ ALL = (
     ),
     Drill(
         "restore",
-        "the cluster is restored to a moment, and goes back",
-        "kbpg restore --to a moment of just before, while clients write, then --undo and --discard",
+        "point-in-time recovery of the cluster, then undo",
+        "kbpg restore --to a recent point in time while clients write, then --undo and --discard",
         backups.restorable,
         no_fault,
         serve_data_of_before,
@@ -451,7 +446,7 @@ ALL = (
 )
 
 RANDOM = "random"
-"""No drill but an order: for some minutes one after the other, as a seed decides."""
+"""Not a drill: runs drills for some minutes, in a random order that a seed determines."""
 
 
 def named(name: str) -> Drill:
@@ -459,4 +454,6 @@ def named(name: str) -> Drill:
     for drill in ALL:
         if drill.name == name:
             return drill
-    raise UsageError(f"no drill {name}", hint=f"drills: {', '.join(drill.name for drill in ALL)}")
+    raise UsageError(
+        f"unknown drill: {name}", hint=f"available drills: {', '.join(drill.name for drill in ALL)}"
+    )

@@ -1,4 +1,4 @@
-"""What drills do to hosts: crash and freeze programs, fill a disk, cut the network and the power, and undo it."""
+"""Inject and undo faults on hosts: crash or freeze processes, fill a disk, cut the network or the power."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from kbpg.operations.patroni_pause import CRASH, FREEZE
 from kbpg.services.layout import OWNER, PATRONI, PATRONI_STOP, layout
 from kbpg.services.patroni import ClusterFact
 
-# --- Programs that crash or freeze: signals to them, inside their containers or from their host ---
+# --- Crashed and frozen processes ---
 
 
 RECEIVING = 60
-"""Seconds after which a replica that was stopped from receiving goes on by itself."""
-# PostgreSQL's processes say what they are; the brackets keep the search from finding itself
+"""Seconds after which a paused WAL receiver resumes by itself."""
+# Finds it by its process title; the brackets keep grep from matching itself
 _RECEIVERS = "$(grep -sl '[w]alreceiver' /proc/[0-9]*/cmdline | cut -d / -f 3)"
 _RECEIVE = f'pids={_RECEIVERS}; [ -z "$pids" ] || kill -CONT $pids'
 _STOP_RECEIVING = f"""
@@ -32,33 +32,33 @@ _POSTMASTER = 'kill -KILL "$(head -n 1 "$PGDATA/postmaster.pid")"'
 
 
 def crash_postmaster(host: Writer) -> None:
-    """Kill PostgreSQL's first process on a db host. Raises `HostError`."""
+    """Kill the postmaster on a db host. Raises `HostError`."""
     _inside(host, _POSTMASTER)
 
 
 def crash_patroni(host: Writer) -> None:
-    """Kill Patroni on a db host; its container ends with it. Raises `HostError`."""
-    # The shell may die with the container before it can say how it ended
+    """Kill Patroni on a db host; its container exits with it. Raises `HostError`."""
+    # The shell may die with the container before it can return an exit status
     host.run(["docker", "exec", PATRONI, "sh", "-c", CRASH], check=False)
 
 
 def freeze_patroni(host: Writer) -> None:
-    """Stop Patroni on a db host, without ending it: it does nothing and answers nobody. Raises `HostError`."""
+    """Freeze Patroni on a db host with SIGSTOP. Raises `HostError`."""
     _inside(host, FREEZE)
 
 
 def stop_receiving(host: Writer) -> None:
-    """Stop the process that receives WAL on a replica, for `RECEIVING` seconds at most. Raises `HostError`."""
+    """Pause a replica's WAL receiver, for at most `WAL_RECEIVER_MAX_PAUSE` seconds. Raises `HostError`."""
     host.run(["docker", "exec", PATRONI, "sh", "-c", _STOP_RECEIVING, "kbpg-drill", str(RECEIVING)])
 
 
 def receive_again(host: Writer) -> None:
-    """Let a replica receive WAL again; one that does already goes on. Raises `HostError`."""
+    """Resume a replica's WAL receiver; no effect if it is not paused. Raises `HostError`."""
     _inside(host, _RECEIVE)
 
 
 def crash_container(host: Writer, name: str) -> None:
-    """Kill a container's first process from the host, so that Docker takes it for a crash. Raises `HostError`."""
+    """Kill a container's PID 1 from the host, so that Docker treats it as a crash. Raises `HostError`."""
     host.run(
         ["sh", "-c", 'kill -KILL "$(docker inspect --format "{{.State.Pid}}" "$1")"', "kbpg-drill", name]
     )
@@ -68,17 +68,16 @@ def _inside(host: Writer, script: str) -> None:
     host.run(["docker", "exec", PATRONI, "sh", "-c", script])
 
 
-# --- Replicas that fall behind while the leader writes much, as in a bulk load or while an index is built ---
+# --- Replication lag, as during a bulk load or an index build ---
 
 
 BEHIND = 32 << 20
-"""Bytes that every replica lacks in the end, by what the leader has told the consensus."""
+"""Bytes that every replica must lag behind the position that the primary has published through Raft."""
 DEADLINE = 20.0
-"""Seconds for that; the leader tells it once per `loop_wait`."""
+"""Seconds to wait for that lag; the primary publishes its position once per `loop_wait`."""
 INTERVAL = 0.1
-"""Seconds between two looks."""
 
-# One transaction, about 44 MB of WAL; it is open until its server is gone
+# One transaction of about 44 MB of WAL, which stays open until the server goes down
 _WRITE = """\
 create table kbpg_drill_load as select n, repeat('x', 100) as text from generate_series(1, 320000) as n;
 select pg_sleep(120);
@@ -86,9 +85,9 @@ select pg_sleep(120);
 
 
 def fall_behind(ground: Ground, target: str) -> None:
-    """Let one transaction write 40 MB on the leader, `target`, that no replica receives. Raises `KbpgError`.
+    """Write 40 MB in one transaction on the primary `target` while the WAL receivers are paused.
 
-    Commits wait from here on: no replica acknowledges them.
+    From then on commits block, because no replica acknowledges them. Raises `KbpgError`.
     """
     for name in _replicas(ground, target):
         ground.links.ask(name, stop_receiving)
@@ -100,11 +99,13 @@ def fall_behind(ground: Ground, target: str) -> None:
         if lags and min(lags.values()) >= BEHIND:
             ground.say(", ".join(f"{name} is {lag >> 20} MB behind" for name, lag in lags.items()))
             return
-    raise NotConverged(f"the replicas are not behind after {DEADLINE:g} s: {lags}")
+    raise NotConverged(
+        f"timed out after {DEADLINE:g} s waiting for the replicas to lag; lag in bytes: {lags}"
+    )
 
 
 def go_on_receiving(ground: Ground, target: str) -> None:
-    """Let the replicas receive again: nobody sends any more. Raises `HostError`."""
+    """Resume the WAL receivers of all nodes but `target`, which is down by now. Raises `HostError`."""
     for name in _replicas(ground, target):
         ground.links.ask(name, receive_again)
 
@@ -114,23 +115,23 @@ def _replicas(ground: Ground, target: str) -> list[str]:
 
 
 def _write(ground: Ground, host: Writer) -> None:
-    """Start the transaction, over the node's socket, and leave it to itself."""
+    """Start the transaction in the background, over the node's Unix socket."""
     port, user = ground.context.inventory.ports.postgresql, ground.context.credentials.superuser
     psql = ["psql", "-X", "-h", "/run/postgresql", "-p", str(port), "-U", user]
     psql += ["-d", DRILL_DATABASE, "-c", _WRITE]
     host.run(["docker", "exec", "--detach", "--user", OWNER, PATRONI, *psql])
 
 
-# --- A disk that is full: a replica's data on a small file system in memory ---
-# For a lab only. The data directory itself is not touched: a copy of it is mounted over it, and when that is taken
-# away the node goes on from where its own data ended, as after a restore. Nothing is on it alone: the drill begins
-# and ends it while a leader and another replica have everything.
+# --- Full disk ---
+# Lab only. The data directory is not modified: a copy on a small tmpfs is mounted over it. After the unmount the node
+# catches up from where its original data ended, as after a restore. No data exists only on the tmpfs: the drill
+# mounts and unmounts it while a primary and another replica have everything.
 
 
 ROOM = 256
-"""MiB that are free on the small file system before it is filled."""
+"""Free MiB on the small file system before it is filled."""
 DISK_TIMEOUT = 300.0
-"""Seconds to copy a drill's data."""
+"""Seconds to copy the data directory."""
 
 _SMALL = r"""
 set -e
@@ -145,7 +146,7 @@ chmod --reference="$data" "$data.drill"
 mount --bind "$data.drill" "$data"
 docker start "$patroni" >/dev/null
 """
-# One that cannot be written any more: fallocate is not enough where blocks are counted late
+# Writes until the disk is full: fallocate is not enough where blocks are allocated late
 _FILL = 'dd if=/dev/zero of="$1/filler" bs=1M 2>/dev/null; true'
 _ROOM = r"""
 data=$1 patroni=$2
@@ -165,35 +166,36 @@ docker start "$patroni" >/dev/null
 
 
 def make_small(context: Context, host: Writer) -> None:
-    """Let a replica run on a copy of its data on a small file system. Raises `HostError`."""
+    """Restart a replica on a copy of its data on a small file system. Raises `HostError`."""
     words = (layout(context).data, str(ROOM), PATRONI, str(PATRONI_STOP))
     host.run(["sh", "-c", _SMALL, "kbpg-drill", *words], timeout=DISK_TIMEOUT)
 
 
 def fill(context: Context, host: Writer) -> None:
-    """Fill it to the last byte. Raises `HostError`."""
+    """Fill the small file system completely. Raises `HostError`."""
     host.run(["sh", "-c", _FILL, "kbpg-drill", layout(context).data], timeout=DISK_TIMEOUT)
 
 
 def make_room(context: Context, host: Writer) -> None:
-    """Give the space back; the node runs on the small file system still. Raises `HostError`."""
+    """Delete the filler file; the node stays on the small file system. Raises `HostError`."""
     host.run(["sh", "-c", _ROOM, "kbpg-drill", layout(context).data, PATRONI])
 
 
 def make_large(context: Context, host: Writer) -> None:
-    """Let the node run on its own data again; it is a replica, and what it lacks it gets. Raises `HostError`."""
+    """Restart a replica on its original data directory, from which it catches up. Raises `HostError`."""
     words = (layout(context).data, PATRONI, str(PATRONI_STOP))
     host.run(["sh", "-c", _LARGE, "kbpg-drill", *words], timeout=DISK_TIMEOUT)
 
 
-# --- A host is cut off from all others of the cluster: their packets are dropped, in silence, as by a cut cable ---
-# SSH stays, so that the drill can end it. Should kbpg be killed, a timer on the host ends it.
+# --- Network partition ---
+# Packets are dropped silently, as with a cut cable. SSH stays open so that the drill can end the partition. If kbpg
+# is killed, a timer on the host ends it.
 
 
 CHAIN = "KBPG-DRILL"
-"""Chains of a drill begin with this; iptables takes 28 characters."""
+"""Prefix of a drill's iptables chains, whose names are limited to 28 characters."""
 LONGEST = 180
-"""Seconds after which the host itself ends the cut."""
+"""Seconds after which the host removes the rules by itself."""
 
 _CUT = r"""
 set -e
@@ -215,7 +217,7 @@ setsid sh -c '
 iptables -w -I OUTPUT -j "$chain"
 iptables -w -I INPUT -j "$chain"
 """
-# Where there is no ip6tables, or the kernel has no IPv6, nothing goes that way
+# Without ip6tables or IPv6 in the kernel, there is no IPv6 traffic to block
 _CUT_PORTS = r"""
 set -e
 chain=$1 longest=$2 user=$3; shift 3
@@ -244,15 +246,15 @@ done
 
 
 def cut(host: Writer, peers: list[str]) -> None:
-    """Drop what comes from and goes to `peers` (addresses). Raises `HostError`."""
+    """Drop all packets from and to the addresses `peers`. Raises `HostError`."""
     chain = f"{CHAIN}-{secrets.token_hex(3)}"
     host.run(["sh", "-c", _CUT, "kbpg-drill", chain, str(LONGEST), *peers])
 
 
 def cut_ports(host: Writer, ports: list[int], seconds: float) -> None:
-    """Drop what PostgreSQL and pgBackRest send to these TCP ports, wherever, for some `seconds`. Raises `HostError`.
+    """Drop the packets that PostgreSQL and pgBackRest send to these TCP ports on any host. Raises `HostError`.
 
-    The host itself ends it `LONGEST` seconds later.
+    `seconds` is the planned duration; the host removes the rules by itself `BLOCK_EXPIRY` seconds after that.
     """
     chain, user = f"{CHAIN}-{secrets.token_hex(3)}", OWNER.partition(":")[0]
     words = [chain, str(int(seconds) + LONGEST), user, *map(str, ports)]
@@ -260,23 +262,23 @@ def cut_ports(host: Writer, ports: list[int], seconds: float) -> None:
 
 
 def rejoin(host: Writer) -> None:
-    """Take every cut of a drill back. Raises `HostError`."""
+    """Remove all packet filter rules that drills have added. Raises `HostError`."""
     host.run(["sh", "-c", _REJOIN, "kbpg-drill", CHAIN])
 
 
-# --- A host loses its power, and gets it back: a lab host's container, or commands that the inventory names ---
+# --- Power control, through Docker in a lab or through the commands in the inventory ---
 
 
 POWER_TIMEOUT = 120.0
-"""Seconds for the command that switches a host off or on."""
+"""Seconds for the command that powers a host off or on."""
 _SILENT_OFF = 'docker exec "$0" ip link set eth0 down; docker kill "$0"'
-"""The network first: a host without power does not close its connections, and programs that are killed would."""
+"""Takes the network down first: killed processes would close their connections, which a power cut does not."""
 
 
 def of_a_lab(inventory: Inventory) -> bool:
-    """Return whether these hosts are those of the lab beside the inventory: containers of this machine.
+    """Return whether all hosts are containers of the lab in the inventory's directory.
 
-    The local Docker daemon is asked, no host. Without a daemon it is no lab.
+    Queries only the local Docker daemon, not the hosts. Without a daemon, it is not a lab.
     """
     from kbpg.lab.lab import status
 
@@ -289,14 +291,14 @@ def of_a_lab(inventory: Inventory) -> bool:
 
 
 def commands(inventory: Inventory, name: str, *, lab: bool) -> tuple[list[str], list[str]]:
-    """Return what switches host `name` off and on. Raises `UsageError` where the inventory does not say."""
+    """Return the commands that power host `name` off and on. Raises `UsageError` if the inventory has none."""
     if lab:
         return ["sh", "-c", _SILENT_OFF, PREFIX + name], ["docker", "start", PREFIX + name]
     drills, host = inventory.drills, inventory.host(name)
     if not (drills.power_off and drills.power_on):
         raise UsageError(
-            "this drill switches a host off, and the inventory does not say how",
-            hint="name commands of the controller under drills: power_off, power_on",
+            "this drill powers a host off, but the inventory has no power control commands",
+            hint="set drills.power_off and drills.power_on to commands that run on the controller",
         )
     off, on = (
         [word.replace("{host}", name).replace("{address}", str(host.address)) for word in command]
@@ -306,12 +308,12 @@ def commands(inventory: Inventory, name: str, *, lab: bool) -> tuple[list[str], 
 
 
 def off(context: Context, controller: Writer, *names: str) -> None:
-    """Cut the power of these hosts, all at once. Raises `HostError`, `UsageError`."""
+    """Power these hosts off at the same time. Raises `HostError`, `UsageError`."""
     _each(context, controller, names, 0)
 
 
 def on(context: Context, controller: Writer, *names: str) -> None:
-    """Switch these hosts on, all at once; one that is on stays so. Raises `HostError`, `UsageError`."""
+    """Power these hosts on at the same time; no effect on one that is on. Raises `HostError`, `UsageError`."""
     _each(context, controller, names, 1)
 
 

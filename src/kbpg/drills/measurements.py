@@ -1,4 +1,4 @@
-"""From attempts to figures: the longest time without a success, counts, and the curves of the chart. Pure."""
+"""Compute a drill's results from its clients' attempts (downtime, counts, chart data), and save the latest ones."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from kbpg.inventory.prediction import Recovery, recovery_time
 from kbpg.local import replace_file
 
 BIN = 0.25
-"""Seconds of a point of the chart."""
+"""Seconds per data point of the chart."""
 
 
 def longest_gap(attempts: Iterable[Attempt], begin: float, end: float) -> tuple[float, float]:
-    """Return the longest time that a single client was without a success, and when it began, in seconds.
+    """Return the longest time that any one client went without a success, and when it began, in seconds.
 
-    Looked at from `begin` to `end`; a client's time before its first success and after its last counts too. This is
-    what one application notices: that others went on meanwhile does not help it.
+    Covers `begin` to `end`, including the time before a client's first success and after its last. This is what an
+    application notices, even if other clients succeed meanwhile.
     """
     successes: dict[int, list[float]] = {}
     for attempt in attempts:
@@ -45,7 +45,7 @@ def longest_gap(attempts: Iterable[Attempt], begin: float, end: float) -> tuple[
 
 
 def counts(attempts: Iterable[Attempt]) -> dict[str, int]:
-    """Return the rows acknowledged, refused and unknown, and the errors: attempts that failed, to connect too."""
+    """Count acknowledged, refused and unknown rows, and failed attempts, which include connection failures."""
     found = list(attempts)
     return {
         "acknowledged": sum(a.rows or 1 for a in found if a.outcome is AttemptOutcome.ACKNOWLEDGED),
@@ -57,7 +57,7 @@ def counts(attempts: Iterable[Attempt]) -> dict[str, int]:
 
 
 def errors(attempts: Iterable[Attempt], most: int = 8) -> list[dict[str, Any]]:
-    """Return the errors' texts with how often and when first, the most frequent first."""
+    """Return each error message with its count and first occurrence, the most frequent first."""
     seen: dict[tuple[str, str], list[float]] = {}
     for attempt in attempts:
         if attempt.outcome is not AttemptOutcome.ACKNOWLEDGED:
@@ -70,7 +70,7 @@ def errors(attempts: Iterable[Attempt], most: int = 8) -> list[dict[str, Any]]:
 
 
 def series(ways: Mapping[str, Sequence[Attempt]], end: float) -> dict[str, Any]:
-    """Return the curves from 0 to `end` seconds: successes, failures and milliseconds of each point, by way."""
+    """Return successes, failures and latency for each data point from 0 to `end` seconds, by access path."""
     points = max(1, int(end / BIN) + 1)
     return {"bin": BIN, "begin": 0.0, **{way: _curves(found, points) for way, found in ways.items()}}
 
@@ -92,40 +92,39 @@ def _curves(attempts: Iterable[Attempt], points: int) -> dict[str, list[Any]]:
     }
 
 
-# --- When a fault was noticed, who took over, when clients went on, and how that compares with the prediction ---
+# --- Events, and the comparison with the predicted downtime ---
 
 
 LEAD = 0.5
-"""Seconds before the fault from which a gap is looked for: the last success lies shortly before it."""
+"""Seconds before the fault at which the search for a gap starts: the last success is shortly before the fault."""
 TELLING = 3.0
-"""Seconds by which a measurement may be outside of what was predicted before the reason is told."""
+"""Seconds by which the downtime may be outside the predicted range before the report breaks it down."""
 
 
 @dataclass(frozen=True)
 class Gap:
-    """The longest time that a single client was without a success, and when it began, in the drill's seconds."""
+    """The longest time that any one client went without a success, and its start in seconds since the drill began."""
 
     seconds: float
     begin: float
 
     @property
     def end(self) -> float:
-        """Return when it ended."""
         return self.begin + self.seconds
 
 
 def gap(found: Drilled, access: Access) -> Gap:
-    """Return the longest gap of the clients that came this way, from the fault to the drill's end."""
+    """Return the longest gap of the clients on this access path, from the fault to the end of the drill."""
     return Gap(*longest_gap(found.attempts.get(access, ()), found.fault_at - LEAD, found.seconds))
 
 
 def timelines(found: Drilled) -> list[int]:
-    """Return the timelines that leaders were on, in order."""
+    """Return the timelines that the primaries were on, in order."""
     return list(dict.fromkeys(look.node.timeline for look in found.looks if look.node and look.leads))
 
 
 def events(found: Drilled) -> list[Event]:
-    """Return what was done and what was seen, in order; the looks are `observer.LOOK_EVERY` seconds apart."""
+    """Return the drill's own and the observed events, in order; nodes are polled every `NODE_POLL_INTERVAL`."""
     return sorted([*found.events, *_seen(found)], key=lambda event: event.at)
 
 
@@ -136,22 +135,24 @@ def _seen(found: Drilled) -> Iterable[Event]:
         leaderless = next((x for x in after if x.leader is not None and x.leader != before.host), None)
         new = next((x for x in after if x.leads and x.host != before.host), None)
         if leaderless is not None:
-            yield Event(leaderless.at, "detected", f"{leaderless.host} sees {before.host} lead no more")
+            yield Event(
+                leaderless.at, "detected", f"{leaderless.host} sees that {before.host} lost the leader lock"
+            )
         if new is not None and new.node is not None:
-            yield Event(new.at, "promoted", f"{new.host} leads, timeline {new.node.timeline}")
+            yield Event(new.at, "promoted", f"{new.host} is the primary, on timeline {new.node.timeline}")
     outage = gap(found, Access.POOLED)
     if outage.seconds > LOOK_EVERY and outage.end < found.seconds:
-        yield Event(outage.end, "recovered", "the last client of 6432 goes on")
+        yield Event(outage.end, "recovered", "all PgBouncer clients have resumed")
 
 
 def predicted(found: Drilled, inventory: Inventory) -> Recovery | None:
-    """Return what was to be expected, None where nothing can be said."""
+    """Return the predicted downtime; None if this drill has no prediction."""
     fault = found.drill.predicted
     return recovery_time(inventory, fault) if fault else None
 
 
 def difference(found: Drilled, inventory: Inventory) -> str | None:
-    """Return where the time went, where it was more than `TELLING` seconds from what was predicted; else None."""
+    """Return a breakdown of the downtime if it is more than `PREDICTION_TOLERANCE` outside the prediction."""
     expected, outage = predicted(found, inventory), gap(found, Access.POOLED)
     if expected is None:
         return None
@@ -159,13 +160,14 @@ def difference(found: Drilled, inventory: Inventory) -> str | None:
         return None
     marks = {event.kind: event.at for event in events(found) if event.kind in ("detected", "promoted")}
     points = [("the fault", found.fault_at)]
-    points += [(name, marks[name]) for name in ("detected", "promoted") if name in marks]
-    points.append(("the last client goes on", outage.end))
+    labels = {"detected": "detection", "promoted": "promotion"}
+    points += [(label, marks[kind]) for kind, label in labels.items() if kind in marks]
+    points.append(("client recovery", outage.end))
     spans = [f"{b[0]} {b[1] - a[1]:.1f} s after {a[0]}" for a, b in pairwise(points)]
-    return f"{outage.seconds:.1f} s, {expected.text} predicted: {', '.join(spans)}"
+    return f"downtime {outage.seconds:.1f} s, predicted {expected.text}: {', '.join(spans)}"
 
 
-# --- Drills as a JSON document, of which screen and report are made. Holds no secret ---
+# --- The JSON document, from which the screen output and reports are rendered. It contains no secrets ---
 
 
 Document = dict[str, Any]
@@ -173,7 +175,7 @@ Document = dict[str, Any]
 
 @dataclass(frozen=True)
 class DrillSeries:
-    """All drills of a command. `seconds` of all of it; `seed` of a random order, None without one."""
+    """All drills of one command. `seconds` is the total duration; `seed` is None unless the order was random."""
 
     started: datetime
     seconds: float
@@ -185,12 +187,12 @@ class DrillSeries:
 
     @property
     def passed(self) -> bool:
-        """Return whether all that were to be run were, and passed."""
+        """Return whether every planned drill ran and passed."""
         return not self.broken_off and all(found.passed for found in self.done)
 
 
 def build(drills: DrillSeries, inventory: Inventory) -> Document:
-    """Return the document; docs/json.md describes it."""
+    """Return the JSON document; docs/json.md describes it."""
     names = [found.drill.name for found in drills.done]
     runs = [(names[: index + 1].count(name), names.count(name)) for index, name in enumerate(names)]
     return {
@@ -281,10 +283,9 @@ def _time(when: datetime) -> str:
     return when.isoformat(timespec="seconds").replace("+00:00", "Z")
 
 
-# --- What the drills of a cluster measured last, kept beside its inventory for the report of `kbpg validate` ---
-# One file for all inventories of a directory: by the inventory's name, with the name and the system identifier of the
-# cluster whose drills they are: one that was destroyed with its data and built anew under the old name is another
-# one.
+# --- Saved measurements, for the report of `kbpg validate` ---
+# One file serves all inventories of a directory, keyed by the inventory's file name. Each entry records the cluster's
+# name and system identifier, because a cluster that was destroyed and rebuilt under the same name is a different one.
 
 
 FILE = "measured.json"
@@ -292,7 +293,7 @@ FILE = "measured.json"
 
 @dataclass(frozen=True)
 class Measured:
-    """The runs of one drill in its last command: the longest wait of a client of 6432, in seconds, rows lost, UTC."""
+    """One drill's latest results: the longest wait of a PgBouncer client in seconds, lost rows, and the UTC time."""
 
     drill: str
     seconds: float
@@ -302,9 +303,9 @@ class Measured:
 
 
 def measured(done: Iterable[Drilled]) -> list[Measured]:
-    """Return the figures of each drill, its runs taken together: the longest wait, all rows lost.
+    """Combine the runs of each drill into the longest wait and the total of lost rows.
 
-    Left out are drills without a prediction, and runs that left the cluster broken or whose rows were not counted.
+    Skips drills without a prediction, and runs that left the cluster unhealthy or whose rows were not counted.
     """
     usable = sorted(
         (d for d in done if d.whole and d.tally and d.drill.predicted), key=lambda d: d.drill.name
@@ -325,10 +326,10 @@ def measured(done: Iterable[Drilled]) -> list[Measured]:
 
 
 def remember(state: Path, inventory: Inventory, system_identifier: str, found: Iterable[Measured]) -> None:
-    """Keep what was measured in the directory `state`, in place of what the same drills measured before.
+    """Save measurements in the directory `state`, replacing earlier ones of the same drills.
 
-    `system_identifier` is that of the cluster that was drilled; what another one's drills measured is dropped. The
-    caller holds the note's lock, so nobody else writes. Raises OSError.
+    `system_identifier` identifies the drilled cluster; measurements of any other are dropped. The caller holds the
+    drill lock, so there is no concurrent writer. Raises `OSError`.
     """
     kept = _kept(state, inventory, system_identifier) | {each.drill: each for each in found}
     document = _read(state) | {
@@ -343,10 +344,10 @@ def remember(state: Path, inventory: Inventory, system_identifier: str, found: I
 
 
 def recall(state: Path, inventory: Inventory, system_identifier: str) -> dict[str, Measured]:
-    """Return the last measurement by fault (`prediction.Fault`); of two drills of it the first of the catalogue.
+    """Return the latest measurement by `prediction.Fault`; if two drills share one, the first in the catalogue wins.
 
-    `system_identifier` is that of the cluster that is looked at, "" where it is not known. What cannot be read is not
-    there, nor what is another cluster's, or may be, because either identifier is not known.
+    `system_identifier` identifies the current cluster, or is "" if unknown. Entries are ignored if they are
+    unreadable, belong to another cluster, or might because either identifier is unknown.
     """
     kept, found = _kept(state, inventory, system_identifier), dict[str, Measured]()
     for drill in ALL:
@@ -357,26 +358,26 @@ def recall(state: Path, inventory: Inventory, system_identifier: str) -> dict[st
 
 def _read(state: Path) -> dict[str, Any]:
     try:
-        said = json.loads((state / FILE).read_text())
+        document = json.loads((state / FILE).read_text())
     except (OSError, ValueError):
         return {}
-    return said if isinstance(said, dict) else {}
+    return document if isinstance(document, dict) else {}
 
 
 def _kept(state: Path, inventory: Inventory, system_identifier: str) -> dict[str, Measured]:
     """Return the measurements of this cluster, by drill."""
-    said = _read(state).get(inventory.path.name)
-    if not isinstance(said, dict) or said.get("cluster") != inventory.cluster.name:
+    entry = _read(state).get(inventory.path.name)
+    if not isinstance(entry, dict) or entry.get("cluster") != inventory.cluster.name:
         return {}
-    if not system_identifier or said.get("system_identifier") != system_identifier:
+    if not system_identifier or entry.get("system_identifier") != system_identifier:
         return {}
-    drills = said.get("drills")
+    drills = entry.get("drills")
     found = [_one(each) for each in drills] if isinstance(drills, list) else []
     return {each.drill: each for each in found if each}
 
 
 def _one(said: object) -> Measured | None:
-    """Return a measurement, None where that is none."""
+    """Parse a saved measurement; None if it is invalid."""
     if not isinstance(said, Mapping):
         return None
     try:

@@ -1,4 +1,4 @@
-"""What the cluster says of itself while it is broken: every node asked several times a second, over SSH."""
+"""Observe the cluster during a drill, by polling every node over SSH several times a second."""
 
 from __future__ import annotations
 
@@ -28,25 +28,25 @@ from kbpg.inventory.model import Inventory
 from kbpg.local import poll
 from kbpg.services.patroni import ClusterFact, NodeFact, NodeStatus, leader_of, streaming_of
 
-# --- Connections to hosts that lose power: made again where they were lost ---
+# --- Connections ---
 
 
 REDIAL_DEADLINE = 3.0
-"""Seconds for each stage of a login: a host that is off is asked again soon."""
+"""Seconds for each stage of an SSH login; short, so that a host that is off is retried soon."""
 
 
 def links_to(inventory: Inventory, options: Options, journal: Recorder, hosts: Mapping[str, Writer]) -> Links:
-    """Return the connections of a drill, whose hosts come and go; `hosts` are those that there are."""
+    """Return connections that reconnect when a host comes back; `hosts` are those already connected."""
     options = replace(options, patience=REDIAL_DEADLINE, accept_new_host_keys=False)
     return Links(partial(connect_one, inventory, options, journal), hosts)
 
 
-# --- Where a drill takes place: the cluster's hosts, and whoever leads it at the moment ---
+# --- The cluster under test ---
 
 
 @dataclass(frozen=True)
 class Ground:
-    """What a fault is made on. `say` gets a line for people."""
+    """The cluster that a drill runs on. `say` prints a progress line."""
 
     context: Context
     links: Links
@@ -55,7 +55,7 @@ class Ground:
 
     @property
     def site(self) -> Site:
-        """Return the connected hosts as a `Site`, which operations take."""
+        """Return the connected hosts as the `Site` that operations need."""
         return site_of(
             self.context,
             self.links.connected,
@@ -64,29 +64,28 @@ class Ground:
         )
 
     def leader(self) -> str:
-        """Return who leads. Raises `Refused` without one."""
+        """Return the primary's name. Raises `Refused` if there is none."""
         return leader(self.site)
 
     def replica(self) -> str:
-        """Return the best replica. Raises `Refused` without a leader."""
+        """Return the best failover candidate. Raises `Refused` if there is no primary."""
         site = self.site
         return candidates(site, leader(site))[0].name
 
     def proxy(self) -> str:
-        """Return the first proxy."""
         return self.context.proxy_names[0]
 
     def everything(self) -> str:
-        """Return "": the drill is about the whole cluster."""
+        """Return "", the target of a drill that affects the whole cluster."""
         return ""
 
 
 @dataclass
 class Scene:
-    """A drill under way, for what is done while clients work.
+    """A running drill, as passed to the hooks that run while clients are active.
 
-    `clock` gives the drill's seconds. `happened` gets the kind of an event and its text. `lasts`: how many seconds it
-    is to stay broken. `set_aside` are the timelines whose rows the drill itself puts aside.
+    `clock` returns the seconds since the drill began. `happened` records an event's kind and text. `lasts` is the
+    fault's planned duration in seconds. `set_aside` are the timelines whose rows the drill deliberately discards.
     """
 
     ground: Ground
@@ -99,18 +98,17 @@ class Scene:
     set_aside: set[int] = field(default_factory=set)
 
 
-# --- What the cluster says of itself while it is broken: every node asked several times a second ---
+# --- Polling the nodes ---
 
 
 LOOK_EVERY = 0.3
-"""Seconds between two looks at a node."""
 TIMEOUT = 1.0
-"""Seconds for a node to answer: one that is frozen or cut off does not."""
+"""Seconds for a node to respond; a frozen or partitioned one never does."""
 
 
 @dataclass(frozen=True, slots=True)
 class Look:
-    """What one node said at a moment (the drill's seconds): itself, and who it thinks leads; None for no answer."""
+    """One poll of a node: its status (None without a response) and who it thinks holds the leader lock."""
 
     at: float
     host: str
@@ -119,12 +117,11 @@ class Look:
 
     @property
     def leads(self) -> bool:
-        """Return whether it said that it leads."""
         return self.node is not None and self.node.leads
 
 
 class Observer:
-    """Watches as a context; `looks` grows meanwhile."""
+    """A context manager that polls every node and appends the results to `looks`."""
 
     def __init__(self, context: Context, links: Links, clock: Callable[[], float]) -> None:
         self._context, self._links, self._clock = context, links, clock
@@ -148,16 +145,16 @@ class Observer:
 
     @property
     def leader(self) -> str:
-        """Return the node that said last that it leads, "" where none or several do."""
+        """Return the node whose latest poll says that it is the primary; "" if none or several do."""
         leaders = [look.host for look in self._latest.values() if look.leads]
         return leaders[0] if len(leaders) == 1 else ""
 
     def lacking(self) -> str:
-        """Return what is missing for one leader with every other node streaming from it, "" where nothing is."""
+        """Return why there is not exactly one primary with all other nodes streaming from it, or ""."""
         names, latest = self._context.db_names, dict(self._latest)
         silent = [name for name in names if (look := latest.get(name)) is None or look.node is None]
         if silent:
-            return f"Patroni on {', '.join(silent)} does not answer"
+            return f"Patroni on {', '.join(silent)} is not responding"
         knowledge, node = Knowledge(), NodeFact(self._context.inventory.ports.patroni)
         for name in names:
             knowledge.put(name, {node.key: latest[name].node})
@@ -166,12 +163,12 @@ class Observer:
             leader = leader_of(facts, node, names)
             replicas = streaming_of(facts, node, leader, names)
         except NotKnown:
-            return "there is no leader, or more than one"
+            return "there is no primary, or more than one"
         if missing := [name for name in names if name != leader and name not in replicas]:
-            return f"{', '.join(missing)} does not stream from {leader}"
+            return f"{', '.join(missing)} is not streaming from {leader}"
         synchronous = self._context.inventory.cluster.synchronous != "off"
         if synchronous and not any(each.sync_state in ("sync", "quorum") for each in replicas.values()):
-            return "no replica is synchronous"
+            return "there is no synchronous standby"
         return ""
 
     def _watch(self, name: str) -> None:
@@ -198,19 +195,18 @@ class Observer:
         return Look(asked, host.name, status, leader)
 
 
-# --- Waiting until a cluster has all of its redundancy: every node, and every way in ---
+# --- Waiting for a healthy cluster ---
 
 
 WHOLE = 120.0
-"""Seconds for a cluster to be whole again: measured: 20 to 50, and 100 after a partition."""
+"""Seconds for the cluster to become healthy again. Measured: 20 to 50, and 100 after a partition."""
 WAIT_INTERVAL = 0.25
-"""Seconds between two looks."""
 
 
 def await_whole(ground: Ground, observer: Observer | None = None, seconds: float = WHOLE) -> str:
-    """Wait until one node leads, all others stream, Raft is whole and every proxy serves; return who leads.
+    """Wait until all replicas stream, all Raft members are connected and every proxy serves; return the primary.
 
-    Raises `NotConverged` with what is missing after `seconds`.
+    Raises `NotConverged` with the remaining problem after `seconds`.
     """
     if observer is None:
         with Observer(ground.context, ground.links, time.monotonic) as own:
@@ -219,11 +215,13 @@ def await_whole(ground: Ground, observer: Observer | None = None, seconds: float
         missing = observer.lacking() or routing_problem(ground) or raft_problem(ground)
         if not missing:
             return observer.leader
-    raise NotConverged(f"not whole again within {seconds:g} s: {missing}", hint="kbpg diagnose")
+    raise NotConverged(
+        f"timed out after {seconds:g} s waiting for a healthy cluster: {missing}", hint="kbpg diagnose"
+    )
 
 
 def routing_problem(ground: Ground) -> str:
-    """Return which way in does not lead to the drill's database, "" where all do."""
+    """Return the first proxy and port through which the drill database cannot be queried, or ""."""
     ports = ground.context.inventory.ports
     for proxy in ground.context.inventory.proxies:
         for port in (ports.pgbouncer, ports.primary, ports.replicas):
@@ -231,12 +229,12 @@ def routing_problem(ground: Ground) -> str:
                 with application(ground.context, str(proxy.address), port) as connection:
                     connection.execute("select 1")
             except (OSError, psycopg.Error):
-                return f"{proxy.name} does not serve port {port}"
+                return f"could not query the database through {proxy.name} port {port}"
     return ""
 
 
 def raft_problem(ground: Ground) -> str:
-    """Return which member of Raft is without a partner, "" where all are connected: two alone elect nobody."""
+    """Return which Raft members are disconnected, or "". Members that are not connected cannot elect a leader."""
     try:
         return "; ".join(raft_members.look(ground.site).apart)
     except HostError as error:

@@ -1,4 +1,4 @@
-"""One drill from beginning to end: the cluster is whole, clients work, something breaks, and all is well again."""
+"""Select drills and run one: start clients on a healthy cluster, inject the fault, repair it and verify the rows."""
 
 from __future__ import annotations
 
@@ -36,19 +36,19 @@ from kbpg.hosts import sql
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import DRILL_DATABASE
 
-# --- Which drills are run, in which order, and whether they may be: judged before a connection is opened ---
+# --- Selecting drills, before any host is contacted ---
 
 
 EVERYTHING = "all"
 RANDOM_MINUTES = 10.0
-"""How long a random order goes on, unless a person says it."""
+"""Default duration of `kbpg drill random`."""
 
 
 @dataclass(frozen=True)
 class Order:
-    """What was asked for: names, how often each, and for a random order its seed.
+    """The requested drills: their names, how often to run each, and the seed of a random order.
 
-    `minutes`: how long a random order goes on, else how long those drills last of which a person may say it.
+    `minutes` is the duration of a random run, or otherwise of each drill that is `timed`.
     """
 
     names: tuple[str, ...]
@@ -58,27 +58,25 @@ class Order:
 
     @property
     def random(self) -> bool:
-        """Return whether the seed decides."""
         return RANDOM in self.names
 
 
 def require_permission(inventory: Inventory, i_mean_it: str) -> bool:
-    """Return whether the hosts are a lab's. For others, raise `UsageError` unless the cluster's name was given."""
+    """Return whether the hosts are lab hosts. If not, raise `UsageError` unless the cluster's name was given."""
     lab = host_faults.of_a_lab(inventory)
     if not lab and i_mean_it != inventory.cluster.name:
         raise UsageError(
-            f"nothing was done: {inventory.path} is not a lab's, and a drill breaks the cluster",
-            hint=f"--i-mean-it {inventory.cluster.name} says that this cluster may be broken; "
-            "kbpg lab up makes one for it",
+            f"nothing was done: a drill disrupts the cluster, and {inventory.path} is not a lab inventory",
+            hint=f"confirm with --i-mean-it {inventory.cluster.name}, or create disposable hosts with kbpg lab up",
         )
     return lab
 
 
 def allowed(order: Order, inventory: Inventory, i_mean_it: str) -> tuple[Drill, ...]:
-    """Return the drills that are asked for and may be run on this inventory's hosts. No host is contacted.
+    """Return the requested drills that can run on this inventory's hosts. No host is contacted.
 
-    Raises `UsageError` where the hosts are not a lab's and the cluster's name was not given, and for a drill that
-    does not exist, that is for a lab only, or that the inventory does not enable.
+    Raises `UsageError` if these are not lab hosts and the cluster's name was not given, and for a drill that does
+    not exist, is lab-only, or needs something that the inventory lacks.
     """
     lab = require_permission(inventory, i_mean_it)
     everything = bool({EVERYTHING, RANDOM} & set(order.names))
@@ -93,77 +91,76 @@ def allowed(order: Order, inventory: Inventory, i_mean_it: str) -> tuple[Drill, 
 
 
 def _lasting(drill: Drill, order: Order) -> Drill:
-    """Return the drill as long as was asked for."""
     if not drill.timed or order.random or order.minutes is None:
         return drill
     return replace(drill, hold=order.minutes * 60)
 
 
 def left_out(order: Order, inventory: Inventory, drills: Sequence[Drill]) -> list[str]:
-    """Return which of all drills are not among `drills`, though all were asked for, and why."""
+    """Return a message for each drill that `all` or `random` skips, with the reason."""
     if not {EVERYTHING, RANDOM} & set(order.names):
         return []
     chosen, lab = {drill.name for drill in drills}, host_faults.of_a_lab(inventory)
     return [
-        f"{drill.name} is left out: {_problem(drill, inventory, lab=lab)}"
+        f"skipping {drill.name}: {_problem(drill, inventory, lab=lab)}"
         for drill in ALL
         if drill.name not in chosen
     ]
 
 
 def _problem(drill: Drill, inventory: Inventory, *, lab: bool) -> str:
-    """Return why a drill cannot be run on these hosts, "" where it can."""
+    """Return why a drill cannot run on these hosts, or ""."""
     if drill.lab and not lab:
-        return "only on the hosts of a lab"
+        return "it runs only on lab hosts"
     if drill.power and not lab and not (inventory.drills.power_off and inventory.drills.power_on):
-        return "it switches hosts off, and the inventory does not say how (drills: power_off, power_on)"
+        return "it powers hosts off, but the inventory does not set drills.power_off and drills.power_on"
     if drill.backups and inventory.backup is None:
         return "the inventory has no `backup:`"
     if drill.name == "repository-away" and not ports(inventory):
-        return "the repository is a directory of the db hosts: there is no connection to cut"
+        return "the repository is a directory on the db hosts, so there is no connection to block"
     if drill.name == "proxy-poweroff" and len(inventory.proxies) < 2:
-        return "there is one proxy only: nobody could go on"
+        return "there is only one proxy, so clients have no other to reconnect to"
     return ""
 
 
 def sequence(order: Order, drills: Sequence[Drill]) -> Iterator[Drill]:
-    """Yield the drills to run: each `times` times, or until the minutes are over as the seed decides."""
+    """Yield the drills to run: each `times` times, or in a seeded random order until the time is up."""
     if not order.random:
         for _ in range(order.times):
             yield from drills
         return
     ends = time.monotonic() + (RANDOM_MINUTES if order.minutes is None else order.minutes) * 60
-    dice = random.Random(order.seed)  # noqa: S311 (an order that can be repeated, not a secret)
+    dice = random.Random(order.seed)  # noqa: S311 (repeatable, not secret)
     while time.monotonic() < ends:
         yield dice.choice(drills)
 
 
-# --- One drill from beginning to end ---
+# --- Running one drill ---
 
 
 WARM = 3.0
-"""Seconds that clients work before something breaks: what is usual has to be seen first."""
+"""Seconds that clients run before the fault, to establish a baseline."""
 TAIL = 2.0
-"""Seconds that clients work after all is well."""
+"""Seconds that clients keep running once the cluster is healthy again."""
 BEGIN = 30.0
 """Seconds for the first success of every client."""
 AGAIN = 90.0
-"""Seconds for every client to go on after a fault: four times the slowest that was measured."""
+"""Seconds for every client to resume after a fault: four times the slowest that was measured."""
 INSIDE_PAUSE = 0.05
-"""Seconds between two writes of the client that is connected to the old leader itself."""
+"""Seconds between writes of the client that is connected directly to the old primary."""
 INSIDE_LONGEST = 300.0
-"""Seconds that it stays connected at most."""
+"""Maximum seconds that this client stays connected."""
 COUNT_TIMEOUT = 120.0
 """Seconds to read all rows."""
 
 
-BETWEEN = note.UndoNote("between two", "", (Undo(UndoKind.DATABASE),))
-"""What is left to be taken back while nothing is broken."""
+BETWEEN = note.UndoNote(note.BETWEEN_DRILLS, "", (Undo(UndoKind.DATABASE),))
+"""What remains to be undone while no fault is active."""
 
 
 @dataclass(frozen=True)
 class Event:
-    """What happened when, in the drill's seconds."""
+    """An event, `at` seconds after the drill began."""
 
     at: float
     kind: str
@@ -172,9 +169,9 @@ class Event:
 
 @dataclass
 class Drilled:
-    """A drill that was run. `problems` are why it did not pass; times in seconds.
+    """The result of one drill. `problems` are the reasons why it failed; times are in seconds.
 
-    `set_aside` are the timelines whose rows the drill itself put aside.
+    `set_aside` are the timelines whose rows the drill deliberately discarded. `whole`: the cluster became healthy.
     """
 
     drill: Drill
@@ -192,18 +189,17 @@ class Drilled:
 
     @property
     def passed(self) -> bool:
-        """Return whether nothing was lost and all is well."""
         return not self.problems
 
     @property
     def system_identifier(self) -> str:
-        """Return that of the cluster's PostgreSQL, by the word of the node that led last; "" where none told it."""
+        """Return the system identifier that the latest primary reported; "" if none did."""
         told = [look.node.system_identifier for look in self.looks if look.node and look.leads]
         return next((each for each in reversed(told) if each), "")
 
 
 def run(ground: Ground, drill: Drill, crowd: Crowd, state: Path) -> Drilled:
-    """Run one drill; `state` is where the note of it is kept. Raises `KbpgError` where it cannot even begin."""
+    """Run one drill; `state` is the directory of the state file. Raises `KbpgError` if the drill cannot start."""
     await_whole(ground)
     target = drill.aim(ground)
     undo = drill.undo(ground.context, target)
@@ -235,7 +231,7 @@ def _working(workload: Workload) -> Iterator[None]:
 def _go_through(
     ground: Ground, found: Drilled, workload: Workload, observer: Observer, clock: Callable[[], float]
 ) -> None:
-    """Warm up, break, wait, mend, wait; what goes wrong on the way is a problem of the drill, and it is mended."""
+    """Warm up, inject the fault, repair it and await recovery. Errors are recorded and do not prevent the repair."""
     drill, target = found.drill, found.target
 
     def happened(kind: str, text: str) -> None:
@@ -261,20 +257,22 @@ def _go_through(
         drill.afterwards(scene)
         leader = await_whole(ground, observer)
         found.whole = True
-        happened("redundant", f"{leader} leads, every other node streams, Raft is whole, both proxies serve")
+        happened(
+            "redundant", f"healthy: {leader} is the primary, replicas stream, Raft and all proxies are up"
+        )
         workload.go_on(clock() + TAIL, clock() + TAIL + BEGIN)
     except KbpgError as error:
         found.problems.append(error.message)
 
 
 def _strike(found: Drilled, scene: Scene) -> None:
-    """Break it, and wait until clients go on, or as long as it is to stay broken. Raises `KbpgError`."""
+    """Inject the fault, then wait until clients resume or for its planned duration. Raises `KbpgError`."""
     drill, clock = found.drill, scene.clock
     drill.strike(scene.ground, found.target)
-    after = clock()  # what clients did until it was broken says nothing
+    after = clock()  # successes before the fault was in place do not count
     drill.meanwhile(scene)
     if drill.planned:
-        scene.happened("done", "kbpg is done")
+        scene.happened("done", "the operation has finished")
     if drill.recovers:
         scene.workload.go_on(after + (drill.hold if drill.mends else 0.0), clock() + AGAIN)
     else:
@@ -282,20 +280,20 @@ def _strike(found: Drilled, scene: Scene) -> None:
 
 
 def _mend(ground: Ground, found: Drilled, happened: Callable[[str, str], None]) -> None:
-    """Take the fault back, by the acts that a killed drill is taken back by."""
+    """Undo the fault, with the same steps that clean up after a killed drill."""
     for act in found.drill.undo(ground.context, found.target):
         if act.kind is UndoKind.LARGE:
-            continue  # once nobody works any more
+            continue  # deferred until the clients have stopped
         try:
             perform(act, ground.context, ground.links, ground.controller)
         except KbpgError as error:
             found.problems.append(error.message)
         else:
-            happened("mended", act.text)
+            happened("mended", f"undo step done: {act.text}")
 
 
 def end(ground: Ground, found: Drilled, state: Path) -> None:
-    """Put away what the drill was prepared with. Raises `KbpgError`."""
+    """Undo the drill's preparation. Raises `KbpgError`."""
     found.drill.finish(ground, found.target)
     for act in found.drill.undo(ground.context, found.target):
         if act.kind is UndoKind.LARGE:
@@ -304,11 +302,11 @@ def end(ground: Ground, found: Drilled, state: Path) -> None:
     note.write(state, BETWEEN)
 
 
-# --- the drill's database ----------------------------------------------------------------------------------
+# --- The drill database ---
 
 
 def make_database(ground: Ground) -> None:
-    """Make the drill's database, afresh, for the application's user. Raises `KbpgError`."""
+    """Drop and recreate the drill database, owned by the application user. Raises `KbpgError`."""
     name, owner = Identifier(DRILL_DATABASE), Identifier(ground.context.credentials.app_user)
     drop = SQL("drop database if exists {} with (force)").format(name)
     create = SQL("create database {} owner {}").format(name, owner)
@@ -322,7 +320,7 @@ def fresh_table(ground: Ground) -> None:
     statements = (
         SQL("drop table if exists {}").format(table),
         SQL("create table {} (client int not null, n int not null)").format(table),
-        # Not unique on purpose: a row that came twice must be seen
+        # Deliberately not unique, so that a duplicated row can be detected
         SQL("create index on {} (client, n)").format(table),
         SQL("grant select, insert on {} to {}").format(table, user),
     )
@@ -331,7 +329,7 @@ def fresh_table(ground: Ground) -> None:
 
 
 def _inside(ground: Ground, name: str) -> AbstractContextManager[psycopg.Connection[Any]]:
-    """Connect to the old leader's PostgreSQL itself, over SSH, past the proxies."""
+    """Connect directly to the old primary's PostgreSQL over SSH, bypassing the proxies."""
     host = ground.links.connected.get(name)
     if host is None:
         raise Unreachable(name, "no connection")
@@ -339,7 +337,7 @@ def _inside(ground: Ground, name: str) -> AbstractContextManager[psycopg.Connect
 
 
 def _count(ground: Ground, found: Drilled, attempts: Iterable[Attempt]) -> None:
-    """Compare what clients were told with the rows on whoever leads now."""
+    """Compare the outcomes that clients saw with the rows on the current primary."""
     query = f"select client, n, count(*) from {TABLE} group by client, n"  # noqa: S608 (a constant)
     login = ground.context.superuser(DRILL_DATABASE)
     try:
@@ -347,7 +345,7 @@ def _count(ground: Ground, found: Drilled, attempts: Iterable[Attempt]) -> None:
         with sql.connect(ground.links.connected[leader], login, seconds=COUNT_TIMEOUT) as connection:
             rows = [StoredRow(*row) for row in connection.execute(query.encode()).fetchall()]
     except (OSError, psycopg.Error, KbpgError, KeyError) as error:
-        found.problems.append(f"the rows cannot be counted: {error}")
+        found.problems.append(f"could not read the drill's rows to verify them: {error}")
         return
     found.tally = compare(attempts, rows, found.set_aside)
     found.problems += found.tally.problems

@@ -1,6 +1,6 @@
-"""What takes a fault back: small acts that may be done twice, and that the next kbpg can do from a note.
+"""Undo a drill's fault with small idempotent steps, which a later kbpg run can repeat from a state file.
 
-Every drill writes down what takes its fault back before it makes it, and mends by the same acts.
+Every drill records its undo steps before it injects the fault, and runs the same steps to repair it.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from kbpg.unfinished import Opening, Unfinished
 
 
 class UndoKind(StrEnum):
-    """Which act."""
+    """The type of an undo step. The values are stored in the state file."""
 
     POWER_ON = "power-on"
     START = "start-containers"
@@ -52,48 +52,47 @@ class UndoKind(StrEnum):
 
 @dataclass(frozen=True)
 class Undo:
-    """An act on `host` ("" for what belongs to the cluster)."""
+    """One undo step on `host`, which is "" if the step concerns the whole cluster."""
 
     kind: UndoKind
     host: str = ""
 
     @property
     def text(self) -> str:
-        """Return it in words."""
         return TEXTS[self.kind].format(host=self.host)
 
 
 TEXTS: Mapping[UndoKind, str] = {
-    UndoKind.POWER_ON: "{host} is switched on",
-    UndoKind.START: "the containers of {host} are started",
-    UndoKind.CONTINUE: "the stopped programs on {host} go on",
-    UndoKind.RECEIVE: "{host} receives what the leader writes again",
-    UndoKind.REJOIN: "{host} gets its network back",
-    UndoKind.REPOSITORY: "{host} reaches the repository of backups again",
-    UndoKind.REPOSITORY_SERVER: "the repository server on {host} is started",
-    UndoKind.BEFORE: "the data that {host} led with before the drill's restore serves",
-    UndoKind.RAFT: "Patroni on {host} is started without its Raft log",
-    UndoKind.DISK: "the disk of {host} has room again",
-    UndoKind.LARGE: "{host} runs on its own data again",
-    UndoKind.DATABASE: "the drill's database is dropped",
+    UndoKind.POWER_ON: "power on {host}",
+    UndoKind.START: "start the containers on {host}",
+    UndoKind.CONTINUE: "resume the frozen processes on {host}",
+    UndoKind.RECEIVE: "resume the WAL receiver on {host}",
+    UndoKind.REJOIN: "end the network partition of {host}",
+    UndoKind.REPOSITORY: "unblock connections from {host} to the backup repository",
+    UndoKind.REPOSITORY_SERVER: "start the repository server on {host}",
+    UndoKind.BEFORE: "return to the data that {host} had before the drill's restore",
+    UndoKind.RAFT: "start Patroni on {host} with an empty Raft log",
+    UndoKind.DISK: "free the disk space on {host}",
+    UndoKind.LARGE: "move {host} back to its original data directory",
+    UndoKind.DATABASE: "drop the drill database",
 }
 
 
-# --- The acts that take faults back, done on hosts ---
+# --- Undo steps ---
 
 
 BOOT = 90.0
-"""Seconds for a host to come back and answer over SSH."""
+"""Seconds for a host to boot and accept SSH connections."""
 ANSWERS = 30.0
-"""Seconds for a host that was not switched off to be reached."""
-# As it was before: the same owner and mode as step 01 gives it
+"""Seconds to reconnect to a host that was not powered off."""
+# Recreates the Raft directory with the owner and mode that step 01 gives it
 _RAFT_BACK = (
     '[ -d "$1" ] || { install -d -m 0700 "$1" && chown "$2" "$1"; }; rm -rf "$1".drill-*; docker start "$3"'
 )
 
 
 def perform(undo: Undo, context: Context, links: Links, controller: Writer) -> None:
-    """Do it. Raises `KbpgError`."""
+    """Run one undo step. Raises `KbpgError`."""
     if undo.kind is UndoKind.POWER_ON:
         host_faults.on(context, controller, undo.host)
         links.forget(undo.host)
@@ -110,7 +109,7 @@ def perform(undo: Undo, context: Context, links: Links, controller: Writer) -> N
 
 
 def _reconnect(context: Context, links: Links) -> None:
-    """See that every db host is connected. Raises `HostError`."""
+    """Make sure that every db host is connected. Raises `HostError`."""
     for name in context.db_names:
         links.within(name, ANSWERS, lambda host: host.run(["true"]))
 
@@ -158,19 +157,22 @@ _ON_HOST: Mapping[UndoKind, Callable[[Context, Writer], None]] = {
 
 
 def _leave_small_disk(context: Context, links: Links, controller: Writer, host: str) -> None:
-    """Let a node run on its own data again, which is behind: another one has to lead. Raises `KbpgError`."""
+    """Return a node to its original data directory. That data is stale, so the node must be a replica."""
     if _leader(context, links, controller) == host:
-        raise KbpgError(f"{host} leads on a small file system", hint="kbpg switchover, and this again")
+        raise KbpgError(
+            f"{host} is the primary and still runs on the drill's small file system",
+            hint="run kbpg switchover, then try again",
+        )
     links.ask(host, lambda found: host_faults.make_large(context, found))
 
 
 def _leader(context: Context, links: Links, controller: Writer) -> str:
-    """Return who leads. Raises `Refused` without one."""
+    """Return the primary's name. Raises `Refused` if there is none."""
     return leader(site_of(context, links.connected, controller))
 
 
 def _drop(context: Context, links: Links, controller: Writer) -> None:
-    """Drop the drill's database on the leader, whoever is connected to it. Raises `KbpgError`."""
+    """Drop the drill database on the primary, terminating its sessions. Raises `KbpgError`."""
     from psycopg.sql import SQL, Identifier
 
     leading = _leader(context, links, controller)
@@ -178,20 +180,23 @@ def _drop(context: Context, links: Links, controller: Writer) -> None:
     try:
         links.ask(leading, lambda host: sql.execute(host, context.superuser(), drop))
     except HostError as error:
-        raise KbpgError(f"database {DRILL_DATABASE} is still there: {error}") from error
+        raise KbpgError(f"could not drop database {DRILL_DATABASE}: {error}") from error
 
 
-# --- A note beside the inventory of what a drill breaks, written before it does: the next kbpg takes it back ---
-# While a drill is under way it holds a lock on the note, which ends with its process, however that ends.
+# --- The state file ---
+# It is written before a fault is injected. A running drill holds a lock on it, which is released when its process
+# exits for any reason.
 
 
 FILE = "drill.json"
 LOCK = "drill.lock"
+BETWEEN_DRILLS = "between two"
+"""Stored in place of a drill's name while no fault is active."""
 
 
 @dataclass(frozen=True)
 class UndoNote:
-    """Which drill, on which host, and the acts that take it back, in order."""
+    """The content of the state file: the drill, its target host, and the undo steps in order."""
 
     drill: str
     target: str
@@ -199,12 +204,17 @@ class UndoNote:
 
     @property
     def text(self) -> str:
-        """Return what takes it back, in words."""
         return ", ".join(act.text for act in self.undo)
+
+    @property
+    def interruption_message(self) -> str:
+        if self.drill == BETWEEN_DRILLS:
+            return "kbpg drill was interrupted between two drills"
+        return f"drill {self.drill} was interrupted"
 
 
 def write(state: Path, note: UndoNote) -> None:
-    """Keep the note in the directory `state`, before anything is broken. Raises OSError."""
+    """Write the state file in the directory `state`; call it before injecting a fault. Raises `OSError`."""
     state.mkdir(parents=True, exist_ok=True, mode=0o700)
     acts = [{"kind": act.kind.value, "host": act.host} for act in note.undo]
     document = {"drill": note.drill, "target": note.target, "undo": acts}
@@ -212,37 +222,36 @@ def write(state: Path, note: UndoNote) -> None:
 
 
 def forget(state: Path) -> None:
-    """Everything is taken back."""
     (state / FILE).unlink(missing_ok=True)
 
 
 def read(state: Path) -> UndoNote | None:
-    """Return the note, None where there is none, or one that nobody can read: it is then not ours."""
+    """Return the state file's content; None if it is missing, or unreadable and therefore not kbpg's."""
     try:
-        said = json.loads((state / FILE).read_text())
-        acts = tuple(Undo(UndoKind(act["kind"]), str(act["host"])) for act in said["undo"])
-        return UndoNote(str(said["drill"]), str(said["target"]), acts)
+        document = json.loads((state / FILE).read_text())
+        acts = tuple(Undo(UndoKind(act["kind"]), str(act["host"])) for act in document["undo"])
+        return UndoNote(str(document["drill"]), str(document["target"]), acts)
     except (OSError, ValueError, KeyError, TypeError):
         return None
 
 
 @contextlib.contextmanager
 def under_way(state: Path) -> Iterator[None]:
-    """Hold the lock that says that a drill of this inventory is under way. Raises `LockHeld` where one is."""
+    """Hold the lock that marks a drill of this inventory as running. Raises `LockHeld` if one already is."""
     state.mkdir(parents=True, exist_ok=True, mode=0o700)
     descriptor = os.open(state / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise LockHeld("a drill of this cluster is under way", hint="wait for its end") from None
+            raise LockHeld("another drill is running on this cluster", hint="wait for it to finish") from None
         yield
     finally:
         os.close(descriptor)
 
 
 def left(state: Path) -> UndoNote | None:
-    """Return the note of a drill that was broken off; None where there is none, or its drill is under way."""
+    """Return the undo steps of an interrupted drill; None if there is no state file or the drill is still running."""
     if not (state / FILE).exists():
         return None
     try:
@@ -252,43 +261,43 @@ def left(state: Path) -> UndoNote | None:
         return None
 
 
-# --- What a drill that was killed left broken is taken back, before anything else is done ---
+# --- Cleanup after an interrupted drill ---
 
 
 @dataclass(frozen=True)
 class BrokenOff(Unfinished):
-    """A drill that was killed before it had taken everything back."""
+    """A drill that was killed before it had run all its undo steps."""
 
     note: UndoNote = field(kw_only=True)
 
     def prepare(self, opening: Opening) -> None:
-        """Switch on what the drill switched off. Raises `KbpgError`."""
+        """Power on the hosts that the drill powered off. Raises `KbpgError`."""
         off = [act for act in self.note.undo if act.kind is UndoKind.POWER_ON]
         for act in off:
-            opening.say(f"a drill ({self.note.drill}) was broken off: {act.text}")
+            opening.say(f"{self.note.interruption_message}; running undo step: {act.text}")
         if off:
             host_faults.on(opening.context, LocalHost(opening.journal), *(act.host for act in off))
 
     def end(self, opening: Opening) -> None:
-        """Take everything back, and forget the drill where all could be. What could not is said; never raises it."""
-        context, complete, drill = opening.context, True, f"a drill ({self.note.drill}) was broken off"
+        """Run all undo steps, and delete the state file if they succeed. Failures are reported, not raised."""
+        context, complete, drill = opening.context, True, self.note.interruption_message
         with links_to(context.inventory, opening.options, opening.journal, opening.hosts) as links:
             for act in self.note.undo:
                 try:
                     perform(act, context, links, LocalHost(opening.journal))
                 except KbpgError as error:
                     complete = False
-                    opening.say(f"{drill}, and not all of it is taken back: {error}")
+                    opening.say(f"{drill}; an undo step failed: {error}")
                 else:
-                    opening.say(f"{drill}: {act.text}")
+                    opening.say(f"{drill}; undo step done: {act.text}")
         if complete:
             forget(opening.options.state)
 
 
 def unfinished(context: Context, options: Options) -> Unfinished | None:
-    """Return the drill that was broken off; None where it is under way, or nobody can read its note."""
+    """Return the interrupted drill; None if it is still running or its state file is unreadable."""
     note = left(options.state)
     if note is None:
         return None
-    text = f"a drill ({note.drill}) was broken off, kbpg apply-all takes back what it left: {note.text}"
+    text = f"{note.interruption_message}; kbpg apply-all will run its undo steps: {note.text}"
     return BrokenOff(text, note=note)

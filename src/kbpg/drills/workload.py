@@ -1,4 +1,4 @@
-"""The clients of a drill, all together: how many come which way, and whether they go on."""
+"""The clients that write and read during a drill, and the comparison of their attempts with the stored rows."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from kbpg.inventory.prediction import KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, TCP_US
 from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.services.connection_strings import authority, verified
 
-# --- What one client tried, and what it was told ---
+# --- Attempts ---
 
 
 class Access(StrEnum):
@@ -34,29 +34,29 @@ class Access(StrEnum):
     DIRECT = "direct"
     """HAProxy on 5432."""
     READS = "reads"
-    """HAProxy on 5433, reading."""
+    """HAProxy on 5433, read-only."""
     INSIDE = "inside"
-    """The old leader's PostgreSQL itself, past the proxies, as whoever is still connected to it."""
+    """Directly to the old primary, bypassing the proxies, like a session that is still connected to it."""
 
 
 class AttemptOutcome(StrEnum):
-    """What a client knows of an attempt."""
+    """The outcome of an attempt, as the client saw it."""
 
     ACKNOWLEDGED = "acknowledged"
     REFUSED = "refused"
-    """The server said that it did not do it."""
+    """The transaction definitely did not commit."""
     UNKNOWN = "unknown"
-    """The connection ended before an answer, or the server did not wait for a replica: it may be there or not."""
+    """The connection was lost before the reply, or the server did not wait for a replica: the row may exist."""
     NO_CONNECTION = "no connection"
-    """Nothing was tried: there was no server to try it on."""
+    """The client could not connect, so it sent nothing."""
 
 
 @dataclass(frozen=True, slots=True)
 class Attempt:
-    """One transaction: rows `first` to `first + rows - 1` of a client; begin and end in seconds of the drill's clock.
+    """One transaction: rows `first` to `first + rows - 1` of a client. `begun` and `ended` use the drill's clock.
 
-    A read, and a failed attempt to connect, have no rows. Of an acknowledged write `at` is when the server wrote it
-    (Unix time of its own clock) and `timeline` on which timeline.
+    Reads and failed connection attempts have no rows. For an acknowledged write, `at` is the Unix time on the
+    server's clock and `timeline` is the server's timeline.
     """
 
     client: int
@@ -71,39 +71,38 @@ class Attempt:
 
     @property
     def numbers(self) -> range:
-        """Return the numbers of its rows."""
         return range(self.first, self.first + self.rows)
 
 
-# --- One client of the workload: writes numbered rows, or reads them, and notes what became of each attempt ---
-# A write is never tried again: the next attempt has the next number. What counts as acknowledged is only what the
-# server confirmed after a replica had it: a COMMIT that came back with the warning that the wait for synchronous
+# --- One client ---
+# A write is never retried: the next attempt uses the next row number. A commit counts as acknowledged only if the
+# server confirmed it after a replica had it. One that returns with the warning that the wait for synchronous
 # replication was cancelled is `UNKNOWN` (PostgreSQL, src/backend/replication/syncrep.c, SyncRepWaitForLSN).
 
 
 Connect = Callable[[int], AbstractContextManager[psycopg.Connection[Any]]]
-"""Opens an autocommit connection; gets how many attempts failed so far, so that it can turn to another address."""
+"""Opens an autocommit connection. Receives the number of failures so far, so that it can try another address."""
 FAILURES = (OSError, psycopg.Error, HostError)
-"""What a client may meet."""
 
 TABLE = "written"
 RETRY = 0.1
-"""Seconds between two attempts to connect."""
+"""Seconds between connection attempts."""
 CANCELLED_WAIT = "canceling wait for synchronous replication"
-"""The server's warning (sqlstate 01000) that a commit is on the leader alone."""
+"""The server's warning (SQLSTATE 01000) that a commit may exist only on the primary."""
 INSERT = (
     f"insert into {TABLE} (client, n) values (%s, %s)"  # noqa: S608 (a constant)
     " returning extract(epoch from clock_timestamp())::float8,"
     " ('x' || left(pg_walfile_name(pg_current_wal_insert_lsn()), 8))::bit(32)::int"
 )
-"""Tells when the server wrote, and the timeline, which the name of the WAL file it writes to begins with."""
+"""Returns the server's time and its timeline, which is the start of the current WAL file's name."""
 LAST = f"select max(n) from {TABLE} where client = %s"  # noqa: S608
 
 
 class Client(threading.Thread):
-    """A client that goes on until `leave`. `clock` gives the drill's seconds, `pause` the seconds between attempts.
+    """A client that writes or reads numbered rows until `request_stop`, and records each attempt.
 
-    `pairs`: each transaction writes two rows in two statements. One thread writes `attempts`; others may read it.
+    `clock` returns the seconds since the drill began, and `pause` is the seconds between attempts. With `pairs`,
+    each transaction writes two rows in two statements. Only this thread appends to `attempts`; others may read it.
     """
 
     def __init__(
@@ -125,7 +124,7 @@ class Client(threading.Thread):
         self._warned = False
 
     def run(self) -> None:
-        """Connect, work, and after an error connect again."""
+        """Connect and run attempts, reconnecting after each error."""
         while not self._ends.is_set():
             begun, stack = self._clock(), ExitStack()
             try:
@@ -141,11 +140,11 @@ class Client(threading.Thread):
                 self._work(connection)
 
     def leave(self) -> None:
-        """Ask it to end after the attempt that is under way."""
+        """Make the client stop after its current attempt."""
         self._ends.set()
 
     def cut(self) -> None:
-        """End its connection: what waits for a server that is frozen ends with `UNKNOWN`."""
+        """Shut down the socket, so that a commit that waits for a frozen server ends as `UNKNOWN`."""
         connection = self._connection
         with contextlib.suppress(*FAILURES):
             if connection is not None:
@@ -162,7 +161,7 @@ class Client(threading.Thread):
             self._ends.wait(self._pause)
 
     def _write(self, connection: psycopg.Connection[Any]) -> bool:
-        """Write the next rows in one transaction; return whether the connection can be used further."""
+        """Write the next rows in one transaction; return whether the connection is still usable."""
         begun, first = self._clock(), self._next
         self._next += self._rows
         self._warned = deciding = False
@@ -178,7 +177,7 @@ class Client(threading.Thread):
                 deciding = True
                 connection.execute("commit")
         except FAILURES as error:
-            # An ERROR leaves the connection open, and says that nothing was committed
+            # An ERROR leaves the connection open, and means that nothing was committed
             known = not deciding or not connection.broken
             self._note(begun, first, AttemptOutcome.REFUSED if known else AttemptOutcome.UNKNOWN, error)
             return False
@@ -226,12 +225,12 @@ def monotonic_since(start: float) -> Callable[[], float]:
     return lambda: time.monotonic() - start
 
 
-# --- Rows that were lost, duplicated, or written under two leaders at once ---
+# --- Verification: lost rows, duplicates and split brain ---
 
 
 @dataclass(frozen=True)
 class StoredRow:
-    """A row that is there: whose, its number, and how often."""
+    """A row in the table: its client, its number, and how many copies exist."""
 
     client: int
     n: int
@@ -248,10 +247,10 @@ class Term:
 
 @dataclass(frozen=True)
 class Tally:
-    """What the comparison found; the counts are rows.
+    """The result of the verification; all counts are rows.
 
-    `lost` were acknowledged and are not there; `refused_there` were refused and are there. `aside_there` are there
-    though the drill put their timeline aside, and count for nothing else. `terms` are by timeline.
+    `lost` were acknowledged but are missing; `refused_there` were refused but exist. `aside_there` exist although
+    the drill discarded their timeline, and are in no other count. `terms` is keyed by timeline.
     """
 
     acknowledged: int
@@ -266,34 +265,35 @@ class Tally:
 
     @property
     def problems(self) -> list[str]:
-        """Return what must not be, in words."""
         found = []
         if self.lost:
-            found.append(f"{self.lost} acknowledged rows are not there")
+            found.append(f"{self.lost} acknowledged rows were lost")
         if self.duplicated:
-            found.append(f"{self.duplicated} rows are there more than once")
+            found.append(f"{self.duplicated} rows are duplicated")
         if self.refused_there:
-            found.append(f"{self.refused_there} rows are there although they were refused")
+            found.append(
+                f"{self.refused_there} rows exist although their transactions were reported as failed"
+            )
         if self.aside_there:
-            found.append(f"{self.aside_there} rows are there although they were written to restored data")
+            found.append(f"{self.aside_there} rows written to the restored data still exist after the undo")
         return [*found, *self._overlaps()]
 
     def _overlaps(self) -> Iterable[str]:
-        """Yield the timelines on which a write was acknowledged after the next one had begun.
+        """Yield a message for each timeline on which a write was acknowledged after the next one had begun.
 
-        The hosts' clocks agree to within `prepare.max_clock_skew`; those of a lab are one clock.
+        The hosts' clocks agree to within `prepare.max_clock_skew`; lab hosts share one clock.
         """
         ordered = sorted(self.terms.items())
         for (old, before), (new, after) in pairwise(ordered):
             if before.last >= after.first:
                 seconds = before.last - after.first
-                yield f"timeline {old} still took writes {seconds:.3f} s after timeline {new} had begun"
+                yield f"timeline {old} still accepted writes {seconds:.3f} s after timeline {new} had begun"
 
 
 def compare(attempts: Iterable[Attempt], rows: Sequence[StoredRow], set_aside: Collection[int] = ()) -> Tally:
-    """Compare every attempt of every client with the rows read from the leader afterwards.
+    """Compare all attempts with the rows that were read from the primary afterwards.
 
-    What was acknowledged on a timeline that was `set_aside` must not be there.
+    Rows that were acknowledged on a timeline in `set_aside` must not exist.
     """
     told: dict[AttemptOutcome, set[tuple[int, int]]] = {outcome: set() for outcome in AttemptOutcome}
     aside = set[tuple[int, int]]()
@@ -318,20 +318,19 @@ def compare(attempts: Iterable[Attempt], rows: Sequence[StoredRow], set_aside: C
     )
 
 
-# --- The clients of a drill, all together ---
+# --- All clients ---
 
 
 CONNECT_TIMEOUT = 2
-"""Seconds; libpq's least. The next attempt goes to the other address."""
+"""Seconds; libpq's minimum. The next attempt goes to the other address."""
 LEAVING = 5.0
-"""Seconds for the attempts under way to end, before the connections are cut."""
+"""Seconds for running attempts to finish before their connections are shut down."""
 INTERVAL = 0.05
-"""Seconds between two looks at whether clients go on."""
 
 
 @dataclass(frozen=True)
 class Crowd:
-    """How many clients come which way, and the seconds each waits between two attempts."""
+    """The number of clients on each access path, and the seconds that each waits between attempts."""
 
     pooled: int = 12
     direct: int = 4
@@ -339,7 +338,6 @@ class Crowd:
     pause: float = 0.01
 
     def document(self) -> dict[str, Any]:
-        """Return it as JSON shows it."""
         pause = round(self.pause * 1000, 3)
         return {
             "pooled": self.pooled,
@@ -350,7 +348,7 @@ class Crowd:
 
 
 class Workload:
-    """Clients that work from `start` to `stop`."""
+    """The clients of one drill, which run from `start` to `stop`."""
 
     def __init__(self, context: Context, crowd: Crowd, clock: Callable[[], float]) -> None:
         self._clock = clock
@@ -367,12 +365,10 @@ class Workload:
                 self._add(access, connect, crowd.pause, pairs=index % 3 == 2)
 
     def start(self) -> None:
-        """Let every client begin."""
         for client in self.clients:
             client.start()
 
     def join(self, access: Access, connect: Connect, pause: float) -> None:
-        """Let one more client begin now."""
         self._add(access, connect, pause).start()
 
     def _add(self, access: Access, connect: Connect, pause: float, *, pairs: bool = False) -> Client:
@@ -382,20 +378,22 @@ class Workload:
         return client
 
     def go_on(self, since: float, deadline: float) -> None:
-        """Wait until every client but those inside has succeeded after `since`, in the drill's seconds.
+        """Wait until every client except those of `Access.INSIDE` has succeeded after `since`.
 
-        Raises `NotConverged` when `deadline` (seconds of the same clock) passes before.
+        Raises `NotConverged` if `deadline` passes first. Both times are on the drill's clock.
         """
         while stuck := [
             c.name for c in self.clients if c.access is not Access.INSIDE and c.last_success <= since
         ]:
             if self._clock() > deadline:
                 shown = ", ".join(stuck[:3]) + (f" and {len(stuck) - 3} more" if len(stuck) > 3 else "")
-                raise NotConverged(f"clients do not go on: {shown}", hint="kbpg diagnose")
+                raise NotConverged(
+                    f"timed out waiting for clients to complete a query: {shown}", hint="kbpg diagnose"
+                )
             time.sleep(INTERVAL)
 
     def stop(self) -> None:
-        """Let every client end; those that still wait for an answer are cut off."""
+        """Stop all clients; those still waiting for a reply are disconnected."""
         started = [client for client in self.clients if client.ident is not None]
         for client in started:
             client.leave()
@@ -408,16 +406,16 @@ class Workload:
                 client.join(LEAVING)
 
     def attempts(self, *accesses: Access) -> list[Attempt]:
-        """Return what the clients of these ways, or all, have tried so far."""
+        """Return the attempts so far of the clients on these access paths, or of all clients."""
         return [each for client in self.of(*accesses) for each in list(client.attempts)]
 
     def of(self, *accesses: Access) -> Iterable[Client]:
-        """Return the clients of these ways, or all."""
+        """Return the clients on these access paths, or all clients."""
         return [client for client in self.clients if not accesses or client.access in accesses]
 
 
 def through_proxies(context: Context, port: int, first: int, failed: int) -> psycopg.Connection[Any]:
-    """Connect as an application does: to one proxy, and after `failed` attempts to the next.
+    """Connect as an application does: to proxy number `first`, moving on to the next after each failure.
 
     Raises `OSError` or `psycopg.Error`.
     """
@@ -427,7 +425,7 @@ def through_proxies(context: Context, port: int, first: int, failed: int) -> psy
 
 
 def application(context: Context, address: str, port: int) -> psycopg.Connection[Any]:
-    """Connect to the drill's database as the application's user, with the options of `kbpg uri`."""
+    """Connect to the drill database as the application user, with the options of `kbpg uri`."""
     credentials = context.credentials
     encryption: dict[str, Any] = dict(verified(authority(context.inventory)))
     return psycopg.connect(

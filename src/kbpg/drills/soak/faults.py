@@ -17,7 +17,7 @@ from kbpg.hosts.host import Holding, Writer
 from kbpg.services.layout import PGBACKREST
 
 OUTAGE = 120.0
-"""Seconds that an outage is expected to last at most; `machines.cut_ports` adds its own margin."""
+"""Seconds that an outage is expected to last at most; `host_faults.block_outgoing_ports` adds its own margin."""
 _MARKER = "kbpg-drill:stopped"
 # Both guards act when their standard input closes. The delay lets a power-off command finish that is still running.
 _POWER_GUARD = 'read -r _ || { sleep 5; exec "$@"; }'
