@@ -1,4 +1,4 @@
-"""The lab's one way to the Docker command line."""
+"""The lab's interface to the Docker command line: its hosts' containers and their network."""
 
 from __future__ import annotations
 
@@ -20,35 +20,34 @@ SHORT_SECONDS = 60.0
 BUILD_SECONDS = 900.0
 MISSING = re.compile("no such|not found", re.IGNORECASE)
 NO_DAEMON = re.compile(r"cannot connect to the docker daemon|permission denied.*docker", re.IGNORECASE)
-START = "start Docker, or be a user who may use it; `script/demo` installs and starts it"
+START = "start Docker, or run as a user with access to it; `script/demo` installs and starts it"
 
 
 class DockerError(KbpgError):
-    """A docker command failed, ran out of time, or no daemon answers."""
+    """A docker command failed or timed out, or the daemon is not responding."""
 
 
 def docker(*args: str, timeout: float = SHORT_SECONDS, env: Mapping[str, str] | None = None) -> str:
     """Run `docker ARGS` and return its standard output without the last newline.
 
-    `timeout` is in seconds, `env` adds to the environment. Raises DockerError with the last lines of what
-    docker said.
+    `timeout` is in seconds, `env` adds to the environment. Raises DockerError with the last lines of the output.
     """
     done = _run(args, timeout, env or {})
     if done.returncode:
         raise DockerError(
-            f"`docker {' '.join(args[:2])}` ended with exit code {done.returncode}",
+            f"`docker {' '.join(args[:2])}` failed with exit code {done.returncode}",
             detail=_last_lines(done.stderr + done.stdout),
         )
     return done.stdout.rstrip("\n")
 
 
 def inspect(kind: str, *names: str) -> list[dict[str, Any]]:
-    """Return what `docker KIND inspect` says about those of `names` that exist.
+    """Return the output of `docker KIND inspect` for those of `names` that exist.
 
-    `kind` is `container`, `image` or `network`. Names without an object are left out.
+    `kind` is `container`, `image` or `network`.
     """
     done = _run((kind, "inspect", *names), SHORT_SECONDS, {})
-    # The exit code is 1 as soon as one name is missing; the others are printed all the same.
+    # The exit code is 1 if any name is missing; the others are still printed.
     if done.returncode and not MISSING.search(done.stderr):
         raise DockerError(f"`docker {kind} inspect` failed", detail=_last_lines(done.stderr))
     found: list[dict[str, Any]] = json.loads(done.stdout or "[]")
@@ -56,7 +55,7 @@ def inspect(kind: str, *names: str) -> list[dict[str, Any]]:
 
 
 def require_daemon() -> None:
-    """Raise DockerError with a hint unless a Docker daemon answers."""
+    """Raise DockerError with a hint unless the Docker daemon responds."""
     docker("version", "--format", "{{.Server.Version}}", timeout=10)
 
 
@@ -73,12 +72,12 @@ def _run(args: Sequence[str], timeout: float, env: Mapping[str, str]) -> subproc
             env={**os.environ, **env},
         )
     except FileNotFoundError as exc:
-        raise DockerError("there is no docker command on this machine", hint=START) from exc
+        raise DockerError("the docker command was not found on this machine", hint=START) from exc
     except subprocess.TimeoutExpired as exc:
-        raise DockerError(f"`docker {args[0]}` took longer than {timeout:g} s") from exc
+        raise DockerError(f"`docker {args[0]}` timed out after {timeout:g} s") from exc
     if done.returncode and NO_DAEMON.search(done.stderr):
         raise DockerError(
-            "no Docker daemon answers; the lab's hosts are containers of it",
+            "could not connect to the Docker daemon, which runs the lab hosts",
             detail=_last_lines(done.stderr),
             hint=START,
         )
@@ -122,7 +121,7 @@ def build_arguments(
     return [*given, str(context)]
 
 
-# --- Which hosts a lab has and where they are; pure ---
+# --- Hosts and addresses (no I/O) ---
 
 
 Role = Literal["db", "proxy", "extra"]
@@ -133,7 +132,7 @@ LABEL = "kbpg.lab"
 DIRECTORY_LABEL = "kbpg.lab.directory"
 ROLE_LABEL = "kbpg.lab.role"
 
-# The last numbers are those of the addresses in the shipped inventory.yaml
+# The last octets match the addresses in the shipped inventory.yaml
 HOSTS: tuple[tuple[str, Role, int], ...] = (
     ("db-master-01", "db", 120),
     ("db-slave-01", "db", 121),
@@ -146,13 +145,13 @@ DEFAULT_SUBNETS = tuple(
     IPv4Network(text)
     for text in ("172.29.77.0/24", "172.30.77.0/24", "172.28.77.0/24", "192.168.177.0/24", "10.177.77.0/24")
 )
-# The default inventory's network: real servers may be there.
+# The default inventory's network, which may contain real servers.
 FORBIDDEN = IPv4Network("10.0.0.0/24")
 
 
 @dataclass(frozen=True)
 class LabHost:
-    """One lab host: a container on this machine that plays a server."""
+    """One lab host: a container on this machine that simulates a server."""
 
     name: str
     role: Role
@@ -172,7 +171,7 @@ def lab_id(directory: Path) -> str:
 def hosts(subnet: IPv4Network, extra: Iterable[str] = (), taken: Collection[str] = ()) -> list[LabHost]:
     """Return the five hosts of `subnet`, then one for each name of `extra`.
 
-    `taken` holds addresses that extra hosts of an earlier `up` already have.
+    `taken` holds the addresses of extra hosts from an earlier `kbpg lab up`.
     """
     placed = [LabHost(name, role, str(subnet.network_address + number)) for name, role, number in HOSTS]
     free = (str(subnet.network_address + number) for number in range(FIRST_EXTRA, 255))
@@ -193,11 +192,13 @@ def choose_subnet(wanted: IPv4Network | None, taken: Collection[IPv4Network]) ->
         for candidate in DEFAULT_SUBNETS:
             if not any(candidate.overlaps(other) for other in taken):
                 return candidate
-        raise UsageError("all of the lab's default subnets are in use here", hint="give one with --subnet")
+        raise UsageError(
+            "all default lab subnets are in use on this machine", hint="specify another with --subnet"
+        )
     if wanted.prefixlen != 24 or not wanted.is_private:
         raise UsageError(f"the lab's subnet must be a private /24: {wanted}")
     if wanted.overlaps(FORBIDDEN):
-        raise UsageError(f"{FORBIDDEN} is the default inventory's network; the lab stays away from it")
+        raise UsageError(f"the lab cannot use {FORBIDDEN}, which is the default inventory's network")
     for other in taken:
         if wanted.overlaps(other):
             raise UsageError(f"{wanted} overlaps {other}, which is in use on this machine")
@@ -209,31 +210,31 @@ def parse_subnet(text: str) -> IPv4Network:
     try:
         return IPv4Network(text)
     except ValueError as exc:
-        raise UsageError(f"not a subnet: {text}", hint="write it as 172.29.77.0/24") from exc
+        raise UsageError(f"invalid subnet: {text}", hint="use the form 172.29.77.0/24") from exc
 
 
 def in_order(addresses: Iterable[str]) -> list[str]:
-    """Return addresses sorted by number."""
+    """Sort addresses numerically."""
     return [str(address) for address in sorted(map(IPv4Address, addresses))]
 
 
-# --- How one lab host is run: arguments of `docker run`, and the privileges that this machine can give ---
+# --- Running a lab host ---
 
 
-# What a Docker daemon inside a container needs where `--privileged` is refused, because the daemon outside
-# lacks some capability itself. CAP_SYS_TIME is not there on purpose: the hosts share this machine's clock.
+# What a nested Docker daemon needs if `--privileged` is refused because the outer daemon itself lacks a capability.
+# CAP_SYS_TIME is deliberately omitted: the hosts share this machine's clock.
 CAPABILITIES = (
     "AUDIT_CONTROL", "DAC_READ_SEARCH", "IPC_LOCK", "IPC_OWNER", "LEASE", "LINUX_IMMUTABLE", "NET_ADMIN",
     "NET_BROADCAST", "SYS_ADMIN", "SYS_BOOT", "SYS_NICE", "SYS_PACCT", "SYS_PTRACE", "SYS_RAWIO",
     "SYS_TTY_CONFIG", "SYSLOG",
 )  # fmt: skip
 UNCONFINED = ("seccomp=unconfined", "apparmor=unconfined", "systempaths=unconfined")
-# Seconds a host gets to stop its containers and its daemon before `docker restart` cuts the power.
+# Seconds for a host to stop its containers and its daemon before `docker restart` kills it.
 SHUTDOWN_SECONDS = 30
 
 
 def privileges(image: str) -> list[str]:
-    """Return what lets `image` run a Docker daemon, after one try of what this machine allows."""
+    """Return the arguments that let `image` run a Docker daemon, after testing whether `--privileged` works."""
     try:
         docker("run", "--rm", "--privileged", "--network", "none", "--entrypoint", "true", image)
     except DockerError:
@@ -242,7 +243,7 @@ def privileges(image: str) -> list[str]:
 
 
 def capability_arguments(cgroup_version: str) -> list[str]:
-    """Return the arguments that stand in for `--privileged`; `cgroup_version` is `1` or `2`."""
+    """Return the arguments that replace `--privileged`; `cgroup_version` is `1` or `2`."""
     arguments = [f"--cap-add={name}" for name in CAPABILITIES]
     arguments += [f"--security-opt={option}" for option in UNCONFINED]
     if cgroup_version == "1":
@@ -265,7 +266,7 @@ def run_arguments(
         "--ip", host.address,
         # A stale pid file there keeps dockerd from starting after a power cut.
         "--tmpfs", "/run:exec,mode=755",
-        # Anonymous: overlay cannot sit on overlay.
+        # An anonymous volume, because overlayfs cannot be nested.
         "--volume", "/var/lib/docker",
         # For `reboot` inside the host. `docker kill` and `docker stop` still leave it off.
         "--restart", "on-failure",
@@ -276,12 +277,12 @@ def run_arguments(
     ]  # fmt: skip
 
 
-# --- The lab's network: a bridge of its own that leads nowhere else ---
+# --- The lab network: an isolated bridge ---
 
 
 @dataclass(frozen=True)
 class Network:
-    """The lab's network as it is: whose it is, and the addresses of the containers that run on it."""
+    """The existing lab network: the lab that owns it, and the addresses of its running containers."""
 
     lab: str
     directory: str
@@ -290,17 +291,17 @@ class Network:
 
 
 def find_network() -> Network | None:
-    """Return the lab's network on this machine, or None. Raises Refused when the name is somebody else's."""
+    """Return the lab network on this machine, or None. Raises Refused if a foreign network has its name."""
     found = inspect("network", NETWORK)
     return parse_network(found[0]) if found else None
 
 
 def parse_network(said: dict[str, Any]) -> Network:
-    """Return what one element of `docker network inspect` says; `running` maps container to address."""
+    """Parse one element of the output of `docker network inspect`; `running` maps container to address."""
     labels = said.get("Labels") or {}
     if LABEL not in labels:
         raise Refused(
-            f"the Docker network {NETWORK} was not made by `kbpg lab up`", hint="remove or rename it"
+            f"the Docker network {NETWORK} was not created by `kbpg lab up`", hint="remove or rename it"
         )
     return Network(
         lab=labels[LABEL],
@@ -311,18 +312,18 @@ def parse_network(said: dict[str, Any]) -> Network:
 
 
 def own_network(lab: str) -> Network | None:
-    """Return the network if it is this lab's, None if there is none; raises Refused if another lab's."""
+    """Return this lab's network, or None if there is none. Raises Refused if it belongs to another lab."""
     network = find_network()
     if network and network.lab != lab:
         raise Refused(
-            f"another lab is up on this machine: {network.directory}",
+            f"another lab is running on this machine: {network.directory}",
             hint=f"kbpg lab down --dir {network.directory}",
         )
     return network
 
 
 def create_network(lab: str, directory: str, wanted: IPv4Network | None) -> IPv4Network:
-    """Create the lab's network and return its subnet. Raises UsageError when `wanted` cannot be had."""
+    """Create the lab's network and return its subnet. Raises UsageError if `wanted` is not available."""
     subnet = choose_subnet(wanted, subnets_in_use())
     docker(
         "network", "create", "--internal", "--subnet", str(subnet),

@@ -1,4 +1,4 @@
-"""The images a lab needs on this machine: three public base images, or stand-ins, and the hosts' own."""
+"""The images that a lab needs: three public base images or their stand-ins, and the image of the lab hosts."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from kbpg.lab.standin import LABEL as STAND_IN
 from kbpg.lab.standin_postgresql import PG16_14, build_pgvector
 from kbpg.services.templates import templates_directory
 
-# --- What a build of Debian and Python packages needs on this machine, found out ---
+# --- Build settings for this machine ---
 
 
 DECISION = "build.json"
@@ -36,14 +36,14 @@ WHEELS = "wheels"
 PROBE = "pysyncobj==0.3.17"
 PROBE_SECONDS = 60.0
 PATRONI = ("patroni==4.1.5", "patroni==3.3.11")
-"""Both versions that the lab's inventories name."""
+"""Both versions that the lab's inventories use."""
 COLLECTED = "requirements.txt"
-"""In the directory of the wheels: what was collected."""
+"""The file in the wheels directory that lists the collected packages."""
 
 
 @dataclass(frozen=True)
 class BuildSettings:
-    """The inventory's `build:` section, as far as the lab sets it; paths are absolute."""
+    """The part of the inventory's `build:` section that the lab sets; paths are absolute."""
 
     network: str = "host"
     ca_bundle: str | None = None
@@ -54,8 +54,8 @@ class BuildSettings:
 def build_settings(directory: Path, base: str, report: Callable[[str], None]) -> BuildSettings:
     """Return the settings with which packages can be installed in a build on `base`, a Python image.
 
-    Whether the package index is reached from a container is tried once for each `base` and remembered in
-    `directory`. Where it is not, wheels are collected outside with the user's own pip.
+    Whether containers can reach the package index is tested once for each `base` and cached in `directory`. If they
+    cannot, wheels are collected outside Docker with the user's own pip.
     """
     bundle = own_ca_bundle()
     args = {"PIP_CERT": str(DEFAULT_BUNDLE)} if bundle else {}
@@ -72,7 +72,7 @@ def build_settings(directory: Path, base: str, report: Callable[[str], None]) ->
 def own_ca_bundle() -> Path | None:
     """Return the CA bundle that this user's environment or pip configuration names, if any.
 
-    Nobody names one who does not need it: without a name, builds use the base images' own.
+    If none is configured, none is needed, and builds use the bundle of the base images.
     """
     named = os.environ.get("SSL_CERT_FILE") or os.environ.get("PIP_CERT") or _pip_setting("global.cert")
     return Path(named) if named and Path(named).is_file() else None
@@ -108,23 +108,23 @@ def _probe(base: str, args: dict[str, str]) -> bool:
 
 
 def requirements() -> tuple[str, ...]:
-    """Return every package of the Patroni image by its exact version: its Dockerfile says them, besides Patroni's."""
+    """Return the pinned packages of the Patroni image: Patroni itself, and those in its Dockerfile."""
     text = (templates_directory() / "patroni" / "Dockerfile.j2").read_text(encoding="utf-8")
     return (*PATRONI, *re.findall(r"\b[A-Za-z][A-Za-z0-9_-]*==[0-9][0-9.]*", text))
 
 
 def collect_wheels(directory: Path, report: Callable[[str], None]) -> None:
-    """Build wheels of all requirements for Python 3.12 in `directory`, unless they are there already."""
+    """Build wheels of all requirements for Python 3.12 in `directory`, unless they already exist."""
     wanted = requirements()
     text = "".join(f"{each}\n" for each in wanted)
     there = directory / COLLECTED
     if there.is_file() and there.read_text() == text:
         return
-    report("collecting wheels: builds do not reach the package index")
+    report("collecting wheels locally, because Docker builds cannot reach the package index")
     fresh = directory.with_name(f".{directory.name}")
     shutil.rmtree(fresh, ignore_errors=True)
     _, prefix = find_python()
-    # Each by itself, as two versions of Patroni are among them; nothing is resolved, all of it is named
+    # Separate runs, because there are two versions of Patroni. All dependencies are listed, so none is resolved
     pip = [str(prefix / "bin" / "python3.12"), "-m", "pip", "wheel", "--quiet", "--no-deps"]
     for some in (wanted[:1], wanted[1:2], wanted[2:]):
         run([*pip, "--wheel-dir", str(fresh), *some], timeout=600)
@@ -133,7 +133,7 @@ def collect_wheels(directory: Path, report: Callable[[str], None]) -> None:
     fresh.rename(directory)
 
 
-# --- The images themselves: base images are pulled or stood in for, the hosts' own is built ---
+# --- Base images and the lab host image ---
 
 
 Report = Callable[[str], None]
@@ -141,9 +141,9 @@ Report = Callable[[str], None]
 DEBIAN = "debian:trixie-slim"
 PYTHON = "python:3.12-slim-trixie"
 PGVECTOR_VERSION = PG16_14.pgvector
-"""The newest that stand-ins can have; the lab's inventory names it."""
+"""The newest version that a stand-in can have; the lab's inventory uses it."""
 PGVECTOR = f"pgvector/pgvector:{PGVECTOR_VERSION}-pg16-trixie"
-# In the order in which the stand-ins need each other.
+# In dependency order: each stand-in needs the ones before it.
 BASES: dict[str, Callable[[str], None]] = {
     DEBIAN: build_debian,
     PYTHON: build_python,
@@ -151,7 +151,7 @@ BASES: dict[str, Callable[[str], None]] = {
 }
 HOST_IMAGE = "kbpg-lab-host"
 INPUTS = "kbpg.inputs"
-# Seconds until the registry must have said its first word; then a pull may take its time.
+# Seconds until a pull must print its first output; after that, PULL_SECONDS applies.
 REGISTRY_SECONDS = 20.0
 PULL_SECONDS = 900.0
 
@@ -180,7 +180,7 @@ def base_images() -> list[BaseImage]:
 
 
 def ensure_base_images(report: Report) -> None:
-    """See that the base images are there: present ones are used, missing ones pulled or stood in for."""
+    """Pull each missing base image, or build a stand-in for it if the pull fails."""
     registry = True
     for base in base_images():
         if base.present:
@@ -190,7 +190,7 @@ def ensure_base_images(report: Report) -> None:
             registry = _pull(base.tag)
             if registry:
                 continue
-        report(f"no registry in reach: building a stand-in for {base.tag} from packages")
+        report(f"no registry is reachable: building a stand-in for {base.tag} from packages")
         BASES[base.tag](base.tag)
 
 
@@ -212,7 +212,7 @@ def _pull(tag: str) -> bool:
 
 
 def ensure_host_image(report: Report) -> None:
-    """See that the hosts' image is there and was built from today's templates."""
+    """Build the lab host image unless it exists and matches the current templates."""
     context = lab_templates() / "host"
     digest = hashlib.sha256()
     for file in sorted(context.iterdir()):
@@ -222,5 +222,5 @@ def ensure_host_image(report: Report) -> None:
     found = inspect("image", HOST_IMAGE)
     if found and (found[0]["Config"].get("Labels") or {}).get(INPUTS) == inputs:
         return
-    report("building the lab hosts' image")
+    report("building the lab host image")
     build(context, context / "Dockerfile", HOST_IMAGE, labels={INPUTS: inputs}, network="host")

@@ -1,7 +1,4 @@
-"""The lab: five throw-away hosts on this machine, each a container with sshd and its own Docker daemon.
-
-It is brought up, taken down, and says how it is.
-"""
+"""Start, remove and inspect the lab: five disposable hosts, each a container with sshd and its own Docker daemon."""
 
 from __future__ import annotations
 
@@ -52,7 +49,7 @@ from kbpg.lab.images import (
 from kbpg.lab.standin import lab_templates
 from kbpg.services.templates import yaml
 
-# --- The files of a lab directory: the key, known_hosts and the inventory ---
+# --- Files in the lab directory ---
 
 
 KEY = "id_ed25519"
@@ -62,8 +59,8 @@ CREDENTIALS = "credentials"
 
 
 def ensure_key(directory: Path) -> str:
-    """Create the lab's key pair where it is missing, and return the public key's line."""
-    # 0.1 s to load, and `lab status` does without.
+    """Create the lab's key pair if it is missing, and return the public key's line."""
+    # Imported here: it takes 0.1 s, and `lab status` does not need it.
     from cryptography.hazmat.primitives import serialization
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
@@ -93,7 +90,7 @@ def render_inventory(hosts: Iterable[LabHost], build: BuildSettings) -> str:
         loader=FileSystemLoader(lab_templates()),
         undefined=StrictUndefined,
         keep_trailing_newline=True,
-        autoescape=False,  # noqa: S701 - YAML, and every free text goes through the filter yaml
+        autoescape=False,  # noqa: S701 - YAML, and all free text goes through the yaml filter
     )
     environment.filters["yaml"] = yaml
     return environment.get_template(f"{INVENTORY}.j2").render(
@@ -114,7 +111,7 @@ def write(path: Path, text: str, mode: int) -> None:
 
 
 def remove_facts(directory: Path) -> None:
-    """Remove what is untrue once the hosts are gone: inventory, host keys, credentials. The key stays."""
+    """Remove the files that are stale without the hosts: inventory, host keys, credentials. The SSH key stays."""
     for name in (INVENTORY, KNOWN_HOSTS):
         (directory / name).unlink(missing_ok=True)
     shutil.rmtree(directory / CREDENTIALS, ignore_errors=True)
@@ -133,11 +130,11 @@ def ssh_arguments(directory: Path, address: str, command: Iterable[str]) -> list
     ]  # fmt: skip
 
 
-# --- Bringing a lab up, taking it down, and saying how it is ---
+# --- Up, down and status ---
 
 
 READY_SECONDS = 60.0
-# Answers only when the host is up: its key, and a Docker daemon and an sshd that run.
+# Prints the host key, and succeeds only once the Docker daemon and sshd are running.
 READY = "docker version >/dev/null && test -s /run/sshd.pid && cat /etc/ssh/ssh_host_ed25519_key.pub"
 
 Report = Callable[[str], None]
@@ -159,7 +156,7 @@ class HostStatus:
 
 @dataclass(frozen=True)
 class LabStatus:
-    """A lab as it is. `subnet` is None when its network does not exist."""
+    """The lab's current state. `subnet` is None if its network does not exist."""
 
     directory: Path
     subnet: str | None
@@ -168,7 +165,7 @@ class LabStatus:
 
     @property
     def up(self) -> bool:
-        """Whether every host runs."""
+        """Whether every host is running."""
         return bool(self.hosts) and all(host.state == "running" for host in self.hosts)
 
 
@@ -181,16 +178,18 @@ def up(
 ) -> Path:
     """Bring up the lab of `directory` and return the path of its inventory.
 
-    Running hosts are kept, stopped ones started, missing ones created; each name of `extra` gives one more
-    plain host, which is not in the inventory. `subnet` is a free private /24 and counts for a new lab only.
-    Raises DockerError when there is no daemon or a host does not come up, Refused when another lab is up,
-    UsageError when the subnet cannot be had.
+    Running hosts are kept, stopped ones started and missing ones created. Each name in `extra` adds a plain host
+    that is not in the inventory. `subnet` is a free private /24 and applies only to a new lab. Raises DockerError
+    if there is no daemon or a host does not start, Refused if another lab is running, and UsageError if the subnet
+    is not available.
     """
     require_daemon()
     lab = lab_id(directory)
     network = own_network(lab)
     if network and subnet and network.subnet != subnet:
-        raise UsageError(f"the lab is up on {network.subnet}", hint=f"kbpg lab down --dir {directory}")
+        raise UsageError(
+            f"the lab is already running on subnet {network.subnet}", hint=f"kbpg lab down --dir {directory}"
+        )
     ensure_base_images(report)
     ensure_host_image(report)
     directory.mkdir(parents=True, exist_ok=True)
@@ -215,12 +214,12 @@ def _place(lab: str, subnet: IPv4Network, extra: Iterable[str]) -> list[LabHost]
 
 
 def _start(lab: str, directory: Path, placed: list[LabHost], public_key: str, report: Report) -> None:
-    found = {said["Name"].lstrip("/"): said for said in inspect("container", *(h.container for h in placed))}
-    for name, said in found.items():
-        if said["Config"]["Labels"].get(LABEL) != lab:
+    found = {info["Name"].lstrip("/"): info for info in inspect("container", *(h.container for h in placed))}
+    for name, info in found.items():
+        if info["Config"]["Labels"].get(LABEL) != lab:
             raise Refused(f"the container {name} does not belong to this lab", hint="remove or rename it")
     missing = [host for host in placed if host.container not in found]
-    stopped = [name for name, said in found.items() if not said["State"]["Running"]]
+    stopped = [name for name, info in found.items() if not info["State"]["Running"]]
     if missing:
         report(f"starting {', '.join(host.name for host in missing)}")
         granted = privileges(HOST_IMAGE)
@@ -249,7 +248,7 @@ def _await_key(host: LabHost) -> str:
 
 
 def down(directory: Path, *, report: Report = _silent) -> None:
-    """Remove the lab's hosts, their volumes and its network, and what is untrue without them.
+    """Remove the lab's hosts, their volumes and its network, and the files that describe them.
 
     Only objects with this lab's label are touched; images, the key and the wheels stay.
     """
@@ -266,11 +265,11 @@ def down(directory: Path, *, report: Report = _silent) -> None:
 
 
 def status(directory: Path) -> LabStatus:
-    """Return how the lab of `directory` is; hosts are listed even when they do not exist."""
+    """Return the state of the lab of `directory`; hosts are listed even if their containers do not exist."""
     require_daemon()
     lab = lab_id(directory)
     network = own_network(lab)
-    found = {said["Name"].lstrip("/"): said for said in _inspected(lab)}
+    found = {info["Name"].lstrip("/"): info for info in _inspected(lab)}
     placed = _place(lab, network.subnet, ()) if network else []
     states = (
         HostStatus(host.name, host.container, host.address, _state(found.get(host.container)))
@@ -291,10 +290,10 @@ def _inspected(lab: str) -> list[dict[str, Any]]:
 def _containers(lab: str) -> dict[str, LabHost]:
     """Return the hosts that exist, by container name."""
     found = {}
-    for said in _inspected(lab):
-        container = said["Name"].lstrip("/")
-        address = said["NetworkSettings"]["Networks"][NETWORK]["IPAMConfig"]["IPv4Address"]
-        role = said["Config"]["Labels"][ROLE_LABEL]
+    for info in _inspected(lab):
+        container = info["Name"].lstrip("/")
+        address = info["NetworkSettings"]["Networks"][NETWORK]["IPAMConfig"]["IPv4Address"]
+        role = info["Config"]["Labels"][ROLE_LABEL]
         found[container] = LabHost(container.removeprefix(PREFIX), role, address)
     return found
 
@@ -302,18 +301,18 @@ def _containers(lab: str) -> dict[str, LabHost]:
 def running_addresses(directory: Path) -> list[str]:
     """Return the addresses of the running hosts of the lab of `directory`, sorted; [] when it is down.
 
-    Only these may be dialled. Raises DockerError when no daemon answers.
+    Callers may connect only to these. Raises DockerError if the daemon is not responding.
     """
     network = own_network(lab_id(directory))
     return in_order(network.running.values()) if network else []
 
 
 def running_host(directory: Path, name: str) -> LabHost:
-    """Return a host by its name, with or without prefix; raises KbpgError unless it runs."""
+    """Return a host by its name, with or without prefix; raises KbpgError unless it is running."""
     plain = name.removeprefix(PREFIX)
     found = _containers(lab_id(directory)).get(PREFIX + plain)
     if found is None:
         raise UsageError(f"the lab has no host {name}", hint="kbpg lab status")
     if found.address not in running_addresses(directory):
-        raise KbpgError(f"{plain} does not run", hint=f"kbpg lab up --dir {directory}")
+        raise KbpgError(f"{plain} is not running", hint=f"kbpg lab up --dir {directory}")
     return found

@@ -1,7 +1,7 @@
-"""Stand-ins for the three public base images, made from packages, for machines without a registry.
+"""Build stand-ins for the three public base images from packages, on machines that cannot reach a registry.
 
 They carry the public images' tags, so that the project's Dockerfiles run unchanged, and the label
-`kbpg.stand-in=1`, so that nobody takes them for the real ones.
+`kbpg.stand-in=1`, so that they are not mistaken for the real ones.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from kbpg.errors import KbpgError
 from kbpg.lab.docker import build, docker
 from kbpg.local import shipped
 
-# --- Getting the parts of the stand-ins: tools and the machine's certificates ---
+# --- Tools and certificates ---
 
 
 LABEL = "kbpg.stand-in"
@@ -29,12 +29,12 @@ DEFAULT_BUNDLE = Path("/etc/ssl/certs/ca-certificates.crt")
 
 
 def labels(packages: dict[str, str]) -> dict[str, str]:
-    """Return a stand-in's image labels: that it is one, and the version of each package in it."""
+    """Return a stand-in's image labels: the stand-in marker, and the version of each package in it."""
     return {LABEL: "1", **{f"{LABEL}.{name}": version for name, version in packages.items()}}
 
 
 def run(command: Sequence[str], *, timeout: float = 300) -> str:
-    """Run a program and return its standard output; raise KbpgError with its last words when it fails."""
+    """Run a command and return its standard output; raise KbpgError with its last output lines if it fails."""
     try:
         done = subprocess.run(
             command,
@@ -45,15 +45,17 @@ def run(command: Sequence[str], *, timeout: float = 300) -> str:
             check=False,
         )
     except (FileNotFoundError, subprocess.TimeoutExpired) as exc:
-        raise KbpgError(f"`{command[0]}` did not run: {exc}") from exc
+        raise KbpgError(f"could not run `{command[0]}`: {exc}") from exc
     if done.returncode:
-        said = [line for line in (done.stderr or done.stdout).splitlines() if line.strip()]
-        raise KbpgError(f"`{' '.join(command[:3])}` ended with exit code {done.returncode}", detail=said[-8:])
+        lines = [line for line in (done.stderr or done.stdout).splitlines() if line.strip()]
+        raise KbpgError(
+            f"`{' '.join(command[:3])}` failed with exit code {done.returncode}", detail=lines[-8:]
+        )
     return done.stdout
 
 
 def require_tools(*names: str) -> None:
-    """See that programs are there; as root on a Debian, install each from the package of its name."""
+    """Check that these programs are installed; as root on Debian, install missing ones from same-named packages."""
     missing = [name for name in names if not shutil.which(name)]
     if not missing:
         return
@@ -63,8 +65,8 @@ def require_tools(*names: str) -> None:
         missing = [name for name in names if not shutil.which(name)]
     if missing:
         raise KbpgError(
-            f"stand-ins for the public base images need {', '.join(missing)}",
-            hint="install what is missing, or pull the base images on a machine that reaches a registry",
+            f"building stand-ins for the public base images requires {', '.join(missing)}",
+            hint="install what is missing, or pull the base images on a machine that can reach a registry",
         )
 
 
@@ -88,7 +90,7 @@ def set_rpath(rpath: str, *files: Path) -> None:
 
 
 def strip(*files: Path) -> None:
-    """Drop symbols from ELF files where the machine can: size is what distribution time is made of."""
+    """Strip symbols from ELF files if `strip` is installed: smaller images are faster to distribute."""
     if files and shutil.which("strip"):
         run(["strip", "--strip-unneeded", *map(str, files)])
 
@@ -101,14 +103,14 @@ def lab_templates() -> Path:
 # --- The stand-in for `debian:trixie-slim` ---
 
 
-# What makes the public image slim; the licences stay.
+# The paths that the public slim image excludes; licence files are kept.
 LEFT_OUT = ("doc/*", "man/*", "info/*", "locale/*", "groff/*", "lintian/*", "linda/*")
 
 
 def build_debian(tag: str) -> None:
-    """Build `tag` with mmdebstrap from the archive that Debian's own tools reach on this machine.
+    """Build `tag` with mmdebstrap, from the Debian archive that this machine's tools are configured for.
 
-    Where the machine trusts more certificates than Debian does, the image trusts them too.
+    If the machine trusts more certificates than Debian does, the image trusts them too.
     """
     require_tools("mmdebstrap")
     with TemporaryDirectory(prefix="kbpg-standin-") as scratch:
@@ -123,7 +125,7 @@ def build_debian(tag: str) -> None:
 
 
 def write_certificates(directory: Path, trusted: str) -> None:
-    """Write certificates that this machine trusts and `trusted`, a bundle's text, does not: one a file."""
+    """Write one file for each certificate that this machine trusts and the bundle text `trusted` lacks."""
     directory.mkdir(parents=True)
     bundle = certificate_bundle()
     extra = certificates(bundle.read_text()) - certificates(trusted) if bundle else set()
@@ -152,9 +154,9 @@ def _read(root: Path) -> tuple[str, str]:
 
 
 ASK = "import sys; print('%d.%d.%d' % sys.version_info[:3]); print(sys.base_prefix)"
-# Interpreters of the distribution: their prefix is not theirs alone.
+# The distribution's interpreters, which share their prefix with other software.
 SHARED_PREFIXES = (Path("/usr"), Path("/"))
-# Modules of parts that the public slim image does not have either, or that need libraries nobody wants.
+# Modules that the public slim image also lacks, or that would need unwanted libraries.
 WITHOUT = ("test", "idlelib", "tkinter", "turtledemo", "lib2to3", "ensurepip", "config-*")
 WITHOUT_MODULES = ("_tkinter*", "nis.*", "_test*", "_xxtest*", "xxlimited*", "_ctypes_test*")
 
@@ -175,18 +177,18 @@ def build_python(tag: str) -> None:
 
 
 def find_python() -> tuple[str, Path]:
-    """Return version and prefix of a CPython 3.12 that can be copied; raise KbpgError where there is none."""
+    """Return the version and prefix of a CPython 3.12 that can be copied; raise KbpgError if there is none."""
     for interpreter in _candidates():
         asked = subprocess.run(
             [interpreter, "-I", "-c", ASK], capture_output=True, text=True, check=False, timeout=30
         )
         if asked.returncode:
-            continue  # a shim of a version manager without that version
+            continue  # a version manager's shim, without that version installed
         version, prefix = asked.stdout.splitlines()
         if version.startswith("3.12.") and Path(prefix) not in SHARED_PREFIXES:
             return version, Path(prefix)
     raise KbpgError(
-        "no registry to pull the public Python image from, and no CPython 3.12 to copy on this machine",
+        "no registry is reachable for the public Python image, and this machine has no CPython 3.12 to build it from",
         hint="install one, for example with `pyenv install 3.12` or `uv python install 3.12`",
     )
 
@@ -205,7 +207,7 @@ def _candidates() -> Iterator[str]:
 
 
 def copy_python(prefix: Path, into: Path) -> None:
-    """Copy interpreter, library and pip from `prefix` to `into`, fit to run as /usr/local."""
+    """Copy the interpreter, standard library and pip from `prefix` to `into`, relocated to run as /usr/local."""
     (into / "bin").mkdir(parents=True)
     (into / "lib").mkdir()
     library = into / "lib" / "python3.12"
@@ -215,7 +217,7 @@ def copy_python(prefix: Path, into: Path) -> None:
     )  # fmt: skip
     packages = library / "site-packages"
     packages.mkdir()
-    # pip alone: other packages, and .pth files above all, belong to this machine.
+    # Only pip: other packages, and especially .pth files, are specific to this machine.
     for part in (prefix / "lib" / "python3.12" / "site-packages").glob("pip*"):
         shutil.copytree(part, packages / part.name, ignore=shutil.ignore_patterns("__pycache__"))
     for shared in (prefix / "lib").glob("libpython3*.so*"):
@@ -239,7 +241,7 @@ def _fit_libraries(root: Path, prefix: Path) -> None:
     interpreter = root / "bin" / "python3.12"
     shared = [file for file in (root / "lib").glob("libpython3.12.so.*") if not file.is_symlink()]
     strip(interpreter, *shared, *(root / "lib" / "python3.12" / "lib-dynload").glob("*.so"))
-    # After strip: it breaks files that patchelf has changed.
+    # After strip, which corrupts files that patchelf has changed.
     set_rpath("$ORIGIN/../lib", interpreter)
     for settings in (root / "lib" / "python3.12").glob("_sysconfigdata*.py"):
         settings.write_text(settings.read_text().replace(str(prefix), "/usr/local"))

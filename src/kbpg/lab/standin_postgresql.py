@@ -33,8 +33,8 @@ def build_pgvector(tag: str, recipe: Recipe = PG16_14) -> None:
     """Build `tag` with the versions of `recipe`. Raises `KbpgError`."""
     if not shutil.which("micromamba"):
         raise KbpgError(
-            "the stand-in for the pgvector image needs micromamba, which installs PostgreSQL from conda-forge",
-            hint=f"install micromamba, or load {tag} from a machine that reaches a registry",
+            "building a stand-in for the pgvector image requires micromamba, to get PostgreSQL from conda-forge",
+            hint=f"install micromamba, or load {tag} from a machine that can reach a registry",
         )
     with TemporaryDirectory(prefix="kbpg-standin-") as name:
         environment, context = Path(name) / "environment", Path(name) / "context"
@@ -65,7 +65,7 @@ def build_pgvector(tag: str, recipe: Recipe = PG16_14) -> None:
 
 
 def copy_postgresql(environment: Path, into: Path) -> None:
-    """Copy PostgreSQL's own files out of a conda environment, and of the other packages only shared libraries."""
+    """Copy PostgreSQL's files out of a conda environment, plus only the shared libraries of other packages."""
     for record in (environment / "conda-meta").glob("*.json"):
         package = json.loads(record.read_text(encoding="utf-8"))
         for file in map(Path, package["files"]):
