@@ -1,4 +1,4 @@
-# Sourced by script/demo and script/test: a Python environment, a Docker daemon to build the lab in, programs of tests.
+# Sourced by script/demo and script/test: sets up the Python environment, Docker, and the programs that tests need.
 
 say() { printf '%s\n' "$*" >&2; }
 
@@ -14,8 +14,8 @@ as_root() {
 
 has_systemd() { [ -d /run/systemd/system ]; }
 
-# Install packages by apt, its lists read once before: images often have none. A list that cannot be read is no end
-# yet, the package may be known from before.
+# Install packages with apt. The package lists are updated once first, because images often have none. A failed
+# update is not fatal: the existing lists may have the package.
 apt_install() {
     command -v apt-get > /dev/null 2>&1 || return 1
     if [ -z "${apt_lists_read:-}" ]; then
@@ -25,7 +25,7 @@ apt_install() {
     as_root env DEBIAN_FRONTEND=noninteractive apt-get install -y -q --no-install-recommends "$@" > /dev/null
 }
 
-# A Python that kbpg runs on; its name on standard output.
+# Print the name of a Python interpreter that kbpg supports.
 find_python() {
     for python in python3 python3.13 python3.12 python3.11; do
         if command -v "$python" > /dev/null 2>&1 &&
@@ -34,52 +34,52 @@ find_python() {
             return
         fi
     done
-    die "no Python 3.11 or newer" "apt-get install python3 python3-venv"
+    die "Python 3.11 or newer was not found" "apt-get install python3 python3-venv"
 }
 
-# Make .venv and install what LOCK pins, unless that was done before.
+# Create .venv and install the packages that LOCK pins, unless they are already installed.
 make_venv() {
     lock=$1
     stamp=.venv/$(basename "$lock").installed
     cmp -s "$lock" "$stamp" && return
     python=$(find_python)
     if ! [ -x .venv/bin/pip ]; then
-        say "making .venv"
+        say "creating .venv"
         "$python" -m venv .venv 2> /dev/null || {
             apt_install python3-venv && "$python" -m venv .venv
-        } || die "cannot make a virtual environment" "apt-get install python3-venv"
+        } || die "could not create a virtual environment" "apt-get install python3-venv"
     fi
-    say "installing the packages of $lock"
+    say "installing packages from $lock"
     .venv/bin/pip install --quiet --disable-pip-version-check --require-hashes --requirement "$lock"
     .venv/bin/pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation --editable .
-    .venv/bin/python -m compileall -q src # also where the environment keeps Python from doing so at run time
+    .venv/bin/python -m compileall -q src # in case the environment disables bytecode caching at run time
     cp "$lock" "$stamp"
 }
 
-# Whether the Docker daemon answers this user. Waiting is no use to one whom it refuses, unless they are in its group:
-# a daemon that starts makes its socket first, and gives it to the group then.
+# Test whether the Docker daemon responds to this user. "permission denied" is fatal, except for members of the docker
+# group: a starting daemon creates its socket first and only then gives it to the group.
 docker_answers() {
     docker_says=$(docker version 2>&1) && return
     case $docker_says in
         *"permission denied"*)
             case " $(id -nG) " in *" docker "*) return 1 ;; esac
             me=$(id -un)
-            die "Docker refuses user $me, who is neither root nor in group docker" \
-                "run this as root, or: sudo usermod -aG docker $me, and log in again"
+            die "permission denied for Docker: user $me is neither root nor in the docker group" \
+                "run this as root, or run sudo usermod -aG docker $me and log in again"
             ;;
     esac
     return 1
 }
 
-# Docker: installed if it is missing, started if it does not answer. A daemon started here goes on running.
+# Install Docker if it is missing, and start it if it is not responding. A daemon started here keeps running.
 need_docker() {
     docker_answers && return
     if ! command -v dockerd > /dev/null 2>&1; then
-        command -v apt-get > /dev/null 2>&1 || die "Docker is missing" "install Docker, then run this again"
+        command -v apt-get > /dev/null 2>&1 || die "Docker is not installed" "install Docker, then run this again"
         say "installing Docker"
-        apt_install docker.io iptables || die "Docker could not be installed" "apt-get install docker.io"
+        apt_install docker.io iptables || die "could not install Docker" "apt-get install docker.io"
         command -v docker > /dev/null 2>&1 || apt_install docker-cli ||
-            die "Docker's client could not be installed" "apt-get install docker-cli"
+            die "could not install the Docker client" "apt-get install docker-cli"
     fi
     docker_answers && return
     say "starting the Docker daemon"
@@ -92,46 +92,46 @@ need_docker() {
     tries=0
     until docker_answers; do
         tries=$((tries + 1))
-        [ "$tries" -le 150 ] || die "Docker does not answer after 30 s" "look at ${log:-journalctl -u docker}"
+        [ "$tries" -le 150 ] || die "timed out after 30 s waiting for Docker" "see ${log:-journalctl -u docker}"
         sleep 0.2
     done
 }
 
 has_sshd() { command -v sshd > /dev/null 2>&1 || [ -x /usr/sbin/sshd ] || [ -x /usr/local/sbin/sshd ]; }
 
-# What some tests skip without: an SSH server, sudo and a login shell unlike sh (tests/contract, which run as root
-# alone), an SSH client, and Chromium (the pages of the reports). Installed by apt; where that fails it is said, and
-# those tests are skipped.
-# No SSH server with systemd, where it would listen from now on, at every start: that is not for a test to decide.
-# Elsewhere, as in a container, policy-rc.d keeps it from being started; the tests start their own.
+# Install the programs without which some tests are skipped: an SSH server, sudo and a non-POSIX login shell (for
+# tests/contract, which runs only as root), an SSH client, and Chromium (for the HTML reports). A failed installation
+# is reported, and those tests are skipped.
+# Under systemd no SSH server is installed, because it would keep listening after every boot. Elsewhere, as in a
+# container, policy-rc.d keeps it from starting; the tests start their own.
 need_test_programs() {
     if [ "$(id -u)" -eq 0 ] && ! has_sshd; then
         if has_systemd; then
-            say "no SSH server here, and none is installed unasked: tests/contract will be skipped"
+            say "no SSH server is installed, and systemd would keep a new one running: tests/contract will be skipped"
         else
             say "installing an SSH server for tests/contract"
-            install_unstarted openssh-server || say "no openssh-server: tests/contract will be skipped"
+            install_unstarted openssh-server || say "could not install openssh-server: tests/contract will be skipped"
         fi
     fi
     if [ "$(id -u)" -eq 0 ] && ! has_systemd; then
         for program in sudo tcsh; do
             command -v "$program" > /dev/null 2>&1 && continue
             say "installing $program for tests/contract"
-            apt_install "$program" || say "no $program: some of tests/contract will be skipped"
+            apt_install "$program" || say "could not install $program: some of tests/contract will be skipped"
         done
     fi
     if ! command -v ssh > /dev/null 2>&1; then
-        say "installing an SSH client, with which kbpg's reading of ~/.ssh/config is compared"
-        apt_install openssh-client || say "no openssh-client: the tests that ask ssh will be skipped"
+        say "installing an SSH client, which the tests of kbpg's ~/.ssh/config parser compare against"
+        apt_install openssh-client || say "could not install openssh-client: tests that run ssh will be skipped"
     fi
     for browser in chromium chromium-browser google-chrome; do
         ! command -v "$browser" > /dev/null 2>&1 || return 0
     done
-    say "installing Chromium for the tests of the reports' pages"
-    apt_install chromium || say "no chromium: the tests of the reports' pages will be skipped"
+    say "installing Chromium for the HTML report tests"
+    apt_install chromium || say "could not install chromium: the HTML report tests will be skipped"
 }
 
-# Install packages without starting their services: invoke-rc.d asks this program, and 101 means no (its manual).
+# Install packages without starting their services: invoke-rc.d consults this program, and exit code 101 forbids it.
 POLICY=/usr/sbin/policy-rc.d
 install_unstarted() {
     if [ -e "$POLICY" ]; then

@@ -1,4 +1,4 @@
-"""Write and read a vector at the URI on standard input: it holds a password, so it is no argument."""
+"""Write and read a vector. The connection URI comes from standard input, because it contains a password."""
 
 import sys
 
@@ -10,5 +10,5 @@ with psycopg.connect(sys.stdin.readline().strip(), autocommit=True, prepare_thre
     nearest = connection.execute(
         "select id, embedding, embedding <-> '[1,2,4]' from demo order by embedding <-> '[1,2,4]', id desc"
     ).fetchone()
-    assert nearest is not None, "what was just written is not there"
+    assert nearest is not None, "the rows that were just inserted are missing"
     print(f"  nearest to [1,2,4]: id {nearest[0]}, {nearest[1]}, distance {nearest[2]:g}")
