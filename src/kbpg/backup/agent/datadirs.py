@@ -58,7 +58,7 @@ def delete(directory: Path) -> None:
         raise AgentError(f"{directory} is not a copy")
     copy = Instance(directory)
     copy.stop("immediate")
-    for name in (directory.name, directory.name.removeprefix(PREFIX)):  # `discard` adds the prefix
+    for name in (directory.name, directory.name.removeprefix(PREFIX)):  # discarding adds the prefix
         tablespaces.remove(directory.with_name(name))
     if directory.exists():
         shutil.rmtree(directory)
@@ -106,7 +106,7 @@ def swap_in(name: str, stamp: str) -> None:
 
 
 def swap_out(name: str, stamp: str) -> None:
-    """Reverse `swap_in`, however far it got."""
+    """Reverse `swap_copy_into_pgdata`, however far it got."""
     copy, replica = copy_path(name), _replica_path(stamp)
     if replica.exists():
         if host.DATA.exists():
@@ -153,7 +153,7 @@ def discard(prefix: str) -> list[str]:
 
 
 def interrupted_discards() -> list[Path]:
-    """Return what `discard` was deleting when the container stopped. Only valid at startup."""
+    """Return what `discard_set_aside_data` was deleting when the container stopped. Only valid at startup."""
     return sorted(host.DATA.parent.glob(f"{PREFIX}{host.DATA.name}.*"))
 
 

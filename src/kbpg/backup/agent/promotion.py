@@ -45,7 +45,7 @@ def set_passwords(copy: Instance, roles: Mapping[str, Mapping[str, str]]) -> Non
 
 
 def suspend_jobs(copy: Instance) -> None:
-    """Disable subscriptions and pg_cron jobs until `release`: Patroni starts the copy before the cutover."""
+    """Disable subscriptions and pg_cron jobs until after the cutover: Patroni starts the copy before it."""
     file = copy.path / SUSPENDED
     resume = json.loads(file.read_text(encoding="utf-8")) if file.exists() else []
     suspend = []

@@ -91,7 +91,7 @@ def plan(request: Request) -> dict[str, Any]:
 
 
 def is_archiving(stanza: str) -> bool:
-    """Return whether a cluster still writes to this stanza; waits until it has been quiet for `QUIET` seconds."""
+    """Return whether a cluster still writes to this stanza; waits until it is idle for `ARCHIVE_IDLE_TIMEOUT`."""
 
     def last_upload() -> int:
         sources = WalSources(stanza)
