@@ -17,7 +17,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from kbpg.drills.host_faults import of_a_lab
+from kbpg.drills.host_faults import is_lab_inventory
 from kbpg.lab.docker import PREFIX
 from monitored import Monitored
 
@@ -41,7 +41,7 @@ def main() -> None:
     parser.add_argument("--restores", type=int, default=3)
     arguments = parser.parse_args()
     cluster = Monitored(arguments.inventory)
-    if not of_a_lab(cluster.inventory):
+    if not is_lab_inventory(cluster.inventory):
         raise SystemExit("this benchmark runs only on a lab")
     primary, names = kbpg(cluster, "status")["leader"], cluster.inventory.cluster
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
-from kbpg.credentials.file import complete
+from kbpg.credentials.file import complete_credentials
 from kbpg.credentials.file import load as load_credentials
 from kbpg.inventory.load import load
 from kbpg.lab.lab import running_addresses
@@ -42,7 +42,7 @@ class Lab:
         stopped = {host.address for host in self.inventory.hosts} - set(running_addresses(directory))
         if stopped:
             raise SystemExit(f"no host of a running lab: {', '.join(sorted(stopped))}")
-        self.image, self.credentials = image, complete(found)
+        self.image, self.credentials = image, complete_credentials(found)
         self.proxy, self.client = self.inventory.proxies[0], self.inventory.proxies[-1]
         self.leader = self._leader()
 

@@ -22,16 +22,16 @@ from pathlib import Path
 from typing import Any
 
 from kbpg.cli.console import Console
-from kbpg.cli.drill import drilled
+from kbpg.cli.drill import run_drill_series
 from kbpg.cluster import raft_members
 from kbpg.cluster.switchover import switchover
 from kbpg.drills import catalogue, host_faults
 from kbpg.drills.catalogue import Drill
-from kbpg.drills.host_faults import of_a_lab
-from kbpg.drills.measurements import gap, timelines
-from kbpg.drills.observer import Ground
-from kbpg.drills.run import Order
-from kbpg.drills.workload import Access, Crowd
+from kbpg.drills.host_faults import is_lab_inventory
+from kbpg.drills.measurements import client_downtime, primary_timelines
+from kbpg.drills.observer import DrillCluster
+from kbpg.drills.run import DrillRequest
+from kbpg.drills.workload import AccessPath, ClientMix
 from kbpg.engine.options import Options
 from kbpg.inventory.load import load
 from kbpg.inventory.model import PRESETS
@@ -78,28 +78,30 @@ done
 """
 
 
-def peers(ground: Ground, target: str) -> list[str]:
+def peers(ground: DrillCluster, target: str) -> list[str]:
     """Return the addresses of all other hosts."""
     return [str(host.address) for host in ground.context.inventory.hosts if host.name != target]
 
 
 @contextmanager
-def cut_off(ground: Ground, target: str) -> Iterator[None]:
+def cut_off(ground: DrillCluster, target: str) -> Iterator[None]:
     """Let the host neither send nor get packets, but for SSH."""
-    ground.links.ask(target, lambda host: host_faults.cut(host, peers(ground, target)))
+    ground.links.call_on_host(
+        target, lambda host: host_faults.block_peer_traffic(host, peers(ground, target))
+    )
     try:
         yield
     finally:
-        ground.links.within(target, ANSWERS, host_faults.rejoin)
+        ground.links.call_with_retries(target, ANSWERS, host_faults.unblock_network)
 
 
-def cut(seconds: float, ground: Ground, target: str) -> None:
+def cut(seconds: float, ground: DrillCluster, target: str) -> None:
     """The network is away for a while, as when a switch restarts."""
     with cut_off(ground, target):
         time.sleep(seconds)
 
 
-def frozen(seconds: float, ground: Ground, target: str) -> None:
+def frozen(seconds: float, ground: DrillCluster, target: str) -> None:
     """The host stands still, as a virtual machine that is moved or snapshotted: no process runs, no packet goes."""
     inspect = ["docker", "inspect", "--format", "{{.Id}}", PREFIX + target]
     control, frozen, thawed = freezer(ground.controller.run(inspect).stdout.strip())
@@ -125,30 +127,30 @@ def freezer(container: str) -> tuple[Path, str, str]:
     return found, "1", "0"
 
 
-def lossy(share: float, seconds: float, ground: Ground, target: str) -> None:
+def lossy(share: float, seconds: float, ground: DrillCluster, target: str) -> None:
     """A share of the packets from and to the host is lost, each way."""
-    chain = f"{host_faults.CHAIN}-lossy"
+    chain = f"{host_faults.CHAIN_PREFIX}-lossy"
     argv = ["sh", "-c", LOSSY, "kbpg-bench", chain, str(share), *peers(ground, target)]
     try:
-        ground.links.ask(target, lambda host: host.run(argv))
+        ground.links.call_on_host(target, lambda host: host.run(argv))
         time.sleep(seconds)
     finally:
-        ground.links.within(target, ANSWERS, host_faults.rejoin)
+        ground.links.call_with_retries(target, ANSWERS, host_faults.unblock_network)
 
 
-def busy(seconds: float, ground: Ground, target: str) -> None:
+def busy(seconds: float, ground: DrillCluster, target: str) -> None:
     """Busy loops take the processors."""
     argv = ["sh", "-c", LOOPS, "kbpg-bench", str(BUSY), str(seconds)]
-    ground.links.ask(target, lambda host: host.run(argv, timeout=seconds + 60))
+    ground.links.call_on_host(target, lambda host: host.run(argv, timeout=seconds + 60))
 
 
-def slow_disk(delay: float, seconds: float, ground: Ground, target: str) -> None:
+def slow_disk(delay: float, seconds: float, ground: DrillCluster, target: str) -> None:
     """Whatever PostgreSQL wants to have on disk takes `delay` seconds longer; Patroni's Raft waits for no disk.
 
     strace delays fsync, fdatasync and msync of PostgreSQL's processes, and makes all their other system calls slower.
     """
     inspect = ["docker", "inspect", "--format", "{{.Id}}", PATRONI]
-    container = ground.links.ask(target, lambda host: host.run(inspect)).stdout.strip()
+    container = ground.links.call_on_host(target, lambda host: host.run(inspect)).stdout.strip()
     of_it = [
         path.parent.name
         for path in Path("/proc").glob("[0-9]*/cgroup")
@@ -174,18 +176,18 @@ def read(path: Path) -> str:
         return ""
 
 
-def backup(seconds: float, ground: Ground, target: str) -> None:
+def backup(seconds: float, ground: DrillCluster, target: str) -> None:
     """pg_basebackup reads half a gigabyte and more from the leader, again and again."""
     inventory = ground.context.inventory
     psql = ["psql", "-X", "-U", ground.context.credentials.superuser, "-d", DRILL_DATABASE, "-c", FILL]
     inside = ["docker", "exec", "--user", OWNER, PATRONI]
-    ground.links.ask(target, lambda host: host.run([*inside, *psql], timeout=300))
+    ground.links.call_on_host(target, lambda host: host.run([*inside, *psql], timeout=300))
     words = [str(inventory.host(target).address), str(inventory.ports.postgresql), "replicator", str(seconds)]
     argv = [*inside, "sh", "-ec", BACKUP, "kbpg-bench", *words]
-    ground.links.ask(ground.replica(), lambda host: host.run(argv, timeout=seconds + 120))
+    ground.links.call_on_host(ground.best_replica(), lambda host: host.run(argv, timeout=seconds + 120))
 
 
-def compaction(ground: Ground, target: str) -> None:
+def compaction(ground: DrillCluster, target: str) -> None:
     """Raft compacts its log on the leader's host: waited for, since nothing asks for it."""
     argv = [
         "docker",
@@ -198,23 +200,33 @@ def compaction(ground: Ground, target: str) -> None:
         "/var/lib/raft",
         f"{COMPACTED:.0f}",
     ]
-    ground.links.ask(target, lambda host: host.run(argv, timeout=COMPACTED + 30))
+    ground.links.call_on_host(target, lambda host: host.run(argv, timeout=COMPACTED + 30))
 
 
-def raft_leader(ground: Ground) -> str:
+def raft_leader(ground: DrillCluster) -> str:
     """Return the replica that leads Raft; where the leader does, another node leads first."""
     for _ in range(3):
-        answering = raft_members.look(ground.site).answering
+        answering = raft_members.read_raft_status(ground.site).responding_members
         found = next(name for name, status in answering.items() if status.state == "leader")
-        if found != ground.leader():
+        if found != ground.current_primary():
             return found
         switchover(ground.site, leaving=found)
     raise SystemExit("Raft's leader is the cluster's, three times")
 
 
-def disturbance(name: str, title: str, strike: Callable[[Ground, str], None]) -> Drill:
+def disturbance(name: str, title: str, strike: Callable[[DrillCluster, str], None]) -> Drill:
     """Return a drill that is over when the disturbance is."""
-    return Drill(name, title, title, Ground.leader, strike, catalogue.rejoin, None, {}, planned=True)
+    return Drill(
+        name,
+        title,
+        title,
+        DrillCluster.current_primary,
+        strike,
+        catalogue.undo_steps_for_partition,
+        None,
+        {},
+        planned=True,
+    )
 
 
 DISTURBANCES = (
@@ -236,8 +248,8 @@ DISTURBANCES = (
         "the replica that leads Raft loses power",
         "the host of the replica that leads Raft is switched off for some seconds",
         raft_leader,
-        catalogue.power_cut,
-        catalogue.switch_on,
+        catalogue.inject_power_cut,
+        catalogue.undo_steps_for_power_cut,
         None,
         {},
         mends=True,
@@ -261,7 +273,7 @@ def main() -> int:
     asked = parser.parse_args()
     chosen = [each for each in DISTURBANCES if each.name in asked.only.split(",")]
     inventory = asked.lab / "inventory.yaml"
-    if not of_a_lab(load(inventory)):
+    if not is_lab_inventory(load(inventory)):
         raise SystemExit(f"{inventory} is not a lab's")
     runs: list[Run] = []
     copy = asked.lab / "disturbances.yaml"
@@ -290,15 +302,17 @@ def apply(inventory: Path) -> None:
 def run(inventory: Path, preset: str, drill: Drill) -> Run:
     """Run one disturbance, and return how often the leadership changed and how long the slowest client waited."""
     with Console(color=False, mask=lambda text: text) as console:
-        found = drilled(Options(chosen=inventory), console, Order((drill.name,)), (drill,), Crowd())
+        found = run_drill_series(
+            Options(chosen=inventory), console, DrillRequest((drill.name,)), (drill,), ClientMix()
+        )
     (done,) = found.done or (None,)
     problems = [*([found.broken_off] if found.broken_off else []), *(done.problems if done else [])]
     return {
         "preset": preset,
         "disturbance": drill.name,
         "title": drill.title,
-        "failovers": len(timelines(done)) - 1 if done else None,
-        "longest_wait": round(gap(done, Access.POOLED).seconds, 2) if done else None,
+        "failovers": len(primary_timelines(done)) - 1 if done else None,
+        "longest_wait": round(client_downtime(done, AccessPath.POOLED).seconds, 2) if done else None,
         "lost": done.tally.lost if done and done.tally else None,
         "problems": problems,
     }

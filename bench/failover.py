@@ -22,7 +22,7 @@ from typing import Any
 
 import psycopg
 
-from kbpg.drills.host_faults import commands, of_a_lab
+from kbpg.drills.host_faults import is_lab_inventory, power_control_commands
 from kbpg.lab.docker import PREFIX, docker
 from kbpg.local import poll
 from monitored import Monitored
@@ -85,7 +85,7 @@ def kill(_: Monitored, primary: str) -> Iterator[None]:
 @contextmanager
 def power_off(cluster: Monitored, primary: str) -> Iterator[None]:
     """Switch the host off as the drill `leader-poweroff` does; no connection is closed."""
-    off, on = commands(cluster.inventory, primary, lab=True)
+    off, on = power_control_commands(cluster.inventory, primary, lab=True)
     subprocess.run(off, check=True, capture_output=True)
     try:
         yield
@@ -146,7 +146,7 @@ def main() -> None:
     parser.add_argument("--runs", type=int, default=10)
     arguments = parser.parse_args()
     cluster = Monitored(arguments.inventory)
-    if not of_a_lab(cluster.inventory):
+    if not is_lab_inventory(cluster.inventory):
         raise SystemExit("this benchmark runs only on a lab")
     uri, proxies = cluster.kbpg("uri", "--show-password").stdout.strip(), cluster.inventory.proxies
 

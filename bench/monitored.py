@@ -12,7 +12,7 @@ from typing import Any
 
 import yaml
 
-from kbpg.drills.host_faults import of_a_lab
+from kbpg.drills.host_faults import is_lab_inventory
 from kbpg.inventory.load import load
 from kbpg.lab.docker import PREFIX
 from kbpg.local import poll
@@ -79,7 +79,7 @@ class Monitored:
 def monitored(directory: Path) -> Iterator[Monitored]:
     """Have Prometheus on the lab. Where its inventory has none, a copy has, and in the end the lab is as before."""
     own = directory / "inventory.yaml"
-    if not of_a_lab(load(own)):
+    if not is_lab_inventory(load(own)):
         raise SystemExit(f"{own} is not a lab's")
     document = yaml.safe_load(own.read_text())
     if (document.get("monitoring") or {}).get("server"):

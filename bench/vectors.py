@@ -20,11 +20,11 @@ from typing import Any
 import psycopg
 
 from install import machine
-from kbpg.credentials.file import complete
+from kbpg.credentials.file import complete_credentials
 from kbpg.credentials.file import load as load_credentials
 from kbpg.inventory.load import load
 from kbpg.lab.lab import running_addresses
-from kbpg.services.connection_strings import Endpoint, UriKind, libpq
+from kbpg.services.connection_strings import Endpoint, UriKind, format_libpq_uri
 
 TABLE = "kbpg_bench_vectors"
 DEFAULTS = {
@@ -69,8 +69,8 @@ def main() -> int:
     found = load_credentials(inventory.credentials_path)
     if found is None:
         raise SystemExit("no credentials: run kbpg apply-all first")
-    to = Endpoint.of(inventory, complete(found), UriKind.POOLED, show_password=True)
-    bench = Bench(libpq(to), options)
+    to = Endpoint.from_inventory(inventory, complete_credentials(found), UriKind.POOLED, show_password=True)
+    bench = Bench(format_libpq_uri(to), options)
     rows = []
     try:
         for size in map(int, options.sizes.split(",")):

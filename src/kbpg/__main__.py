@@ -9,23 +9,23 @@ from collections.abc import Sequence
 import typer
 
 from kbpg.cli import console
-from kbpg.cli.app import command
-from kbpg.cli.options import spoken
+from kbpg.cli.app import build_root_command
+from kbpg.cli.options import redact_arguments
 from kbpg.engine.options import Options
 from kbpg.errors import KbpgError
 from kbpg.prompts import SudoPasswords
 
 
-def run(arguments: Sequence[str]) -> int:
+def run_command_line(arguments: Sequence[str]) -> int:
     """Run one command line (without the program name) and return the exit code. Never raises."""
-    options = Options(words=spoken(arguments))
-    _forget_libpq()
-    code = _run(arguments, options)
-    console.noted(code, options)
+    options = Options(words=redact_arguments(arguments))
+    _clear_libpq_environment()
+    code = _run_and_report_errors(arguments, options)
+    console.record_exit_code(code, options)
     return code
 
 
-def _forget_libpq() -> None:
+def _clear_libpq_environment() -> None:
     """Remove libpq's variables (all begin with PG, see section 34.15 of the manual) from the process environment.
 
     Settings that the user made for psql would otherwise affect every connection of kbpg: PGOPTIONS is sent to
@@ -35,32 +35,32 @@ def _forget_libpq() -> None:
         del os.environ[name]
 
 
-def _run(arguments: Sequence[str], options: Options) -> int:
+def _run_and_report_errors(arguments: Sequence[str], options: Options) -> int:
     try:
         options.passwords = SudoPasswords.from_environment(os.environ)
-        code = command().main(list(arguments), "kbpg", standalone_mode=False, obj=options)
+        code = build_root_command().main(list(arguments), "kbpg", standalone_mode=False, obj=options)
     except KbpgError as error:
-        return console.failed(error, options)
+        return console.report_error(error, options)
     except typer.TyperException as error:
-        return console.misused(error)
+        return console.report_usage_error(error)
     except KeyboardInterrupt:
-        return console.interrupted(options)
+        return console.report_interrupt(options)
     except typer.Abort:
-        return console.aborted(options)
+        return console.report_abort(options)
     except Exception as error:  # noqa: BLE001 (last resort: users never see a traceback)
         from kbpg.engine.facts import NotKnown  # imported late to keep --help fast
 
         if isinstance(error, NotKnown):
-            return console.failed(KbpgError(error.reason, hint="kbpg diagnose"), options)
-        return console.crashed(error, options)
-    return console.interrupted(options) if code == console.INTERRUPTED else int(code or 0)
+            return console.report_error(KbpgError(error.reason, hint="kbpg diagnose"), options)
+        return console.report_crash(error, options)
+    return console.report_interrupt(options) if code == console.EXIT_INTERRUPTED else int(code or 0)
 
 
 def main() -> None:
     """Run the command line of this process and exit."""
-    console.prepare()
-    code = run(sys.argv[1:])
-    lost = console.finish()
+    console.set_up_standard_streams()
+    code = run_command_line(sys.argv[1:])
+    lost = console.flush_stdout()
     sys.exit(code or lost)
 
 

@@ -146,7 +146,7 @@ class NotConverged(KbpgError):
     """A resource still differs from its desired state after its fix ran."""
 
 
-class WritesAway(KbpgError):
+class WriteOutage(KbpgError):
     """Writes worked before a change, and have now been failing for longer than it announced."""
 
 

@@ -18,25 +18,25 @@ from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any, TypeVar
 
-from kbpg.prompts import Asking
+from kbpg.prompts import Prompter
 
 # --- Decoding text files ---
 
 
-_MARKS = (
+_BOM_ENCODINGS = (
     (codecs.BOM_UTF32_LE, "utf-32-le"),  # begins like UTF-16's, so it comes first
     (codecs.BOM_UTF32_BE, "utf-32-be"),
     (codecs.BOM_UTF16_LE, "utf-16-le"),
     (codecs.BOM_UTF16_BE, "utf-16-be"),
 )
-_UNMARKED = (
+_NO_BOM_PATTERNS = (
     (re.compile(rb"\0\0\0[^\0]", re.DOTALL), "utf-32-be"),
     (re.compile(rb"[^\0]\0\0\0", re.DOTALL), "utf-32-le"),
     (re.compile(rb"\0[^\0]\0[^\0]", re.DOTALL), "utf-16-be"),
     (re.compile(rb"[^\0]\0[^\0]\0", re.DOTALL), "utf-16-le"),
 )
 """Without a BOM, the zero bytes in the first characters, which are ASCII, identify the encoding (YAML 1.2, 5.2)."""
-_MARK = "\ufeff"
+_BOM_CHARACTER = "\ufeff"
 
 
 class EncodingError(Exception):
@@ -47,12 +47,12 @@ class EncodingError(Exception):
         self.line = line
 
 
-def decode(data: bytes, *, errors: str = "strict") -> str:
+def decode_text(data: bytes, *, errors: str = "strict") -> str:
     """Decode UTF-8, UTF-16 or UTF-32, removing byte order marks and converting line endings to LF.
 
     `errors` is the codec error handler for invalid UTF-8. Legacy encodings are never guessed. Raises `EncodingError`.
     """
-    encoding = encoding_of(data)
+    encoding = detect_encoding(data)
     try:
         text = data.decode(encoding, errors if encoding == "utf-8" else "strict")
     except UnicodeDecodeError as error:
@@ -66,29 +66,29 @@ def decode(data: bytes, *, errors: str = "strict") -> str:
         raise EncodingError(
             line, f"invalid UTF-8 byte 0x{data[error.start]:02x}: save the file as UTF-8"
         ) from error
-    return _clean(text)
+    return _normalize_boms_and_newlines(text)
 
 
-def encoding_of(data: bytes) -> str:
+def detect_encoding(data: bytes) -> str:
     """Return the encoding of `data`, from its byte order mark or its first characters."""
-    for mark, encoding in _MARKS:
+    for mark, encoding in _BOM_ENCODINGS:
         if data.startswith(mark):
             return encoding
-    return next((encoding for pattern, encoding in _UNMARKED if pattern.match(data)), "utf-8")
+    return next((encoding for pattern, encoding in _NO_BOM_PATTERNS if pattern.match(data)), "utf-8")
 
 
-def _clean(text: str) -> str:
+def _normalize_boms_and_newlines(text: str) -> str:
     """Remove byte order marks, including those of concatenated files, and convert line endings to LF."""
     text = re.sub(r"\r+\n", "\n", text)
     if "\n" not in text:
         text = text.replace("\r", "\n")
-    return text.removeprefix(_MARK).replace(f"\n{_MARK}", "\n")
+    return text.removeprefix(_BOM_CHARACTER).replace(f"\n{_BOM_CHARACTER}", "\n")
 
 
 # --- The local user; a bare uid, as in a container, has neither a name nor a home directory ---
 
 
-def home() -> Path | None:
+def home_directory() -> Path | None:
     """Return the home directory, or None if neither $HOME nor the password database has one."""
     try:
         return Path.home()
@@ -96,7 +96,7 @@ def home() -> Path | None:
         return None
 
 
-def expanded(path: Path | str) -> Path:
+def expand_tilde(path: Path | str) -> Path:
     """Expand a leading `~`; as in a shell, the path is unchanged if there is no home directory."""
     try:
         return Path(path).expanduser()
@@ -104,7 +104,7 @@ def expanded(path: Path | str) -> Path:
         return Path(path)
 
 
-def user() -> str:
+def current_username() -> str:
     """Return the user's name, or the numeric uid if there is none."""
     try:
         return getpass.getuser()
@@ -120,13 +120,13 @@ INVENTORY_VARIABLE = "KBPG_INVENTORY"
 DEFAULT_INVENTORY = Path("inventory.yaml")
 
 
-def command_for(inventory: Path, *words: str) -> str:
+def format_kbpg_command(inventory: Path, *words: str) -> str:
     """Return a kbpg command for the inventory at this path, ready to be pasted into a shell."""
     chosen = () if inventory == DEFAULT_INVENTORY else ("-i", str(inventory))
     return shlex.join(("kbpg", *chosen, *words))
 
 
-STATE = ".kbpg"
+STATE_DIRECTORY = ".kbpg"
 """The directory beside the inventory where kbpg keeps its journal and crash reports."""
 
 
@@ -143,7 +143,7 @@ def replace_file(file: Path, content: bytes, *, mode: int, owner: tuple[int, int
     The temporary file has a fixed name so that leftovers do not accumulate; the caller must ensure a single writer.
     Raises OSError, leaving the file unchanged. The directory is not synced.
     """
-    with _written(file, content, mode, owner) as temporary:
+    with _write_temporary_file(file, content, mode, owner) as temporary:
         temporary.replace(file)
 
 
@@ -155,11 +155,11 @@ def create_file(file: Path, content: bytes) -> None:
     """
     umask = os.umask(0o077)
     os.umask(umask)
-    with _written(file, content, 0o666 & ~umask, None) as temporary:
+    with _write_temporary_file(file, content, 0o666 & ~umask, None) as temporary:
         try:
             os.link(temporary, file)
         except OSError as problem:
-            if problem.errno not in _NO_LINKS:
+            if problem.errno not in _NO_HARD_LINK_ERRNOS:
                 raise
             if os.path.lexists(file):
                 raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(file)) from problem
@@ -167,7 +167,7 @@ def create_file(file: Path, content: bytes) -> None:
     sync_directory(file.parent)
 
 
-_NO_LINKS = (errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS)
+_NO_HARD_LINK_ERRNOS = (errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS)
 """Errors from file systems without hard links, such as FAT and directories shared with a virtual machine."""
 
 
@@ -181,7 +181,9 @@ def sync_directory(directory: Path) -> None:
 
 
 @contextlib.contextmanager
-def _written(file: Path, content: bytes, mode: int, owner: tuple[int, int] | None) -> Iterator[Path]:
+def _write_temporary_file(
+    file: Path, content: bytes, mode: int, owner: tuple[int, int] | None
+) -> Iterator[Path]:
     """Write `content` to a temporary file next to `file`, yield its path, and remove it afterwards."""
     temporary = file.with_name(f".{file.name}.new")
     temporary.unlink(missing_ok=True)
@@ -214,13 +216,13 @@ def is_locked(descriptor: int) -> bool:
 
 
 @contextlib.contextmanager
-def locked(directory: Path) -> Iterator[None]:
+def lock_directory(directory: Path) -> Iterator[None]:
     """Hold an exclusive lock on `directory`, and sync the directory at the end.
 
     A missing directory and its parents are created with access for the owner only. Raises BlockingIOError if another
     process holds the lock, and OSError.
     """
-    _make(directory)
+    _create_private_directory(directory)
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC | os.O_NOFOLLOW)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -230,10 +232,10 @@ def locked(directory: Path) -> Iterator[None]:
         os.close(descriptor)
 
 
-def _make(directory: Path) -> None:
+def _create_private_directory(directory: Path) -> None:
     if directory.is_dir():
         return
-    _make(directory.parent)
+    _create_private_directory(directory.parent)
     with contextlib.suppress(FileExistsError):
         directory.mkdir(DIRECTORY_MODE)
 
@@ -241,7 +243,7 @@ def _make(directory: Path) -> None:
 # --- Bundled files ---
 
 
-def shipped(name: str) -> Path:
+def bundled_file_path(name: str) -> Path:
     """Return the path of a bundled file or directory: in the package (wheel), or else at the repository root."""
     package = Path(__file__).resolve().parent
     installed = package / name
@@ -271,7 +273,7 @@ T = TypeVar("T")
 Item = TypeVar("Item")
 
 
-def at_once(work: Callable[[Item], T], items: Iterable[Item]) -> list[T]:
+def parallel_map(work: Callable[[Item], T], items: Iterable[Item]) -> list[T]:
     """Run `work` for all items in parallel and return the results in order.
 
     Waits for all of them, then raises the exception of the first item that failed, if any.
@@ -281,23 +283,23 @@ def at_once(work: Callable[[Item], T], items: Iterable[Item]) -> list[T]:
         return list(pool.map(work, given))
 
 
-Ask = Callable[[str], bool]
+YesNoPrompt = Callable[[str], bool]
 """Asks the user a yes/no question; the argument is the full prompt."""
-Job = Callable[[Ask | None], T]
+Job = Callable[[YesNoPrompt | None], T]
 """Receives a prompt function or None; an `Asking` if it may also prompt for secrets."""
 # Python joins the threads of `parallel_map` at exit, however long a dead host takes, and a prompt in one of them
 # ignores Ctrl-C, which only the main thread receives. So in `run_parallel_jobs` the caller's thread does the
 # waiting and prompting, and the workers are never joined.
-_Turns = SimpleQueue[Callable[[], object]]
-_LISTENS = 0.2
+_CallbackQueue = SimpleQueue[Callable[[], object]]
+_INTERRUPT_CHECK_INTERVAL = 0.2
 """Seconds between the calling thread's checks for Ctrl-C. A signal wakes a waiting thread, but not one that is about
 to wait: while it yields the GIL to the threads it just started, the signal is recorded without waking it."""
 
 
-def side_by_side(
+def run_parallel_jobs(
     jobs: Mapping[str, Job[T]],
     *,
-    ask: Ask | None = None,
+    ask: YesNoPrompt | None = None,
     undo: Callable[[T], object],
 ) -> dict[str, T]:
     """Run each job in its own thread and return the results in the same order.
@@ -306,30 +308,30 @@ def side_by_side(
     `ask` is raised immediately; an exception from a job is raised once all have finished. In both cases pending
     prompts are answered with no, and `undo` is called with every result, including those that arrive later.
     """
-    turns: _Turns = SimpleQueue()
-    questions = _Questions(turns) if ask else None
-    put = questions.through(ask) if questions and ask else None
+    turns: _CallbackQueue = SimpleQueue()
+    questions = _PromptRelay(turns) if ask else None
+    put = questions.wrap_prompt(ask) if questions and ask else None
     results: dict[str, Future[T]] = {name: Future() for name in jobs}
     try:
         for name, job in jobs.items():
             work = (job, put, results[name], turns)
-            threading.Thread(target=_work, args=work, name=name, daemon=True).start()
+            threading.Thread(target=_run_job, args=work, name=name, daemon=True).start()
         while not all(result.done() for result in results.values()):
             try:
-                turn = turns.get(timeout=_LISTENS)
+                turn = turns.get(timeout=_INTERRUPT_CHECK_INTERVAL)
             except Empty:
                 continue
             turn()
         return {name: result.result() for name, result in results.items()}
     except BaseException:
         if questions:
-            questions.give_up()
+            questions.cancel_all()
         for result in results.values():
             result.add_done_callback(lambda done: None if done.exception() else undo(done.result()))
         raise
 
 
-def _work(job: Job[T], ask: Ask | None, result: Future[T], turns: _Turns) -> None:
+def _run_job(job: Job[T], ask: YesNoPrompt | None, result: Future[T], turns: _CallbackQueue) -> None:
     try:
         result.set_result(job(ask))
     except BaseException as error:  # noqa: BLE001 (raised again in the caller's thread)
@@ -337,25 +339,25 @@ def _work(job: Job[T], ask: Ask | None, result: Future[T], turns: _Turns) -> Non
     turns.put(lambda: None)
 
 
-class _Questions:
+class _PromptRelay:
     """Relays prompts from worker threads to the calling thread."""
 
-    def __init__(self, turns: _Turns) -> None:
+    def __init__(self, turns: _CallbackQueue) -> None:
         self._turns = turns
         self._open: list[Future[Any]] = []
         self._given_up = threading.Event()
 
-    def through(self, ask: Ask) -> Ask:
+    def wrap_prompt(self, ask: YesNoPrompt) -> YesNoPrompt:
         """Return a version of `ask` that can be called from any thread."""
-        if isinstance(ask, Asking):
+        if isinstance(ask, Prompter):
             secret = ask.secret
-            return Asking(
-                lambda question: bool(self._put(ask.yes, question)),
-                lambda question: self._put(secret, question),
+            return Prompter(
+                lambda question: bool(self._relay_prompt(ask.yes, question)),
+                lambda question: self._relay_prompt(secret, question),
             )
-        return lambda question: bool(self._put(ask, question))
+        return lambda question: bool(self._relay_prompt(ask, question))
 
-    def _put(self, ask: Callable[[str], T], question: str) -> T | None:
+    def _relay_prompt(self, ask: Callable[[str], T], question: str) -> T | None:
         """Queue a prompt and return its answer, or None if it was cancelled."""
         answer: Future[T] = Future()
         self._open.append(answer)
@@ -368,7 +370,7 @@ class _Questions:
         except CancelledError:
             return None
 
-    def give_up(self) -> None:
+    def cancel_all(self) -> None:
         """Answer all pending and future prompts with no."""
         self._given_up.set()
         for answer in self._open:

@@ -14,7 +14,7 @@ SUDO_PASSWORD_VARIABLE = "KBPG_SUDO_PASSWORD"  # noqa: S105 (a name, not a passw
 
 
 @dataclass(frozen=True)
-class Asking:
+class Prompter:
     """Prompts on the terminal: call it with a yes/no question, or use `secret` to ask for a password.
 
     `secret` does not echo the input, and returns None if there is no answer.
@@ -53,19 +53,19 @@ class SudoPasswords:
             raise UsageError(f"{SUDO_PASSWORD_VARIABLE} must be a single line", hint="remove the line break")
         return cls(Secret(given) if given else None)
 
-    def learnt_by(self, learn: Callable[[Iterable[Secret]], None]) -> None:
+    def set_mask_callback(self, learn: Callable[[Iterable[Secret]], None]) -> None:
         """Pass the known passwords to `learn` now, and each new one before it is used."""
         self._learn = learn
         learn([*self._taken.values(), *([self.given] if self.given else [])])
 
-    def told(self, password: Secret) -> None:
+    def register_for_masking(self, password: Secret) -> None:
         """Register a password for masking before it is tried."""
         self._learn([password])
 
-    def taken(self, user: str, password: Secret) -> None:
+    def remember_accepted(self, user: str, password: Secret) -> None:
         """Remember that a host accepted this password for `user`."""
         self._taken[user] = password
 
-    def of(self, user: str) -> Secret | None:
+    def accepted_password(self, user: str) -> Secret | None:
         """Return the password that a host last accepted for `user`."""
         return self._taken.get(user)

@@ -12,14 +12,14 @@ Mask = Callable[[str], str]
 """Masks the known secrets in a text."""
 
 
-def masked(document: Any, mask: Mask) -> Any:
+def mask_json_strings(document: Any, mask: Mask) -> Any:
     """Return a JSON document with every string value masked; keys are unchanged."""
     if isinstance(document, str):
         return mask(document)
     if isinstance(document, Mapping):
-        return {name: masked(each, mask) for name, each in document.items()}
+        return {name: mask_json_strings(each, mask) for name, each in document.items()}
     if isinstance(document, list | tuple):
-        return [masked(each, mask) for each in document]
+        return [mask_json_strings(each, mask) for each in document]
     return document
 
 
@@ -33,7 +33,7 @@ _PASSWORD = re.compile(
 treated as an escape, although it is one only in E'…': masking too much is safer than too little."""
 
 
-def without_passwords(text: str) -> str:
+def mask_sql_passwords(text: str) -> str:
     """Mask all password literals and verifiers in `text`, which may contain SQL, even those unknown to kbpg."""
     shorter = _VERIFIER.sub(lambda found: f"{found[1] or found[2]}{MASK}", text)
     return _PASSWORD.sub(rf"\1'{MASK}'", shorter)
@@ -79,38 +79,40 @@ class Secret:
 # --- Settings whose values may be secrets, and are therefore recorded as `***` ---
 
 
-_SPEAKING = re.compile(r"(?i)pass|secret|token|conninfo|_command")
+_SENSITIVE_SETTING_NAME = re.compile(r"(?i)pass|secret|token|conninfo|_command")
 """Names of settings that may contain a secret, such as connection strings and shell commands."""
-_OF_EXTENSION = "."
+_EXTENSION_SETTING_MARKER = "."
 """Marks the name of an extension's setting, whose meaning is unknown."""
-_SAYS_NOTHING = re.compile(r"(?i)on|off|true|false|yes|no|md5|scram-sha-256")
-_PLAIN = re.compile(r"[+-]?[0-9.]+ ?[A-Za-z]*|[A-Za-z_]+")
+_HARMLESS_VALUE = re.compile(r"(?i)on|off|true|false|yes|no|md5|scram-sha-256")
+_NUMBER_OR_WORD = re.compile(r"[+-]?[0-9.]+ ?[A-Za-z]*|[A-Za-z_]+")
 """A number with its unit, or a single word, as most extension settings are."""
 
 
 def may_be_secret(name: str) -> bool:
     """Return whether the name of a setting suggests that its value may be a secret."""
-    return bool(_SPEAKING.search(name)) or _OF_EXTENSION in name
+    return bool(_SENSITIVE_SETTING_NAME.search(name)) or _EXTENSION_SETTING_MARKER in name
 
 
-def to_be_masked(name: str, value: str) -> bool:
+def should_mask_setting_value(name: str, value: str) -> bool:
     """Return whether this value of the setting `name` should be masked wherever it appears.
 
     Not every possible secret is: masking `true` or `10000` would hide that word in all output.
     """
-    if _SAYS_NOTHING.fullmatch(value):
+    if _HARMLESS_VALUE.fullmatch(value):
         return False
-    return bool(_SPEAKING.search(name)) or (_OF_EXTENSION in name and not _PLAIN.fullmatch(value))
+    return bool(_SENSITIVE_SETTING_NAME.search(name)) or (
+        _EXTENSION_SETTING_MARKER in name and not _NUMBER_OR_WORD.fullmatch(value)
+    )
 
 
-def without_secrets(document: Any) -> Any:
+def mask_secret_settings(document: Any) -> Any:
     """Return a JSON document with `***` for values that may be secrets; null, which unsets a setting, is kept."""
     if isinstance(document, Mapping):
-        return {name: _told(str(name), value) for name, value in document.items()}
-    return [without_secrets(each) for each in document] if isinstance(document, list) else document
+        return {name: _mask_setting_value(str(name), value) for name, value in document.items()}
+    return [mask_secret_settings(each) for each in document] if isinstance(document, list) else document
 
 
-def _told(name: str, value: Any) -> Any:
+def _mask_setting_value(name: str, value: Any) -> Any:
     if value is None or isinstance(value, Mapping) or not may_be_secret(name):
-        return without_secrets(value)
+        return mask_secret_settings(value)
     return MASK

@@ -21,23 +21,28 @@ from typing import TYPE_CHECKING, Protocol
 
 from kbpg.backup.services import restore_state
 from kbpg.credentials import rotation
-from kbpg.credentials.file import Found, check_users, complete, refuse_without
+from kbpg.credentials.file import (
+    ParsedCredentialsFile,
+    check_users_match_inventory,
+    complete_credentials,
+    raise_if_user_secrets_needed,
+)
 from kbpg.credentials.file import load as load_credentials
-from kbpg.credentials.model import Wanted, all_secrets, generate
+from kbpg.credentials.model import ExtraSecrets, all_secrets, generate
 from kbpg.engine.context import Context
-from kbpg.engine.facts import ByHost, Fact, Facts, Knowledge
+from kbpg.engine.facts import Fact, Facts, FactsByHost, FactStore
 from kbpg.engine.gather import gather
-from kbpg.engine.journal import Journal, Redactor, author
-from kbpg.engine.lock import lost
+from kbpg.engine.journal import Journal, Redactor, run_metadata
+from kbpg.engine.lock import underlying_connection_error
 from kbpg.engine.model import CONTROLLER
 from kbpg.errors import CredentialsError, HostError
-from kbpg.hosts.connect import connect_all, refuse
+from kbpg.hosts.connect import connect_all, raise_if_unreachable
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.host import Writer
 from kbpg.hosts.settings import Recorder
 from kbpg.inventory.load import load
-from kbpg.local import Ask, user
-from kbpg.unfinished import Opening, Unfinished
+from kbpg.local import YesNoPrompt, current_username
+from kbpg.unfinished import OpeningSession, UnfinishedWork
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -63,7 +68,7 @@ class UnfinishedRotation(Enum):
 
 
 @dataclass(frozen=True)
-class Needs:
+class SessionRequirements:
     """What a command requires of its session.
 
     `lock`: it makes changes. `partial`: it proceeds without unreachable hosts. `credentials_exist`: passwords must
@@ -84,31 +89,31 @@ class Needs:
     unfinished_rotation: UnfinishedRotation = UnfinishedRotation.REFUSE
 
 
-READ = Needs()
+READ_ALL_HOSTS = SessionRequirements()
 """Read from every host, or from those in `only`."""
-SALVAGE = Needs(partial=True, salvaging=True)
+RECOVER_CREDENTIALS = SessionRequirements(partial=True, salvaging=True)
 """Read from the remaining hosts, without a credentials file if necessary."""
-LOOK = Needs(partial=True, credentials_exist=True)
-JUDGE = replace(LOOK, lenient=True)
+READ_REACHABLE_HOSTS = SessionRequirements(partial=True, credentials_exist=True)
+READ_FOR_DIAGNOSIS = replace(READ_REACHABLE_HOSTS, lenient=True)
 """Read in order to report problems, including keys that other users can read."""
-PLAN = Needs(renewing=True)
-BUILD = Needs(lock=True, renewing=True)
+PLAN = SessionRequirements(renewing=True)
+INSTALL = SessionRequirements(lock=True, renewing=True)
 """A run that includes step 00, which saves passwords and certificates."""
-CHANGE = Needs(lock=True, credentials_exist=True)
-OPERATE = replace(CHANGE, partial=True)
+CHANGE_ALL_HOSTS = SessionRequirements(lock=True, credentials_exist=True)
+CHANGE_REACHABLE_HOSTS = replace(CHANGE_ALL_HOSTS, partial=True)
 """A change that is possible while some hosts are unreachable."""
-MEND = replace(OPERATE, unfinished_rotation=UnfinishedRotation.MEND)
+REPAIR = replace(CHANGE_REACHABLE_HOSTS, unfinished_rotation=UnfinishedRotation.MEND)
 """A change that may be needed before an interrupted rotation can finish."""
-HAND_OVER = replace(OPERATE, pauses=True)
+CHANGE_WITH_CLIENT_PAUSE = replace(CHANGE_REACHABLE_HOSTS, pauses=True)
 """A change that pauses clients."""
-ROTATE = replace(CHANGE, pauses=True, unfinished_rotation=UnfinishedRotation.ROTATE)
+ROTATE_PASSWORDS = replace(CHANGE_ALL_HOSTS, pauses=True, unfinished_rotation=UnfinishedRotation.ROTATE)
 
 
 # --- Interrupted operations ---
 
 
 @dataclass(frozen=True)
-class Operation:
+class InterruptibleOperation:
     """An operation that can be interrupted, and how to detect that it was.
 
     `note` returns the path of its state file on the controller. Without one, its state is on the hosts: every command
@@ -119,58 +124,66 @@ class Operation:
 
     module: str
     note: Callable[[Context, Options], Path] | None = None
-    asks: Callable[[Context], ByHost] = lambda context: {}
+    asks: Callable[[Context], FactsByHost] = lambda context: {}
     is_noted: Callable[[Context, Facts], bool] | None = None
 
 
-OPERATIONS = (
-    Operation(
+INTERRUPTIBLE_OPERATIONS = (
+    InterruptibleOperation(
         "kbpg.operations.password_rotation",
-        lambda context, _: rotation.new_path(context.inventory.credentials_path),
+        lambda context, _: rotation.pending_file_path(context.inventory.credentials_path),
     ),
-    Operation("kbpg.drills.undo", lambda _, options: options.state / "drill.json"),
-    Operation("kbpg.backup.operations.restore", asks=restore_state.asked, is_noted=restore_state.is_noted),
-    Operation("kbpg.operations.raft"),
-    Operation("kbpg.cluster.pooler_pause"),
+    InterruptibleOperation("kbpg.drills.undo", lambda _, options: options.state_directory / "drill.json"),
+    InterruptibleOperation(
+        "kbpg.backup.operations.restore",
+        asks=restore_state.restore_state_facts,
+        is_noted=restore_state.has_restore_state,
+    ),
+    InterruptibleOperation("kbpg.operations.raft"),
+    InterruptibleOperation("kbpg.cluster.pooler_pause"),
 )
 
 
-def unfinished(context: Context, options: Options, needs: Needs) -> dict[Operation, Unfinished]:
+def unfinished(
+    context: Context, options: Options, needs: SessionRequirements
+) -> dict[InterruptibleOperation, UnfinishedWork]:
     """Return the interrupted operations that matter to a command with these `needs`.
 
     This excludes those that are detected on the hosts right after connecting (`find_interrupted_on_hosts`).
     """
 
-    def may_be(operation: Operation) -> bool:
+    def may_be_interrupted(operation: InterruptibleOperation) -> bool:
         if operation.note:
             return operation.note(context, options).exists()
         return needs.pauses and not operation.is_noted
 
-    return _ask_modules(filter(may_be, OPERATIONS), context, options)
+    return _load_unfinished_work(filter(may_be_interrupted, INTERRUPTIBLE_OPERATIONS), context, options)
 
 
-def noted_on_hosts(
-    context: Context, hosts: Mapping[str, Writer], known: Knowledge, also: ByHost
-) -> list[Operation]:
+def find_interrupted_on_hosts(
+    context: Context, hosts: Mapping[str, Writer], known: FactStore, also: FactsByHost
+) -> list[InterruptibleOperation]:
     """Return the operations that have a state file on the hosts; the facts in `also` are added to `known` too."""
     wanted = dict[str, list[Fact[object]]]()
-    for questions in (also, *(operation.asks(context) for operation in OPERATIONS)):
+    for questions in (also, *(operation.asks(context) for operation in INTERRUPTIBLE_OPERATIONS)):
         for name, facts in questions.items():
             wanted.setdefault(name, []).extend(facts)
     gather(hosts, known, wanted)
     answers = Facts(known, CONTROLLER)
-    return [each for each in OPERATIONS if each.is_noted and each.is_noted(context, answers)]
+    return [each for each in INTERRUPTIBLE_OPERATIONS if each.is_noted and each.is_noted(context, answers)]
 
 
-def _ask_modules(
-    operations: Iterable[Operation], context: Context, options: Options
-) -> dict[Operation, Unfinished]:
+def _load_unfinished_work(
+    operations: Iterable[InterruptibleOperation], context: Context, options: Options
+) -> dict[InterruptibleOperation, UnfinishedWork]:
     """Import each operation's module and return the unfinished work that it reports."""
     found = {each: importlib.import_module(each.module).unfinished(context, options) for each in operations}
     return {operation: work for operation, work in found.items() if work}
 
 
-def _heed(work: Unfinished, needs: Needs, tell: Callable[[str], None]) -> None:
+def _report_or_refuse_unfinished(
+    work: UnfinishedWork, needs: SessionRequirements, tell: Callable[[str], None]
+) -> None:
     """Report unfinished work unless this command finishes it; raise its refusal if it blocks this command."""
     if not needs.lock:
         tell(work.text)
@@ -183,29 +196,34 @@ def _heed(work: Unfinished, needs: Needs, tell: Callable[[str], None]) -> None:
 # --- Passwords of an interrupted rotation ---
 
 
-def with_unfinished_rotation(context: Context, found: Found | None) -> Context:
+def with_unfinished_rotation(context: Context, found: ParsedCredentialsFile | None) -> Context:
     """Return the context with both the new and the previous passwords if a rotation is unfinished.
 
     `found` is the old credentials file. Raises `CredentialsError` if the new one is unusable or the only one left.
     """
     inventory = context.inventory
-    new = rotation.left(inventory.credentials_path, Wanted.of(inventory))
+    new = rotation.load_unfinished_rotation(
+        inventory.credentials_path, ExtraSecrets.from_inventory(inventory)
+    )
     if new is None:
         return context
     if found is None:
         raise CredentialsError(
             f"{inventory.credentials_path}: no such file, but an interrupted rotation left {new.path.name}",
-            hint=f"restore the old file from your backup, then run: {rotation.RESUME}",
+            hint=f"restore the old file from your backup, then run: {rotation.RESUME_COMMAND}",
         )
-    changed = rotation.changed(found, new)
-    if rotation.ALONE in changed and len(changed) > 1:
+    changed = rotation.changed_variables(found, new)
+    if rotation.ROTATED_SEPARATELY in changed and len(changed) > 1:
         raise CredentialsError(
-            f"{new.path}:{new.lines[rotation.ALONE]}: {rotation.ALONE} and other passwords differ from "
-            f"{found.path.name}, but {rotation.ALONE} must be rotated separately",
-            hint=f"set the same {rotation.ALONE} in both files",
+            f"{new.path}:{new.lines[rotation.ROTATED_SEPARATELY]}: {rotation.ROTATED_SEPARATELY} and other "
+            "passwords differ from "
+            f"{found.path.name}, but {rotation.ROTATED_SEPARATELY} must be rotated separately",
+            hint=f"set the same {rotation.ROTATED_SEPARATELY} in both files",
         )
-    check_users(new, superuser=inventory.cluster.superuser, app_user=inventory.cluster.app_user)
-    return replace(context, credentials=complete(new), former=context.credentials)
+    check_users_match_inventory(
+        new, superuser=inventory.cluster.superuser, app_user=inventory.cluster.app_user
+    )
+    return replace(context, credentials=complete_credentials(new), former=context.credentials)
 
 
 # --- Opening a session ---
@@ -221,17 +239,17 @@ class Session:
     """
 
     context: Context
-    found: Found | None
+    found: ParsedCredentialsFile | None
     hosts: Mapping[str, Writer]
     controller: Writer
     journal: Recorder
     unreachable: Mapping[str, HostError] = field(default_factory=dict)
     unknown: tuple[str, ...] | None = None
     learn: Callable[[Iterable[Secret]], None] = lambda secrets: None
-    known: Knowledge = field(default_factory=Knowledge)
+    known: FactStore = field(default_factory=FactStore)
 
 
-Besides = Callable[[Context, Mapping[str, Writer], Writer], Sequence[str]]
+OtherProblemsCallback = Callable[[Context, Mapping[str, Writer], Writer], Sequence[str]]
 """Returns further problems of these hosts and the controller, as lines of text."""
 
 
@@ -243,56 +261,56 @@ class Closable(Protocol):
         ...
 
 
-class Watcher(Protocol):
+class CommandWatcher(Protocol):
     """Receives each command that ran on a host, with secrets masked."""
 
-    def command(self, host: str, command: str, status: int | str, seconds: float) -> None:
+    def report_command(self, host: str, command: str, status: int | str, seconds: float) -> None:
         """Report a finished command: its exit status, or the reason why it has none, and its duration."""
         ...
 
 
 def read_context(
     options: Options, *, credentials_exist: bool = False, salvaging: bool = False
-) -> tuple[Context, Found | None]:
+) -> tuple[Context, ParsedCredentialsFile | None]:
     """Read inventory and credentials; no host is contacted and nothing is written.
 
     If the credentials file is missing or incomplete, passwords are generated in memory, unless `credentials_exist` is
     set. For `salvaging`, see `SessionRequirements`. Expired certificates are not an error. Raises `InputError`.
     """
-    context, found = _read(options, early=False, salvaging=salvaging)
+    context, found = _load_inventory_and_credentials(options, early=False, salvaging=salvaging)
     if credentials_exist:
-        _demand(context, found)
+        _require_complete_credentials(context, found)
     return context, found
 
 
-def _read(
+def _load_inventory_and_credentials(
     options: Options, *, early: bool, lenient: bool = False, salvaging: bool = False
-) -> tuple[Context, Found | None]:
+) -> tuple[Context, ParsedCredentialsFile | None]:
     """Read the inventory, credentials and certificates; `early` reissues in memory those that expire soon.
 
     `lenient`: keys that other users can read are not an error. `salvaging`: without a credentials file, the backup
     credentials are not required.
     """
-    from kbpg.credentials.certificates import pki_of  # imports cryptography
+    from kbpg.credentials.certificates import pki_for_inventory  # imports cryptography
 
-    inventory = load(options.inventory)
+    inventory = load(options.inventory_path)
     for name in sorted(options.limit):
         inventory.host(name)
     cluster = inventory.cluster
-    wanted = Wanted.of(inventory)
+    wanted = ExtraSecrets.from_inventory(inventory)
     found = load_credentials(inventory.credentials_path, wanted)
     if found:
-        check_users(found, superuser=cluster.superuser, app_user=cluster.app_user)
+        check_users_match_inventory(found, superuser=cluster.superuser, app_user=cluster.app_user)
     elif salvaging:
         wanted = replace(wanted, backup=())
     else:
-        refuse_without(inventory.credentials_path, wanted)
-    if found and not found.begun:
-        credentials = complete(found)
+        raise_if_user_secrets_needed(inventory.credentials_path, wanted)
+    if found and not found.has_only_backup_secrets:
+        credentials = complete_credentials(found)
     else:
         given = found.values if found else {}
         credentials = generate(cluster.superuser, cluster.app_user, wanted, given)
-    pki = pki_of(inventory, early=early, renew=options.renew_tls, lenient=lenient)
+    pki = pki_for_inventory(inventory, early=early, renew=options.renew_tls, lenient=lenient)
     context = Context(
         inventory,
         credentials,
@@ -304,43 +322,48 @@ def _read(
     return with_unfinished_rotation(context, found), found
 
 
-def _demand(context: Context, found: Found | None) -> None:
-    if found is None or found.missing:
-        what = f"{', '.join(found.missing)} missing" if found else "no such file"
+def _require_complete_credentials(context: Context, found: ParsedCredentialsFile | None) -> None:
+    if found is None or found.missing_names:
+        what = f"{', '.join(found.missing_names)} missing" if found else "no such file"
         raise CredentialsError(f"{context.inventory.credentials_path}: {what}", hint="run kbpg step 00 first")
 
 
-def _from_hosts(
-    context: Context, found: Found, hosts: Mapping[str, Writer], redactor: Redactor, *, strict: bool
-) -> tuple[Context, Found]:
+def _read_missing_passwords_from_hosts(
+    context: Context,
+    found: ParsedCredentialsFile,
+    hosts: Mapping[str, Writer],
+    redactor: Redactor,
+    *,
+    strict: bool,
+) -> tuple[Context, ParsedCredentialsFile]:
     """Return the context and file with missing passwords filled in from the hosts. Raises `CredentialsError`."""
     from kbpg.operations.password_adoption import (
-        completed,
-        take_over,  # seldom needed
+        read_passwords_from_hosts,  # seldom needed
+        with_adopted_passwords,
     )
 
-    taken = take_over(context.inventory, hosts)
+    taken = read_passwords_from_hosts(context.inventory, hosts)
     redactor.add(taken.seen)
-    whole = completed(found, taken, strict=strict)
-    credentials = complete(whole)
+    whole = with_adopted_passwords(found, taken, strict=strict)
+    credentials = complete_credentials(whole)
     redactor.add(all_secrets(credentials))
     return replace(context, credentials=credentials), whole
 
 
 @dataclass(frozen=True)
-class Talk:
+class UserInteraction:
     """Callbacks for interacting with the user.
 
     `ask` confirms an unknown host key; without it, the key is rejected unless the options allow it. An `Asking` also
     prompts for the sudo password. `tell` receives warnings for the user, and `watcher` every command.
     """
 
-    ask: Ask | None = None
+    ask: YesNoPrompt | None = None
     tell: Callable[[str], None] = lambda text: None
-    watcher: Watcher | None = None
+    watcher: CommandWatcher | None = None
 
 
-SILENT = Talk()
+NO_INTERACTION = UserInteraction()
 """No prompts and no output."""
 
 
@@ -348,14 +371,14 @@ SILENT = Talk()
 def open_session(
     options: Options,
     doing: str,
-    needs: Needs,
-    talk: Talk = SILENT,
+    needs: SessionRequirements,
+    talk: UserInteraction = NO_INTERACTION,
     *,
     only: Collection[str] = (),
     connected: Callable[[Context, Writer], object] = lambda context, host: None,
-    besides: Besides = lambda context, hosts, controller: (),
+    besides: OtherProblemsCallback = lambda context, hosts, controller: (),
     ahead: Callable[[Context], object] = lambda context: None,
-    first: Callable[[Context], ByHost] = lambda context: {},
+    first: Callable[[Context], FactsByHost] = lambda context: {},
 ) -> Iterator[Session]:
     """Open a session that meets `needs`; `doing` names the command to anyone who finds the cluster locked.
 
@@ -372,26 +395,28 @@ def open_session(
 
     Raises `InputError` before any connection is opened, and afterwards `KbpgError` with every host's problem.
     """
-    context, found = _read(options, early=needs.renewing, lenient=needs.lenient, salvaging=needs.salvaging)
+    context, found = _load_inventory_and_credentials(
+        options, early=needs.renewing, lenient=needs.lenient, salvaging=needs.salvaging
+    )
     for note in context.pki.notes:
         talk.tell(note)
     left = unfinished(context, options, needs)
     for work in left.values():
-        _heed(work, needs, talk.tell)
-    if needs.credentials_exist and (found is None or found.begun):
-        _demand(context, found)
+        _report_or_refuse_unfinished(work, needs, talk.tell)
+    if needs.credentials_exist and (found is None or found.has_only_backup_secrets):
+        _require_complete_credentials(context, found)
     with ExitStack() as stack:
-        redactor = Redactor.of(context)
-        about = author(options.words, options.inventory)
-        journal = stack.enter_context(Journal(options.journal, doing, redactor, about))
+        redactor = Redactor.from_context(context)
+        about = run_metadata(options.words, options.inventory_path)
+        journal = stack.enter_context(Journal(options.journal_directory, doing, redactor, about))
         options.mask = journal.mask
-        options.passwords.learnt_by(redactor.add)
+        options.passwords.set_mask_callback(redactor.add)
         options.journals.append(journal)
-        recorder = _Watched(journal, talk.watcher) if talk.watcher else journal
-        opening = Opening(context, options, recorder, talk.tell)
+        recorder = _WatchingRecorder(journal, talk.watcher) if talk.watcher else journal
+        opening = OpeningSession(context, options, recorder, talk.tell)
         for work in left.values() if needs.lock else ():
-            work.prepare(opening)
-        getting_ready = _get_ready(functools.partial(ahead, context))
+            work.prepare_before_connecting(opening)
+        getting_ready = _start_preload_thread(functools.partial(ahead, context))
         hosts, unreachable = connect_all(
             context.inventory,
             options,
@@ -401,40 +426,42 @@ def open_session(
             only,
             functools.partial(connected, context),
         )
-        stack.enter_context(interruptible(list(hosts.values())))
+        stack.enter_context(close_on_interrupt(list(hosts.values())))
         if unreachable and not needs.partial:
             getting_ready.join()
             others = functools.partial(besides, context, hosts, LocalHost(recorder))
-            refuse(unreachable, options.limit, others)
-        noted, known = list[Operation](), Knowledge()
+            raise_if_unreachable(unreachable, options.limit, others)
+        noted, known = list[InterruptibleOperation](), FactStore()
         if needs.lock:
-            stack.enter_context(_locked(hosts.values(), doing))
-            noted = noted_on_hosts(context, hosts, known, first(context))
+            stack.enter_context(_acquire_cluster_lock(hosts.values(), doing))
+            noted = find_interrupted_on_hosts(context, hosts, known, first(context))
         getting_ready.join()
         if needs.lock:
-            left |= _ask_modules(noted, context, options)
-            for operation in OPERATIONS:
+            left |= _load_unfinished_work(noted, context, options)
+            for operation in INTERRUPTIBLE_OPERATIONS:
                 if operation in left:
-                    left[operation].end(replace(opening, hosts=hosts))
+                    left[operation].finish(replace(opening, hosts=hosts))
         unknown = None
-        if found and found.missing and not found.begun:
-            context, whole = _from_hosts(context, found, hosts, redactor, strict=needs.lock)
-            unknown = whole.missing
+        if found and found.missing_names and not found.has_only_backup_secrets:
+            context, whole = _read_missing_passwords_from_hosts(
+                context, found, hosts, redactor, strict=needs.lock
+            )
+            unknown = whole.missing_names
             if needs.credentials_exist and needs.lock:  # read-only commands can do without a password
-                _demand(context, whole)
+                _require_complete_credentials(context, whole)
         controller = LocalHost(recorder)
         try:
             yield Session(
                 context, found, hosts, controller, recorder, unreachable, unknown, redactor.add, known
             )
         except HostError as error:
-            ended = lost(error, hosts)
+            ended = underlying_connection_error(error, hosts)
             if ended is None:
                 raise
             raise ended from error
 
 
-def _get_ready(ahead: Callable[[], object]) -> threading.Thread:
+def _start_preload_thread(ahead: Callable[[], object]) -> threading.Thread:
     """Start and return a thread that imports psycopg and then calls `ahead`.
 
     No other thread may import psycopg until it finishes: Python fails if one thread imports a package while another
@@ -442,50 +469,50 @@ def _get_ready(ahead: Callable[[], object]) -> threading.Thread:
     """
     importlib.import_module("kbpg.hosts.ssh")  # needed before any connection can start
 
-    def load() -> None:
+    def preload() -> None:
         with contextlib.suppress(Exception):  # raised again where it is needed
             importlib.import_module("psycopg")
             ahead()
 
-    thread = threading.Thread(target=load, name="get ready", daemon=True)
+    thread = threading.Thread(target=preload, name="get ready", daemon=True)
     thread.start()
     return thread
 
 
-def _locked(hosts: Iterable[SshHost], doing: str) -> AbstractContextManager[None]:
-    from kbpg.engine.lock import Locks
+def _acquire_cluster_lock(hosts: Iterable[SshHost], doing: str) -> AbstractContextManager[None]:
+    from kbpg.engine.lock import HostLocks
 
-    return Locks.acquire(hosts, who=f"{user()}@{socket.gethostname()}", doing=doing)
+    return HostLocks.acquire(hosts, who=f"{current_username()}@{socket.gethostname()}", doing=doing)
 
 
 @contextlib.contextmanager
-def interruptible(hosts: Sequence[Closable]) -> Iterator[None]:
+def close_on_interrupt(hosts: Sequence[Closable]) -> Iterator[None]:
     """Close the connections on Ctrl-C, so that threads waiting for a host finish and kbpg can exit."""
 
-    def close() -> None:
+    def close_connections() -> None:
         for host in hosts:
             host.close()
 
-    def interrupt(signum: int, frame: object) -> None:
+    def handle_sigint(signum: int, frame: object) -> None:
         # In a thread: the interrupted one may hold a lock that closing needs
-        threading.Thread(target=close, daemon=True).start()
+        threading.Thread(target=close_connections, daemon=True).start()
         signal.signal(signal.SIGINT, signal.default_int_handler)
         raise KeyboardInterrupt
 
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    before = signal.signal(signal.SIGINT, interrupt)
+    before = signal.signal(signal.SIGINT, handle_sigint)
     try:
         yield
     finally:
         signal.signal(signal.SIGINT, before)
 
 
-class _Watched:
+class _WatchingRecorder:
     """A recorder that also passes each command to a watcher (`-v`)."""
 
-    def __init__(self, journal: Recorder, watcher: Watcher) -> None:
+    def __init__(self, journal: Recorder, watcher: CommandWatcher) -> None:
         self._journal = journal
         self._watcher = watcher
 
@@ -500,7 +527,7 @@ class _Watched:
         received: int = 0,
     ) -> None:
         self._journal.record(host, command, status=status, seconds=seconds, sent=sent, received=received)
-        self._watcher.command(host, self._journal.mask(shlex.join(command)), status, seconds)
+        self._watcher.report_command(host, self._journal.mask(shlex.join(command)), status, seconds)
 
     def mask(self, text: str) -> str:
         return self._journal.mask(text)

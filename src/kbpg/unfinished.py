@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True)
-class Opening:
+class OpeningSession:
     """A session that is being opened; it holds the lock once it has `hosts`. `say` shows a message to the user."""
 
     context: Context
@@ -30,7 +30,7 @@ class Opening:
 
 
 @dataclass(frozen=True)
-class Unfinished:
+class UnfinishedWork:
     """The unfinished work of one operation.
 
     `text` describes it and how to finish it. `refusal` is raised by commands that make changes until the user has
@@ -40,8 +40,8 @@ class Unfinished:
     text: str = ""
     refusal: KbpgError | None = None
 
-    def prepare(self, opening: Opening) -> None:
+    def prepare_before_connecting(self, opening: OpeningSession) -> None:
         """Do what must be done before any host is connected. Raises `KbpgError`."""
 
-    def end(self, opening: Opening) -> None:
+    def finish(self, opening: OpeningSession) -> None:
         """Finish the work; the hosts are connected and locked. Raises `KbpgError` if the command cannot proceed."""

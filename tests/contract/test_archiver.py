@@ -49,7 +49,7 @@ def standby():
 
 def test_hanging_failing_and_working_after_a_promotion(standby):
     connection, data = standby
-    login = context().superuser()
+    login = context().superuser_login()
 
     def ask(kind):
         fact = kind(login)

@@ -14,7 +14,7 @@ import pytest
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.waiting import HANG_TIMEOUT
 
-from kbpg.engine.lock import Locks
+from kbpg.engine.lock import HostLocks
 from kbpg.errors import CommandFailed, LockHeld
 from kbpg.hosts.host import Output, Writer
 from kbpg.hosts.ssh import SshHost, connect
@@ -96,7 +96,7 @@ def hosts(kind: str, request: pytest.FixtureRequest) -> Iterator[tuple[Any, Any]
 
         inventory = load(request.getfixturevalue("lab_inventory"))
         host = inventory.hosts[-1]
-        settings, name, address = inventory.ssh_for(host), host.name, str(host.address)
+        settings, name, address = inventory.ssh_settings_for(host), host.name, str(host.address)
     with connect(name, address, settings) as first, connect(name, address, settings) as second:
         yield first, second
 
@@ -261,7 +261,7 @@ def _shout(server: socket.socket) -> None:
 
 
 def test_dial_opens_a_stream_to_a_port_of_the_host(host: Writer, service: int) -> None:
-    with host.dial(service) as stream:
+    with host.open_tcp(service) as stream:
         stream.sendall(b"hello")
         stream.shutdown(socket.SHUT_WR)
         assert stream.makefile("rb").read() == b"HELLO"
@@ -269,11 +269,11 @@ def test_dial_opens_a_stream_to_a_port_of_the_host(host: Writer, service: int) -
 
 def test_dial_where_nobody_listens_is_refused(host: Writer) -> None:
     with pytest.raises(ConnectionRefusedError):
-        host.dial(1)
+        host.open_tcp(1)
 
 
 def test_forward_passes_connections_on(host: Writer, service: int) -> None:
-    with host.forward(service) as port:
+    with host.forward_port(service) as port:
         for word in (b"one", b"two"):
             with socket.create_connection(("127.0.0.1", port), timeout=HANG_TIMEOUT) as stream:
                 stream.sendall(word)
@@ -285,7 +285,7 @@ def test_forward_passes_connections_on(host: Writer, service: int) -> None:
 def test_forward_to_where_nobody_listens_closes_the_connection(host: Writer) -> None:
     # Around both: the reset may come before the connection is made
     with (
-        host.forward(1) as port,
+        host.forward_port(1) as port,
         pytest.raises(ConnectionResetError),
         socket.create_connection(("127.0.0.1", port), timeout=HANG_TIMEOUT) as stream,
     ):
@@ -294,14 +294,14 @@ def test_forward_to_where_nobody_listens_closes_the_connection(host: Writer) -> 
 
 def test_the_lock_is_had_by_one_at_a_time(hosts: tuple[Any, Any], place: str) -> None:
     first, second = hosts
-    with Locks.acquire([first], who="root@one", doing="apply-all", directory=place):
-        assert not first.lock_lost()
-        with pytest.raises(LockHeld), Locks.acquire([second], who="b", doing="c", directory=place):
+    with HostLocks.acquire([first], who="root@one", doing="apply-all", directory=place):
+        assert not first.has_lost_lock()
+        with pytest.raises(LockHeld), HostLocks.acquire([second], who="b", doing="c", directory=place):
             pytest.fail("two have the lock")
-    with Locks.acquire([second], who="root@two", doing="step 03", directory=place):
+    with HostLocks.acquire([second], who="root@two", doing="step 03", directory=place):
         assert second.guard is not None
     assert second.guard is None
-    assert not second.lock_lost()
+    assert not second.has_lost_lock()
 
 
 def test_the_real_host_is_an_ssh_host(hosts: tuple[Any, Any], kind: str) -> None:

@@ -121,13 +121,13 @@ def bring(app: Servers, monkeypatch: pytest.MonkeyPatch) -> Callable[..., dict[s
     monkeypatch.setenv("PATH", str(app.programs), prepend=":")
     monkeypatch.setattr(instance, "SOCKET", app.copy)
     monkeypatch.setattr(host, "settings", lambda: SETTINGS)
-    monkeypatch.setattr(cluster, "environment", lambda: dict(os.environ))
+    monkeypatch.setattr(cluster, "libpq_environment", lambda: dict(os.environ))
 
     def restore(part: str) -> dict[str, Any]:
         copy, selection = instance.Instance(app.copy), partial.Selection("app", part, TARGET)
-        partial.check(copy, selection, str(app.living))
-        partial.rename(copy, selection)
-        return partial.load(copy, selection, str(app.living))
+        partial.check_selection_can_be_loaded(copy, selection, str(app.living))
+        partial.rename_selection_in_copy(copy, selection)
+        return partial.load_selection_into_primary(copy, selection, str(app.living))
 
     return restore
 

@@ -267,7 +267,7 @@ def test_a_stream_may_be_left_early(host: SshHost) -> None:
 def test_a_file_that_does_not_arrive_whole_changes_nothing(host: SshHost, tmp_path: Path) -> None:
     target = tmp_path / "file"
     target.write_text("old")
-    argv = atomic.write_command(str(target), size=10, owner="0:0", mode=0o600)
+    argv = atomic.atomic_write_command(str(target), size=10, owner="0:0", mode=0o600)
     output = host.run(argv, stdin=b"half", check=False)
     assert (output.status, output.stderr) == (1, "the content did not arrive whole\n")
     assert target.read_text() == "old"
@@ -335,7 +335,7 @@ def test_http_through_a_stream(host: SshHost) -> None:
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
         client = http.client.HTTPConnection("127.0.0.1", server.server_port)
-        client.sock = host.dial(server.server_port)
+        client.sock = host.open_tcp(server.server_port)
         client.request("GET", "/patroni", headers={"Connection": "close"})
         response = client.getresponse()
         client.close()
@@ -347,7 +347,7 @@ def test_http_through_a_stream(host: SshHost) -> None:
 def test_a_stream_times_out(host: SshHost, sshd: Sshd) -> None:
     with (
         socket.create_server(("127.0.0.1", 0)) as silent,
-        host.dial(silent.getsockname()[1], timeout=0.2) as stream,
+        host.open_tcp(silent.getsockname()[1], timeout=0.2) as stream,
         pytest.raises(TimeoutError),
     ):
         stream.recv(1)
@@ -360,7 +360,7 @@ def test_a_host_that_forbids_forwarding_is_named(tmp_path: Path, sshd: Sshd) -> 
             connect("db-1", "127.0.0.1", strict.settings, accept_new=True) as host,
             pytest.raises(HostError) as caught,
         ):
-            host.dial(strict.port)
+            host.open_tcp(strict.port)
         assert caught.value.lines() == [
             "db-1: sshd forbids forwarded connections",
             "hint: set `AllowTcpForwarding yes` in its sshd_config",
@@ -395,7 +395,7 @@ def test_nothing_follows_the_end_of_a_channel(host: SshHost, late: str, *, next_
     transport: Any = host._link.transport
     gate = transport.clear_to_send = Gate(transport.clear_to_send)
     with socket.create_server(("127.0.0.1", 0)) as server:
-        stream = host.dial(server.getsockname()[1])
+        stream = host.open_tcp(server.getsockname()[1])
         peer, _ = server.accept()
         send = {
             "the end of input": lambda: stream.shutdown(socket.SHUT_WR),
@@ -435,7 +435,7 @@ def test_a_killed_session_is_noticed_at_once(blocker: Blocker, new_sshd: Sshd) -
         assert not host.alive
         for attempt in (
             lambda: host.run(["true"]),
-            lambda: host.dial(1),
+            lambda: host.open_tcp(1),
             lambda: host.read([Ask("a", "true")]),
         ):
             with pytest.raises(ConnectionLost):
@@ -488,7 +488,7 @@ def test_a_stream_that_ends_with_its_connection_is_not_taken_for_its_service(
         connect("db-1", "127.0.0.1", new_sshd.settings, accept_new=True) as host,
     ):
         session = new_sshd.session()
-        stream = host.dial(server.getsockname()[1])
+        stream = host.open_tcp(server.getsockname()[1])
         os.kill(session, signal.SIGKILL)
         assert stream.recv(1) == b""
         lost = host.connection_error()
@@ -501,7 +501,7 @@ def test_a_connection_that_dies_under_a_message_is_no_traceback(new_sshd: Sshd) 
     with connect("db-1", "127.0.0.1", new_sshd.settings, accept_new=True) as host:
         transport: Any = host._link.transport
         with socket.create_server(("127.0.0.1", 0)) as server:
-            stream = host.dial(server.getsockname()[1])
+            stream = host.open_tcp(server.getsockname()[1])
 
             died = threading.Event()
 
@@ -517,16 +517,16 @@ def test_a_connection_that_dies_under_a_message_is_no_traceback(new_sshd: Sshd) 
 
 
 def test_a_dead_host_is_noticed(new_sshd: Sshd, clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
-    ping, stopped = connection.SshTransport._ping, threading.Event()
+    ping, stopped = connection.SshTransport._send_keepalive_or_disconnect, threading.Event()
 
     def ping_every_second(transport: connection.SshTransport) -> None:
         if stopped.is_set():
             ping(transport)
             clock.sleep(1)
 
-    monkeypatch.setattr(connection.SshTransport, "_ping", ping_every_second)
-    monkeypatch.setattr(connection, "PING_AFTER", 0.1)
-    monkeypatch.setattr(connection, "DEAD_AFTER", 3)
+    monkeypatch.setattr(connection.SshTransport, "_send_keepalive_or_disconnect", ping_every_second)
+    monkeypatch.setattr(connection, "KEEPALIVE_INTERVAL", 0.1)
+    monkeypatch.setattr(connection, "DEAD_PEER_TIMEOUT", 3)
     with connect("db-1", "127.0.0.1", new_sshd.settings, accept_new=True) as host:
         session = new_sshd.session()
         host.run(["true"])
@@ -544,17 +544,17 @@ def test_a_dead_host_is_noticed(new_sshd: Sshd, clock: Clock, monkeypatch: pytes
 def test_a_silent_command_is_not_a_dead_host(
     sshd: Sshd, blocker: Blocker, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ping, silence = connection.SshTransport._ping, 3 * connection.DEAD_AFTER
+    ping, silence = connection.SshTransport._send_keepalive_or_disconnect, 3 * connection.DEAD_PEER_TIMEOUT
 
     def ping_after_long_silence(transport: connection.SshTransport) -> None:
         if clock.now >= silence:
             blocker.release()
         elif blocker.started.exists() and transport.packetizer.waiting_since is None:
-            clock.sleep(connection.DEAD_AFTER)
+            clock.sleep(connection.DEAD_PEER_TIMEOUT)
         ping(transport)
 
-    monkeypatch.setattr(connection.SshTransport, "_ping", ping_after_long_silence)
-    monkeypatch.setattr(connection, "PING_AFTER", 0.1)
+    monkeypatch.setattr(connection.SshTransport, "_send_keepalive_or_disconnect", ping_after_long_silence)
+    monkeypatch.setattr(connection, "KEEPALIVE_INTERVAL", 0.1)
     with connect("db-1", "127.0.0.1", sshd.settings) as host:
         assert host.run([blocker.command], timeout=2 * silence).ok
     assert clock.now == silence
@@ -575,18 +575,18 @@ def test_nothing_is_left_behind(sshd: Sshd) -> None:
     with connect("db-1", "127.0.0.1", sshd.settings) as host:
         host.run(["cat"], stdin=(b"x" for _ in range(10)))
         with (
-            host.forward(sshd.port) as port,
+            host.forward_port(sshd.port) as port,
             socket.create_connection(("127.0.0.1", port), timeout=HANG_TIMEOUT) as stream,
         ):
             assert stream.recv(4) == b"SSH-"
-        host.dial(sshd.port).close()
+        host.open_tcp(sshd.port).close()
     until(lambda: set(threading.enumerate()) <= threads, "the threads to exit")
     assert descriptors() == before
 
 
 def test_what_is_held_may_say_a_last_word(host: SshHost) -> None:
     script = "echo mark:first; dd bs=1 count=1 2>/dev/null; cat; echo; echo last; echo aside >&2"
-    held = host.hold(["sh", "-c", script], shown="hold", marker="mark:", timeout=HANG_TIMEOUT)
+    held = host.start_background(["sh", "-c", script], shown="hold", marker="mark:", timeout=HANG_TIMEOUT)
     assert held.answer == "first"
     assert held.send(b"x")
     assert held.release(HANG_TIMEOUT) == "x\nlast\n"
@@ -596,7 +596,7 @@ def test_what_is_held_may_say_a_last_word(host: SshHost) -> None:
 def test_what_is_held_is_waited_for_as_long_as_was_said(
     host: SshHost, blocker: Blocker, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    held: Any = host.hold(
+    held: Any = host.start_background(
         ["sh", "-c", f"echo mark:; exec {blocker.command}"],
         shown="hold",
         marker="mark:",

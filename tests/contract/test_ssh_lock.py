@@ -14,9 +14,9 @@ import pytest
 from tests.contract.conftest import Sshd
 from tests.worlds.waiting import HANG_TIMEOUT, until
 
-from kbpg.engine.lock import Locks
+from kbpg.engine.lock import HostLocks
 from kbpg.errors import HostError, LockHeld, LockLost
-from kbpg.hosts.host import noted
+from kbpg.hosts.host import journaled_change
 from kbpg.hosts.ssh import SshHost, connect
 
 HOLDER = """
@@ -80,14 +80,14 @@ def end(process: subprocess.Popen[str]) -> None:
 def refusal(host: SshHost, directory: Path) -> LockHeld | None:
     """Return why the lock cannot be had, or None when it can."""
     try:
-        with Locks.acquire([host], who="root@second", doing="plan", directory=str(directory), patience=0):
+        with HostLocks.acquire([host], who="root@second", doing="plan", directory=str(directory), patience=0):
             return None
     except LockHeld as error:
         return error
 
 
 def test_who_has_it_since_when_and_doing_what_is_told(hosts: tuple[SshHost, SshHost], tmp_path: Path) -> None:
-    with Locks.acquire([hosts[0]], who="root@install-01", doing="apply-all", directory=str(tmp_path)):
+    with HostLocks.acquire([hosts[0]], who="root@install-01", doing="apply-all", directory=str(tmp_path)):
         error = refusal(hosts[1], tmp_path)
     holder = dict(line.split(" ", 1) for line in (tmp_path / "kbpg.holder").read_text().splitlines())
     assert error is not None
@@ -98,7 +98,7 @@ def test_who_has_it_since_when_and_doing_what_is_told(hosts: tuple[SshHost, SshH
 
 
 def test_the_lock_files_cannot_be_locked_by_others(hosts: tuple[SshHost, SshHost], tmp_path: Path) -> None:
-    with Locks.acquire([hosts[0]], who="a", doing="b", directory=str(tmp_path)):
+    with HostLocks.acquire([hosts[0]], who="a", doing="b", directory=str(tmp_path)):
         modes = {path.name: path.stat().st_mode & 0o777 for path in tmp_path.glob("kbpg.*")}
     assert modes == {"kbpg.lock": 0o600, "kbpg.commands.lock": 0o600, "kbpg.holder": 0o644}
 
@@ -117,7 +117,7 @@ def test_one_host_that_is_held_lets_go_of_the_others(
         # All are this machine, so the second to come finds the lock taken by the first.
         with (
             pytest.raises(LockHeld),
-            Locks.acquire([first, other], who="a", doing="b", directory=str(tmp_path)),
+            HostLocks.acquire([first, other], who="a", doing="b", directory=str(tmp_path)),
         ):
             pytest.fail("one lock was had twice")
         assert (first.guard, other.guard) == (None, None)
@@ -168,14 +168,14 @@ def test_the_last_command_of_a_killed_controller_is_waited_for(
 def test_a_daemon_that_a_command_started_does_not_keep_it(
     hosts: tuple[SshHost, SshHost], tmp_path: Path
 ) -> None:
-    with Locks.acquire([hosts[0]], who="a", doing="b", directory=str(tmp_path)):
+    with HostLocks.acquire([hosts[0]], who="a", doing="b", directory=str(tmp_path)):
         hosts[0].run(["sh", "-c", "sleep 10 >/dev/null 2>&1 &"])
     assert refusal(hosts[1], tmp_path) is None
 
 
 def test_every_command_keeps_the_second_file_locked(hosts: tuple[SshHost, SshHost], tmp_path: Path) -> None:
     free = ["flock", "--nonblock", "--exclusive", str(tmp_path / "kbpg.commands.lock"), "true"]
-    with Locks.acquire([hosts[0]], who="a", doing="b", directory=str(tmp_path)):
+    with HostLocks.acquire([hosts[0]], who="a", doing="b", directory=str(tmp_path)):
         assert hosts[0].run(free, check=False).status == 1
         told = b"".join(hosts[0].stream(["sh", "-c", '"$@" || echo locked', "sh", *free]))
         assert told == b"locked\n"
@@ -184,15 +184,15 @@ def test_every_command_keeps_the_second_file_locked(hosts: tuple[SshHost, SshHos
 
 
 def test_a_lost_lock_stops_the_next_command(hosts: tuple[SshHost, SshHost], tmp_path: Path) -> None:
-    with Locks.acquire([hosts[0]], who="a", doing="b", directory=str(tmp_path)):
+    with HostLocks.acquire([hosts[0]], who="a", doing="b", directory=str(tmp_path)):
         holder = dict(line.split(" ", 1) for line in (tmp_path / "kbpg.holder").read_text().splitlines())
         os.kill(int(holder["pid"]), signal.SIGTERM)
-        until(hosts[0].lock_lost, "the loss of the lock")
+        until(hosts[0].has_lost_lock, "the loss of the lock")
         with pytest.raises(LockLost, match="db-1: the lock was lost, so `true` was not run"):
             hosts[0].run(["true"])
         with (
             pytest.raises(LockLost, match="so `POST /switchover` was not run"),
-            noted(hosts[0], ("POST", "/switchover")),
+            journaled_change(hosts[0], ("POST", "/switchover")),
         ):
             pytest.fail("it was sent")
-    assert not hosts[0].lock_lost()
+    assert not hosts[0].has_lost_lock()

@@ -11,8 +11,8 @@ import pytest
 from tests.contract.conftest import require_sshd, start_sshd, stop
 from tests.contract.test_ssh_sudo_password import Screen
 
-from kbpg.engine.lock import Locks
-from kbpg.hosts.attached import attached, interact
+from kbpg.engine.lock import HostLocks
+from kbpg.hosts.attached import run_attached, run_in_terminal
 from kbpg.hosts.ssh import SshHost, connect
 
 SHELLS = ("bash", "dash", "zsh", "tcsh", "csh", "fish", "ksh")
@@ -73,9 +73,9 @@ def test_bytes_pass_as_they_are(shell: SshHost, tmp_path: Path) -> None:
 
 
 def test_what_is_held_and_who_is_attached_see_no_greeting(shell: SshHost, tmp_path: Path) -> None:
-    with Locks.acquire([shell], who="root@here", doing="apply-all", directory=str(tmp_path)):
+    with HostLocks.acquire([shell], who="root@here", doing="apply-all", directory=str(tmp_path)):
         assert shell.run(["cat", str(tmp_path / "kbpg.holder")]).stdout.startswith("who root@here\n")
-    with attached(shell, ["cat"], shown=("psql",), stdin=b"select 1\n") as running:
+    with run_attached(shell, ["cat"], shown=("psql",), stdin=b"select 1\n") as running:
         assert list(running.output) == [(1, b"select 1\n")]
     assert running.status == 0
 
@@ -83,7 +83,7 @@ def test_what_is_held_and_who_is_attached_see_no_greeting(shell: SshHost, tmp_pa
 def test_a_person_has_a_terminal(shell: SshHost) -> None:
     screen = Screen()
     script = 'echo ready; read -r line; echo "<$line>"; exit 3'
-    assert interact(shell, ["sh", "-c", script], shown=("psql",), terminal=screen) == 3
+    assert run_in_terminal(shell, ["sh", "-c", script], shown=("psql",), terminal=screen) == 3
     assert b"<typed>" in screen.shown
 
 

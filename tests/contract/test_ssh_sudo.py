@@ -12,7 +12,7 @@ from tests.contract.conftest import Settings, make_key
 from tests.worlds.ports import reserved_port
 from tests.worlds.waiting import HANG_TIMEOUT
 
-from kbpg.engine.lock import Locks
+from kbpg.engine.lock import HostLocks
 from kbpg.errors import AccessDenied, CommandTimeout, Unreachable
 from kbpg.hosts.ssh import SshHost, connect
 
@@ -96,7 +96,7 @@ def test_input_goes_through_sudo(ops: SshHost) -> None:
 
 
 def test_the_lock_is_root_s_too(ops: SshHost) -> None:
-    with Locks.acquire([ops], who="root@here", doing="apply-all"):
+    with HostLocks.acquire([ops], who="root@here", doing="apply-all"):
         assert ops.run(["stat", "-c", "%u", "/run/kbpg.lock"]).stdout == "0\n"
         assert ops.run(["flock", "--nonblock", "/run/kbpg.lock", "true"], check=False).status == 1
     assert ops.run(["flock", "--nonblock", "/run/kbpg.lock", "true"]).ok

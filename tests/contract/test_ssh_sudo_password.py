@@ -19,12 +19,12 @@ from tests.contract.conftest import Settings, make_key, require_sshd, stop, wait
 from tests.worlds.ports import reserved_port
 from tests.worlds.waiting import HANG_TIMEOUT
 
-from kbpg.engine.lock import Locks
+from kbpg.engine.lock import HostLocks
 from kbpg.errors import AccessDenied, CommandFailed, CommandTimeout, HostError
-from kbpg.hosts.attached import attached, interact
+from kbpg.hosts.attached import run_attached, run_in_terminal
 from kbpg.hosts.command import Terminal
 from kbpg.hosts.ssh import SshHost, connect
-from kbpg.prompts import Asking, SudoPasswords
+from kbpg.prompts import Prompter, SudoPasswords
 from kbpg.secret import Secret
 
 PASSWORD = "it's a $ecret \\ wörd"
@@ -130,8 +130,8 @@ class Person:
         return Secret(self.types.pop(0)) if self.types else None
 
     @property
-    def asking(self) -> Asking:
-        return Asking(lambda question: pytest.fail(question), self.secret)
+    def asking(self) -> Prompter:
+        return Prompter(lambda question: pytest.fail(question), self.secret)
 
 
 @dataclass
@@ -212,7 +212,7 @@ def test_failures_and_deadlines_are_those_of_the_command(ops: SshHost) -> None:
 
 
 def test_the_lock_is_root_s_too(ops: SshHost) -> None:
-    with Locks.acquire([ops], who="root@here", doing="apply-all"):
+    with HostLocks.acquire([ops], who="root@here", doing="apply-all"):
         assert ops.run(["stat", "-c", "%u", "/run/kbpg.lock"]).stdout == "0\n"
         assert ops.run(["flock", "--nonblock", "/run/kbpg.lock", "true"], check=False).status == 1
     assert ops.run(["flock", "--nonblock", "/run/kbpg.lock", "true"]).ok
@@ -220,7 +220,7 @@ def test_the_lock_is_root_s_too(ops: SshHost) -> None:
 
 def test_what_is_held_reads_its_input_as_it_comes(ops: SshHost) -> None:
     command = ["sh", "-c", "echo ready $(id -u); read -r line; echo $line >/home/said"]
-    held = ops.hold(command, shown="a test", marker="ready", timeout=HANG_TIMEOUT)
+    held = ops.start_background(command, shown="a test", marker="ready", timeout=HANG_TIMEOUT)
     assert held.answer.strip() == "0"
     assert held.send(b"said\n")
     held.release(HANG_TIMEOUT)
@@ -228,7 +228,7 @@ def test_what_is_held_reads_its_input_as_it_comes(ops: SshHost) -> None:
 
 
 def test_a_person_may_be_attached(ops: SshHost) -> None:
-    with attached(ops, ["sh", "-c", "id -u; cat"], shown=("psql",), stdin=b"select 1\n") as running:
+    with run_attached(ops, ["sh", "-c", "id -u; cat"], shown=("psql",), stdin=b"select 1\n") as running:
         assert b"".join(data for _, data in running.output) == b"0\nselect 1\n"
     assert running.status == 0
 
@@ -239,7 +239,7 @@ class Screen(Terminal):
     def __init__(self) -> None:
         self.shown = b""
 
-    def join(self, channel: Any, link: object) -> None:
+    def relay_to_channel(self, channel: Any, link: object) -> None:
         channel.settimeout(HANG_TIMEOUT)
         while b"ready" not in self.shown:
             self.shown += channel.recv(1000)
@@ -255,7 +255,7 @@ def test_a_terminal_shows_what_is_typed_and_not_the_password(server: Settings, u
     screen = Screen()
     script = 'echo ready; read -r line; echo "<$line>"; stty -a | grep -ow echo; tty; exit 3'
     with reach(server, Person([PASSWORD if user == "ops" else OTHER]), user=user) as host:
-        status = interact(host, ["sh", "-c", script], shown=("psql",), terminal=screen)
+        status = run_in_terminal(host, ["sh", "-c", script], shown=("psql",), terminal=screen)
     words = screen.shown.split()
     own = words[words.index(b"ready") :]
     assert (status, own[:4]) == (3, [b"ready", b"typed", b"<typed>", b"echo"])
@@ -289,7 +289,7 @@ def test_a_sudo_that_swallows_more_than_the_password_is_no_problem(server: Setti
 
 def test_one_answer_does_for_all_hosts_and_for_the_run(server: Settings) -> None:
     person, passwords, learnt = Person([PASSWORD]), SudoPasswords(), []
-    passwords.learnt_by(lambda secrets: learnt.extend(secret.reveal() for secret in secrets))
+    passwords.set_mask_callback(lambda secrets: learnt.extend(secret.reveal() for secret in secrets))
 
     def attempt(number: int) -> str:
         with reach(server, person, passwords, name=f"db-{number}") as host:
@@ -346,7 +346,7 @@ def test_another_user_has_another_password_and_a_lecture_is_no_output(server: Se
 
 def test_a_host_with_another_password_of_the_same_user_is_asked_about(server: Settings) -> None:
     person, passwords = Person([PASSWORD]), SudoPasswords()
-    passwords.taken("ops", Secret("that of another host"))
+    passwords.remember_accepted("ops", Secret("that of another host"))
     reach(server, person, passwords).close()
     assert "another password of ops" in person.asked[0]
 
@@ -386,7 +386,7 @@ def test_a_password_that_is_no_longer_wanted_reaches_no_command(server: Settings
         assert ops.run(["cat"], stdin=b"mine").stdout == "mine"
         screen = Screen()
         script = 'echo ready; read -r line; echo "<$line>"'
-        assert interact(ops, ["sh", "-c", script], shown=("psql",), terminal=screen) == 0
+        assert run_in_terminal(ops, ["sh", "-c", script], shown=("psql",), terminal=screen) == 0
         assert b"<typed>" in screen.shown
         assert b"ecret" not in screen.shown
     finally:

@@ -5,17 +5,17 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from kbpg.credentials.certificates import pki_of
+from kbpg.credentials.certificates import pki_for_inventory
 from kbpg.credentials.model import Credentials
 from kbpg.engine.context import Context
-from kbpg.hosts.trust import DIRECTORY, TlsState
+from kbpg.hosts.trust import TLS_DIRECTORY, TlsState
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Host, Inventory
 from kbpg.resources import firewall
 from kbpg.secret import Secret
 from kbpg.services import patroni, postgres
 from kbpg.services.templates import render
-from kbpg.steps.node import certificate_files
+from kbpg.steps.node import tls_file_contents
 from kbpg.steps.s03_haproxy import SCRIPTS
 
 HERE = Path(__file__).parent
@@ -41,7 +41,7 @@ class Case:
     def files(self) -> dict[str, str]:
         """Return every rendered file by its path below the case's directory."""
         inventory = self.inventory
-        parameters = postgres.parameters(self.memory, self.cores, inventory)
+        parameters = postgres.compute_parameters(self.memory, self.cores, inventory)
         keeper = inventory.repository_host
         common = {
             "inventory": inventory,
@@ -57,7 +57,9 @@ class Case:
             "pgbouncer/Dockerfile": render("pgbouncer/Dockerfile.j2", **common),
             "pgbouncer/userlist.txt": render("pgbouncer/userlist.txt.j2", **common),
             "patroni/bootstrap.yml": render(
-                "patroni/bootstrap.yml.j2", dynamic=patroni.configuration(inventory, parameters), **common
+                "patroni/bootstrap.yml.j2",
+                dynamic=patroni.build_dynamic_config(inventory, parameters),
+                **common,
             ),
             "sql/pgbouncer_auth.sql": render("sql/pgbouncer_auth.sql.j2", **common),
             "sql/pgbouncer_user_lookup.body.sql": render("sql/pgbouncer_user_lookup.body.sql.j2", **common),
@@ -70,18 +72,18 @@ class Case:
                 program, file = name.split("/")
                 found[f"{program}/{host.name}/{file}"] = render(f"{name}.j2", host=host, **common)
         for each in (inventory.db[0], inventory.proxies[0]):
-            found[f"firewall/{each.name}/firewall.nft"] = firewall.rules_file(inventory, each).decode()
-        found[f"firewall/{firewall.UNIT}"] = firewall.unit_file(inventory).decode()
+            found[f"firewall/{each.name}/firewall.nft"] = firewall.render_rules_file(inventory, each).decode()
+        found[f"firewall/{firewall.FIREWALL_UNIT}"] = firewall.render_unit_file(inventory).decode()
         return found
 
 
 def other_files(inventory: Inventory, host: Host, program: str) -> dict[str, str]:
     """Return what `program` reads besides its configuration, by the path in its container; certificates are new."""
-    context = Context(inventory, credentials(PLAIN), pki=pki_of(inventory))
-    found = certificate_files(context, host, bundle=program == "haproxy")
+    context = Context(inventory, credentials(PLAIN), pki=pki_for_inventory(inventory))
+    found = tls_file_contents(context, host, bundle=program == "haproxy")
     names = SCRIPTS if program == "haproxy" else ()
     scripts = {f"/etc/haproxy/{name}": render(f"haproxy/{name}") for name in names}
-    return scripts | {f"/etc/{program}/{DIRECTORY}/{name}": text.decode() for name, text in found.items()}
+    return scripts | {f"/etc/{program}/{TLS_DIRECTORY}/{name}": text.decode() for name, text in found.items()}
 
 
 def credentials(password: str) -> Credentials:

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 
 from tests.worlds.small_cluster import context
 
-from kbpg.lab.images import own_ca_bundle
+from kbpg.lab.images import configured_ca_bundle
 from kbpg.steps.images import PROMETHEUS_IMAGE, prometheus_image
 
 OWNER = 999
@@ -56,11 +56,15 @@ def container(
 def server_image() -> str:
     """Return Prometheus's image; it is built where there is none, as not every lab has a server."""
     if docker("image", "inspect", PROMETHEUS_IMAGE).returncode:
-        bundle = own_ca_bundle()
+        bundle = configured_ca_bundle()
         settings = f"build: {{network: host{f', ca_bundle: {bundle}' if bundle else ''}}}"
         spec = prometheus_image(context(f"{settings}\nmonitoring: {{}}\n"))
         built = subprocess.run(
-            spec.build(), input=spec.context(), capture_output=True, timeout=500, check=False
+            spec.build_command(),
+            input=spec.build_context_tar(),
+            capture_output=True,
+            timeout=500,
+            check=False,
         )
         assert built.returncode == 0, built.stderr.decode()
     return PROMETHEUS_IMAGE

@@ -18,12 +18,12 @@ from tests.worlds.small_cluster import DATABASES, context
 from kbpg.engine import gather
 from kbpg.engine.compare import compare
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Fact, Facts, Knowledge, SqlFact
+from kbpg.engine.facts import Fact, Facts, FactStore, SqlFact
 from kbpg.engine.model import CLUSTER, Site
 from kbpg.hosts import sql
 from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import Login
-from kbpg.resources.databases import OnLeader
+from kbpg.resources.databases import PrimaryResource
 from kbpg.secret import Secret
 from kbpg.services.patroni import NodeFact
 from kbpg.steps import s05_pgvector
@@ -71,7 +71,7 @@ class RealCluster:
         assert reader.name == LEADER
         more.pop("seconds", None)
         with self.connect(
-            login.user, login.database, options=sql._options(**{"pooled": False, **more})
+            login.user, login.database, options=sql._startup_options(**{"pooled": False, **more})
         ) as made:
             yield made
 
@@ -89,9 +89,9 @@ class RealCluster:
         found: dict[str, tuple[str, ...]] = {}
         for stage in s05_pgvector.stages(wanted):
             for placed in stage.items:
-                if not isinstance(placed.resource, OnLeader):
+                if not isinstance(placed.resource, PrimaryResource):
                     continue
-                asked = {LEADER: [fact for _, fact in placed.resource.asks(CLUSTER, wanted)]}
+                asked = {LEADER: [fact for _, fact in placed.resource.required_facts(CLUSTER, wanted)]}
                 knowledge = self._known(asked)
                 compared = compare(placed, Facts(knowledge, CLUSTER))
                 if compared.change is None:
@@ -102,17 +102,19 @@ class RealCluster:
                 assert again.change is None, (placed.resource.id, again.lines)
         return found
 
-    def _known(self, asked: Mapping[str, Sequence[Fact[object]]], into: Knowledge | None = None) -> Knowledge:
-        knowledge = into or Knowledge()
+    def _known(self, asked: Mapping[str, Sequence[Fact[object]]], into: FactStore | None = None) -> FactStore:
+        knowledge = into or FactStore()
         for name in DATABASES:
             role = "primary" if name == LEADER else "replica"
             knowledge.put(name, {NODE.key: NODE.parse(200, {"state": "running", "role": role})})
         for fact in {fact.key: fact for fact in asked[LEADER]}.values():
             if isinstance(fact, SqlFact):
-                knowledge.put(LEADER, gather._sql(self.hosts[LEADER], fact.login, fact.pooled, [fact]))
+                knowledge.put(
+                    LEADER, gather._query_sql_facts(self.hosts[LEADER], fact.login, fact.pooled, [fact])
+                )
         return knowledge
 
-    def _site(self, wanted: Context, knowledge: Knowledge) -> Site:
+    def _site(self, wanted: Context, knowledge: FactStore) -> Site:
         facts = Facts(knowledge, CLUSTER)
         return Site(
             CLUSTER,

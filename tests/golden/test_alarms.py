@@ -10,9 +10,9 @@ import pytest
 from tests.golden.containers import container, docker, server_image
 from tests.worlds.small_cluster import DATABASES, PROXIES, context
 
-from kbpg.monitoring.services.alerts import alarms
-from kbpg.monitoring.services.prometheus import RULES, files
-from kbpg.monitoring.services.scrape_targets import targets
+from kbpg.monitoring.services.alerts import alert_rules
+from kbpg.monitoring.services.prometheus import RULES, render_prometheus_files
+from kbpg.monitoring.services.scrape_targets import list_scrape_targets
 
 CONTEXT = context("backup: {repositories: [{type: host}]}\nmonitoring: {}\n")
 LOOK, LOOKS = 30, 150
@@ -64,7 +64,7 @@ def finding(host: str = "px-1", **labels: str) -> Series:
 def healthy() -> dict[str, str]:
     """Return a cluster in which all is well, and at which kbpg looks all the time."""
     found: dict[str, str] = {}
-    for target in targets(CONTEXT.inventory):
+    for target in list_scrape_targets(CONTEXT.inventory):
         found |= series("up", target.host.name, 1, job=target.job)
     for name in DATABASES:
         found |= member(name, ("L" if name == "db-1" else "R") * LOOKS)
@@ -277,7 +277,10 @@ def case(title: str, differs: Series, fires: Sequence[str] = ()) -> dict[str, ob
 def wrong_with(cases: Iterable[Mapping[str, object]]) -> str:
     """Return what promtool finds wrong with these cases, "" for nothing. It wants a directory to write in."""
     wanted = {"rule_files": [RULES], "evaluation_interval": f"{LOOK}s", "tests": list(cases)}
-    given = {f"/alarms/{RULES}": files(CONTEXT)[RULES].decode(), "/alarms/tests.yml": json.dumps(wanted)}
+    given = {
+        f"/alarms/{RULES}": render_prometheus_files(CONTEXT)[RULES].decode(),
+        "/alarms/tests.yml": json.dumps(wanted),
+    }
     command = ("promtool", "test", "rules", "/alarms/tests.yml")
     with container(server_image(), command, given, "--tmpfs", "/tmp:mode=1777") as name:
         done = docker("start", "-a", name, deadline=500)
@@ -332,4 +335,4 @@ def test_what_users_write_is_shown_as_they_wrote_it() -> None:
 
 def test_every_alarm_has_a_fault_that_fires_it() -> None:
     fired = {each.partition(" ")[0] for _, names in FAULTS.values() for each in names}
-    assert fired == {alarm.name for alarm in alarms(CONTEXT.inventory)}
+    assert fired == {alarm.name for alarm in alert_rules(CONTEXT.inventory)}

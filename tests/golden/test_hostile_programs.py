@@ -29,7 +29,7 @@ from kbpg.credentials.model import Credentials
 from kbpg.health.checks import remedies, replication
 from kbpg.hosts.trust import TlsState
 from kbpg.inventory.model import Inventory
-from kbpg.inventory.types import DRILL_DATABASE, read_name
+from kbpg.inventory.types import DRILL_DATABASE, read_only_database_name
 from kbpg.services import patroni, postgres
 from kbpg.services.templates import haproxy, pgbouncer_ini, render, sql_identifier, sql_literal, userlist
 from kbpg.steps.images import HAPROXY_IMAGE, PATRONI_IMAGE, PGBOUNCER_IMAGE
@@ -234,7 +234,7 @@ def test_pgbouncer_understands_what_the_inventory_says(examples: list[Example]) 
         wanted.add((DRILL_DATABASE, hosts, DRILL_DATABASE, inventory.ports.primary))
         for name in (*inventory.database_names, "postgres"):
             wanted.add((name, hosts, name, inventory.ports.primary))
-            wanted.add((read_name(name), hosts, name, inventory.ports.replicas))
+            wanted.add((read_only_database_name(name), hosts, name, inventory.ports.replicas))
         keys = ("name", "host", "database", "port")
         assert {tuple(row[key] for key in keys) for row in answer["databases"]} == wanted
         limits = {row["name"]: row["max_user_connections"] for row in answer["users"]}
@@ -292,8 +292,8 @@ class Postgresql:
                 (statement,)
                 for name in self.names
                 for statement in (
-                    replication.dropping(name),
-                    f"alter system reset {remedies._parameter(name)}",
+                    replication.drop_slot_sql(name),
+                    f"alter system reset {remedies._quote_parameter_name(name)}",
                 )
             ],
             "role": [
@@ -322,7 +322,7 @@ class Postgresql:
 
 def _role(name: str, password: Any) -> str:
     statement = SQL("CREATE ROLE {} LOGIN PASSWORD {}")
-    return statement.format(Identifier(name), Literal(scram.verifier(password))).as_string(None)
+    return statement.format(Identifier(name), Literal(scram.make_verifier(password))).as_string(None)
 
 
 def _lookup(superuser: str, file: str) -> str:
@@ -410,5 +410,5 @@ def test_postgresql_reads_what_patroni_writes_for_it(examples: list[Example], po
 
 
 def _dynamic(inventory: Inventory) -> dict[str, Any]:
-    parameters = postgres.parameters(hostile_world.MEMORY, hostile_world.CORES, inventory)
-    return patroni.configuration(inventory, parameters)
+    parameters = postgres.compute_parameters(hostile_world.MEMORY, hostile_world.CORES, inventory)
+    return patroni.build_dynamic_config(inventory, parameters)

@@ -12,7 +12,7 @@ from tests.golden.real_cluster import RealCluster, cluster, server
 from kbpg.errors import HostError
 from kbpg.hosts.host import Output
 from kbpg.local import poll
-from kbpg.resources.databases import DISTANCE
+from kbpg.resources.databases import VECTOR_DISTANCE_QUERY
 from kbpg.resources.locales import LocalesFact
 from kbpg.steps.images import PATRONI_IMAGE
 
@@ -195,7 +195,7 @@ def test_settings_hold_for_sessions_that_begin_afterwards(cluster: RealCluster) 
     shown |= {"idle_in_transaction_session_timeout": "10min"}
     for name, value in shown.items():
         assert cluster.execute(f"show {name}", "kb_app", "keybuzz") == [(value,)]
-    assert cluster.execute(" ".join(DISTANCE.split()), "kb_app", "keybuzz") == [("1",)], (
+    assert cluster.execute(" ".join(VECTOR_DISTANCE_QUERY.split()), "kb_app", "keybuzz") == [("1",)], (
         "vectors where no search path leads to them"
     )
     assert cluster.apply(SETTINGS) == {}

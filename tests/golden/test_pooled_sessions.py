@@ -15,7 +15,7 @@ from tests.worlds.small_cluster import context
 
 from kbpg.hosts.trust import TlsState
 from kbpg.local import poll
-from kbpg.resources.userlist import NOBODY
+from kbpg.resources.userlist import UNMATCHABLE_VERIFIER
 from kbpg.services.templates import render
 from kbpg.steps.images import PATRONI_IMAGE, PGBOUNCER_IMAGE
 
@@ -164,5 +164,8 @@ def test_a_role_that_was_in_pgbouncers_file_has_to_stay_in_it(cluster: Cluster) 
         assert pooled.know(verifiers) == {"kb_app": 1, "kb_reader": 1}
         refused = "SASL authentication failed"
         assert pooled.know({"kb_app": verifiers["kb_app"]}) == {"kb_app": 1, "kb_reader": refused}
-        assert pooled.know({**verifiers, "kb_reader": NOBODY}) == {"kb_app": 1, "kb_reader": refused}
+        assert pooled.know({**verifiers, "kb_reader": UNMATCHABLE_VERIFIER}) == {
+            "kb_app": 1,
+            "kb_reader": refused,
+        }
         assert pooled.know(verifiers) == {"kb_app": 1, "kb_reader": 1}

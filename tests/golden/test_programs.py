@@ -97,7 +97,7 @@ def postgres(request: pytest.FixtureRequest) -> Iterator[tuple[Case, str]]:
 
 
 def _parameters(case: Case) -> dict[str, settings_of_postgres.Parameter]:
-    return settings_of_postgres.parameters(case.memory, case.cores, case.inventory)
+    return settings_of_postgres.compute_parameters(case.memory, case.cores, case.inventory)
 
 
 def sql(postgres: tuple[Case, str], text: str) -> str:

@@ -23,7 +23,7 @@ import pytest
 import yaml
 
 from kbpg.inventory.services import DEFAULT_MODE
-from kbpg.services.saved_logs import PREFIX
+from kbpg.services.saved_logs import RETIRED_PREFIX
 
 if TYPE_CHECKING:
     from tests.lab.load import Load
@@ -125,7 +125,7 @@ class Lab:
             (host, line.split()[0].lstrip("/")): line.split(" ", 1)[1]
             for host, text in found.items()
             for line in text.splitlines()
-            if PREFIX not in line  # gone as soon as its log is packed
+            if RETIRED_PREFIX not in line  # gone as soon as its log is packed
         }
 
     def rest(self, host: str, path: str = "/patroni") -> dict[str, Any]:

@@ -17,8 +17,8 @@ import psycopg
 from tests.lab.conftest import DB, Lab
 
 from kbpg.credentials import certificates
-from kbpg.credentials.certificate_store import Names
-from kbpg.credentials.certificates import HOST_USAGES, Purpose
+from kbpg.credentials.certificate_store import SubjectAltNames
+from kbpg.credentials.certificates import HOST_USAGES, CertificateRequirements
 
 PGDATA = "/opt/keybuzz/postgres/data/pgdata"
 HAPROXY_CFG = "/opt/keybuzz/haproxy/haproxy.cfg"
@@ -321,13 +321,13 @@ def soon_expired(lab: Lab) -> str:
     """Replace a proxy's certificate with one that nobody else would issue, and that ends in ten days."""
     host, now = "haproxy-02", datetime.now(UTC)
     key = certificates.new_key()
-    made = certificates.leaf(
+    made = certificates.issue_leaf_certificate(
         key,
         host,
-        Purpose(Names.of([host]), HOST_USAGES),
-        certificates.make_authority(key, "a fault", now),
+        CertificateRequirements(SubjectAltNames.from_strings([host]), HOST_USAGES),
+        certificates.create_ca_certificate(key, "a fault", now),
         key,
-        now + timedelta(days=10, hours=12) + certificates.BACKDATED - certificates.LEAF_LIFE,
+        now + timedelta(days=10, hours=12) + certificates.BACKDATED - certificates.LEAF_LIFETIME,
     )
     pem = certificates.certificate_pem(made).decode()
     lab.sh(

@@ -19,11 +19,17 @@ def everything(settings):
 def expire(lab, name):
     """Replace a certificate, on the controller and on its host, with one that expired yesterday."""
     pki = lab.ca.parent
-    key, ca_key = (certificates.private_key(Secret((pki / f"{n}.key").read_text())) for n in (name, "ca"))
+    key, ca_key = (
+        certificates.parse_private_key(Secret((pki / f"{n}.key").read_text())) for n in (name, "ca")
+    )
     old, ca = (certificates.parse_certificates((pki / f"{n}.crt").read_bytes())[0] for n in (name, "ca"))
-    purpose = certificates.Purpose(certificates.names_in(old), tuple(certificates.usages(old)))
-    issued = datetime.now(UTC) - certificates.LEAF_LIFE - timedelta(days=1)
-    pem = certificates.certificate_pem(certificates.leaf(key, name, purpose, ca, ca_key, issued)).decode()
+    purpose = certificates.CertificateRequirements(
+        certificates.subject_alt_names(old), tuple(certificates.extended_key_usages(old))
+    )
+    issued = datetime.now(UTC) - certificates.LEAF_LIFETIME - timedelta(days=1)
+    pem = certificates.certificate_pem(
+        certificates.issue_leaf_certificate(key, name, purpose, ca, ca_key, issued)
+    ).decode()
     (pki / f"{name}.crt").write_text(pem)
     if name in HOSTS:
         lab.sh(

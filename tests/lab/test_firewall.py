@@ -18,7 +18,7 @@ from tests.lab.conftest import DB, HOSTS, PROXIES, Lab
 from kbpg.inventory.load import load
 from kbpg.lab.docker import NETWORK
 from kbpg.lab.images import HOST_IMAGE
-from kbpg.monitoring.services.scrape_targets import targets as metrics_of
+from kbpg.monitoring.services.scrape_targets import list_scrape_targets as metrics_of
 
 pytestmark = [pytest.mark.lab, pytest.mark.faults]
 
@@ -205,12 +205,24 @@ def test_other_tables_are_left_alone(cluster: Lab) -> None:
 
 def test_rules_that_are_not_confirmed_go_by_themselves(cluster: Lab) -> None:
     """The guard alone, as kbpg arms it, with nobody to confirm."""
-    from kbpg.resources.firewall import _LOAD, GUARD
+    from kbpg.resources.firewall import _LOAD_SCRIPT, GUARD_FILE_PREFIX
 
     inventory = managed(cluster, [])
     cluster.apply(inventory)
     host = "db-slave-02"
-    argv = ["docker", "exec", "-i", f"kbpg-{host}", "sh", "-c", _LOAD, "kbpg-firewall", GUARD, "test", "3"]
+    argv = [
+        "docker",
+        "exec",
+        "-i",
+        f"kbpg-{host}",
+        "sh",
+        "-c",
+        _LOAD_SCRIPT,
+        "kbpg-firewall",
+        GUARD_FILE_PREFIX,
+        "test",
+        "3",
+    ]
     rules = cluster.sh(host, "cat /opt/keybuzz/kbpg/firewall.nft")
     subprocess.run(argv, input=rules.encode(), capture_output=True, timeout=60, check=True)
     assert "dport 7000" in cluster.sh(host, TABLE)

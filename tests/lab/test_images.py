@@ -12,7 +12,7 @@ from tests.lab.load import writing
 from tests.worlds.ports import reserved_port
 
 from kbpg.lab.images import DEBIAN, PGVECTOR, PYTHON
-from kbpg.operations.images import parse_records
+from kbpg.operations.images import parse_dpkg_status
 
 pytestmark = MARKS
 
@@ -153,7 +153,7 @@ def test_images_have_package_records(lab):
         try:
             assert (
                 packages
-                <= parse_records(
+                <= parse_dpkg_status(
                     docker("cp", f"{container}:/var/lib/dpkg/status.d", "-").replace("\0", "\n")
                 ).keys()
             )

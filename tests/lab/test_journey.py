@@ -21,7 +21,7 @@ from tests.lab.faults import psql
 from tests.lab.load import writing
 
 from kbpg.inventory.load import load
-from kbpg.monitoring.services.scrape_targets import targets
+from kbpg.monitoring.services.scrape_targets import list_scrape_targets
 
 pytestmark = [pytest.mark.lab, pytest.mark.journey, pytest.mark.ordered, pytest.mark.timeout(1200)]
 
@@ -179,7 +179,7 @@ def test_prometheus_scrapes_every_target(cluster: Lab) -> None:
         return len(json.loads(cluster.sh(PROXIES[0], f"curl -sf '{url}'"))["data"]["result"])
 
     expected = {
-        "up == 1": len([*targets(load(cluster.inventory))]),
+        "up == 1": len([*list_scrape_targets(load(cluster.inventory))]),
         "pg_up == 1": len(DB),
         "pgbouncer_up == 1": len(PROXIES),
     }

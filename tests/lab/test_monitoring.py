@@ -15,7 +15,7 @@ from tests.lab.conftest import DB, HOSTS, PROXIES, Lab
 
 from kbpg.inventory.load import load
 from kbpg.inventory.types import METRICS_ROLE
-from kbpg.monitoring.services.scrape_targets import Target, targets
+from kbpg.monitoring.services.scrape_targets import Target, list_scrape_targets
 
 pytestmark = [pytest.mark.lab, pytest.mark.faults, pytest.mark.timeout(300)]
 
@@ -66,7 +66,7 @@ def passwords(lab: Lab) -> dict[str, str]:
 
 
 def test_everything_has_metrics_over_tls_and_no_password_in_them(lab: Lab, watched: Path) -> None:
-    found = [*targets(load(watched))]
+    found = [*list_scrape_targets(load(watched))]
     assert {target.job for target in found} == set(TELLS)
     secrets = passwords(lab)
     assert f"POSTGRES_ROLE_{METRICS_ROLE.upper()}_PASS" in secrets
@@ -85,7 +85,9 @@ def test_nothing_is_left_to_do(lab: Lab, watched: Path) -> None:
 def test_a_file_of_metrics_is_passed_on(lab: Lab, watched: Path) -> None:
     file = "/opt/keybuzz/monitoring/metrics/test.prom"
     lab.sh(DB[0], f"echo 'kbpg_test 17' > {file}")
-    (target,) = (each for each in targets(load(watched)) if (each.job, each.host.name) == ("host", DB[0]))
+    (target,) = (
+        each for each in list_scrape_targets(load(watched)) if (each.job, each.host.name) == ("host", DB[0])
+    )
     assert "\nkbpg_test 17\n" in page(lab, target)
     lab.sh(DB[0], f"rm {file}")
 
@@ -114,7 +116,7 @@ def test_the_exporters_follow_a_new_password(lab: Lab, watched: Path) -> None:
     assert [name for name in after if after[name] != before[name]] == [
         f"POSTGRES_ROLE_{METRICS_ROLE.upper()}_PASS"
     ]
-    for target in targets(load(watched)):
+    for target in list_scrape_targets(load(watched)):
         if target.job in ("postgresql", "pgbouncer"):
             assert f"\n{TELLS[target.job]}" in page(lab, target)
     assert lab.kbpg("plan", inventory=watched).code == 0

@@ -16,7 +16,7 @@ from tests.lab.faults_patroni import ask
 from tests.lab.load import Load, Seen, writing
 from tests.plugins.benchmarks import SpeedLimit
 
-from kbpg.cluster.pooler_pause import LONGEST as LONGEST_PAUSE
+from kbpg.cluster.pooler_pause import MAX_PAUSE_SECONDS as LONGEST_PAUSE
 
 pytestmark = pytest.mark.lab
 

@@ -14,7 +14,7 @@ from tests.lab.conftest import DB, KBPG, Lab
 from tests.lab.faults import psql
 
 from kbpg.lab.docker import inspect
-from kbpg.lab.standin_postgresql import PG16_11, PG16_14, Recipe, build_pgvector
+from kbpg.lab.standin_postgresql import PG16_11, PG16_14, ImageVersions, build_pgvector_image
 
 pytestmark = [pytest.mark.lab, pytest.mark.faults]
 
@@ -22,11 +22,11 @@ ROWS = 3000
 PLUGINS = "pgoutput, test_decoding, wal2json"
 
 
-def versioned(lab: Lab, recipe: Recipe, name: str, **parameters: Any) -> Path:
+def versioned(lab: Lab, recipe: ImageVersions, name: str, **parameters: Any) -> Path:
     """Return the lab's inventory with another pgvector, whose image is there or is built."""
     image = f"pgvector/pgvector:{recipe.pgvector}-pg16-trixie"
     if not inspect("image", image):
-        build_pgvector(image, recipe)
+        build_pgvector_image(image, recipe)
 
     def change(settings: dict[str, Any]) -> None:
         settings["versions"] = {**(settings.get("versions") or {}), "pgvector": recipe.pgvector}

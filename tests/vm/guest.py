@@ -6,8 +6,8 @@ from pathlib import Path
 
 from tests.lab.conftest import Lab
 
-from kbpg.lab.docker import LABEL, NETWORK, PREFIX, ROLE_LABEL, build, docker, lab_id
-from kbpg.lab.lab import KEY
+from kbpg.lab.docker import LABEL, NETWORK, PREFIX, ROLE_LABEL, build_image, docker, lab_id
+from kbpg.lab.lab import SSH_KEY_FILE
 
 IMAGE = "kbpg-lab-vm"
 CONTAINER = f"{PREFIX}vm"
@@ -25,9 +25,9 @@ class Guest:
 
     def create(self):
         context = Path(__file__).parent / "image"
-        build(context, context / "Dockerfile", IMAGE, network="host")
+        build_image(context, context / "Dockerfile", IMAGE, network="host")
         labels = [f"--label={LABEL}={lab_id(self.directory)}", f"--label={ROLE_LABEL}=extra"]
-        key = (self.directory / f"{KEY}.pub").read_text().strip()
+        key = (self.directory / f"{SSH_KEY_FILE}.pub").read_text().strip()
         options = ["--name", CONTAINER, "--network", NETWORK, "--ip", self.address, "--cap-add=NET_ADMIN"]
         docker(
             "run",
@@ -54,7 +54,15 @@ class Guest:
 
     def sh(self, script, *, check=True, timeout=300):
         options = [f"-oUserKnownHostsFile={self.known_hosts}", "-oBatchMode=yes", "-oConnectTimeout=20"]
-        argv = ["ssh", "-F/dev/null", "-i", self.directory / KEY, *options, f"root@{self.address}", script]
+        argv = [
+            "ssh",
+            "-F/dev/null",
+            "-i",
+            self.directory / SSH_KEY_FILE,
+            *options,
+            f"root@{self.address}",
+            script,
+        ]
         done = subprocess.run(argv, input="", capture_output=True, text=True, timeout=timeout, check=False)
         assert not check or done.returncode == 0, f"{script}: {done.stdout}{done.stderr}"
         return done.stdout.strip()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kbpg.credentials.certificate_store import Leaf, Pki
+from kbpg.credentials.certificate_store import LeafCertificate, Pki
 from kbpg.inventory.model import Inventory
 from kbpg.secret import Secret
 
@@ -17,8 +17,8 @@ def placeholders(inventory: Inventory) -> Pki:
     )
 
 
-def _leaf(name: str) -> Leaf:
-    return Leaf(_certificate(name), Secret(_key(name)))
+def _leaf(name: str) -> LeafCertificate:
+    return LeafCertificate(_certificate(name), Secret(_key(name)))
 
 
 def _certificate(name: str) -> bytes:

@@ -18,13 +18,13 @@ from typing import Any
 from tests.worlds.fake_host import Answer, FakeDirectory, FakeHost, UnknownToFake
 
 from kbpg.backup.services.backup_state import BackupStateFact
-from kbpg.backup.services.pgbackrest import CONFIGURATION, SecretsFact
+from kbpg.backup.services.pgbackrest import CONFIG_FILE, SecretsFact
 from kbpg.hosts.host import Output
 from kbpg.resources.container import MemoryCgroupFact
 from kbpg.resources.files import DirectoryFact
 from kbpg.resources.userlist import Userlist, UserlistFact
 from kbpg.services.docker import ContainersFact, ImagesFact
-from kbpg.services.files import RUN_KEY, FileFact
+from kbpg.services.files import SECRET_DIGEST_KEY, FileFact
 from kbpg.services.machine import SystemFact
 
 REPEATED = ("label", "security-opt", "log-opt", "tmpfs", "volume", "ulimit", "cap-drop", "cap-add")
@@ -193,13 +193,13 @@ def _file(host: FakeHost, question: FileFact) -> Output:
     found = host.files.get(question.path)
     if found is None:
         return Output(44, "")
-    digest = hashlib.sha256(RUN_KEY.encode() + found.content).hexdigest()
+    digest = hashlib.sha256(SECRET_DIGEST_KEY.encode() + found.content).hexdigest()
     shown = f"{digest}  -\n" if question.secret else found.content.decode()
     return Output(0, f"{found.owner} {found.mode:o}\n{shown}")
 
 
 def _secrets_of_backups(host: FakeHost, question: SecretsFact) -> Output:
-    found = host.files.get(f"{question.base}/backup/{CONFIGURATION}")
+    found = host.files.get(f"{question.base}/backup/{CONFIG_FILE}")
     return Output(0, found.content.decode()) if found else Output(44, "")
 
 

@@ -15,9 +15,9 @@ from pathlib import PurePosixPath
 from typing import Any
 
 from kbpg.errors import CommandFailed, HostError
-from kbpg.hosts.host import DEFAULT_TIMEOUT, RELEASE_TIMEOUT, Output, Question, Writer
+from kbpg.hosts.host import DEFAULT_TIMEOUT, RELEASE_TIMEOUT, Output, ShellQuery, Writer
 from kbpg.hosts.settings import HeldLock
-from kbpg.hosts.tunnel import Forward
+from kbpg.hosts.tunnel import PortForward
 
 Program = Callable[["FakeHost", Sequence[str], bytes], Output]
 """What stands for a program: gets the host, its arguments without its name, and its whole standard input."""
@@ -100,7 +100,7 @@ class FakeHost(Writer):
     ended: HostError | None = None
 
     def read(
-        self, questions: Iterable[Question], *, timeout: float = DEFAULT_TIMEOUT
+        self, questions: Iterable[ShellQuery], *, timeout: float = DEFAULT_TIMEOUT
     ) -> Mapping[str, Output]:
         """Answer each question by its type. Raises `UnknownToFake`, and `ValueError` for one key twice."""
         answered: dict[str, Output] = {}
@@ -113,24 +113,24 @@ class FakeHost(Writer):
             answered[question.key] = answer(self, question)
         return answered
 
-    def dial(self, port: int, *, address: str | None = None, timeout: float = 5.0) -> socket.socket:
+    def open_tcp(self, port: int, *, address: str | None = None, timeout: float = 5.0) -> socket.socket:
         """Connect to the listener that stands for the port. Raises `ConnectionRefusedError` without one."""
         place = self.services.get((address or self.address, port))
         if place is None:
             raise ConnectionRefusedError(f"{self.name}: nothing answers on {address or self.address}:{port}")
         return socket.create_connection(place, timeout=timeout)
 
-    def forward(self, port: int, *, address: str | None = None) -> AbstractContextManager[int]:
+    def forward_port(self, port: int, *, address: str | None = None) -> AbstractContextManager[int]:
         """Listen on a free port of 127.0.0.1 and pass connections on, as `dial` would."""
 
         def dial() -> socket.socket:
-            stream = self.dial(port, address=address)
+            stream = self.open_tcp(port, address=address)
             stream.settimeout(None)
             return stream
 
-        return Forward(dial)
+        return PortForward(dial)
 
-    def lock_lost(self) -> bool:
+    def has_lost_lock(self) -> bool:
         """Return whether the guard is gone."""
         guard = self.guard
         return guard is not None and not guard.alive
@@ -170,7 +170,7 @@ class FakeHost(Writer):
             raise CommandFailed(self.name, shlex.join(shown), 1, f"{path}: no such directory, or it is one")
         self.files[path] = FakeFile(content, owner, mode)
 
-    def hold(
+    def start_background(
         self, argv: Sequence[str], *, shown: str, marker: str, timeout: float, guarded: bool = False
     ) -> FakeHolding:
         """Hold the one lock the host has; the answer is "ok", or "held" while another holding lives.

@@ -16,46 +16,46 @@ from tests.worlds.fake_docker import listed
 from kbpg.backup.resources.repository import StanzasFact
 from kbpg.backup.services.archiver import Archiver, ArchiverFact
 from kbpg.backup.services.backup_state import BackupState, BackupStateFact
-from kbpg.backup.services.pgbackrest import SeenBackup, Stanza, configured
-from kbpg.backup.services.wal_stream import Safe, SafeFact
+from kbpg.backup.services.pgbackrest import SeenBackup, Stanza, repository_config_digest
+from kbpg.backup.services.wal_stream import DataLossWindow, SafeFact
 from kbpg.credentials import scram
-from kbpg.credentials.certificate_store import Stored
-from kbpg.credentials.file import Found
+from kbpg.credentials.certificate_store import StoredCertificates
+from kbpg.credentials.file import ParsedCredentialsFile
 from kbpg.credentials.model import generate, generate_password
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Facts, Knowledge, NotKnown, RestFact, SqlFact
+from kbpg.engine.facts import Facts, FactStore, NotKnown, RestFact, SqlFact
 from kbpg.engine.model import ABSENT, CLUSTER, CONTROLLER, Resource
 from kbpg.errors import HostError
-from kbpg.health.diagnose import Diagnosis, judge
+from kbpg.health.diagnose import Diagnosis, run_checks
 from kbpg.health.queries import (
-    Items,
+    DiskUsage,
+    HealthQueries,
     LogsFact,
     NeighboursFact,
     OutdatedPgbouncerFact,
-    Questions,
     RepositorySpaceFact,
+    StepResources,
     SwappedFact,
     UnknownStatementsFact,
-    Usage,
-    placed,
-    wanted,
+    build_diagnosis_queries,
+    list_step_resources,
 )
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory import load
 from kbpg.monitoring.steps.exporter_containers import MetricsFact
-from kbpg.resources.container import Container, ContainerSpec, Loaded, MemoryCgroupFact
+from kbpg.resources.container import Container, ContainerSpec, LoadedConfiguration, MemoryCgroupFact
 from kbpg.resources.files import DataDirectory, DataDirectoryFact, Directory, DirectoryFact, File, ListingFact
-from kbpg.resources.firewall import Rules, RulesFact, Unit, UnitFact
-from kbpg.resources.grants import ALL_RIGHTS
-from kbpg.resources.identity import RemovedFile, fixed_ports
+from kbpg.resources.firewall import LoadedRules, RulesFact, UnitFact, UnitState
+from kbpg.resources.grants import ALL_PRIVILEGES
+from kbpg.resources.identity import RemovedFile, immutable_ports
 from kbpg.resources.live_restore import DaemonFile, DaemonFileFact
-from kbpg.resources.patroni import wanted_configuration
+from kbpg.resources.patroni import desired_configuration
 from kbpg.resources.preflight import PortsFact, PortsInUse
 from kbpg.resources.system import SysctlFact
-from kbpg.resources.userlist import OwnLogin, UserlistFact
+from kbpg.resources.userlist import AuthUserEntry, UserlistFact
 from kbpg.secret import Secret
 from kbpg.services.connectivity import ConnectivityFact, FirewallNameFact
-from kbpg.services.data_directory import DataFact, DataState, record_path
+from kbpg.services.data_directory import DataFact, DataState, ownership_record_path
 from kbpg.services.docker import (
     DB_EXPORTERS,
     LABEL_INPUTS,
@@ -65,23 +65,23 @@ from kbpg.services.docker import (
     Image,
     ImagesFact,
 )
-from kbpg.services.files import FileFact, FileState, digest
+from kbpg.services.files import FileFact, FileState, content_digest
 from kbpg.services.haproxy import Server
 from kbpg.services.layout import POOLER_USER, REPLICATION_USER, REWIND_USER
 from kbpg.services.machine import (
     ClockFact,
-    Daemon,
+    ClockOffset,
     Disk,
     DiskFact,
     DiskSizeFact,
+    DockerDaemon,
     Hardware,
     HardwareFact,
-    Offset,
     System,
     SystemFact,
 )
 from kbpg.services.patroni import Member, NodeStatus, StreamingReplica
-from kbpg.services.pgbouncer import Pooler
+from kbpg.services.pgbouncer import PgBouncerStatus
 from kbpg.services.raft import RaftStatus
 from kbpg.services.running_config import WrittenSecretsFact
 from kbpg.services.sql_facts import RowsFact
@@ -119,7 +119,7 @@ DEBIAN = System(
     "",
     "chronyd",
     1048576,
-    daemon=Daemon(live_restore=True),
+    daemon=DockerDaemon(live_restore=True),
 )
 
 
@@ -131,9 +131,9 @@ def context(text: str = INVENTORY) -> Context:
 
 
 CREDENTIALS = generate("kb_admin", "kb_app")
-FOUND = Found(Path("postgres.env"), Secret(""), CREDENTIALS.values(), {}, {}, 0o600)
+FOUND = ParsedCredentialsFile(Path("postgres.env"), Secret(""), CREDENTIALS.values(), {}, {}, 0o600)
 _VERIFIERS = {
-    name: scram.verifier(password)
+    name: scram.make_verifier(password)
     for name, password in (
         ("kb_admin", CREDENTIALS.superuser_password),
         ("kb_app", CREDENTIALS.app_password),
@@ -144,7 +144,7 @@ _VERIFIERS = {
 }
 
 
-class AskedKnowledge(Knowledge):
+class AskedKnowledge(FactStore):
     """Answers to what a diagnosis asks. To read anything else is a mistake: on real hosts it is never known."""
 
     def get(self, host: str, key: str) -> object:
@@ -166,13 +166,13 @@ class World:
 
     def _build(self, text: str) -> None:
         self.context = context(text)
-        self._placed: tuple[Context, Items] | None = None
-        self.ask = Questions.of(self.context)
+        self._placed: tuple[Context, StepResources] | None = None
+        self.ask = HealthQueries.from_context(self.context)
         self.unreachable: dict[str, HostError] = {}
         self.taken: float | None = None
         self.answers: dict[str, dict[str, Any]] = {}
         self.named: dict[str, dict[str, Any]] = {}
-        for host, facts in wanted(self.context, self._items).items():
+        for host, facts in build_diagnosis_queries(self.context, self._items).items():
             logs = [LogsFact(self.containers(host).names)] if host != CONTROLLER else []
             for fact in (*facts, *logs):
                 self.named.setdefault(host, {})[fact.key] = fact
@@ -282,7 +282,7 @@ class World:
                 self.answers[host][key] = DataState("/opt/keybuzz/postgres/data/pgdata", present=False)
             elif isinstance(fact, LogsFact | NeighboursFact):
                 self.answers[host][key] = NotKnown("Docker is not installed")
-        self.change(host, SystemFact(), docker="missing", daemon=Daemon())
+        self.change(host, SystemFact(), docker="missing", daemon=DockerDaemon())
 
     def lost(self, host: str) -> None:
         """Let a replica run, and no longer stream."""
@@ -308,7 +308,9 @@ class World:
     def nobodys(self) -> None:
         """Let it be a cluster that kbpg did not start: no record, no label on a db host's container."""
         for host in self.context.inventory.db:
-            self.say(host.name, FileFact(record_path(self.context.inventory.cluster.base_dir)), None)
+            self.say(
+                host.name, FileFact(ownership_record_path(self.context.inventory.cluster.base_dir)), None
+            )
             self.container(host.name, "patroni")["Config"]["Labels"] = {}
 
     # --- looking -------------------------------------------------------------------------------------
@@ -319,7 +321,7 @@ class World:
 
     def diagnose(self) -> Diagnosis:
         """Return what is found."""
-        return judge(self.snapshot())
+        return run_checks(self.snapshot())
 
     def _facts(self, place: str = CLUSTER) -> Facts:
         knowledge = AskedKnowledge()
@@ -328,10 +330,10 @@ class World:
         return Facts(knowledge, place)
 
     @property
-    def _items(self) -> Items:
+    def _items(self) -> StepResources:
         """Return what the steps want by the context of now: rendered once for each, it is most of a test's time."""
         if self._placed is None or self._placed[0] is not self.context:
-            self._placed = (self.context, placed(self.context))
+            self._placed = (self.context, list_step_resources(self.context))
         return self._placed[1]
 
     # --- a healthy one -------------------------------------------------------------------------------
@@ -346,7 +348,7 @@ class World:
             MissingVolumesFact: {},
             OutdatedPgbouncerFact: "",
             UnknownStatementsFact: (),
-            ClockFact: Offset(0.0, 0.01),
+            ClockFact: ClockOffset(0.0, 0.01),
             NeighboursFact: (),
             PortsFact: PortsInUse(addresses=frozenset({"127.0.0.1", *self._address(host)})),
             DirectoryFact: ("0:0", 0o755),
@@ -359,16 +361,16 @@ class World:
             SysctlFact: {},
             ContainersFact: {},
             CredentialsFact: FOUND,
-            RulesFact: Rules(),
-            UnitFact: Unit(systemd=False),
+            RulesFact: LoadedRules(),
+            UnitFact: UnitState(systemd=False),
             MetricsFact: True,
             StanzasFact: {},
             ArchiverFact: Archiver(),
             RepositorySpaceFact: 80 * GB,
-            SafeFact: Safe(40.0, 0.3),
+            SafeFact: DataLossWindow(40.0, 0.3),
         }
         if isinstance(fact, StoredFact):
-            return Stored(self.context.inventory.pki_path, self.context.pki.files())
+            return StoredCertificates(self.context.inventory.pki_path, self.context.pki.file_contents())
         if isinstance(fact, ConnectivityFact):
             return dict.fromkeys(fact.endpoints, "open")
         if isinstance(fact, ImagesFact):
@@ -432,8 +434,10 @@ class World:
             self.ask.haproxy.key: servers,
             self.ask.pooler.key: _pooler(),
             self.ask.roles.key: _roles(),
-            self.ask.usage.key: (Usage(self.context.inventory.cluster.base_dir, 100 * GB, 80 * GB),),
-            self.ask.usage_on_db.key: (Usage(self.context.inventory.cluster.base_dir, 100 * GB, 80 * GB),),
+            self.ask.usage.key: (DiskUsage(self.context.inventory.cluster.base_dir, 100 * GB, 80 * GB),),
+            self.ask.usage_on_db.key: (
+                DiskUsage(self.context.inventory.cluster.base_dir, 100 * GB, 80 * GB),
+            ),
             self.ask.config.key: {},
             DiskSizeFact(self.context.inventory.cluster.base_dir).key: 100 * GB,
             WrittenSecretsFact("").key: None,
@@ -479,7 +483,7 @@ class World:
             "default privileges": tuple(
                 ("kb_admin", "public", kind, "kb_app", right)
                 for kind in ("tables", "sequences")
-                for right in ALL_RIGHTS[kind]
+                for right in ALL_PRIVILEGES[kind]
             ),
             "rewind rights": ((True,) * 4,),
             "settings of roles and databases": (
@@ -508,12 +512,12 @@ class World:
         if isinstance(resource, File) and resource.want(seen) is ABSENT:
             self.say(place, FileFact(resource.path, resource.secret), None)
         elif isinstance(resource, File):
-            content = resource.content(seen)
-            found = digest(content, secret=resource.secret)
+            content = resource.desired_content(seen)
+            found = content_digest(content, secret=resource.secret)
             text = None if resource.secret else content.decode()
             state = FileState(resource.owner, resource.mode, found, text)
             self.say(place, FileFact(resource.path, resource.secret), state)
-            if isinstance(resource, OwnLogin):
+            if isinstance(resource, AuthUserEntry):
                 self.say(place, resource.listed, listed(content))
         elif isinstance(resource, RemovedFile):
             self.say(place, resource.facts[0], None)
@@ -522,16 +526,16 @@ class World:
         elif isinstance(resource, Container):
             fact = next(fact for fact in resource.facts if isinstance(fact, ContainersFact))
             self.say(place, fact, {**self.get(place, fact), resource.spec.name: inspected(resource.spec)})
-        elif isinstance(resource, Loaded):
-            text = resource.config.text(IDS[resource.config.container]).decode()
+        elif isinstance(resource, LoadedConfiguration):
+            text = resource.config.marker_content(IDS[resource.config.container]).decode()
             self.say(place, FileFact(resource.config.marker), FileState("0:0", 0o600, "", text))
         elif resource.id == "patroni:config":
             for name in self.context.db_names:
-                self.say(name, self.ask.config, wanted_configuration(self.context, seen))
+                self.say(name, self.ask.config, desired_configuration(self.context, seen))
         elif resource.id == "identity:claimed":
-            ports = fixed_ports(self.context.inventory)
+            ports = immutable_ports(self.context.inventory)
             record = json.dumps({"cluster": "test", "system_identifier": SYSTEM_ID, "ports": ports})
-            path = record_path(self.context.inventory.cluster.base_dir)
+            path = ownership_record_path(self.context.inventory.cluster.base_dir)
             self.say(place, FileFact(path), FileState("0:0", 0o600, "", record))
 
     def _backed_up(self, name: str, *, leads: bool) -> BackupState:
@@ -541,7 +545,7 @@ class World:
         stanza = f"test-{SYSTEM_ID}"
         wanted = self.context.inventory.backup
         place = self.context.inventory.host(name)
-        version = configured(self.context, place) if wanted and place.role == "db" else ""
+        version = repository_config_digest(self.context, place) if wanted and place.role == "db" else ""
         seen = (Stanza(stanza, (made,)),)
         return BackupState(datetime.now(UTC), leads, "", stanza, seen, version)
 
@@ -638,7 +642,7 @@ def _roles() -> dict[str, dict[str, Any]]:
     }
 
 
-def _pooler() -> Pooler:
+def _pooler() -> PgBouncerStatus:
     pool = {
         "database": "keybuzz",
         "user": "kb_app",
@@ -649,7 +653,7 @@ def _pooler() -> Pooler:
     }
     row = {"name": "keybuzz", "host": "127.0.0.1,192.0.2.12", "port": 5432, "paused": 0, "disabled": 0}
     console = {"name": "pgbouncer", "host": None, "port": 6432, "paused": 0, "disabled": 0}
-    return Pooler((pool,), (row, console), state={"paused": "no"}, version="PgBouncer 1.24.1")
+    return PgBouncerStatus((pool,), (row, console), state={"paused": "no"}, version="PgBouncer 1.24.1")
 
 
 def _serves(fact: Any, name: str, context: Context) -> bool:

@@ -13,7 +13,7 @@ from tests.worlds import hostile
 
 from kbpg.credentials.file import parse as parse_credentials
 from kbpg.credentials.file import render as render_credentials
-from kbpg.credentials.model import PASSWORDS, Credentials, Wanted, generate
+from kbpg.credentials.model import PASSWORDS, Credentials, ExtraSecrets, generate
 from kbpg.errors import CredentialsError, InventoryError
 from kbpg.hosts.trust import TlsState
 from kbpg.inventory.load import parse
@@ -66,7 +66,7 @@ BASE: dict[str, Any] = {
 BASE["build"]["images"] = {"python": "python:3", "pgvector": "pgvector:1", "debian": "debian:x"}
 BASE["db"][0]["ssh"] = {"host": "h", "user": "u", "key": "k", "jump": "j"}
 MEMORY, CORES = 8 << 30, 4
-CREDENTIALS = generate("boss", "app", Wanted(("clerk", "reader")))
+CREDENTIALS = generate("boss", "app", ExtraSecrets(("clerk", "reader")))
 TRANSPORTS = [TlsState(mode, between) for mode in ("off", "require") for between in (False, True)]
 transports = st.sampled_from(TRANSPORTS)
 
@@ -102,7 +102,7 @@ def files(inventory: Inventory, credentials: Credentials, tls: TlsState) -> dict
         "tls": tls,
         "receiver": "",
     }
-    parameters = postgres.parameters(MEMORY, CORES, inventory)
+    parameters = postgres.compute_parameters(MEMORY, CORES, inventory)
     found = {
         name: render(f"{name}.j2", **common)
         for name in (
@@ -115,7 +115,7 @@ def files(inventory: Inventory, credentials: Credentials, tls: TlsState) -> dict
     found["pgbouncer/userlist.txt"] = render("pgbouncer/userlist.txt.j2", **common)
     found["patroni/bootstrap.yml"] = render(
         "patroni/bootstrap.yml.j2",
-        dynamic=patroni.configuration(inventory, parameters),
+        dynamic=patroni.build_dynamic_config(inventory, parameters),
         restores="",
         **common,
     )

@@ -13,8 +13,8 @@ from cryptography import x509
 from tests.worlds.small_cluster import HOSTS
 from tests.worlds.waiting import HANG_TIMEOUT
 
-from kbpg.credentials.certificate_store import Leaf, Pki, load, names_of, write
-from kbpg.credentials.certificates import complete
+from kbpg.credentials.certificate_store import LeafCertificate, Pki, load, required_alt_names, write
+from kbpg.credentials.certificates import complete_pki
 from kbpg.inventory.load import parse
 from kbpg.inventory.model import Inventory
 
@@ -40,8 +40,8 @@ class Store:
         renew: bool = False,
         early: bool = True,
     ) -> Pki:
-        names = names_of(cluster or inventory())
-        return complete(load(self.directory), names, "kb", now=now, renew=renew, early=early)
+        names = required_alt_names(cluster or inventory())
+        return complete_pki(load(self.directory), names, "kb", now=now, renew=renew, early=early)
 
     def run(self, now: datetime = NOW, *, cluster: Inventory | None = None, renew: bool = False) -> Pki:
         """Complete and write, as step 00 does."""
@@ -62,7 +62,7 @@ def parsed(pem: bytes) -> x509.Certificate:
 
 
 def handshake(
-    server: Leaf, trusted: bytes, name: str, directory: Path, client: Leaf | None = None
+    server: LeafCertificate, trusted: bytes, name: str, directory: Path, client: LeafCertificate | None = None
 ) -> str | None:
     """Shake hands over a pair of sockets as a client that knows `trusted` and wants `name`; None: it went well.
 
@@ -103,6 +103,6 @@ def handshake(
     return "; ".join(refusals) or None
 
 
-def _use(context: ssl.SSLContext, leaf: Leaf, path: Path) -> None:
+def _use(context: ssl.SSLContext, leaf: LeafCertificate, path: Path) -> None:
     path.write_bytes(leaf.certificate + leaf.key.reveal().encode())
     context.load_cert_chain(path)

@@ -23,15 +23,15 @@ from tests.worlds.small_cluster import DATABASES, HOSTS, PROXIES
 
 from kbpg.cluster import pooler_pause
 from kbpg.credentials import certificate_store, scram
-from kbpg.credentials.certificates import pki_of
+from kbpg.credentials.certificates import pki_for_inventory
 from kbpg.credentials.file import parse, render, write
-from kbpg.credentials.model import Wanted, all_secrets, generate
+from kbpg.credentials.model import ExtraSecrets, all_secrets, generate
 from kbpg.engine.options import Options
 from kbpg.engine.run import Run
 from kbpg.hosts import rest, sql
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.host import Output
-from kbpg.hosts.settings import Silence
+from kbpg.hosts.settings import NullRecorder
 from kbpg.hosts.sql import Login
 from kbpg.inventory.load import load as load_inventory
 from kbpg.operations import password_rotation
@@ -39,11 +39,11 @@ from kbpg.resources import rolling
 from kbpg.secret import Secret
 from kbpg.services import pgbouncer, raft, templates
 from kbpg.services.data_directory import DataFact
-from kbpg.services.layout import POOLER_USER, layout
+from kbpg.services.layout import POOLER_USER, host_paths
 from kbpg.services.running_config import PatroniInUseFact, WrittenSecretsFact
 from kbpg.session import Session, read_context
 from kbpg.steps.images import patroni_image, proxy_images
-from kbpg.steps.rotation import EVERYTHING
+from kbpg.steps.rotation import ALL_ROTATION_STEPS
 
 INVENTORY = f"""
 cluster: {{name: kb}}
@@ -139,18 +139,18 @@ class World:
                 return "SASL authentication failed"
             return "" if login.database == CONSOLE else self._pooler_itself(host)
         if login.user in self.logins[host]:
-            if not scram.matches(self.logins[host][login.user], password):
+            if not scram.verifier_matches(self.logins[host][login.user], password):
                 return "SASL authentication failed"
         elif why := self._pooler_itself(host):
             return why
         return self._by_server(login.user, password, "SASL authentication failed")
 
     def _by_server(self, user: str, password: Secret, text: str = "password authentication failed") -> str:
-        return "" if scram.matches(self.roles.get(user), password) else f"{text} for user {user}"
+        return "" if scram.verifier_matches(self.roles.get(user), password) else f"{text} for user {user}"
 
     def _pooler_itself(self, host: str) -> str:
         """Return what a client meets whose password PgBouncer has to look up with its own."""
-        fits = scram.matches(self.roles.get(POOLER_USER), Secret(self.poolers[host]))
+        fits = scram.verifier_matches(self.roles.get(POOLER_USER), Secret(self.poolers[host]))
         return "" if fits else "server login failed"
 
     def login_of_a_client(self, host: str) -> str:
@@ -164,7 +164,7 @@ class Host(FakeHost):
     world: World
 
     @contextlib.contextmanager
-    def forward(self, port: int, *, address: str | None = None) -> Iterator[int]:  # type: ignore[override]
+    def forward_port(self, port: int, *, address: str | None = None) -> Iterator[int]:  # type: ignore[override]
         yield [*DATABASES, *PROXIES].index(self.name)
 
     def write(self, path: str, content: bytes, *, owner: str, mode: int) -> None:
@@ -291,12 +291,12 @@ def in_use(host: FakeHost) -> Output:
 
 
 def _member(world: World) -> Any:
-    """Return Raft as one that asks a member sees it (`raft._answer`)."""
+    """Return Raft as one that asks a member sees it (`raft._send_command`)."""
 
     def answer(reader: Any, port: int, password: Secret, words: list[str], timeout: float) -> Any:
         name = reader.name
         if password.reveal() != world.rafts[name]:
-            raise raft.OtherPassword("closed the connection")
+            raise raft.RaftPasswordMismatch("closed the connection")
         side = world.side(name)
         partners = {f"{ADDRESSES[each]}:{port}": 2 * (each in side) for each in DATABASES if each != name}
         quorum = len(side) > len(DATABASES) / 2
@@ -351,21 +351,21 @@ def build(directory: Path, monkeypatch: pytest.MonkeyPatch) -> World:
     """Return a cluster as its inventory and its credentials file want it."""
     world = World(directory)
     (directory / "inventory.yaml").write_text(INVENTORY)
-    made = generate("kb_admin", "kb_app", Wanted(("reporting",)))
+    made = generate("kb_admin", "kb_app", ExtraSecrets(("reporting",)))
     write(world.path, render(made))
     inventory = load_inventory(directory / "inventory.yaml")
-    certificate_store.write(pki_of(inventory), certificate_store.load(inventory.pki_path))
+    certificate_store.write(pki_for_inventory(inventory), certificate_store.load(inventory.pki_path))
     _instead(world, monkeypatch)
     # Its own tests are in test_canary.py; here each command counts
-    monkeypatch.setattr("kbpg.engine.canary.Canary.begin", lambda canary: None)
+    monkeypatch.setattr("kbpg.engine.canary.WriteCanary.begin", lambda canary: None)
     context, _ = read_context(world.options)
-    paths = layout(context)
+    paths = host_paths(context)
     specs = (patroni_image(context), *proxy_images(context))
     for number, name in enumerate((*DATABASES, *PROXIES), 1):
         host = Host(name, f"192.0.2.{number}")
         host.world = world
         with_docker(host)
-        own = (paths.patroni, paths.pgbouncer, paths.haproxy)
+        own = (paths.patroni_dir, paths.pgbouncer_dir, paths.haproxy_dir)
         for path in (*own, *(f"{each}/tls" for each in own), f"{paths.base}/kbpg/loaded"):
             host.directories[path] = FakeDirectory()
         for spec in specs:
@@ -385,7 +385,7 @@ def build(directory: Path, monkeypatch: pytest.MonkeyPatch) -> World:
         (POOLER_USER, made.pgbouncer_password),
         ("reporting", made.roles["reporting"]),
     ):
-        world.roles[user] = scram.verifier(password)
+        world.roles[user] = scram.make_verifier(password)
     world.poolers = dict.fromkeys(PROXIES, made.pgbouncer_password.reveal())
     world.logins = {name: {} for name in PROXIES}
     world.patronis = dict.fromkeys(DATABASES, made.rest_password.reveal())
@@ -404,10 +404,10 @@ def _converge(world: World, context: Any) -> None:
 
     for stages in (s02_patroni.stages, s04_pgbouncer.stages):
         chosen = [Stage(s.title, s.items) for s in stages(context) if s.title == "nodes"]
-        files = EVERYTHING[0].stages(context) if stages is s02_patroni.stages else []
+        files = ALL_ROTATION_STEPS[0].stages(context) if stages is s02_patroni.stages else []
         chosen = [*(Stage(s.title, s.items) for s in files if s.title == "files"), *chosen]
         report = world.run(context).apply([Step(9, "start", "", lambda _, c=chosen: c)])  # type: ignore[misc]
-        assert not report.failed, [each.lines for each in report.outcomes]
+        assert not report.has_failures, [each.lines for each in report.outcomes]
 
 
 _DOCKERFILES: dict[tuple[str, str], str] = {}
@@ -438,21 +438,25 @@ def _instead(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     @contextlib.contextmanager
     def opened(options: Any, *_: object, **more: object) -> Iterator[Session]:
         context, found = read_context(options, credentials_exist=True)
-        yield Session(context, found, world.hosts, LocalHost(), Silence())
+        yield Session(context, found, world.hosts, LocalHost(), NullRecorder())
 
     monkeypatch.setattr("kbpg.steps.images.render", _dockerfile)
-    monkeypatch.setattr(sql, "through", attempt)
-    monkeypatch.setattr(pgbouncer, "shown", lambda context, host, what: [_encryption(world.hosts[host.name])])
-    monkeypatch.setattr(rest, "certificate", lambda host, port: _certificate(world.hosts[host.name]))
-    monkeypatch.setattr(pgbouncer, "reconnect", lambda context, host, through=None: None)
-    monkeypatch.setattr(sql, "cut_after", uncut)
+    monkeypatch.setattr(sql, "connect_via_local_port", attempt)
+    monkeypatch.setattr(
+        pgbouncer, "run_show_command", lambda context, host, what: [_encryption(world.hosts[host.name])]
+    )
+    monkeypatch.setattr(
+        rest, "fetch_server_certificate", lambda host, port: _certificate(world.hosts[host.name])
+    )
+    monkeypatch.setattr(pgbouncer, "reconnect_servers", lambda context, host, through=None: None)
+    monkeypatch.setattr(sql, "disconnect_after", uncut)
     monkeypatch.setattr(rest, "request", _rest(world))
-    monkeypatch.setattr(raft, "SETTLING", 0.0)
-    monkeypatch.setattr(raft, "_answer", _member(world))
-    monkeypatch.setattr("kbpg.engine.model.INTERVAL", 0.01)
+    monkeypatch.setattr(raft, "RECONNECT_GRACE", 0.0)
+    monkeypatch.setattr(raft, "_send_command", _member(world))
+    monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0.01)
     for deadline in ("INTERVAL", "ANSWER_DEADLINE", "READY_DEADLINE", "RETURN_DEADLINE"):
         monkeypatch.setattr(password_rotation, deadline, 0.01 if deadline == "INTERVAL" else 0.1)
-    monkeypatch.setattr(pooler_pause, "await_quiet", lambda *_: None)
+    monkeypatch.setattr(pooler_pause, "await_no_long_transactions", lambda *_: None)
     monkeypatch.setattr(rolling, "LISTEN_DEADLINE", 0.0)
     monkeypatch.setattr(password_rotation, "RELOAD_MARGIN", -100.0)  # what is not so at once stays so here
     monkeypatch.setattr("kbpg.cli.session_setup.open_session", opened)
@@ -460,7 +464,7 @@ def _instead(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def secrets_in(text: str) -> list[str]:
     """Return every password of a credentials file."""
-    from kbpg.credentials.file import complete
+    from kbpg.credentials.file import complete_credentials
 
-    found = parse(text, path="f", wanted=Wanted(("reporting",)))
-    return [secret.reveal() for secret in all_secrets(complete(found))]
+    found = parse(text, path="f", wanted=ExtraSecrets(("reporting",)))
+    return [secret.reveal() for secret in all_secrets(complete_credentials(found))]

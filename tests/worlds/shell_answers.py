@@ -9,14 +9,14 @@ from pathlib import Path
 
 from tests.worlds.waiting import HANG_TIMEOUT
 
-from kbpg.hosts.host import Output, Question, ScriptAnswers, compose
+from kbpg.hosts.host import Output, ScriptOutput, ShellQuery, compose_script
 
 
 def answers_of(
-    questions: Sequence[Question], *, shell: str = "sh", programs: Path | None = None
+    questions: Sequence[ShellQuery], *, shell: str = "sh", programs: Path | None = None
 ) -> Mapping[str, Output]:
     """Return the answers by key; what is in the directory `programs` goes before programs of this machine."""
-    composed = compose(questions, "boundary")
+    composed = compose_script(questions, "boundary")
     path = os.environ["PATH"] if programs is None else f"{programs}:{os.environ['PATH']}"
     done = subprocess.run(
         [shell, "-s"],
@@ -26,7 +26,7 @@ def answers_of(
         check=True,
         timeout=HANG_TIMEOUT,
     )
-    reading = ScriptAnswers(composed)
-    reading.add(True, done.stdout)
-    assert reading.add(False, done.stderr)
-    return reading.answers(0)
+    reading = ScriptOutput(composed)
+    reading.add_output(True, done.stdout)
+    assert reading.add_output(False, done.stderr)
+    return reading.outputs_by_key(0)

@@ -10,10 +10,10 @@ from tests.worlds.fake_host import FakeFile, FakeHost
 
 from kbpg.credentials.model import Credentials
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Fact, Facts, Knowledge, NotKnown, ShellFact
+from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown, ShellFact
 from kbpg.engine.model import ABSENT, Change, Impact, Placed, Resource, Site, Stage, Step, Want
 from kbpg.engine.run import Run
-from kbpg.hosts.host import DEFAULT_TIMEOUT, Output, Question, Writer
+from kbpg.hosts.host import DEFAULT_TIMEOUT, Output, ShellQuery, Writer
 from kbpg.inventory.load import parse
 from kbpg.secret import Secret
 
@@ -53,7 +53,7 @@ class CountingHost(FakeHost):
     reads: list[tuple[str, ...]] = field(default_factory=list)
 
     def read(
-        self, questions: Iterable[Question], *, timeout: float = DEFAULT_TIMEOUT
+        self, questions: Iterable[ShellQuery], *, timeout: float = DEFAULT_TIMEOUT
     ) -> Mapping[str, Output]:
         asked = list(questions)
         self.reads.append(tuple(question.key for question in asked))
@@ -153,7 +153,7 @@ class Value(Resource):
         else:
             site.host.write(path(self.name), self.wanted.encode(), owner="0:0", mode=0o644)
 
-    def evidence(self, site: Site) -> list[str]:
+    def failure_details(self, site: Site) -> list[str]:
         return self._evidence
 
 
@@ -188,7 +188,7 @@ def site(
 
 def looking(on: Mapping[str, Writer], given: Context, seen: Callable[[str], Mapping[str, object]]) -> Site:
     """Return the cluster's place on these hosts; each look is answered by `seen`, by host, whatever is asked."""
-    knowledge = Knowledge()
+    knowledge = FactStore()
 
     def look(wanted: Mapping[str, Sequence[Fact[object]]]) -> None:
         for name in wanted:
@@ -199,7 +199,7 @@ def looking(on: Mapping[str, Writer], given: Context, seen: Callable[[str], Mapp
 
 
 def knowing(answers: Mapping[str, Mapping[str, object]], here: str) -> Facts:
-    knowledge = Knowledge()
+    knowledge = FactStore()
     for host, found in answers.items():
         knowledge.put(host, found)
     return Facts(knowledge, here)

@@ -9,12 +9,12 @@ from typing import Any
 
 from tests.worlds.health_world import CREDENTIALS, World
 
-from kbpg.credentials.file import Found
+from kbpg.credentials.file import ParsedCredentialsFile
 from kbpg.health.acceptance import access, cluster
-from kbpg.health.acceptance.check import Acceptance, CheckOutcome, CheckVerdict, Result
-from kbpg.health.acceptance.run import ALL, Validation, examine
-from kbpg.health.acceptance.subject import AcceptanceSubject, HaproxyVersionFact, pooler_config
-from kbpg.report.acceptance import build
+from kbpg.health.acceptance.check import AcceptanceCheck, CheckOutcome, CheckResult, CheckVerdict
+from kbpg.health.acceptance.run import ALL_CHECKS, ValidationResult, run_checks
+from kbpg.health.acceptance.subject import AcceptanceSubject, HaproxyVersionFact, make_pgbouncer_config_fact
+from kbpg.report.acceptance import build_report
 from kbpg.secret import Secret
 
 READ = {
@@ -35,9 +35,9 @@ CONFIG = {
 POOL = {"database": "keybuzz", "user": "kb_app", "pool_mode": "transaction"}
 
 
-def found(**values: Any) -> Found:
+def found(**values: Any) -> ParsedCredentialsFile:
     """Return a credentials file that is as it must be, but for `values`."""
-    whole = Found(Path("/c/postgres.env"), Secret(""), CREDENTIALS.values(), {}, {}, 0o600)
+    whole = ParsedCredentialsFile(Path("/c/postgres.env"), Secret(""), CREDENTIALS.values(), {}, {}, 0o600)
     return dataclasses.replace(whole, **values)
 
 
@@ -45,36 +45,36 @@ def world() -> World:
     """Return a healthy cluster that also answers what only validate asks."""
     world = World()
     for name in world.context.proxy_names:
-        world.answers[name][pooler_config(world.context).key] = dict(CONFIG)
+        world.answers[name][make_pgbouncer_config_fact(world.context).key] = dict(CONFIG)
         world.answers[name][HaproxyVersionFact().key] = "3.0.11-1"
         world.change(name, world.ask.pooler, pools=(POOL,))
     return world
 
 
-def subject(broken: World | None = None, file: Found | None = None) -> AcceptanceSubject:
+def subject(broken: World | None = None, file: ParsedCredentialsFile | None = None) -> AcceptanceSubject:
     """Return a cluster to examine; no host of it is connected, so what has to be tried cannot be."""
     chosen = broken or world()
     return AcceptanceSubject(chosen.context, file or found(), {}, chosen.snapshot())
 
 
-def results(broken: World | None = None, file: Found | None = None) -> dict[str, Result]:
+def results(broken: World | None = None, file: ParsedCredentialsFile | None = None) -> dict[str, CheckResult]:
     """Return what the checks say that are answered by the one pass."""
-    return {result.id: result for result in examine(subject(broken, file), CHECKS)}
+    return {result.id: result for result in run_checks(subject(broken, file), CHECKS)}
 
 
-def pretended(broken: World | None = None) -> Validation:
+def pretended(broken: World | None = None) -> ValidationResult:
     """Return a whole validation in which everything that has to be tried passes: to look at a report."""
     chosen = subject(broken)
 
-    def made_up(check: Acceptance) -> Acceptance:
+    def made_up(check: AcceptanceCheck) -> AcceptanceCheck:
         verdict = CheckVerdict(CheckOutcome.PASSED, "made up", ("one line",), {f"{check.id} took": 2.5})
         return dataclasses.replace(check, examine=lambda _: verdict)
 
-    checks = [check if check.id in READ else made_up(check) for check in ALL]
+    checks = [check if check.id in READ else made_up(check) for check in ALL_CHECKS]
     started = datetime(2026, 11, 23, 14, 0, tzinfo=UTC)
-    return Validation(chosen, tuple(examine(chosen, checks)), started, 1.25, 2.8)
+    return ValidationResult(chosen, tuple(run_checks(chosen, checks)), started, 1.25, 2.8)
 
 
 def document(broken: World | None = None) -> dict[str, Any]:
     """Return the report of such a validation."""
-    return build(pretended(broken))
+    return build_report(pretended(broken))

@@ -8,20 +8,28 @@ from typing import Annotated
 
 import typer
 
-from kbpg.cli.console import Console, Line, Style, after_gap, cut
+from kbpg.cli.console import Console, Line, Style, truncate, with_leading_blank_line
 from kbpg.cli.options import command_group
-from kbpg.cli.output import table
-from kbpg.cli.session_setup import working, workplace
+from kbpg.cli.output import format_table
+from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, UsageError
-from kbpg.health.activity import ORDERS, Statement, Working, blockers, reset, sessions, statements
-from kbpg.health.status import sized
-from kbpg.session import LOOK, OPERATE
+from kbpg.health.activity import (
+    STATEMENT_SORT_ORDERS,
+    ActiveSession,
+    StatementStats,
+    find_blocking_sessions,
+    list_active_sessions,
+    list_top_statements,
+    reset_statement_stats,
+)
+from kbpg.health.status import format_bytes
+from kbpg.session import CHANGE_REACHABLE_HOSTS, READ_REACHABLE_HOSTS
 
 app = command_group()
-SHOWN = 20
+DEFAULT_ROW_LIMIT = 20
 """Maximum number of sessions shown, and the default number of statements."""
-LONGEST = 60
+MAX_STATEMENT_LENGTH = 60
 """Characters of a statement that are shown without -v."""
 
 
@@ -29,13 +37,13 @@ LONGEST = 60
 def top(ctx: typer.Context) -> None:
     """Show active queries and open transactions on the primary, and which sessions block others."""
     options: Options = ctx.obj
-    with Console.of(options) as console:
-        with working(options, console, "top", LOOK) as session:
-            found = sessions(workplace(session, console))
+    with Console.from_options(options) as console:
+        with open_session_with_spinner(options, console, "top", READ_REACHABLE_HOSTS) as session:
+            found = list_active_sessions(site_for_session(session, console))
         if options.json:
-            console.data({"sessions": [asdict(each) for each in found]})
+            console.print_json({"sessions": [asdict(each) for each in found]})
         else:
-            console.result(_sessions(found, whole=bool(options.verbose)))
+            console.print_result(_format_sessions(found, whole=bool(options.verbose)))
     raise typer.Exit(int(Exit.OK))
 
 
@@ -43,11 +51,14 @@ def top(ctx: typer.Context) -> None:
 def queries(
     ctx: typer.Context,
     by: Annotated[
-        str, typer.Option("--by", metavar="ORDER", help=f"Sort by {', '.join(ORDERS)}; default: total.")
+        str,
+        typer.Option(
+            "--by", metavar="ORDER", help=f"Sort by {', '.join(STATEMENT_SORT_ORDERS)}; default: total."
+        ),
     ] = "total",
     last: Annotated[
         int, typer.Option("--last", "-n", min=1, max=1000, help="Number of statements to show.")
-    ] = SHOWN,
+    ] = DEFAULT_ROW_LIMIT,
     resetting: Annotated[
         bool, typer.Option("--reset", help="Reset the statistics instead of showing them.")
     ] = False,
@@ -58,24 +69,28 @@ def queries(
 ) -> None:
     """Show the most expensive statements on the primary, from pg_stat_statements."""
     options: Options = ctx.obj
-    if by not in ORDERS:
-        raise UsageError(f"--by: unknown sort order {by}", hint=f"expected one of {', '.join(ORDERS)}")
-    with Console.of(options) as console:
-        with working(options, console, "queries", OPERATE if resetting else LOOK) as session:
-            site = workplace(session, console)
+    if by not in STATEMENT_SORT_ORDERS:
+        raise UsageError(
+            f"--by: unknown sort order {by}", hint=f"expected one of {', '.join(STATEMENT_SORT_ORDERS)}"
+        )
+    with Console.from_options(options) as console:
+        with open_session_with_spinner(
+            options, console, "queries", CHANGE_REACHABLE_HOSTS if resetting else READ_REACHABLE_HOSTS
+        ) as session:
+            site = site_for_session(session, console)
             if resetting:
-                reset(site)
-            found = [] if resetting else statements(site, by, last, internal=internal)
+                reset_statement_stats(site)
+            found = [] if resetting else list_top_statements(site, by, last, internal=internal)
         if options.json:
-            console.data({"by": by, "statements": [asdict(each) for each in found]})
+            console.print_json({"by": by, "statements": [asdict(each) for each in found]})
         elif resetting:
-            console.result([Line("the statistics were reset", Style.GOOD)])
+            console.print_result([Line("the statistics were reset", Style.GOOD)])
         else:
-            console.result(_statements(found, whole=bool(options.verbose)))
+            console.print_result(_format_statement_statistics(found, whole=bool(options.verbose)))
     raise typer.Exit(int(Exit.OK))
 
 
-def _sessions(found: Sequence[Working], *, whole: bool) -> list[Line]:
+def _format_sessions(found: Sequence[ActiveSession], *, whole: bool) -> list[Line]:
     if not found:
         return [Line("no active queries or open transactions on the primary", Style.GOOD)]
     rows = [("pid", "role", "database", "client", "state", "xact age", "waiting for", "statement")]
@@ -86,58 +101,63 @@ def _sessions(found: Sequence[Working], *, whole: bool) -> list[Line]:
             each.database,
             each.client,
             each.state,
-            _seconds(each.open_seconds),
+            _format_duration(each.open_seconds),
             f"pid {', '.join(map(str, each.blocked_by))}" if each.blocked_by else each.waits_for,
-            _text(each.statement, whole=whole),
+            _shorten_statement(each.statement, whole=whole),
         )
-        for each in found[:SHOWN]
+        for each in found[:DEFAULT_ROW_LIMIT]
     ]
-    lines = table(rows)
-    if len(found) > SHOWN:
-        lines.append(Line(f"and {len(found) - SHOWN} more; use --json to list all", Style.QUIET))
-    return [*lines, *after_gap([line for pair in blockers(found) for line in _blocker(*pair)])]
+    lines = format_table(rows)
+    if len(found) > DEFAULT_ROW_LIMIT:
+        lines.append(Line(f"and {len(found) - DEFAULT_ROW_LIMIT} more; use --json to list all", Style.QUIET))
+    return [
+        *lines,
+        *with_leading_blank_line(
+            [line for pair in find_blocking_sessions(found) for line in _format_blocking_session(*pair)]
+        ),
+    ]
 
 
-def _blocker(holder: Working, waiting: Sequence[Working]) -> list[Line]:
+def _format_blocking_session(holder: ActiveSession, waiting: Sequence[ActiveSession]) -> list[Line]:
     who = f"{holder.role} from {holder.client}" + (f" ({holder.application})" if holder.application else "")
     blocked = "session is" if len(waiting) == 1 else "sessions are"
     idle = ", idle in transaction" if holder.state.startswith("idle in transaction") else ""
     return [
         Line(
             f"{len(waiting)} {blocked} blocked by pid {holder.pid}: {who}{idle}, transaction age "
-            f"{_seconds(holder.open_seconds)}",
+            f"{_format_duration(holder.open_seconds)}",
             Style.WARNING,
         ),
         Line(f"to terminate it: kbpg psql -- -c 'select pg_terminate_backend({holder.pid})'", Style.HINT),
     ]
 
 
-def _statements(found: Sequence[Statement], *, whole: bool) -> list[Line]:
+def _format_statement_statistics(found: Sequence[StatementStats], *, whole: bool) -> list[Line]:
     if not found:
         return [Line("no statements have been recorded yet")]
     rows = [("total", "calls", "mean", "rows", "temp", "role", "database", "statement")]
     rows += [
         (
-            _seconds(each.total_seconds),
+            _format_duration(each.total_seconds),
             str(each.calls),
-            _seconds(each.mean_seconds),
+            _format_duration(each.mean_seconds),
             str(each.rows),
-            sized(each.temporary_bytes) if each.temporary_bytes else "-",
+            format_bytes(each.temporary_bytes) if each.temporary_bytes else "-",
             each.role,
             each.database,
-            _text(each.text, whole=whole),
+            _shorten_statement(each.text, whole=whole),
         )
         for each in found
     ]
-    return table(rows)
+    return format_table(rows)
 
 
-def _text(statement: str, *, whole: bool) -> str:
+def _shorten_statement(statement: str, *, whole: bool) -> str:
     flat = " ".join(statement.split())
-    return flat if whole else cut(flat, LONGEST)
+    return flat if whole else truncate(flat, MAX_STATEMENT_LENGTH)
 
 
-def _seconds(seconds: float | None) -> str:
+def _format_duration(seconds: float | None) -> str:
     if seconds is None:
         return "-"
     if seconds < 1:

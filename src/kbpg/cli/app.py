@@ -14,7 +14,7 @@ from typing import Annotated, Any
 import typer
 
 from kbpg import __version__
-from kbpg.cli.options import add_global_options, share
+from kbpg.cli.options import add_global_options, add_global_options_recursively
 
 
 @dataclass(frozen=True)
@@ -25,7 +25,7 @@ class CommandEntry:
     summary: str
 
 
-SECTIONS: Mapping[str, Mapping[str, CommandEntry]] = {
+HELP_SECTIONS: Mapping[str, Mapping[str, CommandEntry]] = {
     "Build the cluster": {
         "init": CommandEntry("init", "write an inventory with your hosts"),
         "plan": CommandEntry("install", "show what apply-all would change"),
@@ -73,11 +73,11 @@ SECTIONS: Mapping[str, Mapping[str, CommandEntry]] = {
 """What `kbpg --help` shows, in its order."""
 
 
-class _Commands(Mapping[str, Any]):
+class _LazyCommands(Mapping[str, Any]):
     """The commands by name, each imported on first lookup."""
 
     def __init__(self) -> None:
-        self._entries = {name: entry for section in SECTIONS.values() for name, entry in section.items()}
+        self._entries = {name: entry for section in HELP_SECTIONS.values() for name, entry in section.items()}
         self._loaded: dict[str, Any] = {}
 
     def __getitem__(self, name: str) -> Any:
@@ -86,7 +86,7 @@ class _Commands(Mapping[str, Any]):
             group: Any = typer.main.get_group(module.app)
             command = group.commands.get(name, group)  # a group is a module's whole `app`
             command.name = name
-            self._loaded[name] = share(command, name)
+            self._loaded[name] = add_global_options_recursively(command, name)
         return self._loaded[name]
 
     def __iter__(self) -> Iterator[str]:
@@ -96,23 +96,23 @@ class _Commands(Mapping[str, Any]):
         return len(self._entries)
 
 
-class _Root(typer.core.TyperGroup):
+class _RootGroup(typer.core.TyperGroup):
     """The top-level `kbpg` command."""
 
     def __init__(self, **settings: Any) -> None:
-        super().__init__(**{**settings, "commands": _Commands()})
+        super().__init__(**{**settings, "commands": _LazyCommands()})
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         """Write the help sections, with their columns aligned."""
-        width = max(len(name) for section in SECTIONS.values() for name in section)
-        for title, section in SECTIONS.items():
+        width = max(len(name) for section in HELP_SECTIONS.values() for name in section)
+        for title, section in HELP_SECTIONS.items():
             with formatter.section(title):
                 formatter.write_dl([(name.ljust(width), entry.summary) for name, entry in section.items()])
 
 
 app = typer.Typer(
     name="kbpg",
-    cls=_Root,
+    cls=_RootGroup,
     help="Highly available PostgreSQL on plain servers: Patroni, HAProxy, PgBouncer, pgvector.",
     no_args_is_help=True,
     rich_markup_mode=None,
@@ -121,22 +121,22 @@ app = typer.Typer(
 )
 
 
-def _version(wanted: bool) -> None:
+def _print_version(wanted: bool) -> None:
     if wanted:
         typer.echo(f"kbpg {__version__}")
         raise typer.Exit
 
 
 @app.callback()
-def _kbpg(
+def _root_callback(
     version: Annotated[
-        bool, typer.Option("--version", callback=_version, is_eager=True, help="Print the version.")
+        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version.")
     ] = False,
 ) -> None:
     pass
 
 
-def command() -> Any:
+def build_root_command() -> Any:
     """Return the root command. Every command below it accepts the global options."""
     root = typer.main.get_command(app)
     add_global_options(root)

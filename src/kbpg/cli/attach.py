@@ -13,24 +13,24 @@ import typer
 
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.options import command_group
-from kbpg.cli.session_setup import opened
+from kbpg.cli.session_setup import open_cli_session
 from kbpg.cli.status import STATUS_CONNECT_DEADLINE
 from kbpg.engine.facts import NotKnown
-from kbpg.engine.gather import site_of
+from kbpg.engine.gather import make_cluster_site
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, KbpgError, Refused, UsageError
-from kbpg.hosts.attached import attached, interact
+from kbpg.hosts.attached import run_attached, run_in_terminal
 from kbpg.hosts.command import STDOUT
 from kbpg.operations import attach as client
 from kbpg.operations import attach as log
-from kbpg.services.layout import layout
-from kbpg.services.patroni import NodeFact, leader_of
-from kbpg.session import LOOK, READ, Session, read_context
+from kbpg.services.layout import host_paths
+from kbpg.services.patroni import NodeFact, primary_from_facts
+from kbpg.session import READ_ALL_HOSTS, READ_REACHABLE_HOSTS, Session, read_context
 
 if TYPE_CHECKING:
     from kbpg.hosts.ssh import SshHost
 
-_CHUNK = 1 << 15
+_READ_SIZE = 1 << 15
 
 
 def open_psql(options: Options, words: Sequence[str], *, host: str | None, pooled: bool) -> int:
@@ -39,44 +39,44 @@ def open_psql(options: Options, words: Sequence[str], *, host: str | None, poole
     if host is not None and context.inventory.host(host).role != "db":
         raise UsageError(f"{host} is not a db host", hint=f"db hosts: {', '.join(context.db_names)}")
     try:
-        return _psql(options, words, host, pooled=pooled)
+        return _connect_and_run_psql(options, words, host, pooled=pooled)
     except BrokenPipeError:
-        return _left()
+        return _handle_broken_pipe()
 
 
-def _left() -> int:
+def _handle_broken_pipe() -> int:
     """Treat a reader that closed the pipe, as `head` does, as a normal exit."""
     # The interpreter's flush at exit must not fail
     sys.stdout = Path(os.devnull).open("w")  # noqa: SIM115
     return int(Exit.OK)
 
 
-def _psql(options: Options, words: Sequence[str], host: str | None, *, pooled: bool) -> int:
+def _connect_and_run_psql(options: Options, words: Sequence[str], host: str | None, *, pooled: bool) -> int:
     context, _ = read_context(options, credentials_exist=True)
     options.patience = None if host else STATUS_CONNECT_DEADLINE
     with (
-        Console.of(options) as console,
-        opened(
+        Console.from_options(options) as console,
+        open_cli_session(
             options,
             console,
             "psql",
-            replace(LOOK, partial=host is None),
+            replace(READ_REACHABLE_HOSTS, partial=host is None),
             only=(host,) if host else context.db_names,
         ) as session,
     ):
-        target = cast("SshHost", session.hosts[host or _leader(session)])
+        target = cast("SshHost", session.hosts[host or _find_primary(session)])
         status = _run_psql(session, target, words, pooled=pooled)
     return int(Exit.OK if status == 0 else Exit.FAILED)
 
 
-def _leader(session: Session) -> str:
+def _find_primary(session: Session) -> str:
     """Return the name of the primary. Raises `Refused` if none is found."""
     context = session.context
     node = NodeFact(context.inventory.ports.patroni)
-    site = site_of(context, session.hosts, session.controller)
-    facts = site.look(dict.fromkeys(context.db_names, (node,)))
+    site = make_cluster_site(context, session.hosts, session.controller)
+    facts = site.refresh_facts(dict.fromkeys(context.db_names, (node,)))
     try:
-        return leader_of(facts, node, context.db_names)
+        return primary_from_facts(facts, node, context.db_names)
     except NotKnown as reason:
         raise Refused(
             f"could not find a primary to connect to: {reason.reason}",
@@ -90,30 +90,30 @@ def _run_psql(session: Session, host: SshHost, words: Sequence[str], *, pooled: 
 
     context = session.context
     screen = Terminal() if sys.stdin.isatty() and sys.stdout.isatty() else None
-    kind = screen.kind if screen else None
+    kind = screen.term_type if screen else None
     if pooled:
-        file = client.leave_password(context, host)
-        argv = client.pooled(context, words, terminal=kind, password_file=file)
+        file = client.write_password_file(context, host)
+        argv = client.pooled_psql_command(context, words, terminal=kind, password_file=file)
     else:
-        argv = client.direct(context, words, terminal=kind)
+        argv = client.superuser_psql_command(context, words, terminal=kind)
     # The arguments may contain a password, so the journal gets only the command name
     shown = ("psql", "--pooled") if pooled else ("psql",)
     if screen:
-        return interact(host, argv, shown=shown, terminal=screen)
-    with attached(host, argv, shown=shown, stdin=_input(words)) as running:
+        return run_in_terminal(host, argv, shown=shown, terminal=screen)
+    with run_attached(host, argv, shown=shown, stdin=_psql_stdin(words)) as running:
         for stream, data in running.output:
-            _write(sys.stdout if stream == STDOUT else sys.stderr, data)
+            _write_bytes(sys.stdout if stream == STDOUT else sys.stderr, data)
         return running.status
 
 
-def _input(words: Sequence[str]) -> bytes | Iterator[bytes]:
+def _psql_stdin(words: Sequence[str]) -> bytes | Iterator[bytes]:
     """Return psql's standard input: empty if it is a terminal and psql has arguments."""
     if sys.stdin.isatty() and words:
         return b""
-    return iter(lambda: os.read(sys.stdin.fileno(), _CHUNK), b"")
+    return iter(lambda: os.read(sys.stdin.fileno(), _READ_SIZE), b"")
 
 
-def _write(stream: object, data: bytes) -> None:
+def _write_bytes(stream: object, data: bytes) -> None:
     buffer = getattr(stream, "buffer", None)
     if buffer is None:
         stream.write(data.decode(errors="replace"))  # type: ignore[attr-defined]
@@ -127,33 +127,33 @@ def show_logs(
 ) -> int:
     """Print a container's log and return the exit code. Ctrl-C is the normal way to stop following."""
     context, _ = read_context(options)
-    container = log.container_of(context, host, component)
+    container = log.container_for_component(context, host, component)
     request = log.LogRequest(container, follow=follow, since=since, lines=lines)
     try:
-        with Console.of(options) as console:
-            _show_log(console, options, host, request)
+        with Console.from_options(options) as console:
+            _stream_container_log(console, options, host, request)
     except BrokenPipeError:
-        return _left()
+        return _handle_broken_pipe()
     except (KeyboardInterrupt, KbpgError) as error:
-        if not follow or not _interrupted(error):
+        if not follow or not _is_caused_by_interrupt(error):
             raise
     return int(Exit.OK)
 
 
-def _interrupted(error: BaseException | None) -> bool:
+def _is_caused_by_interrupt(error: BaseException | None) -> bool:
     """Return whether Ctrl-C caused the error: it closes the connection, which makes pending reads fail."""
     while error is not None and not isinstance(error, KeyboardInterrupt):
         error = error.__context__
     return error is not None
 
 
-def _show_log(console: Console, options: Options, host: str, request: log.LogRequest) -> None:
-    with opened(options, console, "logs", READ, only=(host,)) as session:
+def _stream_container_log(console: Console, options: Options, host: str, request: log.LogRequest) -> None:
+    with open_cli_session(options, console, "logs", READ_ALL_HOSTS, only=(host,)) as session:
         if session.found is None:
-            console.say([Line("no credentials file: passwords cannot be masked", Style.WARNING)])
+            console.log([Line("no credentials file: passwords cannot be masked", Style.WARNING)])
         target = cast("SshHost", session.hosts[host])
-        argv = request.command(layout(session.context).logs)
-        with attached(target, argv, shown=request.shown()) as running:
+        argv = request.command(host_paths(session.context).saved_logs_dir)
+        with run_attached(target, argv, shown=request.command_for_journal()) as running:
             pieces = (data for _, data in running.output)
             for line in log.masked_lines(pieces, options.mask):
                 sys.stdout.write(f"{line}\n")

@@ -11,17 +11,17 @@ import typer
 
 from kbpg.backup.agent.catalog import SeenBackup, format_time
 from kbpg.backup.operations import backups
-from kbpg.backup.operations.backups import Holdings
+from kbpg.backup.operations.backups import RepositoryContents
 from kbpg.backup.services.agent import OnProgress
-from kbpg.cli.console import Console, Line, Style, require_consent
+from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.options import command_group
-from kbpg.cli.output import count, table
-from kbpg.cli.session_setup import working, workplace
-from kbpg.cli.status import ago
+from kbpg.cli.output import format_count, format_table
+from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
+from kbpg.cli.status import format_time_ago
 from kbpg.engine.options import Options
 from kbpg.errors import Exit
-from kbpg.health.status import sized
-from kbpg.session import LOOK, OPERATE
+from kbpg.health.status import format_bytes
+from kbpg.session import CHANGE_REACHABLE_HOSTS, READ_REACHABLE_HOSTS
 
 app = command_group("Take, list, check and expire backups.", no_args_is_help=False)
 
@@ -35,26 +35,26 @@ def backup(
 ) -> None:
     """Take a backup now, in addition to the scheduled ones."""
     if ctx.invoked_subcommand is None:
-        raise typer.Exit(back_up(ctx.obj, full=full))
+        raise typer.Exit(take_backup(ctx.obj, full=full))
 
 
 @app.command("list")
 def list_backups(ctx: typer.Context) -> None:
     """List the backups, the recovery window, and any gaps in the WAL archive."""
-    raise typer.Exit(show(ctx.obj))
+    raise typer.Exit(show_backup_list(ctx.obj))
 
 
 @app.command("check")
 def check(ctx: typer.Context) -> None:
     """Verify that a WAL segment reaches every repository."""
     options: Options = ctx.obj
-    with Console.of(options) as console:
-        with working(options, console, "backup check", OPERATE) as session:
-            backups.check(workplace(session, console))
+    with Console.from_options(options) as console:
+        with open_session_with_spinner(options, console, "backup check", CHANGE_REACHABLE_HOSTS) as session:
+            backups.check_wal_archiving(site_for_session(session, console))
         if options.json:
-            console.data({"archived": True})
+            console.print_json({"archived": True})
         else:
-            console.result([Line("a WAL segment was archived to every repository", Style.GOOD)])
+            console.print_result([Line("a WAL segment was archived to every repository", Style.GOOD)])
 
 
 @app.command("expire")
@@ -72,16 +72,20 @@ def expire(
 ) -> None:
     """Delete backups and WAL that are past retention. Works on a full repository."""
     options: Options = ctx.obj
-    with Console.of(options) as console:
+    with Console.from_options(options) as console:
         if keep_full:
-            require_consent(options, console, f"delete all but the newest {count(keep_full, 'full backup')}?")
-        with working(options, console, "backup expire", OPERATE) as session:
-            expired = backups.expire(workplace(session, console), keep_full or 0)
+            require_confirmation(
+                options, console, f"delete all but the newest {format_count(keep_full, 'full backup')}?"
+            )
+        with open_session_with_spinner(options, console, "backup expire", CHANGE_REACHABLE_HOSTS) as session:
+            expired = backups.expire(site_for_session(session, console), keep_full or 0)
         if options.json:
-            console.data({"expired": expired})
+            console.print_json({"expired": expired})
         else:
             nothing = "nothing to expire" + ("" if keep_full else "; --keep-full N overrides backup.keep")
-            console.result([Line(f"expired {label}", Style.GOOD) for label in expired] or [Line(nothing)])
+            console.print_result(
+                [Line(f"expired {label}", Style.GOOD) for label in expired] or [Line(nothing)]
+            )
 
 
 @app.command("repair")
@@ -91,42 +95,43 @@ def repair(ctx: typer.Context) -> None:
     Stop any other cluster that archives into the repository first. The replaced files are kept on the primary's host.
     """
     options: Options = ctx.obj
-    with Console.of(options) as console:
-        require_consent(
+    with Console.from_options(options) as console:
+        require_confirmation(
             options, console, "replace conflicting WAL segments in the archive with the primary's?"
         )
-        with working(options, console, "backup repair", OPERATE) as session:
-            replaced = backups.repair(workplace(session, console))
+        with open_session_with_spinner(options, console, "backup repair", CHANGE_REACHABLE_HOSTS) as session:
+            replaced = backups.repair_wal_archive(site_for_session(session, console))
         if options.json:
-            console.data({"replaced": replaced})
+            console.print_json({"replaced": replaced})
         else:
             lines = [Line(f"replaced {name}", Style.GOOD) for name in replaced]
-            console.result(
+            console.print_result(
                 lines or [Line("no WAL segment waiting to be archived conflicts with the archive")]
             )
 
 
-def back_up(options: Options, *, full: bool) -> int:
+def take_backup(options: Options, *, full: bool) -> int:
     """Take a backup, print its size and return the exit code."""
-    with Console.of(options) as console:
+    with Console.from_options(options) as console:
         began = time.monotonic()
-        with working(options, console, "backup", OPERATE) as session:
-            site = workplace(session, console)
-            made, corrupt = backups.back_up(site, progress(console, "backup"), full=full)
+        with open_session_with_spinner(options, console, "backup", CHANGE_REACHABLE_HOSTS) as session:
+            site = site_for_session(session, console)
+            made, corrupt = backups.back_up(site, progress_callback(console, "backup"), full=full)
         seconds = time.monotonic() - began
         if options.json:
-            console.data({**document(made), "seconds": round(seconds, 1), "corrupt": corrupt})
+            console.print_json({**backup_to_json(made), "seconds": round(seconds, 1), "corrupt": corrupt})
         else:
-            text = f"{made.label}: {sized(made.size)} of data, {sized(made.stored)} stored, {seconds:.0f} s"
-            console.result([Line(text, Style.WARNING if corrupt else Style.GOOD)])
+            sizes = f"{format_bytes(made.size)} of data, {format_bytes(made.stored)} stored"
+            text = f"{made.label}: {sizes}, {seconds:.0f} s"
+            console.print_result([Line(text, Style.WARNING if corrupt else Style.GOOD)])
         if corrupt:
             lines = [Line(f"invalid page checksums in {name}", Style.BAD) for name in corrupt]
             hint = "the primary's data is corrupt, and so is this backup; kbpg diagnose explains the repair"
-            console.say([*lines, Line(hint, Style.HINT)])
+            console.log([*lines, Line(hint, Style.HINT)])
     return int(Exit.FAILED if corrupt else Exit.OK)
 
 
-def progress(console: Console, doing: str) -> OnProgress:
+def progress_callback(console: Console, doing: str) -> OnProgress:
     """Return a callback that shows a job's progress and remaining time."""
     first: dict[str, tuple[float, float]] = {}
 
@@ -134,29 +139,31 @@ def progress(console: Console, doing: str) -> OnProgress:
         since, start = first.setdefault(phase, (time.monotonic(), percent))
         text = f"{doing}: {phase}, {percent:.0f} %"
         if percent > start:
-            text += f", {_duration((time.monotonic() - since) * (100 - percent) / (percent - start))} left"
-        console.busy(text)
+            text += (
+                f", {_format_duration((time.monotonic() - since) * (100 - percent) / (percent - start))} left"
+            )
+        console.show_spinner(text)
 
     return show_progress
 
 
-def _duration(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     return f"{seconds / 60:.0f} min" if seconds >= 90 else f"{seconds:.0f} s"
 
 
-def show(options: Options) -> int:
+def show_backup_list(options: Options) -> int:
     """List the backups and return the exit code."""
-    with Console.of(options) as console:
-        with working(options, console, "backup list", LOOK) as session:
-            found = backups.holdings(workplace(session, console))
+    with Console.from_options(options) as console:
+        with open_session_with_spinner(options, console, "backup list", READ_REACHABLE_HOSTS) as session:
+            found = backups.read_repository_contents(site_for_session(session, console))
         if options.json:
-            console.data(_holdings(found))
+            console.print_json(_backup_list_to_json(found))
         else:
-            console.result(_lines(found))
+            console.print_result(_format_backup_list(found))
     return int(Exit.OK)
 
 
-def document(each: SeenBackup) -> dict[str, Any]:
+def backup_to_json(each: SeenBackup) -> dict[str, Any]:
     """Return a backup for `--json`."""
     return {
         "backup": each.label,
@@ -169,35 +176,42 @@ def document(each: SeenBackup) -> dict[str, Any]:
         "usable": each.usable,
         "proven": each.proven.isoformat() if each.proven else None,
         "proof_seconds": each.proof_seconds or None,
-        "problem": _problem(each) or None,
+        "problem": _describe_backup_problem(each) or None,
     }
 
 
-def _holdings(found: Holdings) -> dict[str, Any]:
+def _backup_list_to_json(found: RepositoryContents) -> dict[str, Any]:
     return {
         "earliest": found.window[0]["from"] if found.window else None,
         "window": list(found.window),
         "gaps": list(found.gaps),
         "surviving": found.surviving.isoformat() if found.surviving else None,
-        "backups": [{**document(each), "repository": found.place(each)} for each in found.own.backups],
+        "backups": [
+            {**backup_to_json(each), "repository": found.repository_type(each)} for each in found.own.backups
+        ],
         "problems": list(found.own.problems),
-        "former": {each.name: [document(one) for one in each.backups] for each in found.former},
+        "former": {each.name: [backup_to_json(one) for one in each.backups] for each in found.former},
     }
 
 
-def _lines(found: Holdings) -> list[Line]:
+def _format_backup_list(found: RepositoryContents) -> list[Line]:
     lines = [Line(text, Style.BAD) for text in found.own.problems]
     if not found.own.backups:
         return [*lines, Line("no backups yet: take one with kbpg backup", Style.WARNING)]
     several = len(found.repositories) > 1
-    rows = [("backup", "type", "ended", "data", "stored", "restore test"), *map(_row, found.own.backups)]
+    rows = [
+        ("backup", "type", "ended", "data", "stored", "restore test"),
+        *map(_backup_table_row, found.own.backups),
+    ]
     if several:
         rows = [
             (*row, where)
-            for row, where in zip(rows, ("repository", *map(found.place, found.own.backups)), strict=True)
+            for row, where in zip(
+                rows, ("repository", *map(found.repository_type, found.own.backups)), strict=True
+            )
         ]
-    lines += table(rows)
-    lines += [Line(), *_window(found)]
+    lines += format_table(rows)
+    lines += [Line(), *_format_recovery_window(found)]
     for each in found.former:
         lines.append(
             Line(
@@ -207,31 +221,38 @@ def _lines(found: Holdings) -> list[Line]:
     return lines
 
 
-def _window(found: Holdings) -> Iterator[Line]:
-    def time(text: str | None) -> str:
+def _format_recovery_window(found: RepositoryContents) -> Iterator[Line]:
+    def format_bound(text: str | None) -> str:
         return format_time(datetime.fromisoformat(text)) if text else "now"
 
     for each in found.window:
-        yield Line(f"recovery window: {time(each['from'])} to {time(each['to'])}")
+        yield Line(f"recovery window: {format_bound(each['from'])} to {format_bound(each['to'])}")
     if not found.window:
         yield Line("the recovery window is empty: take a backup with kbpg backup", Style.BAD)
     for gap in found.gaps:
         segments = " to ".join(dict.fromkeys(str(gap[end]) for end in ("first", "last")))
-        since = f"from {time(gap['from'])} " if gap["from"] else ""
-        text = f"gap {since}until {time(gap['to'])}: the archive is missing {segments}"
+        since = f"from {format_bound(gap['from'])} " if gap["from"] else ""
+        text = f"gap {since}until {format_bound(gap['to'])}: the archive is missing {segments}"
         yield Line(text, Style.WARNING if gap["to"] else Style.BAD)
     if found.surviving:
         yield Line(f"if all db hosts were lost now, the window would end at {format_time(found.surviving)}")
 
 
-def _problem(each: SeenBackup) -> str:
+def _describe_backup_problem(each: SeenBackup) -> str:
     return each.damaged or ("contains corrupt pages" if each.error else "")
 
 
-def _row(each: SeenBackup) -> Sequence[str]:
+def _backup_table_row(each: SeenBackup) -> Sequence[str]:
     proven = (
-        f"{ago(each.proven.isoformat(), datetime.now(UTC))}, ready in {each.proof_seconds:.0f} s"
+        f"{format_time_ago(each.proven.isoformat(), datetime.now(UTC))}, ready in {each.proof_seconds:.0f} s"
         if each.proven
-        else _problem(each) or "-"
+        else _describe_backup_problem(each) or "-"
     )
-    return each.label, each.kind, format_time(each.ended), sized(each.size), sized(each.stored), proven
+    return (
+        each.label,
+        each.kind,
+        format_time(each.ended),
+        format_bytes(each.size),
+        format_bytes(each.stored),
+        proven,
+    )

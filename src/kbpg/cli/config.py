@@ -10,23 +10,23 @@ import typer
 
 from kbpg.cli import output
 from kbpg.cli.console import Console, Line, Style
-from kbpg.cli.options import EDIT, command_group, unspoken
-from kbpg.cli.output import Progress, command
-from kbpg.cli.session_setup import working, workplace
-from kbpg.credentials.certificate_store import demand_written
+from kbpg.cli.options import CONFIG_SET_LIMIT_HINT, command_group, secrets_in_assignments
+from kbpg.cli.output import Progress, suggested_command
+from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
+from kbpg.credentials.certificate_store import require_saved_to_disk
 from kbpg.engine.compare import ResourceOutcome
 from kbpg.engine.context import Context
-from kbpg.engine.gather import site_of
+from kbpg.engine.gather import make_cluster_site
 from kbpg.engine.model import Status
 from kbpg.engine.options import Options
 from kbpg.engine.run import Run
 from kbpg.errors import Exit, Refused
-from kbpg.inventory.edit import Edit, SettingChange, assignments, edit
+from kbpg.inventory.edit import Edit, SettingChange, parse_assignments, prepare_settings_edit
 from kbpg.inventory.model import Inventory
 from kbpg.operations import config
-from kbpg.operations.config import Applied, SettingRow, Shown, Verified
-from kbpg.services.patroni import failover_lag
-from kbpg.session import CHANGE, LOOK, Session
+from kbpg.operations.config import ApplyResult, ConfigComparison, SettingRow, VerificationResult
+from kbpg.services.patroni import max_lag_on_failover
+from kbpg.session import CHANGE_ALL_HOSTS, READ_REACHABLE_HOSTS, Session
 from kbpg.steps import ALL
 
 app = command_group("Show and change PostgreSQL and Patroni settings.")
@@ -67,7 +67,7 @@ def set_(
     are rolled back.
     """
 
-    raise typer.Exit(change(ctx.obj, settings or [], unset or []))
+    raise typer.Exit(change_settings(ctx.obj, settings or [], unset or []))
 
 
 # --- Implementation ---
@@ -75,39 +75,41 @@ def set_(
 
 def show_settings(options: Options) -> int:
     """Show the configuration and return the exit code: 0 when cluster and inventory agree, 3 otherwise."""
-    with Console.of(options) as console:
-        with working(options, console, "config show", LOOK) as session:
-            found = config.look(workplace(session, console), list(session.unreachable))
+    with Console.from_options(options) as console:
+        with open_session_with_spinner(options, console, "config show", READ_REACHABLE_HOSTS) as session:
+            found = config.compare_config_with_inventory(
+                site_for_session(session, console), list(session.unreachable)
+            )
         if options.json:
-            console.data(found.document())
+            console.print_json(found.to_json())
         else:
-            console.result(shown(found))
-    return int(Exit.OK if found.agrees else Exit.DIFFERS)
+            console.print_result(format_settings_comparison(found))
+    return int(Exit.OK if found.matches_inventory else Exit.DIFFERS)
 
 
-def change(options: Options, words: Sequence[str], unset: Sequence[str]) -> int:
+def change_settings(options: Options, words: Sequence[str], unset: Sequence[str]) -> int:
     """Change settings and return the exit code. Invalid input raises `InputError` before any change."""
-    wanted = assignments(words, unset)
-    edited = edit(options.inventory, wanted)
+    wanted = parse_assignments(words, unset)
+    edited = prepare_settings_edit(options.inventory_path, wanted)
     with (
-        Console.of(options) as console,
-        working(
+        Console.from_options(options) as console,
+        open_session_with_spinner(
             options,
             console,
             "config set",
-            CHANGE,
+            CHANGE_ALL_HOSTS,
             besides=lambda context, hosts, controller: [
-                f"config set needs all hosts to be reachable; {EDIT}"
+                f"config set needs all hosts to be reachable; {CONFIG_SET_LIMIT_HINT}"
             ],
         ) as session,
     ):
-        session.learn(unspoken(words))
-        demand_written(session.context.pki, session.context.inventory.pki_path)
-        work = _Work(session, console, edited, wanted)
-        return work.done(as_json=options.json)
+        session.learn(secrets_in_assignments(words))
+        require_saved_to_disk(session.context.pki, session.context.inventory.pki_path)
+        work = _SettingsUpdate(session, console, edited, wanted)
+        return work.apply_and_report(as_json=options.json)
 
 
-class _Work:
+class _SettingsUpdate:
     """One `config set`, on an open session."""
 
     def __init__(
@@ -118,97 +120,117 @@ class _Work:
         self._progress = Progress(console)
         self._old = session.context
         self._new = replace(session.context, inventory=edited.inventory)
-        self._site = site_of(self._new, session.hosts, session.controller, self._progress.note)
-
-    def done(self, *, as_json: bool) -> int:
-        """Apply the settings, print the result and return the exit code."""
-        steps = config.steps_for(self._wanted)
-        trials = config.tried(self._site, self._wanted)
-        self._require(config.in_the_way(self._run(self._new, quiet=True).plan(steps)))
-        applied = config.apply(
-            self._site, self._edit, steps, lambda: self._run(self._new), lambda: self._run(self._old)
+        self._site = make_cluster_site(
+            self._new, session.hosts, session.controller, self._progress.report_progress
         )
-        if applied.report.failed:
-            return self._gone_back(applied, as_json=as_json)
-        self._console.busy("verifying the settings")
-        verified = config.verify(self._site, trials)
-        left = self._run(self._new, quiet=True).plan(ALL).of(Status.DIFFERS, Status.UNKNOWN, Status.FAILED)
+
+    def apply_and_report(self, *, as_json: bool) -> int:
+        """Apply the settings, print the result and return the exit code."""
+        steps = config.steps_for_settings(self._wanted)
+        trials = config.validate_settings(self._site, self._wanted)
+        self._require_no_obstacles(
+            config.blocking_outcomes(self._create_run(self._new, quiet=True).plan(steps))
+        )
+        applied = config.apply_with_rollback(
+            self._site,
+            self._edit,
+            steps,
+            lambda: self._create_run(self._new),
+            lambda: self._create_run(self._old),
+        )
+        if applied.report.has_failures:
+            return self._report_rollback(applied, as_json=as_json)
+        self._console.show_spinner("verifying the settings")
+        verified = config.verify_effective_settings(self._site, trials)
+        left = (
+            self._create_run(self._new, quiet=True)
+            .plan(ALL)
+            .outcomes_with_status(Status.DIFFERS, Status.UNKNOWN, Status.FAILED)
+        )
         if as_json:
-            self._console.data(self._document(applied, verified, left))
+            self._console.print_json(self._result_to_json(applied, verified, left))
         else:
-            self._console.result(self._ended(verified, left))
+            self._console.print_result(self._format_result(verified, left))
         return int(Exit.FAILED if verified.problems else Exit.OK)
 
-    def _require(self, in_the_way: Sequence[ResourceOutcome]) -> None:
+    def _require_no_obstacles(self, in_the_way: Sequence[ResourceOutcome]) -> None:
         """If there are obstacles, print them and raise `Refused`."""
         if in_the_way:
-            self._console.rest()
-            self._console.say([*output.failed_lines(in_the_way), Line()])
-            hint = f"fix them first: {command(self._new, 'diagnose')}"
+            self._console.stop_spinner()
+            self._console.log([*output.format_failed_outcomes(in_the_way), Line()])
+            hint = f"fix them first: {suggested_command(self._new, 'diagnose')}"
             raise Refused("nothing was changed: the cluster has problems that block this change", hint=hint)
 
-    def _run(self, context: Context, *, quiet: bool = False) -> Run:
+    def _create_run(self, context: Context, *, quiet: bool = False) -> Run:
         listener = None if quiet else self._progress
         return Run(context, self._session.hosts, self._session.controller, listener)
 
-    def _gone_back(self, applied: Applied, *, as_json: bool) -> int:
-        self._console.rest()
-        self._console.say(output.failed_lines(applied.report.of(Status.FAILED)))
-        if applied.back and applied.back.failed:
-            self._console.say(output.failed_lines(applied.back.of(Status.FAILED)))
-        self._console.say(
-            [Line(), *lines_after_failure(applied, self._edit, command(self._new, "apply-all"))]
+    def _report_rollback(self, applied: ApplyResult, *, as_json: bool) -> int:
+        self._console.stop_spinner()
+        self._console.log(output.format_failed_outcomes(applied.report.outcomes_with_status(Status.FAILED)))
+        if applied.back and applied.back.has_failures:
+            self._console.log(output.format_failed_outcomes(applied.back.outcomes_with_status(Status.FAILED)))
+        self._console.log(
+            [
+                Line(),
+                *format_state_after_failure(applied, self._edit, suggested_command(self._new, "apply-all")),
+            ]
         )
         if as_json:
-            self._console.data(self._document(applied, Verified(), ()))
+            self._console.print_json(self._result_to_json(applied, VerificationResult(), ()))
         return int(Exit.FAILED)
 
-    def _ended(self, verified: Verified, left: Sequence[ResourceOutcome]) -> list[Line]:
+    def _format_result(self, verified: VerificationResult, left: Sequence[ResourceOutcome]) -> list[Line]:
         path = self._edit.path
         written = (
             f"{path}: {', '.join(map(str, self._wanted))}"
-            if self._edit.changes
+            if self._edit.has_changes
             else f"{path} already has these settings"
         )
-        lines = [Line(), Line(written), *in_force(verified)]
+        lines = [Line(), Line(written), *format_effective_settings(verified)]
         lines += [Line(f"not in effect on {problem}", Style.BAD) for problem in verified.problems]
-        lines += [Line(text, Style.WARNING) for text in without_effect(self._new.inventory, self._wanted)]
+        lines += [
+            Line(text, Style.WARNING)
+            for text in ineffective_setting_warnings(self._new.inventory, self._wanted)
+        ]
         if not verified.problems:
             lines.append(Line("in effect on every node, no restart pending", Style.GOOD))
         if left:
-            what = output.count(len(left), "other resource")
-            lines.append(Line(f"apply-all would change {what}: {command(self._new, 'plan')}", Style.WARNING))
+            what = output.format_count(len(left), "other resource")
+            lines.append(
+                Line(f"apply-all would change {what}: {suggested_command(self._new, 'plan')}", Style.WARNING)
+            )
         else:
             lines.append(
                 Line("the cluster matches the inventory: apply-all would change nothing", Style.GOOD)
             )
         return lines
 
-    def _document(
-        self, applied: Applied, verified: Verified, left: Sequence[ResourceOutcome]
+    def _result_to_json(
+        self, applied: ApplyResult, verified: VerificationResult, left: Sequence[ResourceOutcome]
     ) -> dict[str, Any]:
         back = applied.back
         return {
             "settings": {each.name: each.value for each in self._wanted},
             "inventory": str(self._edit.path),
-            "written": self._edit.changes and not applied.report.failed,
-            "failed": applied.report.failed or bool(verified.problems),
-            "brought_back": None if not applied.report.failed else bool(back and not back.failed),
-            "outcomes": output.outcomes(
+            "written": self._edit.has_changes and not applied.report.has_failures,
+            "failed": applied.report.has_failures or bool(verified.problems),
+            "brought_back": None if not applied.report.has_failures else bool(back and not back.has_failures),
+            "outcomes": output.outcomes_to_json(
                 outcome for outcome in applied.report.outcomes if outcome.status is not Status.OK
             ),
             "in_force": {host: dict(values) for host, values in verified.in_force.items()},
             "pending_restart": {host: list(names) for host, names in verified.pending.items()},
             "problems": list(verified.problems),
-            "left": output.outcomes(left),
+            "left": output.outcomes_to_json(left),
         }
 
 
-def without_effect(inventory: Inventory, wanted: Sequence[SettingChange]) -> list[str]:
+def ineffective_setting_warnings(inventory: Inventory, wanted: Sequence[SettingChange]) -> list[str]:
     """Return a warning for each changed setting that has no effect in this cluster's configuration."""
     lag = "maximum_lag_on_failover"
     given = any(each.name == lag and each.value is not None for each in wanted)
-    if not given or failover_lag(inventory) is not None:
+    if not given or max_lag_on_failover(inventory) is not None:
         return []
     return [
         f"{lag} has no effect with synchronous: {inventory.cluster.synchronous}: "
@@ -216,7 +238,7 @@ def without_effect(inventory: Inventory, wanted: Sequence[SettingChange]) -> lis
     ]
 
 
-def lines_after_failure(applied: Applied, edited: Edit, apply_all: str) -> list[Line]:
+def format_state_after_failure(applied: ApplyResult, edited: Edit, apply_all: str) -> list[Line]:
     """Return what a failed `config set` left in the inventory and the cluster; `apply_all` is the command to type."""
     if applied.not_restored:
         return [
@@ -228,7 +250,7 @@ def lines_after_failure(applied: Applied, edited: Edit, apply_all: str) -> list[
             Line(f"{edited.path} already had these settings; the cluster does not have them yet", Style.BAD),
             Line(f"hint: fix the cause, then run {apply_all}", Style.HINT),
         ]
-    if applied.back.failed:
+    if applied.back.has_failures:
         return [
             Line(f"{edited.path} was rolled back, but the cluster could not be rolled back", Style.BAD),
             Line(f"hint: find the cause with kbpg diagnose, then run {apply_all}", Style.HINT),
@@ -236,7 +258,7 @@ def lines_after_failure(applied: Applied, edited: Edit, apply_all: str) -> list[
     return [Line(f"settings not changed: {edited.path} and the cluster were rolled back", Style.WARNING)]
 
 
-def in_force(verified: Verified) -> list[Line]:
+def format_effective_settings(verified: VerificationResult) -> list[Line]:
     """Return a table of the settings, with a column for each node."""
     hosts = list(verified.in_force)
     names = list(dict.fromkeys(name for values in verified.in_force.values() for name in values))
@@ -244,15 +266,15 @@ def in_force(verified: Verified) -> list[Line]:
         return []
     rows = [["setting", *hosts]]
     rows += [[name, *(verified.in_force[host].get(name, "unknown") for host in hosts)] for name in names]
-    return output.table(rows)
+    return output.format_table(rows)
 
 
-def shown(found: Shown) -> list[Line]:
+def format_settings_comparison(found: ConfigComparison) -> list[Line]:
     """Return the settings, with the inventory's value beside those that differ, then the pending restarts."""
     width = max((len(row.key) for row in found.rows), default=0)
     values = max((len(row.cluster or "none") for row in found.rows), default=0)
     lines = [Line(f"{'setting':<{width}}  {'cluster':<{values}}  inventory", Style.TITLE)]
-    lines += [_row(row, width, values) for row in found.rows]
+    lines += [_format_setting_row(row, width, values) for row in found.rows]
     lines.append(Line())
     for host, names in found.pending.items():
         if names:
@@ -264,17 +286,17 @@ def shown(found: Shown) -> list[Line]:
     if differ:
         lines.append(
             Line(
-                f"{output.count(len(differ), 'setting')} {'differs' if len(differ) == 1 else 'differ'}: "
+                f"{output.format_count(len(differ), 'setting')} {'differs' if len(differ) == 1 else 'differ'}: "
                 "apply-all sets the inventory's values",
                 Style.WARNING,
             )
         )
-    if found.agrees:
+    if found.matches_inventory:
         lines.append(Line("the cluster matches the inventory, no restart pending", Style.GOOD))
     return lines
 
 
-def _row(row: SettingRow, width: int, values: int) -> Line:
+def _format_setting_row(row: SettingRow, width: int, values: int) -> Line:
     third = "not managed" if row.left_alone else (row.inventory or "none") if row.differs else ""
     style = Style.QUIET if row.left_alone else Style.WARNING if row.differs else Style.PLAIN
     return Line(f"{row.key:<{width}}  {row.cluster or 'none':<{values}}  {third}", style)

@@ -26,8 +26,8 @@ import typer
 
 from kbpg.engine.options import Options
 from kbpg.errors import CredentialsError, Exit, InventoryError, KbpgError, Refused
-from kbpg.prompts import Asking
-from kbpg.secret import Mask, Secret, masked
+from kbpg.prompts import Prompter
+from kbpg.secret import Mask, Secret, mask_json_strings
 
 if TYPE_CHECKING:
     from rich.console import Console as RichConsole
@@ -37,11 +37,11 @@ if TYPE_CHECKING:
 # --- Error reporting and exit codes ---
 
 
-INTERRUPTED = 130
+EXIT_INTERRUPTED = 130
 """128 + SIGINT, as shells report it."""
 
 
-def say(*lines: str) -> None:
+def print_stderr(*lines: str) -> None:
     """Print lines on standard error, ignoring a closed stream."""
     try:
         print(*lines, sep="\n", file=sys.stderr, flush=True)
@@ -49,60 +49,60 @@ def say(*lines: str) -> None:
         sys.stderr = Path(os.devnull).open("w")  # noqa: SIM115 (the interpreter flushes it at exit)
 
 
-def failed(error: KbpgError, options: Options) -> int:
+def report_error(error: KbpgError, options: Options) -> int:
     """Print the error and return its exit code."""
     lines = error.lines()
     if not isinstance(error, InventoryError | CredentialsError):
         # Errors in files already begin with the file name and line
         lines[0] = f"error: {lines[0]}"
     options.ending = options.mask(error.message.partition("\n")[0])
-    say(*(options.mask(line) for line in lines))
+    print_stderr(*(options.mask(line) for line in lines))
     return int(error.exit_code)
 
 
-def misused(error: Exception) -> int:
+def report_usage_error(error: Exception) -> int:
     """Print typer's `error` about the command line and return the exit code."""
     if type(error).__name__ == "NoArgsIsHelpError":
-        say(str(getattr(error, "message", "")))
+        print_stderr(str(getattr(error, "message", "")))
         return int(Exit.INPUT)
     text = str(getattr(error, "format_message", error.__str__)())
     message = (text[:1].lower() + text[1:]).rstrip(".").replace("\n", " ")
     message, _, guess = message.partition(". Did you mean ")
     path = getattr(getattr(error, "ctx", None), "command_path", "kbpg")
-    say(f"error: {message}", f"hint: did you mean {guess}" if guess else f"hint: {path} --help")
+    print_stderr(f"error: {message}", f"hint: did you mean {guess}" if guess else f"hint: {path} --help")
     return int(Exit.INPUT)
 
 
-def interrupted(options: Options) -> int:
+def report_interrupt(options: Options) -> int:
     """Report Ctrl-C and return the exit code."""
     options.ending = "interrupted"
-    say("interrupted; completed changes are kept, run the same command again to continue")
-    return INTERRUPTED
+    print_stderr("interrupted; completed changes are kept, run the same command again to continue")
+    return EXIT_INTERRUPTED
 
 
-def aborted(options: Options) -> int:
+def report_abort(options: Options) -> int:
     """Report an unanswered prompt and return the exit code."""
     options.ending = "aborted"
-    say("aborted")
+    print_stderr("aborted")
     return int(Exit.FAILED)
 
 
-def noted(code: int, options: Options) -> None:
+def record_exit_code(code: int, options: Options) -> None:
     """Write the exit code to the journals. A failure to do so does not change the exit code."""
     for journal in options.journals:
         try:
-            journal.end(code, options.ending)
+            journal.record_exit(code, options.ending)
         except KbpgError as problem:
-            say(f"error: {problem}")
+            print_stderr(f"error: {problem}")
 
 
-def crashed(error: BaseException, options: Options) -> int:
+def report_crash(error: BaseException, options: Options) -> int:
     """Report an internal error, save the traceback to a file and return the exit code.
 
     The traceback contains no variable values, and known secrets are masked.
     """
     text = options.mask("".join(traceback.format_exception(error)))
-    path = options.state / f"crash-{time.strftime('%Y%m%d-%H%M%S')}.log"
+    path = options.state_directory / f"crash-{time.strftime('%Y%m%d-%H%M%S')}.log"
     last = options.mask(str(error)).partition("\n")[0]
     lines = [f"internal error: {type(error).__name__}: {last}"]
     options.ending = lines[0]
@@ -114,14 +114,14 @@ def crashed(error: BaseException, options: Options) -> int:
         lines.append(f"hint: could not save the traceback to {path}: {(problem.strerror or '').lower()}")
     else:
         lines.append(f"hint: please report this bug and attach {path}")
-    say(*lines)
+    print_stderr(*lines)
     return int(Exit.FAILED)
 
 
 # --- Verbatim output, for passwords and paths ---
 
 
-def echo_exactly(text: str) -> None:
+def print_unmasked(text: str) -> None:
     """Print a line verbatim. Raises `KbpgError`, without quoting the text, if the stream cannot encode it."""
     encoding = sys.stdout.encoding or "utf-8"
     try:
@@ -160,7 +160,7 @@ class Line:
     style: Style = Style.PLAIN
 
 
-def plain(lines: Iterable[Line]) -> str:
+def to_plain_text(lines: Iterable[Line]) -> str:
     """Return the lines as uncoloured text, each with a trailing newline."""
     return "".join(f"{line.text.rstrip()}\n" for line in lines)
 
@@ -194,40 +194,42 @@ class Console:
         self._lock = threading.RLock()
 
     @classmethod
-    def of(cls, options: Options) -> Console:
+    def from_options(cls, options: Options) -> Console:
         """Return a console with the colour setting and the secret mask of these options."""
-        return cls(mask=options.masked, color=options.color)
+        return cls(mask=options.mask_secrets, color=options.color)
 
     def __enter__(self) -> Console:
         return self
 
     def __exit__(self, *exc: object) -> None:
-        self.rest()
+        self.stop_spinner()
 
-    def say(self, lines: Iterable[Line]) -> None:
+    def log(self, lines: Iterable[Line]) -> None:
         """Print progress, logs and errors on standard error."""
-        self._print(self._err, lines)
+        self._write_lines(self._err, lines)
 
-    def result(self, lines: Iterable[Line]) -> None:
+    def print_result(self, lines: Iterable[Line]) -> None:
         """Print the command's result on standard output."""
-        self.rest()
-        self._print(self._out, lines)
+        self.stop_spinner()
+        self._write_lines(self._out, lines)
 
-    def data(self, document: Any) -> None:
+    def print_json(self, document: Any) -> None:
         """Print a JSON document, which must be the only thing on standard output."""
-        self.rest()
-        print(json.dumps(masked(document, self._mask), indent=2, ensure_ascii=False), file=self._out)
+        self.stop_spinner()
+        print(
+            json.dumps(mask_json_strings(document, self._mask), indent=2, ensure_ascii=False), file=self._out
+        )
 
-    def ask(self, question: str) -> bool:
+    def confirm(self, question: str) -> bool:
         """Ask a yes/no question on the terminal; any answer other than yes means no."""
-        self.rest()
+        self.stop_spinner()
         self._err.write(f"{self._mask(question)} [y/N] ")
         self._err.flush()
         return sys.stdin.readline().strip().lower() in ("y", "yes")
 
-    def text(self, question: str) -> str | None:
+    def prompt(self, question: str) -> str | None:
         """Prompt for a line of text; return None at end of input (Ctrl-D)."""
-        self.rest()
+        self.stop_spinner()
         self._err.write(f"{self._mask(question)}: ")
         self._err.flush()
         try:
@@ -238,41 +240,41 @@ class Console:
             self._err.write("\n")
         return line.strip() if line else None
 
-    def secret(self, question: str) -> Secret | None:
+    def prompt_secret(self, question: str) -> Secret | None:
         """Prompt for text without echo; return None if nothing is entered."""
         import getpass  # seldom needed
 
-        self.rest()
+        self.stop_spinner()
         try:
             return Secret(getpass.getpass(f"{self._mask(question)} ")) or None
         except EOFError:
             return None
 
     @property
-    def asking(self) -> Asking | None:
+    def prompter(self) -> Prompter | None:
         """Return the interactive prompts, or None if standard input is not a terminal."""
-        return Asking(self.ask, self.secret) if sys.stdin.isatty() else None
+        return Prompter(self.confirm, self.prompt_secret) if sys.stdin.isatty() else None
 
-    def busy(self, doing: str) -> None:
+    def show_spinner(self, doing: str) -> None:
         """On a terminal, show a spinner with the current activity and its elapsed time."""
         with self._lock:
             self._doing, self._since = self._mask(doing), time.monotonic()
             if self._terminal and self._live is None:
-                self._live = self._spinner()
+                self._live = self._create_spinner()
                 self._live.start()
 
-    def rest(self) -> None:
+    def stop_spinner(self) -> None:
         with self._lock:
             live, self._live = self._live, None
         if live:
             live.stop()
 
-    def _print(self, stream: TextIO, lines: Iterable[Line]) -> None:
+    def _write_lines(self, stream: TextIO, lines: Iterable[Line]) -> None:
         lines = [replace(line, text=self._mask(line.text)) for line in lines]
         with self._lock:
             spinning = stream is self._err and self._live is not None
             if not spinning and not (self._color and stream.isatty()):
-                stream.write(plain(lines))
+                stream.write(to_plain_text(lines))
                 stream.flush()
                 return
             from rich.text import Text
@@ -280,9 +282,9 @@ class Console:
             styled = (Text(line.text.rstrip(), line.style.strip() if self._color else "") for line in lines)
             if lines:
                 # In one call: the spinner is redrawn after every print
-                self._console(stream).print(Text("\n").join(styled), soft_wrap=True)
+                self._rich_console(stream).print(Text("\n").join(styled), soft_wrap=True)
 
-    def _console(self, stream: TextIO) -> RichConsole:
+    def _rich_console(self, stream: TextIO) -> RichConsole:
         from rich.console import Console as RichConsole
 
         key = id(stream)
@@ -292,21 +294,21 @@ class Console:
             )
         return self._rich[key]
 
-    def _spinner(self) -> Live:
+    def _create_spinner(self) -> Live:
         from rich.live import Live
         from rich.spinner import Spinner
         from rich.text import Text
 
         spinner = Spinner("dots")
 
-        def shown() -> Spinner:
+        def render_spinner() -> Spinner:
             seconds = time.monotonic() - self._since
             spinner.update(text=Text(f"{self._doing}  {seconds:.0f} s", overflow="ellipsis", no_wrap=True))
             return spinner
 
         return Live(
-            get_renderable=shown,
-            console=self._console(self._err),
+            get_renderable=render_spinner,
+            console=self._rich_console(self._err),
             refresh_per_second=8,
             transient=True,
             redirect_stdout=False,
@@ -314,12 +316,12 @@ class Console:
         )
 
 
-def require_consent(
+def require_confirmation(
     options: Options, console: Console, question: str, refusal: str = "nothing was changed"
 ) -> None:
     """Ask for confirmation unless `--yes` was given. Raises `Refused(refusal)` without it."""
-    console.rest()
-    if not options.yes and not (sys.stdin.isatty() and console.ask(question)):
+    console.stop_spinner()
+    if not options.yes and not (sys.stdin.isatty() and console.confirm(question)):
         raise Refused(refusal, hint="use --yes to proceed without confirmation")
 
 
@@ -333,7 +335,7 @@ class Draw(Protocol):
 
 
 @contextmanager
-def screen(*, color: bool) -> Iterator[Draw]:
+def live_screen(*, color: bool) -> Iterator[Draw]:
     """Redraw the area below the cursor on standard output, which must be a terminal. The last frame stays.
 
     Output that is wider or taller than the terminal is cropped.
@@ -356,23 +358,23 @@ def screen(*, color: bool) -> Iterator[Draw]:
 # --- Standard streams, which may be closed or have a limited encoding ---
 
 
-class _Output(io.TextIOWrapper):
+class _StdoutWrapper(io.TextIOWrapper):
     """Standard output with errors that name it: a bare `OSError` could come from any file."""
 
     def write(self, text: str) -> int:
         try:
             return super().write(text)
         except OSError as problem:
-            raise _lost(problem) from problem
+            raise _handle_stdout_error(problem) from problem
 
     def flush(self) -> None:
         try:
             super().flush()
         except OSError as problem:
-            raise _lost(problem) from problem
+            raise _handle_stdout_error(problem) from problem
 
 
-def _lost(problem: OSError) -> Exception:
+def _handle_stdout_error(problem: OSError) -> Exception:
     """Redirect standard output to /dev/null, so that the error is reported once, and return what to raise."""
     # The interpreter's flush at exit must not fail either
     sys.stdout = sys.__stdout__ = Path(os.devnull).open("w", encoding="utf-8")  # type: ignore[misc]  # noqa: SIM115
@@ -382,7 +384,7 @@ def _lost(problem: OSError) -> Exception:
     return KbpgError(f"could not write to standard output: {(problem.strerror or str(problem)).lower()}")
 
 
-def prepare() -> None:
+def set_up_standard_streams() -> None:
     """Replace closed standard streams with /dev/null, and substitute characters that a stream cannot encode.
 
     Text in which nothing may be substituted, such as a password, is printed by `echo_exactly`.
@@ -394,21 +396,21 @@ def prepare() -> None:
     if isinstance(err, io.TextIOWrapper):
         err.reconfigure(errors="replace")
     if isinstance(out, io.TextIOWrapper):
-        sys.stdout = _Output(
+        sys.stdout = _StdoutWrapper(
             out.detach(), encoding=out.encoding, errors="replace", line_buffering=out.line_buffering
         )
         # The interpreter restores this stream at exit
         sys.__stdout__ = sys.stdout  # type: ignore[misc]
 
 
-def finish() -> int:
+def flush_stdout() -> int:
     """Flush standard output. Return 1 if that fails, otherwise 0."""
     try:
         sys.stdout.flush()
     except BrokenPipeError:
         return 0
     except KbpgError as error:
-        say(f"error: {error}")
+        print_stderr(f"error: {error}")
         return 1
     return 0
 
@@ -418,20 +420,20 @@ def finish() -> int:
 
 WIDTH = 100
 """Maximum line width, in columns."""
-GAP = "  "
+COLUMN_GAP = "  "
 
 Row = tuple[Style, tuple[str, ...]]
 
 
-def columns(rows: Sequence[Row], most: float = WIDTH) -> list[Line]:
+def align_columns(rows: Sequence[Row], most: float = WIDTH) -> list[Line]:
     """Return rows as aligned lines, truncating the widest column until they fit in `most` characters."""
     widths = [max(map(len, column)) for column in zip(*(cells for _, cells in rows), strict=True)]
-    while sum(widths) + len(GAP) * (len(widths) - 1) > most:
+    while sum(widths) + len(COLUMN_GAP) * (len(widths) - 1) > most:
         widths[widths.index(max(widths))] -= 1
     return [
         Line(
-            GAP.join(
-                cut(cell, width).ljust(width) for cell, width in zip(cells, widths, strict=True)
+            COLUMN_GAP.join(
+                truncate(cell, width).ljust(width) for cell, width in zip(cells, widths, strict=True)
             ).rstrip(),
             style,
         )
@@ -439,12 +441,12 @@ def columns(rows: Sequence[Row], most: float = WIDTH) -> list[Line]:
     ]
 
 
-def after_gap(shown: list[Line]) -> list[Line]:
+def with_leading_blank_line(shown: list[Line]) -> list[Line]:
     """Prepend a blank line, unless there are no lines."""
     return [Line(), *shown] if shown else []
 
 
-def wrapped(parts: Sequence[str]) -> list[str]:
+def join_and_wrap(parts: Sequence[str]) -> list[str]:
     """Join the parts with commas, wrapping at `WIDTH`."""
     found = [parts[0]]
     for part in parts[1:]:
@@ -452,9 +454,9 @@ def wrapped(parts: Sequence[str]) -> list[str]:
             found[-1] += f", {part}"
         else:
             found.append(part)
-    return [cut(text) for text in found]
+    return [truncate(text) for text in found]
 
 
-def cut(text: str, width: int = WIDTH) -> str:
+def truncate(text: str, width: int = WIDTH) -> str:
     """Truncate `text` to `width` columns, with an ellipsis."""
     return text if len(text) <= width else f"{text[: width - 1]}…"

@@ -13,29 +13,41 @@ from typing import Annotated, Any
 import typer
 
 from kbpg.cli import output
-from kbpg.cli.console import Console, Line, Style, echo_exactly
+from kbpg.cli.console import Console, Line, Style, print_unmasked
 from kbpg.cli.install import apply_steps
-from kbpg.cli.options import ALL_HOSTS, command_group
-from kbpg.cli.output import Progress, left_out
-from kbpg.cli.session_setup import CONNECT_DEADLINE, working
+from kbpg.cli.options import ROTATION_NEEDS_ALL_HOSTS, command_group
+from kbpg.cli.output import Progress, format_skipped_hosts
+from kbpg.cli.session_setup import CONNECT_DEADLINE, open_session_with_spinner
 from kbpg.cluster.pooler_pause import PauseOptions
 from kbpg.credentials import file, rotation
-from kbpg.credentials.file import Found, check_users, complete, quote
-from kbpg.credentials.model import USERS, Wanted, all_secrets, role_password_name
-from kbpg.credentials.rotation import ALONE, KINDS, RESUME
+from kbpg.credentials.file import (
+    ParsedCredentialsFile,
+    check_users_match_inventory,
+    complete_credentials,
+    quote,
+)
+from kbpg.credentials.model import USERS, ExtraSecrets, all_secrets, role_password_name
+from kbpg.credentials.rotation import RESUME_COMMAND, ROTATABLE_PASSWORDS, ROTATED_SEPARATELY
 from kbpg.engine.compare import Report
 from kbpg.engine.context import Context
-from kbpg.engine.gather import site_of
+from kbpg.engine.gather import make_cluster_site
 from kbpg.engine.model import Site, Step
 from kbpg.engine.options import Options
 from kbpg.engine.run import Run
 from kbpg.errors import CredentialsError, Exit, KbpgError, Refused, UsageError
 from kbpg.inventory.load import load
 from kbpg.operations import credential_recovery, password_rotation
-from kbpg.operations.credential_recovery import APP_PASSWORD, Remains
+from kbpg.operations.credential_recovery import APP_PASSWORD, RecoveredSecrets
 from kbpg.secret import MASK, Secret
-from kbpg.session import ROTATE, SALVAGE, Session, Talk, open_session, read_context
-from kbpg.steps.rotation import EVERYTHING, certificate_steps
+from kbpg.session import (
+    RECOVER_CREDENTIALS,
+    ROTATE_PASSWORDS,
+    Session,
+    UserInteraction,
+    open_session,
+    read_context,
+)
+from kbpg.steps.rotation import ALL_ROTATION_STEPS, certificate_steps
 
 app = command_group("Show, rotate and recover passwords, and renew certificates.")
 
@@ -48,28 +60,30 @@ def show(
     ] = False,
 ) -> None:
     """Validate the credentials file and print its contents."""
-    found = _found(ctx)
+    found = _load_credentials_file(ctx)
     values = {
         name: secret.reveal() if show_passwords or name in USERS else MASK
-        for name in dict.fromkeys((*found.names, *found.values))
+        for name in dict.fromkeys((*found.expected_names, *found.values))
         if (secret := found.values.get(name))
     }
     if ctx.obj.json:
-        everything = {name: values.get(name) for name in dict.fromkeys((*found.names, *values))}
+        everything = {name: values.get(name) for name in dict.fromkeys((*found.expected_names, *values))}
         mode = None if found.mode is None else f"{found.mode:04o}"
         document = {"path": str(found.path), "mode": mode, "credentials": everything}
-        echo_exactly(json.dumps(document, indent=2, ensure_ascii=False))
+        print_unmasked(json.dumps(document, indent=2, ensure_ascii=False))
         return
     for name, value in values.items():
-        echo_exactly(f"{name}={value if value == MASK else quote(value)}")
-    _remarks(found)
+        print_unmasked(f"{name}={value if value == MASK else quote(value)}")
+    _print_file_warnings(found)
 
 
 @app.command()
 def path(ctx: typer.Context) -> None:
     """Print the path of the credentials file, whether it exists or not."""
-    place = load(ctx.obj.inventory).credentials_path
-    echo_exactly(json.dumps({"path": str(place), "exists": place.is_file()}) if ctx.obj.json else str(place))
+    place = load(ctx.obj.inventory_path).credentials_path
+    print_unmasked(
+        json.dumps({"path": str(place), "exists": place.is_file()}) if ctx.obj.json else str(place)
+    )
 
 
 @app.command()
@@ -101,7 +115,7 @@ def renew_tls(ctx: typer.Context) -> None:
     PgBouncer clients see no error. Direct connections to HAProxy are closed after haproxy.drain_timeout, one hour.
     The CA stays. apply-all also renews certificates, once they have less than 15 months left.
     """
-    if (own := load(ctx.obj.inventory).own_certificates_path) is not None:
+    if (own := load(ctx.obj.inventory_path).user_certificates_path) is not None:
         raise UsageError(
             f"kbpg does not manage the certificates in {own}",
             hint="replace them there, then run kbpg apply-all",
@@ -140,27 +154,30 @@ def rotate(
     raise typer.Exit(rotate_passwords(ctx.obj, what or [], resume=resume, cut=cut_transactions))
 
 
-def _found(ctx: typer.Context) -> Found:
+def _load_credentials_file(ctx: typer.Context) -> ParsedCredentialsFile:
     """Return the credentials file, checked against the inventory; raises InputError."""
-    inventory = load(ctx.obj.inventory)
-    found = file.load(inventory.credentials_path, Wanted.of(inventory))
+    inventory = load(ctx.obj.inventory_path)
+    found = file.load(inventory.credentials_path, ExtraSecrets.from_inventory(inventory))
     if found is None:
         raise CredentialsError(
             f"{inventory.credentials_path}: no such file", hint="kbpg step 00 generates the credentials"
         )
-    check_users(found, superuser=inventory.cluster.superuser, app_user=inventory.cluster.app_user)
+    check_users_match_inventory(
+        found, superuser=inventory.cluster.superuser, app_user=inventory.cluster.app_user
+    )
     return found
 
 
-def _remarks(found: Found) -> None:
-    if rotation.new_path(found.path).exists():
+def _print_file_warnings(found: ParsedCredentialsFile) -> None:
+    if rotation.pending_file_path(found.path).exists():
         typer.echo(
-            f"{found.path}: a rotation is unfinished; the new passwords are in {rotation.new_path(found.path)}",
+            f"{found.path}: a rotation is unfinished; the new passwords are in "
+            f"{rotation.pending_file_path(found.path)}",
             err=True,
         )
-    if found.missing:
-        typer.echo(f"{found.path}: kbpg step 00 will add {', '.join(found.missing)}", err=True)
-    if found.too_open:
+    if found.missing_names:
+        typer.echo(f"{found.path}: kbpg step 00 will add {', '.join(found.missing_names)}", err=True)
+    if found.is_accessible_to_others:
         typer.echo(
             f"{found.path}: mode {found.mode:04o} gives other users access; kbpg step 00 sets it to 0600",
             err=True,
@@ -179,36 +196,40 @@ def recover_credentials(options: Options, *, ask: bool, new: bool) -> int:
         raise UsageError("--ask-app-password and --new-app-password cannot be combined")
     context, found = read_context(options, salvaging=True)
     path = context.inventory.credentials_path
-    if found is not None and not found.begun:
+    if found is not None and not found.has_only_backup_secrets:
         raise CredentialsError(f"{path}: already exists", hint="if it is the wrong file, move it away first")
-    with Console.of(options) as console:
-        seen = _look(console, options, context)
+    with Console.from_options(options) as console:
+        seen = _read_credentials_from_hosts(console, options, context)
         if refusal := credential_recovery.why_not_recover(context, seen):
             raise refusal
-        console.say(found_lines(context, seen))
-        password = _app_password(context, seen, ask=ask, new=new)
-        _write(context, found, seen, password)
+        console.log(format_password_sources(context, seen))
+        password = _obtain_app_password(context, seen, ask=ask, new=new)
+        _write_recovered_credentials(context, found, seen, password)
         if options.json:
-            console.data(_recovery_document(context, seen, password))
+            console.print_json(_recovery_result_to_json(context, seen, password))
         else:
-            console.result(_done(context, seen, password))
+            console.print_result(_format_recovery_result(context, seen, password))
     return int(Exit.OK)
 
 
-def _look(console: Console, options: Options, context: Context) -> Remains:
+def _read_credentials_from_hosts(console: Console, options: Options, context: Context) -> RecoveredSecrets:
     """Collect the credentials from the reachable hosts, and report the unreachable ones."""
     options.patience = CONNECT_DEADLINE
-    console.busy("reading the hosts")
-    with open_session(options, "credentials recover", SALVAGE, Talk(console.asking)) as session:
-        site = site_of(context, session.hosts, session.controller)
-        seen = credential_recovery.look(site)
-        away = left_out(session.unreachable)
-    console.rest()
-    console.say(away)
+    console.show_spinner("reading the hosts")
+    with open_session(
+        options, "credentials recover", RECOVER_CREDENTIALS, UserInteraction(console.prompter)
+    ) as session:
+        site = make_cluster_site(context, session.hosts, session.controller)
+        seen = credential_recovery.read_secrets_from_hosts(site)
+        away = format_skipped_hosts(session.unreachable)
+    console.stop_spinner()
+    console.log(away)
     return seen
 
 
-def _recovery_document(context: Context, seen: Remains, password: Secret | None) -> dict[str, Any]:
+def _recovery_result_to_json(
+    context: Context, seen: RecoveredSecrets, password: Secret | None
+) -> dict[str, Any]:
     return {
         "path": str(context.inventory.credentials_path),
         "recovered": sorted(seen.passwords),
@@ -217,21 +238,21 @@ def _recovery_document(context: Context, seen: Remains, password: Secret | None)
     }
 
 
-def found_lines(context: Context, seen: Remains) -> list[Line]:
+def format_password_sources(context: Context, seen: RecoveredSecrets) -> list[Line]:
     """Return where each password was found, and whether it matches the server's verifier."""
     words = {
         True: ", matches the server's verifier",
         None: "",
         False: ", does not match the server's verifier",
     }
-    fits = credential_recovery.checks(context, seen)
+    fits = credential_recovery.match_passwords_to_verifiers(context, seen)
     return [
         Line(f"{name}: found on {', '.join(hosts)}{words[fits.get(name)]}")
         for name, hosts in seen.sources.items()
     ]
 
 
-def _app_password(context: Context, seen: Remains, *, ask: bool, new: bool) -> Secret | None:
+def _obtain_app_password(context: Context, seen: RecoveredSecrets, *, ask: bool, new: bool) -> Secret | None:
     """Return the application's password, or None to generate one. Raises `Refused` if neither was requested."""
     user = context.inventory.cluster.app_user
     if new or (seen.verifiers and user not in seen.verifiers):
@@ -244,20 +265,22 @@ def _app_password(context: Context, seen: Remains, *, ask: bool, new: bool) -> S
         )
     prompt = f"password of {user}: "
     given = getpass.getpass(prompt) if sys.stdin.isatty() else sys.stdin.readline().rstrip("\n")
-    if not credential_recovery.fits_application(context, seen, Secret(given)):
+    if not credential_recovery.is_application_password(context, seen, Secret(given)):
         raise Refused(f"nothing was written: wrong password for {user}")
     return Secret(given)
 
 
-def _write(context: Context, begun: Found | None, seen: Remains, password: Secret | None) -> None:
+def _write_recovered_credentials(
+    context: Context, begun: ParsedCredentialsFile | None, seen: RecoveredSecrets, password: Secret | None
+) -> None:
     """Validate the new file as other commands would, then write it. The user's entries in `begun` are kept."""
     path = context.inventory.credentials_path
-    text = file.render(credential_recovery.credentials_of(context, seen, password), begun)
+    text = file.render(credential_recovery.build_credentials(context, seen, password), begun)
     file.parse(text.reveal(), path=path)
     file.write(path, text)
 
 
-def _done(context: Context, seen: Remains, password: Secret | None) -> list[Line]:
+def _format_recovery_result(context: Context, seen: RecoveredSecrets, password: Secret | None) -> list[Line]:
     lines = [Line(f"wrote {context.inventory.credentials_path}; keep a copy of it", Style.GOOD)]
     if password is None:
         user = context.inventory.cluster.app_user
@@ -274,7 +297,7 @@ def _done(context: Context, seen: Remains, password: Secret | None) -> list[Line
     ]
     lines += [
         Line(f"{name}: not found on any host; add it to the file manually", Style.WARNING)
-        for name in credential_recovery.unknown_of_backups(context, seen)
+        for name in credential_recovery.missing_backup_keys(context, seen)
     ]
     return [*lines, Line("next: kbpg plan", Style.HINT)]
 
@@ -285,59 +308,61 @@ def _done(context: Context, seen: Remains, password: Secret | None) -> list[Line
 def rotate_passwords(options: Options, words: Sequence[str], *, resume: bool, cut: bool) -> int:
     """Rotate the passwords that `words` name, or finish an interrupted rotation. Return the exit code."""
     context, found = read_context(options, credentials_exist=True)
-    names = _names(context, words, resume=resume)
+    names = _parse_password_names(context, words, resume=resume)
     if resume and context.former is None:
-        return _nothing_left(options)
+        return _report_nothing_to_resume(options)
     if context.former is not None and found is not None:
-        _require_same(found, names)
+        _require_part_of_interrupted_rotation(found, names)
     with (
-        Console.of(options) as console,
-        working(
+        Console.from_options(options) as console,
+        open_session_with_spinner(
             options,
             console,
             "credentials rotate",
-            ROTATE,
-            besides=lambda context, hosts, controller: [ALL_HOSTS],
+            ROTATE_PASSWORDS,
+            besides=lambda context, hosts, controller: [ROTATION_NEEDS_ALL_HOSTS],
         ) as session,
     ):
-        return _Work(session, console).done(options, names, cut=cut)
+        return _RotationRunner(session, console).rotate_and_report(options, names, cut=cut)
 
 
-def _names(context: Context, words: Sequence[str], *, resume: bool) -> tuple[str, ...]:
+def _parse_password_names(context: Context, words: Sequence[str], *, resume: bool) -> tuple[str, ...]:
     """Return the credentials file's keys for the passwords that `words` name. Raises `UsageError`."""
     if resume and words:
         raise UsageError("--resume finishes the interrupted rotation and takes no arguments")
-    names = rotation.names_for(words, context.inventory.login_roles)
+    names = rotation.variables_for_arguments(words, context.inventory.login_roles)
     if not names and not resume:
         raise UsageError(
-            "specify which passwords to rotate", hint=f"one or more of {', '.join(KINDS)}, role NAME, all"
+            "specify which passwords to rotate",
+            hint=f"one or more of {', '.join(ROTATABLE_PASSWORDS)}, role NAME, all",
         )
     return names
 
 
-def _nothing_left(options: Options) -> int:
-    with Console.of(options) as console:
+def _report_nothing_to_resume(options: Options) -> int:
+    with Console.from_options(options) as console:
         if options.json:
-            console.data(_rotation_document((), resumed=False, proven=()))
+            console.print_json(_rotation_result_to_json((), resumed=False, proven=()))
         else:
-            console.result([Line("there is no interrupted rotation: nothing to do", Style.GOOD)])
+            console.print_result([Line("there is no interrupted rotation: nothing to do", Style.GOOD)])
     return int(Exit.OK)
 
 
-def _require_same(found: Found, names: Sequence[str]) -> None:
+def _require_part_of_interrupted_rotation(found: ParsedCredentialsFile, names: Sequence[str]) -> None:
     """Raise `UsageError` if `names` includes passwords that are not part of the interrupted rotation."""
-    new = rotation.left(found.path, found.wanted)
-    begun = rotation.changed(found, new) if new else ()
-    later = {ALONE} - set(begun)  # rotated separately, after the interrupted rotation
+    new = rotation.load_unfinished_rotation(found.path, found.wanted)
+    begun = rotation.changed_variables(found, new) if new else ()
+    later = {ROTATED_SEPARATELY} - set(begun)  # rotated separately, after the interrupted rotation
     if more := [name for name in names if name not in begun and name not in later]:
-        what = ", ".join(rotation.words_for(begun))
+        what = ", ".join(rotation.arguments_for_variables(begun))
         raise UsageError(
-            f"a rotation of {what} was interrupted, and {', '.join(rotation.words_for(more))} is not part of it",
-            hint=f"finish it first: {RESUME}",
+            f"a rotation of {what} was interrupted, and {', '.join(rotation.arguments_for_variables(more))} "
+            "is not part of it",
+            hint=f"finish it first: {RESUME_COMMAND}",
         )
 
 
-class _Work:
+class _RotationRunner:
     """Runs the rotations of one command in sequence, on an open session."""
 
     def __init__(self, session: Session, console: Console) -> None:
@@ -348,60 +373,65 @@ class _Work:
         self._context = session.context
         self._resumed = False
 
-    def done(self, options: Options, names: Sequence[str], *, cut: bool) -> int:
+    def rotate_and_report(self, options: Options, names: Sequence[str], *, cut: bool) -> int:
         """Finish any interrupted rotation, rotate the remaining `names`, print the result, return the exit code."""
-        new = self._read_again()
+        new = self._reload_interrupted_rotation()
         self._resumed = new is not None
         rotated, proven = list[str](), list[str]()
         try:
             if new:
-                rotated += rotation.changed(self._old, new)
-                proven += self._rotated(new, cut=cut)
-            parts = rotation.parts([name for name in names if name not in rotated])
-            if any(ALONE in part for part in parts):
-                self._refuse(password_rotation.raft_obstacles(self._site()), rotated)
+                rotated += rotation.changed_variables(self._old, new)
+                proven += self._apply_new_passwords(new, cut=cut)
+            parts = rotation.split_into_batches([name for name in names if name not in rotated])
+            if any(ROTATED_SEPARATELY in part for part in parts):
+                self._require_no_obstacles(
+                    password_rotation.raft_rotation_blockers(self._create_site()), rotated
+                )
             for part in parts:
-                proven += self._rotated(self._begin(part, rotated), cut=cut)
+                proven += self._apply_new_passwords(self._begin_rotation(part, rotated), cut=cut)
                 rotated += part
-        except password_rotation.Stopped as stopped:
-            self._say_what_is_done(rotated, proven)
-            return self._stopped(stopped)
+        except password_rotation.RotationStepFailed as stopped:
+            self._report_completed_rotations(rotated, proven)
+            return self._report_stopped_rotation(stopped)
         except KbpgError:
-            self._say_what_is_done(rotated, proven)
+            self._report_completed_rotations(rotated, proven)
             raise
-        self._console.rest()
+        self._console.stop_spinner()
         if options.json:
-            words = rotation.words_for(rotated)
-            self._console.data(_rotation_document(words, resumed=self._resumed, proven=proven))
+            words = rotation.arguments_for_variables(rotated)
+            self._console.print_json(_rotation_result_to_json(words, resumed=self._resumed, proven=proven))
         else:
-            self._console.result(self._ended(rotated, proven))
+            self._console.print_result(self._format_result(rotated, proven))
         return int(Exit.OK)
 
-    def _rotated(self, new: Found, *, cut: bool) -> list[str]:
+    def _apply_new_passwords(self, new: ParsedCredentialsFile, *, cut: bool) -> list[str]:
         """Apply the passwords in `new`, replace the old file with it, and return a line for each verification.
 
-        Raises `password_rotation.Stopped` or `KbpgError`; both files are kept in that case.
+        Raises `password_rotation.RotationStepFailed` or `KbpgError`; both files are kept in that case.
         """
-        held = rotation.hold(new)
+        held = rotation.acquire_rotation_lock(new)
         try:
-            site = self._site()
-            names = rotation.changed(self._old, new)
+            site = self._create_site()
+            names = rotation.changed_variables(self._old, new)
             try:
-                proven = password_rotation.rotate(site, names, self._apply, PauseOptions(cut=cut))
-            except password_rotation.Stopped:
+                proven = password_rotation.rotate(site, names, self._apply_steps, PauseOptions(cut=cut))
+            except password_rotation.RotationStepFailed:
                 raise
             except KbpgError as error:
-                error.detail = (*error.detail, f"both credentials files are kept; continue with {RESUME}")
+                error.detail = (
+                    *error.detail,
+                    f"both credentials files are kept; continue with {RESUME_COMMAND}",
+                )
                 raise
-            self._end(new)
+            self._finish_rotation(new)
         finally:
             os.close(held)
         return proven
 
-    def _read_again(self) -> Found | None:
+    def _reload_interrupted_rotation(self) -> ParsedCredentialsFile | None:
         """Reread the files and return the new one of an interrupted rotation. Raises `CredentialsError`."""
         path, wanted = self._old.path, self._old.wanted
-        new, old = rotation.left(path, wanted), file.load(path, wanted)
+        new, old = rotation.load_unfinished_rotation(path, wanted), file.load(path, wanted)
         as_read = self._context.former is not None
         if old is None or old.text != self._old.text or (new is not None) != as_read:
             raise CredentialsError(
@@ -409,84 +439,96 @@ class _Work:
             )
         return new
 
-    def _say_what_is_done(self, rotated: Sequence[str], proven: Sequence[str]) -> None:
+    def _report_completed_rotations(self, rotated: Sequence[str], proven: Sequence[str]) -> None:
         """Report the passwords that were already rotated when a later rotation fails."""
         if proven:
-            self._console.rest()
-            self._console.say(self._ended(rotated, proven))
+            self._console.stop_spinner()
+            self._console.log(self._format_result(rotated, proven))
 
-    def _refuse(self, in_the_way: Sequence[str], rotated: Sequence[str]) -> None:
+    def _require_no_obstacles(self, in_the_way: Sequence[str], rotated: Sequence[str]) -> None:
         """Raise `Refused` if there are obstacles to the next rotation."""
         if not in_the_way:
             return
         context = self._context
-        done = f"rotated {', '.join(rotation.words_for(rotated))}, but nothing else"
+        done = f"rotated {', '.join(rotation.arguments_for_variables(rotated))}, but nothing else"
         raise Refused(
             f"{done if rotated else 'nothing'} was changed: password rotation requires a healthy cluster "
             "that matches the inventory",
             detail=list(in_the_way),
-            hint=f"{output.command(context, 'diagnose')}, then {output.command(context, 'apply-all')}",
+            hint=f"{output.suggested_command(context, 'diagnose')}, then "
+            f"{output.suggested_command(context, 'apply-all')}",
         )
 
-    def _begin(self, names: Sequence[str], rotated: Sequence[str]) -> Found:
+    def _begin_rotation(self, names: Sequence[str], rotated: Sequence[str]) -> ParsedCredentialsFile:
         """Write the new file if the cluster matches the old one. Otherwise raise `Refused` and change nothing."""
         context = self._context
-        self._console.busy("checking the cluster's health")
-        report = Run(context, self._session.hosts, self._session.controller).plan(EVERYTHING)
-        self._refuse(password_rotation.in_the_way(report), rotated)
-        new = rotation.begin(self._old, names)
-        credentials = complete(new)
+        self._console.show_spinner("checking the cluster's health")
+        report = Run(context, self._session.hosts, self._session.controller).plan(ALL_ROTATION_STEPS)
+        self._require_no_obstacles(password_rotation.rotation_blockers(report), rotated)
+        new = rotation.start_rotation(self._old, names)
+        credentials = complete_credentials(new)
         self._session.learn(all_secrets(credentials))
-        self._note("written", str(new.path))
+        self._record_in_journal("written", str(new.path))
         self._context = replace(context, credentials=credentials, former=context.credentials)
         return new
 
-    def _site(self) -> Site:
-        return site_of(self._context, self._session.hosts, self._session.controller, self._progress.note)
+    def _create_site(self) -> Site:
+        return make_cluster_site(
+            self._context, self._session.hosts, self._session.controller, self._progress.report_progress
+        )
 
-    def _apply(self, steps: Sequence[Step], *, watched: bool = True) -> Report:
+    def _apply_steps(self, steps: Sequence[Step], *, watched: bool = True) -> Report:
         session = self._session
         run = Run(self._context, session.hosts, session.controller, self._progress, watched=watched)
         return run.apply(steps)
 
-    def _stopped(self, stopped: password_rotation.Stopped) -> int:
-        self._console.rest()
-        self._console.say(output.failures(stopped.report))
-        self._console.say(
-            [Line(f"{stopped.message}; both credentials files are kept; continue with {RESUME}", Style.BAD)]
+    def _report_stopped_rotation(self, stopped: password_rotation.RotationStepFailed) -> int:
+        self._console.stop_spinner()
+        self._console.log(output.format_failure_report(stopped.report))
+        self._console.log(
+            [
+                Line(
+                    f"{stopped.message}; both credentials files are kept; continue with {RESUME_COMMAND}",
+                    Style.BAD,
+                )
+            ]
         )
         return int(Exit.FAILED)
 
-    def _end(self, new: Found) -> None:
-        rotation.end(self._old, new)
-        self._note("replaced", str(self._old.path))
+    def _finish_rotation(self, new: ParsedCredentialsFile) -> None:
+        rotation.finish_rotation(self._old, new)
+        self._record_in_journal("replaced", str(self._old.path))
         self._context = replace(self._context, former=None)
         self._old = file.load(self._old.path, self._old.wanted) or new
 
-    def _note(self, *words: str) -> None:
+    def _record_in_journal(self, *words: str) -> None:
         """Record a change to the files in the journal, whose first line already names the passwords."""
-        self._session.controller.note(("credentials file", *words), status=0, seconds=0.0)
+        self._session.controller.record_in_journal(("credentials file", *words), status=0, seconds=0.0)
 
-    def _ended(self, names: Sequence[str], proven: Sequence[str]) -> list[Line]:
+    def _format_result(self, names: Sequence[str], proven: Sequence[str]) -> list[Line]:
         context = self._context
         lines = [Line(text, Style.GOOD) for text in proven]
-        if self._resumed and ALONE not in names:
-            again = output.command(context, "credentials", "rotate", "raft")
+        if self._resumed and ROTATED_SEPARATELY not in names:
+            again = output.suggested_command(context, "credentials", "rotate", "raft")
             lines.append(Line(f"the Raft password is unchanged; to rotate it too: {again}"))
         lines.append(Line(f"{self._old.path} has the new passwords; keep a copy of it"))
         if "POSTGRES_APP_PASS" in names:
             lines.append(
                 Line("applications must use the new password from now on; to print it:", Style.WARNING)
             )
-            lines.append(Line(f"  {output.command(context, 'uri', '--show-password')}"))
-        roles = [r for r in context.inventory.login_roles if f"role {r}" in rotation.words_for(names)]
+            lines.append(Line(f"  {output.suggested_command(context, 'uri', '--show-password')}"))
+        roles = [
+            r for r in context.inventory.login_roles if f"role {r}" in rotation.arguments_for_variables(names)
+        ]
         for role in roles:
             lines.append(
                 Line(f"role {role} must use the new password from now on; to print it:", Style.WARNING)
             )
-            lines.append(Line(f"  {output.command(context, 'uri', '--role', role, '--show-password')}"))
+            lines.append(
+                Line(f"  {output.suggested_command(context, 'uri', '--role', role, '--show-password')}")
+            )
         return lines
 
 
-def _rotation_document(words: Sequence[str], *, resumed: bool, proven: Sequence[str]) -> dict[str, Any]:
+def _rotation_result_to_json(words: Sequence[str], *, resumed: bool, proven: Sequence[str]) -> dict[str, Any]:
     return {"rotated": list(words), "resumed": resumed, "proven": list(proven)}

@@ -8,15 +8,15 @@ from typing import Annotated, Any
 import typer
 
 from kbpg.backup.services.pgbackrest import repository_path
-from kbpg.cli.console import Console, Line, Style, require_consent
+from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.options import command_group
-from kbpg.cli.session_setup import CONNECT_DEADLINE, opened, workplace
+from kbpg.cli.session_setup import CONNECT_DEADLINE, open_cli_session, site_for_session
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, Refused, UsageError
 from kbpg.operations import removal
 from kbpg.operations.removal import BeforeRemoval, RemovalOptions, RemovedItems, why_not_destroy
-from kbpg.services.layout import layout
-from kbpg.session import OPERATE, Session, read_context
+from kbpg.services.layout import host_paths
+from kbpg.session import CHANGE_REACHABLE_HOSTS, Session, read_context
 
 app = command_group()
 
@@ -58,39 +58,39 @@ def destroy_cluster(options: Options, wanted: RemovalOptions, *, confirm: str | 
     if confirm is not None and confirm != name:
         raise UsageError(f"--confirm {confirm}: the cluster's name is {name}")
     options.patience = CONNECT_DEADLINE
-    with Console.of(options) as console:
-        console.busy("connecting to the hosts")
-        with opened(options, console, "destroy", OPERATE) as session:
-            removed = _destroy(session, console, options, wanted, confirm)
+    with Console.from_options(options) as console:
+        console.show_spinner("connecting to the hosts")
+        with open_cli_session(options, console, "destroy", CHANGE_REACHABLE_HOSTS) as session:
+            removed = _confirm_and_destroy(session, console, options, wanted, confirm)
         if options.json:
-            console.data(_document(session, wanted, removed))
+            console.print_json(_result_to_json(session, wanted, removed))
         else:
-            console.result(_done(session, wanted, removed))
+            console.print_result(_format_removal_result(session, wanted, removed))
     return int(Exit.OK)
 
 
-def _destroy(
+def _confirm_and_destroy(
     session: Session, console: Console, options: Options, wanted: RemovalOptions, confirm: str | None
 ) -> RemovedItems:
-    site = workplace(session, console)
-    console.busy("reading the hosts")
-    before = removal.look(site)
-    console.rest()
-    console.say(found(session, before, wanted))
+    site = site_for_session(session, console)
+    console.show_spinner("reading the hosts")
+    before = removal.read_state_before_removal(site)
+    console.stop_spinner()
+    console.log(format_removal_plan(session, before, wanted))
     if refusal := why_not_destroy(site, before, wanted):
         raise refusal
-    _agreed(session, console, options, wanted, confirm)
-    console.busy("destroy")
+    _confirm_removal(session, console, options, wanted, confirm)
+    console.show_spinner("destroy")
     # Inspect again: the prompt has no time limit, so the primary may have changed or clients reconnected
-    return removal.destroy(site, removal.look(site), wanted)
+    return removal.destroy(site, removal.read_state_before_removal(site), wanted)
 
 
-def _agreed(
+def _confirm_removal(
     session: Session, console: Console, options: Options, wanted: RemovalOptions, confirm: str | None
 ) -> None:
     """Ask for confirmation. Raises `Refused` without it; --yes alone does not allow deleting data."""
     if not wanted.with_data:
-        require_consent(options, console, "remove all of this? the data is kept", "nothing was removed")
+        require_confirmation(options, console, "remove all of this? the data is kept", "nothing was removed")
         return
     if confirm is not None:
         return
@@ -103,9 +103,9 @@ def _agreed(
         raise Refused("nothing was removed: that is not the cluster's name")
 
 
-def found(session: Session, before: BeforeRemoval, wanted: RemovalOptions) -> list[Line]:
+def format_removal_plan(session: Session, before: BeforeRemoval, wanted: RemovalOptions) -> list[Line]:
     """Return what each host has, and whether it will be removed."""
-    name, paths = session.context.inventory.cluster.name, layout(session.context)
+    name, paths = session.context.inventory.cluster.name, host_paths(session.context)
     lines = [Line(f"cluster {name}", Style.TITLE)]
     for host, has in before.stock.items():
         parts = [f"container {each}" for each in has.containers]
@@ -114,7 +114,7 @@ def found(session: Session, before: BeforeRemoval, wanted: RemovalOptions) -> li
         )
         if has.data and has.data.present:
             fate = "removed" if wanted.with_data else "kept"
-            parts.append(f"{has.size >> 20} MB of data in {paths.data}, {fate}")
+            parts.append(f"{has.size >> 20} MB of data in {paths.data_mount}, {fate}")
         lines.append(Line(f"  {host}: {', '.join(parts) or 'only configuration files'}"))
     lines += [
         Line(f"  {host}: unreachable, nothing will be removed there", Style.WARNING) for host in before.away
@@ -123,20 +123,20 @@ def found(session: Session, before: BeforeRemoval, wanted: RemovalOptions) -> li
     return lines
 
 
-def _done(session: Session, wanted: RemovalOptions, removed: RemovedItems) -> list[Line]:
+def _format_removal_result(session: Session, wanted: RemovalOptions, removed: RemovedItems) -> list[Line]:
     lines = [Line(f"{host}: removed {', '.join(items)}") for host, items in removed.items.items()]
-    return [*lines, Line(), *(Line(text, Style.HINT) for text in _left(session, wanted))]
+    return [*lines, Line(), *(Line(text, Style.HINT) for text in _describe_kept_items(session, wanted))]
 
 
-def _left(session: Session, wanted: RemovalOptions) -> list[str]:
+def _describe_kept_items(session: Session, wanted: RemovalOptions) -> list[str]:
     """Return what remains after the removal, and why it matters."""
     context = session.context
-    credentials, paths = context.inventory.credentials_path, layout(context)
+    credentials, paths = context.inventory.credentials_path, host_paths(context)
     if wanted.with_data:
         left = [f"kept: {credentials}; a new cluster would reuse its passwords"]
     else:
         left = [
-            f"kept: the data in {paths.data} and the Raft state, on the db hosts",
+            f"kept: the data in {paths.data_mount} and the Raft state, on the db hosts",
             f"kept: {credentials}, now the only copy of the passwords: do not delete it",
             "kbpg apply-all brings the same cluster back",
         ]
@@ -147,11 +147,11 @@ def _left(session: Session, wanted: RemovalOptions) -> list[str]:
     return [*left, "not changed: Docker, base images, and kernel settings (until the next boot)"]
 
 
-def _document(session: Session, wanted: RemovalOptions, removed: RemovedItems) -> dict[str, Any]:
+def _result_to_json(session: Session, wanted: RemovalOptions, removed: RemovedItems) -> dict[str, Any]:
     return {
         "cluster": session.context.inventory.cluster.name,
         "data": "removed" if wanted.with_data else "kept",
         "removed": removed.items,
         "unreachable": list(session.unreachable),
-        "left": _left(session, wanted),
+        "left": _describe_kept_items(session, wanted),
     }

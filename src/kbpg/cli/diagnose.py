@@ -11,18 +11,18 @@ import typer
 
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.options import command_group
-from kbpg.cli.output import Progress, count
-from kbpg.cli.session_setup import CONNECT_DEADLINE, opened
-from kbpg.engine.gather import site_of
+from kbpg.cli.output import Progress, format_count
+from kbpg.cli.session_setup import CONNECT_DEADLINE, open_cli_session
+from kbpg.engine.gather import make_cluster_site
 from kbpg.engine.model import CLUSTER, CONTROLLER
 from kbpg.engine.options import Options
 from kbpg.errors import HostError
-from kbpg.health.batch import LOGS, QueryBatch
-from kbpg.health.diagnose import Diagnosis, examine
+from kbpg.health.batch import LOG_READ_TIMEOUT, QueryBatch
+from kbpg.health.diagnose import Diagnosis, diagnose_cluster
 from kbpg.health.finding import Finding, Repair, Severity
-from kbpg.health.queries import of_docker
-from kbpg.health.repair import Bench, Course, RepairAttempt, RepairVerdict, perform
-from kbpg.session import JUDGE, OPERATE, Session
+from kbpg.health.queries import docker_queries
+from kbpg.health.repair import RepairAttempt, RepairContext, RepairLoop, RepairVerdict, perform_repair
+from kbpg.session import CHANGE_REACHABLE_HOSTS, READ_FOR_DIAGNOSIS, Session
 from kbpg.steps import ALL
 
 app = command_group()
@@ -53,7 +53,7 @@ def diagnose(
 # --- Findings ---
 
 
-_STYLES = {
+_SEVERITY_STYLES = {
     Severity.CRITICAL: Style.BAD,
     Severity.WARNING: Style.WARNING,
     Severity.NOTICE: Style.QUIET,
@@ -62,56 +62,61 @@ _STYLES = {
 
 
 @contextmanager
-def examined(options: Options, console: Console, doing: str) -> Iterator[tuple[Session, Diagnosis]]:
+def open_session_and_diagnose(
+    options: Options, console: Console, doing: str
+) -> Iterator[tuple[Session, Diagnosis]]:
     """Check every host once, and yield the open session and the diagnosis. Raises `KbpgError`."""
     options.patience = CONNECT_DEADLINE
     begun = QueryBatch()
-    console.busy("connecting to the hosts")
-    with opened(
+    console.show_spinner("connecting to the hosts")
+    with open_cli_session(
         options,
         console,
         doing,
-        JUDGE,
-        connected=lambda context, host: begun.ask(
-            {host.name: host}, {host.name: of_docker(context, host.name)}
+        READ_FOR_DIAGNOSIS,
+        connected=lambda context, host: begun.start_queries(
+            {host.name: host}, {host.name: docker_queries(context, host.name)}
         ),
     ) as session:
-        console.busy("reading the hosts")
-        yield session, examine(session.context, session.hosts, session.unreachable, begun, LOGS)
+        console.show_spinner("reading the hosts")
+        yield (
+            session,
+            diagnose_cluster(session.context, session.hosts, session.unreachable, begun, LOG_READ_TIMEOUT),
+        )
 
 
 def show_diagnosis(options: Options) -> int:
     """Print the findings and return the exit code: 0 healthy, 1 critical, 3 warnings only."""
-    with Console.of(options) as console:
-        with examined(options, console, "diagnose") as (session, found):
-            diagnosis = found.limited(options.limit) if options.limit else found
-        kbpg = found.snapshot.kbpg if found.snapshot else "kbpg"
+    with Console.from_options(options) as console:
+        with open_session_and_diagnose(options, console, "diagnose") as (session, found):
+            diagnosis = found.filter_by_hosts(options.limit) if options.limit else found
+        kbpg = found.snapshot.kbpg_command if found.snapshot else "kbpg"
         if options.json:
-            console.data(document(diagnosis, session.unreachable))
+            console.print_json(diagnosis_to_json(diagnosis, session.unreachable))
         else:
-            console.result(shown(diagnosis, kbpg))
+            console.print_result(format_diagnosis(diagnosis, kbpg))
     return int(diagnosis.exit_code)
 
 
-def document(diagnosis: Diagnosis, unreachable: Mapping[str, HostError]) -> dict[str, Any]:
+def diagnosis_to_json(diagnosis: Diagnosis, unreachable: Mapping[str, HostError]) -> dict[str, Any]:
     """Return what `--json` prints; its keys are in docs/json.md."""
     lost = [{"host": name, "reason": error.reason, "hint": error.hint} for name, error in unreachable.items()]
-    return {**diagnosis.document(), "unreachable": lost}
+    return {**diagnosis.to_json(), "unreachable": lost}
 
 
-def shown(diagnosis: Diagnosis, kbpg: str = "kbpg") -> list[Line]:
+def format_diagnosis(diagnosis: Diagnosis, kbpg: str = "kbpg") -> list[Line]:
     """Return the findings as a tree, most severe first, and a summary. `kbpg` is the command prefix for hints."""
     lines: list[Line] = []
     for severity in sorted(Severity, reverse=True):
         mine = [finding for finding in diagnosis.findings if finding.severity is severity]
         if mine:
-            lines.append(Line(str(severity), _STYLES[severity]))
-            lines += [line for finding in mine for line in finding_lines(finding, kbpg)]
+            lines.append(Line(str(severity), _SEVERITY_STYLES[severity]))
+            lines += [line for finding in mine for line in format_finding(finding, kbpg)]
             lines.append(Line())
-    return [*lines, summary(diagnosis)]
+    return [*lines, format_diagnosis_summary(diagnosis)]
 
 
-def finding_lines(finding: Finding, kbpg: str) -> list[Line]:
+def format_finding(finding: Finding, kbpg: str) -> list[Line]:
     """Return one finding: host and title, evidence, why it matters, its consequences and the fix."""
     notice = finding.severity is Severity.NOTICE
     lines = [
@@ -125,33 +130,33 @@ def finding_lines(finding: Finding, kbpg: str) -> list[Line]:
     lines.append(Line(f"│    fix: {finding.remedy}", Style.HINT))
     if finding.repair:
         risk = "" if finding.repair.risk == "none" else f" (risk: {finding.repair.risk})"
-        command = repair_command(finding, kbpg)
+        command = repair_command_line(finding, kbpg)
         if command != finding.remedy:
             lines.append(Line(f"│    or automatically: {command}", Style.HINT))
         lines.append(Line(f"│      it will {finding.repair.will}{risk}"))
     return lines
 
 
-def repair_command(finding: Finding, kbpg: str) -> str:
+def repair_command_line(finding: Finding, kbpg: str) -> str:
     """Return the command that repairs the finding automatically."""
     place = "" if finding.host in (CLUSTER, CONTROLLER) else f" --host {finding.host}"
     return f"{kbpg} diagnose --repair{place}"
 
 
-def summary(diagnosis: Diagnosis) -> Line:
+def format_diagnosis_summary(diagnosis: Diagnosis) -> Line:
     """Return the last line: whether the cluster is healthy, and the counts by severity."""
     counts = dict.fromkeys(Severity, 0)
     for finding in diagnosis.findings:
         counts[finding.severity] += 1
     parts = [f"{counts[Severity.CRITICAL]} critical"] if counts[Severity.CRITICAL] else []
     for severity in (Severity.WARNING, Severity.NOTICE):
-        parts += [count(counts[severity], str(severity))] if counts[severity] else []
-    parts.append(f"{count(diagnosis.passed, 'check')} ok")
+        parts += [format_count(counts[severity], str(severity))] if counts[severity] else []
+    parts.append(f"{format_count(diagnosis.passed, 'check')} ok")
     parts += [f"{diagnosis.unknown} inconclusive"] if diagnosis.unknown else []
     text = f"{', '.join(parts)} ({diagnosis.seconds:.1f} s)"
     if diagnosis.healthy:
         return Line(f"healthy: {text}", Style.GOOD)
-    return Line(f"not healthy: {text}", _STYLES[diagnosis.worst])
+    return Line(f"not healthy: {text}", _SEVERITY_STYLES[diagnosis.worst_severity])
 
 
 # --- diagnose --repair ---
@@ -162,33 +167,33 @@ _VERDICT_LABELS = {RepairVerdict.MENDED: "fixed", RepairVerdict.DECLINED: "skipp
 """Text for the verdicts whose JSON value is not shown as it is."""
 
 
-class ConsoleGuide:
+class ConsoleRepairPrompter:
     """Shows each repair on the console and asks for confirmation, unless --yes was given."""
 
     def __init__(self, console: Console, options: Options, *, terminal: bool) -> None:
         self._console, self._options, self._terminal = console, options, terminal
 
-    def agrees(self, finding: Finding, repair: Repair) -> bool:
+    def confirm_repair(self, finding: Finding, repair: Repair) -> bool:
         """Show the finding and its repair and ask. Without a terminal or --yes the answer is no."""
-        self._console.rest()
-        self._console.say(
+        self._console.stop_spinner()
+        self._console.log(
             [
                 Line(f"{finding.host}: {finding.title}: {finding.seen}", Style.TITLE),
                 Line(f"  will {repair.will}"),
                 Line(f"  risk: {repair.risk}", Style.PLAIN if repair.risk == "none" else Style.WARNING),
             ]
         )
-        agreed = self._options.yes or (self._terminal and self._console.ask("  proceed?"))
+        agreed = self._options.yes or (self._terminal and self._console.confirm("  proceed?"))
         if agreed:
-            self._console.busy(f"{finding.host}: {repair.will}")
+            self._console.show_spinner(f"{finding.host}: {repair.will}")
         return agreed
 
-    def ended(self, attempt: RepairAttempt) -> None:
-        self._console.rest()
-        self._console.say(attempt_lines(attempt))
+    def report_attempt(self, attempt: RepairAttempt) -> None:
+        self._console.stop_spinner()
+        self._console.log(format_repair_attempt(attempt))
 
 
-def attempt_lines(attempt: RepairAttempt) -> list[Line]:
+def format_repair_attempt(attempt: RepairAttempt) -> list[Line]:
     """Return the result of a repair: the verdict, what was done, and any error."""
     style = _VERDICT_STYLES.get(attempt.verdict, Style.BAD)
     verdict = _VERDICT_LABELS.get(attempt.verdict, attempt.verdict)
@@ -205,38 +210,45 @@ def repair_findings(options: Options) -> int:
     """Run the safe repairs. Return the exit code for what remains: 0 healthy, 1 critical, 3 warnings only."""
     options.patience = CONNECT_DEADLINE
     terminal = sys.stdin.isatty()
-    with Console.of(options) as console:
+    with Console.from_options(options) as console:
         progress = Progress(console)
-        console.busy("connecting to the hosts")
-        with opened(options, console, "diagnose --repair", OPERATE) as session:
-            console.busy("reading the hosts")
-            guide = ConsoleGuide(console, options, terminal=terminal)
-            diagnosis, attempts = _course(session, options, progress, guide).run()
-        kbpg = diagnosis.snapshot.kbpg if diagnosis.snapshot else "kbpg"
+        console.show_spinner("connecting to the hosts")
+        with open_cli_session(options, console, "diagnose --repair", CHANGE_REACHABLE_HOSTS) as session:
+            console.show_spinner("reading the hosts")
+            guide = ConsoleRepairPrompter(console, options, terminal=terminal)
+            diagnosis, attempts = _create_repair_loop(session, options, progress, guide).run()
+        kbpg = diagnosis.snapshot.kbpg_command if diagnosis.snapshot else "kbpg"
         if options.json:
-            console.data(
+            console.print_json(
                 {
-                    **document(diagnosis, session.unreachable),
-                    "repairs": [attempt.document() for attempt in attempts],
+                    **diagnosis_to_json(diagnosis, session.unreachable),
+                    "repairs": [attempt.to_json() for attempt in attempts],
                 }
             )
         else:
-            console.result([*shown(diagnosis, kbpg), *closing(attempts, terminal or options.yes)])
+            console.print_result(
+                [
+                    *format_diagnosis(diagnosis, kbpg),
+                    *format_repair_summary(attempts, terminal or options.yes),
+                ]
+            )
     return int(diagnosis.exit_code)
 
 
-def _course(session: Session, options: Options, progress: Progress, guide: ConsoleGuide) -> Course:
-    site = site_of(session.context, session.hosts, session.controller, progress.note)
-    bench = Bench(site, progress, tuple(ALL))
+def _create_repair_loop(
+    session: Session, options: Options, progress: Progress, guide: ConsoleRepairPrompter
+) -> RepairLoop:
+    site = make_cluster_site(session.context, session.hosts, session.controller, progress.report_progress)
+    bench = RepairContext(site, progress, tuple(ALL))
 
-    def look() -> Diagnosis:
-        found = examine(session.context, session.hosts, session.unreachable)
-        return found.limited(options.limit) if options.limit else found
+    def run_checks() -> Diagnosis:
+        found = diagnose_cluster(session.context, session.hosts, session.unreachable)
+        return found.filter_by_hosts(options.limit) if options.limit else found
 
-    return Course(look, lambda what: perform(bench, what), guide)
+    return RepairLoop(run_checks, lambda what: perform_repair(bench, what), guide)
 
 
-def closing(attempts: Sequence[RepairAttempt], could_ask: bool) -> list[Line]:
+def format_repair_summary(attempts: Sequence[RepairAttempt], could_ask: bool) -> list[Line]:
     """Return a summary of the repairs."""
     if not attempts:
         return [Line("nothing that kbpg can repair automatically", Style.QUIET)]
@@ -244,7 +256,7 @@ def closing(attempts: Sequence[RepairAttempt], could_ask: bool) -> list[Line]:
     text = ", ".join(
         f"{number} {_VERDICT_LABELS.get(verdict, verdict)}" for verdict, number in counts.items() if number
     )
-    lines = [Line(f"{count(len(attempts), 'repair')}: {text}")]
+    lines = [Line(f"{format_count(len(attempts), 'repair')}: {text}")]
     if not could_ask:
         lines.append(
             Line("hint: no terminal to ask on; use --yes to repair without confirmation", Style.HINT)

@@ -15,24 +15,24 @@ import typer
 
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.options import command_group
-from kbpg.cli.output import table
-from kbpg.cli.session_setup import working
-from kbpg.cli.soak import RESTORES, run_soak
+from kbpg.cli.output import format_table
+from kbpg.cli.session_setup import open_session_with_spinner
+from kbpg.cli.soak import DEFAULT_RESTORE_COUNT, run_soak
 from kbpg.drills import measurements, undo
 from kbpg.drills import run as running
-from kbpg.drills.catalogue import ALL, Drill
-from kbpg.drills.measurements import Document, DrillSeries, build, gap
-from kbpg.drills.observer import Ground, links_to
-from kbpg.drills.run import Order, allowed, left_out, sequence
-from kbpg.drills.undo import perform
-from kbpg.drills.workload import Access, Crowd
+from kbpg.drills.catalogue import ALL_DRILLS, Drill
+from kbpg.drills.measurements import Document, DrillSeries, build_json_report, client_downtime
+from kbpg.drills.observer import DrillCluster, reconnecting_host_links
+from kbpg.drills.run import DrillRequest, describe_skipped_drills, drills_in_run_order, select_runnable_drills
+from kbpg.drills.undo import run_undo_step
+from kbpg.drills.workload import AccessPath, ClientMix
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, KbpgError, Refused, UsageError
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
-from kbpg.inventory.prediction import spoken
-from kbpg.report.files import DRILL_FILES, prepare, write
-from kbpg.session import CHANGE
+from kbpg.inventory.prediction import format_prediction
+from kbpg.report.files import DRILL_FILES, prepare_report_directory, write_report_files
+from kbpg.session import CHANGE_ALL_HOSTS
 
 app = command_group()
 
@@ -80,7 +80,7 @@ def drill(
         typer.Option(
             "--clients", metavar="N", min=2, max=200, help="Number of clients that write through port 6432."
         ),
-    ] = Crowd.pooled,
+    ] = ClientMix.pooled,
     events: Annotated[
         int | None,
         typer.Option("--events", metavar="N", min=1, max=100_000, help="soak: stop after N events."),
@@ -92,7 +92,7 @@ def drill(
             metavar="N",
             min=1,
             max=1000,
-            help=f"soak: verification restores, including latest ({RESTORES}).",
+            help=f"soak: verification restores, including latest ({DEFAULT_RESTORE_COUNT}).",
         ),
     ] = None,
 ) -> None:
@@ -104,9 +104,9 @@ def drill(
     soak mixes faults, backups, password rotations and restores on a cluster without user data, then compares
     restores to random targets with the commits that clients saw.
     """
-    order = Order(tuple(names or ()), times, minutes, seed)
+    order = DrillRequest(tuple(names or ()), times, minutes, seed)
     if "soak" in order.names:
-        if len(order.names) > 1 or times != 1 or report or clients != Crowd.pooled:
+        if len(order.names) > 1 or times != 1 or report or clients != ClientMix.pooled:
             raise UsageError("soak cannot be combined with other drills, --times, --report or --clients")
         raise typer.Exit(run_soak(ctx.obj, order, i_mean_it, events, restores))
     if events or restores:
@@ -121,15 +121,17 @@ def drill(
 
 def list_drills(options: Options) -> int:
     """Print every drill, and return the exit code. No inventory is needed."""
-    with Console.of(options) as console:
+    with Console.from_options(options) as console:
         if options.json:
-            console.data(
-                [{"name": drill.name, "title": drill.title, "summary": drill.summary} for drill in ALL]
+            console.print_json(
+                [{"name": drill.name, "title": drill.title, "summary": drill.summary} for drill in ALL_DRILLS]
             )
         else:
-            width = max(len(drill.name) for drill in ALL)
-            console.result([Line(f"{drill.name:<{width}}  {_described(drill)}") for drill in ALL])
-            console.say(
+            width = max(len(drill.name) for drill in ALL_DRILLS)
+            console.print_result(
+                [Line(f"{drill.name:<{width}}  {_describe_drill(drill)}") for drill in ALL_DRILLS]
+            )
+            console.log(
                 [
                     Line(
                         "kbpg drill NAME..., kbpg drill all, kbpg drill random --minutes 10, kbpg drill soak",
@@ -140,110 +142,122 @@ def list_drills(options: Options) -> int:
     return int(Exit.OK)
 
 
-def _described(drill: Drill) -> str:
+def _describe_drill(drill: Drill) -> str:
     return drill.summary + (" (lab only)" if drill.lab else "")
 
 
-def run_drills(options: Options, order: Order, directory: Path | None, i_mean_it: str, clients: int) -> int:
+def run_drills(
+    options: Options, order: DrillRequest, directory: Path | None, i_mean_it: str, clients: int
+) -> int:
     """Run the drills, print their results, write the report and return the exit code.
 
     Raises `KbpgError`; invalid input raises `InputError` before any connection is opened.
     """
-    inventory = load(options.inventory)
-    drills = allowed(order, inventory, i_mean_it)
-    if order.random and order.seed is None:
-        order = Order(order.names, order.times, order.minutes, random.randrange(1_000_000))  # noqa: S311
+    inventory = load(options.inventory_path)
+    drills = select_runnable_drills(order, inventory, i_mean_it)
+    if order.is_random and order.seed is None:
+        order = DrillRequest(order.names, order.times, order.minutes, random.randrange(1_000_000))  # noqa: S311
     if directory is not None:
-        prepare(directory)
-    crowd = Crowd(pooled=clients)
-    with Console.of(options) as console:
-        console.say([Line(text, Style.QUIET) for text in left_out(order, inventory, drills)])
-        found = drilled(options, console, order, drills, crowd)
-        document = build(found, inventory)
-        written = write(directory, document, DRILL_FILES) if directory is not None else []
+        prepare_report_directory(directory)
+    crowd = ClientMix(pooled=clients)
+    with Console.from_options(options) as console:
+        console.log([Line(text, Style.QUIET) for text in describe_skipped_drills(order, inventory, drills)])
+        found = run_drill_series(options, console, order, drills, crowd)
+        document = build_json_report(found, inventory)
+        written = write_report_files(directory, document, DRILL_FILES) if directory is not None else []
         if options.json:
-            console.data(document)
+            console.print_json(document)
         else:
-            console.result(shown(document))
-            console.say([Line(f"wrote {path}", Style.QUIET) for path in written])
+            console.print_result(format_results_table(document))
+            console.log([Line(f"wrote {path}", Style.QUIET) for path in written])
     return int(Exit.OK if found.passed else Exit.FAILED)
 
 
-def drilled(
-    options: Options, console: Console, order: Order, drills: Sequence[Drill], crowd: Crowd
+def run_drill_series(
+    options: Options, console: Console, order: DrillRequest, drills: Sequence[Drill], crowd: ClientMix
 ) -> DrillSeries:
     """Run the drills in sequence, stopping if one leaves the cluster unhealthy."""
-    started, began, done, problem = datetime.now(UTC), time.monotonic(), list[running.Drilled](), ""
+    started, began, done, problem = datetime.now(UTC), time.monotonic(), list[running.DrillResult](), ""
     with (
-        working(options, console, "drill", CHANGE) as session,
-        undo.under_way(options.state),
-        links_to(session.context.inventory, options, session.journal, session.hosts) as links,
+        open_session_with_spinner(options, console, "drill", CHANGE_ALL_HOSTS) as session,
+        undo.hold_drill_lock(options.state_directory),
+        reconnecting_host_links(session.context.inventory, options, session.journal, session.hosts) as links,
     ):
-        console.rest()
-        ground = Ground(session.context, links, session.controller, _says(console))
-        with _database(ground, options.state):
-            for drill in sequence(order, drills):
-                console.say([Line(f"{drill.name}: {drill.title}", Style.TITLE)])
+        console.stop_spinner()
+        ground = DrillCluster(session.context, links, session.controller, _progress_logger(console))
+        with _temporary_drill_database(ground, options.state_directory):
+            for drill in drills_in_run_order(order, drills):
+                console.log([Line(f"{drill.name}: {drill.title}", Style.TITLE)])
                 try:
-                    found = running.run(ground, drill, crowd, options.state)
+                    found = running.run_drill(ground, drill, crowd, options.state_directory)
                     done.append(found)
-                    console.say(_result(found))
+                    console.log(_format_drill_result(found))
                     if not found.whole:
                         raise Refused(f"the cluster is not healthy after {drill.name}", hint="kbpg diagnose")
-                    running.end(ground, found, options.state)
+                    running.tear_down_drill(ground, found, options.state_directory)
                 except KbpgError as error:
                     problem = error.message
-                    console.say([Line(line, Style.BAD) for line in error.lines()])
+                    console.log([Line(line, Style.BAD) for line in error.lines()])
                     break
-        _remember(console, options.state, session.context.inventory, done)
+        _save_measurements(console, options.state_directory, session.context.inventory, done)
     seconds = time.monotonic() - began
     return DrillSeries(
-        started, seconds, done, crowd, order.seed if order.random else None, broken_off=problem
+        started, seconds, done, crowd, order.seed if order.is_random else None, broken_off=problem
     )
 
 
-def _remember(console: Console, state: Path, inventory: Inventory, done: Sequence[running.Drilled]) -> None:
+def _save_measurements(
+    console: Console, state: Path, inventory: Inventory, done: Sequence[running.DrillResult]
+) -> None:
     """Save the measurements for the report of `kbpg validate`. A failure to save does not fail the drills."""
     identifier = next((each.system_identifier for each in reversed(done) if each.system_identifier), "")
     if not identifier:
         return  # they could not be attributed to a cluster later
     try:
-        measurements.remember(state, inventory, identifier, measurements.measured(done))
+        measurements.save_measurements(
+            state, inventory, identifier, measurements.summarize_runs_by_drill(done)
+        )
     except OSError as error:
         reason = (error.strerror or str(error)).lower()
-        text = f"could not save the measurements for kbpg validate to {state / measurements.FILE}: {reason}"
-        console.say([Line(text, Style.WARNING)])
+        path = state / measurements.MEASUREMENTS_FILE
+        text = f"could not save the measurements for kbpg validate to {path}: {reason}"
+        console.log([Line(text, Style.WARNING)])
 
 
-def _says(console: Console) -> Callable[[str], None]:
-    def say(text: str) -> None:
-        console.say([Line(f"  {text}", Style.QUIET)])
+def _progress_logger(console: Console) -> Callable[[str], None]:
+    def log_progress(text: str) -> None:
+        console.log([Line(f"  {text}", Style.QUIET)])
 
-    return say
+    return log_progress
 
 
 @contextmanager
-def _database(ground: Ground, state: Path) -> Iterator[None]:
+def _temporary_drill_database(ground: DrillCluster, state: Path) -> Iterator[None]:
     """Create the drill database and drop it afterwards. The state file is kept if the cleanup is incomplete."""
-    undo.write(state, running.BETWEEN)
-    running.make_database(ground)
+    undo.write_state_file(state, running.UNDO_BETWEEN_DRILLS)
+    running.recreate_drill_database(ground)
     try:
         yield
     finally:
-        left = undo.read(state)
+        left = undo.read_state_file(state)
         complete = True
         for act in left.undo if left else ():
             try:
-                perform(act, ground.context, ground.links, ground.controller)
+                run_undo_step(act, ground.context, ground.links, ground.controller)
             except KbpgError as error:
                 complete = False
-                ground.say(f"cleanup failed: {act.text}: {error.message}; the next kbpg run will retry")
+                ground.say(
+                    f"cleanup failed: {act.description}: {error.message}; the next kbpg run will retry"
+                )
         if complete:
-            undo.forget(state)
+            undo.delete_state_file(state)
 
 
-def _result(found: running.Drilled) -> list[Line]:
-    pooled, direct = gap(found, Access.POOLED).seconds, gap(found, Access.DIRECT).seconds
+def _format_drill_result(found: running.DrillResult) -> list[Line]:
+    pooled, direct = (
+        client_downtime(found, AccessPath.POOLED).seconds,
+        client_downtime(found, AccessPath.DIRECT).seconds,
+    )
     text = f"  longest wait {pooled:.2f} s on port 6432, {direct:.2f} s on port 5432"
     if found.tally:
         text += f"; {found.tally.acknowledged} rows acknowledged, {found.tally.lost} lost"
@@ -267,7 +281,7 @@ COLUMNS = (
 )
 
 
-def shown(document: Document) -> list[Line]:
+def format_results_table(document: Document) -> list[Line]:
     """Return the results table: one row for each kind of drill, with the median and the worst of its runs."""
     kinds: dict[str, list[dict[str, Any]]] = {}
     for each in document["drills"]:
@@ -283,7 +297,9 @@ def shown(document: Document) -> list[Line]:
                 str(len(runs)),
                 f"{median(f['pooled']['rto'] for f in figures):.2f} s",
                 f"{max(f['pooled']['rto'] for f in figures):.2f} s",
-                spoken(predicted["usual"], predicted["low"], predicted["high"]) if predicted else "–",
+                format_prediction(predicted["usual"], predicted["low"], predicted["high"])
+                if predicted
+                else "–",
                 f"{max(f['direct']['rto'] for f in figures):.2f} s",
                 f"{max(f['reads']['rto'] for f in figures):.2f} s",
                 f"{max(f['pooled']['errors'] for f in figures)}/{max(f['direct']['errors'] for f in figures)}",
@@ -291,7 +307,7 @@ def shown(document: Document) -> list[Line]:
                 f"{max(whole):.0f} s" if whole else "never",
             )
         )
-    lines = table(rows)
+    lines = format_table(rows)
     problems = [f"{each['name']}: {text}" for each in document["drills"] for text in each["problems"]]
     problems += [f"{each['name']}: {each['difference']}" for each in document["drills"] if each["difference"]]
     return [*lines, *(Line(text, Style.WARNING) for text in problems)]

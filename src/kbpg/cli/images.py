@@ -9,23 +9,23 @@ from typing import Annotated
 
 import typer
 
-from kbpg.cli.console import Console, Line, Style, require_consent
+from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.install import apply_steps
 from kbpg.cli.options import command_group
-from kbpg.cli.session_setup import working, workplace
-from kbpg.engine.journal import Journal, Redactor, author
+from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
+from kbpg.engine.journal import Journal, Redactor, run_metadata
 from kbpg.engine.options import Options
 from kbpg.hosts.controller import LocalHost
-from kbpg.inventory.edit import edited, given_text
+from kbpg.inventory.edit import prepare_edit, set_string_value
 from kbpg.operations import image_bundle, images
 from kbpg.operations.images import PackageChange
-from kbpg.session import CHANGE, Needs, read_context
+from kbpg.session import CHANGE_ALL_HOSTS, SessionRequirements, read_context
 from kbpg.steps import ALL
 
 app = command_group(
     "Update the container images, roll them back, or move them to a site without internet access."
 )
-ROLLOUT = "containers restart one at a time, the primary's after a switchover"
+ROLLOUT_NOTICE = "containers restart one at a time, the primary's after a switchover"
 File = Annotated[Path, typer.Argument(metavar="FILE", dir_okay=False)]
 
 
@@ -41,16 +41,19 @@ def update(
     After confirmation this sets build.revision in the inventory and runs apply-all.
     """
     options, revision = ctx.obj, f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
-    with Console.of(options) as console, working(options, console, "images update", CHANGE) as session:
-        changes = images.build_revision(workplace(session, console), revision, pull=not no_pull)
-        console.rest()
-        console.say(change_lines(changes))
-        require_consent(options, console, f"roll the new images out? {ROLLOUT}")
+    with (
+        Console.from_options(options) as console,
+        open_session_with_spinner(options, console, "images update", CHANGE_ALL_HOSTS) as session,
+    ):
+        changes = images.build_revision(site_for_session(session, console), revision, pull=not no_pull)
+        console.stop_spinner()
+        console.log(format_package_changes(changes))
+        require_confirmation(options, console, f"roll the new images out? {ROLLOUT_NOTICE}")
         _set_revision(options, revision)
     raise typer.Exit(apply_steps(options, ALL, doing="images update"))
 
 
-def change_lines(changes: Sequence[PackageChange]) -> list[Line]:
+def format_package_changes(changes: Sequence[PackageChange]) -> list[Line]:
     """Return the changed versions, grouped by image."""
     lines = []
     for image in dict.fromkeys(each.image for each in changes):
@@ -69,53 +72,60 @@ def rollback(ctx: typer.Context) -> None:
 
     After confirmation this sets build.revision in the inventory and runs apply-all. Nothing is built.
     """
-    options = ctx.obj
-    with Console.of(options) as console, working(options, console, "images rollback", CHANGE) as session:
-        revision = images.previous_revision(workplace(session, console))
-        require_consent(options, console, f"roll back to build.revision {revision!r}? {ROLLOUT}")
+    options: Options = ctx.obj
+    with (
+        Console.from_options(options) as console,
+        open_session_with_spinner(options, console, "images rollback", CHANGE_ALL_HOSTS) as session,
+    ):
+        revision = images.previous_revision(site_for_session(session, console))
+        require_confirmation(options, console, f"roll back to build.revision {revision!r}? {ROLLOUT_NOTICE}")
         _set_revision(options, revision)
     raise typer.Exit(apply_steps(options, ALL, doing="images rollback"))
 
 
 def _set_revision(options: Options, revision: str) -> None:
-    edited(options.inventory, lambda text: given_text(text, ("build", "revision"), revision)).write()
+    prepare_edit(
+        options.inventory_path, lambda text: set_string_value(text, ("build", "revision"), revision)
+    ).write()
 
 
 @app.command()
 def save(ctx: typer.Context, file: File) -> None:
     """Build the inventory's images on this machine and write them to FILE. No host is contacted."""
-    options = ctx.obj
+    options: Options = ctx.obj
     context, _ = read_context(options)
-    about = author(options.words, options.inventory)
+    about = run_metadata(options.words, options.inventory_path)
     with (
-        Console.of(options) as console,
-        Journal(options.journal, "images save", Redactor.of(context), about) as journal,
+        Console.from_options(options) as console,
+        Journal(options.journal_directory, "images save", Redactor.from_context(context), about) as journal,
     ):
         options.journals.append(journal)
-        console.busy(f"saving the images to {file}")
-        architecture = image_bundle.save(context, LocalHost(journal), file, lambda t: console.say([Line(t)]))
-        console.rest()
+        console.show_spinner(f"saving the images to {file}")
+        architecture = image_bundle.save(context, LocalHost(journal), file, lambda t: console.log([Line(t)]))
+        console.stop_spinner()
         size = file.stat().st_size
         if options.json:
-            console.data({"file": str(file), "architecture": architecture, "bytes": size})
+            console.print_json({"file": str(file), "architecture": architecture, "bytes": size})
         else:
-            console.result([Line(f"saved the {architecture} images to {file} ({size >> 20} MB)", Style.GOOD)])
+            console.print_result(
+                [Line(f"saved the {architecture} images to {file} ({size >> 20} MB)", Style.GOOD)]
+            )
 
 
 @app.command()
 def load(ctx: typer.Context, file: File) -> None:
     """Send the images in FILE to the hosts, so that apply-all builds nothing. No container is restarted."""
-    options = ctx.obj
+    options: Options = ctx.obj
     with (
-        Console.of(options) as console,
-        working(options, console, "images load", Needs(lock=True)) as session,
+        Console.from_options(options) as console,
+        open_session_with_spinner(options, console, "images load", SessionRequirements(lock=True)) as session,
     ):
-        loaded = image_bundle.load(workplace(session, console), file)
-        console.rest()
+        loaded = image_bundle.load(site_for_session(session, console), file)
+        console.stop_spinner()
         if options.json:
-            console.data({"loaded": loaded})
+            console.print_json({"loaded": loaded})
         else:
             text = (
                 f"loaded the images on {', '.join(loaded)}" if loaded else "all hosts have the images already"
             )
-            console.result([Line(text, Style.GOOD), Line("next: kbpg apply-all", Style.HINT)])
+            console.print_result([Line(text, Style.GOOD), Line("next: kbpg apply-all", Style.HINT)])

@@ -14,19 +14,19 @@ from typing import Annotated, Any
 import typer
 
 from kbpg.cli.console import Console, Line, Style
-from kbpg.cli.inventory import show
+from kbpg.cli.inventory import print_inventory_summary
 from kbpg.cli.options import command_group
 from kbpg.engine.options import Options
 from kbpg.errors import UsageError
 from kbpg.inventory.load import parse
-from kbpg.inventory.template import Answers, NamedAddress, filled, hosts_in, problems_of
-from kbpg.local import command_for, create_file
+from kbpg.inventory.template import Answers, NamedAddress, parse_hosts, render_inventory, validate_answers
+from kbpg.local import create_file, format_kbpg_command
 
 app = command_group()
 
-NAME = "keybuzz"
+DEFAULT_CLUSTER_NAME = "keybuzz"
 """The default cluster name."""
-_HOSTS = {"db": "db", "proxies": "proxy"}
+_HOST_NAME_PREFIXES = {"db": "db", "proxies": "proxy"}
 """By inventory list, the name prefix of hosts that are given only by address; a number is appended."""
 
 
@@ -42,7 +42,10 @@ def init(
         typer.Option("--proxy", metavar="NAME=ADDRESS", help="A host for HAProxy and PgBouncer; give two."),
     ] = None,
     name: Annotated[
-        str | None, typer.Option("--name", metavar="NAME", help=f"The cluster's name.  [default: {NAME}]")
+        str | None,
+        typer.Option(
+            "--name", metavar="NAME", help=f"The cluster's name.  [default: {DEFAULT_CLUSTER_NAME}]"
+        ),
     ] = None,
     user: Annotated[
         str | None,
@@ -60,44 +63,50 @@ def init(
     In a terminal it prompts for missing values, unless the options name all hosts. An existing file is never
     overwritten, and no host is contacted.
     """
-    answers = Answers(name, _given("db", db), _given("proxies", proxy), user, _unless_none(load_balancer))
+    answers = Answers(
+        name,
+        _parse_host_options("db", db),
+        _parse_host_options("proxies", proxy),
+        user,
+        _parse_load_balancer(load_balancer),
+    )
     write_inventory(ctx.obj, answers)
 
 
-def _given(kind: str, words: list[str] | None) -> tuple[NamedAddress, ...] | None:
-    return hosts_in(", ".join(words), _HOSTS[kind]) if words else None
+def _parse_host_options(kind: str, words: list[str] | None) -> tuple[NamedAddress, ...] | None:
+    return parse_hosts(", ".join(words), _HOST_NAME_PREFIXES[kind]) if words else None
 
 
-def _unless_none(text: str | None) -> str | None:
+def _parse_load_balancer(text: str | None) -> str | None:
     """Return the load balancer's address, or "" for words such as "none"."""
     return "" if text is not None and text.lower() in ("none", "null", "no", "-") else text
 
 
 def write_inventory(options: Options, answers: Answers) -> None:
     """Prompt for missing values, write the inventory and print the next steps."""
-    path = options.inventory
-    _refuse_place(path)
-    _refuse(problems_of(answers))
-    with Console.of(options) as console:
+    path = options.inventory_path
+    _require_creatable_path(path)
+    _raise_if_problems(validate_answers(answers))
+    with Console.from_options(options) as console:
         ask = sys.stdin.isatty() and None in (answers.db, answers.proxies)
-        answers = _asked(console, path, answers) if ask else _complete(answers)
-        text = filled(answers)
+        answers = _prompt_for_missing_answers(console, path, answers) if ask else _fill_in_defaults(answers)
+        text = render_inventory(answers)
         inventory = parse(text, path)
         try:
             create_file(path, text.encode())
         except FileExistsError:
-            raise _taken(path) from None
+            raise _path_exists_error(path) from None
         except OSError as error:
             raise UsageError(f"could not write {path}: {(error.strerror or str(error)).lower()}") from error
-        show(inventory, "written", as_json=options.json)
+        print_inventory_summary(inventory, "written", as_json=options.json)
         if not options.json:
-            console.result(_next(path))
+            console.print_result(_format_next_steps(path))
 
 
-def _next(path: Path) -> list[Line]:
+def _format_next_steps(path: Path) -> list[Line]:
     commands = {
-        command_for(path, "plan"): "shows what would be done on the hosts, and changes nothing",
-        command_for(path, "apply-all"): "builds the cluster",
+        format_kbpg_command(path, "plan"): "shows what would be done on the hosts, and changes nothing",
+        format_kbpg_command(path, "apply-all"): "builds the cluster",
     }
     width = max(map(len, commands))
     return [
@@ -110,10 +119,10 @@ def _next(path: Path) -> list[Line]:
 # --- Output path ---
 
 
-def _refuse_place(path: Path) -> None:
+def _require_creatable_path(path: Path) -> None:
     """Raise `UsageError` if the file cannot be created. Runs before the prompts."""
     if os.path.lexists(path):
-        raise _taken(path)
+        raise _path_exists_error(path)
     directory = path.parent
     with suppress(PermissionError):  # a parent is inaccessible, which the next check reports
         if not directory.is_dir():
@@ -124,26 +133,26 @@ def _refuse_place(path: Path) -> None:
         raise UsageError(f"{directory}: no write permission", hint="choose another file with -i PATH")
 
 
-def _taken(path: Path) -> UsageError:
+def _path_exists_error(path: Path) -> UsageError:
     if path.is_dir():
         return UsageError(f"{path}: is a directory", hint="name the file with -i PATH")
     return UsageError(
         f"{path} already exists and will not be overwritten",
-        hint=f"edit it, then: {command_for(path, 'inventory', 'check')}; or name a new file with -i PATH",
+        hint=f"edit it, then: {format_kbpg_command(path, 'inventory', 'check')}; or name a new file with -i PATH",
     )
 
 
 # --- Missing values ---
 
 
-def _refuse(problems: list[str]) -> None:
+def _raise_if_problems(problems: list[str]) -> None:
     if len(problems) == 1:
         raise UsageError(problems[0])
     if problems:
         raise UsageError("no inventory was written", detail=problems)
 
 
-def _complete(answers: Answers) -> Answers:
+def _fill_in_defaults(answers: Answers) -> Answers:
     """Fill in defaults for a non-interactive run. Raises `UsageError` if hosts are missing."""
     missing = [
         option for option, hosts in (("--db", answers.db), ("--proxy", answers.proxies)) if hosts is None
@@ -153,7 +162,7 @@ def _complete(answers: Answers) -> Answers:
             f"missing {' and '.join(missing)}, and there is no terminal to prompt for hosts",
             hint="give --db NAME=ADDRESS at least three times and --proxy NAME=ADDRESS twice",
         )
-    return replace(answers, name=NAME if answers.name is None else answers.name)
+    return replace(answers, name=DEFAULT_CLUSTER_NAME if answers.name is None else answers.name)
 
 
 @dataclass(frozen=True)
@@ -167,46 +176,48 @@ class Question:
 
 
 QUESTIONS = (
-    Question("name", f"cluster name [{NAME}]", lambda line: line or NAME),
+    Question("name", f"cluster name [{DEFAULT_CLUSTER_NAME}]", lambda line: line or DEFAULT_CLUSTER_NAME),
     Question(
         "db",
         "db hosts",
-        partial(hosts_in, prefix=_HOSTS["db"]),
+        partial(parse_hosts, prefix=_HOST_NAME_PREFIXES["db"]),
         "PostgreSQL runs on three hosts, or a larger odd number: db1=192.0.2.11 db2=192.0.2.12 db3=192.0.2.13",
     ),
     Question(
         "proxies",
         "proxies",
-        partial(hosts_in, prefix=_HOSTS["proxies"]),
+        partial(parse_hosts, prefix=_HOST_NAME_PREFIXES["proxies"]),
         "HAProxy and PgBouncer run on two hosts of their own: proxy1=192.0.2.21 proxy2=192.0.2.22",
     ),
     Question("user", "SSH user [ssh's default]", str),
-    Question("load_balancer", "load balancer in front of the proxies, address or name [none]", _unless_none),
+    Question(
+        "load_balancer", "load balancer in front of the proxies, address or name [none]", _parse_load_balancer
+    ),
 )
 
 
-def _asked(console: Console, path: Path, answers: Answers) -> Answers:
+def _prompt_for_missing_answers(console: Console, path: Path, answers: Answers) -> Answers:
     """Prompt for the missing answers. Raises `typer.Abort` at end of input."""
     questions = [question for question in QUESTIONS if getattr(answers, question.about) is None]
     if questions:
-        console.say([Line(f"answer these questions to create {path}; Ctrl-C cancels", Style.QUIET)])
+        console.log([Line(f"answer these questions to create {path}; Ctrl-C cancels", Style.QUIET)])
     for question in questions:
-        answers = _answered(console, question, answers)
+        answers = _prompt_until_valid(console, question, answers)
     return answers
 
 
-def _answered(console: Console, question: Question, answers: Answers) -> Answers:
+def _prompt_until_valid(console: Console, question: Question, answers: Answers) -> Answers:
     if question.explained:
-        console.say([Line(question.explained, Style.QUIET)])
+        console.log([Line(question.explained, Style.QUIET)])
     while True:
-        line = console.text(question.prompt)
+        line = console.prompt(question.prompt)
         if line is None:
             raise typer.Abort
         try:
             more: Answers = replace(answers, **{question.about: question.read(line)})
-            problems = problems_of(more)
+            problems = validate_answers(more)
         except UsageError as error:
             problems = [error.message]
         if not problems:
             return more
-        console.say(Line(f"  {problem}", Style.WARNING) for problem in problems)
+        console.log(Line(f"  {problem}", Style.WARNING) for problem in problems)

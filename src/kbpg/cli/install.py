@@ -15,22 +15,22 @@ from kbpg.cli import output
 from kbpg.cli.console import Console
 from kbpg.cli.options import command_group
 from kbpg.cli.output import Progress
-from kbpg.cli.session_setup import working
-from kbpg.credentials.certificate_store import demand_written
-from kbpg.engine.compare import Listener, Report
+from kbpg.cli.session_setup import open_session_with_spinner
+from kbpg.credentials.certificate_store import require_saved_to_disk
+from kbpg.engine.compare import ProgressListener, Report
 from kbpg.engine.context import Context
-from kbpg.engine.facts import ByHost
+from kbpg.engine.facts import FactsByHost
 from kbpg.engine.model import CONTROLLER, Stage, Status, Step
 from kbpg.engine.options import Options
 from kbpg.engine.run import Run
 from kbpg.errors import Exit, UsageError
 from kbpg.hosts.host import Writer
-from kbpg.session import BUILD, CHANGE, PLAN, Besides, Session
+from kbpg.session import CHANGE_ALL_HOSTS, INSTALL, PLAN, OtherProblemsCallback, Session
 
 app = command_group()
 
 
-class _WithSteps(typer.core.TyperCommand):
+class _CommandWithStepList(typer.core.TyperCommand):
     """A command whose help ends with the list of steps."""
 
     def format_epilog(self, ctx: Any, formatter: Any) -> None:
@@ -38,7 +38,7 @@ class _WithSteps(typer.core.TyperCommand):
             formatter.write_dl([(step.label, step.summary) for step in catalogue.ALL])
 
 
-def _step_names(incomplete: str) -> list[tuple[str, str]]:
+def _complete_step_name(incomplete: str) -> list[tuple[str, str]]:
     """Return the shell completions for a step name."""
     return [(step.name, step.summary) for step in catalogue.ALL if step.name.startswith(incomplete)]
 
@@ -51,31 +51,33 @@ Adopt = Annotated[
 ]
 
 
-@app.command("apply-all", cls=_WithSteps)
+@app.command("apply-all", cls=_CommandWithStepList)
 def apply_all(ctx: typer.Context, adopt: Adopt = False) -> None:
     """Install or update the cluster to match the inventory.
 
     The steps run in order and change only what differs, so it is safe to run again after a failure.
     """
 
-    _adopting(ctx, adopt)
+    _set_adopt_option(ctx, adopt)
     raise typer.Exit(apply_steps(ctx.obj, catalogue.ALL, doing="apply-all"))
 
 
-def _adopting(ctx: typer.Context, adopt: bool) -> None:
+def _set_adopt_option(ctx: typer.Context, adopt: bool) -> None:
     """Store --adopt in the options. Raises `UsageError` if it is combined with --limit."""
     if adopt and ctx.obj.limit:
         raise UsageError("--adopt and --limit cannot be combined", hint="only a whole cluster can be adopted")
     ctx.obj.adopt = adopt
 
 
-@app.command("step", cls=_WithSteps)
+@app.command("step", cls=_CommandWithStepList)
 def step(
     ctx: typer.Context,
     which: Annotated[
         str,
         typer.Argument(
-            metavar="STEP", help="Number or name of a step: 3, 03 or haproxy.", autocompletion=_step_names
+            metavar="STEP",
+            help="Number or name of a step: 3, 03 or haproxy.",
+            autocompletion=_complete_step_name,
         ),
     ],
 ) -> None:
@@ -92,7 +94,7 @@ def plan(ctx: typer.Context, adopt: Adopt = False) -> None:
     Exit code 0: no changes; 3: there are changes.
     """
 
-    _adopting(ctx, adopt)
+    _set_adopt_option(ctx, adopt)
     raise typer.Exit(show_plan(ctx.obj, catalogue.ALL))
 
 
@@ -110,12 +112,12 @@ def find_step(which: str) -> Step:
 # --- Implementation ---
 
 
-READING = "reading the hosts"
-LAST_OF_HOSTS = 4
+READING_HOSTS_MESSAGE = "reading the hosts"
+LAST_SERVICE_STEP = 4
 """The last step that configures services; later steps only use them."""
 
 
-class Ahead:
+class PrecomputedStages:
     """The stages of some steps, computed while the SSH connections are being opened.
 
     That takes 0.2 s, most of it to import the steps' modules and to compile their templates.
@@ -128,12 +130,12 @@ class Ahead:
     def compute(self, context: Context) -> None:
         self._found = context, {step: step.stages(context) for step in self._steps}
 
-    def of(self, context: Context) -> Mapping[Step, Sequence[Stage]]:
+    def for_context(self, context: Context) -> Mapping[Step, Sequence[Stage]]:
         """Return the stages computed for this context. The context changes if a host supplies a password."""
         return self._found[1] if self._found and self._found[0] is context else {}
 
 
-NOTHING = Ahead(())
+NO_PRECOMPUTED_STAGES = PrecomputedStages(())
 
 
 def apply_steps(options: Options, steps: Sequence[Step], *, doing: str, after: Sequence[Step] = ()) -> int:
@@ -144,46 +146,48 @@ def apply_steps(options: Options, steps: Sequence[Step], *, doing: str, after: S
     started = time.monotonic()
     # Only step 00 saves new passwords and certificates, and unsaved ones must never reach a cluster
     writing = any(step.number == 0 for step in steps)
-    with Console.of(options) as console:
-        progress, ahead = Progress(console), Ahead([*after, *steps])
-        with working(
+    with Console.from_options(options) as console:
+        progress, ahead = Progress(console), PrecomputedStages([*after, *steps])
+        with open_session_with_spinner(
             options,
             console,
             doing,
-            BUILD if writing else CHANGE,
-            then=READING,
-            besides=_besides([*after, *steps]),
+            INSTALL if writing else CHANGE_ALL_HOSTS,
+            then=READING_HOSTS_MESSAGE,
+            besides=_unreachable_details_callback([*after, *steps]),
             ahead=ahead.compute,
-            first=_tls_modes,
+            first=_tls_mode_queries,
         ) as session:
             if not writing:
-                demand_written(session.context.pki, session.context.inventory.pki_path)
+                require_saved_to_disk(session.context.pki, session.context.inventory.pki_path)
             part = "--limit" if options.limit else "a single step" if after else ""
-            report = apply_part(session, progress, steps, after, part, ahead)
+            report = apply_with_tls_transition(session, progress, steps, after, part, ahead)
         seconds = time.monotonic() - started
-        console.rest()
+        console.stop_spinner()
         if options.json:
-            console.data(output.apply_document(report, session.context, seconds))
-        if report.failed:
-            console.say(output.failures(report))
+            console.print_json(output.apply_result_to_json(report, session.context, seconds))
+        if report.has_failures:
+            console.log(output.format_failure_report(report))
         elif not options.json:
-            console.result(output.apply_summary(report, session.context, seconds, whole=len(steps) > 1))
-    return int(Exit.FAILED if report.failed else Exit.OK)
+            console.print_result(
+                output.format_apply_summary(report, session.context, seconds, whole=len(steps) > 1)
+            )
+    return int(Exit.FAILED if report.has_failures else Exit.OK)
 
 
-def _tls_modes(context: Context) -> ByHost:
+def _tls_mode_queries(context: Context) -> FactsByHost:
     from kbpg.services import tls_change  # plan does not need it
 
-    return tls_change.asked(context)
+    return tls_change.tls_mode_facts(context)
 
 
-def apply_part(
+def apply_with_tls_transition(
     session: Session,
     progress: Progress,
     steps: Sequence[Step],
     after: Sequence[Step],
     part: str,
-    ahead: Ahead = NOTHING,
+    ahead: PrecomputedStages = NO_PRECOMPUTED_STAGES,
 ) -> Report:
     """Apply the steps. If `tls` has changed, go through a transitional state that accepts both modes.
 
@@ -192,20 +196,22 @@ def apply_part(
     from kbpg.resources import certificate_names
     from kbpg.services import tls_change
 
-    run = _run(session, progress, ahead)
+    run = _create_run(session, progress, ahead)
     if part:
-        certificate_names.refuse_part(session.context, session.hosts, part)
-    if tls_change.changes(session.context, session.hosts, session.known):
+        certificate_names.refuse_partial_run_during_rename(session.context, session.hosts, part)
+    if tls_change.is_tls_mode_changing(session.context, session.hosts, session.known):
         if part:
-            tls_change.refuse_part(session.context, part)
+            tls_change.refuse_partial_tls_change(session.context, part)
         run.stages(steps)  # raises any error before the first change
         mode = session.context.inventory.tls.mode
-        progress.note(
+        progress.report_progress(
             CONTROLLER, f"tls: changing to {mode}; first configuring all services to accept both modes"
         )
         between = replace(session, context=replace(session.context, between=True))
-        first = _run(between, progress).apply([step for step in steps if step.number <= LAST_OF_HOSTS])
-        if first.failed:
+        first = _create_run(between, progress).apply(
+            [step for step in steps if step.number <= LAST_SERVICE_STEP]
+        )
+        if first.has_failures:
             return first
         run.report.outcomes.extend(first.outcomes)
     return run.apply(steps, after)
@@ -213,36 +219,48 @@ def apply_part(
 
 def show_plan(options: Options, steps: Sequence[Step]) -> int:
     """Show what `apply_steps` would change, and return the exit code."""
-    ahead = Ahead(steps)
-    with Console.of(options) as console:
-        with working(
-            options, console, "plan", PLAN, then=READING, besides=_besides(steps), ahead=ahead.compute
+    ahead = PrecomputedStages(steps)
+    with Console.from_options(options) as console:
+        with open_session_with_spinner(
+            options,
+            console,
+            "plan",
+            PLAN,
+            then=READING_HOSTS_MESSAGE,
+            besides=_unreachable_details_callback(steps),
+            ahead=ahead.compute,
         ) as session:
-            report = _run(session, None, ahead).plan(steps)
-            unmet = report.of(Status.FAILED)
+            report = _create_run(session, None, ahead).plan(steps)
+            unmet = report.outcomes_with_status(Status.FAILED)
         if options.json:
-            console.data(output.plan_document(report, unmet))
+            console.print_json(output.plan_to_json(report, unmet))
         elif not options.verbose and output.is_first_installation(report, session.context):
-            console.result(output.installation_lines(report))
+            console.print_result(output.format_first_installation_plan(report))
         else:
-            console.result(output.plan_lines(report, unmet))
+            console.print_result(output.format_plan(report, unmet))
     if unmet:
         return int(Exit.FAILED)
-    return int(Exit.DIFFERS if report.of(*output.CHANGES) else Exit.OK)
+    return int(Exit.DIFFERS if report.outcomes_with_status(*output.CHANGE_STATUSES) else Exit.OK)
 
 
-def _besides(steps: Sequence[Step]) -> Besides:
+def _unreachable_details_callback(steps: Sequence[Step]) -> OtherProblemsCallback:
     """Return a callback that extends an unreachable-host error with other unmet requirements, or a --limit hint."""
 
-    def told(context: Context, hosts: Mapping[str, Writer], controller: Writer) -> list[str]:
-        unmet = Run(context, hosts, controller).unmet(steps)
-        lines = [line.text for line in output.failed_lines(unmet)]
+    def describe_other_problems(
+        context: Context, hosts: Mapping[str, Writer], controller: Writer
+    ) -> list[str]:
+        unmet = Run(context, hosts, controller).unmet_requirements(steps)
+        lines = [line.text for line in output.format_failed_outcomes(unmet)]
         if lines:
             return ["also, on the reachable hosts:", *(f"  {line}" for line in lines)]
         return [f"to continue with only the reachable hosts: --limit {','.join(hosts)}"] if hosts else []
 
-    return told
+    return describe_other_problems
 
 
-def _run(session: Session, listener: Listener | None, ahead: Ahead = NOTHING) -> Run:
-    return Run(session.context, session.hosts, session.controller, listener, ahead.of(session.context))
+def _create_run(
+    session: Session, listener: ProgressListener | None, ahead: PrecomputedStages = NO_PRECOMPUTED_STAGES
+) -> Run:
+    return Run(
+        session.context, session.hosts, session.controller, listener, ahead.for_context(session.context)
+    )

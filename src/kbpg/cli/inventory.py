@@ -19,7 +19,7 @@ def check(ctx: typer.Context) -> None:
     """Validate the inventory file. No host is contacted."""
     from kbpg.inventory.load import load
 
-    show(load(ctx.obj.inventory), "ok", as_json=ctx.obj.json)
+    print_inventory_summary(load(ctx.obj.inventory_path), "ok", as_json=ctx.obj.json)
 
 
 @app.command()
@@ -32,7 +32,7 @@ def schema() -> None:
     typer.echo(json.dumps(json_schema(), indent=2, ensure_ascii=False))
 
 
-def show(inventory: Inventory, how: str, *, as_json: bool) -> None:
+def print_inventory_summary(inventory: Inventory, how: str, *, as_json: bool) -> None:
     """Print the cluster's name and host counts; `how` is the file's status, such as "ok" or "written"."""
     import json
 
@@ -41,10 +41,10 @@ def show(inventory: Inventory, how: str, *, as_json: bool) -> None:
         document = {"path": str(inventory.path), "cluster": inventory.cluster.name, **names}
         typer.echo(json.dumps(document, indent=2, ensure_ascii=False))
         return
-    hosts = _count(len(inventory.db), "db host", "db hosts")
-    proxies = _count(len(inventory.proxies), "proxy", "proxies")
+    hosts = _format_count(len(inventory.db), "db host", "db hosts")
+    proxies = _format_count(len(inventory.proxies), "proxy", "proxies")
     typer.echo(f"{inventory.path}: {how}, cluster {inventory.cluster.name}: {hosts}, {proxies}")
 
 
-def _count(number: int, one: str, many: str) -> str:
+def _format_count(number: int, one: str, many: str) -> str:
     return f"{number} {one if number == 1 else many}"

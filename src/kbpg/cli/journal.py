@@ -11,110 +11,131 @@ import typer
 
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.options import command_group
-from kbpg.cli.output import count, table
+from kbpg.cli.output import format_count, format_table
 from kbpg.engine import journal
 from kbpg.engine.journal import JournalEntry, RunRecord, matching_runs
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, KbpgError, UsageError
 
-LONGEST = 160
+MAX_COMMAND_LENGTH = 160
 """Characters of a command that are shown without -v."""
-LANGUAGES = frozenset(("SQL", "PgBouncer", "Raft", "POST", "PUT", "PATCH", "DELETE"))
+SERVICE_REQUEST_PREFIXES = frozenset(("SQL", "PgBouncer", "Raft", "POST", "PUT", "PATCH", "DELETE"))
 """First words of entries that are requests to a service rather than shell commands."""
-WIDEST = 60
+MAX_COMMAND_LINE_WIDTH = 60
 """Maximum width of a command line in the list of runs."""
-NAMED = 3
+MAX_HOSTS_LISTED = 3
 """Maximum number of hosts listed by name; above that, only their number is shown."""
 
 
 def show_runs(options: Options, *, last: int, hosts: Collection[str], changes: bool) -> int:
     """List the `last` runs that used `hosts` (empty: any); with `changes`, skip read-only runs. Return 0."""
-    with Console.of(options) as console:
-        names = _names(options)
+    with Console.from_options(options) as console:
+        names = _journal_file_names(options)
         found = []
-        for record in _records(console, options, names):
-            kept = record.only(hosts, acts=changes)
+        for record in _read_run_records(console, options, names):
+            kept = record.filter_entries(hosts, acts=changes)
             if kept.entries or not (hosts or changes):
                 found.append((record, kept))
             if len(found) == last:
                 break
         if options.json:
-            listed = [_document(record.only(hosts)) for record, _ in found]
-            console.data({"directory": str(options.journal), "runs": listed})
+            listed = [_run_to_json(record.filter_entries(hosts)) for record, _ in found]
+            console.print_json({"directory": str(options.journal_directory), "runs": listed})
         elif found:
-            console.result(_list([record.only(hosts) for record, _ in found], names))
+            console.print_result(
+                _format_run_list([record.filter_entries(hosts) for record, _ in found], names)
+            )
         else:
-            console.say([Line(f"no matching runs in {options.journal}" if names else _empty(options))])
+            console.log(
+                [
+                    Line(
+                        f"no matching runs in {options.journal_directory}"
+                        if names
+                        else _empty_journal_message(options)
+                    )
+                ]
+            )
     return int(Exit.OK)
 
 
 def show_run(options: Options, which: str, *, hosts: Collection[str], changes: bool) -> int:
     """Show one run and return 0. Raises `UsageError` unless exactly one matches, `KbpgError` if it is unreadable."""
-    names = _names(options)
+    names = _journal_file_names(options)
     ids = [name.removesuffix(".jsonl") for name in names]
     meant = matching_runs(which, ids)
     if not meant:
-        raise UsageError(f"run {which} not found in {options.journal}", hint="kbpg journal lists the runs")
+        raise UsageError(
+            f"run {which} not found in {options.journal_directory}", hint="kbpg journal lists the runs"
+        )
     if len(meant) > 1:
         raise UsageError(f"{which} matches {len(meant)} runs", detail=meant[:10], hint="specify one of them")
     try:
-        record = journal.read(options.journal, f"{meant[0]}.jsonl")
+        record = journal.read_journal(options.journal_directory, f"{meant[0]}.jsonl")
     except journal.UnreadableJournal as problem:
         raise KbpgError(str(problem)) from problem
-    kept = record.only(hosts, acts=changes)
-    with Console.of(options) as console:
+    kept = record.filter_entries(hosts, acts=changes)
+    with Console.from_options(options) as console:
         if options.json:
-            entries = [_entry(entry) for entry in kept.entries]
-            console.data({**_document(record.only(hosts)), "entries": entries})
+            entries = [_entry_to_json(entry) for entry in kept.entries]
+            console.print_json({**_run_to_json(record.filter_entries(hosts)), "entries": entries})
         else:
-            longest = None if options.verbose else LONGEST
+            longest = None if options.verbose else MAX_COMMAND_LENGTH
             left_out = len(record.entries) - len(kept.entries)
-            console.result([*_head(record), Line(), *_commands(kept, longest), *_omitted(left_out)])
+            console.print_result(
+                [
+                    *_format_run_header(record),
+                    Line(),
+                    *_format_entries(kept, longest),
+                    *_format_omitted_count(left_out),
+                ]
+            )
     return int(Exit.OK)
 
 
-def _names(options: Options) -> list[str]:
+def _journal_file_names(options: Options) -> list[str]:
     """Return the journal file names, newest first. Raises `UsageError` if there are none and no inventory."""
     try:
-        names = journal.names(options.journal)
+        names = journal.list_journal_files(options.journal_directory)
     except journal.UnreadableJournal as problem:
         raise KbpgError(str(problem)) from problem
-    if not names and not options.inventory.exists():
+    if not names and not options.inventory_path.exists():
         hint = "specify the inventory with -i PATH; the journal is stored next to it"
-        raise UsageError(f"{options.inventory}: no such file, and no journal next to it", hint=hint)
+        raise UsageError(f"{options.inventory_path}: no such file, and no journal next to it", hint=hint)
     return names
 
 
-def _empty(options: Options) -> str:
-    return f"nothing has run yet: no journal in {options.journal}"
+def _empty_journal_message(options: Options) -> str:
+    return f"nothing has run yet: no journal in {options.journal_directory}"
 
 
-def _records(console: Console, options: Options, names: list[str]) -> Iterator[RunRecord]:
-    for record in journal.read_records(options.journal, names):
+def _read_run_records(console: Console, options: Options, names: list[str]) -> Iterator[RunRecord]:
+    for record in journal.read_records(options.journal_directory, names):
         if isinstance(record, RunRecord):
             yield record
         else:
-            console.say([Line(f"skipping {record}", Style.WARNING)])
+            console.log([Line(f"skipping {record}", Style.WARNING)])
 
 
-def _list(found: list[RunRecord], names: list[str]) -> list[Line]:
+def _format_run_list(found: list[RunRecord], names: list[str]) -> list[Line]:
     rows = [("run", "user", "command", "hosts", "changes", "result", "duration")]
     for record in found:
-        hosts = ", ".join(record.hosts) if len(record.hosts) <= NAMED else f"{len(record.hosts)} hosts"
+        hosts = (
+            ", ".join(record.hosts) if len(record.hosts) <= MAX_HOSTS_LISTED else f"{len(record.hosts)} hosts"
+        )
         row = (
-            _name(record, names),
-            _who(record),
-            _cut(_command(record), WIDEST),
+            _short_run_name(record, names),
+            _format_user(record),
+            _truncate(_format_command_line(record), MAX_COMMAND_LINE_WIDTH),
             hosts,
-            str(record.acts),
-            _ended(record, briefly=True),
-            f"{record.took:.1f} s",
+            str(record.modifying_command_count),
+            _format_exit_status(record, briefly=True),
+            f"{record.duration_seconds:.1f} s",
         )
         rows.append(row)
-    return table(rows)
+    return format_table(rows)
 
 
-def _name(record: RunRecord, names: list[str]) -> str:
+def _short_run_name(record: RunRecord, names: list[str]) -> str:
     """Return the run's name for `journal show`: its start time, or the full id if that is ambiguous."""
     stamp = record.id.partition("-")[0]
     if sum(name.startswith(stamp) for name in names) > 1:
@@ -122,20 +143,20 @@ def _name(record: RunRecord, names: list[str]) -> str:
     return f"{datetime.strptime(stamp, '%Y%m%dT%H%M%SZ'):%Y-%m-%dT%H:%M:%SZ}"
 
 
-def _who(record: RunRecord) -> str:
+def _format_user(record: RunRecord) -> str:
     if record.who is None:
         return "?"
     return f"{record.who} (sudo: {record.sudo_user})" if record.sudo_user else record.who
 
 
-def _command(record: RunRecord) -> str:
+def _format_command_line(record: RunRecord) -> str:
     words = record.arguments
     return (
         f"kbpg {shlex.join(words).replace(shlex.quote('***'), '***')}" if words else f"kbpg {record.command}"
     )
 
 
-def _ended(record: RunRecord, *, briefly: bool = False) -> str:
+def _format_exit_status(record: RunRecord, *, briefly: bool = False) -> str:
     if record.code is not None:
         why = f": {record.ending}" if record.ending and not briefly else ""
         return f"exit {record.code}{why}"
@@ -146,65 +167,72 @@ def _ended(record: RunRecord, *, briefly: bool = False) -> str:
     return "killed" if briefly else "no exit recorded: kbpg was killed, or the machine went down"
 
 
-def _head(record: RunRecord) -> list[Line]:
+def _format_run_header(record: RunRecord) -> list[Line]:
     version = f" (kbpg {record.kbpg})" if record.kbpg else ""
-    ended = f"{_ended(record)}, after {record.took:.1f} s"
+    ended = f"{_format_exit_status(record)}, after {record.duration_seconds:.1f} s"
     values = {
         "run": record.id,
         "started": f"{record.started:%Y-%m-%d %H:%M:%S} UTC",
-        "user": _flat(f"{_who(record)}{version}"),
-        "command": _flat(_command(record)),
-        "inventory": _flat(record.inventory or "?"),
-        "hosts": _flat(", ".join(record.hosts) or "none"),
-        "commands": f"{len(record.entries)}, {record.acts} of them may have changed something",
-        "result": _flat(ended),
+        "user": _collapse_whitespace(f"{_format_user(record)}{version}"),
+        "command": _collapse_whitespace(_format_command_line(record)),
+        "inventory": _collapse_whitespace(record.inventory or "?"),
+        "hosts": _collapse_whitespace(", ".join(record.hosts) or "none"),
+        "commands": f"{len(record.entries)}, {record.modifying_command_count} of them may have changed something",
+        "result": _collapse_whitespace(ended),
     }
     lines = [Line(f"{name:<10} {value}") for name, value in values.items()]
     if record.damaged:
-        lines.append(Line(f"damaged    {count(record.damaged, 'line')} could not be read", Style.WARNING))
+        lines.append(
+            Line(f"damaged    {format_count(record.damaged, 'line')} could not be read", Style.WARNING)
+        )
     return lines
 
 
-def _commands(record: RunRecord, longest: int | None) -> list[Line]:
+def _format_entries(record: RunRecord, longest: int | None) -> list[Line]:
     width = max((len(entry.host) for entry in record.entries), default=0)
     lines = []
     for entry in record.entries:
-        ended = "" if entry.status == 0 else f"  → {_flat(_status(entry.status))}"
-        text = _spoken(entry.command)
-        shown = text if longest is None else _cut(text, longest)
-        head = f"{entry.time:%H:%M:%S.%f}"[:-3] + f"  {_flat(entry.host):<{width}}  {entry.seconds:7.2f} s"
-        style = Style.BAD if ended else Style.QUIET if entry.looks else Style.PLAIN
+        ended = (
+            "" if entry.status == 0 else f"  → {_collapse_whitespace(_format_command_status(entry.status))}"
+        )
+        text = _format_entry_command(entry.command)
+        shown = text if longest is None else _truncate(text, longest)
+        head = (
+            f"{entry.time:%H:%M:%S.%f}"[:-3]
+            + f"  {_collapse_whitespace(entry.host):<{width}}  {entry.seconds:7.2f} s"
+        )
+        style = Style.BAD if ended else Style.QUIET if entry.is_read_only else Style.PLAIN
         lines.append(Line(f"{head}  {shown}{ended}", style))
     return lines
 
 
-def _spoken(command: tuple[str, ...]) -> str:
+def _format_entry_command(command: tuple[str, ...]) -> str:
     """Return a command with shell quoting, or a request to a service verbatim."""
-    plain = len(command) < 2 or command[0] in LANGUAGES
-    return _flat(" ".join(command) if plain else shlex.join(command))
+    plain = len(command) < 2 or command[0] in SERVICE_REQUEST_PREFIXES
+    return _collapse_whitespace(" ".join(command) if plain else shlex.join(command))
 
 
-def _omitted(number: int) -> list[Line]:
-    return [Line(f"{count(number, 'command')} not shown", Style.QUIET)] if number else []
+def _format_omitted_count(number: int) -> list[Line]:
+    return [Line(f"{format_count(number, 'command')} not shown", Style.QUIET)] if number else []
 
 
-def _status(status: int | str) -> str:
+def _format_command_status(status: int | str) -> str:
     return f"exit {status}" if isinstance(status, int) else status
 
 
-def _flat(text: str) -> str:
+def _collapse_whitespace(text: str) -> str:
     return " ".join(text.split())
 
 
-def _cut(text: str, longest: int) -> str:
-    text = _flat(text)
+def _truncate(text: str, longest: int) -> str:
+    text = _collapse_whitespace(text)
     return text if len(text) <= longest else f"{text[:longest]} …"
 
 
-def _document(record: RunRecord) -> dict[str, Any]:
+def _run_to_json(record: RunRecord) -> dict[str, Any]:
     return {
         "id": record.id,
-        "started": _iso(record.started),
+        "started": _format_iso_time(record.started),
         "who": record.who,
         "sudo_user": record.sudo_user,
         "kbpg": record.kbpg,
@@ -213,21 +241,21 @@ def _document(record: RunRecord) -> dict[str, Any]:
         "inventory": record.inventory,
         "hosts": list(record.hosts),
         "commands": len(record.entries),
-        "acts": record.acts,
+        "acts": record.modifying_command_count,
         "exit": record.code,
         "ending": record.ending,
         "running": record.running,
-        "seconds": round(record.took, 3),
+        "seconds": round(record.duration_seconds, 3),
         "damaged": record.damaged,
     }
 
 
-def _entry(entry: JournalEntry) -> dict[str, Any]:
+def _entry_to_json(entry: JournalEntry) -> dict[str, Any]:
     return {
-        "time": _iso(entry.time),
+        "time": _format_iso_time(entry.time),
         "host": entry.host,
         "command": list(entry.command),
-        "looks": entry.looks,
+        "looks": entry.is_read_only,
         "status": entry.status,
         "seconds": entry.seconds,
         "sent": entry.sent,
@@ -235,7 +263,7 @@ def _entry(entry: JournalEntry) -> dict[str, Any]:
     }
 
 
-def _iso(time: datetime) -> str:
+def _format_iso_time(time: datetime) -> str:
     return time.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
@@ -247,7 +275,7 @@ app = command_group(
     no_args_is_help=False,
 )
 
-LAST = 20
+DEFAULT_RUN_COUNT = 20
 """The default number of runs to list."""
 
 Hosts = Annotated[
@@ -258,11 +286,11 @@ Changes = Annotated[bool, typer.Option("--changes", help="Only commands that may
 
 
 @app.callback(invoke_without_command=True)
-def runs(
+def list_runs(
     ctx: typer.Context,
     last: Annotated[
         int, typer.Option("--last", metavar="N", min=1, help="Number of recent runs to list.")
-    ] = LAST,
+    ] = DEFAULT_RUN_COUNT,
     host: Hosts = None,
     changes: Changes = False,
 ) -> None:
@@ -271,7 +299,7 @@ def runs(
     The changes column counts the commands that may have changed something.
     """
     if ctx.invoked_subcommand is not None:
-        if host or changes or last != LAST:
+        if host or changes or last != DEFAULT_RUN_COUNT:
             raise UsageError("options must come after show", hint="kbpg journal show RUN --host HOST")
         return
 

@@ -13,16 +13,16 @@ from kbpg.errors import KbpgError
 app = command_group("Disposable hosts in containers on this machine, for trying kbpg.")
 
 Directory = Annotated[Path, typer.Option("--dir", help="The lab's directory.", file_okay=False)]
-DEFAULT = Path(".lab")
+DEFAULT_DIRECTORY = Path(".lab")
 
 
-def _progress(line: str) -> None:
+def _print_progress(line: str) -> None:
     typer.echo(line, err=True)
 
 
 @app.command()
 def up(
-    directory: Directory = DEFAULT,
+    directory: Directory = DEFAULT_DIRECTORY,
     subnet: Annotated[
         str | None, typer.Option(help="Private /24 for a new lab; by default a free one.", metavar="CIDR")
     ] = None,
@@ -32,21 +32,21 @@ def up(
     from kbpg.lab.docker import parse_subnet
 
     wanted = parse_subnet(subnet) if subnet else None
-    inventory = lab.up(directory, subnet=wanted, report=_progress)
-    _progress(f"the lab is up; try: kbpg -i {inventory} apply-all")
+    inventory = lab.up(directory, subnet=wanted, report=_print_progress)
+    _print_progress(f"the lab is up; try: kbpg -i {inventory} apply-all")
 
 
 @app.command()
-def down(directory: Directory = DEFAULT) -> None:
+def down(directory: Directory = DEFAULT_DIRECTORY) -> None:
     """Remove the hosts with all their data, and the inventory."""
     from kbpg.lab import lab
 
-    lab.down(directory, report=_progress)
-    _progress("the lab is down")
+    lab.down(directory, report=_print_progress)
+    _print_progress("the lab is down")
 
 
 @app.command()
-def status(ctx: typer.Context, directory: Directory = DEFAULT) -> None:
+def status(ctx: typer.Context, directory: Directory = DEFAULT_DIRECTORY) -> None:
     """Show which hosts are running, and which base images are stand-ins."""
     import json
     from dataclasses import asdict
@@ -55,9 +55,13 @@ def status(ctx: typer.Context, directory: Directory = DEFAULT) -> None:
 
     found = lab.status(directory)
     if ctx.obj.json:
-        typer.echo(json.dumps({**asdict(found), "directory": str(found.directory), "up": found.up}, indent=2))
+        typer.echo(
+            json.dumps({**asdict(found), "directory": str(found.directory), "up": found.is_up}, indent=2)
+        )
         return
-    typer.echo(f"lab {found.directory}: {'up' if found.up else 'not up'}, network {found.subnet or 'absent'}")
+    typer.echo(
+        f"lab {found.directory}: {'up' if found.is_up else 'not up'}, network {found.subnet or 'absent'}"
+    )
     for host in found.hosts:
         typer.echo(f"  {host.name:<14} {host.address:<15} {host.state}")
     typer.echo("base images")
@@ -73,7 +77,7 @@ def ssh(
     command: Annotated[
         list[str] | None, typer.Argument(help="Command to run there.", metavar="-- CMD")
     ] = None,
-    directory: Directory = DEFAULT,
+    directory: Directory = DEFAULT_DIRECTORY,
 ) -> None:
     """Log in to a host as root, or run a command there."""
     import os
@@ -81,7 +85,7 @@ def ssh(
     from kbpg.lab import lab
     from kbpg.lab.lab import ssh_arguments
 
-    found = lab.running_host(directory, host)
+    found = lab.require_running_host(directory, host)
     try:
         os.execvp("ssh", ssh_arguments(directory, found.address, command or []))  # noqa: S606
     except FileNotFoundError as exc:

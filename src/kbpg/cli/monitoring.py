@@ -19,12 +19,12 @@ from typing import Annotated, Any
 
 import typer
 
-from kbpg.cli.console import Console, Line, Style, say
-from kbpg.cli.diagnose import examined, summary
+from kbpg.cli.console import Console, Line, Style, print_stderr
+from kbpg.cli.diagnose import format_diagnosis_summary, open_session_and_diagnose
 from kbpg.cli.options import command_group
-from kbpg.cli.output import count
-from kbpg.credentials.certificate_store import certificate_file
-from kbpg.drills.measurements import recall
+from kbpg.cli.output import format_count
+from kbpg.credentials.certificate_store import certificate_file_name
+from kbpg.drills.measurements import load_measurements_by_fault
 from kbpg.engine.options import Options
 from kbpg.errors import CommandFailed, CredentialsError, Exit, HostError, KbpgError, Refused, UsageError
 from kbpg.health.diagnose import Diagnosis
@@ -33,13 +33,13 @@ from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.monitoring import Monitoring
 from kbpg.inventory.types import CA
-from kbpg.local import at_once, command_for, replace_file
-from kbpg.monitoring.report.metrics import of_diagnosis, text
+from kbpg.local import format_kbpg_command, parallel_map, replace_file
+from kbpg.monitoring.report.metrics import metrics_from_diagnosis, render_metrics
 from kbpg.monitoring.services import dashboards, prometheus
 from kbpg.prompts import SUDO_PASSWORD_VARIABLE
-from kbpg.report.files import prepare
-from kbpg.secret import masked
-from kbpg.services.layout import layout
+from kbpg.report.files import prepare_report_directory
+from kbpg.secret import mask_json_strings
+from kbpg.services.layout import host_paths
 from kbpg.session import Session, read_context
 
 app = command_group("Export health checks as metrics, and write Prometheus and Grafana configuration.")
@@ -56,7 +56,7 @@ def watch(
 
     The exporters on the proxies serve them. Ctrl-C stops it. Exit code 1 if no proxy accepted the metrics.
     """
-    raise typer.Exit(look(ctx.obj) if once else keep_looking(ctx.obj))
+    raise typer.Exit(check_and_export_once(ctx.obj) if once else check_and_export_periodically(ctx.obj))
 
 
 @app.command("config")
@@ -70,15 +70,15 @@ def config(
 
     No host is contacted. Asks before overwriting a file with different content.
     """
-    write_files(ctx.obj, directory)
+    write_monitoring_config(ctx.obj, directory)
 
 
-def wanted(inventory: Inventory) -> Monitoring:
+def require_monitoring_config(inventory: Inventory) -> Monitoring:
     """Return the inventory's `monitoring:` section. Raises `UsageError` if there is none."""
     if inventory.monitoring is None:
         raise UsageError(
             f"{inventory.path}: monitoring is not enabled: there is no `monitoring:` section",
-            hint=f"add `monitoring: {{}}`, then run {command_for(inventory.path, 'apply-all')}",
+            hint=f"add `monitoring: {{}}`, then run {format_kbpg_command(inventory.path, 'apply-all')}",
         )
     return inventory.monitoring
 
@@ -86,31 +86,31 @@ def wanted(inventory: Inventory) -> Monitoring:
 # --- monitoring watch ---
 
 
-FILE = "kbpg.prom"
-"""In `Layout.metrics` of each proxy."""
+METRICS_FILE = "kbpg.prom"
+"""In `Layout.textfile_metrics_dir` of each proxy."""
 
 
-def look(options: Options) -> int:
+def check_and_export_once(options: Options) -> int:
     """Run the checks once, write the metrics to every proxy and return the exit code. Raises `KbpgError`."""
-    wanted(read_context(options, credentials_exist=True)[0].inventory)
+    require_monitoring_config(read_context(options, credentials_exist=True)[0].inventory)
     with (
-        Console.of(options) as console,
-        examined(options, console, "monitoring watch") as (session, diagnosis),
+        Console.from_options(options) as console,
+        open_session_and_diagnose(options, console, "monitoring watch") as (session, diagnosis),
     ):
-        refused = _give(session, _metrics(options, diagnosis).encode())
+        refused = _write_metrics_to_proxies(session, _render_metrics(options, diagnosis).encode())
         taken = [name for name in session.context.proxy_names if name not in refused]
         if options.json:
-            console.rest()
-            found = masked(document(diagnosis, taken, refused), options.masked)
+            console.stop_spinner()
+            found = mask_json_strings(round_result_to_json(diagnosis, taken, refused), options.mask_secrets)
             print(json.dumps(found, ensure_ascii=False), flush=True)
         else:
-            console.say(
+            console.log(
                 Line(f"could not update the metrics on {name}: {error.reason}", Style.WARNING)
                 for name, error in refused.items()
             )
             at = datetime.now().astimezone()
-            line = summary(diagnosis)
-            console.result([replace(line, text=f"{at:%H:%M:%S} {line.text}")])
+            line = format_diagnosis_summary(diagnosis)
+            console.print_result([replace(line, text=f"{at:%H:%M:%S} {line.text}")])
     if not taken:
         raise KbpgError(
             "could not write the metrics to any proxy",
@@ -119,35 +119,41 @@ def look(options: Options) -> int:
     return int(Exit.OK)
 
 
-def document(diagnosis: Diagnosis, taken: list[str], refused: Mapping[str, HostError]) -> dict[str, Any]:
+def round_result_to_json(
+    diagnosis: Diagnosis, taken: list[str], refused: Mapping[str, HostError]
+) -> dict[str, Any]:
     """Return what `--json` prints for one round of checks; its keys are in docs/json.md."""
     return {
         "at": datetime.now().astimezone().isoformat(timespec="seconds"),
-        "worst": str(diagnosis.worst),
+        "worst": str(diagnosis.worst_severity),
         "findings": len(diagnosis.findings),
         "written": taken,
         "not_written": {name: error.reason for name, error in refused.items()},
     }
 
 
-def _metrics(options: Options, diagnosis: Diagnosis) -> str:
+def _render_metrics(options: Options, diagnosis: Diagnosis) -> str:
     snapshot = diagnosis.snapshot
     assert snapshot is not None  # noqa: S101 (a full diagnosis always has one)
-    measured = recall(options.state, snapshot.inventory, snapshot.system_identifier)
-    return text(of_diagnosis(diagnosis, snapshot, measured, finished=time.time()), options.masked)
+    measured = load_measurements_by_fault(
+        options.state_directory, snapshot.inventory, snapshot.system_identifier
+    )
+    return render_metrics(
+        metrics_from_diagnosis(diagnosis, snapshot, measured, finished=time.time()), options.mask_secrets
+    )
 
 
-def _give(session: Session, page: bytes) -> dict[str, HostError]:
+def _write_metrics_to_proxies(session: Session, page: bytes) -> dict[str, HostError]:
     """Write the metrics file on every proxy, and return the errors by proxy name."""
-    path = f"{layout(session.context).metrics}/{FILE}"
+    path = f"{host_paths(session.context).textfile_metrics_dir}/{METRICS_FILE}"
 
-    def write(host: Writer) -> HostError | None:
+    def write_to_proxy(host: Writer) -> HostError | None:
         try:
             host.write(path, page, owner="0:0", mode=0o644)
         except CommandFailed as error:
             if "no such" not in error.output.lower():
                 return error
-            hint = command_for(session.context.inventory.path, "apply-all")
+            hint = format_kbpg_command(session.context.inventory.path, "apply-all")
             return HostError(host.name, "the exporters are not installed yet", hint=hint)
         except HostError as error:
             return error
@@ -155,51 +161,53 @@ def _give(session: Session, page: bytes) -> dict[str, HostError]:
 
     names = session.context.proxy_names
     there = [session.hosts[name] for name in names if name in session.hosts]
-    ended = dict(zip((host.name for host in there), at_once(write, there), strict=True))
+    ended = dict(zip((host.name for host in there), parallel_map(write_to_proxy, there), strict=True))
     lost = {name: error for name, error in session.unreachable.items() if name in names}
     return {**lost, **{name: error for name, error in ended.items() if error}}
 
 
-LONGEST = 600
+CHECK_TIMEOUT = 600
 """Seconds allowed for one round of checks. It normally takes a few, and each host query has its own timeout."""
 
 
-def keep_looking(options: Options) -> int:
+def check_and_export_periodically(options: Options) -> int:
     """Run the checks periodically, regardless of errors, until Ctrl-C or SIGTERM. Return 0.
 
     Each round is a separate process, so it picks up changes to the inventory, passwords and certificates, and leaves
     nothing in memory. Raises `KbpgError` if the first round cannot start.
     """
-    every = wanted(read_context(options, credentials_exist=True)[0].inventory).check_every
+    every = require_monitoring_config(read_context(options, credentials_exist=True)[0].inventory).check_every
     try:
-        with _ended_like_ctrl_c():
+        with _treat_sigterm_as_interrupt():
             while True:
                 started = time.monotonic()
-                _look_apart(options)
+                _run_checks_in_subprocess(options)
                 with contextlib.suppress(KbpgError):  # being edited; the subprocess has reported the error
-                    every = wanted(load(options.inventory)).check_every
+                    every = require_monitoring_config(load(options.inventory_path)).check_every
                 sleep(max(0.0, started + every - time.monotonic()))
     except KeyboardInterrupt:
         return int(Exit.OK)
 
 
-def _look_apart(options: Options) -> None:
+def _run_checks_in_subprocess(options: Options) -> None:
     """Run one round in a non-interactive kbpg subprocess, which reports its own errors."""
     given, environment = options.passwords.given, dict(os.environ)
     if given:
         environment[SUDO_PASSWORD_VARIABLE] = given.reveal()
     # In its own process group, so that Ctrl-C reaches only this process
-    process = subprocess.Popen(_once(options), stdin=subprocess.DEVNULL, env=environment, process_group=0)
+    process = subprocess.Popen(
+        _watch_once_command_line(options), stdin=subprocess.DEVNULL, env=environment, process_group=0
+    )
     try:
-        process.wait(LONGEST)
+        process.wait(CHECK_TIMEOUT)
     except subprocess.TimeoutExpired:
-        say(f"error: health checks timed out after {LONGEST} s")
+        print_stderr(f"error: health checks timed out after {CHECK_TIMEOUT} s")
     finally:
         process.kill()
         process.wait()
 
 
-def _once(options: Options) -> list[str]:
+def _watch_once_command_line(options: Options) -> list[str]:
     """Return the command line for one round, with the options of this process."""
     flags = {
         "--json": options.json,
@@ -207,20 +215,30 @@ def _once(options: Options) -> list[str]:
         "--accept-new-host-keys": options.accept_new_host_keys,
     }
     return [
-        *(sys.executable, "-P", "-m", "kbpg", "-i", str(options.inventory), "monitoring", "watch", "--once"),
+        *(
+            sys.executable,
+            "-P",
+            "-m",
+            "kbpg",
+            "-i",
+            str(options.inventory_path),
+            "monitoring",
+            "watch",
+            "--once",
+        ),
         *(name for name, given in flags.items() if given),
         *("-v" for _ in range(options.verbose)),
     ]
 
 
 @contextmanager
-def _ended_like_ctrl_c() -> Iterator[None]:
+def _treat_sigterm_as_interrupt() -> Iterator[None]:
     """Treat SIGTERM, with which systemd stops a service, like Ctrl-C."""
 
-    def end(signum: int, frame: object) -> None:
+    def raise_interrupt(signum: int, frame: object) -> None:
         raise KeyboardInterrupt
 
-    before = signal.signal(signal.SIGTERM, end)
+    before = signal.signal(signal.SIGTERM, raise_interrupt)
     try:
         yield
     finally:
@@ -230,49 +248,49 @@ def _ended_like_ctrl_c() -> Iterator[None]:
 # --- monitoring config ---
 
 
-DASHBOARDS = "dashboards"
-MODE = 0o644
+DASHBOARD_DIRECTORY = "dashboards"
+FILE_MODE = 0o644
 """Nothing in the files is secret."""
 
 
-def write_files(options: Options, directory: Path) -> None:
+def write_monitoring_config(options: Options, directory: Path) -> None:
     """Write the files and print the next steps. Raises `UsageError`, or `Refused` if overwriting is declined."""
     context, _ = read_context(options, credentials_exist=True)
-    wanted(context.inventory)
-    authority = certificate_file(CA)
+    require_monitoring_config(context.inventory)
+    authority = certificate_file_name(CA)
     if authority in context.pki.fresh:  # just generated in memory, so no host has a certificate from this CA
         raise CredentialsError(
             f"{context.inventory.pki_path / authority}: no such file",
-            hint=f"build the cluster first: {command_for(context.inventory.path, 'apply-all')}",
+            hint=f"build the cluster first: {format_kbpg_command(context.inventory.path, 'apply-all')}",
         )
     files = {
-        **prometheus.files(context),
+        **prometheus.render_prometheus_files(context),
         **{
-            f"{DASHBOARDS}/{file.name}": file.read_bytes()
-            for file in sorted(dashboards.directory().glob("*.json"))
+            f"{DASHBOARD_DIRECTORY}/{file.name}": file.read_bytes()
+            for file in sorted(dashboards.dashboards_directory().glob("*.json"))
         },
     }
-    there = {name: _content(directory / name) for name in files}
+    there = {name: _read_file_if_exists(directory / name) for name in files}
     changed = [name for name, content in there.items() if content != files[name]]
     others = [name for name in changed if there[name] is not None]
-    with Console.of(options) as console:
+    with Console.from_options(options) as console:
         if others and not options.yes:
             question = f"replace {', '.join(others)} in {directory}?"
-            if not (sys.stdin.isatty() and console.ask(question)):
+            if not (sys.stdin.isatty() and console.confirm(question)):
                 raise Refused(
                     f"{directory}: nothing was written: existing files differ: {', '.join(others)}",
                     hint="use --yes to overwrite them, or choose another directory",
                 )
-        prepare(directory / DASHBOARDS)
+        prepare_report_directory(directory / DASHBOARD_DIRECTORY)
         for name in changed:
-            _write(directory / name, files[name])
+            _write_file(directory / name, files[name])
         if options.json:
-            console.data({"directory": str(directory), "files": list(files), "written": changed})
+            console.print_json({"directory": str(directory), "files": list(files), "written": changed})
         else:
-            console.result(_next(directory, context.inventory, list(files), changed))
+            console.print_result(_format_next_steps(directory, context.inventory, list(files), changed))
 
 
-def _content(file: Path) -> bytes | None:
+def _read_file_if_exists(file: Path) -> bytes | None:
     """Return the file's content, or None if it does not exist. Raises `UsageError`."""
     try:
         return file.read_bytes()
@@ -282,28 +300,32 @@ def _content(file: Path) -> bytes | None:
         raise UsageError(f"{file}: {(error.strerror or str(error)).lower()}") from error
 
 
-def _write(file: Path, content: bytes) -> None:
+def _write_file(file: Path, content: bytes) -> None:
     try:
-        replace_file(file, content, mode=MODE)
+        replace_file(file, content, mode=FILE_MODE)
     except OSError as error:
         raise KbpgError(f"could not write {file}: {(error.strerror or str(error)).lower()}") from error
 
 
-def _next(directory: Path, inventory: Inventory, files: Sequence[str], changed: Sequence[str]) -> list[Line]:
+def _format_next_steps(
+    directory: Path, inventory: Inventory, files: Sequence[str], changed: Sequence[str]
+) -> list[Line]:
     """Return what was done, and what to do with the files."""
-    own = ", ".join(name for name in files if not name.startswith(DASHBOARDS))
+    own = ", ".join(name for name in files if not name.startswith(DASHBOARD_DIRECTORY))
     steps = [
         f"Prometheus: copy {own} into one directory and start it with them;",
         "  for an existing Prometheus, merge scrape_configs and rule_files into its configuration",
-        f"Grafana: Dashboards, New, Import, once for each file in {DASHBOARDS}",
-        f"keep {command_for(inventory.path, 'monitoring', 'watch')} running to export the health checks",
+        f"Grafana: Dashboards, New, Import, once for each file in {DASHBOARD_DIRECTORY}",
+        f"keep {format_kbpg_command(inventory.path, 'monitoring', 'watch')} running to export the health checks",
     ]
-    if inventory.prepare.firewall == "managed" and not wanted(inventory).scrape_from:
+    if inventory.prepare.firewall == "managed" and not require_monitoring_config(inventory).scrape_from:
         steps.append(
             "add your Prometheus to monitoring.scrape_from in the inventory: the hosts' firewall blocks it until then"
         )
     return [
-        Line(f"{directory}: {count(len(changed), 'file')} written, {len(files) - len(changed)} unchanged"),
+        Line(
+            f"{directory}: {format_count(len(changed), 'file')} written, {len(files) - len(changed)} unchanged"
+        ),
         Line(),
         Line("next steps", Style.TITLE),
         *(Line(f"  {step}") for step in steps),

@@ -10,12 +10,12 @@ from typing import Annotated, Any
 
 import typer
 
-from kbpg.cli.console import Console, Line, Style, require_consent
+from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.options import command_group
-from kbpg.cli.session_setup import CONNECT_DEADLINE, working, workplace
+from kbpg.cli.session_setup import CONNECT_DEADLINE, open_session_with_spinner, site_for_session
 from kbpg.cluster.pooler_pause import PauseOptions
-from kbpg.cluster.replicas import candidates, leader
-from kbpg.cluster.switchover import Handover
+from kbpg.cluster.replicas import find_primary, list_switchover_candidates
+from kbpg.cluster.switchover import SwitchoverResult
 from kbpg.cluster.switchover import switchover as hand_over
 from kbpg.engine.model import Site
 from kbpg.engine.options import Options
@@ -24,78 +24,87 @@ from kbpg.inventory.load import load
 from kbpg.inventory.model import Host, Inventory
 from kbpg.operations import patroni_pause
 from kbpg.operations.failover import (
-    Leaderless,
+    FailoverState,
+    data_loss_error,
+    describe_certain_loss,
+    describe_possible_loss,
     fail_over,
-    look,
-    refuse_loss,
-    what_is_lost,
-    what_may_be_lost,
+    read_failover_state,
     why_not_fail_over,
 )
-from kbpg.operations.position import most_advanced
+from kbpg.operations.position import most_advanced_host
 from kbpg.operations.reinit import reinitialize
-from kbpg.operations.restart import Restarted, restart_nodes
+from kbpg.operations.restart import RestartResult, restart_nodes
 from kbpg.services import pgbouncer
 from kbpg.services.patroni import NodeStatus
-from kbpg.session import HAND_OVER, MEND, OPERATE, Needs, Session, read_context
+from kbpg.session import (
+    CHANGE_REACHABLE_HOSTS,
+    CHANGE_WITH_CLIENT_PAUSE,
+    REPAIR,
+    Session,
+    SessionRequirements,
+    read_context,
+)
 
 
-def switch_leader(options: Options, to: str, without: Sequence[str], *, cut: bool) -> int:
+def run_switchover(options: Options, to: str, without: Sequence[str], *, cut: bool) -> int:
     """Show the candidates, perform the switchover, print the result and return the exit code."""
-    _proxies(load(options.inventory), without)
+    _require_known_proxies(load(options.inventory_path), without)
     with (
-        Console.of(options) as console,
-        _opened(options, console, "switchover", HAND_OVER) as (session, site),
+        Console.from_options(options) as console,
+        _open_session_and_site(options, console, "switchover", CHANGE_WITH_CLIENT_PAUSE) as (session, site),
     ):
-        _all_proxies(session, without)
-        leaving = leader(site)
-        console.rest()
-        console.say([Line(f"{leaving} is the primary", Style.TITLE)])
-        console.say([Line(f"  {each.text()}") for each in candidates(site, leaving)])
-        console.busy("switchover")
+        _require_proxies_reachable(session, without)
+        leaving = find_primary(site)
+        console.stop_spinner()
+        console.log([Line(f"{leaving} is the primary", Style.TITLE)])
+        console.log([Line(f"  {each.describe()}") for each in list_switchover_candidates(site, leaving)])
+        console.show_spinner("switchover")
         done = hand_over(site, leaving=leaving, to=to, pause_options=PauseOptions(cut=cut, without=without))
-        console.rest()
+        console.stop_spinner()
         if options.json:
-            console.data(asdict(done))
+            console.print_json(asdict(done))
         else:
-            console.result(_shown(done))
+            console.print_result(_format_switchover_result(done))
     return int(Exit.FAILED if done.problems else Exit.OK)
 
 
-def _shown(done: Handover) -> list[Line]:
+def _format_switchover_result(done: SwitchoverResult) -> list[Line]:
     longest = max(done.waited.values(), default=0.0)
     waited = f"; clients waited up to {longest:.1f} s" if done.waited else "; no PgBouncer is running"
     first = Line(f"{done.leader} is now the primary, {done.leaving} is a replica{waited}", Style.GOOD)
-    return [first, *_waiting(done.problems)]
+    return [first, *_format_proxy_problems(done.problems)]
 
 
-def restart_hosts(options: Options, hosts: Sequence[str], without: Sequence[str], *, pending: bool) -> int:
+def restart_postgresql(
+    options: Options, hosts: Sequence[str], without: Sequence[str], *, pending: bool
+) -> int:
     """Restart PostgreSQL on these db hosts, or on all, and return the exit code."""
-    inventory = load(options.inventory)
-    chosen = _chosen(inventory, hosts, options.limit)
-    _proxies(inventory, without)
+    inventory = load(options.inventory_path)
+    chosen = _select_db_hosts(inventory, hosts, options.limit)
+    _require_known_proxies(inventory, without)
     with (
-        Console.of(options) as console,
-        _opened(options, console, "restart", HAND_OVER) as (session, site),
+        Console.from_options(options) as console,
+        _open_session_and_site(options, console, "restart", CHANGE_WITH_CLIENT_PAUSE) as (session, site),
     ):
-        _all_proxies(session, without)
+        _require_proxies_reachable(session, without)
         started = time.monotonic()
         done = restart_nodes(site, chosen, pending=pending, without=without)
-        console.rest()
+        console.stop_spinner()
         seconds = time.monotonic() - started
         if options.json:
             shown = {"restarted": done.hosts, "seconds": round(seconds, 3), "problems": done.problems}
-            console.data(shown)
+            console.print_json(shown)
         else:
-            console.result(_restarted(done, seconds))
+            console.print_result(_format_restart_result(done, seconds))
     return int(Exit.FAILED if done.problems else Exit.OK)
 
 
-def _chosen(inventory: Inventory, hosts: Sequence[str], limit: Collection[str]) -> list[str]:
+def _select_db_hosts(inventory: Inventory, hosts: Sequence[str], limit: Collection[str]) -> list[str]:
     """Return the db hosts selected by both --host and --limit; an option that is absent selects all."""
     for name in (*hosts, *sorted(limit)):
-        _db_host(inventory, name)
-    chosen = [n for n in _names(inventory.db) if n in (hosts or (n,)) and n in (limit or (n,))]
+        _require_db_host(inventory, name)
+    chosen = [n for n in _host_names(inventory.db) if n in (hosts or (n,)) and n in (limit or (n,))]
     if not chosen:
         raise UsageError(
             "--host and --limit have no host in common",
@@ -104,63 +113,67 @@ def _chosen(inventory: Inventory, hosts: Sequence[str], limit: Collection[str]) 
     return chosen
 
 
-def _db_host(inventory: Inventory, name: str) -> None:
-    if name not in (names := _names(inventory.db)):
+def _require_db_host(inventory: Inventory, name: str) -> None:
+    if name not in (names := _host_names(inventory.db)):
         raise UsageError(f"{name} is not a db host", hint=f"db hosts: {', '.join(names)}")
 
 
-def _proxies(inventory: Inventory, without: Sequence[str]) -> None:
-    names = _names(inventory.proxies)
+def _require_known_proxies(inventory: Inventory, without: Sequence[str]) -> None:
+    names = _host_names(inventory.proxies)
     for name in without:
         if name not in names:
             raise UsageError(f"{name} is not a proxy", hint=f"proxies: {', '.join(names)}")
 
 
-def _names(hosts: Iterable[Host]) -> list[str]:
+def _host_names(hosts: Iterable[Host]) -> list[str]:
     return [host.name for host in hosts]
 
 
-def _restarted(done: Restarted, seconds: float) -> list[Line]:
+def _format_restart_result(done: RestartResult, seconds: float) -> list[Line]:
     first = f"restarted: {', '.join(done.hosts)} ({seconds:.0f} s)" if done.hosts else "no restart is pending"
-    return [Line(first, Style.GOOD), *_waiting(done.problems)]
+    return [Line(first, Style.GOOD), *_format_proxy_problems(done.problems)]
 
 
-def _waiting(problems: Mapping[str, str]) -> list[Line]:
+def _format_proxy_problems(problems: Mapping[str, str]) -> list[Line]:
     return [Line(f"{name}: {text}", Style.WARNING) for name, text in problems.items()]
 
 
-def clone_replica(options: Options, host: str) -> int:
+def reinitialize_replica(options: Options, host: str) -> int:
     """Reinitialize a replica after confirmation, and return the exit code."""
-    _db_host(load(options.inventory), host)
+    _require_db_host(load(options.inventory_path), host)
     with (
-        Console.of(options) as console,
-        _opened(options, console, "reinit", replace(MEND, pauses=True)) as (session, site),
+        Console.from_options(options) as console,
+        _open_session_and_site(options, console, "reinit", replace(REPAIR, pauses=True)) as (session, site),
     ):
         if host not in session.hosts:
             raise session.unreachable[host]
-        if leader(site) == host:
+        if find_primary(site) == host:
             raise Refused(
                 f"cannot reinitialize {host}: it is the primary",
                 hint="run kbpg switchover first, then kbpg reinit",
             )
-        require_consent(options, console, f"replace the data on {host} with a new copy from the primary?")
-        console.busy(f"reinit {host}")
+        require_confirmation(
+            options, console, f"replace the data on {host} with a new copy from the primary?"
+        )
+        console.show_spinner(f"reinit {host}")
         said = reinitialize(site, host)
-        console.rest()
+        console.stop_spinner()
         if options.json:
-            console.data({"host": host, "done": said})
+            console.print_json({"host": host, "done": said})
         else:
-            console.result([Line(said, Style.GOOD)])
+            console.print_result([Line(said, Style.GOOD)])
     return int(Exit.OK)
 
 
 @contextmanager
-def _opened(options: Options, console: Console, doing: str, needs: Needs) -> Iterator[tuple[Session, Site]]:
-    with working(options, console, doing, needs) as session:
-        yield session, workplace(session, console)
+def _open_session_and_site(
+    options: Options, console: Console, doing: str, needs: SessionRequirements
+) -> Iterator[tuple[Session, Site]]:
+    with open_session_with_spinner(options, console, doing, needs) as session:
+        yield session, site_for_session(session, console)
 
 
-def _all_proxies(session: Session, without: Sequence[str]) -> None:
+def _require_proxies_reachable(session: Session, without: Sequence[str]) -> None:
     """Raise `Refused` if a proxy is unreachable and not excluded with --without."""
     proxies = session.context.proxy_names
     missing = [name for name in proxies if name not in session.hosts and name not in without]
@@ -174,40 +187,44 @@ def _all_proxies(session: Session, without: Sequence[str]) -> None:
 # --- reconnect ---
 
 
-def renew_connections(options: Options) -> int:
+def reconnect_pgbouncers(options: Options) -> int:
     """Make every PgBouncer reopen its server connections, print the result and return the exit code."""
     context, _ = read_context(options, credentials_exist=True)
-    with Console.of(options) as console:
-        with working(options, console, "reconnect", OPERATE, only=context.proxy_names) as session:
+    with Console.from_options(options) as console:
+        with open_session_with_spinner(
+            options, console, "reconnect", CHANGE_REACHABLE_HOSTS, only=context.proxy_names
+        ) as session:
             problems = {name: error.reason for name, error in session.unreachable.items()}
             for name in (name for name in context.proxy_names if name in session.hosts):
                 try:
-                    pgbouncer.reconnect(session.context, session.hosts[name])
+                    pgbouncer.reconnect_servers(session.context, session.hosts[name])
                 except HostError as error:
                     problems[name] = error.reason
         done = [name for name in context.proxy_names if name not in problems]
         if options.json:
-            console.data({"reconnected": done, "problems": problems})
+            console.print_json({"reconnected": done, "problems": problems})
         else:
             text = (
                 f"replacing PgBouncer's server connections on {', '.join(done)}"
                 if done
                 else "no PgBouncer accepted RECONNECT"
             )
-            console.result([Line(text, Style.GOOD if done else Style.BAD), *_waiting(problems)])
+            console.print_result(
+                [Line(text, Style.GOOD if done else Style.BAD), *_format_proxy_problems(problems)]
+            )
     return int(Exit.FAILED if problems else Exit.OK)
 
 
 # --- failover, pause and resume ---
 
 
-def set_pause(options: Options, *, paused: bool) -> int:
+def set_maintenance_mode(options: Options, *, paused: bool) -> int:
     """Turn Patroni's maintenance mode on or off, print which nodes confirm it and return the exit code."""
-    with Console.of(options) as console:
-        with _opened_site(options, console, "pause" if paused else "resume") as site:
+    with Console.from_options(options) as console:
+        with _connect_and_lock_db_hosts(options, console, "pause" if paused else "resume") as site:
             seen = patroni_pause.pause(site) if paused else patroni_pause.resume(site)
         if options.json:
-            console.data(
+            console.print_json(
                 {
                     "paused": seen.paused,
                     "changed": seen.changed,
@@ -216,11 +233,11 @@ def set_pause(options: Options, *, paused: bool) -> int:
                 }
             )
         else:
-            console.result(_pause_lines(seen))
+            console.print_result(_format_maintenance_mode(seen))
     return int(Exit.OK)
 
 
-def _pause_lines(seen: patroni_pause.PauseObservation) -> list[Line]:
+def _format_maintenance_mode(seen: patroni_pause.PauseObservation) -> list[Line]:
     already = "" if seen.changed else "already "
     where = ", ".join(seen.confirmed)
     lines = [
@@ -234,35 +251,35 @@ def _pause_lines(seen: patroni_pause.PauseObservation) -> list[Line]:
     return lines
 
 
-def make_leader(options: Options, to: str, *, accept_loss: bool) -> int:
+def run_failover(options: Options, to: str, *, accept_loss: bool) -> int:
     """Show what would be lost, promote `to` if the user agreed, and return the exit code."""
     context, _ = read_context(options, credentials_exist=True)
     if context.inventory.host(to).role != "db":
         raise UsageError(f"{to} is not a db host", hint=f"db hosts: {', '.join(context.db_names)}")
-    with Console.of(options) as console:
-        with _opened_site(options, console, "failover") as site:
-            seen = look(site, to)
-            console.rest()
-            console.say(positions(seen))
+    with Console.from_options(options) as console:
+        with _connect_and_lock_db_hosts(options, console, "failover") as site:
+            seen = read_failover_state(site, to)
+            console.stop_spinner()
+            console.log(format_wal_positions(seen))
             if refusal := why_not_fail_over(seen):
                 raise refusal
-            console.say(losses(seen, context.inventory.cluster.synchronous))
-            if seen.farther and not accept_loss:
-                raise refuse_loss(seen)
+            console.log(format_data_loss(seen, context.inventory.cluster.synchronous))
+            if seen.nodes_ahead_of_candidate and not accept_loss:
+                raise data_loss_error(seen)
             if not options.yes:
                 raise Refused("nothing was changed", hint="use --yes to proceed")
-            console.busy(f"failover to {to}")
+            console.show_spinner(f"failover to {to}")
             timeline = fail_over(site, seen, accept_loss=accept_loss)
         if options.json:
-            console.data(_document(seen, timeline))
+            console.print_json(_failover_result_to_json(seen, timeline))
         else:
-            console.result(_failed_over(seen, timeline))
+            console.print_result(_format_failover_result(seen, timeline))
     return int(Exit.OK)
 
 
-def positions(seen: Leaderless) -> list[Line]:
+def format_wal_positions(seen: FailoverState) -> list[Line]:
     """Return each node's WAL position and Patroni state, marking the most advanced node."""
-    first = most_advanced(seen.positions)
+    first = most_advanced_host(seen.positions)
     width = max(len(name) for name in seen.nodes)
     lines = [Line("WAL positions", Style.TITLE)]
     for name, position in seen.positions.items():
@@ -273,46 +290,47 @@ def positions(seen: Leaderless) -> list[Line]:
     return lines
 
 
-def losses(seen: Leaderless, synchronous: str) -> list[Line]:
+def format_data_loss(seen: FailoverState, synchronous: str) -> list[Line]:
     """Return the certain and the possible data loss if `seen.host` is promoted."""
-    certain = [Line(f"data loss: {text}", Style.BAD) for text in what_is_lost(seen)]
+    certain = [Line(f"data loss: {text}", Style.BAD) for text in describe_certain_loss(seen)]
     possible = [
-        Line(f"possible data loss: {text}", Style.WARNING) for text in what_may_be_lost(seen, synchronous)
+        Line(f"possible data loss: {text}", Style.WARNING)
+        for text in describe_possible_loss(seen, synchronous)
     ]
     nothing = Line(f"no data loss: no node has more WAL than {seen.host}", Style.GOOD)
     other = Line(
         "Patroni is in maintenance mode: after kbpg resume, a replica is promoted automatically", Style.HINT
     )
-    return [*([*certain, *possible] or [nothing]), *([other] if seen.paused else [])]
+    return [*([*certain, *possible] or [nothing]), *([other] if seen.is_paused else [])]
 
 
-def _failed_over(seen: Leaderless, timeline: int) -> list[Line]:
+def _format_failover_result(seen: FailoverState, timeline: int) -> list[Line]:
     lines = [Line(f"{seen.host} is now the primary and accepts writes, on timeline {timeline}", Style.GOOD)]
-    if seen.paused:
+    if seen.is_paused:
         lines.append(
             Line("Patroni is still in maintenance mode; run kbpg resume when you are done", Style.WARNING)
         )
     return [*lines, Line("check for remaining problems with kbpg diagnose", Style.HINT)]
 
 
-def _document(seen: Leaderless, timeline: int) -> dict[str, Any]:
+def _failover_result_to_json(seen: FailoverState, timeline: int) -> dict[str, Any]:
     return {
         "leader": seen.host,
         "timeline": timeline,
-        "paused": seen.paused,
-        "lost": what_is_lost(seen),
-        "unknown": list(seen.unknown),
+        "paused": seen.is_paused,
+        "lost": describe_certain_loss(seen),
+        "unknown": list(seen.nodes_with_unknown_position),
         "positions": {name: str(position) for name, position in seen.positions.items()},
     }
 
 
 @contextmanager
-def _opened_site(options: Options, console: Console, doing: str) -> Iterator[Site]:
+def _connect_and_lock_db_hosts(options: Options, console: Console, doing: str) -> Iterator[Site]:
     """Connect to the reachable db hosts and take the lock."""
     options.patience = CONNECT_DEADLINE
     context, _ = read_context(options, credentials_exist=True)
-    with working(options, console, doing, MEND, only=context.db_names) as session:
-        yield workplace(session, console)
+    with open_session_with_spinner(options, console, doing, REPAIR, only=context.db_names) as session:
+        yield site_for_session(session, console)
 
 
 # --- Commands ---
@@ -335,7 +353,7 @@ def failover(
     a primary. If Raft has no quorum, use kbpg raft rebuild.
     """
 
-    raise typer.Exit(make_leader(ctx.obj, to, accept_loss=accept_loss))
+    raise typer.Exit(run_failover(ctx.obj, to, accept_loss=accept_loss))
 
 
 @app.command("pause")
@@ -345,17 +363,17 @@ def pause(ctx: typer.Context) -> None:
     Until kbpg resume, no replica is promoted if the primary fails, and apply-all refuses to run.
     """
 
-    raise typer.Exit(set_pause(ctx.obj, paused=True))
+    raise typer.Exit(set_maintenance_mode(ctx.obj, paused=True))
 
 
 @app.command("resume")
 def resume(ctx: typer.Context) -> None:
     """Enable automatic failover again."""
 
-    raise typer.Exit(set_pause(ctx.obj, paused=False))
+    raise typer.Exit(set_maintenance_mode(ctx.obj, paused=False))
 
 
-Without = Annotated[
+WithoutProxyOption = Annotated[
     list[str] | None,
     typer.Option(
         "--without",
@@ -363,7 +381,7 @@ Without = Annotated[
         help="Continue even if this proxy cannot be paused; its clients will see errors. May be repeated.",
     ),
 ]
-Cut = Annotated[
+CutTransactionsOption = Annotated[
     bool,
     typer.Option("--cut-transactions", help="Terminate long transactions instead of aborting."),
 ]
@@ -375,15 +393,15 @@ def switchover(
     to: Annotated[
         str, typer.Option("--to", metavar="HOST", help="The replica to promote; by default the best one.")
     ] = "",
-    without: Without = None,
-    cut_transactions: Cut = False,
+    without: WithoutProxyOption = None,
+    cut_transactions: CutTransactionsOption = False,
 ) -> None:
     """Switch the primary role to a replica. PgBouncer clients wait and see no error.
 
     Clients that connect directly to HAProxy are disconnected.
     """
 
-    raise typer.Exit(switch_leader(ctx.obj, to, tuple(without or ()), cut=cut_transactions))
+    raise typer.Exit(run_switchover(ctx.obj, to, tuple(without or ()), cut=cut_transactions))
 
 
 @app.command("reconnect")
@@ -394,7 +412,7 @@ def reconnect(ctx: typer.Context) -> None:
     after a migration, and clears locks and settings that clients left behind.
     """
 
-    raise typer.Exit(renew_connections(ctx.obj))
+    raise typer.Exit(reconnect_pgbouncers(ctx.obj))
 
 
 @app.command("restart")
@@ -404,14 +422,14 @@ def restart(
         list[str] | None, typer.Option("--host", metavar="HOST", help="Only this db host; may be repeated.")
     ] = None,
     pending: Annotated[bool, typer.Option("--pending", help="Only nodes with a pending restart.")] = False,
-    without: Without = None,
+    without: WithoutProxyOption = None,
 ) -> None:
     """Restart PostgreSQL one node at a time: the replicas, then the primary after a switchover.
 
     Before each restart, all other nodes must be streaming and have a quorum. PgBouncer clients see no error.
     """
 
-    raise typer.Exit(restart_hosts(ctx.obj, tuple(host or ()), tuple(without or ()), pending=pending))
+    raise typer.Exit(restart_postgresql(ctx.obj, tuple(host or ()), tuple(without or ()), pending=pending))
 
 
 @app.command("reinit")
@@ -424,4 +442,4 @@ def reinit(
     Refused for the primary, without a healthy primary of the same cluster, or without enough disk space.
     """
 
-    raise typer.Exit(clone_replica(ctx.obj, host))
+    raise typer.Exit(reinitialize_replica(ctx.obj, host))

@@ -14,7 +14,7 @@ import typer
 from kbpg.engine.options import Options
 from kbpg.errors import UsageError
 from kbpg.local import DEFAULT_INVENTORY, INVENTORY_VARIABLE
-from kbpg.secret import MASK, Secret, may_be_secret, to_be_masked
+from kbpg.secret import MASK, Secret, may_be_secret, should_mask_setting_value
 
 
 def command_group(text: str | None = None, *, no_args_is_help: bool = True) -> typer.Typer:
@@ -25,19 +25,19 @@ def command_group(text: str | None = None, *, no_args_is_help: bool = True) -> t
 # --- --limit: a command either supports or rejects it, and never ignores it ---
 
 
-TAKE = frozenset(
+COMMANDS_WITH_LIMIT = frozenset(
     {"apply-all", "step", "plan", "diagnose", "restart", "journal", "journal show", "credentials renew-tls"}
 )
 """The commands that support `--limit`; all others reject it."""
 
-EDIT = (
+CONFIG_SET_LIMIT_HINT = (
     "if a host will be down for long, edit the inventory and run kbpg apply-all --limit with the other hosts"
 )
 """The alternative to `config set` while a host is down."""
-ALL_HOSTS = "all hosts must be reachable, because a new password is verified on each"
+ROTATION_NEEDS_ALL_HOSTS = "all hosts must be reachable, because a new password is verified on each"
 """Why passwords cannot be rotated while a host is down."""
 
-_WHOLE = {
+_LIMIT_ERRORS = {
     "failover": ("failover does not accept --limit", "use --to HOST to choose the new primary"),
     "switchover": ("switchover does not accept --limit", "use --to HOST to choose the new primary"),
     "reinit": ("reinit does not accept --limit: it affects only the replica that you name", None),
@@ -46,15 +46,18 @@ _WHOLE = {
     "psql": ("psql does not accept --limit: it connects to one node", "use --host HOST to choose the node"),
     "logs": ("logs does not accept --limit: it shows only the host that you name", None),
     "destroy": ("destroy does not accept --limit: it removes the whole cluster", None),
-    "config set": ("config set does not accept --limit: all nodes share the configuration", EDIT),
+    "config set": (
+        "config set does not accept --limit: all nodes share the configuration",
+        CONFIG_SET_LIMIT_HINT,
+    ),
     "config show": ("config show does not accept --limit: all nodes share the configuration", None),
     "credentials rotate": (
         "credentials rotate does not accept --limit: passwords apply to the whole cluster",
-        ALL_HOSTS,
+        ROTATION_NEEDS_ALL_HOSTS,
     ),
 }
 """Error message and hint by command. Other commands use their group's message, or the generic one."""
-_GROUPS = {
+_GROUP_LIMIT_ERRORS = {
     "raft": "{} does not accept --limit: Raft spans all db hosts",
     "credentials": "{} does not accept --limit: credentials apply to the whole cluster",
     "inventory": "{} does not accept --limit: it applies to the whole inventory",
@@ -62,35 +65,37 @@ _GROUPS = {
 }
 
 
-def takes_limit(name: str, command: Any) -> bool:
+def supports_limit_option(name: str, command: Any) -> bool:
     """Return whether this command, or any of its subcommands, supports `--limit`."""
     below = getattr(command, "commands", {})
-    return name in TAKE or any(takes_limit(f"{name} {each}".strip(), inner) for each, inner in below.items())
+    return name in COMMANDS_WITH_LIMIT or any(
+        supports_limit_option(f"{name} {each}".strip(), inner) for each, inner in below.items()
+    )
 
 
-def refuse_limit(name: str, command: Any) -> None:
+def reject_limit_option(name: str, command: Any) -> None:
     """Make a command raise `UsageError` before it runs if `--limit` appears anywhere on the command line."""
-    command.invoke = partial(_refusing, name, command.invoke)
+    command.invoke = partial(_invoke_unless_limit_given, name, command.invoke)
 
 
-def _refusing(name: str, invoke: Any, ctx: Any) -> Any:
+def _invoke_unless_limit_given(name: str, invoke: Any, ctx: Any) -> Any:
     if ctx.obj.limit:
-        raise _error(name)
+        raise _limit_not_supported_error(name)
     return invoke(ctx)
 
 
-def _error(name: str) -> UsageError:
-    default = _GROUPS.get(
+def _limit_not_supported_error(name: str) -> UsageError:
+    default = _GROUP_LIMIT_ERRORS.get(
         name.partition(" ")[0], "{} does not accept --limit: it applies to the whole cluster"
     )
-    sentence, hint = _WHOLE.get(name, (default.format(name), None))
+    sentence, hint = _LIMIT_ERRORS.get(name, (default.format(name), None))
     return UsageError(sentence, hint=hint)
 
 
 # --- Global options ---
 
 
-def _fill(ctx: typer.Context, param: typer.CallbackParam, value: Any) -> None:
+def _store_global_option(ctx: typer.Context, param: typer.CallbackParam, value: Any) -> None:
     """Store an option's value. An absent one must not reset a value given elsewhere on the command line."""
     if not value or ctx.resilient_parsing:
         return
@@ -106,14 +111,16 @@ def _fill(ctx: typer.Context, param: typer.CallbackParam, value: Any) -> None:
         setattr(options, str(param.name), value)
 
 
-def _option(*names: str, text: str, **settings: Any) -> Any:
-    return typer.Option(*names, help=text, callback=_fill, expose_value=False, show_default=False, **settings)
+def _global_option(*names: str, text: str, **settings: Any) -> Any:
+    return typer.Option(
+        *names, help=text, callback=_store_global_option, expose_value=False, show_default=False, **settings
+    )
 
 
-def _declared(
+def _declare_global_options(
     chosen: Annotated[
         Path | None,
-        _option(
+        _global_option(
             "--inventory",
             "-i",
             metavar="PATH",
@@ -122,34 +129,36 @@ def _declared(
     ] = None,
     limit: Annotated[
         list[str] | None,
-        _option("--limit", metavar="HOST[,HOST]", text="Only these hosts; may be repeated."),
+        _global_option("--limit", metavar="HOST[,HOST]", text="Only these hosts; may be repeated."),
     ] = None,
-    json: Annotated[bool, _option("--json", text="Print JSON on standard output.")] = False,
+    json: Annotated[bool, _global_option("--json", text="Print JSON on standard output.")] = False,
     verbose: Annotated[
-        int, _option("--verbose", "-v", count=True, text="Show details, and each command run on a host.")
+        int,
+        _global_option("--verbose", "-v", count=True, text="Show details, and each command run on a host."),
     ] = 0,
-    yes: Annotated[bool, _option("--yes", "-y", text="Do not ask for confirmation.")] = False,
+    yes: Annotated[bool, _global_option("--yes", "-y", text="Do not ask for confirmation.")] = False,
     accept_new_host_keys: Annotated[
-        bool, _option("--accept-new-host-keys", text="Trust and remember SSH host keys never seen before.")
+        bool,
+        _global_option("--accept-new-host-keys", text="Trust and remember SSH host keys never seen before."),
     ] = False,
-    no_color: Annotated[bool, _option("--no-color", text="No colour, even on a terminal.")] = False,
+    no_color: Annotated[bool, _global_option("--no-color", text="No colour, even on a terminal.")] = False,
 ) -> None:
     """Never called: typer reads the options from its signature."""
 
 
-def share(command: Any, path: str) -> Any:
+def add_global_options_recursively(command: Any, path: str) -> Any:
     """Add the global options to a command and all its subcommands, and return it.
 
     `path` is the command's name, including its groups. A command that does not support `--limit` rejects it and
     omits it from its help.
     """
-    limited = takes_limit(path, command)
+    limited = supports_limit_option(path, command)
     add_global_options(command, limited=limited)
     below = getattr(command, "commands", {})
     if not limited and not below:
-        refuse_limit(path, command)
+        reject_limit_option(path, command)
     for name, each in below.items():
-        share(each, f"{path} {name}")
+        add_global_options_recursively(each, f"{path} {name}")
     return command
 
 
@@ -159,29 +168,29 @@ def add_global_options(command: Any, *, limited: bool = True) -> None:
     An option is skipped if the command already defines one with the same name.
     """
     taken = {name for param in command.params for name in param.opts}
-    shared = [param for param in _parameters() if not taken & set(param.opts)]
+    shared = [param for param in _global_option_parameters() if not taken & set(param.opts)]
     if not limited:
-        shared = [_hidden(param) if param.name == "limit" else param for param in shared]
+        shared = [_hidden_option_copy(param) if param.name == "limit" else param for param in shared]
     command.params += shared
-    command.format_options = partial(_format_options, command, {param.name for param in shared})
+    command.format_options = partial(_format_options_help, command, {param.name for param in shared})
 
 
 @cache
-def _parameters() -> list[Any]:
+def _global_option_parameters() -> list[Any]:
     """Return typer's parameter objects for the global options. Building them is slow, so commands share them."""
     template = typer.Typer(add_completion=False)
-    template.command()(_declared)
+    template.command()(_declare_global_options)
     return list(typer.main.get_command(template).params)
 
 
-def _hidden(param: Any) -> Any:
+def _hidden_option_copy(param: Any) -> Any:
     """Return a copy of the option that is accepted, but hidden from the help and from shell completion."""
     found = copy(param)
     found.hidden = True
     return found
 
 
-def _format_options(command: Any, shared: set[str], ctx: Any, formatter: Any) -> None:
+def _format_options_help(command: Any, shared: set[str], ctx: Any, formatter: Any) -> None:
     """Write the help sections, with the command's own options before the global ones."""
     sections: dict[str, list[tuple[str, str]]] = {"Arguments": [], "Options": [], "Global options": []}
     for param in command.get_params(ctx):
@@ -204,52 +213,58 @@ def _format_options(command: Any, shared: set[str], ctx: Any, formatter: Any) ->
 # --- Redacting the command line for the journal ---
 
 
-_VALUED = ("-i", "--inventory", "--limit")
+_OPTIONS_WITH_VALUE = ("-i", "--inventory", "--limit")
 """Global options whose value is the next word."""
-_OPAQUE = ("psql",)
+_PASSTHROUGH_COMMANDS = ("psql",)
 """Commands whose arguments are passed to another program and may contain anything, such as SQL with a password."""
 _USERINFO = re.compile(r"(://)[^/@\s]*@")
-_PREFIX = re.compile(r"postgresql\.(parameters\.)?|timers\.")
+_SETTING_PREFIX = re.compile(r"postgresql\.(parameters\.)?|timers\.")
 
 
-def spoken(arguments: Sequence[str]) -> tuple[str, ...]:
+def redact_arguments(arguments: Sequence[str]) -> tuple[str, ...]:
     """Return the arguments (without the program name), with possible secrets replaced by `***`.
 
     These are all psql arguments, the values of settings whose names suggest a secret, and the userinfo of a URL.
     """
-    command = next(_words(arguments), None)
-    if command is not None and arguments[command] in _OPAQUE:
+    command = next(_positional_argument_indexes(arguments), None)
+    if command is not None and arguments[command] in _PASSTHROUGH_COMMANDS:
         hidden = (MASK,) if len(arguments) > command + 1 else ()
-        return (*map(_masked, arguments[: command + 1]), *hidden)
-    return tuple(map(_masked, arguments))
+        return (*map(_redact_argument, arguments[: command + 1]), *hidden)
+    return tuple(map(_redact_argument, arguments))
 
 
-def unspoken(assignments: Sequence[str]) -> list[Secret]:
+def secrets_in_assignments(assignments: Sequence[str]) -> list[Secret]:
     """Return the values in `KEY=VALUE` arguments that `redact_arguments` hides, to mask them in other text too.
 
     Values that cannot be secrets despite their names, such as numbers, are omitted (see `to_be_masked`).
     """
     pairs = (word.partition("=")[::2] for word in assignments)
     return [
-        Secret(value) for name, value in pairs if to_be_masked(_own(name), value) or _USERINFO.search(value)
+        Secret(value)
+        for name, value in pairs
+        if should_mask_setting_value(_strip_setting_prefix(name), value) or _USERINFO.search(value)
     ]
 
 
-def _words(arguments: Sequence[str]) -> Iterator[int]:
+def _positional_argument_indexes(arguments: Sequence[str]) -> Iterator[int]:
     """Yield the indexes of the arguments that are neither options nor values of global options."""
     value = False
     for place, word in enumerate(arguments):
         if not value and not word.startswith("-"):
             yield place
-        value = not value and word in _VALUED
+        value = not value and word in _OPTIONS_WITH_VALUE
 
 
-def _masked(word: str) -> str:
+def _redact_argument(word: str) -> str:
     word = _USERINFO.sub(rf"\1{MASK}@", word)
     name, equals, _ = word.partition("=")
-    return f"{name}={MASK}" if equals and not name.startswith("-") and may_be_secret(_own(name)) else word
+    return (
+        f"{name}={MASK}"
+        if equals and not name.startswith("-") and may_be_secret(_strip_setting_prefix(name))
+        else word
+    )
 
 
-def _own(name: str) -> str:
+def _strip_setting_prefix(name: str) -> str:
     """Return a setting's name without its inventory prefix."""
-    return _PREFIX.sub("", name, count=1) if _PREFIX.match(name) else name
+    return _SETTING_PREFIX.sub("", name, count=1) if _SETTING_PREFIX.match(name) else name

@@ -9,18 +9,18 @@ from typing import Annotated
 
 import typer
 
-from kbpg.cli.console import Console, Line, Style, require_consent
+from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.options import command_group
-from kbpg.cli.output import table
-from kbpg.cli.session_setup import working, workplace
+from kbpg.cli.output import format_table
+from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
 from kbpg.cluster import raft_members
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, Refused, UsageError
 from kbpg.inventory.load import load
 from kbpg.operations.raft import BeforeRebuild, Rebuild, why_not_rebuild
-from kbpg.services.layout import layout
+from kbpg.services.layout import host_paths
 from kbpg.services.raft import Consensus, RaftStatus
-from kbpg.session import LOOK, MEND, Session
+from kbpg.session import READ_REACHABLE_HOSTS, REPAIR, Session
 
 app = command_group("Inspect and repair Patroni's Raft cluster.")
 
@@ -44,7 +44,7 @@ def remove_member(
 ) -> None:
     """Remove a permanently lost member, so that it no longer counts towards the quorum."""
 
-    raise typer.Exit(remove_ghost(ctx.obj, address))
+    raise typer.Exit(remove_stale_member(ctx.obj, address))
 
 
 @app.command()
@@ -66,141 +66,149 @@ def rebuild(
     unreachable host may still be running as a primary: power it off first, or you risk split brain.
     """
 
-    raise typer.Exit(rebuild_consensus(ctx.obj, tuple(without or ())))
+    raise typer.Exit(rebuild_raft_cluster(ctx.obj, tuple(without or ())))
 
 
 # --- Implementation ---
 
 
 HEADINGS = ("member", "address", "state", "leader", "quorum", "term", "commit", "log", "partners")
-CONFIRMATION = "rebuild"
+CONFIRMATION_WORD = "rebuild"
 """The word to type. A plain y is not enough, because PostgreSQL is stopped on all nodes."""
 
 
 def show_members(options: Options) -> int:
     """Show all members and return the exit code: 0 if Raft is healthy, otherwise 1."""
-    with Console.of(options) as console:
-        with working(options, console, "raft status", LOOK) as session:
-            found = raft_members.look(workplace(session, console))
+    with Console.from_options(options) as console:
+        with open_session_with_spinner(options, console, "raft status", READ_REACHABLE_HOSTS) as session:
+            found = raft_members.read_raft_status(site_for_session(session, console))
         if options.json:
-            console.data(found.document())
+            console.print_json(found.to_json())
         else:
-            console.result(shown(found))
-    return int(Exit.OK if found.healthy else Exit.FAILED)
+            console.print_result(format_raft_status(found))
+    return int(Exit.OK if found.is_healthy else Exit.FAILED)
 
 
-def remove_ghost(options: Options, address: str) -> int:
+def remove_stale_member(options: Options, address: str) -> int:
     """Remove a member permanently, show the remaining ones and return the exit code."""
     if not re.fullmatch(r"\S+:\d{1,5}", address):
         raise UsageError(f"expected ADDRESS:PORT, got {address}", hint="such as 10.0.0.123:7000")
-    with Console.of(options) as console:
-        with working(options, console, "raft remove-member", MEND) as session:
+    with Console.from_options(options) as console:
+        with open_session_with_spinner(options, console, "raft remove-member", REPAIR) as session:
             question = (
                 f"remove {address} from the Raft cluster? if that host comes back, it has to join again"
             )
-            require_consent(options, console, question, "nothing was removed")
-            found = raft_members.remove_member(workplace(session, console), address)
+            require_confirmation(options, console, question, "nothing was removed")
+            found = raft_members.remove_member(site_for_session(session, console), address)
         if options.json:
-            console.data({"removed": address, **found.document()})
+            console.print_json({"removed": address, **found.to_json()})
         else:
-            console.result(
-                [Line(f"removed {address} from the Raft cluster", Style.GOOD), Line(), *shown(found)]
+            console.print_result(
+                [
+                    Line(f"removed {address} from the Raft cluster", Style.GOOD),
+                    Line(),
+                    *format_raft_status(found),
+                ]
             )
     return int(Exit.OK)
 
 
-def rebuild_consensus(options: Options, without: tuple[str, ...]) -> int:
+def rebuild_raft_cluster(options: Options, without: tuple[str, ...]) -> int:
     """Show the current state and the plan, ask for confirmation, rebuild Raft and return the exit code."""
-    inventory = load(options.inventory)
+    inventory = load(options.inventory_path)
     names = [host.name for host in inventory.db]
     for name in without:
         if inventory.host(name).role != "db":
             raise UsageError(f"{name} is not a Raft member", hint=f"members: {', '.join(names)}")
-    with Console.of(options) as console:
-        with working(options, console, "raft rebuild", MEND) as session:
-            site = workplace(session, console)
+    with Console.from_options(options) as console:
+        with open_session_with_spinner(options, console, "raft rebuild", REPAIR) as session:
+            site = site_for_session(session, console)
             work = Rebuild(site, without)
-            before = work.look()
-            console.rest()
-            console.say(intended(before))
-            _refuse(why_not_rebuild(before))
-            if not options.yes and not _typed():
+            before = work.read_state()
+            console.stop_spinner()
+            console.log(format_rebuild_plan(before))
+            _refuse_rebuild_if(why_not_rebuild(before))
+            if not options.yes and not _prompt_for_confirmation_word():
                 raise Refused("nothing was changed", hint="use --yes to proceed without confirmation")
-            console.busy("raft rebuild")
-            leader = work.run(_again(work, before))
-            found = raft_members.look(site)
+            console.show_spinner("raft rebuild")
+            leader = work.run(_recheck_after_confirmation(work, before))
+            found = raft_members.read_raft_status(site)
         if options.json:
-            console.data({"leader": leader, **found.document()})
+            console.print_json({"leader": leader, **found.to_json()})
         else:
-            console.result(
+            console.print_result(
                 [
                     Line(f"{leader} is the primary, and the other nodes have joined it", Style.GOOD),
                     Line(),
-                    *shown(found),
+                    *format_raft_status(found),
                 ]
             )
-            console.say(_afterwards(session, without))
+            console.log(_format_cleanup_hints(session, without))
     return int(Exit.OK)
 
 
-def _refuse(why: str | None) -> None:
+def _refuse_rebuild_if(why: str | None) -> None:
     """Raise `Refused` if there is a reason not to rebuild."""
     if why:
         raise Refused(f"cannot rebuild Raft: {why}", hint="kbpg raft status shows the state of all members")
 
 
-def _again(work: Rebuild, shown: BeforeRebuild) -> BeforeRebuild:
+def _recheck_after_confirmation(work: Rebuild, shown: BeforeRebuild) -> BeforeRebuild:
     """Inspect the cluster again: the prompt has no time limit, so a host may have come back meanwhile.
 
     Raises `Refused` if the rebuild is no longer allowed, or would stop more than the user agreed to.
     """
-    now = work.look()
-    _refuse(why_not_rebuild(now))
-    if shown.half_done and not now.half_done:
-        _refuse(f"{', '.join(shown.leaders)} is no longer the primary; run the command again")
+    now = work.read_state()
+    _refuse_rebuild_if(why_not_rebuild(now))
+    if shown.only_joins_remain and not now.only_joins_remain:
+        _refuse_rebuild_if(f"{', '.join(shown.leaders)} is no longer the primary; run the command again")
     return now
 
 
-def _typed() -> bool:
+def _prompt_for_confirmation_word() -> bool:
     """Return whether the user types the confirmation word; False without a terminal."""
     if not sys.stdin.isatty():
         return False
-    sys.stderr.write(f'type "{CONFIRMATION}" to continue: ')
+    sys.stderr.write(f'type "{CONFIRMATION_WORD}" to continue: ')
     sys.stderr.flush()
-    return sys.stdin.readline().strip() == CONFIRMATION
+    return sys.stdin.readline().strip() == CONFIRMATION_WORD
 
 
-def shown(found: Consensus) -> list[Line]:
+def format_raft_status(found: Consensus) -> list[Line]:
     """Return a table of the members and their partners, followed by any problems."""
     rows: list[tuple[str, ...]] = [HEADINGS]
-    rows += [_row(found, name, address) for name, address in found.members.items()]
-    lines = table(rows)
+    rows += [_member_table_row(found, name, address) for name, address in found.members.items()]
+    lines = format_table(rows)
     lines += [
         Line(
             f"stale member: {ghost} is not in the inventory, but is still listed by {', '.join(names)}",
             Style.WARNING,
         )
-        for ghost, names in found.ghosts.items()
+        for ghost, names in found.members_not_in_inventory.items()
     ]
     end = Line("all members agree", Style.GOOD)
-    if not found.with_quorum:
-        mistaken = [name for name, status in found.answering.items() if status.has_quorum and status.leader]
+    if not found.hosts_with_quorum_and_leader:
+        mistaken = [
+            name for name, status in found.responding_members.items() if status.has_quorum and status.leader
+        ]
         why = f" (the leader reported by {', '.join(mistaken)} has no quorum)" if mistaken else ""
         end = Line(f"no quorum: writes are not possible{why}", Style.BAD)
-    elif not found.healthy:
-        end = Line(f"degraded: {_odd(found)}", Style.WARNING)
+    elif not found.is_healthy:
+        end = Line(f"degraded: {_describe_member_problems(found)}", Style.WARNING)
     return [*lines, Line(), end]
 
 
-def _odd(found: Consensus) -> str:
-    silent = [name for name in found.members if name not in found.answering]
-    away = {partner for status in found.answering.values() for partner in status.away}
+def _describe_member_problems(found: Consensus) -> str:
+    silent = [name for name in found.members if name not in found.responding_members]
+    away = {
+        partner for status in found.responding_members.values() for partner in status.disconnected_partners
+    }
     parts = [f"no response from {', '.join(silent)}"] if silent else []
     parts += [f"some members are not connected to {', '.join(sorted(away))}"] if away else []
     return "; ".join(parts) or "the members disagree about the member list"
 
 
-def _row(found: Consensus, name: str, address: str) -> tuple[str, ...]:
+def _member_table_row(found: Consensus, name: str, address: str) -> tuple[str, ...]:
     status = found.seen.get(name, "not queried")
     if not isinstance(status, RaftStatus):
         return (name, address, "no response", *["-"] * 5, status)
@@ -212,25 +220,25 @@ def _row(found: Consensus, name: str, address: str) -> tuple[str, ...]:
     return (name, address, status.state, status.leader or "none", quorum, *numbers, partners or "none")
 
 
-def intended(before: BeforeRebuild) -> list[Line]:
+def format_rebuild_plan(before: BeforeRebuild) -> list[Line]:
     """Return the state before a rebuild, and the steps that it will take."""
-    lines = [*shown(before.consensus), Line()]
+    lines = [*format_raft_status(before.consensus), Line()]
     lines += [
         Line(f"{name}: container {state}, {before.positions[name]}") for name, state in before.states.items()
     ]
     lines += [Line(f"{name}: unreachable", Style.WARNING) for name in before.lost]
-    lines += _at_large(before)
+    lines += _format_split_brain_warning(before)
     if before.started:
         lines.append(Line(f"resuming the interrupted rebuild {before.started}"))
-    steps = _steps(before)
+    steps = _describe_rebuild_steps(before)
     return [*lines, *(Line(f"  {number}. {text}") for number, text in enumerate(steps, 1))]
 
 
-def _at_large(before: BeforeRebuild) -> list[Line]:
+def _format_split_brain_warning(before: BeforeRebuild) -> list[Line]:
     """Return a split-brain warning about hosts that kbpg cannot stop, if there are any."""
-    if not before.at_large or before.half_done:
+    if not before.excluded_and_unstoppable or before.only_joins_remain:
         return []
-    names = ", ".join(before.at_large)
+    names = ", ".join(before.excluded_and_unstoppable)
     seen = (
         f"HAProxy on {', '.join(before.has_up)} was asked whether {names} is up"
         if before.has_up
@@ -240,22 +248,23 @@ def _at_large(before: BeforeRebuild) -> list[Line]:
     return [Line(f"{seen}; kbpg has no other way to check", Style.WARNING), Line(risk, Style.WARNING)]
 
 
-def _steps(before: BeforeRebuild) -> list[str]:
+def _describe_rebuild_steps(before: BeforeRebuild) -> list[str]:
     joining = "add the other nodes one at a time, each after the previous one is streaming"
-    if before.half_done:
+    if before.only_joins_remain:
         return [f"continue with {', '.join(before.leaders)}, which is already the primary", joining]
-    if before.chosen is None:
+    if before.seed_host is None:
         return []
     return [
-        f"stop Patroni and PostgreSQL on {', '.join(n for n in before.states if n not in before.bare)}",
+        "stop Patroni and PostgreSQL on "
+        f"{', '.join(n for n in before.states if n not in before.excluded_without_container)}",
         "move the Raft directories aside; the data directories are not changed",
-        f"start only {before.chosen}, which has the most WAL, and wait until it is the primary",
+        f"start only {before.seed_host}, which has the most WAL, and wait until it is the primary",
         joining,
     ]
 
 
-def _afterwards(session: Session, without: Sequence[str]) -> list[Line]:
-    raft = layout(session.context).raft
+def _format_cleanup_hints(session: Session, without: Sequence[str]) -> list[Line]:
+    raft = host_paths(session.context).raft_dir
     old = f"the old Raft directories were kept; to remove them, run on each db host: rm -rf {raft}.before-*"
     return [
         Line(old, Style.HINT),

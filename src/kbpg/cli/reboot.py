@@ -8,17 +8,18 @@ from typing import Annotated
 
 import typer
 
-from kbpg.cli.console import Console, Line, Style, require_consent
+from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.options import command_group
-from kbpg.cli.session_setup import working, workplace
+from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
+from kbpg.engine.options import Options
 from kbpg.errors import KbpgError
-from kbpg.hosts.reconnecting import Links, connect_one
+from kbpg.hosts.reconnecting import ReconnectingHosts, connect_one
 from kbpg.inventory.load import load
 from kbpg.operations import reboot as operation
-from kbpg.session import Needs
+from kbpg.session import SessionRequirements
 
 app = command_group()
-EVERY_HOST = Needs(lock=True, credentials_exist=True, pauses=True)
+REBOOT_NEEDS = SessionRequirements(lock=True, credentials_exist=True, pauses=True)
 
 
 @app.command("reboot")
@@ -35,23 +36,26 @@ def reboot(
 
     The cluster must be healthy before and after each host. Clients reconnect when their own proxy reboots.
     """
-    options, started = ctx.obj, time.monotonic()
-    inventory = load(options.inventory)
+    options: Options = ctx.obj
+    started = time.monotonic()
+    inventory = load(options.inventory_path)
     remaining = list(dict.fromkeys(inventory.host(name).name for name in host or ()))
     remaining, done = remaining or [each.name for each in inventory.hosts], list[str]()
     outage = len(inventory.proxies) == 1 and inventory.proxies[0].name in remaining
-    with Console.of(options) as console:
+    with Console.from_options(options) as console:
         warning = " clients cannot connect while the only proxy is down" if outage else ""
-        require_consent(options, console, f"reboot {', '.join(remaining)}, one at a time?{warning}")
+        require_confirmation(options, console, f"reboot {', '.join(remaining)}, one at a time?{warning}")
         try:
             while remaining:  # a reboot releases the host's lock, so each host gets a session of its own
                 with (
-                    working(options, console, "reboot", EVERY_HOST) as session,
-                    Links(partial(connect_one, inventory, options, session.journal), session.hosts) as links,
+                    open_session_with_spinner(options, console, "reboot", REBOOT_NEEDS) as session,
+                    ReconnectingHosts(
+                        partial(connect_one, inventory, options, session.journal), session.hosts
+                    ) as links,
                 ):
-                    site = workplace(session, console)
-                    name = operation.next_host(site, remaining)
-                    operation.reboot(site.at(name), links, upgrade=upgrade_packages)
+                    site = site_for_session(session, console)
+                    name = operation.next_host_to_reboot(site, remaining)
+                    operation.reboot(site.for_place(name), links, upgrade=upgrade_packages)
                 remaining.remove(name)
                 done.append(name)
         except KbpgError as error:
@@ -59,9 +63,9 @@ def reboot(
                 rest = " ".join(f"--host {name}" for name in remaining)
                 error.detail = (*error.detail, f"rebooted: {', '.join(done)}; to continue, add {rest}")
             raise
-        console.rest()
+        console.stop_spinner()
         seconds = time.monotonic() - started
         if options.json:
-            console.data({"rebooted": done, "seconds": round(seconds, 3)})
+            console.print_json({"rebooted": done, "seconds": round(seconds, 3)})
         else:
-            console.result([Line(f"rebooted: {', '.join(done)} ({seconds:.0f} s)", Style.GOOD)])
+            console.print_result([Line(f"rebooted: {', '.join(done)} ({seconds:.0f} s)", Style.GOOD)])

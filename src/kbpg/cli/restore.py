@@ -12,23 +12,23 @@ from typing import Annotated, Any
 import typer
 
 from kbpg.backup.operations import backups, restore, restore_copy
-from kbpg.backup.operations.restore import ChangedOver
+from kbpg.backup.operations.restore import CutoverResult
 from kbpg.backup.operations.restore_copy import CopyRequest, RestoredCopy
-from kbpg.backup.operations.restore_placement import Ground
+from kbpg.backup.operations.restore_placement import CopyPlacement
 from kbpg.backup.services.agent import describe_recovery
 from kbpg.backup.services.pgbackrest import repository_path
-from kbpg.cli.backup import progress
-from kbpg.cli.console import Console, Line, Style, require_consent
+from kbpg.cli.backup import progress_callback
+from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.install import apply_steps
 from kbpg.cli.options import command_group
-from kbpg.cli.output import count
+from kbpg.cli.output import format_count
 from kbpg.cli.recovery_target import parse_target
-from kbpg.cli.session_setup import working, workplace
+from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
 from kbpg.engine.context import Context, InitialData
 from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.errors import ConnectionLost, KbpgError, Refused, UsageError
-from kbpg.session import HAND_OVER, read_context
+from kbpg.session import CHANGE_WITH_CLIENT_PAUSE, read_context
 from kbpg.steps import ALL
 
 app = command_group()
@@ -121,31 +121,36 @@ def restore_cluster(
         )
     if cluster and not new_cluster:
         raise UsageError("--cluster ID requires --from-nothing or --from")
-    _check_part(table, schema)
+    _validate_table_and_schema(table, schema)
     text = (to or "latest").strip()
     target = parse_target(text, exclusive=exclusive, allow_damaged=allow_damaged)
     if new_cluster:
-        raise typer.Exit(_build_cluster(options, InitialData(text, target, cluster or ""), source))
-    with Console.of(options) as console, working(options, console, "restore", HAND_OVER) as session:
-        site = workplace(session, console)
+        raise typer.Exit(
+            _build_cluster_from_backup(options, InitialData(text, target, cluster or ""), source)
+        )
+    with (
+        Console.from_options(options) as console,
+        open_session_with_spinner(options, console, "restore", CHANGE_WITH_CLIENT_PAUSE) as session,
+    ):
+        site = site_for_session(session, console)
         backups.require_backups(site)
         missing = [host.name for host in site.context.inventory.hosts if host.name not in site.hosts]
         if missing and not (discard or part or database):
             raise Refused(f"cannot restore while {', '.join(missing)} is unreachable", hint="kbpg diagnose")
         if discard:
-            _discard(options, console, site)
+            _discard_pre_restore_data(options, console, site)
         elif undo:
-            require_consent(options, console, "return to the data that the last restore replaced?")
-            done = restore.change_over(site, restore.prepare_undo(site))
+            require_confirmation(options, console, "return to the data that the last restore replaced?")
+            done = restore.cut_over(site, restore.prepare_undo(site))
             _report_cutover(options, console, done, "the last restore is undone", {})
         else:
             where = database or (site.context.inventory.cluster.database if part else "")
-            _restore(
+            _restore_to_target(
                 options, console, site, CopyRequest(text, target, where, part), show, make_room=make_room
             )
 
 
-def _check_part(table: str | None, schema: str | None) -> None:
+def _validate_table_and_schema(table: str | None, schema: str | None) -> None:
     if table and schema:
         raise UsageError("--table and --schema cannot be combined")
     if table and "." not in table:
@@ -157,7 +162,7 @@ def _check_part(table: str | None, schema: str | None) -> None:
         )
 
 
-def _build_cluster(options: Options, initial: InitialData, source: Path | None) -> int:
+def _build_cluster_from_backup(options: Options, initial: InitialData, source: Path | None) -> int:
     """Install the cluster on empty hosts with restored data, and return the exit code."""
     context, _ = read_context(options, credentials_exist=source is None)
     if context.inventory.backup is None:
@@ -165,13 +170,13 @@ def _build_cluster(options: Options, initial: InitialData, source: Path | None) 
         raise UsageError("the inventory has no `backup:`", hint=hint)
     if source:
         other, _ = read_context(Options(chosen=source), credentials_exist=True)
-        _check_clone(context, other, source)
+        _validate_clone_inventory(context, other, source)
         initial = replace(initial, source=other)
     options.initial_data = initial
     return apply_steps(options, ALL, doing="restore --from" if source else "restore --from-nothing")
 
 
-def _check_clone(clone: Context, source: Context, path: Path) -> None:
+def _validate_clone_inventory(clone: Context, source: Context, path: Path) -> None:
     if source.inventory.backup is None:
         raise UsageError(f"{path} has no `backup:`, so there is nothing to clone from")
     if clone.credentials.superuser_password == source.credentials.superuser_password:
@@ -204,7 +209,7 @@ def _repository_locations(context: Context) -> set[tuple[object, ...]]:
 
 
 @contextmanager
-def _copy_survives(console: Console, *errors: type[KbpgError]) -> Iterator[None]:
+def _mention_kept_copy_on_error(console: Console, *errors: type[KbpgError]) -> Iterator[None]:
     """Tell the user that the copy is kept after these errors, and after Ctrl-C."""
     try:
         yield
@@ -212,98 +217,108 @@ def _copy_survives(console: Console, *errors: type[KbpgError]) -> Iterator[None]
         error.detail = (*error.detail, COPY_KEPT)
         raise
     except KeyboardInterrupt:
-        console.say([Line(COPY_KEPT, Style.HINT)])
+        console.log([Line(COPY_KEPT, Style.HINT)])
         raise
 
 
-def _restore(
+def _restore_to_target(
     options: Options, console: Console, site: Site, request: CopyRequest, show: str | None, *, make_room: bool
 ) -> None:
-    def confirm(ground: Ground) -> None:
+    def confirm_placement(ground: CopyPlacement) -> None:
         if not make_room:
             _confirm_fewer_replicas(options, console, ground)
 
-    with _copy_survives(console, ConnectionLost):
-        copy = restore_copy.make_copy(site, request, confirm, progress(console, "restore"))
-    console.rest()
+    with _mention_kept_copy_on_error(console, ConnectionLost):
+        copy = restore_copy.restore_or_reuse_copy(
+            site, request, confirm_placement, progress_callback(console, "restore")
+        )
+    console.stop_spinner()
     ready = f"a copy as of {copy.target} is ready on {copy.change.to}"
-    console.say([Line(ready, Style.GOOD), *map(Line, describe_recovery(copy.recovered))])
+    console.log([Line(ready, Style.GOOD), *map(Line, describe_recovery(copy.recovered))])
     if copy.earlier and copy.target.kind == "latest":
-        console.say([Line("this copy was started earlier, and lacks the commits since then", Style.WARNING)])
-    with _copy_survives(console, KbpgError):
+        console.log([Line("this copy was started earlier, and lacks the commits since then", Style.WARNING)])
+    with _mention_kept_copy_on_error(console, KbpgError):
         if show and not copy.earlier.get("selection"):
             database = request.database or site.context.inventory.cluster.database
-            console.say([Line(line) for line in restore_copy.query(site, copy, show, database).splitlines()])
+            console.log(
+                [Line(line) for line in restore_copy.query_copy(site, copy, show, database).splitlines()]
+            )
         if request.database:
-            _load(options, console, site, copy, request)
+            _load_partial_restore(options, console, site, copy, request)
             return
-        require_consent(
+        require_confirmation(
             options, console, "cut over to this copy? later writes are kept for --undo, but not served"
         )
-    done = restore.change_over(site, copy.change)
-    _report_cutover(options, console, done, f"the cluster is restored to {copy.target}", _document(copy))
+    done = restore.cut_over(site, copy.change)
+    _report_cutover(
+        options, console, done, f"the cluster is restored to {copy.target}", _restored_copy_to_json(copy)
+    )
 
 
-def _document(copy: RestoredCopy) -> dict[str, Any]:
+def _restored_copy_to_json(copy: RestoredCopy) -> dict[str, Any]:
     return {"reused": bool(copy.earlier), "recovered": dict(copy.recovered)}
 
 
-def _confirm_fewer_replicas(options: Options, console: Console, ground: Ground) -> None:
+def _confirm_fewer_replicas(options: Options, console: Console, ground: CopyPlacement) -> None:
     """Raise `Refused` unless the user agrees; --yes alone is not enough."""
     lines = ["no disk has space for a second copy of the data"]
     if ground.vacated:
         lines.append(f"the replica's data on {ground.host} would be removed first")
     if ground.full:
         lines.append(f"{ground.full} would keep the replaced data, and not be a replica until --discard")
-    console.rest()
+    console.stop_spinner()
     if not options.yes and sys.stdin.isatty():
-        console.say([Line(line, Style.WARNING) for line in lines])
-        if console.ask("continue with one replica fewer?"):
+        console.log([Line(line, Style.WARNING) for line in lines])
+        if console.confirm("continue with one replica fewer?"):
             return
     raise Refused(lines[0], detail=lines[1:], hint="use --make-room to allow this")
 
 
-def _load(options: Options, console: Console, site: Site, copy: RestoredCopy, request: CopyRequest) -> None:
+def _load_partial_restore(
+    options: Options, console: Console, site: Site, copy: RestoredCopy, request: CopyRequest
+) -> None:
     part, database = request.part, request.database
-    console.busy(f"loading {part or database} into the primary")
-    loaded = restore_copy.load_part(site, copy, request)
+    console.show_spinner(f"loading {part or database} into the primary")
+    loaded = restore_copy.load_partial_restore(site, copy, request)
     restore.discard_copy(site, copy.change.to)
-    console.rest()
+    console.stop_spinner()
     target, rows = loaded["target"], loaded["rows"]
     if options.json:
         names = {"database": database if part else target, "schema": target if part else None}
-        console.data({**names, "rows": rows, **_document(copy)})
+        console.print_json({**names, "rows": rows, **_restored_copy_to_json(copy)})
         return
     place = f"schema {target} of {database}" if part else f"database {target}"
-    counts = f"{count(loaded['tables'], 'table')}, {count(rows, 'row')}"
+    counts = f"{format_count(loaded['tables'], 'table')}, {format_count(rows, 'row')}"
     lines = [Line(f"restored {part or database} into {place}: {counts}", Style.GOOD)]
     if "." in part:
         schema, _, name = part.partition(".")
         lines.append(Line(f"to move it back: alter table {target}.{name} set schema {schema}", Style.HINT))
-    console.result(lines)
+    console.print_result(lines)
 
 
-def _discard(options: Options, console: Console, site: Site) -> None:
-    if found := restore.kept(site):
+def _discard_pre_restore_data(options: Options, console: Console, site: Site) -> None:
+    if found := restore.list_pre_restore_data(site):
         what = "; ".join(f"{len(stamps)} on {name}" for name, stamps in found.items())
-        require_consent(options, console, f"remove the data that restores replaced ({what})? --undo needs it")
-    removed = restore.discard(site)
+        require_confirmation(
+            options, console, f"remove the data that restores replaced ({what})? --undo needs it"
+        )
+    removed = restore.discard_pre_restore_data(site)
     if options.json:
-        console.data({"removed": removed})
+        console.print_json({"removed": removed})
     else:
         lines = [Line(f"{name}: removed {', '.join(each)}", Style.GOOD) for name, each in removed.items()]
-        console.result(lines or [Line("no data is kept from a restore")])
+        console.print_result(lines or [Line("no data is kept from a restore")])
 
 
 def _report_cutover(
-    options: Options, console: Console, done: ChangedOver, what: str, more: dict[str, Any]
+    options: Options, console: Console, done: CutoverResult, what: str, more: dict[str, Any]
 ) -> None:
-    console.rest()
+    console.stop_spinner()
     if options.json:
-        console.data({"leader": done.leader, "waited": done.waited, "problems": done.problems, **more})
+        console.print_json({"leader": done.leader, "waited": done.waited, "problems": done.problems, **more})
         return
     waited = f", clients waited up to {max(done.waited.values()):.1f} s" if done.waited else ""
-    console.result(
+    console.print_result(
         [
             Line(f"{what}; {done.leader} is the primary{waited}", Style.GOOD),
             *(Line(f"{name}: {text}", Style.WARNING) for name, text in done.problems.items()),

@@ -10,12 +10,12 @@ from kbpg.cli import output
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.output import Progress
 from kbpg.engine.context import Context
-from kbpg.engine.facts import ByHost
-from kbpg.engine.gather import site_of
+from kbpg.engine.facts import FactsByHost
+from kbpg.engine.gather import make_cluster_site
 from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.hosts.host import Writer
-from kbpg.session import Besides, Needs, Session, Talk, open_session
+from kbpg.session import OtherProblemsCallback, Session, SessionRequirements, UserInteraction, open_session
 
 CONNECT_DEADLINE = 4.0
 """Seconds for each stage of an SSH login, unless the inventory sets a timeout, so that a host that is down does not
@@ -23,43 +23,52 @@ delay the report on the others. If queries hang too, such as one that needs a pr
 DEADLINE and LOGS are added to this (ADR 0024)."""
 
 
-class More(TypedDict, total=False):
+class SessionKwargs(TypedDict, total=False):
     """Rarely used keyword arguments, documented at `open_session`."""
 
     only: Collection[str]
     connected: Callable[[Context, Writer], object]
-    besides: Besides
+    besides: OtherProblemsCallback
     ahead: Callable[[Context], object]
-    first: Callable[[Context], ByHost]
+    first: Callable[[Context], FactsByHost]
 
 
-def warns(console: Console) -> Callable[[str], None]:
+def warning_printer(console: Console) -> Callable[[str], None]:
     """Return a callback for `open_session` that prints a warning."""
-    return lambda text: console.say([Line(text, Style.WARNING)])
+    return lambda text: console.log([Line(text, Style.WARNING)])
 
 
 @contextmanager
-def opened(
-    options: Options, console: Console, doing: str, needs: Needs, **more: Unpack[More]
+def open_cli_session(
+    options: Options, console: Console, doing: str, needs: SessionRequirements, **more: Unpack[SessionKwargs]
 ) -> Iterator[Session]:
     """Call `open_session` with this console; on a terminal it prompts about unknown host keys."""
-    talk = Talk(console.asking, warns(console), Progress(console) if options.verbose else None)
+    talk = UserInteraction(
+        console.prompter, warning_printer(console), Progress(console) if options.verbose else None
+    )
     with open_session(options, doing, needs, talk, **more) as session:
         yield session
 
 
 @contextmanager
-def working(
-    options: Options, console: Console, doing: str, needs: Needs, then: str = "", **more: Unpack[More]
+def open_session_with_spinner(
+    options: Options,
+    console: Console,
+    doing: str,
+    needs: SessionRequirements,
+    then: str = "",
+    **more: Unpack[SessionKwargs],
 ) -> Iterator[Session]:
     """Open a session and report the skipped hosts; the spinner then shows `then`, or else `doing`."""
-    console.busy("connecting to the hosts")
-    with opened(options, console, doing, needs, **more) as session:
-        console.say(output.left_out(session.unreachable))
-        console.busy(then or doing)
+    console.show_spinner("connecting to the hosts")
+    with open_cli_session(options, console, doing, needs, **more) as session:
+        console.log(output.format_skipped_hosts(session.unreachable))
+        console.show_spinner(then or doing)
         yield session
 
 
-def workplace(session: Session, console: Console) -> Site:
+def site_for_session(session: Session, console: Console) -> Site:
     """Return the `Site` for an operation, with its progress notes printed on the console."""
-    return site_of(session.context, session.hosts, session.controller, Progress(console).note)
+    return make_cluster_site(
+        session.context, session.hosts, session.controller, Progress(console).report_progress
+    )

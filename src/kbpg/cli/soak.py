@@ -9,12 +9,12 @@ from typing import Any
 
 from kbpg import __version__
 from kbpg.cli.console import Console, Line, Style
-from kbpg.cli.output import count
-from kbpg.cli.session_setup import working
+from kbpg.cli.output import format_count
+from kbpg.cli.session_setup import open_session_with_spinner
 from kbpg.credentials.model import all_secrets
 from kbpg.drills import undo
-from kbpg.drills.observer import Ground, links_to
-from kbpg.drills.run import RANDOM_MINUTES, Order, require_permission
+from kbpg.drills.observer import DrillCluster, reconnecting_host_links
+from kbpg.drills.run import RANDOM_MINUTES, DrillRequest, require_lab_or_confirmation
 from kbpg.drills.soak.commands import Commands
 from kbpg.drills.soak.events import EVENTS
 from kbpg.drills.soak.faults import Faults
@@ -26,16 +26,18 @@ from kbpg.errors import Exit, UsageError
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import DRILL_DATABASE
-from kbpg.session import CHANGE, READ, read_context
+from kbpg.session import CHANGE_ALL_HOSTS, READ_ALL_HOSTS, read_context
 
-RESTORES = 5
-_STYLES = {"ok": Style.PLAIN, "refused": Style.WARNING, "failed": Style.BAD}
+DEFAULT_RESTORE_COUNT = 5
+_OUTCOME_STYLES = {"ok": Style.PLAIN, "refused": Style.WARNING, "failed": Style.BAD}
 
 
-def run_soak(options: Options, order: Order, i_mean_it: str, events: int | None, restores: int | None) -> int:
+def run_soak(
+    options: Options, order: DrillRequest, i_mean_it: str, events: int | None, restores: int | None
+) -> int:
     """Run the soak test, print its result and return the exit code. Raises `KbpgError` if it cannot start."""
-    inventory, started = load(options.inventory), datetime.now(UTC)
-    lab = require_permission(inventory, i_mean_it)
+    inventory, started = load(options.inventory_path), datetime.now(UTC)
+    lab = require_lab_or_confirmation(inventory, i_mean_it)
     if inventory.backup is None:
         raise UsageError("soak: the inventory has no `backup:`")
     if inventory.cluster.synchronous == "off":
@@ -49,69 +51,72 @@ def run_soak(options: Options, order: Order, i_mean_it: str, events: int | None,
         events=[event for event in EVENTS if event.name not in skipped],
         minutes=order.minutes or (None if events else RANDOM_MINUTES),
         max_events=events,
-        restores=restores or RESTORES,
+        restores=restores or DEFAULT_RESTORE_COUNT,
     )
-    with Console.of(options) as console:
-        console.say([Line(f"soak test with seed {plan.seed}", Style.TITLE)])
-        console.say([Line(f"  skipping {name}: {reason}", Style.QUIET) for name, reason in skipped.items()])
-        result = _run(options, console, plan, lab=lab)
+    with Console.from_options(options) as console:
+        console.log([Line(f"soak test with seed {plan.seed}", Style.TITLE)])
+        console.log([Line(f"  skipping {name}: {reason}", Style.QUIET) for name, reason in skipped.items()])
+        result = _connect_and_run_soak(options, console, plan, lab=lab)
         if result.problems:
-            console.say([Line(text, Style.BAD) for text in result.problems])
+            console.log([Line(text, Style.BAD) for text in result.problems])
             kept = f"database {DRILL_DATABASE} and any pre-restore data are kept for inspection"
-            console.say([Line(f"{kept}; before the next soak test, run kbpg restore --discard", Style.HINT)])
+            console.log([Line(f"{kept}; before the next soak test, run kbpg restore --discard", Style.HINT)])
         if options.json:
-            console.data(document(inventory, started, plan.seed, skipped, result))
+            console.print_json(soak_result_to_json(inventory, started, plan.seed, skipped, result))
         else:
-            console.result([_summary(plan.seed, result)])
+            console.print_result([_format_summary(plan.seed, result)])
     return int(Exit.FAILED if result.problems else Exit.OK)
 
 
-def _run(options: Options, console: Console, plan: Plan, *, lab: bool) -> Result:
+def _connect_and_run_soak(options: Options, console: Console, plan: Plan, *, lab: bool) -> Result:
     # Taking the host lock finishes interrupted work. It is then released, because the commands under test need it.
-    with working(options, console, "drill soak", CHANGE):
+    with open_session_with_spinner(options, console, "drill soak", CHANGE_ALL_HOSTS):
         pass
     with (
-        undo.under_way(options.state),
-        working(options, console, "drill soak", READ) as session,
-        links_to(session.context.inventory, options, session.journal, session.hosts) as links,
+        undo.hold_drill_lock(options.state_directory),
+        open_session_with_spinner(options, console, "drill soak", READ_ALL_HOSTS) as session,
+        reconnecting_host_links(session.context.inventory, options, session.journal, session.hosts) as links,
     ):
 
         def log(text: str) -> None:
-            console.say([Line(f"  {text}", Style.QUIET)])
+            console.log([Line(f"  {text}", Style.QUIET)])
 
         def current_context() -> Context:
             context, _ = read_context(options, credentials_exist=True)
             session.learn(all_secrets(context.credentials))
             return context
 
-        ground = Ground(session.context, links, session.controller, log)
+        ground = DrillCluster(session.context, links, session.controller, log)
         commands = Commands(options, session.context.inventory, log)
-        soak = Soak(ground, Faults(ground, options.state, lab=lab), commands, current_context)
-        return Runner(soak, plan, options.state, lambda record: console.say([_progress(record)])).run()
+        soak = Soak(ground, Faults(ground, options.state_directory, lab=lab), commands, current_context)
+        return Runner(
+            soak, plan, options.state_directory, lambda record: console.log([_format_progress_line(record)])
+        ).run()
 
 
-def _progress(record: Record) -> Line:
+def _format_progress_line(record: Record) -> Line:
     parts = (
         f"{record.number:>4} {record.name:<20} {record.outcome:<7} {record.seconds:5.1f} s",
         f"(waited {record.waited:.1f} s)" if record.waited >= 2 else "",
         record.detail,
         f"[{record.degraded}]" if record.degraded else "",
     )
-    return Line("  ".join(filter(None, parts)), _STYLES[record.outcome])
+    return Line("  ".join(filter(None, parts)), _OUTCOME_STYLES[record.outcome])
 
 
-def _summary(seed: int, result: Result) -> Line:
+def _format_summary(seed: int, result: Result) -> Line:
     refused = sum(record.outcome == "refused" for record in result.events)
     verified = sum(record.outcome == "ok" for record in result.restores)
     return Line(
         f"seed {seed} {'failed' if result.problems else 'passed'} in {result.seconds:.0f} s: "
-        f"{count(len(result.events), 'event')} ({refused} refused), {count(verified, 'restore')} verified, "
-        f"{count(result.acknowledged, 'commit')} acknowledged",
+        f"{format_count(len(result.events), 'event')} ({refused} refused), "
+        f"{format_count(verified, 'restore')} verified, "
+        f"{format_count(result.acknowledged, 'commit')} acknowledged",
         Style.BAD if result.problems else Style.GOOD,
     )
 
 
-def document(
+def soak_result_to_json(
     inventory: Inventory, started: datetime, seed: int, skipped: dict[str, str], result: Result
 ) -> dict[str, Any]:
     """Return the output of `--json`."""

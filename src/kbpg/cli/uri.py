@@ -7,13 +7,13 @@ from typing import Annotated
 
 import typer
 
-from kbpg.cli.console import echo_exactly
+from kbpg.cli.console import print_unmasked
 from kbpg.cli.options import command_group
 from kbpg.errors import UsageError
 
 app = command_group()
 
-FormOption = Annotated[
+FormatOption = Annotated[
     str,
     typer.Option(
         "--format",
@@ -46,7 +46,7 @@ def uri(
     role: Annotated[
         str | None, typer.Option("--role", metavar="NAME", help="A role from the inventory.")
     ] = None,
-    form: FormOption = "libpq",
+    form: FormatOption = "libpq",
 ) -> None:
     """Print a connection string.
 
@@ -61,13 +61,13 @@ def uri(
         kind = UriKind.READ_ONLY_POOLED if pooled else UriKind.READ_ONLY
     else:
         kind = UriKind.DIRECT if direct else UriKind.POOLED
-    one_of("format", form, tuple(FORMATS))
+    require_one_of("format", form, tuple(FORMATS))
     context, _ = read_context(ctx.obj, credentials_exist=show_password)
     inventory, credentials = context.inventory, context.credentials
-    one_of("database", database, inventory.database_names)
+    require_one_of("database", database, inventory.database_names)
     users = {credentials.app_user: "app", credentials.superuser: "superuser"}
-    one_of("role", role, (*users, *inventory.login_roles))
-    endpoint = Endpoint.of(
+    require_one_of("role", role, (*users, *inventory.login_roles))
+    endpoint = Endpoint.from_inventory(
         inventory,
         credentials,
         kind,
@@ -81,12 +81,12 @@ def uri(
         text = json.dumps({"kind": kind.value, "uri": text, "format": form})
     if show_password and context.former:
         typer.echo("a password rotation is unfinished: this is the new password", err=True)
-    if alone := FORMATS[form].alone(endpoint):
+    if alone := FORMATS[form].single_address_warning(endpoint):
         typer.echo(f"note: {alone}", err=True)
-    echo_exactly(text)
+    print_unmasked(text)
 
 
-def one_of(what: str, name: str | None, names: tuple[str, ...]) -> None:
+def require_one_of(what: str, name: str | None, names: tuple[str, ...]) -> None:
     """Raise `UsageError` if `name` is given and is not one of `names`."""
     import difflib
 

@@ -37,40 +37,49 @@ def validate(
 
     Creates a test table and drops it afterwards. Exit code 0: all passed; 1: a test failed.
     """
-    raise typer.Exit(run(ctx.obj, report))
+    raise typer.Exit(run_acceptance_tests(ctx.obj, report))
 
 
-def run(options: Options, directory: Path | None) -> int:
+def run_acceptance_tests(options: Options, directory: Path | None) -> int:
     """Run the tests, print the results, write the report and return the exit code. Raises `InputError`."""
-    from kbpg.cli.session_setup import warns
-    from kbpg.drills.measurements import recall
+    from kbpg.cli.session_setup import warning_printer
+    from kbpg.drills.measurements import load_measurements_by_fault
     from kbpg.health.acceptance.run import validate
-    from kbpg.report.acceptance import build
-    from kbpg.report.files import prepare, write
-    from kbpg.session import JUDGE, Talk, open_session
+    from kbpg.report.acceptance import build_report
+    from kbpg.report.files import prepare_report_directory, write_report_files
+    from kbpg.session import READ_FOR_DIAGNOSIS, UserInteraction, open_session
 
     if directory is not None:
-        prepare(directory)
-    with Console.of(options) as console:
-        console.busy("connecting to the hosts")
+        prepare_report_directory(directory)
+    with Console.from_options(options) as console:
+        console.show_spinner("connecting to the hosts")
         with (
-            open_session(options, "validate", JUDGE, Talk(console.asking, warns(console))) as session,
-            _connected_when_interrupted(),
+            open_session(
+                options,
+                "validate",
+                READ_FOR_DIAGNOSIS,
+                UserInteraction(console.prompter, warning_printer(console)),
+            ) as session,
+            _keep_connections_on_interrupt(),
         ):
-            found = validate(session.context, session.found, session.hosts, session.unreachable, console.busy)
+            found = validate(
+                session.context, session.found, session.hosts, session.unreachable, console.show_spinner
+            )
         subject = found.subject
-        drills = recall(options.state, subject.context.inventory, subject.snapshot.system_identifier)
-        document = build(found, drills)
-        written = write(directory, document) if directory is not None else []
+        drills = load_measurements_by_fault(
+            options.state_directory, subject.context.inventory, subject.snapshot.system_identifier
+        )
+        document = build_report(found, drills)
+        written = write_report_files(directory, document) if directory is not None else []
         if options.json:
-            console.data(document)
+            console.print_json(document)
         else:
-            console.result(shown(document, written))
+            console.print_result(format_results(document, written))
     return int(found.exit_code)
 
 
 @contextlib.contextmanager
-def _connected_when_interrupted() -> Iterator[None]:
+def _keep_connections_on_interrupt() -> Iterator[None]:
     """Let Ctrl-C stop the checks but keep the connections open, which are needed to drop the test table."""
     import signal
     import threading
@@ -85,9 +94,9 @@ def _connected_when_interrupted() -> Iterator[None]:
         signal.signal(signal.SIGINT, before)
 
 
-def shown(document: Document, written: list[Path]) -> list[Line]:
+def format_results(document: Document, written: list[Path]) -> list[Line]:
     """Return the checks by group, the evidence for those that failed, and a summary."""
-    from kbpg.report.acceptance import verdict
+    from kbpg.report.acceptance import summarize_results
 
     style = Style.GOOD if document["passed"] else Style.BAD
     leader = document["topology"]["leader"]
@@ -97,19 +106,19 @@ def shown(document: Document, written: list[Path]) -> list[Line]:
     width = max(len(check["title"]) for check in document["checks"])
     for group, checks in groupby(document["checks"], lambda check: check["group"]):
         lines += [Line(), Line(group, Style.TITLE)]
-        lines += [line for check in checks for line in _check(check, width)]
-    lines += [Line(), Line(f"{verdict(document)} in {document['seconds']:.1f} s", style)]
+        lines += [line for check in checks for line in _format_check_result(check, width)]
+    lines += [Line(), Line(f"{summarize_results(document)} in {document['seconds']:.1f} s", style)]
     lines += [Line(f"wrote {path}", Style.QUIET) for path in written]
     if not document["passed"]:
         lines.append(Line("hint: kbpg diagnose shows the cause and the fix", Style.HINT))
     return lines
 
 
-def _check(check: Document, width: int) -> list[Line]:
-    from kbpg.report.acceptance import MARKS, seconds
+def _format_check_result(check: Document, width: int) -> list[Line]:
+    from kbpg.report.acceptance import OUTCOME_SYMBOLS, seconds
 
     styles = {"passed": Style.PLAIN, "failed": Style.BAD, "skipped": Style.QUIET}
-    head = f"  {MARKS[check['outcome']]} {check['title']:<{width}}"
+    head = f"  {OUTCOME_SYMBOLS[check['outcome']]} {check['title']:<{width}}"
     text = f"{head}  {seconds(check['seconds']):>7}  {check['summary']}"
     evidence = check["evidence"] if check["outcome"] == "failed" else ()
     return [Line(text, styles[check["outcome"]]), *(Line(f"      {line}") for line in evidence)]

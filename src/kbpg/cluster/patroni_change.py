@@ -10,41 +10,41 @@ from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from kbpg.cluster.raft_members import look
+from kbpg.cluster.raft_members import read_raft_status
 from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown
-from kbpg.engine.model import INTERVAL, Site
+from kbpg.engine.model import POLL_INTERVAL, Site
 from kbpg.errors import ConnectionLost, HostError, LockLost, NotConverged
 from kbpg.hosts import rest
 from kbpg.hosts.host import Reader
 from kbpg.hosts.rest import Response
 from kbpg.local import poll
 from kbpg.secret import Secret
-from kbpg.services.layout import layout
+from kbpg.services.layout import host_paths
 from kbpg.services.patroni import REST_USER
 from kbpg.services.running_config import PatroniInUseFact
-from kbpg.services.tls_change import in_clear
+from kbpg.services.tls_change import is_plaintext_allowed
 
 if TYPE_CHECKING:
     from kbpg.services.raft import Consensus
 
 
 UNAUTHORIZED = 401
-UNCERTAIN = (409, 503)
+UNCERTAIN_STATUSES = (409, 503)
 """Statuses that Patroni also returns when Raft did not confirm a change in time. The change stays in the Raft log and
 is applied once there is a quorum (`KVStoreTTL.retry` and `set`, patroni/dcs/raft.py)."""
-CERTAIN = re.compile(
+DEFINITE_REJECTION = re.compile(
     "already in progress|already scheduled|not satisfied|(switch|fail)over failed|can not reinitialize", re.I
 )
 """Texts of a 503 response which mean that the request was definitely rejected (patroni/api.py and ha.py)."""
-NO_TLS = "check which process listens on that port; kbpg apply-all finishes an interrupted change of tls"
+NO_TLS_HINT = "check which process listens on that port; kbpg apply-all finishes an interrupted change of tls"
 
 
 class PatroniRefused(HostError):
     """Patroni rejected the request with an HTTP error status."""
 
 
-class NotLetIn(PatroniRefused):
+class PatroniUnauthorized(PatroniRefused):
     """Patroni accepts none of the passwords that kbpg knows."""
 
 
@@ -52,7 +52,7 @@ class OutcomeUnknown(HostError):
     """The request was sent but not confirmed. Patroni may still carry it out."""
 
 
-def ask(
+def send_patroni_request(
     context: Context,
     host: Reader,
     method: str,
@@ -71,7 +71,7 @@ def ask(
     """
     port = context.inventory.ports.patroni
 
-    def asked(login: tuple[str, Secret]) -> Response:
+    def send_with_login(login: tuple[str, Secret]) -> Response:
         return rest.request(
             host,
             method,
@@ -79,25 +79,25 @@ def ask(
             path,
             body,
             login=login,
-            in_clear=partial(in_clear, context, host),
+            in_clear=partial(is_plaintext_allowed, context, host),
             timeout=timeout,
             anyway=anyway,
         )
 
     login = (REST_USER, context.credentials.rest_password)
     former = (REST_USER, context.former.rest_password) if context.former else login
-    answer = asked(login)
+    answer = send_with_login(login)
     if answer.status == UNAUTHORIZED and former != login:
-        answer = asked(former)
+        answer = send_with_login(former)
     if answer.status != UNAUTHORIZED:
         return answer
-    own = _own_login(context, host)
-    return answer if own is None or own in (login, former) else asked(own)
+    own = _read_rest_login(context, host)
+    return answer if own is None or own in (login, former) else send_with_login(own)
 
 
-def _own_login(context: Context, host: Reader) -> tuple[str, Secret] | None:
+def _read_rest_login(context: Context, host: Reader) -> tuple[str, Secret] | None:
     """Return the REST API credentials from the node's own configuration, or None if they cannot be read."""
-    fact = PatroniInUseFact(f"{layout(context).patroni}/secrets.yml")
+    fact = PatroniInUseFact(f"{host_paths(context).patroni_dir}/secrets.yml")
     try:
         found = fact.parse(host.read([fact])[fact.key])
     except NotKnown:
@@ -105,7 +105,7 @@ def _own_login(context: Context, host: Reader) -> tuple[str, Secret] | None:
     return found.rest if found else None
 
 
-def change_by_rest(
+def request_patroni_change(
     context: Context,
     host: Reader,
     method: str,
@@ -122,32 +122,32 @@ def change_by_rest(
     """
     asked = f"{method} {path}"
     try:
-        answer = ask(context, host, method, path, body, timeout, anyway=anyway)
-    except (rest.NoTls, ssl.SSLCertVerificationError, ConnectionRefusedError) as error:
-        hint = NO_TLS if isinstance(error, rest.NoTls) else None
+        answer = send_patroni_request(context, host, method, path, body, timeout, anyway=anyway)
+    except (rest.TlsRequired, ssl.SSLCertVerificationError, ConnectionRefusedError) as error:
+        hint = NO_TLS_HINT if isinstance(error, rest.TlsRequired) else None
         raise HostError(host.name, f"could not send {asked} to Patroni: {error}", hint=hint) from error
     except (OSError, http.client.HTTPException) as error:
         why = f"Patroni did not respond to {asked}: {error}; the request may still take effect"
         raise OutcomeUnknown(host.name, why) from error
     if answer.status < 300:
         return
-    said = words_of(answer)
-    if answer.status in UNCERTAIN and not CERTAIN.search(said):
+    said = response_message(answer)
+    if answer.status in UNCERTAIN_STATUSES and not DEFINITE_REJECTION.search(said):
         why = said or "Raft did not confirm it in time"
         raise OutcomeUnknown(
             host.name, f"Patroni has not completed {asked}, which may take effect later: {why}"
         )
-    kind = NotLetIn if answer.status == UNAUTHORIZED else PatroniRefused
+    kind = PatroniUnauthorized if answer.status == UNAUTHORIZED else PatroniRefused
     raise kind(host.name, f"Patroni rejected {asked} with HTTP {answer.status}{said and f': {said}'}")
 
 
-def words_of(answer: Response) -> str:
+def response_message(answer: Response) -> str:
     """Return the message in a response; "" for an HTML page, which only repeats the status (`send_error`)."""
     text = str(answer.body or "").strip()
     return "" if text.startswith("<") else text
 
 
-def wake(context: Context, host: Reader) -> None:
+def wake_patroni(context: Context, host: Reader) -> None:
     """Make Patroni on `host` run its HA cycle now. Raises `HostError`.
 
     With Raft nothing wakes a replica when another node takes the leader lock (`Raft._on_set`, patroni/dcs/raft.py,
@@ -155,7 +155,7 @@ def wake(context: Context, host: Reader) -> None:
     it. A PATCH that removes a nonexistent key wakes it (`do_PATCH_config`, patroni/api.py). As that changes nothing
     and clients may be waiting, it is sent even if kbpg has lost its lock.
     """
-    change_by_rest(context, host, "PATCH", "/config", {"kbpg_wakes_patroni": None}, 5.0, anyway=True)
+    request_patroni_change(context, host, "PATCH", "/config", {"kbpg_wakes_patroni": None}, 5.0, anyway=True)
 
 
 # --- Dynamic configuration ---
@@ -164,16 +164,16 @@ def wake(context: Context, host: Reader) -> None:
 # reported a failure.
 
 
-SETTLING = 40.0
+UNKNOWN_OUTCOME_TIMEOUT = 40.0
 """Seconds to wait for an unknown outcome to resolve. An isolated Raft leader steps down after 30 s
 (leaderFallbackTimeout, pysyncobj/config.py), and an election takes under 2 s."""
-ELECTION = 6.0
+ELECTION_TIMEOUT = 6.0
 """Seconds without a quorum before it counts as lost: an election takes under 2 s."""
-ANSWER = 20.0
+RESPONSE_MARGIN = 20.0
 """Seconds allowed for Patroni's response on top of `retry_timeout`, which it may spend waiting for Raft."""
 
 
-def configure(
+def patch_dynamic_config(
     site: Site, host: str, body: Mapping[str, Any], *, insist: bool = True, patience: float | None = None
 ) -> None:
     """PATCH the dynamic configuration through `host`, or through another node if `host` has no quorum.
@@ -184,12 +184,12 @@ def configure(
     """
     seen = require_quorum(site, patience)
     unknown: HostError | None = None
-    ends = time.monotonic() + SETTLING
+    ends = time.monotonic() + UNKNOWN_OUTCOME_TIMEOUT
     while True:
-        names = seen.with_quorum if seen.answering else [host]
+        names = seen.hosts_with_quorum_and_leader if seen.responding_members else [host]
         if names:
             try:
-                _patch(site, host if host in names else names[0], body)
+                _send_config_patch(site, host if host in names else names[0], body)
             except (PatroniRefused, LockLost):
                 raise
             except HostError as error:
@@ -202,14 +202,14 @@ def configure(
             unknown.detail = (*unknown.detail, "Raft will apply the change once it has a quorum again")
             unknown.hint = unknown.hint or "kbpg raft status"
             raise unknown
-        time.sleep(INTERVAL)
-        seen = look(site)
+        time.sleep(POLL_INTERVAL)
+        seen = read_raft_status(site)
 
 
-def _patch(site: Site, host: str, body: Mapping[str, Any]) -> None:
-    seconds = site.context.inventory.timers.retry_timeout + ANSWER
+def _send_config_patch(site: Site, host: str, body: Mapping[str, Any]) -> None:
+    seconds = site.context.inventory.timers.retry_timeout + RESPONSE_MARGIN
     try:
-        change_by_rest(site.context, site.hosts[host], "PATCH", "/config", dict(body), seconds)
+        request_patroni_change(site.context, site.hosts[host], "PATCH", "/config", dict(body), seconds)
     except HostError as error:
         error.hint = error.hint or "kbpg raft status"
         raise
@@ -221,8 +221,10 @@ def require_quorum(site: Site, patience: float | None = None) -> Consensus:
     Raises `NotConverged` if those that respond have no quorum for `patience` seconds (`ELECTION_TIMEOUT`). If none
     responds, the decision is left to Patroni.
     """
-    for _ in poll(ELECTION if patience is None else patience, INTERVAL):
-        seen = look(site)
-        if seen.with_quorum or not seen.answering:
+    for _ in poll(ELECTION_TIMEOUT if patience is None else patience, POLL_INTERVAL):
+        seen = read_raft_status(site)
+        if seen.hosts_with_quorum_and_leader or not seen.responding_members:
             return seen
-    raise NotConverged("nothing was changed: Raft has no quorum", detail=seen.apart, hint="kbpg raft status")
+    raise NotConverged(
+        "nothing was changed: Raft has no quorum", detail=seen.connectivity_problems, hint="kbpg raft status"
+    )

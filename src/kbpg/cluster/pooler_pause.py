@@ -18,18 +18,23 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from kbpg.engine.context import Context
-from kbpg.engine.gather import site_of
+from kbpg.engine.gather import make_cluster_site
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, KbpgError, NotConverged
 from kbpg.hosts.controller import LocalHost
-from kbpg.hosts.host import Holding, Writer
-from kbpg.local import at_once
+from kbpg.hosts.host import BackgroundProcess, Writer
+from kbpg.local import parallel_map
 from kbpg.services import pgbouncer
-from kbpg.services.docker import PROXY_CONTAINERS, ContainersFact, runs, signalled
+from kbpg.services.docker import (
+    PROXY_CONTAINERS,
+    ContainersFact,
+    is_container_running,
+    signal_container_command,
+)
 from kbpg.services.files import FileFact
-from kbpg.services.layout import HAPROXY, PGBOUNCER, layout
+from kbpg.services.layout import HAPROXY, PGBOUNCER, host_paths
 from kbpg.services.sql_facts import RowsFact
-from kbpg.unfinished import Opening, Unfinished
+from kbpg.unfinished import OpeningSession, UnfinishedWork
 
 if TYPE_CHECKING:
     import psycopg
@@ -41,14 +46,14 @@ if TYPE_CHECKING:
 # PAUSE would wait for them, and so would all other clients.
 
 
-QUIET_DEADLINE = 30.0
+LONG_TRANSACTION_TIMEOUT = 30.0
 """Seconds to wait, before pausing, until no long transaction is open."""
 INTERVAL = 0.5
 """Seconds between polls."""
 
 # A transaction is long after one second; shorter ones do not prolong the pause noticeably. For clients of a proxy
 # the address is the proxy's. The statement text is never selected, because it may contain data.
-_QUERY = (
+_LONG_TRANSACTIONS_QUERY = (
     "select pid, usename, datname, state, extract(epoch from clock_timestamp() - xact_start)::int,"
     " host(client_addr) from pg_stat_activity where backend_type = 'client backend' and pid <> pg_backend_pid()"
     " and xact_start < clock_timestamp() - interval '1 s' and usename is not null order by xact_start"
@@ -56,7 +61,7 @@ _QUERY = (
 
 
 @dataclass(frozen=True)
-class Open:
+class OpenTransaction:
     """A transaction on the primary that came through `proxy` and has been open for `seconds`."""
 
     pid: int
@@ -66,37 +71,38 @@ class Open:
     seconds: int
     proxy: str
 
-    def text(self) -> str:
+    def describe(self) -> str:
         return (
             f"pid {self.pid}: {self.user} on {self.database} through {self.proxy}, {self.state}, "
             f"open for {self.seconds} s"
         )
 
 
-def long_open(site: Site, leader: str, proxies: Sequence[str]) -> list[Open]:
+def list_long_transactions(site: Site, leader: str, proxies: Sequence[str]) -> list[OpenTransaction]:
     """Return the long transactions on `leader` that came through these proxies, oldest first."""
-    fact = RowsFact(site.context.superuser(), "open transactions", _QUERY, live=True)
-    rows = site.look({leader: (fact,)}).known(fact, leader) or ()
+    fact = RowsFact(site.context.superuser_login(), "open transactions", _LONG_TRANSACTIONS_QUERY, live=True)
+    rows = site.refresh_facts({leader: (fact,)}).get_or_none(fact, leader) or ()
     names = {str(site.context.inventory.host(name).address): name for name in proxies}
     return [
-        Open(int(pid), str(user), str(database), str(state), int(seconds), names[str(address)])
+        OpenTransaction(int(pid), str(user), str(database), str(state), int(seconds), names[str(address)])
         for pid, user, database, state, seconds, address in rows
         if str(address) in names
     ]
 
 
-def await_quiet(site: Site, leader: str, proxies: Sequence[str]) -> None:
+def await_no_long_transactions(site: Site, leader: str, proxies: Sequence[str]) -> None:
     """Wait until no long transaction is open. Raises `NotConverged`, listing them, on timeout."""
-    ends, told = time.monotonic() + QUIET_DEADLINE, False
-    while found := long_open(site, leader, proxies):
+    ends, told = time.monotonic() + LONG_TRANSACTION_TIMEOUT, False
+    while found := list_long_transactions(site, leader, proxies):
         if time.monotonic() > ends:
             raise NotConverged(
-                f"timed out after {QUIET_DEADLINE:g} s waiting for transactions on {leader}; nothing was changed",
-                detail=[each.text() for each in found],
+                f"timed out after {LONG_TRANSACTION_TIMEOUT:g} s waiting for transactions on {leader}; "
+                "nothing was changed",
+                detail=[each.describe() for each in found],
                 hint=f"wait for them to finish, or terminate one: select pg_terminate_backend({found[0].pid})",
             )
         if not told:
-            site.say(f"waiting for {len(found)} open transactions, such as {found[0].text()}")
+            site.say(f"waiting for {len(found)} open transactions, such as {found[0].describe()}")
             told = True
         time.sleep(INTERVAL)
 
@@ -108,15 +114,15 @@ def await_quiet(site: Site, leader: str, proxies: Sequence[str]) -> None:
 # state file, which stays if the guard had to act, for the next command to report. See docs/adr/0010-pause-guard.md.
 
 
-BEAT = 0.5
+HEARTBEAT_INTERVAL = 0.5
 """Seconds between heartbeats."""
-SILENCE = 3
+HEARTBEAT_TIMEOUT = 3
 """Seconds without a heartbeat before the guard acts: a network cut is silent; a busy controller may miss a few."""
-LONGEST = 20
+MAX_PAUSE_SECONDS = 20
 """Maximum duration of a pause in seconds, even while kbpg is alive; measured: 2 s."""
-ARM_TIMEOUT = 10.0
+GUARD_START_TIMEOUT = 10.0
 """Seconds for the guard to start."""
-PERSISTENCE = 60
+RESUME_RETRY_SECONDS = 60
 """Seconds for which the guard retries RESUME, once a second: long enough for the Docker daemon to restart."""
 DOCKER_TIMEOUT = 5
 """Seconds for one Docker command, which may hang; measured: 0.1 s."""
@@ -127,7 +133,7 @@ FAILED = "kbpg-guard:failed"
 # dd reads one byte at a time; head and read may consume more than requested. During a switchover the guard waits
 # until HAProxy routes to the new primary: clients resumed earlier would reach the old one while it shuts down. A
 # stopped container counts as resumed. `LeftoverPause` searches the state file for "the guard " and "the guard let ".
-_SCRIPT = r"""
+_GUARD_SCRIPT = r"""
 trap '' HUP PIPE
 umask 077
 note=$1 bound=$2 silence=$3 pooler=$4 proxy=$5 leaving=$6 persistence=$8 patience=$9
@@ -184,53 +190,53 @@ echo kbpg-guard:resumed
 class PauseGuard:
     """A handle on the guard script that runs on one proxy."""
 
-    def __init__(self, holding: Holding) -> None:
+    def __init__(self, holding: BackgroundProcess) -> None:
         self._holding = holding
 
     @property
-    def alive(self) -> bool:
+    def is_running(self) -> bool:
         """Return whether the guard is still running, as far as the controller knows."""
         return self._holding.alive
 
-    def beat(self) -> None:
+    def send_heartbeat(self) -> None:
         self._holding.send(b".")
 
-    def under_way(self) -> bool:
+    def announce_switchover(self) -> bool:
         """Tell the guard that the switchover is being requested. Return whether it is still running."""
         return self._holding.send(b"h")
 
-    def resume(self) -> str:
+    def resume_pgbouncer(self) -> str:
         """Have the guard resume PgBouncer and remove its state file. Return RESUMED, FAILED, or "" if unknown."""
         self._holding.send(b"r")
-        said = self._holding.release(PERSISTENCE + 3 * DOCKER_TIMEOUT)
+        said = self._holding.release(RESUME_RETRY_SECONDS + 3 * DOCKER_TIMEOUT)
         return next((word for word in (RESUMED, FAILED) if word in said), "")
 
-    def dismiss(self) -> None:
+    def stop_guard(self) -> None:
         """Stop the guard and remove its state file, once the pause is over."""
         self._holding.send(b"d")
         self._holding.release()
 
 
-def note_path(context: Context) -> str:
-    return f"{layout(context).own}/pause"
+def pause_state_file_path(context: Context) -> str:
+    return f"{host_paths(context).state_dir}/pause"
 
 
-def bound(context: Context) -> int:
+def pause_time_limit(context: Context) -> int:
     """Return the time limit of a pause: `MAX_PAUSE_SECONDS`, or less if query_wait_timeout would expire first."""
     patience = context.inventory.pgbouncer.query_wait_timeout
-    return max(2, min(LONGEST, int(patience * 2 / 3))) if patience else LONGEST
+    return max(2, min(MAX_PAUSE_SECONDS, int(patience * 2 / 3))) if patience else MAX_PAUSE_SECONDS
 
 
-def arm(context: Context, host: Writer, doing: str, leaving: str = "") -> PauseGuard:
+def start_pause_guard(context: Context, host: Writer, doing: str, leaving: str = "") -> PauseGuard:
     """Start a guard on the proxy `host`, before PAUSE. Raises `HostError`.
 
     `doing` is logged in the state file. `leaving` is the primary to be demoted, or "" if it stays the primary.
     """
-    seconds = (str(PERSISTENCE), str(DOCKER_TIMEOUT))
+    seconds = (str(RESUME_RETRY_SECONDS), str(DOCKER_TIMEOUT))
     words = (
-        note_path(context),
-        str(bound(context)),
-        str(SILENCE),
+        pause_state_file_path(context),
+        str(pause_time_limit(context)),
+        str(HEARTBEAT_TIMEOUT),
         PGBOUNCER,
         HAPROXY,
         leaving,
@@ -238,24 +244,26 @@ def arm(context: Context, host: Writer, doing: str, leaving: str = "") -> PauseG
         *seconds,
     )
     # With setsid the guard outlives the SSH session and any signal sent to its processes
-    argv = ["setsid", "--wait", "sh", "-c", _SCRIPT, "kbpg-guard", *words]
+    argv = ["setsid", "--wait", "sh", "-c", _GUARD_SCRIPT, "kbpg-guard", *words]
     return PauseGuard(
-        host.hold(argv, shown="run the pause guard", marker=MARKER, timeout=ARM_TIMEOUT, guarded=True)
+        host.start_background(
+            argv, shown="run the pause guard", marker=MARKER, timeout=GUARD_START_TIMEOUT, guarded=True
+        )
     )
 
 
 @dataclass(frozen=True)
-class Left:
+class LeftoverPause:
     """The timestamped lines of the state file on a proxy whose pause kbpg did not end itself."""
 
     lines: tuple[str, ...]
 
     @property
-    def ended(self) -> bool:
+    def was_resumed(self) -> bool:
         """Return whether the guard resumed PgBouncer."""
         return any("the guard let " in line for line in self.lines)
 
-    def lasts(self, now: float) -> bool:
+    def may_still_be_active(self, now: float) -> bool:
         """Return whether the pause and its guard may still be active at `now` (Unix time)."""
         if any("the guard " in line for line in self.lines):
             return False
@@ -263,28 +271,28 @@ class Left:
             began = datetime.fromisoformat(self.lines[0].split()[0])
         except ValueError:
             return False
-        return now - began.timestamp() < LONGEST + ARM_TIMEOUT
+        return now - began.timestamp() < MAX_PAUSE_SECONDS + GUARD_START_TIMEOUT
 
 
-def note_fact(context: Context) -> FileFact:
-    return FileFact(note_path(context))
+def pause_state_file_fact(context: Context) -> FileFact:
+    return FileFact(pause_state_file_path(context))
 
 
-def read_note(text: str | None) -> Left | None:
+def parse_pause_state_file(text: str | None) -> LeftoverPause | None:
     lines = tuple(line for line in (text or "").splitlines() if line.strip())
-    return Left(lines) if lines else None
+    return LeftoverPause(lines) if lines else None
 
 
-def left_behind(notes: Mapping[str, str | None]) -> dict[str, Left]:
+def parse_leftover_pauses(notes: Mapping[str, str | None]) -> dict[str, LeftoverPause]:
     """Return the leftover pauses by host, given the contents of the state files."""
-    found = {name: read_note(text) for name, text in notes.items()}
+    found = {name: parse_pause_state_file(text) for name, text in notes.items()}
     return {name: left for name, left in found.items() if left}
 
 
 # --- PAUSE and RESUME on all proxies ---
 
 
-TRANSACTION_DEADLINE = 2.5
+TRANSACTION_TIMEOUT = 2.5
 """Seconds for transactions in flight to finish; all other clients wait for them."""
 RESUME_TIMEOUT = 3.0
 """Seconds for RESUME, before the guard is told to do it."""
@@ -292,15 +300,15 @@ RESUME_TIMEOUT = 3.0
 Result = TypeVar("Result")
 
 
-def serving(site: Site, without: Iterable[str] = ()) -> list[str]:
+def proxies_with_running_pgbouncer(site: Site, without: Iterable[str] = ()) -> list[str]:
     """Return the connected proxies whose PgBouncer is running, except those in `without`."""
     fact: ContainersFact = PROXY_CONTAINERS
     names = [name for name in site.context.proxy_names if name in site.hosts and name not in set(without)]
-    facts = site.look(dict.fromkeys(names, (fact,)))
-    return [name for name in names if runs(facts.known(fact, name), PGBOUNCER)]
+    facts = site.refresh_facts(dict.fromkeys(names, (fact,)))
+    return [name for name in names if is_container_running(facts.get_or_none(fact, name), PGBOUNCER)]
 
 
-class Clients:
+class PgBouncerControl:
     """Pauses and resumes one PgBouncer. `problem` explains why its clients may wait longer than necessary."""
 
     def __init__(self, context: Context, host: Writer) -> None:
@@ -312,30 +320,32 @@ class Clients:
         self._paused: Future[None] | None = None
         self.over = False
 
-    def get_ready(self, doing: str, leaving: str) -> None:
+    def prepare_pause(self, doing: str, leaving: str) -> None:
         """Start the guard and open two console connections, for PAUSE and for RESUME. Raises `HostError`."""
         import psycopg
 
         from kbpg.hosts import sql
 
-        self._guard = arm(self._context, self._host, doing, leaving)
-        seconds = bound(self._context) + 2 * RESUME_TIMEOUT
-        login = pgbouncer.console(self._context)
+        self._guard = start_pause_guard(self._context, self._host, doing, leaving)
+        seconds = pause_time_limit(self._context) + 2 * RESUME_TIMEOUT
+        login = pgbouncer.console_login(self._context)
 
-        def opened() -> psycopg.Connection[Any]:
+        def open_console() -> psycopg.Connection[Any]:
             return self._stack.enter_context(sql.connect(self._host, login, pooled=True, seconds=seconds))
 
         try:
-            self._for_pause, self._for_resume = opened(), opened()
+            self._for_pause, self._for_resume = open_console(), open_console()
         except (OSError, psycopg.Error) as error:
-            why = f"could not connect to the PgBouncer console: {sql.short(error)}"
+            why = f"could not connect to the PgBouncer console: {sql.short_error_message(error)}"
             raise HostError(self.name, why) from error
 
     def pause(self) -> None:
         """Send PAUSE without waiting; `wait_until_paused` waits for it."""
-        self._paused = _started(lambda: pgbouncer.give(self._host, self._for_pause, "PAUSE"))
+        self._paused = _run_in_background(
+            lambda: pgbouncer.execute_on_console(self._host, self._for_pause, "PAUSE")
+        )
 
-    def is_paused(self, ends: float) -> bool:
+    def wait_until_paused(self, ends: float) -> bool:
         """Return whether all transactions finished by `ends` (monotonic). Raises `HostError` if PAUSE failed.
 
         A pause that someone else started is left in place.
@@ -354,20 +364,20 @@ class Clients:
                 self._paused = None
             raise HostError(
                 self.name,
-                f"could not pause PgBouncer: {sql.short(error)}",
+                f"could not pause PgBouncer: {sql.short_error_message(error)}",
                 hint="kbpg diagnose shows whether it is already paused; --repair resumes it",
             ) from error
         return True
 
-    def beat(self) -> None:
+    def send_heartbeat(self) -> None:
         if self._guard and not self.over:
-            self._guard.beat()
+            self._guard.send_heartbeat()
 
-    def under_way(self) -> bool:
+    def announce_switchover(self) -> bool:
         """Tell the guard that the switchover is being requested. Return whether it is still running."""
-        return bool(self._guard and self._guard.under_way())
+        return bool(self._guard and self._guard.announce_switchover())
 
-    def go_on(self) -> None:
+    def resume_clients(self) -> None:
         """Resume PgBouncer once, through the console or else the guard. Never raises.
 
         Blocks until that succeeded or the guard gave up, also for a concurrent second caller.
@@ -377,35 +387,35 @@ class Clients:
                 return
             self.over = True
             guard = self._guard
-            if guard and self._paused is not None and not self._resumed():
-                self.problem = self._by_guard(guard)
+            if guard and self._paused is not None and not self._resume_through_console():
+                self.problem = self._resume_through_guard(guard)
             elif guard:
-                guard.dismiss()
+                guard.stop_guard()
 
-    def _by_guard(self, guard: PauseGuard) -> str:
+    def _resume_through_guard(self, guard: PauseGuard) -> str:
         """Have the guard resume PgBouncer. Return the problem if that failed or the outcome is unknown."""
-        ended = guard.resume()
+        ended = guard.resume_pgbouncer()
         if ended == FAILED:
             return (
                 "clients are still paused: could not resume PgBouncer by console or signal within "
-                f"{PERSISTENCE} s; once Docker responds there, run kbpg step 04 --limit {self.name}"
+                f"{RESUME_RETRY_SECONDS} s; once Docker responds there, run kbpg step 04 --limit {self.name}"
             )
         if ended != RESUMED:
             return (
                 "became unreachable; a guard script on the host resumes PgBouncer at most "
-                f"{bound(self._context)} s after the pause began"
+                f"{pause_time_limit(self._context)} s after the pause began"
             )
         return ""
 
-    def _resumed(self) -> bool:
+    def _resume_through_console(self) -> bool:
         """Return whether RESUME succeeded, or PgBouncer was no longer paused."""
         import psycopg
 
         from kbpg.hosts import sql
 
         try:
-            with sql.cut_after(self._for_resume, RESUME_TIMEOUT):
-                pgbouncer.give(self._host, self._for_resume, "RESUME")
+            with sql.disconnect_after(self._for_resume, RESUME_TIMEOUT):
+                pgbouncer.execute_on_console(self._host, self._for_resume, "RESUME")
         except (OSError, psycopg.Error) as error:
             return "not paused" in str(error)
         except KbpgError:  # the journal cannot be written; the guard makes sure that PgBouncer resumes
@@ -430,51 +440,51 @@ class PoolerPause:
         self, site: Site, names: Sequence[str], doing: str, leaving: str = "", *, lenient: bool = False
     ) -> None:
         self._site, self._doing, self._leaving, self._lenient = site, doing, leaving, lenient
-        self.each = {name: Clients(site.context, site.hosts[name]) for name in names}
+        self.each = {name: PgBouncerControl(site.context, site.hosts[name]) for name in names}
         self._left_out: dict[str, str] = {}
         self._ended = threading.Event()
         self.since = 0.0
 
     def __enter__(self) -> PoolerPause:
         try:
-            self._side_by_side(self._get_ready)
+            self._run_per_proxy_in_parallel(self._prepare_pause)
         except BaseException:
             self.__exit__()
             raise
-        threading.Thread(target=self._beat, name="beat", daemon=True).start()
+        threading.Thread(target=self._send_heartbeats, name="beat", daemon=True).start()
         return self
 
-    def _get_ready(self, clients: Clients) -> None:
+    def _prepare_pause(self, clients: PgBouncerControl) -> None:
         try:
-            clients.get_ready(self._doing, self._leaving)
+            clients.prepare_pause(self._doing, self._leaving)
         except HostError as error:
-            clients.go_on()
+            clients.resume_clients()
             clients.close()
             if not self._lenient:
                 raise
-            self._leave_out(clients, error)
+            self._skip_proxy(clients, error)
 
-    def _leave_out(self, clients: Clients, error: HostError) -> None:
+    def _skip_proxy(self, clients: PgBouncerControl, error: HostError) -> None:
         self._site.say(f"could not pause the clients of {clients.name}: {error.reason}")
         self.each.pop(clients.name)
 
-    def _is_paused(self, clients: Clients, ends: float) -> bool:
+    def _await_pause_or_skip(self, clients: PgBouncerControl, ends: float) -> bool:
         """Return whether this PgBouncer is paused by `ends`, or skipped. Raises `HostError` unless `lenient`."""
         try:
-            return clients.is_paused(ends)
+            return clients.wait_until_paused(ends)
         except HostError as error:
             if not self._lenient:
                 raise
-            clients.go_on()
+            clients.resume_clients()
             clients.close()
             self._left_out[clients.name] = clients.problem or f"{error.reason}; {error.hint}"
-            self._leave_out(clients, error)
+            self._skip_proxy(clients, error)
             return True
 
-    def _beat(self) -> None:
-        while not self._ended.wait(BEAT):
+    def _send_heartbeats(self) -> None:
+        while not self._ended.wait(HEARTBEAT_INTERVAL):
             for clients in list(self.each.values()):
-                clients.beat()
+                clients.send_heartbeat()
 
     def pause(self, *, cut: bool = False) -> bool:
         """Pause all PgBouncers once their transactions have finished, and return whether they are paused.
@@ -483,26 +493,28 @@ class PoolerPause:
         guard is gone, or if PAUSE is rejected and `lenient` is not set.
         """
         self.since = time.monotonic()
-        ends = self.since + TRANSACTION_DEADLINE
+        ends = self.since + TRANSACTION_TIMEOUT
         for clients in self.each.values():
             clients.pause()
-        quiet = all(self._side_by_side(lambda clients: self._is_paused(clients, ends)).values())
+        quiet = all(
+            self._run_per_proxy_in_parallel(lambda clients: self._await_pause_or_skip(clients, ends)).values()
+        )
         if not quiet and not cut:
-            self.go_on()
+            self.resume_clients()
             return False
-        lost = [name for name, clients in self.each.items() if not clients.under_way()]
+        lost = [name for name, clients in self.each.items() if not clients.announce_switchover()]
         if lost:
             raise HostError(lost[0], "lost contact with the PgBouncer pause guard; nothing was changed")
         return True
 
-    def go_on(self, name: str | None = None) -> None:
+    def resume_clients(self, name: str | None = None) -> None:
         """Resume one PgBouncer, or all of them. Never raises."""
         chosen = [clients for each, clients in self.each.items() if name in (None, each)]
         with suppress(Exception):
-            at_once(Clients.go_on, chosen)
+            parallel_map(PgBouncerControl.resume_clients, chosen)
 
     @property
-    def waiting(self) -> bool:
+    def has_paused_clients(self) -> bool:
         return any(not clients.over for clients in self.each.values())
 
     @property
@@ -512,21 +524,23 @@ class PoolerPause:
         return {**self._left_out, **found}
 
     def __exit__(self, *exc: object) -> None:
-        self.go_on()
+        self.resume_clients()
         self._ended.set()
         for clients in self.each.values():
             clients.close()
 
-    def _side_by_side(self, work: Callable[[Clients], Result]) -> dict[str, Result]:
+    def _run_per_proxy_in_parallel(self, work: Callable[[PgBouncerControl], Result]) -> dict[str, Result]:
         """Run `work` for each PgBouncer in parallel. Raises the first `KbpgError` after all have finished."""
-        running = {name: _started(partial(work, clients)) for name, clients in list(self.each.items())}
+        running = {
+            name: _run_in_background(partial(work, clients)) for name, clients in list(self.each.items())
+        }
         errors = [error for future in running.values() if (error := future.exception())]
         if errors:
             raise next((error for error in errors if isinstance(error, KbpgError)), errors[0])
         return {name: future.result() for name, future in running.items()}
 
 
-def _started(work: Callable[[], Any]) -> Future[Any]:
+def _run_in_background(work: Callable[[], Any]) -> Future[Any]:
     """Run `work` in a daemon thread, which does not delay the exit of the process."""
     future: Future[Any] = Future()
 
@@ -543,7 +557,7 @@ def _started(work: Callable[[], Any]) -> Future[Any]:
 # --- Pausing between long transactions ---
 
 
-ATTEMPTS = 3
+PAUSE_ATTEMPTS = 3
 """How many times PAUSE is tried, each time after waiting until no long transaction is open."""
 
 
@@ -560,7 +574,7 @@ class PauseOptions:
     without: Sequence[str] = ()
 
 
-LENIENT = PauseOptions(lenient=True)
+LENIENT_PAUSE = PauseOptions(lenient=True)
 """The options for a rollout, which may be what repairs a broken PgBouncer."""
 
 
@@ -573,16 +587,17 @@ def pause_clients(
     `on` is the current primary, and `stays` is whether it remains so. `doing` is logged in the state file on each
     proxy. Raises `NotConverged` if transactions do not finish, or `HostError`; no client is left paused then.
     """
-    proxies = serving(site, pause_options.without)
-    for _ in range(ATTEMPTS):
+    proxies = proxies_with_running_pgbouncer(site, pause_options.without)
+    for _ in range(PAUSE_ATTEMPTS):
         if not pause_options.cut:
-            await_quiet(site, on, proxies)
+            await_no_long_transactions(site, on, proxies)
         with PoolerPause(site, proxies, doing, "" if stays else on, lenient=pause_options.lenient) as clients:
             if clients.pause(cut=pause_options.cut):
                 yield clients
                 return
     raise NotConverged(
-        f"transactions did not finish within {TRANSACTION_DEADLINE:g} s in {ATTEMPTS} attempts to pause PgBouncer; "
+        f"transactions did not finish within {TRANSACTION_TIMEOUT:g} s in {PAUSE_ATTEMPTS} attempts to "
+        "pause PgBouncer; "
         "nothing was changed",
         hint="run the same command again; kbpg switchover --cut-transactions does not wait for them",
     )
@@ -594,46 +609,46 @@ NOT_RUNNING = ("is not running", "No such container")
 """Docker's errors for a command in a stopped container. A PgBouncer that starts again is not paused."""
 
 
-def forget(site: Site) -> dict[str, tuple[str, ...]]:
+def clear_leftover_pauses(site: Site) -> dict[str, tuple[str, ...]]:
     """End leftover pauses on the connected proxies, and return the lines to report, by proxy.
 
     The caller holds kbpg's lock, so no guard is still active. Raises `HostError`.
     """
-    fact = note_fact(site.context)
+    fact = pause_state_file_fact(site.context)
     names = [name for name in site.context.proxy_names if name in site.hosts]
-    facts = site.look(dict.fromkeys(names, (fact,)))
-    texts = {name: (found.text if (found := facts.known(fact, name)) else None) for name in names}
-    left = left_behind(texts)
-    why = {name: end(site, name, resume=not note.ended) for name, note in left.items()}
+    facts = site.refresh_facts(dict.fromkeys(names, (fact,)))
+    texts = {name: (found.text if (found := facts.get_or_none(fact, name)) else None) for name in names}
+    left = parse_leftover_pauses(texts)
+    why = {name: clear_leftover_pause(site, name, resume=not note.was_resumed) for name, note in left.items()}
     return {name: (*note.lines, *([why[name]] if why[name] else [])) for name, note in left.items()}
 
 
-def end(site: Site, name: str, *, resume: bool) -> str:
+def clear_leftover_pause(site: Site, name: str, *, resume: bool) -> str:
     """Remove the state file on a proxy; with `resume`, resume its PgBouncer first.
 
     Return "", or why it could not be resumed, in which case the file stays. Raises `HostError`.
     """
     host = site.hosts[name]
     if resume:
-        told = host.run(signalled(PGBOUNCER, "USR2"), check=False)
+        told = host.run(signal_container_command(PGBOUNCER, "USR2"), check=False)
         if not told.ok and not any(text in told.stderr for text in NOT_RUNNING):
             return f"could not resume PgBouncer: {told.stderr.strip() or f'exit status {told.status}'}"
-    host.run(["rm", "-f", note_path(site.context)])
+    host.run(["rm", "-f", pause_state_file_path(site.context)])
     return ""
 
 
-class LeftPaused(Unfinished):
+class InterruptedPause(UnfinishedWork):
     """Pauses left by a killed kbpg. They are recorded only on the proxies."""
 
-    def end(self, opening: Opening) -> None:
+    def finish(self, opening: OpeningSession) -> None:
         """End and report every leftover pause on the connected proxies. Raises `HostError`."""
-        site = site_of(opening.context, opening.hosts, LocalHost(opening.journal))
-        for name, lines in forget(site).items():
+        site = make_cluster_site(opening.context, opening.hosts, LocalHost(opening.journal))
+        for name, lines in clear_leftover_pauses(site).items():
             opening.say(f"{name}: an earlier kbpg command paused PgBouncer and did not resume it")
             for line in lines:
                 opening.say(f"  {line}")
 
 
-def unfinished(context: Context, options: Options) -> Unfinished:
+def unfinished(context: Context, options: Options) -> UnfinishedWork:
     """Return the handler for leftover pauses."""
-    return LeftPaused()
+    return InterruptedPause()

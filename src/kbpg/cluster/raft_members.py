@@ -7,19 +7,27 @@ import time
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Site
 from kbpg.errors import NotConverged, Refused
-from kbpg.services.raft import Consensus, consensus, member_fact, tell, why_not_remove
+from kbpg.services.raft import (
+    Consensus,
+    raft_cluster_state,
+    raft_status_fact,
+    removal_refusal_reason,
+    run_command_on_member,
+)
 
-DEADLINE = 20.0
+REMOVAL_TIMEOUT = 20.0
 """Seconds for all members to drop the removed one; measured: under 1 s."""
-ASK_RAFT_EVERY = 0.5
+POLL_INTERVAL = 0.5
 """Seconds between polls. The removal is requested again each time, because a member rejects it while another
 membership change, or the first entry of a new leader, is uncommitted (`__changeCluster`)."""
 
 
-def look(site: Site) -> Consensus:
+def read_raft_status(site: Site) -> Consensus:
     """Query the Raft member on every connected db host."""
     context = site.context
-    return consensus(site.look(dict.fromkeys(context.db_names, (member_fact(context),))), context)
+    return raft_cluster_state(
+        site.refresh_facts(dict.fromkeys(context.db_names, (raft_status_fact(context),))), context
+    )
 
 
 def remove_member(site: Site, address: str) -> Consensus:
@@ -27,40 +35,42 @@ def remove_member(site: Site, address: str) -> Consensus:
 
     Raises `Refused` if it must not be removed, and `NotConverged` if a member still lists it at the timeout.
     """
-    ends, seen, said = time.monotonic() + DEADLINE, look(site), "nothing"
-    if why := why_not_remove(seen, address):
+    ends, seen, said = time.monotonic() + REMOVAL_TIMEOUT, read_raft_status(site), "nothing"
+    if why := removal_refusal_reason(seen, address):
         raise Refused(
             f"cannot remove {address}: {why}", hint="kbpg raft status shows all members side by side"
         )
-    while address in _counted(seen):
+    while address in _hosts_listing_each_member(seen):
         if time.monotonic() > ends:
             raise NotConverged(
                 f"{address} is still listed as a Raft member by "
-                f"{', '.join(seen.ghosts.get(address, _counted(seen)[address]))}",
+                f"{', '.join(seen.members_not_in_inventory.get(address, _hosts_listing_each_member(seen)[address]))}",
                 detail=[f"last response to the removal request: {said}"],
             )
-        said = _ask(site, seen, address)
-        time.sleep(ASK_RAFT_EVERY)
-        seen = look(site)
+        said = _request_removal(site, seen, address)
+        time.sleep(POLL_INTERVAL)
+        seen = read_raft_status(site)
     return seen
 
 
-def _ask(site: Site, seen: Consensus, address: str) -> str:
+def _request_removal(site: Site, seen: Consensus, address: str) -> str:
     """Send the removal to a member with a quorum, preferably the Raft leader, and return its response."""
-    leaders = [name for name in seen.with_quorum if seen.answering[name].state == "leader"]
-    names = leaders or seen.with_quorum
+    leaders = [
+        name for name in seen.hosts_with_quorum_and_leader if seen.responding_members[name].state == "leader"
+    ]
+    names = leaders or seen.hosts_with_quorum_and_leader
     if not names:
         return "no member has a quorum"
     try:
-        return str(tell(site.context, site.hosts[names[0]], ["remove", address]))
+        return str(run_command_on_member(site.context, site.hosts[names[0]], ["remove", address]))
     except NotKnown as silence:
         return silence.reason
 
 
-def _counted(seen: Consensus) -> dict[str, list[str]]:
+def _hosts_listing_each_member(seen: Consensus) -> dict[str, list[str]]:
     """Return, for each member's address, the other hosts that list it as a partner."""
     found: dict[str, list[str]] = {}
-    for name, status in seen.answering.items():
+    for name, status in seen.responding_members.items():
         for partner in status.partners:
             found.setdefault(partner, []).append(name)
     return found

@@ -7,21 +7,27 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from kbpg.cluster.pooler_pause import LONGEST
+from kbpg.cluster.pooler_pause import MAX_PAUSE_SECONDS
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown, ShellFact
 from kbpg.engine.model import Site
 from kbpg.errors import Refused, UsageError
 from kbpg.hosts.host import Output
-from kbpg.services.data_directory import DataFact, Ownership, judge, record_path
+from kbpg.services.data_directory import DataFact, Ownership, check_data_ownership, ownership_record_path
 from kbpg.services.files import FileFact
-from kbpg.services.haproxy import STATES, server_states
-from kbpg.services.layout import layout
-from kbpg.services.patroni import NodeFact, failover_lag, hosts_by_member, leader_of, synchronous_mode
-from kbpg.services.raft import RaftStatus, holds_without, member_fact
+from kbpg.services.haproxy import SHOW_SERVERS_STATE, parse_server_state_column
+from kbpg.services.layout import host_paths
+from kbpg.services.patroni import (
+    NodeFact,
+    hosts_by_member,
+    max_lag_on_failover,
+    primary_from_facts,
+    synchronous_mode,
+)
+from kbpg.services.raft import RaftStatus, keeps_quorum_without, raft_status_fact
 from kbpg.services.sql_facts import RowsFact
 
-CLONE_RATE = 10 << 20
+MIN_CLONE_RATE = 10 << 20
 """Assumed minimum clone speed in bytes per second. A slower clone continues, but kbpg stops waiting for it."""
 
 
@@ -38,22 +44,22 @@ class ServersFact(ShellFact[frozenset[str]]):
 
     @property
     def script(self) -> str:
-        return STATES
+        return SHOW_SERVERS_STATE
 
     def parse(self, output: Output) -> frozenset[str]:
-        return frozenset(server_states(output, "srv_addr"))
+        return frozenset(parse_server_state_column(output, "srv_addr"))
 
 
 SERVERS = ServersFact()
 
 
-def why_unknown(context: Context, facts: Facts, host: str) -> str:
+def describe_missing_in_haproxy(context: Context, facts: Facts, host: str) -> str:
     """Return a message naming the responding proxies that lack the address of `host`, or ""."""
     address = str(context.inventory.host(host).address)
     blind = [
         name
         for name in context.proxy_names
-        if (servers := facts.known(SERVERS, name)) and address not in servers
+        if (servers := facts.get_or_none(SERVERS, name)) and address not in servers
     ]
     return f"HAProxy on {' and '.join(blind)} does not have its address yet (kbpg step 03)" if blind else ""
 
@@ -61,14 +67,14 @@ def why_unknown(context: Context, facts: Facts, host: str) -> str:
 # --- Switchover candidates ---
 
 
-START = 4.0
+REJOIN_SECONDS = 4.0
 """Seconds for a former primary to start streaming; measured: 2 to 3."""
-ROUNDS = 3
+CYCLES_UNTIL_SYNCHRONOUS = 3
 """Patroni HA cycles until a streaming replica becomes a synchronous standby; measured: 1 to 2."""
 
-SMALL = 1 << 20
+NEGLIGIBLE_BACKLOG = 1 << 20
 """Bytes of WAL whose replay time is negligible."""
-LOOK = 0.2
+REPLAY_SAMPLE_SECONDS = 0.2
 """Seconds over which the replay rate is measured if the backlog is larger than that."""
 
 _REPLICAS = (
@@ -83,16 +89,17 @@ select own.kind, own.event, own.left_over, pg_wal_lsn_diff(pg_last_wal_replay_ls
   from (select coalesce(wait_event_type, '') kind, coalesce(wait_event, '') event, pg_last_wal_replay_lsn() replayed,
                pg_wal_lsn_diff(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn())::bigint left_over
           from pg_stat_activity where backend_type = 'startup' offset 0) own,
-       lateral (select pg_sleep(case when own.left_over > {SMALL} then {LOOK} else 0 end) offset 0) watched
+       lateral (select pg_sleep(case when own.left_over > {NEGLIGIBLE_BACKLOG} then {REPLAY_SAMPLE_SECONDS} else 0 end)
+                offset 0) watched
 """  # noqa: S608 (constants of this module)
 """The wait event of a replica's startup process, its replay backlog in bytes, and the bytes replayed during
 `REPLAY_SAMPLE_SECONDS`."""
-HELD_BACK = {
+REPLAY_DELAY_REASONS = {
     "RecoveryPause": "WAL replay is paused",
     "RecoveryApplyDelay": "recovery_min_apply_delay delays its replay",
 }
 """Wait events of a startup process that is delayed on purpose (PostgreSQL's documentation, "Wait Events")."""
-SYNCHRONOUS = ("sync", "quorum")
+SYNCHRONOUS_STATES = ("sync", "quorum")
 """The sync_state values of a synchronous standby."""
 NOT_STREAMING = "it is not streaming from the primary"
 NOT_SYNCHRONOUS = "it is not a synchronous standby, so it may lack acknowledged commits"
@@ -112,68 +119,77 @@ class Candidate:
     why_not: str = ""
     passing: bool = False
 
-    def text(self) -> str:
+    def describe(self) -> str:
         lag = "lag unknown" if self.lag is None else f"lag {self.lag} bytes"
         shown = f"{self.state}, {self.sync or 'not synchronous'}, {lag}" if self.state else "no connection"
         return f"{self.name}: {shown}" + (f": {self.why_not}" if self.why_not else "")
 
 
-def leader(site: Site) -> str:
+def find_primary(site: Site) -> str:
     """Return the current primary. Raises `Refused` unless there is exactly one."""
     context = site.context
     node = NodeFact(context.inventory.ports.patroni)
-    facts = site.look(dict.fromkeys(_connected(site), (node,)))
+    facts = site.refresh_facts(dict.fromkeys(_connected_db_hosts(site), (node,)))
     try:
-        return leader_of(facts, node, context.db_names)
+        return primary_from_facts(facts, node, context.db_names)
     except NotKnown as reason:
         raise Refused(f"could not find the primary: {reason}", hint="kbpg diagnose") from None
 
 
-def candidates(site: Site, leaving: str) -> list[Candidate]:
+def list_switchover_candidates(site: Site, leaving: str) -> list[Candidate]:
     """Return the other db hosts as the primary `leaving` sees them now, best candidate first."""
-    node, fact = _facts(site.context)
-    replay = _replay(site.context)
+    node, fact = _node_and_replication_facts(site.context)
+    replay = _replay_progress_fact(site.context)
     wanted: dict[str, Sequence[Fact[object]]] = {
-        name: (node, fact if name == leaving else replay) for name in _connected(site)
+        name: (node, fact if name == leaving else replay) for name in _connected_db_hosts(site)
     }
     wanted |= {name: (SERVERS,) for name in site.context.proxy_names if name in site.hosts}
-    facts = site.look(wanted)
+    facts = site.refresh_facts(wanted)
     return sorted(
-        _seen(site, facts, leaving), key=lambda c: (bool(c.why_not), c.lag if c.lag is not None else 1 << 62)
+        _candidates_from_facts(site, facts, leaving),
+        key=lambda c: (bool(c.why_not), c.lag if c.lag is not None else 1 << 62),
     )
 
 
-def _facts(context: Context) -> tuple[NodeFact, RowsFact]:
-    fact = RowsFact(context.superuser(), "replicas", _REPLICAS, live=True)
+def _node_and_replication_facts(context: Context) -> tuple[NodeFact, RowsFact]:
+    fact = RowsFact(context.superuser_login(), "replicas", _REPLICAS, live=True)
     return NodeFact(context.inventory.ports.patroni), fact
 
 
-def _replay(context: Context) -> RowsFact:
-    return RowsFact(context.superuser(), "replay", _REPLAY, live=True)
+def _replay_progress_fact(context: Context) -> RowsFact:
+    return RowsFact(context.superuser_login(), "replay", _REPLAY, live=True)
 
 
-def _seen(site: Site, facts: Facts, leaving: str) -> list[Candidate]:
-    context, (node, fact) = site.context, _facts(site.context)
+def _candidates_from_facts(site: Site, facts: Facts, leaving: str) -> list[Candidate]:
+    context, (node, fact) = site.context, _node_and_replication_facts(site.context)
     hosts = hosts_by_member(facts, node, context.db_names)
-    rows = {hosts.get(str(row[0]), str(row[0])): row for row in facts.known(fact, leaving) or ()}
-    return [_candidate(context, facts, node, name, rows) for name in context.db_names if name != leaving]
+    rows = {hosts.get(str(row[0]), str(row[0])): row for row in facts.get_or_none(fact, leaving) or ()}
+    return [
+        _evaluate_candidate(context, facts, node, name, rows) for name in context.db_names if name != leaving
+    ]
 
 
-def _connected(site: Site) -> list[str]:
+def _connected_db_hosts(site: Site) -> list[str]:
     return [name for name in site.context.db_names if name in site.hosts]
 
 
-def _candidate(
+def _evaluate_candidate(
     context: Context, facts: Facts, node: NodeFact, name: str, rows: Mapping[str, Sequence[object]]
 ) -> Candidate:
-    answers = facts.known(node, name) is not None
+    answers = facts.get_or_none(node, name) is not None
     if name not in rows:
         return Candidate(name, "", "", None, NOT_STREAMING, passing=answers)
     _, state, sync, lag = rows[name]
     found = Candidate(name, str(state), str(sync), int(str(lag)) if lag is not None else None)
-    if lasting := why_unknown(context, facts, name) if answers else "its Patroni is not responding":
+    if (
+        lasting := describe_missing_in_haproxy(context, facts, name)
+        if answers
+        else "its Patroni is not responding"
+    ):
         return replace(found, why_not=lasting)
-    why_not = _why_not(context, found) or _why_late(facts.known(_replay(context), name))
+    why_not = _why_not_promotable(context, found) or _why_promotion_would_be_slow(
+        facts.get_or_none(_replay_progress_fact(context), name)
+    )
     # With a single named standby, the other replicas never become synchronous
     named = synchronous_mode(context.inventory) is True
     return replace(
@@ -181,19 +197,19 @@ def _candidate(
     )
 
 
-def _why_not(context: Context, found: Candidate) -> str:
+def _why_not_promotable(context: Context, found: Candidate) -> str:
     """Return why this replica should not be promoted now, or "".
 
     Either Patroni would reject it (`Ha.is_failover_possible`, patroni/ha.py), or clients would have to wait: with
     synchronous commit a lagging replica can be promoted, and the primary sends it the rest while shutting down. A
     switchover is postponed while that lag exceeds the limit for read traffic.
     """
-    limit, key = failover_lag(context.inventory), "timers.maximum_lag_on_failover"
+    limit, key = max_lag_on_failover(context.inventory), "timers.maximum_lag_on_failover"
     if limit is None:
         limit, key = context.inventory.haproxy.replica_max_lag, "haproxy.replica_max_lag"
     if found.state != "streaming":
         return NOT_STREAMING
-    if synchronous_mode(context.inventory) and found.sync not in SYNCHRONOUS:
+    if synchronous_mode(context.inventory) and found.sync not in SYNCHRONOUS_STATES:
         return NOT_SYNCHRONOUS
     if found.lag is None:
         return "its replication lag is unknown"
@@ -202,7 +218,7 @@ def _why_not(context: Context, found: Candidate) -> str:
     return ""
 
 
-def _why_late(rows: Sequence[Sequence[Any]] | None) -> str:
+def _why_promotion_would_be_slow(rows: Sequence[Sequence[Any]] | None) -> str:
     """Return why the promotion would be slow, or "": a replica first replays all WAL that it has received.
 
     `rows` is the result of `_REPLAY`, or None if the replica did not respond.
@@ -214,23 +230,22 @@ def _why_late(rows: Sequence[Sequence[Any]] | None) -> str:
         return ""
     if kind in ("Lock", "BufferPin") or event.startswith("RecoveryConflict"):
         return "a query on it is blocking WAL replay, for at most max_standby_streaming_delay"
-    if left <= SMALL or done * LONGEST >= left * LOOK:
+    if left <= NEGLIGIBLE_BACKLOG or done * MAX_PAUSE_SECONDS >= left * REPLAY_SAMPLE_SECONDS:
         return ""
-    return (
-        f"it still has {left} bytes of WAL to replay: {HELD_BACK.get(event, 'clients would wait too long')}"
-    )
+    reason = REPLAY_DELAY_REASONS.get(event, "clients would wait too long")
+    return f"it still has {left} bytes of WAL to replay: {reason}"
 
 
-def patience(context: Context) -> float:
+def candidate_timeout(context: Context) -> float:
     """Return how many seconds to wait for a replica that may soon be eligible. Clients are not paused meanwhile.
 
     A recently demoted primary must start, stream, and become synchronous a few HA cycles later. Under load the lag
     also fluctuates.
     """
-    return START + ROUNDS * context.inventory.timers.loop_wait
+    return REJOIN_SECONDS + CYCLES_UNTIL_SYNCHRONOUS * context.inventory.timers.loop_wait
 
 
-def choose(site: Site, leaving: str, to: str = "") -> Candidate:
+def choose_switchover_candidate(site: Site, leaving: str, to: str = "") -> Candidate:
     """Return the replica to promote: `to`, or the best one. Waits up to `candidate_timeout` for transient problems.
 
     Raises `UsageError` if `to` is not a db host or is already the primary, `Refused` with each replica's problem, and
@@ -241,23 +256,23 @@ def choose(site: Site, leaving: str, to: str = "") -> Candidate:
     if to == leaving:
         raise UsageError(f"{to} is already the primary")
     found, told = list[Candidate](), False
-    for _ in site.poll(patience(site.context), each=[leaving, to]):
-        found = [each for each in candidates(site, leaving) if to in ("", each.name)]
+    for _ in site.poll(candidate_timeout(site.context), each=[leaving, to]):
+        found = [each for each in list_switchover_candidates(site, leaving) if to in ("", each.name)]
         if found and not found[0].why_not:
             return found[0]
         passing = [each for each in found if each.passing]
         if not passing:
             break
         if not told:
-            site.say("waiting for " + "; ".join(each.text() for each in passing))
+            site.say("waiting for " + "; ".join(each.describe() for each in passing))
             told = True
     if to:
         raise Refused(f"{to} cannot take over from {leaving}: {found[0].why_not}", hint="kbpg status")
-    detail = [each.text() for each in found]
+    detail = [each.describe() for each in found]
     raise Refused(f"no replica can take over from {leaving}", detail=detail, hint="kbpg status")
 
 
-def await_fitness(site: Site, leaving: str) -> None:
+def await_replicas_eligible(site: Site, leaving: str) -> None:
     """Wait up to `candidate_timeout` until every streaming replica is eligible. Clients are not paused meanwhile.
 
     A former primary that has just rejoined streams for a few seconds before Patroni makes it synchronous. A
@@ -266,29 +281,31 @@ def await_fitness(site: Site, leaving: str) -> None:
 
     Raises `HostError` if the connection to `leaving` is lost, so that the switchover is not sent to another node.
     """
-    for _ in site.poll(patience(site.context), each=[leaving]):
-        if not any(each.passing and each.state == "streaming" for each in candidates(site, leaving)):
+    for _ in site.poll(candidate_timeout(site.context), each=[leaving]):
+        if not any(
+            each.passing and each.state == "streaming" for each in list_switchover_candidates(site, leaving)
+        ):
             return
 
 
-def any_will_do(site: Site, leaving: str) -> bool:
+def can_leave_choice_to_patroni(site: Site, leaving: str) -> bool:
     """Return whether, by the last known facts, the choice of candidate can be left to the replicas.
 
     Every other db host must be eligible, and Patroni must not be paused, because it then requires a named candidate
     (`do_POST_failover`, patroni/api.py).
     """
-    node, _ = _facts(site.context)
-    status = site.facts.known(node, leaving)
+    node, _ = _node_and_replication_facts(site.context)
+    status = site.facts.get_or_none(node, leaving)
     paused = status is not None and status.paused
-    return not paused and all(not each.why_not for each in _seen(site, site.facts, leaving))
+    return not paused and all(not each.why_not for each in _candidates_from_facts(site, site.facts, leaving))
 
 
 # --- Safety checks before data is removed or a node is stopped (pure functions) ---
 
 
-RESERVE = 256 << 20
+CLONE_WAL_RESERVE = 256 << 20
 """Bytes kept free for the WAL that is written during a clone."""
-MARGIN = 1.1
+CLONE_GROWTH_FACTOR = 1.1
 """The size of a clone relative to the primary's data, which grows while it is copied."""
 
 
@@ -317,17 +334,22 @@ class ReplicaState:
     free: int = 0
 
     @property
-    def leader(self) -> str:
+    def single_primary(self) -> str:
         """Return the primary, or "" unless there is exactly one."""
         return self.leaders[0] if len(self.leaders) == 1 else ""
 
 
-def why_not_replace(seen: ReplicaState) -> str | None:
+def why_not_replace_data(seen: ReplicaState) -> str | None:
     """Return why this replica's data must not be replaced by a clone of the primary, or None."""
-    return _leaderless(seen) or _is_leader(seen) or _strangers(seen) or _no_way(seen)
+    return (
+        _check_exactly_one_primary(seen)
+        or _check_clone_source(seen)
+        or _check_system_identifiers(seen)
+        or _check_primary_reachable(seen)
+    )
 
 
-def _leaderless(seen: ReplicaState) -> str | None:
+def _check_exactly_one_primary(seen: ReplicaState) -> str | None:
     if not seen.leaders:
         return f"there is no healthy primary, so the data on {seen.host} may be the best remaining copy"
     if len(seen.leaders) > 1:
@@ -335,22 +357,22 @@ def _leaderless(seen: ReplicaState) -> str | None:
     return None
 
 
-def _is_leader(seen: ReplicaState) -> str | None:
+def _check_clone_source(seen: ReplicaState) -> str | None:
     if seen.host in seen.leaders or seen.leads:
         return f"{seen.host} is the primary, whose data is never replaced"
     if not seen.writable:
-        return f"{seen.leader} claims to be the primary, but its PostgreSQL does not accept writes"
+        return f"{seen.single_primary} claims to be the primary, but its PostgreSQL does not accept writes"
     if not seen.quorum:
-        return f"the primary {seen.leader} has no Raft quorum and may be demoted at any time"
+        return f"the primary {seen.single_primary} has no Raft quorum and may be demoted at any time"
     return None
 
 
-def _strangers(seen: ReplicaState) -> str | None:
+def _check_system_identifiers(seen: ReplicaState) -> str | None:
     if not seen.leader_identifier:
-        return f"could not read the system identifier of {seen.leader}"
+        return f"could not read the system identifier of {seen.single_primary}"
     if not seen.recorded:
         return f"{seen.host} has no record of which cluster its data belongs to"
-    leads = f"the primary {seen.leader} has {seen.leader_identifier}"
+    leads = f"the primary {seen.single_primary} has {seen.leader_identifier}"
     if seen.recorded != seen.leader_identifier:
         return f"the ownership record on {seen.host} has system identifier {seen.recorded}, but {leads}"
     if seen.identifier and seen.identifier != seen.leader_identifier:
@@ -358,31 +380,31 @@ def _strangers(seen: ReplicaState) -> str | None:
     return seen.foreign
 
 
-def _no_way(seen: ReplicaState) -> str | None:
+def _check_primary_reachable(seen: ReplicaState) -> str | None:
     if not seen.reaches_leader:
-        return f"{seen.host} cannot connect to PostgreSQL on {seen.leader}, so cloning would fail"
+        return f"{seen.host} cannot connect to PostgreSQL on {seen.single_primary}, so cloning would fail"
     return None
 
 
-def needed(leader_size: int) -> int:
-    return int(leader_size * MARGIN) + RESERVE
+def disk_space_for_clone(leader_size: int) -> int:
+    return int(leader_size * CLONE_GROWTH_FACTOR) + CLONE_WAL_RESERVE
 
 
-def why_no_room(seen: ReplicaState, *, keep: bool) -> str | None:
+def check_disk_space_for_clone(seen: ReplicaState, *, keep: bool) -> str | None:
     """Return why a clone does not fit on the disk, or None. With `keep`, the existing data stays next to it."""
     room = seen.free + (0 if keep else seen.size)
     if not seen.leader_size:
-        return f"could not read the size of the data on {seen.leader}"
-    if room < needed(seen.leader_size):
+        return f"could not read the size of the data on {seen.single_primary}"
+    if room < disk_space_for_clone(seen.leader_size):
         beside = " in addition to the existing data" if keep else ""
         return (
-            f"a clone needs {needed(seen.leader_size) >> 20} MB on {seen.host}{beside}, "
+            f"a clone needs {disk_space_for_clone(seen.leader_size) >> 20} MB on {seen.host}{beside}, "
             f"but only {room >> 20} MB are free"
         )
     return None
 
 
-def why_not_away(
+def why_not_stop_patroni(
     host: str, address: str, leaders: tuple[str, ...], raft: Mapping[str, RaftStatus]
 ) -> str | None:
     """Return why Patroni on `host`, whose Raft address is `address`, must not be stopped now, or None.
@@ -395,7 +417,7 @@ def why_not_away(
     if not leaders:
         return "there is no primary, and Raft may need every remaining member"
     for name, status in raft.items():
-        if name in leaders and not holds_without(status, address):
+        if name in leaders and not keeps_quorum_without(status, address):
             return f"Raft would lose its quorum without {host}, according to {name}"
     if not any(name in raft for name in leaders):
         return f"Raft on {leaders[0]} is not responding"
@@ -405,7 +427,7 @@ def why_not_away(
 # --- Collecting the facts for the safety checks ---
 
 
-_SELF = "select pg_is_in_recovery(), (pg_control_system()).system_identifier::text"
+_RECOVERY_STATE_QUERY = "select pg_is_in_recovery(), (pg_control_system()).system_identifier::text"
 
 
 @dataclass(frozen=True)
@@ -436,57 +458,57 @@ class RoomFact(ShellFact[tuple[int, int]]):
         return int(words[0]) << 10, int(words[1]) << 10
 
 
-def in_recovery(context: Context) -> RowsFact:
+def recovery_state_fact(context: Context) -> RowsFact:
     """Return the query for whether a node is in recovery, and for its system identifier."""
-    return RowsFact(context.superuser(), "recovery state", _SELF, live=True)
+    return RowsFact(context.superuser_login(), "recovery state", _RECOVERY_STATE_QUERY, live=True)
 
 
-class ReplicaQuestions:
+class ReplicaInspector:
     """Collects the facts about one replica in a single pass."""
 
     def __init__(self, context: Context, host: str) -> None:
-        paths, ports = layout(context), context.inventory.ports
+        paths, ports = host_paths(context), context.inventory.ports
         self._context, self._host = context, host
         self.node = NodeFact(ports.patroni)
-        self.raft = member_fact(context)
-        self._data = DataFact(paths.data)
-        self._record = FileFact(record_path(context.inventory.cluster.base_dir))
-        self._room = RoomFact(paths.data, paths.pgdata)
-        self._self = in_recovery(context)
+        self.raft = raft_status_fact(context)
+        self._data = DataFact(paths.data_mount)
+        self._record = FileFact(ownership_record_path(context.inventory.cluster.base_dir))
+        self._room = RoomFact(paths.data_mount, paths.pgdata)
+        self._self = recovery_state_fact(context)
 
-    def look(self, site: Site) -> ReplicaState:
+    def read_state(self, site: Site) -> ReplicaState:
         names, host = self._context.db_names, self._host
         everywhere: tuple[Fact[object], ...] = (self.node, self.raft, self._self, self._room)
         wanted: dict[str, tuple[Fact[object], ...]] = dict.fromkeys(names, everywhere)
-        facts = site.look({**wanted, host: (*everywhere, self._data, self._record)})
-        nodes = {name: facts.known(self.node, name) for name in names}
-        leaders = tuple(name for name, node in nodes.items() if node and node.leads)
-        mine, room = facts.known(self._self, host), facts.known(self._room, host) or (0, 0)
+        facts = site.refresh_facts({**wanted, host: (*everywhere, self._data, self._record)})
+        nodes = {name: facts.get_or_none(self.node, name) for name in names}
+        leaders = tuple(name for name, node in nodes.items() if node and node.is_primary)
+        mine, room = facts.get_or_none(self._self, host), facts.get_or_none(self._room, host) or (0, 0)
         seen = ReplicaState(
             host, leaders, leads=bool(mine and mine[0][0] is False), size=room[0], free=room[1]
         )
-        return self._judged(facts, self._of_leader(site, seen))
+        return self._add_data_ownership(facts, self._add_primary_state(site, seen))
 
-    def _of_leader(self, site: Site, seen: ReplicaState) -> ReplicaState:
+    def _add_primary_state(self, site: Site, seen: ReplicaState) -> ReplicaState:
         """Add the state of the primary, if there is exactly one."""
-        facts, leader = site.facts, seen.leader
+        facts, leader = site.facts, seen.single_primary
         if not leader:
             return seen
-        its, raft = facts.known(self._self, leader), facts.known(self.raft, leader)
+        its, raft = facts.get_or_none(self._self, leader), facts.get_or_none(self.raft, leader)
         return replace(
             seen,
             writable=bool(its and its[0][0] is False),
             quorum=bool(raft and raft.has_quorum),
             leader_identifier=str(its[0][1]) if its else "",
-            reaches_leader=self._reaches(site, leader),
-            leader_size=(facts.known(self._room, leader) or (0, 0))[0],
+            reaches_leader=self._can_connect_to_primary(site, leader),
+            leader_size=(facts.get_or_none(self._room, leader) or (0, 0))[0],
         )
 
-    def _judged(self, facts: Facts, seen: ReplicaState) -> ReplicaState:
+    def _add_data_ownership(self, facts: Facts, seen: ReplicaState) -> ReplicaState:
         """Add which cluster owns the data. Without a readable identifier, only the host's record decides."""
         data, record = facts.get(self._data, self._host), facts.get(self._record, self._host)
-        owner, inventory = Ownership.of(record.text if record else None), self._context.inventory
-        foreign = judge(data, owner, inventory.cluster.name, inventory.versions.postgresql)
+        owner, inventory = Ownership.from_record(record.text if record else None), self._context.inventory
+        foreign = check_data_ownership(data, owner, inventory.cluster.name, inventory.versions.postgresql)
         return replace(
             seen,
             identifier=data.system_identifier,
@@ -494,15 +516,15 @@ class ReplicaQuestions:
             foreign=foreign if data.readable else None,
         )
 
-    def statuses(self, site: Site) -> dict[str, RaftStatus]:
+    def raft_statuses(self, site: Site) -> dict[str, RaftStatus]:
         """Return the status of the Raft members that responded to the last `read_state`."""
-        found = {name: site.facts.known(self.raft, name) for name in self._context.db_names}
+        found = {name: site.facts.get_or_none(self.raft, name) for name in self._context.db_names}
         return {name: status for name, status in found.items() if status}
 
-    def _reaches(self, site: Site, leader: str) -> bool:
+    def _can_connect_to_primary(self, site: Site, leader: str) -> bool:
         address = str(self._context.inventory.host(leader).address)
         try:
-            site.hosts[self._host].dial(self._context.inventory.ports.postgresql, address=address).close()
+            site.hosts[self._host].open_tcp(self._context.inventory.ports.postgresql, address=address).close()
         except (ConnectionError, TimeoutError):
             return False
         return True

@@ -13,17 +13,17 @@ TIMEOUT = 60.0
 _CLIENTS = f"select distinct host(client_addr) from pg_stat_activity where usename = '{REWIND_USER}'"  # noqa: S608
 
 
-def rewind_clients(context: Context) -> RowsFact:
+def rewind_clients_fact(context: Context) -> RowsFact:
     """Return the query for the addresses of the nodes that are being rewound from a primary."""
-    return RowsFact(context.superuser(), "rewinds", _CLIENTS, live=True)
+    return RowsFact(context.superuser_login(), "rewinds", _CLIENTS, live=True)
 
 
 def await_rewinds(site: Site, primary: str) -> None:
     """Wait until no pg_rewind reads from `primary`. Raises `Refused` after `TIMEOUT`."""
-    fact, names = rewind_clients(site.context), ""
+    fact, names = rewind_clients_fact(site.context), ""
     hosts = {str(host.address): host.name for host in site.context.inventory.db}
     for _ in site.poll(TIMEOUT, each=[primary]):
-        rows = site.look({primary: (fact,)}).known(fact, primary)
+        rows = site.refresh_facts({primary: (fact,)}).get_or_none(fact, primary)
         if not rows:
             return
         if not names:

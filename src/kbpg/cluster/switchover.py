@@ -8,35 +8,47 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 
-from kbpg.cluster.patroni_change import PatroniRefused, change_by_rest, require_quorum, wake
-from kbpg.cluster.pooler_pause import LENIENT, PauseOptions, PoolerPause, bound, pause_clients
-from kbpg.cluster.replicas import any_will_do, await_fitness, choose
+from kbpg.cluster.patroni_change import PatroniRefused, request_patroni_change, require_quorum, wake_patroni
+from kbpg.cluster.pooler_pause import (
+    LENIENT_PAUSE,
+    PauseOptions,
+    PoolerPause,
+    pause_clients,
+    pause_time_limit,
+)
+from kbpg.cluster.replicas import (
+    await_replicas_eligible,
+    can_leave_choice_to_patroni,
+    choose_switchover_candidate,
+)
 from kbpg.cluster.rewinds import await_rewinds
 from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown
-from kbpg.engine.model import INTERVAL, Site
+from kbpg.engine.model import POLL_INTERVAL, Site
 from kbpg.errors import HostError, KbpgError, LockLost, NotConverged
 from kbpg.hosts import sql
 from kbpg.hosts.host import Reader
-from kbpg.services.patroni import NodeFact, leader_of, member_name
+from kbpg.services.patroni import NodeFact, member_name, primary_from_facts
 
 # --- Test writes through the proxies ---
 
 
-TRY_EVERY = 0.1
+PROBE_INTERVAL = 0.1
 """Seconds between attempts."""
-TRIES = 8
+MAX_CONCURRENT_PROBES = 8
 """Maximum number of concurrent attempts per proxy."""
 WRITE_TIMEOUT = 3.0
 """Seconds for one attempt, including the commit's wait for a synchronous standby."""
 
 # A WAL message is a durable write that needs no table: the commit waits for the synchronous standbys, and a replica
 # rejects it. Nothing reads it, as there is no logical decoding here.
-_WRITE = "select host(inet_server_addr()), pg_logical_emit_message(true, 'kbpg', 'written through a proxy')"
+_TEST_WRITE = (
+    "select host(inet_server_addr()), pg_logical_emit_message(true, 'kbpg', 'written through a proxy')"
+)
 
 
 @dataclass
-class Search:
+class ProxyWriteProbe:
     """Waits until a test write reaches `leader` through each proxy.
 
     `reached` is called in a thread with the name of each proxy that succeeds. `stop` ends the wait early.
@@ -49,31 +61,33 @@ class Search:
     seen: dict[str, str] = field(default_factory=dict)
     """Why the last attempt through each proxy failed."""
 
-    def run(self, proxies: Sequence[str], ends: float) -> list[str]:
+    def wait_for_writes(self, proxies: Sequence[str], ends: float) -> list[str]:
         """Return the proxies through which no write has succeeded by `ends` (monotonic)."""
         found = {name: threading.Event() for name in proxies}
-        threads = [_thread(self._look, name, event, ends) for name, event in found.items()]
+        threads = [
+            _start_thread(self._probe_until_deadline, name, event, ends) for name, event in found.items()
+        ]
         for thread in threads:
             thread.join()
         return [name for name, event in found.items() if not event.is_set()]
 
-    def missed(self, name: str) -> str:
+    def describe_failure(self, name: str) -> str:
         reason = self.seen.get(name, "no attempt finished")
         return f"could not write to {self.leader} through this proxy: {reason}"
 
-    def _look(self, name: str, found: threading.Event, ends: float) -> None:
+    def _probe_until_deadline(self, name: str, found: threading.Event, ends: float) -> None:
         """Start an attempt every `PROBE_INTERVAL`, without waiting for earlier ones: HAProxy may hold them."""
         tries: list[threading.Thread] = []
         while not (found.is_set() or self.stop.is_set()) and time.monotonic() < ends:
             tries = [thread for thread in tries if thread.is_alive()]
-            if len(tries) < TRIES:
-                tries.append(_thread(self._try, name, found))
-            found.wait(TRY_EVERY)
+            if len(tries) < MAX_CONCURRENT_PROBES:
+                tries.append(_start_thread(self._attempt_write, name, found))
+            found.wait(PROBE_INTERVAL)
 
-    def _try(self, name: str, found: threading.Event) -> None:
+    def _attempt_write(self, name: str, found: threading.Event) -> None:
         wanted = str(self.site.context.inventory.host(self.leader).address)
         try:
-            with written(self.site.context, self.site.hosts[name]) as where:
+            with write_through_proxy(self.site.context, self.site.hosts[name]) as where:
                 if where == wanted and not self.stop.is_set():
                     self.reached(name)
                     found.set()
@@ -82,14 +96,14 @@ class Search:
             self.seen[name] = error.reason
 
 
-def _thread(work: Callable[..., None], *args: object) -> threading.Thread:
+def _start_thread(work: Callable[..., None], *args: object) -> threading.Thread:
     thread = threading.Thread(target=work, args=args, daemon=True)
     thread.start()
     return thread
 
 
 @contextmanager
-def written(context: Context, proxy: Reader) -> Iterator[str]:
+def write_through_proxy(context: Context, proxy: Reader) -> Iterator[str]:
     """Write through HAProxy on `proxy` and yield the address of the server that committed. Raises `HostError`.
 
     The connection is closed only on exit, because closing takes longer than the write.
@@ -97,15 +111,15 @@ def written(context: Context, proxy: Reader) -> Iterator[str]:
     import psycopg
 
     user, port = context.credentials.superuser, context.inventory.ports.primary
-    login = context.login(user, "superuser_password", "postgres", port)
+    login = context.make_login(user, "superuser_password", "postgres", port)
     try:
         with sql.connect(proxy, login, seconds=WRITE_TIMEOUT) as connection:
-            yield str(sql.ask(connection, _WRITE)[0][0])
+            yield str(sql.fetch_rows(connection, _TEST_WRITE)[0][0])
     except (OSError, psycopg.Error) as error:
-        raise HostError(proxy.name, sql.short(error)) from error
+        raise HostError(proxy.name, sql.short_error_message(error)) from error
 
 
-def first_to_lead(site: Site, names: Sequence[str], ends: float, stop: threading.Event) -> str | None:
+def await_first_promoted(site: Site, names: Sequence[str], ends: float, stop: threading.Event) -> str | None:
     """Return the first of these replicas to leave recovery, or None if none does by `ends` (monotonic).
 
     `stop` ends the wait early. Each check opens a new connection: an existing one may take seconds to notice that its
@@ -114,27 +128,29 @@ def first_to_lead(site: Site, names: Sequence[str], ends: float, stop: threading
     found: list[str] = []
     over = threading.Event()
 
-    def watch(name: str) -> None:
+    def poll_for_promotion(name: str) -> None:
         while not (over.is_set() or stop.is_set()) and time.monotonic() < ends:
-            if _leads(site, name):
+            if _has_left_recovery(site, name):
                 found.append(name)
                 over.set()
-            over.wait(TRY_EVERY)
+            over.wait(PROBE_INTERVAL)
 
     for name in names:
-        _thread(watch, name)
+        _start_thread(poll_for_promotion, name)
     while not (over.is_set() or stop.is_set()) and time.monotonic() < ends:
-        over.wait(TRY_EVERY)
+        over.wait(PROBE_INTERVAL)
     over.set()
     return found[0] if found else None
 
 
-def _leads(site: Site, name: str) -> bool:
+def _has_left_recovery(site: Site, name: str) -> bool:
     import psycopg
 
     try:
-        with sql.connect(site.hosts[name], site.context.superuser(), seconds=WRITE_TIMEOUT) as connection:
-            return not sql.ask(connection, "select pg_is_in_recovery()")[0][0]
+        with sql.connect(
+            site.hosts[name], site.context.superuser_login(), seconds=WRITE_TIMEOUT
+        ) as connection:
+            return not sql.fetch_rows(connection, "select pg_is_in_recovery()")[0][0]
     except (OSError, psycopg.Error, HostError):
         return False
 
@@ -142,18 +158,18 @@ def _leads(site: Site, name: str) -> bool:
 # --- Switchover ---
 
 
-SETTLE = 60.0
+CONFIRM_TIMEOUT = 60.0
 """Seconds for Patroni to report the new primary; it does so within one HA cycle."""
-ANSWER = 60.0
+RESPONSE_TIMEOUT = 60.0
 """Seconds for Patroni to respond to a switchover request; measured: 2 to 6 s."""
 CHECKPOINT_TIMEOUT = 600.0
 """Seconds for the preceding checkpoint: a busy node has a lot to write."""
-SHUTDOWN = 0.3
+MIN_SHUTDOWN_SECONDS = 0.3
 """Seconds before a promotion is possible: Patroni checks every 0.3 s whether PostgreSQL has stopped (ADR 0023)."""
 
 
 @dataclass(frozen=True)
-class Handover:
+class SwitchoverResult:
     """The result of a switchover from `leaving` to `leader`.
 
     `proxies` are those that were paused, `waited` is how long their clients waited, and `problems` explains where
@@ -172,14 +188,16 @@ class Handover:
     led: float = 0.0
     written: dict[str, float] = field(default_factory=dict)
 
-    def course(self) -> str:
+    def format_phase_times(self) -> str:
         """Return one line with the time at which each phase ended."""
         phases = {"clients paused": self.asked, f"{self.leader} promoted": self.led}
         phases |= {f"first write through {name}": seconds for name, seconds in self.written.items()}
         return "seconds after PAUSE: " + ", ".join(f"{what} {when:.1f}" for what, when in phases.items())
 
 
-def switchover(site: Site, *, leaving: str, to: str = "", pause_options: PauseOptions = LENIENT) -> Handover:
+def switchover(
+    site: Site, *, leaving: str, to: str = "", pause_options: PauseOptions = LENIENT_PAUSE
+) -> SwitchoverResult:
     """Switch over from `leaving` to `to`, or to the best replica.
 
     The connected PgBouncers are paused according to `pause_options`, and each resumes as soon as a write through its
@@ -187,24 +205,26 @@ def switchover(site: Site, *, leaving: str, to: str = "", pause_options: PauseOp
     node was promoted in time, and `HostError`.
     """
     require_quorum(site)
-    candidate = choose(site, leaving, to)
-    await_fitness(site, leaving)
-    named = candidate.name if to or not any_will_do(site, leaving) else ""
+    candidate = choose_switchover_candidate(site, leaving, to)
+    await_replicas_eligible(site, leaving)
+    named = candidate.name if to or not can_leave_choice_to_patroni(site, leaving) else ""
     doing = f"switchover from {leaving}" + (f" to {named}" if named else "")
     site.say(doing)
     checkpoint(site, leaving)
     await_rewinds(site, leaving)
     with pause_clients(site, leaving, doing, pause_options) as clients:
-        done = _hand_over(site, leaving, named, clients)
+        done = _switch_over_while_paused(site, leaving, named, clients)
     done = replace(done, problems={**done.problems, **clients.problems})
-    site.say(done.course())
+    site.say(done.format_phase_times())
     for name, seconds in done.waited.items():
         site.say(f"{done.leader} is the primary; clients of {name} waited {seconds:.1f} s")
-    _settle(site, leaving, done.leader)
+    _await_patroni_confirmation(site, leaving, done.leader)
     return done
 
 
-def _hand_over(site: Site, leaving: str, candidate: str, clients: PoolerPause) -> Handover:
+def _switch_over_while_paused(
+    site: Site, leaving: str, candidate: str, clients: PoolerPause
+) -> SwitchoverResult:
     """Request the switchover, and resume each proxy once writes reach the new primary through it.
 
     Without a `candidate` the replicas decide among themselves. That is slightly faster: if one is named, Patroni on
@@ -214,18 +234,22 @@ def _hand_over(site: Site, leaving: str, candidate: str, clients: PoolerPause) -
     """
     stop, refusals, silences = threading.Event(), list[HostError](), list[HostError]()
     asked = time.monotonic() - clients.since
-    asking = threading.Thread(target=_ask, args=(site, leaving, candidate, refusals, silences, stop))
+    asking = threading.Thread(
+        target=_request_switchover, args=(site, leaving, candidate, refusals, silences, stop)
+    )
     asking.daemon = True
     asking.start()
-    ends = clients.since + bound(site.context)
+    ends = clients.since + pause_time_limit(site.context)
     others = [name for name in site.context.db_names if name != leaving and name in site.hosts]
     # The sooner a replica follows the new primary, the sooner it confirms the first commit
-    keep_waking(site, others, clients, ends, after=SHUTDOWN)
-    leader = first_to_lead(site, others, ends, stop)
+    wake_patroni_while_paused(site, others, clients, ends, after=MIN_SHUTDOWN_SECONDS)
+    leader = await_first_promoted(site, others, ends, stop)
     led = time.monotonic() - clients.since
-    done = Handover(leaving, leader or "", tuple(clients.each), candidate=candidate, asked=asked, led=led)
+    done = SwitchoverResult(
+        leaving, leader or "", tuple(clients.each), candidate=candidate, asked=asked, led=led
+    )
     if leader:
-        _reach(site, done, clients, ends, stop)
+        _resume_proxies_when_writable(site, done, clients, ends, stop)
     if refusals and (leader is None or done.problems):
         refused = refusals[0]
         refused.detail = (
@@ -236,7 +260,7 @@ def _hand_over(site: Site, leaving: str, candidate: str, clients: PoolerPause) -
         raise refused
     if leader is None:
         raise NotConverged(
-            f"timed out after {bound(site.context)} s waiting for a replica to take over from {leaving}; "
+            f"timed out after {pause_time_limit(site.context)} s waiting for a replica to take over from {leaving}; "
             "clients resume",
             detail=[silence.message for silence in silences],
             hint="kbpg status",
@@ -244,46 +268,48 @@ def _hand_over(site: Site, leaving: str, candidate: str, clients: PoolerPause) -
     return done
 
 
-def _reach(site: Site, done: Handover, clients: PoolerPause, ends: float, stop: threading.Event) -> None:
+def _resume_proxies_when_writable(
+    site: Site, done: SwitchoverResult, clients: PoolerPause, ends: float, stop: threading.Event
+) -> None:
     """Resume each proxy once a write through it succeeds. Record the times, or the failures, in `done`."""
 
-    def reached(proxy: str) -> None:
+    def resume_proxy(proxy: str) -> None:
         done.written.setdefault(proxy, time.monotonic() - clients.since)
-        clients.go_on(proxy)
+        clients.resume_clients(proxy)
         done.waited.setdefault(proxy, time.monotonic() - clients.since)
 
-    search = Search(site, done.leader, reached, stop)
-    for name in search.run(list(clients.each), ends):
+    search = ProxyWriteProbe(site, done.leader, resume_proxy, stop)
+    for name in search.wait_for_writes(list(clients.each), ends):
         if name not in done.written:  # the write succeeded, but the guard may still be resuming PgBouncer
-            done.problems[name] = search.missed(name)
+            done.problems[name] = search.describe_failure(name)
 
 
-def keep_waking(
+def wake_patroni_while_paused(
     site: Site,
     names: Iterable[str],
     clients: PoolerPause,
     ends: float,
     *,
     after: float = 0.0,
-    pause: float = INTERVAL,
+    pause: float = POLL_INTERVAL,
 ) -> None:
     """Wake Patroni on these hosts repeatedly while clients are paused, so that none waits for its next HA cycle.
 
     Runs in background threads and starts `after` seconds from now.
     """
 
-    def wakes(name: str) -> None:
+    def wake_repeatedly(name: str) -> None:
         time.sleep(after)
-        while clients.waiting and time.monotonic() < ends:
+        while clients.has_paused_clients and time.monotonic() < ends:
             with suppress(KbpgError):
-                wake(site.context, site.hosts[name])
+                wake_patroni(site.context, site.hosts[name])
             time.sleep(pause)
 
     for name in names:
-        _thread(wakes, name)
+        _start_thread(wake_repeatedly, name)
 
 
-def _ask(
+def _request_switchover(
     site: Site,
     leaving: str,
     candidate: str,
@@ -300,7 +326,9 @@ def _ask(
     named = {"leader": leaving, **({"candidate": candidate} if candidate else {})}
     body = {part: member_name(site.facts, node, host) for part, host in named.items()}
     try:
-        change_by_rest(site.context, site.hosts[leaving], "POST", "/switchover", body, ANSWER)
+        request_patroni_change(
+            site.context, site.hosts[leaving], "POST", "/switchover", body, RESPONSE_TIMEOUT
+        )
     except (PatroniRefused, LockLost) as refusal:
         refusals.append(refusal)
         stop.set()
@@ -308,19 +336,21 @@ def _ask(
         silences.append(silence)
 
 
-def _settle(site: Site, leaving: str, leader: str) -> None:
+def _await_patroni_confirmation(site: Site, leaving: str, leader: str) -> None:
     """Wait until Patroni also reports a new primary; PostgreSQL has already shown it to be `leader`.
 
     `leaving` may be down by now. Raises `NotConverged`, or `HostError` if the connection to `leader` is lost.
     """
     node = NodeFact(site.context.inventory.ports.patroni)
     names = [name for name in site.context.db_names if name in site.hosts]
-    for _ in site.poll(SETTLE, each=[leader]):
-        facts = site.look({host: [node] for host in names})
+    for _ in site.poll(CONFIRM_TIMEOUT, each=[leader]):
+        facts = site.refresh_facts({host: [node] for host in names})
         with suppress(NotKnown):
-            if leader_of(facts, node, names) != leaving:
+            if primary_from_facts(facts, node, names) != leaving:
                 return
-    raise NotConverged(f"{leaving} is still the primary {SETTLE:g} s after the switchover was requested")
+    raise NotConverged(
+        f"{leaving} is still the primary {CONFIRM_TIMEOUT:g} s after the switchover was requested"
+    )
 
 
 def checkpoint(site: Site, leader: str) -> None:
@@ -328,4 +358,4 @@ def checkpoint(site: Site, leader: str) -> None:
     from psycopg.sql import SQL
 
     statement = SQL("SET statement_timeout = 0; CHECKPOINT")
-    sql.execute(site.hosts[leader], site.context.superuser(), statement, seconds=CHECKPOINT_TIMEOUT)
+    sql.execute(site.hosts[leader], site.context.superuser_login(), statement, seconds=CHECKPOINT_TIMEOUT)

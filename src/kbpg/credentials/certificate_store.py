@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from kbpg.errors import CredentialsError
 from kbpg.inventory.types import CA, CLIENT
-from kbpg.local import EncodingError, decode, locked, replace_file
+from kbpg.local import EncodingError, decode_text, lock_directory, replace_file
 from kbpg.secret import Secret
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ WARN_BEFORE = timedelta(days=30)
 
 
 @dataclass(frozen=True)
-class Leaf:
+class LeafCertificate:
     """A leaf certificate, followed by any intermediate certificates that the user supplied, and its key, in PEM.
 
     A key that kbpg generated is unencrypted PKCS #8; one that the user supplied may be in any PEM format.
@@ -55,8 +55,8 @@ class Pki:
 
     ca: bytes
     ca_key: Secret | None
-    hosts: Mapping[str, Leaf] = field(hash=False)
-    client: Leaf
+    hosts: Mapping[str, LeafCertificate] = field(hash=False)
+    client: LeafCertificate
     fresh: frozenset[str] = field(default=frozenset(), compare=False)
     exposed: Mapping[Path, int] = field(default_factory=dict, hash=False, compare=False)
     notes: tuple[str, ...] = field(default=(), compare=False)
@@ -66,23 +66,23 @@ class Pki:
         own = () if self.ca_key is None else (self.ca_key,)
         return (*own, self.client.key, *(leaf.key for leaf in self.hosts.values()))
 
-    def files(self) -> dict[str, Secret]:
+    def file_contents(self) -> dict[str, Secret]:
         """Return the content of every file by name; empty if the user supplies the certificates."""
         if self.ca_key is None:
             return {}
-        found = {certificate_file(CA): Secret(self.ca.decode()), key_file(CA): self.ca_key}
+        found = {certificate_file_name(CA): Secret(self.ca.decode()), key_file_name(CA): self.ca_key}
         for name, leaf in {CLIENT: self.client, **self.hosts}.items():
-            found[certificate_file(name)] = Secret(leaf.certificate.decode())
-            found[key_file(name)] = leaf.key
+            found[certificate_file_name(name)] = Secret(leaf.certificate.decode())
+            found[key_file_name(name)] = leaf.key
         return found
 
 
-def certificate_file(name: str) -> str:
+def certificate_file_name(name: str) -> str:
     """Return the certificate's file name for a host name, `CA` or `CLIENT`."""
     return f"{name}.crt"
 
 
-def key_file(name: str) -> str:
+def key_file_name(name: str) -> str:
     return f"{name}.key"
 
 
@@ -90,22 +90,22 @@ def key_file(name: str) -> str:
 
 
 IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
-LOCAL = ("localhost", "127.0.0.1")
+LOOPBACK_NAMES = ("localhost", "127.0.0.1")
 """The names used for local connections: by health checks, by Patroni, and from PgBouncer to HAProxy."""
 
 
 @dataclass(frozen=True)
-class Names:
+class SubjectAltNames:
     """Unique DNS names (lower case, no trailing dot) and IP addresses, in inventory order."""
 
     dns: tuple[str, ...]
     addresses: tuple[IpAddress, ...]
 
-    def texts(self) -> tuple[str, ...]:
+    def as_strings(self) -> tuple[str, ...]:
         return (*self.dns, *map(str, self.addresses))
 
     @classmethod
-    def of(cls, texts: Iterable[str]) -> Names:
+    def from_strings(cls, texts: Iterable[str]) -> SubjectAltNames:
         """Sort `texts` into IP addresses and DNS names."""
         dns: dict[str, None] = {}
         addresses: dict[IpAddress, None] = {}
@@ -117,7 +117,7 @@ class Names:
         return cls(tuple(dns), tuple(addresses))
 
 
-def names_of(inventory: Inventory) -> dict[str, Names]:
+def required_alt_names(inventory: Inventory) -> dict[str, SubjectAltNames]:
     """Return the subject alternative names that each host's certificate needs, by host name.
 
     HAProxy passes TLS through, so a client that connects to a proxy or the load balancer sees PostgreSQL's
@@ -128,17 +128,20 @@ def names_of(inventory: Inventory) -> dict[str, Names]:
     shared = [balancer] if balancer else []
     proxies = [text for proxy in inventory.proxies for text in (proxy.name, proxy.address)]
     found = {
-        host.name: Names.of((host.name, host.address, *LOCAL, *proxies, *shared)) for host in inventory.db
+        host.name: SubjectAltNames.from_strings((host.name, host.address, *LOOPBACK_NAMES, *proxies, *shared))
+        for host in inventory.db
     }
     for proxy in inventory.proxies:
-        found[proxy.name] = Names.of((proxy.name, proxy.address, *LOCAL, *shared))
+        found[proxy.name] = SubjectAltNames.from_strings(
+            (proxy.name, proxy.address, *LOOPBACK_NAMES, *shared)
+        )
     return found
 
 
 # --- Normalizing PEM text ---
 
 
-KINDS = {
+PEM_LABELS = {
     ".crt": ("CERTIFICATE", "X509 CERTIFICATE"),
     ".key": ("PRIVATE KEY", "RSA PRIVATE KEY", "EC PRIVATE KEY", "ENCRYPTED PRIVATE KEY"),
 }
@@ -149,7 +152,7 @@ _PARAMETERS = "EC PARAMETERS"
 _DER = re.compile(rb"\x30[\x81-\x84]")
 
 
-def text_of(data: bytes, suffix: str) -> str:
+def normalize_pem(data: bytes, suffix: str) -> str:
     """Return a file's content as PEM text; `suffix` says what it should contain.
 
     Text around the PEM blocks is kept, since programs skip it, and so is a file without a block of the expected kind.
@@ -160,21 +163,21 @@ def text_of(data: bytes, suffix: str) -> str:
         lines = base64.encodebytes(data).decode("ascii").replace("\n", "")
         wrapped = "\n".join(lines[at : at + 64] for at in range(0, len(lines), 64))
         return f"-----BEGIN CERTIFICATE-----\n{wrapped}\n-----END CERTIFICATE-----\n"
-    text = decode(data, errors="surrogateescape")
+    text = decode_text(data, errors="surrogateescape")
     blocks = [(match[1], match[0]) for match in _BLOCK.finditer(text)]
-    wanted = [block for kind, block in blocks if kind in KINDS[suffix]]
-    strange = any(kind not in (*KINDS[suffix], _PARAMETERS) for kind, _ in blocks)
+    wanted = [block for kind, block in blocks if kind in PEM_LABELS[suffix]]
+    strange = any(kind not in (*PEM_LABELS[suffix], _PARAMETERS) for kind, _ in blocks)
     if not wanted or (text.isascii() and not strange and not re.search(r"^[ \t]+-----", text, re.MULTILINE)):
         return text if text.endswith("\n") or not text else f"{text}\n"
-    return _joined(wanted)
+    return _join_pem_blocks(wanted)
 
 
-def only_pem(text: str) -> str:
+def extract_pem_blocks(text: str) -> str:
     """Return the certificates or keys in `text`, without the surrounding text."""
-    return _joined(match[0] for match in _BLOCK.finditer(text) if match[1] != _PARAMETERS)
+    return _join_pem_blocks(match[0] for match in _BLOCK.finditer(text) if match[1] != _PARAMETERS)
 
 
-def _joined(blocks: Iterable[str]) -> str:
+def _join_pem_blocks(blocks: Iterable[str]) -> str:
     return "".join("\n".join(line.strip() for line in block.splitlines()) + "\n" for block in blocks)
 
 
@@ -182,7 +185,7 @@ def _joined(blocks: Iterable[str]) -> str:
 
 
 FILE_MODE = 0o600
-OTHERS = 0o077
+GROUP_AND_OTHER_BITS = 0o077
 """Group and other permissions, which neither a key nor its directory may have."""
 MAX_BYTES = 262_144
 """Size limit of a file: a certificate takes 1 to 3 kB, a system's whole CA bundle about 220 kB."""
@@ -190,7 +193,7 @@ SUFFIXES = (".crt", ".key")
 
 
 @dataclass(frozen=True)
-class Stored:
+class StoredCertificates:
     """The content of each file in the directory, by name; empty if the directory does not exist.
 
     `exposed` has the mode of each key, or of the directory, that other users can access, if that was tolerated.
@@ -203,16 +206,16 @@ class Stored:
     def path(self, name: str) -> Path:
         return self.directory / name
 
-    def differing(self, pki: Pki) -> dict[str, str]:
+    def missing_or_outdated_files(self, pki: Pki) -> dict[str, str]:
         """Return the files of `pki` that need to be written, each as `missing` or `outdated`."""
         return {
             name: "outdated" if name in self.files else "missing"
-            for name, content in pki.files().items()
+            for name, content in pki.file_contents().items()
             if self.files.get(name) != content
         }
 
 
-def load(directory: str | os.PathLike[str], *, lenient: bool = False) -> Stored:
+def load(directory: str | os.PathLike[str], *, lenient: bool = False) -> StoredCertificates:
     """Read `directory`. Raises CredentialsError listing every unusable file.
 
     Only files that end in one of `SUFFIXES` are read. A key or directory that other users can access is an error;
@@ -225,35 +228,35 @@ def load(directory: str | os.PathLike[str], *, lenient: bool = False) -> Stored:
     try:
         status = place.lstat()
     except FileNotFoundError:
-        return Stored(place)
+        return StoredCertificates(place)
     except OSError as error:
-        raise CredentialsError(f"{place}: cannot be read: {_reason(error)}") from error
+        raise CredentialsError(f"{place}: cannot be read: {_describe_os_error(error)}") from error
     if not stat.S_ISDIR(status.st_mode):
         kind = "a symbolic link" if stat.S_ISLNK(status.st_mode) else "a file"
         raise CredentialsError(f"{place}: expected a directory, found {kind}", hint="move it elsewhere")
-    if status.st_mode & OTHERS:
+    if status.st_mode & GROUP_AND_OTHER_BITS:
         exposed[place] = stat.S_IMODE(status.st_mode)
-    files = _files(place, problems, exposed)
+    files = _read_directory(place, problems, exposed)
     if not lenient:
-        problems = [*(too_open(path, mode) for path, mode in exposed.items()), *problems]
+        problems = [*(describe_insecure_mode(path, mode) for path, mode in exposed.items()), *problems]
     if problems:
         raise CredentialsError(
             "\n".join(problems),
             hint=f"restrict access with chmod -R go= {place}; move out anything that is not a regular file",
         )
-    return Stored(place, files, exposed)
+    return StoredCertificates(place, files, exposed)
 
 
-def too_open(path: Path, mode: int) -> str:
+def describe_insecure_mode(path: Path, mode: int) -> str:
     """Return the error message for a key or directory that other users can access."""
     return f"{path}: has mode {mode:04o}, expected {'0600' if path.suffix == '.key' else '0700'}"
 
 
-def _files(place: Path, problems: list[str], exposed: dict[Path, int]) -> dict[str, Secret]:
+def _read_directory(place: Path, problems: list[str], exposed: dict[Path, int]) -> dict[str, Secret]:
     try:
         paths = sorted(path for path in place.iterdir() if path.suffix in SUFFIXES and path.stem[:1] != ".")
     except OSError as error:
-        raise CredentialsError(f"{place}: cannot be read: {_reason(error)}") from error
+        raise CredentialsError(f"{place}: cannot be read: {_describe_os_error(error)}") from error
     found = {}
     for path in paths:
         try:
@@ -279,9 +282,9 @@ def read_file(path: Path, *, follow: bool, exposed: dict[Path, int] | None = Non
             status = os.fstat(descriptor)
             if not stat.S_ISREG(status.st_mode):
                 raise CredentialsError(f"{path}: not a regular file")
-            if path.suffix == ".key" and status.st_mode & OTHERS:
+            if path.suffix == ".key" and status.st_mode & GROUP_AND_OTHER_BITS:
                 if exposed is None:
-                    raise CredentialsError(too_open(path, stat.S_IMODE(status.st_mode)))
+                    raise CredentialsError(describe_insecure_mode(path, stat.S_IMODE(status.st_mode)))
                 exposed[path] = stat.S_IMODE(status.st_mode)
             with open(descriptor, "rb", closefd=False) as stream:
                 data = stream.read(MAX_BYTES + 1)
@@ -290,11 +293,11 @@ def read_file(path: Path, *, follow: bool, exposed: dict[Path, int] | None = Non
     except FileNotFoundError:
         raise CredentialsError(f"{path}: no such file") from None
     except OSError as error:
-        raise CredentialsError(f"{path}: cannot be read: {_reason(error)}") from error
+        raise CredentialsError(f"{path}: cannot be read: {_describe_os_error(error)}") from error
     if len(data) > MAX_BYTES:
         raise CredentialsError(f"{path}: too large for a PEM file (more than {MAX_BYTES} bytes)")
     try:
-        text = text_of(data, path.suffix)
+        text = normalize_pem(data, path.suffix)
     except EncodingError as error:
         raise CredentialsError(f"{path}: {error}") from None  # the cause quotes part of the file
     if not text.isascii():
@@ -302,20 +305,20 @@ def read_file(path: Path, *, follow: bool, exposed: dict[Path, int] | None = Non
     return Secret(text)
 
 
-def write(pki: Pki, stored: Stored) -> tuple[str, ...]:
+def write(pki: Pki, stored: StoredCertificates) -> tuple[str, ...]:
     """Write the files of `pki` that are missing or outdated in `stored.directory`, and return their names.
 
     Each file is replaced atomically. A crash never leaves a certificate next to a key that it does not match: the
     certificate is removed before its key is replaced, and `complete_pki` issues a certificate for a key that has
     none. Raises CredentialsError.
     """
-    names = tuple(stored.differing(pki))
+    names = tuple(stored.missing_or_outdated_files(pki))
     if not names:
         return ()
-    contents = pki.files()
+    contents = pki.file_contents()
     try:
-        with locked(stored.directory):
-            for name in sorted(names, key=_keys_first):
+        with lock_directory(stored.directory):
+            for name in sorted(names, key=_write_order):
                 path = stored.path(name)
                 if path.suffix == ".key":
                     path.with_suffix(".crt").unlink(missing_ok=True)
@@ -326,11 +329,13 @@ def write(pki: Pki, stored: Stored) -> tuple[str, ...]:
             hint="try again when it has finished",
         ) from error
     except OSError as error:
-        raise CredentialsError(f"{stored.directory}: cannot be written: {_reason(error)}") from error
+        raise CredentialsError(
+            f"{stored.directory}: cannot be written: {_describe_os_error(error)}"
+        ) from error
     return names
 
 
-def demand_written(pki: Pki, directory: Path) -> None:
+def require_saved_to_disk(pki: Pki, directory: Path) -> None:
     """Raise CredentialsError if part of `pki` has not been saved: it must not be deployed to a host."""
     if pki.fresh:
         raise CredentialsError(
@@ -339,10 +344,10 @@ def demand_written(pki: Pki, directory: Path) -> None:
         )
 
 
-def _keys_first(name: str) -> tuple[bool, bool]:
+def _write_order(name: str) -> tuple[bool, bool]:
     """Sort key for writing: the CA first, and keys before certificates."""
     return not name.startswith(f"{CA}."), name.endswith(".crt")
 
 
-def _reason(error: OSError) -> str:
+def _describe_os_error(error: OSError) -> str:
     return (error.strerror or str(error)).lower()

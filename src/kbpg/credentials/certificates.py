@@ -29,16 +29,16 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, ExtensionOID, NameOID
 
 from kbpg.credentials.certificate_store import (
     RENEW_BEFORE,
-    Leaf,
-    Names,
+    LeafCertificate,
     Pki,
-    Stored,
-    certificate_file,
-    key_file,
+    StoredCertificates,
+    SubjectAltNames,
+    certificate_file_name,
+    extract_pem_blocks,
+    key_file_name,
     load,
-    names_of,
-    only_pem,
     read_file,
+    required_alt_names,
 )
 from kbpg.errors import CredentialsError
 from kbpg.inventory.types import CA, CLIENT
@@ -59,15 +59,15 @@ SERVER, CLIENT_USAGE = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIE
 _PURPOSES = {SERVER: "serverAuth", CLIENT_USAGE: "clientAuth"}
 
 
-class UnusableError(Exception):
+class UnusablePemError(Exception):
     """A file does not contain a usable certificate or key. The message never quotes its content."""
 
 
 @dataclass(frozen=True)
-class Purpose:
+class CertificateRequirements:
     """The names and extended key usages that a certificate must have."""
 
-    names: Names
+    names: SubjectAltNames
     usages: tuple[x509.ObjectIdentifier, ...]
 
 
@@ -79,47 +79,47 @@ def parse_certificates(pem: bytes) -> list[x509.Certificate]:
             _ = certificate.extensions  # parsed lazily, so force any error now
     except (ValueError, x509.DuplicateExtension) as error:
         if b"BEGIN CERTIFICATE REQUEST" in pem or b"BEGIN NEW CERTIFICATE REQUEST" in pem:
-            raise UnusableError(
+            raise UnusablePemError(
                 "contains a certificate signing request, which the CA must sign first"
             ) from error
-        raise UnusableError("could not read a certificate: expected PEM format") from error
+        raise UnusablePemError("could not read a certificate: expected PEM format") from error
     return found
 
 
-def private_key(text: Secret) -> PrivateKey:
+def parse_private_key(text: Secret) -> PrivateKey:
     """Parse a private key in PEM. Raises `UnusablePemError`."""
     try:
         # Validating an RSA key takes 0.1 s; checking that it matches its certificate is enough
         found = load_pem_private_key(text.reveal().encode("ascii"), None, unsafe_skip_rsa_key_validation=True)
     except TypeError:
-        raise UnusableError(
+        raise UnusablePemError(
             "the key is encrypted, and the services cannot prompt for a passphrase: use an unencrypted key"
         ) from None
     except (ValueError, UnsupportedAlgorithm):  # their messages could quote the key
-        raise UnusableError("could not read a private key: expected PEM format") from None
+        raise UnusablePemError("could not read a private key: expected PEM format") from None
     if not isinstance(found, (EllipticCurvePrivateKey, RSAPrivateKey)):
-        raise UnusableError("unsupported key type: use an elliptic curve (EC) or RSA key")
+        raise UnusablePemError("unsupported key type: use an elliptic curve (EC) or RSA key")
     return found
 
 
-def in_order(found: list[x509.Certificate], key: PrivateKey) -> list[x509.Certificate]:
+def sort_chain(found: list[x509.Certificate], key: PrivateKey) -> list[x509.Certificate]:
     """Order a chain for TLS: the key's certificate, then each issuer. Unchanged if none matches the key."""
-    own = next((each for each in found if fits(key, each)), None)
-    if own is None or (own == found[0] and all(issued_by(*pair) for pair in pairwise(found))):
+    own = next((each for each in found if key_matches_certificate(key, each)), None)
+    if own is None or (own == found[0] and all(is_issued_by(*pair) for pair in pairwise(found))):
         return found
     chain, rest = [own], [each for each in found if each != own]
-    while issuer := next((each for each in rest if issued_by(chain[-1], each)), None):
+    while issuer := next((each for each in rest if is_issued_by(chain[-1], each)), None):
         chain.append(issuer)
         rest.remove(issuer)
     return chain
 
 
-def fits(key: PrivateKey, certificate: x509.Certificate) -> bool:
+def key_matches_certificate(key: PrivateKey, certificate: x509.Certificate) -> bool:
     form = (Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     return key.public_key().public_bytes(*form) == certificate.public_key().public_bytes(*form)
 
 
-def issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
+def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
     """Return whether `issuer` issued the certificate, by name and signature."""
     try:
         certificate.verify_directly_issued_by(issuer)
@@ -128,7 +128,7 @@ def issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
     return True
 
 
-def is_authority(certificate: x509.Certificate) -> bool:
+def is_ca_certificate(certificate: x509.Certificate) -> bool:
     """Return whether the certificate may issue others."""
     try:
         basic = certificate.extensions.get_extension_for_class(x509.BasicConstraints).value
@@ -141,7 +141,7 @@ def is_authority(certificate: x509.Certificate) -> bool:
     return basic.ca and usage.key_cert_sign
 
 
-def out_of_date(certificate: x509.Certificate, now: datetime) -> str | None:
+def validity_period_error(certificate: x509.Certificate, now: datetime) -> str | None:
     """Return why the certificate is not valid at `now`, or None if it is valid."""
     if certificate.not_valid_after_utc <= now:
         return f"expired on {certificate.not_valid_after_utc:%Y-%m-%d}"
@@ -150,14 +150,14 @@ def out_of_date(certificate: x509.Certificate, now: datetime) -> str | None:
     return None
 
 
-def names_in(certificate: x509.Certificate) -> Names:
+def subject_alt_names(certificate: x509.Certificate) -> SubjectAltNames:
     """Return the certificate's subject alternative names; the common name does not count (RFC 9525)."""
     try:
         found = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:
-        return Names((), ())
+        return SubjectAltNames((), ())
     addresses = [str(address) for address in found.get_values_for_type(x509.IPAddress)]
-    return Names.of([*found.get_values_for_type(x509.DNSName), *addresses])
+    return SubjectAltNames.from_strings([*found.get_values_for_type(x509.DNSName), *addresses])
 
 
 def common_name(certificate: x509.Certificate) -> str:
@@ -166,18 +166,18 @@ def common_name(certificate: x509.Certificate) -> str:
     return str(found[0].value) if found else ""
 
 
-def uncovered(certificate: x509.Certificate, wanted: Names) -> list[str]:
+def missing_alt_names(certificate: x509.Certificate, wanted: SubjectAltNames) -> list[str]:
     """Return the names in `wanted` that the certificate lacks; `*.` matches one label (RFC 9525, 6.3)."""
-    has = names_in(certificate)
-    dns = [name for name in wanted.dns if name not in has.dns and _wildcard(name) not in has.dns]
+    has = subject_alt_names(certificate)
+    dns = [name for name in wanted.dns if name not in has.dns and _wildcard_for(name) not in has.dns]
     return [*dns, *(str(address) for address in wanted.addresses if address not in has.addresses)]
 
 
-def _wildcard(name: str) -> str:
+def _wildcard_for(name: str) -> str:
     return f"*.{name.partition('.')[2]}"
 
 
-def usages(certificate: x509.Certificate) -> frozenset[x509.ObjectIdentifier] | None:
+def extended_key_usages(certificate: x509.Certificate) -> frozenset[x509.ObjectIdentifier] | None:
     """Return the certificate's extended key usages; None if it has no such extension and allows any use."""
     try:
         found = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
@@ -186,9 +186,9 @@ def usages(certificate: x509.Certificate) -> frozenset[x509.ObjectIdentifier] | 
     return frozenset(found)
 
 
-def unusable_for(certificate: x509.Certificate, wanted: tuple[x509.ObjectIdentifier, ...]) -> list[str]:
+def missing_key_usages(certificate: x509.Certificate, wanted: tuple[x509.ObjectIdentifier, ...]) -> list[str]:
     """Return the names of the usages in `wanted` that the certificate does not allow."""
-    has = usages(certificate)
+    has = extended_key_usages(certificate)
     if has is None or ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE in has:
         return []
     return [_PURPOSES[usage] for usage in wanted if usage not in has]
@@ -199,9 +199,9 @@ def unusable_for(certificate: x509.Certificate, wanted: tuple[x509.ObjectIdentif
 # it has the cheapest handshake (docs/adr/0018-certificate-authority.md).
 
 
-CA_LIFE = timedelta(days=3652)
+CA_LIFETIME = timedelta(days=3652)
 """Ten years, because replacing the CA means giving every client a new ca.crt."""
-LEAF_LIFE = timedelta(days=825)
+LEAF_LIFETIME = timedelta(days=825)
 """Includes the backdating. Apple's TLS library rejects a longer lifetime, even from a private CA."""
 BACKDATED = timedelta(hours=1)
 """How far a certificate's validity starts in the past. It is used seconds after it is issued, by hosts and clients
@@ -222,30 +222,30 @@ def certificate_pem(certificate: x509.Certificate) -> bytes:
     return certificate.public_bytes(Encoding.PEM)
 
 
-def make_authority(key: PrivateKey, cluster: str, now: datetime) -> x509.Certificate:
+def create_ca_certificate(key: PrivateKey, cluster: str, now: datetime) -> x509.Certificate:
     """Return a self-signed CA certificate that can issue leaf certificates but no intermediate CAs."""
-    name = _name(f"kbpg {cluster}")
+    name = _x509_name(f"kbpg {cluster}")
     return (
-        _begun(name, name, key.public_key(), now, now - BACKDATED + CA_LIFE)
+        _certificate_builder(name, name, key.public_key(), now, now - BACKDATED + CA_LIFETIME)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(_key_usage(signs_certificates=True), critical=True)
         .sign(key, SHA256())
     )
 
 
-def leaf(
+def issue_leaf_certificate(
     key: PrivateKey,
     common_name: str,
-    purpose: Purpose,
+    purpose: CertificateRequirements,
     issuer: x509.Certificate,
     issuer_key: PrivateKey,
     now: datetime,
-    life: timedelta = LEAF_LIFE,
+    life: timedelta = LEAF_LIFETIME,
 ) -> x509.Certificate:
     """Issue a certificate for `key`, which expires no later than its issuer."""
     end = min(now - BACKDATED + life, issuer.not_valid_after_utc)
     builder = (
-        _begun(_name(common_name), issuer.subject, key.public_key(), now, end)
+        _certificate_builder(_x509_name(common_name), issuer.subject, key.public_key(), now, end)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_key_usage(signs_certificates=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(purpose.usages), critical=False)
@@ -261,17 +261,19 @@ def leaf(
     return builder.sign(issuer_key, SHA256())
 
 
-def temporary_client(pki: Pki, name: str) -> Leaf | None:
+def issue_temporary_client_certificate(pki: Pki, name: str) -> LeafCertificate | None:
     """Issue a client certificate that is valid for a week; None without the CA's key."""
     if pki.ca_key is None:
         return None
-    key, purpose = new_key(), Purpose(names=Names((), ()), usages=(CLIENT_USAGE,))
-    issuer, issuer_key = parse_certificates(pki.ca)[0], private_key(pki.ca_key)
-    certificate = leaf(key, name, purpose, issuer, issuer_key, datetime.now(UTC), timedelta(days=7))
-    return Leaf(certificate_pem(certificate), key_pem(key))
+    key, purpose = new_key(), CertificateRequirements(names=SubjectAltNames((), ()), usages=(CLIENT_USAGE,))
+    issuer, issuer_key = parse_certificates(pki.ca)[0], parse_private_key(pki.ca_key)
+    certificate = issue_leaf_certificate(
+        key, name, purpose, issuer, issuer_key, datetime.now(UTC), timedelta(days=7)
+    )
+    return LeafCertificate(certificate_pem(certificate), key_pem(key))
 
 
-def _begun(
+def _certificate_builder(
     subject: x509.Name, issuer: x509.Name, key: CertificatePublicKeyTypes, now: datetime, end: datetime
 ) -> x509.CertificateBuilder:
     return (
@@ -286,7 +288,7 @@ def _begun(
     )
 
 
-def _name(common_name: str) -> x509.Name:
+def _x509_name(common_name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
 
 
@@ -312,16 +314,16 @@ HOST_USAGES = (SERVER, CLIENT_USAGE)
 
 
 @dataclass(frozen=True)
-class _Authority:
+class _CertificateAuthority:
     certificate: x509.Certificate
     key: PrivateKey
     pem: bytes
     key_pem: Secret
 
 
-def complete(
-    stored: Stored,
-    names: Mapping[str, Names],
+def complete_pki(
+    stored: StoredCertificates,
+    names: Mapping[str, SubjectAltNames],
     cluster: str,
     *,
     now: datetime | None = None,
@@ -339,11 +341,11 @@ def complete(
     file, or if the CA's key is lost.
     """
     moment = now or datetime.now(UTC)
-    work = _Work(stored, moment)
-    authority = work.authority(cluster)
-    purposes = {CLIENT: Purpose(Names((), ()), (CLIENT_USAGE,))}
-    purposes |= {name: Purpose(wanted, HOST_USAGES) for name, wanted in names.items()}
-    found = {name: work.pair(name) for name in purposes}
+    work = _PkiBuilder(stored, moment)
+    authority = work.load_or_create_ca(cluster)
+    purposes = {CLIENT: CertificateRequirements(SubjectAltNames((), ()), (CLIENT_USAGE,))}
+    purposes |= {name: CertificateRequirements(wanted, HOST_USAGES) for name, wanted in names.items()}
+    found = {name: work.load_key_and_certificate(name) for name in purposes}
     if work.problems or authority is None:
         raise CredentialsError("\n".join(work.problems), hint=_HINT)
     good = {
@@ -351,16 +353,18 @@ def complete(
         for name, (_, certificate) in found.items()
         if certificate is not None
         and not renew
-        and _good(certificate, name, purposes[name], authority)
-        and (not early or _lasting(certificate, authority, moment))
+        and _meets_requirements(certificate, name, purposes[name], authority)
+        and (not early or _is_valid_long_enough(certificate, authority, moment))
     }
-    late = out_of_date(authority.certificate, moment)
+    late = validity_period_error(authority.certificate, moment)
     if late and (early or good != set(purposes)):
-        raise CredentialsError(f"{stored.path(certificate_file(CA))}: {late}", hint=_NEW_AUTHORITY)
+        raise CredentialsError(f"{stored.path(certificate_file_name(CA))}: {late}", hint=_REPLACE_CA_HINT)
     leaves = {}
     for name, purpose in purposes.items():
         key = None if renew else found[name][0]
-        leaves[name] = work.kept(name) if name in good else work.issued(name, key, purpose, authority)
+        leaves[name] = (
+            work.stored_leaf(name) if name in good else work.issue_leaf(name, key, purpose, authority)
+        )
     client = leaves.pop(CLIENT)
     return Pki(authority.pem, authority.key_pem, leaves, client, frozenset(work.fresh), stored.exposed)
 
@@ -368,102 +372,111 @@ def complete(
 _HINT = (
     "restore the files from a backup, or remove the .crt and .key of a host or of kbpg to have them reissued"
 )
-_NEW_AUTHORITY = "see docs/tls.md for how to replace the cluster's CA"
+_REPLACE_CA_HINT = "see docs/tls.md for how to replace the cluster's CA"
 
 
-class _Work:
+class _PkiBuilder:
     """Parses the stored files, issues what is missing, and collects errors."""
 
-    def __init__(self, stored: Stored, now: datetime) -> None:
+    def __init__(self, stored: StoredCertificates, now: datetime) -> None:
         self._stored, self._now = stored, now
         self.problems: list[str] = []
         self.fresh: set[str] = set()
 
-    def authority(self, cluster: str) -> _Authority | None:
+    def load_or_create_ca(self, cluster: str) -> _CertificateAuthority | None:
         """Return the CA, creating one if there is none; None if its files are unusable."""
-        certificate_name, key_name = certificate_file(CA), key_file(CA)
-        key, certificate = self.pair(CA)
+        certificate_name, key_name = certificate_file_name(CA), key_file_name(CA)
+        key, certificate = self.load_key_and_certificate(CA)
         files = self._stored.files
         if key is None and key_name not in files:
             if certificate_name in files:
-                self._wrong(key_name, f"missing, although {certificate_name} exists")
+                self._add_problem(key_name, f"missing, although {certificate_name} exists")
                 return None
             key = new_key()
             self.fresh.add(key_name)
         if key is None or (certificate is None and certificate_name in files):
             return None
         if certificate is None:  # with the same name and key, a new one is equivalent to the lost one
-            certificate = make_authority(key, cluster, self._now)
+            certificate = create_ca_certificate(key, cluster, self._now)
             self.fresh.add(certificate_name)
-        elif not is_authority(certificate) or not issued_by(certificate, certificate):
-            self._wrong(certificate_name, "is not a self-signed CA certificate")
+        elif not is_ca_certificate(certificate) or not is_issued_by(certificate, certificate):
+            self._add_problem(certificate_name, "is not a self-signed CA certificate")
         pem = files[certificate_name].reveal().encode() if certificate_name in files else None
-        return _Authority(
+        return _CertificateAuthority(
             certificate,
             key,
             pem or certificate_pem(certificate),
             files.get(key_name) or key_pem(key),
         )
 
-    def pair(self, name: str) -> tuple[PrivateKey | None, x509.Certificate | None]:
+    def load_key_and_certificate(self, name: str) -> tuple[PrivateKey | None, x509.Certificate | None]:
         """Return the stored key and certificate, with None for one that is missing or invalid."""
         key: PrivateKey | None = None
         certificate: x509.Certificate | None = None
         files = self._stored.files
-        if (file := key_file(name)) in files:
+        if (file := key_file_name(name)) in files:
             try:
-                key = private_key(files[file])
-            except UnusableError as error:
-                self._wrong(file, str(error))
-        if (file := certificate_file(name)) in files:
+                key = parse_private_key(files[file])
+            except UnusablePemError as error:
+                self._add_problem(file, str(error))
+        if (file := certificate_file_name(name)) in files:
             try:
                 certificate = parse_certificates(files[file].reveal().encode())[0]
-            except UnusableError as error:
-                self._wrong(file, str(error))
-        if key and certificate and not fits(key, certificate):
-            self._wrong(certificate_file(name), f"does not match the key in {key_file(name)}")
+            except UnusablePemError as error:
+                self._add_problem(file, str(error))
+        if key and certificate and not key_matches_certificate(key, certificate):
+            self._add_problem(certificate_file_name(name), f"does not match the key in {key_file_name(name)}")
         return key, certificate if key else None
 
-    def kept(self, name: str) -> Leaf:
+    def stored_leaf(self, name: str) -> LeafCertificate:
         files = self._stored.files
-        return Leaf(files[certificate_file(name)].reveal().encode(), files[key_file(name)])
+        return LeafCertificate(
+            files[certificate_file_name(name)].reveal().encode(), files[key_file_name(name)]
+        )
 
-    def issued(
+    def issue_leaf(
         self,
         name: str,
         key: PrivateKey | None,
-        purpose: Purpose,
-        authority: _Authority,
-    ) -> Leaf:
+        purpose: CertificateRequirements,
+        authority: _CertificateAuthority,
+    ) -> LeafCertificate:
         """Issue a certificate, generating a key if there is none."""
-        self.fresh.add(certificate_file(name))
-        text = self._stored.files.get(key_file(name)) if key else None
+        self.fresh.add(certificate_file_name(name))
+        text = self._stored.files.get(key_file_name(name)) if key else None
         if key is None or text is None:
-            self.fresh.add(key_file(name))
+            self.fresh.add(key_file_name(name))
             key = new_key()
             text = key_pem(key)
-        made = leaf(key, name, purpose, authority.certificate, authority.key, self._now)
-        return Leaf(certificate_pem(made), text)
+        made = issue_leaf_certificate(key, name, purpose, authority.certificate, authority.key, self._now)
+        return LeafCertificate(certificate_pem(made), text)
 
-    def _wrong(self, file: str, text: str) -> None:
+    def _add_problem(self, file: str, text: str) -> None:
         self.problems.append(f"{self._stored.path(file)}: {text}")
 
 
-def _good(certificate: x509.Certificate, name: str, purpose: Purpose, authority: _Authority) -> bool:
+def _meets_requirements(
+    certificate: x509.Certificate,
+    name: str,
+    purpose: CertificateRequirements,
+    authority: _CertificateAuthority,
+) -> bool:
     """Return whether a leaf certificate has the names, usages and issuer that a new one would have."""
-    has = names_in(certificate)
+    has = subject_alt_names(certificate)
     return (
         common_name(certificate) == name
-        and frozenset(has.texts()) == frozenset(purpose.names.texts())
-        and usages(certificate) == frozenset(purpose.usages)
-        and issued_by(certificate, authority.certificate)
+        and frozenset(has.as_strings()) == frozenset(purpose.names.as_strings())
+        and extended_key_usages(certificate) == frozenset(purpose.usages)
+        and is_issued_by(certificate, authority.certificate)
     )
 
 
-def _lasting(certificate: x509.Certificate, authority: _Authority, now: datetime) -> bool:
+def _is_valid_long_enough(
+    certificate: x509.Certificate, authority: _CertificateAuthority, now: datetime
+) -> bool:
     """Return whether a leaf certificate is valid now and for `RENEW_BEFORE` more, or for as long as its issuer."""
     enough = min(now + RENEW_BEFORE, authority.certificate.not_valid_after_utc)
-    return out_of_date(certificate, now) is None and certificate.not_valid_after_utc >= enough
+    return validity_period_error(certificate, now) is None and certificate.not_valid_after_utc >= enough
 
 
 # --- Verification by OpenSSL, with an in-memory handshake ---
@@ -471,59 +484,64 @@ def _lasting(certificate: x509.Certificate, authority: _Authority, now: datetime
 # conform to RFC 5280 (`VERIFY_X509_STRICT`). PostgreSQL, libpq, HAProxy and PgBouncer do not.
 
 
-PLAIN = ssl.VERIFY_X509_TRUSTED_FIRST
+DEFAULT_VERIFY_FLAGS = ssl.VERIFY_X509_TRUSTED_FIRST
 """OpenSSL's default checks. Python 3.13 adds strict mode, and trusts an intermediate CA without its root."""
-_DATES = (9, 10)
+_VALIDITY_ERROR_CODES = (9, 10)
 """OpenSSL's error codes for "not yet valid" and "expired", which are checked elsewhere."""
 _CIPHERS = "DEFAULT:@SECLEVEL=2"
 """Debian's security level, as in the images, regardless of the controller's: no RSA below 2048 bits, no SHA-1."""
 
-_PIPE = 65_536
+_PIPE_CAPACITY = 65_536
 """Bytes that can be written to a pipe before it is read."""
 
 
 @dataclass(frozen=True)
-class Judgement:
+class HandshakeResult:
     """Why OpenSSL rejects a certificate: always (`refused`) or only in strict mode (`strictly`); None if accepted."""
 
     refused: str | None = None
     strictly: str | None = None
 
 
-def judge_certificates(server: Leaf, client: Leaf, authority: str) -> Judgement:
+def verify_by_handshake(server: LeafCertificate, client: LeafCertificate, authority: str) -> HandshakeResult:
     """Run a mutual TLS handshake between peers that present these certificates and trust the CA `authority`."""
-    strictly = _refusal(server, client, authority, PLAIN | ssl.VERIFY_X509_STRICT)
+    strictly = _handshake_error(server, client, authority, DEFAULT_VERIFY_FLAGS | ssl.VERIFY_X509_STRICT)
     if strictly is None:
-        return Judgement()
-    refused = _refusal(server, client, authority, PLAIN)
-    return Judgement(refused) if refused else Judgement(strictly=strictly)
+        return HandshakeResult()
+    refused = _handshake_error(server, client, authority, DEFAULT_VERIFY_FLAGS)
+    return HandshakeResult(refused) if refused else HandshakeResult(strictly=strictly)
 
 
-def _refusal(server: Leaf, client: Leaf, authority: str, flags: ssl.VerifyFlags) -> str | None:
+def _handshake_error(
+    server: LeafCertificate, client: LeafCertificate, authority: str, flags: ssl.VerifyFlags
+) -> str | None:
     try:
-        ends = [_context(ssl.PROTOCOL_TLS_SERVER, server), _context(ssl.PROTOCOL_TLS_CLIENT, client)]
+        ends = [
+            _create_ssl_context(ssl.PROTOCOL_TLS_SERVER, server),
+            _create_ssl_context(ssl.PROTOCOL_TLS_CLIENT, client),
+        ]
         for end in ends:
             end.verify_flags = flags
             end.check_hostname = False  # `missing_alt_names` checks all names
             end.verify_mode = ssl.CERT_REQUIRED
             end.load_verify_locations(cadata=authority)
-        shake(*ends)
+        handshake_in_memory(*ends)
     except ssl.SSLCertVerificationError as error:
-        return None if error.verify_code in _DATES else error.verify_message
+        return None if error.verify_code in _VALIDITY_ERROR_CODES else error.verify_message
     except (ssl.SSLError, OSError, ValueError) as error:
         reason = getattr(error, "reason", None) or str(error)
         return reason.replace("_", " ").lower()
     return None
 
 
-def _context(protocol: ssl._SSLMethod, leaf: Leaf) -> ssl.SSLContext:
+def _create_ssl_context(protocol: ssl._SSLMethod, leaf: LeafCertificate) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
     context.set_ciphers(_CIPHERS)
-    show(context, leaf)
+    load_into_ssl_context(context, leaf)
     return context
 
 
-def shake(serving: ssl.SSLContext, asking: ssl.SSLContext) -> None:
+def handshake_in_memory(serving: ssl.SSLContext, asking: ssl.SSLContext) -> None:
     """Run a TLS handshake in memory. Raises `ssl.SSLError` if one side rejects the other."""
     there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
     client = asking.wrap_bio(back, there, server_side=False)
@@ -534,17 +552,17 @@ def shake(serving: ssl.SSLContext, asking: ssl.SSLContext) -> None:
                 side.do_handshake()
 
 
-def show(context: ssl.SSLContext, leaf: Leaf) -> None:
+def load_into_ssl_context(context: ssl.SSLContext, leaf: LeafCertificate) -> None:
     """Load the certificate and key into `context` without writing the key to disk. Raises `ssl.SSLError`."""
-    chain, secret = only_pem(leaf.certificate.decode()), only_pem(leaf.key.reveal())
-    with _readable(chain) as certificate, _readable(secret) as key:
+    chain, secret = extract_pem_blocks(leaf.certificate.decode()), extract_pem_blocks(leaf.key.reveal())
+    with _as_pipe_path(chain) as certificate, _as_pipe_path(secret) as key:
         context.load_cert_chain(certificate, key, password=lambda: b"")
 
 
 @contextmanager
-def _readable(content: str) -> Iterator[str]:
+def _as_pipe_path(content: str) -> Iterator[str]:
     """Yield a path from which `content` can be read once: OpenSSL loads keys only from files."""
-    if len(content) > _PIPE:
+    if len(content) > _PIPE_CAPACITY:
         raise ValueError("too many certificates in one file")
     reading, writing = os.pipe()
     try:
@@ -555,7 +573,7 @@ def _readable(content: str) -> Iterator[str]:
         os.close(reading)
 
 
-def informal(certificate: x509.Certificate, *, root: bool) -> list[str]:
+def rfc5280_violations(certificate: x509.Certificate, *, root: bool) -> list[str]:
     """Return everything that strict verification rejects (RFC 5280, 4.2); OpenSSL reports only the first error."""
     extensions = {each.oid: each for each in certificate.extensions}
     basic = extensions.get(ExtensionOID.BASIC_CONSTRAINTS)
@@ -577,14 +595,16 @@ def informal(certificate: x509.Certificate, *, root: bool) -> list[str]:
 
 STRICT_PYTHON = (3, 13)
 """The first Python version that requires certificates to conform to RFC 5280."""
-_KIND = "is signed with an algorithm that SCRAM channel binding does not support (RFC 5929, 4.1),"
-LONGEST_CHAIN = 8
+_UNSUPPORTED_SIGNATURE = (
+    "is signed with an algorithm that SCRAM channel binding does not support (RFC 5929, 4.1),"
+)
+MAX_CHAIN_LENGTH = 8
 """The maximum number of certificates between a leaf and a CA; real chains have one or two."""
 
 
-def given(
+def load_user_certificates(
     directory: Path,
-    names: Mapping[str, Names],
+    names: Mapping[str, SubjectAltNames],
     *,
     now: datetime | None = None,
     dates: bool = True,
@@ -600,13 +620,18 @@ def given(
     are strict; with an older version, what only they reject is reported in `Pki.notes`. `lenient`, for read-only
     commands: report a key that others can read in `Pki.exposed` instead of failing.
     """
-    reader = _Reader(directory, (now or datetime.now(UTC)) if dates else None, lenient=lenient)
-    trusted = reader.authorities()
-    client = reader.leaf(CLIENT, Purpose(Names((), ()), (CLIENT_USAGE,)), trusted)
-    hosts = {name: reader.leaf(name, Purpose(wanted, HOST_USAGES), trusted) for name, wanted in names.items()}
+    reader = _UserCertificateReader(directory, (now or datetime.now(UTC)) if dates else None, lenient=lenient)
+    trusted = reader.read_ca_certificates()
+    client = reader.read_leaf(
+        CLIENT, CertificateRequirements(SubjectAltNames((), ()), (CLIENT_USAGE,)), trusted
+    )
+    hosts = {
+        name: reader.read_leaf(name, CertificateRequirements(wanted, HOST_USAGES), trusted)
+        for name, wanted in names.items()
+    }
     found = {name: leaf for name, leaf in hosts.items() if leaf is not None}
     if dates and client and not reader.problems:
-        reader.judge(found, client, trusted, python)
+        reader.verify_with_openssl(found, client, trusted, python)
     if reader.problems or client is None:
         raise CredentialsError(
             "\n".join(reader.problems),
@@ -616,23 +641,25 @@ def given(
     return Pki(reader.authority, None, found, client, exposed=reader.exposed or {}, notes=notes)
 
 
-def own_leaf(directory: Path, name: str) -> Leaf:
+def load_user_leaf(directory: Path, name: str) -> LeafCertificate:
     """Load one certificate, with its chain in order, and its key, ignoring the key's mode. Raises OSError."""
     try:
-        certificate = read_file(directory / certificate_file(name), follow=True).reveal().encode()
-        key = read_file(directory / key_file(name), follow=True, exposed={})
+        certificate = read_file(directory / certificate_file_name(name), follow=True).reveal().encode()
+        key = read_file(directory / key_file_name(name), follow=True, exposed={})
         chain = parse_certificates(certificate)
-        return Leaf(_in_order(certificate, chain, in_order(chain, private_key(key))), key)
-    except (CredentialsError, UnusableError) as error:
+        return LeafCertificate(
+            _ordered_chain_pem(certificate, chain, sort_chain(chain, parse_private_key(key))), key
+        )
+    except (CredentialsError, UnusablePemError) as error:
         raise OSError(str(error)) from error
 
 
-def _in_order(text: bytes, chain: list[x509.Certificate], ordered: list[x509.Certificate]) -> bytes:
+def _ordered_chain_pem(text: bytes, chain: list[x509.Certificate], ordered: list[x509.Certificate]) -> bytes:
     """Return `text` if `chain` is already in order, otherwise the PEM of `ordered`."""
     return text if ordered == chain else b"".join(map(certificate_pem, ordered))
 
 
-class _Reader:
+class _UserCertificateReader:
     """Reads the user's certificates from one directory and collects errors."""
 
     def __init__(self, directory: Path, now: datetime | None, *, lenient: bool) -> None:
@@ -642,64 +669,75 @@ class _Reader:
         self.authority = b""
         self.notes: list[str] = []
 
-    def authorities(self) -> list[x509.Certificate]:
+    def read_ca_certificates(self) -> list[x509.Certificate]:
         """Return the trusted CA certificates; empty, with an error recorded, if they cannot be read."""
-        file = certificate_file(CA)
-        found = self._certificates(file)
+        file = certificate_file_name(CA)
+        found = self._read_certificates(file)
         for certificate in found:
-            if not is_authority(certificate):
-                self._wrong(file, f"{_called(certificate)} is not a CA certificate")
-            elif late := self._late(certificate):
-                self._wrong(file, f"{_called(certificate)} {late}")
+            if not is_ca_certificate(certificate):
+                self._add_problem(file, f"{_describe_subject(certificate)} is not a CA certificate")
+            elif late := self._validity_error(certificate):
+                self._add_problem(file, f"{_describe_subject(certificate)} {late}")
         return found
 
-    def leaf(self, name: str, purpose: Purpose, trusted: list[x509.Certificate]) -> Leaf | None:
+    def read_leaf(
+        self, name: str, purpose: CertificateRequirements, trusted: list[x509.Certificate]
+    ) -> LeafCertificate | None:
         """Read and validate one certificate and its key; None if either cannot be read."""
-        file = certificate_file(name)
-        chain, key = self._certificates(file), self._key(key_file(name))
+        file = certificate_file_name(name)
+        chain, key = self._read_certificates(file), self._read_key(key_file_name(name))
         if not chain or key is None:
             return None
         text, parsed = key
-        ordered = in_order(chain, parsed)
+        ordered = sort_chain(chain, parsed)
         own = ordered[0]
-        if not fits(parsed, own):
-            self._wrong(file, f"does not match the key in {key_file(name)}")
-        if late := self._late(own):
-            self._wrong(file, late)
-        if missing := uncovered(own, purpose.names):
-            self._wrong(file, f"is not valid for {', '.join(missing)} (subject alternative names)")
-        if missing := unusable_for(own, purpose.usages):
-            self._wrong(file, f"does not allow {' and '.join(missing)} (extended key usage)")
+        if not key_matches_certificate(parsed, own):
+            self._add_problem(file, f"does not match the key in {key_file_name(name)}")
+        if late := self._validity_error(own):
+            self._add_problem(file, late)
+        if missing := missing_alt_names(own, purpose.names):
+            self._add_problem(file, f"is not valid for {', '.join(missing)} (subject alternative names)")
+        if missing := missing_key_usages(own, purpose.usages):
+            self._add_problem(file, f"does not allow {' and '.join(missing)} (extended key usage)")
         if own.signature_hash_algorithm is None:
-            self._wrong(file, f"{_KIND} {own.signature_algorithm_oid._name}: use a CA with an EC or RSA key")
-        if trusted and not self._reaches(own, ordered[1:], trusted):
-            self._wrong(
+            self._add_problem(
                 file,
-                f"was not issued by {certificate_file(CA)}, directly or through an intermediate CA in this file",
+                f"{_UNSUPPORTED_SIGNATURE} {own.signature_algorithm_oid._name}: use a CA with an EC or RSA key",
             )
-        return Leaf(_in_order(self._text(file).reveal().encode(), chain, ordered), text)
+        if trusted and not self._chains_to_trusted_ca(own, ordered[1:], trusted):
+            self._add_problem(
+                file,
+                f"was not issued by {certificate_file_name(CA)}, directly or through an intermediate CA in this file",
+            )
+        return LeafCertificate(
+            _ordered_chain_pem(self._read_text(file).reveal().encode(), chain, ordered), text
+        )
 
-    def judge(
-        self, hosts: Mapping[str, Leaf], client: Leaf, trusted: list[x509.Certificate], python: str
+    def verify_with_openssl(
+        self,
+        hosts: Mapping[str, LeafCertificate],
+        client: LeafCertificate,
+        trusted: list[x509.Certificate],
+        python: str,
     ) -> None:
         """Have OpenSSL verify each certificate against the CA, and record what it rejects."""
         authority = self.authority.decode()
         strict = tuple(map(int, python.split("."))) >= STRICT_PYTHON
         good = None
         for name, shown in (*hosts.items(), (CLIENT, client)):
-            file = certificate_file(name)
+            file = certificate_file_name(name)
             server = good if name == CLIENT else shown
             if (
                 server is None
             ):  # kbpg's certificate is client-only, so testing it needs a valid server certificate
                 continue
-            found = judge_certificates(server, shown, authority)
+            found = verify_by_handshake(server, shown, authority)
             if found.refused:
-                self._wrong(file, f"rejected by OpenSSL: {found.refused}")
+                self._add_problem(file, f"rejected by OpenSSL: {found.refused}")
                 continue
             good = server
             if found.strictly:
-                violations = self._informal(file, shown, trusted) or [
+                violations = self._chain_rfc5280_violations(file, shown, trusted) or [
                     f"{self._directory / file}: {found.strictly}"
                 ]
                 if strict:
@@ -710,77 +748,79 @@ class _Reader:
                 else:
                     self.notes += [f"{each}: Python 3.13 and newer reject it" for each in violations]
 
-    def _informal(self, file: str, leaf: Leaf, trusted: list[x509.Certificate]) -> list[str]:
+    def _chain_rfc5280_violations(
+        self, file: str, leaf: LeafCertificate, trusted: list[x509.Certificate]
+    ) -> list[str]:
         """Return the RFC 5280 violations in a certificate, its intermediates and the trusted CAs."""
         found = []
         for place, certificates in (
-            (certificate_file(CA), trusted),
+            (certificate_file_name(CA), trusted),
             (file, parse_certificates(leaf.certificate)),
         ):
             for each in certificates:
-                missing = informal(each, root=issued_by(each, each))
-                found += [f"{self._directory / place}: {_called(each)}: {text}" for text in missing]
+                missing = rfc5280_violations(each, root=is_issued_by(each, each))
+                found += [f"{self._directory / place}: {_describe_subject(each)}: {text}" for text in missing]
         return found
 
-    def _reaches(
+    def _chains_to_trusted_ca(
         self, leaf: x509.Certificate, between: list[x509.Certificate], trusted: list[x509.Certificate]
     ) -> bool:
         """Return whether a chain of valid issuers leads from the leaf to a trusted CA."""
         at = leaf
-        for _ in range(LONGEST_CHAIN):
-            if any(issued_by(at, root) for root in trusted):
+        for _ in range(MAX_CHAIN_LENGTH):
+            if any(is_issued_by(at, root) for root in trusted):
                 return True
-            issuers = [each for each in between if issued_by(at, each) and self._may_issue(each)]
+            issuers = [each for each in between if is_issued_by(at, each) and self._is_valid_issuer(each)]
             if not issuers or issuers[0] == at:
                 return False
             at = issuers[0]
         return False
 
-    def _may_issue(self, certificate: x509.Certificate) -> bool:
-        return is_authority(certificate) and self._late(certificate) is None
+    def _is_valid_issuer(self, certificate: x509.Certificate) -> bool:
+        return is_ca_certificate(certificate) and self._validity_error(certificate) is None
 
-    def _late(self, certificate: x509.Certificate) -> str | None:
-        return out_of_date(certificate, self._now) if self._now else None
+    def _validity_error(self, certificate: x509.Certificate) -> str | None:
+        return validity_period_error(certificate, self._now) if self._now else None
 
-    def _certificates(self, file: str) -> list[x509.Certificate]:
+    def _read_certificates(self, file: str) -> list[x509.Certificate]:
         try:
-            text = self._text(file).reveal().encode()
+            text = self._read_text(file).reveal().encode()
             found = parse_certificates(text)
         except CredentialsError as error:
             self.problems.append(error.message)
             return []
-        except UnusableError as error:
-            self._wrong(file, str(error))
+        except UnusablePemError as error:
+            self._add_problem(file, str(error))
             return []
-        if file == certificate_file(CA):
+        if file == certificate_file_name(CA):
             self.authority = text
         return found
 
-    def _key(self, file: str) -> tuple[Secret, PrivateKey] | None:
+    def _read_key(self, file: str) -> tuple[Secret, PrivateKey] | None:
         try:
-            text = self._text(file)
-            return text, private_key(text)
+            text = self._read_text(file)
+            return text, parse_private_key(text)
         except CredentialsError as error:
             self.problems.append(error.message)
-        except UnusableError as error:
-            self._wrong(file, str(error))
+        except UnusablePemError as error:
+            self._add_problem(file, str(error))
         return None
 
-    def _text(self, file: str) -> Secret:
+    def _read_text(self, file: str) -> Secret:
         return read_file(self._directory / file, follow=True, exposed=self.exposed)
 
-    def _wrong(self, file: str, text: str) -> None:
+    def _add_problem(self, file: str, text: str) -> None:
         self.problems.append(f"{self._directory / file}: {text}")
 
 
-def _called(certificate: x509.Certificate) -> str:
+def _describe_subject(certificate: x509.Certificate) -> str:
     return certificate.subject.rfc4514_string() or "a certificate without a subject"
 
 
 # --- The certificates of an inventory ---
 
 
-def pki_of(
+def pki_for_inventory(
     inventory: Inventory,
     *,
     now: datetime | None = None,
@@ -794,11 +834,11 @@ def pki_of(
     rejects those that have expired or that the cluster's services would reject. `lenient` is as in `load`. Raises
     CredentialsError.
     """
-    names = names_of(inventory)
-    if inventory.own_certificates_path:
+    names = required_alt_names(inventory)
+    if inventory.user_certificates_path:
         python = inventory.versions.python
-        return given(
-            inventory.own_certificates_path, names, now=now, dates=early, lenient=lenient, python=python
+        return load_user_certificates(
+            inventory.user_certificates_path, names, now=now, dates=early, lenient=lenient, python=python
         )
     stored = load(inventory.pki_path, lenient=lenient)
-    return complete(stored, names, inventory.cluster.name, now=now, renew=renew, early=early)
+    return complete_pki(stored, names, inventory.cluster.name, now=now, renew=renew, early=early)

@@ -20,21 +20,21 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from kbpg.credentials.model import (
-    BACKUP,
+    BACKUP_SECRET_NAMES,
     NAMES,
-    NO_MORE,
+    NO_EXTRA_SECRETS,
     PASSWORDS,
     REQUIRED,
-    ROLE,
+    ROLE_PASSWORD_PATTERN,
     USERS,
     Credentials,
-    Wanted,
+    ExtraSecrets,
     backup_secrets,
     generate_password,
     role_password_name,
 )
 from kbpg.errors import CredentialsError
-from kbpg.local import EncodingError, decode, locked, replace_file
+from kbpg.local import EncodingError, decode_text, lock_directory, replace_file
 from kbpg.secret import Secret
 
 # --- Password validation: every service and client must handle a password unchanged ---
@@ -42,7 +42,7 @@ from kbpg.secret import Secret
 
 MIN_CHARACTERS = 8
 """NIST SP 800-63B, 5.1.1.2: the shortest password a person may choose."""
-LONGEST_PASSWORD = 1023
+MAX_PASSWORD_BYTES = 1023
 """PgBouncer 1.24.1 can log in to a server with at most 1024 bytes; with more, clients wait until they time out.
 
 Measured against PostgreSQL 15; the limit comes from PgBouncer's SASLprep. Its userlist.txt allows 2047 bytes, in
@@ -72,19 +72,19 @@ def password_problems(name: str, password: Secret) -> Iterator[str]:
     if not value:
         yield "is empty: expected a password"
         return
-    yield from _odd_characters(value)
+    yield from _character_problems(value)
     if len(value) < MIN_CHARACTERS:
         yield f"is {len(value)} characters long: at least {MIN_CHARACTERS} are required (NIST SP 800-63B)"
     size = len(value.encode("utf-8", "surrogatepass"))
-    if size > LONGEST_PASSWORD:
-        yield f"is {size} bytes long: at most {LONGEST_PASSWORD} are allowed (PgBouncer cannot log in with more)"
+    if size > MAX_PASSWORD_BYTES:
+        yield f"is {size} bytes long: at most {MAX_PASSWORD_BYTES} are allowed (PgBouncer cannot log in with more)"
     if _HASHED.fullmatch(value):
         yield "looks like a password hash, and PostgreSQL would treat it as one: use a plaintext password"
     if name in _ASCII_ONLY and not value.isascii():
         yield f"contains a non-ASCII character: {_ASCII_ONLY[name]}"
 
 
-def backup_problems(value: str) -> Iterator[str]:
+def backup_secret_problems(value: str) -> Iterator[str]:
     """Yield the errors in a backup secret, which must fit on one line of pgBackRest's configuration."""
     if not value:
         yield "is empty: expected a value"
@@ -94,26 +94,26 @@ def backup_problems(value: str) -> Iterator[str]:
         yield "has a leading or trailing space, which pgBackRest would strip: remove it"
 
 
-def user_problems(user: str) -> Iterator[str]:
+def user_name_problems(user: str) -> Iterator[str]:
     if not user:
         yield "is empty: expected a user name"
-    yield from _odd_characters(user)
+    yield from _character_problems(user)
     size = len(user.encode("utf-8", "surrogatepass"))
     if size > MAX_NAME_BYTES:
         yield f"is {size} bytes long: at most {MAX_NAME_BYTES} are allowed (PostgreSQL's limit)"
 
 
-def _odd_characters(value: str) -> Iterator[str]:
+def _character_problems(value: str) -> Iterator[str]:
     """Yield one error for each kind of unusable character, naming the code point but not its position."""
     seen: set[str] = set()
     for char in value:
-        reason = _describe_limit(char)
+        reason = _describe_invalid_character(char)
         if reason and reason not in seen:
             seen.add(reason)
             yield f"contains U+{ord(char):04X}, {reason}: use only printable characters and plain spaces"
 
 
-def _describe_limit(char: str) -> str | None:
+def _describe_invalid_character(char: str) -> str | None:
     if char == " ":
         return None
     if ord(char) & 0xFFFE == 0xFFFE or 0xFDD0 <= ord(char) <= 0xFDEF:
@@ -158,7 +158,7 @@ class Assignment:
     end: int
 
 
-def assignment(line: str) -> Assignment | None:
+def parse_assignment(line: str) -> Assignment | None:
     """Parse `line` (without its line ending); return None for a blank line or a comment.
 
     Raises ShellSyntaxError.
@@ -169,8 +169,8 @@ def assignment(line: str) -> Assignment | None:
     found = _START.match(line)
     if not found:
         raise ShellSyntaxError(None, "not an assignment: expected NAME=value, with no spaces around the =")
-    reader = _Reader(line, found.end(), found["name"], exported=bool(found["export"]))
-    value = reader.value()
+    reader = _ShellValueReader(line, found.end(), found["name"], exported=bool(found["export"]))
+    value = reader.read_value()
     rest = line[reader.at :].lstrip(BLANK)
     if rest and not rest.startswith("#"):
         raise ShellSyntaxError(found["name"], f"more text follows an unquoted space: {_IN_SINGLE_QUOTES}")
@@ -182,7 +182,7 @@ def quote(value: str) -> str:
     return "'" + value.replace("'", "'\\''") + "'"
 
 
-class _Reader:
+class _ShellValueReader:
     """Reads one value, from just after the = to the first unquoted blank."""
 
     def __init__(self, line: str, at: int, name: str, *, exported: bool) -> None:
@@ -192,37 +192,37 @@ class _Reader:
         # `export` is a command: its arguments undergo pathname and brace expansion, an assignment does not.
         self.special = _OPERATORS + (_PATTERNS if exported else "")
 
-    def value(self) -> str:
+    def read_value(self) -> str:
         pieces: list[str] = []
         while self.at < len(self.line) and self.line[self.at] not in BLANK:
-            pieces.append(self._piece())
+            pieces.append(self._read_piece())
         return "".join(pieces)
 
-    def _piece(self) -> str:
+    def _read_piece(self) -> str:
         char = self.line[self.at]
         if char == "'":
-            return self._single_quoted()
+            return self._read_single_quoted()
         if char == '"':
-            return self._double_quoted()
+            return self._read_double_quoted()
         if char == "\\":
-            return self._escaped()
-        self._refuse_expansion(char)
+            return self._read_escaped_character()
+        self._reject_expansion(char)
         if char in self.special:
-            raise self._refused(f"an unquoted {char}, which is special to a shell: {_IN_SINGLE_QUOTES}")
+            raise self._syntax_error(f"an unquoted {char}, which is special to a shell: {_IN_SINGLE_QUOTES}")
         if char == "~" and self.line[self.at - 1] in "=:":
-            raise self._refused(f"an unquoted ~, which a shell may expand: {_IN_SINGLE_QUOTES}")
+            raise self._syntax_error(f"an unquoted ~, which a shell may expand: {_IN_SINGLE_QUOTES}")
         self.at += 1
         return char
 
-    def _single_quoted(self) -> str:
+    def _read_single_quoted(self) -> str:
         end = self.line.find("'", self.at + 1)
         if end < 0:
-            raise self._unclosed("single")
+            raise self._unclosed_quote_error("single")
         piece = self.line[self.at + 1 : end]
         self.at = end + 1
         return piece
 
-    def _double_quoted(self) -> str:
+    def _read_double_quoted(self) -> str:
         pieces: list[str] = []
         self.at += 1
         while self.at < len(self.line):
@@ -235,27 +235,27 @@ class _Reader:
                 self.at += 1
                 char = following
             else:
-                self._refuse_expansion(char)
+                self._reject_expansion(char)
             pieces.append(char)
             self.at += 1
-        raise self._unclosed("double")
+        raise self._unclosed_quote_error("double")
 
-    def _escaped(self) -> str:
+    def _read_escaped_character(self) -> str:
         if self.at + 1 == len(self.line):
-            raise self._refused("a \\ at the end of the line: put the whole value on one line")
+            raise self._syntax_error("a \\ at the end of the line: put the whole value on one line")
         self.at += 2
         return self.line[self.at - 1]
 
-    def _refuse_expansion(self, char: str) -> None:
+    def _reject_expansion(self, char: str) -> None:
         if self.line.startswith(("$'", '$"'), self.at) and char == "$":
-            raise self._refused(f"$ before a quote, which not every shell supports: {_IN_SINGLE_QUOTES}")
+            raise self._syntax_error(f"$ before a quote, which not every shell supports: {_IN_SINGLE_QUOTES}")
         if char in "$`":
-            raise self._refused(f"an unescaped {char}, which a shell expands: {_IN_SINGLE_QUOTES}")
+            raise self._syntax_error(f"an unescaped {char}, which a shell expands: {_IN_SINGLE_QUOTES}")
 
-    def _unclosed(self, kind: str) -> ShellSyntaxError:
-        return self._refused(f"unterminated {kind} quote: close it, and put the whole value on one line")
+    def _unclosed_quote_error(self, kind: str) -> ShellSyntaxError:
+        return self._syntax_error(f"unterminated {kind} quote: close it, and put the whole value on one line")
 
-    def _refused(self, text: str) -> ShellSyntaxError:
+    def _syntax_error(self, text: str) -> ShellSyntaxError:
         return ShellSyntaxError(self.name, text)
 
 
@@ -267,11 +267,11 @@ MAX_BYTES = 65_536
 
 _OWN_PREFIXES = ("POSTGRES_", "PGBOUNCER_", "RAFT_", "PATRONI_")
 _NOT_UTF8 = re.compile("[\ud800-\udfff]")
-_CORRECT = "correct the file, then: kbpg credentials show"
+_FIX_HINT = "correct the file, then: kbpg credentials show"
 
 
 @dataclass(frozen=True)
-class Found:
+class ParsedCredentialsFile:
     """A parsed, valid credentials file.
 
     `text` is the whole file, and `values` has kbpg's variables. `lines` (1-based) and `spans` (offsets in `text`,
@@ -286,30 +286,32 @@ class Found:
     lines: Mapping[str, int]
     spans: Mapping[str, tuple[int, int]]
     mode: int | None = None
-    wanted: Wanted = NO_MORE
+    wanted: ExtraSecrets = NO_EXTRA_SECRETS
     for_shells: bool = True
 
     @property
-    def names(self) -> tuple[str, ...]:
+    def expected_names(self) -> tuple[str, ...]:
         """The variables that the file should have."""
         return (*NAMES, *self.wanted.names)
 
     @property
-    def missing(self) -> tuple[str, ...]:
+    def missing_names(self) -> tuple[str, ...]:
         """The variables for which `complete_credentials` would generate a value."""
-        return tuple(name for name in self.names if name not in self.values)
+        return tuple(name for name in self.expected_names if name not in self.values)
 
     @property
-    def begun(self) -> bool:
+    def has_only_backup_secrets(self) -> bool:
         """Whether the file has only backup secrets, which the user wrote before the cluster had credentials."""
         return not any(name in self.values for name in NAMES)
 
     @property
-    def too_open(self) -> bool:
+    def is_accessible_to_others(self) -> bool:
         return self.mode is not None and bool(self.mode & 0o077)
 
 
-def load(path: str | os.PathLike[str], wanted: Wanted = NO_MORE) -> Found | None:
+def load(
+    path: str | os.PathLike[str], wanted: ExtraSecrets = NO_EXTRA_SECRETS
+) -> ParsedCredentialsFile | None:
     """Load the file `path`; None if it does not exist. `wanted` has the secrets needed in addition to `NAMES`.
 
     Nothing is run or changed; loose permissions are only reported, by `is_accessible_to_others`. Raises
@@ -317,7 +319,7 @@ def load(path: str | os.PathLike[str], wanted: Wanted = NO_MORE) -> Found | None
     """
     file = Path(path)
     try:
-        data, status = _read(file)
+        data, status = _read_with_stat(file)
     except FileNotFoundError as exc:
         if file.is_symlink():
             raise CredentialsError(
@@ -326,36 +328,40 @@ def load(path: str | os.PathLike[str], wanted: Wanted = NO_MORE) -> Found | None
             ) from exc
         return None
     except OSError as exc:
-        raise CredentialsError(f"{file}: cannot be read: {_reason(exc)}") from exc
+        raise CredentialsError(f"{file}: cannot be read: {_describe_os_error(exc)}") from exc
     if not stat.S_ISREG(status.st_mode):
         raise CredentialsError(
-            f"{file}: expected a file, found {_kind(status.st_mode)}",
+            f"{file}: expected a file, found {_describe_file_type(status.st_mode)}",
             hint="move it elsewhere, or set credentials: in the inventory to another file",
         )
     if len(data) > MAX_BYTES:
         raise CredentialsError(f"{file}: too large for a credentials file (more than {MAX_BYTES} bytes)")
     try:
-        text = decode(data, errors="surrogateescape")
+        text = decode_text(data, errors="surrogateescape")
     except EncodingError as exc:
         raise CredentialsError(
-            f"{file}:{exc.line}: {exc}", hint=_CORRECT
+            f"{file}:{exc.line}: {exc}", hint=_FIX_HINT
         ) from None  # the cause quotes part of the file
     found = parse(text, path=file, mode=stat.S_IMODE(status.st_mode), wanted=wanted)
     return replace(found, for_shells=text.encode("utf-8") == data)
 
 
 def parse(
-    text: str, *, path: str | os.PathLike[str], mode: int | None = None, wanted: Wanted = NO_MORE
-) -> Found:
+    text: str,
+    *,
+    path: str | os.PathLike[str],
+    mode: int | None = None,
+    wanted: ExtraSecrets = NO_EXTRA_SECRETS,
+) -> ParsedCredentialsFile:
     """Parse `text` as if it had been read from `path`. Raises CredentialsError listing every error.
 
     Bytes that are not UTF-8 are expected as surrogates (Python's `surrogateescape`). Variables that are not kbpg's
     are checked only for shell syntax.
     """
-    reading = _Reading((*NAMES, *wanted.backup))
+    reading = _FileParser((*NAMES, *wanted.backup))
     offset = 0
     for number, line in enumerate(text.split("\n"), 1):
-        reading.line(number, offset, line)
+        reading.parse_line(number, offset, line)
         offset += len(line) + 1
     last_line = text.rstrip("\n").count("\n") + 1
     backup_only = any(name in reading.lines for name in wanted.backup) and not any(
@@ -363,33 +369,38 @@ def parse(
     )
     for name in () if backup_only else REQUIRED:
         if name not in reading.lines:
-            reading.problem(
+            reading.add_problem(
                 last_line, name, "missing: add it (kbpg generates it only if the file does not exist)"
             )
-    for name in wanted.given:
+    for name in wanted.user_supplied_names:
         if name not in reading.lines:
-            reading.problem(last_line, name, f"missing: {_LINE.format(name)}")
+            reading.add_problem(last_line, name, f"missing: {_ADD_LINE_HINT.format(name)}")
     if reading.problems:
         raise CredentialsError(
-            "\n".join(f"{os.fspath(path)}:{problem}" for problem in reading.in_order()), hint=_CORRECT
+            "\n".join(f"{os.fspath(path)}:{problem}" for problem in reading.sorted_problems()), hint=_FIX_HINT
         )
-    return Found(Path(path), Secret(text), reading.values, reading.lines, reading.spans, mode, wanted)
+    return ParsedCredentialsFile(
+        Path(path), Secret(text), reading.values, reading.lines, reading.spans, mode, wanted
+    )
 
 
-_LINE = "add the line {}='…', with the value from your storage provider"
+_ADD_LINE_HINT = "add the line {}='…', with the value from your storage provider"
 
 
-def refuse_without(path: str | os.PathLike[str], wanted: Wanted) -> None:
+def raise_if_user_secrets_needed(path: str | os.PathLike[str], wanted: ExtraSecrets) -> None:
     """Raise CredentialsError if `wanted` has secrets that only the user can supply. Call it if there is no file."""
-    if wanted.given:
+    if wanted.user_supplied_names:
         raise CredentialsError(
-            "\n".join(f"{os.fspath(path)}: {name}: missing: {_LINE.format(name)}" for name in wanted.given),
+            "\n".join(
+                f"{os.fspath(path)}: {name}: missing: {_ADD_LINE_HINT.format(name)}"
+                for name in wanted.user_supplied_names
+            ),
             hint="create the file with only these lines; kbpg adds the passwords",
         )
 
 
 @dataclass
-class _Reading:
+class _FileParser:
     """The parser's state. A line with an error still counts as defining its variable.
 
     `known` lists kbpg's variables, except for role passwords.
@@ -401,73 +412,79 @@ class _Reading:
     spans: dict[str, tuple[int, int]] = field(default_factory=dict)
     problems: list[tuple[int, str]] = field(default_factory=list)
 
-    def problem(self, number: int, name: str | None, text: str) -> None:
+    def add_problem(self, number: int, name: str | None, text: str) -> None:
         self.problems.append((number, f"{name}: {text}" if name else text))
 
-    def in_order(self) -> Iterator[str]:
+    def sorted_problems(self) -> Iterator[str]:
         for number, text in sorted(self.problems, key=lambda problem: problem[0]):
             yield f"{number}: {text}"
 
-    def line(self, number: int, offset: int, line: str) -> None:
+    def parse_line(self, number: int, offset: int, line: str) -> None:
         if _NOT_UTF8.search(line):
-            self.problem(number, self._shown(self._name_in(line)), "not UTF-8: save the file as UTF-8")
-            self._place(number, self._name_in(line))
+            self.add_problem(
+                number,
+                self._name_if_safe_to_show(self._variable_name_in(line)),
+                "not UTF-8: save the file as UTF-8",
+            )
+            self._record_line_number(number, self._variable_name_in(line))
             return
         if "\0" in line:
-            self.problem(
-                number, self._shown(self._name_in(line)), "contains a NUL byte, which shells cannot store"
+            self.add_problem(
+                number,
+                self._name_if_safe_to_show(self._variable_name_in(line)),
+                "contains a NUL byte, which shells cannot store",
             )
-            self._place(number, self._name_in(line))
+            self._record_line_number(number, self._variable_name_in(line))
             return
         try:
-            found = assignment(line)
+            found = parse_assignment(line)
         except ShellSyntaxError as exc:
-            self.problem(number, self._shown(exc.name), exc.text)
-            self._place(number, exc.name)
+            self.add_problem(number, self._name_if_safe_to_show(exc.name), exc.text)
+            self._record_line_number(number, exc.name)
             return
         if found:
-            self._assignment(number, offset, found)
+            self._record_assignment(number, offset, found)
 
-    def _assignment(self, number: int, offset: int, found: Assignment) -> None:
+    def _record_assignment(self, number: int, offset: int, found: Assignment) -> None:
         name = found.name
-        if not self._is_own(name):
-            if self._looks_own(name):
-                self.problem(number, name, self._unknown(name))
-                self._place(number, self._nearest(name))
+        if not self._is_kbpg_variable(name):
+            if self._resembles_kbpg_variable(name):
+                self.add_problem(number, name, self._describe_unknown_variable(name))
+                self._record_line_number(number, self._closest_known_name(name))
             return
         if name in self.lines:
-            self.problem(number, name, f"duplicate variable, first set in line {self.lines[name]}")
+            self.add_problem(number, name, f"duplicate variable, first set in line {self.lines[name]}")
             return
-        self._place(number, name)
+        self._record_line_number(number, name)
         self.values[name] = found.value
         self.spans[name] = (offset + found.start, offset + found.end)
         for text in value_problems(name, found.value):
-            self.problem(number, name, text)
+            self.add_problem(number, name, text)
 
-    def _place(self, number: int, name: str | None) -> None:
-        if name and self._is_own(name):
+    def _record_line_number(self, number: int, name: str | None) -> None:
+        if name and self._is_kbpg_variable(name):
             self.lines.setdefault(name, number)
 
-    def _name_in(self, line: str) -> str | None:
+    def _variable_name_in(self, line: str) -> str | None:
         return next((name for name in self.known if re.match(rf"[ \t]*(export[ \t]+)?{name}=", line)), None)
 
-    def _shown(self, name: str | None) -> str | None:
+    def _name_if_safe_to_show(self, name: str | None) -> str | None:
         """Return `name` only if it looks like kbpg's: any other may be part of a secret pasted into the file."""
-        return name if name and (name in self.known or self._looks_own(name)) else None
+        return name if name and (name in self.known or self._resembles_kbpg_variable(name)) else None
 
-    def _is_own(self, name: str) -> bool:
-        return name in self.known or ROLE.fullmatch(name) is not None
+    def _is_kbpg_variable(self, name: str) -> bool:
+        return name in self.known or ROLE_PASSWORD_PATTERN.fullmatch(name) is not None
 
-    def _looks_own(self, name: str) -> bool:
-        if name in BACKUP:  # valid, but not needed by this inventory
+    def _resembles_kbpg_variable(self, name: str) -> bool:
+        if name in BACKUP_SECRET_NAMES:  # valid, but not needed by this inventory
             return False
-        return name.upper().startswith(_OWN_PREFIXES) or self._nearest(name) is not None
+        return name.upper().startswith(_OWN_PREFIXES) or self._closest_known_name(name) is not None
 
-    def _nearest(self, name: str) -> str | None:
+    def _closest_known_name(self, name: str) -> str | None:
         return next(iter(difflib.get_close_matches(name.upper(), self.known, 1, 0.8)), None)
 
-    def _unknown(self, name: str) -> str:
-        nearest = self._nearest(name)
+    def _describe_unknown_variable(self, name: str) -> str:
+        nearest = self._closest_known_name(name)
         if nearest:
             return f"unknown variable: did you mean {nearest}?"
         known = ", ".join(self.known)
@@ -477,16 +494,20 @@ class _Reading:
 def value_problems(name: str, value: Secret) -> Iterator[str]:
     """Yield the errors in the value of one of kbpg's variables."""
     if name in USERS:
-        return user_problems(value.reveal())
-    return backup_problems(value.reveal()) if name in BACKUP else password_problems(name, value)
+        return user_name_problems(value.reveal())
+    return (
+        backup_secret_problems(value.reveal())
+        if name in BACKUP_SECRET_NAMES
+        else password_problems(name, value)
+    )
 
 
-def _kind(mode: int) -> str:
+def _describe_file_type(mode: int) -> str:
     kinds = {stat.S_IFDIR: "a directory", stat.S_IFIFO: "a named pipe", stat.S_IFSOCK: "a socket"}
     return kinds.get(stat.S_IFMT(mode), "a device")
 
 
-def _read(file: Path) -> tuple[bytes, os.stat_result]:
+def _read_with_stat(file: Path) -> tuple[bytes, os.stat_result]:
     """Return the first `MAX_BYTES` + 1 bytes of a file (none if it is not a regular file), and its status."""
     # O_NONBLOCK: opening a named pipe would wait for a writer.
     descriptor = os.open(file, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
@@ -500,7 +521,7 @@ def _read(file: Path) -> tuple[bytes, os.stat_result]:
         os.close(descriptor)
 
 
-def _reason(exc: OSError) -> str:
+def _describe_os_error(exc: OSError) -> str:
     if exc.errno == errno.EACCES:
         return f"permission denied for user {os.geteuid()}"
     return (exc.strerror or str(exc)).lower()
@@ -509,11 +530,11 @@ def _reason(exc: OSError) -> str:
 # --- Building credentials from a file ---
 
 
-def complete(found: Found) -> Credentials:
+def complete_credentials(found: ParsedCredentialsFile) -> Credentials:
     """Return the file's credentials, generating missing passwords. The caller must then write the file."""
     users = {field_: found.values[name].reveal() for name, field_ in USERS.items()}
     passwords = {field_: found.values.get(name) or generate_password() for name, field_ in PASSWORDS.items()}
-    wanted, names = found.wanted, frozenset(found.missing)
+    wanted, names = found.wanted, frozenset(found.missing_names)
     own = {role: found.values.get(role_password_name(role)) or generate_password() for role in wanted.roles}
     backup = backup_secrets(wanted, found.values)
     return Credentials(
@@ -521,7 +542,7 @@ def complete(found: Found) -> Credentials:
     )
 
 
-def check_users(found: Found, *, superuser: str, app_user: str) -> None:
+def check_users_match_inventory(found: ParsedCredentialsFile, *, superuser: str, app_user: str) -> None:
     """Raise CredentialsError if the user names in the file differ from those in the inventory."""
     wanted = {"POSTGRES_SUPERUSER": superuser, "POSTGRES_APP_USER": app_user}
     keys = {"POSTGRES_SUPERUSER": "cluster.superuser", "POSTGRES_APP_USER": "cluster.app_user"}
@@ -547,7 +568,7 @@ _HEADER = """\
 _ADDED = "# added by kbpg\n"
 
 
-def render(credentials: Credentials, existing: Found | None = None) -> Secret:
+def render(credentials: Credentials, existing: ParsedCredentialsFile | None = None) -> Secret:
     """Return the text of the file, which any POSIX shell can source.
 
     With `existing`, only the values that differ from `credentials` are replaced, and missing variables that
@@ -555,16 +576,18 @@ def render(credentials: Credentials, existing: Found | None = None) -> Secret:
     """
     values = credentials.values()
     if existing is None:
-        return Secret(_HEADER + "".join(_line(name, value) for name, value in values.items()))
+        return Secret(_HEADER + "".join(_format_assignment(name, value) for name, value in values.items()))
     text = existing.text.reveal()
     for name, (start, end) in sorted(existing.spans.items(), key=lambda item: item[1], reverse=True):
         if existing.values[name] != values.get(name, existing.values[name]):
             text = text[:start] + quote(values[name].reveal()) + text[end:]
-    missing = [name for name in existing.missing if name in values]
+    missing = [name for name in existing.missing_names if name in values]
     if not missing:
         return Secret(text)
     line_end = "" if text.endswith("\n") else "\n"
-    return Secret(text + line_end + _ADDED + "".join(_line(name, values[name]) for name in missing))
+    return Secret(
+        text + line_end + _ADDED + "".join(_format_assignment(name, values[name]) for name in missing)
+    )
 
 
 def write(path: str | os.PathLike[str], text: Secret) -> None:
@@ -574,7 +597,7 @@ def write(path: str | os.PathLike[str], text: Secret) -> None:
     """
     file = Path(os.path.realpath(path))
     try:
-        with locked(file.parent):
+        with lock_directory(file.parent):
             replace_file(file, text.reveal().encode("utf-8"), mode=FILE_MODE)
     except BlockingIOError as exc:
         raise CredentialsError(
@@ -584,5 +607,5 @@ def write(path: str | os.PathLike[str], text: Secret) -> None:
         raise CredentialsError(f"{path}: cannot be written: {(exc.strerror or str(exc)).lower()}") from exc
 
 
-def _line(name: str, value: Secret) -> str:
+def _format_assignment(name: str, value: Secret) -> str:
     return f"{name}={quote(value.reveal())}\n"

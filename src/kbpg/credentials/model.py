@@ -36,7 +36,7 @@ REQUIRED = ("POSTGRES_SUPERUSER", "POSTGRES_SUPERPASS", "POSTGRES_APP_USER", "PO
 NAMES = (*REQUIRED, *(name for name in PASSWORDS if name not in REQUIRED))
 """The variables that every cluster has, in the order they are written."""
 
-ROLE = re.compile(r"POSTGRES_ROLE_[A-Z_][A-Z0-9_]*_PASS")
+ROLE_PASSWORD_PATTERN = re.compile(r"POSTGRES_ROLE_[A-Z_][A-Z0-9_]*_PASS")
 """Matches the password variables of additional roles. They stay in the file when a role leaves the inventory."""
 
 BACKUP_KEY = "BACKUP_KEY"
@@ -45,7 +45,7 @@ STORE_SECRETS: Mapping[str, tuple[str, ...]] = MappingProxyType(
     {"s3": ("BACKUP_S3_KEY", "BACKUP_S3_SECRET"), "azure": ("BACKUP_AZURE_KEY",)}
 )
 """The variables for storage credentials, by repository type. The user must supply them."""
-BACKUP = (BACKUP_KEY, *(name for names in STORE_SECRETS.values() for name in names))
+BACKUP_SECRET_NAMES = (BACKUP_KEY, *(name for names in STORE_SECRETS.values() for name in names))
 """All backup variables. Those that the inventory does not need are ignored."""
 
 ALPHABET = string.ascii_letters + string.digits
@@ -55,14 +55,14 @@ LENGTH = 32
 
 
 @dataclass(frozen=True)
-class Wanted:
+class ExtraSecrets:
     """The secrets that an inventory needs in addition to `NAMES`: role passwords and backup secrets."""
 
     roles: tuple[str, ...] = ()
     backup: tuple[str, ...] = ()
 
     @classmethod
-    def of(cls, inventory: Inventory) -> Wanted:
+    def from_inventory(cls, inventory: Inventory) -> ExtraSecrets:
         backup = inventory.backup
         if backup is None:
             return cls(inventory.login_roles)
@@ -76,12 +76,12 @@ class Wanted:
         return (*map(role_password_name, self.roles), *self.backup)
 
     @property
-    def given(self) -> tuple[str, ...]:
+    def user_supplied_names(self) -> tuple[str, ...]:
         """The variables whose values kbpg cannot generate."""
         return tuple(name for name in self.backup if name != BACKUP_KEY)
 
 
-NO_MORE = Wanted()
+NO_EXTRA_SECRETS = ExtraSecrets()
 
 
 @dataclass(frozen=True)
@@ -127,7 +127,7 @@ def generate_password() -> Secret:
 def generate(
     superuser: str,
     app_user: str,
-    wanted: Wanted = NO_MORE,
+    wanted: ExtraSecrets = NO_EXTRA_SECRETS,
     given: Mapping[str, Secret] = MappingProxyType({}),
 ) -> Credentials:
     """Return new credentials for these users and the extra secrets in `wanted`, each with a random password.
@@ -137,11 +137,11 @@ def generate(
     passwords = {field_: generate_password() for field_ in PASSWORDS.values()}
     own = {role: generate_password() for role in wanted.roles}
     backup = backup_secrets(wanted, given)
-    names = frozenset((*PASSWORDS, *wanted.names)) - given.keys() - {*wanted.given}
+    names = frozenset((*PASSWORDS, *wanted.names)) - given.keys() - {*wanted.user_supplied_names}
     return Credentials(superuser, app_user, **passwords, roles=own, backup=backup, generated=names)
 
 
-def backup_secrets(wanted: Wanted, given: Mapping[str, Secret]) -> dict[str, Secret]:
+def backup_secrets(wanted: ExtraSecrets, given: Mapping[str, Secret]) -> dict[str, Secret]:
     """Return the backup secrets from `given`, generating the backup key if it is missing."""
     return {
         name: generate_password() if name == BACKUP_KEY and name not in given else given[name]

@@ -14,13 +14,20 @@ from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from types import MappingProxyType
 
-from kbpg.credentials.file import Found, complete, load, render, write
-from kbpg.credentials.model import BACKUP_KEY, NO_MORE, ROLE, Wanted, generate_password, role_password_name
+from kbpg.credentials.file import ParsedCredentialsFile, complete_credentials, load, render, write
+from kbpg.credentials.model import (
+    BACKUP_KEY,
+    NO_EXTRA_SECRETS,
+    ROLE_PASSWORD_PATTERN,
+    ExtraSecrets,
+    generate_password,
+    role_password_name,
+)
 from kbpg.errors import CredentialsError, LockHeld, UsageError
 from kbpg.local import is_locked, poll, sync_directory
 from kbpg.secret import Secret
 
-KINDS = MappingProxyType(
+ROTATABLE_PASSWORDS = MappingProxyType(
     {
         "app": "POSTGRES_APP_PASS",
         "superuser": "POSTGRES_SUPERPASS",
@@ -32,14 +39,14 @@ KINDS = MappingProxyType(
     }
 )
 """Maps the command-line name of each password that can be rotated to its variable."""
-ALONE = "RAFT_PASS"
+ROTATED_SEPARATELY = "RAFT_PASS"
 """Rotated separately and last, because each node gets the new value just before it restarts."""
-RESUME = "kbpg credentials rotate --resume"
-LOOK = 1.0
+RESUME_COMMAND = "kbpg credentials rotate --resume"
+LOCK_TIMEOUT = 1.0
 """Seconds to wait for the lock on the new file, which `is_in_progress` also takes briefly."""
 
 
-def names_for(words: Sequence[str], roles: Sequence[str]) -> tuple[str, ...]:
+def variables_for_arguments(words: Sequence[str], roles: Sequence[str]) -> tuple[str, ...]:
     """Return the variables that command-line arguments select; `roles` are the inventory's login roles.
 
     Raises `UsageError` for an unknown argument or role.
@@ -56,9 +63,9 @@ def names_for(words: Sequence[str], roles: Sequence[str]) -> tuple[str, ...]:
                 raise UsageError(what, hint=f"login roles: {', '.join(roles) or 'none'}")
             names.append(role_password_name(role))
         elif word == "all":
-            names += [*KINDS.values(), *map(role_password_name, roles)]
-        elif word in KINDS:
-            names.append(KINDS[word])
+            names += [*ROTATABLE_PASSWORDS.values(), *map(role_password_name, roles)]
+        elif word in ROTATABLE_PASSWORDS:
+            names.append(ROTATABLE_PASSWORDS[word])
         elif word.upper().replace("-", "_") in ("BACKUP", BACKUP_KEY):
             raise UsageError(
                 f"{word}: {BACKUP_KEY} cannot be rotated: existing backups would become unreadable"
@@ -66,99 +73,110 @@ def names_for(words: Sequence[str], roles: Sequence[str]) -> tuple[str, ...]:
         else:
             raise UsageError(
                 f"{word}: not a password that can be rotated",
-                hint=f"use one of {', '.join(KINDS)}, role NAME, all",
+                hint=f"use one of {', '.join(ROTATABLE_PASSWORDS)}, role NAME, all",
             )
     return tuple(dict.fromkeys(names))
 
 
-def parts(names: Collection[str]) -> list[tuple[str, ...]]:
+def split_into_batches(names: Collection[str]) -> list[tuple[str, ...]]:
     """Split `names` into batches that are rotated one after another, each with its own new file."""
-    together = tuple(name for name in names if name != ALONE)
-    return [part for part in (together, (ALONE,) if ALONE in names else ()) if part]
+    together = tuple(name for name in names if name != ROTATED_SEPARATELY)
+    return [part for part in (together, (ROTATED_SEPARATELY,) if ROTATED_SEPARATELY in names else ()) if part]
 
 
-def new_path(path: str | os.PathLike[str]) -> Path:
+def pending_file_path(path: str | os.PathLike[str]) -> Path:
     """Return the path of the new file: next to the old one, or next to its target if that is a symbolic link."""
     file = Path(os.path.realpath(path))
     return file.with_name(f"{file.name}.new")
 
 
-def begin(found: Found, names: Collection[str], make: Callable[[], Secret] = generate_password) -> Found:
+def start_rotation(
+    found: ParsedCredentialsFile, names: Collection[str], make: Callable[[], Secret] = generate_password
+) -> ParsedCredentialsFile:
     """Start a rotation: write the new file, with new passwords for `names`, and return its content.
 
     Every other byte is copied from the old file. Raises `CredentialsError`, and then leaves no new file behind.
     """
     values = {name: make() if name in names else value for name, value in found.values.items()}
-    text = render(complete(_with(found, values)), found)
-    path = new_path(found.path)
+    text = render(complete_credentials(_with_values(found, values)), found)
+    path = pending_file_path(found.path)
     write(path, text)
     try:
-        return _written(path, found, names)
+        return _verify_pending_file(path, found, names)
     except CredentialsError:
         # The file would count as a rotation in progress, and none of its passwords is in use yet
         path.unlink(missing_ok=True)
         raise
 
 
-def _written(path: Path, found: Found, names: Collection[str]) -> Found:
+def _verify_pending_file(
+    path: Path, found: ParsedCredentialsFile, names: Collection[str]
+) -> ParsedCredentialsFile:
     """Read the new file back. Raises `CredentialsError` unless exactly the passwords in `names` changed."""
     written = load(path, found.wanted)
-    if written is None or changed(found, written) != tuple(n for n in found.names if n in names):
+    if written is None or changed_variables(found, written) != tuple(
+        n for n in found.expected_names if n in names
+    ):
         raise CredentialsError(f"{path}: content differs from what kbpg just wrote")
     return written
 
 
-def _with(found: Found, values: dict[str, Secret]) -> Found:
-    return Found(found.path, found.text, values, found.lines, found.spans, found.mode, found.wanted)
+def _with_values(found: ParsedCredentialsFile, values: dict[str, Secret]) -> ParsedCredentialsFile:
+    return ParsedCredentialsFile(
+        found.path, found.text, values, found.lines, found.spans, found.mode, found.wanted
+    )
 
 
-def left(path: str | os.PathLike[str], wanted: Wanted = NO_MORE) -> Found | None:
+def load_unfinished_rotation(
+    path: str | os.PathLike[str], wanted: ExtraSecrets = NO_EXTRA_SECRETS
+) -> ParsedCredentialsFile | None:
     """Return the new file of an unfinished rotation, if any.
 
     Raises `CredentialsError` if it cannot be read or lacks a variable.
     """
-    new = load(new_path(path), wanted)
-    if new is not None and new.missing:
+    new = load(pending_file_path(path), wanted)
+    if new is not None and new.missing_names:
         old = load(path, wanted)
-        if old is not None and set(new.missing) <= set(old.missing):
+        if old is not None and set(new.missing_names) <= set(old.missing_names):
             raise CredentialsError(
                 f"a password rotation was interrupted, and the inventory now needs additional secrets: "
-                f"{', '.join(new.missing)}",
-                hint=f"remove the new entries from the inventory until {RESUME} has finished",
+                f"{', '.join(new.missing_names)}",
+                hint=f"remove the new entries from the inventory until {RESUME_COMMAND} has finished",
             )
         raise CredentialsError(
-            f"{new.path}: {', '.join(new.missing)} missing: this file was not written by a kbpg password rotation",
+            f"{new.path}: {', '.join(new.missing_names)} missing: this file was not written by a kbpg "
+            "password rotation",
             hint="if you created it, move it elsewhere",
         )
     return new
 
 
-def under_way(path: str | os.PathLike[str]) -> bool:
+def is_in_progress(path: str | os.PathLike[str]) -> bool:
     """Return whether a kbpg process on this controller is rotating passwords, without blocking it."""
     try:
-        with new_path(path).open("rb") as file:
+        with pending_file_path(path).open("rb") as file:
             return is_locked(file.fileno())
     except OSError:
         return False
 
 
-def hold(new: Found) -> int:
+def acquire_rotation_lock(new: ParsedCredentialsFile) -> int:
     """Lock the new file to mark the rotation as in progress, until the returned descriptor is closed or kbpg exits.
 
     Raises `LockHeld` if another kbpg process holds the lock.
     """
     descriptor = os.open(new.path, os.O_RDONLY | os.O_CLOEXEC)
-    for _ in poll(LOOK, LOOK / 20):
-        if _locked(descriptor):
+    for _ in poll(LOCK_TIMEOUT, LOCK_TIMEOUT / 20):
+        if _try_lock(descriptor):
             return descriptor
     os.close(descriptor)
     raise LockHeld(
         "another kbpg process is rotating passwords",
-        hint=f"wait for it to finish; if it is interrupted: {RESUME}",
+        hint=f"wait for it to finish; if it is interrupted: {RESUME_COMMAND}",
     )
 
 
-def _locked(descriptor: int) -> bool:
+def _try_lock(descriptor: int) -> bool:
     """Try to take an exclusive lock without waiting, and return whether that succeeded."""
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -167,19 +185,19 @@ def _locked(descriptor: int) -> bool:
     return True
 
 
-def changed(old: Found, new: Found) -> tuple[str, ...]:
+def changed_variables(old: ParsedCredentialsFile, new: ParsedCredentialsFile) -> tuple[str, ...]:
     """Return the variables that are being rotated: those whose values differ, in file order."""
-    return tuple(name for name in new.names if new.values.get(name) != old.values.get(name))
+    return tuple(name for name in new.expected_names if new.values.get(name) != old.values.get(name))
 
 
-def end(old: Found, new: Found) -> None:
+def finish_rotation(old: ParsedCredentialsFile, new: ParsedCredentialsFile) -> None:
     """Replace the old file with the new one. Raises `CredentialsError` if either was edited in the meantime."""
     for each in (old, new):
         now = load(each.path, each.wanted)
         if now is None or now.text != each.text:
             raise CredentialsError(
                 f"{each.path}: was modified during the password rotation",
-                hint=f"check both files, then: {RESUME}",
+                hint=f"check both files, then: {RESUME_COMMAND}",
             )
     file = Path(os.path.realpath(old.path))
     try:
@@ -188,15 +206,19 @@ def end(old: Found, new: Found) -> None:
     except OSError as exc:
         raise CredentialsError(
             f"{old.path}: cannot be replaced by {new.path.name}: {(exc.strerror or str(exc)).lower()}",
-            hint=f"the new passwords are already in effect; fix the cause, then: {RESUME}",
+            hint=f"the new passwords are already in effect; fix the cause, then: {RESUME_COMMAND}",
         ) from exc
 
 
-def words_for(names: Collection[str]) -> list[str]:
+def arguments_for_variables(names: Collection[str]) -> list[str]:
     """Return the command-line names of the variables: `app`, `role reporting`."""
-    kinds = {name: word for word, name in KINDS.items()}
-    return [kinds.get(name) or f"role {_role(name)}" for name in names]
+    kinds = {name: word for word, name in ROTATABLE_PASSWORDS.items()}
+    return [kinds.get(name) or f"role {_role_name_from_variable(name)}" for name in names]
 
 
-def _role(name: str) -> str:
-    return name.removeprefix("POSTGRES_ROLE_").removesuffix("_PASS").lower() if ROLE.fullmatch(name) else name
+def _role_name_from_variable(name: str) -> str:
+    return (
+        name.removeprefix("POSTGRES_ROLE_").removesuffix("_PASS").lower()
+        if ROLE_PASSWORD_PATTERN.fullmatch(name)
+        else name
+    )

@@ -25,7 +25,9 @@ MAX_ITERATIONS = 10_000_000
 SALT_BYTES = 16
 """SCRAM_DEFAULT_SALT_LEN in PostgreSQL's `scram-common.h`."""
 
-_STORED = re.compile(r"SCRAM-SHA-256\$([0-9]{1,10}):([A-Za-z0-9+/=]+)\$([A-Za-z0-9+/=]+):([A-Za-z0-9+/=]+)")
+_VERIFIER_PATTERN = re.compile(
+    r"SCRAM-SHA-256\$([0-9]{1,10}):([A-Za-z0-9+/=]+)\$([A-Za-z0-9+/=]+):([A-Za-z0-9+/=]+)"
+)
 _PROHIBITED = (
     stringprep.in_table_c12,
     stringprep.in_table_c21_c22,
@@ -40,7 +42,7 @@ _PROHIBITED = (
 )
 
 
-def verifier(password: Secret, *, salt: bytes | None = None, iterations: int = ITERATIONS) -> str:
+def make_verifier(password: Secret, *, salt: bytes | None = None, iterations: int = ITERATIONS) -> str:
     """Return what PostgreSQL would store for `password`.
 
     `salt` is random unless given; the same salt and iterations give the same verifier. Raises ValueError for
@@ -52,17 +54,18 @@ def verifier(password: Secret, *, salt: bytes | None = None, iterations: int = I
         salt = secrets.token_bytes(SALT_BYTES)
     if not salt:
         raise ValueError("the salt is empty")
-    stored_key, server_key = _keys(password, salt, iterations)
-    return f"SCRAM-SHA-256${iterations}:{_encoded(salt)}${_encoded(stored_key)}:{_encoded(server_key)}"
+    stored_key, server_key = _derive_keys(password, salt, iterations)
+    keys = f"{_encode_base64(stored_key)}:{_encode_base64(server_key)}"
+    return f"SCRAM-SHA-256${iterations}:{_encode_base64(salt)}${keys}"
 
 
-def matches(stored: str | None, password: Secret) -> bool:
+def verifier_matches(stored: str | None, password: Secret) -> bool:
     """Return whether `stored`, a `rolpassword`, is a SCRAM-SHA-256 verifier of `password`.
 
     False for anything else: no password (None), an MD5 hash (even of the same password), a broken verifier.
     The keys are compared in constant time.
     """
-    found = _STORED.fullmatch(stored or "")
+    found = _VERIFIER_PATTERN.fullmatch(stored or "")
     if not found:
         return False
     iterations = int(found[1])
@@ -72,7 +75,7 @@ def matches(stored: str | None, password: Secret) -> bool:
         salt, stored_key, server_key = (base64.b64decode(part, validate=True) for part in found.groups()[1:])
     except binascii.Error:
         return False
-    expected_stored, expected_server = _keys(password, salt, iterations)
+    expected_stored, expected_server = _derive_keys(password, salt, iterations)
     same_stored = hmac.compare_digest(stored_key, expected_stored)
     same_server = hmac.compare_digest(server_key, expected_server)
     return same_stored and same_server
@@ -106,7 +109,7 @@ def _bidirectional_rules_hold(text: str) -> bool:
 
 
 @lru_cache(maxsize=64)  # 2 ms each, and a run compares every role more than once
-def _keys(password: Secret, salt: bytes, iterations: int) -> tuple[bytes, bytes]:
+def _derive_keys(password: Secret, salt: bytes, iterations: int) -> tuple[bytes, bytes]:
     """Return StoredKey and ServerKey (RFC 5802, section 3)."""
     given = password.reveal()
     prepared = saslprep(given)
@@ -117,5 +120,5 @@ def _keys(password: Secret, salt: bytes, iterations: int) -> tuple[bytes, bytes]
     return hashlib.sha256(client_key).digest(), hmac.digest(salted, b"Server Key", "sha256")
 
 
-def _encoded(raw: bytes) -> str:
+def _encode_base64(raw: bytes) -> str:
     return base64.b64encode(raw).decode("ascii")

@@ -6,187 +6,194 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from kbpg.backup.drills import backups
-from kbpg.cluster.replicas import candidates
+from kbpg.cluster.replicas import list_switchover_candidates
 from kbpg.cluster.switchover import switchover
 from kbpg.drills import host_faults
-from kbpg.drills.observer import Ground, Scene, await_whole
-from kbpg.drills.undo import Undo, UndoKind
+from kbpg.drills.observer import DrillCluster, RunningDrill, wait_until_healthy
+from kbpg.drills.undo import UndoKind, UndoStep
 from kbpg.engine.context import Context
 from kbpg.errors import NotConverged, UsageError
 from kbpg.inventory.prediction import Fault
 from kbpg.local import poll
 from kbpg.operations.restart import restart_nodes
-from kbpg.services.layout import PATRONI, PGBOUNCER, layout
+from kbpg.services.layout import PATRONI, PGBOUNCER, host_paths
 
 # --- Faults ---
 
 
-STOP = "60"
+STOP_TIMEOUT = "60"
 """Seconds for a clean shutdown of Patroni and PostgreSQL."""
 # The log and snapshots are only moved aside; the undo step deletes them
-_LOSE_RAFT = 'docker stop --time "$2" "$3" >/dev/null && mv "$1" "$1.drill-aside"'
+_LOSE_RAFT_LOG_SCRIPT = 'docker stop --time "$2" "$3" >/dev/null && mv "$1" "$1.drill-aside"'
 
 
-def postmaster_crash(ground: Ground, target: str) -> None:
-    ground.links.ask(target, host_faults.crash_postmaster)
+def inject_postmaster_crash(ground: DrillCluster, target: str) -> None:
+    ground.links.call_on_host(target, host_faults.crash_postmaster)
 
 
-def patroni_crash(ground: Ground, target: str) -> None:
+def inject_patroni_crash(ground: DrillCluster, target: str) -> None:
     """Kill Patroni on the primary; its container exits and Docker restarts it."""
-    ground.links.ask(target, host_faults.crash_patroni)
+    ground.links.call_on_host(target, host_faults.crash_patroni)
 
 
-def patroni_frozen(ground: Ground, target: str) -> None:
+def inject_patroni_freeze(ground: DrillCluster, target: str) -> None:
     """Freeze Patroni on the primary, while PostgreSQL keeps running."""
-    ground.links.ask(target, host_faults.freeze_patroni)
+    ground.links.call_on_host(target, host_faults.freeze_patroni)
 
 
-def pgbouncer_crash(ground: Ground, target: str) -> None:
-    ground.links.ask(target, lambda host: host_faults.crash_container(host, PGBOUNCER))
+def inject_pgbouncer_crash(ground: DrillCluster, target: str) -> None:
+    ground.links.call_on_host(target, lambda host: host_faults.crash_container(host, PGBOUNCER))
 
 
-def power_cut(ground: Ground, target: str) -> None:
+def inject_power_cut(ground: DrillCluster, target: str) -> None:
     """Power off the target or, without a target, all hosts at once."""
     names = (target,) if target else tuple(host.name for host in ground.context.inventory.hosts)
-    host_faults.off(ground.context, ground.controller, *names)
+    host_faults.power_off_hosts(ground.context, ground.controller, *names)
 
 
-def power_cut_in_a_load(ground: Ground, target: str) -> None:
+def inject_power_cut_during_bulk_load(ground: DrillCluster, target: str) -> None:
     """Power off the primary while its replicas lag: the WAL that they have not received is lost."""
-    power_cut(ground, target)
-    host_faults.go_on_receiving(ground, target)
+    inject_power_cut(ground, target)
+    host_faults.resume_replica_wal_receivers(ground, target)
 
 
-def partition(ground: Ground, target: str) -> None:
+def inject_network_partition(ground: DrillCluster, target: str) -> None:
     """Cut the target off from every other host."""
     peers = [str(host.address) for host in ground.context.inventory.hosts if host.name != target]
-    ground.links.ask(target, lambda host: host_faults.cut(host, peers))
+    ground.links.call_on_host(target, lambda host: host_faults.block_peer_traffic(host, peers))
 
 
-def raft_member_loss(ground: Ground, target: str) -> None:
+def inject_raft_log_loss(ground: DrillCluster, target: str) -> None:
     """Stop Patroni on a replica and take away its Raft log."""
-    words = (layout(ground.context).raft, STOP, PATRONI)
-    ground.links.ask(
-        target, lambda host: host.run(["sh", "-c", _LOSE_RAFT, "kbpg-drill", *words], timeout=90)
+    words = (host_paths(ground.context).raft_dir, STOP_TIMEOUT, PATRONI)
+    ground.links.call_on_host(
+        target, lambda host: host.run(["sh", "-c", _LOSE_RAFT_LOG_SCRIPT, "kbpg-drill", *words], timeout=90)
     )
 
 
-def planned_switchover(ground: Ground, target: str) -> None:
+def run_planned_switchover(ground: DrillCluster, target: str) -> None:
     switchover(ground.site, leaving=target)
 
 
-def rolling_restart(ground: Ground, target: str) -> None:
+def run_rolling_restart(ground: DrillCluster, target: str) -> None:
     """Restart PostgreSQL on one node at a time, the primary last."""
     restart_nodes(ground.site, ground.context.db_names)
 
 
-def disk_full(ground: Ground, target: str) -> None:
+def inject_disk_full(ground: DrillCluster, target: str) -> None:
     """Fill the disk that holds the primary's data."""
-    ground.links.ask(target, lambda host: host_faults.fill(ground.context, host))
+    ground.links.call_on_host(target, lambda host: host_faults.fill_data_disk(ground.context, host))
 
 
-def no_fault(ground: Ground, target: str) -> None:
+def inject_no_fault(ground: DrillCluster, target: str) -> None:
     """Do nothing: for drills that have no fault, or inject it in `meanwhile`."""
 
 
 # --- Undo steps ---
 
 
-def nothing(context: Context, target: str) -> tuple[Undo, ...]:
+def no_undo_steps(context: Context, target: str) -> tuple[UndoStep, ...]:
     return ()
 
 
-def start_again(context: Context, target: str) -> tuple[Undo, ...]:
+def undo_steps_for_crash(context: Context, target: str) -> tuple[UndoStep, ...]:
     """Start the target's containers, in case Docker has not."""
-    return (Undo(UndoKind.START, target),)
+    return (UndoStep(UndoKind.START, target),)
 
 
-def go_on(context: Context, target: str) -> tuple[Undo, ...]:
-    return (Undo(UndoKind.CONTINUE, target),)
+def undo_steps_for_freeze(context: Context, target: str) -> tuple[UndoStep, ...]:
+    return (UndoStep(UndoKind.CONTINUE, target),)
 
 
-def switch_on(context: Context, target: str) -> tuple[Undo, ...]:
+def undo_steps_for_power_cut(context: Context, target: str) -> tuple[UndoStep, ...]:
     """Power on the target or, without a target, every host."""
     names = (target,) if target else tuple(host.name for host in context.inventory.hosts)
-    return tuple(Undo(UndoKind.POWER_ON, name) for name in names)
+    return tuple(UndoStep(UndoKind.POWER_ON, name) for name in names)
 
 
-def end_the_load(context: Context, target: str) -> tuple[Undo, ...]:
+def undo_steps_for_bulk_load_power_cut(context: Context, target: str) -> tuple[UndoStep, ...]:
     """Power on the target, and resume the other nodes' WAL receivers in case the drill was killed before it did."""
     others = [name for name in context.db_names if name != target]
-    return (*switch_on(context, target), *(Undo(UndoKind.RECEIVE, name) for name in others))
+    return (
+        *undo_steps_for_power_cut(context, target),
+        *(UndoStep(UndoKind.RECEIVE, name) for name in others),
+    )
 
 
-def rejoin(context: Context, target: str) -> tuple[Undo, ...]:
-    return (Undo(UndoKind.REJOIN, target),)
+def undo_steps_for_partition(context: Context, target: str) -> tuple[UndoStep, ...]:
+    return (UndoStep(UndoKind.REJOIN, target),)
 
 
-def start_without_raft(context: Context, target: str) -> tuple[Undo, ...]:
+def undo_steps_for_raft_log_loss(context: Context, target: str) -> tuple[UndoStep, ...]:
     """Start Patroni with an empty Raft log, which the other members fill."""
-    return (Undo(UndoKind.RAFT, target),)
+    return (UndoStep(UndoKind.RAFT, target),)
 
 
-def reach_repository(context: Context, target: str) -> tuple[Undo, ...]:
-    return tuple(Undo(UndoKind.REPOSITORY, name) for name in context.db_names)
+def undo_steps_for_repository_outage(context: Context, target: str) -> tuple[UndoStep, ...]:
+    return tuple(UndoStep(UndoKind.REPOSITORY, name) for name in context.db_names)
 
 
-def serve_data_of_before(context: Context, target: str) -> tuple[Undo, ...]:
+def undo_steps_for_restore(context: Context, target: str) -> tuple[UndoStep, ...]:
     """Return to the target's pre-restore data, and remove everything else that the drill created."""
-    return (Undo(UndoKind.BEFORE, target),)
+    return (UndoStep(UndoKind.BEFORE, target),)
 
 
-def make_room(context: Context, target: str) -> tuple[Undo, ...]:
+def undo_steps_for_disk_full(context: Context, target: str) -> tuple[UndoStep, ...]:
     """Free the disk space, then return the node to its original data directory."""
-    return (Undo(UndoKind.DISK, target), Undo(UndoKind.LARGE, target))
+    return (UndoStep(UndoKind.DISK, target), UndoStep(UndoKind.LARGE, target))
 
 
 # --- Setup and teardown ---
 
 
-FIT = 60.0
+PROMOTABLE_TIMEOUT = 60.0
 """Seconds for a replica that has just started to become synchronous."""
-INTERVAL = 0.5
+POLL_INTERVAL = 0.5
 
 
-def begin(ground: Ground, target: str) -> None:
+def set_up_disk_full_drill(ground: DrillCluster, target: str) -> None:
     """Move the target's data to a small file system, and switch over to it. Raises `KbpgError`."""
     ground.say(f"moving {target} to a small file system and making it the primary")
-    ground.links.ask(target, lambda host: host_faults.make_small(ground.context, host))
-    await_whole(ground)
-    _await_fit(ground, target)
-    switchover(ground.site, leaving=ground.leader(), to=target)
-    await_whole(ground)
+    ground.links.call_on_host(target, lambda host: host_faults.move_data_to_small_disk(ground.context, host))
+    wait_until_healthy(ground)
+    _wait_until_promotable(ground, target)
+    switchover(ground.site, leaving=ground.current_primary(), to=target)
+    wait_until_healthy(ground)
 
 
-def _await_fit(ground: Ground, target: str) -> None:
+def _wait_until_promotable(ground: DrillCluster, target: str) -> None:
     """Wait until the target can be promoted. Raises `NotConverged` with the reason why it cannot."""
-    for _ in poll(FIT, INTERVAL):
-        reason = next(c.why_not for c in candidates(ground.site, ground.leader()) if c.name == target)
+    for _ in poll(PROMOTABLE_TIMEOUT, POLL_INTERVAL):
+        reason = next(
+            c.why_not
+            for c in list_switchover_candidates(ground.site, ground.current_primary())
+            if c.name == target
+        )
         if not reason:
             return
     raise NotConverged(f"{target} cannot become the primary: {reason}", hint="kbpg diagnose")
 
 
-def discard_restored(ground: Ground, target: str) -> None:
+def clean_up_restore_drill(ground: DrillCluster, target: str) -> None:
     """Make sure that the target's original data is live, and remove what the restores left. Raises `KbpgError`."""
-    backups.bring_back(ground.site, target)
+    backups.revert_restore_drill(ground.site, target)
 
 
-def end(ground: Ground, target: str) -> None:
+def switch_over_if_target_is_primary(ground: DrillCluster, target: str) -> None:
     """Make sure that the target is a replica, so that it can return to its original data. Raises `KbpgError`."""
-    if ground.leader() == target:
+    if ground.current_primary() == target:
         switchover(ground.site, leaving=target)
-        await_whole(ground)
+        wait_until_healthy(ground)
 
 
 # --- The drills ---
 
 
-def _no_preparation(ground: Ground, target: str) -> None:
+def _noop_target_hook(ground: DrillCluster, target: str) -> None:
     pass
 
 
-def _nothing_more(scene: Scene) -> None:
+def _noop_drill_hook(scene: RunningDrill) -> None:
     pass
 
 
@@ -209,9 +216,9 @@ class Drill:
     name: str
     title: str
     summary: str
-    aim: Callable[[Ground], str]
-    strike: Callable[[Ground, str], None]
-    undo: Callable[[Context, str], tuple[Undo, ...]]
+    aim: Callable[[DrillCluster], str]
+    strike: Callable[[DrillCluster, str], None]
+    undo: Callable[[Context, str], tuple[UndoStep, ...]]
     predicted: Fault | None
     goals: Mapping[str, float]
     mends: bool = False
@@ -221,54 +228,54 @@ class Drill:
     power: bool = False
     inside: bool = False
     planned: bool = False
-    prepare: Callable[[Ground, str], None] = _no_preparation
-    finish: Callable[[Ground, str], None] = _no_preparation
-    approach: Callable[[Ground, str], None] = _no_preparation
-    meanwhile: Callable[[Scene], None] = _nothing_more
-    afterwards: Callable[[Scene], None] = _nothing_more
+    prepare: Callable[[DrillCluster, str], None] = _noop_target_hook
+    finish: Callable[[DrillCluster, str], None] = _noop_target_hook
+    approach: Callable[[DrillCluster, str], None] = _noop_target_hook
+    meanwhile: Callable[[RunningDrill], None] = _noop_drill_hook
+    afterwards: Callable[[RunningDrill], None] = _noop_drill_hook
     backups: bool = False
     timed: bool = False
 
 
-def _within(seconds: float) -> Mapping[str, float]:
+def _uniform_downtime_goals(seconds: float) -> Mapping[str, float]:
     """Return the goals of a drill in which the leader lock does not have to expire."""
     return {"instant": seconds, "fast": seconds}
 
 
-SILENT = {"instant": 12.5, "fast": 23.0}
+LOCK_EXPIRY_GOALS = {"instant": 12.5, "fast": 23.0}
 """Goals of drills in which the primary stops responding, so that its leader lock has to expire."""
 
 
-ALL = (
+ALL_DRILLS = (
     Drill(
         "postmaster-crash",
         "PostgreSQL crashes on the primary",
         "the postmaster is killed with SIGKILL on the primary",
-        Ground.leader,
-        postmaster_crash,
-        start_again,
+        DrillCluster.current_primary,
+        inject_postmaster_crash,
+        undo_steps_for_crash,
         Fault.CRASH,
-        _within(3.0),
+        _uniform_downtime_goals(3.0),
     ),
     Drill(
         "patroni-crash",
         "Patroni crashes on the primary",
         "Patroni is killed with SIGKILL on the primary; PostgreSQL exits with the container, which Docker restarts",
-        Ground.leader,
-        patroni_crash,
-        start_again,
+        DrillCluster.current_primary,
+        inject_patroni_crash,
+        undo_steps_for_crash,
         Fault.PATRONI,
-        _within(3.0),
+        _uniform_downtime_goals(3.0),
     ),
     Drill(
         "leader-poweroff",
         "the primary's host loses power",
         "the primary's host is powered off, and powered on again after a replica has been promoted",
-        Ground.leader,
-        power_cut,
-        switch_on,
+        DrillCluster.current_primary,
+        inject_power_cut,
+        undo_steps_for_power_cut,
         Fault.POWER,
-        SILENT,
+        LOCK_EXPIRY_GOALS,
         mends=True,
         power=True,
     ),
@@ -276,24 +283,24 @@ ALL = (
         "load-poweroff",
         "the primary's host loses power during a bulk load",
         "the primary's host is powered off during a large transaction, while the replicas are 40 MB behind",
-        Ground.leader,
-        power_cut_in_a_load,
-        end_the_load,
+        DrillCluster.current_primary,
+        inject_power_cut_during_bulk_load,
+        undo_steps_for_bulk_load_power_cut,
         Fault.POWER,
         {},
         mends=True,
         power=True,
-        approach=host_faults.fall_behind,
+        approach=host_faults.create_replication_lag,
     ),
     Drill(
         "leader-partition",
         "a network partition isolates the primary",
         "packets between the primary and all other hosts are silently dropped until a replica has been promoted",
-        Ground.leader,
-        partition,
-        rejoin,
+        DrillCluster.current_primary,
+        inject_network_partition,
+        undo_steps_for_partition,
         Fault.NETWORK,
-        SILENT,
+        LOCK_EXPIRY_GOALS,
         mends=True,
         inside=True,
         hold=5.0,
@@ -302,9 +309,9 @@ ALL = (
         "patroni-frozen",
         "Patroni hangs on the primary",
         "Patroni is frozen with SIGSTOP on the primary for 30 s, while PostgreSQL keeps running",
-        Ground.leader,
-        patroni_frozen,
-        go_on,
+        DrillCluster.current_primary,
+        inject_patroni_freeze,
+        undo_steps_for_freeze,
         Fault.FROZEN,
         {},
         mends=True,
@@ -315,11 +322,11 @@ ALL = (
         "replica-poweroff",
         "a replica's host loses power",
         "the host of the best failover candidate is powered off for a few seconds",
-        Ground.replica,
-        power_cut,
-        switch_on,
+        DrillCluster.best_replica,
+        inject_power_cut,
+        undo_steps_for_power_cut,
         Fault.REPLICA,
-        _within(2.0),
+        _uniform_downtime_goals(2.0),
         mends=True,
         power=True,
         hold=8.0,
@@ -328,11 +335,11 @@ ALL = (
         "proxy-poweroff",
         "a proxy loses power",
         "the first proxy is powered off for a few seconds; clients have the addresses of both proxies",
-        Ground.proxy,
-        power_cut,
-        switch_on,
+        DrillCluster.first_proxy,
+        inject_power_cut,
+        undo_steps_for_power_cut,
         Fault.PROXY,
-        _within(2.5),
+        _uniform_downtime_goals(2.5),
         mends=True,
         power=True,
         hold=5.0,
@@ -341,21 +348,21 @@ ALL = (
         "pgbouncer-crash",
         "PgBouncer crashes on a proxy",
         "PgBouncer is killed with SIGKILL on the first proxy; Docker restarts it",
-        Ground.proxy,
-        pgbouncer_crash,
-        start_again,
+        DrillCluster.first_proxy,
+        inject_pgbouncer_crash,
+        undo_steps_for_crash,
         Fault.POOLER,
-        _within(2.0),
+        _uniform_downtime_goals(2.0),
     ),
     Drill(
         "raft-member-loss",
         "a replica loses its Raft log",
         "Patroni is stopped on a replica, and restarted a few seconds later without its Raft log and snapshots",
-        Ground.replica,
-        raft_member_loss,
-        start_without_raft,
+        DrillCluster.best_replica,
+        inject_raft_log_loss,
+        undo_steps_for_raft_log_loss,
         Fault.REPLICA,
-        _within(2.0),
+        _uniform_downtime_goals(2.0),
         mends=True,
         hold=5.0,
     ),
@@ -363,37 +370,37 @@ ALL = (
         "switchover",
         "planned switchover",
         "kbpg switchover, to the best replica",
-        Ground.leader,
-        planned_switchover,
-        nothing,
+        DrillCluster.current_primary,
+        run_planned_switchover,
+        no_undo_steps,
         Fault.SWITCHOVER,
-        _within(2.5),
+        _uniform_downtime_goals(2.5),
         planned=True,
     ),
     Drill(
         "rolling-restart",
         "PostgreSQL is restarted on every node",
         "kbpg restart: one node at a time, the primary last, after a switchover",
-        Ground.everything,
-        rolling_restart,
-        nothing,
+        DrillCluster.whole_cluster_target,
+        run_rolling_restart,
+        no_undo_steps,
         Fault.SWITCHOVER,
-        _within(2.5),
+        _uniform_downtime_goals(2.5),
         planned=True,
     ),
     Drill(
         "repository-away",
         "the backup repository is unreachable",
         "packets from the db hosts to the backup repository are silently dropped for one minute, or for --minutes",
-        Ground.everything,
-        no_fault,
-        reach_repository,
+        DrillCluster.whole_cluster_target,
+        inject_no_fault,
+        undo_steps_for_repository_outage,
         None,
-        _within(2.0),
+        _uniform_downtime_goals(2.0),
         mends=True,
         hold=60.0,
-        meanwhile=backups.cut_off_repository,
-        afterwards=backups.await_archive,
+        meanwhile=backups.inject_repository_outage,
+        afterwards=backups.wait_until_wal_archived,
         backups=True,
         timed=True,
     ),
@@ -401,25 +408,25 @@ ALL = (
         "disk-full",
         "the primary's disk fills up",
         "the file system with the primary's data is filled completely, and the space is freed 15 s later",
-        Ground.replica,
-        disk_full,
-        make_room,
+        DrillCluster.best_replica,
+        inject_disk_full,
+        undo_steps_for_disk_full,
         None,
         {},
         mends=True,
         lab=True,
         hold=15.0,
         recovers=False,
-        prepare=begin,
-        finish=end,
+        prepare=set_up_disk_full_drill,
+        finish=switch_over_if_target_is_primary,
     ),
     Drill(
         "all-hosts-reboot",
         "every host loses power",
         "all hosts are powered off at the same time, then powered on again",
-        Ground.everything,
-        power_cut,
-        switch_on,
+        DrillCluster.whole_cluster_target,
+        inject_power_cut,
+        undo_steps_for_power_cut,
         None,
         {},
         mends=True,
@@ -431,16 +438,16 @@ ALL = (
         "restore",
         "point-in-time recovery of the cluster, then undo",
         "kbpg restore --to a recent point in time while clients write, then --undo and --discard",
-        backups.restorable,
-        no_fault,
-        serve_data_of_before,
+        backups.primary_if_no_restore_leftovers,
+        inject_no_fault,
+        undo_steps_for_restore,
         None,
         {},
         planned=True,
         lab=True,
-        prepare=backups.have_backup,
-        finish=discard_restored,
-        meanwhile=backups.there_and_back,
+        prepare=backups.ensure_backup_exists,
+        finish=clean_up_restore_drill,
+        meanwhile=backups.restore_verify_and_undo,
         backups=True,
     ),
 )
@@ -449,11 +456,11 @@ RANDOM = "random"
 """Not a drill: runs drills for some minutes, in a random order that a seed determines."""
 
 
-def named(name: str) -> Drill:
+def find_drill_by_name(name: str) -> Drill:
     """Return the drill of that name. Raises `UsageError`."""
-    for drill in ALL:
+    for drill in ALL_DRILLS:
         if drill.name == name:
             return drill
     raise UsageError(
-        f"unknown drill: {name}", hint=f"available drills: {', '.join(drill.name for drill in ALL)}"
+        f"unknown drill: {name}", hint=f"available drills: {', '.join(drill.name for drill in ALL_DRILLS)}"
     )

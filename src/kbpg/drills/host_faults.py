@@ -4,36 +4,36 @@ from __future__ import annotations
 
 import secrets
 
-from kbpg.drills.observer import Ground
+from kbpg.drills.observer import DrillCluster
 from kbpg.engine.context import Context
 from kbpg.errors import KbpgError, NotConverged, UsageError
 from kbpg.hosts.host import Writer
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.lab.docker import PREFIX
-from kbpg.local import at_once, poll
+from kbpg.local import parallel_map, poll
 from kbpg.operations.patroni_pause import CRASH, FREEZE
-from kbpg.services.layout import OWNER, PATRONI, PATRONI_STOP, layout
+from kbpg.services.layout import OWNER, PATRONI, PATRONI_STOP_TIMEOUT, host_paths
 from kbpg.services.patroni import ClusterFact
 
 # --- Crashed and frozen processes ---
 
 
-RECEIVING = 60
+WAL_RECEIVER_MAX_PAUSE = 60
 """Seconds after which a paused WAL receiver resumes by itself."""
 # Finds it by its process title; the brackets keep grep from matching itself
-_RECEIVERS = "$(grep -sl '[w]alreceiver' /proc/[0-9]*/cmdline | cut -d / -f 3)"
-_RECEIVE = f'pids={_RECEIVERS}; [ -z "$pids" ] || kill -CONT $pids'
-_STOP_RECEIVING = f"""
-kill -STOP {_RECEIVERS} || exit 1
-setsid sh -c 'sleep "$1"; kill -CONT '"$(echo {_RECEIVERS})" kbpg-drill "$1" >/dev/null 2>&1 </dev/null &
+_WAL_RECEIVER_PIDS = "$(grep -sl '[w]alreceiver' /proc/[0-9]*/cmdline | cut -d / -f 3)"
+_RESUME_RECEIVER_SCRIPT = f'pids={_WAL_RECEIVER_PIDS}; [ -z "$pids" ] || kill -CONT $pids'
+_PAUSE_RECEIVER_SCRIPT = f"""
+kill -STOP {_WAL_RECEIVER_PIDS} || exit 1
+setsid sh -c 'sleep "$1"; kill -CONT '"$(echo {_WAL_RECEIVER_PIDS})" kbpg-drill "$1" >/dev/null 2>&1 </dev/null &
 """
-_POSTMASTER = 'kill -KILL "$(head -n 1 "$PGDATA/postmaster.pid")"'
+_KILL_POSTMASTER_SCRIPT = 'kill -KILL "$(head -n 1 "$PGDATA/postmaster.pid")"'
 
 
 def crash_postmaster(host: Writer) -> None:
     """Kill the postmaster on a db host. Raises `HostError`."""
-    _inside(host, _POSTMASTER)
+    _run_in_patroni_container(host, _KILL_POSTMASTER_SCRIPT)
 
 
 def crash_patroni(host: Writer) -> None:
@@ -44,17 +44,28 @@ def crash_patroni(host: Writer) -> None:
 
 def freeze_patroni(host: Writer) -> None:
     """Freeze Patroni on a db host with SIGSTOP. Raises `HostError`."""
-    _inside(host, FREEZE)
+    _run_in_patroni_container(host, FREEZE)
 
 
-def stop_receiving(host: Writer) -> None:
+def pause_wal_receiver(host: Writer) -> None:
     """Pause a replica's WAL receiver, for at most `WAL_RECEIVER_MAX_PAUSE` seconds. Raises `HostError`."""
-    host.run(["docker", "exec", PATRONI, "sh", "-c", _STOP_RECEIVING, "kbpg-drill", str(RECEIVING)])
+    host.run(
+        [
+            "docker",
+            "exec",
+            PATRONI,
+            "sh",
+            "-c",
+            _PAUSE_RECEIVER_SCRIPT,
+            "kbpg-drill",
+            str(WAL_RECEIVER_MAX_PAUSE),
+        ]
+    )
 
 
-def receive_again(host: Writer) -> None:
+def resume_wal_receiver(host: Writer) -> None:
     """Resume a replica's WAL receiver; no effect if it is not paused. Raises `HostError`."""
-    _inside(host, _RECEIVE)
+    _run_in_patroni_container(host, _RESUME_RECEIVER_SCRIPT)
 
 
 def crash_container(host: Writer, name: str) -> None:
@@ -64,61 +75,61 @@ def crash_container(host: Writer, name: str) -> None:
     )
 
 
-def _inside(host: Writer, script: str) -> None:
+def _run_in_patroni_container(host: Writer, script: str) -> None:
     host.run(["docker", "exec", PATRONI, "sh", "-c", script])
 
 
 # --- Replication lag, as during a bulk load or an index build ---
 
 
-BEHIND = 32 << 20
+TARGET_LAG_BYTES = 32 << 20
 """Bytes that every replica must lag behind the position that the primary has published through Raft."""
-DEADLINE = 20.0
+LAG_TIMEOUT = 20.0
 """Seconds to wait for that lag; the primary publishes its position once per `loop_wait`."""
-INTERVAL = 0.1
+POLL_INTERVAL = 0.1
 
 # One transaction of about 44 MB of WAL, which stays open until the server goes down
-_WRITE = """\
+_BULK_LOAD_SQL = """\
 create table kbpg_drill_load as select n, repeat('x', 100) as text from generate_series(1, 320000) as n;
 select pg_sleep(120);
 """
 
 
-def fall_behind(ground: Ground, target: str) -> None:
+def create_replication_lag(ground: DrillCluster, target: str) -> None:
     """Write 40 MB in one transaction on the primary `target` while the WAL receivers are paused.
 
     From then on commits block, because no replica acknowledges them. Raises `KbpgError`.
     """
-    for name in _replicas(ground, target):
-        ground.links.ask(name, stop_receiving)
-    ground.links.ask(target, lambda host: _write(ground, host))
+    for name in _db_hosts_except_target(ground, target):
+        ground.links.call_on_host(name, pause_wal_receiver)
+    ground.links.call_on_host(target, lambda host: _start_bulk_load(ground, host))
     cluster = ClusterFact(ground.context.inventory.ports.patroni)
-    for _ in poll(DEADLINE, INTERVAL):
-        members = ground.site.look({target: (cluster,)}).known(cluster, target) or ()
+    for _ in poll(LAG_TIMEOUT, POLL_INTERVAL):
+        members = ground.site.refresh_facts({target: (cluster,)}).get_or_none(cluster, target) or ()
         lags = {each.name: each.lag or 0 for each in members if each.name != target}
-        if lags and min(lags.values()) >= BEHIND:
+        if lags and min(lags.values()) >= TARGET_LAG_BYTES:
             ground.say(", ".join(f"{name} is {lag >> 20} MB behind" for name, lag in lags.items()))
             return
     raise NotConverged(
-        f"timed out after {DEADLINE:g} s waiting for the replicas to lag; lag in bytes: {lags}"
+        f"timed out after {LAG_TIMEOUT:g} s waiting for the replicas to lag; lag in bytes: {lags}"
     )
 
 
-def go_on_receiving(ground: Ground, target: str) -> None:
+def resume_replica_wal_receivers(ground: DrillCluster, target: str) -> None:
     """Resume the WAL receivers of all nodes but `target`, which is down by now. Raises `HostError`."""
-    for name in _replicas(ground, target):
-        ground.links.ask(name, receive_again)
+    for name in _db_hosts_except_target(ground, target):
+        ground.links.call_on_host(name, resume_wal_receiver)
 
 
-def _replicas(ground: Ground, target: str) -> list[str]:
+def _db_hosts_except_target(ground: DrillCluster, target: str) -> list[str]:
     return [name for name in ground.context.db_names if name != target]
 
 
-def _write(ground: Ground, host: Writer) -> None:
+def _start_bulk_load(ground: DrillCluster, host: Writer) -> None:
     """Start the transaction in the background, over the node's Unix socket."""
     port, user = ground.context.inventory.ports.postgresql, ground.context.credentials.superuser
     psql = ["psql", "-X", "-h", "/run/postgresql", "-p", str(port), "-U", user]
-    psql += ["-d", DRILL_DATABASE, "-c", _WRITE]
+    psql += ["-d", DRILL_DATABASE, "-c", _BULK_LOAD_SQL]
     host.run(["docker", "exec", "--detach", "--user", OWNER, PATRONI, *psql])
 
 
@@ -128,12 +139,12 @@ def _write(ground: Ground, host: Writer) -> None:
 # mounts and unmounts it while a primary and another replica have everything.
 
 
-ROOM = 256
+SMALL_DISK_FREE_MIB = 256
 """Free MiB on the small file system before it is filled."""
 DISK_TIMEOUT = 300.0
 """Seconds to copy the data directory."""
 
-_SMALL = r"""
+_MOUNT_SMALL_DISK_SCRIPT = r"""
 set -e
 data=$1 room=$2 patroni=$3 stop=$4
 docker stop --time "$stop" "$patroni" >/dev/null
@@ -147,13 +158,13 @@ mount --bind "$data.drill" "$data"
 docker start "$patroni" >/dev/null
 """
 # Writes until the disk is full: fallocate is not enough where blocks are allocated late
-_FILL = 'dd if=/dev/zero of="$1/filler" bs=1M 2>/dev/null; true'
-_ROOM = r"""
+_FILL_DISK_SCRIPT = 'dd if=/dev/zero of="$1/filler" bs=1M 2>/dev/null; true'
+_FREE_DISK_SCRIPT = r"""
 data=$1 patroni=$2
 rm -f "$data/filler"
 docker start "$patroni" >/dev/null
 """
-_LARGE = r"""
+_UNMOUNT_SMALL_DISK_SCRIPT = r"""
 set -e
 data=$1 patroni=$2 stop=$3
 mountpoint -q "$data" || { rmdir "$data.drill" 2>/dev/null || true; exit 0; }
@@ -165,26 +176,28 @@ docker start "$patroni" >/dev/null
 """
 
 
-def make_small(context: Context, host: Writer) -> None:
+def move_data_to_small_disk(context: Context, host: Writer) -> None:
     """Restart a replica on a copy of its data on a small file system. Raises `HostError`."""
-    words = (layout(context).data, str(ROOM), PATRONI, str(PATRONI_STOP))
-    host.run(["sh", "-c", _SMALL, "kbpg-drill", *words], timeout=DISK_TIMEOUT)
+    words = (host_paths(context).data_mount, str(SMALL_DISK_FREE_MIB), PATRONI, str(PATRONI_STOP_TIMEOUT))
+    host.run(["sh", "-c", _MOUNT_SMALL_DISK_SCRIPT, "kbpg-drill", *words], timeout=DISK_TIMEOUT)
 
 
-def fill(context: Context, host: Writer) -> None:
+def fill_data_disk(context: Context, host: Writer) -> None:
     """Fill the small file system completely. Raises `HostError`."""
-    host.run(["sh", "-c", _FILL, "kbpg-drill", layout(context).data], timeout=DISK_TIMEOUT)
+    host.run(
+        ["sh", "-c", _FILL_DISK_SCRIPT, "kbpg-drill", host_paths(context).data_mount], timeout=DISK_TIMEOUT
+    )
 
 
-def make_room(context: Context, host: Writer) -> None:
+def free_disk_space(context: Context, host: Writer) -> None:
     """Delete the filler file; the node stays on the small file system. Raises `HostError`."""
-    host.run(["sh", "-c", _ROOM, "kbpg-drill", layout(context).data, PATRONI])
+    host.run(["sh", "-c", _FREE_DISK_SCRIPT, "kbpg-drill", host_paths(context).data_mount, PATRONI])
 
 
-def make_large(context: Context, host: Writer) -> None:
+def return_to_original_disk(context: Context, host: Writer) -> None:
     """Restart a replica on its original data directory, from which it catches up. Raises `HostError`."""
-    words = (layout(context).data, PATRONI, str(PATRONI_STOP))
-    host.run(["sh", "-c", _LARGE, "kbpg-drill", *words], timeout=DISK_TIMEOUT)
+    words = (host_paths(context).data_mount, PATRONI, str(PATRONI_STOP_TIMEOUT))
+    host.run(["sh", "-c", _UNMOUNT_SMALL_DISK_SCRIPT, "kbpg-drill", *words], timeout=DISK_TIMEOUT)
 
 
 # --- Network partition ---
@@ -192,12 +205,12 @@ def make_large(context: Context, host: Writer) -> None:
 # is killed, a timer on the host ends it.
 
 
-CHAIN = "KBPG-DRILL"
+CHAIN_PREFIX = "KBPG-DRILL"
 """Prefix of a drill's iptables chains, whose names are limited to 28 characters."""
-LONGEST = 180
+BLOCK_EXPIRY = 180
 """Seconds after which the host removes the rules by itself."""
 
-_CUT = r"""
+_BLOCK_PEERS_SCRIPT = r"""
 set -e
 chain=$1 longest=$2; shift 2
 iptables -w -N "$chain"
@@ -218,7 +231,7 @@ iptables -w -I OUTPUT -j "$chain"
 iptables -w -I INPUT -j "$chain"
 """
 # Without ip6tables or IPv6 in the kernel, there is no IPv6 traffic to block
-_CUT_PORTS = r"""
+_BLOCK_PORTS_SCRIPT = r"""
 set -e
 chain=$1 longest=$2 user=$3; shift 3
 for program in iptables ip6tables; do
@@ -232,7 +245,7 @@ for program in iptables ip6tables; do
   "$program" -w -I OUTPUT -j "$chain"
 done
 """
-_REJOIN = r"""
+_UNBLOCK_SCRIPT = r"""
 for program in iptables ip6tables; do
   "$program" -w -S 2>/dev/null | awk -v prefix="$1" '$1 == "-N" && index($2, prefix) == 1 { print $2 }' |
   while read -r chain; do
@@ -245,25 +258,25 @@ done
 """
 
 
-def cut(host: Writer, peers: list[str]) -> None:
+def block_peer_traffic(host: Writer, peers: list[str]) -> None:
     """Drop all packets from and to the addresses `peers`. Raises `HostError`."""
-    chain = f"{CHAIN}-{secrets.token_hex(3)}"
-    host.run(["sh", "-c", _CUT, "kbpg-drill", chain, str(LONGEST), *peers])
+    chain = f"{CHAIN_PREFIX}-{secrets.token_hex(3)}"
+    host.run(["sh", "-c", _BLOCK_PEERS_SCRIPT, "kbpg-drill", chain, str(BLOCK_EXPIRY), *peers])
 
 
-def cut_ports(host: Writer, ports: list[int], seconds: float) -> None:
+def block_outgoing_ports(host: Writer, ports: list[int], seconds: float) -> None:
     """Drop the packets that PostgreSQL and pgBackRest send to these TCP ports on any host. Raises `HostError`.
 
     `seconds` is the planned duration; the host removes the rules by itself `BLOCK_EXPIRY` seconds after that.
     """
-    chain, user = f"{CHAIN}-{secrets.token_hex(3)}", OWNER.partition(":")[0]
-    words = [chain, str(int(seconds) + LONGEST), user, *map(str, ports)]
-    host.run(["sh", "-c", _CUT_PORTS, "kbpg-drill", *words])
+    chain, user = f"{CHAIN_PREFIX}-{secrets.token_hex(3)}", OWNER.partition(":")[0]
+    words = [chain, str(int(seconds) + BLOCK_EXPIRY), user, *map(str, ports)]
+    host.run(["sh", "-c", _BLOCK_PORTS_SCRIPT, "kbpg-drill", *words])
 
 
-def rejoin(host: Writer) -> None:
+def unblock_network(host: Writer) -> None:
     """Remove all packet filter rules that drills have added. Raises `HostError`."""
-    host.run(["sh", "-c", _REJOIN, "kbpg-drill", CHAIN])
+    host.run(["sh", "-c", _UNBLOCK_SCRIPT, "kbpg-drill", CHAIN_PREFIX])
 
 
 # --- Power control, through Docker in a lab or through the commands in the inventory ---
@@ -271,11 +284,11 @@ def rejoin(host: Writer) -> None:
 
 POWER_TIMEOUT = 120.0
 """Seconds for the command that powers a host off or on."""
-_SILENT_OFF = 'docker exec "$0" ip link set eth0 down; docker kill "$0"'
+_LAB_POWER_OFF_SCRIPT = 'docker exec "$0" ip link set eth0 down; docker kill "$0"'
 """Takes the network down first: killed processes would close their connections, which a power cut does not."""
 
 
-def of_a_lab(inventory: Inventory) -> bool:
+def is_lab_inventory(inventory: Inventory) -> bool:
     """Return whether all hosts are containers of the lab in the inventory's directory.
 
     Queries only the local Docker daemon, not the hosts. Without a daemon, it is not a lab.
@@ -290,10 +303,10 @@ def of_a_lab(inventory: Inventory) -> bool:
     return all((host.name, str(host.address)) in there for host in inventory.hosts)
 
 
-def commands(inventory: Inventory, name: str, *, lab: bool) -> tuple[list[str], list[str]]:
+def power_control_commands(inventory: Inventory, name: str, *, lab: bool) -> tuple[list[str], list[str]]:
     """Return the commands that power host `name` off and on. Raises `UsageError` if the inventory has none."""
     if lab:
-        return ["sh", "-c", _SILENT_OFF, PREFIX + name], ["docker", "start", PREFIX + name]
+        return ["sh", "-c", _LAB_POWER_OFF_SCRIPT, PREFIX + name], ["docker", "start", PREFIX + name]
     drills, host = inventory.drills, inventory.host(name)
     if not (drills.power_off and drills.power_on):
         raise UsageError(
@@ -307,17 +320,17 @@ def commands(inventory: Inventory, name: str, *, lab: bool) -> tuple[list[str], 
     return off, on
 
 
-def off(context: Context, controller: Writer, *names: str) -> None:
+def power_off_hosts(context: Context, controller: Writer, *names: str) -> None:
     """Power these hosts off at the same time. Raises `HostError`, `UsageError`."""
-    _each(context, controller, names, 0)
+    _run_power_commands(context, controller, names, 0)
 
 
-def on(context: Context, controller: Writer, *names: str) -> None:
+def power_on_hosts(context: Context, controller: Writer, *names: str) -> None:
     """Power these hosts on at the same time; no effect on one that is on. Raises `HostError`, `UsageError`."""
-    _each(context, controller, names, 1)
+    _run_power_commands(context, controller, names, 1)
 
 
-def _each(context: Context, controller: Writer, names: tuple[str, ...], which: int) -> None:
-    lab = of_a_lab(context.inventory)
-    argvs = [commands(context.inventory, name, lab=lab)[which] for name in names]
-    at_once(lambda argv: controller.run(argv, timeout=POWER_TIMEOUT), argvs)
+def _run_power_commands(context: Context, controller: Writer, names: tuple[str, ...], which: int) -> None:
+    lab = is_lab_inventory(context.inventory)
+    argvs = [power_control_commands(context.inventory, name, lab=lab)[which] for name in names]
+    parallel_map(lambda argv: controller.run(argv, timeout=POWER_TIMEOUT), argvs)

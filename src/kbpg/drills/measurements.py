@@ -13,19 +13,21 @@ from statistics import median
 from typing import Any
 
 from kbpg import __version__
-from kbpg.drills.catalogue import ALL
-from kbpg.drills.observer import LOOK_EVERY
-from kbpg.drills.run import Drilled, Event
-from kbpg.drills.workload import Access, Attempt, AttemptOutcome, Crowd, Term
+from kbpg.drills.catalogue import ALL_DRILLS
+from kbpg.drills.observer import NODE_POLL_INTERVAL
+from kbpg.drills.run import DrillResult, Event
+from kbpg.drills.workload import AccessPath, Attempt, AttemptOutcome, ClientMix, TimelineWritePeriod
 from kbpg.inventory.model import Inventory
-from kbpg.inventory.prediction import Recovery, recovery_time
+from kbpg.inventory.prediction import RecoveryPrediction, predict_recovery_time
 from kbpg.local import replace_file
 
-BIN = 0.25
+BIN_SECONDS = 0.25
 """Seconds per data point of the chart."""
 
 
-def longest_gap(attempts: Iterable[Attempt], begin: float, end: float) -> tuple[float, float]:
+def longest_time_without_success(
+    attempts: Iterable[Attempt], begin: float, end: float
+) -> tuple[float, float]:
     """Return the longest time that any one client went without a success, and when it began, in seconds.
 
     Covers `begin` to `end`, including the time before a client's first success and after its last. This is what an
@@ -44,7 +46,7 @@ def longest_gap(attempts: Iterable[Attempt], begin: float, end: float) -> tuple[
     return worst
 
 
-def counts(attempts: Iterable[Attempt]) -> dict[str, int]:
+def count_outcomes(attempts: Iterable[Attempt]) -> dict[str, int]:
     """Count acknowledged, refused and unknown rows, and failed attempts, which include connection failures."""
     found = list(attempts)
     return {
@@ -56,7 +58,7 @@ def counts(attempts: Iterable[Attempt]) -> dict[str, int]:
     }
 
 
-def errors(attempts: Iterable[Attempt], most: int = 8) -> list[dict[str, Any]]:
+def most_frequent_errors(attempts: Iterable[Attempt], most: int = 8) -> list[dict[str, Any]]:
     """Return each error message with its count and first occurrence, the most frequent first."""
     seen: dict[tuple[str, str], list[float]] = {}
     for attempt in attempts:
@@ -69,17 +71,21 @@ def errors(attempts: Iterable[Attempt], most: int = 8) -> list[dict[str, Any]]:
     ]
 
 
-def series(ways: Mapping[str, Sequence[Attempt]], end: float) -> dict[str, Any]:
+def build_chart_series(ways: Mapping[str, Sequence[Attempt]], end: float) -> dict[str, Any]:
     """Return successes, failures and latency for each data point from 0 to `end` seconds, by access path."""
-    points = max(1, int(end / BIN) + 1)
-    return {"bin": BIN, "begin": 0.0, **{way: _curves(found, points) for way, found in ways.items()}}
+    points = max(1, int(end / BIN_SECONDS) + 1)
+    return {
+        "bin": BIN_SECONDS,
+        "begin": 0.0,
+        **{way: _bin_attempts_by_time(found, points) for way, found in ways.items()},
+    }
 
 
-def _curves(attempts: Iterable[Attempt], points: int) -> dict[str, list[Any]]:
+def _bin_attempts_by_time(attempts: Iterable[Attempt], points: int) -> dict[str, list[Any]]:
     good: list[list[float]] = [[] for _ in range(points)]
     failed = [0] * points
     for attempt in attempts:
-        point = min(max(int(attempt.ended / BIN), 0), points - 1)
+        point = min(max(int(attempt.ended / BIN_SECONDS), 0), points - 1)
         if attempt.outcome is AttemptOutcome.ACKNOWLEDGED:
             good[point].append((attempt.ended - attempt.begun) * 1000)
         else:
@@ -95,14 +101,14 @@ def _curves(attempts: Iterable[Attempt], points: int) -> dict[str, list[Any]]:
 # --- Events, and the comparison with the predicted downtime ---
 
 
-LEAD = 0.5
+GAP_LOOKBACK = 0.5
 """Seconds before the fault at which the search for a gap starts: the last success is shortly before the fault."""
-TELLING = 3.0
+PREDICTION_TOLERANCE = 3.0
 """Seconds by which the downtime may be outside the predicted range before the report breaks it down."""
 
 
 @dataclass(frozen=True)
-class Gap:
+class Downtime:
     """The longest time that any one client went without a success, and its start in seconds since the drill began."""
 
     seconds: float
@@ -113,58 +119,70 @@ class Gap:
         return self.begin + self.seconds
 
 
-def gap(found: Drilled, access: Access) -> Gap:
+def client_downtime(found: DrillResult, access: AccessPath) -> Downtime:
     """Return the longest gap of the clients on this access path, from the fault to the end of the drill."""
-    return Gap(*longest_gap(found.attempts.get(access, ()), found.fault_at - LEAD, found.seconds))
+    return Downtime(
+        *longest_time_without_success(
+            found.attempts.get(access, ()), found.fault_at - GAP_LOOKBACK, found.seconds
+        )
+    )
 
 
-def timelines(found: Drilled) -> list[int]:
+def primary_timelines(found: DrillResult) -> list[int]:
     """Return the timelines that the primaries were on, in order."""
-    return list(dict.fromkeys(look.node.timeline for look in found.looks if look.node and look.leads))
+    return list(dict.fromkeys(look.node.timeline for look in found.looks if look.node and look.is_primary))
 
 
-def events(found: Drilled) -> list[Event]:
+def all_events_in_order(found: DrillResult) -> list[Event]:
     """Return the drill's own and the observed events, in order; nodes are polled every `NODE_POLL_INTERVAL`."""
-    return sorted([*found.events, *_seen(found)], key=lambda event: event.at)
+    return sorted([*found.events, *_infer_failover_events(found)], key=lambda event: event.at)
 
 
-def _seen(found: Drilled) -> Iterable[Event]:
+def _infer_failover_events(found: DrillResult) -> Iterable[Event]:
     after = [look for look in found.looks if look.at >= found.fault_at]
-    before = next((look for look in reversed(found.looks) if look.leads and look.at < found.fault_at), None)
+    before = next(
+        (look for look in reversed(found.looks) if look.is_primary and look.at < found.fault_at), None
+    )
     if before is not None:
         leaderless = next((x for x in after if x.leader is not None and x.leader != before.host), None)
-        new = next((x for x in after if x.leads and x.host != before.host), None)
+        new = next((x for x in after if x.is_primary and x.host != before.host), None)
         if leaderless is not None:
             yield Event(
                 leaderless.at, "detected", f"{leaderless.host} sees that {before.host} lost the leader lock"
             )
         if new is not None and new.node is not None:
             yield Event(new.at, "promoted", f"{new.host} is the primary, on timeline {new.node.timeline}")
-    outage = gap(found, Access.POOLED)
-    if outage.seconds > LOOK_EVERY and outage.end < found.seconds:
+    outage = client_downtime(found, AccessPath.POOLED)
+    if outage.seconds > NODE_POLL_INTERVAL and outage.end < found.seconds:
         yield Event(outage.end, "recovered", "all PgBouncer clients have resumed")
 
 
-def predicted(found: Drilled, inventory: Inventory) -> Recovery | None:
+def predicted_downtime(found: DrillResult, inventory: Inventory) -> RecoveryPrediction | None:
     """Return the predicted downtime; None if this drill has no prediction."""
     fault = found.drill.predicted
-    return recovery_time(inventory, fault) if fault else None
+    return predict_recovery_time(inventory, fault) if fault else None
 
 
-def difference(found: Drilled, inventory: Inventory) -> str | None:
+def explain_prediction_miss(found: DrillResult, inventory: Inventory) -> str | None:
     """Return a breakdown of the downtime if it is more than `PREDICTION_TOLERANCE` outside the prediction."""
-    expected, outage = predicted(found, inventory), gap(found, Access.POOLED)
+    expected, outage = predicted_downtime(found, inventory), client_downtime(found, AccessPath.POOLED)
     if expected is None:
         return None
-    if expected.low - TELLING <= outage.seconds <= expected.high + TELLING:
+    if (
+        expected.best_case_seconds - PREDICTION_TOLERANCE
+        <= outage.seconds
+        <= expected.worst_case_seconds + PREDICTION_TOLERANCE
+    ):
         return None
-    marks = {event.kind: event.at for event in events(found) if event.kind in ("detected", "promoted")}
+    marks = {
+        event.kind: event.at for event in all_events_in_order(found) if event.kind in ("detected", "promoted")
+    }
     points = [("the fault", found.fault_at)]
     labels = {"detected": "detection", "promoted": "promotion"}
     points += [(label, marks[kind]) for kind, label in labels.items() if kind in marks]
     points.append(("client recovery", outage.end))
     spans = [f"{b[0]} {b[1] - a[1]:.1f} s after {a[0]}" for a, b in pairwise(points)]
-    return f"downtime {outage.seconds:.1f} s, predicted {expected.text}: {', '.join(spans)}"
+    return f"downtime {outage.seconds:.1f} s, predicted {expected.summary}: {', '.join(spans)}"
 
 
 # --- The JSON document, from which the screen output and reports are rendered. It contains no secrets ---
@@ -179,8 +197,8 @@ class DrillSeries:
 
     started: datetime
     seconds: float
-    done: Sequence[Drilled]
-    crowd: Crowd
+    done: Sequence[DrillResult]
+    crowd: ClientMix
     seed: int | None = None
     planned: int = 0
     broken_off: str = ""
@@ -191,7 +209,7 @@ class DrillSeries:
         return not self.broken_off and all(found.passed for found in self.done)
 
 
-def build(drills: DrillSeries, inventory: Inventory) -> Document:
+def build_json_report(drills: DrillSeries, inventory: Inventory) -> Document:
     """Return the JSON document; docs/json.md describes it."""
     names = [found.drill.name for found in drills.done]
     runs = [(names[: index + 1].count(name), names.count(name)) for index, name in enumerate(names)]
@@ -199,7 +217,7 @@ def build(drills: DrillSeries, inventory: Inventory) -> Document:
         "kbpg": __version__,
         "cluster": inventory.cluster.name,
         "inventory": str(inventory.path),
-        "started": _time(drills.started),
+        "started": _format_iso_time(drills.started),
         "seconds": round(drills.seconds, 1),
         "passed": drills.passed,
         "broken_off": drills.broken_off or None,
@@ -209,15 +227,20 @@ def build(drills: DrillSeries, inventory: Inventory) -> Document:
             "direct": inventory.ports.primary,
             "reads": inventory.ports.replicas,
         },
-        "workload": drills.crowd.document(),
-        "drills": [_drill(found, inventory, *run) for found, run in zip(drills.done, runs, strict=True)],
+        "workload": drills.crowd.to_json(),
+        "drills": [
+            _drill_to_json(found, inventory, *run) for found, run in zip(drills.done, runs, strict=True)
+        ],
     }
 
 
-def _drill(found: Drilled, inventory: Inventory, run: int, of: int) -> Document:
-    expected, drill = predicted(found, inventory), found.drill
-    pooled = gap(found, Access.POOLED).seconds
-    ways = {way.value: found.attempts.get(way, []) for way in (Access.POOLED, Access.DIRECT, Access.READS)}
+def _drill_to_json(found: DrillResult, inventory: Inventory, run: int, of: int) -> Document:
+    expected, drill = predicted_downtime(found, inventory), found.drill
+    pooled = client_downtime(found, AccessPath.POOLED).seconds
+    ways = {
+        way.value: found.attempts.get(way, [])
+        for way in (AccessPath.POOLED, AccessPath.DIRECT, AccessPath.READS)
+    }
     goal = drill.goals.get(inventory.failover)
     return {
         "name": drill.name,
@@ -226,40 +249,42 @@ def _drill(found: Drilled, inventory: Inventory, run: int, of: int) -> Document:
         "run": run,
         "of": of,
         "target": found.target or None,
-        "started": _time(found.started),
+        "started": _format_iso_time(found.started),
         "seconds": round(found.seconds, 1),
         "passed": found.passed,
         "problems": list(found.problems),
         "fault_at": round(found.fault_at, 3),
-        "events": [{"at": round(e.at, 3), "kind": e.kind, "text": e.text} for e in events(found)],
-        "figures": _figures(found),
+        "events": [
+            {"at": round(e.at, 3), "kind": e.kind, "text": e.text} for e in all_events_in_order(found)
+        ],
+        "figures": _measurements_to_json(found),
         "predicted": None
         if expected is None
         else {
             "fault": expected.fault.value,
-            "usual": expected.usual,
-            "low": expected.low,
-            "high": expected.high,
+            "usual": expected.typical_seconds,
+            "low": expected.best_case_seconds,
+            "high": expected.worst_case_seconds,
             "formula": expected.formula,
         },
-        "difference": difference(found, inventory),
+        "difference": explain_prediction_miss(found, inventory),
         "goal": None if goal is None else {"rto": goal, "met": pooled <= goal},
-        "errors": {way: errors(tried) for way, tried in ways.items()},
-        "series": series(ways, found.seconds),
+        "errors": {way: most_frequent_errors(tried) for way, tried in ways.items()},
+        "series": build_chart_series(ways, found.seconds),
     }
 
 
-def _figures(found: Drilled) -> Document:
+def _measurements_to_json(found: DrillResult) -> Document:
     figures: Document = {}
-    for way in Access:
+    for way in AccessPath:
         tried = found.attempts.get(way, [])
-        if way is Access.INSIDE and not tried:
+        if way is AccessPath.INSIDE and not tried:
             continue
-        longest = gap(found, way)
+        longest = client_downtime(found, way)
         figures[way.value] = {
             "rto": round(longest.seconds, 2),
             "rto_at": round(longest.begin, 3),
-            **counts(tried),
+            **count_outcomes(tried),
         }
     tally = found.tally
     whole = [event.at for event in found.events if event.kind == "redundant"]
@@ -269,17 +294,20 @@ def _figures(found: Drilled) -> Document:
         "duplicated": tally.duplicated if tally else None,
         "unknown_kept": tally.unknown_there if tally else None,
         "unknown_gone": tally.unknown - tally.unknown_there if tally else None,
-        "timelines": timelines(found),
-        "terms": {str(timeline): _term(term) for timeline, term in (tally.terms if tally else {}).items()},
+        "timelines": primary_timelines(found),
+        "terms": {
+            str(timeline): _write_period_to_json(term)
+            for timeline, term in (tally.terms if tally else {}).items()
+        },
         "redundant_after": round(whole[-1] - found.fault_at, 1) if whole else None,
     }
 
 
-def _term(term: Term) -> Document:
+def _write_period_to_json(term: TimelineWritePeriod) -> Document:
     return {"first": round(term.first, 6), "last": round(term.last, 6)}
 
 
-def _time(when: datetime) -> str:
+def _format_iso_time(when: datetime) -> str:
     return when.isoformat(timespec="seconds").replace("+00:00", "Z")
 
 
@@ -288,11 +316,11 @@ def _time(when: datetime) -> str:
 # name and system identifier, because a cluster that was destroyed and rebuilt under the same name is a different one.
 
 
-FILE = "measured.json"
+MEASUREMENTS_FILE = "measured.json"
 
 
 @dataclass(frozen=True)
-class Measured:
+class DrillMeasurement:
     """One drill's latest results: the longest wait of a PgBouncer client in seconds, lost rows, and the UTC time."""
 
     drill: str
@@ -302,7 +330,7 @@ class Measured:
     runs: int
 
 
-def measured(done: Iterable[Drilled]) -> list[Measured]:
+def summarize_runs_by_drill(done: Iterable[DrillResult]) -> list[DrillMeasurement]:
     """Combine the runs of each drill into the longest wait and the total of lost rows.
 
     Skips drills without a prediction, and runs that left the cluster unhealthy or whose rows were not counted.
@@ -314,9 +342,9 @@ def measured(done: Iterable[Drilled]) -> list[Measured]:
     for name, group in groupby(usable, key=lambda each: each.drill.name):
         runs = list(group)
         found.append(
-            Measured(
+            DrillMeasurement(
                 name,
-                round(max(gap(each, Access.POOLED).seconds for each in runs), 2),
+                round(max(client_downtime(each, AccessPath.POOLED).seconds for each in runs), 2),
                 sum(each.tally.lost for each in runs if each.tally),
                 max(each.started for each in runs).isoformat(timespec="seconds").replace("+00:00", "Z"),
                 len(runs),
@@ -325,14 +353,18 @@ def measured(done: Iterable[Drilled]) -> list[Measured]:
     return found
 
 
-def remember(state: Path, inventory: Inventory, system_identifier: str, found: Iterable[Measured]) -> None:
+def save_measurements(
+    state: Path, inventory: Inventory, system_identifier: str, found: Iterable[DrillMeasurement]
+) -> None:
     """Save measurements in the directory `state`, replacing earlier ones of the same drills.
 
     `system_identifier` identifies the drilled cluster; measurements of any other are dropped. The caller holds the
     drill lock, so there is no concurrent writer. Raises `OSError`.
     """
-    kept = _kept(state, inventory, system_identifier) | {each.drill: each for each in found}
-    document = _read(state) | {
+    kept = _load_cluster_measurements(state, inventory, system_identifier) | {
+        each.drill: each for each in found
+    }
+    document = _read_measurements_file(state) | {
         inventory.path.name: {
             "cluster": inventory.cluster.name,
             "system_identifier": system_identifier,
@@ -340,43 +372,50 @@ def remember(state: Path, inventory: Inventory, system_identifier: str, found: I
         }
     }
     state.mkdir(parents=True, exist_ok=True, mode=0o700)
-    replace_file(state / FILE, (json.dumps(document, indent=2) + "\n").encode(), mode=0o600)
+    replace_file(state / MEASUREMENTS_FILE, (json.dumps(document, indent=2) + "\n").encode(), mode=0o600)
 
 
-def recall(state: Path, inventory: Inventory, system_identifier: str) -> dict[str, Measured]:
+def load_measurements_by_fault(
+    state: Path, inventory: Inventory, system_identifier: str
+) -> dict[str, DrillMeasurement]:
     """Return the latest measurement by `prediction.Fault`; if two drills share one, the first in the catalogue wins.
 
     `system_identifier` identifies the current cluster, or is "" if unknown. Entries are ignored if they are
     unreadable, belong to another cluster, or might because either identifier is unknown.
     """
-    kept, found = _kept(state, inventory, system_identifier), dict[str, Measured]()
-    for drill in ALL:
+    kept, found = (
+        _load_cluster_measurements(state, inventory, system_identifier),
+        dict[str, DrillMeasurement](),
+    )
+    for drill in ALL_DRILLS:
         if drill.predicted and drill.name in kept:
             found.setdefault(drill.predicted.value, kept[drill.name])
     return found
 
 
-def _read(state: Path) -> dict[str, Any]:
+def _read_measurements_file(state: Path) -> dict[str, Any]:
     try:
-        document = json.loads((state / FILE).read_text())
+        document = json.loads((state / MEASUREMENTS_FILE).read_text())
     except (OSError, ValueError):
         return {}
     return document if isinstance(document, dict) else {}
 
 
-def _kept(state: Path, inventory: Inventory, system_identifier: str) -> dict[str, Measured]:
+def _load_cluster_measurements(
+    state: Path, inventory: Inventory, system_identifier: str
+) -> dict[str, DrillMeasurement]:
     """Return the measurements of this cluster, by drill."""
-    entry = _read(state).get(inventory.path.name)
+    entry = _read_measurements_file(state).get(inventory.path.name)
     if not isinstance(entry, dict) or entry.get("cluster") != inventory.cluster.name:
         return {}
     if not system_identifier or entry.get("system_identifier") != system_identifier:
         return {}
     drills = entry.get("drills")
-    found = [_one(each) for each in drills] if isinstance(drills, list) else []
+    found = [_parse_measurement(each) for each in drills] if isinstance(drills, list) else []
     return {each.drill: each for each in found if each}
 
 
-def _one(said: object) -> Measured | None:
+def _parse_measurement(said: object) -> DrillMeasurement | None:
     """Parse a saved measurement; None if it is invalid."""
     if not isinstance(said, Mapping):
         return None
@@ -387,4 +426,4 @@ def _one(said: object) -> Measured | None:
         return None
     if not math.isfinite(seconds) or seconds < 0 or lost < 0 or runs < 1 or when.tzinfo is None:
         return None
-    return Measured(str(said.get("drill")), seconds, lost, str(said["when"]), runs)
+    return DrillMeasurement(str(said.get("drill")), seconds, lost, str(said["when"]), runs)

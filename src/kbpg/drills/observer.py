@@ -12,83 +12,85 @@ from functools import partial
 import psycopg
 
 from kbpg.cluster import raft_members
-from kbpg.cluster.replicas import candidates, leader
-from kbpg.drills.workload import Workload, application
+from kbpg.cluster.replicas import find_primary, list_switchover_candidates
+from kbpg.drills.workload import Workload, connect_as_application
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Facts, Knowledge, NotKnown
-from kbpg.engine.gather import site_of
+from kbpg.engine.facts import Facts, FactStore, NotKnown
+from kbpg.engine.gather import make_cluster_site
 from kbpg.engine.model import CLUSTER, Site
 from kbpg.engine.options import Options
 from kbpg.errors import HostError, NotConverged
 from kbpg.hosts import rest
 from kbpg.hosts.host import Writer
-from kbpg.hosts.reconnecting import Links, connect_one
+from kbpg.hosts.reconnecting import ReconnectingHosts, connect_one
 from kbpg.hosts.settings import Recorder
 from kbpg.inventory.model import Inventory
 from kbpg.local import poll
-from kbpg.services.patroni import ClusterFact, NodeFact, NodeStatus, leader_of, streaming_of
+from kbpg.services.patroni import ClusterFact, NodeFact, NodeStatus, primary_from_facts, streaming_replicas
 
 # --- Connections ---
 
 
-REDIAL_DEADLINE = 3.0
+RECONNECT_TIMEOUT = 3.0
 """Seconds for each stage of an SSH login; short, so that a host that is off is retried soon."""
 
 
-def links_to(inventory: Inventory, options: Options, journal: Recorder, hosts: Mapping[str, Writer]) -> Links:
+def reconnecting_host_links(
+    inventory: Inventory, options: Options, journal: Recorder, hosts: Mapping[str, Writer]
+) -> ReconnectingHosts:
     """Return connections that reconnect when a host comes back; `hosts` are those already connected."""
-    options = replace(options, patience=REDIAL_DEADLINE, accept_new_host_keys=False)
-    return Links(partial(connect_one, inventory, options, journal), hosts)
+    options = replace(options, patience=RECONNECT_TIMEOUT, accept_new_host_keys=False)
+    return ReconnectingHosts(partial(connect_one, inventory, options, journal), hosts)
 
 
 # --- The cluster under test ---
 
 
 @dataclass(frozen=True)
-class Ground:
+class DrillCluster:
     """The cluster that a drill runs on. `say` prints a progress line."""
 
     context: Context
-    links: Links
+    links: ReconnectingHosts
     controller: Writer
     say: Callable[[str], None]
 
     @property
     def site(self) -> Site:
         """Return the connected hosts as the `Site` that operations need."""
-        return site_of(
+        return make_cluster_site(
             self.context,
-            self.links.connected,
+            self.links.connected_hosts,
             self.controller,
             lambda place, text: self.say(f"{place}: {text}"),
         )
 
-    def leader(self) -> str:
+    def current_primary(self) -> str:
         """Return the primary's name. Raises `Refused` if there is none."""
-        return leader(self.site)
+        return find_primary(self.site)
 
-    def replica(self) -> str:
+    def best_replica(self) -> str:
         """Return the best failover candidate. Raises `Refused` if there is no primary."""
         site = self.site
-        return candidates(site, leader(site))[0].name
+        return list_switchover_candidates(site, find_primary(site))[0].name
 
-    def proxy(self) -> str:
+    def first_proxy(self) -> str:
         return self.context.proxy_names[0]
 
-    def everything(self) -> str:
+    def whole_cluster_target(self) -> str:
         """Return "", the target of a drill that affects the whole cluster."""
         return ""
 
 
 @dataclass
-class Scene:
+class RunningDrill:
     """A running drill, as passed to the hooks that run while clients are active.
 
     `clock` returns the seconds since the drill began. `happened` records an event's kind and text. `lasts` is the
     fault's planned duration in seconds. `set_aside` are the timelines whose rows the drill deliberately discards.
     """
 
-    ground: Ground
+    ground: DrillCluster
     target: str
     workload: Workload
     clock: Callable[[], float]
@@ -101,13 +103,13 @@ class Scene:
 # --- Polling the nodes ---
 
 
-LOOK_EVERY = 0.3
-TIMEOUT = 1.0
+NODE_POLL_INTERVAL = 0.3
+NODE_TIMEOUT = 1.0
 """Seconds for a node to respond; a frozen or partitioned one never does."""
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
+class NodeSample:
     """One poll of a node: its status (None without a response) and who it thinks holds the leader lock."""
 
     at: float
@@ -116,20 +118,22 @@ class Look:
     leader: str | None = None
 
     @property
-    def leads(self) -> bool:
-        return self.node is not None and self.node.leads
+    def is_primary(self) -> bool:
+        return self.node is not None and self.node.is_primary
 
 
 class Observer:
     """A context manager that polls every node and appends the results to `looks`."""
 
-    def __init__(self, context: Context, links: Links, clock: Callable[[], float]) -> None:
+    def __init__(self, context: Context, links: ReconnectingHosts, clock: Callable[[], float]) -> None:
         self._context, self._links, self._clock = context, links, clock
-        self.looks: list[Look] = []
-        self._latest: dict[str, Look] = {}
+        self.looks: list[NodeSample] = []
+        self._latest: dict[str, NodeSample] = {}
         self._ends = threading.Event()
         self._threads = [
-            threading.Thread(target=self._watch, args=(name,), name=f"observer {name}", daemon=True)
+            threading.Thread(
+                target=self._poll_node_until_stopped, args=(name,), name=f"observer {name}", daemon=True
+            )
             for name in context.db_names
         ]
 
@@ -144,24 +148,24 @@ class Observer:
             thread.join(timeout=10.0)
 
     @property
-    def leader(self) -> str:
+    def current_primary(self) -> str:
         """Return the node whose latest poll says that it is the primary; "" if none or several do."""
-        leaders = [look.host for look in self._latest.values() if look.leads]
+        leaders = [look.host for look in self._latest.values() if look.is_primary]
         return leaders[0] if len(leaders) == 1 else ""
 
-    def lacking(self) -> str:
+    def replication_problem(self) -> str:
         """Return why there is not exactly one primary with all other nodes streaming from it, or ""."""
         names, latest = self._context.db_names, dict(self._latest)
         silent = [name for name in names if (look := latest.get(name)) is None or look.node is None]
         if silent:
             return f"Patroni on {', '.join(silent)} is not responding"
-        knowledge, node = Knowledge(), NodeFact(self._context.inventory.ports.patroni)
+        knowledge, node = FactStore(), NodeFact(self._context.inventory.ports.patroni)
         for name in names:
             knowledge.put(name, {node.key: latest[name].node})
         facts = Facts(knowledge, CLUSTER)
         try:
-            leader = leader_of(facts, node, names)
-            replicas = streaming_of(facts, node, leader, names)
+            leader = primary_from_facts(facts, node, names)
+            replicas = streaming_replicas(facts, node, leader, names)
         except NotKnown:
             return "there is no primary, or more than one"
         if missing := [name for name in names if name != leader and name not in replicas]:
@@ -171,71 +175,73 @@ class Observer:
             return "there is no synchronous standby"
         return ""
 
-    def _watch(self, name: str) -> None:
-        while not self._ends.wait(LOOK_EVERY):
+    def _poll_node_until_stopped(self, name: str) -> None:
+        while not self._ends.wait(NODE_POLL_INTERVAL):
             asked = self._clock()
             try:
-                look = self._links.ask(name, partial(self._look, asked))
+                look = self._links.call_on_host(name, partial(self._sample_node, asked))
             except HostError:
-                look = Look(asked, name, None)
+                look = NodeSample(asked, name, None)
             self._latest[name] = look
             self.looks.append(look)
 
-    def _look(self, asked: float, host: Writer) -> Look:
+    def _sample_node(self, asked: float, host: Writer) -> NodeSample:
         port = self._context.inventory.ports.patroni
         node, cluster = NodeFact(port), ClusterFact(port)
         try:
-            answer = rest.request(host, "GET", port, node.path, timeout=TIMEOUT)
+            answer = rest.request(host, "GET", port, node.path, timeout=NODE_TIMEOUT)
             status = node.parse(answer.status, answer.body)
-            answer = rest.request(host, "GET", port, cluster.path, timeout=TIMEOUT)
+            answer = rest.request(host, "GET", port, cluster.path, timeout=NODE_TIMEOUT)
             members = cluster.parse(answer.status, answer.body)
         except (OSError, http.client.HTTPException, NotKnown):
-            return Look(asked, host.name, None)
+            return NodeSample(asked, host.name, None)
         leader = next((member.name for member in members if member.role in ("leader", "standby_leader")), "")
-        return Look(asked, host.name, status, leader)
+        return NodeSample(asked, host.name, status, leader)
 
 
 # --- Waiting for a healthy cluster ---
 
 
-WHOLE = 120.0
+HEALTHY_TIMEOUT = 120.0
 """Seconds for the cluster to become healthy again. Measured: 20 to 50, and 100 after a partition."""
 WAIT_INTERVAL = 0.25
 
 
-def await_whole(ground: Ground, observer: Observer | None = None, seconds: float = WHOLE) -> str:
+def wait_until_healthy(
+    ground: DrillCluster, observer: Observer | None = None, seconds: float = HEALTHY_TIMEOUT
+) -> str:
     """Wait until all replicas stream, all Raft members are connected and every proxy serves; return the primary.
 
     Raises `NotConverged` with the remaining problem after `seconds`.
     """
     if observer is None:
         with Observer(ground.context, ground.links, time.monotonic) as own:
-            return await_whole(ground, own, seconds)
+            return wait_until_healthy(ground, own, seconds)
     for _ in poll(seconds, WAIT_INTERVAL):
-        missing = observer.lacking() or routing_problem(ground) or raft_problem(ground)
+        missing = observer.replication_problem() or routing_problem(ground) or raft_problem(ground)
         if not missing:
-            return observer.leader
+            return observer.current_primary
     raise NotConverged(
         f"timed out after {seconds:g} s waiting for a healthy cluster: {missing}", hint="kbpg diagnose"
     )
 
 
-def routing_problem(ground: Ground) -> str:
+def routing_problem(ground: DrillCluster) -> str:
     """Return the first proxy and port through which the drill database cannot be queried, or ""."""
     ports = ground.context.inventory.ports
     for proxy in ground.context.inventory.proxies:
         for port in (ports.pgbouncer, ports.primary, ports.replicas):
             try:
-                with application(ground.context, str(proxy.address), port) as connection:
+                with connect_as_application(ground.context, str(proxy.address), port) as connection:
                     connection.execute("select 1")
             except (OSError, psycopg.Error):
                 return f"could not query the database through {proxy.name} port {port}"
     return ""
 
 
-def raft_problem(ground: Ground) -> str:
+def raft_problem(ground: DrillCluster) -> str:
     """Return which Raft members are disconnected, or "". Members that are not connected cannot elect a leader."""
     try:
-        return "; ".join(raft_members.look(ground.site).apart)
+        return "; ".join(raft_members.read_raft_status(ground.site).connectivity_problems)
     except HostError as error:
         return error.message

@@ -14,23 +14,23 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
 
-from kbpg.backup.drills.backups import bring_back
-from kbpg.cluster.replicas import leader
+from kbpg.backup.drills.backups import revert_restore_drill
+from kbpg.cluster.replicas import find_primary
 from kbpg.drills import host_faults
-from kbpg.drills.observer import links_to
+from kbpg.drills.observer import reconnecting_host_links
 from kbpg.engine.context import Context
-from kbpg.engine.gather import site_of
+from kbpg.engine.gather import make_cluster_site
 from kbpg.engine.options import Options
 from kbpg.errors import HostError, KbpgError, LockHeld
 from kbpg.hosts import sql
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.host import Writer
-from kbpg.hosts.reconnecting import Links
+from kbpg.hosts.reconnecting import ReconnectingHosts
 from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.local import replace_file
 from kbpg.operations.patroni_pause import CONTINUE
-from kbpg.services.layout import HAPROXY, OWNER, PATRONI, PGBACKREST, PGBOUNCER, layout
-from kbpg.unfinished import Opening, Unfinished
+from kbpg.services.layout import HAPROXY, OWNER, PATRONI, PGBACKREST, PGBOUNCER, host_paths
+from kbpg.unfinished import OpeningSession, UnfinishedWork
 
 
 class UndoKind(StrEnum):
@@ -51,18 +51,18 @@ class UndoKind(StrEnum):
 
 
 @dataclass(frozen=True)
-class Undo:
+class UndoStep:
     """One undo step on `host`, which is "" if the step concerns the whole cluster."""
 
     kind: UndoKind
     host: str = ""
 
     @property
-    def text(self) -> str:
-        return TEXTS[self.kind].format(host=self.host)
+    def description(self) -> str:
+        return UNDO_STEP_DESCRIPTIONS[self.kind].format(host=self.host)
 
 
-TEXTS: Mapping[UndoKind, str] = {
+UNDO_STEP_DESCRIPTIONS: Mapping[UndoKind, str] = {
     UndoKind.POWER_ON: "power on {host}",
     UndoKind.START: "start the containers on {host}",
     UndoKind.CONTINUE: "resume the frozen processes on {host}",
@@ -81,104 +81,110 @@ TEXTS: Mapping[UndoKind, str] = {
 # --- Undo steps ---
 
 
-BOOT = 90.0
+BOOT_TIMEOUT = 90.0
 """Seconds for a host to boot and accept SSH connections."""
-ANSWERS = 30.0
+RECONNECT_TIMEOUT = 30.0
 """Seconds to reconnect to a host that was not powered off."""
 # Recreates the Raft directory with the owner and mode that step 01 gives it
-_RAFT_BACK = (
+_START_WITHOUT_RAFT_SCRIPT = (
     '[ -d "$1" ] || { install -d -m 0700 "$1" && chown "$2" "$1"; }; rm -rf "$1".drill-*; docker start "$3"'
 )
 
 
-def perform(undo: Undo, context: Context, links: Links, controller: Writer) -> None:
+def run_undo_step(undo: UndoStep, context: Context, links: ReconnectingHosts, controller: Writer) -> None:
     """Run one undo step. Raises `KbpgError`."""
     if undo.kind is UndoKind.POWER_ON:
-        host_faults.on(context, controller, undo.host)
-        links.forget(undo.host)
-        links.within(undo.host, BOOT, lambda host: host.run(["true"]))
+        host_faults.power_on_hosts(context, controller, undo.host)
+        links.discard_connection(undo.host)
+        links.call_with_retries(undo.host, BOOT_TIMEOUT, lambda host: host.run(["true"]))
     elif undo.kind is UndoKind.DATABASE:
-        _drop(context, links, controller)
+        _drop_drill_database(context, links, controller)
     elif undo.kind is UndoKind.BEFORE:
-        _reconnect(context, links)
-        bring_back(site_of(context, links.connected, controller), undo.host)
+        _reconnect_db_hosts(context, links)
+        revert_restore_drill(make_cluster_site(context, links.connected_hosts, controller), undo.host)
     elif undo.kind is UndoKind.LARGE:
-        _leave_small_disk(context, links, controller, undo.host)
+        _return_to_original_disk(context, links, controller, undo.host)
     else:
-        links.within(undo.host, ANSWERS, lambda host: _ON_HOST[undo.kind](context, host))
+        links.call_with_retries(
+            undo.host, RECONNECT_TIMEOUT, lambda host: _HOST_UNDO_ACTIONS[undo.kind](context, host)
+        )
 
 
-def _reconnect(context: Context, links: Links) -> None:
+def _reconnect_db_hosts(context: Context, links: ReconnectingHosts) -> None:
     """Make sure that every db host is connected. Raises `HostError`."""
     for name in context.db_names:
-        links.within(name, ANSWERS, lambda host: host.run(["true"]))
+        links.call_with_retries(name, RECONNECT_TIMEOUT, lambda host: host.run(["true"]))
 
 
-def _start(context: Context, host: Writer) -> None:
+def _start_containers(context: Context, host: Writer) -> None:
     db = host.name in context.db_names
     host.run(["docker", "start", *((PATRONI,) if db else (HAPROXY, PGBOUNCER))])
 
 
-def _start_repository(context: Context, host: Writer) -> None:
+def _start_repository_server(context: Context, host: Writer) -> None:
     host.run(["docker", "start", PGBACKREST])
 
 
-def _go_on(context: Context, host: Writer) -> None:
+def _unfreeze_processes(context: Context, host: Writer) -> None:
     name = PATRONI if host.name in context.db_names else PGBOUNCER
     host.run(["docker", "exec", name, "sh", "-c", CONTINUE])
 
 
-def _receive(context: Context, host: Writer) -> None:
-    host_faults.receive_again(host)
+def _resume_wal_receiver(context: Context, host: Writer) -> None:
+    host_faults.resume_wal_receiver(host)
 
 
-def _rejoin(context: Context, host: Writer) -> None:
-    host_faults.rejoin(host)
+def _unblock_network(context: Context, host: Writer) -> None:
+    host_faults.unblock_network(host)
 
 
-def _raft(context: Context, host: Writer) -> None:
-    host.run(["sh", "-c", _RAFT_BACK, "kbpg-drill", layout(context).raft, OWNER, PATRONI])
+def _start_with_empty_raft_log(context: Context, host: Writer) -> None:
+    host.run(
+        ["sh", "-c", _START_WITHOUT_RAFT_SCRIPT, "kbpg-drill", host_paths(context).raft_dir, OWNER, PATRONI]
+    )
 
 
-def _room(context: Context, host: Writer) -> None:
-    host_faults.make_room(context, host)
+def _free_disk_space(context: Context, host: Writer) -> None:
+    host_faults.free_disk_space(context, host)
 
 
-_ON_HOST: Mapping[UndoKind, Callable[[Context, Writer], None]] = {
-    UndoKind.START: _start,
-    UndoKind.CONTINUE: _go_on,
-    UndoKind.RECEIVE: _receive,
-    UndoKind.REJOIN: _rejoin,
-    UndoKind.REPOSITORY: _rejoin,
-    UndoKind.REPOSITORY_SERVER: _start_repository,
-    UndoKind.RAFT: _raft,
-    UndoKind.DISK: _room,
+_HOST_UNDO_ACTIONS: Mapping[UndoKind, Callable[[Context, Writer], None]] = {
+    UndoKind.START: _start_containers,
+    UndoKind.CONTINUE: _unfreeze_processes,
+    UndoKind.RECEIVE: _resume_wal_receiver,
+    UndoKind.REJOIN: _unblock_network,
+    UndoKind.REPOSITORY: _unblock_network,
+    UndoKind.REPOSITORY_SERVER: _start_repository_server,
+    UndoKind.RAFT: _start_with_empty_raft_log,
+    UndoKind.DISK: _free_disk_space,
 }
 
 
-def _leave_small_disk(context: Context, links: Links, controller: Writer, host: str) -> None:
+def _return_to_original_disk(
+    context: Context, links: ReconnectingHosts, controller: Writer, host: str
+) -> None:
     """Return a node to its original data directory. That data is stale, so the node must be a replica."""
-    if _leader(context, links, controller) == host:
+    if _current_primary(context, links, controller) == host:
         raise KbpgError(
             f"{host} is the primary and still runs on the drill's small file system",
             hint="run kbpg switchover, then try again",
         )
-    links.ask(host, lambda found: host_faults.make_large(context, found))
+    links.call_on_host(host, lambda found: host_faults.return_to_original_disk(context, found))
 
 
-def _leader(context: Context, links: Links, controller: Writer) -> str:
+def _current_primary(context: Context, links: ReconnectingHosts, controller: Writer) -> str:
     """Return the primary's name. Raises `Refused` if there is none."""
-    return leader(site_of(context, links.connected, controller))
+    return find_primary(make_cluster_site(context, links.connected_hosts, controller))
 
 
-def _drop(context: Context, links: Links, controller: Writer) -> None:
+def _drop_drill_database(context: Context, links: ReconnectingHosts, controller: Writer) -> None:
     """Drop the drill database on the primary, terminating its sessions. Raises `KbpgError`."""
     from psycopg.sql import SQL, Identifier
 
-    leading = _leader(context, links, controller)
+    leading = _current_primary(context, links, controller)
     drop = SQL("drop database if exists {} with (force)").format(Identifier(DRILL_DATABASE))
     try:
-        links.ask(leading, lambda host: sql.execute(host, context.superuser(), drop))
+        links.call_on_host(leading, lambda host: sql.execute(host, context.superuser_login(), drop))
     except HostError as error:
         raise KbpgError(f"could not drop database {DRILL_DATABASE}: {error}") from error
 
@@ -188,23 +194,23 @@ def _drop(context: Context, links: Links, controller: Writer) -> None:
 # exits for any reason.
 
 
-FILE = "drill.json"
-LOCK = "drill.lock"
+STATE_FILE = "drill.json"
+LOCK_FILE = "drill.lock"
 BETWEEN_DRILLS = "between two"
 """Stored in place of a drill's name while no fault is active."""
 
 
 @dataclass(frozen=True)
-class UndoNote:
+class UndoPlan:
     """The content of the state file: the drill, its target host, and the undo steps in order."""
 
     drill: str
     target: str
-    undo: tuple[Undo, ...]
+    undo: tuple[UndoStep, ...]
 
     @property
-    def text(self) -> str:
-        return ", ".join(act.text for act in self.undo)
+    def steps_description(self) -> str:
+        return ", ".join(act.description for act in self.undo)
 
     @property
     def interruption_message(self) -> str:
@@ -213,33 +219,33 @@ class UndoNote:
         return f"drill {self.drill} was interrupted"
 
 
-def write(state: Path, note: UndoNote) -> None:
+def write_state_file(state: Path, note: UndoPlan) -> None:
     """Write the state file in the directory `state`; call it before injecting a fault. Raises `OSError`."""
     state.mkdir(parents=True, exist_ok=True, mode=0o700)
     acts = [{"kind": act.kind.value, "host": act.host} for act in note.undo]
     document = {"drill": note.drill, "target": note.target, "undo": acts}
-    replace_file(state / FILE, (json.dumps(document, indent=2) + "\n").encode(), mode=0o600)
+    replace_file(state / STATE_FILE, (json.dumps(document, indent=2) + "\n").encode(), mode=0o600)
 
 
-def forget(state: Path) -> None:
-    (state / FILE).unlink(missing_ok=True)
+def delete_state_file(state: Path) -> None:
+    (state / STATE_FILE).unlink(missing_ok=True)
 
 
-def read(state: Path) -> UndoNote | None:
+def read_state_file(state: Path) -> UndoPlan | None:
     """Return the state file's content; None if it is missing, or unreadable and therefore not kbpg's."""
     try:
-        document = json.loads((state / FILE).read_text())
-        acts = tuple(Undo(UndoKind(act["kind"]), str(act["host"])) for act in document["undo"])
-        return UndoNote(str(document["drill"]), str(document["target"]), acts)
+        document = json.loads((state / STATE_FILE).read_text())
+        acts = tuple(UndoStep(UndoKind(act["kind"]), str(act["host"])) for act in document["undo"])
+        return UndoPlan(str(document["drill"]), str(document["target"]), acts)
     except (OSError, ValueError, KeyError, TypeError):
         return None
 
 
 @contextlib.contextmanager
-def under_way(state: Path) -> Iterator[None]:
+def hold_drill_lock(state: Path) -> Iterator[None]:
     """Hold the lock that marks a drill of this inventory as running. Raises `LockHeld` if one already is."""
     state.mkdir(parents=True, exist_ok=True, mode=0o700)
-    descriptor = os.open(state / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    descriptor = os.open(state / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -250,13 +256,13 @@ def under_way(state: Path) -> Iterator[None]:
         os.close(descriptor)
 
 
-def left(state: Path) -> UndoNote | None:
+def read_interrupted_drill(state: Path) -> UndoPlan | None:
     """Return the undo steps of an interrupted drill; None if there is no state file or the drill is still running."""
-    if not (state / FILE).exists():
+    if not (state / STATE_FILE).exists():
         return None
     try:
-        with under_way(state):
-            return read(state)
+        with hold_drill_lock(state):
+            return read_state_file(state)
     except LockHeld:
         return None
 
@@ -265,39 +271,43 @@ def left(state: Path) -> UndoNote | None:
 
 
 @dataclass(frozen=True)
-class BrokenOff(Unfinished):
+class InterruptedDrill(UnfinishedWork):
     """A drill that was killed before it had run all its undo steps."""
 
-    note: UndoNote = field(kw_only=True)
+    note: UndoPlan = field(kw_only=True)
 
-    def prepare(self, opening: Opening) -> None:
+    def prepare_before_connecting(self, opening: OpeningSession) -> None:
         """Power on the hosts that the drill powered off. Raises `KbpgError`."""
         off = [act for act in self.note.undo if act.kind is UndoKind.POWER_ON]
         for act in off:
-            opening.say(f"{self.note.interruption_message}; running undo step: {act.text}")
+            opening.say(f"{self.note.interruption_message}; running undo step: {act.description}")
         if off:
-            host_faults.on(opening.context, LocalHost(opening.journal), *(act.host for act in off))
+            host_faults.power_on_hosts(
+                opening.context, LocalHost(opening.journal), *(act.host for act in off)
+            )
 
-    def end(self, opening: Opening) -> None:
+    def finish(self, opening: OpeningSession) -> None:
         """Run all undo steps, and delete the state file if they succeed. Failures are reported, not raised."""
         context, complete, drill = opening.context, True, self.note.interruption_message
-        with links_to(context.inventory, opening.options, opening.journal, opening.hosts) as links:
+        with reconnecting_host_links(
+            context.inventory, opening.options, opening.journal, opening.hosts
+        ) as links:
             for act in self.note.undo:
                 try:
-                    perform(act, context, links, LocalHost(opening.journal))
+                    run_undo_step(act, context, links, LocalHost(opening.journal))
                 except KbpgError as error:
                     complete = False
                     opening.say(f"{drill}; an undo step failed: {error}")
                 else:
-                    opening.say(f"{drill}; undo step done: {act.text}")
+                    opening.say(f"{drill}; undo step done: {act.description}")
         if complete:
-            forget(opening.options.state)
+            delete_state_file(opening.options.state_directory)
 
 
-def unfinished(context: Context, options: Options) -> Unfinished | None:
+def unfinished(context: Context, options: Options) -> UnfinishedWork | None:
     """Return the interrupted drill; None if it is still running or its state file is unreadable."""
-    note = left(options.state)
+    note = read_interrupted_drill(options.state_directory)
     if note is None:
         return None
-    text = f"{note.interruption_message}; kbpg apply-all will run its undo steps: {note.text}"
-    return BrokenOff(text, note=note)
+    text = f"{note.interruption_message}; kbpg apply-all will run its undo steps: {note.steps_description}"
+    return InterruptedDrill(text, note=note)

@@ -21,12 +21,12 @@ from kbpg.engine.context import Context
 from kbpg.errors import HostError, NotConverged
 from kbpg.inventory.prediction import KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, TCP_USER_TIMEOUT
 from kbpg.inventory.types import DRILL_DATABASE
-from kbpg.services.connection_strings import authority, verified
+from kbpg.services.connection_strings import ca_file_path, tls_verify_options
 
 # --- Attempts ---
 
 
-class Access(StrEnum):
+class AccessPath(StrEnum):
     """How a client reaches the database."""
 
     POOLED = "pooled"
@@ -70,7 +70,7 @@ class Attempt:
     timeline: int = 0
 
     @property
-    def numbers(self) -> range:
+    def row_numbers(self) -> range:
         return range(self.first, self.first + self.rows)
 
 
@@ -82,20 +82,20 @@ class Attempt:
 
 Connect = Callable[[int], AbstractContextManager[psycopg.Connection[Any]]]
 """Opens an autocommit connection. Receives the number of failures so far, so that it can try another address."""
-FAILURES = (OSError, psycopg.Error, HostError)
+CLIENT_ERRORS = (OSError, psycopg.Error, HostError)
 
 TABLE = "written"
-RETRY = 0.1
+RETRY_INTERVAL = 0.1
 """Seconds between connection attempts."""
-CANCELLED_WAIT = "canceling wait for synchronous replication"
+SYNC_WAIT_CANCELLED_WARNING = "canceling wait for synchronous replication"
 """The server's warning (SQLSTATE 01000) that a commit may exist only on the primary."""
-INSERT = (
+INSERT_SQL = (
     f"insert into {TABLE} (client, n) values (%s, %s)"  # noqa: S608 (a constant)
     " returning extract(epoch from clock_timestamp())::float8,"
     " ('x' || left(pg_walfile_name(pg_current_wal_insert_lsn()), 8))::bit(32)::int"
 )
 """Returns the server's time and its timeline, which is the start of the current WAL file's name."""
-LAST = f"select max(n) from {TABLE} where client = %s"  # noqa: S608
+LAST_ROW_SQL = f"select max(n) from {TABLE} where client = %s"  # noqa: S608
 
 
 class Client(threading.Thread):
@@ -108,7 +108,7 @@ class Client(threading.Thread):
     def __init__(
         self,
         number: int,
-        access: Access,
+        access: AccessPath,
         connect: Connect,
         clock: Callable[[], float],
         *,
@@ -129,38 +129,38 @@ class Client(threading.Thread):
             begun, stack = self._clock(), ExitStack()
             try:
                 connection = stack.enter_context(self._connect(self._failed))
-            except FAILURES as error:
+            except CLIENT_ERRORS as error:
                 self._failed += 1
-                self._note(begun, 0, AttemptOutcome.NO_CONNECTION, error)
-                self._ends.wait(RETRY)
+                self._record_attempt(begun, 0, AttemptOutcome.NO_CONNECTION, error)
+                self._ends.wait(RETRY_INTERVAL)
                 continue
-            with contextlib.suppress(*FAILURES), stack:
+            with contextlib.suppress(*CLIENT_ERRORS), stack:
                 self._connection = connection
-                connection.add_notice_handler(self._warn)
-                self._work(connection)
+                connection.add_notice_handler(self._handle_server_notice)
+                self._run_attempts(connection)
 
-    def leave(self) -> None:
+    def request_stop(self) -> None:
         """Make the client stop after its current attempt."""
         self._ends.set()
 
-    def cut(self) -> None:
+    def abort_connection(self) -> None:
         """Shut down the socket, so that a commit that waits for a frozen server ends as `UNKNOWN`."""
         connection = self._connection
-        with contextlib.suppress(*FAILURES):
+        with contextlib.suppress(*CLIENT_ERRORS):
             if connection is not None:
                 stream = socket.socket(fileno=os.dup(connection.fileno()))
                 with stream:
                     stream.shutdown(socket.SHUT_RDWR)
 
-    def _work(self, connection: psycopg.Connection[Any]) -> None:
-        attempt = self._read if self.access is Access.READS else self._write
+    def _run_attempts(self, connection: psycopg.Connection[Any]) -> None:
+        attempt = self._attempt_read if self.access is AccessPath.READS else self._attempt_write
         while not self._ends.is_set() and not connection.closed:
             if not attempt(connection):
                 self._failed += 1
                 return
             self._ends.wait(self._pause)
 
-    def _write(self, connection: psycopg.Connection[Any]) -> bool:
+    def _attempt_write(self, connection: psycopg.Connection[Any]) -> bool:
         """Write the next rows in one transaction; return whether the connection is still usable."""
         begun, first = self._clock(), self._next
         self._next += self._rows
@@ -169,38 +169,40 @@ class Client(threading.Thread):
         try:
             if self._rows == 1:
                 deciding = True
-                told = connection.execute(INSERT, (self.number, first)).fetchone() or told
+                told = connection.execute(INSERT_SQL, (self.number, first)).fetchone() or told
             else:
                 connection.execute("begin")
                 for n in range(first, first + self._rows):
-                    told = connection.execute(INSERT, (self.number, n)).fetchone() or told
+                    told = connection.execute(INSERT_SQL, (self.number, n)).fetchone() or told
                 deciding = True
                 connection.execute("commit")
-        except FAILURES as error:
+        except CLIENT_ERRORS as error:
             # An ERROR leaves the connection open, and means that nothing was committed
             known = not deciding or not connection.broken
-            self._note(begun, first, AttemptOutcome.REFUSED if known else AttemptOutcome.UNKNOWN, error)
+            self._record_attempt(
+                begun, first, AttemptOutcome.REFUSED if known else AttemptOutcome.UNKNOWN, error
+            )
             return False
-        self._note(
+        self._record_attempt(
             begun, first, AttemptOutcome.UNKNOWN if self._warned else AttemptOutcome.ACKNOWLEDGED, told=told
         )
         return True
 
-    def _read(self, connection: psycopg.Connection[Any]) -> bool:
+    def _attempt_read(self, connection: psycopg.Connection[Any]) -> bool:
         begun = self._clock()
         try:
-            connection.execute(LAST, (0,)).fetchone()
-        except FAILURES as error:
-            self._note(begun, 0, AttemptOutcome.REFUSED, error)
+            connection.execute(LAST_ROW_SQL, (0,)).fetchone()
+        except CLIENT_ERRORS as error:
+            self._record_attempt(begun, 0, AttemptOutcome.REFUSED, error)
             return False
-        self._note(begun, 0, AttemptOutcome.ACKNOWLEDGED)
+        self._record_attempt(begun, 0, AttemptOutcome.ACKNOWLEDGED)
         return True
 
-    def _warn(self, notice: psycopg.errors.Diagnostic) -> None:
-        if CANCELLED_WAIT in (notice.message_primary or ""):
+    def _handle_server_notice(self, notice: psycopg.errors.Diagnostic) -> None:
+        if SYNC_WAIT_CANCELLED_WARNING in (notice.message_primary or ""):
             self._warned = True
 
-    def _note(
+    def _record_attempt(
         self,
         begun: float,
         first: int,
@@ -238,7 +240,7 @@ class StoredRow:
 
 
 @dataclass(frozen=True)
-class Term:
+class TimelineWritePeriod:
     """The time between a timeline's first and last acknowledged write, by the servers' clocks (Unix time)."""
 
     first: float
@@ -246,7 +248,7 @@ class Term:
 
 
 @dataclass(frozen=True)
-class Tally:
+class RowVerification:
     """The result of the verification; all counts are rows.
 
     `lost` were acknowledged but are missing; `refused_there` were refused but exist. `aside_there` exist although
@@ -260,7 +262,7 @@ class Tally:
     duplicated: int
     refused_there: int
     unknown_there: int
-    terms: Mapping[int, Term]
+    terms: Mapping[int, TimelineWritePeriod]
     aside_there: int = 0
 
     @property
@@ -276,9 +278,9 @@ class Tally:
             )
         if self.aside_there:
             found.append(f"{self.aside_there} rows written to the restored data still exist after the undo")
-        return [*found, *self._overlaps()]
+        return [*found, *self._describe_timeline_overlaps()]
 
-    def _overlaps(self) -> Iterable[str]:
+    def _describe_timeline_overlaps(self) -> Iterable[str]:
         """Yield a message for each timeline on which a write was acknowledged after the next one had begun.
 
         The hosts' clocks agree to within `prepare.max_clock_skew`; lab hosts share one clock.
@@ -290,22 +292,26 @@ class Tally:
                 yield f"timeline {old} still accepted writes {seconds:.3f} s after timeline {new} had begun"
 
 
-def compare(attempts: Iterable[Attempt], rows: Sequence[StoredRow], set_aside: Collection[int] = ()) -> Tally:
+def compare_attempts_with_rows(
+    attempts: Iterable[Attempt], rows: Sequence[StoredRow], set_aside: Collection[int] = ()
+) -> RowVerification:
     """Compare all attempts with the rows that were read from the primary afterwards.
 
     Rows that were acknowledged on a timeline in `set_aside` must not exist.
     """
     told: dict[AttemptOutcome, set[tuple[int, int]]] = {outcome: set() for outcome in AttemptOutcome}
     aside = set[tuple[int, int]]()
-    terms: dict[int, Term] = {}
+    terms: dict[int, TimelineWritePeriod] = {}
     for attempt in attempts:
-        numbers = ((attempt.client, n) for n in attempt.numbers)
+        numbers = ((attempt.client, n) for n in attempt.row_numbers)
         (aside if attempt.timeline in set_aside else told[attempt.outcome]).update(numbers)
         if attempt.timeline and attempt.outcome is AttemptOutcome.ACKNOWLEDGED:
-            known = terms.get(attempt.timeline, Term(attempt.at, attempt.at))
-            terms[attempt.timeline] = Term(min(known.first, attempt.at), max(known.last, attempt.at))
+            known = terms.get(attempt.timeline, TimelineWritePeriod(attempt.at, attempt.at))
+            terms[attempt.timeline] = TimelineWritePeriod(
+                min(known.first, attempt.at), max(known.last, attempt.at)
+            )
     there = {(row.client, row.n) for row in rows}
-    return Tally(
+    return RowVerification(
         acknowledged=len(told[AttemptOutcome.ACKNOWLEDGED]),
         refused=len(told[AttemptOutcome.REFUSED]),
         unknown=len(told[AttemptOutcome.UNKNOWN]),
@@ -323,13 +329,13 @@ def compare(attempts: Iterable[Attempt], rows: Sequence[StoredRow], set_aside: C
 
 CONNECT_TIMEOUT = 2
 """Seconds; libpq's minimum. The next attempt goes to the other address."""
-LEAVING = 5.0
+STOP_TIMEOUT = 5.0
 """Seconds for running attempts to finish before their connections are shut down."""
-INTERVAL = 0.05
+POLL_INTERVAL = 0.05
 
 
 @dataclass(frozen=True)
-class Crowd:
+class ClientMix:
     """The number of clients on each access path, and the seconds that each waits between attempts."""
 
     pooled: int = 12
@@ -337,7 +343,7 @@ class Crowd:
     reads: int = 4
     pause: float = 0.01
 
-    def document(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         pause = round(self.pause * 1000, 3)
         return {
             "pooled": self.pooled,
@@ -350,84 +356,86 @@ class Crowd:
 class Workload:
     """The clients of one drill, which run from `start` to `stop`."""
 
-    def __init__(self, context: Context, crowd: Crowd, clock: Callable[[], float]) -> None:
+    def __init__(self, context: Context, crowd: ClientMix, clock: Callable[[], float]) -> None:
         self._clock = clock
         ports = context.inventory.ports
         ways = (
-            (Access.POOLED, crowd.pooled, ports.pgbouncer),
-            (Access.DIRECT, crowd.direct, ports.primary),
-            (Access.READS, crowd.reads, ports.replicas),
+            (AccessPath.POOLED, crowd.pooled, ports.pgbouncer),
+            (AccessPath.DIRECT, crowd.direct, ports.primary),
+            (AccessPath.READS, crowd.reads, ports.replicas),
         )
         self.clients: list[Client] = []
         for access, count, port in ways:
             for index in range(count):
-                connect = partial(through_proxies, context, port, index)
-                self._add(access, connect, crowd.pause, pairs=index % 3 == 2)
+                connect = partial(connect_through_proxies, context, port, index)
+                self._add_client(access, connect, crowd.pause, pairs=index % 3 == 2)
 
     def start(self) -> None:
         for client in self.clients:
             client.start()
 
-    def join(self, access: Access, connect: Connect, pause: float) -> None:
-        self._add(access, connect, pause).start()
+    def start_extra_client(self, access: AccessPath, connect: Connect, pause: float) -> None:
+        self._add_client(access, connect, pause).start()
 
-    def _add(self, access: Access, connect: Connect, pause: float, *, pairs: bool = False) -> Client:
+    def _add_client(
+        self, access: AccessPath, connect: Connect, pause: float, *, pairs: bool = False
+    ) -> Client:
         number = len(self.clients) + 1
         client = Client(number, access, connect, self._clock, pause=pause, pairs=pairs)
         self.clients.append(client)
         return client
 
-    def go_on(self, since: float, deadline: float) -> None:
+    def wait_for_clients_to_succeed(self, since: float, deadline: float) -> None:
         """Wait until every client except those of `Access.INSIDE` has succeeded after `since`.
 
         Raises `NotConverged` if `deadline` passes first. Both times are on the drill's clock.
         """
         while stuck := [
-            c.name for c in self.clients if c.access is not Access.INSIDE and c.last_success <= since
+            c.name for c in self.clients if c.access is not AccessPath.INSIDE and c.last_success <= since
         ]:
             if self._clock() > deadline:
                 shown = ", ".join(stuck[:3]) + (f" and {len(stuck) - 3} more" if len(stuck) > 3 else "")
                 raise NotConverged(
                     f"timed out waiting for clients to complete a query: {shown}", hint="kbpg diagnose"
                 )
-            time.sleep(INTERVAL)
+            time.sleep(POLL_INTERVAL)
 
     def stop(self) -> None:
         """Stop all clients; those still waiting for a reply are disconnected."""
         started = [client for client in self.clients if client.ident is not None]
         for client in started:
-            client.leave()
-        ends = time.monotonic() + LEAVING
+            client.request_stop()
+        ends = time.monotonic() + STOP_TIMEOUT
         for client in started:
             client.join(max(0.0, ends - time.monotonic()))
         for client in started:
             if client.is_alive():
-                client.cut()
-                client.join(LEAVING)
+                client.abort_connection()
+                client.join(STOP_TIMEOUT)
 
-    def attempts(self, *accesses: Access) -> list[Attempt]:
+    def attempts(self, *accesses: AccessPath) -> list[Attempt]:
         """Return the attempts so far of the clients on these access paths, or of all clients."""
-        return [each for client in self.of(*accesses) for each in list(client.attempts)]
+        return [each for client in self.clients_on_paths(*accesses) for each in list(client.attempts)]
 
-    def of(self, *accesses: Access) -> Iterable[Client]:
+    def clients_on_paths(self, *accesses: AccessPath) -> Iterable[Client]:
         """Return the clients on these access paths, or all clients."""
         return [client for client in self.clients if not accesses or client.access in accesses]
 
 
-def through_proxies(context: Context, port: int, first: int, failed: int) -> psycopg.Connection[Any]:
+def connect_through_proxies(context: Context, port: int, first: int, failed: int) -> psycopg.Connection[Any]:
     """Connect as an application does: to proxy number `first`, moving on to the next after each failure.
 
     Raises `OSError` or `psycopg.Error`.
     """
     proxies = context.inventory.proxies
     address = proxies[(first + failed) % len(proxies)].address
-    return application(context, str(address), port)
+    return connect_as_application(context, str(address), port)
 
 
-def application(context: Context, address: str, port: int) -> psycopg.Connection[Any]:
+def connect_as_application(context: Context, address: str, port: int) -> psycopg.Connection[Any]:
     """Connect to the drill database as the application user, with the options of `kbpg uri`."""
     credentials = context.credentials
-    encryption: dict[str, Any] = dict(verified(authority(context.inventory)))
+    encryption: dict[str, Any] = dict(tls_verify_options(ca_file_path(context.inventory)))
     return psycopg.connect(
         host=address,
         port=port,

@@ -19,31 +19,31 @@ from dataclasses import dataclass, field
 from kbpg.engine.compare import Comparison
 from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown
-from kbpg.engine.lock import explained
+from kbpg.engine.lock import to_user_error
 from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Site, Undo
-from kbpg.errors import HostError, WritesAway
+from kbpg.errors import HostError, WriteOutage
 from kbpg.hosts import sql
 from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import Login
-from kbpg.inventory.prediction import Fault, recovery_time
-from kbpg.local import at_once, poll
+from kbpg.inventory.prediction import Fault, predict_recovery_time
+from kbpg.local import parallel_map, poll
 
-LONGEST_GAP = 5.0
+MAX_WRITE_GAP = 5.0
 """Seconds without a write, beyond the expected downtime, that count as an outage. HAProxy may hold a connection for
 3 s before it tries another server (`timeout connect`)."""
-FIRST = 2.0
+FIRST_WRITE_TIMEOUT = 2.0
 """Seconds allowed for the first write on each route. A slower route is not monitored."""
-INTERVAL = 0.5
+WRITE_INTERVAL = 0.5
 """Seconds between writes on one route."""
-TRIES = 6
+MAX_CONCURRENT_WRITES = 6
 """Concurrent writes per route, so that a hung write does not hide the success of the next one."""
-LIMIT = 20.0
+WRITE_TIMEOUT = 20.0
 """Seconds after which a hung write is abandoned."""
 
-LOOK = 0.05
+POLL_INTERVAL = 0.05
 """Seconds between checks of the writers' results."""
 
-WRITE = (
+TEST_WRITE_SQL = (
     "select pg_logical_emit_message(true, 'kbpg', 'written through a proxy')"
     " where current_setting('transaction_read_only') = 'off'"
 )
@@ -70,14 +70,14 @@ class Route:
         """Return `proxy:port`."""
         return f"{self.proxy.name}:{self.login.port}"
 
-    def write(self) -> bool:
+    def try_test_write(self) -> bool:
         """Send one write, and return whether it was committed."""
         import psycopg
 
         begun = time.monotonic()
         try:
-            with sql.connect(self.proxy, self.login, pooled=self.pooled, seconds=LIMIT) as connection:
-                written = bool(sql.ask(connection, WRITE))
+            with sql.connect(self.proxy, self.login, pooled=self.pooled, seconds=WRITE_TIMEOUT) as connection:
+                written = bool(sql.fetch_rows(connection, TEST_WRITE_SQL))
                 ended = time.monotonic()  # closing takes longer than the write
                 if written:
                     with self._lock:
@@ -85,12 +85,12 @@ class Route:
                 else:
                     self.seen = "transactions are read-only"
         except (OSError, psycopg.Error, HostError) as error:
-            self.seen = error.reason if isinstance(error, HostError) else sql.short(error)
+            self.seen = error.reason if isinstance(error, HostError) else sql.short_error_message(error)
             return False
         return written
 
 
-class Canary:
+class WriteCanary:
     """Writes through the proxies from the first change until `stop`. `error` is set when it detects an outage.
 
     The error is never cleared. After a rollback, `wait_for_failing_routes` shows whether writes have resumed.
@@ -103,9 +103,9 @@ class Canary:
         self._announced: dict[str, Impact] = {}
         self._excused = float("-inf")
         self.ways: tuple[Route, ...] = ()
-        self.error: WritesAway | None = None
+        self.error: WriteOutage | None = None
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Find the proxies that accept writes, and keep writing through them. Only the first call has an effect.
 
         Both ports of a proxy must work: when the primary port is changed, PgBouncer cannot reach the primary until
@@ -115,20 +115,22 @@ class Canary:
             return
         self._begun = True
         found: list[Route] = []
-        ends = time.monotonic() + FIRST
-        for thread in [_thread(self._find, ways, found) for ways in self._possible()]:
+        ends = time.monotonic() + FIRST_WRITE_TIMEOUT
+        for thread in [
+            _start_thread(self._find_writable_route, ways, found) for ways in self._candidate_routes()
+        ]:
             thread.join(max(0.0, ends - time.monotonic()))
         direct = {way.proxy.name for way in found if not way.pooled}
         pooled = {way.proxy.name for way in found if way.pooled}
         self.ways = tuple(way for way in found if way.proxy.name in direct & pooled)
         for way in self.ways:
-            _thread(self._go_on, way)
+            _start_thread(self._write_periodically, way)
 
-    def end(self) -> None:
+    def stop(self) -> None:
         self._over.set()
 
     @contextmanager
-    def announced(self, impacts: Mapping[str, Impact]) -> Iterator[None]:
+    def allow_expected_downtime(self, impacts: Mapping[str, Impact]) -> Iterator[None]:
         """Within the block, tolerate the downtime expected of changes with these impacts, by place."""
         self._announced = dict(impacts)
         try:
@@ -138,44 +140,44 @@ class Canary:
                 self._excused = time.monotonic()
             self._announced = {}
 
-    def check(self) -> None:
+    def raise_on_write_outage(self) -> None:
         """Raise an error if writes that worked before have been unavailable for longer than expected."""
         with self._lock:
-            self.error = self.error or self._judged(time.monotonic())
+            self.error = self.error or self._detect_write_outage(time.monotonic())
         if self.error:
             raise self.error
 
-    def settled(self, since: float) -> bool:
+    def verify_writes_since(self, since: float) -> bool:
         """Wait for writes begun after `since` (monotonic) and HAProxy's next checks. Return False on an outage."""
-        since += self._notice
+        since += self._haproxy_detection_seconds
         try:
-            self.check()
+            self.raise_on_write_outage()
             while any(way.begun < since for way in self.ways):
-                time.sleep(LOOK)
-                self.check()
-        except WritesAway:
+                time.sleep(POLL_INTERVAL)
+                self.raise_on_write_outage()
+        except WriteOutage:
             return False
         return True
 
-    def harmless(self) -> float:
+    def writes_verified_until(self) -> float:
         """Return the monotonic time up to which changes are known not to have interrupted writes."""
-        return min((way.begun for way in self.ways), default=float("-inf")) - self._notice
+        return min((way.begun for way in self.ways), default=float("-inf")) - self._haproxy_detection_seconds
 
-    def again(self, since: float, seconds: float) -> list[Route]:
+    def wait_for_failing_routes(self, since: float, seconds: float) -> list[Route]:
         """Wait up to `seconds` for writes begun after `since` (monotonic). Return the routes that still have none."""
-        for _ in poll(seconds, LOOK):
+        for _ in poll(seconds, POLL_INTERVAL):
             away = [way for way in self.ways if way.begun < since]
             if not away:
                 break
         return away
 
     @property
-    def _notice(self) -> float:
+    def _haproxy_detection_seconds(self) -> float:
         """The seconds that HAProxy's health checks need to detect a change."""
         haproxy = self._context.inventory.haproxy
         return (haproxy.check_interval + haproxy.check_fall * haproxy.check_fast_interval) / 1000
 
-    def _judged(self, now: float) -> WritesAway | None:
+    def _detect_write_outage(self, now: float) -> WriteOutage | None:
         """Return an error if a route has had no successful write for too long.
 
         No outage is reported while images are built and transferred: no service is changed, and hosts may be slow.
@@ -184,50 +186,54 @@ class Canary:
             return None
         worst = max(self._announced.values(), default=Impact.NONE)
         for way in self.ways:
-            allowed = self._allowed(way, worst)
-            if now - max(way.ended, self._excused) > LONGEST_GAP + allowed:
+            allowed = self._allowed_downtime(way, worst)
+            if now - max(way.ended, self._excused) > MAX_WRITE_GAP + allowed:
                 downtime = f"at most {allowed:.0f} s of downtime" if allowed else "no downtime"
-                return WritesAway(
+                return WriteOutage(
                     f"no write succeeded through {way.name} for {now - way.ended:.0f} s "
                     f"(expected impact: {worst}, {downtime})",
-                    detail=[f"{way.name}: {way.seen}" for way in self.ways if now - way.ended > LONGEST_GAP],
+                    detail=[
+                        f"{way.name}: {way.seen}" for way in self.ways if now - way.ended > MAX_WRITE_GAP
+                    ],
                 )
         return None
 
-    def _allowed(self, way: Route, worst: Impact) -> float:
+    def _allowed_downtime(self, way: Route, worst: Impact) -> float:
         """Return the expected downtime of this route, in seconds."""
         if worst < Impact.RESTART:
             return 0.0
         if self._announced.get(way.proxy.name, Impact.NONE) >= Impact.RESTART:
             return float("inf")  # the rollout waits for this proxy, and fails if it does not come back
-        return recovery_time(self._context.inventory, Fault.SWITCHOVER).high
+        return predict_recovery_time(self._context.inventory, Fault.SWITCHOVER).worst_case_seconds
 
-    def _possible(self) -> list[list[Route]]:
+    def _candidate_routes(self) -> list[list[Route]]:
         """Return the candidate routes for each port to the primary, with the application's login first."""
         context, ports = self._context, self._context.inventory.ports
         user, found = context.credentials.superuser, []
         for proxy in self._proxies:
             for port, pooled in ((ports.pgbouncer, True), (ports.primary, False)):
-                superuser = context.login(user, "superuser_password", "postgres", port)
-                found.append([Route(proxy, each, pooled) for each in (context.application(port), superuser)])
+                superuser = context.make_login(user, "superuser_password", "postgres", port)
+                found.append(
+                    [Route(proxy, each, pooled) for each in (context.application_login(port), superuser)]
+                )
         return found
 
-    def _find(self, ways: Sequence[Route], found: list[Route]) -> None:
+    def _find_writable_route(self, ways: Sequence[Route], found: list[Route]) -> None:
         """Append the first of these routes that accepts a write to `found`."""
-        way = next((way for way in ways if way.write()), None)
+        way = next((way for way in ways if way.try_test_write()), None)
         if way:
             found.append(way)
 
-    def _go_on(self, way: Route) -> None:
+    def _write_periodically(self, way: Route) -> None:
         """Start a write every `WRITE_INTERVAL`, without waiting for earlier ones."""
         tries: list[threading.Thread] = []
-        while not self._over.wait(INTERVAL):
+        while not self._over.wait(WRITE_INTERVAL):
             tries = [each for each in tries if each.is_alive()]
-            if len(tries) < TRIES:
-                tries.append(_thread(way.write))
+            if len(tries) < MAX_CONCURRENT_WRITES:
+                tries.append(_start_thread(way.try_test_write))
 
 
-def _thread(work: Callable[..., object], *args: object) -> threading.Thread:
+def _start_thread(work: Callable[..., object], *args: object) -> threading.Thread:
     thread = threading.Thread(target=work, args=args, name="canary", daemon=True)
     thread.start()
     return thread
@@ -238,7 +244,7 @@ def _thread(work: Callable[..., object], *args: object) -> threading.Thread:
 # service has loaded it and writes continued. The previous contents are held in memory, not on the hosts.
 
 
-_READ = (
+_READ_FILES_SCRIPT = (
     'for path; do if [ -e "$path" ]; then stat -c "%u:%g %a" "$path"; base64 -w 0 "$path"; echo;'
     " else echo none; echo; fi; done"
 )
@@ -246,7 +252,7 @@ _READ = (
 
 
 @dataclass(frozen=True)
-class Former:
+class SavedFile:
     """A file as it was before a change."""
 
     content: bytes
@@ -255,11 +261,11 @@ class Former:
 
 
 @dataclass
-class Made:
+class RecordedChange:
     """A change at one place. `files` are the previous versions of its files, and `at` is its monotonic end time."""
 
     placed: Placed
-    files: Mapping[str, Former | None]
+    files: Mapping[str, SavedFile | None]
     undo: Undo | None
     at: float = field(default=float("inf"))
 
@@ -269,38 +275,42 @@ class Made:
         return f"{self.placed.place} · {self.placed.resource.id}"
 
     @property
-    def reversible(self) -> bool:
+    def is_reversible(self) -> bool:
         return bool(self.undo or self.placed.resource.writes)
 
 
-class Changes:
+class RollbackLog:
     """The changes of a run, in order. `site_of` returns the site for a place."""
 
     def __init__(self, site_of: Callable[[str], Site]) -> None:
         self._site_of = site_of
-        self._made: list[Made] = []
+        self._made: list[RecordedChange] = []
 
     @property
-    def last(self) -> float:
+    def last_change_time(self) -> float:
         """Return the monotonic time of the last completed change."""
         return max((each.at for each in self._made if each.at < float("inf")), default=float("-inf"))
 
-    def begin(self, site: Site, todo: Sequence[Comparison]) -> dict[Placed, Made]:
+    def save_state_before_changes(
+        self, site: Site, todo: Sequence[Comparison]
+    ) -> dict[Placed, RecordedChange]:
         """Save the files and undo actions for these changes at one place. Raises `HostError`."""
         todo = [found for found in todo if not found.placed.resource.waits]
-        files = _read(site, {path for found in todo for path in _paths(found.placed)})
+        files = _read_files_for_rollback(
+            site, {path for found in todo for path in _affected_paths(found.placed)}
+        )
         made = {}
         for found in todo:
             assert found.change is not None  # noqa: S101 (only differences are fixed)
-            own = {path: files[path] for path in _paths(found.placed)}
+            own = {path: files[path] for path in _affected_paths(found.placed)}
             undo = None
             with suppress(NotKnown):
-                undo = found.placed.resource.undo(site, found.change)
-            made[found.placed] = Made(found.placed, own, undo)
+                undo = found.placed.resource.prepare_undo(site, found.change)
+            made[found.placed] = RecordedChange(found.placed, own, undo)
         return made
 
     @contextmanager
-    def making(self, made: Made | None) -> Iterator[None]:
+    def record_change(self, made: RecordedChange | None) -> Iterator[None]:
         """Record a change (unless None) when the block starts, and its completion time if the block succeeds."""
         if made:
             self._made.append(made)
@@ -308,22 +318,22 @@ class Changes:
         if made:
             made.at = time.monotonic()
 
-    def take_back(self, harmless: float) -> tuple[list[Made], list[str]]:
+    def roll_back(self, harmless: float) -> tuple[list[RecordedChange], list[str]]:
         """Roll back the changes that were made after `harmless` (monotonic), or that no service had loaded by then.
 
         Return the changes that were rolled back, and a message for each one that was not.
         """
-        last = [each for each in self._made if not self._stays(each, harmless)]
-        problems = [f"{each.name}: this change cannot be undone" for each in last if not each.reversible]
-        back = [each for each in last if each.reversible]
+        last = [each for each in self._made if not self._is_verified_safe(each, harmless)]
+        problems = [f"{each.name}: this change cannot be undone" for each in last if not each.is_reversible]
+        back = [each for each in last if each.is_reversible]
         by_place = {
             each.placed.place: [e for e in back if e.placed.place == each.placed.place] for each in back
         }
-        failed = dict(zip(by_place, at_once(self._put_back, by_place.values()), strict=True))
+        failed = dict(zip(by_place, parallel_map(self._roll_back_place, by_place.values()), strict=True))
         problems += [text for texts in failed.values() for text in texts.values()]
         return [each for each in back if each.name not in failed[each.placed.place]], problems
 
-    def _stays(self, made: Made, harmless: float) -> bool:
+    def _is_verified_safe(self, made: RecordedChange, harmless: float) -> bool:
         """Return whether writes continued after this change took effect."""
         place, resource = made.placed.place, made.placed.resource
         if resource.loads or resource.marker is None:
@@ -336,47 +346,47 @@ class Changes:
         ]
         return min(loaded, default=float("inf")) < harmless
 
-    def _put_back(self, changes: Sequence[Made]) -> dict[str, str]:
+    def _roll_back_place(self, changes: Sequence[RecordedChange]) -> dict[str, str]:
         """Roll back the changes at one place. Return the error messages by change name."""
         failed = {}
         site = self._site_of(changes[0].placed.place)
         for made in reversed(changes):
             try:
-                _write(site, made.files)
+                _restore_files(site, made.files)
             except Exception as error:  # noqa: BLE001 (the other changes must still be rolled back)
-                failed[made.name] = f"{made.name}: {explained(error).message}"
+                failed[made.name] = f"{made.name}: {to_user_error(error).message}"
         again = {made.placed.resource.id: made for made in reversed(changes) if made.undo}
         for made in reversed(again.values()):
             try:
                 assert made.undo is not None  # noqa: S101 (chosen above)
                 made.undo(site)
             except Exception as error:  # noqa: BLE001 (as above)
-                failed[made.name] = f"{made.name}: {explained(error).message}"
-                _forget_loaded(site, made)
+                failed[made.name] = f"{made.name}: {to_user_error(error).message}"
+                _remove_loaded_marker(site, made)
         return failed
 
 
-def _paths(placed: Placed) -> tuple[str, ...]:
+def _affected_paths(placed: Placed) -> tuple[str, ...]:
     resource = placed.resource
     return (*resource.writes, *([resource.marker] if resource.marker else []))
 
 
-def _read(site: Site, paths: Iterable[str]) -> dict[str, Former | None]:
+def _read_files_for_rollback(site: Site, paths: Iterable[str]) -> dict[str, SavedFile | None]:
     """Return the current state of these files, None for a missing one. Raises `HostError`."""
     wanted = sorted(paths)
     if not wanted:
         return {}
-    lines = site.host.run(["sh", "-c", _READ, "kbpg-keep", *wanted]).stdout.split("\n")
-    found: dict[str, Former | None] = {}
+    lines = site.host.run(["sh", "-c", _READ_FILES_SCRIPT, "kbpg-keep", *wanted]).stdout.split("\n")
+    found: dict[str, SavedFile | None] = {}
     for path, stat, content in zip(wanted, lines[::2], lines[1::2], strict=False):
         owner, _, mode = stat.partition(" ")
-        found[path] = Former(base64.b64decode(content), owner, int(mode, 8)) if mode else None
+        found[path] = SavedFile(base64.b64decode(content), owner, int(mode, 8)) if mode else None
     if len(found) != len(wanted):
         raise HostError(site.place, "could not read the files that are about to be changed")
     return found
 
 
-def _write(site: Site, files: Mapping[str, Former | None]) -> None:
+def _restore_files(site: Site, files: Mapping[str, SavedFile | None]) -> None:
     for path, former in files.items():
         if former is None:
             site.host.run(["rm", "-f", path])
@@ -384,7 +394,7 @@ def _write(site: Site, files: Mapping[str, Former | None]) -> None:
             site.host.write(path, former.content, owner=former.owner, mode=former.mode)
 
 
-def _forget_loaded(site: Site, made: Made) -> None:
+def _remove_loaded_marker(site: Site, made: RecordedChange) -> None:
     """Remove the loaded marker after a failed rollback, so that the next run makes the service reload its files."""
     if made.placed.place not in (CLUSTER, CONTROLLER) and made.placed.resource.marker:
         site.host.run(["rm", "-f", made.placed.resource.marker], check=False)

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from kbpg.engine.facts import Facts, NotKnown
-from kbpg.engine.lock import explained
+from kbpg.engine.lock import to_user_error
 from kbpg.engine.model import Change, Impact, Placed, Stage, Status, Step, Unknown
 from kbpg.errors import KbpgError
 
@@ -25,40 +25,40 @@ class Comparison:
     lines: tuple[str, ...] = ()
 
     @property
-    def unknown(self) -> bool:
+    def is_unknown(self) -> bool:
         """Return whether the actual state could not be read."""
         return self.change is not None and isinstance(self.change.have, Unknown)
 
     @property
-    def fixable(self) -> bool:
+    def is_fixable(self) -> bool:
         """Return whether there is a difference that can be fixed now."""
-        return self.change is not None and (not self.unknown or self.placed.resource.waits)
+        return self.change is not None and (not self.is_unknown or self.placed.resource.waits)
 
     @property
     def status(self) -> Status:
         if self.change is None:
             return Status.OK
-        return Status.UNKNOWN if self.unknown else Status.DIFFERS
+        return Status.UNKNOWN if self.is_unknown else Status.DIFFERS
 
 
 def compare(placed: Placed, facts: Facts) -> Comparison:
     """Compare one resource. Never raises: a state that cannot be read becomes an `Unknown` difference."""
     try:
-        return _compared(placed, facts)
+        return _compare_states(placed, facts)
     except NotKnown as unknown:
         reason = unknown.reason
     except Exception as error:  # noqa: BLE001 (one resource that fails here must not hide all the others)
-        shown = explained(error)
+        shown = to_user_error(error)
         reason = "; ".join([shown.message, *shown.detail])
     change = Change(Unknown(reason), {})
-    return Comparison(placed, change, lines=tuple(change.lines()))
+    return Comparison(placed, change, lines=tuple(change.diff_lines()))
 
 
-def _compared(placed: Placed, facts: Facts) -> Comparison:
+def _compare_states(placed: Placed, facts: Facts) -> Comparison:
     resource = placed.resource
     want, have = resource.want(facts), resource.have(facts)
     if have == want:
-        return Comparison(placed, None, lines=tuple(resource.remarks(facts)))
+        return Comparison(placed, None, lines=tuple(resource.plan_notes(facts)))
     change = Change(have, want)
     return Comparison(placed, change, resource.impact(change, facts), tuple(resource.diff(change, facts)))
 
@@ -81,7 +81,7 @@ class ResourceOutcome:
     seconds: float = 0.0
 
     @classmethod
-    def of(
+    def from_comparison(
         cls,
         step: Step,
         found: Comparison,
@@ -110,15 +110,15 @@ class Report:
     outcomes: list[ResourceOutcome] = field(default_factory=list)
     seconds: dict[str, float] = field(default_factory=dict)
 
-    def of(self, *statuses: Status) -> list[ResourceOutcome]:
+    def outcomes_with_status(self, *statuses: Status) -> list[ResourceOutcome]:
         return [outcome for outcome in self.outcomes if outcome.status in statuses]
 
     @property
-    def failed(self) -> bool:
-        return bool(self.of(Status.FAILED))
+    def has_failures(self) -> bool:
+        return bool(self.outcomes_with_status(Status.FAILED))
 
 
-class Listener(Protocol):
+class ProgressListener(Protocol):
     """Receives progress events during a run."""
 
     def step_started(self, step: Step) -> None: ...
@@ -131,11 +131,11 @@ class Listener(Protocol):
     def step_finished(self, step: Step, seconds: float, outcomes: Sequence[ResourceOutcome]) -> None:
         """Called when a step has finished, successfully or not."""
 
-    def note(self, place: str, text: str) -> None:
+    def report_progress(self, place: str, text: str) -> None:
         """Report activity at a place, such as an image transfer."""
 
 
-class Silent:
+class NullListener:
     """A listener that ignores all events."""
 
     def step_started(self, step: Step) -> None:
@@ -150,5 +150,5 @@ class Silent:
     def step_finished(self, step: Step, seconds: float, outcomes: Sequence[ResourceOutcome]) -> None:
         pass
 
-    def note(self, place: str, text: str) -> None:
+    def report_progress(self, place: str, text: str) -> None:
         pass

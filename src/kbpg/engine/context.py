@@ -53,20 +53,22 @@ class Context:
     def tls(self) -> TlsState:
         return TlsState(self.inventory.tls.mode, self.between)
 
-    def login(self, user: str, field: str, database: str, port: int) -> Login:
+    def make_login(self, user: str, field: str, database: str, port: int) -> Login:
         """Return a login with the password in the credentials' `field`, and the previous one as a fallback."""
         password = getattr(self.credentials, field)
         former = getattr(self.former, field) if self.former else password
         return Login(user, password, database, port, former if former != password else None)
 
-    def superuser(self, database: str = "postgres") -> Login:
+    def superuser_login(self, database: str = "postgres") -> Login:
         """Return the superuser's login for PostgreSQL on a db host."""
         port = self.inventory.ports.postgresql
-        return self.login(self.credentials.superuser, "superuser_password", database, port)
+        return self.make_login(self.credentials.superuser, "superuser_password", database, port)
 
-    def application(self, port: int) -> Login:
+    def application_login(self, port: int) -> Login:
         """Return the application's login for its database, through `port` on a proxy."""
-        return self.login(self.credentials.app_user, "app_password", self.inventory.cluster.database, port)
+        return self.make_login(
+            self.credentials.app_user, "app_password", self.inventory.cluster.database, port
+        )
 
     @property
     def db_names(self) -> list[str]:
@@ -74,7 +76,7 @@ class Context:
         return [host.name for host in self.inventory.db]
 
     @property
-    def left_out(self) -> list[str]:
+    def db_names_outside_limit(self) -> list[str]:
         """Return the names of the db hosts that `--limit` excludes, in inventory order."""
         return [name for name in self.db_names if self.limit and name not in self.limit]
 

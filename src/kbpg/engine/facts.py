@@ -31,7 +31,7 @@ class NotConnected(NotKnown):
     """The host is not connected: it was unreachable, and `--limit` or the command skips it."""
 
 
-class Late(NotKnown):
+class FactTimeout(NotKnown):
     """The query timed out without being refused, so a later one may succeed."""
 
 
@@ -50,17 +50,17 @@ class Fact(ABC, Generic[T_co]):
         values: list[object] = []
         for value in vars(self).values():
             values += value if isinstance(value, tuple) else [value]
-        words = _words(type(self).__name__.removesuffix("Fact"))
-        return f"{words}:{','.join(map(_escaped, values))}" if values else words
+        words = _camel_case_to_words(type(self).__name__.removesuffix("Fact"))
+        return f"{words}:{','.join(map(_escape_commas, values))}" if values else words
 
 
-def _escaped(value: object) -> str:
+def _escape_commas(value: object) -> str:
     """Return `value` as text with its commas escaped, so that they are not taken for separators."""
     return str(value).replace("\\", "\\\\").replace(",", "\\,")
 
 
 @cache
-def _words(name: str) -> str:
+def _camel_case_to_words(name: str) -> str:
     """Convert `DiskSize` to `disk size`."""
     return re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower()
 
@@ -111,7 +111,7 @@ class CallFact(Fact[T_co]):
     """A query in another protocol, such as Raft's, sent over a TCP connection that the host opens."""
 
     @abstractmethod
-    def ask(self, reader: Reader) -> T_co:
+    def fetch(self, reader: Reader) -> T_co:
         """Run the query and return its result. Raises `NotKnown`, `OSError` or `HostError`."""
 
 
@@ -123,11 +123,11 @@ class LocalFact(Fact[T_co]):
         """Return the current value. Raises `NotKnown`."""
 
 
-ByHost = Mapping[str, Sequence[Fact[object]]]
+FactsByHost = Mapping[str, Sequence[Fact[object]]]
 """The facts to query, by host name."""
 
 
-class Knowledge:
+class FactStore:
     """All results so far, by host and fact key. Only the gatherer writes to it."""
 
     def __init__(self) -> None:
@@ -137,7 +137,7 @@ class Knowledge:
         """Store results. A failed query is stored as a `NotKnown` instance."""
         self._answers.setdefault(host, {}).update(answers)
 
-    def take(self, newer: Knowledge) -> None:
+    def update_from(self, newer: FactStore) -> None:
         """Copy all results from `newer`, replacing those with the same key."""
         for host, answers in newer._answers.items():
             self.put(host, answers)
@@ -149,33 +149,33 @@ class Knowledge:
             raise type(answer)(answer.reason)  # a new instance, because several threads may raise it
         return answer
 
-    def missing(self, host: str, facts: Sequence[Fact[object]]) -> list[Fact[object]]:
+    def missing_facts(self, host: str, facts: Sequence[Fact[object]]) -> list[Fact[object]]:
         """Return those of `facts` that have not been queried on the host."""
         known = self._answers.get(host, {})
         return [fact for fact in facts if fact.key not in known]
 
-    def forget(self, host: str) -> None:
+    def invalidate_host(self, host: str) -> None:
         """Discard all results of a host after a change there."""
         self._answers.pop(host, None)
 
-    def drop(self, host: str, keys: set[str]) -> None:
+    def invalidate_keys(self, host: str, keys: set[str]) -> None:
         answers = self._answers.get(host, {})
         for key in keys:
             answers.pop(key, None)
 
-    def forget_keys(self, keys: set[str]) -> None:
+    def invalidate_keys_on_all_hosts(self, keys: set[str]) -> None:
         for host in self._answers:
-            self.drop(host, keys)
+            self.invalidate_keys(host, keys)
 
 
 class Facts:
     """A read-only view of the fact store for one place. Resources read facts through it."""
 
-    def __init__(self, knowledge: Knowledge, here: str) -> None:
+    def __init__(self, knowledge: FactStore, here: str) -> None:
         self._knowledge = knowledge
         self.here = here
 
-    def at(self, place: str) -> Facts:
+    def for_place(self, place: str) -> Facts:
         """Return a view of the same store for another place."""
         return Facts(self._knowledge, place)
 
@@ -183,24 +183,24 @@ class Facts:
         """Return the value of `fact` on `host` (default: this place). Raises `NotKnown` with the reason."""
         return cast(T_co, self._knowledge.get(host or self.here, fact.key))
 
-    def known(self, fact: Fact[T_co], host: str | None = None) -> T_co | None:
+    def get_or_none(self, fact: Fact[T_co], host: str | None = None) -> T_co | None:
         try:
             return self.get(fact, host)
         except NotKnown:
             return None
 
-    def asked(self, fact: Fact[object], host: str) -> bool:
+    def was_queried(self, fact: Fact[object], host: str) -> bool:
         """Return whether the fact was queried on `host`, successfully or not."""
-        return not self._knowledge.missing(host, [fact])
+        return not self._knowledge.missing_facts(host, [fact])
 
-    def joined(self, newer: Facts) -> Facts:
+    def merged_with(self, newer: Facts) -> Facts:
         """Return a view of both sets of results for this place. Those in `newer` take precedence."""
-        both = Knowledge()
-        both.take(self._knowledge)
-        both.take(newer._knowledge)
+        both = FactStore()
+        both.update_from(self._knowledge)
+        both.update_from(newer._knowledge)
         return Facts(both, self.here)
 
-    def away(self, fact: Fact[object], host: str) -> bool:
+    def is_host_disconnected(self, fact: Fact[object], host: str) -> bool:
         """Return whether `fact` is unknown because the host is not connected."""
         try:
             self.get(fact, host)

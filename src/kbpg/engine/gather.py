@@ -10,12 +10,12 @@ from typing import Any
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import (
-    ByHost,
     CallFact,
     Fact,
     Facts,
-    Knowledge,
-    Late,
+    FactsByHost,
+    FactStore,
+    FactTimeout,
     LocalFact,
     NotConnected,
     NotKnown,
@@ -29,48 +29,50 @@ from kbpg.hosts import rest, sql
 from kbpg.hosts.host import Reader, Writer
 from kbpg.hosts.sql import Login
 
-WORKERS = 32
+MAX_WORKERS = 32
 """Maximum number of threads. They wait for I/O and use almost no CPU."""
 READ_TIMEOUT = 60.0
 """Seconds for one host's whole shell script."""
 
-Answers = dict[str, object]
-Job = Callable[[], Answers]
+FactResults = dict[str, object]
+Job = Callable[[], FactResults]
 
 
-def gather(readers: Mapping[str, Reader], knowledge: Knowledge, wanted: ByHost) -> None:
+def gather(readers: Mapping[str, Reader], knowledge: FactStore, wanted: FactsByHost) -> None:
     """Query, in parallel, the facts in `wanted` that are not in the store yet, and store the results.
 
     A failed query is stored as `NotKnown` with its reason, and does not raise.
     """
     jobs: list[tuple[str, Job]] = []
     for name, facts in wanted.items():
-        missing = knowledge.missing(name, list({fact.key: fact for fact in facts}.values()))
+        missing = knowledge.missing_facts(name, list({fact.key: fact for fact in facts}.values()))
         if name == CONTROLLER:
-            knowledge.put(name, {f.key: _attempt(f.read) for f in missing if isinstance(f, LocalFact)})
+            knowledge.put(
+                name, {f.key: _result_or_not_known(f.read) for f in missing if isinstance(f, LocalFact)}
+            )
         elif name in readers:
-            jobs += [(name, job) for job in _jobs(readers[name], missing)]
+            jobs += [(name, job) for job in _build_query_jobs(readers[name], missing)]
         else:
             knowledge.put(name, {fact.key: NotConnected(f"{name} is not connected") for fact in missing})
     if not jobs:
         return
-    with ThreadPoolExecutor(min(WORKERS, len(jobs))) as pool:
+    with ThreadPoolExecutor(min(MAX_WORKERS, len(jobs))) as pool:
         for (name, _), answers in zip(jobs, pool.map(lambda job: job[1](), jobs), strict=True):
             knowledge.put(name, answers)
 
 
-def gather_again(readers: Mapping[str, Reader], knowledge: Knowledge, wanted: ByHost) -> None:
+def refresh_facts(readers: Mapping[str, Reader], knowledge: FactStore, wanted: FactsByHost) -> None:
     """Query all facts in `wanted` in parallel, then replace their stored results.
 
     The old results remain until then: several fixes poll concurrently, and none may find a fact missing. Failures are
     stored as in `gather`.
     """
-    newer = Knowledge()
+    newer = FactStore()
     gather(readers, newer, wanted)
-    knowledge.take(newer)
+    knowledge.update_from(newer)
 
 
-def _jobs(reader: Reader, facts: Iterable[Fact[object]]) -> list[Job]:
+def _build_query_jobs(reader: Reader, facts: Iterable[Fact[object]]) -> list[Job]:
     facts = list(facts)
     shell = [fact for fact in facts if isinstance(fact, ShellFact)]
     web = [fact for fact in facts if isinstance(fact, RestFact)]
@@ -80,17 +82,17 @@ def _jobs(reader: Reader, facts: Iterable[Fact[object]]) -> list[Job]:
             logins.setdefault((fact.login, fact.pooled), []).append(fact)
     jobs: list[Job] = []
     if shell:
-        jobs.append(lambda: _shell(reader, shell))
+        jobs.append(lambda: _query_shell_facts(reader, shell))
     if web:
-        jobs.append(lambda: {fact.key: _web(reader, fact) for fact in web})
+        jobs.append(lambda: {fact.key: _query_rest_fact(reader, fact) for fact in web})
     for fact in facts:
         if isinstance(fact, CallFact):
-            jobs.append(lambda f=fact: {f.key: _call(reader, f)})  # type: ignore[misc]
-    jobs += [lambda k=key, f=asked: _sql(reader, k[0], k[1], f) for key, asked in logins.items()]  # type: ignore[misc]
+            jobs.append(lambda f=fact: {f.key: _query_call_fact(reader, f)})  # type: ignore[misc]
+    jobs += [lambda k=key, f=asked: _query_sql_facts(reader, k[0], k[1], f) for key, asked in logins.items()]  # type: ignore[misc]
     return jobs
 
 
-def _attempt(call: Callable[[], object]) -> object:
+def _result_or_not_known(call: Callable[[], object]) -> object:
     """Return the result of `call`, or a `NotKnown` with the reason why it failed."""
     try:
         return call()
@@ -101,71 +103,75 @@ def _attempt(call: Callable[[], object]) -> object:
         return NotKnown(f"unexpected response ({type(error).__name__}: {error})")
 
 
-def _shell(reader: Reader, facts: Sequence[ShellFact[object]]) -> Answers:
+def _query_shell_facts(reader: Reader, facts: Sequence[ShellFact[object]]) -> FactResults:
     try:
         outputs = reader.read(facts, timeout=READ_TIMEOUT)
     except HostError as error:
         return {fact.key: NotKnown(error.reason) for fact in facts}
-    return {fact.key: _attempt(lambda f=fact: f.parse(outputs[f.key])) for fact in facts}  # type: ignore[misc]
+    return {fact.key: _result_or_not_known(lambda f=fact: f.parse(outputs[f.key])) for fact in facts}  # type: ignore[misc]
 
 
-def _web(reader: Reader, fact: RestFact[object]) -> object:
+def _query_rest_fact(reader: Reader, fact: RestFact[object]) -> object:
     try:
         answer = rest.request(reader, "GET", fact.port, fact.path)
     except HostError as error:
         return NotKnown(error.reason)
     except (OSError, http.client.HTTPException, json.JSONDecodeError) as error:
-        kind = Late if isinstance(error, TimeoutError) else NotKnown
-        return _unknown(
+        kind = FactTimeout if isinstance(error, TimeoutError) else NotKnown
+        return _prefer_connection_error(
             reader, kind(f"no response from port {fact.port} ({str(error) or type(error).__name__})")
         )
-    return _attempt(lambda: fact.parse(answer.status, answer.body))
+    return _result_or_not_known(lambda: fact.parse(answer.status, answer.body))
 
 
-def _call(reader: Reader, fact: CallFact[object]) -> object:
+def _query_call_fact(reader: Reader, fact: CallFact[object]) -> object:
     try:
-        answer = _attempt(lambda: fact.ask(reader))
-        return _unknown(reader, answer) if isinstance(answer, NotKnown) else answer
+        answer = _result_or_not_known(lambda: fact.fetch(reader))
+        return _prefer_connection_error(reader, answer) if isinstance(answer, NotKnown) else answer
     except HostError as error:
         return NotKnown(error.reason)
     except OSError as error:
-        return _unknown(reader, NotKnown(str(error) or type(error).__name__))
+        return _prefer_connection_error(reader, NotKnown(str(error) or type(error).__name__))
 
 
-def _unknown(reader: Reader, seems: NotKnown) -> NotKnown:
+def _prefer_connection_error(reader: Reader, seems: NotKnown) -> NotKnown:
     """Return the lost SSH connection as the reason if there is one, else the apparent reason `seems`."""
     lost = reader.connection_error()
     return NotKnown(lost.reason) if lost else seems
 
 
-def _sql(reader: Reader, login: Login, pooled: bool, facts: Sequence[SqlFact[object]]) -> Answers:
+def _query_sql_facts(
+    reader: Reader, login: Login, pooled: bool, facts: Sequence[SqlFact[object]]
+) -> FactResults:
     import psycopg  # takes 0.1 s, which commands without SQL should not pay
 
-    answers: Answers = {}
+    answers: FactResults = {}
     try:
         with sql.connect(reader, login, pooled=pooled, catalog=not pooled) as connection:
             for fact in facts:
-                answers[fact.key] = _query(connection, fact)
+                answers[fact.key] = _run_fact_query(connection, fact)
     except HostError as error:
         reason = error.reason
     except (OSError, psycopg.Error) as error:
-        reason = _unknown(reader, NotKnown(f"port {login.port}: {sql.short(error)}")).reason
+        reason = _prefer_connection_error(
+            reader, NotKnown(f"port {login.port}: {sql.short_error_message(error)}")
+        ).reason
     else:
         return answers
     return {fact.key: answers.get(fact.key, NotKnown(reason)) for fact in facts}
 
 
-def _query(connection: Any, fact: SqlFact[object]) -> object:
+def _run_fact_query(connection: Any, fact: SqlFact[object]) -> object:
     import psycopg
 
     try:
-        rows = sql.ask(connection, fact.query)
+        rows = sql.fetch_rows(connection, fact.query)
     except psycopg.Error as error:
         # Server errors can be OperationalError too: a cancelled query, a lock timeout, a missing file
         if connection.closed:
             raise
-        return NotKnown(sql.short(error))
-    return _attempt(lambda: fact.parse(rows))
+        return NotKnown(sql.short_error_message(error))
+    return _result_or_not_known(lambda: fact.parse(rows))
 
 
 # --- Fact cache of a run ---
@@ -182,14 +188,14 @@ class FactGatherer:
         note: Callable[[str, str], None],
     ) -> None:
         self.context, self.hosts, self.controller = context, hosts, controller
-        self.knowledge = Knowledge()
+        self.knowledge = FactStore()
         self._note = note
         self._live: set[str] = set()
         self._complete = False
 
-    def asks(self, item: Placed) -> list[tuple[str, Fact[object]]]:
+    def required_facts(self, item: Placed) -> list[tuple[str, Fact[object]]]:
         """Return the (host, fact) pairs that a resource needs."""
-        return list(item.resource.asks(item.place, self.context))
+        return list(item.resource.required_facts(item.place, self.context))
 
     def gather(self, items: Iterable[Placed]) -> None:
         """Query, in one pass over all hosts, the facts that `items` need and that are not in the store yet."""
@@ -197,39 +203,39 @@ class FactGatherer:
             return
         wanted: dict[str, list[Fact[object]]] = {}
         for item in items:
-            for name, fact in self.asks(item):
+            for name, fact in self.required_facts(item):
                 wanted.setdefault(name, []).append(fact)
                 if fact.live:
                     self._live.add(fact.key)
-        self.ask(wanted)
+        self.gather_missing(wanted)
 
     def gather_all(self, items: Iterable[Placed]) -> None:
         """Gather the facts for all items of the run, so that `gather` can be skipped until the next invalidation."""
         self.gather(items)
         self._complete = True
 
-    def ask(self, wanted: ByHost) -> None:
+    def gather_missing(self, wanted: FactsByHost) -> None:
         gather(self.hosts, self.knowledge, wanted)
 
-    def refresh(self, wanted: ByHost) -> None:
-        gather_again(self.hosts, self.knowledge, wanted)
+    def refresh(self, wanted: FactsByHost) -> None:
+        refresh_facts(self.hosts, self.knowledge, wanted)
 
-    def forget(self, items: Iterable[Placed]) -> None:
+    def invalidate_facts(self, items: Iterable[Placed]) -> None:
         """Discard what fixes made stale: all facts of their hosts, the facts they use, and all live facts."""
         self._complete = False
         for item in items:
-            self.knowledge.forget(item.place)
-            for name, fact in self.asks(item):
-                self.knowledge.drop(name, {fact.key})
+            self.knowledge.invalidate_host(item.place)
+            for name, fact in self.required_facts(item):
+                self.knowledge.invalidate_keys(name, {fact.key})
             if item.place == CLUSTER:
                 for name in self.context.db_names:
-                    self.knowledge.forget(name)
-        self.knowledge.forget_keys(self._live)
+                    self.knowledge.invalidate_host(name)
+        self.knowledge.invalidate_keys_on_all_hosts(self._live)
 
-    def facts(self, place: str) -> Facts:
+    def facts_for_place(self, place: str) -> Facts:
         return Facts(self.knowledge, place)
 
-    def site(
+    def make_site(
         self,
         place: str,
         hosts: Mapping[str, Writer] | None = None,
@@ -246,7 +252,7 @@ class FactGatherer:
             self.hosts if hosts is None else hosts,
             controller or self.controller,
             self.context,
-            self.facts(place),
+            self.facts_for_place(place),
             self.refresh,
             lambda text: note(place, text),
             heed,
@@ -256,7 +262,7 @@ class FactGatherer:
 # --- Sites outside an engine run ---
 
 
-def site_of(
+def make_cluster_site(
     context: Context,
     hosts: Mapping[str, Writer],
     controller: Writer,
@@ -266,12 +272,12 @@ def site_of(
 
     `hosts` are the connected hosts. `say(place, text)` receives progress messages.
     """
-    knowledge = Knowledge()
+    knowledge = FactStore()
 
-    def refresh(wanted: ByHost) -> None:
-        gather_again(hosts, knowledge, wanted)
+    def refresh(wanted: FactsByHost) -> None:
+        refresh_facts(hosts, knowledge, wanted)
 
-    def tell(text: str) -> None:
+    def report_progress(text: str) -> None:
         say(CLUSTER, text)
 
-    return Site(CLUSTER, hosts, controller, context, Facts(knowledge, CLUSTER), refresh, tell)
+    return Site(CLUSTER, hosts, controller, context, Facts(knowledge, CLUSTER), refresh, report_progress)

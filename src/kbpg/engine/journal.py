@@ -32,8 +32,8 @@ import yaml
 from kbpg import __version__
 from kbpg.credentials.model import all_secrets
 from kbpg.errors import KbpgError
-from kbpg.local import is_locked, user
-from kbpg.secret import MASK, Secret, without_passwords
+from kbpg.local import current_username, is_locked
+from kbpg.secret import MASK, Secret, mask_sql_passwords
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 # Unreadable lines are counted and never raise. The content is not trusted: control characters are escaped.
 
 
-_LOOKS = (
+_READ_ONLY_COMMANDS = (
     ("read",),
     ("take the lock",),
     ("docker", "version"),
@@ -79,9 +79,9 @@ class JournalEntry:
     received: int = 0
 
     @property
-    def looks(self) -> bool:
+    def is_read_only(self) -> bool:
         """Return whether the command is known to change nothing. For all others, the journal cannot tell."""
-        return any(self.command[: len(words)] == words for words in _LOOKS)
+        return any(self.command[: len(words)] == words for words in _READ_ONLY_COMMANDS)
 
 
 @dataclass(frozen=True)
@@ -115,30 +115,30 @@ class RunRecord:
         return tuple(dict.fromkeys(entry.host for entry in self.entries))
 
     @property
-    def acts(self) -> int:
+    def modifying_command_count(self) -> int:
         """Return how many commands may have changed something."""
-        return sum(not entry.looks for entry in self.entries)
+        return sum(not entry.is_read_only for entry in self.entries)
 
     @property
-    def took(self) -> float:
+    def duration_seconds(self) -> float:
         """Return the duration of the run or, without an end line, the time until its last command finished."""
         if self.seconds is not None:
             return self.seconds
         ends = [entry.time + timedelta(seconds=entry.seconds) for entry in self.entries]
         return max(0.0, (max(ends, default=self.started) - self.started).total_seconds())
 
-    def only(self, hosts: Iterable[str] = (), *, acts: bool = False) -> RunRecord:
+    def filter_entries(self, hosts: Iterable[str] = (), *, acts: bool = False) -> RunRecord:
         """Return a copy with only the commands on these hosts (default: all). `acts` omits read-only commands."""
         wanted = frozenset(hosts)
         kept = (
             entry
             for entry in self.entries
-            if (not wanted or entry.host in wanted) and not (acts and entry.looks)
+            if (not wanted or entry.host in wanted) and not (acts and entry.is_read_only)
         )
         return replace(self, entries=tuple(kept))
 
 
-def parse(name: str, text: str, *, running: bool = False) -> RunRecord:
+def parse_journal(name: str, text: str, *, running: bool = False) -> RunRecord:
     """Parse `text`, the content of the journal file `name` (`<UTC time>-<command>-<pid>.jsonl`).
 
     Commands are sorted by start time. Raises `ValueError` if the name has another format.
@@ -146,84 +146,88 @@ def parse(name: str, text: str, *, running: bool = False) -> RunRecord:
     stem = name.removesuffix(".jsonl")
     when, _, rest = stem.partition("-")
     started = datetime.strptime(when, "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC)
-    record = RunRecord(_text(stem), started, _text(rest.rpartition("-")[0]), running=running)
+    record = RunRecord(_parse_string(stem), started, _parse_string(rest.rpartition("-")[0]), running=running)
     entries: list[JournalEntry] = []
     for line in text.split("\n"):
         if not line:
             continue
         try:
-            record = _taken(record, json.loads(line), entries)
+            record = _apply_line_to_record(record, json.loads(line), entries)
         except (ValueError, KeyError, TypeError, OverflowError, RecursionError):
             record = replace(record, damaged=record.damaged + 1)
     return replace(record, entries=tuple(sorted(entries, key=lambda entry: entry.time)))
 
 
-def _taken(record: RunRecord, line: Any, entries: list[JournalEntry]) -> RunRecord:
+def _apply_line_to_record(record: RunRecord, line: Any, entries: list[JournalEntry]) -> RunRecord:
     """Return the record updated from one line. A command is appended to `entries` instead."""
     if not isinstance(line, dict):
         raise TypeError(type(line).__name__)
     event = line.get("event")
     if event is None:
-        entries.append(_entry(line))
+        entries.append(_parse_entry(line))
         return record
     if event == "begin":
         return replace(
             record,
-            started=_time(line["time"]),
-            who=_text(line["who"]),
-            sudo_user=_text(line["sudo_user"]) if "sudo_user" in line else None,
-            kbpg=_text(line["kbpg"]),
-            arguments=_words(line["arguments"]),
-            inventory=_text(line["inventory"]),
+            started=_parse_timestamp(line["time"]),
+            who=_parse_string(line["who"]),
+            sudo_user=_parse_string(line["sudo_user"]) if "sudo_user" in line else None,
+            kbpg=_parse_string(line["kbpg"]),
+            arguments=_parse_string_list(line["arguments"]),
+            inventory=_parse_string(line["inventory"]),
         )
     if event == "end":
-        seconds, code, ending = _seconds(line["seconds"]), _count(line["exit"]), _text(line["ending"])
+        seconds, code, ending = (
+            _parse_seconds(line["seconds"]),
+            _parse_int(line["exit"]),
+            _parse_string(line["ending"]),
+        )
         return replace(record, seconds=seconds, code=code, ending=ending)
     # an event from a newer kbpg
     raise ValueError(event)
 
 
-def _entry(line: dict[str, Any]) -> JournalEntry:
+def _parse_entry(line: dict[str, Any]) -> JournalEntry:
     status = line["status"]
     return JournalEntry(
-        _time(line["time"]),
-        _text(line["host"]),
-        _words(line["command"]),
-        _text(status) if isinstance(status, str) else _count(status),
-        _seconds(line["seconds"]),
-        _count(line.get("sent", 0)),
-        _count(line.get("received", 0)),
+        _parse_timestamp(line["time"]),
+        _parse_string(line["host"]),
+        _parse_string_list(line["command"]),
+        _parse_string(status) if isinstance(status, str) else _parse_int(status),
+        _parse_seconds(line["seconds"]),
+        _parse_int(line.get("sent", 0)),
+        _parse_int(line.get("received", 0)),
     )
 
 
-def _text(value: Any) -> str:
+def _parse_string(value: Any) -> str:
     """Return a string with unprintable characters escaped, except newlines and tabs. Raises `TypeError`."""
     if not isinstance(value, str):
         raise TypeError(type(value).__name__)
     return "".join(c if c.isprintable() or c in "\n\t" else ascii(c)[1:-1] for c in value)
 
 
-def _words(value: Any) -> tuple[str, ...]:
+def _parse_string_list(value: Any) -> tuple[str, ...]:
     if not isinstance(value, list):
         raise TypeError(type(value).__name__)
-    return tuple(map(_text, value))
+    return tuple(map(_parse_string, value))
 
 
-def _count(value: Any) -> int:
+def _parse_int(value: Any) -> int:
     if type(value) is not int:
         raise TypeError(type(value).__name__)
     return value
 
 
-def _seconds(value: Any) -> float:
+def _parse_seconds(value: Any) -> float:
     if type(value) not in (int, float) or not math.isfinite(value) or not 0 <= value < 1e9:
         raise ValueError("invalid number of seconds")
     return float(value)
 
 
-def _time(value: Any) -> datetime:
+def _parse_timestamp(value: Any) -> datetime:
     """Return a time in UTC; raises `ValueError` and `TypeError`."""
-    found = datetime.fromisoformat(_text(value))
+    found = datetime.fromisoformat(_parse_string(value))
     if found.tzinfo is None or not 2000 <= found.year < 2200:
         raise ValueError("timestamp is out of range or has no time zone")
     return found.astimezone(UTC)
@@ -247,13 +251,15 @@ def matching_runs(name: str, ids: Sequence[str]) -> list[str]:
 # in every encoding that kbpg, or a program that it runs, may give it.
 
 
-SHORTEST = 4
+MIN_SECRET_LENGTH = 4
 """Shorter values are not redacted, because they would match too much ordinary text."""
 
 
-SHORTEST_LINE = 16
+MIN_KEY_LINE_LENGTH = 16
 """Minimum length of a key line to redact (96 bits). Only the last line can be shorter, and it reveals little."""
-_KEY = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(?:-----END [A-Z ]*PRIVATE KEY-----|\Z)", re.DOTALL)
+_PEM_PRIVATE_KEY = re.compile(
+    r"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(?:-----END [A-Z ]*PRIVATE KEY-----|\Z)", re.DOTALL
+)
 """Any PEM private key. A truncated key matches up to the end of the text."""
 
 
@@ -262,13 +268,13 @@ class Redactor:
 
     def __init__(self, secrets: Iterable[Secret] = (), *, keys: Iterable[Secret] = ()) -> None:
         """`keys` are PEM private keys, each line of which is a secret. Unknown PEM keys are masked as well."""
-        self._spellings = frozenset(line for key in keys for line in _key_lines(key.reveal()))
+        self._spellings = frozenset(line for key in keys for line in _pem_body_lines(key.reveal()))
         self._pattern: re.Pattern[str] | None = None
         self._lock = threading.Lock()
         self.add(secrets)
 
     @classmethod
-    def of(cls, context: Context) -> Redactor:
+    def from_context(cls, context: Context) -> Redactor:
         """Return a redactor for all secrets in `context`, including the old passwords of an unfinished rotation."""
         redactor = cls(all_secrets(context.credentials), keys=context.pki.private_keys())
         if context.former:
@@ -278,7 +284,7 @@ class Redactor:
         return redactor
 
     def add(self, secrets: Iterable[Secret]) -> None:
-        more = frozenset[str]().union(*(_spellings_of(secret.reveal()) for secret in secrets))
+        more = frozenset[str]().union(*(_secret_variants_to_mask(secret.reveal()) for secret in secrets))
         with self._lock:
             spellings = self._spellings | more
             # Longest first: one variant may be a prefix of another.
@@ -289,33 +295,33 @@ class Redactor:
     def mask(self, text: str) -> str:
         """Replace every encoding of every secret, and any password in an SQL statement, with `***`."""
         pattern = self._pattern
-        return without_passwords(_KEY.sub(MASK, pattern.sub(MASK, text) if pattern else text))
+        return mask_sql_passwords(_PEM_PRIVATE_KEY.sub(MASK, pattern.sub(MASK, text) if pattern else text))
 
 
-def _key_lines(pem: str) -> Iterator[str]:
+def _pem_body_lines(pem: str) -> Iterator[str]:
     """Yield the base64 lines of a key. They contain no character that a shell, JSON, YAML or SQL would quote."""
     for line in pem.splitlines():
-        if len(line) >= SHORTEST_LINE and "-" not in line:
+        if len(line) >= MIN_KEY_LINE_LENGTH and "-" not in line:
             yield line
 
 
 @lru_cache(maxsize=256)  # takes 1 ms per secret, and a command has several redactors with the same secrets
-def _spellings_of(value: str) -> frozenset[str]:
-    return frozenset(spelling for spelling in _spellings(value) if len(spelling) >= SHORTEST)
+def _secret_variants_to_mask(value: str) -> frozenset[str]:
+    return frozenset(spelling for spelling in _encoded_variants(value) if len(spelling) >= MIN_SECRET_LENGTH)
 
 
-def _spellings(value: str) -> Iterator[str]:
+def _encoded_variants(value: str) -> Iterator[str]:
     """Yield `value` raw, quoted for each language, encoded, and quoted by one or two shells."""
-    for spelling in {value, *_quoted(value)}:
+    for spelling in {value, *_quoted_variants(value)}:
         yield spelling
-        once = _in_shell(spelling)
+        once = _escape_shell_quotes(spelling)
         yield once
-        yield _in_shell(once)
+        yield _escape_shell_quotes(once)
         yield spelling.replace("'", "'\\''")
-    yield from _base64(value)
+    yield from _base64_variants(value)
 
 
-def _quoted(value: str) -> Iterator[str]:
+def _quoted_variants(value: str) -> Iterator[str]:
     """Yield `value` escaped for each language that kbpg writes, without the surrounding quotes."""
     yield quote(value, safe="")
     yield quote(value)
@@ -333,12 +339,12 @@ def _quoted(value: str) -> Iterator[str]:
         yield yaml.safe_dump(value, default_style='"', width=sys.maxsize, allow_unicode=unicode).strip()[1:-1]
 
 
-def _in_shell(text: str) -> str:
+def _escape_shell_quotes(text: str) -> str:
     """Return `text` as `shlex.quote` escapes it, without the surrounding quotes."""
     return text.replace("'", "'\"'\"'")
 
 
-def _base64(value: str) -> Iterator[str]:
+def _base64_variants(value: str) -> Iterator[str]:
     """Yield the base64 encodings of `value`, on its own and embedded in other data.
 
     If the value starts one or two bytes into a three-byte group, the characters that it shares with its neighbours
@@ -351,32 +357,32 @@ def _base64(value: str) -> Iterator[str]:
             whole = encode(b"\0" * offset + data).decode().rstrip("=")
             first = (offset * 8 + 5) // 6
             last = (offset + len(data)) * 8 // 6
-            if last - first >= 2 * SHORTEST:
+            if last - first >= 2 * MIN_SECRET_LENGTH:
                 yield whole[first:last]
 
 
 # --- Writing ---
 
 
-LONGEST = 2000
+MAX_ARGUMENT_LENGTH = 2000
 """Maximum number of characters written per argument. The rest of a long script is of no use."""
-KEPT = 200
+MAX_JOURNALS = 200
 """Number of journal files to keep. A large one has about 70 kB, so they take about 14 MB at most."""
-NAME = re.compile(r"\d{8}T\d{6}Z-.*\d+\.jsonl")
+JOURNAL_NAME = re.compile(r"\d{8}T\d{6}Z-.*\d+\.jsonl")
 """Journal file names: UTC time, command and process id."""
-KEPT_WATCHES = 20
+MAX_WATCH_JOURNALS = 20
 """How many of them may be from `monitoring watch`, whose hundreds of files a day would displace those of users."""
-_WATCH = re.compile(r"[^-]+-monitoring-watch-\d+\.jsonl")
+_WATCH_JOURNAL_NAME = re.compile(r"[^-]+-monitoring-watch-\d+\.jsonl")
 
 
-def author(arguments: Sequence[str], inventory: Path) -> dict[str, object]:
+def run_metadata(arguments: Sequence[str], inventory: Path) -> dict[str, object]:
     """Return the fields of a journal's first line: user, kbpg version, arguments and inventory.
 
     `arguments` are already free of secrets. `sudo_user` is the user who ran sudo, from $SUDO_USER.
     """
     sudo = os.environ.get("SUDO_USER")
     return {
-        "who": f"{user()}@{socket.gethostname()}",
+        "who": f"{current_username()}@{socket.gethostname()}",
         **({"sudo_user": sudo} if sudo else {}),
         "kbpg": __version__,
         "arguments": list(arguments),
@@ -434,9 +440,9 @@ class Journal:
         The recorded time is its start time. Raises `KbpgError` if the journal cannot be written.
         """
         entry = {
-            "time": _before(seconds),
+            "time": _timestamp_seconds_ago(seconds),
             "host": host,
-            "command": [_shortened(self.mask(word)) for word in command],
+            "command": [_truncate_argument(self.mask(word)) for word in command],
             "status": status,
             "seconds": round(seconds, 4),
             "sent": sent,
@@ -444,7 +450,7 @@ class Journal:
         }
         self._write(entry)
 
-    def end(self, code: int, ending: str) -> None:
+    def record_exit(self, code: int, ending: str) -> None:
         """Record kbpg's exit code and the reason for a failure (empty on success), and close the file.
 
         No file is created if no command was recorded. Raises `KbpgError` if the journal cannot be written.
@@ -452,8 +458,13 @@ class Journal:
         if not self._made:
             return
         seconds = (datetime.now(UTC) - self._started).total_seconds()
-        entry = {"event": "end", "time": _before(0), "exit": code, "seconds": round(seconds, 3)}
-        self._write({**entry, "ending": _shortened(self.mask(ending))})
+        entry = {
+            "event": "end",
+            "time": _timestamp_seconds_ago(0),
+            "exit": code,
+            "seconds": round(seconds, 3),
+        }
+        self._write({**entry, "ending": _truncate_argument(self.mask(ending))})
         self.close()
 
     def close(self) -> None:
@@ -466,7 +477,7 @@ class Journal:
     def _write(self, entry: Mapping[str, object]) -> None:
         with self._lock:
             try:
-                os.write(self._open(), _line(entry))
+                os.write(self._open(), _encode_json_line(entry))
             except OSError as exc:
                 raise KbpgError(f"could not write journal {self.path}: {exc.strerror}") from exc
 
@@ -478,13 +489,13 @@ class Journal:
             # The lock tells readers that kbpg is still running; a file system without locks is not an error
             with contextlib.suppress(OSError):
                 fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            _forget_oldest(self.path)
+            _delete_old_journals(self.path)
             if self._about and not self._made:
-                os.write(self._descriptor, self._begin())
+                os.write(self._descriptor, self._format_begin_event())
             self._made = True
         return self._descriptor
 
-    def _begin(self) -> bytes:
+    def _format_begin_event(self) -> bytes:
         masked = {
             name: [self.mask(str(word)) for word in value]
             if isinstance(value, list)
@@ -492,42 +503,46 @@ class Journal:
             for name, value in self._about.items()
         }
         started = self._started.isoformat(timespec="milliseconds").replace("+00:00", "Z")
-        return _line({"event": "begin", "time": started, **masked})
+        return _encode_json_line({"event": "begin", "time": started, **masked})
 
 
-def _line(entry: Mapping[str, object]) -> bytes:
+def _encode_json_line(entry: Mapping[str, object]) -> bytes:
     return f"{json.dumps(entry, ensure_ascii=False)}\n".encode(errors="replace")
 
 
-def _forget_oldest(new: Path) -> None:
+def _delete_old_journals(new: Path) -> None:
     """Delete the oldest journals in the directory of `new`, beyond `MAX_JOURNALS` or `MAX_WATCH_JOURNALS`.
 
     Other files are not touched.
     """
     # Names sort by time. A user without permission to delete them can still run kbpg
     with contextlib.suppress(OSError):
-        names = sorted(each.name for each in new.parent.iterdir() if NAME.fullmatch(each.name))
-        watches = [name for name in names if _WATCH.fullmatch(name)][:-KEPT_WATCHES]
-        kept = [name for name in names if name not in watches][-KEPT:]
+        names = sorted(each.name for each in new.parent.iterdir() if JOURNAL_NAME.fullmatch(each.name))
+        watches = [name for name in names if _WATCH_JOURNAL_NAME.fullmatch(name)][:-MAX_WATCH_JOURNALS]
+        kept = [name for name in names if name not in watches][-MAX_JOURNALS:]
         for name in set(names).difference(kept):
             if name != new.name:
                 (new.parent / name).unlink(missing_ok=True)
 
 
-def _before(seconds: float) -> str:
+def _timestamp_seconds_ago(seconds: float) -> str:
     """Return the time `seconds` ago, in ISO 8601 and UTC."""
     then = datetime.now(UTC) - timedelta(seconds=seconds)
     return then.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-def _shortened(word: str) -> str:
-    return word if len(word) <= LONGEST else f"{word[:LONGEST]}… {len(word) - LONGEST} more characters"
+def _truncate_argument(word: str) -> str:
+    return (
+        word
+        if len(word) <= MAX_ARGUMENT_LENGTH
+        else f"{word[:MAX_ARGUMENT_LENGTH]}… {len(word) - MAX_ARGUMENT_LENGTH} more characters"
+    )
 
 
 # --- Reading the journal directory ---
 
 
-MAX_BYTES = 64 << 20
+MAX_READ_BYTES = 64 << 20
 """Bytes to read from one file, since `status --watch` may write for days. The rest counts as one damaged line."""
 
 
@@ -535,13 +550,13 @@ class UnreadableJournal(Exception):
     """A journal cannot be read. The message gives the reason."""
 
 
-def names(directory: Path) -> list[str]:
+def list_journal_files(directory: Path) -> list[str]:
     """Return the names of the journal files in `directory`, newest first.
 
     A missing directory has none. Raises `UnreadableJournal`.
     """
     try:
-        found = [each.name for each in directory.iterdir() if NAME.fullmatch(each.name)]
+        found = [each.name for each in directory.iterdir() if JOURNAL_NAME.fullmatch(each.name)]
     except FileNotFoundError:
         return []
     except OSError as problem:
@@ -549,7 +564,7 @@ def names(directory: Path) -> list[str]:
     return sorted(found, reverse=True)
 
 
-def read(directory: Path, name: str) -> RunRecord:
+def read_journal(directory: Path, name: str) -> RunRecord:
     """Return one journal. Raises `UnreadableJournal`."""
     path = directory / name
     try:
@@ -559,11 +574,11 @@ def read(directory: Path, name: str) -> RunRecord:
             if not stat.S_ISREG(os.fstat(descriptor).st_mode):
                 raise UnreadableJournal(f"{path}: not a regular file")
             running = is_locked(descriptor)  # by the kbpg that writes it
-            data = file.read(MAX_BYTES)
+            data = file.read(MAX_READ_BYTES)
     except OSError as problem:
         raise UnreadableJournal(f"{path}: {(problem.strerror or str(problem)).lower()}") from problem
     try:
-        return parse(name, data.decode("utf-8", "replace"), running=running)
+        return parse_journal(name, data.decode("utf-8", "replace"), running=running)
     except ValueError as problem:
         raise UnreadableJournal(f"{path}: file name has no valid timestamp") from problem
 
@@ -572,7 +587,7 @@ def read_records(directory: Path, found: list[str]) -> Iterator[RunRecord | Unre
     """Yield each named journal, or the error if it cannot be read."""
     for name in found:
         try:
-            yield read(directory, name)
+            yield read_journal(directory, name)
         except UnreadableJournal as problem:
             yield problem
 
@@ -580,7 +595,7 @@ def read_records(directory: Path, found: list[str]) -> Iterator[RunRecord | Unre
 # --- Copying a byte stream to several consumers ---
 
 
-DEPTH = 64
+QUEUE_DEPTH = 64
 """Chunks queued per consumer before the producer blocks: at most 64 × 256 kB each."""
 
 Consumer = Callable[[Iterator[bytes]], object]
@@ -590,7 +605,7 @@ class _Pipe:
     """A bounded queue whose consumer may stop reading at any time."""
 
     def __init__(self) -> None:
-        self._chunks: queue.Queue[bytes | None] = queue.Queue(DEPTH)
+        self._chunks: queue.Queue[bytes | None] = queue.Queue(QUEUE_DEPTH)
         self._left = False
 
     def put(self, chunk: bytes | None) -> None:
@@ -605,11 +620,11 @@ class _Pipe:
         while (chunk := self._chunks.get()) is not None:
             yield chunk
 
-    def leave(self) -> None:
+    def close_reader(self) -> None:
         self._left = True
 
     @property
-    def left(self) -> bool:
+    def is_reader_closed(self) -> bool:
         return self._left
 
 
@@ -627,7 +642,7 @@ def tee(chunks: Iterable[bytes], consumers: Sequence[Consumer]) -> None:
         try:
             return consumer(iter(pipe))
         finally:
-            pipe.leave()
+            pipe.close_reader()
 
     with ThreadPoolExecutor(max(1, len(consumers))) as pool:
         running = [pool.submit(consume, pair) for pair in zip(consumers, pipes, strict=True)]
@@ -635,7 +650,7 @@ def tee(chunks: Iterable[bytes], consumers: Sequence[Consumer]) -> None:
             for chunk in chunks:
                 for pipe in pipes:
                     pipe.put(chunk)
-                if all(pipe.left for pipe in pipes):
+                if all(pipe.is_reader_closed for pipe in pipes):
                     break
         finally:
             for pipe in pipes:

@@ -22,16 +22,16 @@ from typing import Protocol
 
 from kbpg.engine.facts import NotKnown
 from kbpg.errors import ConnectionLost, HostError, KbpgError, LockHeld
-from kbpg.hosts.host import Holding, Reader
+from kbpg.hosts.host import BackgroundProcess, Reader
 from kbpg.hosts.settings import HeldLock
-from kbpg.local import at_once
+from kbpg.local import parallel_map
 
-DIRECTORY = "/run"
+LOCK_DIRECTORY = "/run"
 """The directory of the lock files: writable only by root, and empty after a reboot."""
 
 ACQUIRE_TIMEOUT = 20.0
 """Seconds to wait for a host's response. This is longer than it takes to detect a dead host."""
-LAST_COMMAND_DEADLINE = 10
+ORPHANED_COMMAND_TIMEOUT = 10
 """Seconds to wait for the last command of a killed kbpg to finish. This is enough for a node to restart."""
 
 _MARKER = "kbpg-lock:"
@@ -39,7 +39,7 @@ _MARKER = "kbpg-lock:"
 
 # The holder file is written before the wait, so that others get a pid to kill. If the wait times out, the previous
 # holder is restored. The waiting `flock` closes the first file: otherwise it would keep the lock of a killed shell.
-_SCRIPT = """\
+_LOCK_SCRIPT = """\
 umask 077
 exec 8>>"$1/kbpg.lock" 9>>"$1/kbpg.commands.lock" || exit 1
 tell() { printf '%s%s\\t' kbpg-lock: "$1"; tr '\\n' '\\t' 2>/dev/null <"$2"; echo; exit 0; }
@@ -63,17 +63,19 @@ class Lockable(Protocol):
     name: str
     guard: HeldLock | None
 
-    def hold(self, argv: Sequence[str], *, shown: str, marker: str, timeout: float) -> Holding:
+    def start_background(
+        self, argv: Sequence[str], *, shown: str, marker: str, timeout: float
+    ) -> BackgroundProcess:
         """Start a process that runs until it is released, and wait for the line that begins with `marker`."""
         ...
 
 
 @dataclass(frozen=True)
-class _Taken:
+class _HostLock:
     """The lock on one host. It is also the `guard` of the commands that run there."""
 
     host: Lockable
-    holding: Holding
+    holding: BackgroundProcess
     path: str
 
     @property
@@ -85,7 +87,7 @@ class _Taken:
         self.holding.release()
 
 
-class Locks:
+class HostLocks:
     """Host locks that are held for the duration of a `with` block."""
 
     @staticmethod
@@ -95,8 +97,8 @@ class Locks:
         *,
         who: str,
         doing: str,
-        directory: str = DIRECTORY,
-        patience: int = LAST_COMMAND_DEADLINE,
+        directory: str = LOCK_DIRECTORY,
+        patience: int = ORPHANED_COMMAND_TIMEOUT,
     ) -> Iterator[None]:
         """Lock either all `hosts` or none, in parallel, and release them when the block exits.
 
@@ -107,28 +109,31 @@ class Locks:
         """
         since = datetime.now(UTC).isoformat(timespec="seconds")
         words = [" ".join(word.split()) for word in (directory, who, since, doing)]
-        argv = ("sh", "-c", _SCRIPT, "kbpg-lock", *words, str(patience))
+        argv = ("sh", "-c", _LOCK_SCRIPT, "kbpg-lock", *words, str(patience))
         take = partial(
-            _take, argv=argv, path=f"{directory}/kbpg.commands.lock", timeout=ACQUIRE_TIMEOUT + patience
+            _try_lock_host,
+            argv=argv,
+            path=f"{directory}/kbpg.commands.lock",
+            timeout=ACQUIRE_TIMEOUT + patience,
         )
-        taken = _take_all(list(hosts), take)
+        taken = _lock_all_hosts(list(hosts), take)
         try:
             yield
         finally:
-            at_once(_Taken.release, taken)
+            parallel_map(_HostLock.release, taken)
 
 
-def _take_all(
-    hosts: Sequence[Lockable], take: Callable[[Lockable], _Taken | LockHeld | HostError]
-) -> list[_Taken]:
-    outcomes = at_once(take, hosts)
-    taken = [outcome for outcome in outcomes if isinstance(outcome, _Taken)]
-    errors = [outcome for outcome in outcomes if not isinstance(outcome, _Taken)]
+def _lock_all_hosts(
+    hosts: Sequence[Lockable], take: Callable[[Lockable], _HostLock | LockHeld | HostError]
+) -> list[_HostLock]:
+    outcomes = parallel_map(take, hosts)
+    taken = [outcome for outcome in outcomes if isinstance(outcome, _HostLock)]
+    errors = [outcome for outcome in outcomes if not isinstance(outcome, _HostLock)]
     if not errors:
         for lock in taken:
             lock.host.guard = lock
         return taken
-    at_once(_Taken.release, taken)
+    parallel_map(_HostLock.release, taken)
     busy = [error for error in errors if isinstance(error, LockHeld)]
     if not busy:
         raise errors[0]
@@ -139,18 +144,20 @@ def _take_all(
     )
 
 
-def _take(host: Lockable, argv: Sequence[str], path: str, timeout: float) -> _Taken | LockHeld | HostError:
+def _try_lock_host(
+    host: Lockable, argv: Sequence[str], path: str, timeout: float
+) -> _HostLock | LockHeld | HostError:
     try:
-        holding = host.hold(argv, shown="take the lock", marker=_MARKER, timeout=timeout)
+        holding = host.start_background(argv, shown="take the lock", marker=_MARKER, timeout=timeout)
     except HostError as error:
         return error
     if holding.answer == "ok":
-        return _Taken(host, holding, path)
+        return _HostLock(host, holding, path)
     holding.release()
-    return _held(host.name, *holding.answer.split("\t"))
+    return _lock_held_error(host.name, *holding.answer.split("\t"))
 
 
-def _held(host: str, state: str, *lines: str) -> LockHeld:
+def _lock_held_error(host: str, state: str, *lines: str) -> LockHeld:
     """Return the error for a host whose `state` is "held" or "running". `lines` come from its holder file."""
     holder = dict(line.split(" ", 1) for line in lines if " " in line)
     who, doing = holder.get("who", "another user"), holder.get("doing", "unknown command")
@@ -169,11 +176,11 @@ def _held(host: str, state: str, *lines: str) -> LockHeld:
 # --- Unexpected exceptions ---
 
 
-FRAMES = 3
+TRACEBACK_FRAMES = 3
 """Number of innermost stack frames to show."""
 
 
-def explained(error: Exception) -> KbpgError:
+def to_user_error(error: Exception) -> KbpgError:
     """Convert `error` to a `KbpgError` that can be shown to the user.
 
     An `OSError` or `NotKnown` can have an external cause. Any other exception is reported as a bug in kbpg.
@@ -183,7 +190,7 @@ def explained(error: Exception) -> KbpgError:
     if isinstance(error, NotKnown):
         shown = KbpgError(error.reason)
     else:
-        kind, frames = type(error).__name__, traceback.extract_tb(error.__traceback__)[-FRAMES:]
+        kind, frames = type(error).__name__, traceback.extract_tb(error.__traceback__)[-TRACEBACK_FRAMES:]
         where = [f"{PurePath(frame.filename).name}:{frame.lineno} in {frame.name}" for frame in frames]
         hint = None if isinstance(error, OSError) else "this is a bug in kbpg: please report these lines"
         shown = KbpgError(f"unexpected {kind}: {error}", detail=where, hint=hint)
@@ -191,7 +198,7 @@ def explained(error: Exception) -> KbpgError:
     return shown
 
 
-def lost(error: Exception, hosts: Mapping[str, Reader]) -> HostError | None:
+def underlying_connection_error(error: Exception, hosts: Mapping[str, Reader]) -> HostError | None:
     """Return the lost SSH connection that caused `error`. None if it is still up, or if `error` already reports it.
 
     When the connection is lost, a service that is reached through it appears to disconnect in mid-response.

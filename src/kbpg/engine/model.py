@@ -15,9 +15,9 @@ from dataclasses import dataclass
 from enum import Enum, IntEnum, StrEnum
 from typing import TYPE_CHECKING, Final, Protocol
 
-from kbpg.engine.facts import ByHost, Fact, Facts
+from kbpg.engine.facts import Fact, Facts, FactsByHost
 from kbpg.errors import HostError
-from kbpg.hosts.host import DEFAULT_TIMEOUT, Holding, Output, Question, Writer
+from kbpg.hosts.host import DEFAULT_TIMEOUT, BackgroundProcess, Output, ShellQuery, Writer
 from kbpg.local import poll
 
 if TYPE_CHECKING:
@@ -27,11 +27,11 @@ if TYPE_CHECKING:
 # --- Sites ---
 
 
-INTERVAL = 0.25
+POLL_INTERVAL = 0.25
 """Seconds between polls."""
 
 
-class Recorded(Writer):
+class RecordingWriter(Writer):
     """A writer that records the commands it runs, for the error message if a fix has no effect."""
 
     def __init__(self, host: Writer) -> None:
@@ -41,21 +41,21 @@ class Recorded(Writer):
         self.ran: list[str] = []
 
     def read(
-        self, questions: Iterable[Question], *, timeout: float = DEFAULT_TIMEOUT
+        self, questions: Iterable[ShellQuery], *, timeout: float = DEFAULT_TIMEOUT
     ) -> Mapping[str, Output]:
         return self._host.read(questions, timeout=timeout)
 
-    def dial(self, port: int, *, address: str | None = None, timeout: float = 5.0) -> socket.socket:
-        return self._host.dial(port, address=address, timeout=timeout)
+    def open_tcp(self, port: int, *, address: str | None = None, timeout: float = 5.0) -> socket.socket:
+        return self._host.open_tcp(port, address=address, timeout=timeout)
 
-    def forward(self, port: int, *, address: str | None = None) -> AbstractContextManager[int]:
-        return self._host.forward(port, address=address)
+    def forward_port(self, port: int, *, address: str | None = None) -> AbstractContextManager[int]:
+        return self._host.forward_port(port, address=address)
 
-    def note(self, command: Sequence[str], *, status: int | str, seconds: float) -> None:
-        self._host.note(command, status=status, seconds=seconds)
+    def record_in_journal(self, command: Sequence[str], *, status: int | str, seconds: float) -> None:
+        self._host.record_in_journal(command, status=status, seconds=seconds)
 
-    def lock_lost(self) -> bool:
-        return self._host.lock_lost()
+    def has_lost_lock(self) -> bool:
+        return self._host.has_lost_lock()
 
     def connection_error(self) -> HostError | None:
         return self._host.connection_error()
@@ -81,14 +81,14 @@ class Recorded(Writer):
         self.ran.append(f"write {path}")
         self._host.write(path, content, owner=owner, mode=mode)
 
-    def hold(
+    def start_background(
         self, argv: Sequence[str], *, shown: str, marker: str, timeout: float, guarded: bool = False
-    ) -> Holding:
+    ) -> BackgroundProcess:
         self.ran.append(f"`{shown}`")
-        return self._host.hold(argv, shown=shown, marker=marker, timeout=timeout, guarded=guarded)
+        return self._host.start_background(argv, shown=shown, marker=marker, timeout=timeout, guarded=guarded)
 
 
-Refresh = Callable[[ByHost], None]
+RefreshFacts = Callable[[FactsByHost], None]
 
 
 @dataclass
@@ -104,7 +104,7 @@ class Site:
     controller: Writer
     context: Context
     facts: Facts
-    refresh: Refresh
+    refresh: RefreshFacts
     say: Callable[[str], None]
     heed: Callable[[], None] = lambda: None
 
@@ -113,7 +113,7 @@ class Site:
         """Return the host named by `place`."""
         return self.hosts[self.place]
 
-    def look(self, wanted: ByHost) -> Facts:
+    def refresh_facts(self, wanted: FactsByHost) -> Facts:
         """Query these facts again, on all hosts in parallel, and return the updated view."""
         self.heed()
         self.refresh(wanted)
@@ -134,7 +134,7 @@ class Site:
         The wait needs all hosts in `each` and at least one in `some`. After an unsuccessful poll, raises the
         `HostError` of a needed host whose connection was lost. Hosts that were never connected are ignored.
         """
-        for _ in poll(seconds, INTERVAL, over=over):
+        for _ in poll(seconds, POLL_INTERVAL, over=over):
             yield
             self.require_connected(each)
             ended = [self.hosts[name].connection_error() for name in some if name in self.hosts]
@@ -147,14 +147,14 @@ class Site:
             if name in self.hosts and (reason := self.hosts[name].connection_error()):
                 raise reason
 
-    def at(self, place: str) -> Site:
+    def for_place(self, place: str) -> Site:
         """Return a copy of this site for another place."""
         return Site(
             place,
             self.hosts,
             self.controller,
             self.context,
-            self.facts.at(place),
+            self.facts.for_place(place),
             self.refresh,
             self.say,
             self.heed,
@@ -227,19 +227,19 @@ class Change:
     have: Have
     want: Want
 
-    def names(self) -> list[str]:
+    def changed_keys(self) -> list[str]:
         """Return the keys whose values differ, in the order of `want`."""
         have = self.have if isinstance(self.have, Mapping) else {}
         want = self.want if isinstance(self.want, Mapping) else {}
         names = [*want, *(name for name in have if name not in want)]
         return [name for name in names if have.get(name) != want.get(name)]
 
-    def only(self, *names: str) -> bool:
+    def affects_only(self, *names: str) -> bool:
         """Return whether the resource exists in both states and only these keys differ."""
         both = isinstance(self.have, Mapping) and isinstance(self.want, Mapping)
-        return both and set(self.names()) <= set(names)
+        return both and set(self.changed_keys()) <= set(names)
 
-    def lines(self) -> list[str]:
+    def diff_lines(self) -> list[str]:
         """Return the difference as one line per value: `mode: 0755 → 0700`."""
         if isinstance(self.have, Unknown):
             return [f"not known yet: {self.have.reason}"]
@@ -247,7 +247,7 @@ class Change:
             return ["create"]
         if not isinstance(self.want, Mapping):
             return ["remove"]
-        return [f"{k}: {self.have.get(k, 'none')} → {self.want.get(k, 'none')}" for k in self.names()]
+        return [f"{k}: {self.have.get(k, 'none')} → {self.want.get(k, 'none')}" for k in self.changed_keys()]
 
 
 Undo = Callable[["Site"], None]
@@ -272,7 +272,7 @@ class Resource(ABC):
     loads: bool = False
     """Whether `fix` makes that service load its files. Changed files can do no harm until then."""
 
-    def asks(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
+    def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
         """Return (host, fact) pairs to gather: on the place itself, or on every db host for `CLUSTER`."""
         names = context.db_names if place == CLUSTER else [place]
         return [(name, fact) for name in names for fact in self.facts]
@@ -295,25 +295,25 @@ class Resource(ABC):
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
         """Return the difference as lines to display."""
-        return change.lines()
+        return change.diff_lines()
 
-    def advice(self, facts: Facts) -> str | None:
+    def failure_hint(self, facts: Facts) -> str | None:
         """Return the hint to show if the resource still differs after its fix."""
         return None
 
-    def remarks(self, facts: Facts) -> list[str]:
+    def plan_notes(self, facts: Facts) -> list[str]:
         """Return notes that `plan` shows although the resource has no difference."""
         return []
 
-    def warnings(self, site: Site) -> list[str]:
+    def plan_warnings(self, site: Site) -> list[str]:
         """Return why the fix is likely to fail. Only `plan` calls this, and only if there is a difference."""
         return []
 
-    def evidence(self, site: Site) -> list[str]:
+    def failure_details(self, site: Site) -> list[str]:
         """Return details that explain a failure, such as the last lines of a log."""
         return []
 
-    def undo(self, site: Site, change: Change) -> Undo | None:
+    def prepare_undo(self, site: Site, change: Change) -> Undo | None:
         """Called before the fix: return the rollback action, if any, to run after `writes` have been restored."""
         return None
 
@@ -364,29 +364,29 @@ class Rollout(Protocol):
 
     facts: tuple[Fact[object], ...]
 
-    def waves(self, impacts: Mapping[str, Impact], facts: Facts) -> Sequence[Sequence[str]]:
+    def plan_batches(self, impacts: Mapping[str, Impact], facts: Facts) -> Sequence[Sequence[str]]:
         """Return the places in batches. Batches run in sequence, and the places in a batch in parallel."""
         ...
 
-    def before(self, site: Site, impact: Impact) -> None:
+    def before_change(self, site: Site, impact: Impact) -> None:
         """Ensure that a change with this impact is safe on the host now, or raise `KbpgError`."""
         ...
 
-    def after(self, site: Site, impact: Impact) -> None:
+    def after_change(self, site: Site, impact: Impact) -> None:
         """Wait until the host is healthy again and the next one can be changed, or raise `KbpgError`."""
         ...
 
 
-class AllAtOnce:
+class ParallelRollout:
     """Changes all hosts in parallel, without checks."""
 
     facts: tuple[Fact[object], ...] = ()
 
-    def waves(self, impacts: Mapping[str, Impact], facts: Facts) -> Sequence[Sequence[str]]:
+    def plan_batches(self, impacts: Mapping[str, Impact], facts: Facts) -> Sequence[Sequence[str]]:
         return [list(impacts)]
 
-    def before(self, site: Site, impact: Impact) -> None:
+    def before_change(self, site: Site, impact: Impact) -> None:
         pass
 
-    def after(self, site: Site, impact: Impact) -> None:
+    def after_change(self, site: Site, impact: Impact) -> None:
         pass

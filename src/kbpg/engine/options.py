@@ -9,14 +9,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kbpg.hosts.options import ConnectOptions
-from kbpg.local import DEFAULT_INVENTORY, INVENTORY_VARIABLE, STATE
+from kbpg.local import DEFAULT_INVENTORY, INVENTORY_VARIABLE, STATE_DIRECTORY
 
 if TYPE_CHECKING:
     from kbpg.engine.context import InitialData
     from kbpg.engine.journal import Journal
 
 
-def _unmasked(text: str) -> str:
+def _mask_nothing(text: str) -> str:
     return text
 
 
@@ -39,26 +39,26 @@ class Options(ConnectOptions):
     adopt: bool = False
     initial_data: InitialData | None = None
     renew_tls: bool = False
-    mask: Callable[[str], str] = field(default=_unmasked, repr=False)
+    mask: Callable[[str], str] = field(default=_mask_nothing, repr=False)
     words: tuple[str, ...] = ()
     journals: list[Journal] = field(default_factory=list, repr=False)
     ending: str = ""
 
-    def masked(self, text: str) -> str:
+    def mask_secrets(self, text: str) -> str:
         """Redact the secrets known at the time of the call. `mask` is replaced when a session is opened."""
         return self.mask(text)
 
     @property
-    def inventory(self) -> Path:
+    def inventory_path(self) -> Path:
         """Return the inventory path: from the option, else $KBPG_INVENTORY, else inventory.yaml."""
         return self.chosen or Path(os.environ.get(INVENTORY_VARIABLE) or DEFAULT_INVENTORY)
 
     @property
-    def state(self) -> Path:
+    def state_directory(self) -> Path:
         """Return the absolute path of the state directory."""
-        return self.inventory.absolute().parent / STATE
+        return self.inventory_path.absolute().parent / STATE_DIRECTORY
 
     @property
-    def journal(self) -> Path:
+    def journal_directory(self) -> Path:
         """Return the absolute path of the journal directory."""
-        return self.state / "journal"
+        return self.state_directory / "journal"

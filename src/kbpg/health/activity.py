@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
-from kbpg.cluster.replicas import leader
+from kbpg.cluster.replicas import find_primary
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, Refused
 from kbpg.hosts import sql
@@ -18,7 +18,7 @@ from kbpg.services.layout import POOLER_USER, REPLICATION_USER, REWIND_USER
 # --- Sessions ---
 
 
-_SESSIONS = """
+_SESSIONS_QUERY = """
 select pid, coalesce(usename, ''), coalesce(datname, ''), coalesce(application_name, ''),
        coalesce(host(client_addr), 'local'), coalesce(state, ''),
        extract(epoch from clock_timestamp() - xact_start)::float8,
@@ -32,7 +32,7 @@ select pid, coalesce(usename, ''), coalesce(datname, ''), coalesce(application_n
 
 
 @dataclass(frozen=True)
-class Working:
+class ActiveSession:
     """A session that is active, waiting, or has an open transaction.
 
     `client` is its address; for a PgBouncer connection, the application's address if PgBouncer reports it.
@@ -53,33 +53,35 @@ class Working:
     statement: str
 
 
-def sessions(site: Site) -> list[Working]:
+def list_active_sessions(site: Site) -> list[ActiveSession]:
     """Return the non-idle sessions on the primary, oldest transaction first. Raises `HostError`."""
-    found = [Working(*row) for row in _ask(site, _SESSIONS)]
-    behind = _behind_proxies(site)
+    found = [ActiveSession(*row) for row in _query_primary(site, _SESSIONS_QUERY)]
+    behind = _client_addresses_by_backend_pid(site)
     return [replace(each, client=behind.get(each.pid, each.client)) for each in found]
 
 
-def _behind_proxies(site: Site) -> dict[int, str]:
+def _client_addresses_by_backend_pid(site: Site) -> dict[int, str]:
     """Return the client address that each PgBouncer server connection is serving, by backend pid."""
     found: dict[int, str] = {}
     for name in (name for name in site.context.proxy_names if name in site.hosts):
         with suppress(HostError):  # the clients of an unresponsive PgBouncer stay unknown
-            clients = pgbouncer.shown(site.context, site.hosts[name], "CLIENTS")
+            clients = pgbouncer.run_show_command(site.context, site.hosts[name], "CLIENTS")
             by_link = {client["ptr"]: client["addr"] for client in clients}
-            for server in pgbouncer.shown(site.context, site.hosts[name], "SERVERS"):
+            for server in pgbouncer.run_show_command(site.context, site.hosts[name], "SERVERS"):
                 if server["link"] in by_link:
                     found[int(server["remote_pid"])] = f"{by_link[server['link']]} via {name}"
     return found
 
 
-def blockers(found: Sequence[Working]) -> Iterator[tuple[Working, list[Working]]]:
+def find_blocking_sessions(
+    found: Sequence[ActiveSession],
+) -> Iterator[tuple[ActiveSession, list[ActiveSession]]]:
     """Yield each session at the root of a lock wait chain, with all sessions it blocks directly or indirectly."""
-    by_pid: Mapping[int, Working] = {each.pid: each for each in found}
+    by_pid: Mapping[int, ActiveSession] = {each.pid: each for each in found}
     for each in found:
         if each.blocked_by:
             continue
-        waiting, reached = list[Working](), {each.pid}
+        waiting, reached = list[ActiveSession](), {each.pid}
         while more := [one for one in found if one.pid not in reached and reached & {*one.blocked_by}]:
             waiting += more
             reached |= {one.pid for one in more}
@@ -90,7 +92,7 @@ def blockers(found: Sequence[Working]) -> Iterator[tuple[Working, list[Working]]
 # --- pg_stat_statements ---
 
 
-ORDERS = {
+STATEMENT_SORT_ORDERS = {
     "total": ("total_exec_time", "total time"),
     "mean": ("mean_exec_time", "mean time"),
     "calls": ("calls", "calls"),
@@ -98,7 +100,7 @@ ORDERS = {
     "temp": ("temp_blks_written", "temporary files"),
 }
 """The sort orders for statements: the column and a description."""
-_STATEMENTS = """
+_STATEMENTS_QUERY = """
 select coalesce(rolname, ''), coalesce(datname, ''), calls, total_exec_time / 1000, mean_exec_time / 1000, rows,
        temp_blks_written * 8192, query
   from pg_stat_statements s
@@ -107,7 +109,7 @@ select coalesce(rolname, ''), coalesce(datname, ''), calls, total_exec_time / 10
  order by {order} desc limit {limit}
 """
 # The statements of kbpg, Patroni, the exporters and PgBouncer. Its session reset runs as each client's role
-_INTERNAL = rf"""
+_INTERNAL_STATEMENTS_FILTER = rf"""
 rolname in ('{POOLER_USER}', '{METRICS_ROLE}', '{REPLICATION_USER}', '{REWIND_USER}')
 or (rolname = current_user and (datname = 'postgres' or query ~* '\mpg_'))
 or query in ('CLOSE ALL', 'SET SESSION AUTHORIZATION DEFAULT', 'RESET ALL', 'UNLISTEN *', 'DISCARD TEMP',
@@ -117,7 +119,7 @@ or query ~ '^(SELECT pg_catalog\.(pg_advisory_unlock_all|set_config|pg_terminate
 
 
 @dataclass(frozen=True)
-class Statement:
+class StatementStats:
     """A normalized statement and its cost: time, rows, and bytes of temporary files."""
 
     role: str
@@ -130,15 +132,15 @@ class Statement:
     text: str
 
 
-def statements(site: Site, order: str, limit: int, *, internal: bool) -> list[Statement]:
+def list_top_statements(site: Site, order: str, limit: int, *, internal: bool) -> list[StatementStats]:
     """Return the primary's top statements by `order`, a key of `ORDERS`. Raises `Refused`, `HostError`.
 
     The cluster's own statements are included only with `internal`.
     """
-    hidden = "false" if internal else _INTERNAL
-    query = _STATEMENTS.format(order=ORDERS[order][0], limit=int(limit), hidden=hidden)
+    hidden = "false" if internal else _INTERNAL_STATEMENTS_FILTER
+    query = _STATEMENTS_QUERY.format(order=STATEMENT_SORT_ORDERS[order][0], limit=int(limit), hidden=hidden)
     try:
-        return [Statement(*row) for row in _ask(site, query)]
+        return [StatementStats(*row) for row in _query_primary(site, query)]
     except HostError as error:
         if "pg_stat_statements must be loaded" in error.reason:
             why = "pg_stat_statements is not in the inventory's shared_preload_libraries"
@@ -148,20 +150,24 @@ def statements(site: Site, order: str, limit: int, *, internal: bool) -> list[St
         raise Refused("the pg_stat_statements extension is not installed yet", hint="kbpg step 05") from error
 
 
-def reset(site: Site) -> None:
+def reset_statement_stats(site: Site) -> None:
     """Reset pg_stat_statements on the primary. Raises `HostError`."""
     from psycopg.sql import SQL
 
-    sql.execute(site.hosts[leader(site)], site.context.superuser(), SQL("select pg_stat_statements_reset()"))
+    sql.execute(
+        site.hosts[find_primary(site)],
+        site.context.superuser_login(),
+        SQL("select pg_stat_statements_reset()"),
+    )
 
 
-def _ask(site: Site, query: str) -> list[tuple[Any, ...]]:
+def _query_primary(site: Site, query: str) -> list[tuple[Any, ...]]:
     """Return the rows of a query on the primary. Raises `HostError`."""
     import psycopg
 
-    host = site.hosts[leader(site)]
+    host = site.hosts[find_primary(site)]
     try:
-        with sql.connect(host, site.context.superuser()) as connection:
-            return list(sql.ask(connection, query))
+        with sql.connect(host, site.context.superuser_login()) as connection:
+            return list(sql.fetch_rows(connection, query))
     except (OSError, psycopg.Error) as error:
-        raise HostError(host.name, sql.short(error)) from error
+        raise HostError(host.name, sql.short_error_message(error)) from error

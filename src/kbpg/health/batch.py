@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Iterable, Mapping, Sequence
 
-from kbpg.engine.facts import ByHost, Fact, Facts, Knowledge, Late, NotKnown, ShellFact, SqlFact
+from kbpg.engine.facts import Fact, Facts, FactsByHost, FactStore, FactTimeout, NotKnown, ShellFact, SqlFact
 from kbpg.engine.gather import gather
 from kbpg.engine.model import CLUSTER, CONTROLLER
 from kbpg.hosts.host import Reader
@@ -14,26 +14,26 @@ from kbpg.hosts.sql import Login
 from kbpg.services.patroni import NodeFact
 from kbpg.services.raft import RaftFact, RaftStatus
 
-DEADLINE = 5.0
+QUERY_TIMEOUT = 5.0
 """Seconds for one round of queries, based on measurements of a healthy five-host cluster on 2 cores (bench/)."""
 
-LOGS = 1.0
+LOG_READ_TIMEOUT = 1.0
 """Seconds for reading container logs in an interactive command, in addition to the unused query time (ADR 0024).
 Measured: 0.2 s."""
 
-RECENT = 2.0
+MAX_RESULT_AGE = 2.0
 """Seconds for which a result counts as current. Queries that were started earlier, for example while kbpg waited for
 another host or prompted for a host key, are repeated."""
 
-ELECTION = 2.0
+ELECTION_TIMEOUT = 2.0
 """Seconds to keep polling Raft members that report different leaders. An election takes at most 1.4 s
 (raftMaxTimeout, pysyncobj/config.py); a longer disagreement is reported."""
-PAUSE = 0.25
+ELECTION_POLL_INTERVAL = 0.25
 """Seconds between those polls."""
 
-LATER = 2.0
+SQL_RETRY_DELAY = 2.0
 """Seconds to wait before retrying a PostgreSQL that responded to Patroni but not to kbpg."""
-UNHURRIED = 10.0
+SQL_RETRY_TIMEOUT = 10.0
 """Seconds allowed for that retry: twice libpq's connection timeout (`sql.CONNECT_TIMEOUT`). Only PostgreSQL and its
 Patroni are queried, so that a slow server is not reported as unresponsive."""
 
@@ -42,42 +42,42 @@ class QueryBatch:
     """Queries in progress. Those that are always needed can be started as soon as a host is connected."""
 
     def __init__(self) -> None:
-        self._jobs: list[_Job] = []
+        self._jobs: list[_QueryThread] = []
 
-    def ask(self, readers: Mapping[str, Reader], wanted: ByHost) -> None:
+    def start_queries(self, readers: Mapping[str, Reader], wanted: FactsByHost) -> None:
         """Start the queries that have not been started yet, without waiting for results."""
-        asked = {(job.host, key) for job in self._jobs for key in job.keys}
+        asked = {(job.host, key) for job in self._jobs for key in job.fact_keys}
         for name, facts in wanted.items():
-            for group in _groups(name, [fact for fact in facts if (name, fact.key) not in asked]):
-                job = _Job(readers, name, group)
+            for group in _group_queries(name, [fact for fact in facts if (name, fact.key) not in asked]):
+                job = _QueryThread(readers, name, group)
                 job.start()
                 self._jobs.append(job)
 
-    def forget_old(self) -> None:
+    def discard_stale_queries(self) -> None:
         """Discard the queries that were started more than `MAX_RESULT_AGE` seconds ago."""
-        since = time.monotonic() - RECENT
+        since = time.monotonic() - MAX_RESULT_AGE
         self._jobs = [job for job in self._jobs if job.begun >= since]
 
-    def answers(
+    def collect_results(
         self, ends: float, deadline: float, only: Mapping[str, Fact[object]] | None = None
-    ) -> Knowledge:
+    ) -> FactStore:
         """Wait for results until `ends` (`time.monotonic`); mark the rest as timed out after `deadline` seconds.
 
         If `only` is given (one query per host), wait for those queries alone. Raises like `query_hosts`.
         """
-        knowledge = Knowledge()
+        knowledge = FactStore()
         for job in self._jobs:
-            if only is None or (job.host in only and only[job.host].key in job.keys):
+            if only is None or (job.host in only and only[job.host].key in job.fact_keys):
                 job.join(max(0.0, ends - time.monotonic()))
-                knowledge.put(job.host, job.answers(deadline))
+                knowledge.put(job.host, job.get_results(deadline))
         return knowledge
 
 
-def look(
+def query_hosts(
     readers: Mapping[str, Reader],
-    wanted: ByHost,
+    wanted: FactsByHost,
     *,
-    deadline: float = DEADLINE,
+    deadline: float = QUERY_TIMEOUT,
     begun: QueryBatch | None = None,
 ) -> Facts:
     """Run the queries in parallel, reusing recent ones from `begun`, and wait up to `deadline` seconds for results.
@@ -88,27 +88,29 @@ def look(
     not come from a host, such as the `KbpgError` for an unwritable journal, are raised.
     """
     going = begun or QueryBatch()
-    going.forget_old()
-    going.ask(readers, wanted)
+    going.discard_stale_queries()
+    going.start_queries(readers, wanted)
     ends = time.monotonic() + deadline
     raft = {name: fact for name, facts in wanted.items() for fact in facts if isinstance(fact, RaftFact)}
-    elected = _elected(readers, raft, going, ends, deadline)
-    knowledge = going.answers(ends, deadline)
+    elected = _wait_for_raft_election(readers, raft, going, ends, deadline)
+    knowledge = going.collect_results(ends, deadline)
     for name, status in elected.items():
         knowledge.put(name, {raft[name].key: status})
     seen = Facts(knowledge, CLUSTER)
-    silent = {name: found for name, facts in wanted.items() if (found := _silent(seen, name, facts))}
+    silent = {
+        name: found for name, facts in wanted.items() if (found := _sql_queries_to_retry(seen, name, facts))
+    }
     if silent:
-        time.sleep(LATER)
+        time.sleep(SQL_RETRY_DELAY)
         again = QueryBatch()
-        again.ask(readers, silent)
-        newer = again.answers(time.monotonic() + UNHURRIED, UNHURRIED)
-        _keep_nodes(newer, silent)
-        knowledge.take(newer)
+        again.start_queries(readers, silent)
+        newer = again.collect_results(time.monotonic() + SQL_RETRY_TIMEOUT, SQL_RETRY_TIMEOUT)
+        _keep_earlier_patroni_status(newer, silent)
+        knowledge.update_from(newer)
     return seen
 
 
-def _elected(
+def _wait_for_raft_election(
     readers: Mapping[str, Reader],
     raft: Mapping[str, RaftFact],
     going: QueryBatch,
@@ -121,64 +123,66 @@ def _elected(
     member does not use up the others' time, and a member that stops responding keeps its previous status.
     """
 
-    def said(asked: QueryBatch, until: float) -> dict[str, RaftStatus]:
-        facts = Facts(asked.answers(until, deadline, raft), CLUSTER)
-        return {name: status for name, fact in raft.items() if (status := facts.known(fact, name))}
+    def collect_raft_status(asked: QueryBatch, until: float) -> dict[str, RaftStatus]:
+        facts = Facts(asked.collect_results(until, deadline, raft), CLUSTER)
+        return {name: status for name, fact in raft.items() if (status := facts.get_or_none(fact, name))}
 
-    found = said(going, ends - min(ELECTION, deadline / 2))
+    found = collect_raft_status(going, ends - min(ELECTION_TIMEOUT, deadline / 2))
     leaders = {status.leader for status in found.values()}
     if len(leaders) < 2:
         return {}
-    until = min(ends - PAUSE, time.monotonic() + ELECTION)
+    until = min(ends - ELECTION_POLL_INTERVAL, time.monotonic() + ELECTION_TIMEOUT)
     while (len(leaders) > 1 or None in leaders) and time.monotonic() < until:
-        time.sleep(PAUSE)
+        time.sleep(ELECTION_POLL_INTERVAL)
         again = QueryBatch()
-        again.ask(readers, {name: [raft[name]] for name in found})
-        found |= said(again, ends)
+        again.start_queries(readers, {name: [raft[name]] for name in found})
+        found |= collect_raft_status(again, ends)
         leaders = {status.leader for status in found.values()}
     return found
 
 
-def _silent(seen: Facts, host: str, facts: Sequence[Fact[object]]) -> list[Fact[object]]:
+def _sql_queries_to_retry(seen: Facts, host: str, facts: Sequence[Fact[object]]) -> list[Fact[object]]:
     """Return the queries to retry on a host where Patroni reports PostgreSQL running but an SQL session failed.
 
     These are all queries of that login, and Patroni's status. A lost connection, for example during a restart, fails
     all later queries too, so only each login's last query is checked.
     """
     nodes = [fact for fact in facts if isinstance(fact, NodeFact)]
-    if not any((node := seen.known(fact, host)) and node.runs for fact in nodes):
+    if not any((node := seen.get_or_none(fact, host)) and node.is_running for fact in nodes):
         return []
     logins: dict[Login, list[SqlFact[object]]] = {}
     for fact in facts:
         if isinstance(fact, SqlFact):
             logins.setdefault(fact.login, []).append(fact)
-    lost = [each for asked in logins.values() if not _answers(seen, asked[-1], host) for each in asked]
+    lost = [each for asked in logins.values() if not _has_result(seen, asked[-1], host) for each in asked]
     return [*nodes, *lost] if lost else []
 
 
-def _answers(seen: Facts, fact: Fact[object], host: str) -> bool:
-    return not isinstance(_answer(seen.at(host), fact), NotKnown)
+def _has_result(seen: Facts, fact: Fact[object], host: str) -> bool:
+    return not isinstance(_result_or_error(seen.for_place(host), fact), NotKnown)
 
 
-def _keep_nodes(newer: Knowledge, asked: ByHost) -> None:
+def _keep_earlier_patroni_status(newer: FactStore, asked: FactsByHost) -> None:
     """Keep Patroni's earlier status if it did not respond to the retry, which was only meant for PostgreSQL."""
     later = Facts(newer, CLUSTER)
     for name, facts in asked.items():
-        newer.drop(name, {f.key for f in facts if isinstance(f, NodeFact) and not _answers(later, f, name)})
+        newer.invalidate_keys(
+            name, {f.key for f in facts if isinstance(f, NodeFact) and not _has_result(later, f, name)}
+        )
 
 
-class _Job(threading.Thread):
+class _QueryThread(threading.Thread):
     """A thread that runs a group of queries on one host. Its results are private until it finishes."""
 
     def __init__(self, readers: Mapping[str, Reader], host: str, facts: Sequence[Fact[object]]) -> None:
         super().__init__(daemon=True)
         self.host, self.begun = host, time.monotonic()
         self._readers = {name: reader for name, reader in readers.items() if name == host}
-        self._facts, self._knowledge, self._done = facts, Knowledge(), False
+        self._facts, self._knowledge, self._done = facts, FactStore(), False
         self._error: BaseException | None = None
 
     @property
-    def keys(self) -> list[str]:
+    def fact_keys(self) -> list[str]:
         return [fact.key for fact in self._facts]
 
     def run(self) -> None:
@@ -188,24 +192,24 @@ class _Job(threading.Thread):
         except BaseException as error:  # noqa: BLE001 - re-raised when the results are collected
             self._error = error
 
-    def answers(self, deadline: float) -> dict[str, object]:
+    def get_results(self, deadline: float) -> dict[str, object]:
         """Return the results, or `Late` for each if the job is unfinished. Re-raises the job's exception."""
         if self._error:
             raise self._error
         if not self._done:
-            return {fact.key: Late(f"no response within {deadline:g} s") for fact in self._facts}
+            return {fact.key: FactTimeout(f"no response within {deadline:g} s") for fact in self._facts}
         seen = Facts(self._knowledge, self.host)
-        return {fact.key: _answer(seen, fact) for fact in self._facts}
+        return {fact.key: _result_or_error(seen, fact) for fact in self._facts}
 
 
-def _answer(seen: Facts, fact: Fact[object]) -> object:
+def _result_or_error(seen: Facts, fact: Fact[object]) -> object:
     try:
         return seen.get(fact)
     except NotKnown as reason:
         return reason
 
 
-def _groups(name: str, facts: Iterable[Fact[object]]) -> list[list[Fact[object]]]:
+def _group_queries(name: str, facts: Iterable[Fact[object]]) -> list[list[Fact[object]]]:
     """Group a host's queries by what can hang together: Docker, other shell commands, each login, the rest singly."""
     groups: dict[object, list[Fact[object]]] = {}
     for fact in {fact.key: fact for fact in facts}.values():

@@ -44,11 +44,11 @@ NODE_FAULT = (
     "postgres-down",
 )
 """Findings that explain why a db host is not working."""
-UNFINISHED = ("raft-rebuild-unfinished", "cluster-unmanaged")
+UNFINISHED_OPERATION = ("raft-rebuild-unfinished", "cluster-unmanaged")
 """Findings that explain widespread differences from the inventory."""
-LEADERLESS = ("raft-rebuild-unfinished", "raft-no-quorum", "no-leader", "two-leaders")
+NO_SINGLE_PRIMARY = ("raft-rebuild-unfinished", "raft-no-quorum", "no-leader", "two-leaders")
 """Findings that explain why clients cannot reach a primary."""
-POOLED_FAULT = (
+POOLED_LOGIN_FAULT = (
     "pgbouncer-target",
     "pgbouncer-auth-query",
     "database-missing",
@@ -78,10 +78,12 @@ class Observation:
     part: str = ""
 
 
-RESTARTS = "services on this host are restarted; a primary is switched over first, so its clients reconnect"
+RESTART_RISK = (
+    "services on this host are restarted; a primary is switched over first, so its clients reconnect"
+)
 """The risk of a step that would restart a service, whichever finding it is applied for."""
 
-Examine = Callable[[Snapshot], Iterable[Observation]]
+CheckFunction = Callable[[Snapshot], Iterable[Observation]]
 
 
 @dataclass(frozen=True)
@@ -98,23 +100,23 @@ class Check:
     severity: Severity
     why: str
     remedy: str
-    examine: Examine = field(repr=False)
+    examine: CheckFunction = field(repr=False)
     explained_by: tuple[str, ...] = HOST_FAULT
     part: str = ""
 
-    def findings(self, snapshot: Snapshot) -> list[Finding]:
+    def collect_findings(self, snapshot: Snapshot) -> list[Finding]:
         """Run the check. Unexpected input produces a `check-failed` finding instead of an exception."""
         found: list[Finding] = []
         try:
-            found += (self._finding(snapshot, seen) for seen in self.examine(snapshot))
+            found += (self._build_finding(snapshot, seen) for seen in self.examine(snapshot))
         except NotKnown:
             # Other checks report what could not be read; `run_checks` does not count this one as passed
             pass
         except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError) as error:
-            found.append(self._failed(error))
+            found.append(self._check_failed_finding(error))
         return found
 
-    def _finding(self, snapshot: Snapshot, seen: Observation) -> Finding:
+    def _build_finding(self, snapshot: Snapshot, seen: Observation) -> Finding:
         remedy = seen.remedy or self.remedy.replace("{host}", seen.host)
         return Finding(
             id=self.id,
@@ -123,16 +125,16 @@ class Check:
             title=self.title,
             seen=seen.seen,
             why=seen.why or self.why,
-            remedy=remedy.replace("{kbpg}", snapshot.kbpg),
+            remedy=remedy.replace("{kbpg}", snapshot.kbpg_command),
             # Hosts can return anything; converting it here makes an error count as this check's failure
             evidence=tuple(map(str, seen.evidence)),
-            repair=_with_impact(seen.repair, snapshot),
+            repair=_with_restart_risk(seen.repair, snapshot),
             about=seen.about or (seen.host,),
             part=seen.part or self.part,
             subject=seen.subject or seen.part,
         )
 
-    def _failed(self, error: Exception) -> Finding:
+    def _check_failed_finding(self, error: Exception) -> Finding:
         return Finding(
             id="check-failed",
             severity=Severity.WARNING,
@@ -145,10 +147,10 @@ class Check:
         )
 
 
-def _with_impact(repair: Repair | None, snapshot: Snapshot) -> Repair | None:
+def _with_restart_risk(repair: Repair | None, snapshot: Snapshot) -> Repair | None:
     """Add the restart risk if the repair's step would restart a service: a step is always applied in full."""
     if repair is None or repair.action is not Action.APPLY_STEP:
         return repair
-    if snapshot.impact(int(repair.parameters["step"]), repair.host) < Impact.RESTART:
+    if snapshot.step_impact(int(repair.parameters["step"]), repair.host) < Impact.RESTART:
         return repair
-    return replace(repair, risk=RESTARTS if repair.risk == "none" else f"{repair.risk}; {RESTARTS}")
+    return replace(repair, risk=RESTART_RISK if repair.risk == "none" else f"{repair.risk}; {RESTART_RISK}")

@@ -12,7 +12,7 @@ from kbpg.backup.health import archive, backups
 from kbpg.engine.journal import Redactor
 from kbpg.engine.model import CLUSTER
 from kbpg.errors import Exit
-from kbpg.health.batch import DEADLINE, QueryBatch
+from kbpg.health.batch import QUERY_TIMEOUT, QueryBatch
 from kbpg.health.check import CONTAINER_FAULT, Check
 from kbpg.health.checks import (
     clients,
@@ -26,7 +26,7 @@ from kbpg.health.checks import (
     replication,
 )
 from kbpg.health.finding import Action, Finding, Severity
-from kbpg.health.snapshot import Snapshot, take
+from kbpg.health.snapshot import Snapshot, take_snapshot
 from kbpg.monitoring.health import alerts, exporters
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 # --- All checks, causes before their effects; docs/findings.md is generated from this list ---
 
 
-ALL: tuple[Check, ...] = (
+ALL_CHECKS: tuple[Check, ...] = (
     *hosts.HOST_CHECKS,
     *hosts.CERTIFICATE_CHECKS,
     *containers.UNFINISHED_CHECKS,
@@ -62,7 +62,7 @@ ALL: tuple[Check, ...] = (
     *clients.CLIENT_CHECKS,
     *proxies.PAUSE_CHECKS,
     *exporters.MONITORING_CHECKS,
-    *alerts.ALARM_CHECKS,
+    *alerts.ALERTING_CHECKS,
     *hosts.SECURITY_CHECKS,
     *containers.DRIFT_CHECKS,
 )
@@ -71,7 +71,7 @@ ALL: tuple[Check, ...] = (
 # --- Diagnosis ---
 
 
-Key = tuple[str, str, str]
+FindingKey = tuple[str, str, str]
 
 
 @dataclass(frozen=True)
@@ -88,45 +88,47 @@ class Diagnosis:
     snapshot: Snapshot | None = dataclasses.field(default=None, repr=False, compare=False)
 
     @property
-    def worst(self) -> Severity:
+    def worst_severity(self) -> Severity:
         """Return the highest severity among the findings, or OK if there are none."""
         return max((finding.severity for finding in self.findings), default=Severity.OK)
 
     @property
     def healthy(self) -> bool:
         """Return whether no finding is more severe than a notice."""
-        return self.worst <= Severity.NOTICE
+        return self.worst_severity <= Severity.NOTICE
 
     @property
     def exit_code(self) -> Exit:
         """Return 0 if healthy, 1 if there is a critical finding, and 3 if there are only warnings."""
-        return {Severity.CRITICAL: Exit.FAILED, Severity.WARNING: Exit.DIFFERS}.get(self.worst, Exit.OK)
+        return {Severity.CRITICAL: Exit.FAILED, Severity.WARNING: Exit.DIFFERS}.get(
+            self.worst_severity, Exit.OK
+        )
 
-    def of(self, *ids: str) -> list[Finding]:
+    def findings_with_ids(self, *ids: str) -> list[Finding]:
         return [finding for finding in self.findings if finding.id in ids]
 
-    def limited(self, hosts: Iterable[str]) -> Diagnosis:
+    def filter_by_hosts(self, hosts: Iterable[str]) -> Diagnosis:
         """Return a copy with only the findings for these hosts and the cluster-wide ones."""
         names = {*hosts, CLUSTER}
         return dataclasses.replace(self, findings=tuple(f for f in self.findings if f.host in names))
 
-    def document(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         return {
             "healthy": self.healthy,
-            "worst": str(self.worst),
+            "worst": str(self.worst_severity),
             "ok": self.passed,
             "unknown": self.unknown,
             "seconds": round(self.seconds, 3),
-            "findings": [finding.document() for finding in self.findings],
+            "findings": [finding.to_json() for finding in self.findings],
         }
 
 
-def examine(
+def diagnose_cluster(
     context: Context,
     hosts: Mapping[str, Reader],
     unreachable: Mapping[str, HostError] | None = None,
     begun: QueryBatch | None = None,
-    logs: float = DEADLINE,
+    logs: float = QUERY_TIMEOUT,
 ) -> Diagnosis:
     """Query all hosts and run the checks. Changes nothing; problems become findings, not exceptions.
 
@@ -135,46 +137,52 @@ def examine(
     take `logs` seconds plus the unused query time, up to `QUERY_TIMEOUT`.
     """
     started = time.monotonic()
-    snapshot = take(context, hosts, unreachable, begun)
-    left = max(0.0, started + DEADLINE - time.monotonic())
-    found = judge_with_logs(snapshot, hosts, min(DEADLINE, logs + left))
+    snapshot = take_snapshot(context, hosts, unreachable, begun)
+    left = max(0.0, started + QUERY_TIMEOUT - time.monotonic())
+    found = run_checks_with_logs(snapshot, hosts, min(QUERY_TIMEOUT, logs + left))
     return dataclasses.replace(found, seconds=time.monotonic() - started)
 
 
-def judge_with_logs(snapshot: Snapshot, hosts: Mapping[str, Reader], deadline: float = DEADLINE) -> Diagnosis:
+def run_checks_with_logs(
+    snapshot: Snapshot, hosts: Mapping[str, Reader], deadline: float = QUERY_TIMEOUT
+) -> Diagnosis:
     """Run the checks, and run them again if they requested container logs. The result's snapshot includes the logs.
 
     Logs only explain problems, so none are read on a healthy cluster. Reading takes at most `deadline` seconds.
     """
-    found = judge(snapshot)
+    found = run_checks(snapshot)
     fuller = snapshot.with_logs(hosts, deadline)
-    return found if fuller is snapshot else judge(fuller)
+    return found if fuller is snapshot else run_checks(fuller)
 
 
-def judge(snapshot: Snapshot, checks: Sequence[Check] | None = None) -> Diagnosis:
+def run_checks(snapshot: Snapshot, checks: Sequence[Check] | None = None) -> Diagnosis:
     """Run the checks (default: all). The only side effect is that the snapshot records which logs they need."""
-    chosen = ALL if checks is None else checks
-    mask = Redactor.of(snapshot.context).mask
+    chosen = ALL_CHECKS if checks is None else checks
+    mask = Redactor.from_context(snapshot.context).mask
     found: list[Finding] = []
     passed = unknown = 0
     for check in chosen:
         missed = snapshot.facts.missed
-        findings = check.findings(snapshot)
+        findings = check.collect_findings(snapshot)
         if not findings:
             judged = snapshot.facts.missed == missed
             passed, unknown = passed + judged, unknown + (not judged)
-        found += (_masked(finding, mask) for finding in findings)
-    return Diagnosis(tuple(_sorted(_causes(found, chosen))), passed, unknown, snapshot=snapshot)
+        found += (_mask_secrets(finding, mask) for finding in findings)
+    return Diagnosis(
+        tuple(_sort_by_severity(_reduce_to_root_causes(found, chosen))), passed, unknown, snapshot=snapshot
+    )
 
 
-def _causes(found: Sequence[Finding], checks: Sequence[Check]) -> list[Finding]:
+def _reduce_to_root_causes(found: Sequence[Finding], checks: Sequence[Check]) -> list[Finding]:
     """Return the findings that no other finding explains, each with its direct and indirect effects."""
     ids = {check.id: check.explained_by for check in checks}
-    direct = {f.key: _explaining(f, found, (*ids.get(f.id, ()), *_not_ours(f))) for f in found}
-    consequences: dict[Key, list[str]] = {}
+    direct = {
+        f.key: _find_direct_causes(f, found, (*ids.get(f.id, ()), *_unmanaged_cause_ids(f))) for f in found
+    }
+    consequences: dict[FindingKey, list[str]] = {}
     roots = []
     for finding in found:
-        causes = _roots(finding, direct, frozenset()) or [finding]
+        causes = _find_root_causes(finding, direct, frozenset()) or [finding]
         if causes == [finding]:
             roots.append(finding)
             continue
@@ -183,26 +191,28 @@ def _causes(found: Sequence[Finding], checks: Sequence[Check]) -> list[Finding]:
     return [dataclasses.replace(f, explains=tuple(dict.fromkeys(consequences.get(f.key, ())))) for f in roots]
 
 
-def _not_ours(finding: Finding) -> Sequence[str]:
+def _unmanaged_cause_ids(finding: Finding) -> Sequence[str]:
     """Return `cluster-unmanaged` if a step would fix the finding: an unmanaged cluster differs in every step."""
     steps = finding.repair is not None and finding.repair.action is Action.APPLY_STEP
     return ("cluster-unmanaged",) if steps and finding.id != "cluster-unmanaged" else ()
 
 
-def _roots(
-    finding: Finding, direct: Mapping[Key, Sequence[Finding]], passed: frozenset[Key]
+def _find_root_causes(
+    finding: Finding, direct: Mapping[FindingKey, Sequence[Finding]], passed: frozenset[FindingKey]
 ) -> list[Finding]:
     """Follow the chains of causes to their roots; return an empty list if they only form a cycle."""
     if not direct[finding.key]:
         return [finding]
     passed |= {finding.key}
-    ways = [_roots(cause, direct, passed) for cause in direct[finding.key] if cause.key not in passed]
+    ways = [
+        _find_root_causes(cause, direct, passed) for cause in direct[finding.key] if cause.key not in passed
+    ]
     return list({root.key: root for found in ways for root in found}.values())
 
 
-def _explaining(finding: Finding, found: Sequence[Finding], ids: Sequence[str]) -> list[Finding]:
+def _find_direct_causes(finding: Finding, found: Sequence[Finding], ids: Sequence[str]) -> list[Finding]:
     """Return the finding's direct causes: one cluster-wide cause, or one for each host in `finding.about`."""
-    causes = [f for f in found if f.id in ids and f.id != finding.id and _behind(f, finding)]
+    causes = [f for f in found if f.id in ids and f.id != finding.id and _can_explain(f, finding)]
     general = [f for f in causes if f.host == CLUSTER]
     if general:
         return general[:1]
@@ -210,7 +220,7 @@ def _explaining(finding: Finding, found: Sequence[Finding], ids: Sequence[str]) 
     return [f for f in by_host if f] if all(by_host) else []
 
 
-def _behind(cause: Finding, finding: Finding) -> bool:
+def _can_explain(cause: Finding, finding: Finding) -> bool:
     """Return whether `cause`, whose id is listed as an explanation, applies to this particular finding.
 
     A fault in a different container does not, nor does a full disk that holds no data, nor a certificate that is
@@ -223,13 +233,13 @@ def _behind(cause: Finding, finding: Finding) -> bool:
     return cause.id not in CONTAINER_FAULT or not cause.part or finding.part in ("", cause.part)
 
 
-def _masked(finding: Finding, mask: Any) -> Finding:
+def _mask_secrets(finding: Finding, mask: Any) -> Finding:
     """Mask the passwords and verifiers that quoted log lines may contain."""
     return dataclasses.replace(
         finding, seen=mask(finding.seen), evidence=tuple(mask(line) for line in finding.evidence)
     )
 
 
-def _sorted(findings: Iterable[Finding]) -> list[Finding]:
+def _sort_by_severity(findings: Iterable[Finding]) -> list[Finding]:
     """Sort most severe first. The sort is stable, so findings of equal severity stay in catalog order."""
     return sorted(findings, key=lambda finding: -finding.severity)

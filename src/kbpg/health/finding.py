@@ -71,7 +71,7 @@ class Repair:
     risk: str = "none"
     parameters: Mapping[str, str] = field(default_factory=lambda: MappingProxyType({}))
 
-    def document(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         return {
             "action": self.action.value,
             "host": self.host,
@@ -110,7 +110,7 @@ class Finding:
         """Return the check id, host and subject, which identify the finding across diagnoses."""
         return self.id, self.host, self.subject
 
-    def document(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         """Return the JSON form. Its keys are stable and documented in docs/json.md."""
         return {
             "id": self.id,
@@ -122,6 +122,6 @@ class Finding:
             "why": self.why,
             "evidence": list(self.evidence),
             "remedy": self.remedy,
-            "repair": self.repair.document() if self.repair else None,
+            "repair": self.repair.to_json() if self.repair else None,
             "explains": list(self.explains),
         }

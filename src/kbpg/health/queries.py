@@ -9,15 +9,15 @@ from typing import Any
 
 from kbpg.backup.services import pgbackrest
 from kbpg.backup.services.archiver import ArchiverFact
-from kbpg.backup.services.restore_state import restore_note
+from kbpg.backup.services.restore_state import restore_state_fact
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Fact, Facts, Knowledge, NotKnown, ShellFact
+from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown, ShellFact
 from kbpg.engine.model import Placed, Step
 from kbpg.hosts.host import Output
-from kbpg.inventory.types import STREAM_ROLE, read_name
+from kbpg.inventory.types import STREAM_ROLE, read_only_database_name
 from kbpg.resources import container
-from kbpg.resources.adoption import Proof
-from kbpg.resources.databases import DISTANCE, extensions
+from kbpg.resources.adoption import AdoptionCheck
+from kbpg.resources.databases import VECTOR_DISTANCE_QUERY, extensions_fact
 from kbpg.resources.live_restore import DaemonFileFact
 from kbpg.resources.versions import versions_fact
 from kbpg.services import pgbouncer
@@ -28,15 +28,15 @@ from kbpg.services.layout import PATRONI, PGBACKREST, PGBACKREST_BACKUP, PGBOUNC
 from kbpg.services.machine import ClockFact, HardwareFact, SystemFact
 from kbpg.services.patroni import ClusterFact, ConfigFact, NodeFact
 from kbpg.services.pgbouncer import PoolerFact
-from kbpg.services.raft import RaftFact, member_fact, rebuild_note
+from kbpg.services.raft import RaftFact, raft_status_fact, rebuild_state_fact
 from kbpg.services.sql_facts import RolesFact, RowsFact
 from kbpg.steps.images import HAPROXY_IMAGE, PATRONI_IMAGE, PGBOUNCER_IMAGE
-from kbpg.steps.s00_credentials import AUTHORITY_TITLE, on_host
+from kbpg.steps.s00_credentials import HOST_CERTIFICATE_FILE, host_tls_path
 
 LOG_LINES = 250
 """Lines to read from each container's log. Patroni prints about 75 per attempt to start a damaged PostgreSQL, and
 alternates between two methods (crash recovery, then a normal start), of which only one shows the cause."""
-_MARK = "kbpg-log-of"
+_LOG_MARKER = "kbpg-log-of"
 DOCKER_ROOT, CONTAINERD_ROOT = "/var/lib/docker", "/var/lib/containerd"
 """The default directories for Docker's images and logs, and for containerd's images."""
 
@@ -56,7 +56,8 @@ class LogsFact(ShellFact[Mapping[str, tuple[str, ...]]]):
     @property
     def script(self) -> str:
         each = [
-            f"echo {_MARK} {shlex.quote(name)}; {container.script(name, LOG_LINES)}" for name in self.names
+            f"echo {_LOG_MARKER} {shlex.quote(name)}; {container.log_tail_script(name, LOG_LINES)}"
+            for name in self.names
         ]
         return f"command -v docker >/dev/null || exit 45; {'; '.join(each)}; true"
 
@@ -66,7 +67,7 @@ class LogsFact(ShellFact[Mapping[str, tuple[str, ...]]]):
         found: dict[str, list[str]] = {}
         lines: list[str] = []
         for line in output.stdout.splitlines():
-            if line.startswith(f"{_MARK} "):
+            if line.startswith(f"{_LOG_MARKER} "):
                 lines = found.setdefault(line.split(" ", 1)[1], [])
             else:
                 lines.append(line.rstrip())
@@ -74,7 +75,7 @@ class LogsFact(ShellFact[Mapping[str, tuple[str, ...]]]):
 
 
 @dataclass(frozen=True)
-class Neighbour:
+class OtherContainer:
     """A running container that kbpg does not manage, with the host directories that it mounts."""
 
     name: str
@@ -83,7 +84,7 @@ class Neighbour:
 
 
 @dataclass(frozen=True)
-class NeighboursFact(ShellFact[tuple[Neighbour, ...]]):
+class NeighboursFact(ShellFact[tuple[OtherContainer, ...]]):
     """The running containers, except those in `ours` and the backup containers, which also mount the data."""
 
     ours: tuple[str, ...]
@@ -94,19 +95,19 @@ class NeighboursFact(ShellFact[tuple[Neighbour, ...]]):
         """Return a script that prints one tab-separated line per container."""
         return "docker ps --no-trunc --format '{{.Names}}\\t{{.Image}}\\t{{.Mounts}}' 2>/dev/null"
 
-    def parse(self, output: Output) -> tuple[Neighbour, ...]:
+    def parse(self, output: Output) -> tuple[OtherContainer, ...]:
         if not output.ok:
             raise NotKnown("Docker is not responding")
         parts = [line.split("\t") for line in output.stdout.splitlines() if line.count("\t") == 2]
         return tuple(
-            Neighbour(name, image, tuple(mount for mount in mounts.split(",") if mount))
+            OtherContainer(name, image, tuple(mount for mount in mounts.split(",") if mount))
             for name, image, mounts in parts
             if name not in (*self.ours, PGBACKREST, PGBACKREST_BACKUP)
         )
 
 
 @dataclass(frozen=True)
-class Usage:
+class DiskUsage:
     """The size and free space in bytes of the file system that contains `path`."""
 
     path: str
@@ -115,7 +116,7 @@ class Usage:
 
 
 @dataclass(frozen=True)
-class UsageFact(ShellFact[tuple[Usage, ...]]):
+class UsageFact(ShellFact[tuple[DiskUsage, ...]]):
     """The file systems that hold `paths` and Docker's data, each listed once under the first path on it.
 
     Docker's images and logs are in the data-root from daemon.json, or in its default directory. With the containerd
@@ -137,12 +138,12 @@ class UsageFact(ShellFact[tuple[Usage, ...]]):
             f"stat -f -c '%i %b %a %S %n' -- {asked} \"${{root:-{DOCKER_ROOT}}}\" {CONTAINERD_ROOT}"
         )
 
-    def parse(self, output: Output) -> tuple[Usage, ...]:
+    def parse(self, output: Output) -> tuple[DiskUsage, ...]:
         """Parse the lines for the paths that exist; missing paths are ignored."""
-        found: dict[tuple[str, str, str], Usage] = {}
+        found: dict[tuple[str, str, str], DiskUsage] = {}
         for line in output.stdout.splitlines():
             system, blocks, free, size, path = line.split(" ", 4)
-            usage = Usage(path, int(blocks) * int(size), int(free) * int(size))
+            usage = DiskUsage(path, int(blocks) * int(size), int(free) * int(size))
             found.setdefault((system, blocks, size), usage)
         if not found:
             raise NotKnown(f"{', '.join(self.paths)}: {output.stderr.strip()}")
@@ -167,7 +168,7 @@ class RepositorySpaceFact(ShellFact[int]):
         return int(blocks) * int(size)
 
 
-def repository_space(context: Context, host: str) -> dict[int, RepositorySpaceFact]:
+def repository_space_queries(context: Context, host: str) -> dict[int, RepositorySpaceFact]:
     """Return the free-space queries for the repositories that the host mounts, by repository number."""
     backup, server = context.inventory.backup, context.inventory.repository_host
     found = {}
@@ -231,7 +232,7 @@ class UnknownStatementsFact(ShellFact[tuple[str, ...]]):
     @property
     def script(self) -> str:
         """Return the script, which also succeeds if no line matches."""
-        read = shlex.join(container.read_command(PATRONI))
+        read = shlex.join(container.docker_logs_command(PATRONI))
         return f"{read} 2>&1 | LC_ALL=C grep -a 'ERROR:  prepared statement .* does not exist' | tail -n 50"
 
     def parse(self, output: Output) -> tuple[str, ...]:
@@ -241,43 +242,45 @@ class UnknownStatementsFact(ShellFact[tuple[str, ...]]):
 # --- SQL queries, run on every node and through every proxy ---
 
 
-_NODE = """
+_NODE_SQL = """
 select pg_is_in_recovery(), (pg_control_checkpoint()).timeline_id, (pg_control_system()).system_identifier::text,
        current_setting('server_version'), case when pg_is_in_recovery() then pg_is_wal_replay_paused() end
 """
-_REPLICAS = f"""
+_REPLICAS_SQL = f"""
 select application_name, state, sync_state,
        case when not pg_is_in_recovery() then pg_wal_lsn_diff(pg_current_wal_lsn(), replay_lsn)::bigint end
   from pg_catalog.pg_stat_replication where usename is distinct from '{STREAM_ROLE}'
 """  # noqa: S608 (a constant)
-_SLOTS = """
+_SLOTS_SQL = """
 select slot_name, slot_type, active, wal_status,
        case when not pg_is_in_recovery() then pg_wal_lsn_diff(pg_current_wal_lsn(), restart_lsn)::bigint end
   from pg_catalog.pg_replication_slots
 """
-_PLUGINS = (
+_OUTPUT_PLUGINS_SQL = (
     "select slot_name, plugin from pg_catalog.pg_replication_slots where slot_type = 'logical' order by 1"
 )
-_SETTINGS = """
+_SETTINGS_SQL = """
 select name, setting, unit, pending_restart from pg_catalog.pg_settings
  where name in ('fsync', 'full_page_writes', 'password_encryption', 'max_parallel_maintenance_workers',
                 'max_connections', 'max_replication_slots', 'shared_buffers', 'effective_cache_size', 'work_mem',
                 'maintenance_work_mem', 'synchronous_standby_names', 'synchronous_commit', 'output_plugin_libraries')
     or pending_restart
 """
-_RULES = """
+_HBA_RULES_SQL = """
 select type, array_to_string(database, ','), array_to_string(user_name, ','), coalesce(address, ''), auth_method,
        coalesce(error, '') from pg_catalog.pg_hba_file_rules
 """
-_AVAILABLE = (
+_PGVECTOR_VERSIONS_SQL = (
     "select name, version, installed from pg_catalog.pg_available_extension_versions where name = 'vector'"
 )
-_OVERRIDDEN = """
+_ALTER_SYSTEM_SETTINGS_SQL = """
 select f.name, f.setting, s.context from pg_catalog.pg_file_settings f join pg_catalog.pg_settings s using (name)
  where f.sourcefile like '%/postgresql.auto.conf'
 """
-_CONNECTIONS = "select count(*) from pg_catalog.pg_stat_activity where backend_type = 'client backend'"
-_INDEXES = """
+_CONNECTION_COUNT_SQL = (
+    "select count(*) from pg_catalog.pg_stat_activity where backend_type = 'client backend'"
+)
+_AFFECTED_INDEXES_SQL = """
 select n.nspname, c.relname, k.kind, pg_snapshot_xmax(pg_current_snapshot())::text::bigint - age(c.xmin)
   from pg_catalog.pg_index i join pg_catalog.pg_class c on c.oid = i.indexrelid
   join pg_catalog.pg_namespace n on n.oid = c.relnamespace join pg_catalog.pg_am m on m.oid = c.relam,
@@ -297,8 +300,8 @@ select n.nspname, c.relname, k.kind, pg_snapshot_xmax(pg_current_snapshot())::te
 """
 """The indexes that a known bug may have corrupted, and the transaction that built each one's current files. VACUUM
 updates the pg_class row in place, so its xmin remains that of the last CREATE INDEX or REINDEX."""
-_ROUTE = "select pg_is_in_recovery(), host(inet_server_addr())"
-_HELD = """
+_ROUTE_SQL = "select pg_is_in_recovery(), host(inet_server_addr())"
+_IDLE_SESSION_STATE_SQL = """
 select a.pid, a.usename::text, a.application_name, h.what
   from (select pid, 'an advisory lock' from pg_catalog.pg_locks
          where locktype = 'advisory' and granted
@@ -314,7 +317,7 @@ select a.pid, a.usename::text, a.application_name, h.what
 
 
 @dataclass(frozen=True)
-class Views:
+class SqlQueries:
     """The SQL queries that run on the db hosts and through the proxies."""
 
     node: RowsFact
@@ -337,7 +340,7 @@ class Views:
     vector: RowsFact
     lookup: RowsFact
 
-    def on_db(self) -> Sequence[Fact[object]]:
+    def db_host_queries(self) -> Sequence[Fact[object]]:
         return (
             self.node,
             self.streaming,
@@ -354,47 +357,49 @@ class Views:
             *self.held,
         )
 
-    def on_proxy(self) -> Sequence[RowsFact]:
+    def proxy_queries(self) -> Sequence[RowsFact]:
         return self.primary, self.replicas, self.pooled, self.reads, self.vector, self.lookup
 
 
-def views(context: Context) -> Views:
+def build_sql_queries(context: Context) -> SqlQueries:
     """Build the SQL queries. `lookup` logs in as PgBouncer's own role, whose password PgBouncer has in a file."""
-    own, ports = context.superuser(), context.inventory.ports
-    app = context.application(ports.pgbouncer)
-    reader = replace(app, database=read_name(app.database))
+    own, ports = context.superuser_login(), context.inventory.ports
+    app = context.application_login(ports.pgbouncer)
+    reader = replace(app, database=read_only_database_name(app.database))
 
-    def local(name: str, query: str) -> RowsFact:
+    def superuser_query(name: str, query: str) -> RowsFact:
         return RowsFact(own, f"health {name}", query, live=True)
 
-    def everywhere(name: str, query: str) -> tuple[RowsFact, ...]:
+    def queries_for_each_database(name: str, query: str) -> tuple[RowsFact, ...]:
         databases = dict.fromkeys(("postgres", *context.inventory.database_names))
-        return tuple(RowsFact(context.superuser(d), f"health {name}", query, live=True) for d in databases)
+        return tuple(
+            RowsFact(context.superuser_login(d), f"health {name}", query, live=True) for d in databases
+        )
 
-    def through(port: int) -> RowsFact:
-        login = context.login(own.user, "superuser_password", "postgres", port)
-        return RowsFact(login, "health route", _ROUTE, live=True)
+    def route_query(port: int) -> RowsFact:
+        login = context.make_login(own.user, "superuser_password", "postgres", port)
+        return RowsFact(login, "health route", _ROUTE_SQL, live=True)
 
-    lookup = context.login(POOLER_USER, "pgbouncer_password", "postgres", ports.pgbouncer)
-    return Views(
-        node=local("node", _NODE),
-        streaming=local("streaming", _REPLICAS),
-        slots=local("slots", _SLOTS),
-        plugins=local("plugins", _PLUGINS),
-        settings=local("settings", _SETTINGS),
-        overridden=local("overridden", _OVERRIDDEN),
-        rules=local("rules", _RULES),
-        available=local("available", _AVAILABLE),
-        connections=local("connections", _CONNECTIONS),
+    lookup = context.make_login(POOLER_USER, "pgbouncer_password", "postgres", ports.pgbouncer)
+    return SqlQueries(
+        node=superuser_query("node", _NODE_SQL),
+        streaming=superuser_query("streaming", _REPLICAS_SQL),
+        slots=superuser_query("slots", _SLOTS_SQL),
+        plugins=superuser_query("plugins", _OUTPUT_PLUGINS_SQL),
+        settings=superuser_query("settings", _SETTINGS_SQL),
+        overridden=superuser_query("overridden", _ALTER_SYSTEM_SETTINGS_SQL),
+        rules=superuser_query("rules", _HBA_RULES_SQL),
+        available=superuser_query("available", _PGVECTOR_VERSIONS_SQL),
+        connections=superuser_query("connections", _CONNECTION_COUNT_SQL),
         archiver=ArchiverFact(own),
         versions=versions_fact(context),
-        indexes=everywhere("indexes", _INDEXES),
-        held=everywhere("held", _HELD),
-        primary=through(ports.primary),
-        replicas=through(ports.replicas),
-        pooled=RowsFact(app, "health route", _ROUTE, pooled=True, live=True),
-        reads=RowsFact(reader, "health route", _ROUTE, pooled=True, live=True),
-        vector=RowsFact(app, "health vector", DISTANCE, pooled=True, live=True),
+        indexes=queries_for_each_database("indexes", _AFFECTED_INDEXES_SQL),
+        held=queries_for_each_database("held", _IDLE_SESSION_STATE_SQL),
+        primary=route_query(ports.primary),
+        replicas=route_query(ports.replicas),
+        pooled=RowsFact(app, "health route", _ROUTE_SQL, pooled=True, live=True),
+        reads=RowsFact(reader, "health route", _ROUTE_SQL, pooled=True, live=True),
+        vector=RowsFact(app, "health vector", VECTOR_DISTANCE_QUERY, pooled=True, live=True),
         lookup=RowsFact(lookup, "health lookup", "select 1", pooled=True, live=True),
     )
 
@@ -402,11 +407,11 @@ def views(context: Context) -> Views:
 # --- All queries of a diagnosis ---
 
 
-Wanted = dict[str, list[Fact[object]]]
+QueriesByHost = dict[str, list[Fact[object]]]
 
 
 @dataclass(frozen=True)
-class Questions:
+class HealthQueries:
     """The facts that the checks use. The same objects serve to run the queries and to look up their results."""
 
     node: NodeFact
@@ -417,39 +422,39 @@ class Questions:
     pooler: PoolerFact
     roles: RolesFact
     extensions: Fact[tuple[tuple[Any, ...], ...]]
-    views: Views
+    views: SqlQueries
     usage: UsageFact
     usage_on_db: UsageFact
     clock: ClockFact
 
     @classmethod
-    def of(cls, context: Context) -> Questions:
+    def from_context(cls, context: Context) -> HealthQueries:
         """Build the queries for this inventory and these credentials."""
         ports, base = context.inventory.ports, context.inventory.cluster.base_dir
         return cls(
             NodeFact(ports.patroni),
             ClusterFact(ports.patroni),
             ConfigFact(ports.patroni),
-            member_fact(context),
+            raft_status_fact(context),
             HaproxyFact(ports.stats),
-            PoolerFact(pgbouncer.console(context)),
-            RolesFact(context.superuser()),
-            extensions(context, context.inventory.cluster.database),
-            views(context),
+            PoolerFact(pgbouncer.console_login(context)),
+            RolesFact(context.superuser_login()),
+            extensions_fact(context, context.inventory.cluster.database),
+            build_sql_queries(context),
             UsageFact((base,)),
             UsageFact((base, *context.inventory.postgresql.mounts)),
             ClockFact(context.inventory.prepare.max_clock_skew),
         )
 
-    def usage_of(self, context: Context, host: str) -> UsageFact:
+    def disk_usage_query(self, context: Context, host: str) -> UsageFact:
         """Return a host's disk usage query. On a db host it includes the `postgresql.mounts` directories."""
         return self.usage_on_db if host in context.db_names else self.usage
 
 
-Items = list[tuple["Step", "Placed"]]
+StepResources = list[tuple["Step", "Placed"]]
 
 
-def placed(context: Context) -> Items:
+def list_step_resources(context: Context) -> StepResources:
     """Return the resources of all steps except the diagnostics step, which itself runs a diagnosis."""
     from kbpg.steps import ALL
 
@@ -457,27 +462,32 @@ def placed(context: Context) -> Items:
     return [(step, i) for step in steps for stage in step.stages(context) for i in stage.items]
 
 
-def wanted(context: Context, items: Items) -> Wanted:
+def build_diagnosis_queries(context: Context, items: StepResources) -> QueriesByHost:
     """Return all queries of a diagnosis by host: those of the resources in `items`, and its own."""
-    ask = Questions.of(context)
-    found: Wanted = {}
+    ask = HealthQueries.from_context(context)
+    found: QueriesByHost = {}
     for _, item in items:
-        for name, fact in item.resource.asks(item.place, context):
+        for name, fact in item.resource.required_facts(item.place, context):
             found.setdefault(name, []).append(fact)
     for host in context.inventory.hosts:
-        found.setdefault(host.name, []).append(FileFact(on_host(context, host, AUTHORITY_TITLE)))
+        found.setdefault(host.name, []).append(FileFact(host_tls_path(context, host, HOST_CERTIFICATE_FILE)))
     for name in context.db_names:
-        found[name] += [rebuild_note(context), restore_note(context)]
-        found[name] += Proof(context, Facts(Knowledge(), name)).questions()
+        found[name] += [rebuild_state_fact(context), restore_state_fact(context)]
+        found[name] += AdoptionCheck(context, Facts(FactStore(), name)).required_facts()
         found[name] += [ask.node, ask.cluster, ask.config, ask.raft, ask.roles, ask.extensions]
-        found[name] += [SwappedFact(), UnknownStatementsFact(), *ask.views.on_db()]
-        found[name] += _common(context, name, ask)
+        found[name] += [SwappedFact(), UnknownStatementsFact(), *ask.views.db_host_queries()]
+        found[name] += _queries_for_any_host(context, name, ask)
     for name in context.proxy_names:
-        found[name] += [ask.haproxy, ask.pooler, *ask.views.on_proxy(), *_common(context, name, ask)]
+        found[name] += [
+            ask.haproxy,
+            ask.pooler,
+            *ask.views.proxy_queries(),
+            *_queries_for_any_host(context, name, ask),
+        ]
     return found
 
 
-def of_docker(context: Context, host: str) -> list[Fact[object]]:
+def docker_queries(context: Context, host: str) -> list[Fact[object]]:
     """Return a host's Docker queries. They are the slowest, and can be started before the steps are loaded."""
     containers, images, own = (
         (DB_CONTAINERS, (PATRONI_IMAGE,), ())
@@ -487,12 +497,12 @@ def of_docker(context: Context, host: str) -> list[Fact[object]]:
     return [containers, ImagesFact(images), NeighboursFact(containers.names), SystemFact(), *own]
 
 
-def _common(context: Context, host: str, ask: Questions) -> Iterable[Fact[object]]:
+def _queries_for_any_host(context: Context, host: str, ask: HealthQueries) -> Iterable[Fact[object]]:
     return (
-        *of_docker(context, host),
+        *docker_queries(context, host),
         DaemonFileFact(),
         HardwareFact(),
         ask.clock,
-        ask.usage_of(context, host),
-        *repository_space(context, host).values(),
+        ask.disk_usage_query(context, host),
+        *repository_space_queries(context, host).values(),
     )

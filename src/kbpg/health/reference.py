@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from kbpg.health.check import Check
-from kbpg.health.diagnose import ALL
+from kbpg.health.diagnose import ALL_CHECKS
 from kbpg.health.finding import Action, Severity
 
-_HEAD = (
+_INTRODUCTION = (
     "# Findings\n\n"
     "This page lists the problems that `kbpg diagnose` can report. It is generated from the source "
     "(`python -m kbpg.health.reference`). Each finding shows what was observed, why it matters, the evidence, and "
@@ -20,30 +20,32 @@ _HEAD = (
 )
 
 
-def markdown() -> str:
-    lines = [_HEAD, "| finding | description | severity |", "|---|---|---|"]
-    lines += [f"| [`{check.id}`](#{check.id}) | {check.title} | {check.severity} |" for check in ALL]
+def render_markdown() -> str:
+    lines = [_INTRODUCTION, "| finding | description | severity |", "|---|---|---|"]
+    lines += [f"| [`{check.id}`](#{check.id}) | {check.title} | {check.severity} |" for check in ALL_CHECKS]
     for severity in sorted(Severity, reverse=True):
-        for check in ALL:
+        for check in ALL_CHECKS:
             if check.severity is severity:
-                lines += _page(check)
-    lines += ["", "## What `--repair` can do", "", *_actions(), ""]
+                lines += _render_check_section(check)
+    lines += ["", "## What `--repair` can do", "", *_render_repair_section(), ""]
     return "\n".join(lines)
 
 
-def _page(check: Check) -> Iterable[str]:
+def _render_check_section(check: Check) -> Iterable[str]:
     yield from ("", f"## {check.id}", "", f"**{check.title}** · {check.severity}", "")
-    yield f"{_sentence(check.why)}."
+    yield f"{_capitalize_first(check.why)}."
     yield ""
     yield f"Fix: `{check.remedy.replace('{kbpg}', 'kbpg').replace('{host}', 'HOST')}`"
-    known = [cause for cause in dict.fromkeys(check.explained_by) if any(cause == each.id for each in ALL)]
+    known = [
+        cause for cause in dict.fromkeys(check.explained_by) if any(cause == each.id for each in ALL_CHECKS)
+    ]
     known = [cause for cause in known if cause != check.id]
     if known:
         yield ""
         yield f"Listed under its cause if that is one of: {', '.join(f'[`{c}`](#{c})' for c in known)}."
 
 
-def _actions() -> Iterable[str]:
+def _render_repair_section() -> Iterable[str]:
     yield "It performs one repair at a time: it describes the repair, asks for confirmation (unless `--yes` is"
     yield "given), and reruns the checks afterwards. It never deletes data without a healthy primary with the same"
     yield "system identifier, modifies the primary's data, restarts two nodes at once, or generates new credentials."
@@ -51,11 +53,11 @@ def _actions() -> Iterable[str]:
     yield from (f"- `{action}`" for action in Action)
 
 
-def _sentence(text: str) -> str:
+def _capitalize_first(text: str) -> str:
     return text[:1].upper() + text[1:]
 
 
 if __name__ == "__main__":
     import sys
 
-    sys.stdout.write(markdown())
+    sys.stdout.write(render_markdown())

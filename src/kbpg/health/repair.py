@@ -8,12 +8,12 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Any, Protocol
 
-from kbpg.cluster.patroni_change import change_by_rest
+from kbpg.cluster.patroni_change import request_patroni_change
 from kbpg.cluster.raft_members import remove_member
-from kbpg.credentials.certificate_store import demand_written
-from kbpg.engine.compare import Listener
+from kbpg.credentials.certificate_store import require_saved_to_disk
+from kbpg.engine.compare import ProgressListener
 from kbpg.engine.facts import NotKnown
-from kbpg.engine.lock import explained
+from kbpg.engine.lock import to_user_error
 from kbpg.engine.model import CLUSTER, CONTROLLER, Site, Status, Step
 from kbpg.engine.run import Run
 from kbpg.errors import KbpgError, NotConverged, Refused
@@ -24,20 +24,20 @@ from kbpg.hosts import sql
 from kbpg.hosts.host import Writer
 from kbpg.local import poll
 from kbpg.operations.patroni_pause import resume
-from kbpg.operations.raft import renew
+from kbpg.operations.raft import reset_raft_log
 from kbpg.operations.reinit import await_streaming, reinitialize, restart_patroni, start_container
 from kbpg.services import pgbouncer
 from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.layout import PATRONI
-from kbpg.services.patroni import NodeFact, leader_of
+from kbpg.services.patroni import NodeFact, primary_from_facts
 from kbpg.services.pgbouncer import PoolerFact
-from kbpg.services.raft import refuse_amid_rebuild
+from kbpg.services.raft import require_no_unfinished_rebuild
 from kbpg.services.templates import sql_identifier
 
 # --- Starting Docker ---
 
 
-DEADLINE = 60.0
+DOCKER_START_TIMEOUT = 60.0
 """Seconds for the Docker daemon to respond after it is started."""
 
 
@@ -60,10 +60,10 @@ def start_docker(host: Writer) -> str:
             hint=f"check journalctl -u docker first, then run on {name}: systemctl restart docker",
         )
     host.run(["systemctl", "start", "docker"])
-    for _ in poll(DEADLINE, 1):
+    for _ in poll(DOCKER_START_TIMEOUT, 1):
         if host.run(["docker", "version"], check=False).ok:
             return f"started Docker on {name}"
-    raise NotConverged(f"timed out after {DEADLINE:g} s waiting for Docker on {name} to start")
+    raise NotConverged(f"timed out after {DOCKER_START_TIMEOUT:g} s waiting for Docker on {name} to start")
 
 
 # --- Repair actions: each checks the current state first, and raises rather than guess ---
@@ -71,52 +71,52 @@ def start_docker(host: Writer) -> str:
 
 SELF_RECOVERY_DEADLINE = 10.0
 """Seconds for a replica to recover by itself before its data is replaced: a few Patroni loops."""
-RETURN_SECONDS = 30.0
+RESUME_STREAMING_TIMEOUT = 30.0
 """Seconds for a replica with intact data to resume streaming after it starts; measured: 3 to 6 s."""
 
 
 @dataclass(frozen=True)
-class Bench:
+class RepairContext:
     """What repair actions need: the cluster, the listener for engine progress, and all installation steps."""
 
     site: Site
-    listener: Listener | None
+    listener: ProgressListener | None
     steps: tuple[Step, ...]
 
 
-Act = Callable[[Bench, Repair], str]
+RepairHandler = Callable[[RepairContext, Repair], str]
 """Performs a repair and returns a description of what was done. Raises `KbpgError`."""
 
 
-def perform(bench: Bench, repair: Repair) -> str:
+def perform_repair(bench: RepairContext, repair: Repair) -> str:
     """Perform a repair and return a description of what was done. Raises `KbpgError`; `Refused` if it is unsafe."""
-    return ACTS[repair.action](bench, repair)
+    return REPAIR_HANDLERS[repair.action](bench, repair)
 
 
-def _apply_step(bench: Bench, repair: Repair) -> str:
+def _apply_step(bench: RepairContext, repair: Repair) -> str:
     number = int(repair.parameters["step"])
     step = next(each for each in bench.steps if each.number == number)
     after = [each for each in bench.steps if each.number < number]
     site = bench.site
     if number:
-        demand_written(site.context.pki, site.context.inventory.pki_path)
-    context = replace(site.context, limit=_limit(site, repair.host))
+        require_saved_to_disk(site.context.pki, site.context.inventory.pki_path)
+    context = replace(site.context, limit=_hosts_for_step(site, repair.host))
     run = Run(context, site.hosts, site.controller, bench.listener)
     report = run.apply((step,), after)
-    failed = report.of(Status.FAILED)
+    failed = report.outcomes_with_status(Status.FAILED)
     if failed:
         error = failed[0].error
         text = error.message if error else "; ".join(failed[0].lines)
         raise NotConverged(f"{failed[0].title}: {text}", detail=error.detail if error else ())
-    return f"step {step.label} on {repair.host}: {len(report.of(Status.CHANGED))} changed"
+    return f"step {step.label} on {repair.host}: {len(report.outcomes_with_status(Status.CHANGED))} changed"
 
 
-def _build_host(bench: Bench, repair: Repair) -> str:
+def _install_host(bench: RepairContext, repair: Repair) -> str:
     numbers = ("01", "02") if repair.host in bench.site.context.db_names else ("01", "03", "04")
     return "; ".join(_apply_step(bench, replace(repair, parameters={"step": number})) for number in numbers)
 
 
-def _limit(site: Site, host: str) -> frozenset[str]:
+def _hosts_for_step(site: Site, host: str) -> frozenset[str]:
     """Return the hosts to limit a step to: `host`, or all connected hosts. Empty means no limit."""
     if host not in (CLUSTER, CONTROLLER):
         return frozenset((host,))
@@ -124,43 +124,43 @@ def _limit(site: Site, host: str) -> frozenset[str]:
     return frozenset(site.hosts) if everything - set(site.hosts) else frozenset()
 
 
-def _start_docker(bench: Bench, repair: Repair) -> str:
+def _start_docker(bench: RepairContext, repair: Repair) -> str:
     return start_docker(bench.site.hosts[repair.host])
 
 
-def _start_container(bench: Bench, repair: Repair) -> str:
+def _start_container(bench: RepairContext, repair: Repair) -> str:
     name = repair.parameters["container"]
     said = start_container(bench.site, repair.host, name)
     if name == PATRONI:
-        await_streaming_or_lead(bench.site, repair.host)
+        wait_until_streaming_or_primary(bench.site, repair.host)
     return said
 
 
-def await_streaming_or_lead(site: Site, host: str) -> None:
+def wait_until_streaming_or_primary(site: Site, host: str) -> None:
     """Wait until the node is the primary or is streaming. A failure is only logged: the next diagnosis reports it."""
     node = NodeFact(site.context.inventory.ports.patroni)
     try:
-        facts = site.look(dict.fromkeys(site.context.db_names, (node,)))
-        if leader_of(facts, node, site.context.db_names) != host:
-            await_streaming(site, host, seconds=RETURN_SECONDS)
+        facts = site.refresh_facts(dict.fromkeys(site.context.db_names, (node,)))
+        if primary_from_facts(facts, node, site.context.db_names) != host:
+            await_streaming(site, host, seconds=RESUME_STREAMING_TIMEOUT)
     except (KbpgError, NotKnown) as error:
         site.say(f"{host}: {error}")
 
 
-def _own_data(bench: Bench, repair: Repair) -> str:
+def _fix_data_directory_ownership(bench: RepairContext, repair: Repair) -> str:
     """Run step 01 to set owner and mode, then start Patroni if it has exited."""
     site, host = bench.site, repair.host
-    refuse_amid_rebuild(site, host)
+    require_no_unfinished_rebuild(site, host)
     given = Repair(Action.APPLY_STEP, host, repair.will, parameters={"step": "01"})
     said = _apply_step(bench, given)
-    found = site.look({host: (DB_CONTAINERS,)}).get(DB_CONTAINERS, host).get(PATRONI)
+    found = site.refresh_facts({host: (DB_CONTAINERS,)}).get(DB_CONTAINERS, host).get(PATRONI)
     if found is not None and found["State"]["Status"] != "running":
         said += f"; {start_container(site, host, PATRONI)}"
-    await_streaming_or_lead(site, host)
+    wait_until_streaming_or_primary(site, host)
     return said
 
 
-def _reinitialize(bench: Bench, repair: Repair) -> str:
+def _reinitialize_replica(bench: RepairContext, repair: Repair) -> str:
     """Reinitialize a replica unless it recovers within `SELF_RECOVERY_DEADLINE`: the logged error may be stale."""
     site, host = bench.site, repair.host
     try:
@@ -170,62 +170,62 @@ def _reinitialize(bench: Bench, repair: Repair) -> str:
     return f"{host} resumed streaming by itself and was not reinitialized"
 
 
-def _restart_patroni(bench: Bench, repair: Repair) -> str:
+def _restart_patroni(bench: RepairContext, repair: Repair) -> str:
     said = [_apply_step(bench, repair)] if "step" in repair.parameters else []
     return "; ".join([*said, restart_patroni(bench.site, repair.host)])
 
 
-def _restart_postgresql(bench: Bench, repair: Repair) -> str:
+def _restart_postgresql(bench: RepairContext, repair: Repair) -> str:
     """Run step 02, which applies pending restarts one node at a time: the primary last, after a switchover."""
     given = Repair(Action.APPLY_STEP, repair.host, repair.will, parameters={"step": "02"})
     return _apply_step(bench, given)
 
 
-def _reset_parameter(bench: Bench, repair: Repair) -> str:
+def _reset_parameter(bench: RepairContext, repair: Repair) -> str:
     """Run ALTER SYSTEM RESET, and reload through Patroni so that it notices a pending restart."""
     from psycopg.sql import SQL, Identifier
 
     site, name = bench.site, repair.parameters["name"]
     host, context = site.hosts[repair.host], site.context
-    sql.execute(host, context.superuser(), SQL("ALTER SYSTEM RESET {}").format(Identifier(name)))
-    change_by_rest(context, host, "POST", "/reload", {})
+    sql.execute(host, context.superuser_login(), SQL("ALTER SYSTEM RESET {}").format(Identifier(name)))
+    request_patroni_change(context, host, "POST", "/reload", {})
     said = f"{name} on {repair.host} was reset"
-    if "restart" not in repair.parameters or not _waits_for_restart(site, repair.host):
+    if "restart" not in repair.parameters or not _has_pending_restart(site, repair.host):
         return said
     return f"{said}; {_restart_postgresql(bench, repair)}"
 
 
-def _waits_for_restart(site: Site, host: str) -> bool:
+def _has_pending_restart(site: Site, host: str) -> bool:
     """Return whether Patroni reports a pending restart within a few loops; it checks 1 s after a reload."""
     node = NodeFact(site.context.inventory.ports.patroni)
     for _ in site.poll(site.context.inventory.timers.loop_wait + 5, each=[host]):
-        found = site.look({host: (node,)}).known(node, host)
+        found = site.refresh_facts({host: (node,)}).get_or_none(node, host)
         if found and found.pending_restart:
             return True
     return False
 
 
-def _resume_patroni(bench: Bench, repair: Repair) -> str:
+def _resume_patroni(bench: RepairContext, repair: Repair) -> str:
     resume(bench.site)
     return "turned off Patroni's maintenance mode"
 
 
-def _resume_replay(bench: Bench, repair: Repair) -> str:
+def _resume_wal_replay(bench: RepairContext, repair: Repair) -> str:
     from psycopg.sql import SQL
 
     site = bench.site
-    sql.execute(site.hosts[repair.host], site.context.superuser(), SQL("SELECT pg_wal_replay_resume()"))
+    sql.execute(site.hosts[repair.host], site.context.superuser_login(), SQL("SELECT pg_wal_replay_resume()"))
     return f"resumed WAL replay on {repair.host}"
 
 
-def _resume_pooler(bench: Bench, repair: Repair) -> str:
+def _resume_pooler(bench: RepairContext, repair: Repair) -> str:
     """Send a global RESUME, and RESUME or ENABLE for each paused or disabled database.
 
     A global RESUME does not affect databases paused by name, and PgBouncer rejects needless commands (admin.c).
     """
     context, host = bench.site.context, repair.host
-    fact = PoolerFact(pgbouncer.console(context))
-    shown = bench.site.look({host: (fact,)}).get(fact, host)
+    fact = PoolerFact(pgbouncer.console_login(context))
+    shown = bench.site.refresh_facts({host: (fact,)}).get(fact, host)
     words = ["RESUME"] if shown.state.get("paused") == "yes" else []
     for row in shown.databases:
         held = {key for key in ("paused", "disabled") if str(row.get(key, 0)) not in ("0", "", "None", "no")}
@@ -233,73 +233,75 @@ def _resume_pooler(bench: Bench, repair: Repair) -> str:
         words += [f"RESUME {name}"] if "paused" in held else []
         words += [f"ENABLE {name}"] if "disabled" in held else []
     for text in words:
-        pgbouncer.command(context, bench.site.hosts[host], text)
+        pgbouncer.run_console_command(context, bench.site.hosts[host], text)
     return f"{', '.join(words) or 'nothing left to resume'} on {host}"
 
 
-def _reconnect_pooler(bench: Bench, repair: Repair) -> str:
-    pgbouncer.reconnect(bench.site.context, bench.site.hosts[repair.host])
+def _reconnect_pooler(bench: RepairContext, repair: Repair) -> str:
+    pgbouncer.reconnect_servers(bench.site.context, bench.site.hosts[repair.host])
     return f"RECONNECT on {repair.host}"
 
 
-def _create_slot(bench: Bench, repair: Repair) -> str:
+def _create_replication_slot(bench: RepairContext, repair: Repair) -> str:
     from psycopg.sql import SQL, Literal
 
     site, leader, slot = bench.site, repair.parameters["leader"], repair.parameters["slot"]
     node = NodeFact(site.context.inventory.ports.patroni)
-    now = leader_of(site.look(dict.fromkeys(site.context.db_names, (node,))), node, site.context.db_names)
+    now = primary_from_facts(
+        site.refresh_facts(dict.fromkeys(site.context.db_names, (node,))), node, site.context.db_names
+    )
     if now != leader:
         raise Refused(f"could not create the replication slot: the primary is now {now}, not {leader}")
     statement = SQL(
         "SELECT pg_create_physical_replication_slot({slot}, true) WHERE NOT EXISTS"
         " (SELECT FROM pg_replication_slots WHERE slot_name = {slot})"
     ).format(slot=Literal(slot))
-    sql.execute(site.hosts[leader], site.context.superuser(), statement)
+    sql.execute(site.hosts[leader], site.context.superuser_login(), statement)
     await_streaming(site, repair.host)
     return f"created replication slot {slot} on {leader}"
 
 
-def _remove_raft_member(bench: Bench, repair: Repair) -> str:
+def _remove_raft_member(bench: RepairContext, repair: Repair) -> str:
     member = repair.parameters["member"]
     remove_member(bench.site, member)
     return f"removed {member} from the Raft cluster"
 
 
-def _renew_raft_log(bench: Bench, repair: Repair) -> str:
-    said = renew(bench.site, repair.host)
-    await_streaming_or_lead(bench.site, repair.host)
+def _reset_raft_log(bench: RepairContext, repair: Repair) -> str:
+    said = reset_raft_log(bench.site, repair.host)
+    wait_until_streaming_or_primary(bench.site, repair.host)
     return said
 
 
-ACTS: Mapping[Action, Act] = {
+REPAIR_HANDLERS: Mapping[Action, RepairHandler] = {
     Action.START_DOCKER: _start_docker,
     Action.START_CONTAINER: _start_container,
     Action.APPLY_STEP: _apply_step,
-    Action.BUILD_HOST: _build_host,
-    Action.OWN_DATA: _own_data,
-    Action.REINITIALIZE: _reinitialize,
+    Action.BUILD_HOST: _install_host,
+    Action.OWN_DATA: _fix_data_directory_ownership,
+    Action.REINITIALIZE: _reinitialize_replica,
     Action.RESTART_PATRONI: _restart_patroni,
     Action.RESTART_POSTGRESQL: _restart_postgresql,
     Action.RESET_PARAMETER: _reset_parameter,
     Action.RESUME_PATRONI: _resume_patroni,
-    Action.RESUME_REPLAY: _resume_replay,
+    Action.RESUME_REPLAY: _resume_wal_replay,
     Action.RESUME_POOLER: _resume_pooler,
     Action.RECONNECT_POOLER: _reconnect_pooler,
-    Action.CREATE_SLOT: _create_slot,
+    Action.CREATE_SLOT: _create_replication_slot,
     Action.REMOVE_RAFT_MEMBER: _remove_raft_member,
-    Action.RENEW_RAFT_LOG: _renew_raft_log,
+    Action.RENEW_RAFT_LOG: _reset_raft_log,
 }
 
 
 # --- The repair loop: one finding at a time, with a new diagnosis after each; no repair is tried twice ---
 
 
-SETTLE = 20.0
+FINDING_CLEAR_TIMEOUT = 20.0
 """Seconds for a finding to clear after its repair: the nodes' views of the cluster lag by a few Patroni loops."""
-STEADY = 8.0
+STABLE_FINDINGS_SECONDS = 8.0
 """Seconds for which the remaining findings must stay unchanged: Raft members reconnect every second (ADR 0022; every
 5 s with an older image), and Patroni polls every few seconds."""
-PAUSE = 1.0
+DIAGNOSIS_INTERVAL = 1.0
 """Seconds between two diagnoses."""
 
 RepairKey = tuple[str, str, tuple[tuple[str, str], ...]]
@@ -325,12 +327,12 @@ class RepairAttempt:
     error: KbpgError | None = None
     seconds: float = 0.0
 
-    def document(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         """Return the representation for `--json`."""
         return {
             "finding": self.finding.id,
             "host": self.finding.host,
-            "repair": self.finding.repair.document() if self.finding.repair else None,
+            "repair": self.finding.repair.to_json() if self.finding.repair else None,
             "verdict": self.verdict.value,
             "said": self.said,
             "error": self.error.lines() if self.error else None,
@@ -338,20 +340,20 @@ class RepairAttempt:
         }
 
 
-class Guide(Protocol):
+class RepairPrompter(Protocol):
     """Confirms repairs and reports their outcomes."""
 
-    def agrees(self, finding: Finding, repair: Repair) -> bool:
+    def confirm_repair(self, finding: Finding, repair: Repair) -> bool:
         """Show what will be done and its risk; return whether to proceed."""
         ...
 
-    def ended(self, attempt: RepairAttempt) -> None:
+    def report_attempt(self, attempt: RepairAttempt) -> None:
         """Report a finished repair, successful or not."""
         ...
 
 
 @dataclass
-class Course:
+class RepairLoop:
     """Diagnoses and repairs until there is nothing left to try.
 
     `examine` runs a full diagnosis; `act` performs a repair and returns a description of what was done.
@@ -359,76 +361,78 @@ class Course:
 
     examine: Callable[[], Diagnosis]
     act: Callable[[Repair], str]
-    guide: Guide
+    guide: RepairPrompter
     sleep: Callable[[float], None] = time.sleep
     clock: Callable[[], float] = time.monotonic
 
     def run(self) -> tuple[Diagnosis, list[RepairAttempt]]:
         """Try every available repair; return the last diagnosis and the attempts."""
         diagnosis, attempts, tried = self.examine(), list[RepairAttempt](), set[RepairKey]()
-        while finding := _next(diagnosis, tried):
+        while finding := _next_repairable_finding(diagnosis, tried):
             repair = finding.repair
             assert repair is not None  # noqa: S101 (only findings with a repair are selected)
-            tried.add(_kind(repair))
-            attempt, diagnosis = self._attempt(finding, repair, diagnosis)
+            tried.add(_repair_key(repair))
+            attempt, diagnosis = self._attempt_repair(finding, repair, diagnosis)
             attempts.append(attempt)
-            self.guide.ended(attempt)
+            self.guide.report_attempt(attempt)
         return diagnosis, attempts
 
-    def _attempt(
+    def _attempt_repair(
         self, finding: Finding, repair: Repair, before: Diagnosis
     ) -> tuple[RepairAttempt, Diagnosis]:
-        if not self.guide.agrees(finding, repair):
+        if not self.guide.confirm_repair(finding, repair):
             return RepairAttempt(finding, RepairVerdict.DECLINED), before
         started, error, said = self.clock(), None, ""
         try:
             said = self.act(repair)
         except (KbpgError, NotKnown, OSError) as problem:
-            error = explained(problem)
-        diagnosis = self._settled(finding, hopeful=error is None)
-        verdict = _verdict(finding, diagnosis, error)
+            error = to_user_error(problem)
+        diagnosis = self._diagnose_until_stable(finding, hopeful=error is None)
+        verdict = _classify_repair_outcome(finding, diagnosis, error)
         return RepairAttempt(finding, verdict, said, error, self.clock() - started), diagnosis
 
-    def _settled(self, finding: Finding, *, hopeful: bool) -> Diagnosis:
+    def _diagnose_until_stable(self, finding: Finding, *, hopeful: bool) -> Diagnosis:
         """Diagnose until the cluster is healthy or the findings stop changing; only once if not `hopeful`."""
-        ends, since, before = self.clock() + SETTLE, self.clock(), None
+        ends, since, before = self.clock() + FINDING_CLEAR_TIMEOUT, self.clock(), None
         while True:
             diagnosis = self.examine()
-            keys, now = _open(diagnosis), self.clock()
+            keys, now = _unresolved_finding_keys(diagnosis), self.clock()
             since = since if keys == before else now
-            steady = finding.key not in keys and now - since >= STEADY
+            steady = finding.key not in keys and now - since >= STABLE_FINDINGS_SECONDS
             if not hopeful or diagnosis.healthy or steady or now > ends:
                 return diagnosis
             before = keys
-            self.sleep(PAUSE)
+            self.sleep(DIAGNOSIS_INTERVAL)
 
 
-def _open(diagnosis: Diagnosis) -> set[tuple[str, str, str]]:
+def _unresolved_finding_keys(diagnosis: Diagnosis) -> set[tuple[str, str, str]]:
     """Return the keys of findings above notice level; some findings become notices once repaired."""
     return {each.key for each in diagnosis.findings if each.severity > Severity.NOTICE}
 
 
-def _next(diagnosis: Diagnosis, tried: set[RepairKey]) -> Finding | None:
+def _next_repairable_finding(diagnosis: Diagnosis, tried: set[RepairKey]) -> Finding | None:
     """Return the worst finding with a repair that has not been tried on its host."""
     for finding in diagnosis.findings:
-        if finding.repair and _kind(finding.repair) not in tried:
+        if finding.repair and _repair_key(finding.repair) not in tried:
             return finding
     return None
 
 
-def _kind(repair: Repair) -> RepairKey:
+def _repair_key(repair: Repair) -> RepairKey:
     return repair.action.value, repair.host, tuple(sorted(repair.parameters.items()))
 
 
-def _verdict(finding: Finding, after: Diagnosis, error: KbpgError | None) -> RepairVerdict:
-    if finding.key not in _open(after) and not (error and _hidden(finding, after)):
+def _classify_repair_outcome(finding: Finding, after: Diagnosis, error: KbpgError | None) -> RepairVerdict:
+    if finding.key not in _unresolved_finding_keys(after) and not (
+        error and _may_be_masked_by_host_fault(finding, after)
+    ):
         return RepairVerdict.MENDED
     if isinstance(error, Refused):
         return RepairVerdict.REFUSED
     return RepairVerdict.FAILED if error else RepairVerdict.USELESS
 
 
-def _hidden(finding: Finding, after: Diagnosis) -> bool:
+def _may_be_masked_by_host_fault(finding: Finding, after: Diagnosis) -> bool:
     """Return whether a fault of the finding's host (any host, for a cluster-wide finding) may be masking it."""
-    faults = {each.host for each in after.of(*HOST_FAULT)}
+    faults = {each.host for each in after.findings_with_ids(*HOST_FAULT)}
     return bool(faults if finding.host == CLUSTER else faults & {finding.host, *finding.about})

@@ -14,16 +14,22 @@ from kbpg.backup.services.backup_state import BackupState, BackupStateFact
 from kbpg.engine.compare import Comparison, compare
 from kbpg.engine.facts import CountedFacts, Fact, Facts, NotKnown
 from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Resource, Step
-from kbpg.health.batch import DEADLINE, QueryBatch, look
-from kbpg.health.queries import Items, LogsFact, Questions, placed, wanted
-from kbpg.hosts.host import Reader, ssh_command
+from kbpg.health.batch import QUERY_TIMEOUT, QueryBatch, query_hosts
+from kbpg.health.queries import (
+    HealthQueries,
+    LogsFact,
+    StepResources,
+    build_diagnosis_queries,
+    list_step_resources,
+)
+from kbpg.hosts.host import Reader, format_ssh_command
 from kbpg.local import DEFAULT_INVENTORY
 from kbpg.services.docker import DB_CONTAINERS, PROXY_CONTAINERS, ContainersFact
 from kbpg.services.haproxy import Server
-from kbpg.services.layout import layout
+from kbpg.services.layout import host_paths
 from kbpg.services.machine import ClockFact, HardwareFact
-from kbpg.services.patroni import Member, NodeStatus, streaming_of
-from kbpg.services.pgbouncer import Pooler
+from kbpg.services.patroni import Member, NodeStatus, streaming_replicas
+from kbpg.services.pgbouncer import PgBouncerStatus
 from kbpg.services.raft import RaftStatus
 
 if TYPE_CHECKING:
@@ -32,7 +38,7 @@ if TYPE_CHECKING:
     from kbpg.inventory.model import Host
 
 
-FRESH = 20.0
+STARTUP_GRACE = 20.0
 """Seconds after a container starts during which PostgreSQL may be recovering and Raft members reconnecting."""
 
 
@@ -47,7 +53,7 @@ class Snapshot:
         self,
         context: Context,
         facts: Facts,
-        items: Items,
+        items: StepResources,
         unreachable: Mapping[str, HostError] | None = None,
         taken: float | None = None,
     ) -> None:
@@ -55,8 +61,8 @@ class Snapshot:
         self.facts = CountedFacts(facts)
         self.inventory = context.inventory
         self.unreachable: Mapping[str, HostError] = unreachable or {}
-        self.ask = Questions.of(context)
-        self.paths = layout(context)
+        self.ask = HealthQueries.from_context(context)
+        self.paths = host_paths(context)
         self.unread: set[str] = set()
         """Hosts whose logs a check requested but which have not been read."""
         self._comparisons: dict[tuple[int, str, str], Comparison | None] = {}
@@ -64,41 +70,41 @@ class Snapshot:
     # --- Hosts ---
 
     @property
-    def db(self) -> list[str]:
+    def connected_db_hosts(self) -> list[str]:
         return [name for name in self.context.db_names if name not in self.unreachable]
 
     @property
-    def proxies(self) -> list[str]:
+    def connected_proxies(self) -> list[str]:
         return [name for name in self.context.proxy_names if name not in self.unreachable]
 
     @property
-    def hosts(self) -> list[Host]:
+    def connected_hosts(self) -> list[Host]:
         return [host for host in self.inventory.hosts if host.name not in self.unreachable]
 
     @cached_property
-    def by_address(self) -> dict[str, str]:
+    def host_names_by_address(self) -> dict[str, str]:
         return {str(host.address): host.name for host in self.inventory.hosts}
 
     # --- Commands ---
 
     @property
-    def kbpg(self) -> str:
+    def kbpg_command(self) -> str:
         """Return the kbpg command line for this inventory."""
         path = self.inventory.path
         return "kbpg" if path == DEFAULT_INVENTORY else shlex.join(("kbpg", "-i", str(path)))
 
-    def on_host(self, name: str, command: str, *words: str) -> str:
+    def format_ssh_command(self, name: str, command: str, *words: str) -> str:
         """Return an ssh command line that, run on the controller, executes `command` as root on the host.
 
         `words` are additional arguments and are shell-quoted.
         """
         command = f"{command} {shlex.join(words)}" if words else command
         host = self.inventory.host(name)
-        return ssh_command(name, str(host.address), self.inventory.ssh_for(host), command)
+        return format_ssh_command(name, str(host.address), self.inventory.ssh_settings_for(host), command)
 
     # --- Query results ---
 
-    def why_not(self, fact: Fact[Any], host: str) -> str:
+    def query_error(self, fact: Fact[Any], host: str) -> str:
         """Return why a fact is unknown on a host, or "" if it is known."""
         try:
             self.facts.get(fact, host)
@@ -106,33 +112,33 @@ class Snapshot:
             return reason.reason
         return ""
 
-    def silent(self, host: str) -> str:
+    def unresponsive_reason(self, host: str) -> str:
         """Return why a connected host answers no queries at all, or "" if it answers any."""
-        return self.why_not(HardwareFact(), host) if self.containers(host) is None else ""
+        return self.query_error(HardwareFact(), host) if self.containers(host) is None else ""
 
-    def node(self, host: str) -> NodeStatus | None:
-        return self.facts.known(self.ask.node, host)
+    def patroni_status(self, host: str) -> NodeStatus | None:
+        return self.facts.get_or_none(self.ask.node, host)
 
-    def members(self, host: str) -> tuple[Member, ...] | None:
+    def patroni_members(self, host: str) -> tuple[Member, ...] | None:
         """Return the cluster members as this host's Patroni sees them, under their current inventory names."""
-        found, names = self.facts.known(self.ask.cluster, host), self.by_address
+        found, names = self.facts.get_or_none(self.ask.cluster, host), self.host_names_by_address
         return found and tuple(replace(each, name=names.get(each.host, each.name)) for each in found)
 
-    def raft(self, host: str) -> RaftStatus | None:
-        return self.facts.known(self.ask.raft, host)
+    def raft_status(self, host: str) -> RaftStatus | None:
+        return self.facts.get_or_none(self.ask.raft, host)
 
-    def servers(self, proxy: str) -> tuple[Server, ...] | None:
-        return self.facts.known(self.ask.haproxy, proxy)
+    def haproxy_servers(self, proxy: str) -> tuple[Server, ...] | None:
+        return self.facts.get_or_none(self.ask.haproxy, proxy)
 
-    def pooler(self, proxy: str) -> Pooler | None:
+    def pgbouncer_status(self, proxy: str) -> PgBouncerStatus | None:
         """Return the output of PgBouncer's admin console on this proxy."""
-        return self.facts.known(self.ask.pooler, proxy)
+        return self.facts.get_or_none(self.ask.pooler, proxy)
 
     def backup_state(self, host: str | None) -> BackupState | None:
         """Return what the host's backup agent reports; None if unknown or backups are not configured."""
         if self.inventory.backup is None or host is None:
             return None
-        return self.facts.known(BackupStateFact(self.paths.base), host)
+        return self.facts.get_or_none(BackupStateFact(self.paths.base), host)
 
     def containers_fact(self, host: str) -> ContainersFact:
         """Return the query for kbpg's containers on the host."""
@@ -140,37 +146,37 @@ class Snapshot:
 
     def containers(self, host: str) -> Mapping[str, Mapping[str, Any]] | None:
         """Return kbpg's containers on the host by name, as `docker inspect` shows them."""
-        return self.facts.known(self.containers_fact(host), host)
+        return self.facts.get_or_none(self.containers_fact(host), host)
 
-    def state(self, host: str, container: str) -> str | None:
+    def container_state(self, host: str, container: str) -> str | None:
         """Return the container's status (such as "running"), "missing", or None if Docker did not respond."""
         found = self.containers(host)
         if found is None:
             return None
         return str(found[container]["State"]["Status"]) if container in found else "missing"
 
-    def fresh(self, host: str, container: str) -> bool:
+    def is_recently_started(self, host: str, container: str) -> bool:
         """Return whether the container started less than `STARTUP_GRACE` seconds ago."""
         found = (self.containers(host) or {}).get(container)
         if found is None or self.taken is None:
             return False
-        clock = self.facts.known(ClockFact(), host)
+        clock = self.facts.get_or_none(ClockFact(), host)
         started = datetime.fromisoformat(str(found["State"]["StartedAt"])[:19]).replace(tzinfo=UTC)
         now = self.taken + (clock.seconds if clock else 0.0)
-        return now - started.timestamp() < FRESH
+        return now - started.timestamp() < STARTUP_GRACE
 
-    def log(self, host: str, container: str) -> tuple[str, ...]:
+    def container_log(self, host: str, container: str) -> tuple[str, ...]:
         """Return the last lines of a container's log, or () if there is none.
 
         If the host's logs have not been read, add the host to `unread` and return ().
         """
         fact = self._logs_fact(host)
-        if not self.facts.asked(fact, host):
+        if not self.facts.was_queried(fact, host):
             self.unread.add(host)
             return ()
-        return (self.facts.known(fact, host) or {}).get(container, ())
+        return (self.facts.get_or_none(fact, host) or {}).get(container, ())
 
-    def with_logs(self, readers: Mapping[str, Reader], deadline: float = DEADLINE) -> Snapshot:
+    def with_logs(self, readers: Mapping[str, Reader], deadline: float = QUERY_TIMEOUT) -> Snapshot:
         """Return a snapshot that includes the logs of the `unread` hosts whose Docker responded earlier.
 
         Takes at most `deadline` seconds. Returns `self` if there are no logs to read.
@@ -178,73 +184,77 @@ class Snapshot:
         wanted = {name: [self._logs_fact(name)] for name in self.unread if self.containers(name) is not None}
         if not wanted:
             return self
-        facts = self.facts.joined(look(readers, wanted, deadline=deadline))
+        facts = self.facts.merged_with(query_hosts(readers, wanted, deadline=deadline))
         return Snapshot(self.context, facts, self.placed, self.unreachable, self.taken)
 
     def _logs_fact(self, host: str) -> LogsFact:
         return LogsFact(self.containers_fact(host).names)
 
     @property
-    def leaders(self) -> list[str]:
+    def primaries(self) -> list[str]:
         """Return the hosts whose Patroni reports them as the primary."""
-        return [name for name in self.db if (node := self.node(name)) and node.leads]
+        return [
+            name
+            for name in self.connected_db_hosts
+            if (node := self.patroni_status(name)) and node.is_primary
+        ]
 
     @property
-    def leader(self) -> str | None:
+    def primary(self) -> str | None:
         """Return the primary, or None if there is none or more than one."""
-        return self.leaders[0] if len(self.leaders) == 1 else None
+        return self.primaries[0] if len(self.primaries) == 1 else None
 
     @property
-    def streaming(self) -> set[str]:
+    def streaming_replicas(self) -> set[str]:
         """Return the replicas that the primary reports as streaming; empty unless there is exactly one primary."""
-        leader, names = self.leader, self.context.db_names
-        return set(streaming_of(self.facts, self.ask.node, leader, names)) if leader else set()
+        leader, names = self.primary, self.context.db_names
+        return set(streaming_replicas(self.facts, self.ask.node, leader, names)) if leader else set()
 
     @property
     def system_identifier(self) -> str:
         """Return the system identifier that the primary reports, or "" if it is unknown."""
-        node = self.node(self.leader) if self.leader else None
+        node = self.patroni_status(self.primary) if self.primary else None
         return node.system_identifier if node else ""
 
-    def differing(self, *kinds: type[Resource]) -> Iterable[tuple[Step, Comparison]]:
+    def drifted_resources(self, *kinds: type[Resource]) -> Iterable[tuple[Step, Comparison]]:
         """Yield the resources of these kinds (default: all) that are known to differ from their desired state."""
         for step, item in self.placed:
             if not kinds or isinstance(item.resource, kinds):
-                found = self._compared(step, item)
-                if found and found.change and not found.unknown:
+                found = self._compare_resource(step, item)
+                if found and found.change and not found.is_unknown:
                     yield step, found
 
-    def impact(self, step: int, place: str) -> Impact:
+    def step_impact(self, step: int, place: str) -> Impact:
         """Return the highest client impact among the changes that the step would make at `place`."""
         everywhere = (CLUSTER, CONTROLLER)
         found = [
             each.impact
-            for one, each in self.differing()
+            for one, each in self.drifted_resources()
             if one.number == step and (place in everywhere or each.placed.place in (place, *everywhere))
         ]
         return max(found, default=Impact.NONE)
 
-    def _compared(self, step: Step, item: Placed) -> Comparison | None:
+    def _compare_resource(self, step: Step, item: Placed) -> Comparison | None:
         if item.place in self.unreachable:
             return None
         key = (step.number, item.place, item.resource.id)
         if key not in self._comparisons:
             try:
-                self._comparisons[key] = compare(item, self.facts.at(item.place))
+                self._comparisons[key] = compare(item, self.facts.for_place(item.place))
             except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError):
                 # Unexpected responses: other checks report them as `check-failed`
                 self._comparisons[key] = None
         found = self._comparisons[key]
-        self.facts.missed += found is None or found.unknown
+        self.facts.missed += found is None or found.is_unknown
         return found
 
-    def settings(self, host: str) -> dict[str, tuple[str, str, bool]]:
+    def postgres_settings(self, host: str) -> dict[str, tuple[str, str, bool]]:
         """Return PostgreSQL's settings by name: value, unit, whether a restart is pending."""
-        rows = self.facts.known(self.ask.views.settings, host) or ()
+        rows = self.facts.get_or_none(self.ask.views.settings, host) or ()
         return {str(name): (str(value), str(unit or ""), bool(wait)) for name, value, unit, wait in rows}
 
 
-def take(
+def take_snapshot(
     context: Context,
     hosts: Mapping[str, Reader],
     unreachable: Mapping[str, HostError] | None = None,
@@ -254,6 +264,6 @@ def take(
 
     `begun` holds queries that were started earlier.
     """
-    items = placed(context)
-    facts = look(hosts, wanted(context, items), begun=begun)
+    items = list_step_resources(context)
+    facts = query_hosts(hosts, build_diagnosis_queries(context, items), begun=begun)
     return Snapshot(context, facts, items, unreachable, time.time())

@@ -11,19 +11,26 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from kbpg.backup.services.archiver import ArchiverFact
 from kbpg.backup.services.backup_state import ArchiveGap, BackupState, BackupStateFact
 from kbpg.backup.services.wal_stream import SafeFact
-from kbpg.engine.facts import CallFact, Fact, Facts, Late, NotKnown
-from kbpg.health.batch import look
+from kbpg.engine.facts import CallFact, Fact, Facts, FactTimeout, NotKnown
+from kbpg.health.batch import query_hosts
 from kbpg.hosts import sql
 from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import Login
-from kbpg.inventory.document import human_size
-from kbpg.inventory.prediction import recovery_times
-from kbpg.inventory.types import read_name
+from kbpg.inventory.document import format_exact_size
+from kbpg.inventory.prediction import predict_recovery_times
+from kbpg.inventory.types import read_only_database_name
 from kbpg.services import pgbouncer as pooler
 from kbpg.services.haproxy import HaproxyFact, Server
-from kbpg.services.patroni import LEADER_ROLES, ClusterFact, NodeFact, NodeStatus, member_name, streaming_of
-from kbpg.services.pgbouncer import Pooler, PoolerFact
-from kbpg.services.raft import Consensus, RaftFact, addresses, member_fact
+from kbpg.services.patroni import (
+    LEADER_ROLES,
+    ClusterFact,
+    NodeFact,
+    NodeStatus,
+    member_name,
+    streaming_replicas,
+)
+from kbpg.services.pgbouncer import PgBouncerStatus, PoolerFact
+from kbpg.services.raft import Consensus, RaftFact, raft_addresses, raft_status_fact
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context
@@ -36,17 +43,17 @@ T = TypeVar("T")
 # --- Queries ---
 
 
-OPEN_TIMEOUT = 1.5
+PORT_CONNECT_TIMEOUT = 1.5
 """Seconds for a proxy port to accept a connection; must be less than the deadline for all queries."""
-SETTLING = 0.5
+RAFT_SETTLE_SECONDS = 0.5
 """Seconds for which disconnected Raft members are polled again, since an election disconnects them for 25 ms. The
 default of `kbpg.services.raft` would exceed the deadline, leaving Raft's state unknown when a member is down."""
 
-_NODE = """
+_NODE_QUERY = """
 select pg_is_in_recovery(), current_setting('server_version'), current_setting('synchronous_standby_names'),
        current_setting('synchronous_commit'), case when pg_is_in_recovery() then pg_is_wal_replay_paused() end
 """
-_REPLICAS = """
+_REPLICAS_QUERY = """
 select application_name, state, sync_state,
        case when not pg_is_in_recovery() then pg_wal_lsn_diff(pg_current_wal_lsn(), replay_lsn)::bigint end,
        extract(epoch from replay_lag)::float8
@@ -61,19 +68,19 @@ class PortFact(CallFact[bool]):
     port: int
     live = True
 
-    def ask(self, reader: Reader) -> bool:
+    def fetch(self, reader: Reader) -> bool:
         """Connect and disconnect. Raises `Late` if the connection is neither accepted nor refused in time."""
         try:
-            reader.dial(self.port, timeout=OPEN_TIMEOUT).close()
+            reader.open_tcp(self.port, timeout=PORT_CONNECT_TIMEOUT).close()
         except ConnectionRefusedError:
             return False
         except TimeoutError:
-            raise Late(f"no response within {OPEN_TIMEOUT:g} s") from None
+            raise FactTimeout(f"no response within {PORT_CONNECT_TIMEOUT:g} s") from None
         return True
 
 
 @dataclass(frozen=True)
-class Follower:
+class ReplicationConnection:
     """A row of the primary's `pg_stat_replication`. The lags are replay lags, None if unknown."""
 
     name: str
@@ -83,51 +90,51 @@ class Follower:
     lag_seconds: float | None
 
     @property
-    def sync(self) -> bool:
+    def is_synchronous(self) -> bool:
         """Return whether this is a streaming synchronous standby, by priority or quorum."""
         return self.state == "streaming" and self.sync_state in ("sync", "quorum")
 
 
 @dataclass(frozen=True)
-class Postgres:
+class PostgresStatus:
     """The status that PostgreSQL reports. If it rejected the login, only `refused` is set, to the reason."""
 
     read_only: bool | None = None
     version: str | None = None
     commits_wait: bool | None = None
     replay_paused: bool = False
-    followers: tuple[Follower, ...] = ()
+    followers: tuple[ReplicationConnection, ...] = ()
     refused: str | None = None
 
 
 @dataclass(frozen=True)
-class PostgresFact(CallFact[Postgres]):
+class PostgresFact(CallFact[PostgresStatus]):
     """PostgreSQL's status and replication connections, queried in one session."""
 
     login: Login
     live = True
 
-    def ask(self, reader: Reader) -> Postgres:
+    def fetch(self, reader: Reader) -> PostgresStatus:
         """Run the queries. Raises `NotKnown` if the server is not responding, starting up or shutting down."""
         import psycopg
 
         try:
             with sql.connect(reader, self.login) as connection:
-                ((read_only, version, names, commit, paused),) = sql.ask(connection, _NODE)
-                rows = sql.ask(connection, _REPLICAS)
+                ((read_only, version, names, commit, paused),) = sql.fetch_rows(connection, _NODE_QUERY)
+                rows = sql.fetch_rows(connection, _REPLICAS_QUERY)
         except psycopg.Error as error:
-            reason = sql.short(error)
+            reason = sql.short_error_message(error)
             if "FATAL:" in str(error) and not reason.startswith("the database system is"):
-                return Postgres(refused=reason)
+                return PostgresStatus(refused=reason)
             raise NotKnown(f"port {self.login.port}: {reason}") from None
         # A commit is only guaranteed to be on a standby if it waits for one (PostgreSQL manual, 20.6.2 and 20.5.1)
         waits = bool(names) and commit not in ("off", "local")
-        followers = tuple(Follower(*row) for row in rows)
-        return Postgres(read_only, str(version).split()[0], waits, bool(paused), followers)
+        followers = tuple(ReplicationConnection(*row) for row in rows)
+        return PostgresStatus(read_only, str(version).split()[0], waits, bool(paused), followers)
 
 
 @dataclass(frozen=True)
-class StatusQuestions:
+class StatusQueries:
     """The facts to collect; None for one that does not apply, or whose password is not in the credentials file."""
 
     node: NodeFact
@@ -143,32 +150,34 @@ class StatusQuestions:
     archiver: ArchiverFact | None = None
 
     @classmethod
-    def of(cls, context: Context, missing: Collection[str]) -> StatusQuestions:
+    def from_context(cls, context: Context, missing: Collection[str]) -> StatusQueries:
         """Return the queries for this inventory, except those that need a `missing` credentials file entry."""
         ports = context.inventory.ports
-        postgres, raft = PostgresFact(context.superuser()), member_fact(context)
+        postgres, raft = PostgresFact(context.superuser_login()), raft_status_fact(context)
         archives = context.inventory.backup or "archive_mode" in context.inventory.postgresql.parameters
         return cls(
             NodeFact(ports.patroni),
             ClusterFact(ports.patroni),
             None if "POSTGRES_SUPERPASS" in missing else postgres,
-            None if "RAFT_PASS" in missing else replace(raft, settling=SETTLING),
+            None if "RAFT_PASS" in missing else replace(raft, settling=RAFT_SETTLE_SECONDS),
             PortFact(ports.primary),
             PortFact(ports.pgbouncer),
             HaproxyFact(ports.stats),
-            None if "PGBOUNCER_AUTH_PASS" in missing else PoolerFact(pooler.console(context)),
+            None if "PGBOUNCER_AUTH_PASS" in missing else PoolerFact(pooler.console_login(context)),
             BackupStateFact(context.inventory.cluster.base_dir) if context.inventory.backup else None,
             None
             if context.inventory.backup is None or "POSTGRES_SUPERPASS" in missing
-            else SafeFact(context.superuser()),
-            ArchiverFact(context.superuser()) if archives and "POSTGRES_SUPERPASS" not in missing else None,
+            else SafeFact(context.superuser_login()),
+            ArchiverFact(context.superuser_login())
+            if archives and "POSTGRES_SUPERPASS" not in missing
+            else None,
         )
 
-    def on_db(self) -> list[Fact[Any]]:
+    def db_host_facts(self) -> list[Fact[Any]]:
         asked = (self.node, self.cluster, self.postgres, self.raft, self.backups, self.safe, self.archiver)
         return [fact for fact in asked if fact]
 
-    def on_proxy(self) -> list[Fact[Any]]:
+    def proxy_facts(self) -> list[Fact[Any]]:
         return [fact for fact in (self.primary, self.pgbouncer, self.haproxy, self.pooler) if fact]
 
 
@@ -211,18 +220,18 @@ class MemberStatus:
     problem: str | None = None
 
     @property
-    def leads(self) -> bool:
+    def is_primary(self) -> bool:
         """Return whether it claims to be the primary, or timed out and is reported as the primary by others."""
         return self.role == "leader"
 
     @property
-    def unseen(self) -> bool:
+    def is_unresponsive(self) -> bool:
         """Return whether it timed out or is unreachable, and so could be the primary."""
         return self.role == "unknown" and self.state in ("late", "unreachable")
 
 
 @dataclass(frozen=True)
-class Pool:
+class PoolStatus:
     """A PgBouncer pool: active and waiting clients, server connections, and the longest wait."""
 
     database: str
@@ -235,7 +244,7 @@ class Pool:
 
 
 @dataclass(frozen=True)
-class Proxy:
+class ProxyStatus:
     """The status of a proxy.
 
     `haproxy` and `pgbouncer` are whether their ports accept connections, None if unknown. `routes_to` are the nodes
@@ -251,20 +260,20 @@ class Proxy:
     routes_to: tuple[str, ...] | None = None
     reads_from: tuple[str, ...] | None = None
     paused: bool | None = None
-    pools: tuple[Pool, ...] | None = None
+    pools: tuple[PoolStatus, ...] | None = None
     pgbouncer_version: str | None = None
     haproxy_problem: str | None = None
     pgbouncer_problem: str | None = None
     problem: str | None = None
 
     @property
-    def max_wait(self) -> float:
+    def longest_client_wait(self) -> float:
         """Return the longest current wait of any client for a server connection."""
         return max((pool.max_wait_seconds for pool in self.pools or () if pool.clients_waiting), default=0.0)
 
 
 @dataclass(frozen=True)
-class Raft:
+class RaftSummary:
     """The Raft cluster as seen by its leader, or else by the member with the highest term.
 
     `members` counts all members, `connected` that member and those it is connected to. `missing` names the rest, by
@@ -297,7 +306,7 @@ class Endpoints:
 
 
 @dataclass(frozen=True)
-class Prediction:
+class DowntimePrediction:
     """The predicted write downtime after a fault: best case, worst case and typical."""
 
     fault: str
@@ -324,17 +333,17 @@ class BackupSummary:
     gaps: tuple[ArchiveGap, ...] = ()
 
     @classmethod
-    def of(cls, state: BackupState) -> BackupSummary:
-        own = state.own
+    def from_backup_state(cls, state: BackupState) -> BackupSummary:
+        own = state.own_stanza
         good = [each for each in own.backups if each.usable] if own else []
         problem = state.error or "; ".join(own.problems if own else ()) or None
         if not good:
             return cls(problem=problem, gaps=state.gaps)
-        continuous = [each for each in good if state.continuous_since(each)]
+        continuous = [each for each in good if state.is_wal_continuous_since(each)]
         proven = [each for each in good if each.proven]
         return cls(
             good[-1].ended.isoformat(),
-            min(each.earliest for each in continuous).isoformat() if continuous else None,
+            min(each.earliest_recovery_target for each in continuous).isoformat() if continuous else None,
             proven[-1].proven.isoformat() if proven and proven[-1].proven else None,
             proven[-1].proof_seconds if proven else None,
             problem,
@@ -342,16 +351,16 @@ class BackupSummary:
         )
 
 
-def behind(member: MemberStatus) -> str:
+def format_replication_lag(member: MemberStatus) -> str:
     """Return the replication lag in bytes and time, or `-` if unknown."""
     known = (
-        "" if member.lag_bytes is None else sized(member.lag_bytes),
-        "" if member.lag_seconds is None else _seconds(member.lag_seconds),
+        "" if member.lag_bytes is None else format_bytes(member.lag_bytes),
+        "" if member.lag_seconds is None else _format_duration(member.lag_seconds),
     )
     return ", ".join(text for text in known if text) or "-"
 
 
-def sized(count: int) -> str:
+def format_bytes(count: int) -> str:
     """Return a size in a unit that needs at most four integer digits: 20.0 MB."""
     size = float(count)
     for unit in ("B", "kB", "MB", "GB"):
@@ -361,7 +370,7 @@ def sized(count: int) -> str:
     return f"{size:.1f} TB"
 
 
-def _seconds(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     if seconds < 1:
         return f"{seconds * 1000:.0f} ms"
     return f"{seconds:.1f} s" if seconds < 60 else f"{seconds / 60:.0f} min"
@@ -370,41 +379,43 @@ def _seconds(seconds: float) -> str:
 # --- Problems: within each component, the worst for clients comes first ---
 
 
-LAG_SECONDS = 10.0
+MAX_REPLAY_LAG_SECONDS = 10.0
 """Replay lag, in seconds, above which a replica is reported as lagging; a healthy one is milliseconds behind."""
-WAIT_SECONDS = 1.0
+MAX_CLIENT_WAIT_SECONDS = 1.0
 """Seconds that a client may wait for a server connection; with a large enough pool it waits milliseconds."""
 
 
-def problems(status: ClusterStatus) -> Iterable[StatusProblem]:
+def find_problems(status: ClusterStatus) -> Iterable[StatusProblem]:
     """Yield the problems of every host and of the cluster as a whole."""
     for member in status.members:
-        yield from _of_member(member, status)
-    yield from _of_commits(status)
+        yield from _find_member_problems(member, status)
+    yield from _find_sync_replication_problems(status)
     if status.paused:
         yield StatusProblem("Patroni is paused", "no automatic failover in maintenance mode; run kbpg resume")
     if status.raft:
-        yield from _of_raft(status.raft, {member.name for member in status.members if member.problem})
+        yield from _find_raft_problems(
+            status.raft, {member.name for member in status.members if member.problem}
+        )
     for proxy in status.proxies:
-        yield from _of_haproxy(proxy, status.leader)
-        yield from _of_pgbouncer(proxy)
+        yield from _find_haproxy_problems(proxy, status.leader)
+        yield from _find_pgbouncer_problems(proxy)
     if status.archive_problem:
         yield StatusProblem("WAL archiving is stuck", status.archive_problem)
     if status.backups and (gaps := [str(gap) for gap in status.backups.gaps if not gap.covered]):
         yield StatusProblem("WAL archive has a gap", "; ".join(gaps))
 
 
-def _of_member(member: MemberStatus, status: ClusterStatus) -> Iterable[StatusProblem]:
+def _find_member_problems(member: MemberStatus, status: ClusterStatus) -> Iterable[StatusProblem]:
     if member.problem:
         words = "unreachable" if member.state == "unreachable" else "is not responding"
         yield StatusProblem(f"{member.name} {words}", member.problem)
         return
-    leader = status.leading
+    leader = status.primary_member
     if member.answers is False:
         yield StatusProblem(
             f"PostgreSQL on {member.name} is not responding", f"Patroni reports {member.state}"
         )
-    elif leader and not member.leads and member.state != "streaming":
+    elif leader and not member.is_primary and member.state != "streaming":
         yield StatusProblem(f"{member.name} is not streaming", f"its state is {member.state}")
     if member.refused:
         words = "rejects kbpg's login" if member.answers else "is not responding"
@@ -417,19 +428,21 @@ def _of_member(member: MemberStatus, status: ClusterStatus) -> Iterable[StatusPr
         yield StatusProblem(
             f"WAL replay is paused on {member.name}", "run select pg_wal_replay_resume() there"
         )
-    elif _lags(member, status.max_lag):
-        limits = f"limits {human_size(status.max_lag)}, {LAG_SECONDS:g} s"
-        yield StatusProblem(f"{member.name} is lagging", f"{behind(member)} behind the primary; {limits}")
+    elif _is_lagging(member, status.max_lag):
+        limits = f"limits {format_exact_size(status.max_lag)}, {MAX_REPLAY_LAG_SECONDS:g} s"
+        yield StatusProblem(
+            f"{member.name} is lagging", f"{format_replication_lag(member)} behind the primary; {limits}"
+        )
 
 
-def _lags(member: MemberStatus, limit: int) -> bool:
+def _is_lagging(member: MemberStatus, limit: int) -> bool:
     # Ignore replay_lag when there is nothing left to replay: it then keeps its last measured value
-    late = bool(member.lag_bytes) and (member.lag_seconds or 0.0) > LAG_SECONDS
+    late = bool(member.lag_bytes) and (member.lag_seconds or 0.0) > MAX_REPLAY_LAG_SECONDS
     return late or (member.lag_bytes or 0) > limit
 
 
-def _of_commits(status: ClusterStatus) -> Iterable[StatusProblem]:
-    if not status.serves or not status.synchronous:
+def _find_sync_replication_problems(status: ClusterStatus) -> Iterable[StatusProblem]:
+    if not status.accepts_writes or not status.synchronous:
         return
     if status.rpo_zero is False:
         yield StatusProblem(
@@ -439,7 +452,7 @@ def _of_commits(status: ClusterStatus) -> Iterable[StatusProblem]:
         yield StatusProblem("commits are blocked", "no synchronous standby is streaming")
 
 
-def _of_raft(raft: Raft, silent: set[str]) -> Iterable[StatusProblem]:
+def _find_raft_problems(raft: RaftSummary, silent: set[str]) -> Iterable[StatusProblem]:
     """Yield Raft problems. The `silent` hosts are already reported as down, so their absence is not repeated."""
     missing = [name for name in raft.missing if name not in silent]
     if not raft.quorum:
@@ -453,16 +466,18 @@ def _of_raft(raft: Raft, silent: set[str]) -> Iterable[StatusProblem]:
         )
 
 
-_SLOW_PORT = f"connecting to its port timed out after {OPEN_TIMEOUT:g} s"
+_PORT_TIMEOUT_MESSAGE = f"connecting to its port timed out after {PORT_CONNECT_TIMEOUT:g} s"
 
 
-def _of_haproxy(proxy: Proxy, leader: str | None) -> Iterable[StatusProblem]:
+def _find_haproxy_problems(proxy: ProxyStatus, leader: str | None) -> Iterable[StatusProblem]:
     if proxy.problem:
         yield StatusProblem(f"{proxy.name} unreachable", proxy.problem)
     elif proxy.haproxy is False:
         yield StatusProblem(f"HAProxy on {proxy.name} is down", "its port refuses connections")
     elif proxy.haproxy_problem or proxy.haproxy is None:
-        yield StatusProblem(f"HAProxy on {proxy.name} is not responding", proxy.haproxy_problem or _SLOW_PORT)
+        yield StatusProblem(
+            f"HAProxy on {proxy.name} is not responding", proxy.haproxy_problem or _PORT_TIMEOUT_MESSAGE
+        )
     elif leader and proxy.routes_to == ():
         yield StatusProblem(
             f"HAProxy on {proxy.name} finds no primary", "no node passes its health check for the primary"
@@ -471,24 +486,24 @@ def _of_haproxy(proxy: Proxy, leader: str | None) -> Iterable[StatusProblem]:
         yield StatusProblem(f"HAProxy on {proxy.name} routes to {', '.join(proxy.routes_to)}")
 
 
-def _of_pgbouncer(proxy: Proxy) -> Iterable[StatusProblem]:
+def _find_pgbouncer_problems(proxy: ProxyStatus) -> Iterable[StatusProblem]:
     if proxy.problem:
         return
     if proxy.pgbouncer is False:
         yield StatusProblem(f"PgBouncer on {proxy.name} is down", "its port refuses connections")
     elif proxy.pgbouncer_problem or proxy.pgbouncer is None:
         yield StatusProblem(
-            f"PgBouncer on {proxy.name} is not responding", proxy.pgbouncer_problem or _SLOW_PORT
+            f"PgBouncer on {proxy.name} is not responding", proxy.pgbouncer_problem or _PORT_TIMEOUT_MESSAGE
         )
     elif proxy.paused:
         yield StatusProblem(
             f"PgBouncer on {proxy.name} is paused", "clients wait until RESUME is run on its admin console"
         )
-    elif proxy.max_wait >= WAIT_SECONDS:
+    elif proxy.longest_client_wait >= MAX_CLIENT_WAIT_SECONDS:
         waiting = sum(pool.clients_waiting for pool in proxy.pools or ())
         yield StatusProblem(
             f"PgBouncer clients are waiting on {proxy.name}",
-            f"{waiting} waiting, for up to {proxy.max_wait:.0f} s",
+            f"{waiting} waiting, for up to {proxy.longest_client_wait:.0f} s",
         )
 
 
@@ -522,52 +537,52 @@ class ClusterStatus:
     leader: str | None
     problem: str | None
     members: tuple[MemberStatus, ...]
-    proxies: tuple[Proxy, ...]
-    raft: Raft | None = None
+    proxies: tuple[ProxyStatus, ...]
+    raft: RaftSummary | None = None
     rpo_zero: bool | None = None
     synchronous: bool = True
     paused: bool | None = None
     max_lag: int = 16 * 1024**2
     endpoints: Endpoints | None = None
-    predicted: tuple[Prediction, ...] = ()
+    predicted: tuple[DowntimePrediction, ...] = ()
     notes: tuple[str, ...] = ()
     backups: BackupSummary | None = None
     archive_problem: str | None = None
     problems: tuple[StatusProblem, ...] = field(init=False)
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "problems", tuple(problems(self)))
+        object.__setattr__(self, "problems", tuple(find_problems(self)))
 
     @property
-    def leading(self) -> MemberStatus | None:
+    def primary_member(self) -> MemberStatus | None:
         return next((member for member in self.members if member.name == self.leader), None)
 
     @property
-    def serves(self) -> bool:
+    def accepts_writes(self) -> bool:
         """Return whether there is a primary that is not known to be unresponsive or read-only."""
-        leader = self.leading
+        leader = self.primary_member
         return leader is not None and leader.answers is not False and not leader.read_only
 
     @property
     def verdict(self) -> ClusterVerdict:
-        if not self.serves:
-            led = any(member.leads for member in self.members)
+        if not self.accepts_writes:
+            led = any(member.is_primary for member in self.members)
             told = any(proxy.routes_to is not None for proxy in self.proxies)
-            unseen = any(member.unseen for member in self.members)
+            unseen = any(member.is_unresponsive for member in self.members)
             return ClusterVerdict.UNKNOWN if unseen and not led and not told else ClusterVerdict.DOWN
         return ClusterVerdict.DEGRADED if self.problems else ClusterVerdict.HEALTHY
 
     @property
     def summary(self) -> str:
         """Return the headline: the primary, the number of streaming replicas, and the RPO."""
-        leader, replicas = self.leading, [member for member in self.members if not member.leads]
+        leader, replicas = self.primary_member, [member for member in self.members if not member.is_primary]
         if self.verdict is ClusterVerdict.UNKNOWN:
             answered = any(member.role == "replica" for member in replicas)
             return "none of the responding nodes is the primary" if answered else str(self.problem)
         if leader is None:
-            return _without_leader(self.members, self.problem)
-        if not self.serves:
-            return f"{leader.name} is the primary but does not accept writes, {_why_not(leader)}"
+            return _describe_primary_problem(self.members, self.problem)
+        if not self.accepts_writes:
+            return f"{leader.name} is the primary but does not accept writes, {_describe_why_not_writable(leader)}"
         streaming = sum(member.state == "streaming" for member in replicas)
         leads = (
             f"{leader.name} is reported as the primary" if leader.problem else f"{leader.name} is the primary"
@@ -577,7 +592,7 @@ class ClusterStatus:
         return ", ".join(parts)
 
 
-def _without_leader(members: Iterable[MemberStatus], problem: str | None) -> str:
+def _describe_primary_problem(members: Iterable[MemberStatus], problem: str | None) -> str:
     roles = [member.role for member in members]
     count = roles.count("leader")
     if not count and "replica" in roles:
@@ -586,50 +601,52 @@ def _without_leader(members: Iterable[MemberStatus], problem: str | None) -> str
     return f"{leaders}, {problem}"
 
 
-def _why_not(leader: MemberStatus) -> str:
+def _describe_why_not_writable(leader: MemberStatus) -> str:
     return "PostgreSQL is still read-only" if leader.read_only else "PostgreSQL is not responding"
 
 
 # --- Building a `ClusterStatus` from query results ---
 
 
-def together(
-    context: Context, facts: Facts, ask: StatusQuestions, lost: Mapping[str, HostError]
+def build_status(
+    context: Context, facts: Facts, ask: StatusQueries, lost: Mapping[str, HostError]
 ) -> ClusterStatus:
     """Build the status from the results of `ask`; `lost` are the unreachable hosts with their errors."""
-    return _Answers(context, facts, ask, {name: error.reason for name, error in lost.items()}).status()
+    return _StatusBuilder(context, facts, ask, {name: error.reason for name, error in lost.items()}).build()
 
 
-class _Answers:
+class _StatusBuilder:
     """Builds a `ClusterStatus` from facts that are already collected; it does not contact any host."""
 
-    def __init__(self, context: Context, facts: Facts, ask: StatusQuestions, lost: Mapping[str, str]) -> None:
+    def __init__(self, context: Context, facts: Facts, ask: StatusQueries, lost: Mapping[str, str]) -> None:
         self._context, self._facts, self._ask, self._lost = context, facts, ask, lost
-        self._nodes = self._known(ask.node)
-        self._postgres: Mapping[str, Postgres] = self._known(ask.postgres) if ask.postgres else {}
-        self._leaders = [name for name, node in self._nodes.items() if node.leads]
+        self._nodes = self._values_by_db_host(ask.node)
+        self._postgres: Mapping[str, PostgresStatus] = (
+            self._values_by_db_host(ask.postgres) if ask.postgres else {}
+        )
+        self._leaders = [name for name, node in self._nodes.items() if node.is_primary]
         self._leader = self._leaders[0] if len(self._leaders) == 1 else None
-        self._told = None if self._leaders else self._told_leader()
+        self._told = None if self._leaders else self._primary_reported_by_others()
         names = context.db_names
-        self._streaming = streaming_of(facts, ask.node, self._leader, names) if self._leader else {}
+        self._streaming = streaming_replicas(facts, ask.node, self._leader, names) if self._leader else {}
 
-    def status(self) -> ClusterStatus:
+    def build(self) -> ClusterStatus:
         inventory = self._context.inventory
         balancer = inventory.cluster.load_balancer
         addresses = [balancer] if balancer else [host.address for host in inventory.proxies]
         ports = inventory.ports
         asked = self._ask.postgres and self._ask.raft and self._ask.pooler
         notes = () if asked else ("some checks were skipped because the credentials file lacks passwords",)
-        agent = self._on_primary(self._ask.backups)
+        agent = self._fact_from_primary(self._ask.backups)
         return ClusterStatus(
             inventory.cluster.name,
             datetime.now(UTC),
             self._leader or self._told,
-            None if self._leader or self._told else self._dispute(),
-            tuple(self._followed(self._member(host)) for host in inventory.db),
-            tuple(self._proxy(host) for host in inventory.proxies),
-            self._raft(),
-            self._rpo_zero(),
+            None if self._leader or self._told else self._describe_why_no_primary(),
+            tuple(self._with_replication_lag(self._build_member_status(host)) for host in inventory.db),
+            tuple(self._build_proxy_status(host) for host in inventory.proxies),
+            self._build_raft_summary(),
+            self._is_rpo_zero(),
             inventory.cluster.synchronous != "off",
             any(node.paused for node in self._nodes.values()) if self._nodes else None,
             inventory.haproxy.replica_max_lag,
@@ -638,83 +655,95 @@ class _Answers:
                 ports.pgbouncer,
                 ports.primary,
                 ports.replicas,
-                read_name(inventory.cluster.database),
+                read_only_database_name(inventory.cluster.database),
                 inventory.haproxy.read_fallback,
             ),
             tuple(
-                Prediction(each.fault.value, each.title, each.low, each.high, each.usual)
-                for each in recovery_times(inventory)
+                DowntimePrediction(
+                    each.fault.value,
+                    each.title,
+                    each.best_case_seconds,
+                    each.worst_case_seconds,
+                    each.typical_seconds,
+                )
+                for each in predict_recovery_times(inventory)
             ),
             notes,
-            self._backups(agent) if agent else None,
-            self._archive_problem(agent) or None,
+            self._build_backup_summary(agent) if agent else None,
+            self._describe_archive_problem(agent) or None,
         )
 
-    def _on_primary(self, fact: Fact[T] | None) -> T | None:
-        return self._facts.known(fact, self._leader) if fact and self._leader else None
+    def _fact_from_primary(self, fact: Fact[T] | None) -> T | None:
+        return self._facts.get_or_none(fact, self._leader) if fact and self._leader else None
 
-    def _backups(self, state: BackupState) -> BackupSummary:
-        summary, safe = BackupSummary.of(state), self._on_primary(self._ask.safe)
-        if safe is None or (summary.gaps and not summary.earliest) or state.archive.discarding:
+    def _build_backup_summary(self, state: BackupState) -> BackupSummary:
+        summary, safe = BackupSummary.from_backup_state(state), self._fact_from_primary(self._ask.safe)
+        if safe is None or (summary.gaps and not summary.earliest) or state.archive.is_discarding_wal:
             return summary
         if state.archive.spooled:  # PostgreSQL counts these segments as archived
             safe = replace(safe, archived=None)
-        until = safe.until(datetime.now(UTC))
+        until = safe.recoverable_until(datetime.now(UTC))
         return replace(summary, surviving=until.isoformat() if until else None)
 
-    def _archive_problem(self, state: BackupState | None) -> str:
+    def _describe_archive_problem(self, state: BackupState | None) -> str:
         if state and state.archive.conflicts:
             return str(state.archive.conflicts[0])
-        archiver = self._on_primary(self._ask.archiver)
-        return archiver.stuck(state) if archiver else ""
+        archiver = self._fact_from_primary(self._ask.archiver)
+        return archiver.stuck_reason(state) if archiver else ""
 
     # --- db hosts ---
 
-    def _told_leader(self) -> str | None:
+    def _primary_reported_by_others(self) -> str | None:
         """Return the primary as reported by others, if that node itself did not respond in time.
 
         HAProxy takes precedence: it polls every node constantly, while Patroni members remember a dead leader for
         `ttl` seconds. Their view is used only if no HAProxy responds and kbpg is connected to the primary's host.
         """
-        routes = [self._facts.known(self._ask.haproxy, name) for name in self._context.proxy_names]
-        known = [_up(servers, "primary") or () for servers in routes if servers is not None]
+        routes = [self._facts.get_or_none(self._ask.haproxy, name) for name in self._context.proxy_names]
+        known = [
+            _servers_up_in_backend(servers, "primary") or () for servers in routes if servers is not None
+        ]
         named = {name for up in known for name in up}
         if not known:
-            views = self._known(self._ask.cluster).values()
+            views = self._values_by_db_host(self._ask.cluster).values()
             named = {
                 m.name for view in views for m in view if m.role in LEADER_ROLES and m.state == "running"
             }
-        silent = {n for n in self._context.db_names if isinstance(self._reason(self._ask.node, n), Late)}
+        silent = {
+            n for n in self._context.db_names if isinstance(self._fact_error(self._ask.node, n), FactTimeout)
+        }
         silent |= self._lost.keys() if known else set()
         return named.pop() if len(named) == 1 and named <= silent else None
 
-    def _dispute(self) -> str:
+    def _describe_why_no_primary(self) -> str:
         if self._leaders:
             return f"{' and '.join(self._leaders)} each claim to be the primary"
         return "no node claims to be the primary" if self._nodes else "Patroni is not responding on any host"
 
-    def _member(self, host: Host) -> MemberStatus:
+    def _build_member_status(self, host: Host) -> MemberStatus:
         name, address = host.name, str(host.address)
         role = "leader" if name == self._told else "unknown"
         if name in self._lost:
             return MemberStatus(name, address, role, "unreachable", problem=self._lost[name])
         node, postgres = self._nodes.get(name), self._postgres.get(name)
         if node is None:
-            state = "late" if isinstance(self._reason(self._ask.node, name), Late) else "no answer"
-            member = MemberStatus(name, address, role, state, problem=self._why(self._ask.node, name))
+            state = "late" if isinstance(self._fact_error(self._ask.node, name), FactTimeout) else "no answer"
+            member = MemberStatus(
+                name, address, role, state, problem=self._fact_error_message(self._ask.node, name)
+            )
         else:
             member = MemberStatus(
                 name,
                 address,
-                _role(node),
-                "streaming" if self._streams(name, node) else node.state,
+                _role_of_node(node),
+                "streaming" if self._is_streaming(name, node) else node.state,
                 node.timeline or None,
                 patroni=node.version,
                 pending_restart=node.pending_restart,
             )
         if postgres is None:
-            why = self._reason(self._ask.postgres, name) if self._ask.postgres else None
-            if isinstance(why, Late):
+            why = self._fact_error(self._ask.postgres, name) if self._ask.postgres else None
+            if isinstance(why, FactTimeout):
                 return replace(member, refused=why.reason)
             return replace(member, answers=False if why else None)
         return replace(
@@ -726,13 +755,13 @@ class _Answers:
             replay_paused=postgres.replay_paused,
         )
 
-    def _streams(self, name: str, node: NodeStatus) -> bool:
+    def _is_streaming(self, name: str, node: NodeStatus) -> bool:
         """Return whether a node is streaming according to the primary or, without a primary, to the node itself."""
         return name in self._streaming if self._leader else node.receiving
 
-    def _followed(self, member: MemberStatus) -> MemberStatus:
+    def _with_replication_lag(self, member: MemberStatus) -> MemberStatus:
         """Add the lag and synchronous state, taken from the primary because only its view is current."""
-        if self._leader is None or member.leads:
+        if self._leader is None or member.is_primary:
             return member
         leader = self._postgres.get(self._leader)
         called = member_name(self._facts, self._ask.node, member.name)
@@ -742,74 +771,74 @@ class _Answers:
                 if seconds is None and follower.lag_bytes == 0:
                     seconds = 0.0  # replay_lag becomes NULL when nothing has been written for a while
                 lag = follower.lag_bytes
-                return replace(member, sync=follower.sync, lag_bytes=lag, lag_seconds=seconds)
-        lags = {m.name: m.lag for m in self._facts.known(self._ask.cluster, self._leader) or ()}
-        return replace(member, sync=member.name in self._synchronous(), lag_bytes=lags.get(called))
+                return replace(member, sync=follower.is_synchronous, lag_bytes=lag, lag_seconds=seconds)
+        lags = {m.name: m.lag for m in self._facts.get_or_none(self._ask.cluster, self._leader) or ()}
+        return replace(member, sync=member.name in self._synchronous_standbys(), lag_bytes=lags.get(called))
 
-    def _rpo_zero(self) -> bool | None:
+    def _is_rpo_zero(self) -> bool | None:
         if self._leader is None:
             return None
         leader = self._postgres.get(self._leader)
         if leader and leader.commits_wait is not None:
             return leader.commits_wait
-        return bool(self._synchronous())
+        return bool(self._synchronous_standbys())
 
-    def _synchronous(self) -> set[str]:
+    def _synchronous_standbys(self) -> set[str]:
         """Return the synchronous standbys according to the primary's Patroni."""
         return {name for name, each in self._streaming.items() if each.sync_state in ("sync", "quorum")}
 
-    def _raft(self) -> Raft | None:
-        statuses = self._known(self._ask.raft) if self._ask.raft else {}
+    def _build_raft_summary(self) -> RaftSummary | None:
+        statuses = self._values_by_db_host(self._ask.raft) if self._ask.raft else {}
         if not statuses:
             return None
-        members = addresses(self._context)
+        members = raft_addresses(self._context)
         names = {address: name for name, address in members.items()}
-        quorate = Consensus(members, statuses).quorate
+        quorate = Consensus(members, statuses).hosts_with_quorum
         newest = max(statuses.items(), key=lambda each: (each[0] in quorate, each[1].term))[1]
         leader = names.get(newest.leader or "", newest.leader)
         view = statuses.get(leader or "", newest)
-        return Raft(
+        return RaftSummary(
             leader,
             bool(quorate),
             newest.term,
             1 + len(view.partners),
             1 + sum(view.partners.values()),
-            tuple(names.get(each, each) for each in view.away),
+            tuple(names.get(each, each) for each in view.disconnected_partners),
             tuple(name for name in statuses if name not in quorate),
         )
 
     # --- Proxies ---
 
-    def _proxy(self, host: Host) -> Proxy:
+    def _build_proxy_status(self, host: Host) -> ProxyStatus:
         name, address, ask = host.name, str(host.address), self._ask
         if name in self._lost:
-            return Proxy(name, address, None, None, problem=self._lost[name])
-        servers = self._facts.known(ask.haproxy, name)
-        console = self._facts.known(ask.pooler, name) if ask.pooler else None
-        return Proxy(
+            return ProxyStatus(name, address, None, None, problem=self._lost[name])
+        servers = self._facts.get_or_none(ask.haproxy, name)
+        console = self._facts.get_or_none(ask.pooler, name) if ask.pooler else None
+        return ProxyStatus(
             name,
             address,
-            self._facts.known(ask.primary, name),
-            self._facts.known(ask.pgbouncer, name),
-            _up(servers, "primary"),
-            _up(servers, "replicas"),
-            None if console is None else _paused(console),
-            None if console is None else _pools(console),
+            self._facts.get_or_none(ask.primary, name),
+            self._facts.get_or_none(ask.pgbouncer, name),
+            _servers_up_in_backend(servers, "primary"),
+            _servers_up_in_backend(servers, "replicas"),
+            None if console is None else _is_pgbouncer_paused(console),
+            None if console is None else _parse_pools(console),
             console.version.removeprefix("PgBouncer ") if console else None,
-            self._why(ask.haproxy, name),
-            self._why(ask.pooler, name) if ask.pooler else None,
+            self._fact_error_message(ask.haproxy, name),
+            self._fact_error_message(ask.pooler, name) if ask.pooler else None,
         )
 
-    def _known(self, fact: Fact[Any]) -> dict[str, Any]:
-        answers = {name: self._facts.known(fact, name) for name in self._context.db_names}
+    def _values_by_db_host(self, fact: Fact[T]) -> dict[str, T]:
+        answers = {name: self._facts.get_or_none(fact, name) for name in self._context.db_names}
         return {name: answer for name, answer in answers.items() if answer is not None}
 
-    def _why(self, fact: Fact[Any], host: str) -> str | None:
+    def _fact_error_message(self, fact: Fact[Any], host: str) -> str | None:
         """Return why a fact is unknown, or None if it is known."""
-        reason = self._reason(fact, host)
+        reason = self._fact_error(fact, host)
         return reason.reason if reason else None
 
-    def _reason(self, fact: Fact[Any], host: str) -> NotKnown | None:
+    def _fact_error(self, fact: Fact[Any], host: str) -> NotKnown | None:
         try:
             self._facts.get(fact, host)
         except NotKnown as reason:
@@ -817,27 +846,27 @@ class _Answers:
         return None
 
 
-def _role(node: NodeStatus) -> str:
+def _role_of_node(node: NodeStatus) -> str:
     """Return a node's role; a Patroni leader whose PostgreSQL is not running is `unknown`."""
-    if node.leads:
+    if node.is_primary:
         return "leader"
     return "unknown" if node.role in LEADER_ROLES else "replica"
 
 
-def _up(servers: Sequence[Server] | None, proxy: str) -> tuple[str, ...] | None:
+def _servers_up_in_backend(servers: Sequence[Server] | None, proxy: str) -> tuple[str, ...] | None:
     """Return the nodes that are up in the HAProxy backend `proxy`, or None if HAProxy did not respond."""
-    return None if servers is None else tuple(s.name for s in servers if s.proxy == proxy and s.up)
+    return None if servers is None else tuple(s.name for s in servers if s.proxy == proxy and s.is_up)
 
 
-def _paused(console: Pooler) -> bool:
+def _is_pgbouncer_paused(console: PgBouncerStatus) -> bool:
     """Return whether PgBouncer is paused, globally or for any database."""
     return console.state.get("paused") == "yes" or any(row.get("paused") for row in console.databases)
 
 
-def _pools(console: Pooler) -> tuple[Pool, ...]:
+def _parse_pools(console: PgBouncerStatus) -> tuple[PoolStatus, ...]:
     """Return the pools except that of the admin console (PgBouncer usage documentation, SHOW POOLS)."""
     return tuple(
-        Pool(
+        PoolStatus(
             str(row["database"]),
             str(row["user"]),
             int(row["cl_active"]),
@@ -854,11 +883,11 @@ def _pools(console: Pooler) -> tuple[Pool, ...]:
 # --- Querying the hosts ---
 
 
-DEADLINE = 2.0
+QUERY_DEADLINE = 2.0
 """Seconds for all queries together; anything slower counts as not responding. A healthy cluster takes 0.2 s."""
 
 
-def take(
+def collect_status(
     context: Context,
     hosts: Mapping[str, Reader],
     lost: Mapping[str, HostError],
@@ -871,12 +900,14 @@ def take(
     The default is `QUERY_DEADLINE`, or the longest `ssh.connect_timeout` that the inventory sets. `lost` are the
     unreachable hosts with their errors. Queries that need a password `missing` from the credentials file are skipped.
     """
-    ask = StatusQuestions.of(context, missing)
-    wanted = {name: ask.on_db() for name in context.db_names if name in hosts}
-    wanted |= {name: ask.on_proxy() for name in context.proxy_names if name in hosts}
+    ask = StatusQueries.from_context(context, missing)
+    wanted = {name: ask.db_host_facts() for name in context.db_names if name in hosts}
+    wanted |= {name: ask.proxy_facts() for name in context.proxy_names if name in hosts}
     inventory = context.inventory
     timeouts = [
-        inventory.ssh_for(h).connect_timeout for h in inventory.hosts if inventory.sets_connect_timeout(h)
+        inventory.ssh_settings_for(h).connect_timeout
+        for h in inventory.hosts
+        if inventory.has_explicit_connect_timeout(h)
     ]
-    facts = look(hosts, wanted, deadline=deadline or max([DEADLINE, *timeouts]))
-    return together(context, facts, ask, lost)
+    facts = query_hosts(hosts, wanted, deadline=deadline or max([QUERY_DEADLINE, *timeouts]))
+    return build_status(context, facts, ask, lost)

@@ -12,19 +12,19 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from kbpg.errors import HostError
-from kbpg.hosts.command import for_any_shell
+from kbpg.hosts.command import encode_for_any_shell
 from kbpg.secret import Secret
 
 if TYPE_CHECKING:
     from kbpg.hosts.command import Terminal
     from kbpg.hosts.ssh import SshHost
-from kbpg.hosts.sudo import BEGIN, SILENT, at_terminal
+from kbpg.hosts.sudo import ECHO_OFF_MARKER, INPUT_MARKER, sudo_command_for_terminal
 
 START_TIMEOUT = 30.0
 """Seconds to wait for the command to start."""
 
 
-class Attached:
+class AttachedCommand:
     """A running command. `status` is its exit status once `output` is exhausted."""
 
     def __init__(self, output: Iterator[tuple[int, bytes]]) -> None:
@@ -33,9 +33,9 @@ class Attached:
 
 
 @contextlib.contextmanager
-def attached(
+def run_attached(
     host: SshHost, argv: Sequence[str], *, shown: Sequence[str], stdin: bytes | Iterable[bytes] | None = None
-) -> Iterator[Attached]:
+) -> Iterator[AttachedCommand]:
     """Run `argv` as root on `host`. If `stdin` is None, standard input stays open, so EOF tells the command to exit.
 
     `output` yields (1 or 2, bytes). The command's input and output are closed when the block exits. Raises
@@ -43,24 +43,24 @@ def attached(
     """
     link = host._link
     with (
-        link.recorded(shown) as record,
-        link.session(argv, START_TIMEOUT, lambda: shlex.join(shown)) as session,
+        link.record_in_journal(shown) as record,
+        link.open_command_session(argv, START_TIMEOUT, lambda: shlex.join(shown)) as session,
     ):
         record.session = session
-        session.expire_at(math.inf)
+        session.set_deadline(math.inf)
         if stdin is not None:
-            session.feed(stdin)
-        running = Attached(iter(()))
+            session.send_stdin_and_eof(stdin)
+        running = AttachedCommand(iter(()))
 
         def output() -> Iterator[tuple[int, bytes]]:
-            yield from session.output()
-            running.status = record.status = session.status()
+            yield from session.iter_output()
+            running.status = record.status = session.wait_for_exit_status()
 
         running.output = output()
         yield running
 
 
-def interact(host: SshHost, argv: Sequence[str], *, shown: Sequence[str], terminal: Terminal) -> int:
+def run_in_terminal(host: SshHost, argv: Sequence[str], *, shown: Sequence[str], terminal: Terminal) -> int:
     """Run `argv` as root on `host` in a pseudo-terminal connected to `terminal`, and return its exit status.
 
     Raises `ConnectionLost` if the connection closes before the command exits, and `HostError`.
@@ -69,31 +69,33 @@ def interact(host: SshHost, argv: Sequence[str], *, shown: Sequence[str], termin
 
     link = host._link
     password = link.sudo.password
-    line = for_any_shell(at_terminal(argv) if password else shlex.join((*link.sudo.words, *argv)))
-    with link.recorded(shown) as record:
+    line = encode_for_any_shell(
+        sudo_command_for_terminal(argv) if password else shlex.join((*link.sudo.words, *argv))
+    )
+    with link.record_in_journal(shown) as record:
         try:
             channel = link.transport.open_session(timeout=START_TIMEOUT)
             with contextlib.closing(channel):
                 columns, rows = terminal.size()
-                channel.get_pty(terminal.kind, columns, rows)
+                channel.get_pty(terminal.term_type, columns, rows)
                 channel.exec_command(line)
                 if password:
-                    _let_in(channel, host, password)
-                terminal.join(channel, link)
+                    _send_sudo_password(channel, host, password)
+                terminal.relay_to_channel(channel, link)
                 if not channel.exit_status_ready() or channel.exit_status < 0:
-                    raise link.lost(shlex.join(shown))
+                    raise link.connection_lost_error(shlex.join(shown))
                 record.status = int(channel.exit_status)
         except (paramiko.SSHException, EOFError) as exc:
             if not link.alive:
-                raise link.lost(shlex.join(shown)) from exc
+                raise link.connection_lost_error(shlex.join(shown)) from exc
             raise HostError(host.name, f"could not allocate a terminal over SSH: {exc}") from exc
         return int(record.status)
 
 
-def _let_in(channel: Any, host: SshHost, password: Secret) -> None:
+def _send_sudo_password(channel: Any, host: SshHost, password: Secret) -> None:
     """Send the password to sudo, following the protocol of `sudo_command_for_terminal`. Raises `HostError`."""
     channel.settimeout(START_TIMEOUT)
-    for wanted, answer in ((SILENT, password.reveal()), (BEGIN, BEGIN)):
+    for wanted, answer in ((ECHO_OFF_MARKER, password.reveal()), (INPUT_MARKER, INPUT_MARKER)):
         shown = bytearray()
         while f"{wanted}\r\n".encode() not in shown:
             try:

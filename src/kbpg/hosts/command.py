@@ -27,7 +27,7 @@ from typing import Any
 import paramiko
 
 from kbpg.errors import CommandTimeout, ConnectionLost, HostError
-from kbpg.hosts.connection import DEAD_AFTER, SshTransport, close_all
+from kbpg.hosts.connection import DEAD_PEER_TIMEOUT, SshTransport, close_all
 from kbpg.hosts.host import RELEASE_TIMEOUT
 from kbpg.hosts.settings import HeldLock, Recorder
 from kbpg.hosts.tunnel import ChannelSocket
@@ -42,29 +42,29 @@ from kbpg.secret import Secret
 KILL_AFTER = 5
 """Seconds between SIGTERM and SIGKILL when a command times out."""
 
-EXPIRED = (124, 137)
+TIMEOUT_EXIT_CODES = (124, 137)
 """Exit statuses of timeout(1) after it terminated the command with SIGTERM or SIGKILL."""
 
-_WORD = 900
+_MAX_WORD_LENGTH = 900
 """Maximum characters per word of the command line. csh accepts 1024."""
 
-_SPELLED = re.compile(r"[^A-Za-z0-9 ,./:=_+@-]")
+_UNSAFE_CHARACTER = re.compile(r"[^A-Za-z0-9 ,./:=_+@-]")
 """Characters that are encoded in octal."""
-_ALIKE = re.compile(rf"[ \"-&(-\[\]-~]{{0,{_WORD}}}")
+_PORTABLE_WORD = re.compile(rf"[ \"-&(-\[\]-~]{{0,{_MAX_WORD_LENGTH}}}")
 """A word that all shells parse the same way in single quotes: printable, without ', \\ and !."""
 
-_DECODE = """sh -c 'IFS=; eval "unset IFS; $(printf %b "$*")"' sh"""
+_DECODE_OCTAL_COMMAND = """sh -c 'IFS=; eval "unset IFS; $(printf %b "$*")"' sh"""
 
 # These fragments are also placed in single quotes
-_START = (
+_PRINT_START_MARKER = (
     "LC_ALL=C.UTF-8; export LC_ALL; "
     'kbpg_mark() { printf "\\001%s" "$m"; printf "\\001%s" "$m" >&2; }; kbpg_mark; '
 )
 # Input that sudo left unread, such as the password, must not reach the command. On input that is not seekable, the
 # shell's `read` consumes one character at a time, so it takes nothing beyond the marker line (POSIX).
-_INPUT = 'l=; until [ "$l" = "$m" ]; do IFS= read -r l || exit 126; done; '
+_SKIP_TO_INPUT_MARKER = 'l=; until [ "$l" = "$m" ]; do IFS= read -r l || exit 126; done; '
 # The shell's own message about a command that was killed by a signal is not part of the command's output
-_RUN = 'exec 3>&2 2>/dev/null; (exec "$@" 2>&3 3>&-); s=$?; exec 2>&3; kbpg_mark; exit $s'
+_RUN_COMMAND = 'exec 3>&2 2>/dev/null; (exec "$@" 2>&3 3>&-); s=$?; exec 2>&3; kbpg_mark; exit $s'
 
 
 @dataclass(frozen=True)
@@ -75,50 +75,52 @@ class Sudo:
     password: Secret | None = None
 
 
-def for_any_shell(command: str) -> str:
+def encode_for_any_shell(command: str) -> str:
     """Return a command line that runs the sh command `command` under any login shell."""
-    spelled = _SPELLED.sub(lambda found: "".join(f"\\0{byte:03o}" for byte in found[0].encode()), command)
-    words = re.findall(rf"(?:\\0[0-7]{{3}}|[^\\]){{1,{_WORD // 5}}}", spelled)
-    return " ".join([_DECODE, *(f"'{word}'" for word in words)])
+    spelled = _UNSAFE_CHARACTER.sub(
+        lambda found: "".join(f"\\0{byte:03o}" for byte in found[0].encode()), command
+    )
+    words = re.findall(rf"(?:\\0[0-7]{{3}}|[^\\]){{1,{_MAX_WORD_LENGTH // 5}}}", spelled)
+    return " ".join([_DECODE_OCTAL_COMMAND, *(f"'{word}'" for word in words)])
 
 
-def marked_line(argv: Sequence[str], sudo: Sudo, mark: str) -> str:
+def command_line_with_markers(argv: Sequence[str], sudo: Sudo, mark: str) -> str:
     """Return a command line that runs `argv` as root and prints `mark` before and after its output.
 
     If sudo needs a password, the command's input starts after a line equal to `mark`, which must be sent once the
     first marker has arrived. The locale is C.UTF-8, so messages are in English.
     """
-    body = _START + (_INPUT if sudo.password else "") + _RUN
+    body = _PRINT_START_MARKER + (_SKIP_TO_INPUT_MARKER if sudo.password else "") + _RUN_COMMAND
     if sudo.words:
         words = (*sudo.words, "sh", "-c", f"m=$0; {body}", mark, *argv)
-        return for_any_shell(f"LC_ALL=C.UTF-8 exec {shlex.join(words)}")
-    if all(_ALIKE.fullmatch(word) for word in argv):
+        return encode_for_any_shell(f"LC_ALL=C.UTF-8 exec {shlex.join(words)}")
+    if all(_PORTABLE_WORD.fullmatch(word) for word in argv):
         # The common case, which needs fewer processes than the line below
         return " ".join(["sh -c", *(f"'{word}'" for word in (f"m=$0; {body}", mark, *argv))])
-    return for_any_shell(f"m={mark}; set -- {shlex.join(argv)}; {body}")
+    return encode_for_any_shell(f"m={mark}; set -- {shlex.join(argv)}; {body}")
 
 
-def limited(argv: Sequence[str], timeout: float, guard: HeldLock | None) -> tuple[str, ...]:
+def wrap_with_timeout(argv: Sequence[str], timeout: float, guard: HeldLock | None) -> tuple[str, ...]:
     """Return a command that runs `argv` for at most `timeout` seconds, even if the controller dies.
 
     The `guard`'s file is locked while it runs.
     """
     # 0 would disable the timeout
     limit = ("timeout", f"--kill-after={KILL_AFTER}", f"{max(timeout, 0.001):g}")
-    return under((*limit, *argv), guard)
+    return wrap_with_shared_lock((*limit, *argv), guard)
 
 
-def under(argv: Sequence[str], guard: HeldLock | None) -> tuple[str, ...]:
+def wrap_with_shared_lock(argv: Sequence[str], guard: HeldLock | None) -> tuple[str, ...]:
     """Return a command that runs `argv` while holding a shared lock on the `guard`'s file."""
     # --close: only flock itself holds the lock. Otherwise a daemon that the command starts would inherit the lock and
     # never release it.
     return (*(("flock", "--shared", "--close", guard.path) if guard else ()), *argv)
 
 
-class Marked:
+class MarkedOutput:
     """Extracts a command's output on one stream from between the markers."""
 
-    _KEPT = 1 << 16
+    _MAX_PRESTART_BYTES = 1 << 16
     """Bytes to keep from before the first marker. They explain the failure if no marker arrives."""
 
     def __init__(self, mark: str) -> None:
@@ -127,14 +129,14 @@ class Marked:
         self.begun = False
         self.ended = False
 
-    def add(self, data: bytes) -> bytes:
+    def extract_output(self, data: bytes) -> bytes:
         """Return the part of `data` that is command output. A possible partial marker is held back."""
         data = self._held + data
         self._held = b""
         if not self.begun:
             before, found, data = data.partition(self._mark)
             if not found:
-                self._held = before[-self._KEPT :]
+                self._held = before[-self._MAX_PRESTART_BYTES :]
                 return b""
             self.begun = True
         if self.ended:
@@ -148,13 +150,13 @@ class Marked:
             inside, self._held = inside[:at], inside[at:]
         return inside
 
-    def rest(self) -> bytes:
+    def flush_remaining(self) -> bytes:
         """Return what was held back when the stream has ended: everything, if the command never started."""
         held, self._held = self._held, b""
         return held
 
     @property
-    def before(self) -> bytes:
+    def output_before_start(self) -> bytes:
         """Return what other programs have printed so far, as long as the command has not started."""
         return b"" if self.begun else self._held
 
@@ -164,13 +166,13 @@ class Marked:
 
 STDOUT, STDERR = 1, 2
 
-_CHUNK = 32704
+_PACKET_SIZE = 32704
 """Bytes per packet: OpenSSH's limit of 32 KiB, minus the 64 bytes that paramiko reserves."""
 
-_AFTERGLOW = 1.0
+_TRAILING_OUTPUT_TIMEOUT = 1.0
 """Seconds to wait for more output if the command has exited but a child process keeps its output open."""
 
-_REFUSED_FOR = 3.0
+_SESSION_RETRY_TIMEOUT = 3.0
 """Seconds to keep retrying if sshd refuses a session."""
 
 
@@ -186,7 +188,7 @@ class SessionLost(Exception):
     """The channel or the connection closed before the command reported its exit status."""
 
 
-class _Wake:
+class _WakeEvent:
     """An event with several sources. Only the waiter clears it, so no wake-up is lost."""
 
     def __init__(self) -> None:
@@ -202,7 +204,7 @@ class _Wake:
 class _StatusEvent(threading.Event):
     """paramiko's exit status event, extended to wake the reader."""
 
-    def __init__(self, wake: _Wake) -> None:
+    def __init__(self, wake: _WakeEvent) -> None:
         super().__init__()
         self._wake = wake
 
@@ -220,21 +222,21 @@ class CommandSession:
         self.received = 0
         self._transport = transport
         self._deadline = time.monotonic() + timeout
-        self._wake = _Wake()
+        self._wake = _WakeEvent()
         self._feeder: threading.Thread | None = None
         self._broken_input: BaseException | None = None
-        channel = self._open(timeout)
+        channel = self._open_channel(timeout)
         channel.in_buffer.set_event(self._wake)
         channel.in_stderr_buffer.set_event(self._wake)
         channel.status_event = _StatusEvent(self._wake)
         self._channel = channel
         self._mark = secrets.token_hex(8)
-        self._marked = {STDOUT: Marked(self._mark), STDERR: Marked(self._mark)}
+        self._marked = {STDOUT: MarkedOutput(self._mark), STDERR: MarkedOutput(self._mark)}
         self._waiting: list[bytes | Iterable[bytes]] | None = None
         """Input to send once the command has started, or None if input can be sent immediately."""
-        self._request(marked_line(argv, sudo, self._mark))
+        self._send_exec_request(command_line_with_markers(argv, sudo, self._mark))
         if sudo.password:
-            self._send_aside(f"{sudo.password.reveal()}\n")
+            self._send_uncounted_line(f"{sudo.password.reveal()}\n")
             self._waiting = []
 
     def __enter__(self) -> CommandSession:
@@ -243,8 +245,8 @@ class CommandSession:
     def __exit__(self, *exc: object) -> None:
         self.close()
 
-    def _open(self, timeout: float) -> Any:
-        patience = time.monotonic() + _REFUSED_FOR
+    def _open_channel(self, timeout: float) -> Any:
+        patience = time.monotonic() + _SESSION_RETRY_TIMEOUT
         while True:
             try:
                 return self._transport.open_session(timeout=timeout)
@@ -256,7 +258,7 @@ class CommandSession:
                     raise
                 time.sleep(0.02)
 
-    def _request(self, line: str) -> None:
+    def _send_exec_request(self, line: str) -> None:
         # Like Channel.exec_command, but without waiting for the reply, which saves a round trip.
         # A refusal closes the channel, and is detected that way.
         request = paramiko.Message()
@@ -267,7 +269,7 @@ class CommandSession:
         request.add_string(line)
         self._transport._send_user_message(request)
 
-    def feed(self, data: bytes | Iterable[bytes]) -> None:
+    def send_stdin_and_eof(self, data: bytes | Iterable[bytes]) -> None:
         """Send the command's entire standard input and EOF, in the background unless it fits in the window."""
         if self._waiting is not None:
             self._waiting.append(data)
@@ -278,10 +280,12 @@ class CommandSession:
                 self._channel.shutdown_write()
                 return
             data = (data,)
-        self._feeder = threading.Thread(target=self._feed_all, args=(data,), name="stdin", daemon=True)
+        self._feeder = threading.Thread(
+            target=self._send_stdin_chunks, args=(data,), name="stdin", daemon=True
+        )
         self._feeder.start()
 
-    def _feed_all(self, chunks: Iterable[bytes]) -> None:
+    def _send_stdin_chunks(self, chunks: Iterable[bytes]) -> None:
         try:
             for chunk in chunks:
                 if not self._send(chunk):
@@ -299,7 +303,7 @@ class CommandSession:
             if self._channel.closed or self._channel.eof_sent:
                 return False
             try:
-                count = self._channel.send(bytes(view[:_CHUNK]))
+                count = self._channel.send(bytes(view[:_PACKET_SIZE]))
             except OSError:
                 return False
             self.sent += count
@@ -310,26 +314,26 @@ class CommandSession:
         """Send a piece of standard input and keep it open."""
         self._send(data)
 
-    def _send_aside(self, line: str) -> None:
+    def _send_uncounted_line(self, line: str) -> None:
         """Send a line that is not command input, and is not counted in `sent`."""
         before = self.sent
         self._send(line.encode())
         self.sent = before
 
-    def _look_for_the_start(self) -> None:
+    def _send_queued_input_once_started(self) -> None:
         """Send the queued input once the command has started, or send EOF to sudo if it rejects the password."""
         if self._waiting is None:
             return
         if self._marked[STDOUT].begun:
             waiting, self._waiting = self._waiting, None
-            self._send_aside(f"{self._mark}\n")
+            self._send_uncounted_line(f"{self._mark}\n")
             for data in waiting:
-                self.feed(data)
-        elif WRONG_PASSWORD.search(self._marked[STDERR].before.decode(errors="replace")):
+                self.send_stdin_and_eof(data)
+        elif WRONG_PASSWORD.search(self._marked[STDERR].output_before_start.decode(errors="replace")):
             self._waiting = None
             self._channel.shutdown_write()
 
-    def output(self) -> Iterator[tuple[int, bytes]]:
+    def iter_output(self) -> Iterator[tuple[int, bytes]]:
         """Yield (STDOUT or STDERR, bytes) until the command exits. If it never started, yield the other output.
 
         Raises `DeadlinePassed`, `SessionLost`, or the exception of the standard input iterator.
@@ -340,46 +344,46 @@ class CommandSession:
             self._wake.reset()
             ended = channel.eof_received or channel.closed
             before = self.received
-            yield from self._drain()
+            yield from self._drain_output()
             if ended or all(marked.ended for marked in self._marked.values()):
                 break
-            self._look_for_the_start()
+            self._send_queued_input_once_started()
             if channel.status_event.is_set():
                 now = time.monotonic()
                 quiet_since = now if self.received > before or quiet_since is None else quiet_since
-                if now - quiet_since > _AFTERGLOW:
+                if now - quiet_since > _TRAILING_OUTPUT_TIMEOUT:
                     break
-            self._check()
+            self._enforce_timeouts()
             self._wake.wait(max(0.0, min(0.5, self._deadline - time.monotonic())))
         for stream, marked in self._marked.items():
-            if rest := marked.rest():
+            if rest := marked.flush_remaining():
                 yield stream, rest
         if self._broken_input is not None:
             raise self._broken_input
 
-    def _drain(self) -> Iterator[tuple[int, bytes]]:
+    def _drain_output(self) -> Iterator[tuple[int, bytes]]:
         channel = self._channel
         for stream, ready, receive in (
             (STDOUT, channel.recv_ready, channel.recv),
             (STDERR, channel.recv_stderr_ready, channel.recv_stderr),
         ):
             while ready():
-                if data := self._marked[stream].add(receive(1 << 18)):
+                if data := self._marked[stream].extract_output(receive(1 << 18)):
                     self.received += len(data)
                     yield stream, data
 
-    def _check(self) -> None:
-        if self._transport.silent_for() > DEAD_AFTER:
+    def _enforce_timeouts(self) -> None:
+        if self._transport.unresponsive_seconds() > DEAD_PEER_TIMEOUT:
             self._transport.close()
         if time.monotonic() >= self._deadline:
             self._channel.close()
             raise DeadlinePassed
 
-    def status(self) -> int:
+    def wait_for_exit_status(self) -> int:
         """Return the exit status, 128 + n after signal n. Raises `DeadlinePassed` or `SessionLost`."""
         channel = self._channel
         while not channel.status_event.is_set():
-            self._check()
+            self._enforce_timeouts()
             self._wake.reset()
             if not channel.status_event.is_set():
                 self._wake.wait(0.5)
@@ -387,7 +391,7 @@ class CommandSession:
             raise SessionLost
         return int(channel.exit_status)
 
-    def ending(self) -> str:
+    def describe_exit(self) -> str:
         """Describe how the command exited, for an error message."""
         channel = self._channel
         channel.status_event.wait(0.5)  # the status may arrive after the end of the output
@@ -401,11 +405,11 @@ class CommandSession:
         channel = self._channel
         return bool(self._transport.is_active() and not (channel.closed or channel.eof_received))
 
-    def expire_at(self, deadline: float) -> None:
+    def set_deadline(self, deadline: float) -> None:
         """Set the deadline as a `time.monotonic` value. Infinity disables it."""
         self._deadline = deadline
 
-    def end_input(self) -> None:
+    def close_stdin(self) -> None:
         if not self._channel.closed:
             self._channel.shutdown_write()
 
@@ -419,7 +423,7 @@ class CommandSession:
 # --- Background commands ---
 
 
-class Held:
+class SshBackgroundProcess:
     """A command that runs until it is released or the connection closes. `answer` is the rest of its marker line."""
 
     def __init__(self, session: CommandSession, output: Iterator[tuple[int, bytes]], answer: str) -> None:
@@ -442,8 +446,8 @@ class Held:
         deadline, said = time.monotonic() + seconds, b""
         # If the connection has failed, the command exits on the host anyway.
         with contextlib.suppress(Exception):
-            self._session.expire_at(deadline)
-            self._session.end_input()
+            self._session.set_deadline(deadline)
+            self._session.close_stdin()
             for stream, data in self._output:
                 said += data if stream == STDOUT else b""
         self._session.close()
@@ -459,7 +463,7 @@ MAX_SESSIONS = 8
 NETWORK_GRACE = 5.0
 """Seconds that the controller waits past a deadline for the host to report that it terminated the command."""
 
-Running = Callable[[], str]
+DescribeCommand = Callable[[], str]
 """Returns the name of the running command, for error messages."""
 
 
@@ -471,7 +475,7 @@ class CommandRecord:
     session: CommandSession | None = None
 
 
-class Link:
+class SshConnection:
     """The connection to the host `name`. `transports` are those of the jump hosts, followed by the host's own."""
 
     def __init__(self, name: str, transports: list[SshTransport], journal: Recorder) -> None:
@@ -493,44 +497,50 @@ class Link:
         close_all(self._transports)
 
     @contextlib.contextmanager
-    def session(self, argv: Sequence[str], timeout: float, running: Running) -> Iterator[CommandSession]:
+    def open_command_session(
+        self, argv: Sequence[str], timeout: float, running: DescribeCommand
+    ) -> Iterator[CommandSession]:
         """Run `argv` for at most `timeout` seconds plus `NETWORK_GRACE`.
 
         Raises `CommandTimeout`, `ConnectionLost`, `HostError`.
         """
         with (
             self._slots,
-            self._translated(running, timeout),
+            self._translate_ssh_errors(running, timeout),
             CommandSession(self._transport, argv, timeout=timeout + NETWORK_GRACE, sudo=self.sudo) as session,
         ):
             yield session
 
-    def hold(self, argv: Sequence[str], shown: str, *, marker: str, timeout: float) -> Held:
+    def start_background(
+        self, argv: Sequence[str], shown: str, *, marker: str, timeout: float
+    ) -> SshBackgroundProcess:
         """Run `argv` until it is released. Wait up to `timeout` seconds for a line that starts with `marker`.
 
         Raises `CommandTimeout`, `ConnectionLost`, and `HostError` if it exits without printing that line.
         """
-        with self._translated(lambda: shown, timeout), contextlib.ExitStack() as stack:
+        with self._translate_ssh_errors(lambda: shown, timeout), contextlib.ExitStack() as stack:
             session = stack.enter_context(
                 CommandSession(self._transport, argv, timeout=timeout, sudo=self.sudo)
             )
-            output = session.output()
+            output = session.iter_output()
             said = {STDOUT: b"", STDERR: b""}
             for stream, data in output:
                 said[stream] += data
                 _, found, answer = said[STDOUT].partition(marker.encode())
                 if found and b"\n" in answer:
-                    session.expire_at(math.inf)
+                    session.set_deadline(math.inf)
                     stack.pop_all()
-                    return Held(session, output, answer.decode(errors="replace").partition("\n")[0])
+                    return SshBackgroundProcess(
+                        session, output, answer.decode(errors="replace").partition("\n")[0]
+                    )
             if not self.alive:
-                raise self.lost(shown)
+                raise self.connection_lost_error(shown)
             words = said[STDERR] or said[STDOUT]
             raise HostError(
                 self.name, f"`{shown}` failed", detail=words.decode(errors="replace").splitlines()
             )
 
-    def stream(self, peer: tuple[str, int], timeout: float) -> ChannelSocket:
+    def open_tcp(self, peer: tuple[str, int], timeout: float) -> ChannelSocket:
         """Open a TCP connection from the host to `peer`. `timeout` also applies to reads and writes.
 
         Raises `ConnectionRefusedError`, `TimeoutError`, `ConnectionLost`, `HostError`.
@@ -540,7 +550,7 @@ class Link:
             channel = self._transport.open_channel("direct-tcpip", peer, ("127.0.0.1", 0), timeout=timeout)
         except (paramiko.SSHException, EOFError, OSError) as exc:
             if not self.alive:
-                raise self.lost() from exc
+                raise self.connection_lost_error() from exc
             if isinstance(exc, paramiko.ChannelException) and exc.code == 1:
                 raise HostError(
                     self.name,
@@ -557,7 +567,7 @@ class Link:
         return ChannelSocket(channel)
 
     @contextlib.contextmanager
-    def recorded(self, command: Sequence[str]) -> Iterator[CommandRecord]:
+    def record_in_journal(self, command: Sequence[str]) -> Iterator[CommandRecord]:
         """Record `command` in the journal when the block exits, even on an error."""
         record = CommandRecord()
         started = time.monotonic()
@@ -581,24 +591,24 @@ class Link:
             )
 
     @contextlib.contextmanager
-    def _translated(self, running: Running, timeout: float) -> Iterator[None]:
+    def _translate_ssh_errors(self, running: DescribeCommand, timeout: float) -> Iterator[None]:
         try:
             yield
         except DeadlinePassed:
-            raise self.too_late(running(), timeout) from None
+            raise self.command_timeout_error(running(), timeout) from None
         except SessionLost as exc:
-            raise self.lost(running()) from exc
+            raise self.connection_lost_error(running()) from exc
         except (paramiko.SSHException, EOFError) as exc:
             if not self.alive:
-                raise self.lost(running()) from exc
+                raise self.connection_lost_error(running()) from exc
             if str(exc).startswith("Timeout"):
-                raise self.too_late(running(), timeout) from exc
+                raise self.command_timeout_error(running(), timeout) from exc
             raise HostError(self.name, f"could not open an SSH session: {exc}") from exc
 
-    def too_late(self, command: str, timeout: float) -> CommandTimeout:
+    def command_timeout_error(self, command: str, timeout: float) -> CommandTimeout:
         return CommandTimeout(self.name, f"`{command}` timed out after {timeout:g} s")
 
-    def lost(self, command: str | None = None) -> ConnectionLost:
+    def connection_lost_error(self, command: str | None = None) -> ConnectionLost:
         """Return the error for a lost connection. `command` is what was running at the time."""
         why = f" ({self._transport.gave_up})" if self._transport.gave_up else ""
         during = f" while running `{command}`" if command else ""
@@ -612,7 +622,7 @@ class Link:
 # --- Interactive terminal ---
 
 
-_ROUND = 0.5
+_TERMINAL_POLL_INTERVAL = 0.5
 """Seconds between connection checks while the terminal is idle."""
 _TERMINAL_CHUNK = 1 << 15
 
@@ -621,7 +631,7 @@ class Terminal:
     """The user's terminal, on both standard input and standard output."""
 
     @property
-    def kind(self) -> str:
+    def term_type(self) -> str:
         return os.environ.get("TERM") or "dumb"
 
     @staticmethod
@@ -630,30 +640,30 @@ class Terminal:
         columns, rows = shutil.get_terminal_size()
         return columns, rows
 
-    def join(self, channel: Any, link: Link) -> None:
+    def relay_to_channel(self, channel: Any, link: SshConnection) -> None:
         """Relay keystrokes to the channel and its output to the screen, until the channel or the connection closes.
 
         Every key is passed to the remote program, including Ctrl-C. The terminal settings are always restored.
         """
-        with self._raw(), self._following_size(channel):
+        with self._raw_mode(), self._forward_window_resizes(channel):
             while not channel.closed:
-                readable, _, _ = select.select([channel, sys.stdin], [], [], _ROUND)
-                if channel in readable and not self._show(channel):
+                readable, _, _ = select.select([channel, sys.stdin], [], [], _TERMINAL_POLL_INTERVAL)
+                if channel in readable and not self._copy_channel_to_stdout(channel):
                     break
                 if sys.stdin in readable:
-                    self._type(channel)
-                if link.transport.silent_for() > DEAD_AFTER:
+                    self._copy_stdin_to_channel(channel)
+                if link.transport.unresponsive_seconds() > DEAD_PEER_TIMEOUT:
                     link.transport.close()
-        channel.status_event.wait(_ROUND)
+        channel.status_event.wait(_TERMINAL_POLL_INTERVAL)
 
-    def _show(self, channel: Any) -> bool:
+    def _copy_channel_to_stdout(self, channel: Any) -> bool:
         data = channel.recv(_TERMINAL_CHUNK)
         view = memoryview(data)
         while view:
             view = view[os.write(sys.stdout.fileno(), view) :]
         return bool(data)
 
-    def _type(self, channel: Any) -> None:
+    def _copy_stdin_to_channel(self, channel: Any) -> None:
         data = os.read(sys.stdin.fileno(), _TERMINAL_CHUNK)
         if not data:
             channel.shutdown_write()
@@ -662,7 +672,7 @@ class Terminal:
             channel.sendall(data)
 
     @contextlib.contextmanager
-    def _raw(self) -> Iterator[None]:
+    def _raw_mode(self) -> Iterator[None]:
         sys.stdout.flush()
         before = termios.tcgetattr(sys.stdin)
         try:
@@ -672,17 +682,17 @@ class Terminal:
             termios.tcsetattr(sys.stdin, termios.TCSADRAIN, before)
 
     @contextlib.contextmanager
-    def _following_size(self, channel: Any) -> Iterator[None]:
+    def _forward_window_resizes(self, channel: Any) -> Iterator[None]:
         """Notify the remote program when the window is resized."""
         if threading.current_thread() is not threading.main_thread():
             yield
             return
 
-        def resized(signum: int, frame: object) -> None:
+        def on_resize(signum: int, frame: object) -> None:
             with contextlib.suppress(Exception):
                 channel.resize_pty(*self.size())
 
-        before = signal.signal(signal.SIGWINCH, resized)
+        before = signal.signal(signal.SIGWINCH, on_resize)
         try:
             yield
         finally:

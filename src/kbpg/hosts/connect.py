@@ -11,19 +11,19 @@ from typing import TYPE_CHECKING
 from kbpg.errors import HostError, KbpgError
 from kbpg.hosts.options import ConnectOptions
 from kbpg.hosts.settings import HostSshSettings, Recorder
-from kbpg.hosts.trust import Trust, authority_file, directory_of
+from kbpg.hosts.trust import Trust, ca_certificate_file, certificate_directory
 from kbpg.inventory.model import Inventory
-from kbpg.local import Ask, side_by_side
+from kbpg.local import YesNoPrompt, run_parallel_jobs
 
 if TYPE_CHECKING:
     from kbpg.hosts.ssh import SshHost
 
 
-def _ssh(inventory: Inventory, name: str, patience: float | None) -> HostSshSettings:
+def _ssh_settings_for_host(inventory: Inventory, name: str, patience: float | None) -> HostSshSettings:
     """Return the inventory's SSH settings for a host. Unset values are left to `~/.ssh/config`."""
     host = inventory.host(name)
-    ssh = inventory.ssh_for(host)
-    if patience is None or inventory.sets_connect_timeout(host):
+    ssh = inventory.ssh_settings_for(host)
+    if patience is None or inventory.has_explicit_connect_timeout(host):
         return ssh
     return dataclasses.replace(ssh, connect_timeout=patience)
 
@@ -32,7 +32,7 @@ def connect_all(
     inventory: Inventory,
     options: ConnectOptions,
     journal: Recorder,
-    ask: Ask | None,
+    ask: YesNoPrompt | None,
     stack: ExitStack,
     only: Collection[str] = (),
     connected: Callable[[SshHost], object] = lambda host: None,
@@ -46,10 +46,12 @@ def connect_all(
         connect,
     )  # importing paramiko takes 0.1 s, so wait until the inventory is validated
 
-    trust = Trust(directory_of(inventory), inventory.tls.mode, authority=authority_file(inventory))
+    trust = Trust(
+        certificate_directory(inventory), inventory.tls.mode, authority=ca_certificate_file(inventory)
+    )
 
-    def attempt(name: str, address: str, ask: Ask | None) -> SshHost | HostError:
-        settings = _ssh(inventory, name, options.patience)
+    def try_connect(name: str, address: str, ask: YesNoPrompt | None) -> SshHost | HostError:
+        settings = _ssh_settings_for_host(inventory, name, options.patience)
         try:
             host = connect(
                 name,
@@ -75,13 +77,13 @@ def connect_all(
             result.close()
 
     jobs = {
-        host.name: partial(attempt, host.name, str(host.address))
+        host.name: partial(try_connect, host.name, str(host.address))
         for host in inventory.hosts
         if not only or host.name in only
     }
     hosts: dict[str, SshHost] = {}
     errors: dict[str, HostError] = {}
-    for name, result in side_by_side(jobs, ask=ask, undo=close).items():
+    for name, result in run_parallel_jobs(jobs, ask=ask, undo=close).items():
         if isinstance(result, HostError):
             errors[name] = result
         else:
@@ -90,7 +92,7 @@ def connect_all(
     return hosts, errors
 
 
-def refuse(
+def raise_if_unreachable(
     unreachable: Mapping[str, HostError], limit: frozenset[str], besides: Callable[[], Sequence[str]] = tuple
 ) -> None:
     """Raise a single error for all required hosts that are unreachable.

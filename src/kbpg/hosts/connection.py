@@ -16,10 +16,10 @@ from paramiko.packet import Packetizer
 from paramiko.ssh_exception import IncompatiblePeer
 
 from kbpg.errors import ConnectionLost, HostError, HostKeyError, Unreachable
-from kbpg.hosts.known_hosts import HostKey, known_keys, known_without_port, verify
+from kbpg.hosts.known_hosts import HostKey, known_keys, known_keys_without_port, verify_host_key
 from kbpg.hosts.login import log_in
-from kbpg.hosts.settings import HostSshSettings, Target, resolve_jumps
-from kbpg.local import Ask
+from kbpg.hosts.settings import HostSshSettings, Target, resolve_jump_hosts
+from kbpg.local import YesNoPrompt
 
 # paramiko's log repeats, with tracebacks, what kbpg reports in one line
 logging.getLogger("paramiko").setLevel(logging.CRITICAL + 1)
@@ -87,25 +87,25 @@ _transport.Channel = Channel
 # --- TCP connection ---
 
 
-DEAD_AFTER = 15
+DEAD_PEER_TIMEOUT = 15
 """Seconds without a response after which a host is considered unreachable."""
 
 
-def dial(target: Target) -> socket.socket:
+def connect_tcp(target: Target) -> socket.socket:
     """Connect to the target's SSH port. Raises `Unreachable`."""
     try:
         sock = socket.create_connection((target.host, target.port), timeout=target.connect_timeout)
     except (OSError, UnicodeError) as exc:
-        raise _unreachable(target, exc) from exc
+        raise _unreachable_error(target, exc) from exc
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     # Keepalives cannot detect written data that is never acknowledged, because the writer itself is blocked.
     user_timeout = getattr(socket, "TCP_USER_TIMEOUT", None)
     if user_timeout is not None:
-        sock.setsockopt(socket.IPPROTO_TCP, user_timeout, DEAD_AFTER * 1000)
+        sock.setsockopt(socket.IPPROTO_TCP, user_timeout, DEAD_PEER_TIMEOUT * 1000)
     return sock
 
 
-def _unreachable(target: Target, exc: OSError | UnicodeError) -> Unreachable:
+def _unreachable_error(target: Target, exc: OSError | UnicodeError) -> Unreachable:
     if isinstance(exc, (socket.gaierror, UnicodeError)):
         return Unreachable(
             target.name,
@@ -115,28 +115,28 @@ def _unreachable(target: Target, exc: OSError | UnicodeError) -> Unreachable:
     if isinstance(exc, ConnectionRefusedError):
         return Unreachable(
             target.name,
-            f"{target.where} refused the connection",
+            f"{target.host_and_port} refused the connection",
             hint="check that sshd is running on that port",
         )
     if isinstance(exc, TimeoutError):
         return Unreachable(
             target.name,
-            f"connection to {target.where} timed out after {target.connect_timeout:g} s",
+            f"connection to {target.host_and_port} timed out after {target.connect_timeout:g} s",
             hint="check that the host is up and that no firewall blocks the controller",
         )
     if exc.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH):
         return Unreachable(
             target.name,
-            f"no route to {target.where}",
+            f"no route to {target.host_and_port}",
             hint="check that the controller can reach that network, or set `ssh.jump` to use a jump host",
         )
-    return Unreachable(target.name, f"could not connect to {target.where}: {exc.strerror or exc}")
+    return Unreachable(target.name, f"could not connect to {target.host_and_port}: {exc.strerror or exc}")
 
 
 # --- SSH connection ---
 
 
-PING_AFTER = 5
+KEEPALIVE_INTERVAL = 5
 """Idle seconds after which a keepalive request is sent."""
 
 # AES-GCM moves 250-300 MB/s through paramiko on a 2-core machine, and AES-CTR with any SHA-2 MAC 140-190 MB/s
@@ -163,7 +163,7 @@ class _Packetizer(Packetizer):
         return message
 
 
-_STOCK: Any = paramiko.Transport
+_BASE_TRANSPORT: Any = paramiko.Transport
 """paramiko's transport class, untyped for access to the private tables that the type stubs omit."""
 
 
@@ -182,15 +182,15 @@ class SshTransport(paramiko.Transport):
     _preferred_kex = tuple(
         # What paramiko offers depends on the version of `cryptography`.
         name
-        for name in dict.fromkeys((*KEX, *_STOCK._preferred_kex))
-        if name in _STOCK._kex_info
+        for name in dict.fromkeys((*KEX, *_BASE_TRANSPORT._preferred_kex))
+        if name in _BASE_TRANSPORT._kex_info
     )
-    _preferred_keys: tuple[str, ...] = _STOCK._preferred_keys
+    _preferred_keys: tuple[str, ...] = _BASE_TRANSPORT._preferred_keys
 
     def __init__(self, sock: Any) -> None:
         super().__init__(sock, packetizer_class=_Packetizer)
         self._channel_handler_table = {
-            **_STOCK._channel_handler_table,
+            **_BASE_TRANSPORT._channel_handler_table,
             paramiko.common.MSG_CHANNEL_REQUEST: _on_channel_request,
         }
 
@@ -206,17 +206,19 @@ class SshTransport(paramiko.Transport):
     @property
     def preferred_keys(self) -> tuple[str, ...]:
         """Return the host key types to request, with certificates first if a CA is known."""
-        names: tuple[str, ...] = _STOCK.preferred_keys.fget(self)
+        names: tuple[str, ...] = _BASE_TRANSPORT.preferred_keys.fget(self)
         return tuple(sorted(names, key=lambda name: "-cert-" not in name)) if self.certified else names
 
     def prefer_host_keys(self, known: list[str]) -> None:
         """Request the known host key types first, so that a known host is recognised."""
-        first = [name for kind in known for name in _algorithms(kind) if name in self._preferred_keys]
+        first = [
+            name for kind in known for name in _signature_algorithms(kind) if name in self._preferred_keys
+        ]
         self._preferred_keys = tuple(dict.fromkeys((*first, *self._preferred_keys)))
 
-    def watch(self) -> None:
+    def enable_keepalive(self) -> None:
         """Send keepalive requests to an idle peer from now on, and close the connection if it does not respond."""
-        self.packetizer.set_keepalive(PING_AFTER, self._ping)
+        self.packetizer.set_keepalive(KEEPALIVE_INTERVAL, self._send_keepalive_or_disconnect)
 
     @property
     def alive(self) -> bool:
@@ -227,7 +229,7 @@ class SshTransport(paramiko.Transport):
         """
         return self.is_active() and not self.packetizer.ended
 
-    def silent_for(self) -> float:
+    def unresponsive_seconds(self) -> float:
         """Return the seconds since the unanswered keepalive was sent, or 0 if there is none."""
         since = self.packetizer.waiting_since
         return 0.0 if since is None else time.monotonic() - since
@@ -240,7 +242,7 @@ class SshTransport(paramiko.Transport):
         with contextlib.suppress(EOFError):
             super()._send_user_message(message)  # type: ignore[misc]  # private
 
-    def _ping(self) -> None:
+    def _send_keepalive_or_disconnect(self) -> None:
         if self.packetizer.waiting_since is None:
             self.packetizer.waiting_since = time.monotonic()
             ping = paramiko.Message()
@@ -248,13 +250,13 @@ class SshTransport(paramiko.Transport):
             ping.add_string("keepalive@openssh.com")
             ping.add_boolean(True)
             self._send_user_message(ping)
-        elif self.silent_for() >= DEAD_AFTER - PING_AFTER - 0.5:
-            self.gave_up = f"no response for {DEAD_AFTER} s"
+        elif self.unresponsive_seconds() >= DEAD_PEER_TIMEOUT - KEEPALIVE_INTERVAL - 0.5:
+            self.gave_up = f"no response for {DEAD_PEER_TIMEOUT} s"
             # Not an OSError: one without exactly two arguments kills paramiko's thread without waking any waiter.
             raise paramiko.SSHException(self.gave_up)
 
 
-def _algorithms(kind: str) -> tuple[str, ...]:
+def _signature_algorithms(kind: str) -> tuple[str, ...]:
     return ("rsa-sha2-512", "rsa-sha2-256") if kind == "ssh-rsa" else (kind,)
 
 
@@ -272,18 +274,18 @@ def _on_channel_request(channel: Any, message: Any) -> None:
 
 
 def open_connection(
-    target: Target, settings: HostSshSettings, *, ask: Ask | None, accept_new: bool
+    target: Target, settings: HostSshSettings, *, ask: YesNoPrompt | None, accept_new: bool
 ) -> list[SshTransport]:
     """Connect and log in. Return the transports of the jump hosts in order, followed by the host's own.
 
     Raises `Unreachable`, `HostKeyError` and `AccessDenied`, after closing everything that was opened.
     """
     opened: list[SshTransport] = []
-    hops = resolve_jumps(target, settings)
+    hops = resolve_jump_hosts(target, settings)
     try:
         for hop in (*hops, target):
             before = opened[-1] if opened else None
-            opened.append(_open_one(hop, before, ask=ask, accept_new=accept_new))
+            opened.append(_connect_and_log_in(hop, before, ask=ask, accept_new=accept_new))
     except BaseException:
         close_all(opened)
         raise
@@ -299,8 +301,8 @@ def close_all(transports: list[SshTransport]) -> None:
         transport.close()
 
 
-def _open_one(
-    target: Target, through: SshTransport | None, *, ask: Ask | None, accept_new: bool
+def _connect_and_log_in(
+    target: Target, through: SshTransport | None, *, ask: YesNoPrompt | None, accept_new: bool
 ) -> SshTransport:
     transport = _handshake(target, through)
     try:
@@ -313,22 +315,22 @@ def _open_one(
     except BaseException:
         close_all([transport])
         raise
-    transport.watch()
+    transport.enable_keepalive()
     return transport
 
 
 def _handshake(target: Target, through: SshTransport | None) -> SshTransport:
     # Read these first, so that an unusable file does not leave a connection open
     known = known_keys(target.known_hosts, target.key_name, host=target.name, old_name=target.old_key_name)
-    besides = known_without_port(target.known_hosts, target.key_name, host=target.name)
-    sock = dial(target) if through is None else _dial_through(target, through)
+    besides = known_keys_without_port(target.known_hosts, target.key_name, host=target.name)
+    sock = connect_tcp(target) if through is None else _connect_via_jump_host(target, through)
     transport = SshTransport(sock)
     # A known key that is not pinned is useless: the pinned one may be of another type
     preferred = [
         entry for entry in (*known, *besides) if not target.pinned or entry.fingerprint in target.pinned
     ]
     transport.prefer_host_keys([entry.kind for entry in preferred if not entry.marker])
-    signed = any(entry.authority for entry in (*known, *besides))
+    signed = any(entry.is_cert_authority for entry in (*known, *besides))
     transport.certified = signed and not target.pinned
     transport.banner_timeout = transport.handshake_timeout = target.connect_timeout
     started = time.monotonic()
@@ -339,39 +341,43 @@ def _handshake(target: Target, through: SshTransport | None) -> SshTransport:
     except (paramiko.SSHException, EOFError, OSError) as exc:
         close_all([transport])
         sock.close()
-        raise _no_handshake(target, exc, time.monotonic() - started) from exc
+        raise _handshake_error(target, exc, time.monotonic() - started) from exc
     return transport
 
 
-def _no_handshake(target: Target, exc: Exception, seconds: float) -> HostError:
+def _handshake_error(target: Target, exc: Exception, seconds: float) -> HostError:
     if isinstance(exc, IncompatiblePeer):
         return Unreachable(
-            target.name, f"{target.where} and kbpg have no SSH algorithm in common", detail=(str(exc),)
+            target.name,
+            f"{target.host_and_port} and kbpg have no SSH algorithm in common",
+            detail=(str(exc),),
         )
     # Decided by elapsed time: paramiko reports an unresponsive peer and one that disconnects in the same way.
     if seconds > 0.9 * target.connect_timeout:
         return Unreachable(
             target.name,
-            f"SSH handshake with {target.where} timed out after {target.connect_timeout:g} s",
+            f"SSH handshake with {target.host_and_port} timed out after {target.connect_timeout:g} s",
             hint="the port accepts connections; check that it is the SSH port and that the host is responsive",
         )
     return Unreachable(
         target.name,
-        f"{target.where} closed the connection before authentication",
+        f"{target.host_and_port} closed the connection before authentication",
         detail=(str(exc),) if str(exc) else (),
         hint="check that this is the SSH port; sshd also disconnects if too many logins are pending (MaxStartups)",
     )
 
 
-def _check_host_key(transport: SshTransport, target: Target, *, ask: Ask | None, accept_new: bool) -> bool:
+def _check_host_key(
+    transport: SshTransport, target: Target, *, ask: YesNoPrompt | None, accept_new: bool
+) -> bool:
     shown = transport.get_remote_server_key()
     certificate = shown.public_blob.key_blob if shown.public_blob else None
     key = HostKey(shown.get_name(), shown.asbytes(), certificate)
     try:
-        return verify(
+        return verify_host_key(
             key,
             host=target.name,
-            where=target.where,
+            where=target.host_and_port,
             name=target.key_name,
             old_name=target.old_key_name,
             paths=target.known_hosts,
@@ -384,7 +390,7 @@ def _check_host_key(transport: SshTransport, target: Target, *, ask: Ask | None,
         raise
 
 
-def _dial_through(target: Target, through: SshTransport) -> Any:
+def _connect_via_jump_host(target: Target, through: SshTransport) -> Any:
     try:
         return through.open_channel(
             "direct-tcpip", (target.host, target.port), ("127.0.0.1", 0), timeout=target.connect_timeout
@@ -394,7 +400,7 @@ def _dial_through(target: Target, through: SshTransport) -> Any:
             raise ConnectionLost(target.name, "the connection to its jump host was lost") from exc
         raise Unreachable(
             target.name,
-            f"the jump host could not connect to {target.where}",
+            f"the jump host could not connect to {target.host_and_port}",
             detail=(str(exc),),
             hint="check that the host is up and that the jump host allows TCP forwarding",
         ) from exc

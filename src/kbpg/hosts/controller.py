@@ -17,10 +17,10 @@ from typing import IO
 
 from kbpg.errors import CommandFailed, CommandTimeout, HostError
 from kbpg.hosts import host
-from kbpg.hosts.host import DEFAULT_TIMEOUT, Holding, Output, Question, Writer
-from kbpg.hosts.settings import Recorder, Silence
+from kbpg.hosts.host import DEFAULT_TIMEOUT, BackgroundProcess, Output, ShellQuery, Writer
+from kbpg.hosts.settings import NullRecorder, Recorder
 
-_CHUNK = 1 << 18
+_READ_SIZE = 1 << 18
 """Bytes read at once from a streamed command."""
 
 
@@ -30,24 +30,26 @@ class LocalHost(Writer):
     def __init__(self, journal: Recorder | None = None, *, name: str = "controller") -> None:
         self.name = name
         self.address = "127.0.0.1"
-        self._journal = journal or Silence()
+        self._journal = journal or NullRecorder()
 
     def read(
-        self, questions: Iterable[Question], *, timeout: float = DEFAULT_TIMEOUT
+        self, questions: Iterable[ShellQuery], *, timeout: float = DEFAULT_TIMEOUT
     ) -> Mapping[str, Output]:
         """Run all queries in one script. Raises `CommandTimeout` and `HostError`."""
-        composed = host.compose(list(questions), secrets.token_hex(16))
+        composed = host.compose_script(list(questions), secrets.token_hex(16))
         if not composed.keys:
             return {}
         status, stdout, stderr, seconds = self._execute(
             ("sh", "-s"), composed.text, timeout, shown=("read", *composed.keys)
         )
-        reading = host.ScriptAnswers(composed)
-        reading.add(True, stdout)
-        reading.add(False, stderr)
-        if status != 0 or not reading.complete:
-            raise HostError(self.name, f"the fact-gathering script exited early at `{reading.current()}`")
-        return reading.answers(seconds)
+        reading = host.ScriptOutput(composed)
+        reading.add_output(True, stdout)
+        reading.add_output(False, stderr)
+        if status != 0 or not reading.is_complete:
+            raise HostError(
+                self.name, f"the fact-gathering script exited early at `{reading.current_query_key()}`"
+            )
+        return reading.outputs_by_key(seconds)
 
     def run(
         self,
@@ -59,45 +61,47 @@ class LocalHost(Writer):
     ) -> Output:
         """Run one command. Raises `CommandFailed` when `check`, `CommandTimeout`, `HostError`."""
         status, stdout, stderr, seconds = self._execute(argv, stdin, timeout, shown=argv)
-        output = Output(status, _text(stdout), _text(stderr), seconds)
+        output = Output(status, _decode_output(stdout), _decode_output(stderr), seconds)
         if check and not output.ok:
-            raise self._failed(argv, status, output.stderr or output.stdout)
+            raise self._command_failed_error(argv, status, output.stderr or output.stdout)
         return output
 
     def stream(self, argv: Sequence[str], *, timeout: float = DEFAULT_TIMEOUT) -> Iterator[bytes]:
         """Run one command and yield its standard output. Raises the same errors as `run`, after the output."""
         started = time.monotonic()
-        process = self._start(argv)
+        process = self._start_process(argv)
         errors = bytearray()
-        reader = threading.Thread(target=lambda: errors.extend(_pipe(process.stderr).read()), daemon=True)
-        late = threading.Timer(timeout, _kill, (process,))
+        reader = threading.Thread(
+            target=lambda: errors.extend(_require_pipe(process.stderr).read()), daemon=True
+        )
+        late = threading.Timer(timeout, _kill_process_group, (process,))
         try:
-            _pipe(process.stdin).close()
+            _require_pipe(process.stdin).close()
             reader.start()
             late.start()
-            while chunk := os.read(_pipe(process.stdout).fileno(), _CHUNK):
+            while chunk := os.read(_require_pipe(process.stdout).fileno(), _READ_SIZE):
                 yield chunk
             process.wait()
             reader.join()
         finally:
             late.cancel()
-            _end(process)
+            _kill_and_close_pipes(process)
             seconds = time.monotonic() - started
-            status = _status(process.wait())
+            status = _shell_exit_status(process.wait())
             self._journal.record(self.name, tuple(argv), status=status, seconds=seconds)
         if seconds >= timeout:
-            raise self._too_late(argv, timeout)
+            raise self._command_timeout_error(argv, timeout)
         if status != 0:
-            raise self._failed(argv, status, _text(bytes(errors)))
+            raise self._command_failed_error(argv, status, _decode_output(bytes(errors)))
 
     def write(self, path: str, content: bytes, *, owner: str, mode: int) -> None:
-        argv = host.write_command(path, size=len(content), owner=owner, mode=mode)
+        argv = host.atomic_write_command(path, size=len(content), owner=owner, mode=mode)
         shown = ("write", path, owner, f"{mode:04o}")
         status, _, stderr, _ = self._execute(argv, content, DEFAULT_TIMEOUT, shown=shown)
         if status != 0:
-            raise self._failed(shown, status, _text(stderr))
+            raise self._command_failed_error(shown, status, _decode_output(stderr))
 
-    def dial(self, port: int, *, address: str | None = None, timeout: float = 5.0) -> socket.socket:
+    def open_tcp(self, port: int, *, address: str | None = None, timeout: float = 5.0) -> socket.socket:
         """Open a TCP connection to a local port. Other addresses are rejected."""
         if address not in (None, "127.0.0.1", "::1"):
             raise HostError(
@@ -105,15 +109,15 @@ class LocalHost(Writer):
             )
         return socket.create_connection((address or self.address, port), timeout=timeout)
 
-    def forward(self, port: int, *, address: str | None = None) -> AbstractContextManager[int]:
+    def forward_port(self, port: int, *, address: str | None = None) -> AbstractContextManager[int]:
         raise HostError(self.name, f"cannot forward port {port}: it is already local")
 
-    def note(self, command: Sequence[str], *, status: int | str, seconds: float) -> None:
+    def record_in_journal(self, command: Sequence[str], *, status: int | str, seconds: float) -> None:
         self._journal.record(self.name, command, status=status, seconds=seconds)
 
-    def hold(
+    def start_background(
         self, argv: Sequence[str], *, shown: str, marker: str, timeout: float, guarded: bool = False
-    ) -> Holding:
+    ) -> BackgroundProcess:
         """Raise `HostError`: nothing on the controller needs to outlive kbpg."""
         raise HostError(self.name, f"background commands are not supported on the controller: {shown}")
 
@@ -124,21 +128,21 @@ class LocalHost(Writer):
     ) -> tuple[int, bytes, bytes, float]:
         started = time.monotonic()
         status: int | str = "failed"
-        process = self._start(argv)
+        process = self._start_process(argv)
         try:
-            feeder = _Feeder(process, stdin)
+            feeder = _StdinWriter(process, stdin)
             stdout, stderr = process.communicate(timeout=timeout)
-            status = _status(process.returncode)
+            status = _shell_exit_status(process.returncode)
             feeder.join()
         except subprocess.TimeoutExpired as exc:
             status = "timeout"
-            raise self._too_late(shown, timeout) from exc
+            raise self._command_timeout_error(shown, timeout) from exc
         finally:
-            _end(process)
+            _kill_and_close_pipes(process)
             self._journal.record(self.name, tuple(shown), status=status, seconds=time.monotonic() - started)
         return int(status), stdout, stderr, time.monotonic() - started
 
-    def _start(self, argv: Sequence[str]) -> subprocess.Popen[bytes]:
+    def _start_process(self, argv: Sequence[str]) -> subprocess.Popen[bytes]:
         pipe = subprocess.PIPE
         environment = {**os.environ, "LC_ALL": "C.UTF-8"}
         try:
@@ -151,21 +155,21 @@ class LocalHost(Writer):
                 self.name, f"could not run {argv[0]}: {(exc.strerror or str(exc)).lower()}"
             ) from exc
 
-    def _failed(self, argv: Sequence[str], status: int, output: str) -> CommandFailed:
+    def _command_failed_error(self, argv: Sequence[str], status: int, output: str) -> CommandFailed:
         command = self._journal.mask(shlex.join(argv))
         return CommandFailed(self.name, command, status, self._journal.mask(output))
 
-    def _too_late(self, argv: Sequence[str], timeout: float) -> CommandTimeout:
+    def _command_timeout_error(self, argv: Sequence[str], timeout: float) -> CommandTimeout:
         command = self._journal.mask(shlex.join(argv))
         return CommandTimeout(self.name, f"`{command}` timed out after {timeout:g} s")
 
 
-class _Feeder(threading.Thread):
+class _StdinWriter(threading.Thread):
     """Writes a process's standard input in chunks, because an image may not fit into memory twice."""
 
     def __init__(self, process: subprocess.Popen[bytes], stdin: bytes | Iterator[bytes]) -> None:
         super().__init__(daemon=True)
-        self._pipe = _pipe(process.stdin)
+        self._pipe = _require_pipe(process.stdin)
         self._chunks = iter((stdin,)) if isinstance(stdin, bytes) else stdin
         self._error: BaseException | None = None
         # Otherwise communicate() closes it at once
@@ -188,30 +192,30 @@ class _Feeder(threading.Thread):
             raise self._error
 
 
-def _status(code: int) -> int:
+def _shell_exit_status(code: int) -> int:
     """Return the exit status as a shell reports it: 128 + n after signal n."""
     return 128 - code if code < 0 else code
 
 
-def _kill(process: subprocess.Popen[bytes]) -> None:
+def _kill_process_group(process: subprocess.Popen[bytes]) -> None:
     """Kill the process group, and leave the pipes open for their readers."""
     with contextlib.suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGKILL)
 
 
-def _end(process: subprocess.Popen[bytes]) -> None:
+def _kill_and_close_pipes(process: subprocess.Popen[bytes]) -> None:
     if process.poll() is None:
-        _kill(process)
+        _kill_process_group(process)
         process.wait()
     for pipe in (process.stdin, process.stdout, process.stderr):
         if pipe:
             pipe.close()
 
 
-def _pipe(pipe: IO[bytes] | None) -> IO[bytes]:
+def _require_pipe(pipe: IO[bytes] | None) -> IO[bytes]:
     assert pipe is not None  # noqa: S101 (all three are pipes)
     return pipe
 
 
-def _text(data: bytes) -> str:
+def _decode_output(data: bytes) -> str:
     return data.decode(errors="replace")

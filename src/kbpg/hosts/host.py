@@ -18,8 +18,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from kbpg.errors import KbpgError, LockLost
-from kbpg.hosts.settings import DEFAULT_KEYS, HostSshSettings, Target, resolve, resolve_jump
-from kbpg.local import home, user
+from kbpg.hosts.settings import DEFAULT_KEYS, HostSshSettings, Target, resolve_jump_host, resolve_ssh_target
+from kbpg.local import current_username, home_directory
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 # --- Atomic file writes ---
 
 
-_SCRIPT = """\
+_WRITE_FILE_SCRIPT = """\
 set -eu
 umask 077
 t=$(mktemp "$1.XXXXXXXX")
@@ -49,31 +49,31 @@ sync "${1%/*}/"
 # `sync FILE` is fsync(2) since coreutils 8.24. Syncing the directory makes the rename durable.
 
 
-def write_command(path: str, *, size: int, owner: str, mode: int) -> tuple[str, ...]:
+def atomic_write_command(path: str, *, size: int, owner: str, mode: int) -> tuple[str, ...]:
     """Return the command that replaces `path` with its standard input of `size` bytes.
 
     `path` is absolute, and `owner` is "uid:gid". The temporary file is created next to `path` with mode 0600, and is
     removed on any failure.
     """
-    return ("sh", "-c", _SCRIPT, "write", path, str(size), owner, f"{mode:04o}")
+    return ("sh", "-c", _WRITE_FILE_SCRIPT, "write", path, str(size), owner, f"{mode:04o}")
 
 
 # --- Equivalent ssh command lines ---
 
 
-def ssh_command(name: str, address: str, settings: HostSshSettings, command: str) -> str:
+def format_ssh_command(name: str, address: str, settings: HostSshSettings, command: str) -> str:
     """Return an `ssh` command line that runs the shell command `command` as root on the host `name`.
 
     Like kbpg's own connection, it takes settings that the inventory omits from ~/.ssh/config. The host may be listed
     there under another name than the address used here, so all settings are spelled out.
     """
     try:
-        target = resolve(name, address, settings)
+        target = resolve_ssh_target(name, address, settings)
         jumps = list(target.jumps)
         if settings.jump and "@" not in settings.jump:
             # ssh logs in to a jump host as the local user, but kbpg logs in as root
-            login = resolve_jump(target, settings.jump, settings).user
-            jumps = [settings.jump if login == user() else f"{login}@{settings.jump}"]
+            login = resolve_jump_host(target, settings.jump, settings).user
+            jumps = [settings.jump if login == current_username() else f"{login}@{settings.jump}"]
     except KbpgError:
         # kbpg cannot use this ~/.ssh/config, but ssh may be able to
         return shlex.join(["ssh", name, command])
@@ -82,7 +82,7 @@ def ssh_command(name: str, address: str, settings: HostSshSettings, command: str
         # ssh tries its default keys by itself
         words += ["-i", str(key)] if target.key or key.name not in DEFAULT_KEYS else []
     words += ["-J", ",".join(jumps)] if jumps else []
-    words += _known_as(target)
+    words += _known_hosts_options(target)
     rights = "" if target.user == "root" or not target.sudo else "sudo "
     if rights and any(sign in command for sign in ("&", ";", "|", ">")):
         # sudo takes one command; the login shell would run the rest
@@ -90,7 +90,7 @@ def ssh_command(name: str, address: str, settings: HostSshSettings, command: str
     return shlex.join([*words, f"{target.user}@{target.host}", rights + command])
 
 
-def as_option(path: Path) -> str:
+def quote_ssh_option_path(path: Path) -> str:
     """Quote a path as the value of an ssh option, in which spaces separate values and % starts a token."""
     text = str(path).replace("%", "%%")
     if not any(sign in text for sign in " \t\"'\\#"):
@@ -98,11 +98,11 @@ def as_option(path: Path) -> str:
     return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
-def _known_as(target: Target) -> list[str]:
+def _known_hosts_options(target: Target) -> list[str]:
     """Return the options for the known_hosts file and host key alias, if they differ from ssh's defaults."""
-    own, words = home(), list[str]()
+    own, words = home_directory(), list[str]()
     if own is None or target.known_hosts[0] != own / ".ssh" / "known_hosts":
-        words += ["-o", f"UserKnownHostsFile={as_option(target.known_hosts[0])}"]
+        words += ["-o", f"UserKnownHostsFile={quote_ssh_option_path(target.known_hosts[0])}"]
     alias = target.key_name.removeprefix("[").split("]")[0]
     return words if alias == target.host.lower() else [*words, "-o", f"HostKeyAlias={alias}"]
 
@@ -131,7 +131,7 @@ class Output:
         return self.status == 0
 
 
-class Question(Protocol):
+class ShellQuery(Protocol):
     """A read-only shell query. `key` is unique, and `script` is a POSIX sh fragment."""
 
     @property
@@ -142,7 +142,7 @@ class Question(Protocol):
 
 
 @dataclass(frozen=True)
-class Joint:
+class CombinedQueries:
     """Several queries that share their processes, because starting processes is most of their cost.
 
     `prepare` is an sh command that does the common work once. If it fails, each query runs its own `script`. `shorts`
@@ -155,14 +155,14 @@ class Joint:
     shorts: tuple[str, ...]
 
 
-class Sociable(Question, Protocol):
+class BatchableQuery(ShellQuery, Protocol):
     """A query that can be batched with others of the same `kind`."""
 
     @property
     def kind(self) -> str: ...
 
     @staticmethod
-    def together(questions: Sequence[Any]) -> Joint:
+    def together(questions: Sequence[Any]) -> CombinedQueries:
         """Return the batched form of two or more queries."""
         ...
 
@@ -179,7 +179,7 @@ class Reader(Protocol):
     """The TLS settings for verifying its services, or None if not configured."""
 
     def read(
-        self, questions: Iterable[Question], *, timeout: float = DEFAULT_TIMEOUT
+        self, questions: Iterable[ShellQuery], *, timeout: float = DEFAULT_TIMEOUT
     ) -> Mapping[str, Output]:
         """Run all queries as root in one script, and return their output by key.
 
@@ -187,7 +187,7 @@ class Reader(Protocol):
         """
         ...
 
-    def dial(self, port: int, *, address: str | None = None, timeout: float = 5.0) -> socket.socket:
+    def open_tcp(self, port: int, *, address: str | None = None, timeout: float = 5.0) -> socket.socket:
         """Open a TCP connection from the host to `address` (default: its own cluster address) and `port`.
 
         The result behaves like a connected socket. Raises `ConnectionRefusedError` or `TimeoutError` if the port does
@@ -195,11 +195,11 @@ class Reader(Protocol):
         """
         ...
 
-    def forward(self, port: int, *, address: str | None = None) -> AbstractContextManager[int]:
+    def forward_port(self, port: int, *, address: str | None = None) -> AbstractContextManager[int]:
         """Listen on a free port on the controller's 127.0.0.1, and forward its connections as `open_tcp` does."""
         ...
 
-    def note(self, command: Sequence[str], *, status: int | str, seconds: float) -> None:
+    def record_in_journal(self, command: Sequence[str], *, status: int | str, seconds: float) -> None:
         """Record in the journal a change that was sent to one of the host's services over such a connection.
 
         `command` starts with the method or language (PATCH, SQL) and contains no secret. `status` is the response, or
@@ -207,7 +207,7 @@ class Reader(Protocol):
         """
         return
 
-    def lock_lost(self) -> bool:
+    def has_lost_lock(self) -> bool:
         """Return whether kbpg has lost its lock on this host although it is still connected.
 
         The process that held the lock was killed, so another kbpg may be running. False if no lock was taken.
@@ -222,7 +222,7 @@ class Reader(Protocol):
         return None
 
 
-class Holding(Protocol):
+class BackgroundProcess(Protocol):
     """A process on a host that runs until it is released. `answer` is the rest of its marker line."""
 
     answer: str
@@ -269,9 +269,9 @@ class Writer(Reader, Protocol):
         """
         ...
 
-    def hold(
+    def start_background(
         self, argv: Sequence[str], *, shown: str, marker: str, timeout: float, guarded: bool = False
-    ) -> Holding:
+    ) -> BackgroundProcess:
         """Start a command as root that runs until its standard input closes, at the latest with this connection.
 
         Waits up to `timeout` seconds for a line that starts with `marker`. `shown` names the command in errors. A
@@ -284,28 +284,30 @@ class Writer(Reader, Protocol):
 
 
 @dataclass
-class JournalNote:
+class JournalStatus:
     """The status for the journal: 0 on success, else the reason for the failure."""
 
     status: int | str = "failed"
 
 
 @contextlib.contextmanager
-def noted(host: Reader, command: Sequence[str], *, anyway: bool = False) -> Iterator[JournalNote]:
+def journaled_change(
+    host: Reader, command: Sequence[str], *, anyway: bool = False
+) -> Iterator[JournalStatus]:
     """Record `command` in the journal when the block exits. See `Reader.record_in_journal` for its format.
 
     The status is 0 if the block succeeds without setting another. Raises `LockLost` before the block if the host's
     lock was lost, unless `anyway` is set, which is for actions that clients are waiting for.
     """
-    if not anyway and host.lock_lost():
+    if not anyway and host.has_lost_lock():
         raise LockLost(host.name, " ".join(command))
-    note, started = JournalNote(), time.monotonic()
+    note, started = JournalStatus(), time.monotonic()
     try:
         yield note
         if note.status == "failed":
             note.status = 0
     finally:
-        host.note(command, status=note.status, seconds=time.monotonic() - started)
+        host.record_in_journal(command, status=note.status, seconds=time.monotonic() - started)
 
 
 # --- Running many queries in one script ---
@@ -328,7 +330,7 @@ class Script:
     boundary: str
 
 
-class ScriptAnswers:
+class ScriptOutput:
     """Collects a script's output as it arrives, and splits it by query."""
 
     def __init__(self, script: Script) -> None:
@@ -338,27 +340,27 @@ class ScriptAnswers:
         self._mark = re.compile(rb"\n" + script.boundary.encode() + rb" (\d+)\n")
         self._error_mark = f"\n{script.boundary}\n".encode()
 
-    def add(self, is_stdout: bool, data: bytes) -> bool:
+    def add_output(self, is_stdout: bool, data: bytes) -> bool:
         """Append output, and return whether the result of the last query has arrived."""
         (self._stdout if is_stdout else self._stderr).extend(data)
-        return self._stderr.endswith(self._error_mark) and self.complete
+        return self._stderr.endswith(self._error_mark) and self.is_complete
 
     @property
-    def complete(self) -> bool:
+    def is_complete(self) -> bool:
         """Return whether every query has finished, on both streams."""
         wanted = len(self._keys)
         # The cheaper count first: this runs for every chunk of output
-        return self._stderr.count(self._error_mark) == wanted and self._answered() == wanted
+        return self._stderr.count(self._error_mark) == wanted and self._finished_query_count() == wanted
 
-    def current(self) -> str:
+    def current_query_key(self) -> str:
         """Return the key of the running query, or of the first query in the running batch."""
-        return self._keys[min(self._answered(), len(self._keys) - 1)]
+        return self._keys[min(self._finished_query_count(), len(self._keys) - 1)]
 
-    def last_words(self) -> str:
+    def output_tail(self) -> str:
         """Return the end of the output, for the error message if the script exits early."""
         return bytes(self._stderr or self._stdout)[-500:].decode(errors="replace")
 
-    def answers(self, seconds: float) -> dict[str, Output]:
+    def outputs_by_key(self, seconds: float) -> dict[str, Output]:
         """Return the output of each query by key. Invalid UTF-8 is replaced."""
         parts = self._mark.split(bytes(self._stdout))
         errors = bytes(self._stderr).split(self._error_mark)
@@ -372,11 +374,11 @@ class ScriptAnswers:
             for index, key in enumerate(self._keys)
         }
 
-    def _answered(self) -> int:
+    def _finished_query_count(self) -> int:
         return len(self._mark.findall(self._stdout))
 
 
-def compose(questions: Sequence[Question], boundary: str) -> Script:
+def compose_script(questions: Sequence[ShellQuery], boundary: str) -> Script:
     """Return the script that runs `questions`. `boundary` is a random word.
 
     Raises `ValueError` if two queries have the same key.
@@ -387,28 +389,32 @@ def compose(questions: Sequence[Question], boundary: str) -> Script:
         raise ValueError(f"duplicate query keys: {', '.join(twice)}")
     told = f"told() {{ printf '\\n%s %s\\n' {boundary} $1; printf '\\n%s\\n' {boundary} >&2; }}"
     lines = [_PREAMBLE, told]
-    groups = _groups(questions)
+    groups = _group_batchable_queries(questions)
     for group in groups:
-        lines += _alone(group[0]) if len(group) == 1 else _together(cast("Sequence[Sociable]", group))
+        lines += (
+            _script_lines_for_query(group[0])
+            if len(group) == 1
+            else _script_lines_for_batch(cast("Sequence[BatchableQuery]", group))
+        )
     order = tuple(question.key for group in groups for question in group)
     return Script("\n".join([*lines, "exit 0", ""]).encode(), order, boundary)
 
 
-def _groups(questions: Iterable[Question]) -> list[list[Question]]:
+def _group_batchable_queries(questions: Iterable[ShellQuery]) -> list[list[ShellQuery]]:
     """Group batchable queries by kind, in order of first appearance. Every other query is a group of its own."""
-    groups: dict[tuple[str | None, str | None], list[Question]] = {}
+    groups: dict[tuple[str | None, str | None], list[ShellQuery]] = {}
     for question in questions:
-        kind = cast("Sociable", question).kind if hasattr(question, "together") else None
+        kind = cast("BatchableQuery", question).kind if hasattr(question, "together") else None
         groups.setdefault((kind, None) if kind else (None, question.key), []).append(question)
     return list(groups.values())
 
 
-def _alone(question: Question) -> list[str]:
+def _script_lines_for_query(question: ShellQuery) -> list[str]:
     return [f"(eval {shlex.quote(question.script)}) </dev/null", "told $?"]
 
 
-def _together(questions: Sequence[Sociable]) -> list[str]:
+def _script_lines_for_batch(questions: Sequence[BatchableQuery]) -> list[str]:
     joint = questions[0].together(questions)
     shorts = [f"{short}; told $s" for short in joint.shorts]
-    alone = [line for question in questions for line in _alone(question)]
+    alone = [line for question in questions for line in _script_lines_for_query(question)]
     return [f"(if {joint.prepare}; then", *shorts, "else", *alone, "fi) </dev/null"]

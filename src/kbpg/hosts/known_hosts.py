@@ -24,14 +24,14 @@ import paramiko
 from paramiko.pkey import UnknownKeyType
 
 from kbpg.errors import HostKeyError
-from kbpg.local import Ask
+from kbpg.local import YesNoPrompt
 
 # --- Host certificates (PROTOCOL.certkeys in the OpenSSH sources) ---
 
 
-_HOST = 2
+_HOST_CERTIFICATE_TYPE = 2
 """The type of a host certificate. A user certificate has type 1."""
-_NUMBERS = {"ssh-ed25519": 1, "ssh-rsa": 2}
+_KEY_FIELD_COUNTS = {"ssh-ed25519": 1, "ssh-rsa": 2}
 """The number of fields in a public key, by type. An ECDSA key has 2."""
 
 
@@ -50,11 +50,11 @@ class HostCertificate:
     signature: bytes
 
     @classmethod
-    def read(cls, blob: bytes) -> HostCertificate:
+    def parse(cls, blob: bytes) -> HostCertificate:
         """Parse a certificate in wire format."""
         message = paramiko.Message(blob)
         name = message.get_text().partition("-cert-")[0]
-        for _ in range(1 + _NUMBERS.get(name, 2)):  # the nonce and the key
+        for _ in range(1 + _KEY_FIELD_COUNTS.get(name, 2)):  # the nonce and the key
             message.get_binary()
         message.get_int64()  # serial number
         kind = message.get_int()
@@ -71,17 +71,17 @@ class HostCertificate:
         signed = blob[: len(blob) - len(message.get_remainder())]
         return cls(kind, tuple(principals), valid, critical, authority, signed, message.get_binary())
 
-    def proves(self, host: str) -> bool:
+    def is_valid_for_host(self, host: str) -> bool:
         """Return whether the certificate is for `host`, is currently valid, and has a valid signature by its CA."""
         return (
-            self.kind == _HOST
+            self.kind == _HOST_CERTIFICATE_TYPE
             and (not self.principals or host in self.principals)
             and int(time.time()) in self.valid
             and not self.critical
-            and self._is_signed()
+            and self._has_valid_signature()
         )
 
-    def _is_signed(self) -> bool:
+    def _has_valid_signature(self) -> bool:
         signature = paramiko.Message(self.signature)
         algorithm = signature.get_text()
         signature.rewind()
@@ -98,7 +98,7 @@ class HostCertificate:
 # --- known_hosts files ---
 
 
-_one_at_a_time = threading.Lock()
+_prompt_lock = threading.Lock()
 """Serializes the prompts and file writes of parallel connections."""
 
 
@@ -122,7 +122,7 @@ class HostKey:
         return fingerprint_of(self.blob)
 
     @property
-    def encoded(self) -> str:
+    def base64_key(self) -> str:
         """Return the key in base64, as known_hosts stores it."""
         return base64.b64encode(self.blob).decode()
 
@@ -139,11 +139,11 @@ class KnownHostsLine:
     """@revoked or @cert-authority."""
 
     @property
-    def revoked(self) -> bool:
+    def is_revoked(self) -> bool:
         return self.marker == "@revoked"
 
     @property
-    def authority(self) -> bool:
+    def is_cert_authority(self) -> bool:
         """Return whether this is the key of a CA that signs host certificates, rather than a host key."""
         return self.marker == "@cert-authority"
 
@@ -166,7 +166,7 @@ def known_keys(
     """
     try:
         names = (name, old_name) if old_name else (name,)
-        return [entry for path in paths for entry in _entries(path, names)]
+        return [entry for path in paths for entry in _read_matching_entries(path, names)]
     except OSError as exc:
         reason = (exc.strerror or str(exc)).lower()
         raise HostKeyError(
@@ -176,20 +176,20 @@ def known_keys(
         ) from exc
 
 
-def known_without_port(paths: Sequence[Path], name: str, *, host: str = "") -> list[KnownHostsLine]:
+def known_keys_without_port(paths: Sequence[Path], name: str, *, host: str = "") -> list[KnownHostsLine]:
     """Return the entries for `[host]:port` that are listed without a port. Empty if `name` has no port.
 
     As in ssh, such an entry can confirm a key but cannot reject one.
     """
-    return known_keys(paths, place_of(name), host=host or name) if place_of(name) != name else []
+    return known_keys(paths, strip_port(name), host=host or name) if strip_port(name) != name else []
 
 
-def place_of(name: str) -> str:
+def strip_port(name: str) -> str:
     """Return the `host` part of `host` or `[host]:port`."""
     return name[1:].partition("]")[0] if name.startswith("[") else name
 
 
-def _entries(path: Path, names: Sequence[str]) -> Iterator[KnownHostsLine]:
+def _read_matching_entries(path: Path, names: Sequence[str]) -> Iterator[KnownHostsLine]:
     try:
         text = path.read_text(encoding="utf-8", errors="replace")
     except (FileNotFoundError, NotADirectoryError, PermissionError):
@@ -199,13 +199,13 @@ def _entries(path: Path, names: Sequence[str]) -> Iterator[KnownHostsLine]:
         if not fields or fields[0].startswith("#"):
             continue
         marker = fields.pop(0) if fields[0].startswith("@") else ""
-        if len(fields) < 3 or not any(_speaks_of(fields[0], name) for name in names):
+        if len(fields) < 3 or not any(_matches_host_patterns(fields[0], name) for name in names):
             continue
         if marker in ("", "@revoked", "@cert-authority"):
             yield KnownHostsLine(path, number, fields[1], fields[2], marker)
 
 
-def _speaks_of(patterns: str, name: str) -> bool:
+def _matches_host_patterns(patterns: str, name: str) -> bool:
     if patterns.startswith("|1|"):
         return _hash_matches(patterns, name)
     matched = False
@@ -227,14 +227,14 @@ def _hash_matches(hashed: str, name: str) -> bool:
     return hmac.compare_digest(hmac.new(salt, name.encode(), hashlib.sha1).digest(), digest)
 
 
-def verify(
+def verify_host_key(
     key: HostKey,
     *,
     host: str,
     where: str,
     name: str,
     paths: Sequence[Path],
-    ask: Ask | None,
+    ask: YesNoPrompt | None,
     accept_new: bool,
     pinned: Sequence[str] = (),
     old_name: str | None = None,
@@ -247,24 +247,24 @@ def verify(
     """
     known = known_keys(paths, name, host=host, old_name=old_name)
     if pinned:
-        _check_pinned(key, host, where, pinned, known)
+        _check_pinned_fingerprint(key, host, where, pinned, known)
         return False
-    besides = known_without_port(paths, name, host=host)
-    if _is_certified(key, host, name, [*known, *besides]) or _is_known(key, host, where, known):
+    besides = known_keys_without_port(paths, name, host=host)
+    if _is_signed_by_known_ca(key, host, name, [*known, *besides]) or _is_known(key, host, where, known):
         return False
-    if _is_known(key, host, where, [entry for entry in besides if entry.encoded == key.encoded]):
+    if _is_known(key, host, where, [entry for entry in besides if entry.encoded == key.base64_key]):
         return False
-    with _one_at_a_time:
+    with _prompt_lock:
         # The key may have been accepted while this thread waited for the lock.
         if _is_known(key, host, where, known_keys(paths, name, host=host, old_name=old_name)):
             return False
         if not accept_new:
-            _put_to_user(key, host, where, ask)
-        _remember(key, host, name, paths[0])
+            _confirm_unknown_key(key, host, where, ask)
+        _append_to_known_hosts(key, host, name, paths[0])
     return not accept_new
 
 
-def _check_pinned(
+def _check_pinned_fingerprint(
     key: HostKey, host: str, where: str, pinned: Sequence[str], known: Sequence[KnownHostsLine]
 ) -> None:
     if key.fingerprint not in pinned:
@@ -278,39 +278,41 @@ def _check_pinned(
             "(`ssh.jump_fingerprint` for a jump host)",
         )
     # An entry of another type is no conflict: a host has one key of each type.
-    _is_known(key, host, where, [entry for entry in known if entry.revoked or entry.kind == key.kind])
+    _is_known(key, host, where, [entry for entry in known if entry.is_revoked or entry.kind == key.kind])
 
 
-def _is_certified(key: HostKey, host: str, name: str, known: Sequence[KnownHostsLine]) -> bool:
+def _is_signed_by_known_ca(key: HostKey, host: str, name: str, known: Sequence[KnownHostsLine]) -> bool:
     """Return whether a CA in known_hosts has signed the key for the host `name`."""
     if not key.certificate:
         return False
 
     try:
-        certificate = HostCertificate.read(key.certificate)
+        certificate = HostCertificate.parse(key.certificate)
     except ValueError:
         return False  # the key itself may be known
     signers = [entry for entry in known if entry.encoded == base64.b64encode(certificate.authority).decode()]
     for entry in known:
-        if entry.revoked and (entry in signers or entry.encoded == key.encoded):
+        if entry.is_revoked and (entry in signers or entry.encoded == key.base64_key):
             raise HostKeyError(
                 host,
                 f"its host key is revoked in {entry.path}, line {entry.line}",
                 hint="generate a new host key",
             )
-    return any(entry.authority for entry in signers) and certificate.proves(place_of(name))
+    return any(entry.is_cert_authority for entry in signers) and certificate.is_valid_for_host(
+        strip_port(name)
+    )
 
 
 def _is_known(key: HostKey, host: str, where: str, known: Sequence[KnownHostsLine]) -> bool:
     for entry in known:
-        if entry.revoked and entry.encoded == key.encoded:
+        if entry.is_revoked and entry.encoded == key.base64_key:
             raise HostKeyError(
                 host,
                 f"its host key is revoked in {entry.path}, line {entry.line}",
                 hint="generate a new host key",
             )
     valid = [entry for entry in known if not entry.marker]
-    if any(entry.encoded == key.encoded for entry in valid):
+    if any(entry.encoded == key.base64_key for entry in valid):
         return True
     if valid:
         # Also if only the type differs: the known type was requested first, so the real host would present it.
@@ -327,7 +329,7 @@ def _is_known(key: HostKey, host: str, where: str, known: Sequence[KnownHostsLin
     return False
 
 
-def _put_to_user(key: HostKey, host: str, where: str, ask: Ask | None) -> None:
+def _confirm_unknown_key(key: HostKey, host: str, where: str, ask: YesNoPrompt | None) -> None:
     if ask is None:
         raise HostKeyError(
             host,
@@ -342,7 +344,7 @@ def _put_to_user(key: HostKey, host: str, where: str, ask: Ask | None) -> None:
         raise HostKeyError(host, f"the host key of {where} was not accepted")
 
 
-def _remember(key: HostKey, host: str, name: str, path: Path) -> None:
+def _append_to_known_hosts(key: HostKey, host: str, name: str, path: Path) -> None:
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         descriptor = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -351,6 +353,6 @@ def _remember(key: HostKey, host: str, name: str, path: Path) -> None:
             size = file.seek(0, os.SEEK_END)
             unfinished = bool(size) and os.pread(descriptor, 1, size - 1) != b"\n"
             before = "\n" if unfinished else ""
-            file.write(f"{before}{name} {key.kind} {key.encoded}\n".encode())
+            file.write(f"{before}{name} {key.kind} {key.base64_key}\n".encode())
     except OSError as exc:
         raise HostKeyError(host, f"could not save the host key in {path}: {exc.strerror}") from exc

@@ -16,7 +16,7 @@ import paramiko
 from paramiko.pkey import UnknownKeyType
 
 from kbpg.errors import AccessDenied, ConnectionLost
-from kbpg.local import EncodingError, decode, expanded
+from kbpg.local import EncodingError, decode_text, expand_tilde
 
 if TYPE_CHECKING:
     from kbpg.hosts.settings import Target
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 # --- ssh-agent ---
 
 
-BROKEN = (OSError, paramiko.SSHException, ValueError)
+AGENT_ERRORS = (OSError, paramiko.SSHException, ValueError)
 """The errors from an agent that has exited, times out, refuses a request, or sends an invalid response."""
 
 
@@ -43,16 +43,16 @@ class AgentKey(paramiko.AgentKey):
         super().__init__(key.agent, key.blob, key.comment)
         self._tell = tell
 
-    def text(self) -> str:
+    def describe(self) -> str:
         return f"agent key {self.comment or self.get_name()}"
 
     def sign_ssh_data(self, *data: Any, **more: Any) -> Any:
         """Return the signature, or b"" if the agent did not sign."""
         try:
             return super().sign_ssh_data(*data, **more)
-        except BROKEN as exc:
+        except AGENT_ERRORS as exc:
             self.lost = isinstance(exc, OSError)
-            self._tell(f"{self.text()}: the agent could not sign with it ({_reason(exc)})")
+            self._tell(f"{self.describe()}: the agent could not sign with it ({_describe_error(exc)})")
             return b""
 
 
@@ -83,8 +83,8 @@ def agent_keys(
     """
     try:
         agent = _Agent(path, seconds)
-    except BROKEN as exc:
-        tell(f"could not get keys from the SSH agent at {path}: {_reason(exc)}")
+    except AGENT_ERRORS as exc:
+        tell(f"could not get keys from the SSH agent at {path}: {_describe_error(exc)}")
         return
     try:
         places = {public: place for place, public in reversed(list(enumerate(first)))}
@@ -97,20 +97,20 @@ def agent_keys(
         agent.close()
 
 
-def _reason(exc: Exception) -> str:
+def _describe_error(exc: Exception) -> str:
     return (exc.strerror if isinstance(exc, OSError) else None) or str(exc) or type(exc).__name__
 
 
 # --- Key files ---
 
 
-_OPENSSH = re.compile(rb"-----BEGIN OPENSSH PRIVATE KEY-----(.*?)-----END", re.DOTALL)
+_OPENSSH_PRIVATE_KEY = re.compile(rb"-----BEGIN OPENSSH PRIVATE KEY-----(.*?)-----END", re.DOTALL)
 _MAGIC = b"openssh-key-v1\0"
 """The magic bytes of an OpenSSH private key (PROTOCOL.key in the OpenSSH sources)."""
-_PUBLIC = re.compile(rb"(?:ssh-|ecdsa-|sk-)\S+ +(\S+)")
+_PUBLIC_KEY_LINE = re.compile(rb"(?:ssh-|ecdsa-|sk-)\S+ +(\S+)")
 
 
-class Unusable(Exception):
+class UnusableKey(Exception):
     """kbpg cannot log in with a key file. `by_agent` is set if an agent could use the key."""
 
     def __init__(self, why: str, *, by_agent: bool = False) -> None:
@@ -118,7 +118,7 @@ class Unusable(Exception):
         self.by_agent = by_agent
 
 
-def private_key(path: Path, certificates: Sequence[Path] = ()) -> paramiko.PKey:
+def load_private_key(path: Path, certificates: Sequence[Path] = ()) -> paramiko.PKey:
     """Load the key in `path`, with its certificate from the same directory or from `certificates`.
 
     All formats of ssh-keygen and openssl are accepted, also with a byte order mark, in UTF-16, or with Windows line
@@ -127,43 +127,43 @@ def private_key(path: Path, certificates: Sequence[Path] = ()) -> paramiko.PKey:
     try:
         saved = path.read_bytes()
     except OSError as exc:
-        raise Unusable(f"could not be read: {exc.strerror or exc}") from exc
-    content = _clean(saved)
+        raise UnusableKey(f"could not be read: {exc.strerror or exc}") from exc
+    content = _normalize_key_text(saved)
     if content.startswith(b"PuTTY-User-Key-File-"):
-        raise Unusable(f"is a PuTTY key; convert it with: puttygen {path} -O private-openssh -o KEY")
-    kind = _kind(_embedded(content) or b"")
+        raise UnusableKey(f"is a PuTTY key; convert it with: puttygen {path} -O private-openssh -o KEY")
+    kind = _key_type(_embedded_public_key(content) or b"")
     if kind.startswith("sk-"):
-        raise Unusable("is a FIDO key, which only an agent can use", by_agent=True)
+        raise UnusableKey("is a FIDO key, which only an agent can use", by_agent=True)
     if kind == "ssh-dss":
-        raise Unusable("is a DSA key, which kbpg does not support")
+        raise UnusableKey("is a DSA key, which kbpg does not support")
     if b"PRIVATE KEY-----" not in content:
-        public = _PUBLIC.match(content)
+        public = _PUBLIC_KEY_LINE.match(content)
         what = "a certificate" if public and b"-cert-" in public[0] else "a public key" if public else None
         why = f"is {what}, and no agent offered its private key" if what else "is not a valid private key"
-        raise Unusable(why, by_agent=bool(what))
+        raise UnusableKey(why, by_agent=bool(what))
     try:
         known = content == saved and b"BEGIN PRIVATE KEY" not in content
-        key = paramiko.PKey.from_path(path) if known else _converted(path, content)
+        key = paramiko.PKey.from_path(path) if known else _convert_private_key(path, content)
         if key.public_blob is None:
-            _certify(key, certificates)
+            _attach_certificate(key, certificates)
         return key
     except (paramiko.PasswordRequiredException, TypeError) as exc:
         # cryptography raises TypeError for an encrypted key without a password
-        raise Unusable("is encrypted, and no agent offered it", by_agent=True) from exc
-    except Unusable:
+        raise UnusableKey("is encrypted, and no agent offered it", by_agent=True) from exc
+    except UnusableKey:
         raise
     except UnknownKeyType as exc:
-        raise Unusable("has a key type that kbpg does not support") from exc
+        raise UnusableKey("has a key type that kbpg does not support") from exc
     except Exception as exc:  # the libraries raise many exception types, and another key may work
-        raise Unusable("is not a valid private key") from exc
+        raise UnusableKey("is not a valid private key") from exc
 
 
-def _certify(key: paramiko.PKey, certificates: Sequence[Path]) -> None:
+def _attach_certificate(key: paramiko.PKey, certificates: Sequence[Path]) -> None:
     """Attach the first matching certificate to the key. A certificate contains its key's fields after a nonce."""
     own = paramiko.Message(key.asbytes())
     own.get_binary()
     for path in certificates:
-        certificate = next(_public(path), b"")
+        certificate = next(_read_public_key(path), b"")
         fields = paramiko.Message(certificate)
         if (
             b"-cert-" in fields.get_binary()
@@ -174,14 +174,14 @@ def _certify(key: paramiko.PKey, certificates: Sequence[Path]) -> None:
             return
 
 
-def _clean(saved: bytes) -> bytes:
+def _normalize_key_text(saved: bytes) -> bytes:
     try:
-        return decode(saved).strip().encode() + b"\n"
+        return decode_text(saved).strip().encode() + b"\n"
     except EncodingError:
         return saved
 
 
-def _converted(path: Path, content: bytes) -> paramiko.PKey:
+def _convert_private_key(path: Path, content: bytes) -> paramiko.PKey:
     """Load a key that paramiko cannot read directly, because of its encoding or because it is in openssl's format."""
     from cryptography.hazmat.primitives import serialization as as_text
     from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
@@ -189,7 +189,7 @@ def _converted(path: Path, content: bytes) -> paramiko.PKey:
     by_ssh = b"BEGIN OPENSSH" in content
     loaded = (as_text.load_ssh_private_key if by_ssh else as_text.load_pem_private_key)(content, None)
     if not isinstance(loaded, (ec.EllipticCurvePrivateKey, ed25519.Ed25519PrivateKey, rsa.RSAPrivateKey)):
-        raise Unusable("has a key type that kbpg does not support")
+        raise UnusableKey("has a key type that kbpg does not support")
     text = loaded.private_bytes(as_text.Encoding.PEM, as_text.PrivateFormat.OpenSSH, as_text.NoEncryption())
     kind: type[paramiko.PKey] = paramiko.RSAKey
     if isinstance(loaded, ec.EllipticCurvePrivateKey):
@@ -203,27 +203,27 @@ def _converted(path: Path, content: bytes) -> paramiko.PKey:
     return key
 
 
-def public_keys(path: Path) -> Iterator[bytes]:
+def read_public_keys(path: Path) -> Iterator[bytes]:
     """Yield the public keys for the key file `path` in wire format: its certificate first, then its own."""
     for name in (f"{path.name}-cert.pub", path.name, f"{path.name}.pub"):
-        yield from _public(path.with_name(name))
+        yield from _read_public_key(path.with_name(name))
 
 
-def _public(path: Path) -> Iterator[bytes]:
+def _read_public_key(path: Path) -> Iterator[bytes]:
     """Yield the public key in one file, or nothing if none can be read."""
-    with suppress(OSError, binascii.Error, Unusable):
-        content = _clean(path.read_bytes())
-        if embedded := _embedded(content):
+    with suppress(OSError, binascii.Error, UnusableKey):
+        content = _normalize_key_text(path.read_bytes())
+        if embedded := _embedded_public_key(content):
             yield embedded
-        elif public := _PUBLIC.match(content):
+        elif public := _PUBLIC_KEY_LINE.match(content):
             yield base64.b64decode(public[1], validate=True)
         elif b"PRIVATE KEY-----" in content:
-            yield private_key(path).asbytes()
+            yield load_private_key(path).asbytes()
 
 
-def _embedded(content: bytes) -> bytes | None:
+def _embedded_public_key(content: bytes) -> bytes | None:
     """Return the public key inside an OpenSSH private key, which is readable even if the rest is encrypted."""
-    found = _OPENSSH.search(content)
+    found = _OPENSSH_PRIVATE_KEY.search(content)
     if not found:
         return None
     try:
@@ -237,7 +237,7 @@ def _embedded(content: bytes) -> bytes | None:
     return message.get_binary() if message.get_int() == 1 else None
 
 
-def _kind(public: bytes) -> str:
+def _key_type(public: bytes) -> str:
     return paramiko.Message(public).get_binary().decode(errors="replace")
 
 
@@ -248,7 +248,7 @@ MAX_ATTEMPTS = 5
 """Keys tried on one connection: sshd closes it after MaxAuthTries, 6 by default (sshd_config(5))."""
 
 
-class _Candidates:
+class _CandidateKeys:
     """The keys to try, in order and loaded on demand, and the reasons why others could not be used."""
 
     def __init__(self, target: Target) -> None:
@@ -269,11 +269,11 @@ class _Candidates:
             yield from self._from_files(target.more_keys)
 
     def _from_files(self, paths: tuple[Path, ...]) -> Iterator[paramiko.PKey]:
-        for path in map(expanded, paths):
+        for path in map(expand_tilde, paths):
             try:
-                key = private_key(path, self._target.certificates)
-            except Unusable as exc:
-                if exc.by_agent and self._offered.intersection(public_keys(path)):
+                key = load_private_key(path, self._target.certificates)
+            except UnusableKey as exc:
+                if exc.by_agent and self._offered.intersection(read_public_keys(path)):
                     continue
                 self.unusable.append(f"{path} {exc}")
                 if exc.by_agent:
@@ -293,12 +293,12 @@ class _Candidates:
         if not target.agent:
             return
         # An agent's certificates are identified by their own files
-        first = [public for path in (*target.certificates, *named) for public in public_keys(path)]
+        first = [public for path in (*target.certificates, *named) for public in read_public_keys(path)]
         keys = agent_keys(
             target.agent, target.connect_timeout, self.unusable.append, first, target.identities_only
         )
         for key in keys:
-            self.tried.append(key.text())
+            self.tried.append(key.describe())
             self._offered.add(key.blob)
             yield key
 
@@ -308,7 +308,7 @@ def log_in(transport: paramiko.Transport, target: Target) -> None:
 
     Raises `AccessDenied` with the keys that were tried, or `ConnectionLost`.
     """
-    candidates = _Candidates(target)
+    candidates = _CandidateKeys(target)
     for key in candidates:
         # Allow extra time for the agent to sign
         transport.auth_timeout = target.connect_timeout * (2 if isinstance(key, AgentKey) else 1)
@@ -318,7 +318,7 @@ def log_in(transport: paramiko.Transport, target: Target) -> None:
         except paramiko.BadAuthenticationType as exc:
             raise AccessDenied(
                 target.name,
-                f"{target.where} does not allow public key authentication for {target.user}, "
+                f"{target.host_and_port} does not allow public key authentication for {target.user}, "
                 f"only {', '.join(exc.allowed_types)}",
                 hint=f"allow PubkeyAuthentication for {target.user} in its sshd_config",
             ) from exc
@@ -327,14 +327,14 @@ def log_in(transport: paramiko.Transport, target: Target) -> None:
                 break
         except (paramiko.SSHException, EOFError, OSError) as exc:
             raise ConnectionLost(
-                target.name, f"{target.where} closed the connection during authentication"
+                target.name, f"{target.host_and_port} closed the connection during authentication"
             ) from exc
         if len(candidates.tried) >= MAX_ATTEMPTS:
             break
-    raise _denied(target, candidates)
+    raise _access_denied_error(target, candidates)
 
 
-def _denied(target: Target, candidates: _Candidates) -> AccessDenied:
+def _access_denied_error(target: Target, candidates: _CandidateKeys) -> AccessDenied:
     tried = [f"key rejected: {key}" for key in candidates.tried]
     if candidates.for_an_agent and not candidates.tried:
         hint = f"ssh-add {candidates.for_an_agent[0]}"
@@ -344,7 +344,7 @@ def _denied(target: Target, candidates: _Candidates) -> AccessDenied:
         hint = f"ssh-copy-id -p {target.port} {target.user}@{target.host}, or set `ssh.user` and `ssh.key`"
     return AccessDenied(
         target.name,
-        f"SSH authentication failed for user {target.user} at {target.where}",
+        f"SSH authentication failed for user {target.user} at {target.host_and_port}",
         detail=(*tried, *candidates.unusable),
         hint=hint,
     )

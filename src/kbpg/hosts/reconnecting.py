@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from kbpg.hosts.ssh import SshHost
     from kbpg.inventory.model import Inventory
 
-AGAIN_AFTER = 0.5
+RECONNECT_INTERVAL = 0.5
 """Seconds between connection attempts while waiting for a host."""
 
 Result = TypeVar("Result")
@@ -34,7 +34,7 @@ def connect_one(inventory: Inventory, options: ConnectOptions, journal: Recorder
         return hosts[name]
 
 
-class Links:
+class ReconnectingHosts:
     """A connection to every host. As a context manager, it closes the connections that it opened itself.
 
     `connect` connects to a host by name, or raises `HostError`. `lost` has the errors of the hosts that are not
@@ -51,7 +51,7 @@ class Links:
         self._locks: dict[str, threading.Lock] = {}
         self._stack, self._closing, self._closed = ExitStack(), threading.Lock(), False
 
-    def __enter__(self) -> Links:
+    def __enter__(self) -> ReconnectingHosts:
         return self
 
     def __exit__(self, *exc: object) -> None:
@@ -60,61 +60,66 @@ class Links:
             self._stack.close()
 
     @property
-    def connected(self) -> dict[str, Writer]:
+    def connected_hosts(self) -> dict[str, Writer]:
         """Return the hosts that are connected, as far as is known."""
         return dict(self._hosts)
 
-    def ask(self, name: str, question: Callable[[Writer], Result]) -> Result:
+    def call_on_host(self, name: str, question: Callable[[Writer], Result]) -> Result:
         """Return the result of `question` for the host. A `HostError` is raised, and the next call reconnects."""
-        with self._lock(name):
-            host = self._hosts.get(name) or self._again(name)
+        with self._mutex_for_host(name):
+            host = self._hosts.get(name) or self._reconnect(name)
         try:
             return question(host)
         except HostError:
-            self.forget(name)
+            self.discard_connection(name)
             raise
 
-    def within(self, name: str, seconds: float, question: Callable[[Writer], Result]) -> Result:
+    def call_with_retries(self, name: str, seconds: float, question: Callable[[Writer], Result]) -> Result:
         """Retry `question` for up to `seconds` until the host responds. Raises the last `HostError`."""
         ends = time.monotonic() + seconds
         while True:
             try:
-                return self.ask(name, question)
+                return self.call_on_host(name, question)
             except HostError:
                 if time.monotonic() > ends:
                     raise
-            time.sleep(AGAIN_AFTER)
+            time.sleep(RECONNECT_INTERVAL)
 
-    def forget(self, name: str) -> None:
+    def discard_connection(self, name: str) -> None:
         """Make the next call for this host reconnect."""
         self._hosts.pop(name, None)
 
-    def now(self) -> tuple[dict[str, Writer], dict[str, HostError]]:
+    def connected_and_lost_hosts(self) -> tuple[dict[str, Writer], dict[str, HostError]]:
         """Return the connected hosts and the errors of the others, which are reconnected in the background."""
-        for name, host in self.connected.items():
+        for name, host in self.connected_hosts.items():
             if error := host.connection_error():
                 self._lost[name] = error
-                self.forget(name)
-        hosts = self.connected
+                self.discard_connection(name)
+        hosts = self.connected_hosts
         lost = {name: error for name, error in dict(self._lost).items() if name not in hosts}
         for name in lost:
-            if self._lock(name).acquire(blocking=False):
-                threading.Thread(target=self._try, args=(name,), name=f"connect {name}", daemon=True).start()
+            if self._mutex_for_host(name).acquire(blocking=False):
+                threading.Thread(
+                    target=self._reconnect_and_release_mutex,
+                    args=(name,),
+                    name=f"connect {name}",
+                    daemon=True,
+                ).start()
         return hosts, lost
 
-    def _lock(self, name: str) -> threading.Lock:
+    def _mutex_for_host(self, name: str) -> threading.Lock:
         return self._locks.setdefault(name, threading.Lock())
 
-    def _try(self, name: str) -> None:
+    def _reconnect_and_release_mutex(self, name: str) -> None:
         """Connect to a host whose mutex the caller has acquired, then release the mutex."""
         try:
-            self._again(name)
+            self._reconnect(name)
         except HostError as error:
             self._lost[name] = error
         finally:
-            self._lock(name).release()
+            self._mutex_for_host(name).release()
 
-    def _again(self, name: str) -> Writer:
+    def _reconnect(self, name: str) -> Writer:
         host = self._connect(name)
         with self._closing:
             if self._closed:

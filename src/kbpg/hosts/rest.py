@@ -11,18 +11,18 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, cast
 
-from kbpg.hosts.host import Reader, noted
-from kbpg.hosts.tunnel import certificate_of, secured
-from kbpg.secret import Secret, without_secrets
+from kbpg.hosts.host import Reader, journaled_change
+from kbpg.hosts.tunnel import fetch_peer_certificate, wrap_with_tls
+from kbpg.secret import Secret, mask_secret_settings
 
-TIMEOUT = 5.0
+REQUEST_TIMEOUT = 5.0
 """Seconds per request. Patroni responds from memory, so a slower response indicates a problem."""
 
-WANTS_TLS = "HTTP request to an HTTPS server"
+PLAIN_HTTP_TO_TLS_ERROR = "HTTP request to an HTTPS server"
 """The plain-text reply of a Go HTTPS server, such as an exporter, to a client without TLS (net/http, server.go)."""
 
 
-class NoTls(OSError):
+class TlsRequired(OSError):
     """The server on Patroni's port does not use TLS although it should, so the password was not sent."""
 
     def __init__(self, why: object) -> None:
@@ -39,7 +39,7 @@ class Response:
     body: Any
 
 
-class _Tunnel(http.client.HTTPConnection):
+class _TunnelledConnection(http.client.HTTPConnection):
     """An HTTP connection over a stream opened by the host."""
 
     def __init__(self, reader: Reader, port: int, timeout: float, tls: ssl.SSLContext | None) -> None:
@@ -48,12 +48,12 @@ class _Tunnel(http.client.HTTPConnection):
         self.proven = False
 
     def connect(self) -> None:
-        timeout = self.timeout if self.timeout is not None else TIMEOUT
-        stream = self._reader.dial(self.port, timeout=timeout)
+        timeout = self.timeout if self.timeout is not None else REQUEST_TIMEOUT
+        stream = self._reader.open_tcp(self.port, timeout=timeout)
         stream.settimeout(timeout)
         if self._tls:
             try:
-                stream = cast("socket.socket", secured(stream, self._tls, self._reader.address))
+                stream = cast("socket.socket", wrap_with_tls(stream, self._tls, self._reader.address))
                 self.proven = True
             except BaseException:
                 stream.close()
@@ -70,7 +70,7 @@ def request(
     *,
     login: tuple[str, Secret] | None = None,
     in_clear: Callable[[], bool] = lambda: False,
-    timeout: float = TIMEOUT,
+    timeout: float = REQUEST_TIMEOUT,
     anyway: bool = False,
 ) -> Response:
     """Send a request to the REST API on `reader`. `body` is sent as JSON, and `login` authenticates unsafe methods.
@@ -82,15 +82,15 @@ def request(
     """
     text = None if body is None else json.dumps(body)
     if method == "GET":
-        return _exchange(reader, method, port, path, text, login, in_clear, timeout)
-    told = [] if body is None else [json.dumps(without_secrets(body))]
-    with noted(reader, (method, path, *told), anyway=anyway) as note:
-        answer = _exchange(reader, method, port, path, text, login, in_clear, timeout)
+        return _send_request(reader, method, port, path, text, login, in_clear, timeout)
+    told = [] if body is None else [json.dumps(mask_secret_settings(body))]
+    with journaled_change(reader, (method, path, *told), anyway=anyway) as note:
+        answer = _send_request(reader, method, port, path, text, login, in_clear, timeout)
         note.status = 0 if answer.status < 300 else f"HTTP {answer.status}"
         return answer
 
 
-def _exchange(
+def _send_request(
     reader: Reader,
     method: str,
     port: int,
@@ -106,36 +106,40 @@ def _exchange(
         token = b64encode(f"{user}:{password.reveal()}".encode()).decode()
         headers["Authorization"] = f"Basic {token}"
     trust = reader.trust
-    secure = trust is not None and trust.speaks(reader.name, port)
+    secure = trust is not None and trust.expects_tls(reader.name, port)
 
-    def refused() -> bool:
+    def requires_tls() -> bool:
         """Return whether this request must not be sent without TLS."""
         return bool(login and trust and trust.mode == "require" and not in_clear())
 
-    if trust and not secure and refused():  # the earlier plain-text reply may have come from another process
-        if not trust.ca.exists():
-            raise NoTls(f"{trust.ca} is missing")
+    if (
+        trust and not secure and requires_tls()
+    ):  # the earlier plain-text reply may have come from another process
+        if not trust.ca_file.exists():
+            raise TlsRequired(f"{trust.ca_file} is missing")
         secure = True
     for last in (False, True):
-        connection = _Tunnel(reader, port, timeout, trust.client if trust and secure else None)
+        connection = _TunnelledConnection(
+            reader, port, timeout, trust.ssl_context_with_client_cert if trust and secure else None
+        )
         try:
             connection.request(method, path, body, headers)
-            status, text = _answer(connection, secure)
+            status, text = _read_response(connection, secure)
             break
         except (ssl.SSLError, http.client.BadStatusLine, ConnectionResetError) as error:
             # The server is in the other TLS mode, because `tls` is being changed. It has not processed the request.
             if (
                 last
                 or trust is None
-                or not trust.ca.exists()
+                or not trust.ca_file.exists()
                 or isinstance(error, ssl.SSLCertVerificationError)
             ):
                 raise
-            if secure and refused():
+            if secure and requires_tls():
                 if connection.proven:
                     raise
-                raise NoTls(error) from error
-            trust.learn(reader.name, port, secure := not secure)
+                raise TlsRequired(error) from error
+            trust.remember_tls_support(reader.name, port, secure := not secure)
         finally:
             connection.close()
     try:
@@ -144,26 +148,26 @@ def _exchange(
         return Response(status, text)
 
 
-def _answer(connection: http.client.HTTPConnection, secure: bool) -> tuple[int, str]:
+def _read_response(connection: http.client.HTTPConnection, secure: bool) -> tuple[int, str]:
     """Return the status and text. Raises `BadStatusLine` if the server replies that it requires TLS."""
     answer = connection.getresponse()
     text = answer.read().decode("utf-8", "replace")
-    if not secure and answer.status == 400 and WANTS_TLS in text:
+    if not secure and answer.status == 400 and PLAIN_HTTP_TO_TLS_ERROR in text:
         raise http.client.BadStatusLine(text.strip())
     return answer.status, text
 
 
-def certificate(reader: Reader, port: int, timeout: float = TIMEOUT) -> str | None:
+def fetch_server_certificate(reader: Reader, port: int, timeout: float = REQUEST_TIMEOUT) -> str | None:
     """Return the PEM certificate that the REST API on `reader` presents, or None if it does not use TLS.
 
     Raises `OSError` if it does not respond, or presents a certificate from another CA.
     """
     if reader.trust is None:
         return None
-    stream = reader.dial(port, timeout=timeout)
+    stream = reader.open_tcp(port, timeout=timeout)
     try:
         stream.settimeout(timeout)
-        return certificate_of(stream, reader.trust.client, reader.address)
+        return fetch_peer_certificate(stream, reader.trust.ssl_context_with_client_cert, reader.address)
     except ssl.SSLCertVerificationError:
         raise
     except (ssl.SSLError, ConnectionResetError):

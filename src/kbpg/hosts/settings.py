@@ -13,8 +13,8 @@ from typing import Protocol
 
 from kbpg.errors import Unreachable
 from kbpg.hosts import ssh_config
-from kbpg.hosts.ssh_config import ConfigError, Said, Sources, file_name
-from kbpg.local import home, user
+from kbpg.hosts.ssh_config import ConfigError, ConfigFiles, SshOptions, expand_path
+from kbpg.local import current_username, home_directory
 
 
 class HostSshSettings(Protocol):
@@ -94,7 +94,7 @@ class Recorder(Protocol):
         ...
 
 
-class Silence:
+class NullRecorder:
     """A recorder that records nothing and masks nothing."""
 
     def record(
@@ -121,20 +121,20 @@ SYSTEM_KNOWN_HOSTS = Path("/etc/ssh/ssh_known_hosts")
 DEFAULT_KEYS = ("id_ed25519", "id_ecdsa", "id_rsa", "id_ed25519_sk", "id_ecdsa_sk")
 """The key files that ssh(1) tries by default."""
 
-_SILENT = "kbpg-default"
+_UNSET_MARKER = "kbpg-default"
 """A placeholder that is appended to each list of files. If it is the only entry, the configuration names no file."""
-_KNOWN_HOSTS = ("userknownhostsfile", "globalknownhostsfile")
-_SILENCE: Said = {option: [_SILENT] for option in ("identityfile", *_KNOWN_HOSTS)}
-_DECISIVE = (
+_KNOWN_HOSTS_OPTIONS = ("userknownhostsfile", "globalknownhostsfile")
+_UNSET_DEFAULTS: SshOptions = {option: [_UNSET_MARKER] for option in ("identityfile", *_KNOWN_HOSTS_OPTIONS)}
+_CONNECTION_OPTIONS = (
     *("port", "user", "hostkeyalias", "identitiesonly", "identityagent", "proxycommand", "proxyjump"),
-    *("identityfile", "certificatefile", *_KNOWN_HOSTS),
+    *("identityfile", "certificatefile", *_KNOWN_HOSTS_OPTIONS),
 )
 """The options that affect a connection, besides the host name."""
-_IN_FULL = ("hostname", "identityagent", *_KNOWN_HOSTS)
+_EXPANDED_OPTIONS = ("hostname", "identityagent", *_KNOWN_HOSTS_OPTIONS)
 """Options whose values are already expanded, so that a % in them is literal."""
-_NOBODY = "kbpg-nobody"
+_UNLISTED_HOST = "kbpg-nobody"
 """A host name that only wildcard blocks of a configuration match."""
-_LONGEST = 8
+_MAX_JUMP_HOSTS = 8
 """Maximum length of a chain of jump hosts."""
 
 
@@ -166,32 +166,34 @@ class Target:
     pinned: tuple[str, ...]
 
     @property
-    def where(self) -> str:
+    def host_and_port(self) -> str:
         """Return `host:port`, as messages show it."""
         host = f"[{self.host}]" if ":" in self.host else self.host
         return f"{host}:{self.port}"
 
 
-def resolve(name: str, address: str, settings: HostSshSettings) -> Target:
+def resolve_ssh_target(name: str, address: str, settings: HostSshSettings) -> Target:
     """Return the connection target for the host `name`.
 
     Settings that the inventory omits come from OpenSSH's configuration, looked up under `ssh.host` if that is set,
     else under `name` and then from the settings specific to `address`. The defaults are port 22, root and
     `~/.ssh/known_hosts`. Raises `Unreachable` if the configuration cannot be honoured.
     """
-    return _resolve(name, settings.host or name, None if settings.host else address, settings, as_root=True)
+    return _resolve_ssh_alias(
+        name, settings.host or name, None if settings.host else address, settings, as_root=True
+    )
 
 
-def resolve_jumps(target: Target, settings: HostSshSettings) -> list[Target]:
+def resolve_jump_hosts(target: Target, settings: HostSshSettings) -> list[Target]:
     """Return the jump hosts for `target`, in order. They use the target's key, files and timeout.
 
     As in ssh, the first jump host may have jump hosts of its own. Raises `Unreachable`.
     """
-    found = [resolve_jump(target, jump, settings) for jump in target.jumps]
+    found = [resolve_jump_host(target, jump, settings) for jump in target.jumps]
     while found and (before := found[0].jumps):
-        found[:0] = [resolve_jump(target, jump, settings) for jump in before]
-        if len(found) > _LONGEST:
-            way = ", ".join(hop.where for hop in found[:3])
+        found[:0] = [resolve_jump_host(target, jump, settings) for jump in before]
+        if len(found) > _MAX_JUMP_HOSTS:
+            way = ", ".join(hop.host_and_port for hop in found[:3])
             raise Unreachable(
                 target.name,
                 f"its jump hosts form a loop: {way} …",
@@ -200,10 +202,10 @@ def resolve_jumps(target: Target, settings: HostSshSettings) -> list[Target]:
     return found
 
 
-def resolve_jump(target: Target, jump: str, settings: HostSshSettings) -> Target:
+def resolve_jump_host(target: Target, jump: str, settings: HostSshSettings) -> Target:
     """Resolve the jump host `[user@]host[:port]` of `target`. It uses the target's key, files and timeout."""
     login, _, place = jump.rpartition("@")
-    host, port = _split(target.name, place)
+    host, port = _split_host_and_port(target.name, place)
     own = _JumpSettings(
         host=host,
         port=port,
@@ -214,7 +216,9 @@ def resolve_jump(target: Target, jump: str, settings: HostSshSettings) -> Target
         fingerprints=settings.jump_fingerprints,
     )
     # The default user is root for a jump host from the inventory, and the local user for one from ssh's configuration
-    return _resolve(f"{target.name}: jump host {host}", host, None, own, as_root=bool(settings.jump))
+    return _resolve_ssh_alias(
+        f"{target.name}: jump host {host}", host, None, own, as_root=bool(settings.jump)
+    )
 
 
 @dataclass(frozen=True)
@@ -233,16 +237,16 @@ class _JumpSettings:
     jump_fingerprints: tuple[str, ...] = ()
 
 
-def _split(name: str, place: str) -> tuple[str, int | None]:
+def _split_host_and_port(name: str, place: str) -> tuple[str, int | None]:
     """Return the host and the port of `host`, `host:port`, `[v6]` or `[v6]:port`."""
     bracketed, _, rest = place.rpartition("]")
     if bracketed:
-        return bracketed.lstrip("["), _port(name, rest[1:]) if rest.startswith(":") else None
+        return bracketed.lstrip("["), _parse_port(name, rest[1:]) if rest.startswith(":") else None
     host, colon, port = place.rpartition(":")
-    return (host, _port(name, port)) if colon and ":" not in host else (place, None)
+    return (host, _parse_port(name, port)) if colon and ":" not in host else (place, None)
 
 
-def _port(name: str, text: str) -> int:
+def _parse_port(name: str, text: str) -> int:
     if not text.isascii() or not text.isdigit() or not 0 < int(text) < 65536:
         raise Unreachable(
             name, f"invalid port number: {text}", hint="check Port and ProxyJump in ~/.ssh/config"
@@ -250,14 +254,14 @@ def _port(name: str, text: str) -> int:
     return int(text)
 
 
-def _resolve(
+def _resolve_ssh_alias(
     name: str, alias: str, address: str | None, settings: HostSshSettings, *, as_root: bool
 ) -> Target:
     """Return the target that the configuration calls `alias`. `address` is the fallback if it sets no host name.
 
     If no user is configured, the user is root with `as_root`, else the user who runs kbpg.
     """
-    given: Said = {}  # the inventory's settings, so that Match conditions see them
+    given: SshOptions = {}  # the inventory's settings, so that Match conditions see them
     if settings.user:
         given["user"] = [settings.user]
     if settings.port:
@@ -265,13 +269,13 @@ def _resolve(
     if settings.jump:
         given["proxyjump"] = ["none"]
     try:
-        defaults = _SILENCE
+        defaults = _UNSET_DEFAULTS
         if address and address != alias:
-            defaults = {**defaults, **_of_address(address, given, defaults)}
-        said = _look_up(alias, given, defaults)
-        if as_root and said.get("user", [user()]) == [user()] != ["root"]:
-            said["user"] = _stated_user(alias, given, defaults)
-        return _target(name, alias, settings, said)
+            defaults = {**defaults, **_ssh_options_for_address(address, given, defaults)}
+        said = _ssh_options_for_alias(alias, given, defaults)
+        if as_root and said.get("user", [current_username()]) == [current_username()] != ["root"]:
+            said["user"] = _configured_user_or_root(alias, given, defaults)
+        return _build_target(name, alias, settings, said)
     except ConfigError as exc:
         raise Unreachable(
             name,
@@ -280,103 +284,119 @@ def _resolve(
         ) from exc
 
 
-def _stated_user(alias: str, given: Said, defaults: Said) -> list[str]:
+def _configured_user_or_root(alias: str, given: SshOptions, defaults: SshOptions) -> list[str]:
     """Return the configured user, else root. This is needed because ssh prints the local user if none is set."""
     defaults = {"user": ["root"], **defaults}
     try:
-        return _read(alias, given, defaults)["user"]
+        return _parse_ssh_config(alias, given, defaults)["user"]
     except ConfigError:
-        return _ask(alias, given, defaults)["user"]
+        return _evaluate_ssh_config(alias, given, defaults)["user"]
 
 
-def _of_address(address: str, given: Said, defaults: Said) -> Said:
+def _ssh_options_for_address(address: str, given: SshOptions, defaults: SshOptions) -> SshOptions:
     """Return the settings that are specific to `address`, for a host whose name may not be in the configuration.
 
     Wildcard settings are excluded, because a block such as `Host * !db-1` does not apply to every host.
     """
     try:
         # Avoids more than one ssh call per host; kbpg's own parser either gives the same result or rejects the file
-        said, of_all = (_read(alias, given, defaults, instead=address) for alias in (address, _NOBODY))
+        said, of_all = (
+            _parse_ssh_config(alias, given, defaults, instead=address) for alias in (address, _UNLISTED_HOST)
+        )
     except ConfigError:
-        said, of_all = (_look_up(alias, given, defaults) for alias in (address, _NOBODY))
-    found: Said = {"hostname": [address.replace("%", "%%")]}
-    for option in ("hostname", *_DECISIVE):
-        general = [value.replace(_NOBODY, address) for value in of_all.get(option, [])]
+        said, of_all = (_ssh_options_for_alias(alias, given, defaults) for alias in (address, _UNLISTED_HOST))
+    found: SshOptions = {"hostname": [address.replace("%", "%%")]}
+    for option in ("hostname", *_CONNECTION_OPTIONS):
+        general = [value.replace(_UNLISTED_HOST, address) for value in of_all.get(option, [])]
         own = [value for value in said.get(option, []) if value not in general]
         if own:
-            files = [*own, _SILENT] if option == "identityfile" else said[option]
-            found[option] = [value.replace("%", "%%") for value in files] if option in _IN_FULL else files
+            files = [*own, _UNSET_MARKER] if option == "identityfile" else said[option]
+            found[option] = (
+                [value.replace("%", "%%") for value in files] if option in _EXPANDED_OPTIONS else files
+            )
     return found
 
 
-def _sources() -> Sources:
-    own = home()
-    return Sources(own / ".ssh" / "config" if own else None)
+def _ssh_config_files() -> ConfigFiles:
+    own = home_directory()
+    return ConfigFiles(own / ".ssh" / "config" if own else None)
 
 
-def _read(alias: str, given: Said, defaults: Said, *, instead: str = "") -> Said:
+def _parse_ssh_config(
+    alias: str, given: SshOptions, defaults: SshOptions, *, instead: str = ""
+) -> SshOptions:
     """Evaluate the configuration for `alias` with kbpg's own parser. Raises `ConfigError`."""
-    return ssh_config.read(alias, given, defaults, _sources(), instead=instead)
+    return ssh_config.parse_config(alias, given, defaults, _ssh_config_files(), instead=instead)
 
 
-def _ask(alias: str, given: Said, defaults: Said) -> Said:
+def _evaluate_ssh_config(alias: str, given: SshOptions, defaults: SshOptions) -> SshOptions:
     """Evaluate the configuration with `ssh -G`, if ssh is installed and the user has one; else with kbpg's parser."""
-    sources = _sources()
-    if not sources.content():
+    sources = _ssh_config_files()
+    if not sources.read_user_config():
         with suppress(ConfigError):
-            return _read(alias, given, defaults)
+            return _parse_ssh_config(alias, given, defaults)
     # ssh requires a passwd entry for the user, which may be missing in a container
-    program = ssh_config.program() if sources.home_of_ssh else None
-    said = ssh_config.ask(program, alias, given, defaults, sources) if program else None
+    program = ssh_config.find_ssh_executable() if sources.passwd_home_directory else None
+    said = ssh_config.evaluate_with_openssh(program, alias, given, defaults, sources) if program else None
     if said is None:
-        return _read(alias, given, defaults)
-    for option in _KNOWN_HOSTS:
-        said[option] = _files(said.get(option, [_SILENT])[0], option, alias, given, defaults)
+        return _parse_ssh_config(alias, given, defaults)
+    for option in _KNOWN_HOSTS_OPTIONS:
+        said[option] = _split_known_hosts_paths(
+            said.get(option, [_UNSET_MARKER])[0], option, alias, given, defaults
+        )
     return said
 
 
-def _look_up(alias: str, given: Said, defaults: Said) -> Said:
+def _ssh_options_for_alias(alias: str, given: SshOptions, defaults: SshOptions) -> SshOptions:
     """Return the configuration for `alias`. Raises `ConfigError`."""
     directly = {**given, "proxyjump": ["none"]}
     try:
-        said = _ask(alias, given, defaults)
+        said = _evaluate_ssh_config(alias, given, defaults)
     except ConfigError as exc:
         if "jumphost loop" not in str(exc):
             raise
-        return _ask(alias, directly, defaults)
+        return _evaluate_ssh_config(alias, directly, defaults)
     # A ProxyJump under `Host *` also matches the jump host itself, which must be reached directly
     last = said.get("proxyjump", [""])[0].rpartition(",")[2].rpartition("@")[2]
-    return _ask(alias, directly, defaults) if _split(alias, last)[0] in (alias, *said["hostname"]) else said
+    return (
+        _evaluate_ssh_config(alias, directly, defaults)
+        if _split_host_and_port(alias, last)[0] in (alias, *said["hostname"])
+        else said
+    )
 
 
-def _files(text: str, option: str, alias: str, given: Said, defaults: Said) -> list[str]:
+def _split_known_hosts_paths(
+    text: str, option: str, alias: str, given: SshOptions, defaults: SshOptions
+) -> list[str]:
     """Split a file list printed by `ssh -G`, which does not quote names that contain spaces.
 
     ssh also expands `~` to the home directory in the password database, regardless of $HOME.
     """
-    if text == _SILENT:
+    if text == _UNSET_MARKER:
         return [text]
-    home_of_ssh = _sources().home_of_ssh
-    if home() == home_of_ssh and " " not in text:
+    home_of_ssh = _ssh_config_files().passwd_home_directory
+    if home_directory() == home_of_ssh and " " not in text:
         return [text]
-    text = text.replace(f"{home_of_ssh}/", f"{home()}/")
+    text = text.replace(f"{home_of_ssh}/", f"{home_directory()}/")
     try:
-        read = _read(alias, given, defaults).get(option, [])
+        read = _parse_ssh_config(alias, given, defaults).get(option, [])
     except ConfigError:
         return text.split()
     return read if " ".join(read) == text else text.split()
 
 
-def _target(name: str, alias: str, settings: HostSshSettings, said: Said) -> Target:
-    host = _one(said, "hostname") or alias
-    port = settings.port or _port(name, _one(said, "port") or "22")
-    login = settings.user or _one(said, "user") or user()
-    key_alias = _one(said, "hostkeyalias")
-    values = ssh_config.tokens({"h": host, "n": alias, "p": str(port), "r": login, "k": key_alias or alias})
-    stated = [file for file in said.get("identityfile", []) if file != _SILENT]
-    keys = tuple(file_name(file, values) for file in stated if file.lower() != "none")
+def _build_target(name: str, alias: str, settings: HostSshSettings, said: SshOptions) -> Target:
+    host = _first_option_value(said, "hostname") or alias
+    port = settings.port or _parse_port(name, _first_option_value(said, "port") or "22")
+    login = settings.user or _first_option_value(said, "user") or current_username()
+    key_alias = _first_option_value(said, "hostkeyalias")
+    values = ssh_config.with_local_tokens(
+        {"h": host, "n": alias, "p": str(port), "r": login, "k": key_alias or alias}
+    )
+    stated = [file for file in said.get("identityfile", []) if file != _UNSET_MARKER]
+    keys = tuple(expand_path(file, values) for file in stated if file.lower() != "none")
     if not stated:
-        keys = tuple(path for key in DEFAULT_KEYS for path in _own(key) if path.is_file())
+        keys = tuple(path for key in DEFAULT_KEYS for path in _path_in_user_ssh_dir(key) if path.is_file())
     # The notation of sshd(8), "SSH_KNOWN_HOSTS FILE FORMAT". An alias is listed without a port
     by_place = host.lower() if port == 22 else f"[{host.lower()}]:{port}"
     return Target(
@@ -386,11 +406,12 @@ def _target(name: str, alias: str, settings: HostSshSettings, said: Said) -> Tar
         user=login,
         key=settings.key,
         more_keys=() if settings.key else keys,
-        certificates=tuple(file_name(file, values) for file in said.get("certificatefile", [])),
-        agent=_agent(_one(said, "identityagent")),
-        identities_only=settings.key is None and _one(said, "identitiesonly") in ("yes", "true"),
-        jumps=_jumps(name, settings, said, values),
-        known_hosts=_known_hosts(settings, said),
+        certificates=tuple(expand_path(file, values) for file in said.get("certificatefile", [])),
+        agent=_agent_socket_path(_first_option_value(said, "identityagent")),
+        identities_only=settings.key is None
+        and _first_option_value(said, "identitiesonly") in ("yes", "true"),
+        jumps=_configured_jump_hosts(name, settings, said, values),
+        known_hosts=_known_hosts_files(settings, said),
         key_name=key_alias.lower() if key_alias else by_place,
         old_key_name=f"[{key_alias.lower()}]:{port}" if key_alias and port != 22 else None,
         connect_timeout=settings.connect_timeout,
@@ -399,17 +420,17 @@ def _target(name: str, alias: str, settings: HostSshSettings, said: Said) -> Tar
     )
 
 
-def _one(said: Said, option: str) -> str | None:
+def _first_option_value(said: SshOptions, option: str) -> str | None:
     return said[option][0] if said.get(option) else None
 
 
-def _own(name: str) -> tuple[Path, ...]:
+def _path_in_user_ssh_dir(name: str) -> tuple[Path, ...]:
     """Return the path of this file in ~/.ssh, or an empty tuple if there is no home directory."""
-    directory = home()
+    directory = home_directory()
     return (directory / ".ssh" / name,) if directory else ()
 
 
-def _agent(stated: str | None) -> str | None:
+def _agent_socket_path(stated: str | None) -> str | None:
     """Return the path of the agent's socket, or None if no agent is to be used."""
     if stated is None or stated == "SSH_AUTH_SOCK":
         return os.environ.get("SSH_AUTH_SOCK") or None
@@ -418,16 +439,18 @@ def _agent(stated: str | None) -> str | None:
     return None if stated.lower() == "none" else stated
 
 
-def _jumps(name: str, settings: HostSshSettings, said: Said, values: Mapping[str, str]) -> tuple[str, ...]:
+def _configured_jump_hosts(
+    name: str, settings: HostSshSettings, said: SshOptions, values: Mapping[str, str]
+) -> tuple[str, ...]:
     if settings.jump:
         return (settings.jump,)
-    chain = _one(said, "proxyjump") or "none"
+    chain = _first_option_value(said, "proxyjump") or "none"
     if chain.lower() != "none":
         return tuple(
-            hop.strip().removeprefix("ssh://") for hop in ssh_config.expand(chain, values).split(",")
+            hop.strip().removeprefix("ssh://") for hop in ssh_config.expand_tokens(chain, values).split(",")
         )
-    command = _one(said, "proxycommand") or "none"
-    if jump := _jump_by(command):
+    command = _first_option_value(said, "proxycommand") or "none"
+    if jump := _jump_host_from_proxy_command(command):
         return (jump,)
     if command != "none":
         raise Unreachable(
@@ -438,7 +461,7 @@ def _jumps(name: str, settings: HostSshSettings, said: Said, values: Mapping[str
     return ()
 
 
-def _jump_by(command: str) -> str | None:
+def _jump_host_from_proxy_command(command: str) -> str | None:
     """Return the jump host of a ProxyCommand that is equivalent to ProxyJump: `ssh -W %h:%p [USER@]GATE`."""
     try:
         program, *words = shlex.split(command.removeprefix("exec "))
@@ -455,12 +478,14 @@ def _jump_by(command: str) -> str | None:
     return f"{login}{rest[0]}" + (f":{options['-p']}" if "-p" in options else "")
 
 
-def _known_hosts(settings: HostSshSettings, said: Said) -> tuple[Path, ...]:
+def _known_hosts_files(settings: HostSshSettings, said: SshOptions) -> tuple[Path, ...]:
     if settings.known_hosts:
         return (settings.known_hosts,)
     found = []
-    for option, defaults in zip(_KNOWN_HOSTS, (_own("known_hosts"), (SYSTEM_KNOWN_HOSTS,)), strict=True):
-        stated = [Path(file) for file in said.get(option, []) if file not in (_SILENT, "none")]
+    for option, defaults in zip(
+        _KNOWN_HOSTS_OPTIONS, (_path_in_user_ssh_dir("known_hosts"), (SYSTEM_KNOWN_HOSTS,)), strict=True
+    ):
+        stated = [Path(file) for file in said.get(option, []) if file not in (_UNSET_MARKER, "none")]
         # ssh also reads known_hosts2 and ssh_known_hosts2, if they exist
         more = [file for path in defaults if (file := path.with_name(f"{path.name}2")).is_file()]
         found += stated or [*defaults, *more]

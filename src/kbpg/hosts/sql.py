@@ -11,18 +11,18 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, cast
 
 from kbpg.errors import HostError
-from kbpg.hosts.host import Reader, noted
-from kbpg.secret import Secret, without_passwords
+from kbpg.hosts.host import Reader, journaled_change
+from kbpg.secret import Secret, mask_sql_passwords
 
 if TYPE_CHECKING:  # importing psycopg takes 0.1 s, so functions import it only when they need it
     import psycopg
     from psycopg.sql import SQL, Composed
 
-REFUSED = "authentication failed"
+AUTHENTICATION_FAILED = "authentication failed"
 """Part of the error for a wrong password, from PostgreSQL ("password authentication failed for user", auth_failed in
 auth.c) and PgBouncer ("SASL authentication failed"). PostgreSQL sends the same for an expired password:
 get_role_password in crypt.c reports the reason only to the server log. kbpg's servers use English messages."""
-PASSWORD_TAKEN = ("permission denied for database", "too many connections for")
+ERRORS_AFTER_AUTHENTICATION = ("permission denied for database", "too many connections for")
 """Login errors that PostgreSQL raises after accepting the password: no CONNECT privilege (CheckMyDatabase), or the
 connection limit of the role (InitializeSessionUserId) or of the database."""
 
@@ -49,7 +49,7 @@ CONNECT_TIMEOUT = 5
 """Seconds. A PostgreSQL that accepts connections responds within milliseconds."""
 STATEMENT_TIMEOUT = 30_000
 """The statement_timeout for kbpg's own statements, in milliseconds."""
-UNLOGGED = {
+NO_LOGGING_SETTINGS = {
     "log_statement": "none",
     "log_min_duration_statement": "-1",
     "log_min_duration_sample": "-1",
@@ -69,10 +69,10 @@ Patroni does the same at bootstrap, when it creates the superuser, replication a
 passwords: see `SET log_statement TO none` and more in `create_or_update_role` of patroni/postgresql/bootstrap.py
 (3.3.11 and 4.1.5).
 """
-CATALOG = {"search_path": "pg_catalog,pg_temp"}
+SAFE_SEARCH_PATH = {"search_path": "pg_catalog,pg_temp"}
 """Settings that make it safe for a superuser to query another user's database. Its owner can define functions and
 operators in schema public and set its search_path, and these would otherwise run as the superuser."""
-NO_TLS = "server does not support SSL"
+TLS_UNSUPPORTED_ERROR = "server does not support SSL"
 """libpq's error if the server has TLS turned off, which happens while `tls` is being changed."""
 SESSION_DEADLINE = 60.0
 """Seconds after which the client closes a connection, because a frozen server enforces no timeout."""
@@ -96,39 +96,43 @@ def connect(
     tried. The connection is closed after `seconds`, whatever it is waiting for, so that a frozen server cannot block
     kbpg. Raises `psycopg.Error` or `HostError`.
     """
-    with reader.forward(login.port) as port:
-        connection = _opened(reader, port, login, _options(pooled=pooled, unlogged=unlogged, catalog=catalog))
-        with connection, cut_after(connection, seconds):
+    with reader.forward_port(login.port) as port:
+        connection = _connect_with_password_fallback(
+            reader, port, login, _startup_options(pooled=pooled, unlogged=unlogged, catalog=catalog)
+        )
+        with connection, disconnect_after(connection, seconds):
             yield connection
 
 
-def _options(*, pooled: bool, unlogged: bool = False, catalog: bool = False) -> str | None:
+def _startup_options(*, pooled: bool, unlogged: bool = False, catalog: bool = False) -> str | None:
     if pooled:
         return None
     settings = {
         "statement_timeout": str(STATEMENT_TIMEOUT),
         "role": "none",  # the owner of a database can set another default role
-        **(UNLOGGED if unlogged else {}),
-        **(CATALOG if catalog else {}),
+        **(NO_LOGGING_SETTINGS if unlogged else {}),
+        **(SAFE_SEARCH_PATH if catalog else {}),
     }
     return " ".join(f"-c {name}={value}" for name, value in settings.items())
 
 
-def _opened(reader: Reader, port: int, login: Login, options: str | None) -> psycopg.Connection[Any]:
+def _connect_with_password_fallback(
+    reader: Reader, port: int, login: Login, options: str | None
+) -> psycopg.Connection[Any]:
     """Connect, and retry with the old password if the current one is rejected. Raises `psycopg.Error`."""
     import psycopg
 
     try:
-        return through(reader, login, port, application_name="kbpg", options=options)
+        return connect_via_local_port(reader, login, port, application_name="kbpg", options=options)
     except psycopg.OperationalError as error:
-        if login.former is None or REFUSED not in str(error):
+        if login.former is None or AUTHENTICATION_FAILED not in str(error):
             raise
-        return through(
+        return connect_via_local_port(
             reader, replace(login, password=login.former), port, application_name="kbpg", options=options
         )
 
 
-def through(
+def connect_via_local_port(
     reader: Reader, login: Login, local: int, *, named: bool = True, **more: Any
 ) -> psycopg.Connection[Any]:
     """Connect to a local port that is forwarded to `login.port` on the host.
@@ -142,11 +146,11 @@ def through(
     # Never send a cleartext password to an unverified server (libpq manual, 34.1.2; new in 16)
     not_in_clear = {"require_auth": "!password"} if psycopg.pq.version() >= 160000 else {}
     trust, checked = reader.trust, "verify-full" if named else "verify-ca"
-    secure = trust is not None and trust.speaks(reader.name, login.port)
+    secure = trust is not None and trust.expects_tls(reader.name, login.port)
     while True:
         ways: dict[str, Any] = {"host": "127.0.0.1", "sslmode": "prefer", **not_in_clear}
         if trust and secure:
-            ways = {"host": reader.address, "sslmode": checked, "sslrootcert": str(trust.ca)}
+            ways = {"host": reader.address, "sslmode": checked, "sslrootcert": str(trust.ca_file)}
         try:
             return psycopg.connect(
                 **ways,
@@ -162,12 +166,12 @@ def through(
                 **more,
             )
         except psycopg.OperationalError as error:
-            if not trust or not secure or NO_TLS not in str(error):
+            if not trust or not secure or TLS_UNSUPPORTED_ERROR not in str(error):
                 raise
-            trust.learn(reader.name, login.port, secure := False)
+            trust.remember_tls_support(reader.name, login.port, secure := False)
 
 
-def lets_in(
+def accepts_password(
     reader: Reader,
     login: Login,
     query: str,
@@ -185,32 +189,32 @@ def lets_in(
     import psycopg
 
     try:
-        with reader.forward(login.port) as port:
-            connection = through(
+        with reader.forward_port(login.port) as port:
+            connection = connect_via_local_port(
                 reader,
                 login,
                 port,
                 application_name="kbpg",
-                options=_options(pooled=pooled),
+                options=_startup_options(pooled=pooled),
                 replication="true" if replication else None,
             )
-            with connection, cut_after(connection, seconds):
+            with connection, disconnect_after(connection, seconds):
                 if query:
                     connection.execute(query.encode())
         return True
     except psycopg.Error as error:
-        if REFUSED in str(error):
+        if AUTHENTICATION_FAILED in str(error):
             return False
-        if any(refusal in str(error) for refusal in PASSWORD_TAKEN):
+        if any(refusal in str(error) for refusal in ERRORS_AFTER_AUTHENTICATION):
             return True
         raise
 
 
 @contextmanager
-def cut_after(connection: psycopg.Connection[Any], seconds: float) -> Iterator[None]:
+def disconnect_after(connection: psycopg.Connection[Any], seconds: float) -> Iterator[None]:
     """Shut down the connection's socket after `seconds`. A waiting caller gets `psycopg.OperationalError`."""
     stream = socket.socket(fileno=os.dup(connection.fileno()))
-    timer = threading.Timer(seconds, _shut, (stream,))
+    timer = threading.Timer(seconds, _shut_down_socket, (stream,))
     timer.daemon = True
     timer.start()
     try:
@@ -220,12 +224,12 @@ def cut_after(connection: psycopg.Connection[Any], seconds: float) -> Iterator[N
         stream.close()
 
 
-def _shut(stream: socket.socket) -> None:
+def _shut_down_socket(stream: socket.socket) -> None:
     with suppress(OSError):
         stream.shutdown(socket.SHUT_RDWR)
 
 
-def ask(connection: psycopg.Connection[Any], query: str) -> list[tuple[Any, ...]]:
+def fetch_rows(connection: psycopg.Connection[Any], query: str) -> list[tuple[Any, ...]]:
     """Run one read-only query and return its rows."""
     return cast(list[tuple[Any, ...]], connection.execute(query.encode()).fetchall())
 
@@ -244,18 +248,20 @@ def execute(
     try:
         with connect(reader, login, unlogged=True, seconds=seconds) as connection:
             for statement in statements:
-                with noted(reader, ("SQL", login.database, _shown(statement, connection))):
+                with journaled_change(
+                    reader, ("SQL", login.database, _redact_statement(statement, connection))
+                ):
                     connection.execute(statement)
     except (OSError, psycopg.Error) as error:
-        raise HostError(reader.name, f"SQL statement failed: {short(error)}") from error
+        raise HostError(reader.name, f"SQL statement failed: {short_error_message(error)}") from error
 
 
-def _shown(statement: SQL | Composed, connection: psycopg.Connection[Any]) -> str:
+def _redact_statement(statement: SQL | Composed, connection: psycopg.Connection[Any]) -> str:
     """Return a statement for the journal, without password verifiers."""
-    return without_passwords(statement.as_string(connection))
+    return mask_sql_passwords(statement.as_string(connection))
 
 
-def short(error: Exception) -> str:
+def short_error_message(error: Exception) -> str:
     """Return the reason from a database error: the server's message, else libpq's first line."""
     lines = [line.strip() for line in str(error).splitlines() if line.strip()]
     told = [line for line in lines if "FATAL:" in line or "ERROR:" in line]

@@ -10,14 +10,22 @@ from typing import TYPE_CHECKING, cast
 
 from kbpg.errors import CommandFailed, HostError, LockLost
 from kbpg.hosts import host
-from kbpg.hosts.command import EXPIRED, STDERR, STDOUT, Held, Link, limited, under
+from kbpg.hosts.command import (
+    STDERR,
+    STDOUT,
+    TIMEOUT_EXIT_CODES,
+    SshBackgroundProcess,
+    SshConnection,
+    wrap_with_shared_lock,
+    wrap_with_timeout,
+)
 from kbpg.hosts.connection import close_all, open_connection
-from kbpg.hosts.host import DEFAULT_TIMEOUT, Output, Question, Writer
-from kbpg.hosts.settings import HeldLock, HostSshSettings, Recorder, Silence, resolve
-from kbpg.hosts.sudo import way_to_root
-from kbpg.hosts.tunnel import Forward
-from kbpg.local import Ask
-from kbpg.prompts import Asking
+from kbpg.hosts.host import DEFAULT_TIMEOUT, Output, ShellQuery, Writer
+from kbpg.hosts.settings import HeldLock, HostSshSettings, NullRecorder, Recorder, resolve_ssh_target
+from kbpg.hosts.sudo import detect_sudo_method
+from kbpg.hosts.tunnel import PortForward
+from kbpg.local import YesNoPrompt
+from kbpg.prompts import Prompter
 
 if TYPE_CHECKING:
     import socket
@@ -28,7 +36,7 @@ if TYPE_CHECKING:
     from kbpg.prompts import SudoPasswords
 
 
-_STDERR_KEPT = 1 << 16  # bytes of a streamed command's standard error, for its error message
+_MAX_STDERR_BYTES = 1 << 16  # bytes of a streamed command's standard error, for its error message
 
 
 def connect(
@@ -37,7 +45,7 @@ def connect(
     settings: HostSshSettings,
     *,
     journal: Recorder | None = None,
-    ask: Ask | None = None,
+    ask: YesNoPrompt | None = None,
     accept_new: bool = False,
     passwords: SudoPasswords | None = None,
 ) -> SshHost:
@@ -47,12 +55,12 @@ def connect(
     prompt for secrets, for a sudo password that is not in `passwords`. Raises `Unreachable`, `HostKeyError` and
     `AccessDenied`.
     """
-    target = resolve(name, address, settings)
+    target = resolve_ssh_target(name, address, settings)
     transports = open_connection(target, settings, ask=ask, accept_new=accept_new)
     try:
-        link = Link(name, transports, journal or Silence())
-        asking = ask if isinstance(ask, Asking) else None
-        link.sudo = way_to_root(link, target, passwords=passwords, asking=asking)
+        link = SshConnection(name, transports, journal or NullRecorder())
+        asking = ask if isinstance(ask, Prompter) else None
+        link.sudo = detect_sudo_method(link, target, passwords=passwords, asking=asking)
         return SshHost(name, address, link)
     except BaseException:
         close_all(transports)
@@ -66,7 +74,7 @@ class SshHost(Writer):
     shared lock on the guard's file for as long as it runs, even if the controller dies.
     """
 
-    def __init__(self, name: str, address: str, link: Link) -> None:
+    def __init__(self, name: str, address: str, link: SshConnection) -> None:
         self.name = name
         self.address = address
         self.guard: HeldLock | None = None
@@ -89,74 +97,74 @@ class SshHost(Writer):
         return self._link.alive
 
     def read(
-        self, questions: Iterable[Question], *, timeout: float = DEFAULT_TIMEOUT
+        self, questions: Iterable[ShellQuery], *, timeout: float = DEFAULT_TIMEOUT
     ) -> Mapping[str, Output]:
         """Run all queries as root in one script.
 
         Raises `CommandTimeout`, which names the query that timed out, and `ConnectionLost`.
         """
-        composed = host.compose(list(questions), secrets.token_hex(16))
+        composed = host.compose_script(list(questions), secrets.token_hex(16))
         if not composed.keys:
             return {}
-        with self._link.recorded(("read", *composed.keys)) as record:
+        with self._link.record_in_journal(("read", *composed.keys)) as record:
             started = time.monotonic()
-            reading = host.ScriptAnswers(composed)
-            argv = limited(("sh", "-s"), timeout, guard=None)
-            with self._link.session(argv, timeout, reading.current) as session:
+            reading = host.ScriptOutput(composed)
+            argv = wrap_with_timeout(("sh", "-s"), timeout, guard=None)
+            with self._link.open_command_session(argv, timeout, reading.current_query_key) as session:
                 record.session = session
-                session.feed(composed.text)
-                for stream, data in session.output():
+                session.send_stdin_and_eof(composed.text)
+                for stream, data in session.iter_output():
                     # Do not wait for EOF: a process that a query left running may keep the output open.
-                    if reading.add(stream == STDOUT, data):
+                    if reading.add_output(stream == STDOUT, data):
                         break
             seconds = time.monotonic() - started
-            if not reading.complete:
-                raise self._broke_off(reading, session, seconds, timeout)
+            if not reading.is_complete:
+                raise self._incomplete_script_error(reading, session, seconds, timeout)
             record.status = 0
-            return reading.answers(seconds)
+            return reading.outputs_by_key(seconds)
 
-    def _broke_off(
-        self, reading: host.ScriptAnswers, session: CommandSession, seconds: float, timeout: float
+    def _incomplete_script_error(
+        self, reading: host.ScriptOutput, session: CommandSession, seconds: float, timeout: float
     ) -> HostError:
         if seconds >= timeout:
-            return self._link.too_late(reading.current(), timeout)
+            return self._link.command_timeout_error(reading.current_query_key(), timeout)
         if not self.alive:
-            return self._link.lost(reading.current())
-        said = self._link.journal.mask(reading.last_words())
-        how = f"after {seconds:.1f} s ({session.ending()})"
+            return self._link.connection_lost_error(reading.current_query_key())
+        said = self._link.journal.mask(reading.output_tail())
+        how = f"after {seconds:.1f} s ({session.describe_exit()})"
         return HostError(
             self.name,
-            f"the fact-gathering script exited early at `{reading.current()}` {how}",
+            f"the fact-gathering script exited early at `{reading.current_query_key()}` {how}",
             detail=said.splitlines(),
         )
 
-    def dial(self, port: int, *, address: str | None = None, timeout: float = 5.0) -> socket.socket:
+    def open_tcp(self, port: int, *, address: str | None = None, timeout: float = 5.0) -> socket.socket:
         """Open a TCP connection from the host to `address` (default: its own cluster address) and `port`.
 
         `timeout` also applies to reads and writes, until `settimeout` is called. Raises `TimeoutError` or
         `ConnectionRefusedError` if the port does not respond, and `HostError` if the connection to the host is lost
         or sshd does not allow forwarding.
         """
-        return cast("socket.socket", self._link.stream((address or self.address, port), timeout))
+        return cast("socket.socket", self._link.open_tcp((address or self.address, port), timeout))
 
-    def forward(self, port: int, *, address: str | None = None) -> AbstractContextManager[int]:
-        def dial() -> socket.socket:
-            stream = self.dial(port, address=address)
+    def forward_port(self, port: int, *, address: str | None = None) -> AbstractContextManager[int]:
+        def open_remote_end() -> socket.socket:
+            stream = self.open_tcp(port, address=address)
             stream.settimeout(None)
             return stream
 
-        return Forward(dial)
+        return PortForward(open_remote_end)
 
-    def note(self, command: Sequence[str], *, status: int | str, seconds: float) -> None:
+    def record_in_journal(self, command: Sequence[str], *, status: int | str, seconds: float) -> None:
         self._link.journal.record(self.name, command, status=status, seconds=seconds)
 
-    def lock_lost(self) -> bool:
+    def has_lost_lock(self) -> bool:
         """Return whether the lock was lost while the connection is up. A lost connection is reported separately."""
         guard = self.guard
         return guard is not None and not guard.alive and self.alive
 
     def connection_error(self) -> HostError | None:
-        return None if self.alive else self._link.lost()
+        return None if self.alive else self._link.connection_lost_error()
 
     def run(
         self,
@@ -187,7 +195,9 @@ class SshHost(Writer):
         outputs = {STDOUT: bytearray(), STDERR: bytearray()}
         command = self._link.journal.mask(shlex.join(shown))
         started = time.monotonic()
-        for stream, data in self._exchange(argv, shown, stdin, timeout, outcome := _Outcome()):
+        for stream, data in self._run_and_yield_output(
+            argv, shown, stdin, timeout, outcome := _ExitStatusHolder()
+        ):
             outputs[stream] += data
         output = Output(
             outcome.status,
@@ -206,12 +216,14 @@ class SshHost(Writer):
         A consumer that stops early closes the command's output, which terminates most commands.
         """
         errors = bytearray()
-        for stream, data in self._exchange(argv, argv, b"", timeout, outcome := _Outcome()):
+        for stream, data in self._run_and_yield_output(
+            argv, argv, b"", timeout, outcome := _ExitStatusHolder()
+        ):
             if stream == STDOUT:
                 yield data
             else:
                 errors += data
-                del errors[:-_STDERR_KEPT]
+                del errors[:-_MAX_STDERR_BYTES]
         if outcome.status != 0:
             mask = self._link.journal.mask
             said = mask(errors.decode(errors="replace"))
@@ -219,50 +231,50 @@ class SshHost(Writer):
 
     def write(self, path: str, content: bytes, *, owner: str, mode: int) -> None:
         """Write `content` to `path` atomically. A lost connection leaves the old file in place."""
-        argv = host.write_command(path, size=len(content), owner=owner, mode=mode)
+        argv = host.atomic_write_command(path, size=len(content), owner=owner, mode=mode)
         shown = ("write", path, owner, f"{mode:04o}")
         self._run(argv, shown, stdin=content, timeout=DEFAULT_TIMEOUT, check=True)
 
-    def hold(
+    def start_background(
         self, argv: Sequence[str], *, shown: str, marker: str, timeout: float, guarded: bool = False
-    ) -> Held:
+    ) -> SshBackgroundProcess:
         """Start a command as root that runs until its standard input closes, at the latest with this connection.
 
         Waits up to `timeout` seconds for a line that starts with `marker`, and returns a handle with the rest of that
         line. `shown` names the command in errors. A `guarded` command prevents others from taking the lock while it
         runs. Raises `CommandTimeout`, `ConnectionLost`, and `HostError` if it exits without printing the line.
         """
-        command = under(argv, self.guard if guarded else None)
-        with self._link.recorded((shown,)) as record:
-            held = self._link.hold(command, shown, marker=marker, timeout=timeout)
+        command = wrap_with_shared_lock(argv, self.guard if guarded else None)
+        with self._link.record_in_journal((shown,)) as record:
+            held = self._link.start_background(command, shown, marker=marker, timeout=timeout)
             record.status = 0
             return held
 
-    def _exchange(
+    def _run_and_yield_output(
         self,
         argv: Sequence[str],
         shown: Sequence[str],
         stdin: bytes | Iterator[bytes],
         timeout: float,
-        outcome: _Outcome,
+        outcome: _ExitStatusHolder,
     ) -> Iterator[tuple[int, bytes]]:
         """Run `argv`, yield its output as it arrives, and store its exit status in `outcome`."""
         command = self._link.journal.mask(shlex.join(shown))
-        if self.lock_lost():
+        if self.has_lost_lock():
             raise LockLost(self.name, command)
-        words = limited(argv, timeout, guard=self.guard)
-        with self._link.recorded(shown) as record:
+        words = wrap_with_timeout(argv, timeout, guard=self.guard)
+        with self._link.record_in_journal(shown) as record:
             started = time.monotonic()
-            with self._link.session(words, timeout, lambda: command) as session:
+            with self._link.open_command_session(words, timeout, lambda: command) as session:
                 record.session = session
-                session.feed(stdin)
-                yield from session.output()
-                outcome.status = record.status = session.status()
-            if outcome.status in EXPIRED and time.monotonic() - started >= timeout:
-                raise self._link.too_late(command, timeout)
+                session.send_stdin_and_eof(stdin)
+                yield from session.iter_output()
+                outcome.status = record.status = session.wait_for_exit_status()
+            if outcome.status in TIMEOUT_EXIT_CODES and time.monotonic() - started >= timeout:
+                raise self._link.command_timeout_error(command, timeout)
 
 
-class _Outcome:
+class _ExitStatusHolder:
     """Receives the exit status from a generator that yields only output."""
 
     status: int = -1

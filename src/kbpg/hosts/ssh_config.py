@@ -21,23 +21,25 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from kbpg.local import expanded, user
+from kbpg.local import current_username, expand_tilde
 
-Said = dict[str, list[str]]
+SshOptions = dict[str, list[str]]
 """Configuration values by lower-case option name. Only `MULTI_VALUE_OPTIONS` have more than one value."""
 
-LISTS = frozenset({"identityfile", "certificatefile", "userknownhostsfile", "globalknownhostsfile"})
-_ADDED = frozenset({"identityfile", "certificatefile"})
+MULTI_VALUE_OPTIONS = frozenset(
+    {"identityfile", "certificatefile", "userknownhostsfile", "globalknownhostsfile"}
+)
+_CUMULATIVE_OPTIONS = frozenset({"identityfile", "certificatefile"})
 """Options whose values accumulate over several lines. For all others, the first line wins."""
-_USED = LISTS | {
+_SUPPORTED_OPTIONS = MULTI_VALUE_OPTIONS | {
     *("hostname", "port", "user", "hostkeyalias", "identitiesonly", "identityagent"),
     *("proxyjump", "proxycommand", "canonicalizehostname"),
 }
-_RAW = frozenset({"proxycommand", "localcommand", "remotecommand", "knownhostscommand"})
+_VERBATIM_OPTIONS = frozenset({"proxycommand", "localcommand", "remotecommand", "knownhostscommand"})
 """Options whose value is the rest of the line, verbatim."""
 # The remaining options of ssh_config(5), and obsolete ones that ssh ignores. None of them affects the destination or
 # the user of a connection.
-_WITHOUT_EFFECT = frozenset(
+_IGNORED_OPTIONS = frozenset(
     re.findall(
         r"\w+",
         """
@@ -62,7 +64,7 @@ _WITHOUT_EFFECT = frozenset(
         """,
     )
 )
-_DEPTH = 16
+_MAX_INCLUDE_DEPTH = 16
 """Maximum nesting depth of Include."""
 _EXEC_TIMEOUT = 10
 """Seconds that a `Match exec` command may take."""
@@ -72,83 +74,87 @@ class ConfigError(Exception):
     """The SSH configuration cannot be used."""
 
 
-class _Placed(ConfigError):
+class _LocatedConfigError(ConfigError):
     """A `ConfigError` whose message already has the file name and line number."""
 
 
 @dataclass(frozen=True)
-class Sources:
+class ConfigFiles:
     """The configuration files: the user's, then the system's."""
 
     own: Path | None
     system: Path = Path("/etc/ssh/ssh_config")
 
     @property
-    def home_of_ssh(self) -> Path | None:
+    def passwd_home_directory(self) -> Path | None:
         """Return the home directory that ssh uses for `~`, regardless of $HOME."""
         try:
             return Path(pwd.getpwuid(os.getuid()).pw_dir)
         except KeyError:
             return None
 
-    def content(self) -> str:
+    def read_user_config(self) -> str:
         """Return the content of the user's file, which may change while kbpg runs."""
         try:
             return self.own.read_text(encoding="utf-8", errors="replace") if self.own else ""
         except OSError:
             return ""
 
-    def includes(self) -> Iterator[str]:
+    def include_directives(self) -> Iterator[str]:
         """Yield an Include line for each file."""
         for path in (self.own, self.system):
             if path:
-                yield f"Include {quoted(glob.escape(str(path)))}"
+                yield f"Include {quote_word(glob.escape(str(path)))}"
 
 
-def quoted(text: str) -> str:
+def quote_word(text: str) -> str:
     """Quote `text` as a single word of a configuration line."""
     if text and not re.search(r"""[\s"'\\#=]""", text):
         return text
     return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
-def lines_of(said: Said) -> Iterator[str]:
+def format_config_lines(said: SshOptions) -> Iterator[str]:
     """Yield the options as configuration lines."""
     for option, values in said.items():
-        if option in _ADDED:
-            yield from (f"{option} {quoted(value)}" for value in values)
-        elif option in _RAW:
+        if option in _CUMULATIVE_OPTIONS:
+            yield from (f"{option} {quote_word(value)}" for value in values)
+        elif option in _VERBATIM_OPTIONS:
             yield f"{option} {values[0]}"
         else:
-            yield f"{option} {' '.join(map(quoted, values))}"
+            yield f"{option} {' '.join(map(quote_word, values))}"
 
 
-def read(alias: str, given: Said, defaults: Said, sources: Sources, *, instead: str = "") -> Said:
+def parse_config(
+    alias: str, given: SshOptions, defaults: SshOptions, sources: ConfigFiles, *, instead: str = ""
+) -> SshOptions:
     """Return the settings of `ssh alias`, with `given` on its command line and `defaults` after all files.
 
     If `instead` is set, `Match exec` commands run for that host. Raises `ConfigError`.
     """
-    reader = _Reader(alias, {option: list(values) for option, values in given.items()}, instead or alias)
-    reader.read_all(sources, defaults)
+    reader = _ConfigParser(
+        alias, {option: list(values) for option, values in given.items()}, instead or alias
+    )
+    reader.parse_all_files(sources, defaults)
     if reader.wants_final:
         reader.final = reader.hostname
-        reader.read_all(sources, defaults)
+        reader.parse_all_files(sources, defaults)
     said = reader.said
     if said.get("canonicalizehostname", ["no"])[0].lower() not in ("no", "false", "none"):
         raise ConfigError("kbpg does not support CanonicalizeHostname")
     said["hostname"] = [reader.hostname]
     # Like `ssh -G`, expand these options but leave the names of key files unexpanded
-    values = tokens(reader.values)
+    values = with_local_tokens(reader.token_values)
     for option in ("userknownhostsfile", "globalknownhostsfile", "identityagent"):
         if option in said:
-            said[option] = [str(file_name(name, values)) for name in said[option]]
+            said[option] = [str(expand_path(name, values)) for name in said[option]]
     return said
 
 
 @dataclass
-class _Reader:
+class _ConfigParser:
     alias: str
-    said: Said
+    said: SshOptions
     for_commands: str
     """The host name that is passed to `Match exec` commands."""
     active: bool = True
@@ -158,30 +164,30 @@ class _Reader:
     final: str = ""
     """The real host name during that pass."""
 
-    def read_all(self, sources: Sources, defaults: Said) -> None:
+    def parse_all_files(self, sources: ConfigFiles, defaults: SshOptions) -> None:
         """Parse the user's file, the system's file and the defaults."""
         for path, directory in ((sources.own, None), (sources.system, sources.system.parent)):
             if path:
-                self.read(path, directory or path.parent)
-        for line in lines_of(defaults):
-            self.take(line)
+                self.parse_file(path, directory or path.parent)
+        for line in format_config_lines(defaults):
+            self.parse_line(line)
 
     @property
     def hostname(self) -> str:
         """Return the destination host name, based on the lines parsed so far."""
         stated = self.said.get("hostname")
-        return expand(stated[0], {"h": self.alias}) if stated else self.alias
+        return expand_tokens(stated[0], {"h": self.alias}) if stated else self.alias
 
     @property
-    def values(self) -> dict[str, str]:
+    def token_values(self) -> dict[str, str]:
         """Return the values of this host's %-tokens, based on the lines parsed so far."""
         alias = self.said.get("hostkeyalias", [self.alias])[0]
-        port, login = self.said.get("port", ["22"])[0], self.said.get("user", [user()])[0]
+        port, login = self.said.get("port", ["22"])[0], self.said.get("user", [current_username()])[0]
         return {"h": self.hostname, "n": self.alias, "p": port, "r": login, "k": alias}
 
-    def read(self, path: Path, directory: Path, depth: int = 0) -> None:
+    def parse_file(self, path: Path, directory: Path, depth: int = 0) -> None:
         """Parse one file. Relative Include paths are resolved against `directory`."""
-        if depth > _DEPTH:
+        if depth > _MAX_INCLUDE_DEPTH:
             raise ConfigError(f"{path}: Include directives are nested too deeply")
         try:
             text = path.read_text(encoding="utf-8-sig")
@@ -193,21 +199,21 @@ class _Reader:
         before = self.active
         for number, line in enumerate(text.splitlines(), 1):
             try:
-                for other in self.take(line, within=before):
-                    self._include(other, directory, depth)
-            except _Placed:
+                for other in self.parse_line(line, within=before):
+                    self._parse_included_files(other, directory, depth)
+            except _LocatedConfigError:
                 raise
             except ConfigError as exc:
-                raise _Placed(f"{path}, line {number}: {exc}") from exc
+                raise _LocatedConfigError(f"{path}, line {number}: {exc}") from exc
         self.active = before
 
-    def _include(self, name: str, directory: Path, depth: int) -> None:
+    def _parse_included_files(self, name: str, directory: Path, depth: int) -> None:
         if "%" in name or "$" in name:
             raise ConfigError(f"kbpg cannot expand {name} in Include")
-        for found in sorted(glob.glob(str(directory / expanded(name)))):  # noqa: PTH207 (absolute, or not)
-            self.read(Path(found), directory, depth + 1)
+        for found in sorted(glob.glob(str(directory / expand_tilde(name)))):  # noqa: PTH207 (absolute, or not)
+            self.parse_file(Path(found), directory, depth + 1)
 
-    def take(self, line: str, *, within: bool = True) -> Sequence[str]:
+    def parse_line(self, line: str, *, within: bool = True) -> Sequence[str]:
         """Parse one line and return the files that it includes. If `within` is false, no block matches."""
         line = line.strip()
         if not line or line.startswith("#"):
@@ -216,44 +222,44 @@ class _Reader:
         if not found:
             raise ConfigError(f"could not parse line: {line}")
         option, rest = found[1].lower(), found[2]
-        if option in _RAW:
+        if option in _VERBATIM_OPTIONS:
             if self.active and option == "proxycommand":
-                self._set(option, [rest])
+                self._set_option(option, [rest])
             return ()
-        words = split(rest)
+        words = split_words(rest)
         if not words:
             raise ConfigError(f"{found[1]} has no value")
         if option == "host":
-            self.active = within and matches(self.final or self.alias, words)
+            self.active = within and matches_patterns(self.final or self.alias, words)
         elif option == "match":
-            self.active = self._holds(words, within)
+            self.active = self._evaluate_match_line(words, within)
         elif option == "include":
             return words
         elif option == "ignoreunknown":
             self.ignored += words[0].lower().split(",") if self.active else []
-        elif option in _USED:
+        elif option in _SUPPORTED_OPTIONS:
             if self.active:
-                self._set(option, words)
+                self._set_option(option, words)
         elif (
-            option not in _WITHOUT_EFFECT
+            option not in _IGNORED_OPTIONS
             and not option.startswith("gssapi")
-            and not matches(option, self.ignored)
+            and not matches_patterns(option, self.ignored)
         ):
             raise ConfigError(f"kbpg does not support the option {found[1]}")
         return ()
 
-    def _set(self, option: str, words: list[str]) -> None:
-        if option not in LISTS and option not in _RAW and len(words) > 1:
+    def _set_option(self, option: str, words: list[str]) -> None:
+        if option not in MULTI_VALUE_OPTIONS and option not in _VERBATIM_OPTIONS and len(words) > 1:
             raise ConfigError(f"expected a single value: {' '.join(words)}")
         if option in ("proxyjump", "proxycommand") and {"proxyjump", "proxycommand"} & set(self.said):
             return  # whichever of the two comes first wins
-        if option in _ADDED:
+        if option in _CUMULATIVE_OPTIONS:
             known = self.said.setdefault(option, [])
             known += [word for word in words if word not in known]
         else:
             self.said.setdefault(option, words)
 
-    def _holds(self, words: list[str], within: bool) -> bool:
+    def _evaluate_match_line(self, words: list[str], within: bool) -> bool:
         """Return whether all criteria of a Match line are satisfied."""
         holds, rest = within, iter(words)
         for word in rest:
@@ -268,18 +274,25 @@ class _Reader:
             if value is None:
                 raise ConfigError(f"`Match {word}` has no value")
             if holds:
-                holds = self._is(name, value) != word.startswith("!")
+                holds = self._evaluate_match_criterion(name, value) != word.startswith("!")
         return holds
 
-    def _is(self, name: str, value: str) -> bool:
-        values = self.values
+    def _evaluate_match_criterion(self, name: str, value: str) -> bool:
+        values = self.token_values
         if name == "exec":
-            return _succeeds(expand(value, tokens(values)).replace(self.alias, self.for_commands))
-        known = {"host": values["h"], "originalhost": self.alias, "user": values["r"], "localuser": user()}
-        return matches(known[name], value.split(","))
+            return _shell_command_succeeds(
+                expand_tokens(value, with_local_tokens(values)).replace(self.alias, self.for_commands)
+            )
+        known = {
+            "host": values["h"],
+            "originalhost": self.alias,
+            "user": values["r"],
+            "localuser": current_username(),
+        }
+        return matches_patterns(known[name], value.split(","))
 
 
-def split(text: str) -> list[str]:
+def split_words(text: str) -> list[str]:
     """Split a line into words. Quotes group a word, and # at the start of a word begins a comment."""
     words, word, quote, at = list[str](), None, "", 0
     while at < len(text):
@@ -303,7 +316,7 @@ def split(text: str) -> list[str]:
     return [*words, word] if word is not None else words
 
 
-def matches(text: str, patterns: Sequence[str]) -> bool:
+def matches_patterns(text: str, patterns: Sequence[str]) -> bool:
     """Return whether a pattern matches `text` and no negated (!) pattern does: ssh_config(5), PATTERNS."""
     found = False
     for pattern in patterns:
@@ -318,39 +331,45 @@ def matches(text: str, patterns: Sequence[str]) -> bool:
     return found
 
 
-def tokens(values: Mapping[str, str]) -> dict[str, str]:
+def with_local_tokens(values: Mapping[str, str]) -> dict[str, str]:
     """Return `values` plus the %-tokens for the local machine and user."""
     name = socket.gethostname()
-    local = {"u": user(), "i": str(os.getuid()), "d": str(expanded("~")), "l": name, "L": name.split(".")[0]}
+    local = {
+        "u": current_username(),
+        "i": str(os.getuid()),
+        "d": str(expand_tilde("~")),
+        "l": name,
+        "L": name.split(".")[0],
+    }
     return {**local, **values}
 
 
-def expand(text: str, values: Mapping[str, str]) -> str:
+def expand_tokens(text: str, values: Mapping[str, str]) -> str:
     """Replace the %-tokens in `text`. Raises `ConfigError` for a token that is not in `values`."""
 
-    def value(found: re.Match[str]) -> str:
+    def replace_token(found: re.Match[str]) -> str:
         if found[1] == "%":
             return "%"
         if found[1] not in values:
             raise ConfigError(f"kbpg does not support the token %{found[1]} in {text}")
         return values[found[1]]
 
-    return re.sub(r"%(.?)", value, text, flags=re.DOTALL)
+    return re.sub(r"%(.?)", replace_token, text, flags=re.DOTALL)
 
 
-def file_name(text: str, values: Mapping[str, str]) -> Path:
+def expand_path(text: str, values: Mapping[str, str]) -> Path:
     """Expand `~`, ${VARIABLES} and %-tokens in a path. Raises `ConfigError`."""
 
-    def variable(found: re.Match[str]) -> str:
+    def replace_variable(found: re.Match[str]) -> str:
         if found[1] not in os.environ:
             raise ConfigError(f"{text}: {found[1]} is not set in the environment")
         return os.environ[found[1]].replace("%", "%%")
 
-    return expanded(expand(re.sub(r"\$\{(\w+)\}", variable, text), values))
+    return expand_tilde(expand_tokens(re.sub(r"\$\{(\w+)\}", replace_variable, text), values))
 
 
 @functools.cache
-def _succeeds(command: str) -> bool:
+def _shell_command_succeeds(command: str) -> bool:
     shell = os.environ.get("SHELL") or "/bin/sh"
     try:
         done = subprocess.run(
@@ -365,48 +384,52 @@ def _succeeds(command: str) -> bool:
 # Each distinct call runs once per kbpg run. Threads that need the same result wait for it.
 
 
-_TIMEOUT = 30
+_SSH_TIMEOUT = 30
 """Seconds to wait for `ssh -G`, which runs the commands of any `Match exec`."""
 
 
-_answers: dict[tuple[str, ...], Future[Said | None]] = {}
-_asking = threading.Lock()
+_cached_results: dict[tuple[str, ...], Future[SshOptions | None]] = {}
+_cache_lock = threading.Lock()
 
 
-def program() -> str | None:
+def find_ssh_executable() -> str | None:
     """Return the path of the ssh client, or None if it is not installed."""
     return shutil.which("ssh")
 
 
-def ask(ssh: str, alias: str, given: Said, defaults: Said, sources: Sources) -> Said | None:
+def evaluate_with_openssh(
+    ssh: str, alias: str, given: SshOptions, defaults: SshOptions, sources: ConfigFiles
+) -> SshOptions | None:
     """Return the settings that `ssh alias` would use with `given` on its command line, or None if it is not OpenSSH.
 
     `defaults` apply to options that the configuration does not set. Raises `ConfigError` with ssh's error message.
     """
-    files = "".join(f"{line}\n" for line in (*sources.includes(), "Match all", *lines_of(defaults)))
-    options = [word for line in lines_of(given) for word in ("-o", line)]
-    question = (ssh, alias, *options, files, sources.content())
-    with _asking:
-        asked = question in _answers
-        answer = _answers.setdefault(question, Future())
+    files = "".join(
+        f"{line}\n" for line in (*sources.include_directives(), "Match all", *format_config_lines(defaults))
+    )
+    options = [word for line in format_config_lines(given) for word in ("-o", line)]
+    question = (ssh, alias, *options, files, sources.read_user_config())
+    with _cache_lock:
+        asked = question in _cached_results
+        answer = _cached_results.setdefault(question, Future())
     if not asked:
         try:
-            answer.set_result(_ask([ssh, "-G", *options], alias, files))
+            answer.set_result(_run_ssh_config_dump([ssh, "-G", *options], alias, files))
         except BaseException as exc:  # noqa: BLE001 (raised by `result`)
             answer.set_exception(exc)
     said = answer.result()
     return said and {option: list(values) for option, values in said.items()}
 
 
-def _ask(command: list[str], alias: str, files: str) -> Said | None:
+def _run_ssh_config_dump(command: list[str], alias: str, files: str) -> SshOptions | None:
     try:
         with tempfile.NamedTemporaryFile("w", prefix="kbpg-ssh-", encoding="utf-8") as file:
             file.write(files)
             file.flush()
             words = [*command, "-F", file.name, "--", alias]
-            done = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, timeout=_TIMEOUT)
+            done = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, timeout=_SSH_TIMEOUT)
     except subprocess.TimeoutExpired as exc:
-        raise ConfigError(f"`ssh -G` timed out after {_TIMEOUT} s") from exc
+        raise ConfigError(f"`ssh -G` timed out after {_SSH_TIMEOUT} s") from exc
     except OSError as exc:
         raise ConfigError(f"could not run `ssh -G`: {exc.strerror or exc}") from exc
     if done.returncode:
@@ -415,13 +438,13 @@ def _ask(command: list[str], alias: str, files: str) -> Said | None:
             return None
         reasons = [line for line in said if not line.startswith("Pseudo-terminal")]
         raise ConfigError(reasons[0] if reasons else f"`ssh -G` failed with exit code {done.returncode}")
-    return _read(done.stdout.decode(errors="replace"))
+    return _parse_ssh_config_dump(done.stdout.decode(errors="replace"))
 
 
-def _read(text: str) -> Said | None:
-    said: Said = {}
+def _parse_ssh_config_dump(text: str) -> SshOptions | None:
+    said: SshOptions = {}
     for line in text.splitlines():
         option, _, value = line.partition(" ")
-        if option in LISTS or option not in said:
+        if option in MULTI_VALUE_OPTIONS or option not in said:
             said.setdefault(option, []).append(value)
     return said if "hostname" in said else None

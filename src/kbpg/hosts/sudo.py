@@ -13,40 +13,44 @@ import shlex
 from collections.abc import Sequence
 
 from kbpg.errors import AccessDenied
-from kbpg.hosts.command import WRONG_PASSWORD, Link, Sudo
+from kbpg.hosts.command import WRONG_PASSWORD, SshConnection, Sudo
 from kbpg.hosts.settings import Target
-from kbpg.prompts import SUDO_PASSWORD_VARIABLE, Asking, SudoPasswords
+from kbpg.prompts import SUDO_PASSWORD_VARIABLE, Prompter, SudoPasswords
 from kbpg.secret import Secret
 
-FREE = ("sudo", "-n", "--")
-WITH_PASSWORD = ("sudo", "-S", "-k", "-p", "", "--")
-BEGIN = "kbpg: input begins"
+SUDO_WITHOUT_PASSWORD = ("sudo", "-n", "--")
+SUDO_WITH_PASSWORD = ("sudo", "-S", "-k", "-p", "", "--")
+INPUT_MARKER = "kbpg: input begins"
 """In a terminal, the line after which the command's own input begins."""
-SILENT = "kbpg: a password may come"
+ECHO_OFF_MARKER = "kbpg: a password may come"
 """Printed in a terminal once echo has been turned off."""
-_DROP_AT_TERMINAL = (
+_SKIP_TO_MARKER_IN_TERMINAL = (
     'echo "$0"; while IFS= read -r line; do [ "$line" = "$0" ] && stty echo && exec "$@"; done'
 )
-TRIES = 3
+MAX_PASSWORD_PROMPTS = 3
 """Number of times that the user is prompted for the password."""
-_ANSWER = 15.0
+_SUDO_TIMEOUT = 15.0
 """Seconds to wait for sudo's response. PAM delays a wrong password by 2 or 3 s."""
-_ASKS = re.compile("password|authentication", re.IGNORECASE)
+_PASSWORD_REQUIRED = re.compile("password|authentication", re.IGNORECASE)
 """Matches the message of `sudo -n` when a password is needed. sudo-rs says "authentication"."""
 
 
-def at_terminal(argv: Sequence[str]) -> str:
+def sudo_command_for_terminal(argv: Sequence[str]) -> str:
     """Return a command line that runs `argv` through sudo in a terminal, without echoing the password.
 
     It prints `ECHO_OFF_MARKER` and expects the password. Then it prints `INPUT_MARKER` and expects the same line
     back, because sudo discards pending terminal input after reading the password. The command then takes over.
     """
-    command = shlex.join((*WITH_PASSWORD, "sh", "-c", _DROP_AT_TERMINAL, BEGIN, *argv))
-    return f"stty -echo && echo {shlex.quote(SILENT)} && LC_ALL=C.UTF-8 exec {command}"
+    command = shlex.join((*SUDO_WITH_PASSWORD, "sh", "-c", _SKIP_TO_MARKER_IN_TERMINAL, INPUT_MARKER, *argv))
+    return f"stty -echo && echo {shlex.quote(ECHO_OFF_MARKER)} && LC_ALL=C.UTF-8 exec {command}"
 
 
-def way_to_root(
-    link: Link, target: Target, *, passwords: SudoPasswords | None = None, asking: Asking | None = None
+def detect_sudo_method(
+    link: SshConnection,
+    target: Target,
+    *,
+    passwords: SudoPasswords | None = None,
+    asking: Prompter | None = None,
 ) -> Sudo:
     """Determine how to run commands as root on a host: directly or through sudo.
 
@@ -57,66 +61,70 @@ def way_to_root(
     if target.user == "root":
         return Sudo()
     line = "id -u; LC_ALL=C.UTF-8 sudo -n -- id -u 2>&1" if target.sudo else "id -u"
-    answers = _answers(link, line, b"", target.connect_timeout)
+    answers = _run_for_output_lines(link, line, b"", target.connect_timeout)
     if answers[0] == "0" or not target.sudo:
         return Sudo()
     # There may be other lines: sudo prints a warning and continues if it cannot resolve the host's own name.
     if "0" in answers[1:]:
-        return Sudo(FREE)
+        return Sudo(SUDO_WITHOUT_PASSWORD)
     said = [line for line in answers[1:] if line.strip()]
-    if passwords is None or not _ASKS.search("\n".join(said)):
-        raise _refused(link, target, said)
-    password = _password(link, target, passwords, asking, said)
-    return Sudo(WITH_PASSWORD, password)
+    if passwords is None or not _PASSWORD_REQUIRED.search("\n".join(said)):
+        raise _sudo_denied_error(link, target, said)
+    password = _find_sudo_password(link, target, passwords, asking, said)
+    return Sudo(SUDO_WITH_PASSWORD, password)
 
 
-def _password(
-    link: Link, target: Target, passwords: SudoPasswords, asking: Asking | None, said: list[str]
+def _find_sudo_password(
+    link: SshConnection, target: Target, passwords: SudoPasswords, asking: Prompter | None, said: list[str]
 ) -> Secret:
     """Return a password that sudo accepts."""
-    tried = passwords.of(target.user)
-    if tried and _takes(link, target, tried):
+    tried = passwords.accepted_password(target.user)
+    if tried and _sudo_accepts_password(link, target, tried):
         return tried
     with passwords.turn:
         # Another host's thread may have prompted in the meantime
-        known = passwords.of(target.user)
-        if known and known != tried and _takes(link, target, known):
+        known = passwords.accepted_password(target.user)
+        if known and known != tried and _sudo_accepts_password(link, target, known):
             return known
         if passwords.given:
-            if _takes(link, target, passwords.given):
-                passwords.taken(target.user, passwords.given)
+            if _sudo_accepts_password(link, target, passwords.given):
+                passwords.remember_accepted(target.user, passwords.given)
                 return passwords.given
             passwords.given, passwords.settled = None, True
             said = [f"sudo rejected the password in {SUDO_PASSWORD_VARIABLE}"]
         if asking is None or passwords.settled:
-            raise _refused(link, target, said)
-        return _asked(link, target, passwords, asking)
+            raise _sudo_denied_error(link, target, said)
+        return _prompt_for_password(link, target, passwords, asking)
 
 
-def _asked(link: Link, target: Target, passwords: SudoPasswords, asking: Asking) -> Secret:
-    other = "different " if passwords.of(target.user) else ""
+def _prompt_for_password(
+    link: SshConnection, target: Target, passwords: SudoPasswords, asking: Prompter
+) -> Secret:
+    other = "different " if passwords.accepted_password(target.user) else ""
     question = f"sudo on {link.name} needs a {other}password for {target.user} (not echoed, not saved):"
-    for _ in range(TRIES):
+    for _ in range(MAX_PASSWORD_PROMPTS):
         password = asking.secret(question)
         if not password:
             break
-        passwords.told(password)
-        if _takes(link, target, password):
-            passwords.taken(target.user, password)
+        passwords.register_for_masking(password)
+        if _sudo_accepts_password(link, target, password):
+            passwords.remember_accepted(target.user, password)
             return password
         question = f"sudo on {link.name} rejected that password. Password for {target.user}:"
     passwords.settled = True
-    raise _refused(link, target, ["no valid sudo password was entered"])
+    raise _sudo_denied_error(link, target, ["no valid sudo password was entered"])
 
 
-def _takes(link: Link, target: Target, password: Secret) -> bool:
+def _sudo_accepts_password(link: SshConnection, target: Target, password: Secret) -> bool:
     """Return whether sudo accepts `password`. Raises `AccessDenied` if it does but still denies access.
 
     The password is sent alone, without the shell that discards it. sudo's second attempt then reads EOF, so a wrong
     password counts as one failed login instead of three.
     """
-    line = f"LC_ALL=C.UTF-8 {shlex.join((*WITH_PASSWORD, 'id', '-u'))} 2>&1"
-    answers = _answers(link, line, f"{password.reveal()}\n".encode(), max(target.connect_timeout, _ANSWER))
+    line = f"LC_ALL=C.UTF-8 {shlex.join((*SUDO_WITH_PASSWORD, 'id', '-u'))} 2>&1"
+    answers = _run_for_output_lines(
+        link, line, f"{password.reveal()}\n".encode(), max(target.connect_timeout, _SUDO_TIMEOUT)
+    )
     if "0" in answers:
         return True
     said = [link.journal.mask(line) for line in answers if line.strip()]
@@ -130,17 +138,17 @@ def _takes(link: Link, target: Target, password: Secret) -> bool:
     )
 
 
-def _answers(link: Link, line: str, stdin: bytes, timeout: float) -> list[str]:
+def _run_for_output_lines(link: SshConnection, line: str, stdin: bytes, timeout: float) -> list[str]:
     """Return the lines that the sh command `line` prints."""
     output = bytearray()
-    with link.session(("sh", "-c", line), timeout, lambda: line) as session:
-        session.feed(stdin)
-        for _, data in session.output():
+    with link.open_command_session(("sh", "-c", line), timeout, lambda: line) as session:
+        session.send_stdin_and_eof(stdin)
+        for _, data in session.iter_output():
             output += data
     return output.decode(errors="replace").split("\n")
 
 
-def _refused(link: Link, target: Target, said: list[str]) -> AccessDenied:
+def _sudo_denied_error(link: SshConnection, target: Target, said: list[str]) -> AccessDenied:
     return AccessDenied(
         link.name,
         f"user {target.user} is not allowed to run commands as root with sudo without a password",

@@ -15,9 +15,9 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal
 
-from kbpg.credentials.certificate_store import certificate_file, text_of
+from kbpg.credentials.certificate_store import certificate_file_name, normalize_pem
 from kbpg.inventory.types import CA, CLIENT
-from kbpg.local import STATE, EncodingError, replace_file
+from kbpg.local import STATE_DIRECTORY, EncodingError, replace_file
 
 if TYPE_CHECKING:
     from kbpg.inventory.model import Inventory
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 Mode = Literal["off", "require"]
-DIRECTORY: Final = "tls"
+TLS_DIRECTORY: Final = "tls"
 """A subdirectory of each service's configuration directory, on the host and in its container."""
 CA_FILE: Final = "ca.crt"
 CERTIFICATE: Final = "server.crt"
@@ -41,7 +41,7 @@ OLD_SUFFIX: Final = ".old"
 """The name suffix of the HAProxy servers that are checked in the old TLS mode."""
 
 
-def other(mode: Mode) -> Mode:
+def opposite_tls_mode(mode: Mode) -> Mode:
     """Return the mode that a cluster comes from when it changes to `mode`."""
     return "off" if mode == "require" else "require"
 
@@ -54,30 +54,30 @@ class TlsState:
     between: bool = False
 
     @property
-    def tag(self) -> str:
+    def config_comment(self) -> str:
         """Return the description of this state that is written into the configuration files."""
-        return f"from {other(self.mode)} to {self.mode}" if self.between else self.mode
+        return f"from {opposite_tls_mode(self.mode)} to {self.mode}" if self.between else self.mode
 
     @property
-    def rest(self) -> bool:
+    def rest_api_uses_tls(self) -> bool:
         return (self.mode == "require") != self.between
 
     @property
-    def checks(self) -> tuple[bool, ...]:
+    def health_check_tls_modes(self) -> tuple[bool, ...]:
         """Return how HAProxy checks Patroni: with TLS (True), without (False), or both."""
         return (False, True) if self.between else (self.mode == "require",)
 
     @property
-    def hba(self) -> str:
+    def hba_record_type(self) -> str:
         """Return the record type for pg_hba.conf. `hostssl` rejects connections without TLS."""
         return "hostssl" if self.mode == "require" and not self.between else "host"
 
     @property
-    def client(self) -> str:
+    def pgbouncer_client_sslmode(self) -> str:
         return "allow" if self.between else {"off": "disable", "require": "require"}[self.mode]
 
     @property
-    def pooler(self) -> str:
+    def pgbouncer_server_sslmode(self) -> str:
         """Return PgBouncer's server_tls_sslmode, which requires a certificate from the cluster's CA.
 
         Not `verify-full`: PgBouncer takes the whole list in `host=127.0.0.1,OTHER` for the name (seen with 1.24.1),
@@ -87,7 +87,7 @@ class TlsState:
         return "prefer" if self.between else {"off": "disable", "require": "verify-ca"}[self.mode]
 
     @property
-    def server(self) -> str:
+    def libpq_sslmode(self) -> str:
         """Return the sslmode for PostgreSQL clients."""
         return "prefer" if self.between else {"off": "disable", "require": "verify-full"}[self.mode]
 
@@ -95,22 +95,22 @@ class TlsState:
 # --- CA and client certificate ---
 
 
-def directory_of(inventory: Inventory) -> Path:
+def certificate_directory(inventory: Inventory) -> Path:
     """Return the certificate directory on the controller: the user's if configured, else kbpg's own."""
-    return inventory.own_certificates_path or inventory.pki_path
+    return inventory.user_certificates_path or inventory.pki_path
 
 
-def authority_file(inventory: Inventory) -> Path:
+def ca_certificate_file(inventory: Inventory) -> Path:
     """Return the CA certificate file, for programs that take a path.
 
     If the user's file is in a format that they cannot read (UTF-16, DER), this returns a converted copy.
     """
-    file = directory_of(inventory) / certificate_file(CA)
+    file = certificate_directory(inventory) / certificate_file_name(CA)
     with suppress(OSError, EncodingError):
         data = file.read_bytes()
-        clean = text_of(data, file.suffix).encode()
+        clean = normalize_pem(data, file.suffix).encode()
         if data.replace(b"\r\n", b"\n").rstrip(b"\n") != clean.rstrip(b"\n"):
-            copy = inventory.directory / STATE / f"ca-{hashlib.sha256(clean).hexdigest()[:12]}.crt"
+            copy = inventory.directory / STATE_DIRECTORY / f"ca-{hashlib.sha256(clean).hexdigest()[:12]}.crt"
             if not copy.exists():
                 copy.parent.mkdir(mode=0o700, exist_ok=True)
                 replace_file(copy, clean, mode=0o644)
@@ -134,42 +134,42 @@ class Trust:
     _clients: dict[bytes, ssl.SSLContext] = field(default_factory=dict, repr=False)
 
     @property
-    def ca(self) -> Path:
-        return self.authority or self.directory / certificate_file(CA)
+    def ca_file(self) -> Path:
+        return self.authority or self.directory / certificate_file_name(CA)
 
-    def speaks(self, host: str, port: int) -> bool:
+    def expects_tls(self, host: str, port: int) -> bool:
         """Return whether a service is expected to use TLS: as last observed, else as the inventory specifies."""
-        return self._spoken.get((host, port), self.mode == "require") and self.ca.exists()
+        return self._spoken.get((host, port), self.mode == "require") and self.ca_file.exists()
 
-    def learn(self, host: str, port: int, speaks: bool) -> None:
+    def remember_tls_support(self, host: str, port: int, speaks: bool) -> None:
         self._spoken[host, port] = speaks
 
     @property
-    def client(self) -> ssl.SSLContext:
+    def ssl_context_with_client_cert(self) -> ssl.SSLContext:
         """Return a context that verifies Patroni's REST API and presents kbpg's certificate. Raises `OSError`."""
         # Step 00 may replace an expired certificate after it was first used
-        certificate = (self.directory / certificate_file(CLIENT)).read_bytes()
+        certificate = (self.directory / certificate_file_name(CLIENT)).read_bytes()
         if certificate not in self._clients:
-            self._clients[certificate] = self._client()
+            self._clients[certificate] = self._load_client_ssl_context()
         return self._clients[certificate]
 
-    def _client(self) -> ssl.SSLContext:
+    def _load_client_ssl_context(self) -> ssl.SSLContext:
         from kbpg.credentials.certificates import (
-            own_leaf,  # imports cryptography
-            show,
+            load_into_ssl_context,
+            load_user_leaf,  # imports cryptography
         )
 
-        context = self._verifying()
-        show(context, own_leaf(self.directory, CLIENT))
+        context = self._new_verifying_ssl_context()
+        load_into_ssl_context(context, load_user_leaf(self.directory, CLIENT))
         return context
 
     @cached_property
-    def anyone(self) -> ssl.SSLContext:
+    def ssl_context_without_client_cert(self) -> ssl.SSLContext:
         """Return a context without a client certificate: PgBouncer rejects one that it did not request."""
-        return self._verifying()
+        return self._new_verifying_ssl_context()
 
-    def _verifying(self) -> ssl.SSLContext:
+    def _new_verifying_ssl_context(self) -> ssl.SSLContext:
         """Return a context that verifies like PostgreSQL's and HAProxy's clients, on every Python version."""
-        context = ssl.create_default_context(cafile=str(self.ca))
+        context = ssl.create_default_context(cafile=str(self.ca_file))
         context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST
         return context

@@ -17,21 +17,21 @@ from kbpg.errors import KbpgError
 # --- Local port forwarding ---
 
 
-Dial = Callable[[], socket.socket]
+OpenRemoteEnd = Callable[[], socket.socket]
 """Opens the remote end of one connection. Raises `OSError` or `KbpgError` on failure."""
 
-_RESET = struct.pack("ii", 1, 0)
+_LINGER_RESET = struct.pack("ii", 1, 0)
 """SO_LINGER with a zero timeout: closing sends a reset, which signals "refused" better than an orderly close."""
 
 
-FAREWELL = 0.5
+DRAIN_TIMEOUT = 0.5
 """Seconds allowed on exit for pending data to arrive and for the server to disconnect."""
 
 
-class Forward:
+class PortForward:
     """A context manager that listens on the controller's 127.0.0.1, yields the port, and forwards its connections."""
 
-    def __init__(self, dial: Dial) -> None:
+    def __init__(self, dial: OpenRemoteEnd) -> None:
         self._dial = dial
         self._lock = threading.Lock()
         self._open: set[socket.socket] = set()
@@ -42,7 +42,7 @@ class Forward:
     def __enter__(self) -> int:
         self._listener = socket.create_server(("127.0.0.1", 0))
         port: int = self._listener.getsockname()[1]
-        self._spawn(self._accept, self._listener)
+        self._start_thread(self._accept_connections, self._listener)
         return port
 
     def __exit__(self, *exc: object) -> None:
@@ -51,10 +51,10 @@ class Forward:
             self._listener.shutdown(socket.SHUT_RDWR)  # wakes accept() on Linux
         self._listener.close()
         # Deliver the client's last data first: servers log a TLS session that ends without a close message
-        self._end(self._near, socket.SHUT_RD, FAREWELL)
-        self._end(self._open, socket.SHUT_RDWR, 5.0)
+        self._shut_down_and_wait(self._near, socket.SHUT_RD, DRAIN_TIMEOUT)
+        self._shut_down_and_wait(self._open, socket.SHUT_RDWR, 5.0)
 
-    def _end(self, ends: set[socket.socket], how: int, seconds: float) -> None:
+    def _shut_down_and_wait(self, ends: set[socket.socket], how: int, seconds: float) -> None:
         """Shut down the sockets in `ends`, and wait up to `seconds` for their threads."""
         with self._lock:
             for end in ends:
@@ -65,7 +65,7 @@ class Forward:
         for thread in threads:
             thread.join(timeout=max(0.0, until - time.monotonic()))
 
-    def _spawn(self, work: Callable[..., None], *args: socket.socket) -> threading.Thread:
+    def _start_thread(self, work: Callable[..., None], *args: socket.socket) -> threading.Thread:
         thread = threading.Thread(target=work, args=args, name="forward", daemon=True)
         with self._lock:
             self._threads = [other for other in self._threads if other.is_alive() or other.ident is None]
@@ -73,7 +73,7 @@ class Forward:
         thread.start()
         return thread
 
-    def _accept(self, listener: socket.socket) -> None:
+    def _accept_connections(self, listener: socket.socket) -> None:
         while True:
             try:
                 near, _ = listener.accept()
@@ -83,24 +83,24 @@ class Forward:
             with self._lock:
                 self._open.add(near)
                 self._near.add(near)
-            self._spawn(self._serve, near)
+            self._start_thread(self._relay_connection, near)
 
-    def _serve(self, near: socket.socket) -> None:
+    def _relay_connection(self, near: socket.socket) -> None:
         try:
             far = self._dial()
         except (OSError, KbpgError):
-            near.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
-            self._close(near)
+            near.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_RESET)
+            self._close_sockets(near)
             return
         with self._lock:
             self._open.add(far)
-        back = threading.Thread(target=_copy, args=(far, near), name="forward", daemon=True)
+        back = threading.Thread(target=_copy_until_eof, args=(far, near), name="forward", daemon=True)
         back.start()
-        _copy(near, far)
+        _copy_until_eof(near, far)
         back.join()
-        self._close(near, far)
+        self._close_sockets(near, far)
 
-    def _close(self, *ends: socket.socket) -> None:
+    def _close_sockets(self, *ends: socket.socket) -> None:
         with self._lock:
             self._open.difference_update(ends)
             self._near.difference_update(ends)
@@ -108,7 +108,7 @@ class Forward:
             end.close()
 
 
-def _copy(source: socket.socket, sink: socket.socket) -> None:
+def _copy_until_eof(source: socket.socket, sink: socket.socket) -> None:
     """Copy bytes until the source reaches EOF, then shut down the sink for writing."""
     with contextlib.suppress(OSError):
         while data := source.recv(65536):
@@ -212,30 +212,30 @@ class _RawStream(io.RawIOBase):
 # --- TLS over a forwarded stream (Python's `ssl` can wrap only real sockets) ---
 
 
-CHUNK = 1 << 14
+TLS_RECORD_SIZE = 1 << 14
 """The maximum size of a TLS record, in bytes (RFC 8446, 5.1)."""
 
 
-def secured(stream: Any, context: ssl.SSLContext, name: str) -> ChannelSocket:
+def wrap_with_tls(stream: Any, context: ssl.SSLContext, name: str) -> ChannelSocket:
     """Start TLS on `stream`, and verify that the server's certificate matches `name` (a host name or an address).
 
     Raises `ssl.SSLCertVerificationError` on a mismatch, `ssl.SSLError` if the server does not use TLS, and `OSError`.
     """
-    channel = _Channel(stream, context, name)
+    channel = _TlsChannel(stream, context, name)
     channel.handshake()
     return ChannelSocket(channel)
 
 
-def certificate_of(stream: Any, context: ssl.SSLContext, name: str) -> str:
+def fetch_peer_certificate(stream: Any, context: ssl.SSLContext, name: str) -> str:
     """Return the server's verified certificate in PEM, and disconnect. Raises the same errors as `wrap_with_tls`."""
-    channel = _Channel(stream, context, name)
+    channel = _TlsChannel(stream, context, name)
     channel.handshake()
-    shown = channel.certificate
+    shown = channel.peer_certificate
     channel.close()
     return ssl.DER_cert_to_PEM_cert(shown)
 
 
-class _Channel:
+class _TlsChannel:
     """A TLS stream with the paramiko channel methods that `ChannelSocket` needs."""
 
     def __init__(self, stream: Any, context: ssl.SSLContext, name: str) -> None:
@@ -244,29 +244,29 @@ class _Channel:
         self._tls = context.wrap_bio(self._received, self._to_send, server_hostname=name)
 
     def handshake(self) -> None:
-        self._until_done(self._tls.do_handshake)
+        self._run_tls_operation(self._tls.do_handshake)
 
     @property
-    def certificate(self) -> bytes:
+    def peer_certificate(self) -> bytes:
         return self._tls.getpeercert(binary_form=True) or b""
 
     def recv(self, size: int) -> bytes:
         try:
-            return bytes(self._until_done(lambda: self._tls.read(size)))
+            return bytes(self._run_tls_operation(lambda: self._tls.read(size)))
         except (ssl.SSLZeroReturnError, ssl.SSLEOFError):
             return b""
 
     def send(self, data: bytes) -> int:
-        return int(self._until_done(lambda: self._tls.write(data)))
+        return int(self._run_tls_operation(lambda: self._tls.write(data)))
 
-    def _until_done(self, work: Any) -> Any:
+    def _run_tls_operation(self, work: Any) -> Any:
         """Run the TLS operation `work` to completion, sending and receiving records as it requires."""
         while True:
             try:
                 done = work()
             except ssl.SSLWantReadError:
                 self._flush()
-                data = self._stream.recv(CHUNK)
+                data = self._stream.recv(TLS_RECORD_SIZE)
                 self._received.write(data) if data else self._received.write_eof()
                 continue
             except ssl.SSLError:

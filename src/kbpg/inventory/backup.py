@@ -9,7 +9,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field, WithJsonSchema
 
-from kbpg.inventory.document import shown
+from kbpg.inventory.document import format_value
 from kbpg.inventory.types import (
     Duration,
     EmptyList,
@@ -19,65 +19,69 @@ from kbpg.inventory.types import (
     LocalPath,
     Section,
     Text,
-    as_plain,
+    yaml_boolean_to_str,
 )
 
 DAY = 86400
-LONGEST = 3650 * DAY
+MAX_INTERVAL = 3650 * DAY
 """Ten years, in seconds."""
 HOUR = 3600
 
 
-def _directory(value: str) -> str:
+def _validate_directory(value: str) -> str:
     """Validate a path that is written into pgBackRest's configuration, for any type of repository."""
     if not re.fullmatch(r"(/[A-Za-z0-9._-]+)+", value) or {".", ".."} & set(value.split("/")):
         raise ValueError(
             "expected an absolute path of letters, digits and . _ - (no spaces, no .., no trailing /), "
-            f"got {shown(value)}"
+            f"got {format_value(value)}"
         )
     return value
 
 
-def _name(value: str) -> str:
+def _validate_storage_name(value: str) -> str:
     """Validate the name of a bucket, region or storage account."""
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]*", value):
-        raise ValueError(f"expected a name of letters, digits and . _ -, got {shown(value)}")
+        raise ValueError(f"expected a name of letters, digits and . _ -, got {format_value(value)}")
     return value
 
 
-def _times(value: Any) -> Any:
+def _parse_times_of_day(value: Any) -> Any:
     """Return one time of day, or a list of them, as a sorted tuple of HH:MM."""
     if value in ([], (), None):
         raise ValueError("expected a time of day in UTC such as 02:00, or a list of them, got none")
-    return tuple(sorted({_time(each) for each in (value if isinstance(value, (list, tuple)) else [value])}))
+    return tuple(
+        sorted(
+            {_parse_time_of_day(each) for each in (value if isinstance(value, (list, tuple)) else [value])}
+        )
+    )
 
 
-def _time(value: Any) -> str:
+def _parse_time_of_day(value: Any) -> str:
     """Validate a time of day. Numbers are rejected: YAML 1.1 turns 12:30 into 750, which could also mean 7:50."""
     found = (
         re.fullmatch(r"([01]?[0-9]|2[0-3]):([0-5][0-9])", value.strip()) if isinstance(value, str) else None
     )
     if found is None:
-        raise ValueError(f"expected a time of day in UTC, from 00:00 to 23:59, got {shown(value)}")
+        raise ValueError(f"expected a time of day in UTC, from 00:00 to 23:59, got {format_value(value)}")
     return f"{int(found[1]):02}:{found[2]}"
 
 
 Kind = Literal["host", "directory", "sftp", "s3", "azure", "gcs"]
 Directory = Annotated[
     Text,
-    AfterValidator(_directory),
+    AfterValidator(_validate_directory),
     WithJsonSchema({"type": "string", "pattern": "^(/[A-Za-z0-9._-]+)+$"}),
 ]
-StoreName = Annotated[Text, AfterValidator(_name), WithJsonSchema({"type": "string"})]
+StoreName = Annotated[Text, AfterValidator(_validate_storage_name), WithJsonSchema({"type": "string"})]
 StorePort = Annotated[int, Field(ge=1, le=65535)]
-_TIME = {"type": "string", "pattern": "^([01]?[0-9]|2[0-3]):[0-5][0-9]$"}
+_TIME_SCHEMA = {"type": "string", "pattern": "^([01]?[0-9]|2[0-3]):[0-5][0-9]$"}
 Times = Annotated[
     tuple[str, ...],
-    BeforeValidator(_times),
-    WithJsonSchema({"anyOf": [_TIME, {"type": "array", "minItems": 1, "items": _TIME}]}),
+    BeforeValidator(_parse_times_of_day),
+    WithJsonSchema({"anyOf": [_TIME_SCHEMA, {"type": "array", "minItems": 1, "items": _TIME_SCHEMA}]}),
 ]
 
-KEYS: Mapping[str, tuple[tuple[str, ...], tuple[str, ...]]] = MappingProxyType(
+REPOSITORY_KEYS: Mapping[str, tuple[tuple[str, ...], tuple[str, ...]]] = MappingProxyType(
     {
         "host": ((), ("host", "path")),
         "directory": (("path",), ()),
@@ -93,7 +97,7 @@ KEYS: Mapping[str, tuple[tuple[str, ...], tuple[str, ...]]] = MappingProxyType(
 class Repository(Section):
     """A repository for backups and archived WAL."""
 
-    type: Annotated[Kind, BeforeValidator(as_plain)] = Field(
+    type: Annotated[Kind, BeforeValidator(yaml_boolean_to_str)] = Field(
         description="kind of storage: host, a proxy's disk, over TLS; directory, a directory shared by all db hosts; "
         "sftp, an SFTP server; s3, Amazon S3 or a compatible store; azure, Azure Blob Storage; gcs, Google Cloud "
         "Storage"
@@ -156,20 +160,20 @@ class Backup(Section):
     full_every: Duration = Field(
         7 * DAY,
         ge=DAY,
-        le=LONGEST,
+        le=MAX_INTERVAL,
         description="seconds between full backups, such as 7d; the backups in between contain only changes",
     )
     keep: Duration = Field(
         14 * DAY,
         ge=DAY,
-        le=LONGEST,
+        le=MAX_INTERVAL,
         description="seconds of retention, such as 14d: how far back point-in-time recovery reaches; at least "
         "full_every",
     )
     prove_every: Duration = Field(
         7 * DAY,
         ge=0,
-        le=LONGEST,
+        le=MAX_INTERVAL,
         description="seconds between restore tests, which restore the latest backup, verify it and discard the copy; "
         "at least an hour; 0: never",
     )

@@ -17,7 +17,7 @@ from typing import Any
 
 import yaml
 
-from kbpg.local import EncodingError, decode
+from kbpg.local import EncodingError, decode_text
 
 MAX_BYTES = 1_000_000
 """Size limit of an inventory file; five hosts need about 1 kB."""
@@ -29,25 +29,25 @@ _INT = re.compile(r"[-+]?(0|[1-9][0-9]*)")
 _FLOAT = re.compile(r"[-+]?(\.[0-9]+|[0-9]+(\.[0-9]*)?)([eE][-+]?[0-9]+)?")
 _CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\ufffe\uffff]")
 _PADDED = re.compile(r"[-+]?0[0-9]+")
-_WORDS = frozenset({"yes", "no", "on", "off", "y", "n"})
-_BLANKS = re.compile("[\u00a0\u2000-\u200b\u202f\u205f\u3000]")
-_QUOTES = "\u201c\u201d\u201e\u2018\u2019\u201a"
+_YAML11_BOOLEANS = frozenset({"yes", "no", "on", "off", "y", "n"})
+_SPECIAL_SPACES = re.compile("[\u00a0\u2000-\u200b\u202f\u205f\u3000]")
+_TYPOGRAPHIC_QUOTES = "\u201c\u201d\u201e\u2018\u2019\u201a"
 
 Loc = tuple[str | int, ...]
 
 
-class Word(str):
+class Yaml11Boolean(str):
     """An unquoted yes, no, on, off, y or n: a string here, but a boolean in YAML 1.1."""
 
     __slots__ = ()
 
 
-class Padded(float):
+class ZeroPaddedNumber(float):
     """An unquoted integer with leading zeros: decimal here, but octal in YAML 1.1. `written` keeps its digits."""
 
     __slots__ = ("written",)
 
-    def __new__(cls, written: str) -> Padded:
+    def __new__(cls, written: str) -> ZeroPaddedNumber:
         made = super().__new__(cls, written)
         made.written = written
         return made
@@ -100,10 +100,10 @@ class Node:
         return node.line, node
 
 
-def read(data: bytes | str) -> tuple[Node, list[InventoryProblem]]:
+def parse_yaml(data: bytes | str) -> tuple[Node, list[InventoryProblem]]:
     """Parse one YAML document; return its root and the errors for duplicate keys. Raises DocumentError."""
-    text = text_of(data) if isinstance(data, bytes) else data
-    _refuse_controls(text)
+    text = decode_inventory(data) if isinstance(data, bytes) else data
+    _reject_control_characters(text)
     try:
         return _Composer(text).compose()
     except yaml.MarkedYAMLError as exc:
@@ -111,10 +111,12 @@ def read(data: bytes | str) -> tuple[Node, list[InventoryProblem]]:
         where = f" (column {mark.column + 1})" if mark else ""
         what = ", ".join(part for part in (exc.context, exc.problem) if part)
         line = mark.line if mark else 0
-        raise _explained(text, line) or DocumentError(line + 1, f"invalid YAML: {what}{where}") from exc
+        raise _diagnose_syntax_error(text, line) or DocumentError(
+            line + 1, f"invalid YAML: {what}{where}"
+        ) from exc
 
 
-def _explained(text: str, number: int) -> DocumentError | None:
+def _diagnose_syntax_error(text: str, number: int) -> DocumentError | None:
     """Return a clearer error for a common mistake in line `number` (0-based) or the line before it."""
     lines = text.splitlines()
     for at in (number, number - 1):
@@ -126,26 +128,26 @@ def _explained(text: str, number: int) -> DocumentError | None:
             )
         if re.match(" *\t", line):
             return DocumentError(at + 1, "line is indented with a tab: use spaces")
-        if found := _BLANKS.search(line.partition(" #")[0]):
-            return DocumentError(at + 1, _blank(found[0]))
+        if found := _SPECIAL_SPACES.search(line.partition(" #")[0]):
+            return DocumentError(at + 1, _describe_special_space(found[0]))
     return None
 
 
-def _blank(character: str) -> str:
+def _describe_special_space(character: str) -> str:
     return f"contains the special space U+{ord(character):04X}, perhaps pasted from a web page: use a plain space"
 
 
-def text_of(data: bytes) -> str:
+def decode_inventory(data: bytes) -> str:
     """Decode the content of an inventory file. Raises DocumentError."""
     if len(data) > MAX_BYTES:
         raise DocumentError(1, f"too large for an inventory, the limit is {MAX_BYTES} bytes")
     try:
-        return decode(data)
+        return decode_text(data)
     except EncodingError as exc:
         raise DocumentError(exc.line, str(exc)) from exc
 
 
-def _refuse_controls(text: str) -> None:
+def _reject_control_characters(text: str) -> None:
     control = _CONTROL.search(text)
     if control:
         line = text.count("\n", 0, control.start()) + 1
@@ -166,51 +168,59 @@ class _Composer:
             if isinstance(event, yaml.DocumentStartEvent):
                 if root is not None:
                     raise DocumentError(
-                        _line(event), "a second YAML document starts here: only one is allowed"
+                        _line_number(event), "a second YAML document starts here: only one is allowed"
                     )
-                root = self._node(next(self._events), ())
+                root = self._compose_node(next(self._events), ())
         if root is None:
             raise DocumentError(1, "the file is empty: expected cluster:, db: and proxies:")
         return root, self._problems
 
-    def _node(self, event: yaml.Event, loc: Loc) -> Node:
-        self._guard(event, loc)
+    def _compose_node(self, event: yaml.Event, loc: Loc) -> Node:
+        self._reject_unsupported(event, loc)
         if isinstance(event, yaml.MappingStartEvent):
-            return self._mapping(event, loc)
+            return self._compose_mapping(event, loc)
         if isinstance(event, yaml.SequenceStartEvent):
-            return self._sequence(event, loc)
+            return self._compose_sequence(event, loc)
         assert isinstance(event, yaml.ScalarEvent)  # noqa: S101 - the grammar has no other node
         plain = not event.style
         if plain:
-            _refuse_typography(event)
-        value = plain_value(event.value) if plain else event.value
-        return Node(_line(event), value, event.value if plain else None, start=_start(event), end=_end(event))
+            _reject_typographic_characters(event)
+        value = parse_plain_scalar(event.value) if plain else event.value
+        return Node(
+            _line_number(event),
+            value,
+            event.value if plain else None,
+            start=_start_offset(event),
+            end=_end_offset(event),
+        )
 
-    def _guard(self, event: yaml.Event, loc: Loc) -> None:
+    def _reject_unsupported(self, event: yaml.Event, loc: Loc) -> None:
         self._count += 1
         if isinstance(event, yaml.AliasEvent) or getattr(event, "anchor", None):
             raise DocumentError(
-                _line(event), "anchors and aliases (& and *) are not supported: write the value out"
+                _line_number(event), "anchors and aliases (& and *) are not supported: write the value out"
             )
         if tag := getattr(event, "tag", None):
-            raise DocumentError(_line(event), f"tags are not supported: {tag}")
+            raise DocumentError(_line_number(event), f"tags are not supported: {tag}")
         if len(loc) > MAX_DEPTH or self._count > MAX_NODES:
-            raise DocumentError(_line(event), "nested too deeply or too long for an inventory")
+            raise DocumentError(_line_number(event), "nested too deeply or too long for an inventory")
 
-    def _mapping(self, event: yaml.MappingStartEvent, loc: Loc) -> Node:
-        node = Node(_line(event), start=_start(event), flow=bool(event.flow_style))
+    def _compose_mapping(self, event: yaml.MappingStartEvent, loc: Loc) -> Node:
+        node = Node(_line_number(event), start=_start_offset(event), flow=bool(event.flow_style))
         values: dict[str, object] = {}
         while not isinstance(start := next(self._events), yaml.MappingEndEvent):
-            self._guard(start, loc)
+            self._reject_unsupported(start, loc)
             if not isinstance(start, yaml.ScalarEvent):
-                raise DocumentError(_line(start), "a key must be text, not a list or a mapping")
+                raise DocumentError(_line_number(start), "a key must be text, not a list or a mapping")
             if not start.style:
-                _refuse_typography(start)
+                _reject_typographic_characters(start)
             key = start.value
             if key == "<<" and not start.style:
-                raise DocumentError(_line(start), "merge keys (<<) are not supported: write the values out")
-            child = self._node(next(self._events), (*loc, key))
-            child.line, child.key = _line(start), _start(start)
+                raise DocumentError(
+                    _line_number(start), "merge keys (<<) are not supported: write the values out"
+                )
+            child = self._compose_node(next(self._events), (*loc, key))
+            child.line, child.key = _line_number(start), _start_offset(start)
             if key in values:
                 first = node.children[key].line
                 self._problems.append(
@@ -219,41 +229,43 @@ class _Composer:
                 continue
             node.children[key] = child
             values[key] = child.value
-        node.value, node.end = values, _end(start)
+        node.value, node.end = values, _end_offset(start)
         return node
 
-    def _sequence(self, event: yaml.Event, loc: Loc) -> Node:
-        node = Node(_line(event), start=_start(event))
+    def _compose_sequence(self, event: yaml.Event, loc: Loc) -> Node:
+        node = Node(_line_number(event), start=_start_offset(event))
         values: list[object] = []
         while not isinstance(start := next(self._events), yaml.SequenceEndEvent):
-            child = self._node(start, (*loc, len(values)))
+            child = self._compose_node(start, (*loc, len(values)))
             node.children[len(values)] = child
             values.append(child.value)
-        node.value, node.end = values, _end(start)
+        node.value, node.end = values, _end_offset(start)
         return node
 
 
-def _refuse_typography(event: yaml.ScalarEvent) -> None:
+def _reject_typographic_characters(event: yaml.ScalarEvent) -> None:
     """Raise DocumentError for typographic quotes and special spaces, which YAML would treat as part of the value."""
-    if found := _BLANKS.search(event.value):
-        raise DocumentError(_line(event), _blank(found[0]))
-    if event.value[:1] and event.value[0] in _QUOTES:
-        raise DocumentError(_line(event), f"{event.value[0]} is not a valid quote in YAML: use \" or '")
+    if found := _SPECIAL_SPACES.search(event.value):
+        raise DocumentError(_line_number(event), _describe_special_space(found[0]))
+    if event.value[:1] and event.value[0] in _TYPOGRAPHIC_QUOTES:
+        raise DocumentError(
+            _line_number(event), f"{event.value[0]} is not a valid quote in YAML: use \" or '"
+        )
 
 
-def _line(event: yaml.Event) -> int:
+def _line_number(event: yaml.Event) -> int:
     return event.start_mark.line + 1 if event.start_mark else 1
 
 
-def _start(event: yaml.Event) -> int:
+def _start_offset(event: yaml.Event) -> int:
     return event.start_mark.index if event.start_mark else 0
 
 
-def _end(event: yaml.Event) -> int:
+def _end_offset(event: yaml.Event) -> int:
     return event.end_mark.index if event.end_mark else 0
 
 
-def plain_value(raw: str) -> object:
+def parse_plain_scalar(raw: str) -> object:
     """Convert a plain scalar to None, a boolean, a number, a `Yaml11Boolean` or a string."""
     if raw in {"", "~", "null", "Null", "NULL"}:
         return None
@@ -261,12 +273,12 @@ def plain_value(raw: str) -> object:
         return True
     if raw in {"false", "False", "FALSE"}:
         return False
-    if raw.lower() in _WORDS:
-        return Word(raw)
+    if raw.lower() in _YAML11_BOOLEANS:
+        return Yaml11Boolean(raw)
     if _INT.fullmatch(raw) and len(raw) < 20:
         return int(raw)
     if _PADDED.fullmatch(raw):
-        return Padded(raw)
+        return ZeroPaddedNumber(raw)
     if _FLOAT.fullmatch(raw):
         return float(raw)
     return raw
@@ -275,11 +287,11 @@ def plain_value(raw: str) -> object:
 # --- Formatting values ---
 
 
-UNITS = {"kB": 1024, "MB": 1024**2, "GB": 1024**3, "TB": 1024**4}
+SIZE_UNITS = {"kB": 1024, "MB": 1024**2, "GB": 1024**3, "TB": 1024**4}
 """Size units in bytes, spelled and defined as in PostgreSQL (kB is 1024 bytes)."""
 
 
-def shown(value: object) -> str:
+def format_value(value: object) -> str:
     """Format `value` for a message, in YAML notation, cut to 60 characters and with control characters escaped."""
     if value is None:
         return "null"
@@ -292,19 +304,19 @@ def shown(value: object) -> str:
     if isinstance(value, (list, tuple)):
         return "a list"
     text = str(value)
-    return f'"{escaped(text[:60])}"' + ("…" if len(text) > 60 else "")
+    return f'"{escape_unprintable(text[:60])}"' + ("…" if len(text) > 60 else "")
 
 
-def escaped(text: str) -> str:
+def escape_unprintable(text: str) -> str:
     r"""Return `text` with unprintable characters escaped as `\xNN` or `\uNNNN`, so it is safe for a terminal."""
     return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
 
 
-def human_size(size: int) -> str:
+def format_exact_size(size: int) -> str:
     """Return `size` bytes in the largest unit that divides it: 16777216 is `16MB`."""
     for unit in ("TB", "GB", "MB", "kB"):
-        if size and size % UNITS[unit] == 0:
-            return f"{size // UNITS[unit]}{unit}"
+        if size and size % SIZE_UNITS[unit] == 0:
+            return f"{size // SIZE_UNITS[unit]}{unit}"
     return str(size)
 
 
@@ -321,79 +333,79 @@ _NUMERIC = re.compile(r"[0-9.]+|(?=.*:)[0-9a-fA-F:.]+")
 """Matches what can only be intended as an IPv4 or IPv6 address."""
 
 
-def text(value: Any) -> Any:
+def validate_text(value: Any) -> Any:
     """Validate one non-empty line of text. Other types are left to pydantic's type check."""
-    if isinstance(value, Word):
+    if isinstance(value, Yaml11Boolean):
         raise ValueError(f'write "{value}" in quotes: many YAML parsers read {value} as a boolean')  # noqa: TRY004
     if isinstance(value, str):
         if not value.strip():
             raise ValueError("must not be empty")
-        return printable(value)
+        return validate_printable(value)
     return value
 
 
-def free_text(value: Any) -> Any:
+def validate_text_or_empty(value: Any) -> Any:
     """Validate one line of text, which may be empty."""
-    return value if value == "" else text(value)
+    return value if value == "" else validate_text(value)
 
 
-def printable(value: str) -> str:
+def validate_printable(value: str) -> str:
     """Reject line breaks and control characters."""
     bad = next((c for c in value if not c.isprintable()), None)
     if bad is not None:
         what = "a line break" if bad in "\r\n\u2028\u2029" else f"the control character U+{ord(bad):04X}"
-        raise ValueError(f"expected one line of printable text, got {what} in {shown(value)}")
+        raise ValueError(f"expected one line of printable text, got {what} in {format_value(value)}")
     return value
 
 
-def identifier(value: str) -> str:
+def validate_identifier(value: str) -> str:
     """Validate a role or database name."""
     if len(value.encode()) > 63:
         length = len(value.encode())
         raise ValueError(
-            f"expected at most 63 bytes (PostgreSQL truncates longer names), got {length}: {shown(value)}"
+            f"expected at most 63 bytes (PostgreSQL truncates longer names), got {length}: {format_value(value)}"
         )
     if not re.fullmatch(r"[a-z_][a-z0-9_]*", value):
         raise ValueError(
             "expected lower-case letters, digits and _, not starting with a digit (such names mean the same with and "
-            f"without quotes in SQL, psql, pg_hba.conf and pgbouncer.ini), got {shown(value)}"
+            f"without quotes in SQL, psql, pg_hba.conf and pgbouncer.ini), got {format_value(value)}"
         )
     if value.startswith("pg_"):
-        raise ValueError(f"names that start with pg_ are reserved by PostgreSQL: {shown(value)}")
+        raise ValueError(f"names that start with pg_ are reserved by PostgreSQL: {format_value(value)}")
     return value
 
 
-def cluster_name(value: str) -> str:
+def validate_cluster_name(value: str) -> str:
     if not re.fullmatch(r"[a-z][a-z0-9_-]{0,39}", value):
         raise ValueError(
             "expected 1 to 40 lower-case letters, digits, _ and -, starting with a letter (it is Patroni's scope and "
-            f"part of file names), got {shown(value)}"
+            f"part of file names), got {format_value(value)}"
         )
     return value
 
 
-def host_name(value: str) -> str:
+def validate_host_name(value: str) -> str:
     """Require one lower-case RFC 1123 label, so that no two hosts get the same replication slot name."""
     if not re.fullmatch(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", value):
         raise ValueError(
             "expected 1 to 63 lower-case letters, digits and -, not starting or ending with - (it becomes the "
-            f"Patroni member name and, with _ for -, a replication slot name), got {shown(value)}"
+            f"Patroni member name and, with _ for -, a replication slot name), got {format_value(value)}"
         )
     return value
 
 
-def address(value: str) -> str:
+def validate_address(value: str) -> str:
     """Validate a host's IPv4 address."""
     try:
         parsed = ipaddress.ip_address(value)
     except ValueError:
-        raise ValueError(_no_address(value)) from None
+        raise ValueError(_describe_invalid_address(value)) from None
     if parsed.version != 4:
-        raise ValueError(f"expected an IPv4 address (IPv6 is not supported yet), got {shown(value)}")
-    return _names_one_host(value, parsed)
+        raise ValueError(f"expected an IPv4 address (IPv6 is not supported yet), got {format_value(value)}")
+    return _require_routable_unicast(value, parsed)
 
 
-def _names_one_host(value: str, parsed: ipaddress.IPv4Address | ipaddress.IPv6Address) -> str:
+def _require_routable_unicast(value: str, parsed: ipaddress.IPv4Address | ipaddress.IPv6Address) -> str:
     for refused, what in (
         (parsed.is_loopback, "a loopback address, which other hosts cannot reach"),
         (parsed.is_unspecified, "the unspecified address, which does not identify a host"),
@@ -402,51 +414,51 @@ def _names_one_host(value: str, parsed: ipaddress.IPv4Address | ipaddress.IPv6Ad
         (parsed.is_link_local, "a link-local address, which is not routed"),
     ):
         if refused:
-            raise ValueError(f"{shown(value)} is {what}")
+            raise ValueError(f"{format_value(value)} is {what}")
     return value
 
 
-def _no_address(value: str) -> str:
+def _describe_invalid_address(value: str) -> str:
     if value == "localhost":
         return '"localhost" cannot be used: give the address at which the other hosts reach this one'
     if re.search(r"[a-zA-Z]", value) and ":" not in value and "/" not in value:
         return (
-            f"expected an IP address, not a host name: {shown(value)} (Raft compares addresses as strings, "
+            f"expected an IP address, not a host name: {format_value(value)} (Raft compares addresses as strings, "
             "and a name may resolve differently on each host)"
         )
-    return f"not an IP address: {shown(value)}"
+    return f"not an IP address: {format_value(value)}"
 
 
-def endpoint(value: str) -> str:
+def validate_endpoint(value: str) -> str:
     """Validate an IP address or DNS name; a value of only digits and dots must be an address."""
     if _NUMERIC.fullmatch(value):
         try:
             ipaddress.ip_address(value)
         except ValueError:
-            raise ValueError(f"not an IP address: {shown(value)}") from None
+            raise ValueError(f"not an IP address: {format_value(value)}") from None
         return value
     label = r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
     if len(value) > 253 or not re.fullmatch(rf"{label}(\.{label})*\.?", value):
-        raise ValueError(f"expected an IP address or a host name, got {shown(value)}")
+        raise ValueError(f"expected an IP address or a host name, got {format_value(value)}")
     return value
 
 
-def outside_endpoint(value: str) -> str:
+def validate_client_endpoint(value: str) -> str:
     """Validate an IP address or DNS name that clients connect to."""
-    endpoint(value)
+    validate_endpoint(value)
     if value.rstrip(".").lower() == "localhost":
         raise ValueError('"localhost" cannot be used: give an address or name that clients can reach')
     if _NUMERIC.fullmatch(value):
-        return _names_one_host(value, ipaddress.ip_address(value))
+        return _require_routable_unicast(value, ipaddress.ip_address(value))
     return value
 
 
-def base_dir(value: str) -> str:
+def validate_base_dir(value: str) -> str:
     """Validate a directory on the hosts, which is used in shell commands and configuration files."""
     if not re.fullmatch(r"(/[A-Za-z0-9._-]+)+", value) or {".", ".."} & set(value.split("/")):
         raise ValueError(
             "expected an absolute path of letters, digits and . _ - (no spaces or other special characters, no .., "
-            f"no trailing /), got {shown(value)}"
+            f"no trailing /), got {format_value(value)}"
         )
     first = value.split("/")[1]
     if value.count("/") == 1 and first in SHARED_DIRECTORIES:
@@ -460,49 +472,49 @@ def base_dir(value: str) -> str:
     return value
 
 
-def overlap(one: str, other: str) -> bool:
+def paths_overlap(one: str, other: str) -> bool:
     """Return whether two directories are the same, or one is inside the other."""
     return f"{one}/".startswith(f"{other}/") or f"{other}/".startswith(f"{one}/")
 
 
-def local_path(value: str) -> str:
+def validate_local_path(value: str) -> str:
     """Validate a path on the controller."""
     if value.startswith("~") and not value.startswith("~/"):
-        raise ValueError(f"only ~/ is expanded, not another user's home directory: {shown(value)}")
+        raise ValueError(f"only ~/ is expanded, not another user's home directory: {format_value(value)}")
     return value
 
 
-def user(value: str) -> str:
+def validate_login_name(value: str) -> str:
     if not re.fullmatch(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,31}", value):
-        raise ValueError(f"expected a login name, got {shown(value)}")
+        raise ValueError(f"expected a login name, got {format_value(value)}")
     return value
 
 
-def jump(value: str) -> str:
-    split_jump(value)
+def validate_jump_host(value: str) -> str:
+    split_jump_host(value)
     return value
 
 
-def split_jump(value: str) -> tuple[str | None, str, int | None]:
+def split_jump_host(value: str) -> tuple[str | None, str, int | None]:
     """Split `[user@]host[:port]`; omitted parts are None. An IPv6 address must be in brackets."""
     match = re.fullmatch(r"(?:([^@\s:]+)@)?(\[[0-9a-fA-F:.]+\]|[^@\s:]+)(?::(\d{1,5}))?", value)
     if not match or not 1 <= int(match[3] or 22) <= 65535:
-        raise ValueError(f"expected user@host or user@host:port, got {shown(value)}")
+        raise ValueError(f"expected user@host or user@host:port, got {format_value(value)}")
     return (
-        user(match[1]) if match[1] else None,
-        endpoint(match[2].strip("[]")),
+        validate_login_name(match[1]) if match[1] else None,
+        validate_endpoint(match[2].strip("[]")),
         int(match[3]) if match[3] else None,
     )
 
 
-def fingerprints(value: Any) -> Any:
+def validate_fingerprints(value: Any) -> Any:
     """Validate one host key fingerprint, a list of them or null, and return a tuple."""
     if value is None:
         return ()
-    return tuple(map(_fingerprint, value if isinstance(value, list | tuple) else [value]))
+    return tuple(map(_validate_fingerprint, value if isinstance(value, list | tuple) else [value]))
 
 
-def _fingerprint(value: Any) -> str:
+def _validate_fingerprint(value: Any) -> str:
     """Validate a fingerprint as ssh-keygen prints it: a 32-byte SHA-256 digest in base64, without padding."""
     digest = value.removeprefix("SHA256:") if isinstance(value, str) else ""
     try:
@@ -514,37 +526,39 @@ def _fingerprint(value: Any) -> str:
         pass
     raise ValueError(
         "expected a host key fingerprint, SHA256: followed by 43 characters of base64 (the second field of "
-        f"ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub on that host), got {shown(value)}"
+        f"ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub on that host), got {format_value(value)}"
     )
 
 
-def release(value: str) -> str:
+def validate_version(value: str) -> str:
     if not re.fullmatch(r"(0|[1-9]\d{0,4})(\.(0|[1-9]\d{0,4})){2}", value, re.ASCII):
-        raise ValueError(f"expected a full version such as 4.1.5, got {shown(value)}")
+        raise ValueError(f"expected a full version such as 4.1.5, got {format_value(value)}")
     return value
 
 
-def not_a_number(value: Any) -> Any:
+def reject_numeric_version(value: Any) -> Any:
     """Reject a version with only two components, which YAML reads as a number."""
     if isinstance(value, (int, float)):
         raise ValueError("expected a full version such as 4.1.5, got a number")  # noqa: TRY004
     return value
 
 
-def python_release(value: str) -> str:
+def validate_python_version(value: str) -> str:
     """Accept Python 3.11 to 3.14, for which all of Patroni's dependencies have wheels."""
     if value not in {"3.11", "3.12", "3.13", "3.14"}:
-        raise ValueError(f'expected a Python version such as "3.12" (3.11 to 3.14), got {shown(value)}')
+        raise ValueError(
+            f'expected a Python version such as "3.12" (3.11 to 3.14), got {format_value(value)}'
+        )
     return value
 
 
-def image(value: str) -> str:
+def validate_image_reference(value: str) -> str:
     """Validate an image reference, with or without a digest."""
     name, pinned, digest = value.partition("@")
     if not re.fullmatch(r"[a-z0-9]([a-zA-Z0-9._/:-]*[a-zA-Z0-9])?", name):
-        raise ValueError(f"expected an image reference such as debian:trixie-slim, got {shown(value)}")
+        raise ValueError(f"expected an image reference such as debian:trixie-slim, got {format_value(value)}")
     if pinned and not re.fullmatch(r"sha256:[0-9a-f]{64}", digest):
-        raise ValueError(f"expected sha256: and 64 hexadecimal digits after @, got {shown(value)}")
+        raise ValueError(f"expected sha256: and 64 hexadecimal digits after @, got {format_value(value)}")
     return value
 
 
@@ -553,6 +567,6 @@ def version_tuple(value: str) -> tuple[int, ...]:
     return tuple(int(part) for part in value.split("."))
 
 
-def is_patroni_4(version: str) -> bool:
+def is_patroni_4_or_newer(version: str) -> bool:
     """Return whether this is Patroni 4.0 or newer, which has quorum commit and slots that outlive a member's key."""
     return version_tuple(version) >= (4, 0, 0)

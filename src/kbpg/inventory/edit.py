@@ -21,17 +21,17 @@ from typing import Any
 from kbpg import local
 from kbpg.errors import InventoryError, UsageError
 from kbpg.inventory import document
-from kbpg.inventory.document import Node, Word
-from kbpg.inventory.load import content, parse
+from kbpg.inventory.document import Node, Yaml11Boolean
+from kbpg.inventory.load import parse, read_inventory_bytes
 from kbpg.inventory.model import Inventory
-from kbpg.inventory.services import Timers, check_name
-from kbpg.inventory.types import for_postgresql, whole
+from kbpg.inventory.services import Timers, validate_parameter_name
+from kbpg.inventory.types import normalize_parameter_units, parse_integer
 
 # --- Parsing KEY=VALUE arguments ---
 
 
 PARAMETERS = ("postgresql", "parameters")
-_OWN_KEYS = {
+_DEDICATED_KEYS = {
     "failover": ("failover",),
     "max_connections": ("postgresql", "max_connections"),
     **{name: ("timers", name) for name in Timers.model_fields},
@@ -49,7 +49,7 @@ class SettingChange:
     value: str | None
 
     @property
-    def of_postgresql(self) -> bool:
+    def is_postgresql_setting(self) -> bool:
         """Whether this is a PostgreSQL setting, rather than one for Patroni or the proxies."""
         return self.path[0] == "postgresql"
 
@@ -57,7 +57,7 @@ class SettingChange:
         return f"{self.name}={self.value}" if self.value is not None else f"{self.name} unset"
 
 
-def assignments(words: Sequence[str], unset: Sequence[str] = ()) -> tuple[SettingChange, ...]:
+def parse_assignments(words: Sequence[str], unset: Sequence[str] = ()) -> tuple[SettingChange, ...]:
     """Parse `KEY=VALUE` arguments and the names to unset. Raises `UsageError` listing every mistake."""
     found: list[SettingChange] = []
     problems: list[str] = []
@@ -68,17 +68,17 @@ def assignments(words: Sequence[str], unset: Sequence[str] = ()) -> tuple[Settin
         elif not value:
             problems.append(f"{name}: has no value; use --unset {name} to remove it from the inventory")
         else:
-            found.append(_assignment(name, value, problems))
-    found += [_assignment(name, None, problems) for name in unset]
+            found.append(_parse_assignment(name, value, problems))
+    found += [_parse_assignment(name, None, problems) for name in unset]
     names = [each.name for each in found]
     problems += [f"{name}: given twice" for name in dict.fromkeys(names) if names.count(name) > 1]
-    refuse(problems)
+    raise_if_problems(problems)
     if not found:
         raise UsageError("nothing to set", hint="kbpg config set KEY=VALUE …, or --unset KEY")
     return tuple(found)
 
 
-def refuse(problems: Sequence[str]) -> None:
+def raise_if_problems(problems: Sequence[str]) -> None:
     """Raise `UsageError` with these problems, if there are any."""
     if len(problems) == 1:
         raise UsageError(problems[0])
@@ -86,23 +86,23 @@ def refuse(problems: Sequence[str]) -> None:
         raise UsageError(f"{len(problems)} settings cannot be set", detail=problems)
 
 
-def _assignment(name: str, value: str | None, problems: list[str]) -> SettingChange:
+def _parse_assignment(name: str, value: str | None, problems: list[str]) -> SettingChange:
     for prefix in _PREFIXES:
         name = name.removeprefix(prefix)
-    if name in _OWN_KEYS:
-        number = whole(value) if value else None
-        return SettingChange(name, _OWN_KEYS[name], value if number is None else str(number))
+    if name in _DEDICATED_KEYS:
+        number = parse_integer(value) if value else None
+        return SettingChange(name, _DEDICATED_KEYS[name], value if number is None else str(number))
     try:
-        check_name(name)
-        value = value and for_postgresql(value)
+        validate_parameter_name(name)
+        value = value and normalize_parameter_units(value)
     except ValueError as error:
         problems.append(f"{name}: {error}")
     return SettingChange(name, (*PARAMETERS, name), value)
 
 
-def similar(name: str, known: Sequence[str]) -> str:
+def suggest_similar_name(name: str, known: Sequence[str]) -> str:
     """Return a "did you mean" suffix for an unknown name; empty if there is no close match."""
-    close = difflib.get_close_matches(name, [*known, *_OWN_KEYS], n=1)
+    close = difflib.get_close_matches(name, [*known, *_DEDICATED_KEYS], n=1)
     return f", did you mean {close[0]}?" if close else ""
 
 
@@ -115,46 +115,48 @@ _PLAIN = re.compile(r"[A-Za-z0-9_./][A-Za-z0-9_./%+-]*( [A-Za-z0-9_./%+-]+)*|[-+
 """Matches scalars that need no quotes, even in flow style."""
 
 
-def given(text: str, path: Sequence[str], value: str) -> str:
+def set_value(text: str, path: Sequence[str], value: str) -> str:
     """Set `path` to `value` as typed, which may be a number or boolean. Raises `UsageError` if that fails."""
-    scalar = spelled(value)
-    return _given(text, path, value, scalar, document.plain_value(value) if scalar == value else value)
+    scalar = to_yaml_scalar(value)
+    return _set_scalar(
+        text, path, value, scalar, document.parse_plain_scalar(value) if scalar == value else value
+    )
 
 
-def given_text(text: str, path: Sequence[str], value: str) -> str:
+def set_string_value(text: str, path: Sequence[str], value: str) -> str:
     """Set `path` to the string `value`, quoting it if needed, as for `on`. Raises `UsageError`."""
-    return _given(text, path, value, quoted(value), value)
+    return _set_scalar(text, path, value, to_yaml_string(value), value)
 
 
-def listed(text: str, key: str, entry: Mapping[str, str]) -> str:
+def append_list_entry(text: str, key: str, entry: Mapping[str, str]) -> str:
     """Return `text` with `entry` appended to the top-level list `key`.
 
     Raises `UsageError` if the text cannot be edited.
     """
-    shown = f"{{{', '.join(f'{name}: {quoted(value)}' for name, value in entry.items())}}}"
-    root = _read(text)
-    expected = _placed(root.value, (key,), [*_entries(root, key), dict(entry)])
+    shown = f"{{{', '.join(f'{name}: {to_yaml_string(value)}' for name, value in entry.items())}}}"
+    root = _parse_document(text)
+    expected = _copy_with_value(root.value, (key,), [*_list_entries(root, key), dict(entry)])
     if root.find((key,))[1] is None:
-        text = _with_new(text, root, (key,), "[]")
-        root = _read(text)
+        text = _insert_key(text, root, (key,), "[]")
+        root = _parse_document(text)
     node = root.children[key]
     if text[node.start : node.start + 1] == "[" and (node.children or root.flow):
         comma = ", " if node.children else ""
         found = text[: node.end].rstrip("] \t\r\n,") + f"{comma}{shown}]" + text[node.end :]
     else:
-        found = _with_item(text, node, shown)
-    return _kept(found, expected, (key,), shown)
+        found = _append_block_item(text, node, shown)
+    return _verify_edit(found, expected, (key,), shown)
 
 
-def _entries(root: Node, key: str) -> list[object]:
+def _list_entries(root: Node, key: str) -> list[object]:
     """Return the entries of the list `key`. Raises `UsageError` if it is not a list."""
     value = root.children[key].value if key in root.children else None
     if value is not None and not isinstance(value, list):
-        raise _no_way((key,), "a list")
+        raise _cannot_edit_error((key,), "a list")
     return value or []
 
 
-def _with_item(text: str, node: Node, shown: str) -> str:
+def _append_block_item(text: str, node: Node, shown: str) -> str:
     """Return `text` with a line for a new entry at the end of the list, which may be empty."""
     last, column, behind = node, INDENT, node.key
     if node.children:
@@ -170,46 +172,46 @@ def _with_item(text: str, node: Node, shown: str) -> str:
     return f"{text[:end]}{'':{column}}- {shown}\n{text[end:]}"
 
 
-def _given(text: str, path: Sequence[str], value: str, scalar: str, meant: object) -> str:
-    root = _read(text)
+def _set_scalar(text: str, path: Sequence[str], value: str, scalar: str, meant: object) -> str:
+    root = _parse_document(text)
     node = root.find(tuple(path))[1]
     if node is None:
-        found = _with_new(text, root, path, scalar)
+        found = _insert_key(text, root, path, scalar)
     elif isinstance(node.value, (dict, list)):
-        raise _no_way(path, value)
+        raise _cannot_edit_error(path, value)
     else:
         space = " " if node.start == node.end else ""
         found = text[: node.start] + space + scalar + text[node.end :]
-    return _kept(found, _placed(root.value, path, meant), path, value)
+    return _verify_edit(found, _copy_with_value(root.value, path, meant), path, value)
 
 
-def taken_out(text: str, path: Sequence[str]) -> str:
+def remove_key(text: str, path: Sequence[str]) -> str:
     """Return `text` without the key at `path`, if present. Raises `UsageError` if the text cannot be edited."""
-    root = _read(text)
+    root = _parse_document(text)
     node = root.find(tuple(path))[1]
     parent = root.find(tuple(path[:-1]))[1]
     if node is None or parent is None:
         return text
     if len(path) > 2 and len(parent.children) == 1:  # `parameters` would be left empty
-        return taken_out(text, path[:-1])
-    found = _without_in_brackets(text, parent, node) if parent.flow else _without_lines(text, node)
-    return _kept(found, _placed(root.value, path, None), path, None)
+        return remove_key(text, path[:-1])
+    found = _remove_flow_key(text, parent, node) if parent.flow else _remove_block_key(text, node)
+    return _verify_edit(found, _copy_with_value(root.value, path, None), path, None)
 
 
-def spelled(value: str) -> str:
+def to_yaml_scalar(value: str) -> str:
     """Format `value` as a YAML scalar, quoted only if parsing would not preserve what was typed."""
-    meant = document.plain_value(value)
-    same = isinstance(meant, (Word, bool)) or (meant is not None and str(meant) == value)
+    meant = document.parse_plain_scalar(value)
+    same = isinstance(meant, (Yaml11Boolean, bool)) or (meant is not None and str(meant) == value)
     return value if same and _PLAIN.fullmatch(value) else json.dumps(value, ensure_ascii=False)
 
 
-def quoted(value: str) -> str:
+def to_yaml_string(value: str) -> str:
     """Format `value` as a YAML string, quoted if it would otherwise parse as something else."""
-    plain = type(document.plain_value(value)) is str and _PLAIN.fullmatch(value)
+    plain = type(document.parse_plain_scalar(value)) is str and _PLAIN.fullmatch(value)
     return value if plain else json.dumps(value, ensure_ascii=False)
 
 
-def _with_new(text: str, root: Node, path: Sequence[str], scalar: str) -> str:
+def _insert_key(text: str, root: Node, path: Sequence[str], scalar: str) -> str:
     """Return `text` with a new key, creating any missing sections on its path."""
     depth, section = 0, root
     while depth < len(path) and path[depth] in section.children:
@@ -222,10 +224,10 @@ def _with_new(text: str, root: Node, path: Sequence[str], scalar: str) -> str:
         before = text[section.start : section.end].rstrip("} \t\r\n") if section.flow else "{"
         comma = ", " if section.children else ""
         return text[: section.start] + f"{before}{comma}{inner}}}" + text[section.end :]
-    return _with_lines(text, root, section, rest, scalar)
+    return _insert_block_key(text, root, section, rest, scalar)
 
 
-def _with_lines(text: str, root: Node, section: Node, rest: Sequence[str], scalar: str) -> str:
+def _insert_block_key(text: str, root: Node, section: Node, rest: Sequence[str], scalar: str) -> str:
     """Return `text` with a line for the key, in place of its commented default or at the end of its section."""
     lines = text.splitlines(keepends=True)
     end = "\r\n" if lines and lines[0].endswith("\r\n") else "\n"
@@ -243,7 +245,7 @@ def _with_lines(text: str, root: Node, section: Node, rest: Sequence[str], scala
         if match := commented.fullmatch(lines[number]):
             new[-1] = new[-1].rstrip("\r\n") + (match["note"] or "").rstrip("\r\n") + end
             return "".join([*lines[:number], *new, *lines[number + 1 :]])
-    place = _behind(lines, first, last) if section.children else first
+    place = _end_of_content(lines, first, last) if section.children else first
     if place and not lines[place - 1].endswith("\n"):
         lines[place - 1] += end
     return "".join([*lines[:place], *new, *lines[place:]])
@@ -258,21 +260,21 @@ def _section_end(lines: Sequence[str], first: int, outer: int) -> int:
     return len(lines)
 
 
-def _behind(lines: Sequence[str], first: int, last: int) -> int:
+def _end_of_content(lines: Sequence[str], first: int, last: int) -> int:
     """Return the index after the last line that is neither blank nor a comment."""
     while last > first and (not lines[last - 1].strip() or lines[last - 1].lstrip().startswith("#")):
         last -= 1
     return last
 
 
-def _without_in_brackets(text: str, section: Node, node: Node) -> str:
+def _remove_flow_key(text: str, section: Node, node: Node) -> str:
     later = [child.key for child in section.children.values() if child.key > node.key]
     if later:
         return text[: node.key] + text[min(later) :]
     return text[: node.key].rstrip(" \t\r\n,") + text[node.end :]
 
 
-def _without_lines(text: str, node: Node) -> str:
+def _remove_block_key(text: str, node: Node) -> str:
     begin = text.rfind("\n", 0, node.key) + 1
     while node.children:  # a block ends where its last value ends
         node = list(node.children.values())[-1]
@@ -284,7 +286,7 @@ def _column(text: str, position: int) -> int:
     return position - (text.rfind("\n", 0, position) + 1)
 
 
-def _placed(tree: object, path: Sequence[str], value: object) -> object:
+def _copy_with_value(tree: object, path: Sequence[str], value: object) -> object:
     """Return a copy of `tree` with `value` at `path`; None removes the key."""
     found: dict[str, Any] = copy.deepcopy(tree) if isinstance(tree, dict) else {}
     section = found
@@ -299,29 +301,29 @@ def _placed(tree: object, path: Sequence[str], value: object) -> object:
     return found
 
 
-def _kept(text: str, wanted: object, path: Sequence[str], value: str | None) -> str:
+def _verify_edit(text: str, wanted: object, path: Sequence[str], value: str | None) -> str:
     """Return `text` if it parses to `wanted`. Raises `UsageError` otherwise."""
     try:
-        same = _filled(_read(text).value) == _filled(wanted)
+        same = _normalize_for_comparison(_parse_document(text).value) == _normalize_for_comparison(wanted)
     except UsageError:
         same = False
     if not same:
-        raise _no_way(path, value)
+        raise _cannot_edit_error(path, value)
     return text
 
 
-def _filled(tree: object) -> object:
+def _normalize_for_comparison(tree: object) -> object:
     """Normalize for comparison: an empty section equals null, and values of different types stay unequal."""
     if isinstance(tree, dict):
-        return {key: _filled(value) for key, value in tree.items()} or None
+        return {key: _normalize_for_comparison(value) for key, value in tree.items()} or None
     if isinstance(tree, list):
-        return [_filled(value) for value in tree]
+        return [_normalize_for_comparison(value) for value in tree]
     return tree if isinstance(tree, str) or tree is None else (type(tree), tree)
 
 
-def _read(text: str) -> Node:
+def _parse_document(text: str) -> Node:
     try:
-        root, problems = document.read(text)
+        root, problems = document.parse_yaml(text)
     except document.DocumentError as error:
         raise UsageError(f"line {error.problem.line}: {error.problem.text}") from error
     if problems:
@@ -329,7 +331,7 @@ def _read(text: str) -> Node:
     return root
 
 
-def _no_way(path: Sequence[str], value: str | None) -> UsageError:
+def _cannot_edit_error(path: Sequence[str], value: str | None) -> UsageError:
     what = "remove it" if value is None else f"set it to {value}"
     return UsageError(
         f"{'.'.join(path)}: kbpg cannot edit this key because of how the inventory is formatted",
@@ -350,18 +352,18 @@ class Edit:
     inventory: Inventory
 
     @property
-    def changes(self) -> bool:
+    def has_changes(self) -> bool:
         return self.before != self.after
 
     def write(self) -> None:
         """Write the new content. Raises `UsageError` if the file has changed since it was read."""
-        self._replace(self.before, self.after)
+        self._replace_if_unmodified(self.before, self.after)
 
     def restore(self) -> None:
         """Restore the old content. Raises `UsageError` if someone else has changed the file since."""
-        self._replace(self.after, self.before)
+        self._replace_if_unmodified(self.after, self.before)
 
-    def _replace(self, old: bytes, new: bytes) -> None:
+    def _replace_if_unmodified(self, old: bytes, new: bytes) -> None:
         if old == new:
             return
         try:
@@ -369,14 +371,14 @@ class Edit:
                 raise UsageError(
                     f"{self.path}: was modified by another process", hint="run the command again"
                 )
-            replace(self.path, new)
+            replace_content_atomically(self.path, new)
         except OSError as error:
             raise UsageError(
                 f"{self.path}: cannot be written: {(error.strerror or str(error)).lower()}"
             ) from error
 
 
-def edit(path: Path, assignments: Sequence[SettingChange]) -> Edit:
+def prepare_settings_edit(path: Path, assignments: Sequence[SettingChange]) -> Edit:
     """Prepare an edit that applies `assignments` to the inventory at `path`; nothing is written.
 
     A changed file is always UTF-8 with LF line endings. Raises `InventoryError` if the file was already invalid, and
@@ -385,17 +387,19 @@ def edit(path: Path, assignments: Sequence[SettingChange]) -> Edit:
 
     def change(text: str) -> str:
         for each in assignments:
-            text = taken_out(text, each.path) if each.value is None else given(text, each.path, each.value)
+            text = (
+                remove_key(text, each.path) if each.value is None else set_value(text, each.path, each.value)
+            )
         return text
 
-    return edited(path, change)
+    return prepare_edit(path, change)
 
 
-def edited(path: Path, change: Callable[[str], str]) -> Edit:
+def prepare_edit(path: Path, change: Callable[[str], str]) -> Edit:
     """Like `prepare_settings_edit`, for an arbitrary `change` to the inventory's text."""
-    before = content(path)
+    before = read_inventory_bytes(path)
     parse(before, path)
-    read = document.text_of(before)
+    read = document.decode_inventory(before)
     text = change(read)
     after = text.encode() if text != read else before
     try:
@@ -409,7 +413,7 @@ def edited(path: Path, change: Callable[[str], str]) -> Edit:
         ) from error
 
 
-def replace(path: Path, content: bytes) -> None:
+def replace_content_atomically(path: Path, content: bytes) -> None:
     """Atomically replace the content of `path`, keeping its mode and owner and following a symbolic link.
 
     Raises OSError; the file is then unchanged.

@@ -19,14 +19,14 @@ from kbpg.inventory.document import (
     InventoryProblem,
     Loc,
     Node,
-    Padded,
-    Word,
-    escaped,
-    human_size,
-    shown,
+    Yaml11Boolean,
+    ZeroPaddedNumber,
+    escape_unprintable,
+    format_exact_size,
+    format_value,
 )
-from kbpg.inventory.model import UNNAMED, Inventory
-from kbpg.inventory.types import Section, section_of, separators
+from kbpg.inventory.model import PLACEHOLDER_NAME_PREFIX, Inventory
+from kbpg.inventory.types import Section, digit_separator_hint, section_model_of
 
 if TYPE_CHECKING:
     from pydantic.fields import FieldInfo
@@ -36,10 +36,10 @@ if TYPE_CHECKING:
 # --- Translating pydantic's errors ---
 
 
-MAX_SHOWN = 200
+MAX_REPORTED_PROBLEMS = 200
 """The maximum number of errors reported for one file."""
 
-_WANTED = {
+_EXPECTED_TYPES = {
     "string_type": "text",
     "int_type": "a whole number",
     "int_from_float": "a whole number",
@@ -58,7 +58,7 @@ _LIMITS = {
 }
 
 
-def path_of(loc: Loc) -> str:
+def format_key_path(loc: Loc) -> str:
     """Format ("proxies", 0, "address") as `proxies[0].address`."""
     text = ""
     for part in loc:
@@ -67,25 +67,25 @@ def path_of(loc: Loc) -> str:
     return text
 
 
-def render(file: str, problems: Iterable[InventoryProblem]) -> list[str]:
+def format_problems(file: str, problems: Iterable[InventoryProblem]) -> list[str]:
     """Return `file:line: path: problem` for each problem, in the file's order, at most `MAX_SHOWN`."""
     lines = []
-    ordered = sorted(set(problems), key=lambda p: (p.line, path_of(p.loc), p.text))
-    for problem in ordered[:MAX_SHOWN]:
+    ordered = sorted(set(problems), key=lambda p: (p.line, format_key_path(p.loc), p.text))
+    for problem in ordered[:MAX_REPORTED_PROBLEMS]:
         where = f"{file}:{problem.line}" if problem.line else file
-        path = f"{path_of(problem.loc)}: " if problem.loc else ""
-        lines.append(escaped(f"{where}: {path}{problem.text}"))
-    if len(ordered) > MAX_SHOWN:
-        lines.append(f"{file}: and {len(ordered) - MAX_SHOWN} more")
+        path = f"{format_key_path(problem.loc)}: " if problem.loc else ""
+        lines.append(escape_unprintable(f"{where}: {path}{problem.text}"))
+    if len(ordered) > MAX_REPORTED_PROBLEMS:
+        lines.append(f"{file}: and {len(ordered) - MAX_REPORTED_PROBLEMS} more")
     return lines
 
 
-def clean(loc: Loc) -> Loc:
+def strip_key_marker(loc: Loc) -> Loc:
     """Strip the `[key]` marker that pydantic appends to the location of an invalid mapping key."""
     return loc[:-1] if loc and loc[-1] == "[key]" else loc
 
 
-def as_written(loc: Loc, root: Node) -> Loc:
+def resolve_shorthand_path(loc: Loc, root: Node) -> Loc:
     """Return the section's path if the section is written in shorthand (`tls: require`), otherwise `loc`."""
     model = model_at(loc[:-1]) if loc else None
     if model and model.word == loc[-1]:
@@ -95,55 +95,57 @@ def as_written(loc: Loc, root: Node) -> Loc:
     return loc
 
 
-def translate(error: ErrorDetails, root: Node) -> InventoryProblem:
-    loc = as_written(clean(error["loc"]), root)
+def translate_pydantic_error(error: ErrorDetails, root: Node) -> InventoryProblem:
+    loc = resolve_shorthand_path(strip_key_marker(error["loc"]), root)
     line, node = root.find(loc)
-    return InventoryProblem(line, loc, _sentence(error, loc, node))
+    return InventoryProblem(line, loc, _format_error_message(error, loc, node))
 
 
-def _sentence(error: ErrorDetails, loc: Loc, node: Node | None) -> str:
+def _format_error_message(error: ErrorDetails, loc: Loc, node: Node | None) -> str:
     kind = error["type"]
     context: dict[str, Any] = error.get("ctx", {})
     special: dict[str, Callable[[], str]] = {
-        "missing": lambda: f"missing ({_description(loc)})",
-        "extra_forbidden": lambda: _unknown(loc),
+        "missing": lambda: f"missing ({_field_description(loc)})",
+        "extra_forbidden": lambda: _describe_unknown_key(loc),
         "value_error": lambda: str(context["error"]),
         "literal_error": lambda: (
-            f"expected {str(context['expected']).replace(chr(39), '')}, got {_written(node)}"
+            f"expected {str(context['expected']).replace(chr(39), '')}, got {_format_source_value(node)}"
         ),
     }
     if kind in special:
         return special[kind]()
     if kind in _LIMITS:
         name, phrase = _LIMITS[kind]
-        description = _description(loc)
-        limit = human_size(context[name]) if description.startswith("bytes") else f"{context[name]:.12g}"
-        return f"expected {phrase.format(limit)}, got {_written(node)} ({description})"
-    if kind in _WANTED:
-        return f"expected {_WANTED[kind]}, got {_written(node)}{_quoting(kind, node)}"
+        description = _field_description(loc)
+        limit = (
+            format_exact_size(context[name]) if description.startswith("bytes") else f"{context[name]:.12g}"
+        )
+        return f"expected {phrase.format(limit)}, got {_format_source_value(node)} ({description})"
+    if kind in _EXPECTED_TYPES:
+        return f"expected {_EXPECTED_TYPES[kind]}, got {_format_source_value(node)}{_syntax_hint(kind, node)}"
     return str(error["msg"])
 
 
-def _written(node: Node | None) -> str:
+def _format_source_value(node: Node | None) -> str:
     """Format a value as written in the file, with strings in quotes."""
     if node is None or node.value is None:
         return "nothing"
-    plain = node.raw and (isinstance(node.value, Word) or not isinstance(node.value, str))
-    return escaped(node.raw[:60]) if plain and node.raw else shown(node.value)
+    plain = node.raw and (isinstance(node.value, Yaml11Boolean) or not isinstance(node.value, str))
+    return escape_unprintable(node.raw[:60]) if plain and node.raw else format_value(node.value)
 
 
-def _quoting(kind: str, node: Node | None) -> str:
-    if node is not None and kind in ("int_type", "float_type") and isinstance(node.value, Padded):
+def _syntax_hint(kind: str, node: Node | None) -> str:
+    if node is not None and kind in ("int_type", "float_type") and isinstance(node.value, ZeroPaddedNumber):
         return f": write {node.value:.0f}, because some YAML parsers read a leading 0 as octal"
     if node is not None and kind in ("int_type", "float_type") and isinstance(node.value, str):
-        return separators(node.value)
+        return digit_separator_hint(node.value)
     if kind != "string_type" or node is None or not isinstance(node.value, (bool, int, float)):
         return ""
     what = "true or false" if isinstance(node.value, bool) else f"the number {node.value:.12g}"
     return f', which YAML reads as {what}: write "{node.raw}" in quotes'
 
 
-def _unknown(loc: Loc) -> str:
+def _describe_unknown_key(loc: Loc) -> str:
     model = model_at(loc[:-1])
     keys = list(model.model_fields) if model else []
     close = difflib.get_close_matches(str(loc[-1]), keys, n=1, cutoff=0.6)
@@ -168,7 +170,7 @@ def model_at(loc: Loc) -> type[Section] | None:
         if isinstance(part, int):
             continue
         field = model.model_fields.get(part) if model else None
-        model = section_of(field.annotation) if field else None
+        model = section_model_of(field.annotation) if field else None
     return model
 
 
@@ -178,7 +180,7 @@ def field_at(loc: Loc) -> FieldInfo | None:
     return model.model_fields.get(str(loc[-1])) if model and loc else None
 
 
-def _description(loc: Loc) -> str:
+def _field_description(loc: Loc) -> str:
     field = field_at(loc)
     return (field.description or "").partition(" (null")[0] if field else ""
 
@@ -194,10 +196,10 @@ def load(path: str | os.PathLike[str]) -> Inventory:
 
     No host is contacted and no other file is read.
     """
-    return parse(content(path), path)
+    return parse(read_inventory_bytes(path), path)
 
 
-def content(path: str | os.PathLike[str]) -> bytes:
+def read_inventory_bytes(path: str | os.PathLike[str]) -> bytes:
     """Read the file, up to one byte more than the size limit; raises InventoryError."""
     file = os.fspath(path)
     try:
@@ -217,18 +219,18 @@ def content(path: str | os.PathLike[str]) -> bytes:
 
 def parse(data: bytes | str, path: str | os.PathLike[str]) -> Inventory:
     """Return the inventory in `data` as if it had been read from `path`; raises InventoryError."""
-    inventory, problems = examine(data)
+    inventory, problems = parse_and_validate(data)
     if problems or inventory is None:
-        raise InventoryError(render(os.fspath(path), problems), hint=_CHECK_HINT)
+        raise InventoryError(format_problems(os.fspath(path), problems), hint=_CHECK_HINT)
     inventory = inventory.with_metrics_role()
     inventory._path = Path(path)
     return inventory
 
 
-def examine(data: bytes | str) -> tuple[Inventory | None, list[InventoryProblem]]:
+def parse_and_validate(data: bytes | str) -> tuple[Inventory | None, list[InventoryProblem]]:
     """Return the inventory in `data` (None if it cannot be built) and all its errors."""
     try:
-        root, problems = document.read(data)
+        root, problems = document.parse_yaml(data)
     except DocumentError as exc:
         return None, [exc.problem]
     if not isinstance(root.value, dict):
@@ -251,32 +253,35 @@ def _validate(root: Node) -> tuple[Inventory | None, list[InventoryProblem]]:
         draft: Inventory | None = inventory
     except ValidationError as exc:
         errors = exc.errors(include_url=False)
-        problems = [translate(error, root) for error in errors]
-        wrong = [as_written(clean(error["loc"]), root) for error in errors]
-        draft = _draft(root.value, wrong)
+        problems = [translate_pydantic_error(error, root) for error in errors]
+        wrong = [resolve_shorthand_path(strip_key_marker(error["loc"]), root) for error in errors]
+        draft = _build_partial_inventory(root.value, wrong)
     if draft:
         problems += [
-            InventoryProblem(root.find(loc)[0], loc, text) for loc, text in rules.broken_rules(draft, wrong)
+            InventoryProblem(root.find(loc)[0], loc, text)
+            for loc, text in rules.find_violations(draft, wrong)
         ]
     return inventory, problems
 
 
-def _draft(value: Any, wrong: list[Loc]) -> Inventory | None:
+def _build_partial_inventory(value: Any, wrong: list[Loc]) -> Inventory | None:
     """Build an inventory in which defaults and placeholders replace invalid values, so that the rules can run."""
     data = copy.deepcopy(value)
     # An error inside an entry's list drops the whole list; the rest of the entry can still be checked
     whole = {loc[:3] if loc[:1] in (("databases",), ("roles",)) else loc for loc in wrong}
     whole = {loc[:2] if loc[:2] == ("prepare", "allowed_clients") else loc for loc in whole}
-    whole = {loc[:1] if loc[:1] == ("backup",) and _vital_to_backups(loc[-1]) else loc for loc in whole}
+    whole = {
+        loc[:1] if loc[:1] == ("backup",) and _is_essential_backup_key(loc[-1]) else loc for loc in whole
+    }
     for loc in sorted(whole, key=len, reverse=True):
-        _remove(data, loc)
+        _remove_value_at(data, loc)
     cluster = data.setdefault("cluster", {})
     if isinstance(cluster, dict):
         cluster.setdefault("name", "unnamed")
     for key in ("databases", "roles"):
         entries = data.get(key)
         for i, entry in enumerate(entries if isinstance(entries, list) else ()):
-            entries[i] = {"name": f"{UNNAMED}{key}_{i}", **(entry or {})}
+            entries[i] = {"name": f"{PLACEHOLDER_NAME_PREFIX}{key}_{i}", **(entry or {})}
     stand_ins = 0
     for key in ("db", "proxies"):
         hosts = data.setdefault(key, [])
@@ -289,12 +294,12 @@ def _draft(value: Any, wrong: list[Loc]) -> Inventory | None:
         return None
 
 
-def _vital_to_backups(part: str | int) -> bool:
+def _is_essential_backup_key(part: str | int) -> bool:
     """Return whether `backup` cannot be checked without this: the repository list, an entry of it, or its type."""
     return isinstance(part, int) or part in ("repositories", "type")
 
 
-def _remove(data: Any, loc: Loc) -> None:
+def _remove_value_at(data: Any, loc: Loc) -> None:
     for part in loc[:-1]:
         try:
             data = data[part]

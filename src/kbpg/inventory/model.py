@@ -23,7 +23,7 @@ from pydantic import (
 from kbpg.errors import UsageError
 from kbpg.inventory import document
 from kbpg.inventory.backup import Backup
-from kbpg.inventory.document import Padded, Word, shown
+from kbpg.inventory.document import Yaml11Boolean, ZeroPaddedNumber, format_value
 from kbpg.inventory.monitoring import Monitoring
 from kbpg.inventory.services import (
     BaseImages,
@@ -41,9 +41,9 @@ from kbpg.inventory.services import (
     Versions,
 )
 from kbpg.inventory.types import (
-    EVERYWHERE,
-    LONGEST_TIMEOUT,
+    ALL_INTERFACES,
     LOOPBACK,
+    MAX_SESSION_TIMEOUT,
     METRICS_ROLE,
     Address,
     Duration,
@@ -60,74 +60,78 @@ from kbpg.inventory.types import (
     SshPort,
     Text,
     UserName,
-    as_plain,
+    yaml_boolean_to_str,
 )
-from kbpg.local import expanded
+from kbpg.local import expand_tilde
 
 # --- Additional databases and roles ---
 
 
-def _extension(value: str) -> str:
+def _validate_extension_name(value: str) -> str:
     if not re.fullmatch(r"[a-z][a-z0-9_-]{0,62}", value):
         raise ValueError(
-            f"expected the name of an extension such as pg_trgm or uuid-ossp, got {shown(value)}"
+            f"expected the name of an extension such as pg_trgm or uuid-ossp, got {format_value(value)}"
         )
     return value
 
 
-def _target(value: str) -> str:
+def _validate_grant_target(value: str) -> str:
     parts = value.split(".")
     if len(parts) > 2:
-        raise ValueError(f"expected a database or DATABASE.SCHEMA, got {shown(value)}")
+        raise ValueError(f"expected a database or DATABASE.SCHEMA, got {format_value(value)}")
     for part in parts:
-        document.identifier(part)
+        document.validate_identifier(part)
     return value
 
 
-def _group(value: str) -> str:
+def _validate_group_name(value: str) -> str:
     """Validate a role name in `member_of`. It may start with pg_; rules.py lists the predefined roles allowed."""
     if not re.fullmatch(r"[a-z_][a-z0-9_]{0,62}", value):
-        raise ValueError(f"expected the name of a role, got {shown(value)}")
+        raise ValueError(f"expected the name of a role, got {format_value(value)}")
     return value
 
 
-def _lower(value: Any) -> Any:
+def _lowercase_setting_name(value: Any) -> Any:
     """Lower-case a setting's name for comparison: PostgreSQL spells some in mixed case, such as TimeZone."""
     return value.lower() if isinstance(value, str) else value
 
 
-def _setting(value: Any) -> Any:
+def _validate_setting_value(value: Any) -> Any:
     """Validate a setting's value: text (kept as written), a number, a boolean, a list of names, or null."""
     if isinstance(value, (list, tuple)) and all(isinstance(each, str) for each in value):
-        return tuple(document.text(each) for each in value)
-    if isinstance(value, Word):
+        return tuple(document.validate_text(each) for each in value)
+    if isinstance(value, Yaml11Boolean):
         return str(value)
-    if isinstance(value, Padded):
+    if isinstance(value, ZeroPaddedNumber):
         return value.written
     if isinstance(value, str):
-        return document.printable(value)
+        return document.validate_printable(value)
     if value is None or (isinstance(value, (int, float)) and math.isfinite(value)):
         return value
-    raise ValueError(f"expected text, a number, true, false, null or a list of names, got {shown(value)}")
+    raise ValueError(
+        f"expected text, a number, true, false, null or a list of names, got {format_value(value)}"
+    )
 
 
-ICU = "icu:"
+ICU_PREFIX = "icu:"
 """Prefix of a locale name that selects the ICU provider instead of libc."""
-UNNAMED = "unnamed_entry_of_"
+PLACEHOLDER_NAME_PREFIX = "unnamed_entry_of_"
 """Prefix of the placeholder name for an entry without a valid name, so that the rest can still be validated."""
 
-Extension = Annotated[Text, AfterValidator(_extension), WithJsonSchema({"type": "string"})]
-Target = Annotated[Text, AfterValidator(_target), WithJsonSchema({"type": "string"})]
-Group = Annotated[Text, AfterValidator(_group), WithJsonSchema({"type": "string"})]
-Access = Annotated[Literal["none", "connect", "read", "write", "create"], BeforeValidator(as_plain)]
+Extension = Annotated[Text, AfterValidator(_validate_extension_name), WithJsonSchema({"type": "string"})]
+Target = Annotated[Text, AfterValidator(_validate_grant_target), WithJsonSchema({"type": "string"})]
+Group = Annotated[Text, AfterValidator(_validate_group_name), WithJsonSchema({"type": "string"})]
+Access = Annotated[
+    Literal["none", "connect", "read", "write", "create"], BeforeValidator(yaml_boolean_to_str)
+]
 Setting = str | int | float | bool | tuple[str, ...] | None
 """A setting's value in the inventory; null resets the setting."""
 Settings = Annotated[
     dict[
-        Annotated[SettingName, BeforeValidator(_lower)],
+        Annotated[SettingName, BeforeValidator(_lowercase_setting_name)],
         Annotated[
             Setting,
-            PlainValidator(_setting),
+            PlainValidator(_validate_setting_value),
             WithJsonSchema({"type": ["string", "number", "boolean", "array", "null"]}),
         ],
     ],
@@ -196,14 +200,14 @@ class OwnRole(Section):
     idle_in_transaction_timeout: Duration | None = Field(
         None,
         ge=0,
-        le=LONGEST_TIMEOUT,
+        le=MAX_SESSION_TIMEOUT,
         description="seconds a session may be idle in a transaction before PostgreSQL terminates it; 0: no timeout "
         "(null: not managed; a value set by hand is kept)",
     )
     statement_timeout: Duration | None = Field(
         None,
         ge=0,
-        le=LONGEST_TIMEOUT,
+        le=MAX_SESSION_TIMEOUT,
         description="seconds a statement may run; 0: no timeout (null: not managed; a value set by hand is kept)",
     )
     settings: Settings = Field(
@@ -353,7 +357,7 @@ class Ssh:
 # longer than a failover takes (`inventory/prediction.py`); tests/unit/inventory/test_presets.py checks both.
 
 
-DEFAULT: Final = "fast"
+DEFAULT_PRESET: Final = "fast"
 """The preset of an inventory without `failover`. New inventories set the key explicitly (inventory.yaml)."""
 
 PRESETS: Mapping[str, Mapping[str, Mapping[str, int]]] = {
@@ -381,14 +385,14 @@ PRESETS: Mapping[str, Mapping[str, Mapping[str, int]]] = {
 """Name → section → key → value, in the units of the keys: seconds, and milliseconds for HAProxy's intervals."""
 
 
-def with_preset(value: Any) -> Any:
+def apply_preset_defaults(value: Any) -> Any:
     """Return the raw inventory with its preset's values filled in for the keys that it does not set.
 
     A value that is not a mapping, or has an unknown preset, is returned unchanged for the models to reject.
     """
     if not isinstance(value, Mapping):
         return value
-    name = value.get("failover", DEFAULT)
+    name = value.get("failover", DEFAULT_PRESET)
     preset = PRESETS.get(name) if isinstance(name, str) else None
     filled = dict(value)
     for section, keys in (preset or {}).items():
@@ -401,7 +405,7 @@ def with_preset(value: Any) -> Any:
 # --- The inventory ---
 
 
-Failover = Annotated[Literal["instant", "fast", "balanced", "tolerant"], BeforeValidator(as_plain)]
+Failover = Annotated[Literal["instant", "fast", "balanced", "tolerant"], BeforeValidator(yaml_boolean_to_str)]
 
 
 METRICS_CONNECTIONS = 6
@@ -417,7 +421,7 @@ class Inventory(Section):
     )
     versions: Versions = Field(Versions(), description="the versions to install")
     failover: Failover = Field(
-        DEFAULT,
+        DEFAULT_PRESET,
         description="preset for the timers of Patroni, HAProxy and PgBouncer; it sets the defaults of the keys "
         "listed under Failover presets",
     )
@@ -469,8 +473,8 @@ class Inventory(Section):
 
     @model_validator(mode="before")
     @classmethod
-    def _preset_gives_defaults(cls, value: Any) -> Any:
-        return with_preset(value)
+    def _fill_preset_defaults(cls, value: Any) -> Any:
+        return apply_preset_defaults(value)
 
     @property
     def path(self) -> Path:
@@ -485,7 +489,7 @@ class Inventory(Section):
     @property
     def credentials_path(self) -> Path:
         """The absolute path of the credentials file."""
-        return self.resolve(self.credentials)
+        return self.resolve_path(self.credentials)
 
     @property
     def pki_path(self) -> Path:
@@ -493,19 +497,19 @@ class Inventory(Section):
         return self.credentials_path.parent / "pki"
 
     @property
-    def own_certificates_path(self) -> Path | None:
+    def user_certificates_path(self) -> Path | None:
         """The absolute path of `tls.certificates`."""
-        return self.resolve(self.tls.certificates) if self.tls.certificates else None
+        return self.resolve_path(self.tls.certificates) if self.tls.certificates else None
 
     @property
     def ca_bundle_path(self) -> Path | None:
         """The absolute path of `build.ca_bundle`."""
-        return self.resolve(self.build.ca_bundle) if self.build.ca_bundle else None
+        return self.resolve_path(self.build.ca_bundle) if self.build.ca_bundle else None
 
     @property
     def wheels_path(self) -> Path | None:
         """The absolute path of `build.wheels`."""
-        return self.resolve(self.build.wheels) if self.build.wheels else None
+        return self.resolve_path(self.build.wheels) if self.build.wheels else None
 
     @property
     def hosts(self) -> tuple[Host, ...]:
@@ -559,9 +563,9 @@ class Inventory(Section):
             debian=chosen.debian or "debian:trixie-slim",
         )
 
-    def listens_at(self, proxy: Host) -> tuple[str, ...]:
+    def listen_addresses(self, proxy: Host) -> tuple[str, ...]:
         """Return the addresses on which a proxy accepts clients."""
-        return (EVERYWHERE,) if self.cluster.proxy_listen == "any" else (proxy.address, LOOPBACK)
+        return (ALL_INTERFACES,) if self.cluster.proxy_listen == "any" else (proxy.address, LOOPBACK)
 
     @property
     def login_roles(self) -> tuple[str, ...]:
@@ -597,10 +601,10 @@ class Inventory(Section):
         return database.locale or self.postgresql.locale
 
     @property
-    def first_locale(self) -> str:
+    def initdb_locale(self) -> str:
         """The locale for initdb, which is always a libc locale."""
         locale = self.postgresql.locale
-        return "C.UTF-8" if locale.startswith(ICU) else locale
+        return "C.UTF-8" if locale.startswith(ICU_PREFIX) else locale
 
     def host(self, name: str) -> Host:
         """Return the host with this name; raises UsageError."""
@@ -614,15 +618,15 @@ class Inventory(Section):
             hint=f"hosts: {', '.join(names)}",
         )
 
-    def resolve(self, path: str) -> Path:
+    def resolve_path(self, path: str) -> Path:
         """Return `path` as an absolute path, expanding `~/` and resolving it against the inventory's directory."""
-        return self.directory / expanded(path)
+        return self.directory / expand_tilde(path)
 
-    def sets_connect_timeout(self, host: Host) -> bool:
+    def has_explicit_connect_timeout(self, host: Host) -> bool:
         """Return whether the inventory explicitly sets `connect_timeout` for `host`."""
         return bool(host.ssh.connect_timeout) or "connect_timeout" in self.ssh.model_fields_set
 
-    def ssh_for(self, host: Host) -> Ssh:
+    def ssh_settings_for(self, host: Host) -> Ssh:
         """Return the effective SSH settings of `host`: its overrides, then those of `ssh:`."""
         own, shared = host.ssh, self.ssh
         key = own.key or shared.key
@@ -631,9 +635,9 @@ class Inventory(Section):
             host=own.host,
             port=own.port or shared.port,
             user=own.user or shared.user,
-            key=self.resolve(key) if key else None,
+            key=self.resolve_path(key) if key else None,
             jump=own.jump or shared.jump,
-            known_hosts=self.resolve(known_hosts) if known_hosts else None,
+            known_hosts=self.resolve_path(known_hosts) if known_hosts else None,
             connect_timeout=own.connect_timeout or shared.connect_timeout,
             sudo=shared.sudo if own.sudo is None else own.sudo,
             fingerprints=own.fingerprint,

@@ -39,7 +39,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any
 
-from kbpg.inventory.document import is_patroni_4
+from kbpg.inventory.document import is_patroni_4_or_newer
 
 if TYPE_CHECKING:
     from kbpg.inventory.model import Inventory
@@ -53,22 +53,22 @@ KEEPALIVE_IDLE = 1
 KEEPALIVE_INTERVAL = 1
 """Seconds of idleness before a client sends a keepalive, and until an unanswered one drops the connection. This
 covers a client that is waiting for a result and has no unacknowledged data. libpq accepts only whole seconds."""
-ELECTION = (0.1, 0.5)
+ELECTION_SECONDS = (0.1, 0.5)
 """Seconds until a replica acquires the lock if all other members respond: two Raft and REST round trips."""
-SILENT_MEMBER = 1.2
+MEMBER_CONNECT_TIMEOUT = 1.2
 """Seconds a replica waits to connect to an unreachable member: templates/patroni/Dockerfile.j2."""
-PROMOTION = (0.2, 1.0)
+PROMOTION_SECONDS = (0.2, 1.0)
 """Seconds `pg_promote` takes; measured on the 2-core test machine."""
-WOKEN = 0.1
+CRASH_DETECTION_SECONDS = 0.1
 """Seconds until the watchdog detects a PostgreSQL crash: `GLANCE` in templates/patroni/watchdog.py."""
-STOPPING = (0.1, 3.0)
+SHUTDOWN_SECONDS = (0.1, 3.0)
 """Seconds for a clean shutdown after a checkpoint; the worst case includes a one-second sleep in Patroni."""
 LOGIN_RETRY = 0.6
 """Seconds: `server_login_retry` in templates/pgbouncer/pgbouncer.ini.j2, plus PgBouncer's 1/3 s timer tick."""
 
-STARTING = (1.0, 5.0)
+RESTART_SECONDS = (1.0, 5.0)
 """Seconds until Patroni is back after its container exited; measured on the 2-core test machine."""
-RECONNECT = (0.1, 0.6)
+RECONNECT_SECONDS = (0.1, 0.6)
 """Seconds for a client to connect to the other PgBouncer, after a short pause."""
 
 Range = tuple[float, float]
@@ -88,7 +88,7 @@ class Fault(StrEnum):
     POOLER = "pgbouncer-crash"
 
 
-TITLES: Mapping[Fault, str] = {
+FAULT_TITLES: Mapping[Fault, str] = {
     Fault.CRASH: "PostgreSQL crashes on the primary",
     Fault.POWER: "the primary's host loses power",
     Fault.NETWORK: "the primary's host is cut off from the network",
@@ -101,12 +101,12 @@ TITLES: Mapping[Fault, str] = {
 }
 
 
-LEADERS = (Fault.CRASH, Fault.POWER, Fault.NETWORK, Fault.SWITCHOVER)
+PRIMARY_FAULTS = (Fault.CRASH, Fault.POWER, Fault.NETWORK, Fault.SWITCHOVER)
 """The faults that `kbpg status` and the report predict; each interrupts writes to the whole cluster."""
 
 
 @dataclass(frozen=True)
-class Part:
+class RecoveryPhase:
     """One phase of a recovery: its description, and its best-case and worst-case duration in seconds.
 
     `mostly` is the typical duration; None means the middle of the range.
@@ -117,122 +117,129 @@ class Part:
     mostly: float | None = None
 
     @property
-    def usual(self) -> float:
+    def typical_seconds(self) -> float:
         return sum(self.seconds) / 2 if self.mostly is None else self.mostly
 
 
 @dataclass(frozen=True)
-class Recovery:
+class RecoveryPrediction:
     """The predicted write outage after a fault, as a sum of phases."""
 
     fault: Fault
-    parts: tuple[Part, ...]
+    parts: tuple[RecoveryPhase, ...]
 
     @property
     def title(self) -> str:
-        return TITLES[self.fault]
+        return FAULT_TITLES[self.fault]
 
     @property
-    def low(self) -> float:
+    def best_case_seconds(self) -> float:
         return round(sum(part.seconds[0] for part in self.parts), 2)
 
     @property
-    def high(self) -> float:
+    def worst_case_seconds(self) -> float:
         return round(sum(part.seconds[1] for part in self.parts), 2)
 
     @property
-    def usual(self) -> float:
-        return round(sum(part.usual for part in self.parts), 2)
+    def typical_seconds(self) -> float:
+        return round(sum(part.typical_seconds for part in self.parts), 2)
 
     @property
-    def text(self) -> str:
+    def summary(self) -> str:
         """The typical duration and the range: `12.0 s (10–14)`."""
-        return spoken(self.usual, self.low, self.high)
+        return format_prediction(self.typical_seconds, self.best_case_seconds, self.worst_case_seconds)
 
     @property
     def formula(self) -> str:
         """The sum of the phases, as text."""
-        return " + ".join(f"{part.what} {_span(part.seconds)}" for part in self.parts)
+        return " + ".join(f"{part.what} {_format_seconds_range(part.seconds)}" for part in self.parts)
 
-    def document(self, measured: float | None = None) -> dict[str, Any]:
+    def to_json(self, measured: float | None = None) -> dict[str, Any]:
         """Return the JSON form; `measured` is the outage in seconds that a drill measured, if any."""
         return {
             "fault": self.fault.value,
             "title": self.title,
-            "usual_seconds": self.usual,
-            "low_seconds": self.low,
-            "high_seconds": self.high,
+            "usual_seconds": self.typical_seconds,
+            "low_seconds": self.best_case_seconds,
+            "high_seconds": self.worst_case_seconds,
             "formula": self.formula,
             "measured_seconds": measured,
         }
 
 
 @dataclass(frozen=True)
-class Loss:
+class DataLoss:
     """The acknowledged commits that a failover can lose: at most `bytes` of WAL, or None if unbounded."""
 
     bytes: int | None
     text: str
 
-    def document(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         return {"bytes": self.bytes, "text": self.text}
 
 
-def recovery_times(inventory: Inventory) -> tuple[Recovery, ...]:
+def predict_recovery_times(inventory: Inventory) -> tuple[RecoveryPrediction, ...]:
     """Return the predicted recovery time for each of `PRIMARY_FAULTS`."""
-    return tuple(recovery_time(inventory, fault) for fault in LEADERS)
+    return tuple(predict_recovery_time(inventory, fault) for fault in PRIMARY_FAULTS)
 
 
-def recovery_time(inventory: Inventory, fault: Fault) -> Recovery:
-    return Recovery(fault, _parts(inventory)[fault])
+def predict_recovery_time(inventory: Inventory, fault: Fault) -> RecoveryPrediction:
+    return RecoveryPrediction(fault, _phases_by_fault(inventory)[fault])
 
 
-def _parts(inventory: Inventory) -> Mapping[Fault, tuple[Part, ...]]:
+def _phases_by_fault(inventory: Inventory) -> Mapping[Fault, tuple[RecoveryPhase, ...]]:
     timers = inventory.timers
     ttl, loop_wait = float(timers.ttl), float(timers.loop_wait)
-    lock = Part("leader lock expiry", (ttl - loop_wait, ttl))
+    lock = RecoveryPhase("leader lock expiry", (ttl - loop_wait, ttl))
     # `Timers.limit` of templates/patroni/watchdog.py
     watchdog_limit = max(ttl - timers.retry_timeout - 1, loop_wait + timers.retry_timeout + 1)
-    watchdog = Part("watchdog timeout or leader lock expiry", (watchdog_limit - loop_wait, ttl))
-    slow = Part(
-        "election with one member unreachable", (ELECTION[0] + SILENT_MEMBER, ELECTION[1] + SILENT_MEMBER)
+    watchdog = RecoveryPhase("watchdog timeout or leader lock expiry", (watchdog_limit - loop_wait, ttl))
+    slow = RecoveryPhase(
+        "election with one member unreachable",
+        (ELECTION_SECONDS[0] + MEMBER_CONNECT_TIMEOUT, ELECTION_SECONDS[1] + MEMBER_CONNECT_TIMEOUT),
     )
-    quick = Part("election", ELECTION)
-    promotion = Part("promotion", PROMOTION)
-    routing = Part("HAProxy and PgBouncer", _routing(inventory))
-    detection = Part("detection by Patroni", (0.0, loop_wait), WOKEN)
+    quick = RecoveryPhase("election", ELECTION_SECONDS)
+    promotion = RecoveryPhase("promotion", PROMOTION_SECONDS)
+    routing = RecoveryPhase("HAProxy and PgBouncer", _routing_delay(inventory))
+    detection = RecoveryPhase("detection by Patroni", (0.0, loop_wait), CRASH_DETECTION_SECONDS)
     restart = float(timers.primary_start_timeout)
     # The primary first tries to restart; if that succeeds, there is no election
-    retry = (Part("restart attempt on the same host", (0.0, restart)),) if restart else ()
-    stop = Part("checkpoint and clean shutdown", STOPPING, STOPPING[0])
-    turn = Part("the candidate's next HA loop", (0.0, loop_wait), 0.0)
-    keepalive = Part(
+    retry = (RecoveryPhase("restart attempt on the same host", (0.0, restart)),) if restart else ()
+    stop = RecoveryPhase("checkpoint and clean shutdown", SHUTDOWN_SECONDS, SHUTDOWN_SECONDS[0])
+    turn = RecoveryPhase("the candidate's next HA loop", (0.0, loop_wait), 0.0)
+    keepalive = RecoveryPhase(
         "the client detects that the host is down", (0.0, KEEPALIVE_IDLE + KEEPALIVE_INTERVAL + 0.3)
     )
-    other = Part("reconnection to the other proxy", RECONNECT)
+    other = RecoveryPhase("reconnection to the other proxy", RECONNECT_SECONDS)
     return {
         Fault.CRASH: (detection, *retry, quick, promotion, routing),
         Fault.POWER: (lock, slow, promotion, routing),
         Fault.NETWORK: (lock, slow, promotion, routing),
         Fault.SWITCHOVER: (detection, stop, turn, quick, promotion, routing),
-        Fault.PATRONI: (Part("container and Patroni restart", STARTING), *retry, quick, promotion, routing),
+        Fault.PATRONI: (
+            RecoveryPhase("container and Patroni restart", RESTART_SECONDS),
+            *retry,
+            quick,
+            promotion,
+            routing,
+        ),
         Fault.FROZEN: (watchdog, slow, promotion, routing),
-        Fault.REPLICA: (_replica(inventory),),
+        Fault.REPLICA: (_replica_loss_phase(inventory),),
         Fault.PROXY: (keepalive, other),
-        Fault.POOLER: (Part("connection reset", (0.0, 0.1)), other),
+        Fault.POOLER: (RecoveryPhase("connection reset", (0.0, 0.1)), other),
     }
 
 
-def _replica(inventory: Inventory) -> Part:
+def _replica_loss_phase(inventory: Inventory) -> RecoveryPhase:
     """Return how long commits stall when a replica is lost."""
     timers = inventory.timers
-    if inventory.cluster.synchronous != "off" and not is_patroni_4(inventory.versions.patroni):
+    if inventory.cluster.synchronous != "off" and not is_patroni_4_or_newer(inventory.versions.patroni):
         until = float(timers.ttl + timers.loop_wait)
-        return Part("commits wait until Patroni picks another synchronous standby", (0.0, until))
-    return Part("commits continue with the other replica", (0.0, 1.5))
+        return RecoveryPhase("commits wait until Patroni picks another synchronous standby", (0.0, until))
+    return RecoveryPhase("commits continue with the other replica", (0.0, 1.5))
 
 
-def data_loss(inventory: Inventory, synchronous: int | None = None) -> Loss:
+def predict_data_loss(inventory: Inventory, synchronous: int | None = None) -> DataLoss:
     """Predict the data loss of a failover; `synchronous` is the number of replicas that commits currently wait for.
 
     With synchronous commit, only a replica that has every acknowledged commit is promoted (Patroni's manual,
@@ -244,20 +251,20 @@ def data_loss(inventory: Inventory, synchronous: int | None = None) -> Loss:
     mode, timers = inventory.cluster.synchronous, inventory.timers
     if mode == "off":
         limit = timers.maximum_lag_on_failover
-        return Loss(
+        return DataLoss(
             None,
             f"up to {limit} bytes of WAL plus {timers.ttl} s of writes (asynchronous replication)",
         )
     if synchronous == 0 and mode == "quorum":
-        return Loss(
+        return DataLoss(
             None, "possibly acknowledged commits, because the primary currently has no synchronous standby"
         )
     if mode == "strict":
-        return Loss(0, "no acknowledged commits; with no replica left, writes stop")
-    return Loss(0, "no acknowledged commits, as long as one replica is streaming")
+        return DataLoss(0, "no acknowledged commits; with no replica left, writes stop")
+    return DataLoss(0, "no acknowledged commits, as long as one replica is streaming")
 
 
-def _routing(inventory: Inventory) -> Range:
+def _routing_delay(inventory: Inventory) -> Range:
     """Return the seconds until clients reach the new primary: HAProxy's checks, then PgBouncer's next login."""
     haproxy = inventory.haproxy
     again = haproxy.check_fast_interval / 1000
@@ -265,7 +272,7 @@ def _routing(inventory: Inventory) -> Range:
     return (haproxy.check_rise - 1) * again, haproxy.check_interval / 1000 + most + LOGIN_RETRY
 
 
-def login_timeout(inventory: Inventory) -> int:
+def pgbouncer_login_timeout(inventory: Inventory) -> int:
     """Return PgBouncer's server login timeout: a second more than HAProxy may need to mark a dead primary down.
 
     HAProxy needs up to one interval until the first check, and then `check_fall` checks, twice as many with TLS. Each
@@ -276,11 +283,11 @@ def login_timeout(inventory: Inventory) -> int:
     return math.ceil((haproxy.check_interval + 2 * haproxy.check_fall * each) / 1000) + 1
 
 
-def spoken(usual: float, low: float, high: float) -> str:
+def format_prediction(usual: float, low: float, high: float) -> str:
     """Format a prediction as `12.0 s (10–14)`, with the range in whole seconds."""
     return f"{usual:.1f} s ({int(low)}–{-int(-high // 1)})"
 
 
-def _span(seconds: Range) -> str:
+def _format_seconds_range(seconds: Range) -> str:
     low, high = (f"{value:g}" for value in (round(seconds[0], 2), round(seconds[1], 2)))
     return f"{low} s" if low == high else f"{low}–{high} s"

@@ -6,11 +6,11 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin
 
-from kbpg.inventory.document import human_size
-from kbpg.inventory.model import DEFAULT, PRESETS, Inventory
-from kbpg.inventory.prediction import recovery_times
-from kbpg.inventory.services import OWNED
-from kbpg.inventory.types import RESERVED_DATABASES, RESERVED_ROLES, Section, section_of
+from kbpg.inventory.document import format_exact_size
+from kbpg.inventory.model import DEFAULT_PRESET, PRESETS, Inventory
+from kbpg.inventory.prediction import predict_recovery_times
+from kbpg.inventory.services import MANAGED_PARAMETERS
+from kbpg.inventory.types import RESERVED_DATABASES, RESERVED_ROLES, Section, section_model_of
 
 if TYPE_CHECKING:
     from pydantic.fields import FieldInfo
@@ -23,8 +23,8 @@ PRESET_INTRODUCTION = f"""\
 ## Failover presets
 
 `failover` selects the preset. The inventory that comes with kbpg sets `instant`; without this key, the preset is
-`{DEFAULT}`. A preset provides the defaults of the keys below, and a key that you set overrides it. Failover from an
-unresponsive primary takes about `ttl`. Longer timers tolerate longer network interruptions and virtual machine pauses
+`{DEFAULT_PRESET}`. A preset provides the defaults of the keys below, and a key that you set overrides it.
+Failover from an unresponsive primary takes about `ttl`. Longer timers tolerate longer network interruptions and virtual machine pauses
 without a failover: [measurements](benchmarks.md#unnecessary-failovers).
 """
 PREDICTION = """\
@@ -42,27 +42,35 @@ def preset_inventory(name: str) -> Inventory:
     )
 
 
-def preset_reference() -> str:
+def render_presets_section() -> str:
     """Return the Markdown section with each preset's keys and predicted recovery times."""
     inventories = {name: preset_inventory(name) for name in PRESETS}
-    keys = [(section, key) for section, values in PRESETS[DEFAULT].items() for key in values]
+    keys = [(section, key) for section, values in PRESETS[DEFAULT_PRESET].items() for key in values]
     values = {f"`{s}.{k}`": [f"`{PRESETS[name][s][k]}`" for name in PRESETS] for s, k in keys}
-    times = {name: recovery_times(inventory) for name, inventory in inventories.items()}
+    times = {name: predict_recovery_times(inventory) for name, inventory in inventories.items()}
     predicted = {
-        recovery.title: [times[name][row].text for name in PRESETS]
-        for row, recovery in enumerate(times[DEFAULT])
+        recovery.title: [times[name][row].summary for name in PRESETS]
+        for row, recovery in enumerate(times[DEFAULT_PRESET])
     }
     return "\n".join(
-        [PRESET_INTRODUCTION, *_preset_table("key", values), PREDICTION, *_preset_table("fault", predicted)]
+        [
+            PRESET_INTRODUCTION,
+            *_render_preset_table("key", values),
+            PREDICTION,
+            *_render_preset_table("fault", predicted),
+        ]
     )
 
 
-def _preset_table(first: str, rows: Mapping[str, Iterable[str]]) -> list[str]:
-    lines = [_line([first, *(f"`{name}`" for name in PRESETS)]), "|---" * (len(PRESETS) + 1) + "|"]
-    return [*lines, *(_line([title, *cells]) for title, cells in rows.items()), ""]
+def _render_preset_table(first: str, rows: Mapping[str, Iterable[str]]) -> list[str]:
+    lines = [
+        _format_table_row([first, *(f"`{name}`" for name in PRESETS)]),
+        "|---" * (len(PRESETS) + 1) + "|",
+    ]
+    return [*lines, *(_format_table_row([title, *cells]) for title, cells in rows.items()), ""]
 
 
-def _line(cells: Iterable[str]) -> str:
+def _format_table_row(cells: Iterable[str]) -> str:
     return f"| {' | '.join(cells)} |"
 
 
@@ -143,40 +151,54 @@ RULES = """\
 """
 
 
-def reference() -> str:
+def render_reference() -> str:
     """Return the whole reference as Markdown."""
-    parts = [INTRODUCTION, *_tables(), preset_reference(), RULES, _owned(), _reserved()]
+    parts = [
+        INTRODUCTION,
+        *_render_tables(),
+        render_presets_section(),
+        RULES,
+        _render_managed_parameters(),
+        _render_reserved_names(),
+    ]
     return "\n".join(parts)
 
 
-def _tables() -> Iterator[str]:
-    yield _table("Top level", None, Inventory, only_values=True)
+def _render_tables() -> Iterator[str]:
+    yield _render_table("Top level", None, Inventory, only_values=True)
     for name, field in Inventory.model_fields.items():
-        inner = section_of(field.annotation)
+        inner = section_model_of(field.annotation)
         if inner:
-            yield from _section(f"{name}[]" if _is_list(field) else name, field, inner)
+            yield from _render_section(f"{name}[]" if _is_list(field) else name, field, inner)
 
 
-def _section(path: str, field: FieldInfo, model: type[Section]) -> Iterator[str]:
-    yield _table(f"`{path}`", field.description, model)
+def _render_section(path: str, field: FieldInfo, model: type[Section]) -> Iterator[str]:
+    yield _render_table(f"`{path}`", field.description, model)
     for name, inner_field in model.model_fields.items():
-        inner = section_of(inner_field.annotation)
+        inner = section_model_of(inner_field.annotation)
         if inner and not path.startswith("proxies"):
-            yield from _section(f"{path}.{name}{'[]' if _is_list(inner_field) else ''}", inner_field, inner)
+            yield from _render_section(
+                f"{path}.{name}{'[]' if _is_list(inner_field) else ''}", inner_field, inner
+            )
 
 
-def _table(title: str, description: str | None, model: type[Section], *, only_values: bool = False) -> str:
+def _render_table(
+    title: str, description: str | None, model: type[Section], *, only_values: bool = False
+) -> str:
     lines = [f"## {title}", ""]
     if description:
         lines += [f"{description[0].upper()}{description[1:]}.", ""]
     lines += ["| key | default | kind | meaning |", "|---|---|---|---|"]
     for name, field in model.model_fields.items():
-        if section_of(field.annotation):
+        if section_model_of(field.annotation):
             if not only_values:
                 what = "list" if _is_list(field) else "section"
                 lines.append(f"| `{name}` | | {what} | {field.description}: see below |")
             continue
-        lines.append(f"| `{name}` | {_default(field)} | {_kind(field)} | {_cell(field.description or '')} |")
+        lines.append(
+            f"| `{name}` | {_format_default(field)} | {_format_type(field)} | "
+            f"{_escape_table_cell(field.description or '')} |"
+        )
     return "\n".join([*lines, ""])
 
 
@@ -184,11 +206,11 @@ def _is_list(field: FieldInfo) -> bool:
     return get_origin(field.annotation) is tuple
 
 
-def _cell(text: str) -> str:
+def _escape_table_cell(text: str) -> str:
     return text.replace("|", "\\|")
 
 
-def _default(field: FieldInfo) -> str:
+def _format_default(field: FieldInfo) -> str:
     if field.is_required():
         return "required"
     value = field.default
@@ -201,7 +223,7 @@ def _default(field: FieldInfo) -> str:
     if isinstance(value, tuple):
         return f"`[{', '.join(map(str, value))}]`"
     if _is_size(field):
-        return f"`{human_size(value)}`"
+        return f"`{format_exact_size(value)}`"
     if _is_seconds(field) and value > 86400 and value % 86400 == 0:
         return f"`{value // 86400}d`"
     if _is_seconds(field) and value >= 600:
@@ -217,7 +239,7 @@ def _is_seconds(field: FieldInfo) -> bool:
     return (field.description or "").startswith("seconds")
 
 
-def _kind(field: FieldInfo) -> str:
+def _format_type(field: FieldInfo) -> str:
     annotation: Any = field.annotation
     optional = type(None) in get_args(annotation)
     inner = (
@@ -225,10 +247,10 @@ def _kind(field: FieldInfo) -> str:
     )
     while get_origin(inner) not in (None, Literal, dict, tuple):
         inner = get_args(inner)[0]
-    return _base_kind(field, inner) + (" or `null`" if optional else "")
+    return _format_base_type(field, inner) + (" or `null`" if optional else "")
 
 
-def _base_kind(field: FieldInfo, inner: Any) -> str:
+def _format_base_type(field: FieldInfo, inner: Any) -> str:
     if get_origin(inner) is Literal:
         return ", ".join(f"`{choice}`" for choice in get_args(inner))
     if get_origin(inner) is tuple:
@@ -238,12 +260,12 @@ def _base_kind(field: FieldInfo, inner: Any) -> str:
     description = field.description or ""
     for start, kind in (("bytes", "size"), ("seconds", "duration"), ("milliseconds", "milliseconds")):
         if description.startswith(start) and inner is int:
-            return kind + _range(field)
+            return kind + _format_range(field)
     named = {str: "text", int: "whole number", float: "number", bool: "`true`, `false`"}
-    return named[inner] + _range(field)
+    return named[inner] + _format_range(field)
 
 
-def _range(field: FieldInfo) -> str:
+def _format_range(field: FieldInfo) -> str:
     low = next((b.ge for b in field.metadata if hasattr(b, "ge")), None)
     high = next((b.le for b in field.metadata if hasattr(b, "le")), None)
     if low is None or high is None or _is_size(field):
@@ -251,7 +273,7 @@ def _range(field: FieldInfo) -> str:
     return f", {low} to {high}"
 
 
-def _owned() -> str:
+def _render_managed_parameters() -> str:
     lines = [
         "## PostgreSQL settings that cannot be set",
         "",
@@ -260,10 +282,12 @@ def _owned() -> str:
         "| setting | why |",
         "|---|---|",
     ]
-    return "\n".join([*lines, *(f"| `{name}` | {why} |" for name, why in sorted(OWNED.items())), ""])
+    return "\n".join(
+        [*lines, *(f"| `{name}` | {why} |" for name, why in sorted(MANAGED_PARAMETERS.items())), ""]
+    )
 
 
-def _reserved() -> str:
+def _render_reserved_names() -> str:
     lines = [
         "## Reserved names",
         "",
@@ -277,7 +301,7 @@ def _reserved() -> str:
 
 
 if __name__ == "__main__":
-    sys.stdout.write(reference())
+    sys.stdout.write(render_reference())
 
 
 # --- JSON Schema ---
@@ -290,38 +314,38 @@ def json_schema() -> dict[str, Any]:
     """
     schema = Inventory.model_json_schema(mode="validation")
     definitions = schema["$defs"]
-    models: list[type[Section]] = [Inventory, *sections(Inventory)]
+    models: list[type[Section]] = [Inventory, *nested_section_models(Inventory)]
     for model in models:
         properties = schema["properties"] if model is Inventory else definitions[model.__name__]["properties"]
         for name, field in model.model_fields.items():
             properties[name].pop("title", None)
-            _bounds(properties[name], field.metadata)
-            inner = section_of(field.annotation)
+            _add_schema_bounds(properties[name], field.metadata)
+            inner = section_model_of(field.annotation)
             if inner and not field.is_required() and "$ref" in properties[name]:
                 properties[name]["anyOf"] = [{"$ref": properties[name].pop("$ref")}, {"type": "null"}]
                 if inner.word:
                     properties[name]["anyOf"].append(
-                        _word(definitions[inner.__name__]["properties"][inner.word])
+                        _shorthand_schema(definitions[inner.__name__]["properties"][inner.word])
                     )
                 del properties[name]["default"]
     return {"$schema": "https://json-schema.org/draft/2020-12/schema", **schema, "title": "kbpg inventory"}
 
 
-def sections(model: type[Section]) -> Iterator[type[Section]]:
+def nested_section_models(model: type[Section]) -> Iterator[type[Section]]:
     """Yield every section below `model`, outer ones first."""
     for field in model.model_fields.values():
-        inner = section_of(field.annotation)
+        inner = section_model_of(field.annotation)
         if inner:
             yield inner
-            yield from sections(inner)
+            yield from nested_section_models(inner)
 
 
-def _word(schema: dict[str, Any]) -> dict[str, Any]:
+def _shorthand_schema(schema: dict[str, Any]) -> dict[str, Any]:
     """Return the schema of a section's scalar shorthand, given the schema of the key that it sets."""
     return {key: schema[key] for key in ("enum", "type") if key in schema}
 
 
-def _bounds(schema: dict[str, Any], metadata: list[Any]) -> None:
+def _add_schema_bounds(schema: dict[str, Any], metadata: list[Any]) -> None:
     """Add the bounds that types with a custom schema (sizes, durations) omit.
 
     For nullable values, pydantic emits them under its own keywords, which editors do not understand.

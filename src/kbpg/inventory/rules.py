@@ -10,38 +10,46 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_network
 from itertools import combinations
 
-from kbpg.inventory.backup import DAY, HOUR, KEYS, Repository
-from kbpg.inventory.document import Loc, base_dir, human_size, overlap, shown, split_jump, version_tuple
-from kbpg.inventory.model import UNNAMED, Host, Inventory, Setting
-from kbpg.inventory.services import OWNED, SMALLEST_TTL
+from kbpg.inventory.backup import DAY, HOUR, REPOSITORY_KEYS, Repository
+from kbpg.inventory.document import (
+    Loc,
+    format_exact_size,
+    format_value,
+    paths_overlap,
+    split_jump_host,
+    validate_base_dir,
+    version_tuple,
+)
+from kbpg.inventory.model import PLACEHOLDER_NAME_PREFIX, Host, Inventory, Setting
+from kbpg.inventory.services import MANAGED_PARAMETERS, UNPATCHED_MIN_TTL
 from kbpg.inventory.types import (
     READ_SUFFIX,
     RESERVED_DATABASES,
+    RESERVED_HOST_NAMES,
     RESERVED_ROLES,
-    TAKEN,
-    for_postgresql,
-    read_name,
+    normalize_parameter_units,
+    read_only_database_name,
 )
 
 # --- Hosts and ports ---
 
 
-Found = tuple[Loc, str]
+Violation = tuple[Loc, str]
 """The path at which a rule is violated, and the error message."""
 
 DB_PORTS = ("postgresql", "patroni", "raft")
 PROXY_PORTS = ("primary", "replicas", "stats", "pgbouncer")
 DB_METRICS = ("host_metrics", "postgresql_metrics")
 PROXY_METRICS = ("host_metrics", "pgbouncer_metrics")
-SERVER_PORTS = ("prometheus", "alertmanager")
+MONITORING_SERVER_PORTS = ("prometheus", "alertmanager")
 """The ports on the proxy that `monitoring.server` names."""
-METRICS_PORTS = (*dict.fromkeys((*DB_METRICS, *PROXY_METRICS)), *SERVER_PORTS)
+METRICS_PORTS = (*dict.fromkeys((*DB_METRICS, *PROXY_METRICS)), *MONITORING_SERVER_PORTS)
 
 SSH_PORT = 22
 """The default if the inventory sets no port; ~/.ssh/config is consulted only when connecting."""
 
 
-def db_count(inventory: Inventory) -> Iterator[Found]:
+def check_db_count(inventory: Inventory) -> Iterator[Violation]:
     count = len(inventory.db)
     if count < 3:
         yield (
@@ -55,36 +63,36 @@ def db_count(inventory: Inventory) -> Iterator[Found]:
         )
 
 
-def proxy_count(inventory: Inventory) -> Iterator[Found]:
+def check_proxy_count(inventory: Inventory) -> Iterator[Violation]:
     if not inventory.proxies:
         yield ("proxies",), "expected at least one host"
 
 
-def _placed(inventory: Inventory) -> list[tuple[Loc, str, str]]:
+def _hosts_with_paths(inventory: Inventory) -> list[tuple[Loc, str, str]]:
     lists = (("db", inventory.db), ("proxies", inventory.proxies))
     return [((name, i), host.name, host.address) for name, hosts in lists for i, host in enumerate(hosts)]
 
 
-def unique_hosts(inventory: Inventory) -> Iterator[Found]:
+def check_unique_hosts(inventory: Inventory) -> Iterator[Violation]:
     names: dict[str, Loc] = {}
     addresses: dict[str, Loc] = {}
-    for loc, name, address in _placed(inventory):
+    for loc, name, address in _hosts_with_paths(inventory):
         for seen, key, value in ((names, "name", name), (addresses, "address", address)):
             first = seen.setdefault(value, loc)
             if first != loc:
                 yield (*loc, key), f'"{value}" is also the {key} of {first[0]}[{first[1]}]'
 
 
-def names_of_files(inventory: Inventory) -> Iterator[Found]:
-    for loc, name, _ in _placed(inventory):
-        if name in TAKEN:
+def check_reserved_host_names(inventory: Inventory) -> Iterator[Violation]:
+    for loc, name, _ in _hosts_with_paths(inventory):
+        if name in RESERVED_HOST_NAMES:
             yield (*loc, "name"), f'"{name}" is reserved: kbpg already uses {name}.crt and {name}.key'
 
 
-def unique_ssh(inventory: Inventory) -> Iterator[Found]:
+def check_unique_ssh_targets(inventory: Inventory) -> Iterator[Violation]:
     seen: dict[tuple[str, int, str | None], Host] = {}
-    for (loc, name, address), host in zip(_placed(inventory), inventory.hosts, strict=True):
-        ssh = inventory.ssh_for(host)
+    for (loc, name, address), host in zip(_hosts_with_paths(inventory), inventory.hosts, strict=True):
+        ssh = inventory.ssh_settings_for(host)
         server, port = ssh.host or address, ssh.port or SSH_PORT
         first = seen.setdefault((server, port, ssh.jump), host)
         if first is not host and first.address != address and first.name != name:
@@ -92,8 +100,8 @@ def unique_ssh(inventory: Inventory) -> Iterator[Found]:
             yield place, f"{server} port {port} is already the SSH address of {first.name}"
 
 
-def load_balancer_is_no_host(inventory: Inventory) -> Iterator[Found]:
-    for _, name, address in _placed(inventory):
+def check_load_balancer_is_external(inventory: Inventory) -> Iterator[Violation]:
+    for _, name, address in _hosts_with_paths(inventory):
         if inventory.cluster.load_balancer == address:
             yield (
                 ("cluster", "load_balancer"),
@@ -101,7 +109,7 @@ def load_balancer_is_no_host(inventory: Inventory) -> Iterator[Found]:
             )
 
 
-def _ports_by_hosts(inventory: Inventory) -> tuple[tuple[tuple[Host, ...], tuple[str, ...]], ...]:
+def _port_keys_by_host_group(inventory: Inventory) -> tuple[tuple[tuple[Host, ...], tuple[str, ...]], ...]:
     """Return groups of hosts, each with the keys of the ports that they listen on."""
     repository_host, server = inventory.repository_host, inventory.monitoring_host
     monitored = inventory.monitoring is not None
@@ -112,11 +120,11 @@ def _ports_by_hosts(inventory: Inventory) -> tuple[tuple[tuple[Host, ...], tuple
         (inventory.hosts if monitored else (), ("host_metrics",)),
         (inventory.db if monitored else (), ("postgresql_metrics",)),
         (inventory.proxies if monitored else (), ("pgbouncer_metrics",)),
-        ((server,) if server else (), SERVER_PORTS),
+        ((server,) if server else (), MONITORING_SERVER_PORTS),
     )
 
 
-def backup_port(inventory: Inventory) -> Iterator[Found]:
+def check_backup_port_conflict(inventory: Inventory) -> Iterator[Violation]:
     """The backup port must be unique only if a proxy holds a repository; otherwise it is not used."""
     port = inventory.ports.backup
     same = [key for key in PROXY_PORTS if getattr(inventory.ports, key) == port]
@@ -124,7 +132,7 @@ def backup_port(inventory: Inventory) -> Iterator[Found]:
         yield ("ports", "backup"), f"{port} is already used by ports.{same[0]} on a proxy"
 
 
-def metrics_ports(inventory: Inventory) -> Iterator[Found]:
+def check_metrics_port_conflicts(inventory: Inventory) -> Iterator[Violation]:
     """With monitoring, each of its ports must differ from all other ports on the same hosts."""
     if inventory.monitoring is None:
         return
@@ -133,7 +141,7 @@ def metrics_ports(inventory: Inventory) -> Iterator[Found]:
         *PROXY_PORTS,
         *(("backup",) if repository_host else ()),
         *PROXY_METRICS,
-        *(SERVER_PORTS if server else ()),
+        *(MONITORING_SERVER_PORTS if server else ()),
     )
     reported = set[str]()
     for keys, where in (((*DB_PORTS, *DB_METRICS), "the db hosts"), (on_proxies, "a proxy")):
@@ -144,8 +152,8 @@ def metrics_ports(inventory: Inventory) -> Iterator[Found]:
                 yield ("ports", second), f"{port} is already used by ports.{first} on {where}"
 
 
-def ssh_ports(inventory: Inventory) -> Iterator[Found]:
-    for hosts, keys in _ports_by_hosts(inventory):
+def check_ssh_port_conflicts(inventory: Inventory) -> Iterator[Violation]:
+    for hosts, keys in _port_keys_by_host_group(inventory):
         for key in keys:
             port = getattr(inventory.ports, key)
             taken = [host.name for host in hosts if _ssh_port(inventory, host) == port]
@@ -155,15 +163,15 @@ def ssh_ports(inventory: Inventory) -> Iterator[Found]:
 
 def _ssh_port(inventory: Inventory, host: Host) -> int | None:
     """Return the SSH port at the host's own address; None if SSH uses a different address."""
-    ssh = inventory.ssh_for(host)
+    ssh = inventory.ssh_settings_for(host)
     return (ssh.port or SSH_PORT) if (ssh.host or host.address) == host.address else None
 
 
-def no_jump_to_itself(inventory: Inventory) -> Iterator[Found]:
-    for (loc, name, address), host in zip(_placed(inventory), inventory.hosts, strict=True):
-        ssh = inventory.ssh_for(host)
+def check_jump_host_is_not_target(inventory: Inventory) -> Iterator[Violation]:
+    for (loc, name, address), host in zip(_hosts_with_paths(inventory), inventory.hosts, strict=True):
+        ssh = inventory.ssh_settings_for(host)
         if ssh.jump:
-            _, server, port = split_jump(ssh.jump)
+            _, server, port = split_jump_host(ssh.jump)
             if (server, port or SSH_PORT) == (ssh.host or address, ssh.port or SSH_PORT):
                 place: Loc = (*loc, "ssh", "jump") if host.ssh.jump else ("ssh", "jump")
                 yield place, f"{name} cannot be its own jump host"
@@ -172,10 +180,10 @@ def no_jump_to_itself(inventory: Inventory) -> Iterator[Found]:
 # --- Databases, roles and grants ---
 
 
-LONGEST_DATABASE = 63 - len(READ_SUFFIX)
+MAX_DATABASE_NAME_LENGTH = 63 - len(READ_SUFFIX)
 """NAMEDATALEN - 1, minus the suffix of PgBouncer's read-only name; names are ASCII."""
 
-GROUPS = frozenset(
+ALLOWED_PREDEFINED_ROLES = frozenset(
     {
         "pg_checkpoint",
         "pg_monitor",
@@ -189,24 +197,27 @@ GROUPS = frozenset(
     }
 )
 """PostgreSQL 16's predefined roles (manual, 22.5) that a role may be a member of."""
-DANGEROUS = frozenset({"pg_execute_server_program", "pg_read_server_files", "pg_write_server_files"})
+SUPERUSER_EQUIVALENT_ROLES = frozenset(
+    {"pg_execute_server_program", "pg_read_server_files", "pg_write_server_files"}
+)
 """The predefined roles whose members can gain superuser privileges (same section of the manual)."""
 
-ON_DATABASE = ("connect", "create", "none")
-IN_SCHEMA = ("read", "write", "create", "none")
+DATABASE_ACCESS_LEVELS = ("connect", "create", "none")
+SCHEMA_ACCESS_LEVELS = ("read", "write", "create", "none")
 
 
-def too_long(name: str) -> str | None:
+def database_name_length_error(name: str) -> str | None:
     """Return an error message if the name is too long for PgBouncer to serve, otherwise None."""
-    if len(name) <= LONGEST_DATABASE:
+    if len(name) <= MAX_DATABASE_NAME_LENGTH:
         return None
     return (
-        f"expected at most {LONGEST_DATABASE} characters (PgBouncer also serves it as {read_name('NAME')}), "
-        f"got {len(name)}: {shown(name)}"
+        f"expected at most {MAX_DATABASE_NAME_LENGTH} characters (PgBouncer also serves it as "
+        f"{read_only_database_name('NAME')}), "
+        f"got {len(name)}: {format_value(name)}"
     )
 
 
-def database_names(inventory: Inventory) -> Iterator[Found]:
+def check_database_names(inventory: Inventory) -> Iterator[Violation]:
     """Database names must not be reserved or too long, and must be unique, including their read-only names.
 
     One entry may have the name of the application database.
@@ -214,7 +225,7 @@ def database_names(inventory: Inventory) -> Iterator[Found]:
     c = inventory.cluster
     taken = {
         c.database: "cluster.database",
-        read_name(c.database): f"PgBouncer's read-only name for {c.database}",
+        read_only_database_name(c.database): f"PgBouncer's read-only name for {c.database}",
     }
     for index, database in enumerate(inventory.databases):
         place: Loc = ("databases", index, "name")
@@ -224,20 +235,21 @@ def database_names(inventory: Inventory) -> Iterator[Found]:
             continue
         if name in RESERVED_DATABASES:
             yield place, f'"{name}" is reserved: {RESERVED_DATABASES[name]}'
-        elif long := too_long(name):
+        elif long := database_name_length_error(name):
             yield place, long
         elif name in taken:
             yield place, f'"{name}" is also {taken[name]}'
-        elif read_name(name) in taken:
+        elif read_only_database_name(name) in taken:
             yield (
                 place,
-                f"its read-only name in PgBouncer, {read_name(name)}, is also {taken[read_name(name)]}",
+                f"its read-only name in PgBouncer, {read_only_database_name(name)}, is also "
+                f"{taken[read_only_database_name(name)]}",
             )
         taken.setdefault(name, f"the name of databases[{index}]")
-        taken.setdefault(read_name(name), f"PgBouncer's read-only name for {name}")
+        taken.setdefault(read_only_database_name(name), f"PgBouncer's read-only name for {name}")
 
 
-def application_database(inventory: Inventory) -> Iterator[Found]:
+def check_application_database_entry(inventory: Inventory) -> Iterator[Violation]:
     """The entry for the application database must not change its owner or pool size, which are set elsewhere."""
     user = inventory.cluster.app_user
     for index, database in enumerate(inventory.databases):
@@ -263,7 +275,7 @@ APPLICATION_TIMEOUTS = {
 """Maps keys of a role's entry to the equivalent `postgresql` keys for the application role."""
 
 
-def application_role(inventory: Inventory) -> Iterator[Found]:
+def check_application_role_entry(inventory: Inventory) -> Iterator[Violation]:
     """The entry for the application role must not disable login or repeat a timeout set under `postgresql`."""
     for index, role in enumerate(inventory.roles):
         if role.name != inventory.cluster.app_user:
@@ -275,7 +287,7 @@ def application_role(inventory: Inventory) -> Iterator[Found]:
                 yield ("roles", index, key), f"also set by postgresql.{other}: remove one of them"
 
 
-def database_lists(inventory: Inventory) -> Iterator[Found]:
+def check_database_owners_and_duplicates(inventory: Inventory) -> Iterator[Violation]:
     """Owners must be known roles, and no schema or extension may be listed twice."""
     known = {
         inventory.cluster.superuser,
@@ -284,9 +296,9 @@ def database_lists(inventory: Inventory) -> Iterator[Found]:
     }
     for index, database in enumerate(inventory.databases):
         if database.owner is not None and database.owner not in known:
-            yield ("databases", index, "owner"), _no_role(database.owner, known)
+            yield ("databases", index, "owner"), _describe_unknown_role(database.owner, known)
         for key, names in (("schemas", database.schemas), ("extensions", database.extensions)):
-            yield from _twice(("databases", index, key), names)
+            yield from _find_duplicates(("databases", index, key), names)
         for position, schema in enumerate(database.schemas):
             if schema in ("public", "information_schema"):
                 yield (
@@ -295,15 +307,15 @@ def database_lists(inventory: Inventory) -> Iterator[Found]:
                 )
 
 
-def _no_role(name: str, known: Iterable[str]) -> str:
-    return f"no role {shown(name)} in this inventory, expected one of {_listed(known)}"
+def _describe_unknown_role(name: str, known: Iterable[str]) -> str:
+    return f"no role {format_value(name)} in this inventory, expected one of {_format_names(known)}"
 
 
-def _listed(names: Iterable[str]) -> str:
-    return ", ".join(sorted(name for name in names if not name.startswith(UNNAMED)))
+def _format_names(names: Iterable[str]) -> str:
+    return ", ".join(sorted(name for name in names if not name.startswith(PLACEHOLDER_NAME_PREFIX)))
 
 
-def _twice(place: Loc, names: Iterable[str]) -> Iterator[Found]:
+def _find_duplicates(place: Loc, names: Iterable[str]) -> Iterator[Violation]:
     seen: set[str] = set()
     for position, name in enumerate(names):
         if name in seen:
@@ -311,7 +323,7 @@ def _twice(place: Loc, names: Iterable[str]) -> Iterator[Found]:
         seen.add(name)
 
 
-def role_list(inventory: Inventory) -> Iterator[Found]:
+def check_role_entries(inventory: Inventory) -> Iterator[Violation]:
     """Role names must be unique, not reserved and not the superuser's.
 
     A connection limit must allow one connection per proxy. Session options require a role that can log in.
@@ -346,10 +358,14 @@ def role_list(inventory: Inventory) -> Iterator[Found]:
             )
 
 
-NOT_OWN = dict.fromkeys(("role", "session_authorization"), "sessions must run as the role that logged in")
-NOT_OWN |= {name: why for name, why in OWNED.items() if name != "default_transaction_read_only"}
+FORBIDDEN_SESSION_SETTINGS = dict.fromkeys(
+    ("role", "session_authorization"), "sessions must run as the role that logged in"
+)
+FORBIDDEN_SESSION_SETTINGS |= {
+    name: why for name, why in MANAGED_PARAMETERS.items() if name != "default_transaction_read_only"
+}
 """Settings that cannot be set on any role or database, and why."""
-NOT_SHARED = {
+FORBIDDEN_SHARED_SETTINGS = {
     "default_transaction_read_only": "kbpg and the application need to write",
     "idle_session_timeout": "it would terminate PgBouncer's idle server connections",
 }
@@ -361,15 +377,19 @@ TIMEOUTS = {
 """Maps the settings that have a dedicated key in a role's entry to that key."""
 
 
-def own_settings(inventory: Inventory) -> Iterator[Found]:
+def check_role_and_database_settings(inventory: Inventory) -> Iterator[Violation]:
     """Role and database settings must not break kbpg or PgBouncer, or duplicate a dedicated key."""
     for index, database in enumerate(inventory.databases):
         application = database.name == inventory.cluster.database
-        yield from _settings(inventory, ("databases", index), database.settings, NOT_SHARED, application)
+        yield from _check_settings(
+            inventory, ("databases", index), database.settings, FORBIDDEN_SHARED_SETTINGS, application
+        )
     for index, role in enumerate(inventory.roles):
         place: Loc = ("roles", index)
         application = role.name == inventory.cluster.app_user
-        yield from _settings(inventory, place, role.settings, NOT_SHARED if application else {}, application)
+        yield from _check_settings(
+            inventory, place, role.settings, FORBIDDEN_SHARED_SETTINGS if application else {}, application
+        )
         if role.settings and not role.login:
             yield (
                 (*place, "settings"),
@@ -385,47 +405,51 @@ def own_settings(inventory: Inventory) -> Iterator[Found]:
                 yield (*place, "settings", name), f"also set by {other}: remove one of them"
 
 
-def _settings(
+def _check_settings(
     inventory: Inventory,
     place: Loc,
     settings: Mapping[str, Setting],
     more: Mapping[str, str],
     application: bool,
-) -> Iterator[Found]:
-    refused = {**NOT_OWN, **more}
+) -> Iterator[Violation]:
+    refused = {**FORBIDDEN_SESSION_SETTINGS, **more}
     for name, value in settings.items():
         where = (*place, "settings", name)
         if value is None:
             continue
         if name in refused:
             yield where, f"cannot be set here: {refused[name]}"
-        elif name == "synchronous_commit" and application and _loses_commits(inventory, value):
-            yield where, _lost_commits(value)
+        elif name == "synchronous_commit" and application and _can_lose_commits(inventory, value):
+            yield where, _describe_commit_loss(value)
         elif isinstance(value, str) and "." not in name:
             try:
-                for_postgresql(value)
+                normalize_parameter_units(value)
             except ValueError as error:
                 yield where, str(error)
 
 
-def memberships(inventory: Inventory) -> Iterator[Found]:
+def check_memberships(inventory: Inventory) -> Iterator[Violation]:
     """Memberships must name known roles, must not lead to superuser privileges, and must not form a cycle."""
     c = inventory.cluster
     known = {c.app_user, *(role.name for role in inventory.roles)}
     above = {role.name: set(role.member_of) for role in inventory.roles}
     for index, role in enumerate(inventory.roles):
-        yield from _twice(("roles", index, "member_of"), role.member_of)
+        yield from _find_duplicates(("roles", index, "member_of"), role.member_of)
         for position, group in enumerate(role.member_of):
             place: Loc = ("roles", index, "member_of", position)
-            if group in DANGEROUS or group == c.superuser:
+            if group in SUPERUSER_EQUIVALENT_ROLES or group == c.superuser:
                 yield place, f"members of {group} can become superuser"
-            elif group not in known | GROUPS:
-                yield place, f"{_no_role(group, known)}, or a predefined role: {_listed(GROUPS)}"
-            elif role.name in _reached(group, above):
+            elif group not in known | ALLOWED_PREDEFINED_ROLES:
+                yield (
+                    place,
+                    f"{_describe_unknown_role(group, known)}, or a predefined role: "
+                    f"{_format_names(ALLOWED_PREDEFINED_ROLES)}",
+                )
+            elif role.name in _transitive_memberships(group, above):
                 yield place, f"{role.name} would be a member of itself"
 
 
-def _reached(start: str, above: dict[str, set[str]]) -> set[str]:
+def _transitive_memberships(start: str, above: dict[str, set[str]]) -> set[str]:
     found, todo = {start}, [start]
     while todo:
         more = above.get(todo.pop(), set()) - found
@@ -434,18 +458,18 @@ def _reached(start: str, above: dict[str, set[str]]) -> set[str]:
     return found
 
 
-def grants(inventory: Inventory) -> Iterator[Found]:
+def check_grants(inventory: Inventory) -> Iterator[Violation]:
     """Grants must name a known database or schema, only once, with an access level that applies to it."""
     schemas = {database.name: {"public", *database.schemas} for database in inventory.all_databases}
     schemas[inventory.cluster.database].add(inventory.cluster.app_user)
     owners = {database.name: inventory.owner_of(database) for database in inventory.all_databases}
     for index, role in enumerate(inventory.roles):
-        yield from _twice(("roles", index, "grants"), (grant.on for grant in role.grants))
+        yield from _find_duplicates(("roles", index, "grants"), (grant.on for grant in role.grants))
         for position, grant in enumerate(role.grants):
             place: Loc = ("roles", index, "grants", position)
             database, _, schema = grant.on.partition(".")
             if database not in schemas:
-                names = _listed(schemas)
+                names = _format_names(schemas)
                 yield (*place, "on"), f'no database "{database}" in this inventory, expected one of {names}'
             elif schema and schema not in schemas[database]:
                 names = ", ".join(sorted(schemas[database]))
@@ -455,7 +479,7 @@ def grants(inventory: Inventory) -> Iterator[Found]:
                 )
             elif owners.get(database) == role.name:
                 yield (*place, "on"), f"{role.name} owns {database} and already has all privileges on it"
-            allowed = IN_SCHEMA if schema else ON_DATABASE
+            allowed = SCHEMA_ACCESS_LEVELS if schema else DATABASE_ACCESS_LEVELS
             if grant.access not in allowed:
                 where = "on a schema" if schema else "on a database"
                 yield (*place, "access"), f"expected one of {', '.join(allowed)} {where}, got {grant.access}"
@@ -464,15 +488,17 @@ def grants(inventory: Inventory) -> Iterator[Found]:
 # --- Firewall ---
 
 
-def ssh_is_no_port(inventory: Inventory) -> Iterator[Found]:
+def check_firewall_does_not_block_ssh(inventory: Inventory) -> Iterator[Violation]:
     """The firewall must never filter an SSH port, even if SSH uses an address other than the host's own."""
     if inventory.prepare.firewall != "managed":
         return
-    reported = {loc for loc, _ in ssh_ports(inventory)}
-    for hosts, keys in _ports_by_hosts(inventory):
+    reported = {loc for loc, _ in check_ssh_port_conflicts(inventory)}
+    for hosts, keys in _port_keys_by_host_group(inventory):
         for key in keys:
             port = getattr(inventory.ports, key)
-            taken = [host.name for host in hosts if (inventory.ssh_for(host).port or SSH_PORT) == port]
+            taken = [
+                host.name for host in hosts if (inventory.ssh_settings_for(host).port or SSH_PORT) == port
+            ]
             if taken and ("ports", key) not in reported:
                 yield (
                     ("ports", key),
@@ -481,21 +507,21 @@ def ssh_is_no_port(inventory: Inventory) -> Iterator[Found]:
                 )
 
 
-def not_everyone(inventory: Inventory) -> Iterator[Found]:
+def check_allowed_clients_not_all_addresses(inventory: Inventory) -> Iterator[Violation]:
     """The allowed clients must not add up to all addresses, which restricts nothing and which nft rejects."""
-    for version in _covers_everything(inventory.prepare.allowed_clients or ()):
+    for version in _fully_covered_ip_versions(inventory.prepare.allowed_clients or ()):
         yield (
             ("prepare", "allowed_clients"),
             f"these networks together cover every IPv{version} address: to allow everyone, omit the key (null)",
         )
 
 
-def not_all_direct(inventory: Inventory) -> Iterator[Found]:
+def check_direct_from_not_all_addresses(inventory: Inventory) -> Iterator[Violation]:
     """The `direct_from` networks of all roles must not add up to all addresses."""
     listed: list[str] = []
     for index, role in enumerate(inventory.roles):
         listed += role.direct_from
-        if role.direct_from and any(_covers_everything(listed)):
+        if role.direct_from and any(_fully_covered_ip_versions(listed)):
             yield (
                 ("roles", index, "direct_from"),
                 "together with those of earlier roles, these networks cover every IPv4 address: list narrower ones",
@@ -503,7 +529,7 @@ def not_all_direct(inventory: Inventory) -> Iterator[Found]:
             return
 
 
-def _covers_everything(networks: Iterable[str]) -> list[int]:
+def _fully_covered_ip_versions(networks: Iterable[str]) -> list[int]:
     """Return the IP versions (4, 6) whose whole address space the networks cover."""
     listed = [ip_network(text) for text in networks]
     four = collapse_addresses(each for each in listed if isinstance(each, IPv4Network))
@@ -511,7 +537,7 @@ def _covers_everything(networks: Iterable[str]) -> list[int]:
     return [4 for each in four if each.prefixlen == 0] + [6 for each in six if each.prefixlen == 0]
 
 
-def clients_without_firewall(inventory: Inventory) -> Iterator[Found]:
+def check_allowed_clients_has_firewall(inventory: Inventory) -> Iterator[Violation]:
     """An allow list that is not enforced would give a false sense of security."""
     if inventory.prepare.allowed_clients is not None and inventory.prepare.firewall != "managed":
         yield (
@@ -523,7 +549,7 @@ def clients_without_firewall(inventory: Inventory) -> Iterator[Found]:
 # --- Monitoring ---
 
 
-def monitoring(inventory: Inventory) -> Iterator[Found]:
+def check_monitoring(inventory: Inventory) -> Iterator[Violation]:
     """`scrape_from` requires the firewall, `server` must be a proxy, and `receivers` requires `server`."""
     section = inventory.monitoring
     if section is None:
@@ -533,7 +559,7 @@ def monitoring(inventory: Inventory) -> Iterator[Found]:
             ("monitoring", "scrape_from"),
             "is not enforced while prepare.firewall is off: set firewall: managed, or leave the list empty",
         )
-    for version in _covers_everything(section.scrape_from):
+    for version in _fully_covered_ip_versions(section.scrape_from):
         yield (
             ("monitoring", "scrape_from"),
             f"these networks together cover every IPv{version} address: list narrower ones",
@@ -562,75 +588,86 @@ def monitoring(inventory: Inventory) -> Iterator[Found]:
 
 
 MB = 1 << 20
-USUAL = 1024 * MB
+DEFAULT_MEMORY_LIMIT = 1024 * MB
 """The memory limit of each service if the inventory sets none and its connections need no more."""
-ITSELF = 64 * MB
+BASE_MEMORY = 64 * MB
 """Bytes that a service needs without connections. Measured: HAProxy 3.0.11 uses 6 MB with 2 threads and 24 MB with
 64, its default maximum; PgBouncer 1.24.1 uses 3 MB; executable and libraries add 20 MB to each. The rest is for
 health checks, tmpfs (at most 4 MB) and prepared statements."""
-HAPROXY_CONNECTION = (1 << 30) // 20_000
+HAPROXY_BYTES_PER_CONNECTION = (1 << 30) // 20_000
 """Bytes per HAProxy connection with full buffers, including the kernel's: 20,000 per GB (HAProxy's starter guide,
 3.6 Sizing). HAProxy's own share is two buffers of `tune.bufsize`, 16 kB each. Measured when idle: 3.4 kB."""
-PGBOUNCER_CONNECTION = 64 * 1024
+PGBOUNCER_BYTES_PER_CONNECTION = 64 * 1024
 """Bytes per PgBouncer connection. Measured idle with TLS: 23 kB for a client connection (1.2 kB without TLS), 56 kB
 for a server connection (PgBouncer 1.24.1, OpenSSL 3.5.9). Traffic adds `pkt_buf` (4 kB) and two TLS records (17 kB
 each), but never on all connections at once: they are freed again (SSL_MODE_RELEASE_BUFFERS in libusual's tls.c)."""
-POOLS = ("memory_limit", "max_client_connections", "pool_size", "reserve_pool_size", "read_pool_size")
+PGBOUNCER_MEMORY_KEYS = (
+    "memory_limit",
+    "max_client_connections",
+    "pool_size",
+    "reserve_pool_size",
+    "read_pool_size",
+)
 """The keys of `pgbouncer` that `check_pgbouncer_memory_limit` reads."""
 
 
-def haproxy(inventory: Inventory) -> Iterator[Found]:
+def check_haproxy_memory_limit(inventory: Inventory) -> Iterator[Violation]:
     """An explicit memory limit must be enough for `max_connections`."""
     own = inventory.haproxy
     of = f"max_connections ({own.max_connections})"
-    yield from _too_small("haproxy", own.memory_limit, _haproxy_needs(inventory), of)
+    yield from _check_memory_limit("haproxy", own.memory_limit, _haproxy_required_memory(inventory), of)
 
 
-def pgbouncer(inventory: Inventory) -> Iterator[Found]:
+def check_pgbouncer_memory_limit(inventory: Inventory) -> Iterator[Violation]:
     """An explicit memory limit must be enough for the clients and pools."""
     own = inventory.pgbouncer
     of = f"max_client_connections ({own.max_client_connections}) and pools"
-    yield from _too_small("pgbouncer", own.memory_limit, _pgbouncer_needs(inventory), of)
+    yield from _check_memory_limit("pgbouncer", own.memory_limit, _pgbouncer_required_memory(inventory), of)
 
 
-def haproxy_memory(inventory: Inventory) -> int:
+def haproxy_memory_limit(inventory: Inventory) -> int:
     """Return each HAProxy's memory limit in bytes; 0 means no limit."""
-    return _limit(inventory.haproxy.memory_limit, _haproxy_needs(inventory))
+    return _effective_memory_limit(inventory.haproxy.memory_limit, _haproxy_required_memory(inventory))
 
 
-def pgbouncer_memory(inventory: Inventory) -> int:
+def pgbouncer_memory_limit(inventory: Inventory) -> int:
     """Return each PgBouncer's memory limit in bytes; 0 means no limit."""
-    return _limit(inventory.pgbouncer.memory_limit, _pgbouncer_needs(inventory))
+    return _effective_memory_limit(inventory.pgbouncer.memory_limit, _pgbouncer_required_memory(inventory))
 
 
-def _limit(given: int | None, needed: int) -> int:
-    return max(USUAL, needed) if given is None else given
+def _effective_memory_limit(given: int | None, needed: int) -> int:
+    return max(DEFAULT_MEMORY_LIMIT, needed) if given is None else given
 
 
-def _haproxy_needs(inventory: Inventory) -> int:
+def _haproxy_required_memory(inventory: Inventory) -> int:
     """Return enough for two workers: after a reload, the old one keeps its connections until `drain_timeout`."""
-    return _whole(2 * (ITSELF + inventory.haproxy.max_connections * HAPROXY_CONNECTION))
+    return _round_up_to_mb(
+        2 * (BASE_MEMORY + inventory.haproxy.max_connections * HAPROXY_BYTES_PER_CONNECTION)
+    )
 
 
-def _pgbouncer_needs(inventory: Inventory) -> int:
+def _pgbouncer_required_memory(inventory: Inventory) -> int:
     """Return enough for the clients and pools; a reload does not start a second process."""
-    return _whole(ITSELF + pooled_connections(inventory) * PGBOUNCER_CONNECTION)
+    return _round_up_to_mb(
+        BASE_MEMORY + max_pgbouncer_connections(inventory) * PGBOUNCER_BYTES_PER_CONNECTION
+    )
 
 
-def _whole(size: int) -> int:
+def _round_up_to_mb(size: int) -> int:
     return -(-size // MB) * MB
 
 
-def _too_small(section: str, limit: int | None, needed: int, of: str) -> Iterator[Found]:
+def _check_memory_limit(section: str, limit: int | None, needed: int, of: str) -> Iterator[Violation]:
     if limit is not None and 0 < limit < needed:
         yield (
             (section, "memory_limit"),
-            f"expected {human_size(needed)} or more for {of}, got {human_size(limit)}: raise the limit, allow fewer "
+            f"expected {format_exact_size(needed)} or more for {of}, got {format_exact_size(limit)}: raise "
+            "the limit, allow fewer "
             "connections, or omit the key to have it computed; 0 means no limit",
         )
 
 
-def pooled_connections(inventory: Inventory) -> int:
+def max_pgbouncer_connections(inventory: Inventory) -> int:
     """Return the maximum number of client and server connections of one PgBouncer.
 
     Includes an allowance for the pools of a few databases that are not in the inventory.
@@ -643,7 +680,7 @@ def pooled_connections(inventory: Inventory) -> int:
 # --- Names, versions, timers, PostgreSQL parameters and mounts ---
 
 
-Rule = Callable[[Inventory], Iterator[Found]]
+Rule = Callable[[Inventory], Iterator[Violation]]
 
 SUPPORTED_POSTGRESQL = (16,)
 OLDEST_PATRONI = "3.3.6"
@@ -661,17 +698,17 @@ PATRONI_MINIMUMS = {
 WAL_LEVELS = ("replica", "logical")
 """The `wal_level` values that `CMDLINE_OPTIONS` allows; Patroni replaces any other with its default."""
 
-INSIDE = ("/var/lib/postgresql", "/var/lib/raft", "/var/run")
+CONTAINER_DIRECTORIES = ("/var/lib/postgresql", "/var/lib/raft", "/var/run")
 """Directories that the Patroni container uses, which a mount must not hide (steps/node.py)."""
 
-STOP = 1
+SHUTDOWN_SECONDS = 1
 """Seconds that a primary needs to stop PostgreSQL after giving up the lock, as in templates/patroni/watchdog.py."""
 
 FIXED_HNSW = (0, 8, 2)
 """pgvector 0.6.0 to 0.8.1 overflow a buffer in parallel HNSW builds (CVE-2026-3172), fixed in 0.8.2."""
 
 
-def timers(inventory: Inventory) -> Iterator[Found]:
+def check_timers(inventory: Inventory) -> Iterator[Violation]:
     t = inventory.timers
     needed = t.loop_wait + 2 * t.retry_timeout
     if needed > t.ttl:
@@ -682,11 +719,11 @@ def timers(inventory: Inventory) -> Iterator[Found]:
         )
 
 
-def clocks(inventory: Inventory) -> Iterator[Found]:
+def check_max_clock_skew(inventory: Inventory) -> Iterator[Violation]:
     """The primary and the Raft leader each compute the leader lock's expiry from their own clock."""
     t, skew = inventory.timers, inventory.prepare.max_clock_skew
-    margin = t.ttl - t.loop_wait - t.retry_timeout - STOP
-    if t.ttl < SMALLEST_TTL and skew > margin:
+    margin = t.ttl - t.loop_wait - t.retry_timeout - SHUTDOWN_SECONDS
+    if t.ttl < UNPATCHED_MIN_TTL and skew > margin:
         yield (
             ("prepare", "max_clock_skew"),
             f"expected {margin} or less with a ttl of {t.ttl} s, got {skew:g}: a replica could be promoted before "
@@ -694,16 +731,16 @@ def clocks(inventory: Inventory) -> Iterator[Found]:
         )
 
 
-def unpatched_ttl(inventory: Inventory) -> Iterator[Found]:
-    if not inventory.build.patch_patroni and inventory.timers.ttl < SMALLEST_TTL:
+def check_unpatched_patroni_ttl(inventory: Inventory) -> Iterator[Violation]:
+    if not inventory.build.patch_patroni and inventory.timers.ttl < UNPATCHED_MIN_TTL:
         yield (
             ("build", "patch_patroni"),
-            f"unpatched Patroni needs a ttl of {SMALLEST_TTL} s or more, got {inventory.timers.ttl}: "
+            f"unpatched Patroni needs a ttl of {UNPATCHED_MIN_TTL} s or more, got {inventory.timers.ttl}: "
             "set failover: fast",
         )
 
 
-def role_names(inventory: Inventory) -> Iterator[Found]:
+def check_reserved_role_names(inventory: Inventory) -> Iterator[Violation]:
     c = inventory.cluster
     for key, value in (("superuser", c.superuser), ("app_user", c.app_user)):
         if value in RESERVED_ROLES:
@@ -715,7 +752,7 @@ def role_names(inventory: Inventory) -> Iterator[Found]:
         )
 
 
-def two_roles(inventory: Inventory) -> Iterator[Found]:
+def check_app_user_is_not_superuser(inventory: Inventory) -> Iterator[Violation]:
     if inventory.cluster.superuser == inventory.cluster.app_user:
         yield (
             ("cluster", "app_user"),
@@ -723,21 +760,21 @@ def two_roles(inventory: Inventory) -> Iterator[Found]:
         )
 
 
-def database_name(inventory: Inventory) -> Iterator[Found]:
+def check_application_database_name(inventory: Inventory) -> Iterator[Violation]:
     name = inventory.cluster.database
     if name in RESERVED_DATABASES:
         yield ("cluster", "database"), f'"{name}" is reserved: {RESERVED_DATABASES[name]}'
-    elif long := too_long(name):
+    elif long := database_name_length_error(name):
         yield ("cluster", "database"), long
 
 
-def postgresql_version(inventory: Inventory) -> Iterator[Found]:
+def check_postgresql_version(inventory: Inventory) -> Iterator[Violation]:
     version = inventory.versions.postgresql
     if version not in SUPPORTED_POSTGRESQL:
         yield ("versions", "postgresql"), f"expected 16, got {version}: only 16 is supported"
 
 
-def patroni_version(inventory: Inventory) -> Iterator[Found]:
+def check_patroni_version(inventory: Inventory) -> Iterator[Violation]:
     text = inventory.versions.patroni
     if version_tuple(text) < version_tuple(OLDEST_PATRONI):
         yield ("versions", "patroni"), f"expected {OLDEST_PATRONI} or newer, got {text}"
@@ -748,18 +785,18 @@ def patroni_version(inventory: Inventory) -> Iterator[Found]:
         )
 
 
-def _distinct(first: str, second: str, where: str) -> tuple[tuple[Loc, ...], Rule]:
+def _distinct_ports_rule(first: str, second: str, where: str) -> tuple[tuple[Loc, ...], Rule]:
     """Return a rule that two ports on the same hosts must differ, with the paths that it reads."""
 
-    def rule(inventory: Inventory) -> Iterator[Found]:
+    def rule(inventory: Inventory) -> Iterator[Violation]:
         port = getattr(inventory.ports, second)
         if port == getattr(inventory.ports, first):
             yield ("ports", second), f"{port} is already used by ports.{first} on {where}"
 
-    return _paths("ports", (first, second)), rule
+    return _key_paths("ports", (first, second)), rule
 
 
-def haproxy_intervals(inventory: Inventory) -> Iterator[Found]:
+def check_haproxy_intervals(inventory: Inventory) -> Iterator[Violation]:
     h = inventory.haproxy
     if h.check_fast_interval > h.check_interval:
         yield (
@@ -768,7 +805,7 @@ def haproxy_intervals(inventory: Inventory) -> Iterator[Found]:
         )
 
 
-def parallel_hnsw(inventory: Inventory) -> Iterator[Found]:
+def check_parallel_hnsw_builds(inventory: Inventory) -> Iterator[Violation]:
     workers = inventory.postgresql.parameters.get("max_parallel_maintenance_workers")
     version = inventory.versions.pgvector
     if workers is not None and str(workers) != "0" and (0, 6) <= version_tuple(version) < FIXED_HNSW:
@@ -779,76 +816,79 @@ def parallel_hnsw(inventory: Inventory) -> Iterator[Found]:
         )
 
 
-def durable_commits(inventory: Inventory) -> Iterator[Found]:
+def check_synchronous_commit(inventory: Inventory) -> Iterator[Violation]:
     value = inventory.postgresql.parameters.get("synchronous_commit", "on")
-    if _loses_commits(inventory, value):
-        yield ("postgresql", "parameters", "synchronous_commit"), _lost_commits(value)
+    if _can_lose_commits(inventory, value):
+        yield ("postgresql", "parameters", "synchronous_commit"), _describe_commit_loss(value)
 
 
-def _loses_commits(inventory: Inventory, value: Setting) -> bool:
+def _can_lose_commits(inventory: Inventory, value: Setting) -> bool:
     weak = str(value).lower() in {"off", "local", "false", "0", "no"}
     return weak and inventory.cluster.synchronous != "off"
 
 
-def _lost_commits(value: Setting) -> str:
+def _describe_commit_loss(value: Setting) -> str:
     return (
         f'"{str(value).lower()}" can lose acknowledged commits in a failover: if that is intended, '
         "set cluster.synchronous to off"
     )
 
 
-def wal_level(inventory: Inventory) -> Iterator[Found]:
+def check_wal_level(inventory: Inventory) -> Iterator[Violation]:
     value = inventory.postgresql.parameters.get("wal_level")
     if value is None or value in WAL_LEVELS:
         return
     why = ": replication would not work" if value == "minimal" else ""
-    yield ("postgresql", "parameters", "wal_level"), f"expected replica or logical, got {shown(value)}{why}"
+    yield (
+        ("postgresql", "parameters", "wal_level"),
+        f"expected replica or logical, got {format_value(value)}{why}",
+    )
 
 
-def parameter_minimums(inventory: Inventory) -> Iterator[Found]:
+def check_parameter_minimums(inventory: Inventory) -> Iterator[Violation]:
     for name, minimum in PATRONI_MINIMUMS.items():
         value = inventory.postgresql.parameters.get(name)
         if value is None:
             continue
         where: Loc = ("postgresql", "parameters", name)
         if isinstance(value, bool) or not str(value).isdecimal():
-            yield where, f"expected a whole number, got {shown(value)}"
+            yield where, f"expected a whole number, got {format_value(value)}"
         elif int(value) < minimum:
             yield where, f"expected {minimum} or more, got {value}: Patroni ignores lower values"
 
 
-def commit_timestamps(inventory: Inventory) -> Iterator[Found]:
+def check_track_commit_timestamp(inventory: Inventory) -> Iterator[Violation]:
     """Reject values that Patroni's parse_bool cannot parse: it would silently leave the setting off."""
     value = inventory.postgresql.parameters.get("track_commit_timestamp")
     if value is not None and str(value).lower() not in ("on", "true", "yes", "1", "off", "false", "no", "0"):
         yield (
             ("postgresql", "parameters", "track_commit_timestamp"),
-            f"expected on or off, got {shown(value)}",
+            f"expected on or off, got {format_value(value)}",
         )
 
 
-def mounts(inventory: Inventory) -> Iterator[Found]:
+def check_mounts(inventory: Inventory) -> Iterator[Violation]:
     seen = set[str]()
     for number, path in enumerate(inventory.postgresql.mounts):
         where: Loc = ("postgresql", "mounts", number)
         if path in seen:
             yield where, f"{path} is listed twice"
-        elif why := _unmountable(inventory, path):
+        elif why := _mount_path_error(inventory, path):
             yield where, why
         seen.add(path)
 
 
-def _unmountable(inventory: Inventory, path: str) -> str | None:
+def _mount_path_error(inventory: Inventory, path: str) -> str | None:
     """Return why `path` cannot be mounted into PostgreSQL's container at the same path, or None if it can."""
-    if why := _not_apart(inventory, path):
+    if why := _base_dir_overlap_error(inventory, path):
         return why
-    hidden = next((each for each in INSIDE if overlap(path, each)), None)
+    hidden = next((each for each in CONTAINER_DIRECTORIES if paths_overlap(path, each)), None)
     return f"{path} would hide {hidden} in the container: use a path such as /srv/backup" if hidden else None
 
 
-def _not_apart(inventory: Inventory, path: str) -> str | None:
+def _base_dir_overlap_error(inventory: Inventory, path: str) -> str | None:
     own = inventory.cluster.base_dir
-    if overlap(path, own):
+    if paths_overlap(path, own):
         return f"expected a directory that does not overlap cluster.base_dir ({own}), got {path}"
     return None
 
@@ -856,16 +896,16 @@ def _not_apart(inventory: Inventory, path: str) -> str | None:
 # --- Backups ---
 
 
-MOST_REPOSITORIES = 4
-ARCHIVING = ("archive_mode", "archive_command", "archive_library", "archive_timeout")
+MAX_REPOSITORIES = 4
+ARCHIVE_PARAMETERS = ("archive_mode", "archive_command", "archive_library", "archive_timeout")
 """PostgreSQL settings that `backup:` manages."""
-_INSTEAD = {
+_ARCHIVE_PARAMETER_HINTS = {
     "archive_command": "; WAL that it has already archived stays where it is, see docs/backup.md",
     "archive_timeout": " (backup.archive_timeout)",
 }
 
 
-def repositories(inventory: Inventory) -> Iterator[Found]:
+def check_repositories(inventory: Inventory) -> Iterator[Violation]:
     """There must be one to four repositories, one per type, each with the keys of its type."""
     if inventory.backup is None:
         return
@@ -873,8 +913,8 @@ def repositories(inventory: Inventory) -> Iterator[Found]:
     listed = inventory.backup.repositories
     if not listed:
         yield place, 'expected at least one, such as "- type: host", which uses the disk of the last proxy'
-    elif len(listed) > MOST_REPOSITORIES:
-        yield place, f"expected at most {MOST_REPOSITORIES}, got {len(listed)}"
+    elif len(listed) > MAX_REPOSITORIES:
+        yield place, f"expected at most {MAX_REPOSITORIES}, got {len(listed)}"
     seen = set[str]()
     for index, repository in enumerate(listed):
         if repository.type in seen:
@@ -883,21 +923,23 @@ def repositories(inventory: Inventory) -> Iterator[Found]:
                 f"there is already a repository of type {repository.type}: only one per type is allowed",
             )
         seen.add(repository.type)
-        for key, text in _misfits(repository):
+        for key, text in _repository_key_errors(repository):
             yield (*place, index, key), text
     if inventory.backup.stream_wal and "host" not in seen:
         yield ("backup", "stream_wal"), "requires a repository of type host, whose proxy receives the WAL"
 
 
-def _misfits(repository: Repository) -> Iterator[tuple[str, str]]:
+def _repository_key_errors(repository: Repository) -> Iterator[tuple[str, str]]:
     """Yield an error for each key that is missing, or not allowed for this repository type."""
-    needed, possible = KEYS[repository.type]
+    needed, possible = REPOSITORY_KEYS[repository.type]
     for key, field in Repository.model_fields.items():
         given = key != "type" and getattr(repository, key) != field.default
         if key in needed and not given:
             yield key, f"missing: required for a repository of type {repository.type}"
         elif given and key not in (*needed, *possible):
-            owners = " or ".join(kind for kind, (must, may) in KEYS.items() if key in (*must, *may))
+            owners = " or ".join(
+                kind for kind, (must, may) in REPOSITORY_KEYS.items() if key in (*must, *may)
+            )
             yield key, f"applies to repositories of type {owners}, not {repository.type}"
     if len(repository.fingerprint) > 1:
         yield (
@@ -906,7 +948,7 @@ def _misfits(repository: Repository) -> Iterator[tuple[str, str]]:
         )
 
 
-def repository_places(inventory: Inventory) -> Iterator[Found]:
+def check_repository_locations(inventory: Inventory) -> Iterator[Violation]:
     """A `host` repository must be on a proxy and outside base_dir; a `directory` repository must be mountable."""
     for index, repository in enumerate(inventory.backup.repositories if inventory.backup else ()):
         place: Loc = ("backup", "repositories", index)
@@ -920,16 +962,16 @@ def repository_places(inventory: Inventory) -> Iterator[Found]:
             elif name not in (host.name for host in inventory.proxies):
                 yield (*place, "host"), f'no proxy "{name}" in this inventory'
         if repository.type in ("host", "directory") and repository.path:
-            unfit = _not_apart if repository.type == "host" else _unmountable
+            unfit = _base_dir_overlap_error if repository.type == "host" else _mount_path_error
             try:
-                why = unfit(inventory, base_dir(repository.path))
+                why = unfit(inventory, validate_base_dir(repository.path))
             except ValueError as error:
                 why = str(error)
             if why:
                 yield (*place, "path"), why
 
 
-def backup_spans(inventory: Inventory) -> Iterator[Found]:
+def check_backup_intervals(inventory: Inventory) -> Iterator[Violation]:
     """Retention must cover the interval between full backups, and restore tests need time to finish."""
     backup = inventory.backup
     if backup is None:
@@ -937,7 +979,7 @@ def backup_spans(inventory: Inventory) -> Iterator[Found]:
     if backup.keep < backup.full_every:
         yield (
             ("backup", "keep"),
-            f"expected full_every ({_days(backup.full_every)}) or more, got {_days(backup.keep)}",
+            f"expected full_every ({_format_days(backup.full_every)}) or more, got {_format_days(backup.keep)}",
         )
     if 0 < backup.prove_every < HOUR:
         yield (
@@ -946,81 +988,90 @@ def backup_spans(inventory: Inventory) -> Iterator[Found]:
         )
 
 
-def _days(seconds: int) -> str:
+def _format_days(seconds: int) -> str:
     return f"{round(seconds / DAY, 2):g}d"
 
 
-def archiving(inventory: Inventory) -> Iterator[Found]:
+def check_archive_parameters_unset(inventory: Inventory) -> Iterator[Violation]:
     """Archiving settings that `backup:` manages must not also be set under `postgresql.parameters`."""
-    for name in ARCHIVING if inventory.backup else ():
+    for name in ARCHIVE_PARAMETERS if inventory.backup else ():
         if name in inventory.postgresql.parameters:
-            more = _INSTEAD.get(name, "")
+            more = _ARCHIVE_PARAMETER_HINTS.get(name, "")
             yield ("postgresql", "parameters", name), f"remove it, because the backup section sets it{more}"
 
 
-def _paths(section: str, keys: Iterable[str]) -> tuple[Loc, ...]:
+def _key_paths(section: str, keys: Iterable[str]) -> tuple[Loc, ...]:
     return tuple((section, key) for key in keys)
 
 
 _PARAMETERS: Loc = ("postgresql", "parameters")
 
-ALL: tuple[tuple[tuple[Loc, ...], Rule], ...] = (
-    ((("db",),), db_count),
-    ((("proxies",),), proxy_count),
-    ((), unique_hosts),
-    ((), names_of_files),
-    ((("ssh",),), unique_ssh),
-    ((("cluster", "load_balancer"),), load_balancer_is_no_host),
-    (_paths("timers", ("ttl", "loop_wait", "retry_timeout")), timers),
-    ((*_paths("timers", ("ttl", "loop_wait", "retry_timeout")), ("prepare", "max_clock_skew")), clocks),
-    ((("timers", "ttl"), ("build", "patch_patroni")), unpatched_ttl),
-    ((), role_names),
-    (_paths("cluster", ("superuser", "app_user")), two_roles),
-    ((), database_name),
-    ((("databases",), ("cluster", "database")), database_names),
-    ((("databases",), *_paths("cluster", ("database", "app_user"))), application_database),
-    ((("roles",), ("cluster", "app_user"), ("postgresql",)), application_role),
-    ((("databases",), ("roles",)), database_lists),
-    ((("roles",), ("proxies",)), role_list),
-    ((("databases",), ("roles",), *_paths("cluster", ("database", "app_user", "synchronous"))), own_settings),
-    ((("roles",),), memberships),
-    ((("roles",), ("databases",)), grants),
-    ((), postgresql_version),
-    ((), patroni_version),
-    *(_distinct(*pair, "the db hosts") for pair in combinations(DB_PORTS, 2)),
-    *(_distinct(*pair, "the proxies") for pair in combinations(PROXY_PORTS, 2)),
-    (_paths("ports", ("backup", *PROXY_PORTS)), backup_port),
-    ((("ports",), ("monitoring", "server")), metrics_ports),
-    ((("monitoring",), ("prepare", "firewall"), ("db",), ("proxies",)), monitoring),
-    ((("ssh", "port"),), ssh_ports),
-    ((("ssh", "port"), ("prepare", "firewall")), ssh_is_no_port),
-    ((("prepare", "allowed_clients"),), not_everyone),
-    ((("roles",),), not_all_direct),
-    ((("prepare", "allowed_clients"), ("prepare", "firewall")), clients_without_firewall),
-    (_paths("haproxy", ("check_interval", "check_fast_interval")), haproxy_intervals),
-    (_paths("haproxy", ("max_connections", "memory_limit")), haproxy),
-    ((*_paths("pgbouncer", POOLS), ("databases",)), pgbouncer),
-    ((("versions", "pgvector"), (*_PARAMETERS, "max_parallel_maintenance_workers")), parallel_hnsw),
-    ((("cluster", "synchronous"), (*_PARAMETERS, "synchronous_commit")), durable_commits),
-    (((*_PARAMETERS, "wal_level"),), wal_level),
-    (((*_PARAMETERS,),), parameter_minimums),
-    (((*_PARAMETERS, "track_commit_timestamp"),), commit_timestamps),
-    ((("cluster", "base_dir"), ("postgresql", "mounts")), mounts),
-    ((("ssh",),), no_jump_to_itself),
-    ((("backup",),), repositories),
-    ((("backup",), ("db",), ("proxies",), ("cluster", "base_dir")), repository_places),
-    (_paths("backup", ("keep", "full_every", "prove_every")), backup_spans),
-    ((("backup",),), archiving),
+ALL_RULES: tuple[tuple[tuple[Loc, ...], Rule], ...] = (
+    ((("db",),), check_db_count),
+    ((("proxies",),), check_proxy_count),
+    ((), check_unique_hosts),
+    ((), check_reserved_host_names),
+    ((("ssh",),), check_unique_ssh_targets),
+    ((("cluster", "load_balancer"),), check_load_balancer_is_external),
+    (_key_paths("timers", ("ttl", "loop_wait", "retry_timeout")), check_timers),
+    (
+        (*_key_paths("timers", ("ttl", "loop_wait", "retry_timeout")), ("prepare", "max_clock_skew")),
+        check_max_clock_skew,
+    ),
+    ((("timers", "ttl"), ("build", "patch_patroni")), check_unpatched_patroni_ttl),
+    ((), check_reserved_role_names),
+    (_key_paths("cluster", ("superuser", "app_user")), check_app_user_is_not_superuser),
+    ((), check_application_database_name),
+    ((("databases",), ("cluster", "database")), check_database_names),
+    ((("databases",), *_key_paths("cluster", ("database", "app_user"))), check_application_database_entry),
+    ((("roles",), ("cluster", "app_user"), ("postgresql",)), check_application_role_entry),
+    ((("databases",), ("roles",)), check_database_owners_and_duplicates),
+    ((("roles",), ("proxies",)), check_role_entries),
+    (
+        (("databases",), ("roles",), *_key_paths("cluster", ("database", "app_user", "synchronous"))),
+        check_role_and_database_settings,
+    ),
+    ((("roles",),), check_memberships),
+    ((("roles",), ("databases",)), check_grants),
+    ((), check_postgresql_version),
+    ((), check_patroni_version),
+    *(_distinct_ports_rule(*pair, "the db hosts") for pair in combinations(DB_PORTS, 2)),
+    *(_distinct_ports_rule(*pair, "the proxies") for pair in combinations(PROXY_PORTS, 2)),
+    (_key_paths("ports", ("backup", *PROXY_PORTS)), check_backup_port_conflict),
+    ((("ports",), ("monitoring", "server")), check_metrics_port_conflicts),
+    ((("monitoring",), ("prepare", "firewall"), ("db",), ("proxies",)), check_monitoring),
+    ((("ssh", "port"),), check_ssh_port_conflicts),
+    ((("ssh", "port"), ("prepare", "firewall")), check_firewall_does_not_block_ssh),
+    ((("prepare", "allowed_clients"),), check_allowed_clients_not_all_addresses),
+    ((("roles",),), check_direct_from_not_all_addresses),
+    ((("prepare", "allowed_clients"), ("prepare", "firewall")), check_allowed_clients_has_firewall),
+    (_key_paths("haproxy", ("check_interval", "check_fast_interval")), check_haproxy_intervals),
+    (_key_paths("haproxy", ("max_connections", "memory_limit")), check_haproxy_memory_limit),
+    ((*_key_paths("pgbouncer", PGBOUNCER_MEMORY_KEYS), ("databases",)), check_pgbouncer_memory_limit),
+    (
+        (("versions", "pgvector"), (*_PARAMETERS, "max_parallel_maintenance_workers")),
+        check_parallel_hnsw_builds,
+    ),
+    ((("cluster", "synchronous"), (*_PARAMETERS, "synchronous_commit")), check_synchronous_commit),
+    (((*_PARAMETERS, "wal_level"),), check_wal_level),
+    (((*_PARAMETERS,),), check_parameter_minimums),
+    (((*_PARAMETERS, "track_commit_timestamp"),), check_track_commit_timestamp),
+    ((("cluster", "base_dir"), ("postgresql", "mounts")), check_mounts),
+    ((("ssh",),), check_jump_host_is_not_target),
+    ((("backup",),), check_repositories),
+    ((("backup",), ("db",), ("proxies",), ("cluster", "base_dir")), check_repository_locations),
+    (_key_paths("backup", ("keep", "full_every", "prove_every")), check_backup_intervals),
+    ((("backup",),), check_archive_parameters_unset),
 )
 """Every rule, with the paths that must be valid for it to run."""
 
 
-def broken_rules(inventory: Inventory, wrong: Iterable[Loc] = ()) -> Iterator[Found]:
+def find_violations(inventory: Inventory, wrong: Iterable[Loc] = ()) -> Iterator[Violation]:
     """Yield the path and message of every rule violation.
 
     `wrong` are paths already known to be invalid. Rules that read them are skipped, and they get no further errors.
     """
     bad = set(wrong)
-    for needs, rule in ALL:
+    for needs, rule in ALL_RULES:
         if not any(need[:length] in bad for need in needs for length in range(1, len(need) + 1)):
             yield from (found for found in rule(inventory) if found[0] not in bad)

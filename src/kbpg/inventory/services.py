@@ -9,9 +9,15 @@ from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field, PlainValidator, WithJsonSchema
 
-from kbpg.inventory.document import UNITS, Padded, Word, printable, shown
+from kbpg.inventory.document import (
+    SIZE_UNITS,
+    Yaml11Boolean,
+    ZeroPaddedNumber,
+    format_value,
+    validate_printable,
+)
 from kbpg.inventory.types import (
-    LONGEST_TIMEOUT,
+    MAX_SESSION_TIMEOUT,
     BaseDir,
     ClusterName,
     Duration,
@@ -28,8 +34,8 @@ from kbpg.inventory.types import (
     Section,
     Size,
     Text,
-    as_plain,
-    for_postgresql,
+    normalize_parameter_units,
+    yaml_boolean_to_str,
 )
 from kbpg.inventory.types import Network as ClientNetwork
 
@@ -39,31 +45,33 @@ from kbpg.inventory.types import Network as ClientNetwork
 _GB = 1024**3
 
 
-def _argument_name(value: str) -> str:
+def _validate_build_arg_name(value: str) -> str:
     if not value.isascii() or not value.isidentifier():
-        raise ValueError(f"expected the name of a build argument, got {shown(value)}")
+        raise ValueError(f"expected the name of a build argument, got {format_value(value)}")
     return value
 
 
-def _network(value: str) -> str:
+def _validate_docker_network(value: str) -> str:
     if any(c.isspace() for c in value) or value.startswith("-"):
-        raise ValueError(f"expected the name of a Docker network such as host, got {shown(value)}")
+        raise ValueError(f"expected the name of a Docker network such as host, got {format_value(value)}")
     return value
 
 
-def _package(value: str) -> str:
+def _validate_package_name(value: str) -> str:
     # Debian Policy 5.6.1, and 5.6.12 for the version
     if not re.fullmatch(r"[a-z0-9][a-z0-9+.-]+(=[A-Za-z0-9][A-Za-z0-9.+~:-]*)?", value):
-        raise ValueError(f"expected the name of a Debian package such as pgbackrest, got {shown(value)}")
+        raise ValueError(
+            f"expected the name of a Debian package such as pgbackrest, got {format_value(value)}"
+        )
     return value
 
 
-PackageName = Annotated[Text, AfterValidator(_package), WithJsonSchema({"type": "string"})]
-ArgumentName = Annotated[str, AfterValidator(_argument_name), WithJsonSchema({"type": "string"})]
-Network = Annotated[Text, AfterValidator(_network), WithJsonSchema({"type": "string"})]
-Builder = Annotated[Literal["auto", "controller", "first_db"], BeforeValidator(as_plain)]
-Care = Annotated[Literal["managed", "report"], BeforeValidator(as_plain)]
-Switch = Annotated[Literal["managed", "off"], BeforeValidator(as_plain)]
+PackageName = Annotated[Text, AfterValidator(_validate_package_name), WithJsonSchema({"type": "string"})]
+ArgumentName = Annotated[str, AfterValidator(_validate_build_arg_name), WithJsonSchema({"type": "string"})]
+Network = Annotated[Text, AfterValidator(_validate_docker_network), WithJsonSchema({"type": "string"})]
+Builder = Annotated[Literal["auto", "controller", "first_db"], BeforeValidator(yaml_boolean_to_str)]
+ManagedOrReport = Annotated[Literal["managed", "report"], BeforeValidator(yaml_boolean_to_str)]
+ManagedOrOff = Annotated[Literal["managed", "off"], BeforeValidator(yaml_boolean_to_str)]
 
 
 class BuildImages(Section):
@@ -129,18 +137,18 @@ class Prepare(Section):
     """What step 01 may change on the hosts, and what it requires of them."""
 
     install_docker: bool = Field(True, description="whether to install Docker where it is missing")
-    sysctls: Care = Field(
+    sysctls: ManagedOrReport = Field(
         "managed", description="managed: kbpg sets kernel parameters; report: it only checks them"
     )
-    clock: Care = Field(
+    clock: ManagedOrReport = Field(
         "managed", description="managed: kbpg sets up time synchronization; report: it only checks the clock"
     )
-    live_restore: Switch = Field(
+    live_restore: ManagedOrOff = Field(
         "managed",
         description="managed: containers keep running while Docker restarts (adds live-restore to the hosts' "
         "daemon.json; not in a swarm); off: daemon.json is left unchanged",
     )
-    firewall: Switch = Field(
+    firewall: ManagedOrOff = Field(
         "off",
         description="managed: nftables rules on each host restrict access to kbpg's ports, and to no other ports "
         "(docs/firewall.md); off: no rules, and any that kbpg installed earlier are removed",
@@ -165,8 +173,8 @@ class Prepare(Section):
 # --- Names, versions, timers and ports ---
 
 
-Synchronous = Annotated[Literal["quorum", "strict", "off"], BeforeValidator(as_plain)]
-Listen = Annotated[Literal["host", "any"], BeforeValidator(as_plain)]
+Synchronous = Annotated[Literal["quorum", "strict", "off"], BeforeValidator(yaml_boolean_to_str)]
+Listen = Annotated[Literal["host", "any"], BeforeValidator(yaml_boolean_to_str)]
 
 
 class Cluster(Section):
@@ -220,7 +228,7 @@ class Versions(Section):
     )
 
 
-SMALLEST_TTL = 20
+UNPATCHED_MIN_TTL = 20
 """The smallest `ttl`, in seconds, that unpatched Patroni accepts. kbpg's patches allow less (ADR 0025)."""
 
 
@@ -316,10 +324,10 @@ class Drills(Section):
 
 Parameter = str | int | float | bool
 
-_RECOVERY = "Patroni manages the recovery settings of every node"
-_FILES = "kbpg manages file locations"
+_RECOVERY_REASON = "Patroni manages the recovery settings of every node"
+_FILE_LOCATION_REASON = "kbpg manages file locations"
 
-OWNED: dict[str, str] = {
+MANAGED_PARAMETERS: dict[str, str] = {
     "listen_addresses": "Patroni sets it from the host's address",
     "port": "set ports.postgresql",
     "cluster_name": "Patroni sets it to cluster.name",
@@ -330,15 +338,15 @@ OWNED: dict[str, str] = {
     "wal_log_hints": "Patroni keeps it on because pg_rewind needs it",
     "full_page_writes": "it must stay on because pg_rewind needs it",
     "fsync": "it must stay on, or a power failure can corrupt the data",
-    "data_directory": _FILES,
-    "hba_file": _FILES,
-    "ident_file": _FILES,
-    "config_file": _FILES,
-    "external_pid_file": _FILES,
-    "unix_socket_directories": _FILES,
-    "include": _FILES,
-    "include_dir": _FILES,
-    "include_if_exists": _FILES,
+    "data_directory": _FILE_LOCATION_REASON,
+    "hba_file": _FILE_LOCATION_REASON,
+    "ident_file": _FILE_LOCATION_REASON,
+    "config_file": _FILE_LOCATION_REASON,
+    "external_pid_file": _FILE_LOCATION_REASON,
+    "unix_socket_directories": _FILE_LOCATION_REASON,
+    "include": _FILE_LOCATION_REASON,
+    "include_dir": _FILE_LOCATION_REASON,
+    "include_if_exists": _FILE_LOCATION_REASON,
     "default_transaction_read_only": "Patroni decides whether a node accepts writes",
     **dict.fromkeys(
         (
@@ -360,7 +368,7 @@ OWNED: dict[str, str] = {
             "recovery_target_xid",
             "standby_mode",
         ),
-        _RECOVERY,
+        _RECOVERY_REASON,
     ),
 }
 """Settings that cannot be set under `postgresql.parameters`, and why."""
@@ -368,53 +376,55 @@ OWNED: dict[str, str] = {
 _NAME = re.compile(r"[a-z_][a-z0-9_$]*(\.[a-z_][a-z0-9_$]*)?")
 
 
-def check_name(value: str) -> str:
+def validate_parameter_name(value: str) -> str:
     """Return the setting's name; raises ValueError if it is invalid, managed by kbpg or Patroni, or upper case."""
     name = value.lower()
     if not _NAME.fullmatch(name):
-        raise ValueError(f"invalid name for a PostgreSQL setting: {shown(value)}")
-    if name in OWNED:
-        raise ValueError(f"cannot be set here: {OWNED[name]}")
+        raise ValueError(f"invalid name for a PostgreSQL setting: {format_value(value)}")
+    if name in MANAGED_PARAMETERS:
+        raise ValueError(f"cannot be set here: {MANAGED_PARAMETERS[name]}")
     if name != value:
         raise ValueError(f"write it in lower case: {name}")
     return value
 
 
-def _setting_name(value: str) -> str:
+def _validate_setting_name(value: str) -> str:
     if not _NAME.fullmatch(value):
-        raise ValueError(f"invalid name for a PostgreSQL setting: {shown(value)}")
+        raise ValueError(f"invalid name for a PostgreSQL setting: {format_value(value)}")
     return value
 
 
-SettingName = Annotated[Text, AfterValidator(_setting_name), WithJsonSchema({"type": "string"})]
+SettingName = Annotated[Text, AfterValidator(_validate_setting_name), WithJsonSchema({"type": "string"})]
 
 
-def check_value(value: Any) -> Parameter:
+def validate_parameter_value(value: Any) -> Parameter:
     """Return a setting's value: one line of text, a number or a boolean. Raises ValueError for anything else."""
     if value is None:
         raise ValueError("has no value: remove the key to use the value that kbpg computes")
     if isinstance(value, (list, dict)):
-        raise ValueError(f"expected text, a number, true or false, got {shown(value)}")  # noqa: TRY004
+        raise ValueError(f"expected text, a number, true or false, got {format_value(value)}")  # noqa: TRY004
     if isinstance(value, float) and not math.isfinite(value):
         raise ValueError("expected a finite number")
-    if isinstance(value, Word):
+    if isinstance(value, Yaml11Boolean):
         return str(value)
-    if isinstance(value, Padded):
+    if isinstance(value, ZeroPaddedNumber):
         return value.written  # octal, as in postgresql.conf: log_file_mode: 0640
     if isinstance(value, str):
-        return for_postgresql(printable(value))
+        return normalize_parameter_units(validate_printable(value))
     if isinstance(value, (int, float)):
         return value
-    raise ValueError(f"expected text, a number, true or false, got {shown(value)}")
+    raise ValueError(f"expected text, a number, true or false, got {format_value(value)}")
 
 
-def bytes_of(value: Parameter, unit: int) -> int | None:
+def parse_memory_setting(value: Parameter, unit: int) -> int | None:
     """Return a memory setting in bytes, as PostgreSQL reads it; `unit` is the unit of a bare number, in bytes.
 
     Returns None for an invalid size, which PostgreSQL will reject itself.
     """
     match = re.fullmatch(r"\s*([0-9]+(?:\.[0-9]*)?)\s*(B|kB|MB|GB|TB)?\s*", str(value))
-    return round(float(match[1]) * ({"B": 1, **UNITS}[match[2]] if match[2] else unit)) if match else None
+    return (
+        round(float(match[1]) * ({"B": 1, **SIZE_UNITS}[match[2]] if match[2] else unit)) if match else None
+    )
 
 
 # --- PostgreSQL, HAProxy and PgBouncer ---
@@ -422,15 +432,15 @@ def bytes_of(value: Parameter, unit: int) -> int | None:
 
 MB = 1024**2
 
-Fallback = Annotated[Literal["primary", "none"], BeforeValidator(as_plain)]
-Balance = Annotated[Literal["leastconn", "roundrobin", "source"], BeforeValidator(as_plain)]
-Isolation = Annotated[Literal["idle", "strict"], BeforeValidator(as_plain)]
+Fallback = Annotated[Literal["primary", "none"], BeforeValidator(yaml_boolean_to_str)]
+Balance = Annotated[Literal["leastconn", "roundrobin", "source"], BeforeValidator(yaml_boolean_to_str)]
+Isolation = Annotated[Literal["idle", "strict"], BeforeValidator(yaml_boolean_to_str)]
 
 Parameters = dict[
-    Annotated[str, PlainValidator(check_name), WithJsonSchema({"type": "string"})],
+    Annotated[str, PlainValidator(validate_parameter_name), WithJsonSchema({"type": "string"})],
     Annotated[
         Parameter,
-        PlainValidator(check_value),
+        PlainValidator(validate_parameter_value),
         WithJsonSchema({"type": ["string", "number", "boolean"]}),
     ],
 ]
@@ -458,14 +468,14 @@ class Postgresql(Section):
     app_idle_in_transaction_timeout: Duration | None = Field(
         600,
         ge=0,
-        le=LONGEST_TIMEOUT,
+        le=MAX_SESSION_TIMEOUT,
         description="seconds a session of the application role may be idle in a transaction before PostgreSQL "
         "terminates it; 0: no timeout (null: not managed; a value set by hand is kept)",
     )
     app_statement_timeout: Duration | None = Field(
         None,
         ge=0,
-        le=LONGEST_TIMEOUT,
+        le=MAX_SESSION_TIMEOUT,
         description="seconds a statement of the application role may run; 0: no timeout (null: not managed; a value "
         "set by hand is kept)",
     )
@@ -589,7 +599,7 @@ class Tls(Section):
 
     word: ClassVar[str] = "mode"
 
-    mode: Annotated[Mode, BeforeValidator(as_plain)] = Field(
+    mode: Annotated[Mode, BeforeValidator(yaml_boolean_to_str)] = Field(
         DEFAULT_MODE,
         description="off: TLS is not required, passwords use SCRAM, and data is sent unencrypted; require: every "
         "connection is encrypted and verified",

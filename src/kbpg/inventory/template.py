@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 
 from kbpg.errors import KbpgError, UsageError
 from kbpg.inventory import document
-from kbpg.inventory.document import InventoryProblem, Loc, escaped
-from kbpg.inventory.edit import given_text, quoted, taken_out
-from kbpg.inventory.load import examine
-from kbpg.local import shipped
+from kbpg.inventory.document import InventoryProblem, Loc, escape_unprintable
+from kbpg.inventory.edit import remove_key, set_string_value, to_yaml_string
+from kbpg.inventory.load import parse_and_validate
+from kbpg.local import bundled_file_path
 
 
 class NamedAddress(NamedTuple):
@@ -37,7 +37,7 @@ class Answers:
     load_balancer: str | None = None
 
 
-_PLACES: dict[str, tuple[str, ...]] = {
+_ANSWER_PATHS: dict[str, tuple[str, ...]] = {
     "name": ("cluster", "name"),
     "db": ("db",),
     "proxies": ("proxies",),
@@ -55,7 +55,7 @@ _ADDRESS = re.compile(r"\d+(\.\d+)+|.*:.*")
 """Matches what looks like an address; inventory validation decides whether it is valid."""
 
 
-def hosts_in(text: str, prefix: str) -> tuple[NamedAddress, ...]:
+def parse_hosts(text: str, prefix: str) -> tuple[NamedAddress, ...]:
     """Parse a list of hosts: `db1=192.0.2.11 db2=192.0.2.12`, `db1 192.0.2.11, …`, or bare addresses.
 
     Bare addresses are named `prefix`-1, `prefix`-2 and so on, by position. Raises `UsageError` for a name without an
@@ -75,33 +75,33 @@ def hosts_in(text: str, prefix: str) -> tuple[NamedAddress, ...]:
         else:
             name = word
     if name:
-        raise UsageError(escaped(f"{name} has no address: write {name}=ADDRESS"))
+        raise UsageError(escape_unprintable(f"{name} has no address: write {name}=ADDRESS"))
     return tuple(found)
 
 
 # --- Validating the answers ---
 
 
-_ENTRY = re.compile(r"(?<= of )(db|proxies)\[(\d+)\]$")
+_HOST_REFERENCE = re.compile(r"(?<= of )(db|proxies)\[(\d+)\]$")
 
 
-def problems_of(answers: Answers) -> list[str]:
+def validate_answers(answers: Answers) -> list[str]:
     """Return the validation errors in the answers given so far; unanswered questions are ignored."""
-    given = {name: value for name in _PLACES if (value := getattr(answers, name)) is not None}
-    _, problems = examine(_as_document(given))
-    general = [escaped(problem.text) for problem in problems if not problem.loc]
+    given = {name: value for name in _ANSWER_PATHS if (value := getattr(answers, name)) is not None}
+    _, problems = parse_and_validate(_answers_to_yaml(given))
+    general = [escape_unprintable(problem.text) for problem in problems if not problem.loc]
     return general + [
-        _sentence(problem, name, given)
+        _format_problem(problem, name, given)
         for name in given
         for problem in problems
-        if problem.loc[: len(_PLACES[name])] == _PLACES[name]
+        if problem.loc[: len(_ANSWER_PATHS[name])] == _ANSWER_PATHS[name]
     ]
 
 
-def _as_document(said: dict[str, Any]) -> str:
+def _answers_to_yaml(said: dict[str, Any]) -> str:
     tree: dict[str, Any] = {}
     for name, value in said.items():
-        *sections, key = _PLACES[name]
+        *sections, key = _ANSWER_PATHS[name]
         section = tree
         for each in sections:
             section = section.setdefault(each, {})
@@ -112,15 +112,15 @@ def _as_document(said: dict[str, Any]) -> str:
     return "".join(c if c.isprintable() else f"\\U{ord(c):08x}" for c in text)
 
 
-def _sentence(problem: InventoryProblem, name: str, said: dict[str, Any]) -> str:
+def _format_problem(problem: InventoryProblem, name: str, said: dict[str, Any]) -> str:
     """Format a problem, naming hosts as the user entered them instead of by their index in the inventory."""
-    text = _ENTRY.sub(lambda match: str(said[match[1]][int(match[2])]), problem.text)
+    text = _HOST_REFERENCE.sub(lambda match: str(said[match[1]][int(match[2])]), problem.text)
     loc: Loc = problem.loc
-    subject = str(said[name][loc[1]]) if len(loc) > 1 and isinstance(loc[1], int) else _SUBJECTS[name]
-    return escaped(f"{subject}: {text}")
+    subject = str(said[name][loc[1]]) if len(loc) > 1 and isinstance(loc[1], int) else _ANSWER_LABELS[name]
+    return escape_unprintable(f"{subject}: {text}")
 
 
-_SUBJECTS = {
+_ANSWER_LABELS = {
     "name": "cluster name",
     "db": "db hosts",
     "proxies": "proxies",
@@ -133,14 +133,14 @@ _SUBJECTS = {
 
 
 def template_path() -> Path:
-    return shipped("inventory.yaml")
+    return bundled_file_path("inventory.yaml")
 
 
-def filled(answers: Answers) -> str:
+def render_inventory(answers: Answers) -> str:
     """Return the shipped inventory with the answers filled in. They must have passed `validate_answers`."""
     path = template_path()
     try:
-        text = document.text_of(path.read_bytes())
+        text = document.decode_inventory(path.read_bytes())
     except OSError as error:
         raise KbpgError(
             f"{path}: could not read kbpg's inventory template: {(error.strerror or str(error)).lower()}",
@@ -148,23 +148,29 @@ def filled(answers: Answers) -> str:
         ) from error
     for name in ("name", "user", "load_balancer"):
         value = getattr(answers, name)
-        text = given_text(text, _PLACES[name], value) if value else taken_out(text, _PLACES[name])
+        text = (
+            set_string_value(text, _ANSWER_PATHS[name], value)
+            if value
+            else remove_key(text, _ANSWER_PATHS[name])
+        )
     for key, hosts in (("db", answers.db), ("proxies", answers.proxies)):
-        text = _with_hosts(text, key, hosts or ())
-    return _with_repository_on(text, answers.proxies[-1].name) if answers.proxies else text
+        text = _replace_hosts(text, key, hosts or ())
+    return _set_repository_host(text, answers.proxies[-1].name) if answers.proxies else text
 
 
-def _with_repository_on(text: str, proxy: str) -> str:
+def _set_repository_host(text: str, proxy: str) -> str:
     """Name `proxy` as the repository host. The default is the last proxy, which changes when one is added."""
-    _, name = document.read(text)[0].find(("backup", "repositories", 0, "host"))
-    return text[: name.start] + quoted(proxy) + text[name.end :] if name else text
+    _, name = document.parse_yaml(text)[0].find(("backup", "repositories", 0, "host"))
+    return text[: name.start] + to_yaml_string(proxy) + text[name.end :] if name else text
 
 
-def _with_hosts(text: str, key: str, hosts: tuple[NamedAddress, ...]) -> str:
+def _replace_hosts(text: str, key: str, hosts: tuple[NamedAddress, ...]) -> str:
     """Return `text` with the entries of the list `key` replaced by `hosts`."""
-    node = last = document.read(text)[0].children[key]
+    node = last = document.parse_yaml(text)[0].children[key]
     while last.children and not last.flow:  # a block ends where its last value ends
         last = list(last.children.values())[-1]
     end = text.find("\n", last.end)
-    entries = "".join(f"\n  - name: {quoted(host.name)}\n    address: {host.address}" for host in hosts)
+    entries = "".join(
+        f"\n  - name: {to_yaml_string(host.name)}\n    address: {host.address}" for host in hosts
+    )
     return text[: node.key] + f"{key}:{entries}" + (text[end:] if end >= 0 else "\n")

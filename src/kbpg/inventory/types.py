@@ -21,7 +21,7 @@ from pydantic import (
 )
 
 from kbpg.inventory import document
-from kbpg.inventory.document import UNITS, Padded, Word, shown
+from kbpg.inventory.document import SIZE_UNITS, Yaml11Boolean, ZeroPaddedNumber, format_value
 
 # --- Reserved certificate names ---
 
@@ -29,7 +29,7 @@ from kbpg.inventory.document import UNITS, Padded, Word, shown
 CA = "ca"
 CLIENT = "kbpg"
 """Common name of kbpg's own client certificate, and the name of its files."""
-TAKEN = (CA, CLIENT)
+RESERVED_HOST_NAMES = (CA, CLIENT)
 """Names that a host cannot have, because its certificate files would collide with these."""
 
 
@@ -37,112 +37,119 @@ TAKEN = (CA, CLIENT)
 # Commas are never accepted: 1,000 means a thousand in some locales and one in others.
 
 
-SPANS = {"ms": Fraction(1, 1000), "s": Fraction(1), "min": Fraction(60), "h": Fraction(3600)}
-SPANS["d"] = Fraction(86400)
+DURATION_UNITS = {"ms": Fraction(1, 1000), "s": Fraction(1), "min": Fraction(60), "h": Fraction(3600)}
+DURATION_UNITS["d"] = Fraction(86400)
 """Units of durations as PostgreSQL spells them, in seconds."""
 
 _SIZES: dict[str, str | None] = {"": None, "b": None, "byte": None, "bytes": None}
 _SIZES |= {
     spelling: unit
-    for unit in UNITS
+    for unit in SIZE_UNITS
     for spelling in (unit[0].lower(), f"{unit[0].lower()}b", f"{unit[0].lower()}ib")
 }
 """Accepted spellings of size units, in lower case. All are multiples of 1024, as in PostgreSQL."""
-_LONG = {
+_DURATION_UNIT_ALIASES = {
     "ms": ("msec", "msecs", "millisecond", "milliseconds"),
     "s": ("sec", "secs", "second", "seconds"),
     "min": ("m", "mins", "minute", "minutes"),
     "h": ("hr", "hrs", "hour", "hours"),
     "d": ("day", "days"),
 }
-_DURATIONS = {spelling: unit for unit, others in _LONG.items() for spelling in (unit, *others)}
+_DURATIONS = {
+    spelling: unit for unit, others in _DURATION_UNIT_ALIASES.items() for spelling in (unit, *others)
+}
 
 _DIGITS = r"(?:0|[1-9][0-9]{0,17})(?:\.[0-9]{1,9})?"
 _QUANTITY = re.compile(rf"({_DIGITS}) ?([A-Za-z]*)")
 _PART = re.compile(rf"({_DIGITS}) ?([A-Za-z]+)(?: *, *| +and +| *)")
-_WHOLE = re.compile(r"[-+]?(0|[1-9][0-9]{0,17})")
+_INTEGER = re.compile(r"[-+]?(0|[1-9][0-9]{0,17})")
 _BOOLEANS = {"true": True, "yes": True, "on": True, "y": True}
 _BOOLEANS |= {"false": False, "no": False, "off": False, "n": False}
 
 
-def whole(text: str) -> int | None:
+def parse_integer(text: str) -> int | None:
     """Parse an integer; return None if `text` is not one."""
-    digits = _joined(text)
-    return int(digits) if _WHOLE.fullmatch(digits) else None
+    digits = _strip_digit_underscores(text)
+    return int(digits) if _INTEGER.fullmatch(digits) else None
 
 
-def decimal(text: str) -> float | None:
+def parse_decimal(text: str) -> float | None:
     """Parse a decimal number; return None if `text` is not one."""
-    digits = _joined(text)
+    digits = _strip_digit_underscores(text)
     return float(digits) if re.fullmatch(rf"[-+]?{_DIGITS}", digits) else None
 
 
-def boolean(text: str) -> bool | None:
+def parse_boolean(text: str) -> bool | None:
     """Parse true, yes, on, y or their opposites; return None for anything else."""
     return _BOOLEANS.get(text.strip().lower())
 
 
-def size(text: str) -> int:
+def parse_size(text: str) -> int:
     """Parse a size into bytes: 1.5GB, 512 MB, 1 GiB, 16M, 4096. Raises ValueError."""
-    match = _QUANTITY.fullmatch(_joined(text))
+    match = _QUANTITY.fullmatch(_strip_digit_underscores(text))
     if not match or match[2].lower() not in _SIZES:
         raise ValueError(
-            f"expected a size such as 16MB, 1GB or a number of bytes, got {shown(text)}{separators(text)}"
+            "expected a size such as 16MB, 1GB or a number of bytes, got "
+            f"{format_value(text)}{digit_separator_hint(text)}"
         )
     unit = _SIZES[match[2].lower()]
-    return round(Fraction(match[1]) * (UNITS[unit] if unit else 1))
+    return round(Fraction(match[1]) * (SIZE_UNITS[unit] if unit else 1))
 
 
-def seconds(text: str, *, plain: str = "s") -> Fraction | None:
+def parse_duration(text: str, *, plain: str = "s") -> Fraction | None:
     """Parse a duration into seconds: 90s, 1.5h, 1h30m, 2 hours. Return None if `text` is not a duration.
 
     `plain` is the unit of a bare number.
     """
-    written = _joined(text)
+    written = _strip_digit_underscores(text)
     if re.fullmatch(_DIGITS, written):
-        return Fraction(written) * SPANS[plain]
+        return Fraction(written) * DURATION_UNITS[plain]
     total, at, last = Fraction(0), 0, None
     while at < len(written):
         match = _PART.match(written, at)
-        unit = SPANS.get(_DURATIONS.get(match[2].lower(), "")) if match else None
+        unit = DURATION_UNITS.get(_DURATIONS.get(match[2].lower(), "")) if match else None
         if match is None or unit is None or (last is not None and unit >= last):
             return None
         total, at, last = total + Fraction(match[1]) * unit, match.end(), unit
     return total if last is not None else None
 
 
-def separators(text: str) -> str:
+def digit_separator_hint(text: str) -> str:
     """Return a hint to append to an error message if `text` has a comma, apostrophe or space between digits."""
     if re.search(r"[0-9][,'’ \u00a0\u202f][0-9]", text):
         return ": use a decimal point, and no thousands separator"
     return ""
 
 
-def for_postgresql(text: str) -> str:
+def normalize_parameter_units(text: str) -> str:
     """Return a parameter value with its unit in PostgreSQL's spelling; other values are returned unchanged.
 
     Raises ValueError for an ambiguous unit.
     """
     if re.fullmatch(r"[1-9][0-9]{0,2}(_[0-9]{3})+", text.strip()):
-        return _joined(text)
+        return _strip_digit_underscores(text)
     match = _QUANTITY.fullmatch(text.strip())
     if match and match[2]:
         number, written = match[1], match[2]
-        if written in {*UNITS, *SPANS, "B", "us"}:
+        if written in {*SIZE_UNITS, *DURATION_UNITS, "B", "us"}:
             return text
         if written == "m":
-            raise ValueError(f"{shown(text)} could be minutes or megabytes: write {number}min or {number}MB")
+            raise ValueError(
+                f"{format_value(text)} could be minutes or megabytes: write {number}min or {number}MB"
+            )
         if unit := _SIZES.get(written.lower()) or _DURATIONS.get(written.lower()):
             return f"{number}{unit}"
         return text
-    total = seconds(text) if match is None and re.search(r"[A-Za-z]", text) else None
+    total = parse_duration(text) if match is None and re.search(r"[A-Za-z]", text) else None
     if total is None:
         return text
-    unit = next(unit for unit in reversed(SPANS) if total % SPANS[unit] == 0 or unit == "ms")
-    return f"{round(total / SPANS[unit])}{unit}"
+    unit = next(
+        unit for unit in reversed(DURATION_UNITS) if total % DURATION_UNITS[unit] == 0 or unit == "ms"
+    )
+    return f"{round(total / DURATION_UNITS[unit])}{unit}"
 
 
-def _joined(text: str) -> str:
+def _strip_digit_underscores(text: str) -> str:
     """Strip surrounding whitespace, and underscores between digits."""
     return re.sub(r"(?<=[0-9])_(?=[0-9])", "", text.strip())
 
@@ -154,84 +161,93 @@ _TEXT = {"type": "string"}
 _FINGERPRINT = "^SHA256:[A-Za-z0-9+/]{43}$"
 
 
-def _size(value: Any) -> Any:
-    return size(value) if isinstance(value, str) else value
+def _coerce_size(value: Any) -> Any:
+    return parse_size(value) if isinstance(value, str) else value
 
 
-def _duration(value: Any) -> Any:
+def _coerce_whole_seconds(value: Any) -> Any:
     if isinstance(value, str):
-        found = seconds(value)
+        found = parse_duration(value)
         if found is None:
             raise ValueError(
-                f"expected seconds or a duration such as 90s, 30m or 1h, got {shown(value)}{separators(value)}"
+                "expected seconds or a duration such as 90s, 30m or 1h, got "
+                f"{format_value(value)}{digit_separator_hint(value)}"
             )
         if found.denominator != 1:
-            raise ValueError(f"expected whole seconds, got {shown(value)}")
+            raise ValueError(f"expected whole seconds, got {format_value(value)}")
         return int(found)
     return value
 
 
-def _exact_seconds(value: Any) -> Any:
-    if isinstance(value, str) and (found := seconds(value)) is not None:
+def _coerce_fractional_seconds(value: Any) -> Any:
+    if isinstance(value, str) and (found := parse_duration(value)) is not None:
         return float(found)
     return value
 
 
-def _milliseconds(value: Any) -> Any:
+def _coerce_milliseconds(value: Any) -> Any:
     if isinstance(value, str):
-        found = seconds(value, plain="ms")
+        found = parse_duration(value, plain="ms")
         if found is None or (found * 1000).denominator != 1:
             raise ValueError(
-                f"expected milliseconds such as 500 or 500ms, got {shown(value)}{separators(value)}"
+                f"expected milliseconds such as 500 or 500ms, got {format_value(value)}{digit_separator_hint(value)}"
             )
         return int(found * 1000)
     return value
 
 
-def as_plain(value: Any) -> Any:
+def yaml_boolean_to_str(value: Any) -> Any:
     """Convert an unquoted yes, no, on or off to a plain string, for keys that have it among their choices."""
-    return str(value) if isinstance(value, Word) else value
+    return str(value) if isinstance(value, Yaml11Boolean) else value
 
 
-def none_is_empty(value: Any) -> Any:
+def none_to_empty_tuple(value: Any) -> Any:
     """Convert a list without entries, which YAML reads as null, to an empty tuple."""
     return () if value is None else value
 
 
-def _pattern(pattern: str, **more: int) -> WithJsonSchema:
+def _string_schema(pattern: str, **more: int) -> WithJsonSchema:
     return WithJsonSchema({"type": "string", "pattern": pattern, **more})
 
 
-def _number_or(pattern: str) -> WithJsonSchema:
+def _integer_or_string_schema(pattern: str) -> WithJsonSchema:
     return WithJsonSchema({"type": ["integer", "string"], "minimum": 0, "pattern": pattern})
 
 
-EmptyList = BeforeValidator(none_is_empty)
-Text = Annotated[str, BeforeValidator(document.text), WithJsonSchema({"type": "string", "minLength": 1})]
-FreeText = Annotated[str, BeforeValidator(document.free_text), WithJsonSchema(_TEXT)]
+EmptyList = BeforeValidator(none_to_empty_tuple)
+Text = Annotated[
+    str, BeforeValidator(document.validate_text), WithJsonSchema({"type": "string", "minLength": 1})
+]
+FreeText = Annotated[str, BeforeValidator(document.validate_text_or_empty), WithJsonSchema(_TEXT)]
 Identifier = Annotated[
-    Text, AfterValidator(document.identifier), _pattern("^(?!pg_)[a-z_][a-z0-9_]*$", maxLength=63)
+    Text,
+    AfterValidator(document.validate_identifier),
+    _string_schema("^(?!pg_)[a-z_][a-z0-9_]*$", maxLength=63),
 ]
 ClusterName = Annotated[
-    Text, AfterValidator(document.cluster_name), _pattern("^[a-z][a-z0-9_-]*$", maxLength=40)
+    Text, AfterValidator(document.validate_cluster_name), _string_schema("^[a-z][a-z0-9_-]*$", maxLength=40)
 ]
 HostName = Annotated[
-    Text, AfterValidator(document.host_name), _pattern("^[a-z0-9]([a-z0-9-]*[a-z0-9])?$", maxLength=63)
+    Text,
+    AfterValidator(document.validate_host_name),
+    _string_schema("^[a-z0-9]([a-z0-9-]*[a-z0-9])?$", maxLength=63),
 ]
 Address = Annotated[
-    Text, AfterValidator(document.address), WithJsonSchema({"type": "string", "format": "ipv4"})
+    Text, AfterValidator(document.validate_address), WithJsonSchema({"type": "string", "format": "ipv4"})
 ]
-Endpoint = Annotated[Text, AfterValidator(document.endpoint), WithJsonSchema(_TEXT)]
-OutsideEndpoint = Annotated[Text, AfterValidator(document.outside_endpoint), WithJsonSchema(_TEXT)]
-BaseDir = Annotated[Text, AfterValidator(document.base_dir), _pattern("^(/[A-Za-z0-9._-]+)+$")]
-LocalPath = Annotated[Text, AfterValidator(document.local_path), WithJsonSchema(_TEXT)]
+Endpoint = Annotated[Text, AfterValidator(document.validate_endpoint), WithJsonSchema(_TEXT)]
+OutsideEndpoint = Annotated[Text, AfterValidator(document.validate_client_endpoint), WithJsonSchema(_TEXT)]
+BaseDir = Annotated[Text, AfterValidator(document.validate_base_dir), _string_schema("^(/[A-Za-z0-9._-]+)+$")]
+LocalPath = Annotated[Text, AfterValidator(document.validate_local_path), WithJsonSchema(_TEXT)]
 UserName = Annotated[
-    Text, AfterValidator(document.user), _pattern("^[A-Za-z0-9_][A-Za-z0-9_.-]*$", maxLength=32)
+    Text,
+    AfterValidator(document.validate_login_name),
+    _string_schema("^[A-Za-z0-9_][A-Za-z0-9_.-]*$", maxLength=32),
 ]
-JumpHost = Annotated[Text, AfterValidator(document.jump), WithJsonSchema(_TEXT)]
+JumpHost = Annotated[Text, AfterValidator(document.validate_jump_host), WithJsonSchema(_TEXT)]
 Fingerprints = Annotated[
     tuple[str, ...],
-    BeforeValidator(document.fingerprints),
+    BeforeValidator(document.validate_fingerprints),
     WithJsonSchema(
         {
             "anyOf": [
@@ -245,83 +261,91 @@ Fingerprints = Annotated[
 """One fingerprint or a list of them, as a tuple."""
 Release = Annotated[
     Text,
-    AfterValidator(document.release),
-    BeforeValidator(document.not_a_number),
-    _pattern(r"^[0-9]+\.[0-9]+\.[0-9]+$"),
+    AfterValidator(document.validate_version),
+    BeforeValidator(document.reject_numeric_version),
+    _string_schema(r"^[0-9]+\.[0-9]+\.[0-9]+$"),
 ]
-PythonRelease = Annotated[Text, AfterValidator(document.python_release), _pattern(r"^3\.1[1-4]$")]
-Image = Annotated[Text, AfterValidator(document.image), WithJsonSchema(_TEXT)]
+PythonRelease = Annotated[
+    Text, AfterValidator(document.validate_python_version), _string_schema(r"^3\.1[1-4]$")
+]
+Image = Annotated[Text, AfterValidator(document.validate_image_reference), WithJsonSchema(_TEXT)]
 Port = Annotated[int, Field(ge=1024, le=65535)]
 SshPort = Annotated[int, Field(ge=1, le=65535)]
 Size = Annotated[
     int,
-    BeforeValidator(_size),
+    BeforeValidator(_coerce_size),
     Field(ge=0, le=2**60),
-    _number_or(r"^[0-9]+(\.[0-9]+)? ?([kKmMgGtT]([iI]?[bB])?)?$"),
+    _integer_or_string_schema(r"^[0-9]+(\.[0-9]+)? ?([kKmMgGtT]([iI]?[bB])?)?$"),
 ]
 Duration = Annotated[
-    int, BeforeValidator(_duration), _number_or(r"^[0-9.]+( ?[a-zA-Z]+( ?[0-9.]+ ?[a-zA-Z]+)*)?$")
+    int,
+    BeforeValidator(_coerce_whole_seconds),
+    _integer_or_string_schema(r"^[0-9.]+( ?[a-zA-Z]+( ?[0-9.]+ ?[a-zA-Z]+)*)?$"),
 ]
-Seconds = Annotated[float, BeforeValidator(_exact_seconds)]
+Seconds = Annotated[float, BeforeValidator(_coerce_fractional_seconds)]
 """A duration that may be fractional."""
-LONGEST_TIMEOUT = 24 * 86400
+MAX_SESSION_TIMEOUT = 24 * 86400
 """In seconds. PostgreSQL stores session timeouts as milliseconds in 31 bits, which allows 24.8 days."""
-Milliseconds = Annotated[int, BeforeValidator(_milliseconds), _number_or(r"^[0-9]+(\.[0-9]+)? ?[a-zA-Z]*$")]
+Milliseconds = Annotated[
+    int, BeforeValidator(_coerce_milliseconds), _integer_or_string_schema(r"^[0-9]+(\.[0-9]+)? ?[a-zA-Z]*$")
+]
 
 
 # --- Networks in CIDR notation ---
 
 
 LOOPBACK = "127.0.0.1"
-EVERYWHERE = "0.0.0.0"  # noqa: S104 (only if the inventory asks for it)
+ALL_INTERFACES = "0.0.0.0"  # noqa: S104 (only if the inventory asks for it)
 
 _CHARACTERS = re.compile(r"[0-9A-Fa-f:./]+")
 
 
-def network(value: str) -> str:
+def validate_network(value: str) -> str:
     """Return a network in canonical form; raises ValueError if it is invalid or covers all addresses."""
     if not _CHARACTERS.fullmatch(
         value
     ):  # Python also accepts zone ids (fe80::1%eth0), which may hold any text
-        raise ValueError(_no_network(value))
+        raise ValueError(_describe_invalid_network(value))
     try:
         parsed = ipaddress.ip_network(value, strict=False)
     except ValueError:
-        raise ValueError(_no_network(value)) from None
+        raise ValueError(_describe_invalid_network(value)) from None
     if parsed.prefixlen == 0:
-        raise ValueError(f"{shown(value)} matches every address: list specific networks")
+        raise ValueError(f"{format_value(value)} matches every address: list specific networks")
     given = value.partition("/")[0]
     if ipaddress.ip_address(given) != parsed.network_address:
         raise ValueError(
-            f"{shown(value)} has host bits set: write the network {parsed}, or a single address without /"
+            f"{format_value(value)} has host bits set: write the network {parsed}, or a single address without /"
         )
     if isinstance(parsed, ipaddress.IPv6Network) and parsed.network_address.ipv4_mapped:
-        raise ValueError(f"{shown(value)} is an IPv4-mapped address: write it as IPv4")
+        raise ValueError(f"{format_value(value)} is an IPv4-mapped address: write it as IPv4")
     for refused, what in (
         (parsed.is_loopback, "a loopback address, which is always allowed"),
         (parsed.is_multicast, "a multicast address, from which no client can connect"),
     ):
         if refused:
-            raise ValueError(f"{shown(value)} is {what}")
+            raise ValueError(f"{format_value(value)} is {what}")
     return str(parsed)
 
 
-def _no_network(value: str) -> str:
+def _describe_invalid_network(value: str) -> str:
     if any(c.isalpha() for c in value) and ":" not in value:
-        return f"expected an address or network (firewall rules cannot use host names), got {shown(value)}"
-    return f"expected a network such as 10.20.0.0/16 or 2001:db8::/48, or one address, got {shown(value)}"
+        return f"expected an address or network (firewall rules cannot use host names), got {format_value(value)}"
+    return (
+        f"expected a network such as 10.20.0.0/16 or 2001:db8::/48, or one address, got {format_value(value)}"
+    )
 
 
-def _ipv4(value: str) -> str:
+def _require_ipv4(value: str) -> str:
     if ":" in value:
         raise ValueError(
-            f"PostgreSQL listens only on IPv4 addresses, so no client can connect from {shown(value)}"
+            f"PostgreSQL listens only on IPv4 addresses, so no client can connect from {format_value(value)}"
         )
     return value
 
 
-Network = Annotated[Text, AfterValidator(network), WithJsonSchema({"type": "string"})]
-IPv4Network = Annotated[Network, AfterValidator(_ipv4)]
+Network = Annotated[Text, AfterValidator(validate_network), WithJsonSchema({"type": "string"})]
+IPv4Network = Annotated[Network, AfterValidator(_require_ipv4)]
 
 
 # --- Reserved role and database names ---
@@ -331,7 +355,7 @@ READ_SUFFIX = "_ro"
 """PgBouncer serves each database under its own name, and read-only under the name with this suffix."""
 
 
-def read_name(database: str) -> str:
+def read_only_database_name(database: str) -> str:
     """Return the name under which PgBouncer serves `database` read-only."""
     return database + READ_SUFFIX
 
@@ -368,7 +392,7 @@ RESERVED_DATABASES = {
     "template0": "a template database",
     "template1": "a template database",
     "pgbouncer": "PgBouncer's admin console",
-    read_name("postgres"): "PgBouncer's auth_query database for read-only connections",
+    read_only_database_name("postgres"): "PgBouncer's auth_query database for read-only connections",
     DRILL_DATABASE: "the temporary database of kbpg drill",
     "all": "a pg_hba.conf keyword",
     "replication": "a pg_hba.conf keyword",
@@ -393,53 +417,55 @@ class Section(BaseModel):
 
     @model_validator(mode="before")
     @classmethod
-    def _empty_is_defaults(cls, value: Any) -> Any:
+    def _normalize_input(cls, value: Any) -> Any:
         if cls.word and isinstance(value, (str, int, float)):
             return {cls.word: value}
         if not isinstance(value, dict):
             return {} if value is None else value
-        kinds = _plain_kinds(cls)
-        return {key: _as_meant(kinds[key], each) if key in kinds else each for key, each in value.items()}
+        kinds = _scalar_field_types(cls)
+        return {
+            key: _coerce_scalar(kinds[key], each) if key in kinds else each for key, each in value.items()
+        }
 
 
 _Plain = type[bool] | type[int] | type[float]
 
 
 @cache
-def _plain_kinds(model: type[Section]) -> dict[str, _Plain]:
+def _scalar_field_types(model: type[Section]) -> dict[str, _Plain]:
     """Return the type of each numeric or boolean field that does not also accept text."""
     found: dict[str, _Plain] = {}
     for name, field in model.model_fields.items():
-        kinds = set(_leaves(field.annotation))
+        kinds = set(_unwrap_annotation(field.annotation))
         for kind in (bool, int, float):
             if kind in kinds and str not in kinds:
                 found[name] = kind
     return found
 
 
-def _leaves(annotation: Any) -> Iterator[Any]:
+def _unwrap_annotation(annotation: Any) -> Iterator[Any]:
     """Yield the types in an annotation, unwrapping `X | None` and `Annotated[X, …]` but not lists."""
     if getattr(annotation, "__metadata__", ()):
-        yield from _leaves(annotation.__origin__)
+        yield from _unwrap_annotation(annotation.__origin__)
     elif isinstance(annotation, UnionType) or get_origin(annotation) is Union:
         for inner in get_args(annotation):
-            yield from _leaves(inner)
+            yield from _unwrap_annotation(inner)
     else:
         yield annotation
 
 
-def _as_meant(kind: _Plain, value: object) -> object:
+def _coerce_scalar(kind: _Plain, value: object) -> object:
     """Convert text (`"200"`, `yes`) to the field's type if that is unambiguous."""
-    if isinstance(value, Padded):
+    if isinstance(value, ZeroPaddedNumber):
         return value.written  # so that the error quotes the digits as written
     if not isinstance(value, str):
         return value
-    readers = {bool: boolean, int: whole, float: decimal}
+    readers = {bool: parse_boolean, int: parse_integer, float: parse_decimal}
     found = readers[kind](value)
     return value if found is None else found
 
 
-def section_of(annotation: Any) -> type[Section] | None:
+def section_model_of(annotation: Any) -> type[Section] | None:
     """Return the `Section` subclass that an annotation is or contains, if any."""
     for candidate in (annotation, *get_args(annotation)):
         if isinstance(candidate, type) and issubclass(candidate, Section):

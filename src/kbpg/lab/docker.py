@@ -16,23 +16,25 @@ from typing import Any, Literal
 
 from kbpg.errors import KbpgError, Refused, UsageError
 
-SHORT_SECONDS = 60.0
-BUILD_SECONDS = 900.0
-MISSING = re.compile("no such|not found", re.IGNORECASE)
-NO_DAEMON = re.compile(r"cannot connect to the docker daemon|permission denied.*docker", re.IGNORECASE)
-START = "start Docker, or run as a user with access to it; `script/demo` installs and starts it"
+COMMAND_TIMEOUT = 60.0
+BUILD_TIMEOUT = 900.0
+NOT_FOUND_PATTERN = re.compile("no such|not found", re.IGNORECASE)
+NO_DAEMON_PATTERN = re.compile(
+    r"cannot connect to the docker daemon|permission denied.*docker", re.IGNORECASE
+)
+START_DOCKER_HINT = "start Docker, or run as a user with access to it; `script/demo` installs and starts it"
 
 
 class DockerError(KbpgError):
     """A docker command failed or timed out, or the daemon is not responding."""
 
 
-def docker(*args: str, timeout: float = SHORT_SECONDS, env: Mapping[str, str] | None = None) -> str:
+def docker(*args: str, timeout: float = COMMAND_TIMEOUT, env: Mapping[str, str] | None = None) -> str:
     """Run `docker ARGS` and return its standard output without the last newline.
 
     `timeout` is in seconds, `env` adds to the environment. Raises DockerError with the last lines of the output.
     """
-    done = _run(args, timeout, env or {})
+    done = _run_docker_process(args, timeout, env or {})
     if done.returncode:
         raise DockerError(
             f"`docker {' '.join(args[:2])}` failed with exit code {done.returncode}",
@@ -46,9 +48,9 @@ def inspect(kind: str, *names: str) -> list[dict[str, Any]]:
 
     `kind` is `container`, `image` or `network`.
     """
-    done = _run((kind, "inspect", *names), SHORT_SECONDS, {})
+    done = _run_docker_process((kind, "inspect", *names), COMMAND_TIMEOUT, {})
     # The exit code is 1 if any name is missing; the others are still printed.
-    if done.returncode and not MISSING.search(done.stderr):
+    if done.returncode and not NOT_FOUND_PATTERN.search(done.stderr):
         raise DockerError(f"`docker {kind} inspect` failed", detail=_last_lines(done.stderr))
     found: list[dict[str, Any]] = json.loads(done.stdout or "[]")
     return found
@@ -59,7 +61,9 @@ def require_daemon() -> None:
     docker("version", "--format", "{{.Server.Version}}", timeout=10)
 
 
-def _run(args: Sequence[str], timeout: float, env: Mapping[str, str]) -> subprocess.CompletedProcess[str]:
+def _run_docker_process(
+    args: Sequence[str], timeout: float, env: Mapping[str, str]
+) -> subprocess.CompletedProcess[str]:
     try:
         done = subprocess.run(
             ["docker", *args],
@@ -72,14 +76,14 @@ def _run(args: Sequence[str], timeout: float, env: Mapping[str, str]) -> subproc
             env={**os.environ, **env},
         )
     except FileNotFoundError as exc:
-        raise DockerError("the docker command was not found on this machine", hint=START) from exc
+        raise DockerError("the docker command was not found on this machine", hint=START_DOCKER_HINT) from exc
     except subprocess.TimeoutExpired as exc:
         raise DockerError(f"`docker {args[0]}` timed out after {timeout:g} s") from exc
-    if done.returncode and NO_DAEMON.search(done.stderr):
+    if done.returncode and NO_DAEMON_PATTERN.search(done.stderr):
         raise DockerError(
             "could not connect to the Docker daemon, which runs the lab hosts",
             detail=_last_lines(done.stderr),
-            hint=START,
+            hint=START_DOCKER_HINT,
         )
     return done
 
@@ -88,7 +92,7 @@ def _last_lines(text: str) -> list[str]:
     return [line for line in text.splitlines() if line.strip()][-12:]
 
 
-def build(
+def build_image(
     context: Path,
     dockerfile: Path,
     tag: str,
@@ -98,7 +102,7 @@ def build(
     network: str | None = None,
 ) -> None:
     """Build `tag` from `dockerfile` and `context` with the classic builder, which needs no plugin."""
-    docker(*build_arguments(context, dockerfile, tag, args, labels, network), timeout=BUILD_SECONDS,
+    docker(*build_arguments(context, dockerfile, tag, args, labels, network), timeout=BUILD_TIMEOUT,
            env={"DOCKER_BUILDKIT": "0"})  # fmt: skip
 
 
@@ -133,20 +137,20 @@ DIRECTORY_LABEL = "kbpg.lab.directory"
 ROLE_LABEL = "kbpg.lab.role"
 
 # The last octets match the addresses in the shipped inventory.yaml
-HOSTS: tuple[tuple[str, Role, int], ...] = (
+DEFAULT_HOSTS: tuple[tuple[str, Role, int], ...] = (
     ("db-master-01", "db", 120),
     ("db-slave-01", "db", 121),
     ("db-slave-02", "db", 122),
     ("haproxy-01", "proxy", 11),
     ("haproxy-02", "proxy", 12),
 )
-FIRST_EXTRA = 200
+FIRST_EXTRA_OCTET = 200
 DEFAULT_SUBNETS = tuple(
     IPv4Network(text)
     for text in ("172.29.77.0/24", "172.30.77.0/24", "172.28.77.0/24", "192.168.177.0/24", "10.177.77.0/24")
 )
 # The default inventory's network, which may contain real servers.
-FORBIDDEN = IPv4Network("10.0.0.0/24")
+FORBIDDEN_SUBNET = IPv4Network("10.0.0.0/24")
 
 
 @dataclass(frozen=True)
@@ -168,13 +172,17 @@ def lab_id(directory: Path) -> str:
     return hashlib.sha256(str(directory.resolve()).encode()).hexdigest()[:12]
 
 
-def hosts(subnet: IPv4Network, extra: Iterable[str] = (), taken: Collection[str] = ()) -> list[LabHost]:
+def assign_host_addresses(
+    subnet: IPv4Network, extra: Iterable[str] = (), taken: Collection[str] = ()
+) -> list[LabHost]:
     """Return the five hosts of `subnet`, then one for each name of `extra`.
 
     `taken` holds the addresses of extra hosts from an earlier `kbpg lab up`.
     """
-    placed = [LabHost(name, role, str(subnet.network_address + number)) for name, role, number in HOSTS]
-    free = (str(subnet.network_address + number) for number in range(FIRST_EXTRA, 255))
+    placed = [
+        LabHost(name, role, str(subnet.network_address + number)) for name, role, number in DEFAULT_HOSTS
+    ]
+    free = (str(subnet.network_address + number) for number in range(FIRST_EXTRA_OCTET, 255))
     for name in extra:
         address = next((a for a in free if a not in taken), None)
         if address is None:
@@ -197,8 +205,8 @@ def choose_subnet(wanted: IPv4Network | None, taken: Collection[IPv4Network]) ->
         )
     if wanted.prefixlen != 24 or not wanted.is_private:
         raise UsageError(f"the lab's subnet must be a private /24: {wanted}")
-    if wanted.overlaps(FORBIDDEN):
-        raise UsageError(f"the lab cannot use {FORBIDDEN}, which is the default inventory's network")
+    if wanted.overlaps(FORBIDDEN_SUBNET):
+        raise UsageError(f"the lab cannot use {FORBIDDEN_SUBNET}, which is the default inventory's network")
     for other in taken:
         if wanted.overlaps(other):
             raise UsageError(f"{wanted} overlaps {other}, which is in use on this machine")
@@ -213,7 +221,7 @@ def parse_subnet(text: str) -> IPv4Network:
         raise UsageError(f"invalid subnet: {text}", hint="use the form 172.29.77.0/24") from exc
 
 
-def in_order(addresses: Iterable[str]) -> list[str]:
+def sort_addresses(addresses: Iterable[str]) -> list[str]:
     """Sort addresses numerically."""
     return [str(address) for address in sorted(map(IPv4Address, addresses))]
 
@@ -233,7 +241,7 @@ UNCONFINED = ("seccomp=unconfined", "apparmor=unconfined", "systempaths=unconfin
 SHUTDOWN_SECONDS = 30
 
 
-def privileges(image: str) -> list[str]:
+def detect_privilege_arguments(image: str) -> list[str]:
     """Return the arguments that let `image` run a Docker daemon, after testing whether `--privileged` works."""
     try:
         docker("run", "--rm", "--privileged", "--network", "none", "--entrypoint", "true", image)
@@ -311,7 +319,7 @@ def parse_network(said: dict[str, Any]) -> Network:
     )
 
 
-def own_network(lab: str) -> Network | None:
+def find_network_of_lab(lab: str) -> Network | None:
     """Return this lab's network, or None if there is none. Raises Refused if it belongs to another lab."""
     network = find_network()
     if network and network.lab != lab:
@@ -341,10 +349,10 @@ def subnets_in_use() -> list[IPv4Network]:
         for config in network["IPAM"]["Config"] or []
         if "." in config.get("Subnet", "")
     ]
-    return [IPv4Network(text, strict=False) for text in found] + _routes()
+    return [IPv4Network(text, strict=False) for text in found] + _routed_subnets()
 
 
-def _routes() -> list[IPv4Network]:
+def _routed_subnets() -> list[IPv4Network]:
     if not shutil.which("ip"):
         return []
     asked = subprocess.run(

@@ -15,29 +15,29 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, cast
 
-from kbpg.lab.docker import DockerError, build, docker, inspect
+from kbpg.lab.docker import DockerError, build_image, docker, inspect
 from kbpg.lab.standin import (
     DEFAULT_BUNDLE,
-    build_debian,
-    build_python,
+    build_debian_image,
+    build_python_image,
     find_python,
-    lab_templates,
-    run,
+    lab_templates_directory,
+    run_command,
 )
 from kbpg.lab.standin import LABEL as STAND_IN
-from kbpg.lab.standin_postgresql import PG16_14, build_pgvector
+from kbpg.lab.standin_postgresql import PG16_14, build_pgvector_image
 from kbpg.services.templates import templates_directory
 
 # --- Build settings for this machine ---
 
 
-DECISION = "build.json"
+INDEX_PROBE_CACHE = "build.json"
 WHEELS = "wheels"
-PROBE = "pysyncobj==0.3.17"
+PROBE_PACKAGE = "pysyncobj==0.3.17"
 PROBE_SECONDS = 60.0
-PATRONI = ("patroni==4.1.5", "patroni==3.3.11")
+PATRONI_REQUIREMENTS = ("patroni==4.1.5", "patroni==3.3.11")
 """Both versions that the lab's inventories use."""
-COLLECTED = "requirements.txt"
+COLLECTED_WHEELS_FILE = "requirements.txt"
 """The file in the wheels directory that lists the collected packages."""
 
 
@@ -51,16 +51,16 @@ class BuildSettings:
     wheels: str | None = None
 
 
-def build_settings(directory: Path, base: str, report: Callable[[str], None]) -> BuildSettings:
+def detect_build_settings(directory: Path, base: str, report: Callable[[str], None]) -> BuildSettings:
     """Return the settings with which packages can be installed in a build on `base`, a Python image.
 
     Whether containers can reach the package index is tested once for each `base` and cached in `directory`. If they
     cannot, wheels are collected outside Docker with the user's own pip.
     """
-    bundle = own_ca_bundle()
+    bundle = configured_ca_bundle()
     args = {"PIP_CERT": str(DEFAULT_BUNDLE)} if bundle else {}
     wheels = directory / WHEELS
-    if not _index_reached(directory / DECISION, base, args):
+    if not _is_package_index_reachable(directory / INDEX_PROBE_CACHE, base, args):
         collect_wheels(wheels, report)
     return BuildSettings(
         ca_bundle=str(bundle) if bundle else None,
@@ -69,7 +69,7 @@ def build_settings(directory: Path, base: str, report: Callable[[str], None]) ->
     )
 
 
-def own_ca_bundle() -> Path | None:
+def configured_ca_bundle() -> Path | None:
     """Return the CA bundle that this user's environment or pip configuration names, if any.
 
     If none is configured, none is needed, and builds use the bundle of the base images.
@@ -86,20 +86,20 @@ def _pip_setting(name: str) -> str:
     return asked.stdout.strip() if asked.returncode == 0 else ""
 
 
-def _index_reached(decision: Path, base: str, args: dict[str, str]) -> bool:
+def _is_package_index_reachable(decision: Path, base: str, args: dict[str, str]) -> bool:
     image = inspect("image", base)[0]["Id"]
     if decision.exists():
         known = json.loads(decision.read_text())
         if known.get("image") == image:
             return bool(known["index"])
-    reached = _probe(base, args)
+    reached = _try_pip_download(base, args)
     decision.write_text(json.dumps({"image": image, "index": reached}) + "\n")
     return reached
 
 
-def _probe(base: str, args: dict[str, str]) -> bool:
+def _try_pip_download(base: str, args: dict[str, str]) -> bool:
     environment = [option for name, value in args.items() for option in ("--env", f"{name}={value}")]
-    command = ("pip", "download", "--quiet", "--no-deps", "--dest", "/tmp", PROBE)  # noqa: S108 - in a container
+    command = ("pip", "download", "--quiet", "--no-deps", "--dest", "/tmp", PROBE_PACKAGE)  # noqa: S108 - in a container
     try:
         docker("run", "--rm", "--network", "host", *environment, base, *command, timeout=PROBE_SECONDS)
     except DockerError:
@@ -107,17 +107,17 @@ def _probe(base: str, args: dict[str, str]) -> bool:
     return True
 
 
-def requirements() -> tuple[str, ...]:
+def patroni_image_requirements() -> tuple[str, ...]:
     """Return the pinned packages of the Patroni image: Patroni itself, and those in its Dockerfile."""
     text = (templates_directory() / "patroni" / "Dockerfile.j2").read_text(encoding="utf-8")
-    return (*PATRONI, *re.findall(r"\b[A-Za-z][A-Za-z0-9_-]*==[0-9][0-9.]*", text))
+    return (*PATRONI_REQUIREMENTS, *re.findall(r"\b[A-Za-z][A-Za-z0-9_-]*==[0-9][0-9.]*", text))
 
 
 def collect_wheels(directory: Path, report: Callable[[str], None]) -> None:
     """Build wheels of all requirements for Python 3.12 in `directory`, unless they already exist."""
-    wanted = requirements()
+    wanted = patroni_image_requirements()
     text = "".join(f"{each}\n" for each in wanted)
-    there = directory / COLLECTED
+    there = directory / COLLECTED_WHEELS_FILE
     if there.is_file() and there.read_text() == text:
         return
     report("collecting wheels locally, because Docker builds cannot reach the package index")
@@ -127,8 +127,8 @@ def collect_wheels(directory: Path, report: Callable[[str], None]) -> None:
     # Separate runs, because there are two versions of Patroni. All dependencies are listed, so none is resolved
     pip = [str(prefix / "bin" / "python3.12"), "-m", "pip", "wheel", "--quiet", "--no-deps"]
     for some in (wanted[:1], wanted[1:2], wanted[2:]):
-        run([*pip, "--wheel-dir", str(fresh), *some], timeout=600)
-    (fresh / COLLECTED).write_text(text)
+        run_command([*pip, "--wheel-dir", str(fresh), *some], timeout=600)
+    (fresh / COLLECTED_WHEELS_FILE).write_text(text)
     shutil.rmtree(directory, ignore_errors=True)
     fresh.rename(directory)
 
@@ -144,13 +144,13 @@ PGVECTOR_VERSION = PG16_14.pgvector
 """The newest version that a stand-in can have; the lab's inventory uses it."""
 PGVECTOR = f"pgvector/pgvector:{PGVECTOR_VERSION}-pg16-trixie"
 # In dependency order: each stand-in needs the ones before it.
-BASES: dict[str, Callable[[str], None]] = {
-    DEBIAN: build_debian,
-    PYTHON: build_python,
-    PGVECTOR: build_pgvector,
+STAND_IN_BUILDERS: dict[str, Callable[[str], None]] = {
+    DEBIAN: build_debian_image,
+    PYTHON: build_python_image,
+    PGVECTOR: build_pgvector_image,
 }
 HOST_IMAGE = "kbpg-lab-host"
-INPUTS = "kbpg.inputs"
+INPUTS_LABEL = "kbpg.inputs"
 # Seconds until a pull must print its first output; after that, PULL_SECONDS applies.
 REGISTRY_SECONDS = 20.0
 PULL_SECONDS = 900.0
@@ -166,11 +166,11 @@ class BaseImage:
     packages: dict[str, str]
 
 
-def base_images() -> list[BaseImage]:
+def inspect_base_images() -> list[BaseImage]:
     """Return for each base image whether it is on this machine, and whether it is a stand-in."""
-    found = {tag: image for image in inspect("image", *BASES) for tag in image["RepoTags"] or []}
+    found = {tag: image for image in inspect("image", *STAND_IN_BUILDERS) for tag in image["RepoTags"] or []}
     described = []
-    for tag in BASES:
+    for tag in STAND_IN_BUILDERS:
         labels = (found[tag]["Config"].get("Labels") or {}) if tag in found else {}
         packages = {
             k.removeprefix(f"{STAND_IN}."): v for k, v in labels.items() if k.startswith(f"{STAND_IN}.")
@@ -182,19 +182,19 @@ def base_images() -> list[BaseImage]:
 def ensure_base_images(report: Report) -> None:
     """Pull each missing base image, or build a stand-in for it if the pull fails."""
     registry = True
-    for base in base_images():
+    for base in inspect_base_images():
         if base.present:
             continue
         if registry:
             report(f"pulling {base.tag}")
-            registry = _pull(base.tag)
+            registry = _try_pull_image(base.tag)
             if registry:
                 continue
         report(f"no registry is reachable: building a stand-in for {base.tag} from packages")
-        BASES[base.tag](base.tag)
+        STAND_IN_BUILDERS[base.tag](base.tag)
 
 
-def _pull(tag: str) -> bool:
+def _try_pull_image(tag: str) -> bool:
     with subprocess.Popen(
         ["docker", "pull", tag], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
     ) as pull:
@@ -213,14 +213,14 @@ def _pull(tag: str) -> bool:
 
 def ensure_host_image(report: Report) -> None:
     """Build the lab host image unless it exists and matches the current templates."""
-    context = lab_templates() / "host"
+    context = lab_templates_directory() / "host"
     digest = hashlib.sha256()
     for file in sorted(context.iterdir()):
         digest.update(file.name.encode() + b"\0" + file.read_bytes() + b"\0")
     digest.update(inspect("image", DEBIAN)[0]["Id"].encode())
     inputs = digest.hexdigest()
     found = inspect("image", HOST_IMAGE)
-    if found and (found[0]["Config"].get("Labels") or {}).get(INPUTS) == inputs:
+    if found and (found[0]["Config"].get("Labels") or {}).get(INPUTS_LABEL) == inputs:
         return
     report("building the lab host image")
-    build(context, context / "Dockerfile", HOST_IMAGE, labels={INPUTS: inputs}, network="host")
+    build_image(context, context / "Dockerfile", HOST_IMAGE, labels={INPUTS_LABEL: inputs}, network="host")

@@ -15,7 +15,7 @@ from typing import Any
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
 from kbpg.errors import KbpgError, Refused, UsageError
-from kbpg.hosts.host import as_option
+from kbpg.hosts.host import quote_ssh_option_path
 from kbpg.lab.docker import (
     LABEL,
     NETWORK,
@@ -24,16 +24,16 @@ from kbpg.lab.docker import (
     SHUTDOWN_SECONDS,
     DockerError,
     LabHost,
+    assign_host_addresses,
     create_network,
+    detect_privilege_arguments,
     docker,
-    hosts,
-    in_order,
+    find_network_of_lab,
     inspect,
     lab_id,
-    own_network,
-    privileges,
     require_daemon,
     run_arguments,
+    sort_addresses,
 )
 from kbpg.lab.images import (
     HOST_IMAGE,
@@ -41,30 +41,30 @@ from kbpg.lab.images import (
     PYTHON,
     BaseImage,
     BuildSettings,
-    base_images,
-    build_settings,
+    detect_build_settings,
     ensure_base_images,
     ensure_host_image,
+    inspect_base_images,
 )
-from kbpg.lab.standin import lab_templates
+from kbpg.lab.standin import lab_templates_directory
 from kbpg.services.templates import yaml
 
 # --- Files in the lab directory ---
 
 
-KEY = "id_ed25519"
+SSH_KEY_FILE = "id_ed25519"
 KNOWN_HOSTS = "known_hosts"
 INVENTORY = "inventory.yaml"
 CREDENTIALS = "credentials"
 
 
-def ensure_key(directory: Path) -> str:
+def ensure_ssh_key(directory: Path) -> str:
     """Create the lab's key pair if it is missing, and return the public key's line."""
     # Imported here: it takes 0.1 s, and `lab status` does not need it.
     from cryptography.hazmat.primitives import serialization
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-    private, public = directory / KEY, directory / f"{KEY}.pub"
+    private, public = directory / SSH_KEY_FILE, directory / f"{SSH_KEY_FILE}.pub"
     if not (private.exists() and public.exists()):
         key = Ed25519PrivateKey.generate()
         pem = key.private_bytes(
@@ -73,12 +73,12 @@ def ensure_key(directory: Path) -> str:
         line = key.public_key().public_bytes(
             serialization.Encoding.OpenSSH, serialization.PublicFormat.OpenSSH
         )
-        write(private, pem.decode(), mode=0o600)
-        write(public, f"{line.decode()} kbpg-lab\n", mode=0o644)
+        write_file_atomically(private, pem.decode(), mode=0o600)
+        write_file_atomically(public, f"{line.decode()} kbpg-lab\n", mode=0o644)
     return public.read_text().strip()
 
 
-def known_hosts(keys: Mapping[str, str]) -> str:
+def render_known_hosts(keys: Mapping[str, str]) -> str:
     """Return known_hosts for `keys`, which maps addresses to public host key lines."""
     return "".join(f"{address} {' '.join(keys[address].split()[:2])}\n" for address in keys)
 
@@ -87,7 +87,7 @@ def render_inventory(hosts: Iterable[LabHost], build: BuildSettings) -> str:
     """Return the lab's inventory: hosts of role `extra` are not in it."""
     placed = list(hosts)
     environment = Environment(
-        loader=FileSystemLoader(lab_templates()),
+        loader=FileSystemLoader(lab_templates_directory()),
         undefined=StrictUndefined,
         keep_trailing_newline=True,
         autoescape=False,  # noqa: S701 - YAML, and all free text goes through the yaml filter
@@ -101,7 +101,7 @@ def render_inventory(hosts: Iterable[LabHost], build: BuildSettings) -> str:
     )
 
 
-def write(path: Path, text: str, mode: int) -> None:
+def write_file_atomically(path: Path, text: str, mode: int) -> None:
     """Write a file atomically with `mode`."""
     fresh = path.with_name(f".{path.name}.{os.getpid()}")
     descriptor = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode)
@@ -110,7 +110,7 @@ def write(path: Path, text: str, mode: int) -> None:
     fresh.replace(path)
 
 
-def remove_facts(directory: Path) -> None:
+def remove_inventory_and_credentials(directory: Path) -> None:
     """Remove the files that are stale without the hosts: inventory, host keys, credentials. The SSH key stays."""
     for name in (INVENTORY, KNOWN_HOSTS):
         (directory / name).unlink(missing_ok=True)
@@ -121,9 +121,9 @@ def ssh_arguments(directory: Path, address: str, command: Iterable[str]) -> list
     """Return the command that logs in to a lab host as root with the lab's key and host keys."""
     return [
         "ssh",
-        "-i", str(directory / KEY),
+        "-i", str(directory / SSH_KEY_FILE),
         "-o", "IdentitiesOnly=yes",
-        "-o", f"UserKnownHostsFile={as_option(directory / KNOWN_HOSTS)}",
+        "-o", f"UserKnownHostsFile={quote_ssh_option_path(directory / KNOWN_HOSTS)}",
         "-o", "StrictHostKeyChecking=yes",
         f"root@{address}",
         *command,
@@ -135,12 +135,14 @@ def ssh_arguments(directory: Path, address: str, command: Iterable[str]) -> list
 
 READY_SECONDS = 60.0
 # Prints the host key, and succeeds only once the Docker daemon and sshd are running.
-READY = "docker version >/dev/null && test -s /run/sshd.pid && cat /etc/ssh/ssh_host_ed25519_key.pub"
+READY_CHECK_SCRIPT = (
+    "docker version >/dev/null && test -s /run/sshd.pid && cat /etc/ssh/ssh_host_ed25519_key.pub"
+)
 
 Report = Callable[[str], None]
 
 
-def _silent(_: str) -> None:
+def _ignore_progress(_: str) -> None:
     pass
 
 
@@ -164,7 +166,7 @@ class LabStatus:
     base_images: tuple[BaseImage, ...]
 
     @property
-    def up(self) -> bool:
+    def is_up(self) -> bool:
         """Whether every host is running."""
         return bool(self.hosts) and all(host.state == "running" for host in self.hosts)
 
@@ -174,7 +176,7 @@ def up(
     *,
     subnet: IPv4Network | None = None,
     extra: Iterable[str] = (),
-    report: Report = _silent,
+    report: Report = _ignore_progress,
 ) -> Path:
     """Bring up the lab of `directory` and return the path of its inventory.
 
@@ -185,7 +187,7 @@ def up(
     """
     require_daemon()
     lab = lab_id(directory)
-    network = own_network(lab)
+    network = find_network_of_lab(lab)
     if network and subnet and network.subnet != subnet:
         raise UsageError(
             f"the lab is already running on subnet {network.subnet}", hint=f"kbpg lab down --dir {directory}"
@@ -193,27 +195,31 @@ def up(
     ensure_base_images(report)
     ensure_host_image(report)
     directory.mkdir(parents=True, exist_ok=True)
-    public_key = ensure_key(directory)
+    public_key = ensure_ssh_key(directory)
     where = network.subnet if network else create_network(lab, str(directory.resolve()), subnet)
-    placed = _place(lab, where, extra)
-    _start(lab, directory, placed, public_key, report)
+    placed = _plan_lab_hosts(lab, where, extra)
+    _start_host_containers(lab, directory, placed, public_key, report)
     report("waiting for the hosts' Docker daemons and sshd")
     with ThreadPoolExecutor(len(placed) + 1) as pool:
-        settings = pool.submit(build_settings, directory, PYTHON, report)
-        keys = dict(zip((host.address for host in placed), pool.map(_await_key, placed), strict=True))
-    write(directory / KNOWN_HOSTS, known_hosts(keys), mode=0o600)
-    write(directory / INVENTORY, render_inventory(placed, settings.result()), mode=0o644)
+        settings = pool.submit(detect_build_settings, directory, PYTHON, report)
+        keys = dict(
+            zip((host.address for host in placed), pool.map(_wait_for_ssh_host_key, placed), strict=True)
+        )
+    write_file_atomically(directory / KNOWN_HOSTS, render_known_hosts(keys), mode=0o600)
+    write_file_atomically(directory / INVENTORY, render_inventory(placed, settings.result()), mode=0o644)
     return directory / INVENTORY
 
 
-def _place(lab: str, subnet: IPv4Network, extra: Iterable[str]) -> list[LabHost]:
-    existing = [host for host in _containers(lab).values() if host.role == "extra"]
+def _plan_lab_hosts(lab: str, subnet: IPv4Network, extra: Iterable[str]) -> list[LabHost]:
+    existing = [host for host in _existing_hosts_by_container(lab).values() if host.role == "extra"]
     names = {host.name for host in existing}
     new = [name for name in extra if name not in names]
-    return [*hosts(subnet, new, taken={host.address for host in existing}), *existing]
+    return [*assign_host_addresses(subnet, new, taken={host.address for host in existing}), *existing]
 
 
-def _start(lab: str, directory: Path, placed: list[LabHost], public_key: str, report: Report) -> None:
+def _start_host_containers(
+    lab: str, directory: Path, placed: list[LabHost], public_key: str, report: Report
+) -> None:
     found = {info["Name"].lstrip("/"): info for info in inspect("container", *(h.container for h in placed))}
     for name, info in found.items():
         if info["Config"]["Labels"].get(LABEL) != lab:
@@ -222,7 +228,7 @@ def _start(lab: str, directory: Path, placed: list[LabHost], public_key: str, re
     stopped = [name for name, info in found.items() if not info["State"]["Running"]]
     if missing:
         report(f"starting {', '.join(host.name for host in missing)}")
-        granted = privileges(HOST_IMAGE)
+        granted = detect_privilege_arguments(HOST_IMAGE)
         commands = [
             run_arguments(host, HOST_IMAGE, lab, str(directory.resolve()), public_key, granted)
             for host in missing
@@ -234,12 +240,12 @@ def _start(lab: str, directory: Path, placed: list[LabHost], public_key: str, re
         docker("start", *stopped)
 
 
-def _await_key(host: LabHost) -> str:
+def _wait_for_ssh_host_key(host: LabHost) -> str:
     """Return the host's public key once it is up; raises DockerError after READY_SECONDS."""
     deadline = time.monotonic() + READY_SECONDS
     while True:
         try:
-            return docker("exec", host.container, "sh", "-c", READY)
+            return docker("exec", host.container, "sh", "-c", READY_CHECK_SCRIPT)
         except DockerError as exc:
             if time.monotonic() > deadline:
                 log = docker("logs", "--tail", "8", host.container).splitlines()
@@ -247,7 +253,7 @@ def _await_key(host: LabHost) -> str:
         time.sleep(0.2)
 
 
-def down(directory: Path, *, report: Report = _silent) -> None:
+def down(directory: Path, *, report: Report = _ignore_progress) -> None:
     """Remove the lab's hosts, their volumes and its network, and the files that describe them.
 
     Only objects with this lab's label are touched; images, the key and the wheels stay.
@@ -261,36 +267,38 @@ def down(directory: Path, *, report: Report = _silent) -> None:
     networks = docker("network", "ls", "--quiet", "--filter", ours).split()
     if networks:
         docker("network", "rm", *networks)
-    remove_facts(directory)
+    remove_inventory_and_credentials(directory)
 
 
 def status(directory: Path) -> LabStatus:
     """Return the state of the lab of `directory`; hosts are listed even if their containers do not exist."""
     require_daemon()
     lab = lab_id(directory)
-    network = own_network(lab)
-    found = {info["Name"].lstrip("/"): info for info in _inspected(lab)}
-    placed = _place(lab, network.subnet, ()) if network else []
+    network = find_network_of_lab(lab)
+    found = {info["Name"].lstrip("/"): info for info in _inspect_lab_containers(lab)}
+    placed = _plan_lab_hosts(lab, network.subnet, ()) if network else []
     states = (
-        HostStatus(host.name, host.container, host.address, _state(found.get(host.container)))
+        HostStatus(host.name, host.container, host.address, _container_state(found.get(host.container)))
         for host in placed
     )
-    return LabStatus(directory, str(network.subnet) if network else None, tuple(states), tuple(base_images()))
+    return LabStatus(
+        directory, str(network.subnet) if network else None, tuple(states), tuple(inspect_base_images())
+    )
 
 
-def _state(said: dict[str, Any] | None) -> str:
+def _container_state(said: dict[str, Any] | None) -> str:
     return str(said["State"]["Status"]) if said else "absent"
 
 
-def _inspected(lab: str) -> list[dict[str, Any]]:
+def _inspect_lab_containers(lab: str) -> list[dict[str, Any]]:
     names = docker("ps", "--all", "--quiet", "--filter", f"label={LABEL}={lab}").split()
     return inspect("container", *names) if names else []
 
 
-def _containers(lab: str) -> dict[str, LabHost]:
+def _existing_hosts_by_container(lab: str) -> dict[str, LabHost]:
     """Return the hosts that exist, by container name."""
     found = {}
-    for info in _inspected(lab):
+    for info in _inspect_lab_containers(lab):
         container = info["Name"].lstrip("/")
         address = info["NetworkSettings"]["Networks"][NETWORK]["IPAMConfig"]["IPv4Address"]
         role = info["Config"]["Labels"][ROLE_LABEL]
@@ -303,14 +311,14 @@ def running_addresses(directory: Path) -> list[str]:
 
     Callers may connect only to these. Raises DockerError if the daemon is not responding.
     """
-    network = own_network(lab_id(directory))
-    return in_order(network.running.values()) if network else []
+    network = find_network_of_lab(lab_id(directory))
+    return sort_addresses(network.running.values()) if network else []
 
 
-def running_host(directory: Path, name: str) -> LabHost:
+def require_running_host(directory: Path, name: str) -> LabHost:
     """Return a host by its name, with or without prefix; raises KbpgError unless it is running."""
     plain = name.removeprefix(PREFIX)
-    found = _containers(lab_id(directory)).get(PREFIX + plain)
+    found = _existing_hosts_by_container(lab_id(directory)).get(PREFIX + plain)
     if found is None:
         raise UsageError(f"the lab has no host {name}", hint="kbpg lab status")
     if found.address not in running_addresses(directory):

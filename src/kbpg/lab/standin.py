@@ -17,8 +17,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from kbpg.errors import KbpgError
-from kbpg.lab.docker import build, docker
-from kbpg.local import shipped
+from kbpg.lab.docker import build_image, docker
+from kbpg.local import bundled_file_path
 
 # --- Tools and certificates ---
 
@@ -28,12 +28,12 @@ CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE---
 DEFAULT_BUNDLE = Path("/etc/ssl/certs/ca-certificates.crt")
 
 
-def labels(packages: dict[str, str]) -> dict[str, str]:
+def stand_in_labels(packages: dict[str, str]) -> dict[str, str]:
     """Return a stand-in's image labels: the stand-in marker, and the version of each package in it."""
     return {LABEL: "1", **{f"{LABEL}.{name}": version for name, version in packages.items()}}
 
 
-def run(command: Sequence[str], *, timeout: float = 300) -> str:
+def run_command(command: Sequence[str], *, timeout: float = 300) -> str:
     """Run a command and return its standard output; raise KbpgError with its last output lines if it fails."""
     try:
         done = subprocess.run(
@@ -60,8 +60,8 @@ def require_tools(*names: str) -> None:
     if not missing:
         return
     if os.geteuid() == 0 and shutil.which("apt-get"):
-        run(["apt-get", "update", "-qq"])
-        run(["apt-get", "install", "-y", "-qq", "--no-install-recommends", *missing], timeout=600)
+        run_command(["apt-get", "update", "-qq"])
+        run_command(["apt-get", "install", "-y", "-qq", "--no-install-recommends", *missing], timeout=600)
         missing = [name for name in names if not shutil.which(name)]
     if missing:
         raise KbpgError(
@@ -70,7 +70,7 @@ def require_tools(*names: str) -> None:
         )
 
 
-def certificate_bundle() -> Path | None:
+def find_ca_bundle() -> Path | None:
     """Return the CA bundle that this machine trusts, if it has one in the usual places."""
     named = os.environ.get("SSL_CERT_FILE")
     for bundle in (Path(named) if named else None, DEFAULT_BUNDLE):
@@ -79,35 +79,35 @@ def certificate_bundle() -> Path | None:
     return None
 
 
-def certificates(bundle: str) -> set[str]:
+def split_pem_certificates(bundle: str) -> set[str]:
     """Return the PEM certificates of a bundle's text, each with one trailing newline."""
     return {found.group().rstrip("\n") + "\n" for found in CERTIFICATE.finditer(bundle)}
 
 
 def set_rpath(rpath: str, *files: Path) -> None:
     """Make ELF files look for their libraries at `rpath`."""
-    run(["patchelf", "--set-rpath", rpath, *map(str, files)])
+    run_command(["patchelf", "--set-rpath", rpath, *map(str, files)])
 
 
-def strip(*files: Path) -> None:
+def strip_elf_symbols(*files: Path) -> None:
     """Strip symbols from ELF files if `strip` is installed: smaller images are faster to distribute."""
     if files and shutil.which("strip"):
-        run(["strip", "--strip-unneeded", *map(str, files)])
+        run_command(["strip", "--strip-unneeded", *map(str, files)])
 
 
-def lab_templates() -> Path:
+def lab_templates_directory() -> Path:
     """Return the directory that holds `inventory.yaml.j2`, `host/` and `standin/`."""
-    return shipped("templates") / "lab"
+    return bundled_file_path("templates") / "lab"
 
 
 # --- The stand-in for `debian:trixie-slim` ---
 
 
 # The paths that the public slim image excludes; licence files are kept.
-LEFT_OUT = ("doc/*", "man/*", "info/*", "locale/*", "groff/*", "lintian/*", "linda/*")
+EXCLUDED_PATHS = ("doc/*", "man/*", "info/*", "locale/*", "groff/*", "lintian/*", "linda/*")
 
 
-def build_debian(tag: str) -> None:
+def build_debian_image(tag: str) -> None:
     """Build `tag` with mmdebstrap, from the Debian archive that this machine's tools are configured for.
 
     If the machine trusts more certificates than Debian does, the image trusts them too.
@@ -115,32 +115,34 @@ def build_debian(tag: str) -> None:
     require_tools("mmdebstrap")
     with TemporaryDirectory(prefix="kbpg-standin-") as scratch:
         root = Path(scratch) / "root.tar"
-        run(mmdebstrap_arguments(root))
-        release, trusted = _read(root)
+        run_command(mmdebstrap_arguments(root))
+        release, trusted = _read_debian_version_and_ca_bundle(root)
         imported = docker("import", str(root), timeout=300)
         context = Path(scratch) / "context"
-        write_certificates(context / "certificates", trusted)
-        dockerfile = lab_templates() / "standin" / "debian.Dockerfile"
-        build(context, dockerfile, tag, args={"IMPORTED": imported}, labels=labels({"debian": release}))
+        write_extra_ca_certificates(context / "certificates", trusted)
+        dockerfile = lab_templates_directory() / "standin" / "debian.Dockerfile"
+        build_image(
+            context, dockerfile, tag, args={"IMPORTED": imported}, labels=stand_in_labels({"debian": release})
+        )
 
 
-def write_certificates(directory: Path, trusted: str) -> None:
+def write_extra_ca_certificates(directory: Path, trusted: str) -> None:
     """Write one file for each certificate that this machine trusts and the bundle text `trusted` lacks."""
     directory.mkdir(parents=True)
-    bundle = certificate_bundle()
-    extra = certificates(bundle.read_text()) - certificates(trusted) if bundle else set()
+    bundle = find_ca_bundle()
+    extra = split_pem_certificates(bundle.read_text()) - split_pem_certificates(trusted) if bundle else set()
     for number, certificate in enumerate(sorted(extra)):
         (directory / f"{number:02}.crt").write_text(certificate)
 
 
 def mmdebstrap_arguments(into: Path) -> list[str]:
     """Return the command that writes a minimal trixie as a tar archive."""
-    options = [f"--dpkgopt=path-exclude=/usr/share/{pattern}" for pattern in LEFT_OUT]
+    options = [f"--dpkgopt=path-exclude=/usr/share/{pattern}" for pattern in EXCLUDED_PATHS]
     options.append("--dpkgopt=path-include=/usr/share/doc/*/copyright")
     return ["mmdebstrap", "--variant=minbase", "--include=ca-certificates", *options, "trixie", str(into)]
 
 
-def _read(root: Path) -> tuple[str, str]:
+def _read_debian_version_and_ca_bundle(root: Path) -> tuple[str, str]:
     """Return the archive's Debian version and its CA bundle."""
     with tarfile.open(root) as archive:
         texts = []
@@ -153,34 +155,38 @@ def _read(root: Path) -> tuple[str, str]:
 # --- The stand-in for `python:3.12-slim-trixie`: a CPython 3.12 of this machine, moved to /usr/local ---
 
 
-ASK = "import sys; print('%d.%d.%d' % sys.version_info[:3]); print(sys.base_prefix)"
+PRINT_VERSION_AND_PREFIX = "import sys; print('%d.%d.%d' % sys.version_info[:3]); print(sys.base_prefix)"
 # The distribution's interpreters, which share their prefix with other software.
 SHARED_PREFIXES = (Path("/usr"), Path("/"))
 # Modules that the public slim image also lacks, or that would need unwanted libraries.
-WITHOUT = ("test", "idlelib", "tkinter", "turtledemo", "lib2to3", "ensurepip", "config-*")
-WITHOUT_MODULES = ("_tkinter*", "nis.*", "_test*", "_xxtest*", "xxlimited*", "_ctypes_test*")
+EXCLUDED_PACKAGES = ("test", "idlelib", "tkinter", "turtledemo", "lib2to3", "ensurepip", "config-*")
+EXCLUDED_MODULES = ("_tkinter*", "nis.*", "_test*", "_xxtest*", "xxlimited*", "_ctypes_test*")
 
 
-def build_python(tag: str) -> None:
+def build_python_image(tag: str) -> None:
     """Build `tag` from the first CPython 3.12 with a prefix of its own on this machine."""
     require_tools("patchelf")
     version, prefix = find_python()
     with TemporaryDirectory(prefix="kbpg-standin-") as scratch:
         copy_python(prefix, Path(scratch) / "python")
-        build(
+        build_image(
             Path(scratch),
-            lab_templates() / "standin" / "python.Dockerfile",
+            lab_templates_directory() / "standin" / "python.Dockerfile",
             tag,
-            labels=labels({"python": version}),
+            labels=stand_in_labels({"python": version}),
             network="host",
         )
 
 
 def find_python() -> tuple[str, Path]:
     """Return the version and prefix of a CPython 3.12 that can be copied; raise KbpgError if there is none."""
-    for interpreter in _candidates():
+    for interpreter in _candidate_interpreters():
         asked = subprocess.run(
-            [interpreter, "-I", "-c", ASK], capture_output=True, text=True, check=False, timeout=30
+            [interpreter, "-I", "-c", PRINT_VERSION_AND_PREFIX],
+            capture_output=True,
+            text=True,
+            check=False,
+            timeout=30,
         )
         if asked.returncode:
             continue  # a version manager's shim, without that version installed
@@ -193,7 +199,7 @@ def find_python() -> tuple[str, Path]:
     )
 
 
-def _candidates() -> Iterator[str]:
+def _candidate_interpreters() -> Iterator[str]:
     found = shutil.which("python3.12")
     if found:
         yield found
@@ -213,7 +219,7 @@ def copy_python(prefix: Path, into: Path) -> None:
     library = into / "lib" / "python3.12"
     shutil.copytree(
         prefix / "lib" / "python3.12", library, symlinks=True,
-        ignore=shutil.ignore_patterns(*WITHOUT, *WITHOUT_MODULES, "site-packages", "__pycache__", "*.a"),
+        ignore=shutil.ignore_patterns(*EXCLUDED_PACKAGES, *EXCLUDED_MODULES, "site-packages", "__pycache__", "*.a"),
     )  # fmt: skip
     packages = library / "site-packages"
     packages.mkdir()
@@ -226,21 +232,21 @@ def copy_python(prefix: Path, into: Path) -> None:
     for name in ("python3", "python"):
         (into / "bin" / name).symlink_to("python3.12")
     for name in ("pip", "pip3", "pip3.12"):
-        _write_pip(into / "bin" / name)
-    _fit_libraries(into, prefix)
+        _write_pip_launcher(into / "bin" / name)
+    _strip_and_relocate_python(into, prefix)
 
 
-def _write_pip(script: Path) -> None:
+def _write_pip_launcher(script: Path) -> None:
     script.write_text(
         "#!/usr/local/bin/python3.12\nimport sys\nfrom pip._internal.cli.main import main\nsys.exit(main())\n"
     )
     script.chmod(0o755)
 
 
-def _fit_libraries(root: Path, prefix: Path) -> None:
+def _strip_and_relocate_python(root: Path, prefix: Path) -> None:
     interpreter = root / "bin" / "python3.12"
     shared = [file for file in (root / "lib").glob("libpython3.12.so.*") if not file.is_symlink()]
-    strip(interpreter, *shared, *(root / "lib" / "python3.12" / "lib-dynload").glob("*.so"))
+    strip_elf_symbols(interpreter, *shared, *(root / "lib" / "python3.12" / "lib-dynload").glob("*.so"))
     # After strip, which corrupts files that patchelf has changed.
     set_rpath("$ORIGIN/../lib", interpreter)
     for settings in (root / "lib" / "python3.12").glob("_sysconfigdata*.py"):

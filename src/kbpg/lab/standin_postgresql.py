@@ -9,15 +9,15 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from kbpg.errors import KbpgError
-from kbpg.lab.docker import build
-from kbpg.lab.standin import lab_templates, labels, run
+from kbpg.lab.docker import build_image
+from kbpg.lab.standin import lab_templates_directory, run_command, stand_in_labels
 
 PREFIX = "/usr/lib/postgresql/16"
 _OWN_PACKAGES = ("postgresql", "libpq")
 
 
 @dataclass(frozen=True)
-class Recipe:
+class ImageVersions:
     """The versions in one image, and the SHA-256 of pgvector's source archive."""
 
     minor: str
@@ -25,11 +25,11 @@ class Recipe:
     source_sha256: str
 
 
-PG16_11 = Recipe("16.11", "0.8.2", "69f4019389af05dc1c9548deb8628e62878e6e207c03907f2b8af2016472cdaa")
-PG16_14 = Recipe("16.14", "0.8.5", "66bbef55c85d41bab29e0bf2a94dcec17a8f54948eb3df2dab328d8ba8275463")
+PG16_11 = ImageVersions("16.11", "0.8.2", "69f4019389af05dc1c9548deb8628e62878e6e207c03907f2b8af2016472cdaa")
+PG16_14 = ImageVersions("16.14", "0.8.5", "66bbef55c85d41bab29e0bf2a94dcec17a8f54948eb3df2dab328d8ba8275463")
 
 
-def build_pgvector(tag: str, recipe: Recipe = PG16_14) -> None:
+def build_pgvector_image(tag: str, recipe: ImageVersions = PG16_14) -> None:
     """Build `tag` with the versions of `recipe`. Raises `KbpgError`."""
     if not shutil.which("micromamba"):
         raise KbpgError(
@@ -48,18 +48,18 @@ def build_pgvector(tag: str, recipe: Recipe = PG16_14) -> None:
             "conda-forge",
         ]
         create += ["--always-copy", "--prefix", str(environment), "--relocate-prefix", PREFIX]
-        run([*create, f"postgresql={recipe.minor}"], timeout=900)
+        run_command([*create, f"postgresql={recipe.minor}"], timeout=900)
         copy_postgresql(environment, context / "postgresql")
-        build(
+        build_image(
             context,
-            lab_templates() / "standin" / "pgvector.Dockerfile",
+            lab_templates_directory() / "standin" / "pgvector.Dockerfile",
             tag,
             args={
                 "SERVER_VERSION": recipe.minor,
                 "PGVECTOR_VERSION": recipe.pgvector,
                 "PGVECTOR_SHA256": recipe.source_sha256,
             },
-            labels=labels({"postgresql": recipe.minor, "pgvector": recipe.pgvector}),
+            labels=stand_in_labels({"postgresql": recipe.minor, "pgvector": recipe.pgvector}),
             network="host",
         )
 

@@ -10,23 +10,23 @@ from kbpg.backup.services import wal_stream
 from kbpg.engine.context import Context
 from kbpg.errors import UsageError
 from kbpg.hosts.host import Writer
-from kbpg.hosts.trust import CA_FILE, DIRECTORY
+from kbpg.hosts.trust import CA_FILE, TLS_DIRECTORY
 from kbpg.secret import Secret
 from kbpg.services.layout import HAPROXY, OWNER, PATRONI, PGBACKREST, PGBACKREST_BACKUP, PGBOUNCER, WAL_STREAM
-from kbpg.services.saved_logs import READ
+from kbpg.services.saved_logs import READ_SAVED_LOGS_SCRIPT
 
 COMPONENTS = (PATRONI, HAPROXY, PGBOUNCER, PGBACKREST, PGBACKREST_BACKUP, WAL_STREAM)
-LINES = 100
+DEFAULT_LINES = 100
 """Number of lines shown without `--since`."""
-LONGEST = 1 << 16
+MAX_LINE_BYTES = 1 << 16
 """Maximum line length in bytes. A longer line is replaced by its length, because truncation could split a secret."""
 _SINCE = re.compile(r"(\d+[hms])+|\d{4}-\d\d-\d\d(T\d\d:\d\d(:\d\d(\.\d+)?)?(Z|[+-]\d\d:\d\d)?)?")
-_OPEN = re.compile(r"\bPASSWORD\s*$", re.IGNORECASE)
+_ENDS_WITH_PASSWORD_KEYWORD = re.compile(r"\bPASSWORD\s*$", re.IGNORECASE)
 _UNITS = {"h": "hour", "m": "min", "s": "sec"}
 # Lines from former containers come first, as many as the current one lacks. A container that logs nothing for hours
 # would not reveal that the reader is gone, so the script exits when standard input is closed.
-_SCRIPT = (
-    READ
+_LOGS_SCRIPT = (
+    READ_SAVED_LOGS_SCRIPT
     + """\
 directory=$1 name=$2 since=$3 lines=$4 follow=$5 from=; shift 5
 exec 3<&0
@@ -47,14 +47,16 @@ exit "$status"
 )
 
 
-def container_of(context: Context, host: str, component: str) -> str:
+def container_for_component(context: Context, host: str, component: str) -> str:
     """Return the container of a component. Raises `UsageError` if the host does not have it."""
-    there = _components(context, host)
+    there = _containers_on_host(context, host)
     if component in there:
         return component
     if component in COMPONENTS:
         others = [
-            each.name for each in context.inventory.hosts if component in _components(context, each.name)
+            each.name
+            for each in context.inventory.hosts
+            if component in _containers_on_host(context, each.name)
         ]
         lacks = "postgresql.mounts" if component == PGBACKREST_BACKUP else "backup.stream_wal"
         lacks = lacks if context.inventory.backup else "backup:"
@@ -68,7 +70,7 @@ def container_of(context: Context, host: str, component: str) -> str:
     raise UsageError(f"unknown component {component}", hint=hint)
 
 
-def _components(context: Context, host: str) -> tuple[str, ...]:
+def _containers_on_host(context: Context, host: str) -> tuple[str, ...]:
     inventory = context.inventory
     there = (PATRONI,) if inventory.host(host).role == "db" else (HAPROXY, PGBOUNCER)
     keeper = inventory.repository_host
@@ -77,7 +79,7 @@ def _components(context: Context, host: str) -> tuple[str, ...]:
         there = (*there, PGBACKREST)
     if inventory.backup and inventory.postgresql.mounts and host in context.db_names:
         there = (*there, PGBACKREST_BACKUP)
-    return (*there, WAL_STREAM) if keeps and wal_stream.wanted(context) else there
+    return (*there, WAL_STREAM) if keeps and wal_stream.is_streaming_enabled(context) else there
 
 
 @dataclass(frozen=True)
@@ -109,19 +111,19 @@ class LogRequest:
         ago = re.sub(r"(\d+)([hms])", lambda found: f"-{found[1]} {_UNITS[found[2]]} ", self.since or "")
         since = self.since if self.since and "-" in self.since else ago.strip()
         follow = "--follow" if self.follow else ""
-        last = self._last()
+        last = self._tail_line_count()
         words = (directory, self.container, since, "" if last is None else str(last), follow)
-        return ["sh", "-c", _SCRIPT, "logs", *words, *self._words()]
+        return ["sh", "-c", _LOGS_SCRIPT, "logs", *words, *self._docker_logs_arguments()]
 
-    def shown(self) -> tuple[str, ...]:
+    def command_for_journal(self) -> tuple[str, ...]:
         """Return the simplified command for the journal, which covers only the current container."""
-        return ("docker", "logs", *(["--follow"] if self.follow else []), *self._words())
+        return ("docker", "logs", *(["--follow"] if self.follow else []), *self._docker_logs_arguments())
 
-    def _last(self) -> int | None:
-        return LINES if self.lines is None and self.since is None else self.lines
+    def _tail_line_count(self) -> int | None:
+        return DEFAULT_LINES if self.lines is None and self.since is None else self.lines
 
-    def _words(self) -> list[str]:
-        last = self._last()
+    def _docker_logs_arguments(self) -> list[str]:
+        last = self._tail_line_count()
         words = ["--since", self.since] if self.since else []
         return [*words, *([] if last is None else ["--tail", str(last)]), self.container]
 
@@ -133,16 +135,16 @@ def masked_lines(chunks: Iterator[bytes], mask: Callable[[str], str]) -> Iterato
     `MAX_LINE_BYTES` is replaced by its length, and is assumed to end with that keyword.
     """
     before = ""
-    for line in _lines(chunks):
+    for line in _split_into_lines(chunks):
         if isinstance(line, int):
             yield f"… one line of {line} bytes not shown"
             before = "PASSWORD"
             continue
         yield mask(f"{before}\n{line}").rpartition("\n")[2]
-        before = line if _OPEN.search(line) else ""
+        before = line if _ENDS_WITH_PASSWORD_KEYWORD.search(line) else ""
 
 
-def _lines(chunks: Iterator[bytes]) -> Iterator[str | int]:
+def _split_into_lines(chunks: Iterator[bytes]) -> Iterator[str | int]:
     """Yield each line, or only the length in bytes of one that exceeds `MAX_LINE_BYTES`."""
     line, dropped = b"", 0
     for chunk in chunks:
@@ -151,7 +153,7 @@ def _lines(chunks: Iterator[bytes]) -> Iterator[str | int]:
                 yield dropped or line.decode(errors="replace")
                 line, dropped = b"", 0
             line += piece
-            if dropped or len(line) > LONGEST:
+            if dropped or len(line) > MAX_LINE_BYTES:
                 line, dropped = b"", dropped + len(line)
     if line or dropped:
         yield dropped or line.decode(errors="replace")
@@ -165,20 +167,20 @@ def _lines(chunks: Iterator[bytes]) -> Iterator[str | int]:
 
 CONNECT_TIMEOUT = 5
 """Seconds psql waits for each proxy."""
-NOT_RECORDED = "-c pg_stat_statements.track_utility=off"
+NO_UTILITY_TRACKING = "-c pg_stat_statements.track_utility=off"
 """libpq options for the superuser: a typed statement may set a password, which members of pg_monitor could read."""
-_LEAVE = """\
+_WRITE_PASSWORD_FILE_SCRIPT = """\
 umask 077
 file=$(mktemp /run/postgresql/kbpg-pass.XXXXXX) && cat >"$file" && printf %s "$file"
-"""
-_USE = """\
+"""  # noqa: S105
+_PSQL_WITH_PASSWORD_FILE_SCRIPT = """\
 file=$1; seconds=$2; shift 2
 (sleep "$seconds"; rm -f -- "$file") </dev/null >/dev/null 2>&1 &
 PGPASSFILE=$file exec psql "$@"
-"""
+"""  # noqa: S105
 
 
-def direct(context: Context, words: Sequence[str], *, terminal: str | None) -> list[str]:
+def superuser_psql_command(context: Context, words: Sequence[str], *, terminal: str | None) -> list[str]:
     """Return the command for psql as the superuser, over the node's socket.
 
     `words` are psql's own arguments. `terminal` is the value of TERM, or None without a terminal.
@@ -190,11 +192,13 @@ def direct(context: Context, words: Sequence[str], *, terminal: str | None) -> l
     }
     # Other arguments may change the connection: only a superuser may set this option, and PgBouncer rejects it
     if all(word == "--command" for word in words[::2]):
-        settings["PGOPTIONS"] = NOT_RECORDED
-    return [*_exec(settings, terminal), "psql", *words]
+        settings["PGOPTIONS"] = NO_UTILITY_TRACKING
+    return [*_docker_exec_prefix(settings, terminal), "psql", *words]
 
 
-def pooled(context: Context, words: Sequence[str], *, terminal: str | None, password_file: str) -> list[str]:
+def pooled_psql_command(
+    context: Context, words: Sequence[str], *, terminal: str | None, password_file: str
+) -> list[str]:
     """Return the command for psql as the application, through PgBouncer. See `write_password_file`."""
     proxies = context.inventory.proxies
     settings = {
@@ -205,12 +209,21 @@ def pooled(context: Context, words: Sequence[str], *, terminal: str | None, pass
         "PGCONNECT_TIMEOUT": str(CONNECT_TIMEOUT),
     }
     if context.inventory.tls.mode == "require":
-        settings |= {"PGSSLMODE": "verify-full", "PGSSLROOTCERT": f"/etc/patroni/{DIRECTORY}/{CA_FILE}"}
+        settings |= {"PGSSLMODE": "verify-full", "PGSSLROOTCERT": f"/etc/patroni/{TLS_DIRECTORY}/{CA_FILE}"}
     seconds = CONNECT_TIMEOUT * len(proxies) + CONNECT_TIMEOUT
-    return [*_exec(settings, terminal), "sh", "-c", _USE, "psql", password_file, str(seconds), *words]
+    return [
+        *_docker_exec_prefix(settings, terminal),
+        "sh",
+        "-c",
+        _PSQL_WITH_PASSWORD_FILE_SCRIPT,
+        "psql",
+        password_file,
+        str(seconds),
+        *words,
+    ]
 
 
-def _exec(settings: dict[str, str], terminal: str | None) -> list[str]:
+def _docker_exec_prefix(settings: dict[str, str], terminal: str | None) -> list[str]:
     """Return the `docker exec` prefix. History is disabled, because a statement may contain a password."""
     more = {"PSQL_HISTORY": "/dev/null", **({"TERM": terminal} if terminal else {})}
     named = [word for name, value in {**settings, **more}.items() for word in ("--env", f"{name}={value}")]
@@ -218,13 +231,23 @@ def _exec(settings: dict[str, str], terminal: str | None) -> list[str]:
     return [*start, *named, PATRONI]
 
 
-def leave_password(context: Context, host: Writer) -> str:
+def write_password_file(context: Context, host: Writer) -> str:
     """Write the application's password file for `pooled_psql_command` and return its path. Raises `HostError`."""
-    argv = ["docker", "exec", "--interactive", "--user", OWNER, PATRONI, "sh", "-c", _LEAVE]
-    return host.run(argv, stdin=_line(context.credentials.app_password).encode()).stdout
+    argv = [
+        "docker",
+        "exec",
+        "--interactive",
+        "--user",
+        OWNER,
+        PATRONI,
+        "sh",
+        "-c",
+        _WRITE_PASSWORD_FILE_SCRIPT,
+    ]
+    return host.run(argv, stdin=_format_pgpass_line(context.credentials.app_password).encode()).stdout
 
 
-def _line(password: Secret) -> str:
+def _format_pgpass_line(password: Secret) -> str:
     """Return a libpq password file line that matches every server."""
     escaped = password.reveal().replace("\\", "\\\\").replace(":", "\\:")
     return f"*:*:*:*:{escaped}\n"

@@ -27,23 +27,23 @@ from kbpg.engine.run import Run
 from kbpg.errors import HostError, KbpgError, NotConverged
 from kbpg.hosts.host import Output
 from kbpg.hosts.sql import Login
-from kbpg.inventory.edit import Edit, SettingChange, refuse, similar
-from kbpg.resources.patroni import OPERATORS, flatten, host_facts, wanted_configuration
-from kbpg.services.files import digest
-from kbpg.services.layout import DATA_INSIDE, OWNER, PATRONI
-from kbpg.services.machine import HardwareFact, smallest
-from kbpg.services.patroni import ConfigFact, NodeFact, leader_of
-from kbpg.services.postgres import BUFFER, KB, LEAST_WAL_KEPT, MB
+from kbpg.inventory.edit import Edit, SettingChange, raise_if_problems, suggest_similar_name
+from kbpg.resources.patroni import UNMANAGED_KEYS, desired_configuration, flatten_config, sizing_facts
+from kbpg.services.files import content_digest
+from kbpg.services.layout import CONTAINER_DATA_PATH, OWNER, PATRONI
+from kbpg.services.machine import HardwareFact, minimum_hardware
+from kbpg.services.patroni import ConfigFact, NodeFact, primary_from_facts
+from kbpg.services.postgres import BLOCK_SIZE, KB, MB, MIN_WAL_KEEP_SIZE
 from kbpg.steps import ALL, settings
 
 # --- Facts about PostgreSQL settings ---
 
 
-DATA = f"{DATA_INSIDE}/pgdata"
+DATA = f"{CONTAINER_DATA_PATH}/pgdata"
 """The data directory in the container: templates/patroni/patroni.yml.j2."""
-INSIDE = ("docker", "exec", "-u", OWNER, PATRONI)
-PRELOADED = "shared_preload_libraries"
-DIGITS = 16
+DOCKER_EXEC = ("docker", "exec", "-u", OWNER, PATRONI)
+PRELOAD_SETTING = "shared_preload_libraries"
+DIGEST_DIGITS = 16
 """Hexadecimal digits of the digest that distinguishes values in a fact key."""
 
 
@@ -94,7 +94,7 @@ class FileErrorsFact(SqlFact[tuple[str, ...]]):
 
 
 @dataclass(frozen=True)
-class ValueTrial:
+class ValueValidation:
     """PostgreSQL's interpretation of a value, in the unit of pg_settings, or why it rejects the value."""
 
     text: str = ""
@@ -102,7 +102,7 @@ class ValueTrial:
 
 
 @dataclass(frozen=True)
-class TrialFact(ShellFact[ValueTrial]):
+class TrialFact(ShellFact[ValueValidation]):
     """Validates a value with PostgreSQL, without affecting the running server.
 
     `postgres -C NAME` prints a setting and exits. A value on its command line goes through the same parser, range
@@ -116,26 +116,26 @@ class TrialFact(ShellFact[ValueTrial]):
     @property
     def key(self) -> str:
         """Return a key with a digest of the value: keys go into the journal, and the value may hold a password."""
-        return f"setting:{self.name}:{digest(self.value.encode(), secret=True)[:DIGITS]}"
+        return f"setting:{self.name}:{content_digest(self.value.encode(), secret=True)[:DIGEST_DIGITS]}"
 
     @property
     def script(self) -> str:
         base = f"/usr/lib/postgresql/{self.major}"
         given = f"{self.name}={self.value}"
-        asked = [*INSIDE, f"{base}/bin/postgres", "-D", DATA, "-C", self.name, "-c", given]
+        asked = [*DOCKER_EXEC, f"{base}/bin/postgres", "-D", DATA, "-C", self.name, "-c", given]
         return f"{shlex.join(asked)} 2>&1"
 
-    def parse(self, output: Output) -> ValueTrial:
+    def parse(self, output: Output) -> ValueValidation:
         """Parse the output. Raises `NotKnown` if postgres did not run."""
         lines = output.stdout.strip().splitlines()
         if output.ok:
-            return ValueTrial(text=lines[-1] if lines else "")
+            return ValueValidation(text=lines[-1] if lines else "")
         said = [line.split(":  ", 1)[1] for line in lines if ":  " in line]
         if output.status != 1 or not said:
             raise NotKnown(
                 f"could not validate {self.name} with PostgreSQL: {' '.join(lines) or output.stderr}"
             )
-        return ValueTrial(refused="; ".join(text[:1].lower() + text[1:].rstrip(".") for text in said))
+        return ValueValidation(refused="; ".join(text[:1].lower() + text[1:].rstrip(".") for text in said))
 
 
 @dataclass(frozen=True)
@@ -171,9 +171,9 @@ class LibrariesFact(ShellFact[tuple[str, ...]]):
             plain = name.replace("$libdir", self.directory).removesuffix(".so")
             path = plain if "/" in plain else f"{self.directory}/{plain}"
             found.append(
-                f"{shlex.join([*INSIDE, 'test', '-e', f'{path}.so'])} || printf '%s\\n' {shlex.quote(name)}"
+                f"{shlex.join([*DOCKER_EXEC, 'test', '-e', f'{path}.so'])} || printf '%s\\n' {shlex.quote(name)}"
             )
-        return "\n".join([f"{shlex.join([*INSIDE, 'true'])} || exit 1", *found, "true"])
+        return "\n".join([f"{shlex.join([*DOCKER_EXEC, 'true'])} || exit 1", *found, "true"])
 
     def parse(self, output: Output) -> tuple[str, ...]:
         """Parse the output. Raises `NotKnown` if the check could not run."""
@@ -185,14 +185,14 @@ class LibrariesFact(ShellFact[tuple[str, ...]]):
 # --- Validating, applying and verifying new values ---
 
 
-FIXED = {"internal": "cannot be changed: it is set when PostgreSQL is compiled or by initdb"}
+READ_ONLY_CONTEXTS = {"internal": "cannot be changed: it is set when PostgreSQL is compiled or by initdb"}
 
-LEADER_DEADLINE = 60.0
+PRIMARY_TIMEOUT = 60.0
 """Seconds to wait for a primary after a failed change, before giving up the rollback. A failover after a crash takes
 a few seconds (docs/inventory.md), and a restarting node somewhat longer."""
 
 
-def steps_for(assignments: Sequence[SettingChange]) -> tuple[Step, ...]:
+def steps_for_settings(assignments: Sequence[SettingChange]) -> tuple[Step, ...]:
     """Return the steps that apply these settings, with step 02 reduced to the stages that settings need."""
     proxies = [step for step in ALL if step.name in ("haproxy", "pgbouncer")]
     return (
@@ -201,30 +201,42 @@ def steps_for(assignments: Sequence[SettingChange]) -> tuple[Step, ...]:
     )
 
 
-def tried(site: Site, assignments: Sequence[SettingChange]) -> dict[str, ValueTrial]:
+def validate_settings(site: Site, assignments: Sequence[SettingChange]) -> dict[str, ValueValidation]:
     """Return the primary's interpretation of each new PostgreSQL parameter value.
 
     Raises `UsageError` with all problems found, and `NotConverged` if there is no primary or no Raft quorum.
     """
     require_quorum(site)
     context = site.context
-    values = [(each, each.value) for each in assignments if each.of_postgresql and each.value is not None]
-    node, server = NodeFact(context.inventory.ports.patroni), SettingsFact(context.superuser())
-    facts = site.look(dict.fromkeys(context.db_names, (node, server, HardwareFact())))
+    values = [
+        (each, each.value) for each in assignments if each.is_postgresql_setting and each.value is not None
+    ]
+    node, server = NodeFact(context.inventory.ports.patroni), SettingsFact(context.superuser_login())
+    facts = site.refresh_facts(dict.fromkeys(context.db_names, (node, server, HardwareFact())))
     try:
-        leader = leader_of(facts, node, context.db_names)
+        leader = primary_from_facts(facts, node, context.db_names)
         known = facts.get(server, leader)
         unknown = [each for each, _ in values if each.name not in known]
-        refuse([f"{e.name}: {_why_unknown(e.name, list(known))}" for e in unknown])
-        refuse([f"{e.name}: {FIXED[c]}" for e, _ in values if (c := known[e.name].context) in FIXED])
+        raise_if_problems([f"{e.name}: {_describe_unknown_setting(e.name, list(known))}" for e in unknown])
+        raise_if_problems(
+            [
+                f"{e.name}: {READ_ONLY_CONTEXTS[c]}"
+                for e, _ in values
+                if (c := known[e.name].context) in READ_ONLY_CONTEXTS
+            ]
+        )
         major = context.inventory.versions.postgresql
         asked = {each.name: TrialFact(each.name, value, major) for each, value in values}
-        facts = site.look({leader: tuple(asked.values())})
+        facts = site.refresh_facts({leader: tuple(asked.values())})
         found = {name: facts.get(fact, leader) for name, fact in asked.items()}
-        refuse([f"{name}: {trial.refused}" for name, trial in found.items() if trial.refused])
-        refuse(_missing(site, leader, next((v for e, v in values if e.name == PRELOADED), "")))
-        refuse(_too_large(found, smallest(facts, context.db_names).memory))
-        refuse(_too_little_wal(found))
+        raise_if_problems([f"{name}: {trial.refused}" for name, trial in found.items() if trial.refused])
+        raise_if_problems(
+            _check_preload_libraries(
+                site, leader, next((v for e, v in values if e.name == PRELOAD_SETTING), "")
+            )
+        )
+        raise_if_problems(_check_memory_settings(found, minimum_hardware(facts, context.db_names).memory))
+        raise_if_problems(_check_wal_keep_size(found))
     except NotKnown as silence:
         raise NotConverged(
             f"nothing was changed: {silence.reason}", hint="repair the cluster first: kbpg diagnose"
@@ -232,29 +244,29 @@ def tried(site: Site, assignments: Sequence[SettingChange]) -> dict[str, ValueTr
     return found
 
 
-def _why_unknown(name: str, known: Sequence[str]) -> str:
+def _describe_unknown_setting(name: str, known: Sequence[str]) -> str:
     if "." in name:
         return (
             "the running PostgreSQL does not recognize it, so it cannot be validated: load its library first "
             "(shared_preload_libraries)"
         )
-    return f"neither PostgreSQL nor Patroni has a setting of this name{similar(name, known)}"
+    return f"neither PostgreSQL nor Patroni has a setting of this name{suggest_similar_name(name, known)}"
 
 
-def _missing(site: Site, leader: str, names: str) -> list[str]:
+def _check_preload_libraries(site: Site, leader: str, names: str) -> list[str]:
     """Return a message for each library to preload that does not exist. Raises `NotKnown`."""
     if not names:
         return []
-    directory = LibraryDirectoryFact(site.context.superuser())
-    where = site.look({leader: (directory,)}).get(directory, leader)
+    directory = LibraryDirectoryFact(site.context.superuser_login())
+    where = site.refresh_facts({leader: (directory,)}).get(directory, leader)
     fact = LibrariesFact(names, where)
-    found = site.look({leader: (fact,)}).get(fact, leader)
-    return [f"{PRELOADED}: there is no library {name} in {where}" for name in found]
+    found = site.refresh_facts({leader: (fact,)}).get(fact, leader)
+    return [f"{PRELOAD_SETTING}: there is no library {name} in {where}" for name in found]
 
 
-def _too_large(found: Mapping[str, ValueTrial], memory: int) -> list[str]:
+def _check_memory_settings(found: Mapping[str, ValueValidation], memory: int) -> list[str]:
     """Return the values above the `memory` of the smallest db host: PostgreSQL would not start, or be killed."""
-    units = {"shared_buffers": BUFFER, "maintenance_work_mem": KB}
+    units = {"shared_buffers": BLOCK_SIZE, "maintenance_work_mem": KB}
     sizes = {name: int(found[name].text) * unit for name, unit in units.items() if name in found}
     return [
         f"{name}: {size // MB} MB exceeds the {memory // MB} MB of memory of the smallest db host"
@@ -263,24 +275,28 @@ def _too_large(found: Mapping[str, ValueTrial], memory: int) -> list[str]:
     ]
 
 
-def _too_little_wal(found: Mapping[str, ValueTrial]) -> list[str]:
+def _check_wal_keep_size(found: Mapping[str, ValueValidation]) -> list[str]:
     """Return a message if wal_keep_size is below Patroni's minimum, as Patroni would substitute another value."""
     kept = found.get("wal_keep_size")
-    if kept is None or int(kept.text) * MB >= LEAST_WAL_KEPT:
+    if kept is None or int(kept.text) * MB >= MIN_WAL_KEEP_SIZE:
         return []
     return [
-        f"wal_keep_size: must be at least {LEAST_WAL_KEPT // MB}MB; Patroni replaces a smaller value with 128MB"
+        f"wal_keep_size: must be at least {MIN_WAL_KEEP_SIZE // MB}MB; Patroni replaces a smaller value with 128MB"
     ]
 
 
-def in_the_way(report: Report) -> list[ResourceOutcome]:
+def blocking_outcomes(report: Report) -> list[ResourceOutcome]:
     """Return the outcomes that block the planned steps: the cluster is paused, unhealthy, or its state unknown."""
-    apart = [outcome for outcome in report.of(Status.DIFFERS) if outcome.resource.startswith("probe:")]
-    return [*report.of(Status.FAILED, Status.UNKNOWN), *apart]
+    apart = [
+        outcome
+        for outcome in report.outcomes_with_status(Status.DIFFERS)
+        if outcome.resource.startswith("probe:")
+    ]
+    return [*report.outcomes_with_status(Status.FAILED, Status.UNKNOWN), *apart]
 
 
 @dataclass(frozen=True)
-class Applied:
+class ApplyResult:
     """The result of a change: the engine's report and, after a failure, that of the rollback (None if not tried)."""
 
     report: Report
@@ -288,9 +304,9 @@ class Applied:
     not_restored: KbpgError | None = None
 
 
-def apply(
+def apply_with_rollback(
     site: Site, edit: Edit, steps: Sequence[Step], forth: Callable[[], Run], back: Callable[[], Run]
-) -> Applied:
+) -> ApplyResult:
     """Write the inventory and apply `steps`; roll both back on failure.
 
     `forth` creates the run for the new inventory, and `back` for the old one. Raises `UsageError` if the file cannot
@@ -298,32 +314,32 @@ def apply(
     """
     edit.write()
     report = forth().apply(steps)
-    if not report.failed or not edit.changes:
-        return Applied(report)
+    if not report.has_failures or not edit.has_changes:
+        return ApplyResult(report)
     try:
         edit.restore()
     except KbpgError as error:
-        return Applied(report, not_restored=error)
-    _await_leader(site)
-    return Applied(report, back=back().apply(steps))
+        return ApplyResult(report, not_restored=error)
+    _await_primary(site)
+    return ApplyResult(report, back=back().apply(steps))
 
 
-def _await_leader(site: Site) -> None:
+def _await_primary(site: Site) -> None:
     """Wait for a primary, which the rollback needs. If there is none, the rollback itself reports that.
 
     A quorum is required too: by then Raft has either applied an unconfirmed change or dropped it for good.
     """
     names, node = site.context.db_names, NodeFact(site.context.inventory.ports.patroni)
     with suppress(HostError):
-        for _ in site.poll(LEADER_DEADLINE, some=names):
+        for _ in site.poll(PRIMARY_TIMEOUT, some=names):
             with suppress(NotKnown, NotConverged):
                 require_quorum(site)
-                leader_of(site.look(dict.fromkeys(names, (node,))), node, names)
+                primary_from_facts(site.refresh_facts(dict.fromkeys(names, (node,))), node, names)
                 return
 
 
 @dataclass(frozen=True)
-class Verified:
+class VerificationResult:
     """The effective and pending settings of every node after a change, and any problems."""
 
     in_force: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
@@ -331,30 +347,30 @@ class Verified:
     problems: Sequence[str] = ()
 
 
-def verify(site: Site, trials: Mapping[str, ValueTrial]) -> Verified:
+def verify_effective_settings(site: Site, trials: Mapping[str, ValueValidation]) -> VerificationResult:
     """Read the settings of every node and compare them with PostgreSQL's interpretation of the new values."""
     context = site.context
     names = context.db_names
-    server, errors = SettingsFact(context.superuser()), FileErrorsFact(context.superuser())
-    facts = site.look(dict.fromkeys(names, (server, errors)))
+    server, errors = SettingsFact(context.superuser_login()), FileErrorsFact(context.superuser_login())
+    facts = site.refresh_facts(dict.fromkeys(names, (server, errors)))
     problems: list[str] = []
     in_force: dict[str, dict[str, str]] = {}
     pending: dict[str, list[str]] = {}
     for name in names:
-        found = _settings(facts, server, name, problems)
+        found = _settings_or_record_problem(facts, server, name, problems)
         in_force[name] = {key: s.shown for key in trials if (s := found.get(key))}
         pending[name] = [s.name for s in found.values() if s.pending_restart]
         problems += [f"{name}: {key} is pending a restart" for key in pending[name]]
-        problems += [f"{name}: {text}" for text in facts.known(errors, name) or ()]
+        problems += [f"{name}: {text}" for text in facts.get_or_none(errors, name) or ()]
         problems += [
-            f"{name}: {key} is {s.shown}: {_source(s)}"
+            f"{name}: {key} is {s.shown}: {_describe_setting_source(s)}"
             for key, trial in trials.items()
-            if (s := found.get(key)) and _differs(s, trial)
+            if (s := found.get(key)) and _differs_from_expected(s, trial)
         ]
-    return Verified(in_force, pending, problems)
+    return VerificationResult(in_force, pending, problems)
 
 
-def _settings(
+def _settings_or_record_problem(
     facts: Facts, fact: SettingsFact, host: str, problems: list[str]
 ) -> Mapping[str, ServerSetting]:
     try:
@@ -364,12 +380,12 @@ def _settings(
         return {}
 
 
-def _differs(setting: ServerSetting, trial: ValueTrial) -> bool:
+def _differs_from_expected(setting: ServerSetting, trial: ValueValidation) -> bool:
     """Return whether a node runs with a different value. -1 often means that PostgreSQL computes the value."""
     return setting.text != trial.text and trial.text != "-1" and not setting.pending_restart
 
 
-def _source(setting: ServerSetting) -> str:
+def _describe_setting_source(setting: ServerSetting) -> str:
     if setting.file.endswith("postgresql.auto.conf"):
         return f"it was set with ALTER SYSTEM; undo that with ALTER SYSTEM RESET {setting.name}"
     return f"it comes from {setting.file or setting.source}"
@@ -397,7 +413,7 @@ class SettingRow:
 
 
 @dataclass(frozen=True)
-class Shown:
+class ConfigComparison:
     """The cluster's configuration, and each node's pending restarts or why they are unknown.
 
     `unknown` is why the desired values cannot be computed, for example because a host's memory size is unknown.
@@ -410,15 +426,15 @@ class Shown:
     silent: Mapping[str, str] = field(default_factory=dict)
 
     @property
-    def agrees(self) -> bool:
+    def matches_inventory(self) -> bool:
         """Return whether the cluster matches the inventory and no restart is pending."""
         rows = any(row.differs for row in self.rows)
         return not (rows or self.unknown or self.silent or any(self.pending.values()))
 
-    def document(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         return {
             "leader": self.leader,
-            "agrees": self.agrees,
+            "agrees": self.matches_inventory,
             "settings": [
                 {
                     "key": row.key,
@@ -435,49 +451,52 @@ class Shown:
         }
 
 
-def look(site: Site, unreachable: Sequence[str] = ()) -> Shown:
+def compare_config_with_inventory(site: Site, unreachable: Sequence[str] = ()) -> ConfigComparison:
     """Read the configuration from the hosts. Raises `NotConverged` without a primary, whose view is authoritative."""
     context = site.context
     ports, names = context.inventory.ports, context.db_names
     node, config = NodeFact(ports.patroni), ConfigFact(ports.patroni)
-    server = SettingsFact(context.superuser())
+    server = SettingsFact(context.superuser_login())
     reachable = [name for name in names if name not in unreachable]
-    facts = site.look(dict.fromkeys(reachable, (node, config, server, *host_facts(context))))
+    facts = site.refresh_facts(dict.fromkeys(reachable, (node, config, server, *sizing_facts(context))))
     try:
-        leader = leader_of(facts, node, reachable)
+        leader = primary_from_facts(facts, node, reachable)
         present = facts.get(config, leader)
     except NotKnown as silence:
         raise NotConverged(
             f"could not read the configuration: {silence.reason}", hint="kbpg diagnose"
         ) from silence
     unknown = ""
-    wanted: Mapping[str, Any] = {key: value for key, value in present.items() if key not in OPERATORS}
+    wanted: Mapping[str, Any] = {key: value for key, value in present.items() if key not in UNMANAGED_KEYS}
     try:
-        wanted = wanted_configuration(context, facts, wanted)
+        wanted = desired_configuration(context, facts, wanted)
     except NotKnown as silence:
         unknown = silence.reason
-    pending, silent = _pending(facts, node, server, names)
-    return Shown(leader, rows(present, wanted), unknown, pending, silent)
+    pending, silent = _pending_restart_parameters(facts, node, server, names)
+    return ConfigComparison(leader, build_setting_rows(present, wanted), unknown, pending, silent)
 
 
-def rows(present: Mapping[str, Any], wanted: Mapping[str, Any]) -> list[SettingRow]:
+def build_setting_rows(present: Mapping[str, Any], wanted: Mapping[str, Any]) -> list[SettingRow]:
     """Return every actual or desired setting: timers and modes first, then PostgreSQL's, by name."""
-    have = flatten({key: value for key, value in present.items() if key not in OPERATORS})
-    want = flatten(wanted)
+    have = flatten_config({key: value for key, value in present.items() if key not in UNMANAGED_KEYS})
+    want = flatten_config(wanted)
     keys = sorted({*have, *want}, key=lambda key: (key.count("."), key))
-    found = [SettingRow(key, _text(have.get(key)), _text(want.get(key))) for key in keys]
-    others = flatten({key: value for key, value in present.items() if key in OPERATORS})
+    found = [SettingRow(key, _str_or_none(have.get(key)), _str_or_none(want.get(key))) for key in keys]
+    others = flatten_config({key: value for key, value in present.items() if key in UNMANAGED_KEYS})
     return [
         *found,
-        *(SettingRow(key, _text(value), None, left_alone=True) for key, value in sorted(others.items())),
+        *(
+            SettingRow(key, _str_or_none(value), None, left_alone=True)
+            for key, value in sorted(others.items())
+        ),
     ]
 
 
-def _text(value: object) -> str | None:
+def _str_or_none(value: object) -> str | None:
     return None if value is None else str(value)
 
 
-def _pending(
+def _pending_restart_parameters(
     facts: Facts, node: NodeFact, server: SettingsFact, names: Sequence[str]
 ) -> tuple[dict[str, list[str]], dict[str, str]]:
     """Return the parameters pending a restart on each node, and the errors of nodes that could not be queried."""

@@ -11,25 +11,36 @@ from dataclasses import dataclass, field
 
 from kbpg.backup.services.pgbackrest import SecretsFact
 from kbpg.credentials import scram
-from kbpg.credentials.model import BACKUP, BACKUP_KEY, PASSWORDS, Credentials, Wanted, generate_password
+from kbpg.credentials.model import (
+    BACKUP_KEY,
+    BACKUP_SECRET_NAMES,
+    PASSWORDS,
+    Credentials,
+    ExtraSecrets,
+    generate_password,
+)
 from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, Refused
-from kbpg.operations.password_adoption import compared, passwords_of, unfit
+from kbpg.operations.password_adoption import (
+    compare_across_hosts,
+    extract_patroni_passwords,
+    find_invalid_passwords,
+)
 from kbpg.secret import Secret
-from kbpg.services.layout import OWNER, PATRONI, POOLER_USER, REPLICATION_USER, REWIND_USER, layout
+from kbpg.services.layout import OWNER, PATRONI, POOLER_USER, REPLICATION_USER, REWIND_USER, host_paths
 from kbpg.services.running_config import PatroniInUseFact, PoolerInUseFact
 
 APP_PASSWORD = "POSTGRES_APP_PASS"  # noqa: S105 (a name)
-_POOLER = "PGBOUNCER_AUTH_PASS"
+_POOLER_PASSWORD_KEY = "PGBOUNCER_AUTH_PASS"  # noqa: S105
 RECOVERABLE = tuple(name for name in PASSWORDS if name != APP_PASSWORD)
 """The credentials file keys whose passwords are on some host, with or without backups."""
 _VERIFIERS = "select rolname || ' ' || coalesce(rolpassword, '') from pg_catalog.pg_authid where rolcanlogin"
 
 
 @dataclass(frozen=True)
-class Remains:
+class RecoveredSecrets:
     """The secrets found on the hosts. `passwords` is indexed by credentials file key; `sources` are their hosts.
 
     `differing` are keys on which the hosts disagree. `verifiers` are the server's, by role; empty if no PostgreSQL
@@ -44,21 +55,21 @@ class Remains:
     silent: Mapping[str, str] = field(default_factory=dict)
 
     @property
-    def missing(self) -> list[str]:
+    def missing_keys(self) -> list[str]:
         """Return the keys that no host has, not counting the application's password."""
         return [name for name in RECOVERABLE if name not in self.passwords]
 
     @property
-    def backup(self) -> dict[str, Secret]:
-        return {name: value for name, value in self.passwords.items() if name in BACKUP}
+    def backup_secrets(self) -> dict[str, Secret]:
+        return {name: value for name, value in self.passwords.items() if name in BACKUP_SECRET_NAMES}
 
 
-def look(site: Site) -> Remains:
+def read_secrets_from_hosts(site: Site) -> RecoveredSecrets:
     """Read the secrets from the connected hosts. Changes and stores nothing."""
-    context, paths = site.context, layout(site.context)
-    patroni = PatroniInUseFact(f"{paths.patroni}/secrets.yml")
-    pooler, backups = PoolerInUseFact(f"{paths.pgbouncer}/userlist.txt"), SecretsFact(paths.base)
-    facts = site.look(
+    context, paths = site.context, host_paths(site.context)
+    patroni = PatroniInUseFact(f"{paths.patroni_dir}/secrets.yml")
+    pooler, backups = PoolerInUseFact(f"{paths.pgbouncer_dir}/userlist.txt"), SecretsFact(paths.base)
+    facts = site.refresh_facts(
         {
             **dict.fromkeys(context.db_names, (patroni, backups)),
             **dict.fromkeys(context.proxy_names, (pooler,)),
@@ -68,7 +79,7 @@ def look(site: Site) -> Remains:
     silent: dict[str, str] = {}
     superusers: set[str] = set()
     for name in context.db_names:
-        told[name] = dict(facts.known(backups, name) or {})
+        told[name] = dict(facts.get_or_none(backups, name) or {})
         try:
             running = facts.get(patroni, name)
         except NotKnown as reason:
@@ -77,17 +88,17 @@ def look(site: Site) -> Remains:
         if running and "superuser" in running.roles:
             user, password = running.roles["superuser"]
             superusers.add(user)
-            told[name] |= {"POSTGRES_SUPERPASS": password, **passwords_of(running)}
+            told[name] |= {"POSTGRES_SUPERPASS": password, **extract_patroni_passwords(running)}
     for name in context.proxy_names:
-        if found := facts.known(pooler, name):
-            told[name] = {_POOLER: found}
-    agreed, differing = compared(told)
+        if found := facts.get_or_none(pooler, name):
+            told[name] = {_POOLER_PASSWORD_KEY: found}
+    agreed, differing = compare_across_hosts(told)
     sources = {key: tuple(host for host in told if key in told[host]) for key in agreed}
     user = " or ".join(sorted(superusers))
-    return Remains(user, agreed, sources, differing, _verifiers(site, user), silent)
+    return RecoveredSecrets(user, agreed, sources, differing, _read_password_verifiers(site, user), silent)
 
 
-def _verifiers(site: Site, superuser: str) -> dict[str, str]:
+def _read_password_verifiers(site: Site, superuser: str) -> dict[str, str]:
     """Return the verifiers of all login roles from the first node that responds, or {}.
 
     The query goes over the node's socket, which needs no password.
@@ -105,7 +116,7 @@ def _verifiers(site: Site, superuser: str) -> dict[str, str]:
     return {}
 
 
-def why_not_recover(context: Context, seen: Remains) -> Refused | None:
+def why_not_recover(context: Context, seen: RecoveredSecrets) -> Refused | None:
     """Return why no credentials file can be built from `seen`, or None."""
     silent = [f"{name}: {why}" for name, why in seen.silent.items()]
     if seen.differing:
@@ -114,15 +125,15 @@ def why_not_recover(context: Context, seen: Remains) -> Refused | None:
             detail=[f"{name}: differs between {', '.join(hosts)}" for name, hosts in seen.differing.items()],
             hint="an earlier run was interrupted; the server logs show which password is in effect",
         )
-    if seen.missing:
+    if seen.missing_keys:
         return Refused(
-            f"no host has {', '.join(seen.missing)}",
+            f"no host has {', '.join(seen.missing_keys)}",
             detail=silent,
             hint="bring back a host that has them, or restore the file from your own copy",
         )
-    if unfit(seen.passwords):
-        return _unfit(seen)
-    written, used = _written(context).get(BACKUP_KEY), seen.backup.get(BACKUP_KEY)
+    if find_invalid_passwords(seen.passwords):
+        return _invalid_passwords_error(seen)
+    written, used = _backup_secrets_in_file(context).get(BACKUP_KEY), seen.backup_secrets.get(BACKUP_KEY)
     if written and used and written != used:
         return Refused(
             f"{BACKUP_KEY} in {context.inventory.credentials_path} differs from the key that the hosts "
@@ -134,7 +145,7 @@ def why_not_recover(context: Context, seen: Remains) -> Refused | None:
         return Refused(
             f"the cluster's superuser is {seen.superuser}, but cluster.superuser in the inventory is {wanted}"
         )
-    wrong = [name for name, fits in checks(context, seen).items() if fits is False]
+    wrong = [name for name, fits in match_passwords_to_verifiers(context, seen).items() if fits is False]
     if wrong:
         return Refused(
             "the passwords in the hosts' configuration files do not match those in PostgreSQL",
@@ -144,31 +155,31 @@ def why_not_recover(context: Context, seen: Remains) -> Refused | None:
     return None
 
 
-def _unfit(seen: Remains) -> Refused:
+def _invalid_passwords_error(seen: RecoveredSecrets) -> Refused:
     return Refused(
         "the passwords in use are not valid in a credentials file",
-        detail=[f"{name} {why}" for name, why in unfit(seen.passwords).items()],
+        detail=[f"{name} {why}" for name, why in find_invalid_passwords(seen.passwords).items()],
         hint="change them with kbpg psql and in the hosts' files, then try again",
     )
 
 
-def checks(context: Context, seen: Remains) -> dict[str, bool | None]:
+def match_passwords_to_verifiers(context: Context, seen: RecoveredSecrets) -> dict[str, bool | None]:
     """Return, by key, whether each role's password matches the server's verifier; None if unknown."""
     roles = {
         "POSTGRES_SUPERPASS": context.inventory.cluster.superuser,
         "POSTGRES_REPLICATION_PASS": REPLICATION_USER,
         "POSTGRES_REWIND_PASS": REWIND_USER,
-        _POOLER: POOLER_USER,
+        _POOLER_PASSWORD_KEY: POOLER_USER,
     }
     return {
-        name: scram.matches(seen.verifiers[role], seen.passwords[name])
+        name: scram.verifier_matches(seen.verifiers[role], seen.passwords[name])
         if role in seen.verifiers and name in seen.passwords
         else None
         for name, role in roles.items()
     }
 
 
-def fits_application(context: Context, seen: Remains, password: Secret) -> bool:
+def is_application_password(context: Context, seen: RecoveredSecrets, password: Secret) -> bool:
     """Return whether this is the application's password. Raises `Refused` if no server can verify it."""
     stored = seen.verifiers.get(context.inventory.cluster.app_user)
     if stored is None:
@@ -176,10 +187,10 @@ def fits_application(context: Context, seen: Remains, password: Secret) -> bool:
             "could not verify the application's password: no PostgreSQL server returned its verifier",
             hint="start a db host, or use --new-app-password",
         )
-    return scram.matches(stored, password)
+    return scram.verifier_matches(stored, password)
 
 
-def credentials_of(context: Context, seen: Remains, app_password: Secret | None) -> Credentials:
+def build_credentials(context: Context, seen: RecoveredSecrets, app_password: Secret | None) -> Credentials:
     """Return the credentials. Without `app_password` a new one is generated.
 
     Backup secrets come from the user's file, or else from the hosts, even if the inventory has no backups now: old
@@ -193,20 +204,20 @@ def credentials_of(context: Context, seen: Remains, app_password: Secret | None)
         app_password=app_password or generate_password(),
         replication_password=found["POSTGRES_REPLICATION_PASS"],
         rewind_password=found["POSTGRES_REWIND_PASS"],
-        pgbouncer_password=found[_POOLER],
+        pgbouncer_password=found[_POOLER_PASSWORD_KEY],
         raft_password=found["RAFT_PASS"],
         rest_password=found["PATRONI_REST_PASS"],
-        backup={**seen.backup, **_written(context)},
+        backup={**seen.backup_secrets, **_backup_secrets_in_file(context)},
     )
 
 
-def _written(context: Context) -> dict[str, Secret]:
+def _backup_secrets_in_file(context: Context) -> dict[str, Secret]:
     """Return the backup secrets in the credentials file, which the user may have started by hand."""
     known = context.credentials
     return {name: value for name, value in known.backup.items() if name not in known.generated}
 
 
-def unknown_of_backups(context: Context, seen: Remains) -> list[str]:
+def missing_backup_keys(context: Context, seen: RecoveredSecrets) -> list[str]:
     """Return the backup keys that the inventory requires and that neither the file nor a host has."""
-    found = credentials_of(context, seen, None).backup
-    return [name for name in Wanted.of(context.inventory).backup if name not in found]
+    found = build_credentials(context, seen, None).backup
+    return [name for name in ExtraSecrets.from_inventory(context.inventory).backup if name not in found]

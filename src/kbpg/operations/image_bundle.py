@@ -39,8 +39,10 @@ def save(context: Context, controller: Writer, path: Path, say: Callable[[str], 
     pack = ["bash", "-o", "pipefail", "-c", 'docker save "$@" | gzip -1', "save", *(s.name for s in specs)]
     try:
         with tempfile.TemporaryDirectory(dir=path.parent) as directory:
-            image.build(
-                controller, [s for s in specs if not image.provide(controller, [s], architecture)], say
+            image.build_images(
+                controller,
+                [s for s in specs if not image.reuse_existing_images(controller, [s], architecture)],
+                say,
             )
             archive, bundle = Path(directory, ARCHIVE), Path(directory, "bundle")
             with archive.open("wb") as file:
@@ -61,8 +63,10 @@ def load(site: Site, path: Path) -> list[str]:
     needed, architecture = cluster_images(site.context), hosts_architecture(site)
     specs = [spec for spec, _ in needed.values()]
 
-    def is_complete(host: Writer) -> bool:
-        return image.provide(host, [s for s, names in needed.values() if host.name in names], architecture)
+    def has_all_images(host: Writer) -> bool:
+        return image.reuse_existing_images(
+            host, [s for s, names in needed.values() if host.name in names], architecture
+        )
 
     try:
         with tarfile.open(path) as tar:
@@ -81,16 +85,16 @@ def load(site: Site, path: Path) -> list[str]:
                     f"{path} does not have this inventory's {', '.join(other)}",
                     hint="run kbpg images save with the same inventory and the same version of kbpg",
                 )
-            targets = [host for host in site.hosts.values() if not is_complete(host)]
+            targets = [host for host in site.hosts.values() if not has_all_images(host)]
             if targets:
                 site.say(f"sending {path} to {', '.join(host.name for host in targets)}")
                 chunks = iter(partial(archive.read, CHUNK), b"")
-                tee(chunks, [partial(image.load, host, specs, ["docker", "load"]) for host in targets])
+                tee(chunks, [partial(image.load_images, host, specs, ["docker", "load"]) for host in targets])
     except OSError as error:
         raise UsageError(f"cannot read {path}: {error.strerror or error}") from error
     except (tarfile.TarError, KeyError, ValueError) as error:
         raise UsageError(f"{path} is incomplete, or was not written by kbpg images save") from error
     for host in targets:
-        if not is_complete(host):
+        if not has_all_images(host):
             raise HostError(host.name, f"Docker did not load all images of {path}")
     return [host.name for host in targets]

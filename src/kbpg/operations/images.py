@@ -12,11 +12,11 @@ from kbpg.errors import CommandFailed, Refused
 from kbpg.hosts.host import Writer
 from kbpg.resources import image
 from kbpg.resources.image import Images, ImageSpec
-from kbpg.services.docker import images_on
+from kbpg.services.docker import inspect_images
 from kbpg.steps import ALL
 
 # Some images have no shell, so the files are copied out of a container that never starts
-_RECORDS = """
+_DPKG_STATUS_SCRIPT = """
 container=$(docker create --network none "$1" none) || exit
 for path in status status.d; do docker cp "$container:/var/lib/dpkg/$path" - 2>/dev/null | tar -xO 2>/dev/null; done
 docker rm --volumes "$container" >/dev/null
@@ -64,12 +64,12 @@ def build_revision(site: Site, revision: str, *, pull: bool) -> list[PackageChan
     old = {}
     for name, (spec, hosts) in current.items():
         host = site.hosts[hosts[0]]
-        if not image.provide(host, [spec], architecture):
+        if not image.reuse_existing_images(host, [spec], architecture):
             raise Refused(
                 f"{host.name} does not have the inventory's {name}", hint="run kbpg apply-all first"
             )
         old[name] = package_versions(host, name)
-    builder, bases = image.builder(site, architecture), site.context.inventory.images
+    builder, bases = image.choose_build_host(site, architecture), site.context.inventory.images
     for base in (bases.debian, bases.python, bases.pgvector) if pull else ():
         site.say(f"pulling {base} on {builder.name}")
         try:
@@ -79,24 +79,30 @@ def build_revision(site: Site, revision: str, *, pull: bool) -> list[PackageChan
             raise
     specs = [spec for spec, _ in cluster_images(with_revision(site.context, revision)).values()]
     try:
-        image.build(builder, specs, site.say)
-        return [each for name in old for each in _changes(name, old[name], package_versions(builder, name))]
+        image.build_images(builder, specs, site.say)
+        return [
+            each
+            for name in old
+            for each in _diff_package_versions(name, old[name], package_versions(builder, name))
+        ]
     finally:  # until the inventory has the new revision, the builder's images must stay the current ones
         for spec, _ in current.values():
-            image.provide(builder, [spec], architecture)
+            image.reuse_existing_images(builder, [spec], architecture)
 
 
 def package_versions(host: Writer, name: str) -> dict[str, str]:
     """Return the versions of the Debian packages in an image. Raises `HostError`."""
-    return parse_records(host.run(["sh", "-c", _RECORDS, "package records", name]).stdout)
+    return parse_dpkg_status(host.run(["sh", "-c", _DPKG_STATUS_SCRIPT, "package records", name]).stdout)
 
 
-def parse_records(text: str) -> dict[str, str]:
+def parse_dpkg_status(text: str) -> dict[str, str]:
     """Return the package versions in dpkg's status files."""
     return dict(re.findall(r"^Package: (\S+)$(?:\n(?!Package: ).*)*?\nVersion: (\S+)$", text, re.MULTILINE))
 
 
-def _changes(name: str, old: Mapping[str, str], new: Mapping[str, str]) -> Iterator[PackageChange]:
+def _diff_package_versions(
+    name: str, old: Mapping[str, str], new: Mapping[str, str]
+) -> Iterator[PackageChange]:
     for package in sorted(old.keys() | new.keys()):
         if old.get(package) != new.get(package):
             yield PackageChange(name, package, old.get(package, ""), new.get(package, ""))
@@ -105,8 +111,8 @@ def _changes(name: str, old: Mapping[str, str], new: Mapping[str, str]) -> Itera
 def previous_revision(site: Site) -> str:
     """Return the other revision whose images the hosts still have. Raises `Refused` if there is none."""
     context, architecture = site.context, hosts_architecture(site)
-    names = [name for spec, _ in cluster_images(context).values() for name in (spec.name, spec.previous)]
-    held = {name: images_on(host, names).values() for name, host in site.hosts.items()}
+    names = [name for spec, _ in cluster_images(context).values() for name in (spec.name, spec.previous_tag)]
+    held = {name: inspect_images(host, names).values() for name, host in site.hosts.items()}
     revisions = {each.revision for images in held.values() for each in images}
     for revision in sorted(revisions - {context.inventory.build.revision}, reverse=True):
         if all(

@@ -12,8 +12,8 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from kbpg.backup.services.pgbackrest import SecretsFact
-from kbpg.credentials.file import Found, value_problems
-from kbpg.engine.facts import Fact, Facts, Knowledge, NotKnown
+from kbpg.credentials.file import ParsedCredentialsFile, value_problems
+from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown
 from kbpg.engine.gather import gather
 from kbpg.engine.model import CLUSTER
 from kbpg.errors import CredentialsError
@@ -22,14 +22,14 @@ from kbpg.inventory.model import Inventory
 from kbpg.secret import Secret
 from kbpg.services.layout import REPLICATION_USER, REWIND_USER, Layout
 from kbpg.services.patroni import REST_USER
-from kbpg.services.running_config import PatroniInUse, PatroniInUseFact, PoolerInUseFact
+from kbpg.services.running_config import PatroniInUseFact, PoolerInUseFact, RunningPatroniConfig
 
-VITAL = "RAFT_PASS"
+RAFT_PASSWORD_KEY = "RAFT_PASS"  # noqa: S105
 """The one password that must not be generated while a node runs: a different one would split the Raft cluster."""
 
 
 @dataclass(frozen=True)
-class Taken:
+class HostPasswords:
     """The passwords found on the hosts, by credentials file key, and the problems encountered.
 
     `differing` has, by key, the hosts that disagree. `unread` are hosts whose Patroni configuration is unreadable.
@@ -42,13 +42,13 @@ class Taken:
     unfit: Mapping[str, str] = field(default_factory=dict)
     seen: Sequence[Secret] = ()
 
-    def completing(self, found: Found) -> Found:
+    def fill_missing_values(self, found: ParsedCredentialsFile) -> ParsedCredentialsFile:
         """Return the file's contents with the missing values filled in from the hosts."""
-        more = {name: value for name, value in self.values.items() if name in found.missing}
+        more = {name: value for name, value in self.values.items() if name in found.missing_names}
         return replace(found, values={**found.values, **more})
 
 
-def passwords_of(running: PatroniInUse) -> dict[str, Secret]:
+def extract_patroni_passwords(running: RunningPatroniConfig) -> dict[str, Secret]:
     """Return one Patroni's passwords by credentials file key, only for roles that have kbpg's own names."""
     found = {"RAFT_PASS": running.raft} if running.raft else {}
     users = {"replication": ("POSTGRES_REPLICATION_PASS", REPLICATION_USER)}
@@ -62,7 +62,9 @@ def passwords_of(running: PatroniInUse) -> dict[str, Secret]:
     return found
 
 
-def compared(told: Mapping[str, Mapping[str, Secret]]) -> tuple[dict[str, Secret], dict[str, list[str]]]:
+def compare_across_hosts(
+    told: Mapping[str, Mapping[str, Secret]],
+) -> tuple[dict[str, Secret], dict[str, list[str]]]:
     """Return the values on which all hosts agree and, for the other keys, the hosts that disagree."""
     agreed: dict[str, Secret] = {}
     differing: dict[str, list[str]] = {}
@@ -75,29 +77,29 @@ def compared(told: Mapping[str, Mapping[str, Secret]]) -> tuple[dict[str, Secret
     return agreed, differing
 
 
-def unfit(passwords: Mapping[str, Secret]) -> dict[str, str]:
+def find_invalid_passwords(passwords: Mapping[str, Secret]) -> dict[str, str]:
     """Return, by key, why a password is not valid in a credentials file. A host may return anything."""
     problems = {name: next(value_problems(name, value), "") for name, value in passwords.items()}
     return {name: why for name, why in problems.items() if why}
 
 
-def take_over(inventory: Inventory, hosts: Mapping[str, Reader]) -> Taken:
+def read_passwords_from_hosts(inventory: Inventory, hosts: Mapping[str, Reader]) -> HostPasswords:
     """Read the passwords in use on the connected hosts. Changes nothing and never raises."""
     paths = Layout(inventory.cluster.base_dir)
-    patroni = PatroniInUseFact(f"{paths.patroni}/secrets.yml")
-    pooler, backups = PoolerInUseFact(f"{paths.pgbouncer}/userlist.txt"), SecretsFact(paths.base)
+    patroni = PatroniInUseFact(f"{paths.patroni_dir}/secrets.yml")
+    pooler, backups = PoolerInUseFact(f"{paths.pgbouncer_dir}/userlist.txt"), SecretsFact(paths.base)
     wanted: dict[str, list[Fact[object]]] = {
         h.name: [patroni, backups] for h in inventory.db if h.name in hosts
     }
     wanted |= {h.name: [pooler] for h in inventory.proxies if h.name in hosts}
-    knowledge = Knowledge()
+    knowledge = FactStore()
     gather(hosts, knowledge, wanted)
     facts = Facts(knowledge, CLUSTER)
     told: dict[str, dict[str, Secret]] = {}
     unread: dict[str, str] = {}
     seen: list[Secret] = []
     for host in (h.name for h in inventory.db if h.name in hosts):
-        told[host] = dict(facts.known(backups, host) or {})
+        told[host] = dict(facts.get_or_none(backups, host) or {})
         seen += told[host].values()
         try:
             running = facts.get(patroni, host)
@@ -105,34 +107,38 @@ def take_over(inventory: Inventory, hosts: Mapping[str, Reader]) -> Taken:
             unread[host] = reason.reason
             continue
         if running:
-            told[host] |= passwords_of(running)
-            seen += running.secrets()
+            told[host] |= extract_patroni_passwords(running)
+            seen += running.all_passwords()
     for host in (h.name for h in inventory.proxies):
-        if password := facts.known(pooler, host):
+        if password := facts.get_or_none(pooler, host):
             told[host] = {"PGBOUNCER_AUTH_PASS": password}
             seen.append(password)
-    agreed, differing = compared(told)
-    unusable = unfit(agreed)
+    agreed, differing = compare_across_hosts(told)
+    unusable = find_invalid_passwords(agreed)
     fit = {name: value for name, value in agreed.items() if name not in unusable}
-    return Taken(fit, differing, unread, unusable, tuple(seen))
+    return HostPasswords(fit, differing, unread, unusable, tuple(seen))
 
 
-def completed(found: Found, taken: Taken, *, strict: bool) -> Found:
+def with_adopted_passwords(
+    found: ParsedCredentialsFile, taken: HostPasswords, *, strict: bool
+) -> ParsedCredentialsFile:
     """Return the file's contents, completed from the hosts. What no host has stays missing.
 
     With `strict`, raises `CredentialsError` if a missing password is in use but cannot be determined: generating a
     new one would split the Raft cluster or lock a client out.
     """
-    whole = taken.completing(found)
-    problems = [f"{found.path}: {problem}" for problem in _in_the_way(taken, whole.missing)]
+    whole = taken.fill_missing_values(found)
+    problems = [
+        f"{found.path}: {problem}" for problem in _describe_unrecoverable_keys(taken, whole.missing_names)
+    ]
     if strict and problems:
-        change = any(name in whole.missing for name in taken.unfit)
+        change = any(name in whole.missing_names for name in taken.unfit)
         hint = "add the passwords that are in use to the file manually"
         raise CredentialsError("\n".join(problems), hint="change it on the hosts first" if change else hint)
     return whole
 
 
-def _in_the_way(taken: Taken, missing: Collection[str]) -> Iterator[str]:
+def _describe_unrecoverable_keys(taken: HostPasswords, missing: Collection[str]) -> Iterator[str]:
     """Yield why missing keys cannot be filled in."""
     for name, hosts in taken.differing.items():
         if name in missing:
@@ -140,6 +146,6 @@ def _in_the_way(taken: Taken, missing: Collection[str]) -> Iterator[str]:
     for name, why in taken.unfit.items():
         if name in missing:
             yield f"{name}: missing, and the one in use {why}"
-    if VITAL in missing:
+    if RAFT_PASSWORD_KEY in missing:
         for host, why in taken.unread.items():
-            yield f"{VITAL}: missing, and could not read the one in use on {host}: {why}"
+            yield f"{RAFT_PASSWORD_KEY}: missing, and could not read the one in use on {host}: {why}"

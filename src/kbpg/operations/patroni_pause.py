@@ -11,33 +11,33 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import NoReturn
 
-from kbpg.cluster.patroni_change import SETTLING, OutcomeUnknown, configure
+from kbpg.cluster.patroni_change import UNKNOWN_OUTCOME_TIMEOUT, OutcomeUnknown, patch_dynamic_config
 from kbpg.engine.facts import Facts, NotKnown
-from kbpg.engine.model import INTERVAL, Site
+from kbpg.engine.model import POLL_INTERVAL, Site
 from kbpg.errors import ConnectionLost, KbpgError, NotConverged
 from kbpg.local import poll
 from kbpg.resources.patroni import RELOAD_MARGIN
-from kbpg.services.patroni import UNCONFIRMED_PAUSE, ConfigFact, NodeFact
+from kbpg.services.patroni import UNCONFIRMED_PAUSE_KEY, ConfigFact, NodeFact
 
 # --- Scripts that signal Patroni itself, not the container's first process; run them inside the container ---
 
 
 # Patroni's short-lived child processes have the same name, and are excluded by their parent.
-_PATRONI = r"""
+_PATRONI_PID_SCRIPT = r"""
 for status in /proc/[0-9]*/status; do
   awk '/^Name:/ { name = $2 } /^Pid:/ { pid = $2 } /^PPid:/ { parent = "/proc/" $2 "/comm" }
        END { getline above <parent; if (name == "patroni" && above != "patroni") print pid }' "$status" 2>/dev/null
 done
 """
-FREEZE = f"kill -STOP $({_PATRONI.strip()})"
-CONTINUE = f'pids=$({_PATRONI.strip()}); [ -z "$pids" ] || kill -CONT $pids'
-CRASH = f"kill -KILL $({_PATRONI.strip()})"
+FREEZE = f"kill -STOP $({_PATRONI_PID_SCRIPT.strip()})"
+CONTINUE = f'pids=$({_PATRONI_PID_SCRIPT.strip()}); [ -z "$pids" ] || kill -CONT $pids'
+CRASH = f"kill -KILL $({_PATRONI_PID_SCRIPT.strip()})"
 
 
 # --- Pause and resume ---
 
 
-NO_PAUSE = {"pause": None, UNCONFIRMED_PAUSE: None}
+CLEAR_PAUSE_PATCH = {"pause": None, UNCONFIRMED_PAUSE_KEY: None}
 """The patch to Patroni's dynamic configuration that ends a pause."""
 
 
@@ -59,31 +59,31 @@ def pause(site: Site) -> PauseObservation:
 
     Raises `HostError`, or `NotConverged` if at the timeout a node disagrees or none responds.
     """
-    return _set(site, paused=True)
+    return _set_pause_and_confirm(site, paused=True)
 
 
 def resume(site: Site) -> PauseObservation:
     """Turn automatic failover back on and wait until every responding node confirms it. Raises like `pause`."""
-    return _set(site, paused=False)
+    return _set_pause_and_confirm(site, paused=False)
 
 
-def _set(site: Site, *, paused: bool) -> PauseObservation:
+def _set_pause_and_confirm(site: Site, *, paused: bool) -> PauseObservation:
     """Make the change through any responding node; Raft passes it on to the others."""
     port = site.context.inventory.ports.patroni
     names, node, config = site.context.db_names, NodeFact(port), ConfigFact(port)
-    facts = site.look(dict.fromkeys(names, (node, config)))
-    answering = [name for name in names if facts.known(node, name)]
+    facts = site.refresh_facts(dict.fromkeys(names, (node, config)))
+    answering = [name for name in names if facts.get_or_none(node, name)]
     if not answering:
         raise NotConverged(
             "could not change maintenance mode: Patroni is not responding on any host",
-            detail=tuple(_said(facts, node, names).values()),
+            detail=tuple(_unresponsive_node_errors(facts, node, names).values()),
         )
     changed = any(facts.get(node, name).paused is not paused for name in answering)
-    marked = any(UNCONFIRMED_PAUSE in (facts.known(config, name) or ()) for name in answering)
+    marked = any(UNCONFIRMED_PAUSE_KEY in (facts.get_or_none(config, name) or ()) for name in answering)
     if changed:
-        _change(site, answering[0], paused=paused)
-    for _ in poll(2 * site.context.inventory.timers.loop_wait + RELOAD_MARGIN, INTERVAL):
-        odd, silent = differing(site, node, paused)
+        _request_pause_change(site, answering[0], paused=paused)
+    for _ in poll(2 * site.context.inventory.timers.loop_wait + RELOAD_MARGIN, POLL_INTERVAL):
+        odd, silent = find_pause_mismatches(site, node, paused)
         # A node that responded earlier may be busy applying this very change
         if not (odd or silent.keys() & {*answering}):
             break
@@ -97,34 +97,36 @@ def _set(site: Site, *, paused: bool) -> PauseObservation:
             hint="kbpg raft status",
         )
         if changed and paused:
-            _take_back(site, answering[0], error)
+            _roll_back_pause(site, answering[0], error)
         raise error
     if marked or (changed and paused):
-        configure(site, confirmed[0], {UNCONFIRMED_PAUSE: None})
+        patch_dynamic_config(site, confirmed[0], {UNCONFIRMED_PAUSE_KEY: None})
     return PauseObservation(paused, changed, confirmed, silent)
 
 
-def _change(site: Site, host: str, *, paused: bool) -> None:
+def _request_pause_change(site: Site, host: str, *, paused: bool) -> None:
     """Request the change. A pause whose outcome is unknown is rolled back."""
     if not paused:
-        configure(site, host, NO_PAUSE)
+        patch_dynamic_config(site, host, CLEAR_PAUSE_PATCH)
         return
     try:
-        configure(site, host, {"pause": True, UNCONFIRMED_PAUSE: _now()}, insist=False)
+        patch_dynamic_config(
+            site, host, {"pause": True, UNCONFIRMED_PAUSE_KEY: _utc_timestamp()}, insist=False
+        )
     except (OutcomeUnknown, ConnectionLost) as unknown:
-        _take_back(site, host, unknown)
+        _roll_back_pause(site, host, unknown)
 
 
-def _take_back(site: Site, host: str, cause: KbpgError) -> NoReturn:
+def _roll_back_pause(site: Site, host: str, cause: KbpgError) -> NoReturn:
     """Roll back a pause that not every node confirmed because of `cause`, and raise an error with the result.
 
     An isolated primary demotes itself, and a paused cluster would not replace it.
     """
     try:
         # A new value is applied after whatever is still in the Raft log, so it proves that the log has been drained
-        mark = {"pause": False, UNCONFIRMED_PAUSE: f"{_now()}, taken back"}
-        configure(site, host, mark, patience=SETTLING)
-        configure(site, host, NO_PAUSE)
+        mark = {"pause": False, UNCONFIRMED_PAUSE_KEY: f"{_utc_timestamp()}, taken back"}
+        patch_dynamic_config(site, host, mark, patience=UNKNOWN_OUTCOME_TIMEOUT)
+        patch_dynamic_config(site, host, CLEAR_PAUSE_PATCH)
     except KbpgError as error:
         cause.detail = (f"could not roll the pause back: {error.message}", *error.detail)
         cause.hint = "once Raft has a quorum again, run kbpg resume"
@@ -136,19 +138,19 @@ def _take_back(site: Site, host: str, cause: KbpgError) -> NoReturn:
     ) from cause
 
 
-def _now() -> str:
+def _utc_timestamp() -> str:
     return f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
-def differing(site: Site, node: NodeFact, paused: bool) -> tuple[list[str], dict[str, str]]:
+def find_pause_mismatches(site: Site, node: NodeFact, paused: bool) -> tuple[list[str], dict[str, str]]:
     """Return the nodes whose pause state differs from `paused`, and the unresponsive nodes with the reason."""
     names = site.context.db_names
-    facts = site.look(dict.fromkeys(names, (node,)))
-    odd = [name for name in names if (found := facts.known(node, name)) and found.paused is not paused]
-    return odd, _said(facts, node, names)
+    facts = site.refresh_facts(dict.fromkeys(names, (node,)))
+    odd = [name for name in names if (found := facts.get_or_none(node, name)) and found.paused is not paused]
+    return odd, _unresponsive_node_errors(facts, node, names)
 
 
-def _said(facts: Facts, node: NodeFact, names: list[str]) -> dict[str, str]:
+def _unresponsive_node_errors(facts: Facts, node: NodeFact, names: list[str]) -> dict[str, str]:
     """Return the error of each unresponsive node, by host."""
     found = {}
     for name in names:

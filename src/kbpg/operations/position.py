@@ -10,8 +10,8 @@ from kbpg.backup.agent.wal import parse_lsn
 from kbpg.engine.context import Context
 from kbpg.errors import KbpgError
 from kbpg.hosts.host import Writer
-from kbpg.resources.container import THROW_AWAY
-from kbpg.services.layout import OWNER, layout
+from kbpg.resources.container import ONE_OFF_OPTIONS
+from kbpg.services.layout import OWNER, host_paths
 from kbpg.steps.images import patroni_image
 
 NO_DATA = "holds no data"
@@ -41,7 +41,7 @@ exit 0
 
 
 @dataclass(frozen=True, order=True)
-class Position:
+class WalPosition:
     """A WAL position, ordered by timeline and then by LSN. `lsn` is in bytes."""
 
     timeline: int
@@ -52,7 +52,7 @@ class Position:
         return f"timeline {self.timeline}, {self.lsn >> 32:X}/{self.lsn & 0xFFFFFFFF:X}"
 
 
-def parse(text: str) -> Position:
+def parse_wal_position(text: str) -> WalPosition:
     """Return the position from the script's output. Raises `ValueError` if it is incomplete."""
     parts = [line.partition(":") for line in text.splitlines()]
     values = {name.strip(): value.strip() for name, _, value in parts}
@@ -67,52 +67,59 @@ def parse(text: str) -> Position:
         ),
     ]
     if segments[1] != "none":
-        found.append((int(segments[1][:8], 16), _end(text, segments[1], segments[2], _size(values))))
+        found.append(
+            (
+                int(segments[1][:8], 16),
+                _end_of_valid_wal(text, segments[1], segments[2], _wal_segment_size(values)),
+            )
+        )
     timeline, lsn = max(found)
-    return Position(timeline, lsn, values["Database system identifier"])
+    return WalPosition(timeline, lsn, values["Database system identifier"])
 
 
-def _size(values: Mapping[str, str]) -> int:
+def _wal_segment_size(values: Mapping[str, str]) -> int:
     return int(values.get("Bytes per WAL segment", 16 << 20))
 
 
-def _end(text: str, first: str, last: str, size: int) -> int:
+def _end_of_valid_wal(text: str, first: str, last: str, size: int) -> int:
     """Return where the valid WAL of these segments ends: the last record that pg_waldump could read."""
     stopped = re.search(r"error in WAL record at ([0-9A-F]+/[0-9A-F]+)", text)
     if stopped:
         return parse_lsn(stopped[1])
     if re.search(r"could not find a valid record", text):
-        return _start(first, size)
-    return _start(last, size) + size
+        return _segment_start_lsn(first, size)
+    return _segment_start_lsn(last, size) + size
 
 
-def _start(segment: str, size: int) -> int:
+def _segment_start_lsn(segment: str, size: int) -> int:
     return (int(segment[8:16], 16) << 32) + int(segment[16:], 16) * size
 
 
-def read_position(context: Context, host: Writer) -> Position | str:
+def read_wal_position(context: Context, host: Writer) -> WalPosition | str:
     """Return the WAL position on `host`, or why it is unknown. Changes nothing.
 
     A temporary container without network reads it from a read-only mount, as the data's owner.
     """
-    mount = f"{layout(context).data}:/data:ro"
+    mount = f"{host_paths(context).data_mount}:/data:ro"
     image = patroni_image(context).name
-    argv = ["docker", "run", *THROW_AWAY, "--user", OWNER, "--volume", mount]
+    argv = ["docker", "run", *ONE_OFF_OPTIONS, "--user", OWNER, "--volume", mount]
     try:
         output = host.run([*argv, "--entrypoint", "sh", image, "-c", _SCRIPT], timeout=TIMEOUT)
-        return parse(output.stdout)
+        return parse_wal_position(output.stdout)
     except (KbpgError, ValueError, KeyError) as error:
         return f"could not read its WAL position: {str(error).splitlines()[0]}"
 
 
-def most_advanced(positions: Mapping[str, Position | str]) -> str | None:
+def most_advanced_host(positions: Mapping[str, WalPosition | str]) -> str | None:
     """Return the host with the highest position, the first one in a tie, or None if no position is known."""
-    known = {name: found for name, found in positions.items() if isinstance(found, Position)}
+    known = {name: found for name, found in positions.items() if isinstance(found, WalPosition)}
     best = max(((found.timeline, found.lsn) for found in known.values()), default=None)
     return next((name for name, found in known.items() if (found.timeline, found.lsn) == best), None)
 
 
-def unread(positions: Mapping[str, Position | str], without: Sequence[str] = ()) -> str | None:
+def describe_unknown_positions(
+    positions: Mapping[str, WalPosition | str], without: Sequence[str] = ()
+) -> str | None:
     """Return a message about nodes that have or may have data at an unknown position, or None.
 
     One of them may be the most advanced, and a primary that starts from an earlier position would rewind it.

@@ -15,101 +15,122 @@ from typing import Any, TypeVar
 
 import yaml
 
-from kbpg.cluster.patroni_change import change_by_rest
-from kbpg.cluster.raft_members import look
-from kbpg.cluster.replicas import ReplicaQuestions, why_not_away
+from kbpg.cluster.patroni_change import request_patroni_change
+from kbpg.cluster.raft_members import read_raft_status
+from kbpg.cluster.replicas import ReplicaInspector, why_not_stop_patroni
 from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown
-from kbpg.engine.gather import site_of
-from kbpg.engine.model import INTERVAL, Site
+from kbpg.engine.gather import make_cluster_site
+from kbpg.engine.model import POLL_INTERVAL, Site
 from kbpg.engine.options import Options
 from kbpg.errors import HostError, NotConverged, Refused
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.host import Writer
 from kbpg.hosts.trust import OLD_SUFFIX
-from kbpg.local import at_once, poll
-from kbpg.operations.position import NO_DATA, Position, most_advanced, read_position, unread
-from kbpg.operations.reinit import CLONE_START, by_hand, now, stopped
-from kbpg.resources.container import log_lines
-from kbpg.services.data_directory import DataFact, read_record, record_path
+from kbpg.local import parallel_map, poll
+from kbpg.operations.position import (
+    NO_DATA,
+    WalPosition,
+    describe_unknown_positions,
+    most_advanced_host,
+    read_wal_position,
+)
+from kbpg.operations.reinit import (
+    CLONE_BASE_TIMEOUT,
+    describe_manual_command,
+    directory_timestamp,
+    patroni_stopped,
+)
+from kbpg.resources.container import read_log_tail
+from kbpg.services.data_directory import DataFact, ownership_record_path, parse_json_object
 from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.files import FileFact, make_directory
 from kbpg.services.haproxy import HaproxyFact
-from kbpg.services.layout import OWNER, PATRONI, PATRONI_STOP, layout
-from kbpg.services.patroni import NodeFact, NodeStatus, streaming_of
-from kbpg.services.raft import Consensus, addresses, rebuild_note, started_in, tell
+from kbpg.services.layout import OWNER, PATRONI, PATRONI_STOP_TIMEOUT, host_paths
+from kbpg.services.patroni import NodeFact, NodeStatus, streaming_replicas
+from kbpg.services.raft import (
+    Consensus,
+    raft_addresses,
+    rebuild_start_time,
+    rebuild_state_fact,
+    run_command_on_member,
+)
 from kbpg.services.sql_facts import RowsFact
-from kbpg.steps.node import SECRETS, secrets_of, settings_of
-from kbpg.unfinished import Opening, Unfinished
+from kbpg.steps.node import SECRETS_FILE, render_patroni_config, render_patroni_secrets
+from kbpg.unfinished import OpeningSession, UnfinishedWork
 
 # --- Resetting an unreadable Raft log ---
 
 
-MEMBER_DEADLINE = 60.0
+MEMBER_REJOIN_TIMEOUT = 60.0
 """Seconds for a member to rejoin after its start: Patroni starts in a few seconds, and members try to connect to each
 other every second (ADR 0022)."""
 
 
-def renew(site: Site, host: str) -> str:
+def reset_raft_log(site: Site, host: str) -> str:
     """Replace the unreadable Raft log on `host` with an empty one, and return a summary.
 
     The old directory is kept, and the data directory is not touched. Raises `Refused` if the member responds, the
     host is the primary, there is no primary, or the others have no quorum (`why_not_stop_patroni`); this is checked
     before and after stopping Patroni. Also raises `HostError`, and `NotConverged` if it does not rejoin in time.
     """
-    watch = ReplicaQuestions(site.context, host)
-    _allowed(site, watch, host)
-    with stopped(site, host):
-        _allowed(site, watch, host)
-        aside = move_aside(site.hosts[host], layout(site.context).raft, now())
+    watch = ReplicaInspector(site.context, host)
+    _require_log_resettable(site, watch, host)
+    with patroni_stopped(site, host):
+        _require_log_resettable(site, watch, host)
+        aside = move_raft_directory_aside(
+            site.hosts[host], host_paths(site.context).raft_dir, directory_timestamp()
+        )
     site.say(f"{host}: the damaged Raft log is kept in {aside}")
-    _await_member(site, host)
-    gone = by_hand(site, host, f"rm -rf {aside}")
+    _await_member_rejoined(site, host)
+    gone = describe_manual_command(site, host, f"rm -rf {aside}")
     return f"{host} has rejoined Raft with a log from the other members; to remove the old log later: {gone}"
 
 
-def move_aside(host: Writer, raft: str, when: str) -> str:
+def move_raft_directory_aside(host: Writer, raft: str, when: str) -> str:
     """Move the Raft directory aside, once per `when`, and create an empty one. Return the old one's new path."""
     aside = f"{raft}.before-{when}"
 
-    def there(path: str) -> bool:
+    def directory_exists(path: str) -> bool:
         return host.run(["test", "-d", path], check=False).ok
 
     # The directory is missing if an earlier run was killed between moving it and creating the new one
-    if there(raft) and not there(aside):
+    if directory_exists(raft) and not directory_exists(aside):
         host.run(["mv", "-T", raft, aside])
     make_directory(host, raft, OWNER, 0o700)
     return aside
 
 
-def _allowed(site: Site, watch: ReplicaQuestions, host: str) -> None:
+def _require_log_resettable(site: Site, watch: ReplicaInspector, host: str) -> None:
     """Raise `Refused` if the Raft log of `host` must not be reset."""
-    seen = watch.look(site)
-    statuses = watch.statuses(site)
+    seen = watch.read_state(site)
+    statuses = watch.raft_statuses(site)
     if host in statuses:
         raise Refused(
             f"refusing to reset the Raft log on {host}: the member is responding", hint="kbpg raft status"
         )
-    if why := why_not_away(host, addresses(site.context)[host], seen.leaders, statuses):
+    if why := why_not_stop_patroni(host, raft_addresses(site.context)[host], seen.leaders, statuses):
         raise Refused(f"refusing to reset the Raft log on {host}: {why}", hint="kbpg raft status")
 
 
-def _await_member(site: Site, host: str) -> None:
+def _await_member_rejoined(site: Site, host: str) -> None:
     """Raises `NotConverged` with the container's log, or `HostError` if the connection to `host` is lost."""
-    for _ in site.poll(MEMBER_DEADLINE, each=(host,)):
-        if _is_member(look(site), host):
+    for _ in site.poll(MEMBER_REJOIN_TIMEOUT, each=(host,)):
+        if _is_connected_member(read_raft_status(site), host):
             return
     raise NotConverged(
-        f"timed out after {MEMBER_DEADLINE:g} s waiting for {host} to rejoin Raft",
-        detail=log_lines(site, PATRONI, host),
+        f"timed out after {MEMBER_REJOIN_TIMEOUT:g} s waiting for {host} to rejoin Raft",
+        detail=read_log_tail(site, PATRONI, host),
         hint="kbpg raft status",
     )
 
 
-def _is_member(seen: Consensus, host: str) -> bool:
+def _is_connected_member(seen: Consensus, host: str) -> bool:
     """Return whether the member has a quorum, and all other responding members are connected to it."""
-    others = [status for name, status in seen.answering.items() if name != host]
-    return host in seen.with_quorum and all(status.partners.get(seen.members[host]) for status in others)
+    others = [status for name, status in seen.responding_members.items() if name != host]
+    return host in seen.hosts_with_quorum_and_leader and all(
+        status.partners.get(seen.members[host]) for status in others
+    )
 
 
 # --- Safety checks before a rebuild (pure functions) ---
@@ -133,7 +154,7 @@ class BeforeRebuild:
 
     consensus: Consensus
     leaders: tuple[str, ...]
-    positions: Mapping[str, Position | str]
+    positions: Mapping[str, WalPosition | str]
     states: Mapping[str, str]
     recorded: Mapping[str, str]
     started: str = ""
@@ -143,42 +164,43 @@ class BeforeRebuild:
     streams_from: Mapping[str, str] = field(default_factory=dict)
 
     @property
-    def chosen(self) -> str | None:
+    def seed_host(self) -> str | None:
         """Return the node to start from."""
-        return most_advanced(self.positions)
+        return most_advanced_host(self.positions)
 
     @property
-    def half_done(self) -> bool:
+    def only_joins_remain(self) -> bool:
         """Return whether an earlier run already produced a primary, so that only the other nodes have to join."""
-        return bool(self.started and len(self.leaders) == 1 and self.consensus.with_quorum)
+        return bool(self.started and len(self.leaders) == 1 and self.consensus.hosts_with_quorum_and_leader)
 
     @property
-    def bare(self) -> tuple[str, ...]:
+    def excluded_without_container(self) -> tuple[str, ...]:
         """Return the connected, excluded hosts whose container is missing or cannot be stopped."""
         return tuple(
             n for n, state in self.states.items() if state in ("missing", UNKNOWN) and n in self.without
         )
 
     @property
-    def silent(self) -> tuple[str, ...]:
+    def hosts_with_unresponsive_docker(self) -> tuple[str, ...]:
         """Return the connected hosts whose Docker does not respond."""
         return tuple(n for n, state in self.states.items() if state == UNKNOWN)
 
     @property
-    def at_large(self) -> tuple[str, ...]:
+    def excluded_and_unstoppable(self) -> tuple[str, ...]:
         """Return the excluded hosts on which kbpg cannot stop anything."""
-        return tuple(n for n in self.without if n in self.lost or n in self.bare)
+        return tuple(n for n in self.without if n in self.lost or n in self.excluded_without_container)
 
     @property
-    def left_out(self) -> tuple[str, ...]:
+    def excluded_with_unknown_position(self) -> tuple[str, ...]:
         """Return the connected, excluded nodes whose position is unknown. They stay stopped."""
         return tuple(n for n in self.without if isinstance(self.positions.get(n), str))
 
 
 def why_not_rebuild(seen: BeforeRebuild) -> str | None:
     """Return why Raft must not be rebuilt, or None."""
-    if seen.consensus.with_quorum and not seen.started:
-        return f"Raft has a quorum on {', '.join(seen.consensus.with_quorum)}: there is nothing to rebuild"
+    if seen.consensus.hosts_with_quorum_and_leader and not seen.started:
+        members = ", ".join(seen.consensus.hosts_with_quorum_and_leader)
+        return f"Raft has a quorum on {members}: there is nothing to rebuild"
     if seen.leaders and not seen.started:
         return f"{', '.join(seen.leaders)} is running as the primary"
     if len(seen.leaders) > 1:
@@ -190,27 +212,35 @@ def why_not_rebuild(seen: BeforeRebuild) -> str | None:
             f"{', '.join(missing)} is unreachable, and its data may be the most advanced; bring it back or, if it "
             "is permanently lost and powered off, proceed with --without " + " --without ".join(missing)
         )
-    if why := _unstoppable(seen) or (None if seen.half_done else _alive(seen)):
+    if why := _check_nodes_can_be_stopped(seen) or (
+        None if seen.only_joins_remain else _check_excluded_hosts_are_down(seen)
+    ):
         return why
     stopped = [
         name
         for name, state in seen.states.items()
-        if state in ("exited", "created", "missing", "paused") and name not in seen.bare
+        if state in ("exited", "created", "missing", "paused") and name not in seen.excluded_without_container
     ]
     if stopped and not seen.started:
         return f"the {PATRONI} container is not running on {', '.join(stopped)}: start it first, which may be enough"
-    return _strangers(seen) or (None if seen.half_done else unread(seen.positions, seen.without))
+    return _check_system_identifiers(seen) or (
+        None if seen.only_joins_remain else describe_unknown_positions(seen.positions, seen.without)
+    )
 
 
-def _unstoppable(seen: BeforeRebuild) -> str | None:
+def _check_nodes_can_be_stopped(seen: BeforeRebuild) -> str | None:
     """Return a message about a node with unresponsive Docker that is not excluded, or is still alive; or None."""
-    if missed := [name for name in seen.silent if name not in seen.without]:
+    if missed := [name for name in seen.hosts_with_unresponsive_docker if name not in seen.without]:
         return (
             f"Docker on {', '.join(missed)} is not responding, so {PATRONI} cannot be stopped there; fix Docker, or "
             "proceed with --without " + " --without ".join(missed)
         )
     # It would bring the old Raft state into the new cluster. In a half-done rebuild it is already a new member
-    if alive := [n for n in seen.silent if n in seen.consensus.answering and not seen.half_done]:
+    if alive := [
+        n
+        for n in seen.hosts_with_unresponsive_docker
+        if n in seen.consensus.responding_members and not seen.only_joins_remain
+    ]:
         return (
             f"Raft on {', '.join(alive)} is still running and cannot be stopped, because Docker is not responding; "
             "fix Docker there, or power the host off"
@@ -218,20 +248,20 @@ def _unstoppable(seen: BeforeRebuild) -> str | None:
     return None
 
 
-def _alive(seen: BeforeRebuild) -> str | None:
+def _check_excluded_hosts_are_down(seen: BeforeRebuild) -> str | None:
     """Return a message if the proxies or replicas show that a host that cannot be stopped is alive, or None.
 
     It may be the primary, with a quorum among nodes that kbpg cannot reach. A rebuild would then cause split brain.
     """
-    for name in seen.at_large:
+    for name in seen.excluded_and_unstoppable:
         if proxies := [proxy for proxy, up in seen.has_up.items() if name in up]:
             return (
                 f"HAProxy on {' and '.join(proxies)} reports {name} as up, so it is running and may be the primary, "
                 "although kbpg cannot reach it; restore the connection to it, or power the host off"
             )
-    stopped = [name for name in seen.states if name not in seen.bare]
+    stopped = [name for name in seen.states if name not in seen.excluded_without_container]
     followers = [name for name, sender in seen.streams_from.items() if sender not in stopped]
-    if seen.at_large and followers:
+    if seen.excluded_and_unstoppable and followers:
         return (
             f"{', '.join(followers)} is streaming from a primary that kbpg cannot reach; restore the connection to "
             f"it, or power its host off, after which streaming stops within a minute ({RECEIVER_TIMEOUT})"
@@ -239,8 +269,8 @@ def _alive(seen: BeforeRebuild) -> str | None:
     return None
 
 
-def _strangers(seen: BeforeRebuild) -> str | None:
-    found = {name: p.identifier for name, p in seen.positions.items() if isinstance(p, Position)}
+def _check_system_identifiers(seen: BeforeRebuild) -> str | None:
+    found = {name: p.identifier for name, p in seen.positions.items() if isinstance(p, WalPosition)}
     if not found:
         return "could not read the data of any node: " + "; ".join(
             f"{n}: {p}" for n, p in seen.positions.items()
@@ -256,11 +286,11 @@ def _strangers(seen: BeforeRebuild) -> str | None:
 # --- Rebuild ---
 
 
-LEAD_DEADLINE = 120.0
+PROMOTION_TIMEOUT = 120.0
 """Seconds for the first node to become the primary; PostgreSQL replays its WAL first. Measured: 8 s."""
-ASK_AGAIN = 5.0
+AUTO_JOIN_SECONDS = 5.0
 """Seconds for a partner to join by itself before it is added explicitly."""
-WATCHED = 6.0
+ELECTION_TIMEOUT = 6.0
 """Seconds without a quorum before it counts as lost: an election takes under 2 s."""
 
 _SENDER = "select coalesce(sender_host, '') from pg_stat_wal_receiver where status = 'streaming'"
@@ -268,7 +298,7 @@ _SENDER = "select coalesce(sender_host, '') from pg_stat_wal_receiver where stat
 Result = TypeVar("Result")
 
 
-def alone(text: str) -> str:
+def config_without_partners(text: str) -> str:
     """Return the given Patroni configuration without Raft partners."""
     settings = yaml.safe_load(text)
     settings["raft"]["partner_addrs"] = []
@@ -277,12 +307,12 @@ def alone(text: str) -> str:
     )
 
 
-def whole(context: Context, host: str) -> str:
+def render_full_patroni_config(context: Context, host: str) -> str:
     """Return Patroni's full configuration, as step 02 writes it."""
-    return settings_of(context, context.inventory.host(host))
+    return render_patroni_config(context, context.inventory.host(host))
 
 
-def _state(containers: Mapping[str, Mapping[str, Any]] | None) -> str:
+def _patroni_container_state(containers: Mapping[str, Mapping[str, Any]] | None) -> str:
     """Return the state of the Patroni container: "missing" if there is none, `UNKNOWN` if Docker did not respond."""
     if containers is None:
         return UNKNOWN
@@ -296,93 +326,95 @@ class Rebuild:
     def __init__(self, site: Site, without: tuple[str, ...] = ()) -> None:
         self.site, self._context, self._without = site, site.context, without
         self.names = [name for name in site.context.db_names if name in site.hosts]
-        paths = layout(site.context)
-        self._raft, self._config = paths.raft, f"{paths.patroni}/patroni.yml"
-        self._secrets = f"{paths.patroni}/{SECRETS}"
-        self._note = rebuild_note(site.context).path
-        self._record = FileFact(record_path(paths.base))
-        self._data = DataFact(paths.data)
+        paths = host_paths(site.context)
+        self._raft, self._config = paths.raft_dir, f"{paths.patroni_dir}/patroni.yml"
+        self._secrets = f"{paths.patroni_dir}/{SECRETS_FILE}"
+        self._note = rebuild_state_fact(site.context).path
+        self._record = FileFact(ownership_record_path(paths.base))
+        self._data = DataFact(paths.data_mount)
         self._node = NodeFact(site.context.inventory.ports.patroni)
         self._haproxy = HaproxyFact(site.context.inventory.ports.stats)
-        self._sender = RowsFact(site.context.superuser(), "WAL sender host", _SENDER, live=True)
+        self._sender = RowsFact(site.context.superuser_login(), "WAL sender host", _SENDER, live=True)
 
     # --- Inspection ---
 
-    def look(self) -> BeforeRebuild:
+    def read_state(self) -> BeforeRebuild:
         """Read the current state, waiting a few seconds for a quorum that is about to form. Changes nothing."""
         site = self.site
-        for _ in poll(WATCHED, INTERVAL):
-            consensus = look(site)
-            if consensus.with_quorum:
+        for _ in poll(ELECTION_TIMEOUT, POLL_INTERVAL):
+            consensus = read_raft_status(site)
+            if consensus.hosts_with_quorum_and_leader:
                 break
-        note = rebuild_note(site.context)
-        facts = site.look(dict.fromkeys(self.names, (DB_CONTAINERS, note, self._record)))
+        note = rebuild_state_fact(site.context)
+        facts = site.refresh_facts(dict.fromkeys(self.names, (DB_CONTAINERS, note, self._record)))
         states, recorded, started = {}, {}, ""
         for name in self.names:
-            states[name] = _state(facts.known(DB_CONTAINERS, name))
-            record, left = facts.known(self._record, name), facts.known(note, name)
-            recorded[name] = str(read_record(record.text if record else None).get("system_identifier") or "")
-            started = started or started_in(left)
+            states[name] = _patroni_container_state(facts.get_or_none(DB_CONTAINERS, name))
+            record, left = facts.get_or_none(self._record, name), facts.get_or_none(note, name)
+            recorded[name] = str(
+                parse_json_object(record.text if record else None).get("system_identifier") or ""
+            )
+            started = started or rebuild_start_time(left)
         lost = tuple(name for name in self._context.db_names if name not in self.names)
-        nodes = self._nodes()
-        leaders = tuple(name for name, node in nodes.items() if node.leads)
+        nodes = self._read_node_statuses()
+        leaders = tuple(name for name, node in nodes.items() if node.is_primary)
         return BeforeRebuild(
             consensus,
             leaders,
-            self._positions(states),
+            self._read_wal_positions(states),
             states,
             recorded,
             started,
             lost,
             self._without,
-            self._has_up(),
-            self._streams_from(nodes),
+            self._read_hosts_up_in_haproxy(),
+            self._read_upstream_hosts(nodes),
         )
 
-    def _has_up(self) -> dict[str, frozenset[str]]:
+    def _read_hosts_up_in_haproxy(self) -> dict[str, frozenset[str]]:
         """Return, by responding proxy, the db hosts that HAProxy reports as up for writes or reads."""
         proxies = [name for name in self._context.proxy_names if name in self.site.hosts]
-        facts = self.site.look(dict.fromkeys(proxies, (self._haproxy,)))
-        said = {name: facts.known(self._haproxy, name) for name in proxies}
+        facts = self.site.refresh_facts(dict.fromkeys(proxies, (self._haproxy,)))
+        said = {name: facts.get_or_none(self._haproxy, name) for name in proxies}
         return {
-            name: frozenset(server.name.removesuffix(OLD_SUFFIX) for server in servers if server.up)
+            name: frozenset(server.name.removesuffix(OLD_SUFFIX) for server in servers if server.is_up)
             for name, servers in said.items()
             if servers is not None
         }
 
-    def _streams_from(self, nodes: Mapping[str, NodeStatus]) -> dict[str, str]:
+    def _read_upstream_hosts(self, nodes: Mapping[str, NodeStatus]) -> dict[str, str]:
         """Return each connected node's upstream according to PostgreSQL, with Patroni as a fallback."""
-        facts = self.site.look(dict.fromkeys(self.names, (self._sender,)))
+        facts = self.site.refresh_facts(dict.fromkeys(self.names, (self._sender,)))
         names = {str(host.address): host.name for host in self._context.inventory.db}
         found = {}
         for name in self.names:
-            rows = facts.known(self._sender, name)
+            rows = facts.get_or_none(self._sender, name)
             if rows:
                 found[name] = names.get(str(rows[0][0]), "")
             elif rows is None and name in nodes and nodes[name].receiving:
                 found[name] = ""
         return found
 
-    def _nodes(self) -> dict[str, NodeStatus]:
-        facts = self.site.look(dict.fromkeys(self.names, (self._node,)))
-        return {name: found for name in self.names if (found := facts.known(self._node, name))}
+    def _read_node_statuses(self) -> dict[str, NodeStatus]:
+        facts = self.site.refresh_facts(dict.fromkeys(self.names, (self._node,)))
+        return {name: found for name in self.names if (found := facts.get_or_none(self._node, name))}
 
-    def _positions(self, states: Mapping[str, str]) -> dict[str, Position | str]:
+    def _read_wal_positions(self, states: Mapping[str, str]) -> dict[str, WalPosition | str]:
         """Return each node's WAL position, or why it is unknown. Reading it needs Docker."""
-        facts = self.site.look(dict.fromkeys(self.names, (self._data,)))
+        facts = self.site.refresh_facts(dict.fromkeys(self.names, (self._data,)))
 
-        def reach(name: str) -> Position | str:
-            found = facts.known(self._data, name)
+        def read_host_position(name: str) -> WalPosition | str:
+            found = facts.get_or_none(self._data, name)
             if found is not None and not found.present:
                 return NO_DATA
             if states.get(name) == UNKNOWN:
                 return "could not read its WAL position: Docker is not responding"
-            return read_position(self._context, self.site.hosts[name])
+            return read_wal_position(self._context, self.site.hosts[name])
 
-        return self._each(reach)
+        return self._run_on_each_host(read_host_position)
 
-    def _each(self, work: Callable[[str], Result]) -> dict[str, Result]:
-        return dict(zip(self.names, at_once(work, self.names), strict=True))
+    def _run_on_each_host(self, work: Callable[[str], Result]) -> dict[str, Result]:
+        return dict(zip(self.names, parallel_map(work, self.names), strict=True))
 
     # --- Execution ---
 
@@ -391,39 +423,47 @@ class Rebuild:
 
         Raises `Refused` if the state after stopping the nodes does not allow it, `NotConverged` and `HostError`.
         """
-        self.names = [name for name in self.names if name not in before.bare]
-        if before.half_done:
+        self.names = [name for name in self.names if name not in before.excluded_without_container]
+        if before.only_joins_remain:
             leader, started = before.leaders[0], before.started
         else:
-            started = now()
-            leader = self._restart(started, before)
-        self._restore(leader)
+            started = directory_timestamp()
+            leader = self._restart_from_most_advanced_node(started, before)
+        self._restore_full_config(leader)
         for name in self.names:
-            if name != leader and name not in before.left_out:
-                self._join(name, leader, started)
-        self._each(lambda name: self.site.hosts[name].run(["rm", "-f", self._note]))
+            if name != leader and name not in before.excluded_with_unknown_position:
+                self._start_and_join_member(name, leader, started)
+        self._run_on_each_host(lambda name: self.site.hosts[name].run(["rm", "-f", self._note]))
         return leader
 
-    def _restart(self, started: str, before: BeforeRebuild) -> str:
+    def _restart_from_most_advanced_node(self, started: str, before: BeforeRebuild) -> str:
         """Stop everything, choose the most advanced node, start it alone and return it."""
         site = self.site
-        self._each(lambda name: self._write_note(name, started))
+        self._run_on_each_host(lambda name: self._write_state_file(name, started))
         site.say(f"stopping Patroni and PostgreSQL on {', '.join(self.names)}")
-        self._each(self._stop)
-        positions = self._positions({})
-        chosen = most_advanced(positions)
-        if chosen is None or unread(positions, self._without):
-            raise self._given_up(positions, before)
+        self._run_on_each_host(self._stop_patroni)
+        positions = self._read_wal_positions({})
+        chosen = most_advanced_host(positions)
+        if chosen is None or describe_unknown_positions(positions, self._without):
+            raise self._abort_rebuild(positions, before)
         for name, position in positions.items():
             site.say(f"{name}: {position}{', the most advanced' if name == chosen else ''}")
-        self._each(lambda name: move_aside(site.hosts[name], self._raft, started))
-        self._configure(chosen, alone(whole(self._context, chosen)))
+        self._run_on_each_host(lambda name: move_raft_directory_aside(site.hosts[name], self._raft, started))
+        self._write_patroni_config(
+            chosen, config_without_partners(render_full_patroni_config(self._context, chosen))
+        )
         site.hosts[chosen].run(["docker", "start", PATRONI])
         site.say(f"starting {chosen} as the only Raft member")
-        self._await(chosen, "become the primary", LEAD_DEADLINE, [chosen], lambda: self._leads(chosen))
+        self._await_condition(
+            chosen,
+            "become the primary",
+            PROMOTION_TIMEOUT,
+            [chosen],
+            lambda: self._is_primary_with_quorum(chosen),
+        )
         return chosen
 
-    def _given_up(self, positions: dict[str, Position | str], before: BeforeRebuild) -> Refused:
+    def _abort_rebuild(self, positions: dict[str, WalPosition | str], before: BeforeRebuild) -> Refused:
         """Restart what was running, remove the state file unless an earlier run wrote it, and return the error."""
         again = [name for name in self.names if before.states.get(name) in ("running", "restarting")]
         left = [f"{name}: {position}" for name, position in positions.items()]
@@ -436,77 +476,85 @@ class Rebuild:
             except HostError as error:
                 left.append(f"could not return {name} to its previous state: {error.reason}")
         left.append(f"no Raft directory was moved; started again: {', '.join(again) or 'none'}")
-        why = unread(positions, self._without) or "could not read the data of any node"
+        why = describe_unknown_positions(positions, self._without) or "could not read the data of any node"
         return Refused(f"cannot rebuild Raft: {why}", detail=left)
 
-    def _write_note(self, name: str, started: str) -> None:
+    def _write_state_file(self, name: str, started: str) -> None:
         text = json.dumps({"id": started, "doing": "kbpg raft rebuild"}) + "\n"
         self.site.hosts[name].write(self._note, text.encode(), owner="0:0", mode=0o600)
 
-    def _stop(self, name: str) -> None:
-        command = ["docker", "stop", "--time", str(PATRONI_STOP), PATRONI]
-        self.site.hosts[name].run(command, timeout=PATRONI_STOP + 60)
+    def _stop_patroni(self, name: str) -> None:
+        command = ["docker", "stop", "--time", str(PATRONI_STOP_TIMEOUT), PATRONI]
+        self.site.hosts[name].run(command, timeout=PATRONI_STOP_TIMEOUT + 60)
 
-    def _configure(self, name: str, text: str) -> None:
+    def _write_patroni_config(self, name: str, text: str) -> None:
         context, host = self._context, self.site.hosts[name]
         former = context.former
         if former and former.raft_password != context.credentials.raft_password:
             # After an interrupted rotation, members would start with different passwords and never connect
-            secrets = secrets_of(context, context.inventory.host(name))
+            secrets = render_patroni_secrets(context, context.inventory.host(name))
             host.write(self._secrets, secrets.encode(), owner=OWNER, mode=0o600)
         host.write(self._config, text.encode(), owner=OWNER, mode=0o600)
 
-    def _leads(self, name: str) -> bool:
-        node, status = self._nodes().get(name), look(self.site).answering.get(name)
-        return bool(node and node.leads and status and status.has_quorum)
+    def _is_primary_with_quorum(self, name: str) -> bool:
+        node, status = (
+            self._read_node_statuses().get(name),
+            read_raft_status(self.site).responding_members.get(name),
+        )
+        return bool(node and node.is_primary and status and status.has_quorum)
 
-    def _restore(self, leader: str) -> None:
+    def _restore_full_config(self, leader: str) -> None:
         """Write every node's full configuration again. The primary reloads it and stays the primary."""
         for name in self.names:
-            self._configure(name, whole(self._context, name))
-        change_by_rest(self._context, self.site.hosts[leader], "POST", "/reload", {})
+            self._write_patroni_config(name, render_full_patroni_config(self._context, name))
+        request_patroni_change(self._context, self.site.hosts[leader], "POST", "/reload", {})
 
-    def _join(self, name: str, leader: str, started: str) -> None:
+    def _start_and_join_member(self, name: str, leader: str, started: str) -> None:
         """Start a partner and wait until it is a Raft member and is streaming."""
         site = self.site
-        state = _state(site.look({name: (DB_CONTAINERS,)}).known(DB_CONTAINERS, name))
+        state = _patroni_container_state(
+            site.refresh_facts({name: (DB_CONTAINERS,)}).get_or_none(DB_CONTAINERS, name)
+        )
         if state == UNKNOWN:
             raise HostError(name, "Docker is not responding", hint="run the same command again to resume")
         if state == "missing":
             raise HostError(name, f"there is no container {PATRONI}", hint="kbpg step 02 creates it")
         if state != "running":
-            move_aside(site.hosts[name], self._raft, started)
+            move_raft_directory_aside(site.hosts[name], self._raft, started)
             site.hosts[name].run(["docker", "start", PATRONI])
         site.say(f"{name} is joining {leader}")
-        asked = time.monotonic() + ASK_AGAIN
-        self._await(
+        asked = time.monotonic() + AUTO_JOIN_SECONDS
+        self._await_condition(
             name,
             "start streaming",
-            CLONE_START,
+            CLONE_BASE_TIMEOUT,
             [name, leader],
-            lambda: self._joined(name, leader, add=time.monotonic() > asked),
+            lambda: self._has_joined(name, leader, add=time.monotonic() > asked),
         )
 
-    def _joined(self, name: str, leader: str, *, add: bool) -> bool:
-        address, status = addresses(self._context)[name], look(self.site).answering.get(leader)
+    def _has_joined(self, name: str, leader: str, *, add: bool) -> bool:
+        address, status = (
+            raft_addresses(self._context)[name],
+            read_raft_status(self.site).responding_members.get(leader),
+        )
         if status is None:
             return False
         if address not in status.partners and add:
-            self._add(leader, address)
+            self._add_raft_member(leader, address)
         try:
-            facts = self.site.look({leader: (self._node,)})
-            streams = name in streaming_of(facts, self._node, leader, self._context.db_names)
+            facts = self.site.refresh_facts({leader: (self._node,)})
+            streams = name in streaming_replicas(facts, self._node, leader, self._context.db_names)
         except NotKnown:
             return False
         return streams and status.partners.get(address, False)
 
-    def _add(self, leader: str, address: str) -> None:
+    def _add_raft_member(self, leader: str, address: str) -> None:
         try:
-            tell(self._context, self.site.hosts[leader], ["add", address])
+            run_command_on_member(self._context, self.site.hosts[leader], ["add", address])
         except NotKnown as silence:
             self.site.say(f"could not add {address} to Raft yet: {silence.reason}")
 
-    def _await(
+    def _await_condition(
         self, name: str, what: str, seconds: float, needed: Sequence[str], so: Callable[[], bool]
     ) -> None:
         for _ in self.site.poll(seconds, each=needed):
@@ -514,7 +562,7 @@ class Rebuild:
                 return
         raise NotConverged(
             f"timed out after {seconds:g} s waiting for {name} to {what}",
-            detail=log_lines(self.site, PATRONI, name),
+            detail=read_log_tail(self.site, PATRONI, name),
             hint="run the same command again to resume",
         )
 
@@ -522,22 +570,22 @@ class Rebuild:
 # --- Interrupted rebuild ---
 
 
-class LeftRebuild(Unfinished):
+class InterruptedRebuild(UnfinishedWork):
     """A rebuild whose state file is still on a db host. Only `kbpg raft rebuild` finishes it."""
 
-    def end(self, opening: Opening) -> None:
+    def finish(self, opening: OpeningSession) -> None:
         """Only report it: operations that are unsafe during a rebuild check for it themselves."""
-        context, note = opening.context, rebuild_note(opening.context)
+        context, note = opening.context, rebuild_state_fact(opening.context)
         names = [name for name in context.db_names if name in opening.hosts]
-        site = site_of(context, opening.hosts, LocalHost(opening.journal))
-        facts = site.look(dict.fromkeys(names, (note,)))
-        if left := [name for name in names if facts.known(note, name)]:
+        site = make_cluster_site(context, opening.hosts, LocalHost(opening.journal))
+        facts = site.refresh_facts(dict.fromkeys(names, (note,)))
+        if left := [name for name in names if facts.get_or_none(note, name)]:
             where = ", ".join(left)
             opening.say(
                 f"a Raft rebuild was interrupted (state file on {where}); finish it with kbpg raft rebuild"
             )
 
 
-def unfinished(context: Context, options: Options) -> Unfinished:
+def unfinished(context: Context, options: Options) -> UnfinishedWork:
     """Return the handler that reports an interrupted rebuild."""
-    return LeftRebuild()
+    return InterruptedRebuild()

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from kbpg.cluster.replicas import leader
-from kbpg.engine.gather import site_of
+from kbpg.cluster.replicas import find_primary
+from kbpg.engine.gather import make_cluster_site
 from kbpg.engine.model import Impact, Site
 from kbpg.errors import HostError, NotConverged, Refused
-from kbpg.hosts.reconnecting import Links
+from kbpg.hosts.reconnecting import ReconnectingHosts
 from kbpg.inventory.types import LOOPBACK
 from kbpg.local import poll
 from kbpg.resources import system
 from kbpg.resources.rolling import OneNodeAtATime
 from kbpg.services import pgbouncer
 from kbpg.services.layout import PGBOUNCER
-from kbpg.services.machine import system_of
+from kbpg.services.machine import read_system_info
 from kbpg.services.patroni import NodeFact
 from kbpg.steps import s03_haproxy, s04_pgbouncer
 
@@ -30,51 +30,53 @@ setsid sh -c "sleep 1; reboot" </dev/null >/dev/null 2>&1 &
 _BOOTED = '[ ! -e "$1" ] && docker version >/dev/null 2>&1'
 
 
-def next_host(site: Site, remaining: list[str]) -> str:
+def next_host_to_reboot(site: Site, remaining: list[str]) -> str:
     """Return the host to reboot next: replicas, then the primary, then the proxies."""
-    primary, db = leader(site), site.context.db_names
+    primary, db = find_primary(site), site.context.db_names
     return min(remaining, key=lambda name: (name not in db, name == primary))
 
 
-def reboot(site: Site, links: Links, *, upgrade: bool) -> None:
+def reboot(site: Site, links: ReconnectingHosts, *, upgrade: bool) -> None:
     """Reboot the host of `site` if the cluster is healthy, and wait until it is again. Raises `KbpgError`."""
     context, name = site.context, site.place
-    if upgrade and not ((found := system_of(site)) and found.debian):
+    if upgrade and not ((found := read_system_info(site)) and found.is_debian_based):
         raise Refused(f"{name} has no apt", hint="upgrade its packages yourself, and omit --upgrade-packages")
     node = NodeFact(context.inventory.ports.patroni)
-    facts = site.look(dict.fromkeys(context.db_names, (node,)))
-    if any((status := facts.known(node, each)) and status.paused for each in context.db_names):
+    facts = site.refresh_facts(dict.fromkeys(context.db_names, (node,)))
+    if any((status := facts.get_or_none(node, each)) and status.paused for each in context.db_names):
         raise Refused("Patroni is paused, and would not start PostgreSQL after a reboot", hint="kbpg resume")
     rollout = OneNodeAtATime(context)
     _await_proxies(site)
     if name in context.db_names:
-        rollout.before(site, Impact.RESTART)
-        rollout.after(site, Impact.RESTART)  # a former primary must have rejoined before it shuts down
+        rollout.before_change(site, Impact.RESTART)
+        rollout.after_change(site, Impact.RESTART)  # a former primary must have rejoined before it shuts down
     if upgrade:
         site.say(f"{name}: upgrading packages")
-        system.upgrade(site)
+        system.upgrade_packages(site)
     site.say(f"{name}: rebooting")
     site.host.run(["sh", "-c", _REBOOT, "reboot", MARKER])
     _await_boot(links, name)
-    again = site_of(context, links.connected, site.controller, lambda _, text: site.say(text)).at(name)
-    rollout.after(again, Impact.RESTART)
+    again = make_cluster_site(
+        context, links.connected_hosts, site.controller, lambda _, text: site.say(text)
+    ).for_place(name)
+    rollout.after_change(again, Impact.RESTART)
     _await_proxies(again)
     if name in context.proxy_names:
-        _use_own_haproxy(again)
+        _reconnect_pgbouncer_to_local_haproxy(again)
 
 
-def _use_own_haproxy(site: Site) -> None:
+def _reconnect_pgbouncer_to_local_haproxy(site: Site) -> None:
     """Restart a PgBouncer that started before its HAProxy: it would stay with the proxy that reboots next."""
-    if any(row["addr"] != LOOPBACK for row in pgbouncer.shown(site.context, site.host, "SERVERS")):
+    if any(row["addr"] != LOOPBACK for row in pgbouncer.run_show_command(site.context, site.host, "SERVERS")):
         site.host.run(["docker", "restart", PGBOUNCER], timeout=s04_pgbouncer.STOP_TIMEOUT + 60)
         _await_proxies(site)
 
 
-def _await_boot(links: Links, name: str) -> None:
+def _await_boot(links: ReconnectingHosts, name: str) -> None:
     argv = ["sh", "-c", _BOOTED, "booted", MARKER]
     for _ in poll(BOOT_TIMEOUT, 1.0):
         with suppress(HostError):
-            if links.ask(name, lambda host: host.run(argv, timeout=10, check=False).ok):
+            if links.call_on_host(name, lambda host: host.run(argv, timeout=10, check=False).ok):
                 return
     raise NotConverged(
         f"timed out after {BOOT_TIMEOUT:.0f} s waiting for {name} to boot and start Docker",
@@ -84,5 +86,5 @@ def _await_boot(links: Links, name: str) -> None:
 
 def _await_proxies(site: Site) -> None:
     for name in site.context.proxy_names:
-        s03_haproxy.route(site.context, name).until(site.at(name))
-        s04_pgbouncer.serves(site.context, name).until(site.at(name))
+        s03_haproxy.primary_route_probe(site.context, name).wait_for_condition(site.for_place(name))
+        s04_pgbouncer.pgbouncer_query_probe(site.context, name).wait_for_condition(site.for_place(name))

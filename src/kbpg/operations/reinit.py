@@ -7,28 +7,28 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import Any
 
-from kbpg.cluster.patroni_change import change_by_rest
+from kbpg.cluster.patroni_change import request_patroni_change
 from kbpg.cluster.replicas import (
-    CLONE_RATE,
-    ReplicaQuestions,
+    MIN_CLONE_RATE,
+    ReplicaInspector,
     ReplicaState,
-    needed,
-    why_no_room,
-    why_not_away,
-    why_not_replace,
+    check_disk_space_for_clone,
+    disk_space_for_clone,
+    why_not_replace_data,
+    why_not_stop_patroni,
 )
 from kbpg.cluster.restart import await_rewind
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused
-from kbpg.hosts.host import ssh_command
-from kbpg.resources.container import log_lines
+from kbpg.hosts.host import format_ssh_command
+from kbpg.resources.container import read_log_tail
 from kbpg.services.docker import DB_CONTAINERS, ContainersFact
-from kbpg.services.layout import PATRONI, PATRONI_STOP, layout
-from kbpg.services.patroni import NodeFact, streaming_of
-from kbpg.services.raft import addresses, refuse_amid_rebuild
+from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, host_paths
+from kbpg.services.patroni import NodeFact, streaming_replicas
+from kbpg.services.raft import raft_addresses, require_no_unfinished_rebuild
 
-CLONE_START = 180.0
+CLONE_BASE_TIMEOUT = 180.0
 """Seconds for Patroni to start, clone and catch up, in addition to the time that depends on the data size."""
 
 
@@ -38,138 +38,141 @@ def reinitialize(site: Site, host: str) -> str:
     If Patroni responds, it does the work and removes the old data. Otherwise the old data is moved aside and kept.
     Raises `Refused`, `HostError`, or `NotConverged` if the replica does not start streaming.
     """
-    watch = ReplicaQuestions(site.context, host)
-    seen = allowed(site, watch, host)
-    if site.facts.known(watch.node, host) is None:
-        return set_aside(site, host)
-    _room(seen, keep=False)
-    site.say(f"{host}: Patroni is cloning {seen.leader}, {seen.leader_size >> 20} MB")
+    watch = ReplicaInspector(site.context, host)
+    seen = require_data_replaceable(site, watch, host)
+    if site.facts.get_or_none(watch.node, host) is None:
+        return reinitialize_keeping_old_data(site, host)
+    _require_disk_space(seen, keep=False)
+    site.say(f"{host}: Patroni is cloning {seen.single_primary}, {seen.leader_size >> 20} MB")
     # Check again, as close to the request as possible
-    allowed(site, watch, host)
-    node = site.facts.known(watch.node, host)
-    change_by_rest(site.context, site.hosts[host], "POST", "/reinitialize", {"force": True})
+    require_data_replaceable(site, watch, host)
+    node = site.facts.get_or_none(watch.node, host)
+    request_patroni_change(site.context, site.hosts[host], "POST", "/reinitialize", {"force": True})
     # Patroni responds before it starts, so the old data may still be streaming
     await_streaming(site, host, clone=seen.leader_size, former=node.started if node else "")
-    return f"{host} was reinitialized from {seen.leader} and is streaming"
+    return f"{host} was reinitialized from {seen.single_primary} and is streaming"
 
 
-def set_aside(site: Site, host: str) -> str:
+def reinitialize_keeping_old_data(site: Site, host: str) -> str:
     """Move the data of the replica `host` aside, let Patroni clone the primary, and return a summary.
 
     The old data is kept as `pgdata.broken-<UTC time>`. Raises like `reinitialize`.
     """
-    watch = ReplicaQuestions(site.context, host)
-    seen = allowed(site, watch, host)
-    _room(seen, keep=True)
-    allow_away(site, watch, seen)
-    path = layout(site.context).pgdata
-    aside = f"{path}.broken-{now()}"
-    with stopped(site, host):
-        seen = allowed(site, watch, host)
+    watch = ReplicaInspector(site.context, host)
+    seen = require_data_replaceable(site, watch, host)
+    _require_disk_space(seen, keep=True)
+    require_safe_to_stop_patroni(site, watch, seen)
+    path = host_paths(site.context).pgdata
+    aside = f"{path}.broken-{directory_timestamp()}"
+    with patroni_stopped(site, host):
+        seen = require_data_replaceable(site, watch, host)
         site.hosts[host].run(["mv", "-T", path, aside])
     site.say(f"{host}: the old data is kept in {aside}")
     await_streaming(site, host, clone=seen.leader_size)
-    gone = by_hand(site, host, f"rm -rf {aside}")
+    gone = describe_manual_command(site, host, f"rm -rf {aside}")
     return (
-        f"{host} was reinitialized from {seen.leader}; to remove the old data when no longer needed: {gone}"
+        f"{host} was reinitialized from {seen.single_primary}; "
+        f"to remove the old data when no longer needed: {gone}"
     )
 
 
-def now() -> str:
+def directory_timestamp() -> str:
     """Return the current UTC time as used in the names of directories that are moved aside: 20261123T154501Z."""
     return f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
 
 
 @contextmanager
-def stopped(site: Site, host: str) -> Iterator[None]:
+def patroni_stopped(site: Site, host: str) -> Iterator[None]:
     """Stop Patroni, if its container exists, for the duration of the context, and start it again whatever happens.
 
     Docker does not restart a container that was stopped explicitly. Raises the first error; if the start fails too,
     that is added to its details.
     """
-    there = PATRONI in _containers(site, host, DB_CONTAINERS)
+    there = PATRONI in _inspect_containers(site, host, DB_CONTAINERS)
     # A stop that times out may still complete later, and a plain start before that would do nothing
-    again = ["restart", "--time", str(PATRONI_STOP)]
+    again = ["restart", "--time", str(PATRONI_STOP_TIMEOUT)]
     try:
         if there:
-            _docker(site, host, "stop", "--time", str(PATRONI_STOP))
+            _run_docker_on_patroni_container(site, host, "stop", "--time", str(PATRONI_STOP_TIMEOUT))
         again = ["start"]
         yield
     except BaseException as error:
         if there:
-            _start_after(error, site, host, again)
+            _start_patroni_after_error(error, site, host, again)
         raise
     if there:
-        _docker(site, host, *again)
+        _run_docker_on_patroni_container(site, host, *again)
 
 
-def _docker(site: Site, host: str, *words: str) -> None:
-    site.hosts[host].run(["docker", *words, PATRONI], timeout=PATRONI_STOP + 30)
+def _run_docker_on_patroni_container(site: Site, host: str, *words: str) -> None:
+    site.hosts[host].run(["docker", *words, PATRONI], timeout=PATRONI_STOP_TIMEOUT + 30)
 
 
-def _start_after(error: BaseException, site: Site, host: str, words: Sequence[str]) -> None:
+def _start_patroni_after_error(error: BaseException, site: Site, host: str, words: Sequence[str]) -> None:
     """Start Patroni. If that fails, add the failure to `error`."""
     try:
-        _docker(site, host, *words)
+        _run_docker_on_patroni_container(site, host, *words)
     except HostError as problem:
         if isinstance(error, KbpgError):
-            command = by_hand(site, host, f"docker start {PATRONI}")
+            command = describe_manual_command(site, host, f"docker start {PATRONI}")
             error.detail = (
                 *error.detail,
                 f"could not start Patroni again: {problem.reason}; once that is fixed, run: {command}",
             )
 
 
-def allowed(site: Site, watch: ReplicaQuestions, host: str) -> ReplicaState:
+def require_data_replaceable(site: Site, watch: ReplicaInspector, host: str) -> ReplicaState:
     """Read and return the replica's state. Raises `Refused` if the data of `host` must not be replaced."""
-    seen = watch.look(site)
-    if why := why_not_replace(seen):
-        raise Refused(f"refusing to replace the data on {host}: {why}", hint=_data_by_hand(site, host))
+    seen = watch.read_state(site)
+    if why := why_not_replace_data(seen):
+        raise Refused(f"refusing to replace the data on {host}: {why}", hint=_manual_reinit_hint(site, host))
     return seen
 
 
-def _data_by_hand(site: Site, host: str) -> str:
-    path = layout(site.context).pgdata
+def _manual_reinit_hint(site: Site, host: str) -> str:
+    path = host_paths(site.context).pgdata
     command = f"docker stop {PATRONI} && mv {path} {path}.old && docker start {PATRONI}"
     return (
-        f"if you are sure that its data is not needed: {by_hand(site, host, command)}; if it is the most advanced "
+        f"if you are sure that its data is not needed: {describe_manual_command(site, host, command)}; if "
+        "it is the most advanced "
         "copy, data that exists only there becomes unavailable"
     )
 
 
-def by_hand(site: Site, host: str, command: str) -> str:
+def describe_manual_command(site: Site, host: str, command: str) -> str:
     """Return the command line that runs `command` as root on the host."""
     inventory = site.context.inventory
     found = inventory.host(host)
-    return ssh_command(host, str(found.address), inventory.ssh_for(found), command)
+    return format_ssh_command(host, str(found.address), inventory.ssh_settings_for(found), command)
 
 
-def _room(seen: ReplicaState, *, keep: bool) -> None:
-    if why := why_no_room(seen, keep=keep):
+def _require_disk_space(seen: ReplicaState, *, keep: bool) -> None:
+    if why := check_disk_space_for_clone(seen, keep=keep):
         raise Refused(
             f"cannot clone the primary: {why}",
-            hint=f"make {needed(seen.leader_size) >> 20} MB available on {seen.host}, then kbpg diagnose --repair",
+            hint=f"make {disk_space_for_clone(seen.leader_size) >> 20} MB available on {seen.host}, then "
+            "kbpg diagnose --repair",
         )
 
 
-def allow_away(site: Site, watch: ReplicaQuestions, seen: ReplicaState) -> None:
+def require_safe_to_stop_patroni(site: Site, watch: ReplicaInspector, seen: ReplicaState) -> None:
     """Raise `Refused` if Patroni on the replica's host must not be stopped."""
-    member = addresses(site.context)[seen.host]
-    refuse_amid_rebuild(site, seen.host)
-    if why := why_not_away(seen.host, member, seen.leaders, watch.statuses(site)):
+    member = raft_addresses(site.context)[seen.host]
+    require_no_unfinished_rebuild(site, seen.host)
+    if why := why_not_stop_patroni(seen.host, member, seen.leaders, watch.raft_statuses(site)):
         raise Refused(f"refusing to stop Patroni on {seen.host}: {why}", hint="kbpg raft status")
 
 
-def _containers(site: Site, host: str, fact: ContainersFact) -> Mapping[str, Mapping[str, Any]]:
+def _inspect_containers(site: Site, host: str, fact: ContainersFact) -> Mapping[str, Mapping[str, Any]]:
     """Return the host's current containers, by name. Raises `HostError` if Docker does not respond."""
     try:
-        return site.look({host: (fact,)}).get(fact, host)
+        return site.refresh_facts({host: (fact,)}).get(fact, host)
     except NotKnown as silence:
         raise HostError(host, silence.reason, hint="kbpg diagnose") from None
 
 
 def await_streaming(
-    site: Site, host: str, *, clone: int = 0, seconds: float = CLONE_START, former: str | None = None
+    site: Site, host: str, *, clone: int = 0, seconds: float = CLONE_BASE_TIMEOUT, former: str | None = None
 ) -> None:
     """Wait up to `seconds`, plus the time to copy `clone` bytes, until `host` streams from the primary.
 
@@ -181,16 +184,16 @@ def await_streaming(
     context = site.context
     node = NodeFact(context.inventory.ports.patroni)
     found, leads = None, ""
-    for _ in site.poll(seconds + clone / CLONE_RATE, each=[host]):
-        facts = site.look(dict.fromkeys(context.db_names, (node,)))
-        found = facts.known(node, host)
+    for _ in site.poll(seconds + clone / MIN_CLONE_RATE, each=[host]):
+        facts = site.refresh_facts(dict.fromkeys(context.db_names, (node,)))
+        found = facts.get_or_none(node, host)
         anew = former is None or (found is not None and found.started not in ("", former))
         for name in context.db_names:
-            leader = facts.known(node, name)
-            if not leader or not leader.leads:
+            leader = facts.get_or_none(node, name)
+            if not leader or not leader.is_primary:
                 continue
             leads = name
-            if anew and host in streaming_of(facts, node, name, context.db_names):
+            if anew and host in streaming_replicas(facts, node, name, context.db_names):
                 return
         site.require_connected([leads])
     shown = f"Patroni reports `{found.state}`" if found else "Patroni is not responding"
@@ -198,7 +201,7 @@ def await_streaming(
         shown += ", and PostgreSQL is still running on the old data"
     raise NotConverged(
         f"{host} is not streaming yet: {shown}",
-        detail=log_lines(site, PATRONI, host),
+        detail=read_log_tail(site, PATRONI, host),
         hint="kbpg status",
     )
 
@@ -209,11 +212,11 @@ def restart_patroni(site: Site, host: str) -> str:
     Raises `Refused` if it is the primary, there is no primary, Raft would lose its quorum (`why_not_stop_patroni`) or
     a Raft rebuild is unfinished. Also raises `HostError` and `NotConverged`.
     """
-    watch = ReplicaQuestions(site.context, host)
-    allow_away(site, watch, watch.look(site))
+    watch = ReplicaInspector(site.context, host)
+    require_safe_to_stop_patroni(site, watch, watch.read_state(site))
     await_rewind(site, host)
     site.hosts[host].run(
-        ["docker", "restart", "--time", str(PATRONI_STOP), PATRONI], timeout=PATRONI_STOP + 60
+        ["docker", "restart", "--time", str(PATRONI_STOP_TIMEOUT), PATRONI], timeout=PATRONI_STOP_TIMEOUT + 60
     )
     await_streaming(site, host)
     return f"Patroni on {host} was restarted, and the replica is streaming"
@@ -225,13 +228,13 @@ def start_container(site: Site, host: str, name: str) -> str:
     Raises `HostError`, or `Refused` for the Patroni container while a Raft rebuild is unfinished.
     """
     if name == PATRONI:
-        refuse_amid_rebuild(site, host)
+        require_no_unfinished_rebuild(site, host)
     fact = DB_CONTAINERS if host in site.context.db_names else ContainersFact((name,))
-    found = _containers(site, host, fact).get(name)
+    found = _inspect_containers(site, host, fact).get(name)
     if found is None:
         raise HostError(host, f"there is no container {name}")
     status = str(found["State"]["Status"])
     verb = {"paused": "unpause", "restarting": "restart"}.get(status, "start")
     if status != "running":
-        site.hosts[host].run(["docker", verb, name], timeout=PATRONI_STOP + 60)
+        site.hosts[host].run(["docker", verb, name], timeout=PATRONI_STOP_TIMEOUT + 60)
     return f"{name} on {host} was started"

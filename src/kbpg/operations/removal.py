@@ -22,12 +22,25 @@ from kbpg.hosts import sql
 from kbpg.hosts.host import Reader, Writer
 from kbpg.hosts.sql import Login
 from kbpg.inventory.types import METRICS_ROLE, STREAM_ROLE
-from kbpg.local import at_once
-from kbpg.resources.firewall import GUARD, PATH, REMOVE_UNIT, UNIT, path_of
-from kbpg.resources.live_restore import taken_back
-from kbpg.resources.system import PATH as SYSCTLS
+from kbpg.local import parallel_map
+from kbpg.resources.firewall import (
+    FIREWALL_UNIT,
+    FIREWALL_UNIT_PATH,
+    GUARD_FILE_PREFIX,
+    REMOVE_UNIT_SCRIPT,
+    systemd_unit_path,
+)
+from kbpg.resources.live_restore import revert_live_restore
+from kbpg.resources.system import SYSCTL_FILE as SYSCTLS
 from kbpg.services import pgbouncer
-from kbpg.services.data_directory import DataFact, DataState, Ownership, judge, odd_one_out, record_path
+from kbpg.services.data_directory import (
+    DataFact,
+    DataState,
+    Ownership,
+    check_data_ownership,
+    describe_identifier_mismatch,
+    ownership_record_path,
+)
 from kbpg.services.docker import (
     BACKUP_CONTAINER,
     DB_CONTAINERS,
@@ -44,17 +57,17 @@ from kbpg.services.docker import (
 )
 from kbpg.services.files import FileFact
 from kbpg.services.layout import (
-    ENDS_CONTAINERS,
     HOST_METRICS,
-    PATRONI_STOP,
+    PATRONI_STOP_TIMEOUT,
     PGBACKREST,
     PGBACKREST_BACKUP,
     POOLER_USER,
     REPLICATION_USER,
-    layout,
+    SHUTDOWN_UNIT,
+    host_paths,
 )
 from kbpg.services.patroni import NodeFact
-from kbpg.services.saved_logs import remove_former
+from kbpg.services.saved_logs import remove_retired_containers
 from kbpg.services.sql_facts import RowsFact
 from kbpg.steps.images import exporters_image, patroni_image, prometheus_image, proxy_images
 
@@ -63,7 +76,7 @@ from kbpg.steps.images import exporters_image, patroni_image, prometheus_image, 
 
 _SERVER = re.compile(r"^\s*server\s+\S+\s+([0-9a-fA-F.:]+):\d+", re.MULTILINE)
 
-NOBODY = Ownership()
+NO_OWNER = Ownership()
 """The ownership of a host that has no record."""
 
 
@@ -78,38 +91,42 @@ class HostFootprint:
     containers: Mapping[str, Mapping[str, Any]]
     images: Mapping[str, Image]
     data: DataState | None = None
-    owner: Ownership = NOBODY
+    owner: Ownership = NO_OWNER
     size: int = 0
     routes: frozenset[str] = frozenset()
     problem: str | None = None
 
 
-def take_stock(site: Site) -> dict[str, HostFootprint]:
+def read_host_footprints(site: Site) -> dict[str, HostFootprint]:
     """Return what is installed on every connected host, by name. Changes nothing."""
     names = [host.name for host in site.context.inventory.hosts if host.name in site.hosts]
-    facts = site.look({name: _questions(site.context, name) for name in names})
-    return {name: _read(site.context, facts, name) for name in names}
+    facts = site.refresh_facts({name: _footprint_facts(site.context, name) for name in names})
+    return {name: _footprint_from_facts(site.context, facts, name) for name in names}
 
 
-def _is_db(context: Context, name: str) -> bool:
+def _is_db_host(context: Context, name: str) -> bool:
     return name in context.db_names
 
 
-def _questions(context: Context, name: str) -> tuple[Fact[object], ...]:
-    paths = layout(context)
-    if _is_db(context, name):
-        return (*_db(context), *_optional(context, name), RoomFact(paths.data, paths.data))
-    return (*_proxy(context), *_optional(context, name))
+def _footprint_facts(context: Context, name: str) -> tuple[Fact[object], ...]:
+    paths = host_paths(context)
+    if _is_db_host(context, name):
+        return (
+            *_db_host_facts(context),
+            *_optional_container_facts(context, name),
+            RoomFact(paths.data_mount, paths.data_mount),
+        )
+    return (*_proxy_host_facts(context), *_optional_container_facts(context, name))
 
 
-def _optional(context: Context, name: str) -> tuple[ContainersFact, ...]:
+def _optional_container_facts(context: Context, name: str) -> tuple[ContainersFact, ...]:
     """Return the facts for optional containers, which an earlier inventory may have enabled."""
-    if _is_db(context, name):
+    if _is_db_host(context, name):
         return BACKUP_CONTAINER, ContainersFact((PGBACKREST_BACKUP,)), DB_EXPORTERS
     return BACKUP_CONTAINER, STREAM_CONTAINER, PROXY_EXPORTERS, PROMETHEUS_CONTAINERS
 
 
-def _names(context: Context) -> tuple[str, ...]:
+def _image_names(context: Context) -> tuple[str, ...]:
     """Return the names of all images that a host of this cluster may have."""
     images = (
         patroni_image(context),
@@ -117,44 +134,57 @@ def _names(context: Context) -> tuple[str, ...]:
         exporters_image(context),
         prometheus_image(context),
     )
-    return tuple(name for image in images for name in (image.name, image.previous))
+    return tuple(name for image in images for name in (image.name, image.previous_tag))
 
 
-def _db(context: Context) -> tuple[ContainersFact, ImagesFact, DataFact, FileFact]:
-    paths = layout(context)
-    return DB_CONTAINERS, ImagesFact(_names(context)), DataFact(paths.data), FileFact(record_path(paths.base))
+def _db_host_facts(context: Context) -> tuple[ContainersFact, ImagesFact, DataFact, FileFact]:
+    paths = host_paths(context)
+    return (
+        DB_CONTAINERS,
+        ImagesFact(_image_names(context)),
+        DataFact(paths.data_mount),
+        FileFact(ownership_record_path(paths.base)),
+    )
 
 
-def _proxy(context: Context) -> tuple[ContainersFact, ImagesFact, FileFact]:
-    return PROXY_CONTAINERS, ImagesFact(_names(context)), FileFact(f"{layout(context).haproxy}/haproxy.cfg")
+def _proxy_host_facts(context: Context) -> tuple[ContainersFact, ImagesFact, FileFact]:
+    return (
+        PROXY_CONTAINERS,
+        ImagesFact(_image_names(context)),
+        FileFact(f"{host_paths(context).haproxy_dir}/haproxy.cfg"),
+    )
 
 
-def _read(context: Context, facts: Facts, name: str) -> HostFootprint:
+def _footprint_from_facts(context: Context, facts: Facts, name: str) -> HostFootprint:
     try:
-        optional = {k: v for fact in _optional(context, name) for k, v in facts.get(fact, name).items()}
-        if not _is_db(context, name):
-            containers, images, config = _proxy(context)
+        optional = {
+            k: v
+            for fact in _optional_container_facts(context, name)
+            for k, v in facts.get(fact, name).items()
+        }
+        if not _is_db_host(context, name):
+            containers, images, config = _proxy_host_facts(context)
             text = found.text if (found := facts.get(config, name)) else None
             routes = frozenset(_SERVER.findall(text or ""))
             found_containers = {**facts.get(containers, name), **optional}
             return HostFootprint(name, found_containers, facts.get(images, name), routes=routes)
-        containers, images, data, record = _db(context)
-        paths = layout(context)
-        room = facts.known(RoomFact(paths.data, paths.data), name)
+        containers, images, data, record = _db_host_facts(context)
+        paths = host_paths(context)
+        room = facts.get_or_none(RoomFact(paths.data_mount, paths.data_mount), name)
         text = found.text if (found := facts.get(record, name)) else None
         return HostFootprint(
             name,
             {**facts.get(containers, name), **optional},
             facts.get(images, name),
             data=facts.get(data, name),
-            owner=Ownership.of(text),
+            owner=Ownership.from_record(text),
             size=room[0] if room else 0,
         )
     except NotKnown as reason:
         return HostFootprint(name, {}, {}, problem=reason.reason)
 
 
-def strangers(context: Context, stock: Mapping[str, HostFootprint]) -> list[str]:
+def find_ownership_problems(context: Context, stock: Mapping[str, HostFootprint]) -> list[str]:
     """Return every reason why something on these hosts does not belong to this cluster, prefixed with the host."""
     identifiers = {
         name: frozenset(
@@ -165,21 +195,26 @@ def strangers(context: Context, stock: Mapping[str, HostFootprint]) -> list[str]
     }
     found = []
     for name, belongings in stock.items():
-        odd = odd_one_out(name, identifiers) if name in identifiers else None
-        reasons = [belongings.problem, _data(context, belongings), odd, _routes(context, belongings)]
-        reasons += [_container(context, each) for each in belongings.containers.values()]
+        odd = describe_identifier_mismatch(name, identifiers) if name in identifiers else None
+        reasons = [
+            belongings.problem,
+            _check_data_ownership(context, belongings),
+            odd,
+            _check_haproxy_backends(context, belongings),
+        ]
+        reasons += [_check_container_ownership(context, each) for each in belongings.containers.values()]
         found += [f"{name}: {reason}" for reason in reasons if reason]
     return found
 
 
-def _data(context: Context, belongings: HostFootprint) -> str | None:
+def _check_data_ownership(context: Context, belongings: HostFootprint) -> str | None:
     if belongings.data is None:
         return None
     cluster, major = context.inventory.cluster.name, context.inventory.versions.postgresql
-    return judge(belongings.data, belongings.owner, cluster, major)
+    return check_data_ownership(belongings.data, belongings.owner, cluster, major)
 
 
-def _routes(context: Context, belongings: HostFootprint) -> str | None:
+def _check_haproxy_backends(context: Context, belongings: HostFootprint) -> str | None:
     """Return a message if none of this proxy's backend servers belongs to this cluster."""
     ours = {str(host.address) for host in context.inventory.db}
     if belongings.routes and not belongings.routes & ours:
@@ -187,11 +222,11 @@ def _routes(context: Context, belongings: HostFootprint) -> str | None:
     return None
 
 
-def _container(context: Context, container: Mapping[str, Any]) -> str | None:
+def _check_container_ownership(context: Context, container: Mapping[str, Any]) -> str | None:
     """Return why this container does not belong to kbpg with this base_dir, or None."""
     name = str(container["Name"]).lstrip("/")
-    ours = [f"{layout(context).base}/", *(f"{path}:" for path in _mounted(context))]
-    ours += [f"{path}{end}" for path in _copy_tablespaces(context) for end in ":/"]
+    ours = [f"{host_paths(context).base}/", *(f"{path}:" for path in _user_mounted_directories(context))]
+    ours += [f"{path}{end}" for path in _restored_copy_tablespace_dirs(context) for end in ":/"]
     ours += ["/:"] if name == HOST_METRICS else []  # it reports the usage of every disk
     if LABEL_SPEC not in (container["Config"].get("Labels") or {}):
         return f"the container {name} was not started by kbpg"
@@ -203,12 +238,12 @@ def _container(context: Context, container: Mapping[str, Any]) -> str | None:
     return None
 
 
-def _copy_tablespaces(context: Context) -> list[str]:
+def _restored_copy_tablespace_dirs(context: Context) -> list[str]:
     """Return the directories that hold the tablespaces of restored copies."""
     return [f"{mount}/.kbpg" for mount in context.inventory.postgresql.mounts]
 
 
-def _mounted(context: Context) -> list[str]:
+def _user_mounted_directories(context: Context) -> list[str]:
     """Return the user's own directories that containers may mount."""
     backup = context.inventory.backup
     return [
@@ -234,33 +269,35 @@ class PoolFact(CallFact[tuple[int, tuple[int, ...]]]):
     login: Login
     live = True
 
-    def ask(self, reader: Reader) -> tuple[int, tuple[int, ...]]:
+    def fetch(self, reader: Reader) -> tuple[int, tuple[int, ...]]:
         """Query the console. Raises `NotKnown` if it does not respond."""
         import psycopg
 
         try:
             with sql.connect(reader, self.login, pooled=True) as connection:
                 own = (POOLER_USER, METRICS_ROLE)
-                clients = [row for row in pgbouncer.rows(connection, "CLIENTS") if row["user"] not in own]
-                servers = pgbouncer.rows(connection, "SERVERS")
+                clients = [
+                    row for row in pgbouncer.fetch_show_rows(connection, "CLIENTS") if row["user"] not in own
+                ]
+                servers = pgbouncer.fetch_show_rows(connection, "SERVERS")
                 return len(clients), tuple(int(row["remote_pid"]) for row in servers)
         except (OSError, psycopg.Error) as error:
-            raise NotKnown(f"port {self.login.port}: {sql.short(error)}") from None
+            raise NotKnown(f"port {self.login.port}: {sql.short_error_message(error)}") from None
 
 
-def connected(site: Site) -> dict[str, int]:
+def count_connected_clients(site: Site) -> dict[str, int]:
     """Return the number of clients by connection path, omitting unused paths and unresponsive hosts.
 
     A session from a proxy is an HAProxy client unless a PgBouncer lists its pid. PgBouncer's server connections that
     last served kbpg still have its application_name.
     """
     context = site.context
-    pool = PoolFact(pgbouncer.console(context))
-    sessions = RowsFact(context.superuser(), "sessions", _SESSIONS, live=True)
+    pool = PoolFact(pgbouncer.console_login(context))
+    sessions = RowsFact(context.superuser_login(), "sessions", _SESSIONS, live=True)
     wanted: dict[str, tuple[RowsFact | PoolFact, ...]] = dict.fromkeys(context.db_names, (sessions,))
-    facts = site.look({**wanted, **dict.fromkeys(context.proxy_names, (pool,))})
-    pools = [found for name in context.proxy_names if (found := facts.known(pool, name))]
-    rows = [row for name in context.db_names for row in facts.known(sessions, name) or ()]
+    facts = site.refresh_facts({**wanted, **dict.fromkeys(context.proxy_names, (pool,))})
+    pools = [found for name in context.proxy_names if (found := facts.get_or_none(pool, name))]
+    rows = [row for name in context.db_names for row in facts.get_or_none(sessions, name) or ()]
     proxies = {str(proxy.address) for proxy in context.inventory.proxies}
     through = Counter(
         int(pid) for where, _, pid in rows if where in proxies
@@ -278,7 +315,7 @@ def connected(site: Site) -> dict[str, int]:
 
 
 # Runs whatever the inventory says now: rules from an earlier `managed` would block the ports for the host's next use.
-_SCRIPT = r"""
+_REMOVE_FIREWALL_SCRIPT = r"""
 PATH=$PATH:/usr/local/sbin:/usr/sbin:/sbin
 unit=$1 name=$2 guard=$3
 if [ -e "$unit" ]; then
@@ -296,12 +333,16 @@ fi
 """
 
 
-def remove_firewall(host: Writer, *, unit: str = PATH, guard: str = GUARD) -> bool:
+def remove_firewall(host: Writer, *, unit: str = FIREWALL_UNIT_PATH, guard: str = GUARD_FILE_PREFIX) -> bool:
     """Remove the rules and their systemd unit from `host`, and return whether there were any. Raises `HostError`.
 
     The rules file is removed with the other files under base_dir. Idempotent.
     """
-    return bool(host.run(["sh", "-c", _SCRIPT, "kbpg-firewall", unit, UNIT, guard]).stdout.strip())
+    return bool(
+        host.run(
+            ["sh", "-c", _REMOVE_FIREWALL_SCRIPT, "kbpg-firewall", unit, FIREWALL_UNIT, guard]
+        ).stdout.strip()
+    )
 
 
 # --- Containers, files and images ---
@@ -311,7 +352,7 @@ REMOVE_TIMEOUT = 1800.0
 """Seconds to remove the files of a large database."""
 # Files first, so that failing to remove one is an error; then directories, where a mount point may remain. Other file
 # systems are not entered.
-_EMPTY = """\
+_REMOVE_DIRECTORIES_SCRIPT = """\
 set -e
 for directory; do
   [ -d "$directory" ] && [ ! -L "$directory" ] || continue
@@ -320,16 +361,16 @@ for directory; do
 done
 """
 # The data directory may be a symlink to a larger disk that also holds unrelated files
-_EMPTY_LINKED = (
+_REMOVE_LINKED_DATA_SCRIPT = (
     '[ -L "$1" ] || exit 0; find "$1/" -xdev -mindepth 1 -maxdepth 1 '
     r'\( -name "pgdata*" -o -name "copy-restored*" -o -name "copy-proof*" -o -name .archive \) -exec rm -rf {} +'
 )
 # Backups are never removed
-_BUT_BACKUPS = (
+_REMOVE_ALL_BUT_BACKUPS_SCRIPT = (
     '[ -d "$1" ] || exit 0; find "$1" -xdev -mindepth 1 -maxdepth 1 ! -name repository -exec rm -rf {} +'
 )
 # Keeps the ownership record and state files, but not the pre-adoption container definitions, which contain passwords
-_KEEP = (
+_REMOVE_ALL_BUT_STATE_FILES_SCRIPT = (
     '[ -d "$1" ] || exit 0; rm -rf "$1/before-adoption"; '
     'find "$1" -xdev -mindepth 1 ! -type d ! -name "*.json" -delete'
 )
@@ -361,26 +402,26 @@ class RemovedItems:
 
     items: dict[str, list[str]] = field(default_factory=dict)
 
-    def note(self, host: str, what: str) -> None:
+    def record_removed(self, host: str, what: str) -> None:
         """Record a removed item. May be called for several hosts concurrently."""
         self.items.setdefault(host, []).append(what)
 
 
-def look(site: Site) -> BeforeRemoval:
+def read_state_before_removal(site: Site) -> BeforeRemoval:
     """Read the current state. Changes nothing."""
     context = site.context
     node = NodeFact(context.inventory.ports.patroni)
-    facts = site.look(dict.fromkeys(context.db_names, (node,)))
-    nodes = {name: found for name in context.db_names if (found := facts.known(node, name))}
-    leaders = tuple(name for name, found in nodes.items() if found.leads)
+    facts = site.refresh_facts(dict.fromkeys(context.db_names, (node,)))
+    nodes = {name: found for name in context.db_names if (found := facts.get_or_none(node, name))}
+    leaders = tuple(name for name, found in nodes.items() if found.is_primary)
     paused = any(found.paused for found in nodes.values())
     away = tuple(host.name for host in context.inventory.hosts if host.name not in site.hosts)
-    return BeforeRemoval(take_stock(site), connected(site), leaders, away, paused)
+    return BeforeRemoval(read_host_footprints(site), count_connected_clients(site), leaders, away, paused)
 
 
 def why_not_destroy(site: Site, before: BeforeRemoval, wanted: RemovalOptions) -> Refused | None:
     """Return why the cluster must not be destroyed, or None. --force does not override the ownership check."""
-    if reasons := strangers(site.context, before.stock):
+    if reasons := find_ownership_problems(site.context, before.stock):
         return Refused(
             "refusing to destroy: not everything on these hosts belongs to this cluster",
             detail=reasons,
@@ -419,18 +460,20 @@ def destroy(site: Site, before: BeforeRemoval, wanted: RemovalOptions) -> Remove
     for names in (proxies, replicas, leaders):
         if names:
             site.say(f"removing the containers of {', '.join(names)}")
-        _each(names, lambda name: _containers(site, before.stock[name], removed, keeper=name in proxies))
+        _run_on_each_host(
+            names, lambda name: _remove_containers(site, before.stock[name], removed, keeper=name in proxies)
+        )
     # Only now the repository server: a stopping PostgreSQL archives its last WAL, and would wait for that server
-    _each(proxies, lambda name: _containers(site, before.stock[name], removed))
+    _run_on_each_host(proxies, lambda name: _remove_containers(site, before.stock[name], removed))
     names = [*proxies, *replicas, *leaders]
     site.say(f"removing {'data and configuration' if wanted.with_data else 'configuration'}")
-    _each(names, lambda name: _files(site, name, removed, with_data=wanted.with_data))
+    _run_on_each_host(names, lambda name: _remove_files(site, name, removed, with_data=wanted.with_data))
     if not wanted.keep_images:
-        _each(names, lambda name: _images(site, before.stock[name], removed))
+        _run_on_each_host(names, lambda name: _remove_images(site, before.stock[name], removed))
     return removed
 
 
-def _containers(
+def _remove_containers(
     site: Site, belongings: HostFootprint, removed: RemovedItems, *, keeper: bool = False
 ) -> None:
     """Remove a host's remaining containers. With `keeper`, the pgBackRest repository server stays for now."""
@@ -438,48 +481,63 @@ def _containers(
     for name in belongings.containers:
         if (keeper and name == PGBACKREST) or f"container {name}" in gone:
             continue
-        stop = ["docker", "stop", "--time", str(PATRONI_STOP), name]
-        host.run(stop, timeout=PATRONI_STOP + 60, check=False)  # it may have gone meanwhile
+        stop = ["docker", "stop", "--time", str(PATRONI_STOP_TIMEOUT), name]
+        host.run(stop, timeout=PATRONI_STOP_TIMEOUT + 60, check=False)  # it may have gone meanwhile
         host.run(["docker", "rm", "--force", "--volumes", name])
-        removed.note(belongings.host, f"container {name}")
+        removed.record_removed(belongings.host, f"container {name}")
 
 
-def _files(site: Site, name: str, removed: RemovedItems, *, with_data: bool) -> None:
+def _remove_files(site: Site, name: str, removed: RemovedItems, *, with_data: bool) -> None:
     """Remove the files that kbpg wrote. The ownership record and the Raft state are removed only with the data."""
-    paths, host = layout(site.context), site.hosts[name]
-    remove_former(host)
-    if taken_back(site.at(name), paths.live_restore):
-        removed.note(name, "live-restore in Docker's daemon.json")
-    host.run(["sh", "-c", REMOVE_UNIT, "kbpg-containers", path_of(ENDS_CONTAINERS), ENDS_CONTAINERS])
-    _run(host.run, _BUT_BACKUPS, paths.backup)
-    host.run(["rmdir", paths.backup], check=False)
-    _run(host.run, _EMPTY, paths.monitoring)
+    paths, host = host_paths(site.context), site.hosts[name]
+    remove_retired_containers(host)
+    if revert_live_restore(site.for_place(name), paths.live_restore_state_file):
+        removed.record_removed(name, "live-restore in Docker's daemon.json")
+    host.run(
+        ["sh", "-c", REMOVE_UNIT_SCRIPT, "kbpg-containers", systemd_unit_path(SHUTDOWN_UNIT), SHUTDOWN_UNIT]
+    )
+    _run_removal_script(host.run, _REMOVE_ALL_BUT_BACKUPS_SCRIPT, paths.backup_config_dir)
+    host.run(["rmdir", paths.backup_config_dir], check=False)
+    _run_removal_script(host.run, _REMOVE_DIRECTORIES_SCRIPT, paths.monitoring_dir)
     if name not in site.context.db_names:
-        _run(host.run, _EMPTY, paths.haproxy, paths.pgbouncer, paths.wal_stream, paths.own)
-        removed.note(name, "configuration")
+        _run_removal_script(
+            host.run,
+            _REMOVE_DIRECTORIES_SCRIPT,
+            paths.haproxy_dir,
+            paths.pgbouncer_dir,
+            paths.wal_receiver_dir,
+            paths.state_dir,
+        )
+        removed.record_removed(name, "configuration")
     elif with_data:
-        _run(host.run, _EMPTY_LINKED, paths.data)
-        _run(host.run, _EMPTY, paths.data, paths.postgres, *_copy_tablespaces(site.context))
-        removed.note(name, "data")
-        _run(host.run, _EMPTY, paths.patroni, paths.own)
-        removed.note(name, "configuration")
+        _run_removal_script(host.run, _REMOVE_LINKED_DATA_SCRIPT, paths.data_mount)
+        _run_removal_script(
+            host.run,
+            _REMOVE_DIRECTORIES_SCRIPT,
+            paths.data_mount,
+            paths.postgres_dir,
+            *_restored_copy_tablespace_dirs(site.context),
+        )
+        removed.record_removed(name, "data")
+        _run_removal_script(host.run, _REMOVE_DIRECTORIES_SCRIPT, paths.patroni_dir, paths.state_dir)
+        removed.record_removed(name, "configuration")
     else:
-        _run(host.run, _EMPTY, paths.patroni)
-        _run(host.run, _KEEP, paths.own)
-        removed.note(name, "configuration")
+        _run_removal_script(host.run, _REMOVE_DIRECTORIES_SCRIPT, paths.patroni_dir)
+        _run_removal_script(host.run, _REMOVE_ALL_BUT_STATE_FILES_SCRIPT, paths.state_dir)
+        removed.record_removed(name, "configuration")
     if site.context.inventory.prepare.sysctls == "managed":
         host.run(["rm", "-f", SYSCTLS])
     # Last, because the rules protect whatever is still running
     if remove_firewall(host):
-        removed.note(name, "firewall rules")
+        removed.record_removed(name, "firewall rules")
     host.run(["rmdir", paths.base], check=False)
 
 
-def _run(run: Callable[..., object], script: str, *words: str) -> None:
+def _run_removal_script(run: Callable[..., object], script: str, *words: str) -> None:
     run(["sh", "-c", script, "remove", *words], timeout=REMOVE_TIMEOUT)
 
 
-def _images(site: Site, belongings: HostFootprint, removed: RemovedItems) -> None:
+def _remove_images(site: Site, belongings: HostFootprint, removed: RemovedItems) -> None:
     """Remove the images with kbpg's label, including superseded ones. Other images stay."""
     host = site.hosts[belongings.host]
     ours = [name for name, image in belongings.images.items() if image.inputs]
@@ -497,20 +555,20 @@ def _images(site: Site, belongings: HostFootprint, removed: RemovedItems) -> Non
     older = host.run(dangling, check=False).stdout.split()
     for image in (*ours, *dict.fromkeys(older)):
         if host.run(["docker", "rmi", image], check=False).ok and image in ours:
-            removed.note(belongings.host, f"image {image}")
+            removed.record_removed(belongings.host, f"image {image}")
 
 
-def _each(names: Sequence[str], work: Callable[[str], None]) -> None:
+def _run_on_each_host(names: Sequence[str], work: Callable[[str], None]) -> None:
     """Run `work` for all hosts in parallel. When all have finished, raises one error for all failures."""
     failures: list[KbpgError] = []
 
-    def attempt(name: str) -> None:
+    def run_and_collect_error(name: str) -> None:
         try:
             work(name)
         except HostError as error:
             failures.append(error)
 
-    at_once(attempt, names)
+    parallel_map(run_and_collect_error, names)
     if len(failures) == 1:
         raise failures[0]
     if failures:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
-from kbpg.cluster.pooler_pause import LENIENT
-from kbpg.cluster.replicas import leader
+from kbpg.cluster.pooler_pause import LENIENT_PAUSE
+from kbpg.cluster.replicas import find_primary
 from kbpg.cluster.restart import restart_postgresql
 from kbpg.engine.model import Impact, Site
 from kbpg.errors import Refused
@@ -15,7 +15,7 @@ from kbpg.services.patroni import NodeFact
 
 
 @dataclass
-class Restarted:
+class RestartResult:
     """The db hosts that were restarted, in order, and why clients may wait longer, by proxy."""
 
     hosts: list[str] = field(default_factory=list)
@@ -24,7 +24,7 @@ class Restarted:
 
 def restart_nodes(
     site: Site, hosts: Sequence[str], *, pending: bool = False, without: Sequence[str] = ()
-) -> Restarted:
+) -> RestartResult:
     """Restart PostgreSQL on these db hosts, replicas first and the primary last.
 
     With `pending`, only nodes with a pending restart are restarted. The primary is switched over first, unless a
@@ -32,36 +32,36 @@ def restart_nodes(
     proxies in `without`. Raises `Refused` if there is no primary, a node is unreachable or its Patroni is not
     responding, and `NotConverged` if the other nodes are unhealthy.
     """
-    leader(site)
+    find_primary(site)
     missing = [name for name in site.context.db_names if name not in site.hosts]
     if missing:
         raise Refused(
             f"cannot restart while {', '.join(missing)} is unreachable: it may hold the only other copy of the data",
             hint="kbpg diagnose",
         )
-    pause_options = replace(LENIENT, without=without)
+    pause_options = replace(LENIENT_PAUSE, without=without)
     node, rollout = NodeFact(site.context.inventory.ports.patroni), RestartOrder(site.context, pause_options)
-    facts = site.look(dict.fromkeys(site.context.db_names, (node, *rollout.facts)))
-    silent = [name for name in site.context.db_names if facts.known(node, name) is None]
+    facts = site.refresh_facts(dict.fromkeys(site.context.db_names, (node, *rollout.facts)))
+    silent = [name for name in site.context.db_names if facts.get_or_none(node, name) is None]
     if silent:
         raise Refused(
             f"cannot restart: Patroni on {' and '.join(silent)} is not responding", hint="kbpg diagnose"
         )
-    chosen = [n for n in hosts if not pending or ((s := facts.known(node, n)) and s.pending_restart)]
-    done = Restarted()
-    for (place,) in rollout.waves(dict.fromkeys(chosen, Impact.RESTART), facts):
-        there = site.at(place)
-        rollout.before(there, Impact.RESTART)
-        if not pending or _waits(there, node):
+    chosen = [n for n in hosts if not pending or ((s := facts.get_or_none(node, n)) and s.pending_restart)]
+    done = RestartResult()
+    for (place,) in rollout.plan_batches(dict.fromkeys(chosen, Impact.RESTART), facts):
+        there = site.for_place(place)
+        rollout.before_change(there, Impact.RESTART)
+        if not pending or _has_pending_restart(there, node):
             site.say(f"{place}: restarting PostgreSQL")
             done.problems |= restart_postgresql(there, pause_options)
             done.hosts.append(place)
-        rollout.after(there, Impact.RESTART)
+        rollout.after_change(there, Impact.RESTART)
     done.problems |= rollout.problems
     return done
 
 
-def _waits(site: Site, node: NodeFact) -> bool:
+def _has_pending_restart(site: Site, node: NodeFact) -> bool:
     """Return whether a restart is still pending here: a switchover has already restarted the old primary."""
-    status = site.look({site.place: [node]}).known(node)
+    status = site.refresh_facts({site.place: [node]}).get_or_none(node)
     return status is None or status.pending_restart

@@ -15,35 +15,39 @@ from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from kbpg import __version__
 from kbpg.health.acceptance.check import CheckOutcome
 from kbpg.health.acceptance.subject import HaproxyVersionFact
-from kbpg.health.diagnose import judge
-from kbpg.inventory.prediction import data_loss, recovery_times, spoken
-from kbpg.report.topology import tall, wide
-from kbpg.secret import masked
-from kbpg.services.connection_strings import Endpoint, UriKind, libpq
+from kbpg.health.diagnose import run_checks
+from kbpg.inventory.prediction import format_prediction, predict_data_loss, predict_recovery_times
+from kbpg.report.topology import build_narrow_diagram, build_wide_diagram
+from kbpg.secret import mask_json_strings
+from kbpg.services.connection_strings import Endpoint, UriKind, format_libpq_uri
 from kbpg.services.layout import HAPROXY, PGBOUNCER
 from kbpg.services.machine import SystemFact
 from kbpg.services.templates import templates_directory
 
 if TYPE_CHECKING:
-    from kbpg.drills.measurements import Measured
+    from kbpg.drills.measurements import DrillMeasurement
     from kbpg.engine.facts import Fact
-    from kbpg.health.acceptance.run import Validation
+    from kbpg.health.acceptance.run import ValidationResult
     from kbpg.health.acceptance.subject import AcceptanceSubject
     from kbpg.inventory.model import Host
-    from kbpg.inventory.prediction import Recovery
+    from kbpg.inventory.prediction import RecoveryPrediction
 
 
 # --- Topology ---
 
 
-def topology(subject: AcceptanceSubject) -> dict[str, Any]:
+def build_topology(subject: AcceptanceSubject) -> dict[str, Any]:
     """Return the snapshot's primary, its nodes (role, state, timeline, lag in bytes) and its proxies."""
     inventory, snapshot = subject.context.inventory, subject.snapshot
     balancer, ports = inventory.cluster.load_balancer, inventory.ports
-    rows = subject.known(snapshot.ask.views.streaming, snapshot.leader)[0] if snapshot.leader else None
+    rows = (
+        subject.get_fact_or_error(snapshot.ask.views.streaming, snapshot.primary)[0]
+        if snapshot.primary
+        else None
+    )
     replicas = {row[0]: row for row in rows or ()}
     return {
-        "leader": snapshot.leader,
+        "leader": snapshot.primary,
         "load_balancer": str(balancer) if balancer else None,
         "ports": {
             "direct": ports.primary,
@@ -51,14 +55,14 @@ def topology(subject: AcceptanceSubject) -> dict[str, Any]:
             "read_only": ports.replicas,
             "postgresql": ports.postgresql,
         },
-        "nodes": [_node(subject, host, replicas.get(host.name)) for host in inventory.db],
-        "proxies": [_proxy(subject, host) for host in inventory.proxies],
+        "nodes": [_build_node_entry(subject, host, replicas.get(host.name)) for host in inventory.db],
+        "proxies": [_build_proxy_entry(subject, host) for host in inventory.proxies],
     }
 
 
-def _node(subject: AcceptanceSubject, host: Host, replica: Any) -> dict[str, Any]:
-    node, reason = subject.known(subject.snapshot.ask.node, host.name)
-    found = {
+def _build_node_entry(subject: AcceptanceSubject, host: Host, replica: Any) -> dict[str, Any]:
+    node, reason = subject.get_fact_or_error(subject.snapshot.ask.node, host.name)
+    found: dict[str, Any] = {
         "name": host.name,
         "address": str(host.address),
         "role": "unknown",
@@ -71,7 +75,7 @@ def _node(subject: AcceptanceSubject, host: Host, replica: Any) -> dict[str, Any
     if node is None:
         return found
     found |= {"role": "replica", "state": node.state, "timeline": node.timeline or None}
-    if node.leads:
+    if node.is_primary:
         return {**found, "role": "leader"}
     if replica:
         found |= {"state": replica[1], "synchronous": replica[2], "lag_bytes": replica[3]}
@@ -80,11 +84,11 @@ def _node(subject: AcceptanceSubject, host: Host, replica: Any) -> dict[str, Any
     return found
 
 
-def _proxy(subject: AcceptanceSubject, host: Host) -> dict[str, Any]:
+def _build_proxy_entry(subject: AcceptanceSubject, host: Host) -> dict[str, Any]:
     snapshot, name = subject.snapshot, host.name
     lost = snapshot.unreachable.get(name)
-    direct, no_route = subject.known(snapshot.ask.views.primary, name)
-    pooled, no_pool = subject.known(snapshot.ask.views.pooled, name)
+    direct, no_route = subject.get_fact_or_error(snapshot.ask.views.primary, name)
+    pooled, no_pool = subject.get_fact_or_error(snapshot.ask.views.pooled, name)
     problems = [f"{what}: {reason}" for what, reason in ((HAPROXY, no_route), (PGBOUNCER, no_pool)) if reason]
     return {
         "name": name,
@@ -101,7 +105,9 @@ def _proxy(subject: AcceptanceSubject, host: Host) -> dict[str, Any]:
 Document = dict[str, Any]
 
 
-def build(validation: Validation, drills: Mapping[str, Measured] | None = None) -> Document:
+def build_report(
+    validation: ValidationResult, drills: Mapping[str, DrillMeasurement] | None = None
+) -> Document:
     """Return the report of a validation; its keys are stable and documented in docs/json.md.
 
     `drills` are the latest drill measurements by fault (`prediction.Fault`). Passwords are masked in every text.
@@ -115,28 +121,35 @@ def build(validation: Validation, drills: Mapping[str, Measured] | None = None) 
         "started": validation.started.isoformat(timespec="seconds").replace("+00:00", "Z"),
         "seconds": round(validation.seconds, 3),
         "reading_seconds": round(validation.looking, 3),
-        "passed": validation.passed,
-        "counts": {outcome.value: validation.count(outcome) for outcome in CheckOutcome},
-        "checks": [result.document() for result in validation.results],
-        "findings": [finding.document() for finding in judge(subject.snapshot).findings],
-        "topology": topology(subject),
-        "recovery": _recovery(subject, drills or {}),
-        "connection_strings": _strings(subject),
-        "versions": _versions(subject),
+        "passed": validation.all_passed,
+        "counts": {outcome.value: validation.count_checks(outcome) for outcome in CheckOutcome},
+        "checks": [result.to_json() for result in validation.results],
+        "findings": [finding.to_json() for finding in run_checks(subject.snapshot).findings],
+        "topology": build_topology(subject),
+        "recovery": _build_recovery_section(subject, drills or {}),
+        "connection_strings": _list_connection_strings(subject),
+        "versions": _list_component_versions(subject),
     }
-    told: Document = masked(document, validation.mask)
+    told: Document = mask_json_strings(document, validation.secret_masker)
     return told
 
 
-def _recovery(subject: AcceptanceSubject, drills: Mapping[str, Measured]) -> Document:
+def _build_recovery_section(subject: AcceptanceSubject, drills: Mapping[str, DrillMeasurement]) -> Document:
     inventory = subject.context.inventory
     snapshot = subject.snapshot
-    rows = subject.known(snapshot.ask.views.streaming, snapshot.leader)[0] if snapshot.leader else None
+    rows = (
+        subject.get_fact_or_error(snapshot.ask.views.streaming, snapshot.primary)[0]
+        if snapshot.primary
+        else None
+    )
     replicas = None if rows is None else sum(row[2] in ("sync", "quorum") for row in rows)
     timers, haproxy = inventory.timers, inventory.haproxy
     return {
-        "faults": [_fault(each, drills.get(each.fault.value)) for each in recovery_times(inventory)],
-        "loss": data_loss(inventory, replicas).document(),
+        "faults": [
+            _build_fault_entry(each, drills.get(each.fault.value))
+            for each in predict_recovery_times(inventory)
+        ],
+        "loss": predict_data_loss(inventory, replicas).to_json(),
         "timers": {
             "ttl": timers.ttl,
             "loop_wait": timers.loop_wait,
@@ -147,114 +160,141 @@ def _recovery(subject: AcceptanceSubject, drills: Mapping[str, Measured]) -> Doc
     }
 
 
-def _fault(recovery: Recovery, drilled: Measured | None) -> Document:
+def _build_fault_entry(recovery: RecoveryPrediction, drilled: DrillMeasurement | None) -> Document:
     if drilled is None:
-        return {**recovery.document(), "measured": None}
+        return {**recovery.to_json(), "measured": None}
     measured = {key: value for key, value in asdict(drilled).items() if key != "seconds"}
-    return {**recovery.document(drilled.seconds), "measured": measured}
+    return {**recovery.to_json(drilled.seconds), "measured": measured}
 
 
-def _strings(subject: AcceptanceSubject) -> list[Document]:
+def _list_connection_strings(subject: AcceptanceSubject) -> list[Document]:
     context = subject.context
     found: list[Document] = []
     for kind in UriKind:
-        line = libpq(Endpoint.of(context.inventory, context.credentials, kind))
+        line = format_libpq_uri(Endpoint.from_inventory(context.inventory, context.credentials, kind))
         found.append({"user": context.credentials.app_user, "kind": kind.value, "uri": line})
     for kind in (UriKind.POOLED, UriKind.DIRECT):
         if kind is UriKind.POOLED and not context.inventory.pgbouncer.superuser_access:
             continue
-        line = libpq(Endpoint.of(context.inventory, context.credentials, kind, user="superuser"))
+        line = format_libpq_uri(
+            Endpoint.from_inventory(context.inventory, context.credentials, kind, user="superuser")
+        )
         found.append({"user": context.credentials.superuser, "kind": kind.value, "uri": line})
     return found
 
 
-def _versions(subject: AcceptanceSubject) -> list[Document]:
+def _list_component_versions(subject: AcceptanceSubject) -> list[Document]:
     """Return each component's version by host, and the version in the inventory ("" if it sets none)."""
     ask, context = subject.snapshot.ask, subject.context
     wanted, db, proxies = context.inventory.versions, context.db_names, context.proxy_names
     hosts = [*db, *proxies]
 
-    def of(component: str, want: str, fact: Fact[Any], names: Iterable[str], text: Any) -> Document:
-        answers = {name: subject.known(fact, name)[0] for name in names}
+    def build_version_entry(
+        component: str, want: str, fact: Fact[Any], names: Iterable[str], text: Any
+    ) -> Document:
+        answers = {name: subject.get_fact_or_error(fact, name)[0] for name in names}
         found = {name: text(answer) if answer else None for name, answer in answers.items()}
         return {"component": component, "wanted": want, "hosts": found}
 
     return [
-        of("PostgreSQL", str(wanted.postgresql), ask.views.node, db, lambda rows: str(rows[0][3]).split()[0]),
-        of("Patroni", wanted.patroni, ask.node, db, lambda node: node.version),
-        of("pgvector", wanted.pgvector, ask.extensions, db, lambda rows: dict(rows).get("vector")),
-        of("HAProxy", "", HaproxyVersionFact(), proxies, str),
-        of("PgBouncer", "", ask.pooler, proxies, lambda p: p.version.removeprefix("PgBouncer ") or None),
-        of("Docker", "", SystemFact(), hosts, lambda s: s.docker),
-        of("system", "", SystemFact(), hosts, lambda s: s.name),
+        build_version_entry(
+            "PostgreSQL", str(wanted.postgresql), ask.views.node, db, lambda rows: str(rows[0][3]).split()[0]
+        ),
+        build_version_entry("Patroni", wanted.patroni, ask.node, db, lambda node: node.version),
+        build_version_entry(
+            "pgvector", wanted.pgvector, ask.extensions, db, lambda rows: dict(rows).get("vector")
+        ),
+        build_version_entry("HAProxy", "", HaproxyVersionFact(), proxies, str),
+        build_version_entry(
+            "PgBouncer", "", ask.pooler, proxies, lambda p: p.version.removeprefix("PgBouncer ") or None
+        ),
+        build_version_entry("Docker", "", SystemFact(), hosts, lambda s: s.docker),
+        build_version_entry("system", "", SystemFact(), hosts, lambda s: s.name),
     ]
 
 
 # --- JUnit XML ---
 
 
-_NOT_XML = re.compile("[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
+_INVALID_XML_CHARACTERS = re.compile("[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
 """Characters that XML 1.0 does not allow (section 2.2)."""
 
 
-def junit(document: Document) -> str:
+def render_junit(document: Document) -> str:
     """Render the report with a test suite per group and a test case per check; the evidence is its output."""
     checks = document["checks"]
-    suites = Tree.Element("testsuites", {"name": "kbpg validate", **_counts(checks)})
+    suites = Tree.Element("testsuites", {"name": "kbpg validate", **_junit_count_attributes(checks)})
     for group in dict.fromkeys(check["group"] for check in checks):
         mine = [check for check in checks if check["group"] == group]
-        about = {"name": _text(group), "timestamp": document["started"].rstrip("Z")}
-        suite = Tree.SubElement(suites, "testsuite", {**about, **_counts(mine)})
+        about = {"name": _sanitize_xml_text(group), "timestamp": document["started"].rstrip("Z")}
+        suite = Tree.SubElement(suites, "testsuite", {**about, **_junit_count_attributes(mine)})
         for check in mine:
-            name = f"kbpg.validate.{_text(document['cluster'])}.{_text(group)}"
+            name = f"kbpg.validate.{_sanitize_xml_text(document['cluster'])}.{_sanitize_xml_text(group)}"
             case = Tree.SubElement(
-                suite, "testcase", classname=name, name=_text(check["title"]), time=f"{check['seconds']:.3f}"
+                suite,
+                "testcase",
+                classname=name,
+                name=_sanitize_xml_text(check["title"]),
+                time=f"{check['seconds']:.3f}",
             )
-            evidence = _text("\n".join(check["evidence"]))
+            evidence = _sanitize_xml_text("\n".join(check["evidence"]))
             if check["outcome"] == "failed":
                 failure = Tree.SubElement(
-                    case, "failure", message=_text(check["summary"]), type="NotAccepted"
+                    case, "failure", message=_sanitize_xml_text(check["summary"]), type="NotAccepted"
                 )
                 failure.text = evidence
             elif check["outcome"] == "skipped":
-                Tree.SubElement(case, "skipped", message=_text(check["summary"]))
+                Tree.SubElement(case, "skipped", message=_sanitize_xml_text(check["summary"]))
             else:
-                Tree.SubElement(case, "system-out").text = _text(f"{check['summary']}\n{evidence}")
-    return _written(suites)
+                Tree.SubElement(case, "system-out").text = _sanitize_xml_text(
+                    f"{check['summary']}\n{evidence}"
+                )
+    return _serialize_xml(suites)
 
 
-def drill_junit(document: Document) -> str:
+def render_drill_junit(document: Document) -> str:
     """Render drills with a test suite per drill and a test case per run; its problems are the failure text."""
     cases = [{**drill, "outcome": "passed" if drill["passed"] else "failed"} for drill in document["drills"]]
-    suites = Tree.Element("testsuites", {"name": "kbpg drill", **_counts(cases)})
+    suites = Tree.Element("testsuites", {"name": "kbpg drill", **_junit_count_attributes(cases)})
     for name in dict.fromkeys(each["name"] for each in cases):
         mine = [each for each in cases if each["name"] == name]
-        about = {"name": _text(name), "timestamp": _text(str(mine[0]["started"] or "")).rstrip("Z")}
-        suite = Tree.SubElement(suites, "testsuite", {**about, **_counts(mine)})
+        about = {
+            "name": _sanitize_xml_text(name),
+            "timestamp": _sanitize_xml_text(str(mine[0]["started"] or "")).rstrip("Z"),
+        }
+        suite = Tree.SubElement(suites, "testsuite", {**about, **_junit_count_attributes(mine)})
         for drill in mine:
-            _drill(suite, f"kbpg.drill.{_text(document['cluster'])}.{_text(name)}", drill)
-    return _written(suites)
+            _add_drill_testcase(
+                suite,
+                f"kbpg.drill.{_sanitize_xml_text(document['cluster'])}.{_sanitize_xml_text(name)}",
+                drill,
+            )
+    return _serialize_xml(suites)
 
 
-def _drill(suite: Tree.Element, classname: str, drill: Document) -> None:
-    name = _text(f"{drill['title']}, run {drill['run']} of {drill['of']}")
+def _add_drill_testcase(suite: Tree.Element, classname: str, drill: Document) -> None:
+    name = _sanitize_xml_text(f"{drill['title']}, run {drill['run']} of {drill['of']}")
     case = Tree.SubElement(
         suite, "testcase", classname=classname, name=name, time=f"{drill['seconds'] or 0:.3f}"
     )
-    happened = _text("\n".join(f"{event['at']:.1f} s {event['text']}" for event in drill["events"]))
+    happened = _sanitize_xml_text(
+        "\n".join(f"{event['at']:.1f} s {event['text']}" for event in drill["events"])
+    )
     if not drill["passed"]:
-        problems = [_text(problem) for problem in drill["problems"]] or ["the drill did not pass"]
+        problems = [_sanitize_xml_text(problem) for problem in drill["problems"]] or [
+            "the drill did not pass"
+        ]
         failure = Tree.SubElement(case, "failure", message=problems[0], type="DrillFailed")
         failure.text = "\n".join(problems)
     Tree.SubElement(case, "system-out").text = happened
 
 
-def _written(suites: Tree.Element) -> str:
+def _serialize_xml(suites: Tree.Element) -> str:
     Tree.indent(suites)
     return f'<?xml version="1.0" encoding="UTF-8"?>\n{Tree.tostring(suites, encoding="unicode")}\n'
 
 
-def _counts(checks: list[Document]) -> dict[str, str]:
+def _junit_count_attributes(checks: list[Document]) -> dict[str, str]:
     outcomes = [check["outcome"] for check in checks]
     return {
         "tests": str(len(checks)),
@@ -265,15 +305,15 @@ def _counts(checks: list[Document]) -> dict[str, str]:
     }
 
 
-def _text(text: str) -> str:
-    return _NOT_XML.sub("\ufffd", text)
+def _sanitize_xml_text(text: str) -> str:
+    return _INVALID_XML_CHARACTERS.sub("\ufffd", text)
 
 
 # --- Jinja environment for all reports ---
 
 
 @functools.cache
-def environment(escape: bool, *filters: Callable[..., Any]) -> Environment:
+def jinja_environment(escape: bool, *filters: Callable[..., Any]) -> Environment:
     """Return the Jinja environment; each filter is registered under its function's name."""
     found = Environment(
         loader=FileSystemLoader(templates_directory() / "report"),
@@ -290,40 +330,47 @@ def environment(escape: bool, *filters: Callable[..., Any]) -> Environment:
 # --- HTML, Markdown and Jinja filters ---
 
 
-MARKS = {"passed": "✓", "failed": "✗", "skipped": "–"}
-WRONG = ("critical", "warning")
+OUTCOME_SYMBOLS = {"passed": "✓", "failed": "✗", "skipped": "–"}
+PROBLEM_SEVERITIES = ("critical", "warning")
 """Severities of findings that require action."""
 NOT_MEASURED = "not measured yet"
 
 
-def html(document: Document) -> str:
-    drawings = {"wide": wide(document["topology"]), "tall": tall(document["topology"])}
+def render_html(document: Document) -> str:
+    drawings = {
+        "wide": build_wide_diagram(document["topology"]),
+        "tall": build_narrow_diagram(document["topology"]),
+    }
     return (
-        environment(True, *FILTERS)
+        jinja_environment(True, *FILTERS)
         .get_template("report.html.j2")
-        .render(**_words(document), drawings=drawings)
+        .render(**_template_variables(document), drawings=drawings)
     )
 
 
-def markdown(document: Document) -> str:
-    return environment(False, *FILTERS).get_template("report.md.j2").render(**_words(document))
+def render_markdown(document: Document) -> str:
+    return (
+        jinja_environment(False, *FILTERS)
+        .get_template("report.md.j2")
+        .render(**_template_variables(document))
+    )
 
 
-def _words(document: Document) -> dict[str, Any]:
+def _template_variables(document: Document) -> dict[str, Any]:
     checks = document["checks"]
     findings = document["findings"]
     return {
         "report": document,
-        "wrong": [each for each in findings if each["severity"] in WRONG],
-        "notices": [each for each in findings if each["severity"] not in WRONG],
-        "verdict": verdict(document),
+        "wrong": [each for each in findings if each["severity"] in PROBLEM_SEVERITIES],
+        "notices": [each for each in findings if each["severity"] not in PROBLEM_SEVERITIES],
+        "verdict": summarize_results(document),
         "groups": [(name, list(found)) for name, found in groupby(checks, lambda check: check["group"])],
         "figures": {name: ms for check in checks for name, ms in check["milliseconds"].items()},
-        "marks": MARKS,
+        "marks": OUTCOME_SYMBOLS,
     }
 
 
-def verdict(document: Document) -> str:
+def summarize_results(document: Document) -> str:
     """Return a one-line summary of the results."""
     counts, total = document["counts"], len(document["checks"])
     if document["passed"]:
@@ -339,12 +386,12 @@ def seconds(value: float) -> str:
     return f"{value * 1000:.0f} ms" if value < 1 else f"{value:.1f} s"
 
 
-def measured(value: float | None) -> str:
+def format_measured_time(value: float | None) -> str:
     """Format a measured recovery time, which may be missing."""
     return NOT_MEASURED if value is None else f"{value:.1f} s"
 
 
-def drilled(fault: Document) -> str:
+def describe_measurement(fault: Document) -> str:
     """Describe a fault's measurement: date, drill, number of runs and lost rows; "" if it was not measured."""
     found = fault["measured"]
     if found is None:
@@ -355,9 +402,9 @@ def drilled(fault: Document) -> str:
     return f"{found['when'][:10]}, {runs}, {found['lost'] or 'no'} {'row' if found['lost'] == 1 else 'rows'} lost"
 
 
-def predicted(fault: Document) -> str:
+def format_predicted_time(fault: Document) -> str:
     """Format the predicted write downtime after a fault: the typical value, and the range in whole seconds."""
-    return spoken(fault["usual_seconds"], fault["low_seconds"], fault["high_seconds"])
+    return format_prediction(fault["usual_seconds"], fault["low_seconds"], fault["high_seconds"])
 
 
 def size(value: int | None) -> str:
@@ -370,7 +417,7 @@ def size(value: int | None) -> str:
     return f"{number:.0f} {units[0]}" if units[0] == "B" else f"{number:.1f} {units[0]}"
 
 
-def found(hosts: dict[str, str | None]) -> str:
+def format_versions(hosts: dict[str, str | None]) -> str:
     """Format versions by host: a single version if all agree, otherwise each version with its hosts."""
     by_version: dict[str, list[str]] = {}
     for host, version in hosts.items():
@@ -391,7 +438,7 @@ def cell(text: object) -> str:
 def code(text: object) -> str:
     """Format text as inline Markdown code that is safe in a table cell and may contain backticks."""
     flat = " ".join(str(text).splitlines()).replace("|", "\\|")
-    ticks = "`" * (_longest(flat) + 1)
+    ticks = "`" * (_longest_backtick_run(flat) + 1)
     pad = " " if flat.startswith("`") or flat.endswith("`") else ""
     return f"{ticks}{pad}{flat}{pad}{ticks}"
 
@@ -399,13 +446,23 @@ def code(text: object) -> str:
 def block(lines: Sequence[str]) -> str:
     """Format lines as a fenced Markdown code block; they may contain backticks."""
     text = "\n".join(lines)
-    fence = "`" * max(3, _longest(text) + 1)
+    fence = "`" * max(3, _longest_backtick_run(text) + 1)
     return f"{fence}\n{text}\n{fence}"
 
 
-def _longest(text: str) -> int:
+def _longest_backtick_run(text: str) -> int:
     """Return the length of the longest run of backticks."""
     return max(map(len, re.findall("`+", text)), default=0)
 
 
-FILTERS = (seconds, measured, drilled, predicted, size, found, cell, code, block)
+FILTERS = (
+    seconds,
+    format_measured_time,
+    describe_measurement,
+    format_predicted_time,
+    size,
+    format_versions,
+    cell,
+    code,
+    block,
+)

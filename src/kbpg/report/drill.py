@@ -7,29 +7,29 @@ from dataclasses import dataclass
 from statistics import median
 from typing import TYPE_CHECKING, Any
 
-from kbpg.report.acceptance import cell, environment
+from kbpg.report.acceptance import cell, jinja_environment
 from kbpg.report.drill_chart import (
-    NOT_SEEN,
-    charts,
+    NO_VALUE,
+    build_charts,
+    describe_run,
+    describe_uncertain_writes,
     errors,
-    happened,
+    format_wait,
+    label_events,
     number,
-    run_of,
     timelines,
-    wait,
-    whereabouts,
     without_none,
 )
 
 if TYPE_CHECKING:
     from kbpg.report.acceptance import Document
 
-WRITES = ("pooled", "direct")
-PATHS = (*WRITES, "reads")
+WRITE_PATHS = ("pooled", "direct")
+CONNECTION_PATHS = (*WRITE_PATHS, "reads")
 
 
 @dataclass(frozen=True)
-class Spread:
+class MedianAndWorst:
     """The median and the worst value over `of` runs; None if no run has a value."""
 
     middle: float | None
@@ -37,11 +37,11 @@ class Spread:
     of: int
 
     @property
-    def text(self) -> str:
+    def formatted(self) -> str:
         """Return "median / worst", or one value for a single run."""
         if self.of < 2:
-            return wait(self.worst)
-        return f"{wait(self.middle)} / {wait(self.worst)}"
+            return format_wait(self.worst)
+        return f"{format_wait(self.middle)} / {format_wait(self.worst)}"
 
 
 @dataclass(frozen=True)
@@ -54,47 +54,53 @@ class DrillRuns:
     runs: tuple[Document, ...]
 
     @property
-    def passed(self) -> int:
+    def passed_count(self) -> int:
         return sum(bool(run["passed"]) for run in self.runs)
 
     @property
-    def waits(self) -> dict[str, Spread]:
+    def longest_waits(self) -> dict[str, MedianAndWorst]:
         """Return the longest client waits by connection path."""
-        return {path: _spread(run["figures"][path]["rto"] for run in self.runs) for path in PATHS}
+        return {
+            path: _median_and_worst(run["figures"][path]["rto"] for run in self.runs)
+            for path in CONNECTION_PATHS
+        }
 
     @property
-    def redundant(self) -> Spread:
+    def time_until_redundant(self) -> MedianAndWorst:
         """Return the time until the cluster was redundant again."""
-        return _spread(run["figures"]["redundant_after"] for run in self.runs)
+        return _median_and_worst(run["figures"]["redundant_after"] for run in self.runs)
 
     @property
-    def errors(self) -> dict[str, int | None]:
+    def error_counts(self) -> dict[str, int | None]:
         """Return the total number of errors by connection path."""
-        return {path: total(run["figures"][path]["errors"] for run in self.runs) for path in PATHS}
+        return {
+            path: sum_ignoring_none(run["figures"][path]["errors"] for run in self.runs)
+            for path in CONNECTION_PATHS
+        }
 
     @property
-    def lost(self) -> int | None:
+    def lost_rows(self) -> int | None:
         """Return the acknowledged rows lost in all runs."""
-        return total(run["figures"]["lost"] for run in self.runs)
+        return sum_ignoring_none(run["figures"]["lost"] for run in self.runs)
 
     @property
-    def duplicated(self) -> int | None:
+    def duplicated_rows(self) -> int | None:
         """Return the duplicated rows in all runs."""
-        return total(run["figures"]["duplicated"] for run in self.runs)
+        return sum_ignoring_none(run["figures"]["duplicated"] for run in self.runs)
 
     @property
-    def predicted(self) -> str:
+    def predicted_downtime(self) -> str:
         """Return the range of predicted downtime over all runs."""
         found = [run["predicted"] for run in self.runs if run["predicted"]]
         lows, highs = (without_none(each[key] for each in found) for key in ("low", "high"))
-        return f"{min(lows):.1f}–{max(highs):.1f} s" if lows and highs else NOT_SEEN
+        return f"{min(lows):.1f}–{max(highs):.1f} s" if lows and highs else NO_VALUE
 
     @property
-    def goal(self) -> tuple[str, str]:
+    def rto_goal_label(self) -> tuple[str, str]:
         """Return the RTO goal as text, and its CSS class: `good` if every run met it, otherwise `bad`."""
         goals = [run["goal"] for run in self.runs if run["goal"] and run["goal"]["rto"] is not None]
         if not goals:
-            return NOT_SEEN, ""
+            return NO_VALUE, ""
         met, judged = sum(bool(each["met"]) for each in goals), [g for g in goals if g["met"] is not None]
         text = f"≤ {goals[0]['rto']:g} s"
         if not judged:
@@ -104,52 +110,54 @@ class DrillRuns:
         return f"{text} ✗{f' {met} of {len(judged)}' if len(judged) > 1 else ''}", "bad"
 
 
-def whole(document: Document) -> Document:
+def fill_missing_measurements(document: Document) -> Document:
     """Return the document with every missing measurement set to None."""
     return {
         **document,
-        "drills": [{**drill, "figures": _figures(drill["figures"])} for drill in document["drills"]],
+        "drills": [
+            {**drill, "figures": _fill_run_measurements(drill["figures"])} for drill in document["drills"]
+        ],
     }
 
 
-def _figures(found: Document | None) -> Document:
+def _fill_run_measurements(found: Document | None) -> Document:
     counted = ("lost", "duplicated", "unknown_kept", "unknown_gone", "timelines", "redundant_after")
     of_path = dict.fromkeys(("rto", "errors", "acknowledged", "refused", "unknown"))
-    figures = {**dict.fromkeys((*counted, *PATHS)), **(found or {})}
-    return {**figures, **{path: {**of_path, **(figures[path] or {})} for path in PATHS}}
+    figures = {**dict.fromkeys((*counted, *CONNECTION_PATHS)), **(found or {})}
+    return {**figures, **{path: {**of_path, **(figures[path] or {})} for path in CONNECTION_PATHS}}
 
 
-def kinds(document: Document) -> tuple[DrillRuns, ...]:
+def group_runs_by_drill(document: Document) -> tuple[DrillRuns, ...]:
     """Group the runs by drill, in order of first run."""
     found: dict[str, list[Document]] = {}
-    for drill in whole(document)["drills"]:
+    for drill in fill_missing_measurements(document)["drills"]:
         found.setdefault(drill["name"], []).append(drill)
     return tuple(
         DrillRuns(name, runs[0]["title"], runs[0]["summary"], tuple(runs)) for name, runs in found.items()
     )
 
 
-def verdict(document: Document) -> str:
+def summarize_drills(document: Document) -> str:
     """Return a one-line summary of all drills."""
-    drills = whole(document)["drills"]
+    drills = fill_missing_measurements(document)["drills"]
     if not drills:
         return "no drill was run"
     failed = sum(not drill["passed"] for drill in drills)
     runs = f"{len(drills)} drill{'s' if len(drills) > 1 else ''}"
     parts = [f"{failed} of {runs} failed" if failed else runs]
-    parts += [_rows(drills, "lost", "no acknowledged row lost", "{} acknowledged {} lost")]
-    if total(drill["figures"]["duplicated"] for drill in drills):
-        parts.append(_rows(drills, "duplicated", "", "{} {} duplicated"))
-    waits = [without_none(drill["figures"][path]["rto"] for drill in drills) for path in WRITES]
+    parts += [_describe_row_count(drills, "lost", "no acknowledged row lost", "{} acknowledged {} lost")]
+    if sum_ignoring_none(drill["figures"]["duplicated"] for drill in drills):
+        parts.append(_describe_row_count(drills, "duplicated", "", "{} {} duplicated"))
+    waits = [without_none(drill["figures"][path]["rto"] for drill in drills) for path in WRITE_PATHS]
     longest = max((value for each in waits for value in each), default=None)
-    parts.append("longest wait not measured" if longest is None else f"longest wait {wait(longest)}")
+    parts.append("longest wait not measured" if longest is None else f"longest wait {format_wait(longest)}")
     return ", ".join(parts)
 
 
-def _rows(drills: Sequence[Document], key: str, none: str, some: str) -> str:
+def _describe_row_count(drills: Sequence[Document], key: str, none: str, some: str) -> str:
     """Describe the number of lost or duplicated rows, and in how many drills they were not counted."""
     values = [drill["figures"][key] for drill in drills]
-    count = total(values)
+    count = sum_ignoring_none(values)
     if count is None:
         return f"{key} rows not counted"
     text = some.format(number(count), "row" if count == 1 else "rows") if count else none
@@ -157,53 +165,64 @@ def _rows(drills: Sequence[Document], key: str, none: str, some: str) -> str:
     return f"{text} (not counted in {away})" if away else text
 
 
-def total(values: Iterable[int | None]) -> int | None:
+def sum_ignoring_none(values: Iterable[int | None]) -> int | None:
     """Return the sum of the values that are not None, or None if there are none."""
     found = without_none(values)
     return sum(found) if found else None
 
 
-def _spread(values: Iterable[float | None]) -> Spread:
+def _median_and_worst(values: Iterable[float | None]) -> MedianAndWorst:
     found = list(values)
     known = without_none(found)
-    return Spread(median(known) if known else None, max(known, default=None), len(found))
+    return MedianAndWorst(median(known) if known else None, max(known, default=None), len(found))
 
 
 # --- HTML and Markdown, rendered from the document described in docs/json.md ---
 
 
-PORTS = {"pooled": 6432, "direct": 5432, "reads": 5433}
+DEFAULT_PORTS = {"pooled": 6432, "direct": 5432, "reads": 5433}
 """Defaults for a document without `ports`."""
-FILTERS = (cell, errors, happened, number, run_of, timelines, wait, whereabouts)
+FILTERS = (
+    cell,
+    errors,
+    label_events,
+    number,
+    describe_run,
+    timelines,
+    format_wait,
+    describe_uncertain_writes,
+)
 
 
-def html(document: Document) -> str:
-    template = environment(True, *FILTERS).get_template("drill.html.j2")
-    return template.render(**_words(document), charts=charts)
+def render_html(document: Document) -> str:
+    template = jinja_environment(True, *FILTERS).get_template("drill.html.j2")
+    return template.render(**_template_variables(document), charts=build_charts)
 
 
-def markdown(document: Document) -> str:
-    return environment(False, *FILTERS).get_template("drill.md.j2").render(**_words(document))
+def render_markdown(document: Document) -> str:
+    return (
+        jinja_environment(False, *FILTERS).get_template("drill.md.j2").render(**_template_variables(document))
+    )
 
 
-def _words(document: Document) -> dict[str, Any]:
-    document = whole(document)
+def _template_variables(document: Document) -> dict[str, Any]:
+    document = fill_missing_measurements(document)
     drills = document["drills"]
     return {
         "report": document,
-        "verdict": verdict(document),
+        "verdict": summarize_drills(document),
         "good": bool(document["passed"] and drills),
-        "kinds": kinds(document),
+        "kinds": group_runs_by_drill(document),
         "failed": sum(not drill["passed"] for drill in drills),
-        "ports": {**PORTS, **(document.get("ports") or {})},
-        "sessions": sessions(document),
-        "written": total(
+        "ports": {**DEFAULT_PORTS, **(document.get("ports") or {})},
+        "sessions": describe_clients(document),
+        "written": sum_ignoring_none(
             drill["figures"][path]["acknowledged"] for drill in drills for path in ("pooled", "direct")
         ),
     }
 
 
-def sessions(document: Document) -> str:
+def describe_clients(document: Document) -> str:
     """Describe the drill's clients in one sentence."""
     load = document["workload"] or {}
     said = (("pooled", "writing through PgBouncer"), ("direct", "writing directly"), ("reads", "reading"))

@@ -10,39 +10,39 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kbpg.errors import KbpgError, UsageError
-from kbpg.report.acceptance import drill_junit, html, junit, markdown
-from kbpg.report.drill import html as drill_html
-from kbpg.report.drill import markdown as drill_markdown
+from kbpg.report.acceptance import render_drill_junit, render_html, render_junit, render_markdown
+from kbpg.report.drill import render_html as drill_html
+from kbpg.report.drill import render_markdown as drill_markdown
 
 if TYPE_CHECKING:
     from kbpg.report.acceptance import Document
 
-MODE = 0o644
+FILE_MODE = 0o644
 
 
-def _json(document: Document) -> str:
+def _render_json(document: Document) -> str:
     return json.dumps(document, indent=2, ensure_ascii=False) + "\n"
 
 
-Files = Mapping[str, Callable[["Document"], str]]
+FileRenderers = Mapping[str, Callable[["Document"], str]]
 
-FILES: Files = {
-    "report.md": markdown,
-    "report.html": html,
-    "report.json": _json,
-    "junit.xml": junit,
+VALIDATION_FILES: FileRenderers = {
+    "report.md": render_markdown,
+    "report.html": render_html,
+    "report.json": _render_json,
+    "junit.xml": render_junit,
 }
 """The files of a `kbpg validate` report, each with the function that renders it."""
-DRILL_FILES: Files = {
+DRILL_FILES: FileRenderers = {
     "drill.md": drill_markdown,
     "drill.html": drill_html,
-    "drill.json": _json,
-    "junit.xml": drill_junit,
+    "drill.json": _render_json,
+    "junit.xml": render_drill_junit,
 }
 """The same for a `kbpg drill` report."""
 
 
-def prepare(directory: Path) -> None:
+def prepare_report_directory(directory: Path) -> None:
     """Create the directory, so that an unusable path is reported before any work is done. Raises UsageError."""
     try:
         directory.mkdir(parents=True, exist_ok=True)
@@ -52,25 +52,27 @@ def prepare(directory: Path) -> None:
         raise UsageError(f"{directory}: directory is not writable")
 
 
-def write(directory: Path, document: Document, files: Files = FILES) -> list[Path]:
+def write_report_files(
+    directory: Path, document: Document, files: FileRenderers = VALIDATION_FILES
+) -> list[Path]:
     """Write every file and return the paths. Raises `KbpgError`; no file is left partly written."""
     texts = {name: make(document) for name, make in files.items()}
     try:
-        return [_replace(directory / name, text) for name, text in texts.items()]
+        return [_write_atomically(directory / name, text) for name, text in texts.items()]
     except OSError as error:
         raise KbpgError(
             f"could not write to {directory}: {(error.strerror or str(error)).lower()}"
         ) from error
 
 
-def _replace(path: Path, text: str) -> Path:
+def _write_atomically(path: Path, text: str) -> Path:
     descriptor, name = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
     temporary = Path(name)
     try:
         with open(descriptor, "wb") as stream:  # noqa: PTH123 - a descriptor, not a path
             stream.write(text.encode("utf-8", "replace"))
             stream.flush()
-            os.fchmod(descriptor, MODE)
+            os.fchmod(descriptor, FILE_MODE)
             os.fsync(descriptor)
         temporary.replace(path)
     except BaseException:

@@ -11,21 +11,23 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 from kbpg.errors import KbpgError, UsageError
-from kbpg.report.status import script
+from kbpg.report.status import load_stale_page_script
 
 LOOPBACK = "127.0.0.1"
-NAMES = frozenset({LOOPBACK, "localhost"})
+ALLOWED_HOST_NAMES = frozenset({LOOPBACK, "localhost"})
 """Accepted values of the Host header. Any other name could be a DNS rebinding attack to read the page."""
-PATIENCE = 10.0
+REQUEST_TIMEOUT = 10.0
 """Seconds for a browser to send its request."""
-_POLICY = "default-src 'none'; style-src 'unsafe-inline'; img-src data:; frame-ancestors 'none'; script-src "
+_CONTENT_SECURITY_POLICY = (
+    "default-src 'none'; style-src 'unsafe-inline'; img-src data:; frame-ancestors 'none'; script-src "
+)
 
-Page = Callable[[], str]
+PageRenderer = Callable[[], str]
 
 
-def _digest() -> str:
+def _script_hash() -> str:
     """Return the Content-Security-Policy hash of the only script that browsers may run."""
-    return b64encode(sha256(script().encode()).digest()).decode()
+    return b64encode(sha256(load_stale_page_script().encode()).digest()).decode()
 
 
 class _Server(ThreadingHTTPServer):
@@ -37,35 +39,39 @@ class _Server(ThreadingHTTPServer):
 
 class _Handler(BaseHTTPRequestHandler):
     server_version, sys_version = "kbpg", ""
-    timeout = PATIENCE
+    timeout = REQUEST_TIMEOUT
 
-    def __init__(self, page: Page, *args: Any) -> None:
+    def __init__(self, page: PageRenderer, *args: Any) -> None:
         self._page = page
         super().__init__(*args)
 
     def do_GET(self) -> None:
         """Respond with the page, or with an error in plain text."""
         names = [value.rpartition(":")[0] or value for value in self.headers.get_all("Host", ())]
-        if len(names) != 1 or names[0].lower() not in NAMES:
-            self._answer(
+        if len(names) != 1 or names[0].lower() not in ALLOWED_HOST_NAMES:
+            self._send_text_response(
                 HTTPStatus.MISDIRECTED_REQUEST, "text/plain", f"invalid Host header: use {LOOPBACK}\n"
             )
         elif self.path != "/":
-            self._answer(HTTPStatus.NOT_FOUND, "text/plain", "not found: the status page is at /\n")
+            self._send_text_response(
+                HTTPStatus.NOT_FOUND, "text/plain", "not found: the status page is at /\n"
+            )
         else:
             try:
                 text = self._page()
             except KbpgError as error:
-                self._answer(HTTPStatus.SERVICE_UNAVAILABLE, "text/plain", "\n".join(error.lines()) + "\n")
+                self._send_text_response(
+                    HTTPStatus.SERVICE_UNAVAILABLE, "text/plain", "\n".join(error.lines()) + "\n"
+                )
             else:
-                self._answer(HTTPStatus.OK, "text/html", text)
+                self._send_text_response(HTTPStatus.OK, "text/html", text)
 
-    def _answer(self, status: HTTPStatus, kind: str, text: str) -> None:
+    def _send_text_response(self, status: HTTPStatus, kind: str, text: str) -> None:
         body = text.encode("utf-8", "replace")
         self.send_response(status)
         self.send_header("Content-Type", f"{kind}; charset=utf-8")
         self.send_header("Content-Length", str(len(body)))
-        self.send_header("Content-Security-Policy", f"{_POLICY}'sha256-{_digest()}'")
+        self.send_header("Content-Security-Policy", f"{_CONTENT_SECURITY_POLICY}'sha256-{_script_hash()}'")
         self.send_header("X-Content-Type-Options", "nosniff")
         self.send_header("Cache-Control", "no-store")
         self.end_headers()
@@ -75,7 +81,7 @@ class _Handler(BaseHTTPRequestHandler):
         """Suppress the access log."""
 
 
-def serve(page: Page, port: int, ready: Callable[[str], None]) -> None:
+def serve_page(page: PageRenderer, port: int, ready: Callable[[str], None]) -> None:
     """Serve the page on the loopback interface until an exception, such as KeyboardInterrupt.
 
     `ready` is called with the URL once the server is listening. Port 0 picks a free port. Raises `UsageError` if the

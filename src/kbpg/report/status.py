@@ -6,56 +6,56 @@ import functools
 import math
 from typing import Any
 
-from kbpg.health.status import ClusterStatus, MemberStatus, Proxy, behind
-from kbpg.report.acceptance import environment
-from kbpg.report.topology import tall, wide
+from kbpg.health.status import ClusterStatus, MemberStatus, ProxyStatus, format_replication_lag
+from kbpg.report.acceptance import jinja_environment
+from kbpg.report.topology import build_narrow_diagram, build_wide_diagram
 from kbpg.services.templates import templates_directory
 
 
-def old_after(every: int) -> int:
+def stale_after_seconds(every: int) -> int:
     """Return the age in seconds at which a page refreshed every `every` seconds is stale: three missed refreshes."""
     return 3 * every + 10
 
 
 @functools.cache
-def script() -> str:
+def load_stale_page_script() -> str:
     """Return the JavaScript that marks an auto-refreshing page as stale."""
     return (templates_directory() / "report" / "old_news.js").read_text("utf-8")
 
 
-def html(status: ClusterStatus, facts: list[tuple[str, str]], *, every: float | None = None) -> str:
+def render_html(status: ClusterStatus, facts: list[tuple[str, str]], *, every: float | None = None) -> str:
     """Return the page. `facts` are the labelled lines of the `kbpg status` output.
 
     With `every`, browsers reload the page after that many seconds, and it shows a warning when it is stale.
     """
     seconds = None if every is None else max(1, round(every))
-    leader = status.leading
+    leader = status.primary_member
     topology = {
         "leader": status.leader,
         "load_balancer": None,
-        "nodes": [_node(member, leader) for member in status.members],
-        "proxies": [_proxy(proxy, leader) for proxy in status.proxies],
+        "nodes": [_node_to_topology_entry(member, leader) for member in status.members],
+        "proxies": [_proxy_to_topology_entry(proxy, leader) for proxy in status.proxies],
     }
     return (
-        environment(True, behind)
+        jinja_environment(True, format_replication_lag)
         .get_template("status.html.j2")
         .render(
             status=status,
-            outlook=outlook(status),
+            outlook=describe_outage_advice(status),
             facts=facts,
             every=seconds,
-            limit=seconds and old_after(seconds),
-            script=script(),
-            drawings={"wide": wide(topology), "tall": tall(topology)},
+            limit=seconds and stale_after_seconds(seconds),
+            script=load_stale_page_script(),
+            drawings={"wide": build_wide_diagram(topology), "tall": build_narrow_diagram(topology)},
         )
     )
 
 
-def outlook(status: ClusterStatus) -> str:
+def describe_outage_advice(status: ClusterStatus) -> str:
     """Return what to expect and what to do when the cluster does not accept writes; "" if it does."""
-    if status.serves:
+    if status.accepts_writes:
         return ""
-    if status.leader is None and any(member.leads for member in status.members):
+    if status.leader is None and any(member.is_primary for member in status.members):
         return "Writes may go to more than one primary. Run kbpg diagnose to find out which is wrong."
     if all([member.problem for member in status.members] + [proxy.problem for proxy in status.proxies]):
         return "All hosts are unreachable. Check the network of the machine that runs kbpg first."
@@ -76,13 +76,13 @@ def outlook(status: ClusterStatus) -> str:
     return f"Writes are unavailable. A replica should be promoted{within}; if not, run kbpg diagnose."
 
 
-def _node(member: MemberStatus, leader: MemberStatus | None) -> dict[str, Any]:
+def _node_to_topology_entry(member: MemberStatus, leader: MemberStatus | None) -> dict[str, Any]:
     state, problem = member.state, member.problem
     if problem is None and member.answers is False:
         state, problem = "not responding", "PostgreSQL is not responding"
-    elif problem is None and member.leads and member.read_only:
+    elif problem is None and member.is_primary and member.read_only:
         state, problem = "read-only", "PostgreSQL is still read-only"
-    elif problem is None and leader and not member.leads and state != "streaming":
+    elif problem is None and leader and not member.is_primary and state != "streaming":
         state, problem = f"{state}, not streaming", "not streaming from the primary"
     return {
         "name": member.name,
@@ -96,7 +96,7 @@ def _node(member: MemberStatus, leader: MemberStatus | None) -> dict[str, Any]:
     }
 
 
-def _proxy(proxy: Proxy, leader: MemberStatus | None) -> dict[str, Any]:
+def _proxy_to_topology_entry(proxy: ProxyStatus, leader: MemberStatus | None) -> dict[str, Any]:
     routes = proxy.routes_to
     return {
         "name": proxy.name,

@@ -7,26 +7,26 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from kbpg.cluster.patroni_change import configure
+from kbpg.cluster.patroni_change import patch_dynamic_config
 from kbpg.credentials import scram
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
 from kbpg.engine.model import ABSENT, Change, Impact, Resource, Site, Want
 from kbpg.errors import NotConverged, Refused
-from kbpg.inventory.document import is_patroni_4
-from kbpg.inventory.services import SMALLEST_TTL
+from kbpg.inventory.document import is_patroni_4_or_newer
+from kbpg.inventory.services import UNPATCHED_MIN_TTL
 from kbpg.resources.files import DataDirectoryFact, ListingFact
-from kbpg.resources.identity import NOT_RECORDED, Claimed, adopting
+from kbpg.resources.identity import NOT_RECORDED, HostClaim, is_adoption_in_progress
 from kbpg.resources.rolling import OneNodeAtATime
 from kbpg.services.data_directory import DataFact
 from kbpg.services.docker import LABEL_SPEC, ContainersFact
-from kbpg.services.layout import OWNER, PATRONI, REPLICATION_USER, USER, layout
+from kbpg.services.layout import CONTAINER_UID, OWNER, PATRONI, REPLICATION_USER, host_paths
 from kbpg.services.patroni import (
     ConfigFact,
     NodeFact,
     StreamingReplica,
-    leader_of,
-    streaming_of,
+    primary_from_facts,
+    streaming_replicas,
     synchronous_mode,
 )
 from kbpg.services.raft import RaftFact
@@ -39,7 +39,7 @@ from kbpg.services.sql_facts import RolesFact, RowsFact
 
 PASSWORD_METHODS = frozenset({"scram-sha-256", "md5", "password", "trust"})
 """pg_hba.conf methods that work for a role with a SCRAM verifier (PostgreSQL manual, auth-password)."""
-_HBA = (
+_HBA_RULES_QUERY = (
     "select type, database, user_name, address, netmask, auth_method from pg_catalog.pg_hba_file_rules"
     " where error is null order by line_number"
 )
@@ -48,91 +48,92 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class Proof:
+class AdoptionCheck:
     """Decides from facts that were already gathered whether a cluster can be adopted. Does no I/O."""
 
     context: Context
     facts: Facts
 
     @property
-    def _node(self) -> NodeFact:
+    def _node_fact(self) -> NodeFact:
         return NodeFact(self.context.inventory.ports.patroni)
 
     @property
-    def _raft(self) -> RaftFact:
+    def _raft_fact(self) -> RaftFact:
         return RaftFact(self.context.inventory.ports.raft, self.context.credentials.raft_password)
 
     @property
-    def _roles(self) -> RolesFact:
-        return RolesFact(self.context.superuser())
+    def _roles_fact(self) -> RolesFact:
+        return RolesFact(self.context.superuser_login())
 
     @property
-    def _hba(self) -> RowsFact:
-        return RowsFact(self.context.superuser(), "pg_hba.conf rules", _HBA)
+    def _hba_rules_fact(self) -> RowsFact:
+        return RowsFact(self.context.superuser_login(), "pg_hba.conf rules", _HBA_RULES_QUERY)
 
     @property
-    def _where(self) -> RowsFact:
+    def _data_directory_setting_fact(self) -> RowsFact:
         query = "select setting from pg_catalog.pg_settings where name = 'data_directory'"
-        return RowsFact(self.context.superuser(), "data directory", query)
+        return RowsFact(self.context.superuser_login(), "data directory", query)
 
     @property
-    def _raft_files(self) -> ListingFact:
-        return ListingFact(layout(self.context).raft)
+    def _raft_files_fact(self) -> ListingFact:
+        return ListingFact(host_paths(self.context).raft_dir)
 
     @property
-    def _owner(self) -> DataDirectoryFact:
-        return DataDirectoryFact(self._pgdata, USER)
+    def _data_owner_fact(self) -> DataDirectoryFact:
+        return DataDirectoryFact(self._pgdata, CONTAINER_UID)
 
     @property
-    def _mount(self) -> str:
-        return layout(self.context).data
+    def _data_mount_path(self) -> str:
+        return host_paths(self.context).data_mount
 
     @property
     def _pgdata(self) -> str:
-        return layout(self.context).pgdata
+        return host_paths(self.context).pgdata
 
-    def questions(self) -> Sequence[Fact[object]]:
+    def required_facts(self) -> Sequence[Fact[object]]:
         """Return the facts to gather from every db host."""
         return (
-            self._node,
-            self._raft,
-            self._roles,
-            self._hba,
-            self._where,
-            self._raft_files,
-            self._owner,
-            DataFact(self._mount),
+            self._node_fact,
+            self._raft_fact,
+            self._roles_fact,
+            self._hba_rules_fact,
+            self._data_directory_setting_fact,
+            self._raft_files_fact,
+            self._data_owner_fact,
+            DataFact(self._data_mount_path),
             ContainersFact((PATRONI,)),
         )
 
     @property
-    def led(self) -> bool:
+    def has_primary(self) -> bool:
         return any(
-            (node := self.facts.known(self._node, name)) and node.leads for name in self.context.db_names
+            (node := self.facts.get_or_none(self._node_fact, name)) and node.is_primary
+            for name in self.context.db_names
         )
 
-    def doubts(self, host: str) -> list[str]:
+    def find_obstacles(self, host: str) -> list[str]:
         """Return the reasons why this db host and its cluster cannot be adopted; empty if all checks pass.
 
         A fact that was not gathered is no obstacle: only a run with `--adopt` gathers them all.
         """
         try:
-            leader = leader_of(self.facts, self._node, self.context.db_names)
+            leader = primary_from_facts(self.facts, self._node_fact, self.context.db_names)
         except NotKnown as reason:
             return [f"could not find its primary: {reason.reason}"]
-        return [*self._of_host(host, leader), *self._of_cluster(leader)]
+        return [*self._check_host(host, leader), *self._check_cluster(leader)]
 
-    def _known(self, fact: Fact[T], host: str) -> tuple[T | None, str]:
+    def _get_fact_or_reason(self, fact: Fact[T], host: str) -> tuple[T | None, str]:
         """Return the fact's value, or the reason why it is unknown; neither if it was not gathered."""
         try:
             return self.facts.get(fact, host), ""
         except NotKnown as reason:
             return None, "" if reason.reason == "was not asked" else reason.reason
 
-    def _of_host(self, host: str, leader: str) -> Iterator[str]:
-        yield from self._of_data(host, leader)
-        yield from self._of_container(host)
-        node = self.facts.known(self._node, host)
+    def _check_host(self, host: str, leader: str) -> Iterator[str]:
+        yield from self._check_data_directory(host, leader)
+        yield from self._check_container(host)
+        node = self.facts.get_or_none(self._node_fact, host)
         cluster = self.context.inventory.cluster.name
         if node is None:
             yield "Patroni is not responding on this host"
@@ -141,24 +142,24 @@ class Proof:
         elif node.name != host:
             yield f"Patroni's node name is {node.name or 'not set'}, but the inventory has {host}"
 
-    def _of_data(self, host: str, leader: str) -> Iterator[str]:
-        data, why = self._known(DataFact(self._mount), host)
+    def _check_data_directory(self, host: str, leader: str) -> Iterator[str]:
+        data, why = self._get_fact_or_reason(DataFact(self._data_mount_path), host)
         mine = data.system_identifier if data else ""
-        lead = self.facts.get(self._node, leader).system_identifier
+        lead = self.facts.get(self._node_fact, leader).system_identifier
         if why or (data and mine != lead):
             yield (
                 f"the primary {leader} has system identifier {lead}, but the data directory here does not match: "
                 f"{why or mine or 'no identifier found'}"
             )
-        owner, _ = self._known(self._owner, host)
+        owner, _ = self._get_fact_or_reason(self._data_owner_fact, host)
         if owner and (owner.owner != OWNER or owner.stranger):
             yield (
                 f"the data directory is owned by {owner.owner}; kbpg's image needs all its files owned by {OWNER}: "
                 "stop the node and change the owner"
             )
 
-    def _of_container(self, host: str) -> Iterator[str]:
-        found = (self.facts.known(ContainersFact((PATRONI,)), host) or {}).get(PATRONI)
+    def _check_container(self, host: str) -> Iterator[str]:
+        found = (self.facts.get_or_none(ContainersFact((PATRONI,)), host) or {}).get(PATRONI)
         if found is None:
             yield f"no container is named {PATRONI}; `docker rename NAME {PATRONI}` needs no restart"
             return
@@ -166,34 +167,34 @@ class Proof:
             yield f"container {PATRONI} is {status}"
         if (network := found.get("HostConfig", {}).get("NetworkMode")) != "host":
             yield f"container {PATRONI} uses network mode `{network}`, expected `host`"
-        yield from self._of_mounts(host, found)
+        yield from self._check_mounts(host, found)
 
-    def _of_mounts(self, host: str, container: Mapping[str, Any]) -> Iterator[str]:
+    def _check_mounts(self, host: str, container: Mapping[str, Any]) -> Iterator[str]:
         """Check that PostgreSQL runs on the expected directory: a stale copy has the same system identifier."""
-        if not any(covers(source, self._mount) for source in sources(container)):
-            yield f"container {PATRONI} does not mount {self._mount}"
+        if not any(directory_contains(source, self._data_mount_path) for source in mount_sources(container)):
+            yield f"container {PATRONI} does not mount {self._data_mount_path}"
             return
-        rows, why = self._known(self._where, host)
+        rows, why = self._get_fact_or_reason(self._data_directory_setting_fact, host)
         inside = str(rows[0][0]) if rows else ""
-        if why or (rows and on_host(container, inside) != self._pgdata):
-            actual = why or on_host(container, inside) or inside
+        if why or (rows and to_host_path(container, inside) != self._pgdata):
+            actual = why or to_host_path(container, inside) or inside
             yield f"PostgreSQL must use the data directory {self._pgdata}; found: {actual}"
-        files, raft = self.facts.known(self._raft_files, host), self._raft_files.path
-        if files and not any(covers(source, raft) for source in sources(container)):
+        files, raft = self.facts.get_or_none(self._raft_files_fact, host), self._raft_files_fact.path
+        if files and not any(directory_contains(source, raft) for source in mount_sources(container)):
             yield f"{raft} contains files that the container does not use: move them elsewhere"
 
-    def _of_cluster(self, leader: str) -> Iterator[str]:
-        streaming = streaming_of(self.facts, self._node, leader, self.context.db_names)
+    def _check_cluster(self, leader: str) -> Iterator[str]:
+        streaming = streaming_replicas(self.facts, self._node_fact, leader, self.context.db_names)
         for name in self.context.db_names:
             if name != leader and name not in streaming:
                 yield f"{name} is not streaming from the primary {leader}"
-        yield from self._of_roles(leader, streaming)
+        yield from self._check_roles(leader, streaming)
         for name in self.context.db_names:
-            yield from self._of_raft(name)
+            yield from self._check_raft(name)
 
-    def _of_roles(self, leader: str, streaming: Mapping[str, StreamingReplica]) -> Iterator[str]:
+    def _check_roles(self, leader: str, streaming: Mapping[str, StreamingReplica]) -> Iterator[str]:
         credentials = self.context.credentials
-        roles, why = self._known(self._roles, leader)
+        roles, why = self._get_fact_or_reason(self._roles_fact, leader)
         if roles is None:
             if why:
                 yield f"could not log in to {leader} as {credentials.superuser} with the credentials file: {why}"
@@ -201,26 +202,30 @@ class Proof:
         if not roles.get(credentials.superuser, {}).get("superuser"):
             yield f"role {credentials.superuser} is not a superuser"
         app = roles.get(credentials.app_user)
-        if app and app["verifier"] and not scram.matches(app["verifier"], credentials.app_password):
+        if app and app["verifier"] and not scram.verifier_matches(app["verifier"], credentials.app_password):
             yield f"POSTGRES_APP_PASS in the credentials file is not {credentials.app_user}'s password"
         old = [n for n, r in roles.items() if r["login"] and str(r["verifier"] or "").startswith("md5")]
         if old:
             yield f"{', '.join(old)}: passwords are stored as MD5, but kbpg's nodes accept only SCRAM-SHA-256"
-        yield from self._of_replication(leader, streaming)
+        yield from self._check_replication_access(leader, streaming)
 
-    def _of_replication(self, leader: str, streaming: Mapping[str, StreamingReplica]) -> Iterator[str]:
+    def _check_replication_access(
+        self, leader: str, streaming: Mapping[str, StreamingReplica]
+    ) -> Iterator[str]:
         """Check that the primary accepts kbpg's replication user, which the first replaced replica connects as."""
-        rules, _ = self._known(self._hba, leader)
+        rules, _ = self._get_fact_or_reason(self._hba_rules_fact, leader)
         if rules is None or {each.user for each in streaming.values()} == {REPLICATION_USER}:
             return
         for host in self.context.inventory.db:
-            if host.name != leader and not lets_in(rules, "replication", REPLICATION_USER, str(host.address)):
+            if host.name != leader and not hba_allows_password_login(
+                rules, "replication", REPLICATION_USER, str(host.address)
+            ):
                 line = f"host replication {REPLICATION_USER} {host.address}/32 scram-sha-256"
                 yield f"pg_hba.conf on {leader} needs a line such as `{line}`"
 
-    def _of_raft(self, name: str) -> Iterator[str]:
+    def _check_raft(self, name: str) -> Iterator[str]:
         inventory = self.context.inventory
-        status, why = self._known(self._raft, name)
+        status, why = self._get_fact_or_reason(self._raft_fact, name)
         if status is None:
             if why:
                 yield f"{name}: {why} (RAFT_PASS in the credentials file must be the password in use)"
@@ -230,18 +235,18 @@ class Proof:
         if found != members:
             listed = " ".join(sorted(found))
             yield f"{name}: the Raft members are {listed}, expected {' '.join(sorted(members))}"
-        elif not status.has_quorum or status.away:
+        elif not status.has_quorum or status.disconnected_partners:
             yield f"{name}: Raft has no quorum or a member is unreachable; see kbpg raft status"
 
 
-def sources(container: Mapping[str, Any]) -> list[str]:
+def mount_sources(container: Mapping[str, Any]) -> list[str]:
     """Return the host directories that a container mounts, from both `Mounts` and `Binds`."""
     mounts = [str(mount.get("Source") or "") for mount in container.get("Mounts") or ()]
     binds = [str(bind).split(":")[0] for bind in (container.get("HostConfig") or {}).get("Binds") or ()]
     return [source for source in dict.fromkeys([*mounts, *binds]) if source]
 
 
-def on_host(container: Mapping[str, Any], path: str) -> str:
+def to_host_path(container: Mapping[str, Any], path: str) -> str:
     """Translate a path inside the container to the host's path; "" if it is not in a mount."""
     pairs = [
         (str(each.get("Destination") or ""), str(each.get("Source") or ""))
@@ -249,19 +254,19 @@ def on_host(container: Mapping[str, Any], path: str) -> str:
     ]
     binds = (container.get("HostConfig") or {}).get("Binds") or ()
     pairs += [(parts[1], parts[0]) for bind in binds if len(parts := str(bind).split(":")) > 1]
-    inside = [(target, source) for target, source in pairs if target and covers(target, path)]
+    inside = [(target, source) for target, source in pairs if target and directory_contains(target, path)]
     if not inside:
         return ""
     target, source = max(inside, key=lambda pair: len(pair[0]))
     return source.rstrip("/") + path[len(target.rstrip("/")) :]
 
 
-def covers(source: str, path: str) -> bool:
+def directory_contains(source: str, path: str) -> bool:
     """Return whether `path` is the directory `source` or lies below it."""
     return path == source or path.startswith(f"{source.rstrip('/')}/")
 
 
-def lets_in(rules: Sequence[Sequence[Any]], database: str, user: str, address: str) -> bool:
+def hba_allows_password_login(rules: Sequence[Sequence[Any]], database: str, user: str, address: str) -> bool:
     """Return whether the first matching pg_hba.conf rule accepts a password. Group names never match.
 
     `rules` are rows of pg_hba_file_rules: type, databases, users, address, netmask, method.
@@ -272,13 +277,13 @@ def lets_in(rules: Sequence[Sequence[Any]], database: str, user: str, address: s
             kind in ("host", "hostnossl")
             and named
             and ("all" in users or user in users)
-            and _in(address, net, mask)
+            and _is_in_network(address, net, mask)
         ):
             return method in PASSWORD_METHODS
     return False
 
 
-def _in(address: str, net: str | None, mask: str | None) -> bool:
+def _is_in_network(address: str, net: str | None, mask: str | None) -> bool:
     if net == "all":
         return True
     try:
@@ -290,17 +295,17 @@ def _in(address: str, net: str | None, mask: str | None) -> bool:
 # --- Adoption ---
 
 
-OWN = frozenset({"patroni.yml", "secrets.yml", "bootstrap.yml"})
+KBPG_CONFIG_FILES = frozenset({"patroni.yml", "secrets.yml", "bootstrap.yml"})
 """The files that kbpg writes for Patroni, which reads every *.yml in its directory."""
 SYNCHRONOUS_DEADLINE = 60.0
 """Seconds to wait for a synchronous standby: one Patroni loop (10 s by default) plus its reload."""
-_COLLATIONS = (
+_COLLATION_MISMATCH_QUERY = (
     "select coalesce(string_agg(datname, ', ' order by datname), '') from pg_catalog.pg_database where datallowconn"
     " and datcollversion is distinct from pg_catalog.pg_database_collation_actual_version(oid)"
 )
 
 
-class Adopted(Claimed):
+class AdoptedClusterRecord(HostClaim):
     """The host's cluster record has the cluster name and the primary's system identifier, which its data matches."""
 
     id = "identity:adopted"
@@ -308,22 +313,22 @@ class Adopted(Claimed):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._node, self._hosts = NodeFact(context.inventory.ports.patroni), context.db_names
-        self._data = DataFact(layout(context).data)
+        self._data = DataFact(host_paths(context).data_mount)
 
-    def asks(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
+    def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
         yield place, self._fact
         yield place, self._data
         yield from ((host, self._node) for host in self._hosts)
 
     def want(self, facts: Facts) -> Want:
-        leader = leader_of(facts, self._node, self._hosts)
+        leader = primary_from_facts(facts, self._node, self._hosts)
         identifier = facts.get(self._node, leader).system_identifier
         if not identifier:
             raise NotKnown(f"{leader} does not report its system identifier")
         return {"cluster": self._name, "system_identifier": identifier}
 
     def have(self, facts: Facts) -> Want:
-        record = self._read(facts)
+        record = self._read_record(facts)
         if "cluster" not in record:
             return ABSENT
         identifier = str(record.get("system_identifier") or NOT_RECORDED)
@@ -331,14 +336,14 @@ class Adopted(Claimed):
 
     def fix(self, site: Site, change: Change) -> None:
         """Write the record. Raises `Refused` if the existing record or the data belongs to another cluster."""
-        if change.have is not ABSENT and set(change.names()) != {"system_identifier"}:
-            raise Refused(f"this host belongs to another cluster: {'; '.join(change.lines())}")
+        if change.have is not ABSENT and set(change.changed_keys()) != {"system_identifier"}:
+            raise Refused(f"this host belongs to another cluster: {'; '.join(change.diff_lines())}")
         if isinstance(change.have, Mapping) and change.have["system_identifier"] != NOT_RECORDED:
             raise Refused(
-                f"this host is recorded with another system identifier: {'; '.join(change.lines())}"
+                f"this host is recorded with another system identifier: {'; '.join(change.diff_lines())}"
             )
         asked: dict[str, tuple[Fact[object], ...]] = dict.fromkeys(self._hosts, (self._node,))
-        facts = site.look(asked | {site.place: (self._data, self._node)})
+        facts = site.refresh_facts(asked | {site.place: (self._data, self._node)})
         wanted = self.want(facts)
         assert isinstance(wanted, Mapping)  # noqa: S101 (`want` above)
         here, identifier = facts.get(self._data), str(wanted["system_identifier"])
@@ -346,10 +351,10 @@ class Adopted(Claimed):
             raise Refused(
                 f"the data directory has system identifier {here.system_identifier}, expected {identifier}"
             )
-        self._write(site, identifier, adopting=True)
+        self._write_record(site, identifier, adopting=True)
 
 
-class AdoptionDone(Claimed):
+class AdoptionDone(HostClaim):
     """Clears the cluster record's `adopting` flag once every node has been adopted."""
 
     id = "identity:adoption done"
@@ -358,13 +363,13 @@ class AdoptionDone(Claimed):
         return {"being adopted": False}
 
     def have(self, facts: Facts) -> Want:
-        return {"being adopted": adopting(self._read(facts))}
+        return {"being adopted": is_adoption_in_progress(self._read_record(facts))}
 
     def fix(self, site: Site, change: Change) -> None:
-        self._write(site, str(self._read(site.facts)["system_identifier"]))
+        self._write_record(site, str(self._read_record(site.facts)["system_identifier"]))
 
 
-class KeptAside(Resource):
+class SavedOriginalConfiguration(Resource):
     """Saves the original container's configuration, and leaves only kbpg's files in Patroni's directory.
 
     The output of `docker inspect` and a copy of the directory go to `kbpg/before-adoption`, so that the old container
@@ -374,7 +379,7 @@ class KeptAside(Resource):
     id = "adoption:kept aside"
 
     def __init__(self, context: Context, container: str, directory: str) -> None:
-        self._kept = f"{layout(context).own}/before-adoption"
+        self._kept = f"{host_paths(context).state_dir}/before-adoption"
         self._container, self._directory = container, directory
         self._last = f"{container}.json"  # written last: if it is missing, the copy may be incomplete
         self._containers, self._there, self._files = (
@@ -384,7 +389,7 @@ class KeptAside(Resource):
         )
         self.facts = (self._containers, self._there, self._files)
 
-    def _own(self, facts: Facts) -> bool:
+    def _is_missing_or_managed(self, facts: Facts) -> bool:
         found = facts.get(self._containers).get(self._container)
         return found is None or LABEL_SPEC in (found["Config"].get("Labels") or {})
 
@@ -392,9 +397,11 @@ class KeptAside(Resource):
         return {"saved": True, "other files": "none"}
 
     def have(self, facts: Facts) -> Want:
-        if self._own(facts):
+        if self._is_missing_or_managed(facts):
             return self.want(facts)
-        others = {name for name in facts.get(self._files) if name.endswith((".yml", ".yaml"))} - OWN
+        others = {
+            name for name in facts.get(self._files) if name.endswith((".yml", ".yaml"))
+        } - KBPG_CONFIG_FILES
         return {
             "saved": self._last in facts.get(self._there),
             "other files": ", ".join(sorted(others)) or "none",
@@ -403,19 +410,19 @@ class KeptAside(Resource):
     def fix(self, site: Site, change: Change) -> None:
         """Save the configuration, then remove the other files. After a `HostError` nothing has been removed."""
         host = site.host
-        if "saved" in change.names():
+        if "saved" in change.changed_keys():
             host.run(["install", "-d", "-m", "0700", self._kept])
             shown = host.run(["docker", "inspect", self._container]).stdout
             if site.facts.get(self._files):
                 host.run(["cp", "-a", self._directory, f"{self._kept}/"])
             host.write(f"{self._kept}/{self._last}", shown.encode(), owner="0:0", mode=0o600)
             site.say(f"{site.place}: saved the original configuration of {self._container} in {self._kept}")
-        others = {n for n in site.facts.get(self._files) if n.endswith((".yml", ".yaml"))} - OWN
+        others = {n for n in site.facts.get(self._files) if n.endswith((".yml", ".yaml"))} - KBPG_CONFIG_FILES
         if others:
             host.run(["rm", "-f", *(f"{self._directory}/{name}" for name in sorted(others))])
 
 
-class HandoverFirst(Resource):
+class SwitchoverPrerequisites(Resource):
     """Sets up what a switchover needs before any node is replaced: a synchronous standby and Patroni's timers.
 
     Patroni acts once per loop, every 10 s by default; with a 2 s loop, writes through HAProxy stopped for 4.3 s
@@ -432,7 +439,7 @@ class HandoverFirst(Resource):
             "loop_wait": timers.loop_wait,
             "retry_timeout": timers.retry_timeout,
             # These nodes do not have kbpg's image yet
-            "ttl": max(timers.ttl, SMALLEST_TTL),
+            "ttl": max(timers.ttl, UNPATCHED_MIN_TTL),
         }
         self._synchronous = context.inventory.cluster.synchronous != "off"
         self.facts = (self._node, self._config)
@@ -441,30 +448,32 @@ class HandoverFirst(Resource):
         return {**self._timers, **({"synchronous": True} if self._synchronous else {})}
 
     def have(self, facts: Facts) -> Want:
-        config = facts.get(self._config, leader_of(facts, self._node, self._context.db_names))
+        config = facts.get(self._config, primary_from_facts(facts, self._node, self._context.db_names))
         found: dict[str, int | bool] = {key: int(config.get(key, 0)) for key in self._timers}
         mode = str(config.get("synchronous_mode", False)).lower()
         return {**found, **({"synchronous": mode in ("true", "on", "quorum")} if self._synchronous else {})}
 
     def fix(self, site: Site, change: Change) -> None:
         """Apply the settings in the form that the primary's Patroni knows, and wait for a synchronous standby."""
-        leader = leader_of(site.facts, self._node, self._context.db_names)
+        leader = primary_from_facts(site.facts, self._node, self._context.db_names)
         body: dict[str, object] = dict(self._timers)
-        if "synchronous" in change.names():
-            new = is_patroni_4(site.facts.get(self._node, leader).version)
+        if "synchronous" in change.changed_keys():
+            new = is_patroni_4_or_newer(site.facts.get(self._node, leader).version)
             body["synchronous_mode"] = synchronous_mode(self._context.inventory) if new else True
-        configure(site, leader, body)
+        patch_dynamic_config(site, leader, body)
         if not self._synchronous:
             return
         for _ in site.poll(SYNCHRONOUS_DEADLINE, each=[leader]):
-            if self._acknowledged(site, leader):
+            if self._has_synchronous_standby(site, leader):
                 return
         raise NotConverged(
             f"timed out after {SYNCHRONOUS_DEADLINE:g} s waiting for a synchronous standby of {leader}"
         )
 
-    def _acknowledged(self, site: Site, leader: str) -> bool:
-        found = streaming_of(site.look({leader: (self._node,)}), self._node, leader, self._context.db_names)
+    def _has_synchronous_standby(self, site: Site, leader: str) -> bool:
+        found = streaming_replicas(
+            site.refresh_facts({leader: (self._node,)}), self._node, leader, self._context.db_names
+        )
         return any(each.sync_state in ("sync", "quorum") for each in found.values())
 
 
@@ -473,18 +482,20 @@ class AdoptionOrder(OneNodeAtATime):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._collations = RowsFact(context.superuser(), "collations", _COLLATIONS)
+        self._collations = RowsFact(context.superuser_login(), "collations", _COLLATION_MISMATCH_QUERY)
         self._known = context.inventory.versions.postgresql >= 15  # datcollversion is new in 15
 
-    def after(self, site: Site, impact: Impact) -> None:
+    def after_change(self, site: Site, impact: Impact) -> None:
         """Wait until the cluster is healthy, then compare the databases' collation versions with the image's.
 
         Raises `NotConverged` on a mismatch, so that the primary, which writes to the indexes, is not replaced.
         """
-        super().after(site, impact)
+        super().after_change(site, impact)
         if impact < Impact.RESTART or not self._known:
             return
-        ((databases,),) = site.look({site.place: (self._collations,)}).get(self._collations, site.place)
+        ((databases,),) = site.refresh_facts({site.place: (self._collations,)}).get(
+            self._collations, site.place
+        )
         if databases:
             raise NotConverged(
                 f"collation version mismatch in {databases}: {site.place} now has a different C library version, "

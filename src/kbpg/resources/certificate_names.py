@@ -1,7 +1,8 @@
 """Renaming db hosts: the names against which HAProxy verifies their certificates.
 
 The db hosts get certificates for their new names (step 02) before HAProxy's configuration has those names (step 03).
-In between, HAProxy accepts any certificate from the cluster's CA, as PgBouncer always does (`TlsState.pooler`).
+In between, HAProxy accepts any certificate from the cluster's CA, as PgBouncer always does
+(`TlsState.pgbouncer_server_sslmode`).
 """
 
 from __future__ import annotations
@@ -10,39 +11,39 @@ import re
 from collections.abc import Callable, Mapping
 
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Facts, Knowledge
+from kbpg.engine.facts import Facts, FactStore
 from kbpg.engine.gather import gather
 from kbpg.engine.model import Change, Impact, Resource, Site, Undo, Want
 from kbpg.errors import Refused
 from kbpg.hosts.host import Reader
 from kbpg.hosts.trust import OLD_SUFFIX
 from kbpg.inventory.model import Inventory
-from kbpg.resources.container import Configuration
-from kbpg.services.docker import PROXY_CONTAINERS, runs
-from kbpg.services.files import FileFact, combined
-from kbpg.services.layout import HAPROXY, OWNER, layout
+from kbpg.resources.container import ContainerConfiguration
+from kbpg.services.docker import PROXY_CONTAINERS, is_container_running
+from kbpg.services.files import FileFact, combined_digest
+from kbpg.services.layout import HAPROXY, OWNER, host_paths
 
-MODE = 0o640
+HAPROXY_CONFIG_MODE = 0o640
 """File mode of haproxy.cfg."""
-_SERVER = re.compile(r"^( *server )'?([^\s']+)'? ([^\s:]+)(:\d+.*)$", re.MULTILINE)
+_SERVER_LINE = re.compile(r"^( *server )'?([^\s']+)'? ([^\s:]+)(:\d+.*)$", re.MULTILINE)
 """A `server` line: its prefix, the server's name, its address, and the rest."""
-_CHECKED = re.compile(r" verifyhost '?([^\s']+)'?")
+_VERIFYHOST = re.compile(r" verifyhost '?([^\s']+)'?")
 """Both patterns match what templates/haproxy/haproxy.cfg.j2 renders."""
 
 
-def configuration_path(context: Context) -> str:
-    return f"{layout(context).haproxy}/haproxy.cfg"
+def haproxy_config_path(context: Context) -> str:
+    return f"{host_paths(context).haproxy_dir}/haproxy.cfg"
 
 
-def former_names(inventory: Inventory, text: str) -> dict[str, str]:
+def find_old_host_names(inventory: Inventory, text: str) -> dict[str, str]:
     """Map each db host that this haproxy.cfg lists under an old name to that name.
 
     The value is "" for a host that has the right name, but whose certificate name is not verified.
     """
     hosts = {str(host.address): host.name for host in inventory.db}
     found: dict[str, str] = {}
-    for _, server, address, rest in _SERVER.findall(text):
-        host, checked = hosts.get(address), _CHECKED.search(rest)
+    for _, server, address, rest in _SERVER_LINE.findall(text):
+        host, checked = hosts.get(address), _VERIFYHOST.search(rest)
         names = {server.removesuffix(OLD_SUFFIX), *([checked[1]] if checked else [])}
         if host and names != {host}:
             found[host] = next(name for name in sorted(names) if name != host)
@@ -51,22 +52,22 @@ def former_names(inventory: Inventory, text: str) -> dict[str, str]:
     return found
 
 
-def without_former_names(inventory: Inventory, text: str) -> str:
+def replace_old_host_names(inventory: Inventory, text: str) -> str:
     """Return haproxy.cfg with the renamed hosts under their new names and without `verifyhost`."""
-    former = former_names(inventory, text)
+    former = find_old_host_names(inventory, text)
     hosts = {str(host.address): host.name for host in inventory.db}
 
-    def named(line: re.Match[str]) -> str:
+    def rewrite_server_line(line: re.Match[str]) -> str:
         start, server, address, rest = line.groups()
         if hosts.get(address) not in former:
             return line[0]
         suffix = OLD_SUFFIX if server.endswith(OLD_SUFFIX) else ""
-        return f"{start}'{hosts[address]}{suffix}' {address}{_CHECKED.sub('', rest)}"
+        return f"{start}'{hosts[address]}{suffix}' {address}{_VERIFYHOST.sub('', rest)}"
 
-    return _SERVER.sub(named, text)
+    return _SERVER_LINE.sub(rewrite_server_line, text)
 
 
-class CheckedNames(Resource):
+class HaproxyServerNames(Resource):
     """HAProxy neither lists a db host under an old name nor verifies a name that its certificate is about to lose."""
 
     id = "checks:names"
@@ -74,24 +75,26 @@ class CheckedNames(Resource):
 
     def __init__(self, context: Context, reload: Callable[[Site], None]) -> None:
         self._inventory, self._reload = context.inventory, reload
-        self._file = FileFact(configuration_path(context))
-        self._marker = FileFact(layout(context).marker(HAPROXY))
+        self._file = FileFact(haproxy_config_path(context))
+        self._marker = FileFact(host_paths(context).loaded_config_marker(HAPROXY))
         self.facts = (PROXY_CONTAINERS, self._file, self._marker)
         self.writes, self.marker = (self._file.path,), self._marker.path
 
-    def _text(self, facts: Facts) -> str:
+    def _haproxy_config_text(self, facts: Facts) -> str:
         """Return the configuration file of the running HAProxy; "" if none is running."""
         found = facts.get(self._file)
-        return (found.text or "") if found and runs(facts.get(PROXY_CONTAINERS), HAPROXY) else ""
+        return (
+            (found.text or "") if found and is_container_running(facts.get(PROXY_CONTAINERS), HAPROXY) else ""
+        )
 
-    def _former(self, facts: Facts) -> dict[str, str]:
-        return former_names(self._inventory, self._text(facts))
+    def _old_host_names(self, facts: Facts) -> dict[str, str]:
+        return find_old_host_names(self._inventory, self._haproxy_config_text(facts))
 
     def want(self, facts: Facts) -> Want:
         return {"former names": "none", "loaded": True}
 
     def have(self, facts: Facts) -> Want:
-        former = self._former(facts)
+        former = self._old_host_names(facts)
         names = ", ".join(name for name in former.values() if name)
         waits = bool(former) and not names and facts.get(self._marker) is None
         return {"former names": names or "none", "loaded": not waits}
@@ -100,31 +103,33 @@ class CheckedNames(Resource):
         return Impact.RELOAD
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        named = [f"{name} → {host}" for host, name in self._former(facts).items() if name]
+        named = [f"{name} → {host}" for host, name in self._old_host_names(facts).items() if name]
         until = "until step 03, HAProxy accepts any certificate from the cluster's CA for these hosts"
-        return [*named, *([until] if _CHECKED.search(self._text(facts)) else [])]
+        return [*named, *([until] if _VERIFYHOST.search(self._haproxy_config_text(facts)) else [])]
 
     def fix(self, site: Site, change: Change) -> None:
         """Remove the old names from HAProxy's configuration and reload it."""
-        text = without_former_names(self._inventory, self._text(site.facts)).encode()
+        text = replace_old_host_names(self._inventory, self._haproxy_config_text(site.facts)).encode()
         site.host.run(["rm", "-f", self._marker.path])
-        site.host.write(self._file.path, text, owner=OWNER, mode=MODE)
+        site.host.write(self._file.path, text, owner=OWNER, mode=HAPROXY_CONFIG_MODE)
         self._reload(site)
         running = str(site.facts.get(PROXY_CONTAINERS)[HAPROXY]["Id"])
-        loaded = Configuration(HAPROXY, self._marker.path, combined([text])).text(running)
+        loaded = ContainerConfiguration(HAPROXY, self._marker.path, combined_digest([text])).marker_content(
+            running
+        )
         site.host.write(self._marker.path, loaded, owner="0:0", mode=0o600)
 
-    def undo(self, site: Site, change: Change) -> Undo | None:
+    def prepare_undo(self, site: Site, change: Change) -> Undo | None:
         return self._reload
 
 
-def refuse_part(context: Context, hosts: Mapping[str, Reader], part: str) -> None:
+def refuse_partial_run_during_rename(context: Context, hosts: Mapping[str, Reader], part: str) -> None:
     """Raise `Refused` while db hosts are being renamed: only a full run updates them and HAProxy in order."""
-    known, file = Knowledge(), FileFact(configuration_path(context))
+    known, file = FactStore(), FileFact(haproxy_config_path(context))
     gather(hosts, known, dict.fromkeys((name for name in context.proxy_names if name in hosts), (file,)))
     for proxy in context.proxy_names:
-        found = Facts(known, proxy).known(file)
-        if former := former_names(context.inventory, (found.text if found else "") or ""):
+        found = Facts(known, proxy).get_or_none(file)
+        if former := find_old_host_names(context.inventory, (found.text if found else "") or ""):
             names = ", ".join(f"{name} ({old})" if old else name for name, old in former.items())
             raise Refused(
                 f"HAProxy on {proxy} does not have the new names of these db hosts yet: {names}; "

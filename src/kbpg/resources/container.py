@@ -15,24 +15,24 @@ from kbpg.engine.facts import Fact, Facts, ShellFact
 from kbpg.engine.model import ABSENT, Absent, Change, Impact, Resource, Site, State, Undo, Want
 from kbpg.errors import HostError, NotConverged
 from kbpg.hosts.host import Output
-from kbpg.inventory.document import human_size
+from kbpg.inventory.document import format_exact_size
 from kbpg.resources.files import File
 from kbpg.services.docker import LABEL_INPUTS, LABEL_SPEC, ContainersFact
 from kbpg.services.files import FileFact
-from kbpg.services.layout import USER
-from kbpg.services.machine import UNLIMITED, System, SystemFact, system_of
-from kbpg.services.saved_logs import taken_away
+from kbpg.services.layout import CONTAINER_UID
+from kbpg.services.machine import UNLIMITED, System, SystemFact, read_system_info
+from kbpg.services.saved_logs import remove_container_keeping_log
 
 
 @dataclass(frozen=True)
-class Configuration:
+class ContainerConfiguration:
     """A container's reloadable configuration: the container's name, the marker's path, and a digest of its files."""
 
     container: str
     marker: str
     digest: str
 
-    def text(self, container: str) -> bytes:
+    def marker_content(self, container: str) -> bytes:
         """Return the marker's content once the container with this id has loaded the configuration."""
         return f"config={self.digest} container={container[:12]}\n".encode()
 
@@ -42,61 +42,63 @@ class Configuration:
 # them, but they are left out of error details, where they would push the relevant lines out of a short tail.
 
 
-CONNECTIONS = "LOG: +((replication )?connection (received|authenticated|authorized)|disconnection): "
+CONNECTION_LOG_PATTERN = (
+    "LOG: +((replication )?connection (received|authenticated|authorized)|disconnection): "
+)
 """A pattern for both `grep -E` and Python. The messages are PostgreSQL's (backend_startup.c, auth.c, postinit.c,
 postgres.c), which kbpg's servers log in English. Rejected connections do not match, so they are kept."""
-READ_LINES = 2000
+LOG_SCAN_LINES = 2000
 """Log lines to read before filtering; enough even if most of the last ones are about connections."""
-_CONNECTION = re.compile(CONNECTIONS)
+_CONNECTION_LOG_LINE = re.compile(CONNECTION_LOG_PATTERN)
 
 
-def read_command(name: str) -> list[str]:
+def docker_logs_command(name: str) -> list[str]:
     """Return the command that prints enough of the log for `filter_log_tail`."""
-    return ["docker", "logs", "--tail", str(READ_LINES), name]
+    return ["docker", "logs", "--tail", str(LOG_SCAN_LINES), name]
 
 
-def last_lines(text: str, lines: int) -> list[str]:
+def filter_log_tail(text: str, lines: int) -> list[str]:
     """Return at most the last `lines` lines of `text`, without connection messages."""
-    return [line for line in text.strip().splitlines() if not _CONNECTION.search(line)][-lines:]
+    return [line for line in text.strip().splitlines() if not _CONNECTION_LOG_LINE.search(line)][-lines:]
 
 
-def script(name: str, lines: int) -> str:
+def log_tail_script(name: str, lines: int) -> str:
     """Return the shell equivalent of `filter_log_tail`; every line ends with a newline, including the last."""
-    kept = f"LC_ALL=C grep -a -v -E {shlex.quote(CONNECTIONS)}"
-    return f"{shlex.join(read_command(name))} 2>&1 | {kept} | tail -n {lines}"
+    kept = f"LC_ALL=C grep -a -v -E {shlex.quote(CONNECTION_LOG_PATTERN)}"
+    return f"{shlex.join(docker_logs_command(name))} 2>&1 | {kept} | tail -n {lines}"
 
 
 # --- Restrictions and health checks (docs/containers.md) ---
 
 
 NO_NEW_PRIVILEGES = "no-new-privileges"
-NO_HEALTH = "disabled"
+NO_HEALTH_CHECK = "disabled"
 """Shown for a container without a health check."""
-ALL = ("ALL",)
+ALL_CAPABILITIES = ("ALL",)
 """Drop every capability: services that run as 999:999 and listen above port 1023 need none."""
-SMALL = 1024
+PROXY_PIDS_LIMIT = 1024
 """Limit on processes and threads in a proxy's container. PgBouncer has one thread. HAProxy has one per core, at most
 64 in one thread group (its manual, `nbthread`), and an old worker keeps its threads while it has connections, up to
 `haproxy.drain_timeout` after a reload. This allows fourteen such workers on such a host."""
-THROW_AWAY = (
+ONE_OFF_OPTIONS = (
     "--rm", "--network", "none", "--read-only", "--cap-drop", "ALL", "--security-opt", NO_NEW_PRIVILEGES,
-    "--pids-limit", str(SMALL), "--userns=host",
+    "--pids-limit", str(PROXY_PIDS_LIMIT), "--userns=host",
 )  # fmt: skip
 """`docker run` options for a container that runs one command, writes nothing and is removed. `--userns=host` matters
 only on hosts with `userns-remap`, where the container could not otherwise read files owned by 999:999."""
-THROW_AWAY_WITH_NETWORK = tuple("host" if word == "none" else word for word in THROW_AWAY)
+ONE_OFF_OPTIONS_WITH_NETWORK = tuple("host" if word == "none" else word for word in ONE_OFF_OPTIONS)
 """The same for a container that connects to another host."""
-_SECOND = 1_000_000_000
+_NANOSECONDS_PER_SECOND = 1_000_000_000
 """Docker shows durations in nanoseconds."""
 
 
-def host_users(system: System | None) -> list[str]:
+def userns_options(system: System | None) -> list[str]:
     """Return the option without which a host with `userns-remap` refuses host networking."""
-    return ["--userns=host"] if system and system.remapped else []
+    return ["--userns=host"] if system and system.has_userns_remap else []
 
 
 @dataclass(frozen=True)
-class Health:
+class DockerHealthCheck:
     """A Docker health check: `command` runs in the container's shell; times are in seconds.
 
     Docker only displays the result (`docker ps`); it neither restarts nor stops an unhealthy container. Each check
@@ -109,7 +111,7 @@ class Health:
     retries: int = 3
     start_period: int = 60
 
-    def options(self) -> list[str]:
+    def docker_run_options(self) -> list[str]:
         return [
             f"--health-cmd={self.command}",
             f"--health-interval={self.interval}s",
@@ -118,51 +120,59 @@ class Health:
             f"--health-start-period={self.start_period}s",
         ]
 
-    def text(self) -> str:
+    def describe(self) -> str:
         """Return a one-line description in the format of `describe_health_check`."""
-        return _text(self.command, self.interval, self.timeout, self.retries, self.start_period)
+        return _format_health_check(
+            self.command, self.interval, self.timeout, self.retries, self.start_period
+        )
 
 
-def health_options(config: Mapping[str, Any]) -> list[str]:
+def health_check_options(config: Mapping[str, Any]) -> list[str]:
     """Return the `docker run` options that reproduce the health check in `Config` of `docker inspect`."""
     check = config.get("Healthcheck") or {}
     kind, *words = check.get("Test") or ["NONE"]
     if kind != "CMD-SHELL":
         return []
-    times = [(check.get(name) or 0) // _SECOND for name in ("Interval", "Timeout", "StartPeriod")]
-    return Health(" ".join(words), times[0], times[1], check.get("Retries") or 0, times[2]).options()
+    times = [
+        (check.get(name) or 0) // _NANOSECONDS_PER_SECOND for name in ("Interval", "Timeout", "StartPeriod")
+    ]
+    return DockerHealthCheck(
+        " ".join(words), times[0], times[1], check.get("Retries") or 0, times[2]
+    ).docker_run_options()
 
 
-def health_of(config: Mapping[str, Any]) -> str:
+def describe_health_check(config: Mapping[str, Any]) -> str:
     """Describe the health check in `Config` of `docker inspect`, in the format of `DockerHealthCheck.describe`."""
     check = config.get("Healthcheck") or {}
     kind, *words = check.get("Test") or ["NONE"]
     if kind == "NONE":
-        return NO_HEALTH
-    times = [(check.get(name) or 0) // _SECOND for name in ("Interval", "Timeout", "StartPeriod")]
-    return _text(" ".join(words), times[0], times[1], check.get("Retries") or 0, times[2])
+        return NO_HEALTH_CHECK
+    times = [
+        (check.get(name) or 0) // _NANOSECONDS_PER_SECOND for name in ("Interval", "Timeout", "StartPeriod")
+    ]
+    return _format_health_check(" ".join(words), times[0], times[1], check.get("Retries") or 0, times[2])
 
 
-def _text(command: str, interval: int, timeout: int, retries: int, start: int) -> str:
+def _format_health_check(command: str, interval: int, timeout: int, retries: int, start: int) -> str:
     return f"{command} (every {interval} s, timeout {timeout} s, {retries} retries, start period {start} s)"
 
 
-def security_of(host: Mapping[str, Any]) -> str:
+def format_security_options(host: Mapping[str, Any]) -> str:
     """Return the sorted security options of `HostConfig`, without the SELinux labels that the host adds."""
     options = [str(option).replace("=", ":", 1) for option in host.get("SecurityOpt") or []]
     kept = [option.removesuffix(":true") for option in options if not option.startswith("label:")]
     return " ".join(sorted(kept))
 
 
-def memory(path: str, megabytes: int, mode: str = "0700") -> str:
+def tmpfs_mount(path: str, megabytes: int, mode: str = "0700") -> str:
     """Return the `--tmpfs` value for a small in-memory file system at `path`, owned by the container user.
 
     Docker adds noexec, nosuid and nodev itself. The mount hides whatever the image has at `path`.
     """
-    return f"{path}:uid={USER},gid={USER},mode={mode},size={megabytes}m"
+    return f"{path}:uid={CONTAINER_UID},gid={CONTAINER_UID},mode={mode},size={megabytes}m"
 
 
-def pids_limit(connections: int) -> int:
+def postgres_pids_limit(connections: int) -> int:
     """Return the limit on processes and threads in PostgreSQL's container for a given `max_connections`.
 
     It allows one process per connection plus 1024: a few dozen of PostgreSQL's own (one worker per core, WAL senders,
@@ -184,11 +194,11 @@ LOG_OPTIONS = {"max-size": "20m", "max-file": "5"}
 """At most 100 MB per container, so that logs never fill the disk."""
 
 
-FOLLOWS = ",rslave"
+RSLAVE_SUFFIX = ",rslave"
 """Mount suffix that lets the container see file systems that the host mounts later."""
 NO_INIT = "--init=false"
 """The service must be PID 1 and receive signals directly, whatever `init` is in daemon.json."""
-ENOUGH_FILES = 1 << 20
+MAX_OPEN_FILES = 1 << 20
 """Cap on the open file limit: some kernels allow a billion, and processes that allocate a table for all descriptors
 then run out of memory."""
 
@@ -225,12 +235,12 @@ class ContainerSpec:
     read_only: bool = False
     cap_drop: tuple[str, ...] = ()
     pids_limit: int = 0
-    health: Health | None = None
+    health: DockerHealthCheck | None = None
     memory: int = 0
     open_files: int = 0
     cpu_shares: int = 0
 
-    def argv(self, system: System | None = None) -> list[str]:
+    def docker_run_command(self, system: System | None = None) -> list[str]:
         """Return the `docker run` command for a host. No argument contains a secret.
 
         Host-dependent options are not part of `digest`: a container without them need not be recreated.
@@ -240,14 +250,14 @@ class ContainerSpec:
         # No swap: restarting a proxy is faster than letting it swap
         limit = [f"--memory={self.memory}", f"--memory-swap={self.memory}"] if self.memory else []
         if system and self.open_files:
-            files = max(self.open_files, min(system.open_files, ENOUGH_FILES))
+            files = max(self.open_files, min(system.open_files, MAX_OPEN_FILES))
             limit.append(f"--ulimit=nofile={files}:{files}")
-        options = self._options()
+        options = self._docker_run_options()
         if system and system.private_root:
-            options = [option.removesuffix(FOLLOWS) for option in options]
-        return [*start, *host_users(system), *options, *limit, self.image, *self.command]
+            options = [option.removesuffix(RSLAVE_SUFFIX) for option in options]
+        return [*start, *userns_options(system), *options, *limit, self.image, *self.command]
 
-    def _options(self) -> list[str]:
+    def _docker_run_options(self) -> list[str]:
         options = ["--restart", "unless-stopped", "--network", "host", "--security-opt", NO_NEW_PRIVILEGES]
         options += ["--stop-timeout", str(self.stop_timeout), "--shm-size", str(self.shm_size)]
         options += [
@@ -255,16 +265,16 @@ class ContainerSpec:
             *(f"--log-opt={key}={value}" for key, value in LOG_OPTIONS.items()),
         ]
         options += [f"--tmpfs={path}" for path in self.tmpfs]
-        return options + [f"--volume={mount}" for mount in self.mounts] + self._privileges()
+        return options + [f"--volume={mount}" for mount in self.mounts] + self._restriction_options()
 
-    def _privileges(self) -> list[str]:
+    def _restriction_options(self) -> list[str]:
         """Return the options for restrictions and the health check; unset ones are omitted, also from `digest`."""
         options = [f"--user={self.user}"] if self.user else []
         options += ["--read-only"] if self.read_only else []
         options += [f"--cap-drop={name}" for name in self.cap_drop]
         options += [f"--pids-limit={self.pids_limit}"] if self.pids_limit else []
         options += [f"--cpu-shares={self.cpu_shares}"] if self.cpu_shares else []
-        return options + (self.health.options() if self.health else [])
+        return options + (self.health.docker_run_options() if self.health else [])
 
     def digest(self) -> str:
         """Return a digest of the options. The image is compared separately, by its label.
@@ -272,10 +282,10 @@ class ContainerSpec:
         It is computed from the command line, so a newer kbpg with more options does not recreate containers that do
         not use them.
         """
-        started_with = [*self._options(), *self.command, self.restart_for]
+        started_with = [*self._docker_run_options(), *self.command, self.restart_for]
         return hashlib.sha256(json.dumps(started_with).encode()).hexdigest()[:12]
 
-    def state(self) -> State:
+    def expected_state(self) -> State:
         """Return what `parse_container_state` yields for a container that matches this specification."""
         return {
             "status": "running",
@@ -296,10 +306,10 @@ class ContainerSpec:
             "cap_add": "",
             "security_opt": NO_NEW_PRIVILEGES,
             "pids_limit": self.pids_limit,
-            "health": self.health.text() if self.health else NO_HEALTH,
+            "health": self.health.describe() if self.health else NO_HEALTH_CHECK,
         }
 
-    def found(self, container: Mapping[str, Any]) -> State:
+    def actual_state(self, container: Mapping[str, Any]) -> State:
         """Return `parse_container_state(container)`, ignoring what Docker itself adds or omits.
 
         On a kernel without the pids cgroup, Docker drops the limit with a warning and shows none
@@ -307,25 +317,25 @@ class ContainerSpec:
         ulimits shown are the container's own, merged with `default-ulimits` of the current daemon.json
         (mergeUlimits), so only a limit that is too low for the service counts as a difference.
         """
-        shown = dict(state_of(container))
-        files = files_of(container)
+        shown = dict(parse_container_state(container))
+        files = open_files_limit(container)
         shown["ulimits"] = "" if files is None or files >= self.open_files else f"nofile={files}"
         if shown["spec"] == self.digest():
             shown["pids_limit"] = shown["pids_limit"] or self.pids_limit
-            without = " ".join(sorted(mount.removesuffix(FOLLOWS) for mount in self.mounts))
+            without = " ".join(sorted(mount.removesuffix(RSLAVE_SUFFIX) for mount in self.mounts))
             if shown["mounts"] == without:  # Docker refuses it on a host with `private_root`
                 shown["mounts"] = " ".join(sorted(self.mounts))
         return shown
 
 
-def files_of(container: Mapping[str, Any]) -> int | None:
+def open_files_limit(container: Mapping[str, Any]) -> int | None:
     """Return the container's open file limit according to Docker; None if it reports no limit."""
     limits = {limit["Name"]: int(limit["Hard"]) for limit in container["HostConfig"].get("Ulimits") or []}
     files = limits.get("nofile", -1)
     return files if files >= 0 else None
 
 
-def state_of(container: Mapping[str, Any]) -> State:
+def parse_container_state(container: Mapping[str, Any]) -> State:
     """Convert the output of `docker inspect` to the format of `ContainerSpec.expected_state`."""
     config, host = container["Config"], container["HostConfig"]
     labels = config.get("Labels") or {}
@@ -346,13 +356,13 @@ def state_of(container: Mapping[str, Any]) -> State:
         "read_only": bool(host.get("ReadonlyRootfs")),
         "cap_drop": " ".join(sorted(host.get("CapDrop") or [])),
         "cap_add": " ".join(sorted(host.get("CapAdd") or [])),
-        "security_opt": security_of(host),
+        "security_opt": format_security_options(host),
         "pids_limit": max(host.get("PidsLimit") or 0, 0),
-        "health": health_of(config),
+        "health": describe_health_check(config),
     }
 
 
-def argv_of(container: Mapping[str, Any]) -> list[str]:
+def run_command_from_inspect(container: Mapping[str, Any]) -> list[str]:
     """Return the `docker run` command that recreates one of kbpg's containers from its `docker inspect` output.
 
     The image is given by its digest, because its tag may have moved since.
@@ -387,7 +397,7 @@ def argv_of(container: Mapping[str, Any]) -> list[str]:
         *(["--read-only"] if host.get("ReadonlyRootfs") else []),
         *(f"--{name}={value}" for name, value in options.items() if value),
         *(f"--{name}={value}" for name, values in repeated.items() for value in values or ()),
-        *health_options(config),
+        *health_check_options(config),
         container["Image"],
         *(config.get("Cmd") or ()),
     ]
@@ -398,7 +408,7 @@ class Container(Resource):
 
     loads = True
 
-    def __init__(self, spec: ContainerSpec, fact: ContainersFact, config: Configuration) -> None:
+    def __init__(self, spec: ContainerSpec, fact: ContainersFact, config: ContainerConfiguration) -> None:
         self.id = f"container:{spec.name}"
         self.spec, self.config = spec, config
         self._fact = fact
@@ -406,58 +416,58 @@ class Container(Resource):
         self.marker = config.marker
 
     def want(self, facts: Facts) -> Want:
-        return self.spec.state()
+        return self.spec.expected_state()
 
     def have(self, facts: Facts) -> Want:
         """If Docker shows no open file limit, the container has the one that it inherited."""
         found = facts.get(self._fact).get(self.spec.name)
         if not found:
             return ABSENT
-        shown, system = self.spec.found(found), facts.known(SystemFact())
-        if system and files_of(found) is None and system.inherited_files < self.spec.open_files:
+        shown, system = self.spec.actual_state(found), facts.get_or_none(SystemFact())
+        if system and open_files_limit(found) is None and system.inherited_files < self.spec.open_files:
             return {**shown, "ulimits": f"nofile={system.inherited_files}"}
         return shown
 
     def impact(self, change: Change, facts: Facts) -> Impact:
-        down = isinstance(change.have, Absent) or "status" in change.names()
+        down = isinstance(change.have, Absent) or "status" in change.changed_keys()
         return Impact.NONE if down else Impact.RESTART
 
     def fix(self, site: Site, change: Change) -> None:
         host, name = site.host, self.spec.name
-        if change.only("status"):
-            verb = {"paused": "unpause", "restarting": "restart"}.get(_status(change), "start")
+        if change.affects_only("status"):
+            verb = {"paused": "unpause", "restarting": "restart"}.get(_current_status(change), "start")
             host.run(["docker", verb, name], timeout=self.spec.stop_timeout + 60)
             if verb == "unpause":
                 return  # it has not reread its configuration
             container = str(site.facts.get(self._fact)[name]["Id"])
         else:
-            argv = self.spec.argv(system_of(site))
+            argv = self.spec.docker_run_command(read_system_info(site))
             if isinstance(change.have, Absent):
                 container = host.run(argv).stdout.strip()
             else:
-                with taken_away(site, name, self.spec.stop_timeout):
+                with remove_container_keeping_log(site, name, self.spec.stop_timeout):
                     container = host.run(argv).stdout.strip()
         # It has just read its configuration files, which earlier resources have written
-        host.write(self.config.marker, self.config.text(container), owner="0:0", mode=0o600)
+        host.write(self.config.marker, self.config.marker_content(container), owner="0:0", mode=0o600)
 
-    def undo(self, site: Site, change: Change) -> Undo | None:
+    def prepare_undo(self, site: Site, change: Change) -> Undo | None:
         """Return an action that recreates the container that is about to be replaced."""
         before = site.facts.get(self._fact).get(self.spec.name)
-        if before is None or change.only("status"):
+        if before is None or change.affects_only("status"):
             return None
-        argv = argv_of(before)
+        argv = run_command_from_inspect(before)
 
-        def start_former(site: Site) -> None:
-            with taken_away(site, self.spec.name, 0):
+        def recreate_previous_container(site: Site) -> None:
+            with remove_container_keeping_log(site, self.spec.name, 0):
                 started = site.host.run(argv).stdout.strip()[:12]
             # The marker's digest is the old one again, but the container id is new
             name = ["sed", "-i", f"s/container=.*/container={started}/", self.config.marker]
             site.host.run(name, check=False)
 
-        return start_former
+        return recreate_previous_container
 
-    def evidence(self, site: Site) -> list[str]:
-        return log_lines(site, self.spec.name)
+    def failure_details(self, site: Site) -> list[str]:
+        return read_log_tail(site, self.spec.name)
 
 
 class BackgroundContainer(Container):
@@ -499,17 +509,17 @@ class RemovedContainers(Resource):
         site.host.run(["rm", "-f", *(marker.path for marker in self._markers.values())])
 
 
-def _status(change: Change) -> str:
+def _current_status(change: Change) -> str:
     return str(change.have["status"]) if isinstance(change.have, Mapping) else ""
 
 
-def log_lines(site: Site, name: str, host: str | None = None) -> list[str]:
+def read_log_tail(site: Site, name: str, host: str | None = None) -> list[str]:
     """Return a heading and the log tail of a container on `host` (default: this one), without connection messages."""
     where = site.hosts.get(host or site.place)
     if where is None:
         return []
-    output = where.run(read_command(name), check=False)
-    lines = last_lines(output.stdout + output.stderr, LOG_LINES)
+    output = where.run(docker_logs_command(name), check=False)
+    lines = filter_log_tail(output.stdout + output.stderr, LOG_LINES)
     return ["last lines of the container's log:", *(f"  {line}" for line in lines)] if lines else []
 
 
@@ -522,7 +532,7 @@ def log_lines(site: Site, name: str, host: str | None = None) -> list[str]:
 Reload = Callable[[Site], None]
 
 
-class Loaded(Resource):
+class LoadedConfiguration(Resource):
     """The container has loaded the configuration on disk; `reload` makes it do so.
 
     No difference is reported while a file is out of date or the container is missing. Fixing the file creates the
@@ -533,7 +543,7 @@ class Loaded(Resource):
 
     def __init__(
         self,
-        config: Configuration,
+        config: ContainerConfiguration,
         fact: ContainersFact,
         reload: Reload,
         files: Sequence[File] = (),
@@ -546,21 +556,21 @@ class Loaded(Resource):
         self.marker = config.marker
         self.facts = (fact, self._marker)
 
-    def asks(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
+    def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
         yield from ((place, fact) for fact in self.facts)
         for file in self._files:
-            yield from file.asks(place, context)
+            yield from file.required_facts(place, context)
 
-    def _running(self, facts: Facts) -> str | None:
+    def _container_id(self, facts: Facts) -> str | None:
         container = facts.get(self._containers).get(self.config.container)
         return str(container["Id"])[:12] if container else None
 
     def want(self, facts: Facts) -> Want:
-        return {"config": self.config.digest, "container": self._running(facts) or "none"}
+        return {"config": self.config.digest, "container": self._container_id(facts) or "none"}
 
     def have(self, facts: Facts) -> Want:
         """Return the digest and the container that the marker records."""
-        if self._running(facts) is None or any(f.have(facts) != f.want(facts) for f in self._files):
+        if self._container_id(facts) is None or any(f.have(facts) != f.want(facts) for f in self._files):
             return self.want(facts)
         found = facts.get(self._marker)
         if found is None or found.text is None:
@@ -577,25 +587,25 @@ class Loaded(Resource):
 
     def fix(self, site: Site, change: Change) -> None:
         """Reload and write the marker, unless the container was just started in the same stage."""
-        facts = site.look({site.place: self.facts})
+        facts = site.refresh_facts({site.place: self.facts})
         if self.have(facts) == self.want(facts):
             return
         self._reload(site)
-        running = self._running(facts) or ""
-        site.host.write(self.config.marker, self.config.text(running), owner="0:0", mode=0o600)
+        running = self._container_id(facts) or ""
+        site.host.write(self.config.marker, self.config.marker_content(running), owner="0:0", mode=0o600)
 
-    def undo(self, site: Site, change: Change) -> Undo | None:
+    def prepare_undo(self, site: Site, change: Change) -> Undo | None:
         return self._again
 
 
-class LoadedAhead(Loaded):
+class LoadedBeforeReplacement(LoadedConfiguration):
     """Reloads a container that is about to be replaced, because other nodes need the new configuration before that.
 
     `answers` shows whether the service can reload now. If it cannot, or if the container is not being replaced, no
     difference is reported: `LoadedConfiguration` follows the container anyway.
     """
 
-    def __init__(self, loaded: Loaded, container: Container, answers: Fact[object]) -> None:
+    def __init__(self, loaded: LoadedConfiguration, container: Container, answers: Fact[object]) -> None:
         super().__init__(loaded.config, loaded._containers, loaded._reload, loaded._files, loaded._again)
         self.id = f"loaded ahead:{self.config.container}"
         self._container, self._answers = container, answers
@@ -603,7 +613,7 @@ class LoadedAhead(Loaded):
 
     def have(self, facts: Facts) -> Want:
         stays = self._container.have(facts) == self._container.want(facts)
-        if stays or facts.known(self._answers) is None:
+        if stays or facts.get_or_none(self._answers) is None:
             return self.want(facts)
         return super().have(facts)
 
@@ -612,21 +622,23 @@ class LoadedAhead(Loaded):
 # Docker changes them in place (`docker update`) without affecting clients, so they never recreate a container.
 
 
-NONE = "none"
+NO_LIMIT = "none"
 _UNITS = {"B": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "TiB": 1 << 40}
 """The units of `docker stats` (BytesSize in docker/go-units)."""
 
 
-def limit_of(memory: int, swap: int) -> str:
+def format_memory_limit(memory: int, swap: int) -> str:
     """Format `Memory` and `MemorySwap` of `HostConfig`, both in bytes; the second includes the first.
 
     On a kernel without swap accounting Docker shows -1 for `MemorySwap` (verifyPlatformContainerResources in
     daemon/daemon_unix.go). No update would change that, so it counts as no swap.
     """
     if not 0 < memory < UNLIMITED:
-        return NONE
+        return NO_LIMIT
     return (
-        human_size(memory) if swap in (memory, -1) else f"{human_size(memory)}, with swap {human_size(swap)}"
+        format_exact_size(memory)
+        if swap in (memory, -1)
+        else f"{format_exact_size(memory)}, with swap {format_exact_size(swap)}"
     )
 
 
@@ -663,26 +675,30 @@ class MemoryLimit(Resource):
         self.facts = (containers, self._kept)
 
     def want(self, facts: Facts) -> Want:
-        return {"limit": limit_of(self._spec.memory, self._spec.memory)}
+        return {"limit": format_memory_limit(self._spec.memory, self._spec.memory)}
 
     def have(self, facts: Facts) -> Want:
         found = facts.get(self._containers).get(self._spec.name)
-        if not found or not facts.get(self._kept) or not self._stays(found):
+        if not found or not facts.get(self._kept) or not self._matches_spec(found):
             return self.want(facts)
-        return {"limit": limit_of(found["HostConfig"]["Memory"], found["HostConfig"].get("MemorySwap") or 0)}
+        return {
+            "limit": format_memory_limit(
+                found["HostConfig"]["Memory"], found["HostConfig"].get("MemorySwap") or 0
+            )
+        }
 
-    def _stays(self, container: Mapping[str, Any]) -> bool:
+    def _matches_spec(self, container: Mapping[str, Any]) -> bool:
         labels = container["Config"].get("Labels") or {}
         return bool(labels.get(LABEL_SPEC) == self._spec.digest())
 
-    def remarks(self, facts: Facts) -> list[str]:
+    def plan_notes(self, facts: Facts) -> list[str]:
         if not self._spec.memory or facts.get(self._kept):
             return []
         return ["`memory_limit` has no effect: this host's kernel has no memory cgroup"]
 
     def fix(self, site: Site, change: Change) -> None:
         """Set the limit unless the container just started with it. Raises `NotConverged` if it uses more."""
-        facts = site.look({site.place: self.facts})
+        facts = site.refresh_facts({site.place: self.facts})
         if self.have(facts) == self.want(facts):
             return
         name, wanted = self._spec.name, self._spec.memory
@@ -692,13 +708,13 @@ class MemoryLimit(Resource):
             and found["State"]["Status"] == "running"
             and not 0 < found["HostConfig"]["Memory"] <= wanted
         ):
-            self._fits(site)
+            self._require_usage_below_limit(site)
         # To Docker, 0 means "unchanged" (UpdateContainer in container/container_unix.go), so "no limit" is a value
         # that no host reaches. Set both at once: Docker rejects either if it conflicts with the other's old value.
         limit, swap = (wanted, wanted) if wanted else (UNLIMITED, 2 * UNLIMITED)
         site.host.run(["docker", "update", f"--memory={limit}", f"--memory-swap={swap}", name])
 
-    def _fits(self, site: Site) -> None:
+    def _require_usage_below_limit(self, site: Site) -> None:
         """Raise `NotConverged` if the container uses more than the new limit: the kernel would kill it."""
         name = self._spec.name
         # Excludes caches, which the kernel reclaims by itself
@@ -711,7 +727,7 @@ class MemoryLimit(Resource):
         if float(used[1]) * _UNITS[used[2]] > self._spec.memory:
             raise NotConverged(
                 f"{name} uses {used[1]} {used[2]} of memory, more than the new limit of "
-                f"{human_size(self._spec.memory)}: the kernel would kill it",
+                f"{format_exact_size(self._spec.memory)}: the kernel would kill it",
                 hint=f"raise {name}.memory_limit, or wait for connections to close; after a reload, old connections "
                 "can last up to haproxy.drain_timeout",
             )

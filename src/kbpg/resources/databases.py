@@ -14,10 +14,10 @@ from kbpg.hosts import sql
 from kbpg.hosts.sql import Login
 from kbpg.inventory.model import OwnDatabase
 from kbpg.inventory.types import METRICS_ROLE, STREAM_ROLE
-from kbpg.resources.locales import clause, same
+from kbpg.resources.locales import is_same_locale, locale_clause
 from kbpg.secret import Secret
 from kbpg.services.layout import POOLER_USER, REPLICATION_USER, REWIND_USER
-from kbpg.services.patroni import NodeFact, leader_of
+from kbpg.services.patroni import NodeFact, primary_from_facts
 from kbpg.services.sql_facts import RolesFact, RowsFact
 
 if TYPE_CHECKING:
@@ -29,26 +29,26 @@ if TYPE_CHECKING:
 # reaches the server, its log or `pg_stat_statements`.
 
 
-class OnLeader(Resource):
+class PrimaryResource(Resource):
     """A PostgreSQL object that is read and changed on the primary; statements run in `database`."""
 
     def __init__(self, context: Context, database: str = "postgres") -> None:
         self._node = NodeFact(context.inventory.ports.patroni)
         self._future_primary = context.future_primary
         self._hosts = [self._future_primary] if self._future_primary else context.db_names
-        self._login = context.superuser(database)
+        self._login = context.superuser_login(database)
 
-    def asks(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
+    def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
         return [(host, fact) for host in self._hosts for fact in (self._node, *self.facts)]
 
-    def leader(self, facts: Facts) -> str:
+    def find_primary(self, facts: Facts) -> str:
         """Return the name of the primary. Raises `NotKnown`."""
-        return self._future_primary or leader_of(facts, self._node, self._hosts)
+        return self._future_primary or primary_from_facts(facts, self._node, self._hosts)
 
-    def found_now(self, site: Site, fact: RowsFact) -> Sequence[tuple[Any, ...]]:
+    def query_primary(self, site: Site, fact: RowsFact) -> Sequence[tuple[Any, ...]]:
         """Query the primary now, for data that only `fix` needs. Raises `NotKnown`."""
-        leader = self.leader(site.facts)
-        return site.look({leader: (fact,)}).get(fact, leader)
+        leader = self.find_primary(site.facts)
+        return site.refresh_facts({leader: (fact,)}).get(fact, leader)
 
     def execute(self, site: Site, *statements: SQL | Composed, login: Login | None = None) -> None:
         """Run statements on the primary, by default in the resource's database. Raises `HostError`."""
@@ -56,10 +56,10 @@ class OnLeader(Resource):
 
         if self._future_primary:  # it has no replicas yet
             statements = (SQL("SET synchronous_commit = local"), *statements)
-        sql.execute(site.hosts[self.leader(site.facts)], login or self._login, *statements)
+        sql.execute(site.hosts[self.find_primary(site.facts)], login or self._login, *statements)
 
 
-class Role(OnLeader):
+class Role(PrimaryResource):
     """A login role with this password, and optionally the SUPERUSER or REPLICATION attribute."""
 
     def __init__(
@@ -82,10 +82,10 @@ class Role(OnLeader):
         return {"login": True, "valid": True, **self._attributes, "password": "matches"}
 
     def have(self, facts: Facts) -> Want:
-        found = facts.get(self._fact, self.leader(facts)).get(self._name)
+        found = facts.get(self._fact, self.find_primary(facts)).get(self._name)
         if found is None:
             return ABSENT
-        same = scram.matches(found["verifier"] or "", self._password)
+        same = scram.verifier_matches(found["verifier"] or "", self._password)
         shown: State = {key: bool(found[key]) for key in ("login", "valid", "superuser", "replication")}
         return {**shown, "password": "matches" if same else "differs"}
 
@@ -95,16 +95,16 @@ class Role(OnLeader):
         verb = SQL("CREATE") if change.have is ABSENT else SQL("ALTER")
         options = ["LOGIN"]
         options += [name.upper() if on else f"NO{name.upper()}" for name, on in self._attributes.items()]
-        if "valid" in change.names() and change.have is not ABSENT:
+        if "valid" in change.changed_keys() and change.have is not ABSENT:
             options.append("VALID UNTIL 'infinity'")
         statement = SQL("{} ROLE {} WITH {}").format(verb, Identifier(self._name), SQL(" ".join(options)))
         # A new verifier, even for the same password, would lock out clients that PgBouncer has already authenticated
-        if change.have is ABSENT or "password" in change.names():
-            statement += SQL(" PASSWORD {}").format(Literal(scram.verifier(self._password)))
+        if change.have is ABSENT or "password" in change.changed_keys():
+            statement += SQL(" PASSWORD {}").format(Literal(scram.make_verifier(self._password)))
         self.execute(site, statement)
 
 
-def databases(context: Context) -> RowsFact:
+def databases_fact(context: Context) -> RowsFact:
     """Return the fact that lists all databases: name, encoding, datallowconn, roles with CONNECT, owner, locale."""
     query = (
         "select datname, pg_encoding_to_char(encoding), datallowconn, array(select"
@@ -113,10 +113,10 @@ def databases(context: Context) -> RowsFact:
         " pg_get_userbyid(datdba), case datlocprovider when 'i' then 'icu:' || daticulocale else datcollate end"
         " from pg_catalog.pg_database"
     )
-    return RowsFact(context.superuser(), "databases", query)
+    return RowsFact(context.superuser_login(), "databases", query)
 
 
-class Database(OnLeader):
+class Database(PrimaryResource):
     """A database of the inventory, with its owner and without access for PUBLIC. Other grants are kept."""
 
     def __init__(self, context: Context, database: OwnDatabase) -> None:
@@ -126,21 +126,23 @@ class Database(OnLeader):
         self._name, self._owner = database.name, context.inventory.owner_of(database)
         self._locale = context.inventory.locale_of(database)
         self._names_locale = database.locale or "locale" in context.inventory.postgresql.model_fields_set
-        self.databases = self._fact = databases(context)
+        self.databases = self._fact = databases_fact(context)
         self.facts: tuple[Fact[object], ...] = (self._fact,)
 
     def want(self, facts: Facts) -> Want:
-        return self._state("UTF8", True, [self._owner], self._owner)
+        return self._build_state("UTF8", True, [self._owner], self._owner)
 
     def have(self, facts: Facts) -> Want:
-        for name, encoding, allowed, connect, owner, _ in facts.get(self._fact, self.leader(facts)):
+        for name, encoding, allowed, connect, owner, _ in facts.get(self._fact, self.find_primary(facts)):
             if name == self._name:
-                return self._state(encoding, allowed, connect, owner)
+                return self._build_state(encoding, allowed, connect, owner)
         return ABSENT
 
-    def remarks(self, facts: Facts) -> list[str]:
-        found = next((r[5] for r in facts.get(self._fact, self.leader(facts)) if r[0] == self._name), None)
-        if not self._names_locale or found is None or same(found, self._locale):
+    def plan_notes(self, facts: Facts) -> list[str]:
+        found = next(
+            (r[5] for r in facts.get(self._fact, self.find_primary(facts)) if r[0] == self._name), None
+        )
+        if not self._names_locale or found is None or is_same_locale(found, self._locale):
             return []
         return [
             f"database {self._name} keeps its locale {found}, although the inventory has {self._locale}: a "
@@ -148,9 +150,9 @@ class Database(OnLeader):
         ]
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        return [*change.lines(), *self.remarks(facts)]
+        return [*change.diff_lines(), *self.plan_notes(facts)]
 
-    def _state(self, encoding: str, allowed: bool, connect: Sequence[str], owner: str) -> State:
+    def _build_state(self, encoding: str, allowed: bool, connect: Sequence[str], owner: str) -> State:
         return {
             "encoding": encoding,
             "allows connections": allowed,
@@ -168,15 +170,17 @@ class Database(OnLeader):
             create = SQL("CREATE DATABASE {} OWNER {} ENCODING 'UTF8' {} TEMPLATE template0")
             # By default PostgreSQL only warns about a misspelt ICU locale, and falls back to the root locale
             strict = SQL("SET icu_validation_level = error")
-            self.execute(site, strict, create.format(name, owner, clause(self._locale)))
-        elif "encoding" in change.names():
+            self.execute(site, strict, create.format(name, owner, locale_clause(self._locale)))
+        elif "encoding" in change.changed_keys():
             raise NotConverged(
-                f"database {self._name} has the wrong encoding: {'; '.join(change.lines())}",
+                f"database {self._name} has the wrong encoding: {'; '.join(change.diff_lines())}",
                 hint="the encoding cannot be changed in place: dump the database, recreate it and restore the dump",
             )
-        elif "owner" in change.names():
-            self._give(site, str(dict(change.have).get("owner")) if isinstance(change.have, Mapping) else "")
-        if change.have is ABSENT or not change.only("owner"):
+        elif "owner" in change.changed_keys():
+            self._change_owner(
+                site, str(dict(change.have).get("owner")) if isinstance(change.have, Mapping) else ""
+            )
+        if change.have is ABSENT or not change.affects_only("owner"):
             self.execute(
                 site,
                 SQL("ALTER DATABASE {} ALLOW_CONNECTIONS true").format(name),
@@ -184,7 +188,7 @@ class Database(OnLeader):
                 SQL("GRANT CONNECT, TEMPORARY ON DATABASE {} TO {}").format(name, owner),
             )
 
-    def _give(self, site: Site, former: str) -> None:
+    def _change_owner(self, site: Site, former: str) -> None:
         """Transfer the database to its owner.
 
         The application database used to belong to the superuser, or to a role that someone set by hand. Such a role
@@ -199,30 +203,30 @@ class Database(OnLeader):
             return
         self.execute(site, SQL("GRANT ALL ON DATABASE {} TO {}").format(name, Identifier(former)))
         create = SQL("GRANT USAGE, CREATE ON SCHEMA public TO {}").format(Identifier(former))
-        self.execute(site, create, login=self._context.superuser(self._name))
+        self.execute(site, create, login=self._context.superuser_login(self._name))
 
 
-def schemas(context: Context, database: str) -> RowsFact:
+def schemas_fact(context: Context, database: str) -> RowsFact:
     """Return the fact that lists the schemas of `database` and their owners."""
     query = "select nspname, pg_get_userbyid(nspowner) from pg_catalog.pg_namespace"
-    return RowsFact(context.superuser(database), "schemas", query)
+    return RowsFact(context.superuser_login(database), "schemas", query)
 
 
-class Schema(OnLeader):
+class Schema(PrimaryResource):
     """A schema in `database`, owned by `owner`."""
 
     def __init__(self, context: Context, database: str, name: str, owner: str) -> None:
         super().__init__(context, database)
         self.id = f"schema:{database}.{name}"
         self._name, self._owner = name, owner
-        self._fact = schemas(context, database)
+        self._fact = schemas_fact(context, database)
         self.facts = (self._fact,)
 
     def want(self, facts: Facts) -> Want:
         return {"owner": self._owner}
 
     def have(self, facts: Facts) -> Want:
-        found = dict(facts.get(self._fact, self.leader(facts)))
+        found = dict(facts.get(self._fact, self.find_primary(facts)))
         return {"owner": found[self._name]} if self._name in found else ABSENT
 
     def fix(self, site: Site, change: Change) -> None:
@@ -232,7 +236,7 @@ class Schema(OnLeader):
         self.execute(site, SQL(verb).format(Identifier(self._name), Identifier(self._owner)))
 
 
-DISTANCE = """
+VECTOR_DISTANCE_QUERY = """
 select substring(query_to_xml(
          format('select (''[1,2,3]''::%1$I.vector operator(%1$I.<->) ''[1,2,4]'')::text as n', n.nspname),
          false, false, '')::text from '<n>([^<]*)</n>')
@@ -241,16 +245,16 @@ select substring(query_to_xml(
 """Computes a vector distance of 1; returns no row without pgvector. Does not depend on the search path."""
 
 
-def extensions(context: Context, database: str) -> RowsFact:
+def extensions_fact(context: Context, database: str) -> RowsFact:
     """Return the fact that lists the extensions of `database` and their versions."""
     query = "select extname, extversion from pg_catalog.pg_extension"
-    return RowsFact(context.superuser(database), "extensions", query)
+    return RowsFact(context.superuser_login(database), "extensions", query)
 
 
-_IN_PUBLIC = """
+_SET_SEARCH_PATH_SQL = """
 SELECT pg_catalog.set_config('search_path', nspname, false) FROM pg_catalog.pg_namespace WHERE nspname = 'public'
 """
-_AS_OWNER = """
+_SET_OWNER_ROLE_SQL = """
 SELECT pg_catalog.set_config('role', {owner}, false)
   FROM pg_catalog.pg_available_extension_versions v JOIN pg_catalog.pg_available_extensions e USING (name)
  WHERE v.name = {name} AND v.trusted AND v.version = coalesce({version}, e.default_version)
@@ -259,7 +263,7 @@ SELECT pg_catalog.set_config('role', {owner}, false)
 it, drop it, and comment on it, as restoring a dump does."""
 
 
-class Extension(OnLeader):
+class Extension(PrimaryResource):
     """An extension in a database of the inventory, at this version, or at any if none is given."""
 
     def __init__(self, context: Context, database: OwnDatabase, name: str, version: str | None) -> None:
@@ -267,14 +271,14 @@ class Extension(OnLeader):
         self.id = f"extension:{database.name}.{name}"
         self._owner = context.inventory.owner_of(database)
         self._name, self._version = name, version
-        self._fact = extensions(context, database.name)
+        self._fact = extensions_fact(context, database.name)
         self.facts = (self._fact,)
 
     def want(self, facts: Facts) -> Want:
         return {"version": self._version or "any"}
 
     def have(self, facts: Facts) -> Want:
-        found = dict(facts.get(self._fact, self.leader(facts)))
+        found = dict(facts.get(self._fact, self.find_primary(facts)))
         if self._name not in found:
             return ABSENT
         return {"version": found[self._name] if self._version else "any"}
@@ -287,17 +291,19 @@ class Extension(OnLeader):
         if change.have is not ABSENT:
             self.execute(site, SQL("ALTER EXTENSION {} UPDATE TO {}").format(name, version))
             return
-        role = SQL(_AS_OWNER).format(owner=Literal(self._owner), name=Literal(self._name), version=version)
+        role = SQL(_SET_OWNER_ROLE_SQL).format(
+            owner=Literal(self._owner), name=Literal(self._name), version=version
+        )
         create = SQL("CREATE EXTENSION {}").format(name)
         if self._version:
             create += SQL(" VERSION {}").format(version)
-        self.execute(site, SQL(_IN_PUBLIC), role, create)
+        self.execute(site, SQL(_SET_SEARCH_PATH_SQL), role, create)
 
 
 # --- Privileges of PUBLIC: at most connecting, and using objects in schema public ---
 
 
-_RIGHTS = """
+_PUBLIC_PRIVILEGES_QUERY = """
 select exists (
          select from pg_catalog.pg_database d, aclexplode(coalesce(d.datacl, acldefault('d', d.datdba))) a
           where d.datname = current_database() and a.grantee = 0 and a.privilege_type = 'TEMPORARY'),
@@ -311,7 +317,7 @@ select exists (
 """
 
 
-class PublicRights(OnLeader):
+class PublicPrivileges(PrimaryResource):
     """PUBLIC cannot create temporary tables in `database`, nor tables in schema public; the owner can do the latter.
 
     In databases created by PostgreSQL 15 or newer, schema public already belongs to pg_database_owner. In those
@@ -322,17 +328,17 @@ class PublicRights(OnLeader):
         super().__init__(context, database)
         self.id = f"grants:everybody in {database}"
         self._database = database
-        self._fact = RowsFact(self._login, "privileges of PUBLIC", _RIGHTS)
+        self._fact = RowsFact(self._login, "privileges of PUBLIC", _PUBLIC_PRIVILEGES_QUERY)
         self.facts = (self._fact,)
 
     def want(self, facts: Facts) -> Want:
-        return self._state(temporary=False, tables=False, owner=True)
+        return self._build_state(temporary=False, tables=False, owner=True)
 
     def have(self, facts: Facts) -> Want:
-        ((temporary, tables, owner),) = facts.get(self._fact, self.leader(facts))
-        return self._state(temporary=temporary, tables=tables, owner=owner)
+        ((temporary, tables, owner),) = facts.get(self._fact, self.find_primary(facts))
+        return self._build_state(temporary=temporary, tables=tables, owner=owner)
 
-    def _state(self, *, temporary: bool, tables: bool, owner: bool) -> State:
+    def _build_state(self, *, temporary: bool, tables: bool, owner: bool) -> State:
         return {
             "PUBLIC may create temporary tables": temporary,
             "PUBLIC may create tables in schema public": tables,
@@ -343,14 +349,14 @@ class PublicRights(OnLeader):
         from psycopg.sql import SQL, Identifier
 
         statements: list[SQL | Composed] = []
-        if not change.only(
+        if not change.affects_only(
             "PUBLIC may create temporary tables"
         ):  # the owner also loses what it had through PUBLIC
             statements.append(SQL("GRANT USAGE, CREATE ON SCHEMA public TO pg_database_owner"))
-        if "PUBLIC may create temporary tables" in change.names():
+        if "PUBLIC may create temporary tables" in change.changed_keys():
             on = Identifier(self._database)
             statements.append(SQL("REVOKE TEMPORARY ON DATABASE {} FROM PUBLIC").format(on))
-        if "PUBLIC may create tables in schema public" in change.names():
+        if "PUBLIC may create tables in schema public" in change.changed_keys():
             statements.append(SQL("REVOKE CREATE ON SCHEMA public FROM PUBLIC"))
         self.execute(site, *statements)
 
@@ -358,7 +364,7 @@ class PublicRights(OnLeader):
 # --- Objects that are not in the inventory ---
 
 
-class Unmanaged(OnLeader):
+class UnmanagedObjects(PrimaryResource):
     """Reports databases and roles that are not, or no longer, in the inventory. They are never dropped."""
 
     id = "unmanaged databases and roles"
@@ -366,7 +372,7 @@ class Unmanaged(OnLeader):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._context = context
-        self._roles, self._databases = RolesFact(self._login), databases(context)
+        self._roles, self._databases = RolesFact(self._login), databases_fact(context)
         self.facts = (self._roles, self._databases)
 
     def want(self, facts: Facts) -> Want:
@@ -378,10 +384,10 @@ class Unmanaged(OnLeader):
     def fix(self, site: Site, change: Change) -> None:
         raise Refused("databases and roles are never dropped")
 
-    def found(self, facts: Facts) -> tuple[list[str], list[str]]:
+    def list_databases_and_roles(self, facts: Facts) -> tuple[list[str], list[str]]:
         """Return the names of the databases and of the roles that are not in the inventory."""
         try:
-            leader = self.leader(facts)
+            leader = self.find_primary(facts)
             names = [str(row[0]) for row in facts.get(self._databases, leader)]
             roles = list(facts.get(self._roles, leader))
         except NotKnown:
@@ -392,8 +398,8 @@ class Unmanaged(OnLeader):
             sorted(name for name in roles if name not in own and not name.startswith("pg_")),
         )
 
-    def remarks(self, facts: Facts) -> list[str]:
-        names, roles = self.found(facts)
+    def plan_notes(self, facts: Facts) -> list[str]:
+        names, roles = self.list_databases_and_roles(facts)
         return [
             *(
                 f"database {name} is not in the inventory; kbpg neither manages nor drops it"

@@ -12,9 +12,9 @@ from typing import ClassVar
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown, ShellFact
 from kbpg.engine.model import ABSENT, Absent, Change, Impact, Resource, Site, State, Want
-from kbpg.hosts.host import Joint, Output
+from kbpg.hosts.host import CombinedQueries, Output
 from kbpg.secret import Secret
-from kbpg.services.files import NOTHING_THERE, FileFact, digest, make_directory, statted
+from kbpg.services.files import NOT_FOUND_STATUS, FileFact, batch_stat_script, content_digest, make_directory
 
 # --- Owner and mode of the data directory ---
 
@@ -52,12 +52,12 @@ class DataDirectoryFact(ShellFact[DataDirectory | None]):
         """Files that PostgreSQL removes during the scan are not an error."""
         path = shlex.quote(self.path)
         return (
-            f"[ -d {path} ] || exit {NOTHING_THERE}; stat -L -c '%u:%g %a' {path} && "
+            f"[ -d {path} ] || exit {NOT_FOUND_STATUS}; stat -L -c '%u:%g %a' {path} && "
             f"{{ find {path}/ -maxdepth 2 ! -uid {self.uid} -print -quit 2>/dev/null; true; }}"
         )
 
     def parse(self, output: Output) -> DataDirectory | None:
-        if output.status == NOTHING_THERE:
+        if output.status == NOT_FOUND_STATUS:
             return None
         if not output.ok:
             raise NotKnown(f"could not read {self.path}: {output.stderr.strip()}")
@@ -96,9 +96,9 @@ class DataDirectoryOwner(Resource):
 
     def fix(self, site: Site, change: Change) -> None:
         """Reset owner and mode. Symbolic links are not followed, so external tablespaces are not changed."""
-        if not change.only("mode"):
+        if not change.affects_only("mode"):
             site.host.run(["chown", "-R", "-h", self._owner, self._path], timeout=CHOWN_TIMEOUT)
-        if "mode" in change.names():
+        if "mode" in change.changed_keys():
             site.host.run(["chmod", self.MODE, self._path])
 
 
@@ -118,15 +118,17 @@ class DirectoryFact(ShellFact[tuple[str, int] | None]):
     @property
     def script(self) -> str:
         path = shlex.quote(self.path)
-        return f"[ -e {path} ] || exit {NOTHING_THERE}; stat {_DIRECTORY_STAT} {path}"
+        return f"[ -e {path} ] || exit {NOT_FOUND_STATUS}; stat {_DIRECTORY_STAT} {path}"
 
     @staticmethod
-    def together(questions: Sequence[DirectoryFact]) -> Joint:
+    def together(questions: Sequence[DirectoryFact]) -> CombinedQueries:
         """Return one command that checks many directories."""
-        return statted([question.path for question in questions], _DIRECTORY_STAT, [""] * len(questions))
+        return batch_stat_script(
+            [question.path for question in questions], _DIRECTORY_STAT, [""] * len(questions)
+        )
 
     def parse(self, output: Output) -> tuple[str, int] | None:
-        if output.status == NOTHING_THERE:
+        if output.status == NOT_FOUND_STATUS:
             return None
         if not output.ok:
             raise NotKnown(f"could not read {self.path}: {output.stdout.strip()}")
@@ -174,10 +176,10 @@ class Directory(Resource):
 # --- Files ---
 
 
-DIFF_LINES = 40
+MAX_DIFF_LINES = 40
 """The most lines of a file's diff that a plan shows."""
 
-Check = Callable[[Site, bytes], None]
+ContentValidator = Callable[[Site, bytes], None]
 Content = bytes | Callable[[Facts], bytes]
 Sources = Sequence[tuple[str, Fact[object]]]
 
@@ -202,7 +204,7 @@ class File(Resource):
         owner: str = "0:0",
         mode: int = 0o644,
         secret: bool = False,
-        check: Check | None = None,
+        check: ContentValidator | None = None,
         marker: str | None = None,
         impact: Impact = Impact.NONE,
         sources: Sources = (),
@@ -216,14 +218,14 @@ class File(Resource):
         self._fact = FileFact(path, secret)
         self.facts = (self._fact,)
 
-    def asks(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
+    def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
         return [(place, self._fact), *self._sources]
 
-    def content(self, facts: Facts) -> bytes:
+    def desired_content(self, facts: Facts) -> bytes:
         """Return the desired content. Raises `NotKnown`."""
         return self._content if isinstance(self._content, bytes) else self._content(facts)
 
-    def contains(self, secret: Secret) -> bool:
+    def contains_secret(self, secret: Secret) -> bool:
         """Return whether the content includes this secret, literally or with backslash escapes."""
         if not self.secret or not isinstance(self._content, bytes):
             return False
@@ -232,19 +234,19 @@ class File(Resource):
     def want(self, facts: Facts) -> Want:
         if self._absent and self._absent(facts):
             return ABSENT
-        return self._state(self.owner, self.mode, self._digest(facts), facts)
+        return self._build_state(self.owner, self.mode, self._desired_digest(facts), facts)
 
     def have(self, facts: Facts) -> Want:
         found = facts.get(self._fact)
-        return self._state(found.owner, found.mode, found.digest, facts) if found else ABSENT
+        return self._build_state(found.owner, found.mode, found.digest, facts) if found else ABSENT
 
-    def _digest(self, facts: Facts) -> str:
-        return digest(self.content(facts), secret=self.secret)
+    def _desired_digest(self, facts: Facts) -> str:
+        return content_digest(self.desired_content(facts), secret=self.secret)
 
-    def _state(self, owner: str, mode: int, found: str, facts: Facts) -> State:
+    def _build_state(self, owner: str, mode: int, found: str, facts: Facts) -> State:
         content = found[:12]
         if self.secret:
-            content = "matches" if hmac.compare_digest(found, self._digest(facts)) else "differs"
+            content = "matches" if hmac.compare_digest(found, self._desired_digest(facts)) else "differs"
         return {"content": content, "owner": owner, "mode": f"{mode:04o}"}
 
     def impact(self, change: Change, facts: Facts) -> Impact:
@@ -253,28 +255,32 @@ class File(Resource):
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
         """Return the difference, line by line unless the file is secret."""
-        found = facts.known(self._fact)
-        hidden = self.secret or isinstance(change.want, Absent) or "content" not in change.names()
+        found = facts.get_or_none(self._fact)
+        hidden = self.secret or isinstance(change.want, Absent) or "content" not in change.changed_keys()
         if hidden or found is None or found.text is None:
-            return change.lines()
+            return change.diff_lines()
         lines = list(
             difflib.unified_diff(
-                found.text.splitlines(), self.content(facts).decode().splitlines(), lineterm="", n=0
+                found.text.splitlines(), self.desired_content(facts).decode().splitlines(), lineterm="", n=0
             )
         )[2:]
         shown = [line for line in lines if not line.startswith("@@")]
-        more = [f"… {len(shown) - DIFF_LINES} more lines"] if len(shown) > DIFF_LINES else []
-        return [line for line in change.lines() if not line.startswith("content")] + shown[:DIFF_LINES] + more
+        more = [f"… {len(shown) - MAX_DIFF_LINES} more lines"] if len(shown) > MAX_DIFF_LINES else []
+        return (
+            [line for line in change.diff_lines() if not line.startswith("content")]
+            + shown[:MAX_DIFF_LINES]
+            + more
+        )
 
     def fix(self, site: Site, change: Change) -> None:
         if isinstance(change.want, Absent):
             site.host.run(["rm", "-f", self.path])
             return
-        if change.only("owner", "mode"):
+        if change.affects_only("owner", "mode"):
             site.host.run(["chown", self.owner, self.path])
             site.host.run(["chmod", f"{self.mode:04o}", self.path])
             return
-        content = self.content(site.facts)
+        content = self.desired_content(site.facts)
         if self._check:
             self._check(site, content)
         if self.marker:

@@ -32,12 +32,12 @@ from kbpg.services.templates import render
 
 Network = IPv4Network | IPv6Network
 
-UNIT = "kbpg-firewall.service"
+FIREWALL_UNIT = "kbpg-firewall.service"
 """The systemd unit that loads the rules at boot."""
 
 
 @dataclass(frozen=True)
-class Guarded:
+class PortRule:
     """A TCP port, the service on it, and the networks that may connect to it (None: everyone).
 
     `what` is rendered into the rules file.
@@ -52,23 +52,23 @@ class Guarded:
         return f"{self.port} {self.what}"
 
     @property
-    def families(self) -> list[tuple[str, list[str]]]:
+    def sources_by_family(self) -> list[tuple[str, list[str]]]:
         """Return nft's address families `ip` and `ip6` with their sources, omitting a family that has none."""
         found = self.sources or ()
-        each = (("ip", _texts(found, 4)), ("ip6", _texts(found, 6)))
+        each = (("ip", _format_networks(found, 4)), ("ip6", _format_networks(found, 6)))
         return [(family, texts) for family, texts in each if texts]
 
 
-def _texts(networks: Iterable[Network], version: int) -> list[str]:
-    return [shown(each) for each in networks if each.version == version]
+def _format_networks(networks: Iterable[Network], version: int) -> list[str]:
+    return [format_network(each) for each in networks if each.version == version]
 
 
-def shown(network: Network) -> str:
+def format_network(network: Network) -> str:
     """Format a network; a single address has no prefix length."""
     return str(network.network_address) if network.num_addresses == 1 else str(network)
 
 
-def merged(networks: Iterable[Network]) -> tuple[Network, ...]:
+def merge_networks(networks: Iterable[Network]) -> tuple[Network, ...]:
     """Return the same addresses in canonical form: sorted and without overlaps, which nft rejects.
 
     Networks are merged, except that up to four adjacent IPv4 addresses stay separate, so that hosts are easy to find.
@@ -82,7 +82,7 @@ def merged(networks: Iterable[Network]) -> tuple[Network, ...]:
     return (*singles, *six)
 
 
-def guarded(inventory: Inventory, host: Host) -> tuple[Guarded, ...]:
+def port_rules(inventory: Inventory, host: Host) -> tuple[PortRule, ...]:
     """Return the ports of `host` and who may connect to each.
 
     The hosts' own addresses are in every set that they need: kbpg's tunnels end on the host itself, and packets to
@@ -91,49 +91,51 @@ def guarded(inventory: Inventory, host: Host) -> tuple[Guarded, ...]:
     ports = inventory.ports
     databases = [ip_network(each.address) for each in inventory.db]
     everywhere = [ip_network(each.address) for each in inventory.hosts]
-    metrics = _metrics(inventory, host, everywhere)
+    metrics = _exporter_port_rules(inventory, host, everywhere)
     own = [ip_network(each) for each in inventory.monitoring.scrape_from] if inventory.monitoring else []
     if host.role == "db":
         direct = [ip_network(each) for role in inventory.roles for each in role.direct_from]
         return (
-            Guarded(ports.raft, "Raft", merged(databases)),
+            PortRule(ports.raft, "Raft", merge_networks(databases)),
             # Scrapers read only public data; changes need more than network access (patroni.yml.j2, allowlist)
-            Guarded(ports.patroni, "Patroni's REST API", merged([*everywhere, *own])),
-            Guarded(ports.postgresql, "PostgreSQL", merged([*everywhere, *direct])),
+            PortRule(ports.patroni, "Patroni's REST API", merge_networks([*everywhere, *own])),
+            PortRule(ports.postgresql, "PostgreSQL", merge_networks([*everywhere, *direct])),
             *metrics,
         )
     listed = inventory.prepare.allowed_clients
     scrapers = clients = None
     if listed is not None:
         allowed = [*everywhere, *map(ip_network, listed)]
-        scrapers = merged([*allowed, *own])
-        clients = merged([*allowed, *_load_balancer(inventory)])
+        scrapers = merge_networks([*allowed, *own])
+        clients = merge_networks([*allowed, *_load_balancer_networks(inventory)])
     keeps = inventory.repository_host == host
     return (
-        *([Guarded(ports.backup, "pgBackRest's server", merged(databases))] if keeps else []),
-        Guarded(ports.primary, "HAProxy to the leader", clients),
-        Guarded(ports.replicas, "HAProxy to the replicas", clients),
-        Guarded(ports.pgbouncer, "PgBouncer", clients),
-        Guarded(ports.stats, "HAProxy's statistics", scrapers),
+        *([PortRule(ports.backup, "pgBackRest's server", merge_networks(databases))] if keeps else []),
+        PortRule(ports.primary, "HAProxy to the leader", clients),
+        PortRule(ports.replicas, "HAProxy to the replicas", clients),
+        PortRule(ports.pgbouncer, "PgBouncer", clients),
+        PortRule(ports.stats, "HAProxy's statistics", scrapers),
         *metrics,
     )
 
 
-def _metrics(inventory: Inventory, host: Host, everywhere: Sequence[Network]) -> tuple[Guarded, ...]:
+def _exporter_port_rules(
+    inventory: Inventory, host: Host, everywhere: Sequence[Network]
+) -> tuple[PortRule, ...]:
     """Return the exporter ports of `host`, open to the cluster's hosts and to external scrapers."""
     if inventory.monitoring is None:
         return ()
     ports = inventory.ports
-    sources = merged([*everywhere, *map(ip_network, inventory.monitoring.scrape_from)])
+    sources = merge_networks([*everywhere, *map(ip_network, inventory.monitoring.scrape_from)])
     program = (
-        Guarded(ports.postgresql_metrics, "metrics of PostgreSQL", sources)
+        PortRule(ports.postgresql_metrics, "metrics of PostgreSQL", sources)
         if host.role == "db"
-        else Guarded(ports.pgbouncer_metrics, "metrics of PgBouncer", sources)
+        else PortRule(ports.pgbouncer_metrics, "metrics of PgBouncer", sources)
     )
-    return Guarded(ports.host_metrics, "metrics of the host", sources), program
+    return PortRule(ports.host_metrics, "metrics of the host", sources), program
 
 
-def _load_balancer(inventory: Inventory) -> list[Network]:
+def _load_balancer_networks(inventory: Inventory) -> list[Network]:
     """Return the load balancer's IP address, if any. One given by name needs its networks in allowed_clients."""
     try:
         return [ip_network(inventory.cluster.load_balancer or "")]
@@ -143,16 +145,16 @@ def _load_balancer(inventory: Inventory) -> list[Network]:
 
 def rules_path(inventory: Inventory) -> str:
     """Return the path of the rules file that is loaded at boot."""
-    return f"{Layout(inventory.cluster.base_dir).own}/firewall.nft"
+    return f"{Layout(inventory.cluster.base_dir).state_dir}/firewall.nft"
 
 
-def rules_file(inventory: Inventory, host: Host) -> bytes:
+def render_rules_file(inventory: Inventory, host: Host) -> bytes:
     """Return the input for `nft -f`, which replaces kbpg's table in one transaction and touches no other."""
-    return render("firewall/firewall.nft.j2", guarded=guarded(inventory, host)).encode()
+    return render("firewall/firewall.nft.j2", guarded=port_rules(inventory, host)).encode()
 
 
-def unit_file(inventory: Inventory) -> bytes:
-    return render(f"firewall/{UNIT}.j2", path=rules_path(inventory)).encode()
+def render_unit_file(inventory: Inventory) -> bytes:
+    return render(f"firewall/{FIREWALL_UNIT}.j2", path=rules_path(inventory)).encode()
 
 
 # --- Normalizing the output of `nft -j list table` across nft versions ---
@@ -164,33 +166,33 @@ def unit_file(inventory: Inventory) -> bytes:
 
 TABLE, CHAIN = "kbpg", "input"
 CHAIN_LINE = f"chain {CHAIN}: type filter hook input priority 0 policy accept"
-LOOPBACK = "iifname lo accept"
-NO_ATTEMPT = "tcp flags & ack,fin,rst,syn != syn accept"
+ACCEPT_LOOPBACK = "iifname lo accept"
+ACCEPT_NON_SYN = "tcp flags & ack,fin,rst,syn != syn accept"
 
-_FLAGS = ("fin", "syn", "rst", "psh", "ack", "urg", "ecn", "cwr")
+_TCP_FLAGS = ("fin", "syn", "rst", "psh", "ack", "urg", "ecn", "cwr")
 """In bit order, lowest first (RFC 9293, 3.1); some nft versions print a mask as a number."""
 _WORD = re.compile(r"[A-Za-z0-9_./:@-]{1,64}")
 _RULE = re.compile(r"(?:ip6? saddr (?P<sources>.+) )?tcp dport (?P<port>\d+) (?P<verdict>accept|drop)")
 
 
-def wanted(guarded: Sequence[Guarded]) -> tuple[str, ...]:
+def expected_rule_lines(guarded: Sequence[PortRule]) -> tuple[str, ...]:
     """Return the normalized rules for these ports."""
-    lines = [CHAIN_LINE, LOOPBACK, NO_ATTEMPT]
+    lines = [CHAIN_LINE, ACCEPT_LOOPBACK, ACCEPT_NON_SYN]
     for each in guarded:
         if each.sources is not None:
             lines += [
                 f"{family} saddr {', '.join(sources)} tcp dport {each.port} accept"
-                for family, sources in each.families
+                for family, sources in each.sources_by_family
             ]
             lines.append(f"tcp dport {each.port} drop")
     return tuple(lines)
 
 
-def read(text: str) -> tuple[str, ...]:
+def parse_nft_listing(text: str) -> tuple[str, ...]:
     """Return the normalized rules of a JSON listing. Raises ValueError if it is not nft output."""
     try:
         objects = [next(iter(each.items())) for each in json.loads(text)["nftables"]]
-        found = [line for kind, body in objects if (line := _object(kind, body))]
+        found = [line for kind, body in objects if (line := _format_nft_object(kind, body))]
     except (LookupError, AttributeError, StopIteration, TypeError) as error:
         raise ValueError(f"could not parse the output of nft: {error!r}") from error
     # Rules keep their order; all other objects come first, wherever nft lists them
@@ -198,7 +200,7 @@ def read(text: str) -> tuple[str, ...]:
     return (*heads, *(line for is_rule, line in found if is_rule))
 
 
-def read_reach(lines: Iterable[str]) -> dict[int, str]:
+def allowed_sources_by_port(lines: Iterable[str]) -> dict[int, str]:
     """Return the allowed sources of each restricted port."""
     let: dict[int, list[str]] = {}
     closed: dict[int, str] = {}
@@ -215,43 +217,44 @@ def read_reach(lines: Iterable[str]) -> dict[int, str]:
     return closed
 
 
-def _object(kind: str, body: Mapping[str, Any]) -> tuple[bool, str] | None:
+def _format_nft_object(kind: str, body: Mapping[str, Any]) -> tuple[bool, str] | None:
     if kind == "metainfo":
         return None
     if kind == "table":
         flags = body.get("flags")  # dormant: the rules exist but have no effect
-        return (False, f"table flags {_plain(flags)}") if flags else None
+        return (False, f"table flags {_to_json(flags)}") if flags else None
     if kind == "chain":
-        return False, _chain(body)
+        return False, _format_chain(body)
     if kind == "rule":
-        where = "" if body["chain"] == CHAIN else f"{_word(body['chain'])}: "
-        return True, where + _rule(body["expr"])
-    return False, f"{_word(kind)} {_word(body.get('name'))}"
+        where = "" if body["chain"] == CHAIN else f"{_quote_if_needed(body['chain'])}: "
+        return True, where + _format_rule(body["expr"])
+    return False, f"{_quote_if_needed(kind)} {_quote_if_needed(body.get('name'))}"
 
 
-def _chain(body: Mapping[str, Any]) -> str:
-    name = f"chain {_word(body['name'])}"
+def _format_chain(body: Mapping[str, Any]) -> str:
+    name = f"chain {_quote_if_needed(body['name'])}"
     if "hook" not in body:
         return name
-    at = f"type {_word(body['type'])} hook {_word(body['hook'])} priority {_word(body['prio'])}"
-    return f"{name}: {at} policy {_word(body.get('policy'))}"
+    kind, hook, priority = (_quote_if_needed(body[key]) for key in ("type", "hook", "prio"))
+    at = f"type {kind} hook {hook} priority {priority}"
+    return f"{name}: {at} policy {_quote_if_needed(body.get('policy'))}"
 
 
-def _rule(expressions: Sequence[Mapping[str, Any]]) -> str:
+def _format_rule(expressions: Sequence[Mapping[str, Any]]) -> str:
     matches: list[str] = []
     verdicts: list[str] = []
     for each in expressions:
         kind, body = next(iter(each.items()))
         if kind == "match":
-            matches.append(_match(body))
+            matches.append(_format_match(body))
         elif kind in ("accept", "drop"):
             verdicts.append(kind)
         elif kind != "counter":
-            verdicts.append(_plain(each))
-    return " ".join([*sorted(_without_implied(matches)), *verdicts])
+            verdicts.append(_to_json(each))
+    return " ".join([*sorted(_drop_implied_matches(matches)), *verdicts])
 
 
-def _without_implied(matches: Sequence[str]) -> list[str]:
+def _drop_implied_matches(matches: Sequence[str]) -> list[str]:
     implied = {
         "meta l4proto tcp": "tcp ",
         "meta l4proto 6": "tcp ",
@@ -265,29 +268,30 @@ def _without_implied(matches: Sequence[str]) -> list[str]:
     ]
 
 
-def _match(body: Mapping[str, Any]) -> str:
+def _format_match(body: Mapping[str, Any]) -> str:
     left, operator, right = body["left"], body["op"], body["right"]
     equal = operator in ("==", "in")
     try:
         if "meta" in left and equal:
-            return (
-                f"{'' if left['meta']['key'] == 'iifname' else 'meta '}{left['meta']['key']} {_word(right)}"
-            )
+            key = left["meta"]["key"]
+            return f"{'' if key == 'iifname' else 'meta '}{key} {_quote_if_needed(right)}"
         if "&" in left:
             field, mask = left["&"]
             if field["payload"] == {"protocol": "tcp", "field": "flags"} and operator in ("==", "!="):
-                return f"tcp flags & {_flags(mask)} {operator} {_flags(right)}"
+                return f"tcp flags & {_format_tcp_flags(mask)} {operator} {_format_tcp_flags(right)}"
         protocol, name = left["payload"]["protocol"], left["payload"]["field"]
         if equal and (protocol, name) == ("tcp", "dport"):
-            return f"tcp dport {_port(right)}"
+            return f"tcp dport {_parse_port(right)}"
         if equal and protocol in ("ip", "ip6") and name == "saddr":
-            return f"{protocol} saddr {', '.join(map(shown, merged(_networks(right))))}"
+            return (
+                f"{protocol} saddr {', '.join(map(format_network, merge_networks(_parse_networks(right))))}"
+            )
     except (LookupError, TypeError, ValueError):
         pass  # a form that kbpg does not write
-    return _plain({"match": body})
+    return _to_json({"match": body})
 
 
-def _port(value: Any) -> int:
+def _parse_port(value: Any) -> int:
     if isinstance(value, dict):
         (value,) = value["set"]
     if isinstance(value, bool) or not isinstance(value, int):
@@ -295,43 +299,43 @@ def _port(value: Any) -> int:
     return value
 
 
-def _flags(value: Any) -> str:
-    return ",".join(sorted(_flag_names(value)))
+def _format_tcp_flags(value: Any) -> str:
+    return ",".join(sorted(_parse_tcp_flags(value)))
 
 
-def _flag_names(value: Any) -> set[str]:
+def _parse_tcp_flags(value: Any) -> set[str]:
     if isinstance(value, dict):
         value = value["|"]
     if isinstance(value, list):
-        return set().union(*map(_flag_names, value))
+        return set().union(*map(_parse_tcp_flags, value))
     if isinstance(value, int):
-        if not 0 <= value < 1 << len(_FLAGS):
+        if not 0 <= value < 1 << len(_TCP_FLAGS):
             raise ValueError("invalid TCP flag mask")
-        return {name for bit, name in enumerate(_FLAGS) if value >> bit & 1}
-    if value not in _FLAGS:
+        return {name for bit, name in enumerate(_TCP_FLAGS) if value >> bit & 1}
+    if value not in _TCP_FLAGS:
         raise ValueError("unknown TCP flag")
     return {value}
 
 
-def _networks(value: Any) -> list[Network]:
+def _parse_networks(value: Any) -> list[Network]:
     if isinstance(value, list):
-        return [network for each in value for network in _networks(each)]
+        return [network for each in value for network in _parse_networks(each)]
     if isinstance(value, str):
         return [ip_network(value)]
     if "set" in value:
-        return _networks(value["set"])
+        return _parse_networks(value["set"])
     if "prefix" in value:
         return [ip_network(f"{value['prefix']['addr']}/{value['prefix']['len']}")]
     first, last = (ip_address(text) for text in value["range"])
     return list(summarize_address_range(first, last))  # TypeError if the IP versions differ
 
 
-def _word(value: Any) -> str:
+def _quote_if_needed(value: Any) -> str:
     text = str(value)
     return text if _WORD.fullmatch(text) else json.dumps(text)
 
 
-def _plain(value: Any) -> str:
+def _to_json(value: Any) -> str:
     """Return one line of ASCII-only JSON: a host's output may contain anything."""
     return json.dumps(value, sort_keys=True)
 
@@ -339,13 +343,13 @@ def _plain(value: Any) -> str:
 # --- Reading the rules from the kernel ---
 
 
-GUARD = "/run/kbpg-firewall-guard"
+GUARD_FILE_PREFIX = "/run/kbpg-firewall-guard"
 """Prefix of the pid file of the guard, the process that removes rules which kbpg has not confirmed."""
-_NO_TABLE, _NO_NFT, _NO_ANSWER = 44, 45, 46
+_NO_TABLE, _NO_NFT, _NFT_FAILED = 44, 45, 46
 
 
 @dataclass(frozen=True)
-class Rules:
+class LoadedRules:
     """The content of kbpg's nftables table on a host.
 
     `lines`: the normalized rules; None without a table. `nft`: whether nft is installed. `error`: why nft could not
@@ -359,7 +363,7 @@ class Rules:
 
 
 @dataclass(frozen=True)
-class RulesFact(ShellFact[Rules]):
+class RulesFact(ShellFact[LoadedRules]):
     """The rules in kbpg's table."""
 
     key = "firewall"
@@ -369,29 +373,31 @@ class RulesFact(ShellFact[Rules]):
         """Print whether a guard is pending, whether the table is dormant, and the table as JSON."""
         return (
             f"command -v nft >/dev/null || exit {_NO_NFT}; "
-            f"tables=$(nft list tables inet) || exit {_NO_ANSWER}; "
+            f"tables=$(nft list tables inet) || exit {_NFT_FAILED}; "
             f"printf '%s\\n' \"$tables\" | grep -qx 'table inet {TABLE}' || exit {_NO_TABLE}; "
-            f"if ls {GUARD}.* >/dev/null 2>&1; then echo unconfirmed; else echo confirmed; fi; "
+            f"if ls {GUARD_FILE_PREFIX}.* >/dev/null 2>&1; then echo unconfirmed; else echo confirmed; fi; "
             # Some versions omit the dormant flag from the JSON output
             f"if nft list table inet {TABLE} | grep -q '^[[:space:]]*flags .*dormant'; then echo dormant; "
             "else echo awake; fi; "
             f"nft -j list table inet {TABLE}"
         )
 
-    def parse(self, output: Output) -> Rules:
+    def parse(self, output: Output) -> LoadedRules:
         if output.status == _NO_NFT:
-            return Rules(nft=False)
+            return LoadedRules(nft=False)
         if output.status == _NO_TABLE:
-            return Rules()
+            return LoadedRules()
         if not output.ok:
             said = (output.stderr.strip() or output.stdout.strip()).splitlines()
-            return Rules(error=f"could not list the nftables rules: {said[0] if said else output.status}")
+            return LoadedRules(
+                error=f"could not list the nftables rules: {said[0] if said else output.status}"
+            )
         guard, awake, text = (*output.stdout.split("\n", 2), "", "")[:3]
         try:
-            lines = read(text)
+            lines = parse_nft_listing(text)
             if awake == "dormant":
                 lines = ("table dormant", *lines)
-            return Rules(lines, unconfirmed=guard == "unconfirmed")
+            return LoadedRules(lines, unconfirmed=guard == "unconfirmed")
         except ValueError as error:
             raise NotKnown(str(error)) from error
 
@@ -403,11 +409,11 @@ GUARD_SECONDS = 30
 """Seconds until a host removes new rules by itself, unless kbpg confirms that it still has access. The confirmation
 takes one round trip."""
 
-_PATH = "PATH=$PATH:/usr/local/sbin:/usr/sbin:/sbin\n"
+_SET_PATH = "PATH=$PATH:/usr/local/sbin:/usr/sbin:/sbin\n"
 # The rules are checked first, so that nothing changes if nft rejects them. The guard starts before they are loaded.
 # An earlier guard is cancelled, since its rules are being replaced.
-_LOAD = (
-    _PATH
+_LOAD_SCRIPT = (
+    _SET_PATH
     + r"""
 guard=$1 token=$2 seconds=$3
 rules=$(cat)
@@ -426,12 +432,12 @@ exit 1
 """
 )
 # Whoever removes the file first wins: either the rules stay, or the guard removes them.
-_CONFIRM = r"""
+_CONFIRM_SCRIPT = r"""
 pid=$(cat "$1") && rm "$1" || exit 44
 kill -s TERM -- "-$pid" 2>/dev/null || :
 """
-REMOVE = (
-    _PATH
+REMOVE_RULES_SCRIPT = (
+    _SET_PATH
     + r"""
 rm -f "$1".*
 nft delete table inet kbpg
@@ -444,14 +450,14 @@ class FirewallRules(Resource):
 
     id = "firewall"
 
-    def __init__(self, guarded: Sequence[Guarded] | None = None, content: bytes = b"") -> None:
+    def __init__(self, guarded: Sequence[PortRule] | None = None, content: bytes = b"") -> None:
         self._guarded, self._content = guarded, content
         self._fact = RulesFact()
         self.facts = (self._fact,)
 
     def want(self, facts: Facts) -> Want:
         """Return the allowed sources of each port, and a digest of all rules."""
-        return ABSENT if self._guarded is None else self._state(wanted(self._guarded))
+        return ABSENT if self._guarded is None else self._build_state(expected_rule_lines(self._guarded))
 
     def have(self, facts: Facts) -> Want:
         found = facts.get(self._fact)
@@ -460,11 +466,11 @@ class FirewallRules(Resource):
         # If nft cannot even list tables, for example without the kernel module, kbpg cannot have created one
         if found.lines is None:
             return ABSENT
-        state = self._state(found.lines)
+        state = self._build_state(found.lines)
         return {**state, "unconfirmed": True} if found.unconfirmed else state
 
-    def _state(self, lines: Sequence[str]) -> dict[str, str | int | bool]:
-        reach = read_reach(lines)
+    def _build_state(self, lines: Sequence[str]) -> dict[str, str | int | bool]:
+        reach = allowed_sources_by_port(lines)
         titles = {each.port: each.title for each in self._guarded or ()}
         ports = {title: reach.pop(port, "everyone") for port, title in titles.items()}
         others = {str(port): who for port, who in reach.items()}
@@ -477,46 +483,50 @@ class FirewallRules(Resource):
             return ["remove: every port will be open to anyone who can reach the host"]
         if not isinstance(change.have, Mapping):
             return [f"{name}: {who}" for name, who in change.want.items() if name != "rules"]
-        lines = [line for line in change.lines() if not line.startswith("rules: ")]
-        found = facts.known(self._fact)
+        lines = [line for line in change.diff_lines() if not line.startswith("rules: ")]
+        found = facts.get_or_none(self._fact)
         if lines or found is None:
-            return lines or change.lines()
-        unified = difflib.unified_diff(found.lines or (), wanted(self._guarded or ()), n=0, lineterm="")
+            return lines or change.diff_lines()
+        unified = difflib.unified_diff(
+            found.lines or (), expected_rule_lines(self._guarded or ()), n=0, lineterm=""
+        )
         return [line for line in [*unified][2:] if not line.startswith("@@")]
 
     def fix(self, site: Site, change: Change) -> None:
         if isinstance(change.want, Absent):
-            remove(site)
+            remove_rules(site)
             return
-        load(site, self._content)
+        load_rules(site, self._content)
 
-    def undo(self, site: Site, change: Change) -> Undo | None:
+    def prepare_undo(self, site: Site, change: Change) -> Undo | None:
         """Return an action that reloads the kernel's current rules, or removes the table if there are none."""
-        before = site.host.run(["sh", "-c", _PATH + f"nft list table inet {TABLE}"], check=False)
+        before = site.host.run(["sh", "-c", _SET_PATH + f"nft list table inet {TABLE}"], check=False)
         if not before.ok:
-            return remove
+            return remove_rules
         anew = f"add table inet {TABLE}\ndelete table inet {TABLE}\n{before.stdout}"
-        return lambda site: load(site, anew.encode())
+        return lambda site: load_rules(site, anew.encode())
 
 
-def remove(site: Site) -> None:
+def remove_rules(site: Site) -> None:
     """Delete kbpg's table, which opens every port again."""
-    site.host.run(["sh", "-c", REMOVE, "kbpg-firewall", GUARD])
+    site.host.run(["sh", "-c", REMOVE_RULES_SCRIPT, "kbpg-firewall", GUARD_FILE_PREFIX])
 
 
-def load(site: Site, content: bytes, seconds: float = GUARD_SECONDS) -> None:
+def load_rules(site: Site, content: bytes, seconds: float = GUARD_SECONDS) -> None:
     """Load the rules on the host, and confirm them with a separate command.
 
     Raises `CommandFailed` if nft rejects them, in which case nothing has changed, and `NotConverged` if the host
     removed them because the confirmation did not arrive within `seconds`.
     """
     token = secrets.token_hex(4)
-    argv = ["sh", "-c", _LOAD, "kbpg-firewall", GUARD, token, f"{seconds:g}"]
+    argv = ["sh", "-c", _LOAD_SCRIPT, "kbpg-firewall", GUARD_FILE_PREFIX, token, f"{seconds:g}"]
     loaded = site.host.run(argv, stdin=content, check=False)
     if not loaded.ok:
         raise CommandFailed(site.place, "nft -f (firewall rules)", loaded.status, loaded.stderr)
     # If this command arrives, SSH still works
-    confirmed = site.host.run(["sh", "-c", _CONFIRM, "kbpg-firewall", f"{GUARD}.{token}"], check=False)
+    confirmed = site.host.run(
+        ["sh", "-c", _CONFIRM_SCRIPT, "kbpg-firewall", f"{GUARD_FILE_PREFIX}.{token}"], check=False
+    )
     if not confirmed.ok:
         raise NotConverged(
             f"the host removed the new firewall rules because kbpg did not confirm them within {seconds:g} s",
@@ -527,14 +537,14 @@ def load(site: Site, content: bytes, seconds: float = GUARD_SECONDS) -> None:
 # --- systemd units ---
 
 
-def path_of(name: str) -> str:
+def systemd_unit_path(name: str) -> str:
     return f"/etc/systemd/system/{name}"
 
 
-PATH = path_of(UNIT)
+FIREWALL_UNIT_PATH = systemd_unit_path(FIREWALL_UNIT)
 _NO_UNIT, _NO_SYSTEMD = 44, 45
 
-REMOVE_UNIT = r"""
+REMOVE_UNIT_SCRIPT = r"""
 [ -d /run/systemd/system ] && systemctl disable --now "$2" 2>/dev/null
 rm -f "$1" || exit
 [ ! -d /run/systemd/system ] || systemctl daemon-reload
@@ -542,7 +552,7 @@ rm -f "$1" || exit
 
 
 @dataclass(frozen=True)
-class Unit:
+class UnitState:
     """A unit's current state. `text` is None if it does not exist; `systemd` is whether the host runs systemd."""
 
     systemd: bool
@@ -552,14 +562,14 @@ class Unit:
 
 
 @dataclass(frozen=True)
-class UnitFact(ShellFact[Unit]):
+class UnitFact(ShellFact[UnitState]):
     """The unit's file, whether it is enabled, and whether it is active."""
 
-    name: str = UNIT
+    name: str = FIREWALL_UNIT
 
     @property
     def path(self) -> str:
-        return path_of(self.name)
+        return systemd_unit_path(self.name)
 
     @property
     def script(self) -> str:
@@ -571,15 +581,15 @@ class UnitFact(ShellFact[Unit]):
             f"cat {self.path}"
         )
 
-    def parse(self, output: Output) -> Unit:
+    def parse(self, output: Output) -> UnitState:
         if output.status == _NO_SYSTEMD:
-            return Unit(systemd=False)
+            return UnitState(systemd=False)
         if output.status == _NO_UNIT:
-            return Unit(systemd=True)
+            return UnitState(systemd=True)
         if not output.ok:
             raise NotKnown(f"could not read {self.path}: {output.stderr.strip() or output.status}")
         enabled, active, text = output.stdout.split("\n", 2)
-        return Unit(True, text, enabled or "unknown", active or "unknown")
+        return UnitState(True, text, enabled or "unknown", active or "unknown")
 
 
 class SystemdUnit(Resource):
@@ -606,7 +616,7 @@ class SystemdUnit(Resource):
         """Write, enable and start the unit, or remove it. Starting the firewall unit reloads its rules atomically."""
         path = self._fact.path
         if isinstance(change.want, Absent):
-            site.host.run(["sh", "-c", REMOVE_UNIT, "remove", path, self._name])
+            site.host.run(["sh", "-c", REMOVE_UNIT_SCRIPT, "remove", path, self._name])
             return
         site.host.write(path, self._content or b"", owner="0:0", mode=0o644)
         site.host.run(["systemctl", "daemon-reload"])
@@ -617,7 +627,7 @@ class FirewallUnit(SystemdUnit):
     """The unit that loads the firewall rules at boot."""
 
     def __init__(self, content: bytes | None = None) -> None:
-        super().__init__(UNIT, content)
+        super().__init__(FIREWALL_UNIT, content)
 
 
 def _digest(content: bytes) -> str:

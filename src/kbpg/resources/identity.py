@@ -16,55 +16,55 @@ from kbpg.engine.facts import Fact, Facts, NotKnown
 from kbpg.engine.model import ABSENT, Change, Resource, Site, Want
 from kbpg.errors import Refused
 from kbpg.inventory.model import Inventory
-from kbpg.services.data_directory import DataFact, Ownership, read_record, record_path
+from kbpg.services.data_directory import DataFact, Ownership, ownership_record_path, parse_json_object
 from kbpg.services.files import FileFact
 from kbpg.services.layout import Layout
-from kbpg.services.patroni import NodeFact, leader_of
+from kbpg.services.patroni import NodeFact, primary_from_facts
 
 # --- Initialization: Patroni may bootstrap a cluster only while no db host records or holds one ---
 
 
-def _facts(base_dir: str) -> tuple[FileFact, DataFact]:
-    return FileFact(record_path(base_dir)), DataFact(Layout(base_dir).data)
+def _record_and_data_facts(base_dir: str) -> tuple[FileFact, DataFact]:
+    return FileFact(ownership_record_path(base_dir)), DataFact(Layout(base_dir).data_mount)
 
 
-def signs(context: Context) -> Sequence[tuple[str, Fact[object]]]:
+def initialization_facts(context: Context) -> Sequence[tuple[str, Fact[object]]]:
     """Return the facts that `is_cluster_initialized` needs: every db host's cluster record and data directory."""
-    both = _facts(context.inventory.cluster.base_dir)
+    both = _record_and_data_facts(context.inventory.cluster.base_dir)
     return [(name, fact) for name in context.db_names for fact in both]
 
 
-def born(context: Context, facts: Facts) -> bool:
+def is_cluster_initialized(context: Context, facts: Facts) -> bool:
     """Return whether any db host records or holds a system identifier.
 
     A host whose state is unknown counts as initialized: two empty hosts are a quorum, and would bootstrap a second
     cluster while the third, which has the data, is down.
     """
-    record, data = _facts(context.inventory.cluster.base_dir)
+    record, data = _record_and_data_facts(context.inventory.cluster.base_dir)
     for name in context.db_names:
         try:
             found, state = facts.get(record, name), facts.get(data, name)
         except NotKnown:
             return True
-        if Ownership.of(found.text if found else None).system_identifier:
+        if Ownership.from_record(found.text if found else None).system_identifier:
             return True
         if state.system_identifier or not state.readable:
             return True
     return False
 
 
-def restores(context: Context, facts: Facts) -> str:
+def restore_source_identifier(context: Context, facts: Facts) -> str:
     """Return the system identifier of the cluster whose backup is being restored; "" for a new, empty cluster.
 
     The first db host records it, so that every later run resumes that restore.
     """
-    record, _ = _facts(context.inventory.cluster.base_dir)
-    records = (facts.known(record, name) for name in context.db_names)
-    found = (str(read_record(each.text).get("restores") or "") for each in records if each)
+    record, _ = _record_and_data_facts(context.inventory.cluster.base_dir)
+    records = (facts.get_or_none(record, name) for name in context.db_names)
+    found = (str(parse_json_object(each.text).get("restores") or "") for each in records if each)
     return next((each for each in found if each), "")
 
 
-class Unborn(Resource):
+class NoExistingCluster(Resource):
     """This db host neither holds nor records data, as a restore onto empty hosts requires.
 
     The remains of an interrupted restore do not count as data: pg_control is written last.
@@ -73,7 +73,7 @@ class Unborn(Resource):
     id = "identity:unborn"
 
     def __init__(self, context: Context) -> None:
-        self._record, self._data = _facts(context.inventory.cluster.base_dir)
+        self._record, self._data = _record_and_data_facts(context.inventory.cluster.base_dir)
         self.facts = (self._record, self._data)
 
     def want(self, facts: Facts) -> Want:
@@ -81,7 +81,7 @@ class Unborn(Resource):
 
     def have(self, facts: Facts) -> Want:
         found, data = facts.get(self._record), facts.get(self._data)
-        record = read_record(found.text if found else None)
+        record = parse_json_object(found.text if found else None)
         if record.get("restores") and not data.system_identifier:
             return {"data": "none"}
         recorded = record.get("system_identifier")
@@ -91,7 +91,7 @@ class Unborn(Resource):
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
         return [
-            f"this host already has a cluster: {'; '.join(change.lines())}",
+            f"this host already has a cluster: {'; '.join(change.diff_lines())}",
             "hint: kbpg apply-all starts it again, or resumes an interrupted restore; kbpg destroy "
             "--with-data removes it",
         ]
@@ -124,12 +124,12 @@ class RemovedFile(Resource):
 NOT_RECORDED = "not recorded"
 
 
-def adopting(record: Mapping[str, Any]) -> bool:
+def is_adoption_in_progress(record: Mapping[str, Any]) -> bool:
     """Return whether the record says that an adoption has started and not finished."""
     return bool(record.get("adopting"))
 
 
-def fixed_ports(inventory: Inventory) -> dict[str, int]:
+def immutable_ports(inventory: Inventory) -> dict[str, int]:
     """Return the ports that cannot change after initialization: Patroni and Raft identify members by them."""
     ports = inventory.ports
     return {"postgresql": ports.postgresql, "patroni": ports.patroni, "raft": ports.raft}
@@ -139,17 +139,17 @@ class ClusterRecord(Resource):
     """Base class of resources that read or write a db host's cluster record."""
 
     def __init__(self, context: Context) -> None:
-        self._ports = fixed_ports(context.inventory)
+        self._ports = immutable_ports(context.inventory)
         self._name = context.inventory.cluster.name
-        self._path = record_path(context.inventory.cluster.base_dir)
+        self._path = ownership_record_path(context.inventory.cluster.base_dir)
         self._fact = FileFact(self._path)
         self.facts = (self._fact,)
 
-    def _read(self, facts: Facts) -> dict[str, Any]:
+    def _read_record(self, facts: Facts) -> dict[str, Any]:
         found = facts.get(self._fact)
-        return read_record(found.text if found else None)
+        return parse_json_object(found.text if found else None)
 
-    def _require_own(self, change: Change) -> None:
+    def _require_same_cluster(self, change: Change) -> None:
         """Raise `Refused` if the host is recorded as part of another cluster."""
         if isinstance(change.have, Mapping) and change.have["cluster"] != self._name:
             raise Refused(
@@ -157,14 +157,14 @@ class ClusterRecord(Resource):
                 hint=f"if that cluster no longer exists, check {self._path} and remove it",
             )
 
-    def _write(self, site: Site, identifier: str, **more: object) -> None:
+    def _write_record(self, site: Site, identifier: str, **more: object) -> None:
         record: dict[str, object] = {"cluster": self._name, "system_identifier": identifier, **more}
         if identifier:  # the ports may change until the cluster is initialized
             record["ports"] = self._ports
         site.host.write(self._path, (json.dumps(record) + "\n").encode(), owner="0:0", mode=0o600)
 
 
-class PlaceNotHeld(Resource):
+class NotBlockedByPreRestoreData(Resource):
     """This db host is not waiting, for lack of disk space, for its pre-restore data to be discarded.
 
     Until that data is discarded the host cannot become a replica, and the steps would wait for it in vain.
@@ -173,14 +173,14 @@ class PlaceNotHeld(Resource):
     id = "identity:place"
 
     def __init__(self, context: Context) -> None:
-        self._data = _facts(context.inventory.cluster.base_dir)[1]
+        self._data = _record_and_data_facts(context.inventory.cluster.base_dir)[1]
         self.facts = (self._data,)
 
     def want(self, facts: Facts) -> Want:
         return {"data": "current"}
 
     def have(self, facts: Facts) -> Want:
-        return {"data": "pre-restore" if facts.get(self._data).held else "current"}
+        return {"data": "pre-restore" if facts.get(self._data).is_placeholder else "current"}
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
         return [
@@ -192,7 +192,7 @@ class PlaceNotHeld(Resource):
         raise Refused("a host still has its pre-restore data directory", hint="kbpg restore --discard")
 
 
-class Claimed(ClusterRecord):
+class HostClaim(ClusterRecord):
     """The host belongs to this cluster. The claim is written once, after the preflight has found no data."""
 
     id = "identity:claimed"
@@ -201,16 +201,16 @@ class Claimed(ClusterRecord):
         return {"cluster": self._name}
 
     def have(self, facts: Facts) -> Want:
-        record = self._read(facts)
+        record = self._read_record(facts)
         return {"cluster": str(record["cluster"])} if "cluster" in record else ABSENT
 
     def fix(self, site: Site, change: Change) -> None:
         """Write the claim. Raises `Refused` if the host has another cluster's record."""
-        self._require_own(change)
-        self._write(site, "")
+        self._require_same_cluster(change)
+        self._write_record(site, "")
 
 
-class Identified(ClusterRecord):
+class RecordedSystemIdentifier(ClusterRecord):
     """The record has the primary's system identifier and the ports that the cluster was initialized with."""
 
     id = "identity:recorded"
@@ -219,22 +219,22 @@ class Identified(ClusterRecord):
         super().__init__(context)
         self._node, self._hosts = node, context.db_names
 
-    def asks(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
+    def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
         return [(place, self._fact), *((host, self._node) for host in self._hosts)]
 
     def want(self, facts: Facts) -> Want:
-        leader = leader_of(facts, self._node, self._hosts)
+        leader = primary_from_facts(facts, self._node, self._hosts)
         identifier = facts.get(self._node, leader).system_identifier
         if not identifier:
             raise NotKnown(f"{leader} does not report its system identifier yet")
-        return {"system_identifier": identifier, "ports": _shown(self._ports)}
+        return {"system_identifier": identifier, "ports": _format_ports(self._ports)}
 
     def have(self, facts: Facts) -> Want:
-        record = self._read(facts)
+        record = self._read_record(facts)
         identifier, ports = record.get("system_identifier"), record.get("ports")
         return {
             "system_identifier": str(identifier or NOT_RECORDED),
-            "ports": _shown(ports) if isinstance(ports, dict) else NOT_RECORDED,
+            "ports": _format_ports(ports) if isinstance(ports, dict) else NOT_RECORDED,
         }
 
     def fix(self, site: Site, change: Change) -> None:
@@ -242,13 +242,15 @@ class Identified(ClusterRecord):
         assert isinstance(change.have, Mapping)  # noqa: S101 (`have` above)
         assert isinstance(change.want, Mapping)  # noqa: S101 (`want` above)
         if change.have["system_identifier"] not in (NOT_RECORDED, change.want["system_identifier"]):
-            raise Refused(f"the data on this host belongs to another cluster: {'; '.join(change.lines())}")
+            raise Refused(
+                f"the data on this host belongs to another cluster: {'; '.join(change.diff_lines())}"
+            )
         if change.have["ports"] not in (NOT_RECORDED, change.want["ports"]):
             raise Refused(
-                f"ports cannot be changed after the cluster is created: {'; '.join(change.lines())}"
+                f"ports cannot be changed after the cluster is created: {'; '.join(change.diff_lines())}"
             )
-        self._write(site, str(change.want["system_identifier"]))
+        self._write_record(site, str(change.want["system_identifier"]))
 
 
-def _shown(ports: Mapping[str, object]) -> str:
+def _format_ports(ports: Mapping[str, object]) -> str:
     return ", ".join(f"{name} {port}" for name, port in ports.items())

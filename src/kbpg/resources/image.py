@@ -19,32 +19,32 @@ from kbpg.engine.journal import tee
 from kbpg.engine.model import Change, Resource, Site, Want
 from kbpg.errors import CommandFailed, HostError, KbpgError
 from kbpg.hosts.host import Writer
-from kbpg.local import at_once
+from kbpg.local import parallel_map
 from kbpg.services.build_access import unreachable_sources
-from kbpg.services.docker import LABEL_INPUTS, Image, ImagesFact, images_on
-from kbpg.services.machine import SystemFact, architecture_of
+from kbpg.services.docker import LABEL_INPUTS, Image, ImagesFact, inspect_images
+from kbpg.services.machine import SystemFact, cpu_architecture
 
 BUILD_TIMEOUT = 1800.0
 """Seconds for one build, which downloads packages."""
 SEND_TIMEOUT = 1800.0
 """Seconds for one host to receive its images: 200 MB over a slow link."""
-ZSTD = ["sh", "-c", "command -v zstd"]
-SWAP = """
+HAS_ZSTD_COMMAND = ["sh", "-c", "command -v zstd"]
+SWAP_TAGS_SCRIPT = """
 new=$(docker image inspect --format '{{.Id}}' "$2") || exit
 docker tag "$1" "$2" 2>/dev/null
 docker tag "$new" "$1"
 """
-_NEEDS_INTERNET = (
+_NEEDS_INTERNET_HINT = (
     "a build needs a container registry, and Debian and Python packages; without internet access, use "
     "kbpg images save and kbpg images load"
 )
-_ELSEWHERE = (
+_BUILD_HOST_DOWN_HINT = (
     "make the host reachable, or build on the controller: install Docker there and set build.on: controller in the "
     "inventory"
 )
 
 
-def previous_name(name: str) -> str:
+def previous_image_name(name: str) -> str:
     """Return the name under which a host keeps the previous version of an image."""
     return f"{name.rpartition(':')[0]}:previous"
 
@@ -62,14 +62,14 @@ class ImageSpec:
     options: tuple[str, ...] = ()
 
     @property
-    def previous(self) -> str:
-        return previous_name(self.name)
+    def previous_tag(self) -> str:
+        return previous_image_name(self.name)
 
     def matches(self, image: Image | None, architecture: str) -> bool:
         """Return whether `image` was built from these inputs for `architecture` ("" for any)."""
         return image is not None and image.inputs == self.inputs and architecture in ("", image.architecture)
 
-    def build(self) -> list[str]:
+    def build_command(self) -> list[str]:
         """Return the command that builds it from a context on standard input, with the classic builder."""
         label = f"{LABEL_INPUTS}={self.inputs}"
         argv = ["env", "DOCKER_BUILDKIT=0", "docker", "build", "--force-rm", "--tag", self.name]
@@ -83,7 +83,7 @@ class ImageSpec:
             "-",
         ]  # low CPU priority: the build may run next to a primary
 
-    def context(self) -> bytes:
+    def build_context_tar(self) -> bytes:
         """Return the build context as a reproducible tar archive."""
         archive = io.BytesIO()
         with tarfile.open(fileobj=archive, mode="w", format=tarfile.PAX_FORMAT) as tar:
@@ -106,68 +106,72 @@ class Images(Resource):
         self.specs, self.hosts = tuple(specs), tuple(hosts)
         self._fact = ImagesFact(tuple(spec.name for spec in specs))
 
-    def asks(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
+    def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
         return [(host, fact) for host in self.hosts for fact in (self._fact, SystemFact())]
 
     def want(self, facts: Facts) -> Want:
-        return {f"{host} {s.name}": s.inputs[:12] for host in self._connected(facts) for s in self.specs}
+        return {
+            f"{host} {s.name}": s.inputs[:12] for host in self._connected_hosts(facts) for s in self.specs
+        }
 
     def have(self, facts: Facts) -> Want:
         """Raises `NotKnown` if Docker on a connected host is not responding."""
         return {
-            f"{host} {s.name}": _shown(facts.get(self._fact, host).get(s.name), architecture_of(facts, host))
-            for host in self._connected(facts)
+            f"{host} {s.name}": _describe_image(
+                facts.get(self._fact, host).get(s.name), cpu_architecture(facts, host)
+            )
+            for host in self._connected_hosts(facts)
             for s in self.specs
         }
 
-    def _connected(self, facts: Facts) -> list[str]:
-        return [host for host in self.hosts if not facts.away(self._fact, host)]
+    def _connected_hosts(self, facts: Facts) -> list[str]:
+        return [host for host in self.hosts if not facts.is_host_disconnected(self._fact, host)]
 
-    def warnings(self, site: Site) -> list[str]:
+    def plan_warnings(self, site: Site) -> list[str]:
         """Return the sources that the build host cannot reach, if no machine has the images yet."""
-        names = self._connected(site.facts)
-        architecture = architecture_of(site.facts, names[0])
+        names = self._connected_hosts(site.facts)
+        architecture = cpu_architecture(site.facts, names[0])
         try:
-            held = [site.facts.known(self._fact, name) or {} for name in names]
-            held.append(images_on(site.controller, self._fact.names))
+            held = [site.facts.get_or_none(self._fact, name) or {} for name in names]
+            held.append(inspect_images(site.controller, self._fact.names))
             if any(all(s.matches(each.get(s.name), architecture) for s in self.specs) for each in held):
                 return []
-            source = builder(site, architecture)
+            source = choose_build_host(site, architecture)
             missing = unreachable_sources(source, site.context.inventory)
         except KbpgError as error:
             return [f"warning: {error.message}"]
         lines = [f"warning: the build on {source.name} cannot fetch {each}" for each in missing]
-        return [*lines, f"hint: {_NEEDS_INTERNET}"] if lines else []
+        return [*lines, f"hint: {_NEEDS_INTERNET_HINT}"] if lines else []
 
     def fix(self, site: Site, change: Change) -> None:
         """Reuse a matching previous image, build if no host has one, and send it to the hosts that lack it."""
-        hosts = [site.hosts[name] for name in self._connected(site.facts)]
-        architecture = architecture_of(site.facts, hosts[0].name)
-        provided = at_once(lambda host: provide(host, self.specs, architecture), hosts)
+        hosts = [site.hosts[name] for name in self._connected_hosts(site.facts)]
+        architecture = cpu_architecture(site.facts, hosts[0].name)
+        provided = parallel_map(lambda host: reuse_existing_images(host, self.specs, architecture), hosts)
         lacking = [host for host, has in zip(hosts, provided, strict=True) if not has]
         if not lacking:
             return
         source = next((host for host in hosts if host not in lacking), None)
-        if provide(site.controller, self.specs, architecture):
+        if reuse_existing_images(site.controller, self.specs, architecture):
             source = site.controller
         elif source is None:
-            source = builder(site, architecture)
-            build(source, self.specs, site.say)
+            source = choose_build_host(site, architecture)
+            build_images(source, self.specs, site.say)
         if targets := [host for host in lacking if host is not source]:
             names = ", ".join(host.name for host in targets)
             site.say(f"sending {', '.join(self._fact.names)} from {source.name} to {names}")
-            self._send(source, targets)
+            self._send_images(source, targets)
 
-    def _send(self, source: Writer, targets: Sequence[Writer]) -> None:
+    def _send_images(self, source: Writer, targets: Sequence[Writer]) -> None:
         """Save once, compress once, load everywhere at the same time."""
-        zstd = all(host.run(ZSTD, check=False).ok for host in (source, *targets))
+        zstd = all(host.run(HAS_ZSTD_COMMAND, check=False).ok for host in (source, *targets))
         pack = 'docker save "$@" | nice ' + ("zstd -q -1 -T0" if zstd else "gzip -1")
         unpack = ["sh", "-c", "nice zstd -dc | docker load"] if zstd else ["docker", "load"]
         packed = source.stream(["sh", "-c", pack, "sh", *self._fact.names], timeout=SEND_TIMEOUT)
-        tee(packed, [partial(load, host, self.specs, unpack) for host in targets])
+        tee(packed, [partial(load_images, host, self.specs, unpack) for host in targets])
 
 
-def _shown(image: Image | None, architecture: str) -> str:
+def _describe_image(image: Image | None, architecture: str) -> str:
     if image is None:
         return "missing"
     if architecture and image.architecture != architecture:
@@ -175,41 +179,43 @@ def _shown(image: Image | None, architecture: str) -> str:
     return image.inputs[:12] or "not built by kbpg"
 
 
-def provide(host: Writer, specs: Sequence[ImageSpec], architecture: str) -> bool:
+def reuse_existing_images(host: Writer, specs: Sequence[ImageSpec], architecture: str) -> bool:
     """Return whether a host has all the images, after swapping in any that match under the `previous` tag."""
-    found = images_on(host, (name for spec in specs for name in (spec.name, spec.previous)))
+    found = inspect_images(host, (name for spec in specs for name in (spec.name, spec.previous_tag)))
     outdated = [spec for spec in specs if not spec.matches(found.get(spec.name), architecture)]
-    if not all(spec.matches(found.get(spec.previous), architecture) for spec in outdated):
+    if not all(spec.matches(found.get(spec.previous_tag), architecture) for spec in outdated):
         return False
     for spec in outdated:
-        host.run(["sh", "-c", SWAP, "swap", spec.name, spec.previous])
+        host.run(["sh", "-c", SWAP_TAGS_SCRIPT, "swap", spec.name, spec.previous_tag])
     return True
 
 
-def _keep_as_previous(host: Writer, specs: Sequence[ImageSpec]) -> None:
+def _tag_as_previous(host: Writer, specs: Sequence[ImageSpec]) -> None:
     """Tag the images that are about to be replaced, and remove their predecessors."""
-    found = images_on(host, (spec.name for spec in specs))
+    found = inspect_images(host, (spec.name for spec in specs))
     for spec in specs:
         if spec.name in found and found[spec.name].inputs != spec.inputs:
-            host.run(["docker", "rmi", spec.previous], check=False)  # fails while a container uses it
-            host.run(["docker", "tag", spec.name, spec.previous])
+            host.run(["docker", "rmi", spec.previous_tag], check=False)  # fails while a container uses it
+            host.run(["docker", "tag", spec.name, spec.previous_tag])
 
 
-def build(host: Writer, specs: Sequence[ImageSpec], say: Callable[[str], None]) -> None:
+def build_images(host: Writer, specs: Sequence[ImageSpec], say: Callable[[str], None]) -> None:
     """Build images on a host. Raises `HostError`."""
-    _keep_as_previous(host, specs)
+    _tag_as_previous(host, specs)
     for spec in specs:
         say(f"building {spec.name} on {host.name}")
         try:
-            host.run(spec.build(), stdin=spec.context(), timeout=BUILD_TIMEOUT)
+            host.run(spec.build_command(), stdin=spec.build_context_tar(), timeout=BUILD_TIMEOUT)
         except CommandFailed as error:
-            error.hint = _NEEDS_INTERNET
+            error.hint = _NEEDS_INTERNET_HINT
             raise
 
 
-def load(host: Writer, specs: Sequence[ImageSpec], argv: Sequence[str], chunks: Iterator[bytes]) -> None:
+def load_images(
+    host: Writer, specs: Sequence[ImageSpec], argv: Sequence[str], chunks: Iterator[bytes]
+) -> None:
     """Stream an archive of images into `argv`, a `docker load`. Raises `HostError`."""
-    _keep_as_previous(host, specs)
+    _tag_as_previous(host, specs)
     host.run(argv, stdin=chunks, timeout=SEND_TIMEOUT)
 
 
@@ -219,7 +225,7 @@ def docker_architecture(host: Writer) -> str:
     return output.stdout.strip() if output.ok else ""
 
 
-def builder(site: Site, architecture: str) -> Writer:
+def choose_build_host(site: Site, architecture: str) -> Writer:
     """Return where to build: the controller if its Docker has the hosts' architecture, else the first db host.
 
     Raises `KbpgError` if `build.on` names a build host that cannot be used.
@@ -239,5 +245,7 @@ def builder(site: Site, architecture: str) -> Writer:
             hint="start Docker, or set build.on: first_db in the inventory",
         )
     if first not in site.hosts:
-        raise HostError(first, "is not connected, but the images must be built there", hint=_ELSEWHERE)
+        raise HostError(
+            first, "is not connected, but the images must be built there", hint=_BUILD_HOST_DOWN_HINT
+        )
     return site.hosts[first]

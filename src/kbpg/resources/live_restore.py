@@ -16,18 +16,18 @@ from kbpg.engine.facts import Facts, NotKnown, ShellFact
 from kbpg.engine.model import Change, Resource, Site, State, Want
 from kbpg.errors import NotConverged
 from kbpg.hosts.host import Output
-from kbpg.services.daemon_json import UnreadableDaemonJson, changed, settings
+from kbpg.services.daemon_json import UnreadableDaemonJson, parse_settings, update_setting
 from kbpg.services.files import FileFact
-from kbpg.services.machine import SystemFact, version
+from kbpg.services.machine import SystemFact, parse_docker_version
 
-NAME = "live-restore"
-DEADLINE = 15
+SETTING_NAME = "live-restore"
+RELOAD_TIMEOUT = 15
 """Seconds to wait for the daemon to load the setting; it normally takes milliseconds."""
-MARKS_READ = (23, 0)
+FIRST_VERSION_WITH_BOM_SUPPORT = (23, 0)
 """The first Docker version that accepts a daemon.json with a byte order mark."""
 _NO_DAEMON = 45
 
-_RELOAD = """\
+_RELOAD_SCRIPT = """\
 pid=$1 wanted=$2 left=$(($3 * 5))
 kill -HUP "$pid" || exit
 until [ "$(docker info --format '{{.LiveRestoreEnabled}}' 2>/dev/null)" = "$wanted" ]; do
@@ -94,18 +94,18 @@ class DaemonFileFact(ShellFact[DaemonFile | None]):
         return replace(found, content=content, owner=said["owner"], mode=int(said["mode"], 8))
 
 
-def unreadable(facts: Facts, host: str | None = None) -> str:
+def describe_daemon_json_problem(facts: Facts, host: str | None = None) -> str:
     """Return why Docker would fail to start with its current daemon.json; "" if it would start or that is unknown."""
-    found, system = facts.known(DaemonFileFact(), host), facts.known(SystemFact(), host)
+    found, system = facts.get_or_none(DaemonFileFact(), host), facts.get_or_none(SystemFact(), host)
     if found is None or system is None or found.content is None:
         return ""
-    old = (0, 0) < version(system.docker) < MARKS_READ
+    old = (0, 0) < parse_docker_version(system.docker) < FIRST_VERSION_WITH_BOM_SUPPORT
     if old and not found.content.strip():
         return f"{found.path} is empty, which Docker {system.docker} cannot read"
     if old and found.content[:2] in (b"\xef\xbb", b"\xff\xfe", b"\xfe\xff"):
         return f"{found.path} begins with a byte order mark, which Docker {system.docker} cannot read"
     try:
-        settings(found.content)
+        parse_settings(found.content)
     except UnreadableDaemonJson as error:
         return f"{found.path}, {error}"
     return ""
@@ -114,7 +114,7 @@ def unreadable(facts: Facts, host: str | None = None) -> str:
 class LiveRestore(Resource):
     """`live-restore` is on in the running daemon and in daemon.json. The state file `note` has the original value."""
 
-    id = f"docker:{NAME}"
+    id = f"docker:{SETTING_NAME}"
 
     def __init__(self, note: str) -> None:
         self._note = note
@@ -125,11 +125,11 @@ class LiveRestore(Resource):
 
     def have(self, facts: Facts) -> Want:
         """No difference is reported where the setting cannot be enabled."""
-        if self.remarks(facts):
+        if self.plan_notes(facts):
             return self.want(facts)
-        return _state(facts)
+        return _current_state(facts)
 
-    def remarks(self, facts: Facts) -> list[str]:
+    def plan_notes(self, facts: Facts) -> list[str]:
         """Return why the setting cannot be enabled."""
         system, found = facts.get(SystemFact()), facts.get(DaemonFileFact())
         if system.daemon.swarm:
@@ -138,83 +138,86 @@ class LiveRestore(Resource):
             ]
         if found is None:
             return []
-        if NAME in found.options and not system.daemon.live_restore:
-            return [f"Docker's command line has --{NAME}=false: restarting Docker stops the containers"]
-        why = unreadable(facts)
+        if SETTING_NAME in found.options and not system.daemon.live_restore:
+            return [
+                f"Docker's command line has --{SETTING_NAME}=false: restarting Docker stops the containers"
+            ]
+        why = describe_daemon_json_problem(facts)
         if why and found.content is not None and found.content.strip():
             return [f"{why}: Docker will fail at its next start; correct the file, then run kbpg again"]
         return []
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
         return [
-            f"set {NAME} in daemon.json, so that containers survive a Docker restart (applied without a restart)"
+            f"set {SETTING_NAME} in daemon.json, so that containers survive a Docker restart (applied "
+            "without a restart)"
         ]
 
     def fix(self, site: Site, change: Change) -> None:
         """Record the original value, set the option and reload. Restores the file before raising `NotConverged`."""
-        facts = site.look({site.place: self.facts})
+        facts = site.refresh_facts({site.place: self.facts})
         found = facts.get(DaemonFileFact())
         if found is None:
             raise NotConverged("Docker is not running", hint="on the host: `systemctl status docker`")
         if facts.get(FileFact(self._note)) is None:
-            site.host.write(self._note, _noted(found), owner="0:0", mode=0o600)
+            site.host.write(self._note, _serialize_original_setting(found), owner="0:0", mode=0o600)
         site.host.run(["mkdir", "-p", str(PurePosixPath(found.path).parent)])
-        _write(site, found, changed(found.content or b"", NAME, True))
-        if not _reloaded(site, found, True):
-            _write(site, found, found.content)
+        _write_daemon_json(site, found, update_setting(found.content or b"", SETTING_NAME, True))
+        if not _reload_daemon(site, found, True):
+            _write_daemon_json(site, found, found.content)
             raise NotConverged(
-                f"Docker did not load {NAME} from {found.path}; the file was restored",
+                f"Docker did not load {SETTING_NAME} from {found.path}; the file was restored",
                 hint="on the host: `journalctl -u docker -n 20`; or set prepare.live_restore: off to skip this",
             )
 
 
-def _state(facts: Facts) -> State:
+def _current_state(facts: Facts) -> State:
     system, found = facts.get(SystemFact()), facts.get(DaemonFileFact())
     if found is None:
         return {"daemon": False, "daemon.json": False}
-    given = NAME in found.options  # Docker does not start if it is set in both places
-    kept = given or settings(found.content or b"").get(NAME) is True
+    given = SETTING_NAME in found.options  # Docker does not start if it is set in both places
+    kept = given or parse_settings(found.content or b"").get(SETTING_NAME) is True
     return {"daemon": system.daemon.live_restore, "daemon.json": kept}
 
 
-def _noted(found: DaemonFile) -> bytes:
+def _serialize_original_setting(found: DaemonFile) -> bytes:
     """Return the state file: whether daemon.json had any content, and the setting's value (null if unset)."""
-    before = settings(found.content or b"").get(NAME)
-    return json.dumps({"file": bool((found.content or b"").strip()), NAME: before}).encode() + b"\n"
+    before = parse_settings(found.content or b"").get(SETTING_NAME)
+    return json.dumps({"file": bool((found.content or b"").strip()), SETTING_NAME: before}).encode() + b"\n"
 
 
-def _write(site: Site, found: DaemonFile, content: bytes | None) -> None:
+def _write_daemon_json(site: Site, found: DaemonFile, content: bytes | None) -> None:
     if content is None:
         site.host.run(["rm", "-f", found.path])
     else:
         site.host.write(found.path, content, owner=found.owner, mode=found.mode)
 
 
-def _reloaded(site: Site, found: DaemonFile, wanted: bool) -> bool:
+def _reload_daemon(site: Site, found: DaemonFile, wanted: bool) -> bool:
     """Reload the daemon, and return whether the setting then has the expected value."""
-    argv = ["sh", "-c", _RELOAD, "reload", str(found.pid), json.dumps(wanted), str(DEADLINE)]
-    return site.host.run(argv, timeout=DEADLINE + 60, check=False).ok
+    argv = ["sh", "-c", _RELOAD_SCRIPT, "reload", str(found.pid), json.dumps(wanted), str(RELOAD_TIMEOUT)]
+    return site.host.run(argv, timeout=RELOAD_TIMEOUT + 60, check=False).ok
 
 
-def taken_back(site: Site, note: str) -> bool:
+def revert_live_restore(site: Site, note: str) -> bool:
     """Restore the setting that the state file `note` records, and return whether there was one. Idempotent.
 
     The daemon is first reloaded with `false`: it would keep a setting that is merely removed from the file, and the
     host's containers would stay stopped after its next restart.
     """
-    facts = site.look({site.place: (FileFact(note), DaemonFileFact(), SystemFact())})
-    noted, found = facts.known(FileFact(note)), facts.known(DaemonFileFact())
+    facts = site.refresh_facts({site.place: (FileFact(note), DaemonFileFact(), SystemFact())})
+    noted, found = facts.get_or_none(FileFact(note)), facts.get_or_none(DaemonFileFact())
     if noted is None or noted.text is None or found is None:
         return False
     try:
         before = json.loads(noted.text)
-        off = changed(found.content or b"", NAME, False)
-        restored = changed(found.content or b"", NAME, before[NAME])
+        off = update_setting(found.content or b"", SETTING_NAME, False)
+        restored = update_setting(found.content or b"", SETTING_NAME, before[SETTING_NAME])
     except (ValueError, LookupError, TypeError):
         return False  # An invalid file is left for the administrator to fix
-    if before[NAME] is not True:
-        _write(site, found, off)
-        _reloaded(site, found, False)
-    _write(site, found, restored if before["file"] or settings(restored) else None)
+    if before[SETTING_NAME] is not True:
+        _write_daemon_json(site, found, off)
+        _reload_daemon(site, found, False)
+    _write_daemon_json(site, found, restored if before["file"] or parse_settings(restored) else None)
     site.host.run(["rm", "-f", note])
     return True

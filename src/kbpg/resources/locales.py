@@ -11,42 +11,46 @@ from kbpg.engine.facts import Facts, NotKnown, ShellFact
 from kbpg.engine.model import Change, Resource, Site, Want
 from kbpg.errors import NotConverged
 from kbpg.hosts.host import Output
-from kbpg.inventory.model import ICU, Inventory
-from kbpg.resources.container import THROW_AWAY
+from kbpg.inventory.model import ICU_PREFIX, Inventory
+from kbpg.resources.container import ONE_OFF_OPTIONS
 from kbpg.services.docker import ImagesFact
 
 if TYPE_CHECKING:
     from psycopg.sql import Composed
 
-ALWAYS = frozenset({"C", "POSIX", "C.UTF-8", "C.utf8"})
+BUILTIN_LOCALES = frozenset({"C", "POSIX", "C.UTF-8", "C.utf8"})
 """Locales that are part of the C library."""
-SHOWN = 12
+MAX_LOCALES_SHOWN = 12
 """The most locales that a message lists."""
 
 
-def clause(locale: str) -> Composed:
+def locale_clause(locale: str) -> Composed:
     """Return the CREATE DATABASE clause for a libc or ICU locale."""
     from psycopg.sql import SQL, Literal
 
-    if locale.startswith(ICU):
+    if locale.startswith(ICU_PREFIX):
         provider = SQL("LOCALE_PROVIDER icu ICU_LOCALE {} LOCALE 'C.UTF-8'")
-        return provider.format(Literal(locale.removeprefix(ICU)))
+        return provider.format(Literal(locale.removeprefix(ICU_PREFIX)))
     return SQL("LOCALE_PROVIDER libc LOCALE {}").format(Literal(locale))
 
 
-def same(one: str, other: str) -> bool:
+def is_same_locale(one: str, other: str) -> bool:
     """Return whether two names mean the same locale: de_DE.UTF-8 and de_DE.utf8, icu:de_DE and icu:de-DE."""
 
-    def plain(name: str) -> str:
+    def normalize(name: str) -> str:
         return name.lower().replace("_", "-").replace("utf-8", "utf8")
 
-    return plain(one) == plain(other)
+    return normalize(one) == normalize(other)
 
 
-def wanted(inventory: Inventory) -> list[str]:
+def required_locales(inventory: Inventory) -> list[str]:
     """Return the locales that this inventory needs in the image, besides the built-in ones."""
     names = [inventory.postgresql.locale, *(inventory.locale_of(each) for each in inventory.all_databases)]
-    return [name for name in dict.fromkeys(names) if name not in ALWAYS and not name.startswith(ICU)]
+    return [
+        name
+        for name in dict.fromkeys(names)
+        if name not in BUILTIN_LOCALES and not name.startswith(ICU_PREFIX)
+    ]
 
 
 @dataclass(frozen=True)
@@ -66,7 +70,7 @@ class LocalesFact(ShellFact[tuple[Mapping[str, str], Sequence[str]]]):
     def script(self) -> str:
         """Print one encoding per name, one per line, then all locales."""
         inside = 'all=$(locale -a); for l; do LC_ALL=$l locale charmap 2>/dev/null || echo; done; echo "$all"'
-        run = ["docker", "run", "--pull", "never", *THROW_AWAY, "--entrypoint", "sh", self.image]
+        run = ["docker", "run", "--pull", "never", *ONE_OFF_OPTIONS, "--entrypoint", "sh", self.image]
         return f"timeout 20 {shlex.join([*run, '-c', inside, 'sh', *self.names])}"
 
     def parse(self, output: Output) -> tuple[Mapping[str, str], Sequence[str]]:
@@ -102,7 +106,7 @@ class ImageLocales(Resource):
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
         if not isinstance(change.have, Mapping):
-            return change.lines()
+            return change.diff_lines()
         lines = [
             f"the image has no locale {name}"
             if found == "missing"
@@ -111,8 +115,8 @@ class ImageLocales(Resource):
             if found != "UTF-8"
         ]
         there = [name for name in facts.get(self._fact)[1] if name.lower().endswith(("utf8", "utf-8"))]
-        more = f" and {len(there) - SHOWN} more" if len(there) > SHOWN else ""
-        return [*lines, f"available locales: {', '.join(there[:SHOWN])}{more}"]
+        more = f" and {len(there) - MAX_LOCALES_SHOWN} more" if len(there) > MAX_LOCALES_SHOWN else ""
+        return [*lines, f"available locales: {', '.join(there[:MAX_LOCALES_SHOWN])}{more}"]
 
     def fix(self, site: Site, change: Change) -> None:
         raise NotConverged(

@@ -11,27 +11,27 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Fact, Facts, Knowledge, NotKnown, ShellFact
+from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown, ShellFact
 from kbpg.engine.model import Change, Resource, Site, Want
 from kbpg.errors import PreflightFailed
 from kbpg.hosts.host import Output
-from kbpg.inventory.document import human_size
+from kbpg.inventory.document import format_exact_size
 from kbpg.inventory.model import Host, Inventory, Role
-from kbpg.inventory.types import EVERYWHERE
-from kbpg.resources.adoption import Proof, covers, sources
+from kbpg.inventory.types import ALL_INTERFACES
+from kbpg.resources.adoption import AdoptionCheck, directory_contains, mount_sources
 from kbpg.resources.files import DirectoryFact
-from kbpg.resources.firewall import RulesFact, guarded
-from kbpg.resources.firewall import wanted as wanted_rules
-from kbpg.resources.identity import adopting, fixed_ports
-from kbpg.services.connectivity import ConnectivityFact, FirewallNameFact, blocked
+from kbpg.resources.firewall import RulesFact, port_rules
+from kbpg.resources.firewall import expected_rule_lines as wanted_rules
+from kbpg.resources.identity import immutable_ports, is_adoption_in_progress
+from kbpg.services.connectivity import ConnectivityFact, FirewallNameFact, find_blocked_ports
 from kbpg.services.data_directory import (
     DataFact,
     Ownership,
-    judge,
-    odd_one_out,
-    read_record,
-    record_path,
-    ways_to_look,
+    check_data_ownership,
+    describe_identifier_mismatch,
+    inspection_commands,
+    ownership_record_path,
+    parse_json_object,
 )
 from kbpg.services.docker import (
     BACKUP_CONTAINER,
@@ -42,15 +42,15 @@ from kbpg.services.docker import (
     ContainersFact,
 )
 from kbpg.services.files import FileFact
-from kbpg.services.layout import DATA_INSIDE, OWNER, PATRONI, Layout
+from kbpg.services.layout import CONTAINER_DATA_PATH, OWNER, PATRONI, Layout
 from kbpg.services.machine import (
     ARCHITECTURES,
     ClockFact,
+    ClockOffset,
     DiskFact,
     HardwareFact,
-    Offset,
     SystemFact,
-    version,
+    parse_docker_version,
 )
 from kbpg.services.patroni import NodeFact
 from kbpg.services.volumes import MissingVolumesFact
@@ -58,15 +58,15 @@ from kbpg.services.volumes import MissingVolumesFact
 # --- Listening ports ---
 
 
-ANY = frozenset({"0.0.0.0", "*", "::"})  # noqa: S104 (recognised, not bound)
+WILDCARD_ADDRESSES = frozenset({"0.0.0.0", "*", "::"})  # noqa: S104 (recognised, not bound)
 """Wildcard listen addresses. `ss` prints `*` for a dual-stack socket, and `[::]` for IPv6 only."""
 
-_CONTAINER = re.compile(r"[0-9a-f]{64}")
-_USER = re.compile(r'\("((?:[^"\\]|\\.)*)",pid=(\d+)')
+_CONTAINER_ID = re.compile(r"[0-9a-f]{64}")
+_SS_PROCESS = re.compile(r'\("((?:[^"\\]|\\.)*)",pid=(\d+)')
 
 
 @dataclass(frozen=True)
-class Needed:
+class RequiredPort:
     """A port that `container` will listen on, at each of `addresses`; `what` describes it in messages."""
 
     port: int
@@ -125,22 +125,22 @@ class PortsFact(ShellFact[PortsInUse]):
         groups: dict[int, list[str]] = {}
         for words in lines:
             if words[0] == "cgroup" and len(words) > 2:
-                groups.setdefault(int(words[1]), []).extend(_CONTAINER.findall(" ".join(words[2:])))
+                groups.setdefault(int(words[1]), []).extend(_CONTAINER_ID.findall(" ".join(words[2:])))
         own = set(groups.get(0, ()))
         groups = {pid: [each for each in ids if each not in own] for pid, ids in groups.items()}
-        found = [each for words in lines for each in _listeners(words, groups)]
+        found = [each for words in lines for each in _parse_listeners(words, groups)]
         addresses = frozenset(words[1] for words in lines if words[0] == "address")
         return PortsInUse(tuple(each for each in found if each.port in self.ports), addresses)
 
 
-def _listeners(words: Sequence[str], groups: Mapping[int, Sequence[str]]) -> Iterable[ListeningSocket]:
+def _parse_listeners(words: Sequence[str], groups: Mapping[int, Sequence[str]]) -> Iterable[ListeningSocket]:
     if words[0] == "proc":
-        yield _from_proc(words[1])
+        yield _parse_proc_socket(words[1])
     elif words[0] == "LISTEN":
         host, _, port = words[3].rpartition(":")
         # `%lo` names the device that a socket is bound to
         address = host.split("%")[0]
-        users = [(process, int(pid)) for process, pid in _USER.findall(" ".join(words[5:]))]
+        users = [(process, int(pid)) for process, pid in _SS_PROCESS.findall(" ".join(words[5:]))]
         # After a fork the child briefly shares its parent's socket, and may exit before its cgroups are read
         there = [user for user in users if user[1] in groups or not groups]
         process, pid = there[0] if there else ("", 0)
@@ -148,7 +148,7 @@ def _listeners(words: Sequence[str], groups: Mapping[int, Sequence[str]]) -> Ite
         yield ListeningSocket(address, int(port), process, pid, containers)
 
 
-def _from_proc(text: str) -> ListeningSocket:
+def _parse_proc_socket(text: str) -> ListeningSocket:
     """Parse `0100007F:1538`: 32-bit words, each in the machine's (little-endian) byte order, and the port."""
     host, port = text.split(":")
     raw = b"".join(bytes.fromhex(host[i : i + 8])[::-1] for i in range(0, len(host), 8))
@@ -159,8 +159,8 @@ def _from_proc(text: str) -> ListeningSocket:
     return ListeningSocket(address, int(port, 16))
 
 
-def collisions(
-    needed: Sequence[Needed], ports: PortsInUse, containers: Mapping[str, Mapping[str, Any]]
+def find_port_conflicts(
+    needed: Sequence[RequiredPort], ports: PortsInUse, containers: Mapping[str, Mapping[str, Any]]
 ) -> list[str]:
     """Return one line for each required port that another process is using; callers read its first word as the port.
 
@@ -170,19 +170,25 @@ def collisions(
     for need in needed:
         ours = containers.get(need.container)
         for each in ports.listeners:
-            if each.port == need.port and _collides(each, need) and not _is(each, ours):
-                lines.append(f"{need.port} ({need.what}) is in use on {each.address} by {_holder(each)}")
+            if (
+                each.port == need.port
+                and _addresses_conflict(each, need)
+                and not _belongs_to_container(each, ours)
+            ):
+                lines.append(
+                    f"{need.port} ({need.what}) is in use on {each.address} by {_describe_socket_owner(each)}"
+                )
     return list(dict.fromkeys(lines))
 
 
-def _collides(listener: ListeningSocket, need: Needed) -> bool:
-    if listener.address in ANY or listener.address in need.addresses:
+def _addresses_conflict(listener: ListeningSocket, need: RequiredPort) -> bool:
+    if listener.address in WILDCARD_ADDRESSES or listener.address in need.addresses:
         return True
     # An IPv4 wildcard does not conflict with an IPv6-only address
-    return EVERYWHERE in need.addresses and listener.address.count(".") == 3
+    return ALL_INTERFACES in need.addresses and listener.address.count(".") == 3
 
 
-def _is(listener: ListeningSocket, container: Mapping[str, Any] | None) -> bool:
+def _belongs_to_container(listener: ListeningSocket, container: Mapping[str, Any] | None) -> bool:
     if container is None:
         return False
     if not listener.pid:
@@ -191,7 +197,7 @@ def _is(listener: ListeningSocket, container: Mapping[str, Any] | None) -> bool:
     return str(container["Id"]) in listener.containers
 
 
-def _holder(listener: ListeningSocket) -> str:
+def _describe_socket_owner(listener: ListeningSocket) -> str:
     if not listener.pid:
         return "an unknown process"
     inside = f" in container {listener.containers[-1][:12]}" if listener.containers else ""
@@ -214,11 +220,11 @@ class PreflightProblem:
 
 
 @dataclass(frozen=True)
-class Needs:
+class HostRequirements:
     """What a host needs for its role: ports, open files per service, directories with free space, and mounts."""
 
     containers: ContainersFact
-    ports: tuple[Needed, ...]
+    ports: tuple[RequiredPort, ...]
     open_files: Mapping[str, int]
     directories: tuple[str, ...]
     mounts: tuple[str, ...] = ()
@@ -242,71 +248,80 @@ class PreflightSubject:
 
     inventory: Inventory
     host: Host
-    needs: Needs
+    needs: HostRequirements
     facts: Facts
     context: Context | None = None
 
-    def see(self, fact: Fact[T]) -> T:
+    def get_fact(self, fact: Fact[T]) -> T:
         """Return the fact's value on this host. Raises `NotKnown`."""
         return self.facts.get(fact, self.host.name)
 
-    def all(self, fact: Fact[T], *, db: bool = False) -> dict[str, T]:
+    def get_fact_by_host(self, fact: Fact[T], *, db: bool = False) -> dict[str, T]:
         """Return the fact's value by host name, for all hosts (or db hosts) on which it is known."""
         hosts = self.inventory.db if db else self.inventory.hosts
-        found = {host.name: self.facts.known(fact, host.name) for host in hosts}
+        found = {host.name: self.facts.get_or_none(fact, host.name) for host in hosts}
         return {name: answer for name, answer in found.items() if answer is not None}
 
 
 # --- Data directories ---
 
 
-ADOPT = "kbpg apply-all --adopt"
+ADOPT_COMMAND = "kbpg apply-all --adopt"
 """The command that takes over a cluster that kbpg did not create."""
 
 
-def data_fact(inventory: Inventory) -> DataFact:
-    return DataFact(Layout(inventory.cluster.base_dir).data)
+def data_directory_fact(inventory: Inventory) -> DataFact:
+    return DataFact(Layout(inventory.cluster.base_dir).data_mount)
 
 
-def record_fact(inventory: Inventory) -> FileFact:
-    return FileFact(record_path(inventory.cluster.base_dir))
+def cluster_record_fact(inventory: Inventory) -> FileFact:
+    return FileFact(ownership_record_path(inventory.cluster.base_dir))
 
 
-def born(subject: PreflightSubject) -> bool:
+def is_in_initialized_cluster(subject: PreflightSubject) -> bool:
     """Return whether this host belongs to an initialized cluster: its record has a system identifier.
 
     A proxy has no record, so that of any db host counts. A new db host still has to be installed.
     """
-    records = subject.all(record_fact(subject.inventory), db=True)
+    records = subject.get_fact_by_host(cluster_record_fact(subject.inventory), db=True)
     if subject.host.role == "db":
         records = {name: record for name, record in records.items() if name == subject.host.name}
-    return any(record and Ownership.of(record.text).system_identifier for record in records.values())
+    return any(record and Ownership.from_record(record.text).system_identifier for record in records.values())
 
 
-def data(subject: PreflightSubject) -> PreflightProblem | None:
+def check_data_directory(subject: PreflightSubject) -> PreflightProblem | None:
     """The data directory is empty or belongs to this cluster."""
     inventory = subject.inventory
-    seen, found = subject.see(data_fact(inventory)), subject.see(record_fact(inventory))
-    record = Ownership.of(found.text if found else None)
-    why = judge(seen, record, inventory.cluster.name, inventory.versions.postgresql)
+    seen, found = (
+        subject.get_fact(data_directory_fact(inventory)),
+        subject.get_fact(cluster_record_fact(inventory)),
+    )
+    record = Ownership.from_record(found.text if found else None)
+    why = check_data_ownership(seen, record, inventory.cluster.name, inventory.versions.postgresql)
     if why is None:
-        half = half_adopted(subject) and subject.context is not None and not subject.context.adopting
+        half = is_partly_adopted(subject) and subject.context is not None and not subject.context.adopting
         return (
-            PreflightProblem("the cluster is only partly adopted", f"run {ADOPT} to finish the adoption")
+            PreflightProblem(
+                "the cluster is only partly adopted", f"run {ADOPT_COMMAND} to finish the adoption"
+            )
             if half
             else None
         )
-    looks = ways_to_look(seen, inventory.images.pgvector)
+    looks = inspection_commands(seen, inventory.images.pgvector)
     detail = (
         ("to inspect it without changing it, run on the host:", *(f"  {line}" for line in looks))
         if looks
         else ()
     )
     leave = "kbpg will not touch this data: move it elsewhere, or choose another cluster.base_dir"
-    proof = Proof(subject.context, subject.facts) if subject.context and unrecorded(subject) else None
-    if proof is None or not (proof.led or proof.context.adopting):
+    proof = (
+        AdoptionCheck(subject.context, subject.facts)
+        if subject.context and has_unrecorded_data(subject)
+        else None
+    )
+    if proof is None or not (proof.has_primary or proof.context.adopting):
         return PreflightProblem(why, leave, detail)
-    if doubts := proof.doubts(subject.host.name):
+    if doubts := proof.find_obstacles(subject.host.name):
         hint = f"{leave}; or fix what prevents its adoption (docs/adopting.md)"
         return PreflightProblem(
             why, hint, ("the cluster cannot be adopted:", *(f"  {line}" for line in doubts), *detail)
@@ -314,73 +329,76 @@ def data(subject: PreflightSubject) -> PreflightProblem | None:
     if proof.context.adopting:
         return None
     return PreflightProblem(
-        why, f"this cluster is running: {ADOPT} takes it over, one node at a time (docs/adopting.md)"
+        why, f"this cluster is running: {ADOPT_COMMAND} takes it over, one node at a time (docs/adopting.md)"
     )
 
 
-def half_adopted(subject: PreflightSubject) -> bool:
-    found = subject.facts.known(record_fact(subject.inventory), subject.host.name)
-    return adopting(read_record(found.text if found else None))
+def is_partly_adopted(subject: PreflightSubject) -> bool:
+    found = subject.facts.get_or_none(cluster_record_fact(subject.inventory), subject.host.name)
+    return is_adoption_in_progress(parse_json_object(found.text if found else None))
 
 
-def unrecorded(subject: PreflightSubject) -> bool:
+def has_unrecorded_data(subject: PreflightSubject) -> bool:
     """Return whether the host has data whose only problem is that it has no cluster record."""
     inventory = subject.inventory
-    seen, found = subject.see(data_fact(inventory)), subject.see(record_fact(inventory))
-    if not seen.present or Ownership.of(found.text if found else None).cluster:
+    seen, found = (
+        subject.get_fact(data_directory_fact(inventory)),
+        subject.get_fact(cluster_record_fact(inventory)),
+    )
+    if not seen.present or Ownership.from_record(found.text if found else None).cluster:
         return False
     ours = Ownership(inventory.cluster.name, "")
-    return judge(seen, ours, inventory.cluster.name, inventory.versions.postgresql) is None
+    return check_data_ownership(seen, ours, inventory.cluster.name, inventory.versions.postgresql) is None
 
 
-def identity(subject: PreflightSubject) -> PreflightProblem | None:
+def check_system_identifiers(subject: PreflightSubject) -> PreflightProblem | None:
     """All db hosts have the same system identifier."""
     inventory = subject.inventory
-    states = subject.all(data_fact(inventory), db=True)
-    records = subject.all(record_fact(inventory), db=True)
+    states = subject.get_fact_by_host(data_directory_fact(inventory), db=True)
+    records = subject.get_fact_by_host(cluster_record_fact(inventory), db=True)
     identifiers = {}
     for host in inventory.db:
         state, record = states.get(host.name), records.get(host.name)
         found = {
             state.system_identifier if state else "",
-            Ownership.of(record.text).system_identifier if record else "",
+            Ownership.from_record(record.text).system_identifier if record else "",
         }
         identifiers[host.name] = frozenset(found - {""})
-    why = odd_one_out(subject.host.name, identifiers)
+    why = describe_identifier_mismatch(subject.host.name, identifiers)
     if why is None:
         return None
     return PreflightProblem(
         f"{why}: all db hosts must have the same cluster's data",
-        f"determine which data is correct; kbpg will not touch {data_fact(inventory).mount}",
+        f"determine which data is correct; kbpg will not touch {data_directory_fact(inventory).mount}",
     )
 
 
 # --- Initialized clusters ---
 
 
-def node_fact(inventory: Inventory) -> NodeFact:
+def patroni_node_fact(inventory: Inventory) -> NodeFact:
     return NodeFact(inventory.ports.patroni)
 
 
-def survivors(subject: PreflightSubject) -> PreflightProblem | None:
+def check_majority_has_data(subject: PreflightSubject) -> PreflightProblem | None:
     """A recorded cluster has a primary, or a majority of the db hosts have its data.
 
     A majority of empty hosts would form a quorum without those that have the data. If there is a primary, they only
     clone it. Hosts whose state is unknown do not count as empty.
     """
     inventory = subject.inventory
-    records = subject.all(record_fact(inventory), db=True).values()
-    recorded = {Ownership.of(record.text).system_identifier for record in records if record} - {""}
-    nodes = subject.all(node_fact(inventory), db=True).values()
-    if not recorded or any(node.leads and node.system_identifier in recorded for node in nodes):
+    records = subject.get_fact_by_host(cluster_record_fact(inventory), db=True).values()
+    recorded = {Ownership.from_record(record.text).system_identifier for record in records if record} - {""}
+    nodes = subject.get_fact_by_host(patroni_node_fact(inventory), db=True).values()
+    if not recorded or any(node.is_primary and node.system_identifier in recorded for node in nodes):
         return None
-    states = subject.all(data_fact(inventory), db=True)
+    states = subject.get_fact_by_host(data_directory_fact(inventory), db=True)
     without = [name for name, state in states.items() if state.system_identifier not in recorded]
     holding = [name for name in states if name not in without]
     if 2 * len(without) < len(inventory.db):
         return None
     options = " ".join(f"--without {name}" for name in without)
-    path = record_path(inventory.cluster.base_dir)
+    path = ownership_record_path(inventory.cluster.base_dir)
     return PreflightProblem(
         f"there is no primary, and {', '.join(without)} {'has' if len(without) == 1 else 'have'} no data of the "
         f"recorded cluster (system identifier {'/'.join(sorted(recorded))}): a majority of the db hosts must have it",
@@ -391,15 +409,15 @@ def survivors(subject: PreflightSubject) -> PreflightProblem | None:
     )
 
 
-def fixed(subject: PreflightSubject) -> PreflightProblem | None:
+def check_immutable_settings(subject: PreflightSubject) -> PreflightProblem | None:
     """Settings that cannot change after initialization still have their recorded values."""
     inventory = subject.inventory
-    found = subject.facts.known(record_fact(inventory), subject.host.name)
-    differing = _ports(inventory, read_record(found.text if found else None))
-    containers = subject.facts.known(subject.needs.containers, subject.host.name) or {}
-    mount = data_fact(inventory).mount
-    if PATRONI in containers and (source := _source(containers[PATRONI], mount)) != mount:
-        base = source.removesuffix(Layout("").data) or "unknown"
+    found = subject.facts.get_or_none(cluster_record_fact(inventory), subject.host.name)
+    differing = _describe_changed_ports(inventory, parse_json_object(found.text if found else None))
+    containers = subject.facts.get_or_none(subject.needs.containers, subject.host.name) or {}
+    mount = data_directory_fact(inventory).mount
+    if PATRONI in containers and (source := _data_mount_source(containers[PATRONI], mount)) != mount:
+        base = source.removesuffix(Layout("").data_mount) or "unknown"
         differing.insert(0, f"cluster.base_dir: recorded {base}, inventory has {inventory.cluster.base_dir}")
     if not differing:
         return None
@@ -409,28 +427,28 @@ def fixed(subject: PreflightSubject) -> PreflightProblem | None:
     )
 
 
-def _source(container: Mapping[str, Any], mount: str) -> str:
+def _data_mount_source(container: Mapping[str, Any], mount: str) -> str:
     """Return the host directory that the container mounts for data; "" if there is none.
 
     A container that was started by hand may mount it at another path, or mount a parent directory.
     """
     if LABEL_SPEC not in ((container.get("Config") or {}).get("Labels") or {}) and any(
-        covers(source, mount) for source in sources(container)
+        directory_contains(source, mount) for source in mount_sources(container)
     ):
         return mount
     binds = (container.get("HostConfig") or {}).get("Binds") or []
     mounts = [bind.split(":") for bind in binds]
-    return next((parts[0] for parts in mounts if parts[1:2] == [DATA_INSIDE]), "")
+    return next((parts[0] for parts in mounts if parts[1:2] == [CONTAINER_DATA_PATH]), "")
 
 
-def _ports(inventory: Inventory, record: Mapping[str, Any]) -> list[str]:
+def _describe_changed_ports(inventory: Inventory, record: Mapping[str, Any]) -> list[str]:
     """Return the ports that differ from the record. Records from older kbpg versions have no ports."""
     recorded = record.get("ports")
     if not isinstance(recorded, dict):
         return []
     return [
         f"ports.{name}: recorded {recorded[name]}, inventory has {port}"
-        for name, port in fixed_ports(inventory).items()
+        for name, port in immutable_ports(inventory).items()
         if name in recorded and recorded[name] != port
     ]
 
@@ -438,7 +456,7 @@ def _ports(inventory: Inventory, record: Mapping[str, Any]) -> list[str]:
 # --- Clock skew: Raft's leases, and so the leader lock, depend on each node's wall clock ---
 
 
-def skew(here: str, offsets: Mapping[str, Offset], limit: float) -> float | None:
+def excessive_clock_skew(here: str, offsets: Mapping[str, ClockOffset], limit: float) -> float | None:
     """Return the offset in seconds of host `here` from the median of all hosts if it is a problem, else None.
 
     It is a problem if another host's clock differs by more than `limit` plus the uncertainty of both readings, and
@@ -457,14 +475,14 @@ def skew(here: str, offsets: Mapping[str, Offset], limit: float) -> float | None
 # --- Firewall ---
 
 
-def firewall(subject: PreflightSubject) -> PreflightProblem | None:
+def check_firewall(subject: PreflightSubject) -> PreflightProblem | None:
     """nftables works, or can be installed (`prepare.firewall: managed`)."""
     if subject.inventory.prepare.firewall != "managed":
         return None
-    seen, rules = subject.see(SystemFact()), subject.see(RulesFact())
+    seen, rules = subject.get_fact(SystemFact()), subject.get_fact(RulesFact())
     if rules.error:
         return PreflightProblem(rules.error, "on the host: `nft list tables`; or set prepare.firewall: off")
-    if rules.nft or seen.debian:
+    if rules.nft or seen.is_debian_based:
         return None
     return PreflightProblem(
         f"nftables is required but not installed, and kbpg cannot install it on {seen.name}",
@@ -485,21 +503,21 @@ MINIMUM_INODES = 20_000
 """An installation creates about 2,000 files; a database has one per table and index, and another per GB."""
 
 
-IN_MEMORY = frozenset({"tmpfs", "ramfs"})
+IN_MEMORY_FILE_SYSTEMS = frozenset({"tmpfs", "ramfs"})
 """File systems that are empty after a reboot."""
-RUNNING_DISK = 256 << 20
+MINIMUM_DISK_AFTER_INSTALL = 256 << 20
 """Bytes that must be free once the cluster is initialized. minimum_disk applies to installation only: a disk that
 has filled up since must not prevent kbpg from repairing the cluster."""
 
 
-def ports_fact(needs: Needs) -> PortsFact:
+def ports_fact(needs: HostRequirements) -> PortsFact:
     return PortsFact(tuple(sorted({need.port for need in needs.ports})))
 
 
-def system(subject: PreflightSubject) -> PreflightProblem | None:
+def check_operating_system(subject: PreflightSubject) -> PreflightProblem | None:
     """Packages can be installed on Debian and Ubuntu; other systems must already have Docker."""
-    seen = subject.see(SystemFact())
-    if seen.debian or seen.docker != "missing":
+    seen = subject.get_fact(SystemFact())
+    if seen.is_debian_based or seen.docker != "missing":
         return None
     return PreflightProblem(
         f"{seen.name} has no Docker, and kbpg can install it only on Debian and Ubuntu",
@@ -507,10 +525,10 @@ def system(subject: PreflightSubject) -> PreflightProblem | None:
     )
 
 
-def architecture(subject: PreflightSubject) -> PreflightProblem | None:
+def check_architecture(subject: PreflightSubject) -> PreflightProblem | None:
     """The images are built once, for one architecture."""
-    mine = subject.see(SystemFact()).machine
-    first = subject.all(SystemFact()).get(subject.inventory.first_db.name)
+    mine = subject.get_fact(SystemFact()).machine
+    first = subject.get_fact_by_host(SystemFact()).get(subject.inventory.first_db.name)
     if mine not in ARCHITECTURES:
         return PreflightProblem(
             f"{mine} is not supported, expected {' or '.join(ARCHITECTURES)}", "use another host"
@@ -524,7 +542,7 @@ def architecture(subject: PreflightSubject) -> PreflightProblem | None:
     return None
 
 
-UNFIT = {
+UNSUPPORTED_DOCKER = {
     "podman": (
         "`docker` is Podman; kbpg needs Docker, whose daemon restarts containers after a crash or a reboot",
         "on the host: `apt-get remove podman-docker`; then run kbpg again, which installs Docker alongside Podman",
@@ -543,13 +561,13 @@ UNFIT = {
 """Unsupported providers of the `docker` command: the problem and the hint."""
 
 
-def docker(subject: PreflightSubject) -> PreflightProblem | None:
+def check_docker(subject: PreflightSubject) -> PreflightProblem | None:
     """Docker is responding, recent enough and system-wide, or may be installed."""
-    seen = subject.see(SystemFact())
-    if seen.daemon.kind in UNFIT:
-        return PreflightProblem(*UNFIT[seen.daemon.kind])
+    seen = subject.get_fact(SystemFact())
+    if seen.daemon.kind in UNSUPPORTED_DOCKER:
+        return PreflightProblem(*UNSUPPORTED_DOCKER[seen.daemon.kind])
     if seen.docker == "missing":
-        if subject.inventory.prepare.install_docker or not seen.debian:
+        if subject.inventory.prepare.install_docker or not seen.is_debian_based:
             return None  # step 01 installs it, or `check_operating_system` reports it
         return PreflightProblem(
             "Docker is not installed, and prepare.install_docker is false",
@@ -560,17 +578,17 @@ def docker(subject: PreflightSubject) -> PreflightProblem | None:
             f"Docker is installed but not responding: {seen.docker_error or 'it reports no version'}",
             "on the host: `systemctl status docker`, then `journalctl -u docker -n 50`",
         )
-    if version(seen.docker) < OLDEST_DOCKER:
+    if parse_docker_version(seen.docker) < OLDEST_DOCKER:
         return PreflightProblem(
             f"Docker {seen.docker} is too old, 20.10 or newer is required", "upgrade Docker on the host"
         )
     return None
 
 
-def time_service(subject: PreflightSubject) -> PreflightProblem | None:
+def check_time_service(subject: PreflightSubject) -> PreflightProblem | None:
     """A time service is running, or can be installed (`prepare.clock: managed`)."""
-    seen = subject.see(SystemFact())
-    if subject.inventory.prepare.clock != "managed" or seen.time_service or seen.debian:
+    seen = subject.get_fact(SystemFact())
+    if subject.inventory.prepare.clock != "managed" or seen.time_service or seen.is_debian_based:
         return None
     return PreflightProblem(
         f"none of chrony, ntpd and systemd-timesyncd is running, and kbpg cannot install one on {seen.name}",
@@ -578,11 +596,11 @@ def time_service(subject: PreflightSubject) -> PreflightProblem | None:
     )
 
 
-def clock(subject: PreflightSubject) -> PreflightProblem | None:
+def check_clock_skew(subject: PreflightSubject) -> PreflightProblem | None:
     """The hosts' clocks agree."""
-    subject.see(ClockFact())
+    subject.get_fact(ClockFact())
     limit = subject.inventory.prepare.max_clock_skew
-    away = skew(subject.host.name, subject.all(ClockFact()), limit)
+    away = excessive_clock_skew(subject.host.name, subject.get_fact_by_host(ClockFact()), limit)
     if away is None:
         return None
     return PreflightProblem(
@@ -591,33 +609,34 @@ def clock(subject: PreflightSubject) -> PreflightProblem | None:
     )
 
 
-def memory(subject: PreflightSubject) -> PreflightProblem | None:
+def check_memory(subject: PreflightSubject) -> PreflightProblem | None:
     """The host has the minimum memory, and as much as `postgresql.memory` specifies."""
-    have = subject.see(HardwareFact()).memory
+    have = subject.get_fact(HardwareFact()).memory
     if have < MINIMUM_MEMORY:
         return PreflightProblem(
-            f"the host has {rounded(have)} of memory, at least 512 MB is required",
+            f"the host has {format_rounded_size(have)} of memory, at least 512 MB is required",
             "use a larger host, or raise its cgroup limit",
         )
     wanted = subject.inventory.postgresql.memory or 0
     if subject.host.role == "db" and have < wanted * (1 - MEMORY_TOLERANCE):
         return PreflightProblem(
-            f"the host has {rounded(have)} of memory, but postgresql.memory is {rounded(wanted)}",
+            f"the host has {format_rounded_size(have)} of memory, but postgresql.memory is "
+            f"{format_rounded_size(wanted)}",
             "lower postgresql.memory, or remove it to size PostgreSQL from the host's memory",
         )
     return None
 
 
-def disk(subject: PreflightSubject) -> PreflightProblem | None:
+def check_disks(subject: PreflightSubject) -> PreflightProblem | None:
     """There is enough disk space, on a persistent file system."""
-    return next((p for path in subject.needs.directories if (p := _disk(subject, path))), None)
+    return next((p for path in subject.needs.directories if (p := _check_disk(subject, path))), None)
 
 
-def _disk(subject: PreflightSubject, path: str) -> PreflightProblem | None:
-    seen, wanted = subject.see(DiskFact(path)), subject.inventory.prepare.minimum_disk
+def _check_disk(subject: PreflightSubject, path: str) -> PreflightProblem | None:
+    seen, wanted = subject.get_fact(DiskFact(path)), subject.inventory.prepare.minimum_disk
     ways = "free up disk space, or lower prepare.minimum_disk"
-    if born(subject) and wanted > RUNNING_DISK:
-        wanted, ways = RUNNING_DISK, "free up disk space, or use a larger disk"
+    if is_in_initialized_cluster(subject) and wanted > MINIMUM_DISK_AFTER_INSTALL:
+        wanted, ways = MINIMUM_DISK_AFTER_INSTALL, "free up disk space, or use a larger disk"
     if seen.broken:
         return PreflightProblem(
             f"{seen.broken} is neither a directory nor a link to one, but is needed for {path}",
@@ -630,7 +649,7 @@ def _disk(subject: PreflightSubject, path: str) -> PreflightProblem | None:
         )
     if seen.free < wanted:
         return PreflightProblem(
-            f"{rounded(seen.free)} free at {seen.at}, {rounded(wanted)} required",
+            f"{format_rounded_size(seen.free)} free at {seen.at}, {format_rounded_size(wanted)} required",
             f"on the host: `df -h {seen.at}`; {ways}",
         )
     if seen.inodes is not None and seen.inodes < MINIMUM_INODES:
@@ -639,9 +658,9 @@ def _disk(subject: PreflightSubject, path: str) -> PreflightProblem | None:
             f"on the host: `df -i {seen.at}`; remove small files, or use a larger file system",
         )
     if (
-        seen.kind in IN_MEMORY
+        seen.kind in IN_MEMORY_FILE_SYSTEMS
         and subject.host.role == "db"
-        and not subject.see(data_fact(subject.inventory)).present
+        and not subject.get_fact(data_directory_fact(subject.inventory)).present
     ):
         return PreflightProblem(
             f"{seen.at} is a {seen.kind}, so its data would not survive a reboot",
@@ -650,9 +669,9 @@ def _disk(subject: PreflightSubject, path: str) -> PreflightProblem | None:
     return None
 
 
-def mounts(subject: PreflightSubject) -> PreflightProblem | None:
+def check_mount_directories(subject: PreflightSubject) -> PreflightProblem | None:
     """The directories to mount exist: Docker would create a missing one, owned by root, on the host's own disk."""
-    lost = [path for path in subject.needs.mounts if subject.see(DirectoryFact(path)) is None]
+    lost = [path for path in subject.needs.mounts if subject.get_fact(DirectoryFact(path)) is None]
     if not lost:
         return None
     first = shlex.quote(lost[0])
@@ -662,9 +681,9 @@ def mounts(subject: PreflightSubject) -> PreflightProblem | None:
     )
 
 
-def volumes(subject: PreflightSubject) -> PreflightProblem | None:
+def check_volumes_mounted(subject: PreflightSubject) -> PreflightProblem | None:
     """Every volume that /etc/fstab lists for the cluster's directories is mounted."""
-    for path, point in subject.see(MissingVolumesFact(subject.needs.paths)).items():
+    for path, point in subject.get_fact(MissingVolumesFact(subject.needs.paths)).items():
         return PreflightProblem(
             f"{point} is in /etc/fstab but not mounted, so {path} would be on the wrong disk",
             f"on the host: `mount {shlex.quote(point)}`, then restart the containers that were started without it",
@@ -672,18 +691,18 @@ def volumes(subject: PreflightSubject) -> PreflightProblem | None:
     return None
 
 
-def blocked_ports(subject: PreflightSubject) -> PreflightProblem | None:
+def check_blocked_ports(subject: PreflightSubject) -> PreflightProblem | None:
     """The other hosts can reach the ports that they need on this one."""
     inventory, host = subject.inventory, subject.host
-    rules = subject.facts.known(RulesFact(), host.name)
-    expected = wanted_rules(guarded(inventory, host)) if inventory.prepare.firewall == "managed" else None
+    rules = subject.facts.get_or_none(RulesFact(), host.name)
+    expected = wanted_rules(port_rules(inventory, host)) if inventory.prepare.firewall == "managed" else None
     if rules and rules.lines not in (None, expected):
         return None  # step 01 is about to replace kbpg's own rules, which may lack a new host
-    found = list(blocked(inventory, subject.facts, host))
+    found = list(find_blocked_ports(inventory, subject.facts, host))
     if not found:
         return None
-    name = subject.facts.known(FirewallNameFact(), host.name) or ""
-    commands = [rule for each in found for rule in each.rules(name)]
+    name = subject.facts.get_or_none(FirewallNameFact(), host.name) or ""
+    commands = [rule for each in found for rule in each.firewall_allow_commands(name)]
     commands += ["firewall-cmd --reload"] if name == "firewalld" else []
     cause = (
         f"{name} is active" if name else "check its iptables or nftables rules and the provider's firewall"
@@ -695,18 +714,18 @@ def blocked_ports(subject: PreflightSubject) -> PreflightProblem | None:
     )
 
 
-def connectivity(subject: PreflightSubject) -> PreflightProblem | None:
+def check_connectivity(subject: PreflightSubject) -> PreflightProblem | None:
     """No port is blocked when a host is installed. Later that must not prevent repairs, so `plan` only warns."""
     for host in subject.inventory.db:
         with suppress(NotKnown):
-            if subject.facts.get(record_fact(subject.inventory), host.name) is None:
-                return blocked_ports(subject)
+            if subject.facts.get(cluster_record_fact(subject.inventory), host.name) is None:
+                return check_blocked_ports(subject)
     return None
 
 
-def address(subject: PreflightSubject) -> PreflightProblem | None:
+def check_host_address(subject: PreflightSubject) -> PreflightProblem | None:
     """The services can bind to the host's address in the inventory."""
-    own, wanted = subject.see(ports_fact(subject.needs)).addresses, subject.host.address
+    own, wanted = subject.get_fact(ports_fact(subject.needs)).addresses, subject.host.address
     if not own or wanted in own:
         return None
     listed = ", ".join(sorted(own - {"127.0.0.1"})) or "only 127.0.0.1"
@@ -716,12 +735,12 @@ def address(subject: PreflightSubject) -> PreflightProblem | None:
     )
 
 
-def ports(subject: PreflightSubject) -> PreflightProblem | None:
+def check_ports_free(subject: PreflightSubject) -> PreflightProblem | None:
     """The ports are free, or in use by kbpg's own containers."""
     containers: dict[str, Mapping[str, Any]] = {}
     for fact in subject.needs.containers_facts:
-        containers |= subject.facts.known(fact, subject.host.name) or {}
-    taken = collisions(subject.needs.ports, subject.see(ports_fact(subject.needs)), containers)
+        containers |= subject.facts.get_or_none(fact, subject.host.name) or {}
+    taken = find_port_conflicts(subject.needs.ports, subject.get_fact(ports_fact(subject.needs)), containers)
     if not taken:
         return None
     return PreflightProblem(
@@ -731,9 +750,9 @@ def ports(subject: PreflightSubject) -> PreflightProblem | None:
     )
 
 
-def open_files(subject: PreflightSubject) -> PreflightProblem | None:
+def check_open_files_limit(subject: PreflightSubject) -> PreflightProblem | None:
     """Each container can open as many files as its service needs; with fewer, HAProxy restarts in a loop."""
-    limit = subject.see(SystemFact()).open_files
+    limit = subject.get_fact(SystemFact()).open_files
     short = {name: need for name, need in subject.needs.open_files.items() if need > limit}
     if not short:
         return None
@@ -745,9 +764,9 @@ def open_files(subject: PreflightSubject) -> PreflightProblem | None:
     )
 
 
-def rounded(size: int) -> str:
+def format_rounded_size(size: int) -> str:
     """Format a size in bytes: exactly if the inventory's notation for it is short, else to one decimal place."""
-    exact = human_size(size)
+    exact = format_exact_size(size)
     if size and not exact.isdigit() and len(exact) <= 6:
         return exact
     for unit, power in (("TB", 40), ("GB", 30), ("MB", 20)):
@@ -765,27 +784,27 @@ class PreflightCheck:
     judge: Callable[[PreflightSubject], PreflightProblem | None]
 
 
-_ALL: tuple[Role, ...] = ("db", "proxy")
+_ALL_ROLES: tuple[Role, ...] = ("db", "proxy")
 
 CHECKS = (
-    PreflightCheck("system", _ALL, system),
-    PreflightCheck("architecture", _ALL, architecture),
-    PreflightCheck("docker", _ALL, docker),
-    PreflightCheck("time service", _ALL, time_service),
-    PreflightCheck("firewall", _ALL, firewall),
-    PreflightCheck("clock", _ALL, clock),
-    PreflightCheck("memory", _ALL, memory),
-    PreflightCheck("volumes", _ALL, volumes),
-    PreflightCheck("disk", _ALL, disk),
-    PreflightCheck("mounts", ("db",), mounts),
-    PreflightCheck("address", _ALL, address),
-    PreflightCheck("ports", _ALL, ports),
-    PreflightCheck("connectivity", _ALL, connectivity),
-    PreflightCheck("open files", ("proxy",), open_files),
-    PreflightCheck("data", ("db",), data),
-    PreflightCheck("identity", ("db",), identity),
-    PreflightCheck("survivors", ("db",), survivors),
-    PreflightCheck("fixed settings", ("db",), fixed),
+    PreflightCheck("system", _ALL_ROLES, check_operating_system),
+    PreflightCheck("architecture", _ALL_ROLES, check_architecture),
+    PreflightCheck("docker", _ALL_ROLES, check_docker),
+    PreflightCheck("time service", _ALL_ROLES, check_time_service),
+    PreflightCheck("firewall", _ALL_ROLES, check_firewall),
+    PreflightCheck("clock", _ALL_ROLES, check_clock_skew),
+    PreflightCheck("memory", _ALL_ROLES, check_memory),
+    PreflightCheck("volumes", _ALL_ROLES, check_volumes_mounted),
+    PreflightCheck("disk", _ALL_ROLES, check_disks),
+    PreflightCheck("mounts", ("db",), check_mount_directories),
+    PreflightCheck("address", _ALL_ROLES, check_host_address),
+    PreflightCheck("ports", _ALL_ROLES, check_ports_free),
+    PreflightCheck("connectivity", _ALL_ROLES, check_connectivity),
+    PreflightCheck("open files", ("proxy",), check_open_files_limit),
+    PreflightCheck("data", ("db",), check_data_directory),
+    PreflightCheck("identity", ("db",), check_system_identifiers),
+    PreflightCheck("survivors", ("db",), check_majority_has_data),
+    PreflightCheck("fixed settings", ("db",), check_immutable_settings),
 )
 
 
@@ -800,14 +819,14 @@ class Preflight(Resource):
 
     id = "preflight"
 
-    def __init__(self, context: Context, host: Host, needs: Needs) -> None:
+    def __init__(self, context: Context, host: Host, needs: HostRequirements) -> None:
         self._context, self._host, self._needs = context, host, needs
         self._checks = [check for check in CHECKS if host.role in check.roles]
 
-    def _subject(self, facts: Facts) -> PreflightSubject:
+    def _build_subject(self, facts: Facts) -> PreflightSubject:
         return PreflightSubject(self._context.inventory, self._host, self._needs, facts, self._context)
 
-    def asks(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
+    def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
         """Gather this host's facts, and those of the other hosts that must agree with them."""
         inventory = context.inventory
         own: list[Fact[object]] = [HardwareFact(), *self._needs.containers_facts, ports_fact(self._needs)]
@@ -817,29 +836,30 @@ class Preflight(Resource):
         yield from ((place, fact) for fact in own)
         for host in inventory.hosts:
             yield host.name, SystemFact()
-            yield host.name, ConnectivityFact.of(inventory, host)
+            yield host.name, ConnectivityFact.for_source_host(inventory, host)
             yield host.name, ClockFact(inventory.prepare.max_clock_skew)
         for host in inventory.db:
-            yield host.name, record_fact(inventory)
+            yield host.name, cluster_record_fact(inventory)
             if self._host.role == "db":
-                yield host.name, data_fact(inventory)
-                yield host.name, node_fact(inventory)
+                yield host.name, data_directory_fact(inventory)
+                yield host.name, patroni_node_fact(inventory)
                 if context.adopting:
                     yield from (
-                        (host.name, fact) for fact in Proof(context, Facts(Knowledge(), "")).questions()
+                        (host.name, fact)
+                        for fact in AdoptionCheck(context, Facts(FactStore(), "")).required_facts()
                     )
 
     def want(self, facts: Facts) -> Want:
         return {check.name: OK for check in self._checks}
 
     def have(self, facts: Facts) -> Want:
-        found = self._problems(facts)
+        found = self._run_checks(facts)
         return {name: problem.text if problem else OK for name, problem in found.items()}
 
-    def _problems(self, facts: Facts) -> dict[str, PreflightProblem | None]:
-        subject = self._subject(facts)
+    def _run_checks(self, facts: Facts) -> dict[str, PreflightProblem | None]:
+        subject = self._build_subject(facts)
         try:
-            subject.see(SystemFact())
+            subject.get_fact(SystemFact())
         except NotKnown as silence:
             # Report an unresponsive host once, not once per check.
             names = {check.name: None for check in self._checks}
@@ -847,20 +867,20 @@ class Preflight(Resource):
                 **names,
                 "host": PreflightProblem(f"could not be checked: {silence.reason}", "see `kbpg status`"),
             }
-        return {check.name: _judged(check, subject) for check in self._checks}
+        return {check.name: _run_check(check, subject) for check in self._checks}
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
         lines = []
-        for name, problem in self._problems(facts).items():
+        for name, problem in self._run_checks(facts).items():
             if problem:
                 lines.append(f"{name}: {problem.text}")
                 lines += [f"  {line}" for line in problem.detail]
                 lines.append(f"  hint: {problem.hint}")
         return lines
 
-    def remarks(self, facts: Facts) -> list[str]:
+    def plan_notes(self, facts: Facts) -> list[str]:
         """Return the blocked ports of an installed cluster."""
-        problem = blocked_ports(self._subject(facts))
+        problem = check_blocked_ports(self._build_subject(facts))
         return [f"{problem.text}: {'; '.join(problem.detail)}", problem.hint] if problem else []
 
     def fix(self, site: Site, change: Change) -> None:
@@ -870,7 +890,7 @@ class Preflight(Resource):
         )
 
 
-def _judged(check: PreflightCheck, subject: PreflightSubject) -> PreflightProblem | None:
+def _run_check(check: PreflightCheck, subject: PreflightSubject) -> PreflightProblem | None:
     try:
         return check.judge(subject)
     except NotKnown as silence:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 
-from kbpg.cluster.restart import ClonePatience, Patience
+from kbpg.cluster.restart import CloneAwareTimeout, WaitTimeout
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
 from kbpg.engine.model import Change, Have, Resource, Site, State, Unknown, Want
@@ -41,7 +41,7 @@ class Probe(Resource):
         self._deadline, self._clones = deadline, clones
         self._evidence_of, self._remarks_of = evidence_of, remarks_of
 
-    def asks(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
+    def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
         return self._sources
 
     def want(self, facts: Facts) -> Want:
@@ -50,35 +50,35 @@ class Probe(Resource):
     def have(self, facts: Facts) -> Want:
         return self._see(facts)
 
-    def remarks(self, facts: Facts) -> list[str]:
+    def plan_notes(self, facts: Facts) -> list[str]:
         return self._remarks_of(facts) if self._remarks_of else []
 
-    def _seen(self, facts: Facts) -> Have:
+    def _observe_state(self, facts: Facts) -> Have:
         try:
             return self._see(facts)
         except NotKnown as reason:
             return Unknown(reason.reason)
 
     def fix(self, site: Site, change: Change) -> None:
-        self.until(site)
+        self.wait_for_condition(site)
 
-    def until(self, site: Site) -> None:
+    def wait_for_condition(self, site: Site) -> None:
         """Poll until the condition holds.
 
         Raises `NotConverged` with the last observed state on timeout, and `HostError` if a connection is lost.
         """
-        patience = ClonePatience(site, self._deadline) if self._clones else Patience(self._deadline)
+        patience = CloneAwareTimeout(site, self._deadline) if self._clones else WaitTimeout(self._deadline)
         by_host: dict[str, list[Fact[object]]] = {}
         for host, fact in self._sources:
             by_host.setdefault(host, []).append(fact)
         have: Have = Unknown("not checked yet")
-        for _ in site.poll(each=by_host, over=patience.over):
-            site.look(by_host)
-            have = self._seen(site.facts)
+        for _ in site.poll(each=by_host, over=patience.has_expired):
+            site.refresh_facts(by_host)
+            have = self._observe_state(site.facts)
             if have == self._wanted:
                 return
-        seen = "; ".join(Change(have, self._wanted).lines())
+        seen = "; ".join(Change(have, self._wanted).diff_lines())
         raise NotConverged(f"timed out after {patience.seconds:g} s: {seen}")
 
-    def evidence(self, site: Site) -> list[str]:
+    def failure_details(self, site: Site) -> list[str]:
         return self._evidence_of(site) if self._evidence_of else []

@@ -13,13 +13,13 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
 from kbpg.engine.model import ABSENT, Change, Resource, Site, State, Want
 from kbpg.errors import NotConverged, Refused
-from kbpg.hosts.sql import REFUSED
-from kbpg.inventory.document import UNITS
+from kbpg.hosts.sql import AUTHENTICATION_FAILED
+from kbpg.inventory.document import SIZE_UNITS
 from kbpg.inventory.model import OwnRole, Setting
-from kbpg.inventory.types import METRICS_ROLE, boolean, for_postgresql
-from kbpg.resources.databases import OnLeader
-from kbpg.resources.identity import born, signs
-from kbpg.services.layout import PATRONI, USER
+from kbpg.inventory.types import METRICS_ROLE, normalize_parameter_units, parse_boolean
+from kbpg.resources.databases import PrimaryResource
+from kbpg.resources.identity import initialization_facts, is_cluster_initialized
+from kbpg.services.layout import CONTAINER_UID, PATRONI
 from kbpg.services.sql_facts import RolesFact, RowsFact
 from kbpg.services.templates import render
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 # --- PgBouncer's auth_query function ---
 
 
-_QUERY = """
+_AUTH_FUNCTION_QUERY = """
 select p.prosrc, p.prosecdef, coalesce(array_to_string(p.proconfig, ', '), ''), pg_get_userbyid(p.proowner),
        (select string_agg(coalesce(r.rolname, 'public'), ', ' order by r.rolname)
           from aclexplode(coalesce(p.proacl, acldefault('f', p.proowner))) a
@@ -43,7 +43,7 @@ select p.prosrc, p.prosecdef, coalesce(array_to_string(p.proconfig, ', '), ''), 
 """
 
 
-class AuthQuery(OnLeader):
+class AuthQuery(PrimaryResource):
     """Schema and function `pgbouncer.user_lookup` in database postgres, usable only by PgBouncer's auth role."""
 
     id = "function:pgbouncer.user_lookup"
@@ -51,19 +51,19 @@ class AuthQuery(OnLeader):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._context = context
-        self._fact = RowsFact(self._login, "auth query", _QUERY)
+        self._fact = RowsFact(self._login, "auth query", _AUTH_FUNCTION_QUERY)
         self.facts = (self._fact,)
 
     def want(self, facts: Facts) -> Want:
         body = render("sql/pgbouncer_user_lookup.body.sql.j2", inventory=self._context.inventory)
         owner = self._context.inventory.cluster.superuser
-        return _state(
+        return _auth_function_state(
             body, True, "search_path=pg_catalog, pg_temp", owner, "pgbouncer_auth", "pgbouncer_auth"
         )
 
     def have(self, facts: Facts) -> Want:
-        rows = facts.get(self._fact, self.leader(facts))
-        return _state(*rows[0]) if len(rows) == 1 else ABSENT
+        rows = facts.get(self._fact, self.find_primary(facts))
+        return _auth_function_state(*rows[0]) if len(rows) == 1 else ABSENT
 
     def fix(self, site: Site, change: Change) -> None:
         """Recreate the schema and the function in one transaction."""
@@ -73,7 +73,7 @@ class AuthQuery(OnLeader):
         self.execute(site, SQL(f"BEGIN; {text}; COMMIT"))
 
 
-def _state(
+def _auth_function_state(
     source: Any, definer: Any, config: Any, owner: Any, callers: Any, users: Any
 ) -> dict[str, str | bool]:
     return {
@@ -89,13 +89,13 @@ def _state(
 # --- Passwords in pg_stat_statements, which every member of pg_monitor can read ---
 
 
-SETS_PASSWORD = r"\m(create|alter)\M.*\mpassword\M\s*(=\s*[^\s$]|(e|u&)?['$])"  # noqa: S105 (a pattern)
+PASSWORD_STATEMENT_PATTERN = r"\m(create|alter)\M.*\mpassword\M\s*(=\s*[^\s$]|(e|u&)?['$])"  # noqa: S105 (a pattern)
 """Matches a statement that sets the password of a role, a user mapping or a subscription's connection. Constants in
 queries are recorded as $1, but those in such statements are recorded verbatim."""
-_LITERAL = SETS_PASSWORD.replace("'", "''")
-_COUNT = f"""
+_ESCAPED_PATTERN = PASSWORD_STATEMENT_PATTERN.replace("'", "''")
+_PASSWORD_STATEMENTS_QUERY = f"""
 select n.nspname, substring(query_to_xml(
-         format('select count(*) as n from %I.pg_stat_statements where query ~* %L', n.nspname, '{_LITERAL}'),
+         format('select count(*) as n from %I.pg_stat_statements where query ~* %L', n.nspname, '{_ESCAPED_PATTERN}'),
          false, false, '')::text from '<n>([0-9]+)</n>')::int
   from pg_catalog.pg_extension e join pg_catalog.pg_namespace n on n.oid = e.extnamespace
  where e.extname = 'pg_stat_statements' and current_setting('shared_preload_libraries') ~ 'pg_stat_statements'
@@ -104,7 +104,7 @@ select n.nspname, substring(query_to_xml(
 because the view may not exist. The view shows the statements of all databases, whichever one it is queried in."""
 
 
-class NothingRecorded(Resource):
+class NoPasswordsInStatStatements(Resource):
     """pg_stat_statements on this node shows no statement that sets a password; each node has its own statistics.
 
     Only the inventory's databases are checked. If none has the extension, nobody can read the statements there.
@@ -114,8 +114,11 @@ class NothingRecorded(Resource):
 
     def __init__(self, context: Context) -> None:
         databases = dict.fromkeys(("postgres", *context.inventory.database_names))
-        logins = [context.superuser(database) for database in databases]
-        self._facts = {login.database: RowsFact(login, "recorded passwords", _COUNT) for login in logins}
+        logins = [context.superuser_login(database) for database in databases]
+        self._facts = {
+            login.database: RowsFact(login, "recorded passwords", _PASSWORD_STATEMENTS_QUERY)
+            for login in logins
+        }
         self._context = context
         self.facts = tuple(self._facts.values())
 
@@ -124,11 +127,15 @@ class NothingRecorded(Resource):
 
     def have(self, facts: Facts) -> Want:
         facts.get(self._facts["postgres"])
-        return {"statements with a password": max((count for _, _, count in self._found(facts)), default=0)}
+        return {
+            "statements with a password": max(
+                (count for _, _, count in self._count_by_database(facts)), default=0
+            )
+        }
 
-    def _found(self, facts: Facts) -> list[tuple[str, str, int]]:
+    def _count_by_database(self, facts: Facts) -> list[tuple[str, str, int]]:
         """Return each database that has the extension, with its schema and the number of such statements."""
-        rows = ((name, facts.known(fact) or ()) for name, fact in self._facts.items())
+        rows = ((name, facts.get_or_none(fact) or ()) for name, fact in self._facts.items())
         return [(name, str(schema), int(count)) for name, found in rows for schema, count in found]
 
     def fix(self, site: Site, change: Change) -> None:
@@ -137,18 +144,18 @@ class NothingRecorded(Resource):
 
         from kbpg.hosts import sql
 
-        database, schema, _ = max(self._found(site.facts), key=lambda found: found[2])
+        database, schema, _ = max(self._count_by_database(site.facts), key=lambda found: found[2])
         forget = SQL(
             "SELECT {0}.pg_stat_statements_reset(userid, dbid, queryid)"
             " FROM {0}.pg_stat_statements WHERE query ~* {1}"
-        ).format(Identifier(schema), Literal(SETS_PASSWORD))
-        sql.execute(site.host, self._context.superuser(database), forget)
+        ).format(Identifier(schema), Literal(PASSWORD_STATEMENT_PATTERN))
+        sql.execute(site.host, self._context.superuser_login(database), forget)
 
 
 # --- pg_rewind's role reads the primary's files through four functions ---
 
 
-FUNCTIONS = (
+REWIND_FUNCTIONS = (
     "pg_catalog.pg_ls_dir(text, boolean, boolean)",
     "pg_catalog.pg_stat_file(text, boolean)",
     "pg_catalog.pg_read_binary_file(text)",
@@ -157,23 +164,25 @@ FUNCTIONS = (
 """From the pg_rewind manual and patroni/postgresql/bootstrap.py, which grants them once."""
 
 
-class RewindRights(OnLeader):
+class RewindPrivileges(PrimaryResource):
     """The role may execute the functions that pg_rewind needs, so that an old primary can rejoin after a failover."""
 
     def __init__(self, context: Context, role: str) -> None:
         super().__init__(context)
         self.id = f"grants:{role}"
         self._role = role
-        checks = ", ".join(f"bool_and(has_function_privilege(r.oid, '{f}', 'execute'))" for f in FUNCTIONS)
+        checks = ", ".join(
+            f"bool_and(has_function_privilege(r.oid, '{f}', 'execute'))" for f in REWIND_FUNCTIONS
+        )
         query = f"select {checks} from pg_catalog.pg_roles r where r.rolname = '{role}'"  # noqa: S608 (constants)
         self._fact = RowsFact(self._login, "pg_rewind privileges", query)
         self.facts = (self._fact,)
 
     def want(self, facts: Facts) -> Want:
-        return {"pg_rewind functions granted": len(FUNCTIONS)}
+        return {"pg_rewind functions granted": len(REWIND_FUNCTIONS)}
 
     def have(self, facts: Facts) -> Want:
-        (row,) = facts.get(self._fact, self.leader(facts))
+        (row,) = facts.get(self._fact, self.find_primary(facts))
         return {"pg_rewind functions granted": sum(1 for allowed in row if allowed)}
 
     def fix(self, site: Site, change: Change) -> None:
@@ -181,46 +190,49 @@ class RewindRights(OnLeader):
 
         grant = "GRANT EXECUTE ON FUNCTION {} TO {{}}"
         role = Identifier(self._role)
-        self.execute(site, *(SQL(grant.format(function)).format(role) for function in FUNCTIONS))
+        self.execute(site, *(SQL(grant.format(function)).format(role) for function in REWIND_FUNCTIONS))
 
 
 # --- Session defaults of roles and databases ---
 
 
-_SETTINGS = """
+_SETTINGS_QUERY = """
 select case when s.setdatabase = 0 then 'ROLE' else 'DATABASE' end, coalesce(r.rolname, d.datname), c.entry
   from pg_catalog.pg_db_role_setting s left join pg_catalog.pg_roles r on r.oid = s.setrole
   left join pg_catalog.pg_database d on d.oid = s.setdatabase, unnest(s.setconfig) c(entry)
  where s.setdatabase = 0 or s.setrole = 0
 """
-_UNITS = {"us": 1e-6, "ms": 1e-3, "s": 1.0, "min": 60.0, "h": 3600.0, "d": 86400.0}
+_TIME_UNITS = {"us": 1e-6, "ms": 1e-3, "s": 1.0, "min": 60.0, "h": 3600.0, "d": 86400.0}
 """PostgreSQL's time units in seconds (its manual, 20.1.1)."""
-_LISTS = ("search_path", "temp_tablespaces", "local_preload_libraries", "session_preload_libraries")
+_LIST_SETTINGS = ("search_path", "temp_tablespaces", "local_preload_libraries", "session_preload_libraries")
 """Settings whose value is a list of names; quoted as a whole, it would be a single name (GUC_LIST_QUOTE in
 PostgreSQL's guc_tables.c)."""
-_PGVECTOR = ("hnsw.", "ivfflat.")
+_PGVECTOR_PREFIXES = ("hnsw.", "ivfflat.")
 NOT_SET = "not set"
 
 
-def settings_of(context: Context, role: str) -> dict[str, Setting]:
+def role_settings(context: Context, role: str) -> dict[str, Setting]:
     """Return a role's settings from the inventory, including the timeouts, which have their own keys."""
     inventory = context.inventory
     found: dict[str, Setting] = {}
     if role == inventory.cluster.app_user:
         own = inventory.postgresql
-        found = _timeouts(own.app_idle_in_transaction_timeout, own.app_statement_timeout)
+        found = _timeout_settings(own.app_idle_in_transaction_timeout, own.app_statement_timeout)
     for each in inventory.roles:
         if each.name == role:
-            found |= {**_timeouts(each.idle_in_transaction_timeout, each.statement_timeout), **each.settings}
+            found |= {
+                **_timeout_settings(each.idle_in_transaction_timeout, each.statement_timeout),
+                **each.settings,
+            }
     return found
 
 
-def _timeouts(idle_in_transaction: int | None, statement: int | None) -> dict[str, Setting]:
+def _timeout_settings(idle_in_transaction: int | None, statement: int | None) -> dict[str, Setting]:
     wanted = {"idle_in_transaction_session_timeout": idle_in_transaction, "statement_timeout": statement}
     return {name: f"{seconds}s" for name, seconds in wanted.items() if seconds is not None}
 
 
-class Settings(OnLeader):
+class SessionDefaults(PrimaryResource):
     """A role or a database has these settings; None resets one. Its other settings are kept.
 
     PostgreSQL applies them at login, so they affect only new sessions. That includes PgBouncer's server connections,
@@ -233,8 +245,8 @@ class Settings(OnLeader):
         super().__init__(context)
         self.id = f"settings:{'database ' if kind == 'DATABASE' else ''}{name}"
         self._kind, self._name = kind, name
-        self._wanted = {setting: as_text(setting, value) for setting, value in settings.items()}
-        self._fact = RowsFact(self._login, "settings of roles and databases", _SETTINGS)
+        self._wanted = {setting: format_setting_value(setting, value) for setting, value in settings.items()}
+        self._fact = RowsFact(self._login, "settings of roles and databases", _SETTINGS_QUERY)
         self.facts = (self._fact,)
 
     def want(self, facts: Facts) -> Want:
@@ -243,24 +255,29 @@ class Settings(OnLeader):
     def have(self, facts: Facts) -> Want:
         """Return the primary's values, in the inventory's spelling where they are equivalent."""
         found: dict[str, str] = {}
-        for kind, name, entry in facts.get(self._fact, self.leader(facts)):
+        for kind, name, entry in facts.get(self._fact, self.find_primary(facts)):
             if (kind, name) == (self._kind, self._name):
                 setting, _, value = str(entry).partition("=")
                 found[setting.lower()] = value
-        return {name: self._seen(name, found.get(name)) for name in self._wanted}
+        return {name: self._comparable_value(name, found.get(name)) for name in self._wanted}
 
-    def _seen(self, name: str, found: str | None) -> str:
+    def _comparable_value(self, name: str, found: str | None) -> str:
         wanted = self._wanted[name]
         if found is None:
             return NOT_SET
-        return wanted if wanted is not None and _meaning(name, found) == _meaning(name, wanted) else found
+        return (
+            wanted
+            if wanted is not None
+            and _normalize_setting_value(name, found) == _normalize_setting_value(name, wanted)
+            else found
+        )
 
     def fix(self, site: Site, change: Change) -> None:
         from psycopg.sql import SQL, Identifier, Literal
 
-        names = change.names()
+        names = change.changed_keys()
         statements: list[SQL | Composed] = []
-        if any(name.startswith(_PGVECTOR) for name in names):
+        if any(name.startswith(_PGVECTOR_PREFIXES) for name in names):
             statements.append(SQL("LOAD 'vector'"))  # otherwise PostgreSQL accepts any name and value
         for name in names:
             value = self._wanted[name]
@@ -269,13 +286,13 @@ class Settings(OnLeader):
             if value is None:
                 statements.append(alter + SQL("RESET {}").format(setting))
                 continue
-            values = _names(name, value) if name in _LISTS else [value]
+            values = _parse_name_list(name, value) if name in _LIST_SETTINGS else [value]
             written = SQL(", ").join(Literal(each) for each in values)
             statements.append(alter + SQL("SET {} TO {}").format(setting, written))
         self.execute(site, *statements)
 
 
-def as_text(name: str, value: Setting) -> str | None:
+def format_setting_value(name: str, value: Setting) -> str | None:
     """Format a value for PostgreSQL. Units are converted only for built-in settings: an extension's may be text."""
     if value is None:
         return None
@@ -283,40 +300,40 @@ def as_text(name: str, value: Setting) -> str | None:
         return "true" if value else "false"
     if isinstance(value, tuple):
         return ", ".join('"' + each.replace('"', '""') + '"' for each in value)
-    return for_postgresql(value) if isinstance(value, str) and "." not in name else str(value)
+    return normalize_parameter_units(value) if isinstance(value, str) and "." not in name else str(value)
 
 
-def _names(setting: str, text: str) -> list[str]:
+def _parse_name_list(setting: str, text: str) -> list[str]:
     """Split a list of names as PostgreSQL does: folded to lower case, unless they are quoted or file names."""
     found = [match[0].strip() for match in re.finditer(r'(?:"(?:[^"]|"")*"|[^,"])+', text)] or [""]
     plain = str if setting.endswith("_libraries") else str.lower
     return [each[1:-1].replace('""', '"') if each[:1] == '"' else plain(each) for each in found]
 
 
-def _meaning(name: str, text: str) -> object:
+def _normalize_setting_value(name: str, text: str) -> object:
     """Return a value that compares equal for equivalent spellings: 10min and 600s, on and true."""
-    if name in _LISTS:
-        return _names(name, text)
+    if name in _LIST_SETTINGS:
+        return _parse_name_list(name, text)
     match = re.fullmatch(r"\s*(\d+(?:\.\d+)?)\s*([a-zA-Z]*)\s*", text)
     if not match:
-        return text if (word := boolean(text)) is None else word
+        return text if (word := parse_boolean(text)) is None else word
     # A timeout without a unit is in milliseconds
     unit = match[2] or ("ms" if name.endswith("_timeout") else "")
-    if unit in _UNITS:
-        return float(match[1]) * _UNITS[unit]
-    return float(match[1]) * UNITS.get(unit, 1), unit in UNITS
+    if unit in _TIME_UNITS:
+        return float(match[1]) * _TIME_UNITS[unit]
+    return float(match[1]) * SIZE_UNITS.get(unit, 1), unit in SIZE_UNITS
 
 
 # --- Attributes, passwords and memberships ---
 
 
-_ATTRIBUTES = """
+_ATTRIBUTES_QUERY = """
 select r.rolname, r.rolconnlimit, r.rolcreatedb, r.rolcreaterole, r.rolbypassrls, r.rolinherit,
        array(select distinct g.rolname from pg_catalog.pg_auth_members m
                join pg_catalog.pg_roles g on g.oid = m.roleid where m.member = r.oid order by g.rolname)::text[]
   from pg_catalog.pg_roles r
 """
-_GRANTORS = """
+_GRANTORS_QUERY = """
 select r.rolname, g.rolname, w.rolname
   from pg_catalog.pg_auth_members m join pg_catalog.pg_roles r on r.oid = m.member
   join pg_catalog.pg_roles g on g.oid = m.roleid join pg_catalog.pg_roles w on w.oid = m.grantor
@@ -324,18 +341,18 @@ select r.rolname, g.rolname, w.rolname
 """
 """Memberships not granted by the bootstrap superuser (BOOTSTRAP_SUPERUSERID, 10). Since PostgreSQL 16 there is one
 row per grantor, and any superuser's GRANT and REVOKE act as the bootstrap superuser."""
-RIGHTS = ("createdb", "createrole", "bypassrls")
+PRIVILEGED_ATTRIBUTES = ("createdb", "createrole", "bypassrls")
 """Attributes that inventory roles do not have, besides SUPERUSER and REPLICATION; CREATEDB can be enabled."""
-NOT_WRITTEN_DOWN = "not in the credentials file"
-NOBODY_TELLS = "unknown (there is no primary)"
+NOT_IN_CREDENTIALS_FILE = "not in the credentials file"
+UNKNOWN_WITHOUT_PRIMARY = "unknown (there is no primary)"
 
 
-def attributes(context: Context) -> RowsFact:
+def role_attributes_fact(context: Context) -> RowsFact:
     """Return the fact that lists the attributes and memberships of all roles."""
-    return RowsFact(context.superuser(), "role attributes", _ATTRIBUTES)
+    return RowsFact(context.superuser_login(), "role attributes", _ATTRIBUTES_QUERY)
 
 
-class ManagedRole(OnLeader):
+class ManagedRole(PrimaryResource):
     """A role of the inventory: it has a password if it can log in, and only the attributes that its entry names."""
 
     def __init__(self, context: Context, role: OwnRole) -> None:
@@ -347,17 +364,17 @@ class ManagedRole(OnLeader):
         is_application = role.name == credentials.app_user
         self._password = credentials.app_password if is_application else credentials.roles.get(role.name)
         self._made_up = role_password_name(role.name) in credentials.generated
-        self._roles, self._attributes = RolesFact(self._login), attributes(context)
+        self._roles, self._attributes = RolesFact(self._login), role_attributes_fact(context)
         self.facts = (self._roles, self._attributes)
 
     def want(self, facts: Facts) -> Want:
         limit = self._role.connection_limit
         rights = "createdb" if self._role.create_databases else "none"
-        shown = self._state(self._role.login, "none" if limit is None else limit, rights)
+        shown = self._build_state(self._role.login, "none" if limit is None else limit, rights)
         return {**shown, "password": "matches"} if self._role.login else shown
 
     def have(self, facts: Facts) -> Want:
-        leader = self.leader(facts)
+        leader = self.find_primary(facts)
         found = facts.get(self._roles, leader).get(self.name)
         if found is None:
             return ABSENT
@@ -365,28 +382,28 @@ class ManagedRole(OnLeader):
         if row is None:
             raise NotKnown(f"could not read the attributes of role {self.name}")
         has = [name for name in ("superuser", "replication") if found[name]]
-        has += [name for name, on in zip(RIGHTS, row[2:5], strict=True) if on]
+        has += [name for name, on in zip(PRIVILEGED_ATTRIBUTES, row[2:5], strict=True) if on]
         has += [] if row[5] else ["noinherit"]
         limit = "none" if row[1] < 0 else int(row[1])
-        shown = self._state(bool(found["login"]), limit, ", ".join(has) or "none", bool(found["valid"]))
+        shown = self._build_state(bool(found["login"]), limit, ", ".join(has) or "none", bool(found["valid"]))
         if not self._role.login:
             return shown
-        return {**shown, "password": self._compared(found["verifier"])}
+        return {**shown, "password": self._compare_password(found["verifier"])}
 
-    def _compared(self, verifier: str | None) -> str:
-        if self._password is not None and scram.matches(verifier or "", self._password):
+    def _compare_password(self, verifier: str | None) -> str:
+        if self._password is not None and scram.verifier_matches(verifier or "", self._password):
             return "matches"  # a password generated in this run may already have been set
-        return NOT_WRITTEN_DOWN if verifier and self._made_up else "differs"
+        return NOT_IN_CREDENTIALS_FILE if verifier and self._made_up else "differs"
 
-    def _state(self, login: bool, limit: str | int, rights: str, valid: bool = True) -> dict[str, Any]:
+    def _build_state(self, login: bool, limit: str | int, rights: str, valid: bool = True) -> dict[str, Any]:
         return {"login": login, "connection limit": limit, "attributes": rights, "valid": valid}
 
     def fix(self, site: Site, change: Change) -> None:
         """Create or alter the role. Raises `NotConverged` rather than replace a password that kbpg does not know."""
         from psycopg.sql import SQL, Identifier, Literal
 
-        if isinstance(change.have, dict) and change.have.get("password") == NOT_WRITTEN_DOWN:
-            raise NotConverged(_lost(self.name), hint=_put_it(self.name))
+        if isinstance(change.have, dict) and change.have.get("password") == NOT_IN_CREDENTIALS_FILE:
+            raise NotConverged(_unknown_password_message(self.name), hint=_unknown_password_hint(self.name))
         limit = self._role.connection_limit
         options: list[SQL | Composed] = [
             SQL("LOGIN" if self._role.login else "NOLOGIN"),
@@ -395,18 +412,18 @@ class ManagedRole(OnLeader):
             SQL("NOCREATEROLE NOBYPASSRLS INHERIT"),
         ]
         options.append(SQL("CONNECTION LIMIT {}").format(Literal(-1 if limit is None else limit)))
-        if change.have is not ABSENT and "valid" in change.names():
+        if change.have is not ABSENT and "valid" in change.changed_keys():
             options.append(SQL("VALID UNTIL 'infinity'"))
         # A new verifier, even for the same password, would lock out clients that PgBouncer has already authenticated
-        if self._password is not None and (change.have is ABSENT or "password" in change.names()):
-            options.append(SQL("PASSWORD {}").format(Literal(scram.verifier(self._password))))
+        if self._password is not None and (change.have is ABSENT or "password" in change.changed_keys()):
+            options.append(SQL("PASSWORD {}").format(Literal(scram.make_verifier(self._password))))
         verb = SQL("CREATE") if change.have is ABSENT else SQL("ALTER")
         self.execute(
             site, SQL("{} ROLE {} WITH {}").format(verb, Identifier(self.name), SQL(" ").join(options))
         )
 
 
-class NoMetricsRole(OnLeader):
+class NoMetricsRole(PrimaryResource):
     """Drops the monitoring role when monitoring is turned off. User-defined roles are never dropped."""
 
     id = f"role:{METRICS_ROLE}"
@@ -421,7 +438,9 @@ class NoMetricsRole(OnLeader):
 
     def have(self, facts: Facts) -> Want:
         return (
-            {"role": METRICS_ROLE} if METRICS_ROLE in facts.get(self._roles, self.leader(facts)) else ABSENT
+            {"role": METRICS_ROLE}
+            if METRICS_ROLE in facts.get(self._roles, self.find_primary(facts))
+            else ABSENT
         )
 
     def fix(self, site: Site, change: Change) -> None:
@@ -432,18 +451,18 @@ class NoMetricsRole(OnLeader):
         self.execute(site, SQL("DROP OWNED BY {}").format(name), SQL("DROP ROLE {}").format(name))
 
 
-def _lost(name: str) -> str:
+def _unknown_password_message(name: str) -> str:
     return f"role {name} has a password that is not in the credentials file"
 
 
-def _put_it(name: str) -> str:
+def _unknown_password_hint(name: str) -> str:
     return (
         f"add it to the credentials file as {role_password_name(name)}=…; or, to have a new one generated, run "
         f"ALTER ROLE {name} PASSWORD NULL"
     )
 
 
-class PasswordKnown(OnLeader):
+class PasswordKnown(PrimaryResource):
     """No password is generated for a role that has or may have one, since applications may be using it."""
 
     def __init__(self, context: Context, role: str) -> None:
@@ -454,9 +473,12 @@ class PasswordKnown(OnLeader):
         self._roles = RolesFact(self._login)
         self.facts = (self._roles,)
 
-    def asks(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
+    def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
         """For a generated password, also check on all db hosts whether a cluster exists."""
-        return [*super().asks(place, context), *(signs(context) if self._made_up else ())]
+        return [
+            *super().required_facts(place, context),
+            *(initialization_facts(context) if self._made_up else ()),
+        ]
 
     def want(self, facts: Facts) -> Want:
         return {"password": "known"}
@@ -466,51 +488,59 @@ class PasswordKnown(OnLeader):
         if not self._made_up:
             return self.want(facts)
         try:
-            found = facts.get(self._roles, self.leader(facts)).get(self._name)
+            found = facts.get(self._roles, self.find_primary(facts)).get(self._name)
         except NotKnown:
-            return {"password": NOBODY_TELLS if born(self._context, facts) else "known"}
-        return {"password": NOT_WRITTEN_DOWN if found and found["verifier"] else "known"}
+            return {
+                "password": UNKNOWN_WITHOUT_PRIMARY
+                if is_cluster_initialized(self._context, facts)
+                else "known"
+            }
+        return {"password": NOT_IN_CREDENTIALS_FILE if found and found["verifier"] else "known"}
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        if isinstance(change.have, dict) and change.have.get("password") == NOBODY_TELLS:
+        if isinstance(change.have, dict) and change.have.get("password") == UNKNOWN_WITHOUT_PRIMARY:
             lacks = f"the credentials file has no password for role {self._name}"
             return [
                 f"{lacks}, and without a primary kbpg cannot check whether the role already has one",
-                f"hint: {_put_it_or_wait(self._name)}",
+                f"hint: {_password_hint_without_primary(self._name)}",
             ]
-        return [_lost(self._name), f"hint: {_put_it(self._name)}"]
+        return [_unknown_password_message(self._name), f"hint: {_unknown_password_hint(self._name)}"]
 
     def fix(self, site: Site, change: Change) -> None:
-        raise Refused(_lost(self._name))
+        raise Refused(_unknown_password_message(self._name))
 
 
-def _put_it_or_wait(name: str) -> str:
+def _password_hint_without_primary(name: str) -> str:
     return (
         f"add it to the credentials file as {role_password_name(name)}=…; or, if the role is new, remove it from the "
         "inventory until the cluster has a primary again"
     )
 
 
-class Membership(OnLeader):
+class Membership(PrimaryResource):
     """A role is a member of exactly the roles that the inventory lists."""
 
     def __init__(self, context: Context, role: OwnRole) -> None:
         super().__init__(context)
         self.id = f"membership:{role.name}"
         self._name, self._groups, self._cascade = role.name, sorted(role.member_of), role.cascade
-        self._fact = attributes(context)
-        self.given = RowsFact(self._login, "grantors of memberships", _GRANTORS)
+        self._fact = role_attributes_fact(context)
+        self.given = RowsFact(self._login, "grantors of memberships", _GRANTORS_QUERY)
         self.facts = (self._fact, self.given)
 
     def want(self, facts: Facts) -> Want:
-        return _groups(self._groups)
+        return _membership_state(self._groups)
 
     def have(self, facts: Facts) -> Want:
         """Return the memberships on the primary, except those that are kept because other grants depend on them."""
-        kept = {} if self._cascade else self._passed_on(facts.get(self.given, self.leader(facts)))
-        return _groups([group for group in self._found(facts) if group not in kept])
+        kept = (
+            {}
+            if self._cascade
+            else self._dependent_memberships(facts.get(self.given, self.find_primary(facts)))
+        )
+        return _membership_state([group for group in self._current_groups(facts) if group not in kept])
 
-    def _passed_on(self, given: Sequence[tuple[Any, ...]]) -> dict[str, list[str]]:
+    def _dependent_memberships(self, given: Sequence[tuple[Any, ...]]) -> dict[str, list[str]]:
         """Return the excess groups that this role has granted to others, each with those members."""
         found: dict[str, list[str]] = {}
         for member, group, grantor in given:
@@ -518,8 +548,8 @@ class Membership(OnLeader):
                 found.setdefault(group, []).append(member)
         return found
 
-    def remarks(self, facts: Facts) -> list[str]:
-        found = self._passed_on(facts.get(self.given, self.leader(facts)))
+    def plan_notes(self, facts: Facts) -> list[str]:
+        found = self._dependent_memberships(facts.get(self.given, self.find_primary(facts)))
         lines = [(group, ", ".join(members)) for group, members in found.items()]
         if self._cascade:
             return [
@@ -533,10 +563,10 @@ class Membership(OnLeader):
         ]
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        return [*change.lines(), *self.remarks(facts)]
+        return [*change.diff_lines(), *self.plan_notes(facts)]
 
-    def _found(self, facts: Facts) -> list[str]:
-        for row in facts.get(self._fact, self.leader(facts)):
+    def _current_groups(self, facts: Facts) -> list[str]:
+        for row in facts.get(self._fact, self.find_primary(facts)):
             if row[0] == self._name:
                 return sorted(row[6])
         raise NotKnown(f"waiting for role {self._name} to be created")
@@ -545,9 +575,9 @@ class Membership(OnLeader):
         """Grant missing memberships, and revoke excess ones whoever granted them."""
         from psycopg.sql import SQL, Identifier
 
-        have, role = self._found(site.facts), Identifier(self._name)
-        given = self.found_now(site, self.given)
-        kept = {} if self._cascade else self._passed_on(given)
+        have, role = self._current_groups(site.facts), Identifier(self._name)
+        given = self.query_primary(site, self.given)
+        kept = {} if self._cascade else self._dependent_memberships(given)
         grant, revoke = SQL("GRANT {} TO {}"), SQL("REVOKE {} FROM {}")
         last = SQL(" CASCADE") if self._cascade else SQL("")
         statements = [grant.format(Identifier(g), role) for g in self._groups if g not in have]
@@ -561,7 +591,7 @@ class Membership(OnLeader):
         self.execute(site, *statements)
 
 
-def _groups(names: Sequence[str]) -> State:
+def _membership_state(names: Sequence[str]) -> State:
     return {"member of": ", ".join(names) or "none"}
 
 
@@ -570,7 +600,7 @@ def _groups(names: Sequence[str]) -> State:
 # expired, PostgreSQL rejects kbpg, and nothing else can be fixed.
 
 
-class SuperuserAccess(OnLeader):
+class SuperuserAccess(PrimaryResource):
     """PostgreSQL accepts the superuser's password from the credentials file."""
 
     def __init__(self, context: Context) -> None:
@@ -585,11 +615,11 @@ class SuperuserAccess(OnLeader):
 
     def have(self, facts: Facts) -> Want:
         """Raises `NotKnown` if the connection fails for any reason other than authentication."""
-        leader = self.leader(facts)
+        leader = self.find_primary(facts)
         try:
             facts.get(self._fact, leader)
         except NotKnown as reason:
-            if REFUSED in reason.reason:
+            if AUTHENTICATION_FAILED in reason.reason:
                 return {"password": "refused"}
             raise
         return {"password": "accepted"}
@@ -601,16 +631,16 @@ class SuperuserAccess(OnLeader):
         """
         from psycopg.sql import SQL, Identifier, Literal
 
-        from kbpg.hosts.sql import UNLOGGED
+        from kbpg.hosts.sql import NO_LOGGING_SETTINGS
 
-        unlogged = "".join(f"SET {name} = '{value}';\n" for name, value in UNLOGGED.items())
+        unlogged = "".join(f"SET {name} = '{value}';\n" for name, value in NO_LOGGING_SETTINGS.items())
         statement = SQL("ALTER ROLE {} WITH LOGIN PASSWORD {} VALID UNTIL 'infinity'").format(
-            Identifier(self._name), Literal(scram.verifier(self._password))
+            Identifier(self._name), Literal(scram.make_verifier(self._password))
         )
         port = str(site.context.inventory.ports.postgresql)
         psql = ["psql", "-X", "-q", "-v", "ON_ERROR_STOP=1", "-U", self._name, "-p", port]
         psql += ["-d", "postgres", "-f", "-"]
-        site.hosts[self.leader(site.facts)].run(
-            ["docker", "exec", "--interactive", "--user", str(USER), PATRONI, *psql],
+        site.hosts[self.find_primary(site.facts)].run(
+            ["docker", "exec", "--interactive", "--user", str(CONTAINER_UID), PATRONI, *psql],
             stdin=f"{unlogged}{statement.as_string()};\n".encode(),
         )

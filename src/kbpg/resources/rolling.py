@@ -7,26 +7,26 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 
-from kbpg.cluster.pooler_pause import LENIENT, PauseOptions
-from kbpg.cluster.replicas import SYNCHRONOUS
-from kbpg.cluster.restart import RETURN_DEADLINE, ClonePatience, await_rewind
+from kbpg.cluster.pooler_pause import LENIENT_PAUSE, PauseOptions
+from kbpg.cluster.replicas import SYNCHRONOUS_STATES
+from kbpg.cluster.restart import REJOIN_TIMEOUT, CloneAwareTimeout, await_rewind
 from kbpg.cluster.switchover import switchover
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
-from kbpg.engine.model import INTERVAL, Impact, Site
+from kbpg.engine.model import POLL_INTERVAL, Impact, Site
 from kbpg.errors import NotConverged
-from kbpg.resources.patroni import LeaderSettings
+from kbpg.resources.patroni import PrimarySettings
 from kbpg.resources.probe import Probe
-from kbpg.services.patroni import NodeFact, StreamingReplica, leader_of, streaming_of
-from kbpg.services.raft import member_fact
+from kbpg.services.patroni import NodeFact, StreamingReplica, primary_from_facts, streaming_replicas
+from kbpg.services.raft import raft_status_fact
 
 JOIN_DEADLINE = 180.0
 """Seconds, excluding cloning time, for newly started nodes to stream before a serving node is restarted."""
 LISTEN_DEADLINE = 10.0
 """Seconds for a newly started container to listen on the Raft port; measured: under 1 s."""
-COUNTED_DEADLINE = 20.0
+SYNCHRONOUS_DEADLINE = 20.0
 """Seconds for a streaming replica to become synchronous again: a few Patroni loops."""
-NOT_COUNTED = "synchronous yet"
+NOT_SYNCHRONOUS_SUFFIX = "synchronous yet"
 """Suffix of the problem messages that resolve by themselves."""
 
 
@@ -42,107 +42,115 @@ class OneNodeAtATime:
     (pysyncobj/transport.py, connectionRetryTime; ADR 0022).
     """
 
-    def __init__(self, context: Context, pause_options: PauseOptions = LENIENT) -> None:
+    def __init__(self, context: Context, pause_options: PauseOptions = LENIENT_PAUSE) -> None:
         """`pause_options` controls how PgBouncer clients are paused during a switchover."""
         ports = context.inventory.ports
         self._context, self._manner = context, pause_options
         self._node = NodeFact(ports.patroni)
-        self._raft = member_fact(context)
+        self._raft = raft_status_fact(context)
         self._members = {host.name: f"{host.address}:{ports.raft}" for host in context.inventory.db}
         self._joining = False
         self.problems: dict[str, str] = {}
         """By proxy: problems during switchovers that may keep clients waiting longer."""
         self.facts: tuple[Fact[object], ...] = (self._node, self._raft)
 
-    def waves(self, impacts: Mapping[str, Impact], facts: Facts) -> Sequence[Sequence[str]]:
-        def order(place: str) -> tuple[bool, bool, bool, str]:
+    def plan_batches(self, impacts: Mapping[str, Impact], facts: Facts) -> Sequence[Sequence[str]]:
+        def sort_key(place: str) -> tuple[bool, bool, bool, str]:
             restarts = impacts[place] >= Impact.RESTART
-            streams = restarts and self._streams(facts, place)
-            return restarts, self._leads(facts, place), streams, self._members[place]
+            streams = restarts and self._is_streaming(facts, place)
+            return restarts, self._is_primary(facts, place), streams, self._members[place]
 
         started = [p for p, impact in impacts.items() if impact < Impact.RESTART]
-        self._joining = any(facts.known(self._node, place) is None for place in started)
-        return [[place] for place in sorted(impacts, key=order)]
+        self._joining = any(facts.get_or_none(self._node, place) is None for place in started)
+        return [[place] for place in sorted(impacts, key=sort_key)]
 
-    def _streams(self, facts: Facts, host: str) -> bool:
-        status = facts.known(self._node, host)
+    def _is_streaming(self, facts: Facts, host: str) -> bool:
+        status = facts.get_or_none(self._node, host)
         return bool(status and status.receiving)
 
-    def _leads(self, facts: Facts, host: str) -> bool:
-        status = facts.known(self._node, host)
-        return bool(status and status.leads)
+    def _is_primary(self, facts: Facts, host: str) -> bool:
+        status = facts.get_or_none(self._node, host)
+        return bool(status and status.is_primary)
 
-    def before(self, site: Site, impact: Impact) -> None:
+    def before_change(self, site: Site, impact: Impact) -> None:
         """Before a restart, require that all other nodes are healthy, and switch over. Raises `NotConverged`."""
         if impact < Impact.RESTART:
             return
         began = time.monotonic()
-        joining = ClonePatience(site, JOIN_DEADLINE) if self._joining else None
-        while problems := self._problems(site.look(self._everywhere()), without=site.place):
+        joining = CloneAwareTimeout(site, JOIN_DEADLINE) if self._joining else None
+        while problems := self._cluster_problems(
+            site.refresh_facts(self._facts_by_db_host()), without=site.place
+        ):
             site.require_connected(self._context.db_names)
-            passing = COUNTED_DEADLINE if all(text.endswith(NOT_COUNTED) for text in problems) else 0.0
-            if joining.over() if joining else time.monotonic() - began >= passing:
+            passing = (
+                SYNCHRONOUS_DEADLINE
+                if all(text.endswith(NOT_SYNCHRONOUS_SUFFIX) for text in problems)
+                else 0.0
+            )
+            if joining.has_expired() if joining else time.monotonic() - began >= passing:
                 raise NotConverged(
                     f"cannot restart this node safely: {'; '.join(problems)}",
                     hint="repair the other nodes first: kbpg diagnose",
                 )
-            time.sleep(INTERVAL)
+            time.sleep(POLL_INTERVAL)
         self._joining = False
-        if self._leads(site.facts, site.place):
-            self._give_way(site)
-        elif not self._streams(site.facts, site.place):
+        if self._is_primary(site.facts, site.place):
+            self._prepare_primary_restart(site)
+        elif not self._is_streaming(site.facts, site.place):
             await_rewind(site, site.place)
 
-    def _give_way(self, site: Site) -> None:
+    def _prepare_primary_restart(self, site: Site) -> None:
         """Switch over to another node, so that this one can be restarted."""
         problems = switchover(site, leaving=site.place, pause_options=self._manner).problems
         for name, problem in problems.items():
             site.say(f"{name}: {problem}")
         self.problems |= problems
 
-    def after(self, site: Site, impact: Impact) -> None:
+    def after_change(self, site: Site, impact: Impact) -> None:
         """After a restart, wait for a healthy cluster; after a start, for the node's Raft port."""
         if impact < Impact.RESTART:
-            self._listens(site)
+            self._wait_for_raft_port(site)
             return
-        self._whole(site)
+        self._wait_until_healthy(site)
 
-    def _whole(self, site: Site) -> None:
+    def _wait_until_healthy(self, site: Site) -> None:
         """Raises `NotConverged` on timeout."""
         problems: list[str] = []
-        for _ in site.poll(RETURN_DEADLINE, each=self._context.db_names):
-            problems = self._problems(site.look(self._everywhere()), without=None)
+        for _ in site.poll(REJOIN_TIMEOUT, each=self._context.db_names):
+            problems = self._cluster_problems(site.refresh_facts(self._facts_by_db_host()), without=None)
             if not problems:
                 return
         raise NotConverged(
-            f"timed out after {RETURN_DEADLINE:g} s waiting for the cluster to be healthy: {'; '.join(problems)}"
+            f"timed out after {REJOIN_TIMEOUT:g} s waiting for the cluster to be healthy: {'; '.join(problems)}"
         )
 
-    def _listens(self, site: Site) -> None:
+    def _wait_for_raft_port(self, site: Site) -> None:
         """A timeout is not an error: the probe that follows reports it, with the node's log."""
         ends = time.monotonic() + LISTEN_DEADLINE
         while time.monotonic() < ends:
             with suppress(ConnectionError, TimeoutError):
-                site.host.dial(self._context.inventory.ports.raft).close()
+                site.host.open_tcp(self._context.inventory.ports.raft).close()
                 return
             time.sleep(0.05)
 
-    def _everywhere(self) -> dict[str, Sequence[Fact[object]]]:
+    def _facts_by_db_host(self) -> dict[str, Sequence[Fact[object]]]:
         return dict.fromkeys(self._context.db_names, self.facts)
 
-    def _problems(self, facts: Facts, without: str | None) -> list[str]:
+    def _cluster_problems(self, facts: Facts, without: str | None) -> list[str]:
         """Return why the node `without` cannot be stopped now; if it is None, why the cluster is not healthy."""
         names = [name for name in self._context.db_names if name != without]
         try:
-            leader = leader_of(facts, self._node, self._context.db_names)
-            streaming = streaming_of(facts, self._node, leader, self._context.db_names)
+            leader = primary_from_facts(facts, self._node, self._context.db_names)
+            streaming = streaming_replicas(facts, self._node, leader, self._context.db_names)
         except NotKnown as reason:
             return [reason.reason]
         problems = [f"{n} is not streaming" for n in names if n != leader and n not in streaming]
-        problems += self._unsafe(streaming, without)
+        problems += self._synchronous_standby_problems(streaming, without)
         return problems + [text for name in names for text in self._raft_problems(facts, name, without)]
 
-    def _unsafe(self, streaming: Mapping[str, StreamingReplica], without: str | None) -> list[str]:
+    def _synchronous_standby_problems(
+        self, streaming: Mapping[str, StreamingReplica], without: str | None
+    ) -> list[str]:
         """Return a problem for each replica that must become synchronous before another node is stopped.
 
         A returning replica streams for some seconds before Patroni counts it (`Ha._process_quorum_replication`). If
@@ -150,10 +158,10 @@ class OneNodeAtATime:
         """
         if self._context.inventory.cluster.synchronous == "off":
             return []
-        counted = {name for name, each in streaming.items() if each.sync_state in SYNCHRONOUS}
+        counted = {name for name, each in streaming.items() if each.sync_state in SYNCHRONOUS_STATES}
         if any(each.sync_state == "quorum" for each in streaming.values()):
-            return [f"{n} is not {NOT_COUNTED}" for n in streaming if n not in {*counted, without}]
-        return [] if counted else [f"no replica is {NOT_COUNTED}"]
+            return [f"{n} is not {NOT_SYNCHRONOUS_SUFFIX}" for n in streaming if n not in {*counted, without}]
+        return [] if counted else [f"no replica is {NOT_SYNCHRONOUS_SUFFIX}"]
 
     def _raft_problems(self, facts: Facts, name: str, without: str | None) -> Iterable[str]:
         """Return whether this member lacks a quorum, or cannot reach a member other than `without`."""
@@ -164,10 +172,12 @@ class OneNodeAtATime:
         if not status.has_quorum:
             return [f"{name} has no Raft quorum"]
         spared = self._members.get(without or "")
-        away = [partner for partner in status.away if partner != spared]
-        return [f"{name} cannot reach Raft member {partner}{self._ghost(partner)}" for partner in away]
+        away = [partner for partner in status.disconnected_partners if partner != spared]
+        return [
+            f"{name} cannot reach Raft member {partner}{self._stale_member_hint(partner)}" for partner in away
+        ]
 
-    def _ghost(self, partner: str) -> str:
+    def _stale_member_hint(self, partner: str) -> str:
         """Return a hint for a Raft member that is no longer in the inventory, such as a host's old address."""
         if partner in self._members.values():
             return ""
@@ -186,19 +196,19 @@ class OneProxyAtATime:
         """`serves` returns the probe that waits for the named proxy to serve."""
         self._serves = serves
 
-    def waves(self, impacts: Mapping[str, Impact], facts: Facts) -> Sequence[Sequence[str]]:
+    def plan_batches(self, impacts: Mapping[str, Impact], facts: Facts) -> Sequence[Sequence[str]]:
         """Return the proxies that only reload together, and each of the others alone."""
         together = [place for place, impact in impacts.items() if impact < Impact.RESTART]
         alone = [[place] for place in impacts if place not in together]
         return [together, *alone] if together else alone
 
-    def before(self, site: Site, impact: Impact) -> None:
+    def before_change(self, site: Site, impact: Impact) -> None:
         """Nothing is required: a proxy that is down may be the one being repaired."""
 
-    def after(self, site: Site, impact: Impact) -> None:
+    def after_change(self, site: Site, impact: Impact) -> None:
         """Wait until the proxy is serving. Raises `NotConverged`."""
         if impact >= Impact.RESTART:
-            self._serves(site.place).until(site)
+            self._serves(site.place).wait_for_condition(site)
 
 
 class RestartOrder(OneNodeAtATime):
@@ -209,27 +219,27 @@ class RestartOrder(OneNodeAtATime):
     before the primary for the increases, and after it for the decreases.
     """
 
-    def __init__(self, context: Context, pause_options: PauseOptions = LENIENT) -> None:
+    def __init__(self, context: Context, pause_options: PauseOptions = LENIENT_PAUSE) -> None:
         super().__init__(context, pause_options)
-        self._leader = LeaderSettings(context)
+        self._leader = PrimarySettings(context)
         self.facts = (*self.facts, *self._leader.facts)
 
-    def waves(self, impacts: Mapping[str, Impact], facts: Facts) -> Sequence[Sequence[str]]:
+    def plan_batches(self, impacts: Mapping[str, Impact], facts: Facts) -> Sequence[Sequence[str]]:
         """Return the hosts one by one; a host may appear twice."""
-        order, shift = super().waves(impacts, facts), self._leader.shift(facts)
-        leader = [wave for wave in order if self._leads(facts, wave[0])]
+        order, shift = super().plan_batches(impacts, facts), self._leader.pending_limit_changes(facts)
+        leader = [wave for wave in order if self._is_primary(facts, wave[0])]
         if not shift.shrinks or not leader:
             return order
         replicas = [wave for wave in order if wave not in leader]
         return [*(replicas if shift.grows else []), *leader, *replicas]
 
-    def _give_way(self, site: Site) -> None:
+    def _prepare_primary_restart(self, site: Site) -> None:
         """Announce a restart in place, or switch over and wait for the old primary to stream: demotion takes time."""
-        shrinks = sorted(self._leader.shift(site.facts).shrinks)
+        shrinks = sorted(self._leader.pending_limit_changes(site.facts).shrinks)
         if shrinks:
             site.say(
                 f"restarting the primary {site.place} without a switchover to lower {', '.join(shrinks)}"
             )
             return
-        super()._give_way(site)
-        self._whole(site)
+        super()._prepare_primary_restart(site)
+        self._wait_until_healthy(site)

@@ -12,7 +12,7 @@ from kbpg.errors import CommandFailed, NotConverged
 from kbpg.hosts.host import Output
 from kbpg.local import poll
 from kbpg.resources.firewall import RulesFact
-from kbpg.services.machine import SystemFact, system_of
+from kbpg.services.machine import SystemFact, read_system_info
 
 APT_TIMEOUT = 600.0
 """Seconds for a download and installation; Docker is about 100 MB."""
@@ -34,43 +34,43 @@ _APT = (
 )
 
 
-def install(site: Site, packages: Sequence[str]) -> None:
+def install_packages(site: Site, packages: Sequence[str]) -> None:
     """Install packages from the host's own sources, skipping optional ones that its release does not have.
 
     Raises `CommandFailed`, after waiting up to 300 s for another apt process to finish.
     """
-    _apt(site, "update")
+    _run_apt_get(site, "update")
     known = site.host.run(["apt-cache", "search", "--names-only", "^(" + "|".join(packages) + ")$"]).stdout
     there = {line.split(" ", 1)[0] for line in known.splitlines()}
     # The first package is required: if the release lacks it, let apt-get report that.
     wanted = [name for name in packages if name in there or name == packages[0]]
-    _apt(site, "install", "--no-install-recommends", *wanted)
+    _run_apt_get(site, "install", "--no-install-recommends", *wanted)
 
 
-def upgrade(site: Site) -> None:
+def upgrade_packages(site: Site) -> None:
     """Upgrade all packages, new kernels included; none is removed. Raises `CommandFailed`."""
-    _apt(site, "update")
-    _apt(site, "upgrade", "--with-new-pkgs", timeout=UPGRADE_TIMEOUT)
+    _run_apt_get(site, "update")
+    _run_apt_get(site, "upgrade", "--with-new-pkgs", timeout=UPGRADE_TIMEOUT)
 
 
-def _apt(site: Site, *words: str, timeout: float = APT_TIMEOUT) -> None:
+def _run_apt_get(site: Site, *words: str, timeout: float = APT_TIMEOUT) -> None:
     argv = [*_APT, *words]
     for _ in poll(LOCK_DEADLINE, INTERVAL):
         output = site.host.run(argv, timeout=timeout, check=False)
         if output.ok:
             return
-        if not locked(output):
+        if not is_apt_lock_error(output):
             break
     said = output.stderr or output.stdout
     raise CommandFailed(site.place, f"apt-get {' '.join(words)}", output.status, said)
 
 
-def locked(output: Output) -> bool:
+def is_apt_lock_error(output: Output) -> bool:
     """Return whether apt failed because another apt process is running."""
     return "Could not get lock" in output.stderr or "Unable to lock" in output.stderr
 
 
-def start(site: Site, service: str, answers: str, *, deadline: float = START_DEADLINE) -> None:
+def start_service(site: Site, service: str, answers: str, *, deadline: float = START_DEADLINE) -> None:
     """Start and enable a service, and wait until the shell command `answers` succeeds.
 
     Raises `NotConverged` after `deadline` seconds, with the command's output and the service's log.
@@ -105,7 +105,7 @@ class Docker(Resource):
     """Docker is installed and can start containers. The preflight checks that it responds and is recent enough.
 
     Docker's package only recommends apparmor, which minimal systems lack, and some versions cannot start a container
-    without it (`System.unconfinable`).
+    without it (`System.lacks_required_apparmor_parser`).
     """
 
     id = "package:docker"
@@ -121,7 +121,10 @@ class Docker(Resource):
         if system.docker == "missing":
             return ABSENT
         # kbpg can install it only on Debian and Ubuntu
-        return {"docker": "installed", "apparmor": not (system.unconfinable and system.debian)}
+        return {
+            "docker": "installed",
+            "apparmor": not (system.lacks_required_apparmor_parser and system.is_debian_based),
+        }
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
         return ["install docker.io" if change.have is ABSENT else "install apparmor, which this Docker needs"]
@@ -130,13 +133,13 @@ class Docker(Resource):
         """Install Docker and wait for the daemon. The client is a separate package since Debian 13."""
         if change.have is ABSENT:
             site.say("installing Docker")
-            system = system_of(site)
+            system = read_system_info(site)
             more = ["apparmor"] if system and not system.apparmor else []
-            install(site, ["docker.io", "docker-cli", *more])
-            start(site, "docker", "docker version")
+            install_packages(site, ["docker.io", "docker-cli", *more])
+            start_service(site, "docker", "docker version")
         else:
             site.say("installing AppArmor")
-            install(site, ["apparmor"])
+            install_packages(site, ["apparmor"])
 
 
 class DockerAtBoot(Resource):
@@ -175,8 +178,8 @@ class TimeService(Resource):
 
     def fix(self, site: Site, change: Change) -> None:
         site.say("installing chrony")
-        install(site, ["chrony"])
-        start(site, "chrony", "chronyc -n tracking")
+        install_packages(site, ["chrony"])
+        start_service(site, "chrony", "chronyc -n tracking")
 
 
 class Nftables(Resource):
@@ -198,48 +201,48 @@ class Nftables(Resource):
 
     def fix(self, site: Site, change: Change) -> None:
         site.say("installing nftables")
-        install(site, ["nftables"])
+        install_packages(site, ["nftables"])
 
 
 # --- Kernel settings: set in /proc/sys, and saved in a file for the next boot ---
 
 
-PATH = "/etc/sysctl.d/60-kbpg.conf"
+SYSCTL_FILE = "/etc/sysctl.d/60-kbpg.conf"
 
 
 @dataclass(frozen=True)
-class Setting:
+class KernelSetting:
     """A kernel setting and its value; with `at_least`, a larger value is kept."""
 
     name: str
     value: int
     at_least: bool = False
 
-    def wanted(self, have: int) -> int:
+    def desired_value(self, have: int) -> int:
         return max(have, self.value) if self.at_least else self.value
 
 
 # vm.overcommit_memory stays as it is. PostgreSQL's documentation recommends 2 for dedicated machines, but with
 # it Docker's own processes, which reserve far more than they use, fail to start on hosts with little memory.
-NETWORK = (
+COMMON_SYSCTLS = (
     # Length of the accept queue; HAProxy, PgBouncer and PostgreSQL request up to this many.
-    Setting("net.core.somaxconn", 4096, at_least=True),
+    KernelSetting("net.core.somaxconn", 4096, at_least=True),
     # Detect a dead peer after 120 s instead of 2 hours. The services set shorter times on their own sockets; this
     # covers sockets that set none.
-    Setting("net.ipv4.tcp_keepalive_time", 60),
-    Setting("net.ipv4.tcp_keepalive_intvl", 10),
-    Setting("net.ipv4.tcp_keepalive_probes", 6),
+    KernelSetting("net.ipv4.tcp_keepalive_time", 60),
+    KernelSetting("net.ipv4.tcp_keepalive_intvl", 10),
+    KernelSetting("net.ipv4.tcp_keepalive_probes", 6),
     # Fail a connection attempt after 4 to 15 s (depending on the kernel) instead of two minutes. Retransmissions back
     # off, so a walreceiver that started connecting at the beginning of a one-minute partition would not retry until
     # up to a minute after it. libpq's connect_timeout does not apply to it (libpqwalreceiver.c).
-    Setting("net.ipv4.tcp_syn_retries", 3),
-    Setting("fs.file-max", 1_000_000, at_least=True),
+    KernelSetting("net.ipv4.tcp_syn_retries", 3),
+    KernelSetting("fs.file-max", 1_000_000, at_least=True),
 )
 """Settings for every host."""
-DATABASE = (
+DB_HOST_SYSCTLS = (
     # Anonymous memory is swapped only to avoid running out: a swapped-out shared_buffers is worse than no cache.
-    Setting("vm.swappiness", 1),
-    *NETWORK,
+    KernelSetting("vm.swappiness", 1),
+    *COMMON_SYSCTLS,
 )
 """Settings for db hosts."""
 
@@ -261,13 +264,13 @@ class SysctlFact(ShellFact[Mapping[str, int]]):
         return {path.replace("/", "."): int(value) for path, _, value in lines}
 
 
-def fact(settings: Sequence[Setting]) -> SysctlFact:
+def sysctl_fact(settings: Sequence[KernelSetting]) -> SysctlFact:
     return SysctlFact(tuple(setting.name for setting in settings))
 
 
-def content(settings: Sequence[Setting], have: Mapping[str, int]) -> bytes:
+def render_sysctl_file(settings: Sequence[KernelSetting], have: Mapping[str, int]) -> bytes:
     """Return the sysctl.d file: the desired values of the settings that the kernel has."""
-    lines = [f"{each.name} = {each.wanted(have[each.name])}" for each in settings if each.name in have]
+    lines = [f"{each.name} = {each.desired_value(have[each.name])}" for each in settings if each.name in have]
     return "\n".join(
         ["# Written by kbpg; changes made here are undone by its next run.", *lines, ""]
     ).encode()
@@ -278,23 +281,26 @@ class Sysctls(Resource):
 
     id = "sysctl"
 
-    def __init__(self, settings: Sequence[Setting]) -> None:
+    def __init__(self, settings: Sequence[KernelSetting]) -> None:
         self._settings = {setting.name: setting for setting in settings}
-        self._fact = fact(settings)
+        self._fact = sysctl_fact(settings)
         self.facts = (self._fact,)
 
     def want(self, facts: Facts) -> Want:
-        return {name: self._settings[name].wanted(value) for name, value in self._have(facts).items()}
+        return {
+            name: self._settings[name].desired_value(value)
+            for name, value in self._current_values(facts).items()
+        }
 
     def have(self, facts: Facts) -> Want:
-        return dict(self._have(facts))
+        return dict(self._current_values(facts))
 
-    def _have(self, facts: Facts) -> Mapping[str, int]:
+    def _current_values(self, facts: Facts) -> Mapping[str, int]:
         return facts.get(self._fact)
 
     def fix(self, site: Site, change: Change) -> None:
         """Write directly to /proc/sys, since `sysctl` may not be installed."""
         wanted: State = change.want if isinstance(change.want, Mapping) else {}
-        for name in change.names():
+        for name in change.changed_keys():
             path = "/proc/sys/" + name.replace(".", "/")
             site.host.run(["tee", path], stdin=f"{wanted[name]}\n".encode())

@@ -21,14 +21,14 @@ from kbpg.engine.model import ABSENT, Change, Impact, Site, Undo, Want
 from kbpg.errors import NotConverged
 from kbpg.hosts.host import Output
 from kbpg.resources.files import File
-from kbpg.services.docker import PROXY_CONTAINERS, runs, signalled
-from kbpg.services.files import NOTHING_THERE, RUN_KEY, FileFact, digest
-from kbpg.services.layout import OWNER, PGBOUNCER, POOLER_USER, USERLIST, layout
-from kbpg.services.patroni import NodeFact, leader_of
+from kbpg.services.docker import PROXY_CONTAINERS, is_container_running, signal_container_command
+from kbpg.services.files import NOT_FOUND_STATUS, SECRET_DIGEST_KEY, FileFact, content_digest
+from kbpg.services.layout import OWNER, PGBOUNCER, POOLER_USER, USERLIST, host_paths
+from kbpg.services.patroni import NodeFact, primary_from_facts
 from kbpg.services.sql_facts import RolesFact
 from kbpg.services.templates import render, userlist
 
-NOBODY = f"SCRAM-SHA-256$4096:{'A' * 22}==${'A' * 43}=:{'A' * 43}="
+UNMATCHABLE_VERIFIER = f"SCRAM-SHA-256$4096:{'A' * 22}==${'A' * 43}=:{'A' * 43}="
 """A verifier whose keys are all zeros; no known password produces them."""
 
 
@@ -51,13 +51,14 @@ class UserlistFact(ShellFact[Userlist | None]):
     def script(self) -> str:
         path = shlex.quote(self.path)
         hashed = [
-            f"{{ printf %s '{RUN_KEY}'; {part} {path}; }} | sha256sum" for part in ("head -n 1", "tail -n +2")
+            f"{{ printf %s '{SECRET_DIGEST_KEY}'; {part} {path}; }} | sha256sum"
+            for part in ("head -n 1", "tail -n +2")
         ]
         names = rf"""sed -n '2,$s/^"\(.*\)" "[^"]*"$/\1/p' {path}"""
-        return f"[ -e {path} ] || exit {NOTHING_THERE}; {' && '.join(hashed)} && {names}"
+        return f"[ -e {path} ] || exit {NOT_FOUND_STATUS}; {' && '.join(hashed)} && {names}"
 
     def parse(self, output: Output) -> Userlist | None:
-        if output.status == NOTHING_THERE:
+        if output.status == NOT_FOUND_STATUS:
             return None
         if not output.ok:
             raise NotKnown(f"could not read {self.path}: {output.stderr.strip()}")
@@ -65,7 +66,7 @@ class UserlistFact(ShellFact[Userlist | None]):
         return Userlist(own.split()[0], others.split()[0], tuple(n.replace('""', '"') for n in names))
 
 
-def verifier_of(context: Context, name: str, role: Mapping[str, Any] | None) -> str | None:
+def pgbouncer_login_verifier(context: Context, name: str, role: Mapping[str, Any] | None) -> str | None:
     """Return a role's verifier, or None if the role may not log in through PgBouncer.
 
     The rules are those of pgbouncer_user_lookup.body.sql.j2.
@@ -79,28 +80,31 @@ def verifier_of(context: Context, name: str, role: Mapping[str, Any] | None) -> 
     return verifier if verifier.startswith("SCRAM-SHA-256$") else None
 
 
-class OwnLogin(File):
+class AuthUserEntry(File):
     """The file exists and has the password of PgBouncer's auth role. Its other lines are not compared here."""
 
     def __init__(self, context: Context) -> None:
-        path = f"{layout(context).pgbouncer}/{USERLIST}"
+        path = f"{host_paths(context).pgbouncer_dir}/{USERLIST}"
         self._context, self._hosts = context, context.db_names
-        self._node, self._roles = NodeFact(context.inventory.ports.patroni), RolesFact(context.superuser())
+        self._node, self._roles = (
+            NodeFact(context.inventory.ports.patroni),
+            RolesFact(context.superuser_login()),
+        )
         super().__init__(
             path,
-            self._written,
+            self._render_file,
             owner=OWNER,
             mode=0o600,
             secret=True,
-            marker=layout(context).marker(PGBOUNCER),
+            marker=host_paths(context).loaded_config_marker(PGBOUNCER),
             impact=Impact.RELOAD,
             sources=[(host, fact) for host in self._hosts for fact in (self._node, self._roles)],
         )
         self.listed = UserlistFact(path)
         self.facts = (self._fact, self.listed)
 
-    def asks(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
-        return [*super().asks(place, context), (place, self.listed)]
+    def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
+        return [*super().required_facts(place, context), (place, self.listed)]
 
     def want(self, facts: Facts) -> Want:
         return {"content": "matches", "owner": self.owner, "mode": f"{self.mode:04o}"}
@@ -109,7 +113,7 @@ class OwnLogin(File):
         found, listed = facts.get(self._fact), facts.get(self.listed)
         if found is None or listed is None:
             return ABSENT
-        same = listed.own == digest(own_line(self._context), secret=True)
+        same = listed.own == content_digest(render_auth_user_line(self._context), secret=True)
         content = "matches" if same else "differs"
         return {"content": content, "owner": found.owner, "mode": f"{found.mode:04o}"}
 
@@ -120,40 +124,42 @@ class OwnLogin(File):
         except NotKnown as reason:
             raise NotConverged(f"could not write {self.path}: {reason.reason}", hint="kbpg status") from None
 
-    def _written(self, facts: Facts) -> bytes:
-        return own_line(self._context) + self._other_lines(facts)
+    def _render_file(self, facts: Facts) -> bytes:
+        return render_auth_user_line(self._context) + self._render_verifier_lines(facts)
 
-    def _other_lines(self, facts: Facts) -> bytes:
+    def _render_verifier_lines(self, facts: Facts) -> bytes:
         """Return the lines of the other roles. Raises `NotKnown` without a primary, unless none is listed yet."""
-        listed = facts.known(self.listed)
+        listed = facts.get_or_none(self.listed)
         names = listed.names if listed else ()
         try:
-            roles = facts.get(self._roles, leader_of(facts, self._node, self._hosts))
+            roles = facts.get(self._roles, primary_from_facts(facts, self._node, self._hosts))
         except NotKnown:
             if names:
                 raise
             return b""
-        found = self._verifiers(roles, names)
+        found = self._verifiers_by_role(roles, names)
         return "".join(f"{userlist(name)} {userlist(found[name])}\n" for name in found).encode()
 
-    def _verifiers(self, roles: Mapping[str, Mapping[str, Any]], listed: Iterable[str]) -> dict[str, str]:
+    def _verifiers_by_role(
+        self, roles: Mapping[str, Mapping[str, Any]], listed: Iterable[str]
+    ) -> dict[str, str]:
         """Return the verifiers of the roles whose passwords kbpg has, and of all that are already listed."""
         cluster = self._context.inventory.cluster
         known = {cluster.superuser, cluster.app_user, *self._context.inventory.login_roles}
         found = {}
         for name in sorted({*known, *listed} - {POOLER_USER}):
-            verifier = verifier_of(self._context, name, roles.get(name))
+            verifier = pgbouncer_login_verifier(self._context, name, roles.get(name))
             if verifier or name in listed:
-                found[name] = verifier or NOBODY
+                found[name] = verifier or UNMATCHABLE_VERIFIER
         return found
 
 
-def own_line(context: Context) -> bytes:
+def render_auth_user_line(context: Context) -> bytes:
     """Return the line of PgBouncer's auth role, the only one with a plaintext password."""
     return render("pgbouncer/userlist.txt.j2", credentials=context.credentials).encode()
 
 
-class KnownLogins(OwnLogin):
+class UserlistVerifiers(AuthUserEntry):
     """The file, if it exists, has PostgreSQL's current verifiers, and PgBouncer has loaded them.
 
     PgBouncer is reloaded at once and keeps its server connections: after a password change, it could not reopen a
@@ -165,7 +171,7 @@ class KnownLogins(OwnLogin):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self.id = f"logins:{PGBOUNCER}"
-        self._loaded = FileFact(layout(context).marker(PGBOUNCER))
+        self._loaded = FileFact(host_paths(context).loaded_config_marker(PGBOUNCER))
 
     def want(self, facts: Facts) -> Want:
         return {"verifiers": "match"}
@@ -175,24 +181,24 @@ class KnownLogins(OwnLogin):
         listed = facts.get(self.listed)
         if listed is None:
             return self.want(facts)
-        leader_of(facts, self._node, self._hosts)
-        same = listed.others == digest(self._other_lines(facts), secret=True)
+        primary_from_facts(facts, self._node, self._hosts)
+        same = listed.others == content_digest(self._render_verifier_lines(facts), secret=True)
         return {"verifiers": "match" if same else "differ"}
 
     def fix(self, site: Site, change: Change) -> None:
         """Write the file and reload PgBouncer, then restore the marker, which the write removes, if there was one."""
-        before = site.look({site.place: (self._loaded, PROXY_CONTAINERS)})
+        before = site.refresh_facts({site.place: (self._loaded, PROXY_CONTAINERS)})
         super().fix(site, change)
-        if not runs(before.get(PROXY_CONTAINERS), PGBOUNCER):
+        if not is_container_running(before.get(PROXY_CONTAINERS), PGBOUNCER):
             return
-        _read_anew(site)
+        _reload_pgbouncer(site)
         loaded = before.get(self._loaded)
         if loaded is not None and loaded.text is not None:
             site.host.write(self._loaded.path, loaded.text.encode(), owner=loaded.owner, mode=loaded.mode)
 
-    def undo(self, site: Site, change: Change) -> Undo | None:
-        return _read_anew
+    def prepare_undo(self, site: Site, change: Change) -> Undo | None:
+        return _reload_pgbouncer
 
 
-def _read_anew(site: Site) -> None:
-    site.host.run(signalled(PGBOUNCER, "HUP"))
+def _reload_pgbouncer(site: Site) -> None:
+    site.host.run(signal_container_command(PGBOUNCER, "HUP"))

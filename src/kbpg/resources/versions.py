@@ -16,10 +16,10 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import ABSENT, Change, Site, Want
 from kbpg.errors import HostError
-from kbpg.resources.databases import OnLeader
+from kbpg.resources.databases import PrimaryResource
 from kbpg.services.sql_facts import RowsFact
 
-SETTING = "kbpg.versions"
+HISTORY_SETTING = "kbpg.versions"
 _QUERY = f"""
 select split_part(current_setting('server_version'), ' ', 1),
        (select default_version from pg_catalog.pg_available_extensions where name = 'vector'),
@@ -27,7 +27,7 @@ select split_part(current_setting('server_version'), ' ', 1),
        (select substr(c, strpos(c, '=') + 1)
           from pg_catalog.pg_db_role_setting s join pg_catalog.pg_database d on d.oid = s.setdatabase,
                unnest(s.setconfig) c
-         where s.setrole = 0 and d.datname = 'postgres' and c like '{SETTING}=%')
+         where s.setrole = 0 and d.datname = 'postgres' and c like '{HISTORY_SETTING}=%')
 """  # noqa: S608 (constants)
 _ENTRY = re.compile(r"([0-9.]+)/([0-9.]+|none)@([0-9]+)")
 
@@ -40,12 +40,12 @@ class RunningVersions:
     pgvector: str
     since: int
 
-    def text(self) -> str:
+    def serialize(self) -> str:
         return f"{self.postgresql}/{self.pgvector}@{self.since}"
 
 
 @dataclass(frozen=True)
-class KnownVersions:
+class VersionHistory:
     """The current versions and the recorded ones, oldest first; `cluster` is the system identifier."""
 
     now: RunningVersions
@@ -55,19 +55,19 @@ class KnownVersions:
 
 def versions_fact(context: Context) -> RowsFact:
     """Return the fact for the versions; `parse_versions` reads its rows."""
-    return RowsFact(context.superuser(), "versions", _QUERY)
+    return RowsFact(context.superuser_login(), "versions", _QUERY)
 
 
-def known(rows: Sequence[tuple[Any, ...]]) -> KnownVersions:
+def parse_versions(rows: Sequence[tuple[Any, ...]]) -> VersionHistory:
     """Parse the rows of `versions_fact`. History that came from another cluster in a dump is ignored."""
     ((server, library, next_one, cluster, noted),) = rows
     now = RunningVersions(str(server), str(library or "none"), int(next_one))
     whose, _, text = str(noted or "").partition(" ")
     entries = [RunningVersions(a, b, int(c)) for a, b, c in _ENTRY.findall(text)] if whose == cluster else []
-    return KnownVersions(now, str(cluster), tuple(entries))
+    return VersionHistory(now, str(cluster), tuple(entries))
 
 
-class VersionsNoted(OnLeader):
+class RecordedVersions(PrimaryResource):
     """The running versions are the last entry in the history."""
 
     id = "versions noted"
@@ -78,19 +78,19 @@ class VersionsNoted(OnLeader):
         self.facts = (self._fact,)
 
     def want(self, facts: Facts) -> Want:
-        return _state(known(facts.get(self._fact, self.leader(facts))).now)
+        return _versions_state(parse_versions(facts.get(self._fact, self.find_primary(facts))).now)
 
     def have(self, facts: Facts) -> Want:
-        noted = known(facts.get(self._fact, self.leader(facts))).noted
-        return _state(noted[-1]) if noted else ABSENT
+        noted = parse_versions(facts.get(self._fact, self.find_primary(facts))).noted
+        return _versions_state(noted[-1]) if noted else ABSENT
 
     def fix(self, site: Site, change: Change) -> None:
         """Append the running versions to the history. Raises `HostError`."""
         from psycopg.sql import SQL, Identifier, Literal
 
-        found = known(self.found_now(site, self._fact))
-        text = " ".join([found.cluster, *(each.text() for each in (*found.noted, found.now))])
-        name = SQL(".").join(map(Identifier, SETTING.split(".")))
+        found = parse_versions(self.query_primary(site, self._fact))
+        text = " ".join([found.cluster, *(each.serialize() for each in (*found.noted, found.now))])
+        name = SQL(".").join(map(Identifier, HISTORY_SETTING.split(".")))
         self.execute(
             site,
             SQL("SET synchronous_commit = local"),  # no replica may be there to wait for
@@ -98,7 +98,7 @@ class VersionsNoted(OnLeader):
         )
 
 
-class VersionsBefore(VersionsNoted):
+class VersionsRecordedBeforeUpdate(RecordedVersions):
     """The same, before nodes are replaced and may change version. Skipped if the primary is unavailable."""
 
     id = "versions before"
@@ -127,5 +127,5 @@ class VersionsBefore(VersionsNoted):
             self._given_up = True
 
 
-def _state(versions: RunningVersions) -> dict[str, str]:
+def _versions_state(versions: RunningVersions) -> dict[str, str]:
     return {"postgresql": versions.postgresql, "pgvector": versions.pgvector}

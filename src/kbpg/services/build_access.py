@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from kbpg.engine.facts import ShellFact
 from kbpg.hosts.host import Output, Reader
 from kbpg.inventory.model import Inventory
-from kbpg.services.files import digest
+from kbpg.services.files import content_digest
 from kbpg.services.templates import templates_directory
 
 TIMEOUT = 90.0
@@ -23,7 +23,7 @@ class BuildAccessFact(ShellFact[list[str]]):
     @property
     def key(self) -> str:
         """Return a key that hides the arguments, which may contain an HTTP proxy's password."""
-        return f"build access:{digest(repr(self.arguments).encode(), secret=True)[:12]}"
+        return f"build access:{content_digest(repr(self.arguments).encode(), secret=True)[:12]}"
 
     @property
     def script(self) -> str:

@@ -9,7 +9,7 @@ from typing import Literal
 from kbpg.engine.facts import CallFact, Facts, ShellFact
 from kbpg.hosts.host import Output, Reader
 from kbpg.inventory.model import Host, Inventory
-from kbpg.local import at_once
+from kbpg.local import parallel_map
 
 CONNECT_TIMEOUT = 2.0
 """Seconds; enough for one retransmission of the SYN."""
@@ -37,25 +37,25 @@ class ConnectivityFact(CallFact[Mapping[Endpoint, PortState]]):
     key = "connectivity"
 
     @classmethod
-    def of(cls, inventory: Inventory, source: Host) -> ConnectivityFact:
+    def for_source_host(cls, inventory: Inventory, source: Host) -> ConnectivityFact:
         """Return the check of all ports that `source` needs, including its own."""
         return cls(
             tuple((h.address, p) for h in inventory.hosts for p in required_ports(inventory, source, h))
         )
 
-    def ask(self, reader: Reader) -> Mapping[Endpoint, PortState]:
+    def fetch(self, reader: Reader) -> Mapping[Endpoint, PortState]:
         """Connect to all endpoints at once, and disconnect."""
 
-        def attempt(endpoint: Endpoint) -> PortState:
+        def try_connect(endpoint: Endpoint) -> PortState:
             try:
-                reader.dial(endpoint[1], address=endpoint[0], timeout=CONNECT_TIMEOUT).close()
+                reader.open_tcp(endpoint[1], address=endpoint[0], timeout=CONNECT_TIMEOUT).close()
             except ConnectionRefusedError:
                 return "refused"
             except TimeoutError:
                 return "timeout"
             return "open"
 
-        return dict(zip(self.endpoints, at_once(attempt, self.endpoints), strict=True))
+        return dict(zip(self.endpoints, parallel_map(try_connect, self.endpoints), strict=True))
 
 
 @dataclass(frozen=True)
@@ -74,7 +74,7 @@ class FirewallNameFact(ShellFact[str]):
 
 
 @dataclass(frozen=True)
-class Blocked:
+class BlockedPorts:
     """Ports of a host that `source` needs and cannot reach."""
 
     source: Host
@@ -83,7 +83,7 @@ class Blocked:
     def __str__(self) -> str:
         return f"{self.source.name} cannot reach port {', '.join(map(str, self.ports))}"
 
-    def rules(self, firewall: str) -> list[str]:
+    def firewall_allow_commands(self, firewall: str) -> list[str]:
         """Return the commands that open these ports."""
         address, ports = self.source.address, ",".join(map(str, self.ports))
         if firewall == "ufw":
@@ -94,15 +94,15 @@ class Blocked:
         return [f"iptables -I INPUT -p tcp -s {address} -m multiport --dports {ports} -j ACCEPT"]
 
 
-def blocked(inventory: Inventory, facts: Facts, target: Host) -> Iterator[Blocked]:
+def find_blocked_ports(inventory: Inventory, facts: Facts, target: Host) -> Iterator[BlockedPorts]:
     """Yield the hosts that cannot reach `target`.
 
     A port is blocked if it responds to its own host, but not in the same way to another one. So this also works
     before anything listens, and a hung service or a slow SSH connection is not mistaken for a firewall.
     """
-    local = facts.known(ConnectivityFact.of(inventory, target), target.name) or {}
+    local = facts.get_or_none(ConnectivityFact.for_source_host(inventory, target), target.name) or {}
     for source in (each for each in inventory.hosts if each != target):
-        remote = facts.known(ConnectivityFact.of(inventory, source), source.name) or {}
+        remote = facts.get_or_none(ConnectivityFact.for_source_host(inventory, source), source.name) or {}
         if all(state == "timeout" for (address, _), state in remote.items() if address == source.address):
             continue
         ports = tuple(
@@ -112,4 +112,4 @@ def blocked(inventory: Inventory, facts: Facts, target: Host) -> Iterator[Blocke
             in (("open", "timeout"), ("refused", "timeout"), ("open", "refused"))
         )
         if ports:
-            yield Blocked(source, ports)
+            yield BlockedPorts(source, ports)

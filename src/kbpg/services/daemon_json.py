@@ -30,9 +30,9 @@ class _Member:
     ends: int
 
 
-def settings(content: bytes) -> dict[str, Any]:
+def parse_settings(content: bytes) -> dict[str, Any]:
     """Return the settings; none for an empty file. Raises `UnreadableDaemonJson` with the cause."""
-    text = _text(content)[0]
+    text = _decode_with_bom(content)[0]
     if not text.strip():
         return {}
     try:
@@ -47,24 +47,24 @@ def settings(content: bytes) -> dict[str, Any]:
     return found
 
 
-def changed(content: bytes, name: str, value: bool | None) -> bytes:
+def update_setting(content: bytes, name: str, value: bool | None) -> bytes:
     """Return the file with `name` set to `value`, or removed if that is None. Raises `UnreadableDaemonJson`."""
-    settings(content)
-    text, encoding, mark = _text(content)
+    parse_settings(content)
+    text, encoding, mark = _decode_with_bom(content)
     if not text.strip():
         return b"" if value is None else f'{{\n  "{name}": {json.dumps(value)}\n}}\n'.encode()
-    members = _members(text)
+    members = _top_level_members(text)
     mine = next((index for index, each in enumerate(members) if each.name == name), None)
     if value is None:
-        text = text if mine is None else _without(text, members, mine)
+        text = text if mine is None else _remove_member(text, members, mine)
     elif mine is not None:
         text = text[: members[mine].value] + json.dumps(value) + text[members[mine].ends :]
     else:
-        text = _with(text, members, f'"{name}": {json.dumps(value)}')
+        text = _insert_member(text, members, f'"{name}": {json.dumps(value)}')
     return mark + text.encode(encoding)
 
 
-def _text(content: bytes) -> tuple[str, str, bytes]:
+def _decode_with_bom(content: bytes) -> tuple[str, str, bytes]:
     """Return the text, its encoding and its byte order mark, which Windows editors write."""
     mark, encoding = next(((m, e) for m, e in _ENCODINGS if content.startswith(m)), (b"", "utf-8"))
     encoding = "utf-8" if mark == codecs.BOM_UTF8 else encoding
@@ -74,26 +74,26 @@ def _text(content: bytes) -> tuple[str, str, bytes]:
         raise UnreadableDaemonJson(f"byte {error.start + len(mark) + 1}: invalid UTF-8") from None
 
 
-def _members(text: str) -> list[_Member]:
+def _top_level_members(text: str) -> list[_Member]:
     """Return the members of the top-level object. `text` must be valid JSON."""
     decoder, found = json.JSONDecoder(), []
-    at = _after_space(text, text.index("{") + 1)
+    at = _skip_whitespace(text, text.index("{") + 1)
     while text[at] != "}":
         name, end = decoder.raw_decode(text, at)
-        value = _after_space(text, _after_space(text, end) + 1)
+        value = _skip_whitespace(text, _skip_whitespace(text, end) + 1)
         _, ends = decoder.raw_decode(text, value)
         found.append(_Member(str(name), at, value, ends))
-        at = _after_space(text, ends)
-        at = _after_space(text, at + 1) if text[at] == "," else at
+        at = _skip_whitespace(text, ends)
+        at = _skip_whitespace(text, at + 1) if text[at] == "," else at
     return found
 
 
-def _after_space(text: str, at: int) -> int:
+def _skip_whitespace(text: str, at: int) -> int:
     found = _SPACE.match(text, at)
     return found.end() if found else at
 
 
-def _with(text: str, members: list[_Member], member: str) -> str:
+def _insert_member(text: str, members: list[_Member], member: str) -> str:
     """Insert `member` first, indented like the others."""
     opening = text.index("{") + 1
     if members:
@@ -103,7 +103,7 @@ def _with(text: str, members: list[_Member], member: str) -> str:
     return f"{text[:opening]}{f'{line}  ' if line in inside else ''}{member}{text[opening:]}"
 
 
-def _without(text: str, members: list[_Member], mine: int) -> str:
+def _remove_member(text: str, members: list[_Member], mine: int) -> str:
     if mine + 1 < len(members):
         return text[: members[mine].begins] + text[members[mine + 1].begins :]
     before = members[mine - 1].ends if mine else text.index("{") + 1

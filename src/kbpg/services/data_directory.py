@@ -15,12 +15,12 @@ from kbpg.services.layout import Layout
 # --- The ownership record ---
 
 
-def record_path(base_dir: str) -> str:
+def ownership_record_path(base_dir: str) -> str:
     """Return the path of the ownership record on a db host."""
-    return f"{Layout(base_dir).own}/cluster.json"
+    return f"{Layout(base_dir).state_dir}/cluster.json"
 
 
-def read_record(text: str | None) -> dict[str, Any]:
+def parse_json_object(text: str | None) -> dict[str, Any]:
     """Parse a JSON object; return {} if it is missing or invalid."""
     try:
         found = json.loads(text or "{}")
@@ -49,7 +49,7 @@ class DataState:
     modified: int = 0
 
     @property
-    def held(self) -> bool:
+    def is_placeholder(self) -> bool:
         """Return whether the directory holds only a placeholder (`backup.agent.datadirs`)."""
         return bool(self.system_identifier) and not self.version
 
@@ -96,12 +96,12 @@ class Ownership:
     system_identifier: str = ""
 
     @classmethod
-    def of(cls, text: str | None) -> Ownership:
-        record = read_record(text)
+    def from_record(cls, text: str | None) -> Ownership:
+        record = parse_json_object(text)
         return cls(str(record.get("cluster") or ""), str(record.get("system_identifier") or ""))
 
 
-def judge(data: DataState, record: Ownership, cluster: str, major: int) -> str | None:
+def check_data_ownership(data: DataState, record: Ownership, cluster: str, major: int) -> str | None:
     """Return why the data does not belong to `cluster`, or None if it does.
 
     A record without an identifier is a claim, made while there was no data: whatever appeared afterwards is ours.
@@ -113,7 +113,7 @@ def judge(data: DataState, record: Ownership, cluster: str, major: int) -> str |
         )
     if not data.present:
         return None
-    what = describe(data)
+    what = describe_data_directory(data)
     if not data.path.endswith("/pgdata"):
         return f"{what}, where kbpg never stores data"
     if not record.cluster:
@@ -127,24 +127,24 @@ def judge(data: DataState, record: Ownership, cluster: str, major: int) -> str |
     return None
 
 
-def damaged(data: DataState, record: Ownership, cluster: str, major: int) -> bool:
+def is_own_data_with_bad_pg_control(data: DataState, record: Ownership, cluster: str, major: int) -> bool:
     """Return whether the data belongs to `cluster` according to the record, but its pg_control is unreadable.
 
     The record must have a system identifier: a mere claim does not establish who owns the data.
     """
     if not data.present or data.readable or not record.system_identifier:
         return False
-    return judge(replace(data, readable=True), record, cluster, major) is None
+    return check_data_ownership(replace(data, readable=True), record, cluster, major) is None
 
 
-def describe(data: DataState) -> str:
+def describe_data_directory(data: DataState) -> str:
     version = f"PostgreSQL {data.version} data" if data.version else "files without a PG_VERSION"
     identifier = f"system identifier {data.system_identifier or 'unknown'}"
     written = datetime.fromtimestamp(data.modified, UTC).strftime("%Y-%m-%d %H:%M UTC")
     return f"{version} in {data.path} ({identifier}, last modified {written})"
 
 
-def ways_to_look(data: DataState, image: str) -> tuple[str, ...]:
+def inspection_commands(data: DataState, image: str) -> tuple[str, ...]:
     """Return read-only commands that the user can run on the host to inspect the data."""
     if not data.present:
         return ()
@@ -156,7 +156,7 @@ def ways_to_look(data: DataState, image: str) -> tuple[str, ...]:
     )
 
 
-def odd_one_out(here: str, identifiers: dict[str, frozenset[str]]) -> str | None:
+def describe_identifier_mismatch(here: str, identifiers: dict[str, frozenset[str]]) -> str | None:
     """Describe how the system identifiers of host `here` differ from the majority's, or return None.
 
     `identifiers` has, per host, those in its data and in its record. Without a majority every host is reported.

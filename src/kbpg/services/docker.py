@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from kbpg.engine.facts import NotKnown, ShellFact
-from kbpg.hosts.host import Joint, Output, Reader
+from kbpg.hosts.host import CombinedQueries, Output, Reader
 from kbpg.services.layout import (
     ALERTMANAGER,
     HAPROXY,
@@ -33,7 +33,7 @@ LABEL_SPEC = "kbpg.spec"
 """Container label: the digest of the options it was started with."""
 
 
-def signalled(container: str, signal: str) -> list[str]:
+def signal_container_command(container: str, signal: str) -> list[str]:
     """Return the command that sends a signal such as `HUP` to PID 1 of a container, from inside it.
 
     Docker treats any `docker kill` as a manual stop (daemon/kill.go sets HasBeenManuallyStopped for every signal),
@@ -42,12 +42,12 @@ def signalled(container: str, signal: str) -> list[str]:
     return ["docker", "exec", container, "sh", "-c", f"kill -{signal} 1"]
 
 
-def runs(found: Mapping[str, Mapping[str, Any]] | None, name: str) -> bool:
+def is_container_running(found: Mapping[str, Mapping[str, Any]] | None, name: str) -> bool:
     """Return whether container `name` is in `found` and running; False if `found` is unknown (None)."""
     return bool(found and name in found and found[name]["State"]["Status"] == "running")
 
 
-def _inspect(kind: str, names: tuple[str, ...]) -> str:
+def _inspect_script(kind: str, names: tuple[str, ...]) -> str:
     """Return a script that prints a JSON array of those `names` that exist.
 
     Docker exits with 1 if any of them is missing. Only empty output can mean that the daemon is down, so only then
@@ -62,7 +62,7 @@ def _inspect(kind: str, names: tuple[str, ...]) -> str:
     )
 
 
-def _together(questions: Sequence[ContainersFact | ImagesFact]) -> Joint:
+def _batch_inspect(questions: Sequence[ContainersFact | ImagesFact]) -> CombinedQueries:
     """Inspect containers and images in one call; each fact picks its own objects from the output.
 
     The output is used only if Docker found all of them, since a missing object could also be an error. Without a
@@ -70,10 +70,10 @@ def _together(questions: Sequence[ContainersFact | ImagesFact]) -> Joint:
     """
     asked = " ".join(shlex.quote(name) for question in questions for name in question.names)
     prepare = f"command -v docker >/dev/null && found=$(docker inspect {asked} 2>/dev/null)"
-    return Joint(prepare, ('printf %s "$found"; s=0',) * len(questions))
+    return CombinedQueries(prepare, ('printf %s "$found"; s=0',) * len(questions))
 
 
-def _decode(output: Output) -> list[dict[str, Any]]:
+def _parse_inspect_output(output: Output) -> list[dict[str, Any]]:
     if output.status == 45:
         return []  # Docker is not installed
     if output.status == 46:
@@ -89,14 +89,16 @@ class ContainersFact(ShellFact[Mapping[str, Mapping[str, Any]]]):
     names: tuple[str, ...]
     kind: ClassVar[str] = "docker"
     asks_docker = True
-    together = staticmethod(_together)
+    together = staticmethod(_batch_inspect)
 
     @property
     def script(self) -> str:
-        return _inspect("container", self.names)
+        return _inspect_script("container", self.names)
 
     def parse(self, output: Output) -> Mapping[str, Mapping[str, Any]]:
-        containers = {found["Name"].lstrip("/"): found for found in _decode(output) if "State" in found}
+        containers = {
+            found["Name"].lstrip("/"): found for found in _parse_inspect_output(output) if "State" in found
+        }
         return {name: found for name, found in containers.items() if name in self.names}
 
 
@@ -127,27 +129,27 @@ class ImagesFact(ShellFact[Mapping[str, Image]]):
     names: tuple[str, ...]
     kind: ClassVar[str] = "docker"
     asks_docker = True
-    together = staticmethod(_together)
+    together = staticmethod(_batch_inspect)
 
     @property
     def script(self) -> str:
-        return _inspect("image", self.names)
+        return _inspect_script("image", self.names)
 
     def parse(self, output: Output) -> Mapping[str, Image]:
         return {
-            tag: _image(found)
-            for found in _decode(output)
+            tag: _parse_image(found)
+            for found in _parse_inspect_output(output)
             for tag in found.get("RepoTags") or ()
             if tag in self.names
         }
 
 
-def _image(found: Mapping[str, Any]) -> Image:
+def _parse_image(found: Mapping[str, Any]) -> Image:
     labels = found["Config"].get("Labels") or {}
     return Image(labels.get(LABEL_INPUTS, ""), labels.get(LABEL_REVISION, ""), found.get("Architecture", ""))
 
 
-def images_on(host: Reader, names: Iterable[str]) -> Mapping[str, Image]:
+def inspect_images(host: Reader, names: Iterable[str]) -> Mapping[str, Image]:
     """Return those of the images that the host has; none if Docker is not responding. Raises `HostError`."""
     fact = ImagesFact(tuple(names))
     try:

@@ -10,16 +10,16 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from kbpg.engine.facts import NotKnown, ShellFact
-from kbpg.hosts.host import Joint, Output, Writer
+from kbpg.hosts.host import CombinedQueries, Output, Writer
 
 # --- One `stat` for many paths ---
 
 
-NOTHING_THERE = 44
+NOT_FOUND_STATUS = 44
 """Exit status of a script whose path does not exist."""
 
 
-def statted(paths: Sequence[str], options: str, then: Sequence[str]) -> Joint:
+def batch_stat_script(paths: Sequence[str], options: str, then: Sequence[str]) -> CombinedQueries:
     """Return a batch that prints the `stat` line for each of `paths`, or sets the status `NOT_FOUND_STATUS`.
 
     `then` has one script per path, which runs if the path exists and determines that result's status. If a path
@@ -33,18 +33,18 @@ def statted(paths: Sequence[str], options: str, then: Sequence[str]) -> Joint:
         "{ IFS='\n'; set -f; set -- $found; set +f; unset IFS; [ $# -eq $n ]; }"
     )
     shorts = (
-        f"case $seen in 1*) printf '%s\\n' \"$1\"; shift; {more or ':'}; s=$?;; *) s={NOTHING_THERE};; esac; "
+        f"case $seen in 1*) printf '%s\\n' \"$1\"; shift; {more or ':'}; s=$?;; *) s={NOT_FOUND_STATUS};; esac; "
         "seen=${seen#?}"
         for more in then
     )
-    return Joint(prepare, tuple(shorts))
+    return CombinedQueries(prepare, tuple(shorts))
 
 
 # --- File contents and ownership ---
 
 
 _STAT = "-c '%u:%g %a'"
-RUN_KEY = secrets.token_hex(16)
+SECRET_DIGEST_KEY = secrets.token_hex(16)
 """Key for the digests of secret files, so that a leaked digest is useless outside this run."""
 
 
@@ -74,21 +74,25 @@ class FileFact(ShellFact[FileState | None]):
     def script(self) -> str:
         """Print a line from stat, then the contents or, for a secret file, a digest."""
         path = shlex.quote(self.path)
-        return f"[ -e {path} ] || exit {NOTHING_THERE}; stat {_STAT} {path} && {self._content}"
+        return f"[ -e {path} ] || exit {NOT_FOUND_STATUS}; stat {_STAT} {path} && {self._content_script}"
 
     @property
-    def _content(self) -> str:
+    def _content_script(self) -> str:
         path = shlex.quote(self.path)
-        return f"{{ printf %s '{RUN_KEY}'; cat {path}; }} | sha256sum" if self.secret else f"cat {path}"
+        return (
+            f"{{ printf %s '{SECRET_DIGEST_KEY}'; cat {path}; }} | sha256sum"
+            if self.secret
+            else f"cat {path}"
+        )
 
     @staticmethod
-    def together(questions: Sequence[FileFact]) -> Joint:
+    def together(questions: Sequence[FileFact]) -> CombinedQueries:
         """Read several files with one `stat`."""
-        contents = [question._content for question in questions]
-        return statted([question.path for question in questions], _STAT, contents)
+        contents = [question._content_script for question in questions]
+        return batch_stat_script([question.path for question in questions], _STAT, contents)
 
     def parse(self, output: Output) -> FileState | None:
-        if output.status == NOTHING_THERE:
+        if output.status == NOT_FOUND_STATUS:
             return None
         if not output.ok:
             raise NotKnown(f"could not read {self.path}: {output.stderr.strip() or output.stdout.strip()}")
@@ -96,10 +100,10 @@ class FileFact(ShellFact[FileState | None]):
         owner, mode = stat.split()
         if self.secret:
             return FileState(owner, int(mode, 8), rest.split()[0], None)
-        return FileState(owner, int(mode, 8), digest(rest.encode()), rest)
+        return FileState(owner, int(mode, 8), content_digest(rest.encode()), rest)
 
 
-def combined(contents: Iterable[bytes]) -> str:
+def combined_digest(contents: Iterable[bytes]) -> str:
     """Return one digest of several files. It is stored on the same host as they are, so it reveals nothing new."""
     total = hashlib.sha256()
     for content in contents:
@@ -107,9 +111,9 @@ def combined(contents: Iterable[bytes]) -> str:
     return total.hexdigest()[:16]
 
 
-def digest(content: bytes, *, secret: bool = False) -> str:
+def content_digest(content: bytes, *, secret: bool = False) -> str:
     """Return the digest that `FileFact` reports for a file with this content."""
-    key = RUN_KEY.encode() if secret else b""
+    key = SECRET_DIGEST_KEY.encode() if secret else b""
     return hashlib.sha256(key + content).hexdigest()
 
 

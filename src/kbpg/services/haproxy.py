@@ -14,7 +14,7 @@ from kbpg.services.layout import HAPROXY
 
 _RISING = re.compile(r"DOWN [1-9]\d*/\d+")
 _DRAINING = re.compile(r"DRAIN \d+/\d+")
-STATES = f"""docker exec {HAPROXY} sh -c 'echo "show servers state primary" | socat -t 2 - /run/haproxy/admin.sock'"""
+SHOW_SERVERS_STATE = f"""docker exec {HAPROXY} sh -c 'echo "show servers state primary" | socat -t 2 - /run/haproxy/admin.sock'"""
 """Prints the state of the servers in the backend `primary` (management.txt, "show servers state")."""
 _NOT_CHECKED = {"0", "1", "2"}
 """HCHK_STATUS_UNKNOWN, _INI and _START."""
@@ -37,12 +37,12 @@ class Server:
     check: str
 
     @property
-    def up(self) -> bool:
+    def is_up(self) -> bool:
         """Return whether HAProxy sends it clients."""
         return self.status.startswith(("UP", "no check"))
 
     @property
-    def rising(self) -> bool:
+    def is_coming_up(self) -> bool:
         """Return whether it is down but passed its latest health checks, and so is about to come up.
 
         A failed check resets the count, and the status to `DOWN` (set_server_check_status in check.c).
@@ -50,7 +50,7 @@ class Server:
         return bool(_RISING.fullmatch(self.status))
 
     @property
-    def held(self) -> bool:
+    def is_manually_disabled(self) -> bool:
         """Return whether it was taken out of service through HAProxy's socket; health checks do not undo that."""
         return self.status in ("MAINT", "DRAIN") or bool(_DRAINING.fullmatch(self.status))
 
@@ -73,7 +73,7 @@ class HaproxyFact(RestFact[tuple[Server, ...]]):
                 row["pxname"],
                 row["svname"],
                 row["status"],
-                _check(row.get("check_status") or "", row.get("last_chk") or ""),
+                _format_check_result(row.get("check_status") or "", row.get("last_chk") or ""),
             )
             for row in rows
             if row["svname"] not in ("FRONTEND", "BACKEND")
@@ -92,13 +92,13 @@ class CheckedFact(ShellFact[bool]):
 
     @property
     def script(self) -> str:
-        return STATES
+        return SHOW_SERVERS_STATE
 
     def parse(self, output: Output) -> bool:
-        return not {*server_states(output, "srv_check_status")} & _NOT_CHECKED
+        return not {*parse_server_state_column(output, "srv_check_status")} & _NOT_CHECKED
 
 
-def server_states(output: Output, column: str) -> list[str]:
+def parse_server_state_column(output: Output, column: str) -> list[str]:
     """Return one column of the output of `SHOW_SERVERS_STATE`. Raises `NotKnown`.
 
     The output is a version, a line of column names after `#`, and one line per server.
@@ -114,6 +114,6 @@ def server_states(output: Output, column: str) -> list[str]:
     return found
 
 
-def _check(status: str, said: str) -> str:
+def _format_check_result(status: str, said: str) -> str:
     """Return the result of the last health check, such as `L7OK`, and the server's response."""
     return " ".join(word for word in (status.removeprefix(_IN_PROGRESS), said) if word)

@@ -20,19 +20,19 @@ HOST_METRICS = "kbpg-host-metrics"
 POSTGRESQL_METRICS = "kbpg-postgresql-metrics"
 PGBOUNCER_METRICS = "kbpg-pgbouncer-metrics"
 
-USER = 999
+CONTAINER_UID = 999
 """The uid and gid of the services in all containers: `postgres` in the official PostgreSQL image."""
-OWNER = f"{USER}:{USER}"
+OWNER = f"{CONTAINER_UID}:{CONTAINER_UID}"
 
 PROMETHEUS, ALERTMANAGER = "kbpg-prometheus", "kbpg-alertmanager"
 """On the proxy that `monitoring.server` names."""
 
-ENDS_CONTAINERS = "kbpg-containers.service"
+SHUTDOWN_UNIT = "kbpg-containers.service"
 """The systemd unit that stops the containers when the host shuts down."""
-PATRONI_STOP = 120
+PATRONI_STOP_TIMEOUT = 120
 """Seconds for a clean shutdown of PostgreSQL, its last checkpoint included, before Docker kills it."""
 
-DATA_INSIDE = "/var/lib/postgresql/data"
+CONTAINER_DATA_PATH = "/var/lib/postgresql/data"
 """Where `Layout.data_mount` is mounted in Patroni's container."""
 
 REPLICATION_USER = "replicator"
@@ -49,99 +49,99 @@ class Layout:
     base: str
 
     @property
-    def own(self) -> str:
+    def state_dir(self) -> str:
         """kbpg's own state on this host: records, state files and markers."""
         return f"{self.base}/kbpg"
 
     @property
-    def postgres(self) -> str:
+    def postgres_dir(self) -> str:
         """The parent of PostgreSQL's and Raft's data directories."""
         return f"{self.base}/postgres"
 
     @property
-    def data(self) -> str:
+    def data_mount(self) -> str:
         """The mount that holds the data directory. Patroni renames the data directory, so it is a subdirectory."""
         return f"{self.base}/postgres/data"
 
     @property
     def pgdata(self) -> str:
         """PostgreSQL's data directory."""
-        return f"{self.data}/pgdata"
+        return f"{self.data_mount}/pgdata"
 
     @property
-    def restored_copy(self) -> str:
+    def restored_copy_dir(self) -> str:
         """The copy that a restore makes next to the data directory."""
-        return f"{self.data}/copy-restored"
+        return f"{self.data_mount}/copy-restored"
 
     @property
-    def raft(self) -> str:
+    def raft_dir(self) -> str:
         """Raft's log and snapshots."""
         return f"{self.base}/postgres/raft"
 
     @property
-    def patroni(self) -> str:
+    def patroni_dir(self) -> str:
         """Patroni's configuration files."""
         return f"{self.base}/patroni"
 
     @property
-    def haproxy(self) -> str:
+    def haproxy_dir(self) -> str:
         """HAProxy's configuration file."""
         return f"{self.base}/haproxy"
 
     @property
-    def pgbouncer(self) -> str:
+    def pgbouncer_dir(self) -> str:
         """PgBouncer's configuration files."""
         return f"{self.base}/pgbouncer"
 
     @property
-    def backup(self) -> str:
+    def backup_config_dir(self) -> str:
         """pgBackRest's configuration and, on the db hosts, the backup agent."""
         return f"{self.base}/backup"
 
     @property
-    def wal_stream(self) -> str:
+    def wal_receiver_dir(self) -> str:
         """The WAL receiver on a proxy, and its certificate."""
         return f"{self.base}/wal-stream"
 
     @property
-    def monitoring(self) -> str:
+    def monitoring_dir(self) -> str:
         """The monitoring files, in one directory per service."""
         return f"{self.base}/monitoring"
 
-    def monitoring_of(self, container: str) -> str:
+    def monitoring_service_dir(self, container: str) -> str:
         """The directory of the monitoring service in `container`."""
-        return f"{self.monitoring}/{container.removeprefix('kbpg-')}"
+        return f"{self.monitoring_dir}/{container.removeprefix('kbpg-')}"
 
     @property
-    def metrics(self) -> str:
+    def textfile_metrics_dir(self) -> str:
         """Metrics files (*.prom) that the node exporter publishes."""
-        return f"{self.monitoring}/metrics"
+        return f"{self.monitoring_dir}/metrics"
 
     @property
-    def markers(self) -> str:
+    def markers_dir(self) -> str:
         """The directory of the markers, one for each container."""
-        return f"{self.own}/loaded"
+        return f"{self.state_dir}/loaded"
 
-    def marker(self, container: str) -> str:
+    def loaded_config_marker(self, container: str) -> str:
         """The marker file that records which configuration `container` has loaded."""
-        return f"{self.markers}/{container}"
+        return f"{self.markers_dir}/{container}"
 
     @property
-    def logs(self) -> str:
+    def saved_logs_dir(self) -> str:
         """The saved logs of removed containers."""
-        return f"{self.own}/logs"
+        return f"{self.state_dir}/logs"
 
     @property
-    def end_containers(self) -> str:
+    def shutdown_script(self) -> str:
         """The script that stops the containers when the host shuts down."""
-        return f"{self.own}/end-containers.sh"
+        return f"{self.state_dir}/end-containers.sh"
 
     @property
-    def live_restore(self) -> str:
+    def live_restore_state_file(self) -> str:
         """The state file that records Docker's daemon.json setting from before kbpg changed it."""
-        return f"{self.own}/live-restore.json"
+        return f"{self.state_dir}/live-restore.json"
 
 
-def layout(context: Context) -> Layout:
+def host_paths(context: Context) -> Layout:
     """Return the paths for the inventory's base_dir."""
     return Layout(context.inventory.cluster.base_dir)

@@ -12,7 +12,7 @@ from typing import Any
 from kbpg.engine.facts import CallFact, Facts, NotKnown, ShellFact
 from kbpg.engine.model import Site
 from kbpg.hosts.host import Output, Reader
-from kbpg.services.data_directory import read_record
+from kbpg.services.data_directory import parse_json_object
 
 # --- Distribution, architecture, Docker, time service and limits ---
 
@@ -37,16 +37,16 @@ TIME_SERVICES = frozenset(
 CAP_SYS_RESOURCE, CAP_SYS_TIME = 24, 25
 """From linux/capability.h. The first allows raising hard limits (for open files, up to fs.nr_open), the second
 setting the clock."""
-MACHINE_BELOW = "the container host"
+CONTAINER_HOST_CLOCK = "the container host"
 """The time service of a host that may not set its clock: a container uses the clock of the machine it runs on."""
-_INFO = (
+_DOCKER_INFO_FORMAT = (
     '{"version":{{json .ServerVersion}},"root":{{json .DockerRootDir}},"security":{{json .SecurityOptions}},'
     '"live_restore":{{json .LiveRestoreEnabled}},"swarm":{{json .Swarm.LocalNodeState}}}'
 )
 
 
 @dataclass(frozen=True)
-class Daemon:
+class DockerDaemon:
     """The Docker daemon.
 
     `kind` is "docker", or one of the unsupported variants "podman", "snap" and "rootless". `security` has the names
@@ -80,32 +80,32 @@ class System:
     open_files: int
     inherited_files: int = 1 << 20
     apparmor: bool = True
-    daemon: Daemon = field(default_factory=Daemon)
+    daemon: DockerDaemon = field(default_factory=DockerDaemon)
     private_root: bool = False
     docker_disabled: bool = False
 
     @property
-    def remapped(self) -> bool:
+    def has_userns_remap(self) -> bool:
         """Return whether Docker remaps container users (`userns-remap`), unless a container opts out."""
         return "userns" in self.daemon.security
 
     @property
-    def debian(self) -> bool:
+    def is_debian_based(self) -> bool:
         """Return whether this is Debian, Ubuntu or a derivative with apt, so that kbpg can install packages."""
         family = {self.id, *self.like.split()}
         return self.apt and bool(family & {"debian", "ubuntu"})
 
     @property
-    def unconfinable(self) -> bool:
+    def lacks_required_apparmor_parser(self) -> bool:
         """Return whether Docker cannot start containers because apparmor_parser is missing.
 
         Before version 23, Docker loads its profile whenever the kernel has AppArmor; later versions check for the
         parser first (HostSupports in containerd's pkg/apparmor).
         """
-        return not self.apparmor and (0, 0) < version(self.docker) < (23, 0)
+        return not self.apparmor and (0, 0) < parse_docker_version(self.docker) < (23, 0)
 
 
-CAPABILITIES = "sed -n 's/^CapEff:[[:space:]]*/capabilities=/p' $d/status"
+CAPABILITIES_SCRIPT = "sed -n 's/^CapEff:[[:space:]]*/capabilities=/p' $d/status"
 """Prints the capabilities of process `$d` in hexadecimal. `while read` would lose lines for a busy process: bash
 seeks back in the file after each line, and the preceding lines may have changed length by then.
 """
@@ -128,7 +128,7 @@ class SystemFact(ShellFact[System]):
             '[ -d /run/systemd/system ] && echo "boot=$(systemctl is-enabled docker.service 2>/dev/null)"; '
             # Discard stderr, such as warnings about the client's configuration
             "if command -v docker >/dev/null; then "
-            f"v=$(docker info --format '{_INFO}' 2>/dev/null) && echo \"info=$v\" || "
+            f"v=$(docker info --format '{_DOCKER_INFO_FORMAT}' 2>/dev/null) && echo \"info=$v\" || "
             '{ echo docker=silent; echo "client=$(docker --version 2>/dev/null)"; '
             "said=$(docker version --format '{{.Server.Version}}' 2>&1 >/dev/null); "
             'echo "docker_error=$(printf %s "$said" | tail -n 1)"; }; fi; '
@@ -145,7 +145,7 @@ class SystemFact(ShellFact[System]):
             "{ read -r pid </run/docker/containerd/containerd.pid || :; } 2>/dev/null; "
             '[ "$pid" ] && [ -r /proc/$pid/limits ] && r=/proc/$pid; d=${r:-${d:-/proc/self}}; '
             'while read -r a b c soft hard _; do [ "$a$b$c" = Maxopenfiles ] && echo "hard=$hard"; done <$d/limits; '
-            f"{CAPABILITIES}; "
+            f"{CAPABILITIES_SCRIPT}; "
             # dash's `read` reads one byte at a time, and /proc/sys then returns only the first
             'echo "nr_open=$(cat /proc/sys/fs/nr_open)"; '
             # Fields of proc(5): the fifth is the mount point, propagation begins at the seventh
@@ -159,7 +159,7 @@ class SystemFact(ShellFact[System]):
         said = dict(line.split("=", 1) for line in output.stdout.splitlines() if "=" in line)
         if not {"hard", "capabilities"} <= said.keys():
             raise NotKnown("the Docker daemon exited while it was being inspected")
-        info = read_record(said.get("info"))
+        info = parse_json_object(said.get("info"))
         most = int(said["nr_open"])
         hard = min(int(said["hard"]), most) if said["hard"].isdigit() else most
         capabilities = int(said["capabilities"], 16)
@@ -172,29 +172,29 @@ class SystemFact(ShellFact[System]):
             apt="apt" in said,
             docker=str(info.get("version") or "silent") if "info" in said else said.get("docker", "missing"),
             docker_error=said.get("docker_error", ""),
-            time_service=said.get("time_service", "" if own_clock else MACHINE_BELOW),
+            time_service=said.get("time_service", "" if own_clock else CONTAINER_HOST_CLOCK),
             open_files=most if capabilities >> CAP_SYS_RESOURCE & 1 else hard,
             inherited_files=hard,
             apparmor="apparmor" not in said,
-            daemon=_daemon(said, info),
+            daemon=_parse_docker_daemon(said, info),
             private_root="root" in said,
             docker_disabled=said.get("boot") == "disabled",
         )
 
 
-def architecture_of(facts: Facts, host: str) -> str:
+def cpu_architecture(facts: Facts, host: str) -> str:
     """Return Docker's name for a host's CPU architecture; "" if it is unknown."""
-    system = facts.known(SystemFact(), host)
+    system = facts.get_or_none(SystemFact(), host)
     return ARCHITECTURES.get(system.machine, "") if system else ""
 
 
-def system_of(site: Site) -> System | None:
+def read_system_info(site: Site) -> System | None:
     """Return the `System` of the site's host, reading it again if it is not cached; None if it cannot be read."""
     fact = SystemFact()
-    return site.facts.known(fact) or site.look({site.place: (fact,)}).known(fact)
+    return site.facts.get_or_none(fact) or site.refresh_facts({site.place: (fact,)}).get_or_none(fact)
 
 
-def _daemon(said: dict[str, str], info: dict[str, Any]) -> Daemon:
+def _parse_docker_daemon(said: dict[str, str], info: dict[str, Any]) -> DockerDaemon:
     """Identify the daemon from `docker info` or, if that failed, from the client and the running processes."""
     options = [str(option).split(",")[0] for option in info.get("security") or ()]
     security = frozenset(option.removeprefix("name=") for option in options)
@@ -206,12 +206,12 @@ def _daemon(said: dict[str, str], info: dict[str, Any]) -> Daemon:
         kind = "snap"
     elif "rootless" in security or (not info and "rootless" in said):
         kind = "rootless"
-    return Daemon(
+    return DockerDaemon(
         kind, security, bool(info.get("live_restore")), info.get("swarm") not in (None, "", "inactive")
     )
 
 
-def version(text: str) -> tuple[int, int]:
+def parse_docker_version(text: str) -> tuple[int, int]:
     """Return the first two numbers of a Docker version such as 26.1.5+dfsg1; zeros if there are none."""
     found = re.match(r"(\d+)\.(\d+)", text)
     return (int(found[1]), int(found[2])) if found else (0, 0)
@@ -273,13 +273,13 @@ class DiskSizeFact(ShellFact[int]):
         return size
 
 
-def smallest_disk(facts: Facts, hosts: Sequence[str], path: str) -> int | None:
+def smallest_disk_size(facts: Facts, hosts: Sequence[str], path: str) -> int | None:
     """Return the size of the smallest file system that holds `path` on `hosts`; None if all are unknown."""
-    found = (facts.known(DiskSizeFact(path), host) for host in hosts)
+    found = (facts.get_or_none(DiskSizeFact(path), host) for host in hosts)
     return min((size for size in found if size is not None), default=None)
 
 
-def smallest(facts: Facts, hosts: Sequence[str]) -> Hardware:
+def minimum_hardware(facts: Facts, hosts: Sequence[str]) -> Hardware:
     """Return the least memory and the fewest cores among `hosts`, since any of them may become the primary."""
     found = [facts.get(HardwareFact(), host) for host in hosts]
     return Hardware(min(h.memory for h in found), min(h.cores for h in found))
@@ -338,36 +338,38 @@ class DiskFact(ShellFact[Disk]):
 # --- Clock offset from the controller ---
 
 
-TRIES = 3
+MAX_CLOCK_READINGS = 3
 """A busy controller or network makes the first reading imprecise."""
-GOOD_ENOUGH = 0.1
+TARGET_UNCERTAINTY = 0.1
 """Seconds of uncertainty that make further readings unnecessary."""
-TOLERABLE = 0.2
+MAX_UNCERTAINTY = 0.2
 """The same for a clock that is certainly close to the controller's."""
-BEHIND = 0.2
+BEHIND_FRACTION = 0.2
 """The fraction of the limit by which a close clock may be behind the controller's; it may be ahead by the rest."""
 
 
 @dataclass(frozen=True)
-class Offset:
+class ClockOffset:
     """A host's clock minus the controller's, and the uncertainty of that value, in seconds."""
 
     seconds: float
     uncertainty: float
 
-    def certainly_near(self, limit: float) -> bool:
+    def is_certainly_within(self, limit: float) -> bool:
         """Return whether the reading is precise enough, and within `limit` seconds of any other that passes.
 
         Most of the round trip passes before the host reads its clock, so an imprecise reading appears to be ahead.
         """
         earliest, latest = self.seconds - self.uncertainty, self.seconds + self.uncertainty
         return (
-            self.uncertainty <= TOLERABLE and -limit * BEHIND <= earliest and latest <= limit * (1 - BEHIND)
+            self.uncertainty <= MAX_UNCERTAINTY
+            and -limit * BEHIND_FRACTION <= earliest
+            and latest <= limit * (1 - BEHIND_FRACTION)
         )
 
 
 @dataclass(frozen=True)
-class _Question:
+class _DateCommand:
     """Reads the time with the `date` on the host's PATH, like everything else on the host."""
 
     key: str = "date"
@@ -375,7 +377,7 @@ class _Question:
 
 
 @dataclass(frozen=True)
-class ClockFact(CallFact[Offset]):
+class ClockFact(CallFact[ClockOffset]):
     """The offset of the host's clock. It is read in a command of its own, since in a batch the reading would be as
     old as the slowest command.
 
@@ -387,20 +389,20 @@ class ClockFact(CallFact[Offset]):
     limit: float = 0.0
     key = "clock"
 
-    def ask(self, reader: Reader) -> Offset:
+    def fetch(self, reader: Reader) -> ClockOffset:
         """Take up to three readings, and return the most precise one."""
-        readings: list[Offset] = []
-        while len(readings) < TRIES:
+        readings: list[ClockOffset] = []
+        while len(readings) < MAX_CLOCK_READINGS:
             sent = time.time()
-            output = reader.read([_Question()])["date"]
-            reading = offset(sent, output, time.time())
+            output = reader.read([_DateCommand()])["date"]
+            reading = compute_clock_offset(sent, output, time.time())
             readings.append(reading)
-            if reading.uncertainty <= GOOD_ENOUGH or reading.certainly_near(self.limit):
+            if reading.uncertainty <= TARGET_UNCERTAINTY or reading.is_certainly_within(self.limit):
                 break
         return min(readings, key=lambda reading: reading.uncertainty)
 
 
-def offset(sent: float, output: Output, received: float) -> Offset:
+def compute_clock_offset(sent: float, output: Output, received: float) -> ClockOffset:
     """Return the offset of a clock that was read between the controller's times `sent` and `received`.
 
     Raises `NotKnown`.
@@ -410,4 +412,4 @@ def offset(sent: float, output: Output, received: float) -> Offset:
     except ValueError:
         said = (output.stderr or output.stdout).strip()
         raise NotKnown(f"could not read the time with `date +%s.%N`: {said[:80]}") from None
-    return Offset(there - (sent + received) / 2, max(0.0, received - sent) / 2)
+    return ClockOffset(there - (sent + received) / 2, max(0.0, received - sent) / 2)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from kbpg.engine.facts import Facts, NotKnown, RestFact
-from kbpg.inventory.document import is_patroni_4
+from kbpg.inventory.document import is_patroni_4_or_newer
 from kbpg.inventory.services import Parameter
 from kbpg.inventory.types import STREAM_ROLE
 
@@ -18,11 +18,11 @@ if TYPE_CHECKING:
 # --- Dynamic configuration: shared by all nodes, stored in Raft, changed with PATCH /config ---
 
 
-NO_LIMIT = 1 << 50
+UNLIMITED_LAG = 1 << 50
 """A lag in bytes that no replica ever reaches (1024 TB). Patroni has no value for "unlimited"."""
 
 
-def configuration(inventory: Inventory, parameters: Mapping[str, Parameter]) -> dict[str, Any]:
+def build_dynamic_config(inventory: Inventory, parameters: Mapping[str, Parameter]) -> dict[str, Any]:
     """Return the complete dynamic configuration, for `bootstrap.dcs` and as the expected result of GET /config.
 
     `parameters` are PostgreSQL's, from `postgres.compute_parameters`. Every setting that kbpg manages is explicit,
@@ -34,7 +34,9 @@ def configuration(inventory: Inventory, parameters: Mapping[str, Parameter]) -> 
         "ttl": timers.ttl,
         "loop_wait": timers.loop_wait,
         "retry_timeout": timers.retry_timeout,
-        "maximum_lag_on_failover": NO_LIMIT if (limit := failover_lag(inventory)) is None else limit,
+        "maximum_lag_on_failover": UNLIMITED_LAG
+        if (limit := max_lag_on_failover(inventory)) is None
+        else limit,
         "primary_start_timeout": timers.primary_start_timeout,
         "check_timeline": True,  # a replica on an older timeline is not promoted
         # A primary that loses the Raft quorum is demoted, even if it still reaches every node. Failsafe mode
@@ -42,13 +44,17 @@ def configuration(inventory: Inventory, parameters: Mapping[str, Parameter]) -> 
         "failsafe_mode": False,
         "synchronous_mode": synchronous_mode(inventory),
         "synchronous_mode_strict": inventory.cluster.synchronous == "strict",
-        "synchronous_node_count": synchronous_nodes(len(inventory.db)),
-        **({"member_slots_ttl": timers.member_slots_ttl} if is_patroni_4(inventory.versions.patroni) else {}),
+        "synchronous_node_count": synchronous_node_count(len(inventory.db)),
+        **(
+            {"member_slots_ttl": timers.member_slots_ttl}
+            if is_patroni_4_or_newer(inventory.versions.patroni)
+            else {}
+        ),
         "postgresql": {"use_pg_rewind": True, "use_slots": True, "parameters": dict(parameters)},
     }
 
 
-def failover_lag(inventory: Inventory) -> int | None:
+def max_lag_on_failover(inventory: Inventory) -> int | None:
     """Return the maximum replication lag in bytes of a failover candidate; None if there is no limit.
 
     Patroni checks the lag in every mode (`Ha.is_lagging`, patroni/ha.py). With synchronous replication, the quorum
@@ -64,10 +70,10 @@ def synchronous_mode(inventory: Inventory) -> str | bool:
     """Return Patroni's synchronous_mode: `quorum` if supported (since 4.0), otherwise true; false for off."""
     if inventory.cluster.synchronous == "off":
         return False
-    return "quorum" if is_patroni_4(inventory.versions.patroni) else True
+    return "quorum" if is_patroni_4_or_newer(inventory.versions.patroni) else True
 
 
-def synchronous_nodes(nodes: int) -> int:
+def synchronous_node_count(nodes: int) -> int:
     """Return how many replicas must acknowledge a commit in a cluster of `nodes` members.
 
     That is as many nodes as Raft can lose and keep its quorum: (nodes - 1) / 2. With fewer, the loss of the primary
@@ -83,12 +89,12 @@ REST_USER = "kbpg"
 """The user for write requests to Patroni's REST API; also used by templates/patroni/secrets.yml.j2."""
 LEADER_ROLES = frozenset({"primary", "master", "standby_leader", "leader"})
 """The primary's role: `/patroni` reports master (3.3) or primary (4.x), `/cluster` reports leader in both."""
-CREATING = "creating replica"
+CLONING_STATE = "creating replica"
 """The state of a node that is being cloned (`create_replica`, patroni/postgresql/bootstrap.py)."""
-RESTORING = frozenset({"running custom bootstrap script", "starting after custom bootstrap"})
+RESTORING_STATES = frozenset({"running custom bootstrap script", "starting after custom bootstrap"})
 """The states of a node that is being bootstrapped from a backup, and then replays its WAL."""
 
-UNCONFIRMED_PAUSE = "kbpg_unconfirmed_pause"
+UNCONFIRMED_PAUSE_KEY = "kbpg_unconfirmed_pause"
 """The dynamic configuration key that holds the time (UTC) of a `kbpg pause` that is in progress or has failed.
 Patroni stores unknown keys and ignores them."""
 
@@ -124,12 +130,12 @@ class NodeStatus:
     started: str = ""
 
     @property
-    def leads(self) -> bool:
+    def is_primary(self) -> bool:
         """Return whether this node runs PostgreSQL as the primary."""
         return self.role in LEADER_ROLES and self.state == "running"
 
     @property
-    def runs(self) -> bool:
+    def is_running(self) -> bool:
         """Return whether PostgreSQL just responded to Patroni; if not, the state is `unknown` (patroni/api.py)."""
         return self.state in ("running", "streaming", "in archive recovery")
 
@@ -167,14 +173,14 @@ class NodeFact(RestFact[NodeStatus]):
             pending_restart=bool(body.get("pending_restart")),
             paused=bool(body.get("pause")),
             receiving=body.get("replication_state") == "streaming",
-            replicas=tuple(_replicas(body.get("replication") or ())),
+            replicas=tuple(_parse_replicas(body.get("replication") or ())),
             scope=str(body.get("patroni", {}).get("scope", "")),
             name=str(body.get("patroni", {}).get("name", "")),
             started=str(body.get("postmaster_start_time") or ""),
         )
 
 
-def _replicas(rows: Iterable[Mapping[str, Any]]) -> Iterable[StreamingReplica]:
+def _parse_replicas(rows: Iterable[Mapping[str, Any]]) -> Iterable[StreamingReplica]:
     """Yield the replicas, skipping the WAL receiver on a proxy, which is listed with them."""
     for row in rows:
         user = str(row.get("usename") or "")
@@ -194,10 +200,10 @@ class ClusterFact(RestFact[tuple[Member, ...]]):
     def parse(self, status: int, body: Any) -> tuple[Member, ...]:
         if status != 200 or not isinstance(body, dict):
             raise NotKnown(f"Patroni returned HTTP {status} for /cluster")
-        return tuple(_member(row) for row in body.get("members", ()))
+        return tuple(_parse_member(row) for row in body.get("members", ()))
 
 
-def _member(row: Mapping[str, Any]) -> Member:
+def _parse_member(row: Mapping[str, Any]) -> Member:
     lag = row.get("lag")
     return Member(
         name=str(row["name"]),
@@ -224,13 +230,13 @@ class ConfigFact(RestFact[Mapping[str, Any]]):
         return body
 
 
-def leader_of(facts: Facts, fact: NodeFact, hosts: Iterable[str]) -> str:
+def primary_from_facts(facts: Facts, fact: NodeFact, hosts: Iterable[str]) -> str:
     """Return the host that reports itself as the primary.
 
     A node's own status is current, while its view of the others may be stale. Raises `NotKnown` unless exactly one
     host reports that role.
     """
-    leaders = [host for host in hosts if (node := facts.known(fact, host)) and node.leads]
+    leaders = [host for host in hosts if (node := facts.get_or_none(fact, host)) and node.is_primary]
     if not leaders:
         raise NotKnown("there is no primary")
     if len(leaders) > 1:
@@ -240,7 +246,7 @@ def leader_of(facts: Facts, fact: NodeFact, hosts: Iterable[str]) -> str:
 
 def member_name(facts: Facts, fact: NodeFact, host: str) -> str:
     """Return the Patroni member name of `host`. A renamed host keeps its old one until Patroni restarts."""
-    status = facts.known(fact, host)
+    status = facts.get_or_none(fact, host)
     return (status.name if status else "") or host
 
 
@@ -249,7 +255,7 @@ def hosts_by_member(facts: Facts, fact: NodeFact, hosts: Iterable[str]) -> dict[
     return {member_name(facts, fact, host): host for host in hosts}
 
 
-def streaming_of(
+def streaming_replicas(
     facts: Facts, fact: NodeFact, leader: str, hosts: Iterable[str]
 ) -> dict[str, StreamingReplica]:
     """Return the replicas that stream from `leader`, by host. Raises `NotKnown`."""

@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING
 
 from kbpg.inventory.document import version_tuple
 from kbpg.inventory.rules import FIXED_HNSW
-from kbpg.inventory.services import Parameter, bytes_of
+from kbpg.inventory.services import Parameter, parse_memory_setting
 
 if TYPE_CHECKING:
     from kbpg.inventory.model import Inventory
 
 
 KB, MB, GB = 1024, 1024**2, 1024**3
-BUFFER = 8 * KB
+BLOCK_SIZE = 8 * KB
 """Bytes of one of PostgreSQL's buffers, the unit of `shared_buffers`."""
 
 AUTH_CONNECTIONS = 5
@@ -40,21 +40,21 @@ SPARE_CONNECTIONS = 120
 `max_connections` requires a restart."""
 RESERVED_CONNECTIONS = 5
 """superuser_reserved_connections, so that Patroni and an administrator can always connect."""
-STEP = 256 * MB
+MEMORY_ROUNDING = 256 * MB
 """Memory is rounded down to this, so that a kernel that reserves 3 MB more does not cause a PostgreSQL restart."""
-WAL_SHARES = {"max_wal_size": 10, "wal_keep_size": 5, "max_slot_wal_keep_size": 25}
+WAL_DISK_PERCENT = {"max_wal_size": 10, "wal_keep_size": 5, "max_slot_wal_keep_size": 25}
 """The maximum of each limit in percent of the data file system. Together they leave more than half for the data."""
-LEAST_WAL = 256 * MB
+MIN_WAL_LIMIT = 256 * MB
 """The minimum of these limits in bytes, however small the disk: 16 segments."""
 
-LEAST_WAL_KEPT = 16 * MB
+MIN_WAL_KEEP_SIZE = 16 * MB
 """Bytes. Patroni replaces a smaller `wal_keep_size` with 128 MB (CMDLINE_OPTIONS)."""
-MOST_BUILD_MEMORY, MOST_WORK_MEMORY, MOST_GATHERED = 2 * GB, 256 * MB, 4
+MAX_MAINTENANCE_WORK_MEM, MAX_WORK_MEM, MAX_WORKERS_PER_GATHER = 2 * GB, 256 * MB, 4
 """The largest `maintenance_work_mem`, `work_mem` and `max_parallel_workers_per_gather` that kbpg computes."""
-USUAL_SHARED_MEMORY = 8 * GB
+DEFAULT_SHARED_MEMORY = 8 * GB
 """Bytes of /dev/shm in PostgreSQL's container: enough for any computed settings. A limit, not a reservation."""
 
-FROM_HARDWARE = frozenset(
+HARDWARE_PARAMETERS = frozenset(
     {
         *("shared_buffers", "effective_cache_size", "work_mem", "maintenance_work_mem"),
         *("max_wal_size", "min_wal_size", "wal_keep_size", "max_slot_wal_keep_size"),
@@ -64,7 +64,7 @@ FROM_HARDWARE = frozenset(
 )
 """Parameters that are derived from the smallest db host's memory, cores or disk."""
 
-FIXED: dict[str, Parameter] = {
+FIXED_PARAMETERS: dict[str, Parameter] = {
     # Required for durable commits, pg_rewind and SCRAM.
     "synchronous_commit": "on",
     "password_encryption": "scram-sha-256",
@@ -108,7 +108,7 @@ FIXED: dict[str, Parameter] = {
 """Parameters that are the same in every cluster."""
 
 
-def parameters(
+def compute_parameters(
     memory: int, cores: int, inventory: Inventory, disk: int | None = None, connections: int | None = None
 ) -> dict[str, Parameter]:
     """Return PostgreSQL's parameters for hosts of `memory` bytes and `cores` cores, sorted by name.
@@ -120,20 +120,20 @@ def parameters(
     start), so pass the values of the smallest host. Values are formatted as SHOW prints them: `1GB`, not `1024MB`;
     `on`, not true. `inventory.postgresql.parameters` override the computed ones.
     """
-    memory = max(memory // STEP, 1) * STEP
-    own = {name: _plain(value) for name, value in inventory.postgresql.parameters.items()}
+    memory = max(memory // MEMORY_ROUNDING, 1) * MEMORY_ROUNDING
+    own = {name: _bool_to_on_off(value) for name, value in inventory.postgresql.parameters.items()}
     computed = {
-        **FIXED,
-        **_archiving(inventory),
+        **FIXED_PARAMETERS,
+        **_archiving_parameters(inventory),
         "max_connections": max_connections(inventory, connections),
-        **_memory(memory, _sharing(inventory, connections)),
-        **_wal(memory, len(inventory.db), disk),
+        **_memory_parameters(memory, _connections_sharing_memory(inventory, connections)),
+        **_wal_parameters(memory, len(inventory.db), disk),
     }
-    possible = {name: value for name, (value, _) in adapted(memory, inventory).items()}
-    return dict(sorted({**computed, **_workers(cores, inventory), **own, **possible}.items()))
+    possible = {name: value for name, (value, _) in adjusted_parameters(memory, inventory).items()}
+    return dict(sorted({**computed, **_worker_parameters(cores, inventory), **own, **possible}.items()))
 
 
-def _archiving(inventory: Inventory) -> dict[str, Parameter]:
+def _archiving_parameters(inventory: Inventory) -> dict[str, Parameter]:
     """Return the WAL archiving parameters; none without backups."""
     if inventory.backup is None:
         return {}
@@ -144,11 +144,11 @@ def _archiving(inventory: Inventory) -> dict[str, Parameter]:
     return {
         "archive_mode": "always",
         "archive_command": f"{installed} && sh {script} %p {inventory.cluster.name}",
-        "archive_timeout": _time(inventory.backup.archive_timeout),
+        "archive_timeout": _format_duration(inventory.backup.archive_timeout),
     }
 
 
-def _time(seconds: int) -> str:
+def _format_duration(seconds: int) -> str:
     """Return seconds as PostgreSQL prints them: in the largest unit that divides them."""
     unit, name = next(
         (unit, name) for unit, name in ((3600, "h"), (60, "min"), (1, "s")) if seconds % unit == 0
@@ -156,25 +156,29 @@ def _time(seconds: int) -> str:
     return f"{seconds // unit}{name}"
 
 
-def adapted(memory: int, inventory: Inventory) -> dict[str, tuple[Parameter, str]]:
+def adjusted_parameters(memory: int, inventory: Inventory) -> dict[str, tuple[Parameter, str]]:
     """Return the inventory's parameters that cannot be used as given, each with its adjusted value and the reason."""
     own, found = inventory.postgresql.parameters, dict[str, tuple[Parameter, str]]()
-    kept = bytes_of(own.get("wal_keep_size", ""), MB)
-    if kept is not None and kept < LEAST_WAL_KEPT:
-        found["wal_keep_size"] = size(LEAST_WAL_KEPT), "Patroni would replace a smaller value with 128MB"
-    memory = max(memory // STEP, 1) * STEP
-    buffers = bytes_of(own.get("shared_buffers", ""), BUFFER) or _shared_buffers(memory)
+    kept = parse_memory_setting(own.get("wal_keep_size", ""), MB)
+    if kept is not None and kept < MIN_WAL_KEEP_SIZE:
+        found["wal_keep_size"] = (
+            format_memory_setting(MIN_WAL_KEEP_SIZE),
+            "Patroni would replace a smaller value with 128MB",
+        )
+    memory = max(memory // MEMORY_ROUNDING, 1) * MEMORY_ROUNDING
+    buffers = parse_memory_setting(own.get("shared_buffers", ""), BLOCK_SIZE) or _shared_buffers(memory)
     most = max(memory - buffers, 64 * MB)
-    if (bytes_of(own.get("maintenance_work_mem", ""), KB) or 0) > most:
+    if (parse_memory_setting(own.get("maintenance_work_mem", ""), KB) or 0) > most:
         why = (
-            f"the smallest db host has {size(memory)} of memory, shared_buffers uses {size(buffers)}, and a parallel "
+            f"the smallest db host has {format_memory_setting(memory)} of memory, shared_buffers uses "
+            f"{format_memory_setting(buffers)}, and a parallel "
             "index build allocates all of maintenance_work_mem at once"
         )
-        found["maintenance_work_mem"] = size(most), why
+        found["maintenance_work_mem"] = format_memory_setting(most), why
     return found
 
 
-def shared_memory(inventory: Inventory) -> int:
+def container_shm_size(inventory: Inventory) -> int:
     """Return the bytes of /dev/shm that PostgreSQL's container may use.
 
     A parallel HNSW build allocates all of `maintenance_work_mem` there at once, and a parallel hash join `work_mem`
@@ -182,16 +186,16 @@ def shared_memory(inventory: Inventory) -> int:
     `DEFAULT_SHARED_MEMORY`, because changing it replaces the container.
     """
     own = inventory.postgresql.parameters
-    build = bytes_of(own.get("maintenance_work_mem", ""), KB) or MOST_BUILD_MEMORY
-    hashed = (bytes_of(own.get("work_mem", ""), KB) or MOST_WORK_MEMORY) * _number(
+    build = parse_memory_setting(own.get("maintenance_work_mem", ""), KB) or MAX_MAINTENANCE_WORK_MEM
+    hashed = (parse_memory_setting(own.get("work_mem", ""), KB) or MAX_WORK_MEM) * _numeric_parameter(
         own, "hash_mem_multiplier", 2
     )
-    processes = 1 + _number(own, "max_parallel_workers_per_gather", MOST_GATHERED)
+    processes = 1 + _numeric_parameter(own, "max_parallel_workers_per_gather", MAX_WORKERS_PER_GATHER)
     needed = math.ceil(build + hashed * processes)
-    return max(USUAL_SHARED_MEMORY, 1 << (needed - 1).bit_length())
+    return max(DEFAULT_SHARED_MEMORY, 1 << (needed - 1).bit_length())
 
 
-def _number(own: Mapping[str, Parameter], name: str, usual: float) -> float:
+def _numeric_parameter(own: Mapping[str, Parameter], name: str, usual: float) -> float:
     """Return an inventory parameter as a number; `usual` if it is missing or not numeric."""
     try:
         return float(own[name])
@@ -208,22 +212,22 @@ def max_connections(inventory: Inventory, present: int | None = None) -> int:
     """
     if inventory.postgresql.max_connections is not None:
         return inventory.postgresql.max_connections
-    needed, spare = connections_needed(inventory), _spare(inventory)
+    needed, spare = connections_needed(inventory), _spare_connections(inventory)
     # Tolerate twice the allowance, so that dropping a database does not restart PostgreSQL
-    if present is not None and needed <= present <= _rounded(needed + 2 * spare):
+    if present is not None and needed <= present <= _round_up_connections(needed + 2 * spare):
         return present
-    return _rounded(needed + spare)
+    return _round_up_connections(needed + spare)
 
 
-def _spare(inventory: Inventory) -> int:
+def _spare_connections(inventory: Inventory) -> int:
     return len(inventory.proxies) * SPARE_CONNECTIONS
 
 
-def _rounded(connections: int) -> int:
+def _round_up_connections(connections: int) -> int:
     return max(100, math.ceil(connections / 10) * 10)
 
 
-def _sharing(inventory: Inventory, present: int | None) -> int:
+def _connections_sharing_memory(inventory: Inventory, present: int | None) -> int:
     """Return how many connections share the memory, excluding the allowance for future databases.
 
     It changes only with `max_connections`, so a new database changes no setting while it fits in the allowance.
@@ -232,7 +236,7 @@ def _sharing(inventory: Inventory, present: int | None) -> int:
     if inventory.postgresql.max_connections is not None:
         return connections
     alone = inventory.model_copy(update={"databases": ()})
-    return max(connections - _spare(inventory), _rounded(connections_needed(alone)))
+    return max(connections - _spare_connections(inventory), _round_up_connections(connections_needed(alone)))
 
 
 def connections_needed(inventory: Inventory) -> int:
@@ -271,38 +275,46 @@ def _superuser_connections(inventory: Inventory) -> int:
 
 
 def _shared_buffers(memory: int) -> int:
-    return _between(memory // 4, 128 * MB, 32 * GB)
+    return _clamp(memory // 4, 128 * MB, 32 * GB)
 
 
-def _memory(memory: int, connections: int) -> dict[str, Parameter]:
+def _memory_parameters(memory: int, connections: int) -> dict[str, Parameter]:
     buffers = _shared_buffers(memory)
     return {
-        "shared_buffers": size(buffers),
-        "effective_cache_size": size(max(memory * 3 // 4, 256 * MB)),
+        "shared_buffers": format_memory_setting(buffers),
+        "effective_cache_size": format_memory_setting(max(memory * 3 // 4, 256 * MB)),
         # A query may use work_mem several times and a hash twice as much, hence a third of an even share.
-        "work_mem": size(_between((memory - buffers) // (connections * 3), 4 * MB, MOST_WORK_MEMORY)),
+        "work_mem": format_memory_setting(
+            _clamp((memory - buffers) // (connections * 3), 4 * MB, MAX_WORK_MEM)
+        ),
         # Three autovacuum workers and one index build at a time stay within a quarter of the memory.
-        "maintenance_work_mem": size(_between(memory // 16, 64 * MB, MOST_BUILD_MEMORY)),
+        "maintenance_work_mem": format_memory_setting(
+            _clamp(memory // 16, 64 * MB, MAX_MAINTENANCE_WORK_MEM)
+        ),
     }
 
 
-def _wal(memory: int, nodes: int, disk: int | None) -> dict[str, Parameter]:
-    memory_allows = _between(memory // 2, GB, 8 * GB)
-    most = _fitting("max_wal_size", memory_allows, disk)
+def _wal_parameters(memory: int, nodes: int, disk: int | None) -> dict[str, Parameter]:
+    memory_allows = _clamp(memory // 2, GB, 8 * GB)
+    most = _limit_to_disk_size("max_wal_size", memory_allows, disk)
     # Per replica one stream and one more for pg_basebackup, plus four spare.
     senders = max(10, 2 * (nodes - 1) + 4)
     return {
-        "max_wal_size": size(most),
-        "min_wal_size": size(most // 4),
-        "wal_keep_size": size(_fitting("wal_keep_size", memory_allows // 4, disk)),
+        "max_wal_size": format_memory_setting(most),
+        "min_wal_size": format_memory_setting(most // 4),
+        "wal_keep_size": format_memory_setting(
+            _limit_to_disk_size("wal_keep_size", memory_allows // 4, disk)
+        ),
         # A replica that falls further behind is cloned again; without a limit its slot would fill the primary's disk.
-        "max_slot_wal_keep_size": size(_fitting("max_slot_wal_keep_size", memory_allows * 4, disk)),
+        "max_slot_wal_keep_size": format_memory_setting(
+            _limit_to_disk_size("max_slot_wal_keep_size", memory_allows * 4, disk)
+        ),
         "max_wal_senders": senders,
         "max_replication_slots": senders,
     }
 
 
-def _fitting(name: str, wanted: int, disk: int | None) -> int:
+def _limit_to_disk_size(name: str, wanted: int, disk: int | None) -> int:
     """Return `wanted` bytes, or less if the disk is too small for that.
 
     The disk size is rounded down to an eighth of the power of two below it, so that losing a few blocks to file
@@ -311,12 +323,12 @@ def _fitting(name: str, wanted: int, disk: int | None) -> int:
     if disk is None:
         return wanted
     step = 1 << max(disk.bit_length() - 4, 0)
-    limit = disk // step * step * WAL_SHARES[name] // 100
-    return min(wanted, max(limit // (64 * MB) * (64 * MB), LEAST_WAL))
+    limit = disk // step * step * WAL_DISK_PERCENT[name] // 100
+    return min(wanted, max(limit // (64 * MB) * (64 * MB), MIN_WAL_LIMIT))
 
 
-def _workers(cores: int, inventory: Inventory) -> dict[str, Parameter]:
-    several = _between(cores // 2, 1, MOST_GATHERED)
+def _worker_parameters(cores: int, inventory: Inventory) -> dict[str, Parameter]:
+    several = _clamp(cores // 2, 1, MAX_WORKERS_PER_GATHER)
     safe = version_tuple(inventory.versions.pgvector) >= FIXED_HNSW
     return {
         "max_worker_processes": max(8, cores),
@@ -326,15 +338,15 @@ def _workers(cores: int, inventory: Inventory) -> dict[str, Parameter]:
     }
 
 
-def size(amount: int) -> str:
+def format_memory_setting(amount: int) -> str:
     """Format `amount` bytes as PostgreSQL prints it: rounded down to MB, or in GB if that divides evenly."""
     megabytes = amount // MB
     return f"{megabytes // 1024}GB" if megabytes % 1024 == 0 else f"{megabytes}MB"
 
 
-def _between(value: int, least: int, most: int) -> int:
+def _clamp(value: int, least: int, most: int) -> int:
     return max(least, min(value, most))
 
 
-def _plain(value: Parameter) -> Parameter:
+def _bool_to_on_off(value: Parameter) -> Parameter:
     return ("on" if value else "off") if isinstance(value, bool) else value

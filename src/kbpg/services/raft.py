@@ -29,12 +29,12 @@ from cryptography.hazmat.primitives.kdf.pbkdf2 import PBKDF2HMAC
 from kbpg.engine.context import Context
 from kbpg.engine.facts import CallFact, Facts, NotKnown
 from kbpg.errors import HostError, Refused
-from kbpg.hosts.host import Reader, noted
+from kbpg.hosts.host import Reader, journaled_change
 from kbpg.local import poll
 from kbpg.secret import Secret
-from kbpg.services.data_directory import read_record
+from kbpg.services.data_directory import parse_json_object
 from kbpg.services.files import FileFact, FileState
-from kbpg.services.layout import layout
+from kbpg.services.layout import host_paths
 
 if TYPE_CHECKING:
     from kbpg.engine.model import Site
@@ -43,28 +43,28 @@ if TYPE_CHECKING:
 # --- The state file of a Raft rebuild ---
 
 
-NOTE = "raft-rebuild.json"
+REBUILD_STATE_FILE = "raft-rebuild.json"
 """Exists on a db host while a rebuild is in progress or interrupted. Its id is the start time, in UTC."""
 
 
-def rebuild_note(context: Context) -> FileFact:
-    return FileFact(f"{layout(context).own}/{NOTE}")
+def rebuild_state_fact(context: Context) -> FileFact:
+    return FileFact(f"{host_paths(context).state_dir}/{REBUILD_STATE_FILE}")
 
 
-def started_in(note: FileState | None) -> str:
+def rebuild_start_time(note: FileState | None) -> str:
     """Return the start time in a rebuild's state file, such as 20261123T154501Z; "" without a file."""
-    return str(read_record(note.text).get("id") or "") if note else ""
+    return str(parse_json_object(note.text).get("id") or "") if note else ""
 
 
-def refuse_amid_rebuild(site: Site, host: str) -> None:
+def require_no_unfinished_rebuild(site: Site, host: str) -> None:
     """Raise `Refused` if a rebuild is unfinished, because Patroni on `host` must not be started then.
 
     A state file on any db host counts, since it may be the only one left (`operations/raft.py`). Raises `HostError`
     if `host` itself cannot be checked.
     """
-    note, names = rebuild_note(site.context), site.context.db_names
-    facts = site.look(dict.fromkeys(names, (note,)))
-    if left := [name for name in names if facts.known(note, name)]:
+    note, names = rebuild_state_fact(site.context), site.context.db_names
+    facts = site.refresh_facts(dict.fromkeys(names, (note,)))
+    if left := [name for name in names if facts.get_or_none(note, name)]:
         raise Refused(
             f"cannot start Patroni on {host}: a Raft rebuild is unfinished (state file on {', '.join(left)})",
             hint="kbpg raft rebuild",
@@ -82,17 +82,17 @@ SALT = b"\x15%q\xe6\xbb\x02\xa6\xf8\x13q\x90\xcf6+\x1e\xeb"  # pysyncobj/encrypt
 ITERATIONS = 100_000  # the same
 TIMEOUT = 3.0
 """Seconds. A member responds between two ticks of 50 ms; pysyncobj's own tool would wait 900 s."""
-SETTLING = 2.0
+RECONNECT_GRACE = 2.0
 """Seconds before a disconnected partner counts as unreachable: twice the image's `connectionRetryTime` (ADR 0022).
 Followers send each other nothing, and pysyncobj drops a connection that was idle for 3.5 s as soon as one side sends
 (`__processConnectionTimeout` in tcp_connection.py). That happens at each election, for about 25 ms, or for more than
 a second if the other side gets no CPU time to accept the new connection."""
-LOOK_AGAIN = 0.1
+POLL_INTERVAL = 0.1
 """Seconds between polls during that time: two pysyncobj ticks."""
 STATES = {0: "follower", 1: "candidate", 2: "leader"}  # _RAFT_STATE in pysyncobj/syncobj.py
 MAX_MESSAGE = 1 << 20
 """Bytes; a status is under 2 kB."""
-UNFORESEEN = (ArithmeticError, AttributeError, ImportError, LookupError, TypeError, ValueError)
+MALFORMED_RESPONSE_ERRORS = (ArithmeticError, AttributeError, ImportError, LookupError, TypeError, ValueError)
 """What parsing a malformed response may raise. pickle's manual ("Exceptions") names some and rules out none."""
 
 
@@ -114,16 +114,16 @@ class RaftStatus:
     state: str = ""
 
     @property
-    def size(self) -> int:
+    def member_count(self) -> int:
         """Return the number of Raft members, according to this one."""
         return len(self.partners) + 1
 
     @property
-    def away(self) -> tuple[str, ...]:
+    def disconnected_partners(self) -> tuple[str, ...]:
         return tuple(partner for partner, connected in self.partners.items() if not connected)
 
 
-class OtherPassword(NotKnown):
+class RaftPasswordMismatch(NotKnown):
     """The member uses a different password, or closed the connection as it would in that case."""
 
 
@@ -144,24 +144,26 @@ class RaftFact(CallFact[RaftStatus]):
     def key(self) -> str:
         return f"raft:{self.port}"
 
-    def ask(self, reader: Reader) -> RaftStatus:
+    def fetch(self, reader: Reader) -> RaftStatus:
         """Return the status. Raises `NotKnown` if the member is not responding or the password differs.
 
         A partner is reported as disconnected only after `RECONNECT_GRACE` or `settling` seconds.
         """
-        for _ in poll(SETTLING if self.settling is None else self.settling, LOOK_AGAIN):
-            status = status_now(reader, self.port, self.password, former=self.former)
-            if not status.away:
+        for _ in poll(RECONNECT_GRACE if self.settling is None else self.settling, POLL_INTERVAL):
+            status = fetch_raft_status(reader, self.port, self.password, former=self.former)
+            if not status.disconnected_partners:
                 break
         return status
 
 
-def status_now(reader: Reader, port: int, password: Secret, *, former: Secret | None = None) -> RaftStatus:
+def fetch_raft_status(
+    reader: Reader, port: int, password: Secret, *, former: Secret | None = None
+) -> RaftStatus:
     """Return the current status of the host's member. Raises the same errors as `run_raft_command`."""
-    return _status(command(reader, port, password, ["status"], former=former))
+    return _parse_status(run_raft_command(reader, port, password, ["status"], former=former))
 
 
-def command(
+def run_raft_command(
     reader: Reader,
     port: int,
     password: Secret,
@@ -176,48 +178,48 @@ def command(
     Raises `NotKnown` if the response is missing or malformed, `RaftPasswordMismatch` if the member accepts neither
     password, and `HostError` if the host is unreachable.
     """
-    with nullcontext() if words == ["status"] else noted(reader, ("Raft", *words)):
+    with nullcontext() if words == ["status"] else journaled_change(reader, ("Raft", *words)):
         try:
-            return _answer(reader, port, password, words, timeout)
-        except OtherPassword:
+            return _send_command(reader, port, password, words, timeout)
+        except RaftPasswordMismatch:
             if former is None:
                 raise
-            return _answer(reader, port, former, words, timeout)
+            return _send_command(reader, port, former, words, timeout)
 
 
-def _answer(reader: Reader, port: int, password: Secret, words: list[str], timeout: float) -> Any:
+def _send_command(reader: Reader, port: int, password: Secret, words: list[str], timeout: float) -> Any:
     try:
-        with reader.dial(port, timeout=timeout) as stream:
+        with reader.open_tcp(port, timeout=timeout) as stream:
             stream.settimeout(timeout)
-            return _Conversation(stream, _shared(password)).ask(words)
+            return _RaftConnection(stream, _get_cached_cipher(password)).request(words)
     except EOFError:
         # health/checks/raft.py matches "another password" and "closed" in these messages
-        raise OtherPassword(
+        raise RaftPasswordMismatch(
             f"Raft on port {port} closed the connection; it may use another password"
         ) from None
     except OSError as error:
         raise NotKnown(f"Raft on port {port}: {error}") from None
     except (InvalidToken, zlib.error, pickle.UnpicklingError, struct.error):
-        raise OtherPassword(f"Raft on port {port} uses another password") from None
-    except UNFORESEEN as error:
-        raise NotKnown(f"Raft on port {port}: {_unexpected(error)}") from None
+        raise RaftPasswordMismatch(f"Raft on port {port} uses another password") from None
+    except MALFORMED_RESPONSE_ERRORS as error:
+        raise NotKnown(f"Raft on port {port}: {_describe_bad_response(error)}") from None
 
 
-def _unexpected(error: Exception) -> str:
+def _describe_bad_response(error: Exception) -> str:
     return f"unexpected response ({type(error).__name__}: {error})"
 
 
-def _status(answer: Any) -> RaftStatus:
+def _parse_status(answer: Any) -> RaftStatus:
     """Parse a member's response to `status`. Raises `NotKnown` if it is malformed."""
     if not isinstance(answer, dict):
         raise NotKnown(f"Raft returned {type(answer).__name__} instead of its status")
     try:
-        return _read(answer)
-    except UNFORESEEN as error:
-        raise NotKnown(_unexpected(error)) from None
+        return _status_from_dict(answer)
+    except MALFORMED_RESPONSE_ERRORS as error:
+        raise NotKnown(_describe_bad_response(error)) from None
 
 
-def _read(answer: dict[str, Any]) -> RaftStatus:
+def _status_from_dict(answer: dict[str, Any]) -> RaftStatus:
     prefix = "partner_node_status_server_"
     leader = answer.get("leader")
     return RaftStatus(
@@ -232,17 +234,17 @@ def _read(answer: dict[str, Any]) -> RaftStatus:
     )
 
 
-_DERIVING = threading.Lock()
+_KEY_DERIVATION_LOCK = threading.Lock()
 
 
-def _shared(password: Secret) -> Fernet:
+def _get_cached_cipher(password: Secret) -> Fernet:
     """Return the cipher. Members are queried in parallel; the lock makes the 30 ms key derivation run once."""
-    with _DERIVING:
-        return _cipher(password)
+    with _KEY_DERIVATION_LOCK:
+        return _derive_cipher(password)
 
 
 @lru_cache(maxsize=4)
-def _cipher(password: Secret) -> Fernet:
+def _derive_cipher(password: Secret) -> Fernet:
     kdf = PBKDF2HMAC(algorithm=hashes.SHA256(), length=32, salt=SALT, iterations=ITERATIONS)
     return Fernet(base64.urlsafe_b64encode(kdf.derive(password.reveal().encode())))
 
@@ -268,7 +270,7 @@ class _Unpickler(pickle.Unpickler):
         raise pickle.UnpicklingError(f"refused {module}.{name}")
 
 
-def _unpacked(packed: bytes) -> bytes:
+def _decompress(packed: bytes) -> bytes:
     """Decompress a message, up to `MAX_MESSAGE` bytes."""
     inflating = zlib.decompressobj()
     data = inflating.decompress(packed, MAX_MESSAGE)
@@ -277,14 +279,14 @@ def _unpacked(packed: bytes) -> bytes:
     return data
 
 
-class _Conversation:
+class _RaftConnection:
     """One connection: keys are exchanged first, then every message carries the other side's key."""
 
     def __init__(self, stream: socket.socket, cipher: Fernet) -> None:
         self._stream, self._cipher = stream, cipher
         self._mine, self._theirs = os.urandom(32), b""
 
-    def ask(self, message: list[str]) -> Any:
+    def request(self, message: list[str]) -> Any:
         self._send(self._mine)
         self._theirs = self._receive()
         self._send((self._theirs, message))
@@ -296,15 +298,17 @@ class _Conversation:
         self._stream.sendall(struct.pack("i", len(data)) + data)
 
     def _receive(self) -> Any:
-        (length,) = struct.unpack("i", self._exactly(4))
+        (length,) = struct.unpack("i", self._read_exactly(4))
         if not 0 < length <= MAX_MESSAGE:
             raise pickle.UnpicklingError(f"invalid message length {length}")
-        key, message = _Unpickler(io.BytesIO(_unpacked(self._cipher.decrypt(self._exactly(length))))).load()
+        key, message = _Unpickler(
+            io.BytesIO(_decompress(self._cipher.decrypt(self._read_exactly(length))))
+        ).load()
         if key != self._mine:
             raise pickle.UnpicklingError("response belongs to another connection")
         return message
 
-    def _exactly(self, count: int) -> bytes:
+    def _read_exactly(self, count: int) -> bytes:
         data = b""
         while len(data) < count:
             piece = self._stream.recv(count - len(data))
@@ -329,67 +333,69 @@ class Consensus:
     seen: Mapping[str, RaftStatus | str]
 
     @property
-    def answering(self) -> dict[str, RaftStatus]:
+    def responding_members(self) -> dict[str, RaftStatus]:
         """Return the statuses of the members that responded, by host name."""
         return {name: status for name, status in self.seen.items() if isinstance(status, RaftStatus)}
 
     @property
-    def quorate(self) -> list[str]:
+    def hosts_with_quorum(self) -> list[str]:
         """Return the hosts whose member reports a quorum, unless its leader reports none.
 
         A member that lost its log counts only its configured partners until a leader tells it about the others. With
         ghost members, it may therefore report a quorum for a few seconds while the leader knows that there is none.
         """
-        answering = self.answering
+        answering = self.responding_members
         without = {self.members[name] for name, status in answering.items() if not status.has_quorum}
         return [n for n, status in answering.items() if status.has_quorum and status.leader not in without]
 
     @property
-    def with_quorum(self) -> list[str]:
+    def hosts_with_quorum_and_leader(self) -> list[str]:
         """Return the `hosts_with_quorum` whose member knows a leader."""
-        return [name for name in self.quorate if self.answering[name].leader]
+        return [name for name in self.hosts_with_quorum if self.responding_members[name].leader]
 
     @property
-    def ghosts(self) -> dict[str, list[str]]:
+    def members_not_in_inventory(self) -> dict[str, list[str]]:
         """Return the members that are not in the inventory, each with the hosts that still count it."""
         known, found = set(self.members.values()), dict[str, list[str]]()
-        for name, status in self.answering.items():
+        for name, status in self.responding_members.items():
             for partner in status.partners:
                 if partner not in known:
                     found.setdefault(partner, []).append(name)
         return found
 
     @property
-    def apart(self) -> list[str]:
+    def connectivity_problems(self) -> list[str]:
         """Return one line for each unresponsive member, and for each partner that a member cannot reach."""
         silent = [f"{name}: {why}" for name, why in self.seen.items() if isinstance(why, str)]
-        found = self.answering.items()
+        found = self.responding_members.items()
         return silent + [
-            f"{name} cannot reach {partner}" for name, status in found for partner in status.away
+            f"{name} cannot reach {partner}"
+            for name, status in found
+            for partner in status.disconnected_partners
         ]
 
     @property
-    def healthy(self) -> bool:
+    def is_healthy(self) -> bool:
         """Return whether all members respond, reach each other, agree on the leader, and count no ghost member."""
-        statuses = list(self.answering.values())
-        whole = len(statuses) == len(self.members) and not any(s.away for s in statuses)
-        sizes = {s.size for s in statuses} == {len(self.members)}
+        statuses = list(self.responding_members.values())
+        whole = len(statuses) == len(self.members) and not any(s.disconnected_partners for s in statuses)
+        sizes = {s.member_count for s in statuses} == {len(self.members)}
         return (
             whole
             and sizes
             and len({s.leader for s in statuses}) == 1
-            and len(self.with_quorum) == len(statuses)
+            and len(self.hosts_with_quorum_and_leader) == len(statuses)
         )
 
-    def document(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         return {
-            "healthy": self.healthy,
-            "quorum": bool(self.with_quorum),
-            "ghosts": self.ghosts,
-            "members": [self._member(name, address) for name, address in self.members.items()],
+            "healthy": self.is_healthy,
+            "quorum": bool(self.hosts_with_quorum_and_leader),
+            "ghosts": self.members_not_in_inventory,
+            "members": [self._member_json(name, address) for name, address in self.members.items()],
         }
 
-    def _member(self, name: str, address: str) -> dict[str, Any]:
+    def _member_json(self, name: str, address: str) -> dict[str, Any]:
         status = self.seen.get(name, "was not asked")
         if isinstance(status, str):
             return {"host": name, "address": address, "error": status}
@@ -406,58 +412,58 @@ class Consensus:
         }
 
 
-def addresses(context: Context) -> dict[str, str]:
+def raft_addresses(context: Context) -> dict[str, str]:
     """Return the inventory's Raft addresses by host name."""
     return {host.name: f"{host.address}:{context.inventory.ports.raft}" for host in context.inventory.db}
 
 
-def member_fact(context: Context) -> RaftFact:
+def raft_status_fact(context: Context) -> RaftFact:
     """Return the fact for a member's status. During an unfinished rotation it also tries the previous password."""
     own = context.credentials.raft_password
     before = context.former.raft_password if context.former else own
     return RaftFact(context.inventory.ports.raft, own, before if before != own else None)
 
 
-def tell(context: Context, host: Reader, words: list[str]) -> Any:
+def run_command_on_member(context: Context, host: Reader, words: list[str]) -> Any:
     """Call `run_raft_command` with the cluster's port and passwords. Raises `NotKnown`."""
-    fact = member_fact(context)
-    return command(host, fact.port, fact.password, words, former=fact.former)
+    fact = raft_status_fact(context)
+    return run_raft_command(host, fact.port, fact.password, words, former=fact.former)
 
 
-def consensus(facts: Facts, context: Context) -> Consensus:
+def raft_cluster_state(facts: Facts, context: Context) -> Consensus:
     """Return the views of all members, from facts that were already gathered."""
-    fact = member_fact(context)
+    fact = raft_status_fact(context)
     seen: dict[str, RaftStatus | str] = {}
     for name in context.db_names:
         try:
             seen[name] = facts.get(fact, name)
         except NotKnown as reason:
             seen[name] = reason.reason
-    return Consensus(addresses(context), seen)
+    return Consensus(raft_addresses(context), seen)
 
 
-def holds_without(status: RaftStatus, address: str) -> bool:
+def keeps_quorum_without(status: RaftStatus, address: str) -> bool:
     """Return whether, in this member's view, Raft keeps its quorum while `address` is down.
 
     Raft needs more than half of all members that it counts, including ghosts (`__onTick` in pysyncobj/syncobj.py).
     """
     connected = [partner for partner, up in status.partners.items() if up and partner != address]
     present = len(connected) + (status.address != address)
-    return present > status.size / 2
+    return present > status.member_count / 2
 
 
-def why_not_remove(seen: Consensus, address: str) -> str | None:
+def removal_refusal_reason(seen: Consensus, address: str) -> str | None:
     """Return why `address` must not be removed from Raft, or None.
 
     A responding member that is in the inventory would add itself again at once. An unresponsive one that is in the
     inventory counts towards the quorum on purpose.
     """
-    if not seen.with_quorum:
+    if not seen.hosts_with_quorum_and_leader:
         return "Raft has no quorum, which is required to change its members"
     host = next((name for name, wanted in seen.members.items() if wanted == address), None)
-    if host and host in seen.answering:
+    if host and host in seen.responding_members:
         return f"{address} is {host}, which is in the inventory and is responding"
-    counted = [name for name, status in seen.answering.items() if address in status.partners]
+    counted = [name for name, status in seen.responding_members.items() if address in status.partners]
     if not counted:
         return f"{address} is not a Raft member"
     return None

@@ -14,10 +14,10 @@ import yaml
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.hosts.host import Output
 from kbpg.secret import Secret
-from kbpg.services.files import NOTHING_THERE
+from kbpg.services.files import NOT_FOUND_STATUS
 from kbpg.services.layout import PATRONI, PGBOUNCER, POOLER_USER
 
-_PROGRAM = """
+_READ_CONFIG_SCRIPT = """
 import json, os
 from patroni.config import Config
 
@@ -59,7 +59,7 @@ It runs in Patroni's container, with the arguments and environment of the runnin
 
 
 @dataclass(frozen=True)
-class PatroniInUse:
+class RunningPatroniConfig:
     """The names and passwords that one Patroni uses.
 
     `rest` is the login for write requests to its REST API, None if they need no authentication. `roles` are the
@@ -72,13 +72,13 @@ class PatroniInUse:
     rest: tuple[str, Secret] | None = None
     roles: Mapping[str, tuple[str, Secret]] = field(default_factory=dict)
 
-    def secrets(self) -> tuple[Secret, ...]:
+    def all_passwords(self) -> tuple[Secret, ...]:
         logins = [*self.roles.values(), *([self.rest] if self.rest else [])]
         return (*(password for _, password in logins), *([self.raft] if self.raft else []))
 
 
 @dataclass(frozen=True)
-class PatroniInUseFact(ShellFact[PatroniInUse | None]):
+class PatroniInUseFact(ShellFact[RunningPatroniConfig | None]):
     """The configuration of the running container `patroni` or, if it is not running, kbpg's file `secrets`.
 
     None if there is neither. Raises `NotKnown` if the container exists but its configuration cannot be read.
@@ -95,28 +95,30 @@ class PatroniInUseFact(ShellFact[PatroniInUse | None]):
             "w=$(tr '\\0' '\\n' <$p/cmdline 2>/dev/null | head -n 1); "
             'case $w in *python*) echo "$w"; exit;; esac; done; echo python3'
         )
-        inside = f"py=$({interpreter}); exec $py -c {shlex.quote(_PROGRAM)}"
+        inside = f"py=$({interpreter}); exec $py -c {shlex.quote(_READ_CONFIG_SCRIPT)}"
         file = shlex.quote(self.secrets)
         return (
             "command -v docker >/dev/null || exit 44; "
             f"s=$(docker container inspect --format '{{{{.State.Status}}}}' {PATRONI} 2>/dev/null); "
             f'if [ "$s" = running ]; then timeout 15 docker exec {PATRONI} sh -c {shlex.quote(inside)}; exit; fi; '
-            f'if [ -r {file} ]; then echo file; cat {file}; exit; fi; [ -z "$s" ] && exit {NOTHING_THERE}; '
+            f'if [ -r {file} ]; then echo file; cat {file}; exit; fi; [ -z "$s" ] && exit {NOT_FOUND_STATUS}; '
             'echo "its container is $s" >&2; exit 1'
         )
 
-    def parse(self, output: Output) -> PatroniInUse | None:
-        if output.status == NOTHING_THERE:
+    def parse(self, output: Output) -> RunningPatroniConfig | None:
+        if output.status == NOT_FOUND_STATUS:
             return None
         if not output.ok:
             said = (output.stderr.strip().splitlines() or [f"exit status {output.status}"])[-1]
             raise NotKnown(f"could not read the running Patroni's configuration: {said}")
         head, _, rest = output.stdout.partition("\n")
-        return _of_file(rest) if head == "file" else _of_program(json.loads(output.stdout))
+        return (
+            _parse_secrets_file(rest) if head == "file" else _parse_running_config(json.loads(output.stdout))
+        )
 
 
 @dataclass(frozen=True)
-class WrittenSecretsFact(ShellFact[PatroniInUse | None]):
+class WrittenSecretsFact(ShellFact[RunningPatroniConfig | None]):
     """The secrets file that kbpg wrote to `path` for Patroni; None if it is missing or in another format."""
 
     path: str
@@ -125,35 +127,35 @@ class WrittenSecretsFact(ShellFact[PatroniInUse | None]):
     @property
     def script(self) -> str:
         path = shlex.quote(self.path)
-        return f"[ -e {path} ] || exit {NOTHING_THERE}; cat {path}"
+        return f"[ -e {path} ] || exit {NOT_FOUND_STATUS}; cat {path}"
 
-    def parse(self, output: Output) -> PatroniInUse | None:
-        if output.status == NOTHING_THERE:
+    def parse(self, output: Output) -> RunningPatroniConfig | None:
+        if output.status == NOT_FOUND_STATUS:
             return None
         if not output.ok:
             raise NotKnown(f"could not read {self.path}: {output.stderr.strip()}")
         import yaml
 
         try:
-            return _of_file(output.stdout)
+            return _parse_secrets_file(output.stdout)
         except (yaml.YAMLError, LookupError, TypeError, ValueError):
             return None
 
 
-def _of_program(found: Mapping[str, Any]) -> PatroniInUse:
-    roles = {kind: login for kind, pair in found["roles"].items() if (login := _login(*pair))}
+def _parse_running_config(found: Mapping[str, Any]) -> RunningPatroniConfig:
+    roles = {kind: login for kind, pair in found["roles"].items() if (login := _make_login(*pair))}
     raft = Secret(str(found["raft"])) if found["raft"] else None
-    return PatroniInUse(
-        str(found["scope"] or ""), str(found["name"] or ""), raft, _login(*found["rest"]), roles
+    return RunningPatroniConfig(
+        str(found["scope"] or ""), str(found["name"] or ""), raft, _make_login(*found["rest"]), roles
     )
 
 
-def _of_file(text: str) -> PatroniInUse:
+def _parse_secrets_file(text: str) -> RunningPatroniConfig:
     """Parse kbpg's secrets file, which has no scope and no name."""
     found = yaml.safe_load(text)
     rest = found["restapi"]["authentication"]
     roles = found["postgresql"]["authentication"]
-    return _of_program(
+    return _parse_running_config(
         {
             "scope": "",
             "name": "",
@@ -164,7 +166,7 @@ def _of_file(text: str) -> PatroniInUse:
     )
 
 
-def _login(user: object, password: object) -> tuple[str, Secret] | None:
+def _make_login(user: object, password: object) -> tuple[str, Secret] | None:
     return (str(user), Secret(str(password))) if user and password else None
 
 

@@ -18,9 +18,15 @@ import yaml as pyyaml
 
 from kbpg.hosts.trust import OLD_SUFFIX
 from kbpg.inventory.document import version_tuple
-from kbpg.inventory.prediction import login_timeout
-from kbpg.inventory.types import DRILL_DATABASE, METRICS_ROLE, READ_SUFFIX, STREAM_ROLE, read_name
-from kbpg.local import shipped
+from kbpg.inventory.prediction import pgbouncer_login_timeout
+from kbpg.inventory.types import (
+    DRILL_DATABASE,
+    METRICS_ROLE,
+    READ_SUFFIX,
+    STREAM_ROLE,
+    read_only_database_name,
+)
+from kbpg.local import bundled_file_path
 from kbpg.secret import Secret
 from kbpg.services import postgres
 
@@ -39,7 +45,7 @@ _DOCKER_SPECIAL = re.compile(r'(["\\$])')
 
 
 def templates_directory() -> Path:
-    return shipped("templates")
+    return bundled_file_path("templates")
 
 
 def render(name: str, /, **context: Any) -> str:
@@ -48,7 +54,7 @@ def render(name: str, /, **context: Any) -> str:
     Raises jinja2.UndefinedError for a name that is missing from `context`, TypeError for a secret without `reveal`,
     and ValueError for a value that the target language cannot represent (a line break in an ini file, a NUL in SQL).
     """
-    return _environment().get_template(name).render(**context)
+    return _jinja_environment().get_template(name).render(**context)
 
 
 def yaml(value: str | int | float | bool | None) -> str:
@@ -56,7 +62,7 @@ def yaml(value: str | int | float | bool | None) -> str:
 
     It uses YAML's escapes: JSON writes a character beyond U+FFFF as a surrogate pair, which YAML reads as two.
     """
-    value = _shown(value)
+    value = _reject_secret(value)
     if value is None:
         return "null"
     if not isinstance(value, str):
@@ -71,34 +77,42 @@ def yaml_block(value: object) -> str:
 
 def sql_literal(value: str) -> str:
     """Return a string constant that is valid with any standard_conforming_strings. Raises ValueError for a NUL."""
-    text = _one(_shown(value), "SQL", "\0")
+    text = _reject_characters(_reject_secret(value), "SQL", "\0")
     quoted = text.replace("'", "''")
     return " E'" + quoted.replace("\\", "\\\\") + "'" if "\\" in text else f"'{quoted}'"
 
 
 def sql_identifier(value: str) -> str:
     """Return a quoted SQL identifier; PgBouncer's ini file quotes names the same way."""
-    return '"' + _one(_shown(value), "SQL", "\0").replace('"', '""') + '"'
+    return '"' + _reject_characters(_reject_secret(value), "SQL", "\0").replace('"', '""') + '"'
 
 
 def pgbouncer_ini(value: object) -> str:
     """Quote a connection string value for pgbouncer.ini: single quotes, doubled inside."""
-    return "'" + _one(str(_shown(value)), "pgbouncer.ini", "\0\n\r").replace("'", "''") + "'"
+    return (
+        "'"
+        + _reject_characters(str(_reject_secret(value)), "pgbouncer.ini", "\0\n\r").replace("'", "''")
+        + "'"
+    )
 
 
 def userlist(value: str) -> str:
     """Quote a field of PgBouncer's userlist.txt: double quotes, doubled inside."""
-    return '"' + _one(_shown(value), "userlist.txt", "\0\n\r").replace('"', '""') + '"'
+    return '"' + _reject_characters(_reject_secret(value), "userlist.txt", "\0\n\r").replace('"', '""') + '"'
 
 
 def haproxy(value: object) -> str:
     """Quote a word for haproxy.cfg with strong quotes, in which only the quote itself is special."""
-    return "'" + _one(str(_shown(value)), "haproxy.cfg", "\0\n\r").replace("'", "'\\''") + "'"
+    return (
+        "'"
+        + _reject_characters(str(_reject_secret(value)), "haproxy.cfg", "\0\n\r").replace("'", "'\\''")
+        + "'"
+    )
 
 
 def pgbackrest(value: object) -> str:
     """Check a value for pgbackrest.conf, which takes the rest of the line after the = and trims whitespace."""
-    text = _one(str(_shown(value)), "pgbackrest.conf", "\0\n\r")
+    text = _reject_characters(str(_reject_secret(value)), "pgbackrest.conf", "\0\n\r")
     if text != text.strip():
         raise ValueError("a value begins or ends with whitespace, which is not allowed in pgbackrest.conf")
     return text
@@ -112,7 +126,13 @@ def fingerprint(value: str) -> str:
 
 def dockerfile(value: object) -> str:
     """Return a double-quoted word of a Dockerfile instruction, with variables taken literally."""
-    return '"' + _DOCKER_SPECIAL.sub(r"\\\1", _one(str(_shown(value)), "a Dockerfile", "\0\n\r")) + '"'
+    return (
+        '"'
+        + _DOCKER_SPECIAL.sub(
+            r"\\\1", _reject_characters(str(_reject_secret(value)), "a Dockerfile", "\0\n\r")
+        )
+        + '"'
+    )
 
 
 def reveal(context: Context, secret: Secret) -> str:
@@ -122,11 +142,11 @@ def reveal(context: Context, secret: Secret) -> str:
     return secret.reveal()
 
 
-def _compiled() -> BytecodeCache | None:
+def _bytecode_cache() -> BytecodeCache | None:
     """Return the cache of compiled templates: a __pycache__ next to them, if it exists or can be created."""
     from jinja2 import FileSystemBytecodeCache
 
-    class Beside(FileSystemBytecodeCache):
+    class BestEffortCache(FileSystemBytecodeCache):
         def dump_bytecode(self, bucket: Any) -> None:
             with contextlib.suppress(OSError):
                 super().dump_bytecode(bucket)
@@ -135,11 +155,11 @@ def _compiled() -> BytecodeCache | None:
     if not sys.dont_write_bytecode:
         with contextlib.suppress(OSError):
             directory.mkdir(exist_ok=True)
-    return Beside(str(directory)) if directory.is_dir() else None
+    return BestEffortCache(str(directory)) if directory.is_dir() else None
 
 
 @functools.cache
-def _environment() -> Environment:
+def _jinja_environment() -> Environment:
     from jinja2 import Environment, FileSystemLoader, StrictUndefined, pass_context  # 50 ms
 
     environment = Environment(
@@ -147,12 +167,12 @@ def _environment() -> Environment:
             [templates_directory()]
         ),  # a bare path costs 40 ms for Jinja's iterable check
         undefined=StrictUndefined,
-        bytecode_cache=_compiled(),
+        bytecode_cache=_bytecode_cache(),
         autoescape=False,  # noqa: S701 - no HTML; each language has its own filter
         trim_blocks=True,
         lstrip_blocks=True,
         keep_trailing_newline=True,
-        finalize=_shown,
+        finalize=_reject_secret,
     )
     filters = (
         yaml,
@@ -165,7 +185,7 @@ def _environment() -> Environment:
         pgbackrest,
         fingerprint,
         dockerfile,
-        read_name,
+        read_only_database_name,
         pass_context(reveal),
         version_tuple,
     )
@@ -174,7 +194,7 @@ def _environment() -> Environment:
         auth_connections=postgres.AUTH_CONNECTIONS,
         database_connections=postgres.database_connections,
         drill_database=DRILL_DATABASE,
-        login_timeout=login_timeout,
+        login_timeout=pgbouncer_login_timeout,
         maintenance_connections=postgres.maintenance_connections,
         metrics_role=METRICS_ROLE,
         stream_role=STREAM_ROLE,
@@ -187,13 +207,13 @@ def _environment() -> Environment:
     return environment
 
 
-def _shown(value: Any) -> Any:
+def _reject_secret(value: Any) -> Any:
     if isinstance(value, Secret):
         raise TypeError("a secret can be written to a file only with the reveal filter")
     return value
 
 
-def _one(text: str, language: str, refused: str) -> str:
+def _reject_characters(text: str, language: str, refused: str) -> str:
     if any(character in text for character in refused):
         raise ValueError(f"a value contains a character that is not allowed in {language}")
     return text

@@ -11,14 +11,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Fact, Facts, Knowledge, NotKnown, ShellFact
+from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown, ShellFact
 from kbpg.engine.gather import gather
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Output, Reader
-from kbpg.hosts.trust import other
-from kbpg.services.layout import layout
+from kbpg.hosts.trust import opposite_tls_mode
+from kbpg.services.layout import host_paths
 
-BEFORE = "off"
+LEGACY_MODE = "off"
 """The mode of a file that records none: it was written by a version of kbpg without TLS support."""
 
 
@@ -42,58 +42,58 @@ class TlsFact(ShellFact[frozenset[str]]):
         if not output.ok:
             raise NotKnown("could not read the configuration files")
         return frozenset(
-            line[2:].strip() or BEFORE for line in output.stdout.splitlines() if line[:2] == "is"
+            line[2:].strip() or LEGACY_MODE for line in output.stdout.splitlines() if line[:2] == "is"
         )
 
 
-def _patroni(context: Context) -> str:
-    return f"{layout(context).patroni}/patroni.yml"
+def _patroni_config_path(context: Context) -> str:
+    return f"{host_paths(context).patroni_dir}/patroni.yml"
 
 
-def _fact(context: Context) -> TlsFact:
-    paths = layout(context)
+def _tls_mode_fact(context: Context) -> TlsFact:
+    paths = host_paths(context)
     return TlsFact(
         (
-            _patroni(context),
-            f"{paths.haproxy}/haproxy.cfg",
-            f"{paths.pgbouncer}/pgbouncer.ini",
+            _patroni_config_path(context),
+            f"{paths.haproxy_dir}/haproxy.cfg",
+            f"{paths.pgbouncer_dir}/pgbouncer.ini",
         )
     )
 
 
-def asked(context: Context) -> dict[str, list[Fact[object]]]:
+def tls_mode_facts(context: Context) -> dict[str, list[Fact[object]]]:
     """Return, by host, the facts that show which TLS modes its files were written for."""
-    return {host.name: [_fact(context)] for host in context.inventory.hosts}
+    return {host.name: [_tls_mode_fact(context)] for host in context.inventory.hosts}
 
 
-def _ask(fact: TlsFact, host: Reader) -> frozenset[str]:
+def _read_tls_modes(fact: TlsFact, host: Reader) -> frozenset[str]:
     try:
         return fact.parse(host.read([fact])[fact.key])
     except NotKnown as error:
         raise HostError(host.name, error.reason) from error
 
 
-def changes(context: Context, hosts: Mapping[str, Reader], known: Knowledge) -> bool:
+def is_tls_mode_changing(context: Context, hosts: Mapping[str, Reader], known: FactStore) -> bool:
     """Return whether any host is still configured for the other mode. Raises `HostError`.
 
     Facts that are already in `known` are not read again. While any host is not yet fully configured for the new
     mode, this sets `trust.changing` on every host.
     """
-    mode, fact, found = context.inventory.tls.mode, _fact(context), list[frozenset[str]]()
-    gather(hosts, known, asked(context))
+    mode, fact, found = context.inventory.tls.mode, _tls_mode_fact(context), list[frozenset[str]]()
+    gather(hosts, known, tls_mode_facts(context))
     for name in hosts:
         try:
             found.append(Facts(known, name).get(fact))
         except NotKnown as error:
             raise HostError(name, error.reason) from error
     # An adopted cluster may have its files elsewhere, and does not know kbpg's CA
-    foreign = context.adopting and not all(found) and mode != BEFORE
+    foreign = context.adopting and not all(found) and mode != LEGACY_MODE
     for trust in [host.trust for host in hosts.values() if host.trust]:
         trust.changing = foreign or any(each - {mode} for each in found)
-    return foreign or any(other(mode) in each for each in found)
+    return foreign or any(opposite_tls_mode(mode) in each for each in found)
 
 
-def in_clear(context: Context, host: Reader) -> bool:
+def is_plaintext_allowed(context: Context, host: Reader) -> bool:
     """Return whether Patroni on `host` may legitimately lack TLS, so that a password may be sent to it unencrypted.
 
     That is the case while this run changes `tls`, and if its configuration has not been written for the new mode yet.
@@ -101,11 +101,11 @@ def in_clear(context: Context, host: Reader) -> bool:
     """
     if host.trust and host.trust.changing:
         return True
-    fact = TlsFact((_patroni(context),))
-    return bool(_ask(fact, host) - {context.inventory.tls.mode})
+    fact = TlsFact((_patroni_config_path(context),))
+    return bool(_read_tls_modes(fact, host) - {context.inventory.tls.mode})
 
 
-def refuse_part(context: Context, part: str) -> None:
+def refuse_partial_tls_change(context: Context, part: str) -> None:
     """Raise `Refused`: `tls` must be changed on all hosts and services in one run."""
     raise Refused(
         f"changing to tls: {context.inventory.tls.mode} affects the whole cluster, but {part} would change only "

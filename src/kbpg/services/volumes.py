@@ -31,7 +31,7 @@ class MissingVolumesFact(ShellFact[Mapping[str, str]]):
 
     def parse(self, output: Output) -> Mapping[str, str]:
         resolved, fstab, mounts = output.stdout.split(f"\n{_SEPARATOR}\n")
-        missing = _mount_points(fstab) - _mount_points(mounts) - {PurePosixPath("/")}
+        missing = _parse_mount_points(fstab) - _parse_mount_points(mounts) - {PurePosixPath("/")}
         return {
             path: str(point)
             for path, real in zip(self.paths, resolved.splitlines(), strict=True)
@@ -40,7 +40,7 @@ class MissingVolumesFact(ShellFact[Mapping[str, str]]):
         }
 
 
-def _mount_points(table: str) -> set[PurePosixPath]:
+def _parse_mount_points(table: str) -> set[PurePosixPath]:
     """Return the mount points of a table in fstab(5) format, except `noauto` ones."""
     rows = (line.split() for line in table.splitlines() if not line.lstrip().startswith("#"))
     return {

@@ -9,7 +9,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.model import Stage, Step
 
 
-def _step(number: int, name: str, summary: str) -> Step:
+def _lazy_step(number: int, name: str, summary: str) -> Step:
     """Return a step. Its module, such as `s03_haproxy`, is imported only when its stages are needed."""
     module = f"{__name__}.s{number:02d}_{name}"
 
@@ -21,21 +21,21 @@ def _step(number: int, name: str, summary: str) -> Step:
 
 
 ALL: tuple[Step, ...] = (
-    _step(0, "credentials", "generate or complete credentials/postgres.env and the certificates"),
-    _step(1, "prepare", "check the hosts; set up Docker, directories, kernel settings, clock, firewall"),
-    _step(2, "patroni", "build the Patroni image, start the cluster, wait until it is healthy"),
-    _step(3, "haproxy", "HAProxy on the proxies: one port to the primary, one to the replicas"),
-    _step(4, "pgbouncer", "PgBouncer on the proxies: transaction pools to the primary"),
-    _step(
+    _lazy_step(0, "credentials", "generate or complete credentials/postgres.env and the certificates"),
+    _lazy_step(1, "prepare", "check the hosts; set up Docker, directories, kernel settings, clock, firewall"),
+    _lazy_step(2, "patroni", "build the Patroni image, start the cluster, wait until it is healthy"),
+    _lazy_step(3, "haproxy", "HAProxy on the proxies: one port to the primary, one to the replicas"),
+    _lazy_step(4, "pgbouncer", "PgBouncer on the proxies: transaction pools to the primary"),
+    _lazy_step(
         5,
         "pgvector",
         "the application's role and database, pgvector on every node; other databases and roles",
     ),
-    _step(
+    _lazy_step(
         6,
         "diagnostics",
         "check the primary, replicas, quorum, pgvector, routes, and a query as the application",
     ),
-    _step(7, "backup", "pgBackRest: repositories, WAL archiving, scheduled backups"),
-    _step(8, "monitoring", "metrics exporters on every host, and Prometheus"),
+    _lazy_step(7, "backup", "pgBackRest: repositories, WAL archiving, scheduled backups"),
+    _lazy_step(8, "monitoring", "metrics exporters on every host, and Prometheus"),
 )

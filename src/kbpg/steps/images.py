@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from functools import cache, partial
 from pathlib import Path
 
-from kbpg.credentials.certificate_store import text_of
+from kbpg.credentials.certificate_store import normalize_pem
 from kbpg.engine.context import Context
 from kbpg.errors import CredentialsError
 from kbpg.inventory.model import Inventory
@@ -25,30 +25,33 @@ PROMETHEUS_IMAGE = "kbpg-prometheus:latest"
 
 def patroni_image(context: Context) -> ImageSpec:
     """Return the image with PostgreSQL, pgvector, Python and Patroni."""
-    return _spec(context, PATRONI_IMAGE, "patroni/Dockerfile.j2")
+    return _image_spec(context, PATRONI_IMAGE, "patroni/Dockerfile.j2")
 
 
 def proxy_images(context: Context) -> tuple[ImageSpec, ImageSpec]:
     """Return the HAProxy and PgBouncer images. They share a layer, so they are built and transferred together."""
-    haproxy = _spec(context, HAPROXY_IMAGE, "haproxy/Dockerfile.j2")
-    return haproxy, _spec(context, PGBOUNCER_IMAGE, "pgbouncer/Dockerfile.j2")
+    haproxy = _image_spec(context, HAPROXY_IMAGE, "haproxy/Dockerfile.j2")
+    return haproxy, _image_spec(context, PGBOUNCER_IMAGE, "pgbouncer/Dockerfile.j2")
 
 
 def exporters_image(context: Context) -> ImageSpec:
     """Return the image with the exporters for all hosts."""
-    return _spec(context, EXPORTERS_IMAGE, "monitoring/exporters.Dockerfile.j2")
+    return _image_spec(context, EXPORTERS_IMAGE, "monitoring/exporters.Dockerfile.j2")
 
 
 def prometheus_image(context: Context) -> ImageSpec:
     """Return the image with Prometheus, Alertmanager and their configuration checkers."""
-    return _spec(context, PROMETHEUS_IMAGE, "monitoring/server.Dockerfile.j2")
+    return _image_spec(context, PROMETHEUS_IMAGE, "monitoring/server.Dockerfile.j2")
 
 
-def _spec(context: Context, name: str, template: str) -> ImageSpec:
+def _image_spec(context: Context, name: str, template: str) -> ImageSpec:
     inventory = context.inventory
     dockerfile = render(template, inventory=inventory)
     return ImageSpec(
-        name, inputs(inventory, template), partial(_files, inventory, dockerfile), _options(inventory)
+        name,
+        image_inputs_digest(inventory, template),
+        partial(_build_context_files, inventory, dockerfile),
+        _docker_build_options(inventory),
     )
 
 
@@ -58,12 +61,12 @@ def _all_patches() -> Mapping[str, bytes]:
     return {f"patches/{file.name}": file.read_bytes() for file in files}
 
 
-def _patches(dockerfile: str) -> Mapping[str, bytes]:
+def _patches_used_by(dockerfile: str) -> Mapping[str, bytes]:
     """Return the patch files that a Dockerfile uses."""
     return _all_patches() if "COPY patches/" in dockerfile else {}
 
 
-def inputs(inventory: Inventory, template: str) -> str:
+def image_inputs_digest(inventory: Inventory, template: str) -> str:
     """Return the digest that identifies an image by its contents, wherever it was built.
 
     A builder's CA bundle, wheelhouse and network do not affect the installed software, so two builders agree on the
@@ -74,24 +77,24 @@ def inputs(inventory: Inventory, template: str) -> str:
     text = render(template, inventory=inventory.model_copy(update={"build": neutral}))
     # Exclude comments and patch descriptions: rewording them must not restart a cluster
     code = [line for line in text.splitlines() if not line.startswith("#")]
-    diffs = [patch.decode().partition("\n--- ")[2] for patch in _patches(text).values()]
+    diffs = [patch.decode().partition("\n--- ")[2] for patch in _patches_used_by(text).values()]
     return hashlib.sha256(json.dumps([template, code, diffs, dict(build.args)]).encode()).hexdigest()
 
 
-def _files(inventory: Inventory, dockerfile: str) -> Mapping[str, bytes]:
+def _build_context_files(inventory: Inventory, dockerfile: str) -> Mapping[str, bytes]:
     """Return the build context: the Dockerfile, patches, the builder's CA bundle and its wheelhouse."""
-    files = {"Dockerfile": dockerfile.encode(), **_patches(dockerfile)}
+    files = {"Dockerfile": dockerfile.encode(), **_patches_used_by(dockerfile)}
     if inventory.ca_bundle_path:
-        files["ca-bundle.crt"] = build_authorities(inventory.ca_bundle_path)
+        files["ca-bundle.crt"] = read_build_ca_bundle(inventory.ca_bundle_path)
     if inventory.wheels_path:
         files |= {f"wheels/{w.name}": w.read_bytes() for w in sorted(inventory.wheels_path.glob("*.whl"))}
     return files
 
 
-def build_authorities(path: Path) -> bytes:
+def read_build_ca_bundle(path: Path) -> bytes:
     """Return the CA certificates that builds trust, as PEM in UTF-8. Raises `CredentialsError`."""
     try:
-        text = text_of(path.read_bytes(), ".crt")
+        text = normalize_pem(path.read_bytes(), ".crt")
     except (OSError, EncodingError) as error:
         reason = (error.strerror or str(error)).lower() if isinstance(error, OSError) else str(error)
         raise CredentialsError(
@@ -104,7 +107,7 @@ def build_authorities(path: Path) -> bytes:
     return text.encode("utf-8", "surrogateescape")
 
 
-def _options(inventory: Inventory) -> tuple[str, ...]:
+def _docker_build_options(inventory: Inventory) -> tuple[str, ...]:
     build = inventory.build
     network = ("--network", build.network) if build.network else ()
     arguments = [

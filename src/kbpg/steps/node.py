@@ -14,43 +14,43 @@ from datetime import datetime
 from functools import partial
 
 from kbpg.backup.services import pgbackrest, wal_stream
-from kbpg.cluster.patroni_change import NotLetIn, change_by_rest
+from kbpg.cluster.patroni_change import PatroniUnauthorized, request_patroni_change
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import Change, Impact, Placed, Site, State, Undo
 from kbpg.errors import HostError
 from kbpg.hosts import rest
-from kbpg.hosts.trust import BUNDLE, CA_FILE, CERTIFICATE, DIRECTORY, KEY
+from kbpg.hosts.trust import BUNDLE, CA_FILE, CERTIFICATE, KEY, TLS_DIRECTORY
 from kbpg.inventory.model import Host
 from kbpg.resources.container import (
-    ALL,
-    Configuration,
+    ALL_CAPABILITIES,
     Container,
+    ContainerConfiguration,
     ContainerSpec,
-    Health,
-    Loaded,
-    LoadedAhead,
+    DockerHealthCheck,
+    LoadedBeforeReplacement,
+    LoadedConfiguration,
     MemoryLimit,
-    log_lines,
-    memory,
-    pids_limit,
+    postgres_pids_limit,
+    read_log_tail,
+    tmpfs_mount,
 )
 from kbpg.resources.files import File
-from kbpg.resources.patroni import node_impact
+from kbpg.resources.patroni import restart_impact
 from kbpg.resources.probe import Probe
 from kbpg.services import patroni
-from kbpg.services.docker import DB_CONTAINERS, signalled
-from kbpg.services.files import combined
-from kbpg.services.layout import DATA_INSIDE, OWNER, PATRONI, PATRONI_STOP, layout
+from kbpg.services.docker import DB_CONTAINERS, signal_container_command
+from kbpg.services.files import combined_digest
+from kbpg.services.layout import CONTAINER_DATA_PATH, OWNER, PATRONI, PATRONI_STOP_TIMEOUT, host_paths
 from kbpg.services.patroni import REST_USER, NodeFact
-from kbpg.services.postgres import max_connections, shared_memory
+from kbpg.services.postgres import container_shm_size, max_connections
 from kbpg.services.templates import render, templates_directory
 from kbpg.steps.images import patroni_image
 
 # --- Certificates ---
 
 
-PUBLIC = frozenset({CA_FILE, CERTIFICATE})
+PUBLIC_TLS_FILES = frozenset({CA_FILE, CERTIFICATE})
 """Files without a private key, whose diff may be shown."""
 
 
@@ -58,7 +58,7 @@ class CertificateFile(File):
     """A certificate or key on a host. `kbpg credentials renew-tls` runs every step that has one."""
 
 
-def certificate_files(context: Context, host: Host, *, bundle: bool = False) -> Mapping[str, bytes]:
+def tls_file_contents(context: Context, host: Host, *, bundle: bool = False) -> Mapping[str, bytes]:
     """Return the TLS files by name. With `bundle`, certificate and key share one file, as HAProxy requires."""
     leaf = context.pki.hosts[host.name]
     key = leaf.key.reveal().encode()
@@ -67,7 +67,7 @@ def certificate_files(context: Context, host: Host, *, bundle: bool = False) -> 
     return {CA_FILE: context.pki.ca, CERTIFICATE: leaf.certificate, KEY: key}
 
 
-def certificates(
+def tls_file_resources(
     context: Context,
     host: Host,
     directory: str,
@@ -79,15 +79,15 @@ def certificates(
     """Return the TLS files as resources below `directory`. `marker` records what their service has loaded."""
     return [
         CertificateFile(
-            f"{directory}/{DIRECTORY}/{name}",
+            f"{directory}/{TLS_DIRECTORY}/{name}",
             content,
             owner=owner,
             mode=0o600,
-            secret=name not in PUBLIC,
+            secret=name not in PUBLIC_TLS_FILES,
             marker=marker,
             impact=Impact.RELOAD,
         )
-        for name, content in certificate_files(context, host, bundle=bundle).items()
+        for name, content in tls_file_contents(context, host, bundle=bundle).items()
     ]
 
 
@@ -98,38 +98,40 @@ FORM_DEADLINE = 180.0
 """Seconds until there is a primary and all replicas stream, not counting clones. Measured on empty hosts: 7 s."""
 
 
-def formed(context: Context) -> Probe:
+def cluster_healthy_probe(context: Context) -> Probe:
     """Return the probe for one primary that all other nodes stream from, except those excluded by `--limit`."""
-    names, left = context.db_names, context.left_out
+    names, left = context.db_names, context.db_names_outside_limit
     node = NodeFact(context.inventory.ports.patroni)
 
-    def lacking(facts: Facts) -> list[str]:
+    def replicas_not_streaming(facts: Facts) -> list[str]:
         """Return the replicas that are not streaming. Raises `NotKnown`."""
-        leader = patroni.leader_of(facts, node, names)
-        streaming = patroni.streaming_of(facts, node, leader, names)
+        leader = patroni.primary_from_facts(facts, node, names)
+        streaming = patroni.streaming_replicas(facts, node, leader, names)
         return [name for name in names if name != leader and name not in streaming]
 
-    def see(facts: Facts) -> State:
-        away = lacking(facts)
+    def read_state(facts: Facts) -> State:
+        away = replicas_not_streaming(facts)
         if left:
             return {"primaries": 1, "not streaming": ", ".join(n for n in away if n not in left) or "none"}
         return {"primaries": 1, "streaming": len(names) - 1 - len(away)}
 
-    def remarks(facts: Facts) -> list[str]:
+    def describe_excluded_replicas(facts: Facts) -> list[str]:
         try:
-            away = lacking(facts)
+            away = replicas_not_streaming(facts)
         except NotKnown:
             return []
         missing = [name for name in away if name in left]
         streaming = f"{len(names) - 1 - len(away)} of {len(names) - 1} replicas streaming"
-        return [f"{streaming}; {', '.join(missing)} {verb(missing)} excluded by --limit"] if missing else []
+        return (
+            [f"{streaming}; {', '.join(missing)} {is_or_are(missing)} excluded by --limit"] if missing else []
+        )
 
-    def evidence(site: Site) -> list[str]:
+    def collect_node_logs(site: Site) -> list[str]:
         lines = []
         for name in names:
-            found = site.facts.known(node, name)
+            found = site.facts.get_or_none(node, name)
             shown = f"{found.role}, {found.state}" if found else "Patroni is not responding"
-            lines += [f"{name}: {shown}", *(f"  {line}" for line in log_lines(site, PATRONI, name))]
+            lines += [f"{name}: {shown}", *(f"  {line}" for line in read_log_tail(site, PATRONI, name))]
         return lines
 
     title = f"1 leader, {len(names) - 1} streaming"
@@ -141,38 +143,38 @@ def formed(context: Context) -> Probe:
     return Probe(
         title,
         wanted,
-        see,
+        read_state,
         sources,
         deadline=FORM_DEADLINE,
-        evidence_of=evidence,
-        remarks_of=remarks,
+        evidence_of=collect_node_logs,
+        remarks_of=describe_excluded_replicas,
         clones=True,
     )
 
 
-def verb(names: list[str]) -> str:
+def is_or_are(names: list[str]) -> str:
     return "is" if len(names) == 1 else "are"
 
 
 # --- Patroni's files and container ---
 
 
-SECRETS = "secrets.yml"
+SECRETS_FILE = "secrets.yml"
 """The only file with passwords. Patroni merges all files in its configuration directory."""
 WATCHDOG = "watchdog.py"
 """Starts Patroni, and kills a primary whose Patroni hangs: docs/adr/0016-watchdog.md."""
 RELOAD_POSTGRESQL = '[ ! -e "$PGDATA/postmaster.pid" ] || kill -HUP "$(head -n 1 "$PGDATA/postmaster.pid")"'
-ROUND_MARGIN = 1.0
+HA_LOOP_MARGIN = 1.0
 """Seconds by which Patroni's HA loop may be late before a requested reload counts as done."""
 TLS_MARGIN = 10.0
 """Seconds, on top of two HA loop cycles, for Patroni's REST API to apply its new TLS settings."""
-FORMER = "it still presents its previous certificate"
+STALE_CERTIFICATE = "it still presents its previous certificate"
 
 
 class NodeContainer(Container):
     """Patroni's container. On the primary it is replaced after a switchover."""
 
-    def __init__(self, spec: ContainerSpec, config: Configuration, node: NodeFact) -> None:
+    def __init__(self, spec: ContainerSpec, config: ContainerConfiguration, node: NodeFact) -> None:
         super().__init__(spec, DB_CONTAINERS, config)
         self._node = node
         self.facts = (*self.facts, node)
@@ -180,65 +182,72 @@ class NodeContainer(Container):
     def impact(self, change: Change, facts: Facts) -> Impact:
         """Return SWITCHOVER if the primary's container is replaced."""
         impact = super().impact(change, facts)
-        return impact if impact < Impact.RESTART else node_impact(facts, self._node)
+        return impact if impact < Impact.RESTART else restart_impact(facts, self._node)
 
-    def undo(self, site: Site, change: Change) -> Undo | None:
+    def prepare_undo(self, site: Site, change: Change) -> Undo | None:
         """Do not roll back: during a write outage, do not restart a node that may be needed to end it."""
         return None
 
 
-def files_of(context: Context, host: Host) -> list[File]:
+def patroni_file_resources(context: Context, host: Host) -> list[File]:
     """Return the files that Patroni on `host` reads when it starts and at every reload."""
-    marker = layout(context).marker(PATRONI)
-    own = [_file(context, name, text, marker) for name, text in _contents(context, host).items()]
+    marker = host_paths(context).loaded_config_marker(PATRONI)
+    own = [
+        _config_file_resource(context, name, text, marker)
+        for name, text in _config_file_contents(context, host).items()
+    ]
     # Certificates first, because the other files refer to them
-    return [*certificates(context, host, layout(context).patroni, marker), *own]
+    return [*tls_file_resources(context, host, host_paths(context).patroni_dir, marker), *own]
 
 
-def node_of(context: Context, host: Host) -> list[Placed]:
+def patroni_container_resources(context: Context, host: Host) -> list[Placed]:
     """Return the resources for Patroni on `host`: the container, no memory limit (ADR 0019), and the reload."""
-    container, loaded = _program(context, host)
+    container, loaded = _container_and_reload(context, host)
     limit = MemoryLimit(container.spec, DB_CONTAINERS)
     return [Placed(host.name, resource) for resource in (container, limit, loaded)]
 
 
-def ahead_of(context: Context, host: Host) -> Placed:
+def early_reload_resource(context: Context, host: Host) -> Placed:
     """Return an early reload of a Patroni that will be restarted, so that pg_hba admits new hosts when they clone."""
-    container, loaded = _program(context, host)
-    return Placed(host.name, LoadedAhead(loaded, container, NodeFact(context.inventory.ports.patroni)))
+    container, loaded = _container_and_reload(context, host)
+    return Placed(
+        host.name, LoadedBeforeReplacement(loaded, container, NodeFact(context.inventory.ports.patroni))
+    )
 
 
-def _program(context: Context, host: Host) -> tuple[Container, Loaded]:
-    marker = layout(context).marker(PATRONI)
-    contents = [*_contents(context, host).values(), *certificate_files(context, host).values()]
-    config = Configuration(PATRONI, marker, combined(contents))
+def _container_and_reload(context: Context, host: Host) -> tuple[Container, LoadedConfiguration]:
+    marker = host_paths(context).loaded_config_marker(PATRONI)
+    contents = [*_config_file_contents(context, host).values(), *tls_file_contents(context, host).values()]
+    config = ContainerConfiguration(PATRONI, marker, combined_digest(contents))
     node = NodeFact(context.inventory.ports.patroni)
-    container = NodeContainer(_container(context, host), config, node)
-    reload, again = partial(_reload, context), partial(_reload_former, context)
-    return container, Loaded(config, DB_CONTAINERS, reload, files_of(context, host), again)
+    container = NodeContainer(_container_spec(context, host), config, node)
+    reload, again = partial(_reload_patroni, context), partial(_reload_after_rollback, context)
+    return container, LoadedConfiguration(
+        config, DB_CONTAINERS, reload, patroni_file_resources(context, host), again
+    )
 
 
-def _contents(context: Context, host: Host) -> dict[str, bytes]:
+def _config_file_contents(context: Context, host: Host) -> dict[str, bytes]:
     """Return what Patroni reads at every reload, by file name."""
     return {
-        "patroni.yml": settings_of(context, host).encode(),
-        SECRETS: secrets_of(context, host).encode(),
-        WATCHDOG: _watchdog(),
+        "patroni.yml": render_patroni_config(context, host).encode(),
+        SECRETS_FILE: render_patroni_secrets(context, host).encode(),
+        WATCHDOG: _watchdog_source(),
     }
 
 
-def settings_of(context: Context, host: Host) -> str:
+def render_patroni_config(context: Context, host: Host) -> str:
     """Return Patroni's configuration on `host`, without the passwords."""
     return render(
         "patroni/patroni.yml.j2",
         inventory=context.inventory,
         host=host,
         tls=context.tls,
-        receiver=wal_stream.receiver(context),
+        receiver=wal_stream.receiver_common_name(context),
     )
 
 
-def secrets_of(context: Context, host: Host) -> str:
+def render_patroni_secrets(context: Context, host: Host) -> str:
     """Return Patroni's secrets file on `host`."""
     return render(
         "patroni/secrets.yml.j2",
@@ -251,55 +260,55 @@ def secrets_of(context: Context, host: Host) -> str:
 
 
 @functools.cache
-def _watchdog() -> bytes:
+def _watchdog_source() -> bytes:
     return (templates_directory() / "patroni" / WATCHDOG).read_bytes()
 
 
-def _file(context: Context, name: str, content: bytes, marker: str) -> File:
+def _config_file_resource(context: Context, name: str, content: bytes, marker: str) -> File:
     return File(
-        f"{layout(context).patroni}/{name}",
+        f"{host_paths(context).patroni_dir}/{name}",
         content,
         owner=OWNER,
         mode=0o600,
-        secret=name == SECRETS,
+        secret=name == SECRETS_FILE,
         marker=marker,
         impact=Impact.RELOAD,
     )
 
 
-def _container(context: Context, host: Host) -> ContainerSpec:
-    paths, image = layout(context), patroni_image(context)
+def _container_spec(context: Context, host: Host) -> ContainerSpec:
+    paths, image = host_paths(context), patroni_image(context)
     return ContainerSpec(
         name=PATRONI,
         image=image.name,
         inputs=image.inputs,
         command=("python3", f"/etc/patroni/{WATCHDOG}", "patroni", "/etc/patroni"),
         mounts=(
-            f"{paths.data}:{DATA_INSIDE}:rw",
-            f"{paths.raft}:/var/lib/raft:rw",
-            f"{paths.patroni}:/etc/patroni:ro",
+            f"{paths.data_mount}:{CONTAINER_DATA_PATH}:rw",
+            f"{paths.raft_dir}:/var/lib/raft:rw",
+            f"{paths.patroni_dir}:/etc/patroni:ro",
             *dict.fromkeys(
                 (
                     *(f"{path}:{path}:rw" for path in context.inventory.postgresql.mounts),
-                    *pgbackrest.mounts(context),
+                    *pgbackrest.repository_mounts(context),
                 )
             ),
         ),
-        stop_timeout=PATRONI_STOP,
-        shm_size=shared_memory(context.inventory),
+        stop_timeout=PATRONI_STOP_TIMEOUT,
+        shm_size=container_shm_size(context.inventory),
         # /run/postgresql: the socket, and the password files of Patroni and `kbpg psql`. /tmp: the temporary files
         # of initdb, patronictl and Python.
-        tmpfs=(memory("/run/postgresql", 16, "0755"), memory("/tmp", 64, "1777")),  # noqa: S108
-        restart_for=_restart_for(context, host),
+        tmpfs=(tmpfs_mount("/run/postgresql", 16, "0755"), tmpfs_mount("/tmp", 64, "1777")),  # noqa: S108
+        restart_for=_startup_settings_digest(context, host),
         user=OWNER,
         read_only=True,
-        cap_drop=ALL,
-        pids_limit=pids_limit(max_connections(context.inventory)),
-        health=Health(_ready(host.address, context.inventory.cluster.superuser)),
+        cap_drop=ALL_CAPABILITIES,
+        pids_limit=postgres_pids_limit(max_connections(context.inventory)),
+        health=DockerHealthCheck(_pg_isready_command(host.address, context.inventory.cluster.superuser)),
     )
 
 
-def _ready(address: str, superuser: str) -> str:
+def _pg_isready_command(address: str, superuser: str) -> str:
     """Return the shell command that checks whether PostgreSQL accepts connections at the host's address.
 
     The port is that of the running server: line 4 of its pid file (src/include/utils/pidfile.h). pg_isready needs no
@@ -309,16 +318,16 @@ def _ready(address: str, superuser: str) -> str:
     return f'{port} && pg_isready -t 3 -h {address} -p "$port" -d postgres -U {shlex.quote(superuser)}'
 
 
-def _restart_for(context: Context, host: Host) -> str:
+def _startup_settings_digest(context: Context, host: Host) -> str:
     """Return a digest of what is read only at startup: name, scope, Raft addresses and the watchdog."""
     ports = context.inventory.ports
     members = sorted(f"{each.address}:{ports.raft}" for each in context.inventory.db)
     parts = [context.inventory.cluster.name, host.name, host.address, ports.patroni, *members]
-    parts.append(hashlib.sha256(_watchdog()).hexdigest())
+    parts.append(hashlib.sha256(_watchdog_source()).hexdigest())
     return hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:12]
 
 
-def _reload(context: Context, site: Site) -> None:
+def _reload_patroni(context: Context, site: Site) -> None:
     """Make Patroni reload its files. Raises `HostError`, with its log if it is not responding.
 
     A starting Patroni does not respond until Raft has a quorum, which may need the other nodes. It has already read
@@ -327,85 +336,85 @@ def _reload(context: Context, site: Site) -> None:
     tini, the container's PID 1, forwards.
     """
     try:
-        change_by_rest(context, site.host, "POST", "/reload", {})
-    except NotLetIn:
-        site.host.run(signalled(PATRONI, "HUP"))
+        request_patroni_change(context, site.host, "POST", "/reload", {})
+    except PatroniUnauthorized:
+        site.host.run(signal_container_command(PATRONI, "HUP"))
     except HostError as error:
         if isinstance(error.__cause__, ssl.SSLCertVerificationError):
-            site.host.run(signalled(PATRONI, "HUP"))
-        elif isinstance(error.__cause__, OSError) and _started_since(context, site):
+            site.host.run(signal_container_command(PATRONI, "HUP"))
+        elif isinstance(error.__cause__, OSError) and _started_after_files_written(context, site):
             return
         else:
-            error.detail = (*error.detail, *log_lines(site, PATRONI))
+            error.detail = (*error.detail, *read_log_tail(site, PATRONI))
             raise
     # Patroni reloads PostgreSQL only if its settings have changed, not for a renewed certificate
     site.host.run(["docker", "exec", PATRONI, "sh", "-c", RELOAD_POSTGRESQL])
-    _await_tls(context, site)
+    _wait_for_rest_tls(context, site)
 
 
-def _reload_former(context: Context, site: Site) -> None:
+def _reload_after_rollback(context: Context, site: Site) -> None:
     """Make Patroni and PostgreSQL reload the rolled-back files, including the certificate. Raises `HostError`.
 
     This uses a signal, because Patroni may have a different password by now. It loads a certificate only in a cycle
     in which nothing else has changed (see `_wait_for_rest_tls`).
     """
-    port, path = context.inventory.ports.patroni, f"{layout(context).patroni}/tls/{CERTIFICATE}"
+    port, path = context.inventory.ports.patroni, f"{host_paths(context).patroni_dir}/tls/{CERTIFICATE}"
     wanted = "".join(site.host.run(["cat", path]).stdout.split())
-    one_round = context.inventory.timers.loop_wait + ROUND_MARGIN
+    one_round = context.inventory.timers.loop_wait + HA_LOOP_MARGIN
     ends = time.monotonic() + 3 * one_round + TLS_MARGIN
     site.host.run(["docker", "exec", PATRONI, "sh", "-c", RELOAD_POSTGRESQL])
     while time.monotonic() < ends:
-        site.host.run(signalled(PATRONI, "HUP"))
+        site.host.run(signal_container_command(PATRONI, "HUP"))
         asked = time.monotonic()
         while time.monotonic() < asked + one_round:
             with suppress(OSError):
-                shown = rest.certificate(site.host, port)
+                shown = rest.fetch_server_certificate(site.host, port)
                 if shown is None or "".join(shown.split()) in wanted:
                     return
             time.sleep(0.2)
     raise HostError(site.place, "Patroni's REST API did not reload its previous certificate")
 
 
-def _await_tls(context: Context, site: Site) -> None:
+def _wait_for_rest_tls(context: Context, site: Site) -> None:
     """Wait until the REST API applies its TLS settings, in Patroni's next HA loop cycle. Raises `HostError`.
 
     Also wait for a new certificate: Patroni closes its port to load it, and requests fail meanwhile. It does not load
     one in a cycle in which its configuration has changed too (`local or sighup and reload_local_certificate()`,
     patroni/__main__.py, 4.1.5), so after such a cycle it is reloaded once more.
     """
-    one_round = context.inventory.timers.loop_wait + ROUND_MARGIN
+    one_round = context.inventory.timers.loop_wait + HA_LOOP_MARGIN
     began = asked = time.monotonic()
     while True:
         try:
-            problem = _behind(
-                context, site.place, rest.certificate(site.host, context.inventory.ports.patroni)
+            problem = _describe_stale_tls(
+                context, site.place, rest.fetch_server_certificate(site.host, context.inventory.ports.patroni)
             )
             if not problem:
                 return
         except ssl.SSLCertVerificationError:
-            problem = FORMER
+            problem = STALE_CERTIFICATE
         except OSError as error:
             problem = str(error) or type(error).__name__
         now = time.monotonic()
         if now - began > 2 * one_round + TLS_MARGIN:
             raise HostError(site.place, f"Patroni's REST API did not apply its new settings: {problem}")
-        if problem == FORMER and now - asked > one_round:
-            site.host.run(signalled(PATRONI, "HUP"))
+        if problem == STALE_CERTIFICATE and now - asked > one_round:
+            site.host.run(signal_container_command(PATRONI, "HUP"))
             asked = now
         time.sleep(0.2)
 
 
-def _behind(context: Context, host: str, shown: str | None) -> str:
+def _describe_stale_tls(context: Context, host: str, shown: str | None) -> str:
     """Return how a REST API that presents certificate `shown` (PEM; None without TLS) is out of date, or ""."""
-    if (shown is not None) != context.tls.rest:
+    if (shown is not None) != context.tls.rest_api_uses_tls:
         return "it still uses TLS" if shown else "it does not use TLS"
     own = "".join(context.pki.hosts[host].certificate.decode().split())
-    return "" if not shown or "".join(shown.split()) in own else FORMER
+    return "" if not shown or "".join(shown.split()) in own else STALE_CERTIFICATE
 
 
-def _started_since(context: Context, site: Site) -> bool:
+def _started_after_files_written(context: Context, site: Site) -> bool:
     """Return whether the container was started after its files were written, by the host's own clock."""
-    paths = [file.path for file in files_of(context, context.inventory.host(site.place))]
+    paths = [file.path for file in patroni_file_resources(context, context.inventory.host(site.place))]
     written = site.host.run(["stat", "-c", "%.Y", *paths]).stdout.split()
     started = str(site.facts.get(DB_CONTAINERS)[PATRONI]["State"]["StartedAt"])
     return datetime.fromisoformat(started).timestamp() > max(map(float, written))

@@ -8,11 +8,17 @@ from pathlib import Path
 
 from kbpg.backup.agent.catalog import OTHER_KEY
 from kbpg.backup.services.backup_state import BackupStateFact
-from kbpg.backup.services.pgbackrest import CONFIGURATION, SecretsFact
+from kbpg.backup.services.pgbackrest import CONFIG_FILE, SecretsFact
 from kbpg.credentials import file
-from kbpg.credentials.certificate_store import Stored, certificate_file, key_file, load, write
-from kbpg.credentials.file import Found
-from kbpg.credentials.model import BACKUP_KEY, NO_MORE, Wanted
+from kbpg.credentials.certificate_store import (
+    StoredCertificates,
+    certificate_file_name,
+    key_file_name,
+    load,
+    write,
+)
+from kbpg.credentials.file import ParsedCredentialsFile
+from kbpg.credentials.model import BACKUP_KEY, NO_EXTRA_SECRETS, ExtraSecrets
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, LocalFact
 from kbpg.engine.model import ABSENT, CONTROLLER, Change, Placed, Resource, Site, Stage, Want
@@ -20,63 +26,63 @@ from kbpg.errors import Refused
 from kbpg.inventory.model import Host
 from kbpg.inventory.types import CA
 from kbpg.resources.files import DirectoryFact
-from kbpg.services.data_directory import record_path
+from kbpg.services.data_directory import ownership_record_path
 from kbpg.services.docker import DB_CONTAINERS, LABEL_SPEC, PROXY_CONTAINERS
 from kbpg.services.files import FileFact
-from kbpg.services.layout import PATRONI, layout
+from kbpg.services.layout import PATRONI, host_paths
 from kbpg.steps import s05_pgvector
 
 # --- Certificates ---
 
 
-AUTHORITY_TITLE = "server.crt"
+HOST_CERTIFICATE_FILE = "server.crt"
 """The file name of a host's certificate on that host."""
 
 
-def on_host(context: Context, host: Host, name: str) -> str:
+def host_tls_path(context: Context, host: Host, name: str) -> str:
     """Return the path of a TLS file on a host, next to the configuration of the service that clients connect to."""
-    paths = layout(context)
-    return f"{paths.patroni if host.role == 'db' else paths.pgbouncer}/tls/{name}"
+    paths = host_paths(context)
+    return f"{paths.patroni_dir if host.role == 'db' else paths.pgbouncer_dir}/tls/{name}"
 
 
 @dataclass(frozen=True)
-class StoredFact(LocalFact[Stored]):
+class StoredFact(LocalFact[StoredCertificates]):
     """The contents of the certificate directory on the controller."""
 
     directory: Path
 
     @classmethod
-    def of(cls, context: Context) -> StoredFact:
+    def from_context(cls, context: Context) -> StoredFact:
         return cls(context.inventory.pki_path)
 
-    def read(self) -> Stored:
+    def read(self) -> StoredCertificates:
         """Read the files. Their permissions were checked when the session was opened."""
         return load(self.directory, lenient=True)
 
 
-class PkiSafe(Resource):
+class CaKeyNotLost(Resource):
     """Never generate a CA for a cluster that trusts one: if the CA key is missing, the host must have no CA file."""
 
     id = "certificates:lost"
 
     def __init__(self, context: Context, host: Host) -> None:
-        self._stored = StoredFact.of(context)
-        self._there = FileFact(on_host(context, host, certificate_file(CA)))
+        self._stored = StoredFact.from_context(context)
+        self._there = FileFact(host_tls_path(context, host, certificate_file_name(CA)))
         self.facts = (self._there,)
 
-    def asks(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
+    def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
         return [(CONTROLLER, self._stored), (place, self._there)]
 
     def want(self, facts: Facts) -> Want:
         return {"CA without its key": "none"}
 
     def have(self, facts: Facts) -> Want:
-        if key_file(CA) in facts.get(self._stored, CONTROLLER).files or facts.get(self._there) is None:
+        if key_file_name(CA) in facts.get(self._stored, CONTROLLER).files or facts.get(self._there) is None:
             return self.want(facts)
         return {"CA without its key": self._there.path}
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        missing = self._stored.directory / key_file(CA)
+        missing = self._stored.directory / key_file_name(CA)
         return [
             f"{missing} is missing, but this host has a CA certificate in {self._there.path}",
             f"hint: restore {self._stored.directory} from a backup; a new CA would lock out every client that "
@@ -94,7 +100,7 @@ class PkiUnchanged(Resource):
 
     def __init__(self, context: Context) -> None:
         self._pki = context.pki
-        self._fact = StoredFact.of(context)
+        self._fact = StoredFact.from_context(context)
         self.facts = (self._fact,)
 
     def want(self, facts: Facts) -> Want:
@@ -102,8 +108,8 @@ class PkiUnchanged(Resource):
 
     def have(self, facts: Facts) -> Want:
         """Compare the files, ignoring leaf certificates that this run renews anyway."""
-        stored, read = facts.get(self._fact).files, self._pki.files()
-        authority = (certificate_file(CA), key_file(CA))
+        stored, read = facts.get(self._fact).files, self._pki.file_contents()
+        authority = (certificate_file_name(CA), key_file_name(CA))
         checked = [name for name in read if name in stored]
         same = all(
             stored[name] == read[name] or (name in self._pki.fresh and name not in authority)
@@ -126,7 +132,7 @@ class PkiFiles(Resource):
 
     def __init__(self, context: Context) -> None:
         self._pki = context.pki
-        self._fact = StoredFact.of(context)
+        self._fact = StoredFact.from_context(context)
         self.id = f"certificates:{self._fact.directory}"
         self.facts = (self._fact,)
 
@@ -137,7 +143,7 @@ class PkiFiles(Resource):
         stored = facts.get(self._fact)
         if not stored.files:
             return ABSENT
-        found = stored.differing(self._pki)
+        found = stored.missing_or_outdated_files(self._pki)
         return {
             state: ", ".join(name for name, each in found.items() if each == state) or "none"
             for state in ("missing", "outdated")
@@ -148,17 +154,17 @@ class PkiFiles(Resource):
         write(self._pki, site.facts.get(self._fact))
 
 
-def requirements(context: Context) -> Iterator[Stage]:
+def certificate_requirement_stages(context: Context) -> Iterator[Stage]:
     """Yield the checks that must pass before certificates are written; none for user-supplied certificates."""
     if context.pki.ca_key is None:
         return
     hosts = context.inventory.hosts
-    lost = tuple(Placed(host.name, PkiSafe(context, host)) for host in hosts)
+    lost = tuple(Placed(host.name, CaKeyNotLost(context, host)) for host in hosts)
     yield Stage("check for an existing CA", lost, requirement=True, unlimited=True)
     yield Stage("certificates unchanged", (Placed(CONTROLLER, PkiUnchanged(context)),), requirement=True)
 
 
-def authority_stages(context: Context) -> Iterator[Stage]:
+def certificate_stages(context: Context) -> Iterator[Stage]:
     """Yield the stage that writes the certificates, if kbpg issues them."""
     if context.pki.ca_key is not None:
         yield Stage("certificates", (Placed(CONTROLLER, PkiFiles(context)),))
@@ -168,37 +174,37 @@ def authority_stages(context: Context) -> Iterator[Stage]:
 
 
 @dataclass(frozen=True)
-class CredentialsFact(LocalFact[Found | None]):
+class CredentialsFact(LocalFact[ParsedCredentialsFile | None]):
     """The contents of the credentials file; None if it does not exist."""
 
     path: Path
-    wanted: Wanted = NO_MORE
+    wanted: ExtraSecrets = NO_EXTRA_SECRETS
 
     @classmethod
-    def of(cls, context: Context) -> CredentialsFact:
-        return cls(context.inventory.credentials_path, Wanted.of(context.inventory))
+    def from_context(cls, context: Context) -> CredentialsFact:
+        return cls(context.inventory.credentials_path, ExtraSecrets.from_inventory(context.inventory))
 
     @property
     def key(self) -> str:
         return f"credentials:{self.path}"
 
-    def read(self) -> Found | None:
+    def read(self) -> ParsedCredentialsFile | None:
         return file.load(self.path, self.wanted)
 
 
-class Safe(Resource):
+class CredentialsNotLost(Resource):
     """Never generate credentials for an existing cluster: without the file, the host must have no trace of one."""
 
     id = "credentials:lost"
 
     def __init__(self, context: Context) -> None:
-        paths = layout(context)
-        self._file = CredentialsFact.of(context)
+        paths = host_paths(context)
+        self._file = CredentialsFact.from_context(context)
         self._data = DirectoryFact(paths.pgdata)
-        self._record = FileFact(record_path(paths.base))
+        self._record = FileFact(ownership_record_path(paths.base))
         self.facts: tuple[Fact[object], ...] = (DB_CONTAINERS, self._data, self._record)
 
-    def asks(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
+    def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
         return [(CONTROLLER, self._file), *((place, fact) for fact in self.facts)]
 
     def want(self, facts: Facts) -> Want:
@@ -206,48 +212,49 @@ class Safe(Resource):
 
     def have(self, facts: Facts) -> Want:
         found = facts.get(self._file, CONTROLLER)
-        if found is not None and not found.begun:
+        if found is not None and not found.has_only_backup_secrets:
             return self.want(facts)
-        traces = [name for name, there in self._traces(facts) if there]
+        traces = [name for name, there in self._signs_of_cluster(facts) if there]
         return {"existing cluster": ", ".join(traces) or "none"}
 
-    def _traces(self, facts: Facts) -> list[tuple[str, bool]]:
+    def _signs_of_cluster(self, facts: Facts) -> list[tuple[str, bool]]:
         return [
             (f"container {PATRONI}", PATRONI in facts.get(DB_CONTAINERS)),
             (f"data in {self._data.path}", facts.get(self._data) is not None),
-            (f"an ownership record in {self._record.path}", self._claimed(facts)),
+            (f"an ownership record in {self._record.path}", self._has_initialized_record(facts)),
         ]
 
-    def _claimed(self, facts: Facts) -> bool:
+    def _has_initialized_record(self, facts: Facts) -> bool:
         """Return whether the host's record names an initialized cluster; a mere claim has no data."""
         found = facts.get(self._record)
         return found is not None and '"system_identifier": ""' not in (found.text or "")
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
         return [
-            f"{self._file.path} {self._lack(facts)}, but this host has {'; '.join(self._values(change))}",
+            f"{self._file.path} {self._describe_missing_credentials(facts)}, but this host has "
+            f"{'; '.join(self._current_state_values(change))}",
             "hint: restore the file from a backup, or run kbpg credentials recover; new passwords would lock "
             "everybody out",
         ]
 
-    def _lack(self, facts: Facts) -> str:
+    def _describe_missing_credentials(self, facts: Facts) -> str:
         return "is missing" if facts.get(self._file, CONTROLLER) is None else "has no cluster passwords"
 
-    def _values(self, change: Change) -> list[str]:
+    def _current_state_values(self, change: Change) -> list[str]:
         return [str(value) for value in change.have.values()] if isinstance(change.have, dict) else []
 
     def fix(self, site: Site, change: Change) -> None:
         raise Refused("cannot generate credentials for an existing cluster")
 
 
-class SafeProxy(Safe):
+class ProxyCredentialsNotLost(CredentialsNotLost):
     """The same check on a proxy: its containers show that a cluster exists, even if the db hosts are empty."""
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self.facts = (PROXY_CONTAINERS,)
 
-    def _traces(self, facts: Facts) -> list[tuple[str, bool]]:
+    def _signs_of_cluster(self, facts: Facts) -> list[tuple[str, bool]]:
         """Count only containers that kbpg started: others say nothing about this cluster."""
         found = facts.get(PROXY_CONTAINERS)
         return [
@@ -256,17 +263,17 @@ class SafeProxy(Safe):
         ]
 
 
-class BackupKeyKnown(Resource):
+class BackupKeyNotLost(Resource):
     """Never generate a key for existing backups: if the file has none, the host must have no backup configuration."""
 
     id = "backup key:lost"
 
     def __init__(self, context: Context) -> None:
-        self._file = CredentialsFact.of(context)
-        self._there = FileFact(f"{layout(context).backup}/{CONFIGURATION}", secret=True)
+        self._file = CredentialsFact.from_context(context)
+        self._there = FileFact(f"{host_paths(context).backup_config_dir}/{CONFIG_FILE}", secret=True)
         self.facts = (self._there,)
 
-    def asks(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
+    def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
         return [(CONTROLLER, self._file), (place, self._there)]
 
     def want(self, facts: Facts) -> Want:
@@ -297,7 +304,10 @@ class SameBackupKey(Resource):
 
     def __init__(self, context: Context) -> None:
         self._path, self._key = context.inventory.credentials_path, context.credentials.backup.get(BACKUP_KEY)
-        self._there, self._state = SecretsFact(layout(context).base), BackupStateFact(layout(context).base)
+        self._there, self._state = (
+            SecretsFact(host_paths(context).base),
+            BackupStateFact(host_paths(context).base),
+        )
         self.facts = (self._there, self._state)
 
     def want(self, facts: Facts) -> Want:
@@ -305,7 +315,7 @@ class SameBackupKey(Resource):
 
     def have(self, facts: Facts) -> Want:
         """Compare the keys. A key that cannot decrypt the repository may be replaced."""
-        used, state = facts.get(self._there).get(BACKUP_KEY, self._key), facts.known(self._state)
+        used, state = facts.get(self._there).get(BACKUP_KEY, self._key), facts.get_or_none(self._state)
         opens = state is None or OTHER_KEY not in state.error
         return {"backup key": "different" if used != self._key and opens else "matches the file"}
 
@@ -320,14 +330,14 @@ class SameBackupKey(Resource):
         raise Refused("cannot replace the backup key while backups exist")
 
 
-class Unchanged(Resource):
+class CredentialsUnchanged(Resource):
     """The credentials file has not changed since this run read it, which was before it locked the hosts."""
 
     id = "credentials:as read"
 
     def __init__(self, context: Context) -> None:
         self._values = (context.former or context.credentials).values()
-        self._fact = CredentialsFact.of(context)
+        self._fact = CredentialsFact.from_context(context)
         self.facts = (self._fact,)
 
     def want(self, facts: Facts) -> Want:
@@ -355,21 +365,21 @@ class CredentialsFile(Resource):
     def __init__(self, context: Context) -> None:
         self._path = context.inventory.credentials_path
         self._context = context
-        self._fact = CredentialsFact.of(context)
+        self._fact = CredentialsFact.from_context(context)
         self.id = f"file:{self._path}"
         self.facts = (self._fact,)
 
     def want(self, facts: Facts) -> Want:
-        return {"missing": "none", "mode": "0600", **self._encoding(facts, "UTF-8, LF")}
+        return {"missing": "none", "mode": "0600", **self._encoding_state(facts, "UTF-8, LF")}
 
     def have(self, facts: Facts) -> Want:
         found = facts.get(self._fact)
         if found is None:
             return ABSENT
-        state = {"missing": ", ".join(found.missing) or "none", "mode": f"{found.mode or 0:04o}"}
-        return state | self._encoding(facts, "not shell-compatible")
+        state = {"missing": ", ".join(found.missing_names) or "none", "mode": f"{found.mode or 0:04o}"}
+        return state | self._encoding_state(facts, "not shell-compatible")
 
-    def _encoding(self, facts: Facts, text: str) -> dict[str, str]:
+    def _encoding_state(self, facts: Facts, text: str) -> dict[str, str]:
         """Return the state entry for the encoding, only if a shell could not read the file."""
         found = facts.get(self._fact)
         return {} if found is None or found.for_shells else {"encoding": text}
@@ -380,23 +390,25 @@ class CredentialsFile(Resource):
         file.write(self._path, file.render(self._context.credentials, found))
 
 
-def _backup_key(context: Context) -> Iterator[Stage]:
+def _backup_key_requirement(context: Context) -> Iterator[Stage]:
     """Yield the check that must pass before a backup key is written, on the controller or on the hosts."""
-    if BACKUP_KEY in Wanted.of(context.inventory).backup:
-        known = BackupKeyKnown if BACKUP_KEY in context.credentials.generated else SameBackupKey
+    if BACKUP_KEY in ExtraSecrets.from_inventory(context.inventory).backup:
+        known = BackupKeyNotLost if BACKUP_KEY in context.credentials.generated else SameBackupKey
         places = tuple(Placed(name, known(context)) for name in context.db_names)
         yield Stage("check the backup key", places, requirement=True, unlimited=True)
 
 
 def stages(context: Context) -> Sequence[Stage]:
-    lost = [Placed(name, Safe(context)) for name in context.db_names]
-    lost += [Placed(name, SafeProxy(context)) for name in context.proxy_names]
+    lost = [Placed(name, CredentialsNotLost(context)) for name in context.db_names]
+    lost += [Placed(name, ProxyCredentialsNotLost(context)) for name in context.proxy_names]
     return (
         Stage("check for an existing cluster", tuple(lost), requirement=True, unlimited=True),
-        *_backup_key(context),
-        *s05_pgvector.requirements(context),
-        Stage("credentials unchanged", (Placed(CONTROLLER, Unchanged(context)),), requirement=True),
-        *requirements(context),
+        *_backup_key_requirement(context),
+        *s05_pgvector.role_password_requirements(context),
+        Stage(
+            "credentials unchanged", (Placed(CONTROLLER, CredentialsUnchanged(context)),), requirement=True
+        ),
+        *certificate_requirement_stages(context),
         Stage("file", (Placed(CONTROLLER, CredentialsFile(context)),)),
-        *authority_stages(context),
+        *certificate_stages(context),
     )

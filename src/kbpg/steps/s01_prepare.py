@@ -8,30 +8,30 @@ from pathlib import PurePosixPath
 from kbpg.backup.services import pgbackrest
 from kbpg.engine.context import Context
 from kbpg.engine.model import Placed, Resource, Stage
-from kbpg.hosts.trust import DIRECTORY
+from kbpg.hosts.trust import TLS_DIRECTORY
 from kbpg.inventory.model import Host
 from kbpg.inventory.types import LOOPBACK
 from kbpg.resources import firewall, system
 from kbpg.resources.files import DataDirectoryOwner, Directory, File
 from kbpg.resources.firewall import FirewallRules, FirewallUnit, SystemdUnit
 from kbpg.resources.live_restore import LiveRestore
-from kbpg.resources.preflight import Needed, Needs, Preflight
+from kbpg.resources.preflight import HostRequirements, Preflight, RequiredPort
 from kbpg.resources.system import Docker, DockerAtBoot, Nftables, TimeService
 from kbpg.services.docker import DB_CONTAINERS, PROXY_CONTAINERS
 from kbpg.services.layout import (
     ALERTMANAGER,
-    ENDS_CONTAINERS,
     HAPROXY,
     HOST_METRICS,
     OWNER,
     PATRONI,
-    PATRONI_STOP,
+    PATRONI_STOP_TIMEOUT,
     PGBACKREST,
     PGBOUNCER,
     PGBOUNCER_METRICS,
     POSTGRESQL_METRICS,
     PROMETHEUS,
-    layout,
+    SHUTDOWN_UNIT,
+    host_paths,
 )
 from kbpg.services.templates import render, templates_directory
 from kbpg.steps import s03_haproxy, s04_pgbouncer
@@ -44,153 +44,157 @@ def stages(context: Context) -> Sequence[Stage]:
     found = [
         Stage(
             "preflight",
-            tuple(Placed(h.name, Preflight(context, h, needs(context, h))) for h in hosts),
+            tuple(Placed(h.name, Preflight(context, h, host_requirements(context, h))) for h in hosts),
             requirement=True,
         )
     ]
     if prepare.install_docker:
         found.append(Stage("docker", tuple(Placed(host.name, Docker()) for host in hosts)))
-    found.append(Stage("directories", tuple(p for host in hosts for p in _directories(context, host))))
     found.append(
-        Stage("docker restarts", tuple(p for host in hosts for p in _docker_restarts(context, host)))
+        Stage("directories", tuple(p for host in hosts for p in _directory_resources(context, host)))
+    )
+    found.append(
+        Stage(
+            "docker restarts", tuple(p for host in hosts for p in _docker_lifecycle_resources(context, host))
+        )
     )
     if prepare.sysctls == "managed":
-        found.append(Stage("sysctls", tuple(p for host in hosts for p in _sysctls(host))))
+        found.append(Stage("sysctls", tuple(p for host in hosts for p in _sysctl_resources(host))))
     if prepare.clock == "managed":
         found.append(Stage("clock", tuple(Placed(host.name, TimeService()) for host in hosts)))
     # Before step 02: the other hosts must admit a new host before it joins
     if prepare.firewall == "managed":
         found.append(Stage("nftables", tuple(Placed(host.name, Nftables()) for host in hosts)))
-    found.append(Stage("firewall", tuple(p for host in hosts for p in _firewall(context, host))))
+    found.append(Stage("firewall", tuple(p for host in hosts for p in _firewall_resources(context, host))))
     return found
 
 
-def needs(context: Context, host: Host) -> Needs:
+def host_requirements(context: Context, host: Host) -> HostRequirements:
     """Return the ports, open files and directories that the host's role requires."""
-    paths, inventory = layout(context), context.inventory
+    paths, inventory = host_paths(context), context.inventory
     if host.role == "db":
         backup = inventory.backup.repositories if inventory.backup else ()
         shared = [each.path for each in backup if each.type == "directory" and each.path]
         rooms, mounts = (
-            (paths.data, paths.base),
+            (paths.data_mount, paths.base),
             tuple(dict.fromkeys((*inventory.postgresql.mounts, *shared))),
         )
         needed = (*_db_ports(context, host), *_metrics_ports(context, host))
-        return Needs(DB_CONTAINERS, needed, {}, rooms, mounts)
+        return HostRequirements(DB_CONTAINERS, needed, {}, rooms, mounts)
     files = {
-        "HAProxy": s03_haproxy.nofile(inventory.haproxy.max_connections),
-        "PgBouncer": s04_pgbouncer.nofile(inventory),
+        "HAProxy": s03_haproxy.required_open_files(inventory.haproxy.max_connections),
+        "PgBouncer": s04_pgbouncer.required_open_files(inventory),
     }
     needed = (*_proxy_ports(context, host), *_metrics_ports(context, host))
     repository = (pgbackrest.repository_path(context),) if inventory.repository_host == host else ()
-    return Needs(PROXY_CONTAINERS, needed, files, (paths.base,), repository)
+    return HostRequirements(PROXY_CONTAINERS, needed, files, (paths.base,), repository)
 
 
-def _db_ports(context: Context, host: Host) -> tuple[Needed, ...]:
+def _db_ports(context: Context, host: Host) -> tuple[RequiredPort, ...]:
     ports, at = context.inventory.ports, host.address
     return (
-        Needed(ports.postgresql, "PostgreSQL", PATRONI, (at, LOOPBACK)),
-        Needed(ports.patroni, "Patroni's REST API", PATRONI, (at,)),
-        Needed(ports.raft, "Raft", PATRONI, (at,)),
+        RequiredPort(ports.postgresql, "PostgreSQL", PATRONI, (at, LOOPBACK)),
+        RequiredPort(ports.patroni, "Patroni's REST API", PATRONI, (at,)),
+        RequiredPort(ports.raft, "Raft", PATRONI, (at,)),
     )
 
 
-def _proxy_ports(context: Context, host: Host) -> tuple[Needed, ...]:
-    ports, clients = context.inventory.ports, context.inventory.listens_at(host)
+def _proxy_ports(context: Context, host: Host) -> tuple[RequiredPort, ...]:
+    ports, clients = context.inventory.ports, context.inventory.listen_addresses(host)
     keeps = context.inventory.repository_host == host
     return (
-        *([Needed(ports.backup, "pgBackRest's server", PGBACKREST, (host.address,))] if keeps else []),
-        Needed(ports.primary, "HAProxy to the primary", HAPROXY, clients),
-        Needed(ports.replicas, "HAProxy to the replicas", HAPROXY, clients),
-        Needed(ports.stats, "HAProxy's statistics", HAPROXY, (host.address,)),
-        Needed(ports.pgbouncer, "PgBouncer", PGBOUNCER, clients),
+        *([RequiredPort(ports.backup, "pgBackRest's server", PGBACKREST, (host.address,))] if keeps else []),
+        RequiredPort(ports.primary, "HAProxy to the primary", HAPROXY, clients),
+        RequiredPort(ports.replicas, "HAProxy to the replicas", HAPROXY, clients),
+        RequiredPort(ports.stats, "HAProxy's statistics", HAPROXY, (host.address,)),
+        RequiredPort(ports.pgbouncer, "PgBouncer", PGBOUNCER, clients),
     )
 
 
-def _metrics_ports(context: Context, host: Host) -> tuple[Needed, ...]:
+def _metrics_ports(context: Context, host: Host) -> tuple[RequiredPort, ...]:
     if context.inventory.monitoring is None:
         return ()
     ports, at = context.inventory.ports, (host.address,)
     program = (
-        Needed(ports.postgresql_metrics, "PostgreSQL metrics", POSTGRESQL_METRICS, at)
+        RequiredPort(ports.postgresql_metrics, "PostgreSQL metrics", POSTGRESQL_METRICS, at)
         if host.role == "db"
-        else Needed(ports.pgbouncer_metrics, "PgBouncer metrics", PGBOUNCER_METRICS, at)
+        else RequiredPort(ports.pgbouncer_metrics, "PgBouncer metrics", PGBOUNCER_METRICS, at)
     )
     server = (
-        Needed(ports.prometheus, "Prometheus", PROMETHEUS, (LOOPBACK,)),
-        Needed(ports.alertmanager, "Alertmanager", ALERTMANAGER, (LOOPBACK,)),
+        RequiredPort(ports.prometheus, "Prometheus", PROMETHEUS, (LOOPBACK,)),
+        RequiredPort(ports.alertmanager, "Alertmanager", ALERTMANAGER, (LOOPBACK,)),
     )
     here = context.inventory.monitoring_host == host
     return (
-        Needed(ports.host_metrics, "host metrics", HOST_METRICS, at),
+        RequiredPort(ports.host_metrics, "host metrics", HOST_METRICS, at),
         program,
         *(server if here else ()),
     )
 
 
-def _directories(context: Context, host: Host) -> list[Placed]:
-    paths = layout(context)
+def _directory_resources(context: Context, host: Host) -> list[Placed]:
+    paths = host_paths(context)
     resources: list[Resource] = [
         Directory(paths.base),
-        Directory(paths.own, mode=0o700),
-        Directory(paths.markers, mode=0o700),
+        Directory(paths.state_dir, mode=0o700),
+        Directory(paths.markers_dir, mode=0o700),
     ]
     if host.role == "db":
         uid, gid = map(int, OWNER.split(":"))
         resources += [
-            Directory(paths.postgres),
-            Directory(paths.data, owner=OWNER, mode=0o700),
-            Directory(paths.raft, owner=OWNER, mode=0o700),
-            Directory(paths.patroni, owner=OWNER, mode=0o700),
-            Directory(f"{paths.patroni}/{DIRECTORY}", owner=OWNER, mode=0o700),
+            Directory(paths.postgres_dir),
+            Directory(paths.data_mount, owner=OWNER, mode=0o700),
+            Directory(paths.raft_dir, owner=OWNER, mode=0o700),
+            Directory(paths.patroni_dir, owner=OWNER, mode=0o700),
+            Directory(f"{paths.patroni_dir}/{TLS_DIRECTORY}", owner=OWNER, mode=0o700),
             DataDirectoryOwner(paths.pgdata, uid=uid, gid=gid),
         ]
         if context.inventory.backup:  # PostgreSQL's container mounts it from its first start
-            resources.append(Directory(paths.backup, owner=OWNER, mode=0o700))
+            resources.append(Directory(paths.backup_config_dir, owner=OWNER, mode=0o700))
     else:
         # The container user must be able to enter these; the files with passwords are 0600 themselves.
-        for path in (paths.haproxy, paths.pgbouncer):
-            resources += [Directory(path), Directory(f"{path}/{DIRECTORY}", owner=OWNER, mode=0o700)]
+        for path in (paths.haproxy_dir, paths.pgbouncer_dir):
+            resources += [Directory(path), Directory(f"{path}/{TLS_DIRECTORY}", owner=OWNER, mode=0o700)]
     return [Placed(host.name, resource) for resource in resources]
 
 
-def _docker_restarts(context: Context, host: Host) -> list[Placed]:
+def _docker_lifecycle_resources(context: Context, host: Host) -> list[Placed]:
     """Return the resources that keep containers running while Docker restarts, and stop them in order at shutdown.
 
     The shutdown unit is installed even if kbpg does not manage daemon.json, which may enable live-restore anyway.
     """
-    paths = layout(context)
+    paths = host_paths(context)
     script = (templates_directory() / "docker/end-containers.sh").read_bytes()
     unit = render(
-        f"docker/{ENDS_CONTAINERS}.j2",
-        script=paths.end_containers,
-        markers=paths.markers,
-        directories=needs(context, host).paths,
-        seconds=PATRONI_STOP,
+        f"docker/{SHUTDOWN_UNIT}.j2",
+        script=paths.shutdown_script,
+        markers=paths.markers_dir,
+        directories=host_requirements(context, host).paths,
+        seconds=PATRONI_STOP_TIMEOUT,
     )
     resources: list[Resource] = [
-        File(paths.end_containers, script, mode=0o755),
-        SystemdUnit(ENDS_CONTAINERS, unit.encode()),
+        File(paths.shutdown_script, script, mode=0o755),
+        SystemdUnit(SHUTDOWN_UNIT, unit.encode()),
         DockerAtBoot(),
     ]
     if context.inventory.prepare.live_restore == "managed":
-        resources.append(LiveRestore(paths.live_restore))
+        resources.append(LiveRestore(paths.live_restore_state_file))
     return [Placed(host.name, resource) for resource in resources]
 
 
-def _sysctls(host: Host) -> list[Placed]:
-    settings = system.DATABASE if host.role == "db" else system.NETWORK
-    fact = system.fact(settings)
+def _sysctl_resources(host: Host) -> list[Placed]:
+    settings = system.DB_HOST_SYSCTLS if host.role == "db" else system.COMMON_SYSCTLS
+    fact = system.sysctl_fact(settings)
     file = File(
-        system.PATH,
-        lambda facts: system.content(settings, facts.get(fact, host.name)),
+        system.SYSCTL_FILE,
+        lambda facts: system.render_sysctl_file(settings, facts.get(fact, host.name)),
         sources=[(host.name, fact)],
     )
-    resources = (Directory(str(PurePosixPath(system.PATH).parent)), file, system.Sysctls(settings))
+    resources = (Directory(str(PurePosixPath(system.SYSCTL_FILE).parent)), file, system.Sysctls(settings))
     return [Placed(host.name, resource) for resource in resources]
 
 
-def _firewall(context: Context, host: Host) -> list[Placed]:
+def _firewall_resources(context: Context, host: Host) -> list[Placed]:
     """Return the rules, then their file and the unit that loads it at boot; with `off`, their removal.
 
     The order matters: rules must not be loaded at the next boot until they are known not to block SSH.
@@ -199,11 +203,11 @@ def _firewall(context: Context, host: Host) -> list[Placed]:
     path = firewall.rules_path(inventory)
     resources: list[Resource]
     if inventory.prepare.firewall == "managed":
-        content = firewall.rules_file(inventory, host)
+        content = firewall.render_rules_file(inventory, host)
         resources = [
-            FirewallRules(firewall.guarded(inventory, host), content),
+            FirewallRules(firewall.port_rules(inventory, host), content),
             File(path, content, mode=0o600),
-            FirewallUnit(firewall.unit_file(inventory)),
+            FirewallUnit(firewall.render_unit_file(inventory)),
         ]
     else:
         # The unit first: stopping it would remove the rules, and starting it again would bring them back

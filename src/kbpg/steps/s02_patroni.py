@@ -10,47 +10,58 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import CLUSTER, CONTROLLER, Placed, Stage
 from kbpg.inventory.model import Host
-from kbpg.resources.adoption import Adopted, AdoptionDone, AdoptionOrder, HandoverFirst, KeptAside
-from kbpg.resources.certificate_names import CheckedNames
+from kbpg.resources.adoption import (
+    AdoptedClusterRecord,
+    AdoptionDone,
+    AdoptionOrder,
+    SavedOriginalConfiguration,
+    SwitchoverPrerequisites,
+)
+from kbpg.resources.certificate_names import HaproxyServerNames
 from kbpg.resources.databases import Role
 from kbpg.resources.files import File
 from kbpg.resources.identity import (
-    Claimed,
-    Identified,
-    PlaceNotHeld,
+    HostClaim,
+    NoExistingCluster,
+    NotBlockedByPreRestoreData,
+    RecordedSystemIdentifier,
     RemovedFile,
-    Unborn,
-    born,
-    restores,
-    signs,
+    initialization_facts,
+    is_cluster_initialized,
+    restore_source_identifier,
 )
 from kbpg.resources.image import Images
 from kbpg.resources.locales import ImageLocales
-from kbpg.resources.locales import wanted as wanted_locales
+from kbpg.resources.locales import required_locales as wanted_locales
 from kbpg.resources.patroni import (
     DynamicConfig,
-    NoRebuildLeft,
     NotPaused,
+    NoUnfinishedRaftRebuild,
     PendingRestart,
     SameRaftPassword,
-    host_facts,
-    wanted_configuration,
+    desired_configuration,
+    sizing_facts,
 )
-from kbpg.resources.roles import RewindRights, SuperuserAccess
+from kbpg.resources.roles import RewindPrivileges, SuperuserAccess
 from kbpg.resources.rolling import OneNodeAtATime, RestartOrder
-from kbpg.resources.versions import VersionsBefore, VersionsNoted
-from kbpg.services.layout import OWNER, PATRONI, REPLICATION_USER, REWIND_USER, layout
+from kbpg.resources.versions import RecordedVersions, VersionsRecordedBeforeUpdate
+from kbpg.services.layout import OWNER, PATRONI, REPLICATION_USER, REWIND_USER, host_paths
 from kbpg.services.patroni import NodeFact
 from kbpg.services.templates import render
 from kbpg.steps import s07_backup
 from kbpg.steps.images import patroni_image
-from kbpg.steps.node import ahead_of, files_of, formed, node_of
-from kbpg.steps.s03_haproxy import reload as reload_haproxy
+from kbpg.steps.node import (
+    cluster_healthy_probe,
+    early_reload_resource,
+    patroni_container_resources,
+    patroni_file_resources,
+)
+from kbpg.steps.s03_haproxy import reload_haproxy_config as reload_haproxy
 
 NOT_PAUSED, NO_REBUILD_LEFT, REPLICAS = "not paused", "no unfinished Raft rebuild", "replicas"
 RAFT_PASSWORD = "Raft password"  # noqa: S105 (a title)
 """Titles of the stages that are requirements."""
-NODES, FORMED, SUPERUSER, CONFIGURATION = "nodes", "cluster", "superuser", "configuration"
+NODES, CLUSTER_HEALTHY, SUPERUSER, CONFIGURATION = "nodes", "cluster", "superuser", "configuration"
 RESTARTS, ROLES = "restarts", "roles"
 """Titles of the stages that other operations select."""
 
@@ -63,117 +74,138 @@ def stages(context: Context) -> Sequence[Stage]:
     keepers = [host.name] if (host := context.inventory.repository_host) else []
     return (
         Stage(NOT_PAUSED, tuple(Placed(name, NotPaused(context)) for name in names), requirement=True),
-        Stage(NO_REBUILD_LEFT, tuple(Placed(n, NoRebuildLeft(context)) for n in names), requirement=True),
-        Stage(REPLICAS, tuple(Placed(name, PlaceNotHeld(context)) for name in names), requirement=True),
+        Stage(
+            NO_REBUILD_LEFT,
+            tuple(Placed(n, NoUnfinishedRaftRebuild(context)) for n in names),
+            requirement=True,
+        ),
+        Stage(
+            REPLICAS,
+            tuple(Placed(name, NotBlockedByPreRestoreData(context)) for name in names),
+            requirement=True,
+        ),
         Stage(RAFT_PASSWORD, tuple(Placed(n, SameRaftPassword(context)) for n in names), requirement=True),
-        *([_empty(context)] if context.inventory.backup else ()),
+        *([_initial_restore_requirement(context)] if context.inventory.backup else ()),
         Stage("image", (Placed(CONTROLLER, Images(PATRONI, [image], [*names, *keepers])),)),
         *(
             [Stage("locales", (Placed(names[0], ImageLocales(image.name, image.inputs, needed)),))]
             if needed
             else ()
         ),
-        *(s07_backup.initial_restore(context, context.initial_data) if context.initial_data else ()),
-        *(_adopting(context) if context.adopting else _claiming(context)),
-        Stage(FORMED, (Placed(CLUSTER, formed(context)),)),
-        Stage("identity", tuple(Placed(name, Identified(context, node)) for name in names)),
+        *(s07_backup.initial_restore_stages(context, context.initial_data) if context.initial_data else ()),
+        *(_adoption_stages(context) if context.adopting else _managed_node_stages(context)),
+        Stage(CLUSTER_HEALTHY, (Placed(CLUSTER, cluster_healthy_probe(context)),)),
+        Stage("identity", tuple(Placed(name, RecordedSystemIdentifier(context, node)) for name in names)),
         Stage(
             "finish bootstrap",
-            (Placed(context.inventory.first_db.name, RemovedFile(_bootstrap(context).path)),),
+            (Placed(context.inventory.first_db.name, RemovedFile(_bootstrap_file(context).path)),),
         ),
         Stage(SUPERUSER, (Placed(CLUSTER, SuperuserAccess(context)),)),
         Stage(CONFIGURATION, (Placed(CLUSTER, DynamicConfig(context)),)),
         Stage(
             RESTARTS, tuple(Placed(name, PendingRestart(context)) for name in names), RestartOrder(context)
         ),
-        Stage(ROLES, tuple(Placed(CLUSTER, role) for role in _roles(context))),
-        Stage("rewind", (Placed(CLUSTER, RewindRights(context, REWIND_USER)),)),
-        Stage("versions", (Placed(CLUSTER, VersionsNoted(context)),)),
+        Stage(ROLES, tuple(Placed(CLUSTER, role) for role in _patroni_roles(context))),
+        Stage("rewind", (Placed(CLUSTER, RewindPrivileges(context, REWIND_USER)),)),
+        Stage("versions", (Placed(CLUSTER, RecordedVersions(context)),)),
     )
 
 
-def _empty(context: Context) -> Stage:
+def _initial_restore_requirement(context: Context) -> Stage:
     """Return the requirement that the db hosts are empty for an initial restore, or that none was interrupted."""
     if context.initial_data:
         return Stage(
             "db hosts are empty",
-            tuple(Placed(n, Unborn(context)) for n in context.db_names),
+            tuple(Placed(n, NoExistingCluster(context)) for n in context.db_names),
             requirement=True,
         )
     first = context.inventory.first_db.name
     return Stage("no interrupted restore", (Placed(first, NoInterruptedRestore(context)),), requirement=True)
 
 
-def _claiming(context: Context) -> Sequence[Stage]:
+def _managed_node_stages(context: Context) -> Sequence[Stage]:
     """Return the stages that create or update the nodes of a cluster that kbpg manages."""
     hosts = context.inventory.db
-    files = tuple(Placed(host.name, file) for host in hosts for file in files_of(context, host))
-    nodes = tuple(p for host in hosts for p in node_of(context, host))
+    files = tuple(Placed(host.name, file) for host in hosts for file in patroni_file_resources(context, host))
+    nodes = tuple(p for host in hosts for p in patroni_container_resources(context, host))
     return (
-        Stage("certificate names", tuple(Placed(name, _names(context)) for name in context.proxy_names)),
+        Stage(
+            "certificate names",
+            tuple(Placed(name, _certificate_names_resource(context)) for name in context.proxy_names),
+        ),
         Stage("files", files),
-        Stage("ownership record", tuple(Placed(host.name, Claimed(context)) for host in hosts)),
-        Stage("bootstrap", (Placed(context.inventory.first_db.name, _bootstrap(context)),)),
-        Stage("previous versions", (Placed(CLUSTER, VersionsBefore(context)),)),
-        Stage("reload before restart", tuple(ahead_of(context, host) for host in hosts)),
+        Stage("ownership record", tuple(Placed(host.name, HostClaim(context)) for host in hosts)),
+        Stage("bootstrap", (Placed(context.inventory.first_db.name, _bootstrap_file(context)),)),
+        Stage("previous versions", (Placed(CLUSTER, VersionsRecordedBeforeUpdate(context)),)),
+        Stage("reload before restart", tuple(early_reload_resource(context, host) for host in hosts)),
         Stage(NODES, nodes, OneNodeAtATime(context)),
     )
 
 
-def _names(context: Context) -> CheckedNames:
+def _certificate_names_resource(context: Context) -> HaproxyServerNames:
     """Return the resource that makes HAProxy accept the new certificates of renamed db hosts."""
-    return CheckedNames(context, partial(reload_haproxy, context))
+    return HaproxyServerNames(context, partial(reload_haproxy, context))
 
 
-def _adopting(context: Context) -> Sequence[Stage]:
+def _adoption_stages(context: Context) -> Sequence[Stage]:
     """Return the stages that adopt the nodes of a verified existing cluster (docs/adopting.md).
 
     The roles come first, because a replaced node logs in with the passwords from the credentials file. Only then are
     the hosts recorded. A host's files are written when its turn comes, since the old container may mount them.
     """
     hosts, credentials = context.inventory.db, context.credentials
-    roles = [*_roles(context), Role(context, credentials.app_user, credentials.app_password)]
+    roles = [*_patroni_roles(context), Role(context, credentials.app_user, credentials.app_password)]
 
-    def adopted(host: Host) -> list[Placed]:
-        before = [KeptAside(context, PATRONI, layout(context).patroni), *files_of(context, host)]
-        return [*(Placed(host.name, each) for each in before), *node_of(context, host)]
+    def node_resources(host: Host) -> list[Placed]:
+        before = [
+            SavedOriginalConfiguration(context, PATRONI, host_paths(context).patroni_dir),
+            *patroni_file_resources(context, host),
+        ]
+        return [*(Placed(host.name, each) for each in before), *patroni_container_resources(context, host)]
 
     return (
         Stage("existing roles", tuple(Placed(CLUSTER, role) for role in roles)),
-        Stage("pg_rewind privileges", (Placed(CLUSTER, RewindRights(context, REWIND_USER)),)),
-        Stage("switchover", (Placed(CLUSTER, HandoverFirst(context)),)),
-        Stage("adopt", tuple(Placed(host.name, Adopted(context)) for host in hosts)),
-        Stage(NODES, tuple(p for host in hosts for p in adopted(host)), AdoptionOrder(context)),
+        Stage("pg_rewind privileges", (Placed(CLUSTER, RewindPrivileges(context, REWIND_USER)),)),
+        Stage("switchover", (Placed(CLUSTER, SwitchoverPrerequisites(context)),)),
+        Stage("adopt", tuple(Placed(host.name, AdoptedClusterRecord(context)) for host in hosts)),
+        Stage(NODES, tuple(p for host in hosts for p in node_resources(host)), AdoptionOrder(context)),
         Stage("finish adoption", tuple(Placed(host.name, AdoptionDone(context)) for host in hosts)),
     )
 
 
-def _bootstrap(context: Context) -> File:
+def _bootstrap_file(context: Context) -> File:
     """Return bootstrap.yml, which exists only on the first db host and only until the cluster is initialized.
 
     Patroni initializes a cluster wherever this file exists, so a later stage removes it to prevent a second initdb. A
     Patroni that was started without it must reload to see it, hence the marker.
     """
 
-    def content(facts: Facts) -> bytes:
-        dynamic = wanted_configuration(context, facts)
-        values = {"inventory": context.inventory, "dynamic": dynamic, "restores": restores(context, facts)}
+    def render_bootstrap(facts: Facts) -> bytes:
+        dynamic = desired_configuration(context, facts)
+        values = {
+            "inventory": context.inventory,
+            "dynamic": dynamic,
+            "restores": restore_source_identifier(context, facts),
+        }
         return render("patroni/bootstrap.yml.j2", **values).encode()
 
-    path = f"{layout(context).patroni}/bootstrap.yml"
-    sources = [*((name, fact) for name in context.db_names for fact in host_facts(context)), *signs(context)]
+    path = f"{host_paths(context).patroni_dir}/bootstrap.yml"
+    sources = [
+        *((name, fact) for name in context.db_names for fact in sizing_facts(context)),
+        *initialization_facts(context),
+    ]
     return File(
         path,
-        content,
+        render_bootstrap,
         owner=OWNER,
         mode=0o600,
-        marker=layout(context).marker(PATRONI),
+        marker=host_paths(context).loaded_config_marker(PATRONI),
         sources=sources,
-        absent=partial(born, context),
+        absent=partial(is_cluster_initialized, context),
     )
 
 
-def _roles(context: Context) -> list[Role]:
+def _patroni_roles(context: Context) -> list[Role]:
     """Return the roles that Patroni created at bootstrap, whose passwords must match the credentials file."""
     credentials = context.credentials
     return [

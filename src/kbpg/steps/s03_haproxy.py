@@ -13,68 +13,70 @@ from kbpg.engine.model import CONTROLLER, Change, Impact, Placed, Site, Stage, S
 from kbpg.errors import HostError, LockLost, NotConverged
 from kbpg.hosts.trust import OLD_SUFFIX
 from kbpg.inventory.model import Host
-from kbpg.inventory.rules import haproxy_memory
+from kbpg.inventory.rules import haproxy_memory_limit
 from kbpg.inventory.types import LOOPBACK
-from kbpg.resources.certificate_names import MODE, configuration_path
+from kbpg.resources.certificate_names import HAPROXY_CONFIG_MODE, haproxy_config_path
 from kbpg.resources.container import (
-    ALL,
-    SMALL,
-    THROW_AWAY,
-    Configuration,
+    ALL_CAPABILITIES,
+    ONE_OFF_OPTIONS,
+    PROXY_PIDS_LIMIT,
     Container,
+    ContainerConfiguration,
     ContainerSpec,
-    Health,
-    Loaded,
+    DockerHealthCheck,
+    LoadedConfiguration,
     MemoryLimit,
-    log_lines,
-    memory,
+    read_log_tail,
+    tmpfs_mount,
 )
 from kbpg.resources.files import File
 from kbpg.resources.image import Images
 from kbpg.resources.probe import Probe
 from kbpg.resources.rolling import OneProxyAtATime
 from kbpg.services import pgbouncer
-from kbpg.services.docker import PROXY_CONTAINERS, runs
-from kbpg.services.files import combined
+from kbpg.services.docker import PROXY_CONTAINERS, is_container_running
+from kbpg.services.files import combined_digest
 from kbpg.services.haproxy import CheckedFact
-from kbpg.services.layout import HAPROXY, OWNER, PGBOUNCER, layout
+from kbpg.services.layout import HAPROXY, OWNER, PGBOUNCER, host_paths
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.templates import render
 from kbpg.steps.images import proxy_images
-from kbpg.steps.node import certificate_files, certificates
+from kbpg.steps.node import tls_file_contents, tls_file_resources
 
-CHECKED = CheckedFact()
+HEALTH_CHECKS_DONE = CheckedFact()
 ROUTE_DEADLINE = 30.0
 """Seconds for HAProxy to find the primary. It needs two successful health checks, about a second."""
-PAUSED_CHECKS = 5.0
+PAUSED_CHECK_TIMEOUT = 5.0
 """Seconds that PgBouncer clients wait at most for a new HAProxy to find the primary."""
 RELOAD_DEADLINE = 20.0
 """Seconds for a newly started HAProxy to accept commands."""
 STOP_TIMEOUT = 10
 """Seconds; HAProxy closes its connections immediately on SIGTERM."""
-HEALTH = Health(
+HEALTH = DockerHealthCheck(
     'echo "show info" | socat -t 2 - UNIX-CONNECT:/run/haproxy/admin.sock | grep -q "^Name: HAProxy"'
 )
 """Checks that the running worker responds on its socket, not that it has found a primary."""
 UP = "2"
 """srv_op_state (HAProxy's management guide, "show servers state")."""
-KNOWN = 'cd /run/haproxy && echo "show servers state" | socat -t 2 - ./admin.sock >servers.state;'
+SAVE_SERVER_STATE = 'cd /run/haproxy && echo "show servers state" | socat -t 2 - ./admin.sock >servers.state;'
 """Passes the server states to the new worker. Otherwise it considers all servers up until its first health checks,
 and sends writes to replicas."""
 CONFIGURATION = "/etc/haproxy/haproxy.cfg"
 """The path in the container."""
 SCRIPTS = ("await_leader.lua", "cancel.lua", "old_worker.lua", "session_loss.lua")
 """Loaded from the same directory as the configuration."""
-NAMED = (
+RENAME_SERVERS = (
     """ awk 'NR == FNR { if ($1 == "server") { split($3, at, ":"); gsub(/\\047/, "", $2);"""
     f""" if ($2 !~ /\\{OLD_SUFFIX}$/) name[at[1]] = $2 }} next }}"""
     f""" $5 in name {{ old = $4 ~ /\\{OLD_SUFFIX}$/; $4 = name[$5] (old ? "{OLD_SUFFIX}" : "") }} {{ print }}'"""
     f" {CONFIGURATION} servers.state >servers.named && mv servers.named servers.state;"
 )
 """A worker looks up server states by name, so update the names of renamed db hosts, matching them by address."""
-TWICE = f" sed -i -E 's/^([0-9]+ [^ ]+ [0-9]+ [^ ]+)( .*)$/&\\n\\1{OLD_SUFFIX}\\2/' servers.state;"
+DUPLICATE_SERVER_STATE = (
+    f" sed -i -E 's/^([0-9]+ [^ ]+ [0-9]+ [^ ]+)( .*)$/&\\n\\1{OLD_SUFFIX}\\2/' servers.state;"
+)
 """During a TLS change, copies each server's state to its duplicate that is checked in the old mode."""
-TOO_EARLY = (
+EXIT_UNLESS_PRIMARY_UP = (
     f""" awk '$2 == "primary" {{ if ($4 ~ /\\{OLD_SUFFIX}$/) old = 1; else if ($6 == {UP}) up = 1 }}"""
     """ END { exit !(old && !up) }' servers.state && rm servers.state && exit;"""
 )
@@ -89,44 +91,51 @@ def stages(context: Context) -> Sequence[Stage]:
         Stage("images", (Placed(CONTROLLER, Images("proxies", proxy_images(context), names)),)),
         Stage(
             "nodes",
-            tuple(p for host in context.inventory.proxies for p in _node(context, host)),
-            OneProxyAtATime(partial(route, context)),
+            tuple(p for host in context.inventory.proxies for p in _haproxy_resources(context, host)),
+            OneProxyAtATime(partial(primary_route_probe, context)),
         ),
-        Stage("routes", tuple(Placed(name, route(context, name)) for name in names)),
+        Stage("routes", tuple(Placed(name, primary_route_probe(context, name)) for name in names)),
     )
 
 
-def _node(context: Context, host: Host) -> list[Placed]:
-    paths = layout(context)
+def _haproxy_resources(context: Context, host: Host) -> list[Placed]:
+    paths = host_paths(context)
     text = render("haproxy/haproxy.cfg.j2", inventory=context.inventory, host=host, tls=context.tls).encode()
-    marker = paths.marker(HAPROXY)
+    marker = paths.loaded_config_marker(HAPROXY)
     scripts = {name: render(f"haproxy/{name}").encode() for name in SCRIPTS}
     loaded_first = [
-        *certificates(context, host, paths.haproxy, marker, bundle=True),
+        *tls_file_resources(context, host, paths.haproxy_dir, marker, bundle=True),
         *(
             File(
-                f"{paths.haproxy}/{name}", script, owner=OWNER, mode=MODE, marker=marker, impact=Impact.RELOAD
+                f"{paths.haproxy_dir}/{name}",
+                script,
+                owner=OWNER,
+                mode=HAPROXY_CONFIG_MODE,
+                marker=marker,
+                impact=Impact.RELOAD,
             )
             for name, script in scripts.items()
         ),
     ]
     file = File(
-        configuration_path(context),
+        haproxy_config_path(context),
         text,
         owner=OWNER,
-        mode=MODE,
-        check=partial(_check, context),
+        mode=HAPROXY_CONFIG_MODE,
+        check=partial(_validate_config, context),
         marker=marker,
         impact=Impact.RELOAD,
     )
-    config = Configuration(
+    config = ContainerConfiguration(
         HAPROXY,
         marker,
-        combined([text, *scripts.values(), *certificate_files(context, host, bundle=True).values()]),
+        combined_digest([text, *scripts.values(), *tls_file_contents(context, host, bundle=True).values()]),
     )
-    spec = _container(context)
+    spec = _container_spec(context)
     container, limit = HaproxyContainer(spec, PROXY_CONTAINERS, config), MemoryLimit(spec, PROXY_CONTAINERS)
-    loaded = Loaded(config, PROXY_CONTAINERS, partial(reload, context), [*loaded_first, file])
+    loaded = LoadedConfiguration(
+        config, PROXY_CONTAINERS, partial(reload_haproxy_config, context), [*loaded_first, file]
+    )
     return [Placed(host.name, resource) for resource in (*loaded_first, file, container, limit, loaded)]
 
 
@@ -138,23 +147,25 @@ class HaproxyContainer(Container):
 
     def fix(self, site: Site, change: Change) -> None:
         facts = site.facts
-        if self.impact(change, facts) < Impact.RESTART or not runs(facts.known(PROXY_CONTAINERS), PGBOUNCER):
+        if self.impact(change, facts) < Impact.RESTART or not is_container_running(
+            facts.get_or_none(PROXY_CONTAINERS), PGBOUNCER
+        ):
             super().fix(site, change)
             return
         with PoolerPause(site, [site.place], "a restart of HAProxy", lenient=True) as clients:
             clients.pause()
             super().fix(site, change)
-            _await_health_checks(site, site.place, PAUSED_CHECKS)
+            _await_health_checks(site, site.place, PAUSED_CHECK_TIMEOUT)
 
 
 def _await_health_checks(site: Site, proxy: str, seconds: float) -> None:
     """Wait up to `seconds` for HAProxy on `proxy` to complete its first health checks."""
     for _ in site.poll(seconds, each=[proxy]):
-        if site.look({proxy: (CHECKED,)}).known(CHECKED, proxy):
+        if site.refresh_facts({proxy: (HEALTH_CHECKS_DONE,)}).get_or_none(HEALTH_CHECKS_DONE, proxy):
             return
 
 
-def _container(context: Context) -> ContainerSpec:
+def _container_spec(context: Context) -> ContainerSpec:
     image, _ = proxy_images(context)
     return ContainerSpec(
         name=HAPROXY,
@@ -169,20 +180,20 @@ def _container(context: Context) -> ContainerSpec:
             "-f",
             CONFIGURATION,
         ),
-        mounts=(f"{layout(context).haproxy}:/etc/haproxy:ro",),
+        mounts=(f"{host_paths(context).haproxy_dir}:/etc/haproxy:ro",),
         stop_timeout=STOP_TIMEOUT,
-        tmpfs=(memory("/run/haproxy", 4),),  # its sockets, and the server states during a reload
+        tmpfs=(tmpfs_mount("/run/haproxy", 4),),  # its sockets, and the server states during a reload
         user=OWNER,
         read_only=True,
-        cap_drop=ALL,
-        pids_limit=SMALL,
+        cap_drop=ALL_CAPABILITIES,
+        pids_limit=PROXY_PIDS_LIMIT,
         health=HEALTH,
-        memory=haproxy_memory(context.inventory),
-        open_files=nofile(context.inventory.haproxy.max_connections),
+        memory=haproxy_memory_limit(context.inventory),
+        open_files=required_open_files(context.inventory.haproxy.max_connections),
     )
 
 
-def nofile(connections: int) -> int:
+def required_open_files(connections: int) -> int:
     """Return how many open files HAProxy needs: two per connection, plus a margin (measured: 20,034 for 10,000).
 
     The container gets the host's maximum, and HAProxy raises its own limit up to that, so a change of
@@ -191,17 +202,17 @@ def nofile(connections: int) -> int:
     return 2 * connections + 200
 
 
-def _check(context: Context, site: Site, content: bytes) -> None:
+def _validate_config(context: Context, site: Site, content: bytes) -> None:
     """Validate a new configuration with `haproxy -c` before the running HAProxy sees it.
 
     The check runs in the existing container if that is up to date, which saves 0.3 s, or else in a temporary
     container without a network. Raises `NotConverged` with HAProxy's output.
     """
     image, _ = proxy_images(context)
-    running, spec = site.facts.get(PROXY_CONTAINERS).get(HAPROXY), _container(context)
-    beside = running is not None and spec.found(running) == spec.state()
-    files = f"--volume={layout(context).haproxy}:/etc/haproxy:ro"
-    apart = ["docker", "run", "--interactive", *THROW_AWAY, files, image.name]
+    running, spec = site.facts.get(PROXY_CONTAINERS).get(HAPROXY), _container_spec(context)
+    beside = running is not None and spec.actual_state(running) == spec.expected_state()
+    files = f"--volume={host_paths(context).haproxy_dir}:/etc/haproxy:ro"
+    apart = ["docker", "run", "--interactive", *ONE_OFF_OPTIONS, files, image.name]
     argv = ["docker", "exec", "--interactive", HAPROXY] if beside else apart
     output = site.host.run([*argv, "haproxy", "-c", "-q", "-f", "/dev/stdin"], stdin=content, check=False)
     if not output.ok:
@@ -210,11 +221,11 @@ def _check(context: Context, site: Site, content: bytes) -> None:
 
 
 def _reload_command(context: Context, anyway: bool) -> list[str]:
-    both = TWICE if context.tls.between else "" if anyway else TOO_EARLY
-    return ["docker", "exec", HAPROXY, "sh", "-c", KNOWN + NAMED + both + RELOAD]
+    both = DUPLICATE_SERVER_STATE if context.tls.between else "" if anyway else EXIT_UNLESS_PRIMARY_UP
+    return ["docker", "exec", HAPROXY, "sh", "-c", SAVE_SERVER_STATE + RENAME_SERVERS + both + RELOAD]
 
 
-def reload(context: Context, site: Site) -> None:
+def reload_haproxy_config(context: Context, site: Site) -> None:
     """Reload without dropping connections, then make the PgBouncers reconnect.
 
     The old worker keeps its connections but stops checking servers (haproxy issue 3330), so PgBouncer connections
@@ -230,18 +241,24 @@ def reload(context: Context, site: Site) -> None:
             break
         if late:
             said = (output.stdout + output.stderr).strip().splitlines()[-8:]
-            raise HostError(site.place, "could not reload HAProxy", detail=[*said, *log_lines(site, HAPROXY)])
+            raise HostError(
+                site.place, "could not reload HAProxy", detail=[*said, *read_log_tail(site, HAPROXY)]
+            )
         time.sleep(0.2)
     for name in context.proxy_names:
-        if name in site.hosts and runs(site.facts.known(PROXY_CONTAINERS, name), PGBOUNCER):
-            _reconnect(context, site, name)
+        if name in site.hosts and is_container_running(
+            site.facts.get_or_none(PROXY_CONTAINERS, name), PGBOUNCER
+        ):
+            _reconnect_pgbouncer(context, site, name)
 
 
-def _reconnect(context: Context, site: Site, name: str) -> None:
+def _reconnect_pgbouncer(context: Context, site: Site, name: str) -> None:
     """Reconnect the PgBouncer on `name` if it uses this site's HAProxy. For errors, see `reload_haproxy_config`."""
     mine = name == site.place
     try:
-        pgbouncer.reconnect(context, site.hosts[name], through=LOOPBACK if mine else site.host.address)
+        pgbouncer.reconnect_servers(
+            context, site.hosts[name], through=LOOPBACK if mine else site.host.address
+        )
     except HostError as error:
         if pgbouncer.has_invalid_certificate(error):
             return
@@ -250,26 +267,26 @@ def _reconnect(context: Context, site: Site, name: str) -> None:
         site.say(f"{error.message}; its connections through {site.place} remain on the old HAProxy worker")
 
 
-class _Route(Probe):
+class _PrimaryRouteProbe(Probe):
     """Waits for HAProxy's first health checks, so that the probe does not reach the primary merely by chance."""
 
-    def until(self, site: Site) -> None:
+    def wait_for_condition(self, site: Site) -> None:
         ((proxy, _),) = self._sources
         _await_health_checks(site, proxy, ROUTE_DEADLINE)
-        super().until(site)
+        super().wait_for_condition(site)
 
 
-def route(context: Context, proxy: str) -> Probe:
+def primary_route_probe(context: Context, proxy: str) -> Probe:
     """Return the probe that this proxy's primary port reaches a writable PostgreSQL."""
     user, port = context.credentials.superuser, context.inventory.ports.primary
-    login = context.login(user, "superuser_password", "postgres", port)
+    login = context.make_login(user, "superuser_password", "postgres", port)
     fact = RowsFact(login, "route", "select not pg_is_in_recovery()", live=True)
 
-    def see(facts: Facts) -> State:
+    def read_state(facts: Facts) -> State:
         return {"writable": bool(facts.get(fact, proxy)[0][0])}
 
     name = f"port {login.port} leads to the leader"
-    evidence = partial(log_lines, name=HAPROXY)
-    return _Route(
-        name, {"writable": True}, see, [(proxy, fact)], deadline=ROUTE_DEADLINE, evidence_of=evidence
+    evidence = partial(read_log_tail, name=HAPROXY)
+    return _PrimaryRouteProbe(
+        name, {"writable": True}, read_state, [(proxy, fact)], deadline=ROUTE_DEADLINE, evidence_of=evidence
     )

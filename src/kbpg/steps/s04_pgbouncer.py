@@ -11,46 +11,46 @@ from kbpg.engine.facts import Facts
 from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Site, Stage, State
 from kbpg.errors import HostError
 from kbpg.inventory.model import Host, Inventory
-from kbpg.inventory.rules import pgbouncer_memory, pooled_connections
+from kbpg.inventory.rules import max_pgbouncer_connections, pgbouncer_memory_limit
 from kbpg.local import poll
 from kbpg.resources.container import (
-    ALL,
-    SMALL,
-    Configuration,
+    ALL_CAPABILITIES,
+    PROXY_PIDS_LIMIT,
     Container,
+    ContainerConfiguration,
     ContainerSpec,
-    Health,
-    Loaded,
+    DockerHealthCheck,
+    LoadedConfiguration,
     MemoryLimit,
-    log_lines,
-    memory,
+    read_log_tail,
+    tmpfs_mount,
 )
 from kbpg.resources.databases import Role
 from kbpg.resources.files import File
 from kbpg.resources.image import Images
-from kbpg.resources.patroni import PauseEnded
+from kbpg.resources.patroni import NoLeftoverPgBouncerPause
 from kbpg.resources.probe import Probe
 from kbpg.resources.roles import AuthQuery
 from kbpg.resources.rolling import OneProxyAtATime
-from kbpg.resources.userlist import KnownLogins, OwnLogin, own_line
+from kbpg.resources.userlist import AuthUserEntry, UserlistVerifiers, render_auth_user_line
 from kbpg.services import pgbouncer
-from kbpg.services.docker import PROXY_CONTAINERS, signalled
-from kbpg.services.files import combined
-from kbpg.services.layout import OWNER, PGBOUNCER, POOLER_USER, layout
+from kbpg.services.docker import PROXY_CONTAINERS, signal_container_command
+from kbpg.services.files import combined_digest
+from kbpg.services.layout import OWNER, PGBOUNCER, POOLER_USER, host_paths
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.templates import render
 from kbpg.steps.images import proxy_images
-from kbpg.steps.node import certificate_files, certificates
+from kbpg.steps.node import tls_file_contents, tls_file_resources
 
-ANSWER_DEADLINE = 30.0
+QUERY_DEADLINE = 30.0
 """Seconds for a newly started PgBouncer to serve a query."""
 RELOAD_DEADLINE = 5.0
 """Seconds for a reload; it takes milliseconds."""
-ATTEMPTS = 3
+PAUSE_ATTEMPTS = 3
 """How often to try pausing the clients if open transactions do not finish."""
 STOP_TIMEOUT = 30
 """Seconds for transactions to finish after SIGINT."""
-START = (
+START_SCRIPT = (
     # PgBouncer only warns about an address that the host does not have yet, and would listen on loopback alone
     'until socat -u /dev/null "UDP4-SENDTO:127.0.0.1:9,bind=$0" 2>/dev/null; do sleep 0.5; done; '
     # Unlike HAProxy, it does not raise its own limit of open files
@@ -58,7 +58,7 @@ START = (
 )
 
 
-ROLE, NODES, ANSWERS, LOGINS = "role", "nodes", "test query", "logins"
+ROLE, NODES, TEST_QUERY, LOGINS = "role", "nodes", "test query", "logins"
 """Titles of the stages that a rotation selects."""
 
 
@@ -71,65 +71,67 @@ def stages(context: Context) -> Sequence[Stage]:
         Stage("images", (Placed(CONTROLLER, Images("proxies", proxy_images(context), names)),)),
         Stage(
             NODES,
-            tuple(p for host in context.inventory.proxies for p in _node(context, host)),
-            OneProxyAtATime(partial(serves, context)),
+            tuple(p for host in context.inventory.proxies for p in _pgbouncer_resources(context, host)),
+            OneProxyAtATime(partial(pgbouncer_query_probe, context)),
         ),
-        Stage(ANSWERS, tuple(Placed(name, serves(context, name)) for name in names)),
+        Stage(TEST_QUERY, tuple(Placed(name, pgbouncer_query_probe(context, name)) for name in names)),
     )
 
 
-def logins(context: Context) -> Stage:
+def userlist_stage(context: Context) -> Stage:
     """Return the stage that gives PgBouncer the roles' verifiers. It must follow the stages that set passwords."""
-    return Stage(LOGINS, tuple(Placed(name, KnownLogins(context)) for name in context.proxy_names))
+    return Stage(LOGINS, tuple(Placed(name, UserlistVerifiers(context)) for name in context.proxy_names))
 
 
-def _node(context: Context, host: Host) -> list[Placed]:
-    paths = layout(context)
-    marker = paths.marker(PGBOUNCER)
+def _pgbouncer_resources(context: Context, host: Host) -> list[Placed]:
+    paths = host_paths(context)
+    marker = paths.loaded_config_marker(PGBOUNCER)
     ini = render("pgbouncer/pgbouncer.ini.j2", inventory=context.inventory, host=host, tls=context.tls)
     files = [
-        *certificates(context, host, paths.pgbouncer, marker),
+        *tls_file_resources(context, host, paths.pgbouncer_dir, marker),
         File(
-            f"{paths.pgbouncer}/pgbouncer.ini",
+            f"{paths.pgbouncer_dir}/pgbouncer.ini",
             ini.encode(),
             owner=OWNER,
             mode=0o600,
             marker=marker,
             impact=Impact.RELOAD,
         ),
-        OwnLogin(context),
+        AuthUserEntry(context),
     ]
     # The verifiers of other roles are tracked separately: see `userlist_stage`
-    read = [ini.encode(), own_line(context), *certificate_files(context, host).values()]
-    config = Configuration(PGBOUNCER, marker, combined(read))
-    spec = _container(context, host)
+    read = [ini.encode(), render_auth_user_line(context), *tls_file_contents(context, host).values()]
+    config = ContainerConfiguration(PGBOUNCER, marker, combined_digest(read))
+    spec = _container_spec(context, host)
     container, limit = Container(spec, PROXY_CONTAINERS, config), MemoryLimit(spec, PROXY_CONTAINERS)
-    loaded = Loaded(config, PROXY_CONTAINERS, partial(_reload, context), files)
-    return [Placed(host.name, r) for r in (*files, container, limit, loaded, PauseEnded(context))]
+    loaded = LoadedConfiguration(config, PROXY_CONTAINERS, partial(_reload_pgbouncer, context), files)
+    return [
+        Placed(host.name, r) for r in (*files, container, limit, loaded, NoLeftoverPgBouncerPause(context))
+    ]
 
 
-def _container(context: Context, host: Host) -> ContainerSpec:
+def _container_spec(context: Context, host: Host) -> ContainerSpec:
     _, image = proxy_images(context)
     # The listen address and port are read only at startup; an additional 127.0.0.1 never changes
-    ports, at = context.inventory.ports, context.inventory.listens_at(host)[0]
+    ports, at = context.inventory.ports, context.inventory.listen_addresses(host)[0]
     # Only with this isolation does PgBouncer track an extra parameter per client
     tracks = " tracks" if context.inventory.pgbouncer.isolation == "idle" else ""
     return ContainerSpec(
         name=PGBOUNCER,
         image=image.name,
         inputs=image.inputs,
-        command=("sh", "-c", START, at),
-        mounts=(f"{layout(context).pgbouncer}:/etc/pgbouncer:ro",),
+        command=("sh", "-c", START_SCRIPT, at),
+        mounts=(f"{host_paths(context).pgbouncer_dir}:/etc/pgbouncer:ro",),
         stop_timeout=STOP_TIMEOUT,
         restart_for=f"{at}:{ports.pgbouncer}{tracks}",
-        tmpfs=(memory("/run/pgbouncer", 1),),  # its Unix socket
+        tmpfs=(tmpfs_mount("/run/pgbouncer", 1),),  # its Unix socket
         user=OWNER,
         read_only=True,
-        cap_drop=ALL,
-        pids_limit=SMALL,
-        health=Health(_health_command(host.address, ports.pgbouncer)),
-        memory=pgbouncer_memory(context.inventory),
-        open_files=nofile(context.inventory),
+        cap_drop=ALL_CAPABILITIES,
+        pids_limit=PROXY_PIDS_LIMIT,
+        health=DockerHealthCheck(_health_command(host.address, ports.pgbouncer)),
+        memory=pgbouncer_memory_limit(context.inventory),
+        open_files=required_open_files(context.inventory),
     )
 
 
@@ -143,12 +145,12 @@ def _health_command(address: str, port: int) -> str:
     return f"{request} | socat -t 2 - TCP4:{address}:{port} | grep -q N"
 
 
-def nofile(inventory: Inventory) -> int:
+def required_open_files(inventory: Inventory) -> int:
     """Return how many open files PgBouncer needs: one per connection, plus a margin."""
-    return pooled_connections(inventory) + 200
+    return max_pgbouncer_connections(inventory) + 200
 
 
-def _reload(context: Context, site: Site) -> None:
+def _reload_pgbouncer(context: Context, site: Site) -> None:
     """Reload, and reopen every server connection once its transaction has ended. Raises `HostError`.
 
     A connection keeps the password and TLS mode that it was opened with. If the TLS mode changes, a reload closes
@@ -156,57 +158,59 @@ def _reload(context: Context, site: Site) -> None:
     No connection is opened during a PAUSE, so in that case the reload is done while paused.
     """
     try:
-        encryption = _encryption(context, site)
+        encryption = _current_server_sslmode(context, site)
     except HostError as error:
         if not pgbouncer.has_invalid_certificate(error):
             raise
-        _reload_encryption(context, site)  # the console cannot be used for a pause
+        _reload_and_wait_for_sslmode(context, site)  # the console cannot be used for a pause
         return
-    if encryption == context.tls.pooler:
-        site.host.run(signalled(PGBOUNCER, "HUP"))
-        pgbouncer.reconnect(context, site.host)
+    if encryption == context.tls.pgbouncer_server_sslmode:
+        site.host.run(signal_container_command(PGBOUNCER, "HUP"))
+        pgbouncer.reconnect_servers(context, site.host)
         return
-    for _ in range(ATTEMPTS):
+    for _ in range(PAUSE_ATTEMPTS):
         with PoolerPause(site, [site.place], "a change of tls", lenient=True) as clients:
             if clients.pause():
-                _reload_encryption(context, site)
+                _reload_and_wait_for_sslmode(context, site)
                 return
     site.say(f"{site.place}: open transactions did not finish, so some clients may see an error")
-    _reload_encryption(context, site)
+    _reload_and_wait_for_sslmode(context, site)
 
 
-def _reload_encryption(context: Context, site: Site) -> None:
+def _reload_and_wait_for_sslmode(context: Context, site: Site) -> None:
     """Reload, and wait until the new server_tls_sslmode is in effect. Raises `HostError`."""
-    site.host.run(signalled(PGBOUNCER, "HUP"))
+    site.host.run(signal_container_command(PGBOUNCER, "HUP"))
     for _ in poll(RELOAD_DEADLINE, 0.05):
         try:
-            if _encryption(context, site) == context.tls.pooler:
-                pgbouncer.reconnect(context, site.host)
+            if _current_server_sslmode(context, site) == context.tls.pgbouncer_server_sslmode:
+                pgbouncer.reconnect_servers(context, site.host)
                 return
         except HostError as error:
             if not pgbouncer.has_invalid_certificate(error):
                 raise
     raise HostError(
-        site.place, "PgBouncer did not load its new configuration", detail=log_lines(site, PGBOUNCER)
+        site.place, "PgBouncer did not load its new configuration", detail=read_log_tail(site, PGBOUNCER)
     )
 
 
-def _encryption(context: Context, site: Site) -> str:
+def _current_server_sslmode(context: Context, site: Site) -> str:
     """Return PgBouncer's current server_tls_sslmode; "" if it reports none."""
-    rows = pgbouncer.shown(context, site.host, "CONFIG")
+    rows = pgbouncer.run_show_command(context, site.host, "CONFIG")
     return next((str(row["value"]) for row in rows if row["key"] == "server_tls_sslmode"), "")
 
 
-def serves(context: Context, proxy: str) -> Probe:
+def pgbouncer_query_probe(context: Context, proxy: str) -> Probe:
     """Return the probe that this proxy's PgBouncer serves a query from the auth role."""
-    login = context.login(POOLER_USER, "pgbouncer_password", "postgres", context.inventory.ports.pgbouncer)
+    login = context.make_login(
+        POOLER_USER, "pgbouncer_password", "postgres", context.inventory.ports.pgbouncer
+    )
     fact = RowsFact(login, "answers", "select 1", pooled=True, live=True)
 
-    def see(facts: Facts) -> State:
+    def read_state(facts: Facts) -> State:
         return {"responding": facts.get(fact, proxy) == ((1,),)}
 
     name = f"port {login.port} answers"
-    evidence = partial(log_lines, name=PGBOUNCER)
+    evidence = partial(read_log_tail, name=PGBOUNCER)
     return Probe(
-        name, {"responding": True}, see, [(proxy, fact)], deadline=ANSWER_DEADLINE, evidence_of=evidence
+        name, {"responding": True}, read_state, [(proxy, fact)], deadline=QUERY_DEADLINE, evidence_of=evidence
     )

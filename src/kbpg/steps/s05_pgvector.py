@@ -9,28 +9,28 @@ from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import CLUSTER, Placed, Resource, Stage, State
 from kbpg.inventory.model import Inventory, OwnDatabase
 from kbpg.resources.databases import (
-    DISTANCE,
+    VECTOR_DISTANCE_QUERY,
     Database,
     Extension,
-    PublicRights,
+    PublicPrivileges,
     Role,
     Schema,
-    Unmanaged,
-    extensions,
+    UnmanagedObjects,
+    extensions_fact,
 )
-from kbpg.resources.grants import DatabaseGrant, OwnerAccess, SchemaGrant, creators
+from kbpg.resources.grants import DatabaseGrant, OwnerAccess, SchemaGrant, table_creator_roles
 from kbpg.resources.probe import Probe
 from kbpg.resources.roles import (
     ManagedRole,
     Membership,
     NoMetricsRole,
-    NothingRecorded,
+    NoPasswordsInStatStatements,
     PasswordKnown,
-    Settings,
-    settings_of,
+    SessionDefaults,
+    role_settings,
 )
 from kbpg.services.sql_facts import RowsFact
-from kbpg.steps.s04_pgbouncer import logins
+from kbpg.steps.s04_pgbouncer import userlist_stage
 
 # --- The inventory's databases and roles ---
 
@@ -39,28 +39,30 @@ ROLES, DATABASES = "roles", "databases"
 """Titles of the stage for the inventory's roles, which may be absent, and of the stage for all databases."""
 
 
-def requirements(context: Context) -> Iterator[Stage]:
+def role_password_requirements(context: Context) -> Iterator[Stage]:
     """Yield the check, run in step 00, that no password is generated for a role that already has one."""
     known = [PasswordKnown(context, name) for name in context.inventory.login_roles]
     if known:
-        yield Stage("role passwords", _placed(known), requirement=True)
+        yield Stage("role passwords", _place_on_cluster(known), requirement=True)
 
 
-def roles(context: Context) -> Iterator[Stage]:
+def role_stages(context: Context) -> Iterator[Stage]:
     own, application = context.inventory.roles, context.inventory.cluster.app_user
     others = [role for role in own if role.name != application]
     if others:
-        yield Stage(ROLES, _placed([ManagedRole(context, role) for role in others]))
+        yield Stage(ROLES, _place_on_cluster([ManagedRole(context, role) for role in others]))
     if context.inventory.monitoring is None:
-        yield Stage("remove unused roles", _placed([NoMetricsRole(context)]))
+        yield Stage("remove unused roles", _place_on_cluster([NoMetricsRole(context)]))
     # Memberships granted manually to the application's role are kept, unless its entry has `member_of`
     members = [role for role in own if role.name != application or "member_of" in role.model_fields_set]
     if members:
-        yield Stage("memberships", _placed([Membership(context, role) for role in members]))
-    found = {name: settings_of(context, name) for name in (application, *(role.name for role in others))}
-    limited = [Settings(context, "ROLE", name, settings) for name, settings in found.items() if settings]
+        yield Stage("memberships", _place_on_cluster([Membership(context, role) for role in members]))
+    found = {name: role_settings(context, name) for name in (application, *(role.name for role in others))}
+    limited = [
+        SessionDefaults(context, "ROLE", name, settings) for name, settings in found.items() if settings
+    ]
     if limited:
-        yield Stage("role settings", _placed(limited))
+        yield Stage("role settings", _place_on_cluster(limited))
 
 
 def application_role(context: Context) -> Resource:
@@ -72,31 +74,34 @@ def application_role(context: Context) -> Resource:
     return Role(context, credentials.app_user, credentials.app_password)
 
 
-def databases(context: Context) -> Iterator[Stage]:
+def database_stages(context: Context) -> Iterator[Stage]:
     """Yield the stages for the databases, their schemas and extensions, and privileges."""
     inventory = context.inventory
-    yield Stage(DATABASES, _placed([Database(context, each) for each in inventory.all_databases]))
+    yield Stage(DATABASES, _place_on_cluster([Database(context, each) for each in inventory.all_databases]))
     # For `kbpg queries` and other readers; it covers the statements of all databases
     counted = Extension(context, OwnDatabase(name="postgres"), "pg_stat_statements", None)
-    inside: list[Resource] = [PublicRights(context, "postgres"), counted]
+    inside: list[Resource] = [PublicPrivileges(context, "postgres"), counted]
     for each in inventory.all_databases:
-        inside.append(PublicRights(context, each.name))
+        inside.append(PublicPrivileges(context, each.name))
         inside += [
-            Schema(context, each.name, name, inventory.owner_of(each)) for name in _schemas(inventory, each)
+            Schema(context, each.name, name, inventory.owner_of(each))
+            for name in _schemas_to_create(inventory, each)
         ]
         inside += [
             Extension(context, each, name, inventory.versions.pgvector if name == "vector" else None)
-            for name in _extensions(inventory, each)
+            for name in _extensions_to_create(inventory, each)
         ]
-    yield Stage("schemas and extensions", _placed(inside))
-    yield Stage("grants", _placed(list(_grants(context))))
-    settled = [Settings(context, "DATABASE", e.name, e.settings) for e in inventory.databases if e.settings]
+    yield Stage("schemas and extensions", _place_on_cluster(inside))
+    yield Stage("grants", _place_on_cluster(list(_grant_resources(context))))
+    settled = [
+        SessionDefaults(context, "DATABASE", e.name, e.settings) for e in inventory.databases if e.settings
+    ]
     if settled:
-        yield Stage("database settings", _placed(settled))
-    yield Stage("not in the inventory", _placed([Unmanaged(context)]))
+        yield Stage("database settings", _place_on_cluster(settled))
+    yield Stage("not in the inventory", _place_on_cluster([UnmanagedObjects(context)]))
 
 
-def _schemas(inventory: Inventory, database: OwnDatabase) -> list[str]:
+def _schemas_to_create(inventory: Inventory, database: OwnDatabase) -> list[str]:
     """Return the schemas to create, besides public.
 
     In older clusters the application's database has a schema that is named after the application's role and comes
@@ -108,13 +113,13 @@ def _schemas(inventory: Inventory, database: OwnDatabase) -> list[str]:
     return list(dict.fromkeys((*database.schemas, *([own] if granted else ()))))
 
 
-def _extensions(inventory: Inventory, database: OwnDatabase) -> list[str]:
+def _extensions_to_create(inventory: Inventory, database: OwnDatabase) -> list[str]:
     """Return the extensions to create; the application's database always has pgvector."""
     always = ("vector",) if database.name == inventory.cluster.database else ()
     return list(dict.fromkeys((*always, *database.extensions)))
 
 
-def _grants(context: Context) -> Iterator[Resource]:
+def _grant_resources(context: Context) -> Iterator[Resource]:
     inventory = context.inventory
     by_name = {each.name: each for each in inventory.all_databases}
     for each in inventory.all_databases:
@@ -129,13 +134,13 @@ def _grants(context: Context) -> Iterator[Resource]:
         for on, kind in access.items():
             database, _, schema = on.partition(".")
             if schema:
-                makers = creators(inventory, by_name[database], schema)
+                makers = table_creator_roles(inventory, by_name[database], schema)
                 yield SchemaGrant(context, role.name, database, schema, kind, makers)
             else:
                 yield DatabaseGrant(context, role.name, database, kind)
 
 
-def _placed(resources: Sequence[Resource]) -> tuple[Placed, ...]:
+def _place_on_cluster(resources: Sequence[Resource]) -> tuple[Placed, ...]:
     return tuple(Placed(CLUSTER, resource) for resource in resources)
 
 
@@ -155,42 +160,49 @@ ROLE = "role"
 def stages(context: Context) -> Sequence[Stage]:
     return (
         Stage(ROLE, (Placed(CLUSTER, application_role(context)),)),
-        *roles(context),
-        logins(context),
-        *databases(context),
-        Stage("recorded passwords", tuple(Placed(n, NothingRecorded(context)) for n in context.db_names)),
-        Stage("every node", tuple(Placed(name, version_here(context, name)) for name in context.db_names)),
+        *role_stages(context),
+        userlist_stage(context),
+        *database_stages(context),
         Stage(
-            "vector query", tuple(Placed(name, vector_query(context, name)) for name in context.proxy_names)
+            "recorded passwords",
+            tuple(Placed(n, NoPasswordsInStatStatements(context)) for n in context.db_names),
+        ),
+        Stage(
+            "every node",
+            tuple(Placed(name, pgvector_version_probe(context, name)) for name in context.db_names),
+        ),
+        Stage(
+            "vector query",
+            tuple(Placed(name, vector_query_probe(context, name)) for name in context.proxy_names),
         ),
     )
 
 
-def version_here(context: Context, host: str) -> Probe:
+def pgvector_version_probe(context: Context, host: str) -> Probe:
     """Return the probe that this node has the expected version of pgvector."""
-    fact = extensions(context, context.inventory.cluster.database)
+    fact = extensions_fact(context, context.inventory.cluster.database)
     version = context.inventory.versions.pgvector
 
-    def see(facts: Facts) -> State:
+    def read_state(facts: Facts) -> State:
         found = dict(facts.get(fact, host))
         if "vector" not in found:
             raise NotKnown('extension "vector" is not installed')
         return {"vector": found["vector"]}
 
     wanted: State = {"vector": version}
-    return Probe(f"vector {version} here", wanted, see, [(host, fact)], deadline=REPLAY_DEADLINE)
+    return Probe(f"vector {version} here", wanted, read_state, [(host, fact)], deadline=REPLAY_DEADLINE)
 
 
-def vector_query(context: Context, proxy: str) -> Probe:
+def vector_query_probe(context: Context, proxy: str) -> Probe:
     """Return the probe that the application can compute a vector distance through this proxy's PgBouncer."""
-    login = context.application(context.inventory.ports.pgbouncer)
-    fact = RowsFact(login, "vector", DISTANCE, pooled=True, live=True)
+    login = context.application_login(context.inventory.ports.pgbouncer)
+    fact = RowsFact(login, "vector", VECTOR_DISTANCE_QUERY, pooled=True, live=True)
 
-    def see(facts: Facts) -> State:
+    def read_state(facts: Facts) -> State:
         rows = facts.get(fact, proxy)
         if not rows:
             raise NotKnown('extension "vector" is not installed')
         return {"distance": rows[0][0]}
 
     name = f"a vector query as {login.user} through port {login.port}"
-    return Probe(name, {"distance": "1"}, see, [(proxy, fact)], deadline=QUERY_DEADLINE)
+    return Probe(name, {"distance": "1"}, read_state, [(proxy, fact)], deadline=QUERY_DEADLINE)

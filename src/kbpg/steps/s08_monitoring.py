@@ -13,10 +13,10 @@ from kbpg.engine.model import (
 from kbpg.monitoring.steps import prometheus
 from kbpg.monitoring.steps.exporter_containers import (
     exporter_directories,
+    exporter_removal,
     exporter_resources,
-    exporters,
+    host_exporters,
     metrics_probe,
-    removed_exporters,
 )
 from kbpg.resources.image import Images
 from kbpg.steps.images import exporters_image
@@ -26,10 +26,10 @@ def stages(context: Context) -> Sequence[Stage]:
     """Return the stages of step 08. Without `monitoring:`, they remove what was installed earlier."""
     inventory = context.inventory
     if inventory.monitoring is None:
-        gone = tuple(Placed(host.name, removed_exporters(context, host)) for host in inventory.hosts)
-        return (*prometheus.server(context), Stage("remove exporters", gone))
+        gone = tuple(Placed(host.name, exporter_removal(context, host)) for host in inventory.hosts)
+        return (*prometheus.monitoring_server_stages(context), Stage("remove exporters", gone))
     names = [host.name for host in inventory.hosts]
-    each = [(host, exporter) for host in inventory.hosts for exporter in exporters(context, host)]
+    each = [(host, exporter) for host in inventory.hosts for exporter in host_exporters(context, host)]
     directories = tuple(p for host in inventory.hosts for p in exporter_directories(context, host))
     return (
         Stage("image", (Placed(CONTROLLER, Images("exporters", [exporters_image(context)], names)),)),
@@ -38,5 +38,5 @@ def stages(context: Context) -> Sequence[Stage]:
             "exporters", tuple(Placed(h.name, r) for h, e in each for r in exporter_resources(context, h, e))
         ),
         Stage("metrics", tuple(Placed(h.name, metrics_probe(h, e)) for h, e in each)),
-        *prometheus.server(context),
+        *prometheus.monitoring_server_stages(context),
     )

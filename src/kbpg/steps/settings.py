@@ -6,14 +6,14 @@ from collections.abc import Sequence
 
 from kbpg.engine.context import Context
 from kbpg.engine.model import Placed, Stage, Step
-from kbpg.inventory.services import SMALLEST_TTL
-from kbpg.resources.patroni import ShortTtl
+from kbpg.inventory.services import UNPATCHED_MIN_TTL
+from kbpg.resources.patroni import ShortTtlSupported
 from kbpg.steps import s02_patroni
 
 # --- Selecting stages by title ---
 
 
-def titled(every: Sequence[Stage], titles: Sequence[str], optional: Sequence[str] = ()) -> list[Stage]:
+def select_stages(every: Sequence[Stage], titles: Sequence[str], optional: Sequence[str] = ()) -> list[Stage]:
     """Return the stages with these titles, in the order of `titles`, followed by the `optional` ones that exist.
 
     Raises `KeyError` if one of `titles` is missing: it may be a safety check, which must not be silently skipped.
@@ -25,17 +25,22 @@ def titled(every: Sequence[Stage], titles: Sequence[str], optional: Sequence[str
 # --- Applying settings ---
 
 
-NEEDED = (s02_patroni.NOT_PAUSED, s02_patroni.CONFIGURATION, s02_patroni.FORMED, s02_patroni.RESTARTS)
+SETTINGS_STAGE_TITLES = (
+    s02_patroni.NOT_PAUSED,
+    s02_patroni.CONFIGURATION,
+    s02_patroni.CLUSTER_HEALTHY,
+    s02_patroni.RESTARTS,
+)
 """Stage titles, in order. The configuration precedes the wait for the cluster, so that a node that a bad setting
 prevents from starting gets the corrected one."""
 
 
 def settings_stages(context: Context) -> Sequence[Stage]:
     """Return the stages for an existing cluster. Its images are not rebuilt, so they must support the timers."""
-    needed = titled(s02_patroni.stages(context), NEEDED)
-    if context.inventory.timers.ttl >= SMALLEST_TTL:
+    needed = select_stages(s02_patroni.stages(context), SETTINGS_STAGE_TITLES)
+    if context.inventory.timers.ttl >= UNPATCHED_MIN_TTL:
         return needed
-    taken = tuple(Placed(name, ShortTtl(context)) for name in context.db_names)
+    taken = tuple(Placed(name, ShortTtlSupported(context)) for name in context.db_names)
     return [Stage("timers", taken, requirement=True), *needed]
 
 

@@ -97,7 +97,7 @@ def test_the_script_exits_after_a_crash_of_the_postmaster(spool):
     """postmaster.pid still says "ready" then, and PostgreSQL cannot restart while the old archiver lives."""
     with subprocess.Popen(["true"]) as crashed:
         (host.DATA / "postmaster.pid").write_text(f"{crashed.pid}\nready\n")
-    (host.DATA / host.HOLD).touch()
+    (host.DATA / host.ARCHIVE_HOLD_FILE).touch()
     while_waiting("kill $PPID")
     assert run() == (1, [])
 
@@ -148,7 +148,7 @@ def test_a_replica_spools_when_it_cannot_wait_any_longer(spool, event):
 
 
 def test_a_copy_archives_nothing_before_its_cutover(spool):
-    (host.DATA / host.HOLD).touch()
+    (host.DATA / host.ARCHIVE_HOLD_FILE).touch()
     while_waiting("echo stopping > postmaster.pid")
     assert run() == (1, [])
     assert spool.files() == []

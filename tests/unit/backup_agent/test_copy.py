@@ -60,7 +60,7 @@ def recover(monkeypatch, reached, **target):
     """Run a recovery after which PostgreSQL forks at the LSN `reached`."""
     for name in ("_restore_files", "_replay"):
         monkeypatch.setattr(recovery, name, lambda *_: None)
-    monkeypatch.setattr(recovery, "_correct_history", lambda copy: history(2, (1, reached)))
+    monkeypatch.setattr(recovery, "_correct_timeline_history", lambda copy: history(2, (1, reached)))
     copy = SimpleNamespace(column=lambda query: [] if "pg_database" in query else [None])
     sources = SimpleNamespace(catalog=Catalog([backup(0)]), stanza=STANZA)
     return recovery.recover(copy, sources, RecoveryPlan("b0", 1, 1, 1, **target), print)
@@ -80,7 +80,9 @@ def test_the_restore_command_serves_only_the_planned_history(disk):
     served = {segment(1): True, segment(2, 2): True, segment(2): False, segment(3): False}
     sources, target = WalSources(STANZA), disk / "RECOVERYXLOG"
     sources.add_files(write_wal(disk / name, name.encode()) for name in served)
-    with recovery.WalFeeder(sources, history(2, (1, 2 * SIZE + 99)), SIZE).serving(disk / "feed") as command:
+    with recovery.WalFeeder(sources, history(2, (1, 2 * SIZE + 99)), SIZE).serve_restore_command(
+        disk / "feed"
+    ) as command:
         for name, expected in [*served.items(), (segment(1), True), ("00000003.history", False)]:
             done = subprocess.run(
                 ["sh", "-c", command.replace("%f", name).replace("%p", str(target))], check=False

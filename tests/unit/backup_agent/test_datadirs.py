@@ -14,15 +14,15 @@ from kbpg.services.data_directory import DataFact
 def test_a_copy_is_swapped_in_and_out(disk):
     live, copy = data(host.DATA, whose="own"), data(disk / "copy-restored", whose="copy")
     for _ in range(2):
-        datadirs.swap_in("restored", STAMP)
+        datadirs.swap_copy_into_pgdata("restored", STAMP)
         assert (live / "whose").read_text() == "copy"
-        assert (live / host.HOLD).exists()
+        assert (live / host.ARCHIVE_HOLD_FILE).exists()
     for _ in range(2):
-        datadirs.swap_out("restored", STAMP)
+        datadirs.revert_copy_swap("restored", STAMP)
         assert (live / "whose").read_text() == "own"
     assert (copy / "whose").read_text() == "copy"
-    assert not (live / host.HOLD).exists()
-    assert (copy / host.HOLD).exists(), "Patroni may be starting it, and it must not archive"
+    assert not (live / host.ARCHIVE_HOLD_FILE).exists()
+    assert (copy / host.ARCHIVE_HOLD_FILE).exists(), "Patroni may be starting it, and it must not archive"
 
 
 def test_nothing_is_removed_without_a_primary(disk, members):
@@ -30,9 +30,9 @@ def test_nothing_is_removed_without_a_primary(disk, members):
     kept, copy = data(disk / f"pgdata.before-{STAMP}"), data(disk / "copy-restored")
     members[0]["state"] = "stopped"
     with pytest.raises(AgentError, match="no primary"):
-        datadirs.discard("pgdata.before")
+        datadirs.discard_set_aside_data("pgdata.before")
     with pytest.raises(AgentError, match="no primary"):
-        datadirs.remove(copy)
+        datadirs.delete_copy_if_primary_runs(copy)
     assert kept.exists()
     assert copy.exists()
 
@@ -40,9 +40,9 @@ def test_nothing_is_removed_without_a_primary(disk, members):
 def test_live_data_and_another_clusters_data_are_never_removed(disk):
     live, other = data(host.DATA), data(disk / f"pgdata.before-{STAMP}", identifier=78)
     with pytest.raises(AgentError, match="another cluster"):
-        datadirs.discard("pgdata.before")
+        datadirs.discard_set_aside_data("pgdata.before")
     with pytest.raises(AgentError, match="not a copy"):
-        datadirs.delete(live)
+        datadirs.force_delete_copy(live)
     assert sorted(disk.iterdir()) == [live, other]
 
 
@@ -59,18 +59,18 @@ def test_an_interrupted_discard_is_finished(disk, members, monkeypatch, prefix, 
     with monkeypatch.context() as patch:
         patch.setattr(shutil, "rmtree", lose_power)
         with pytest.raises(KeyboardInterrupt):
-            datadirs.discard(prefix)
+            datadirs.discard_set_aside_data(prefix)
     assert not old.exists(), "an undo must not find it"
-    datadirs.swap_out("restored", STAMP)
+    datadirs.revert_copy_swap("restored", STAMP)
     assert (live / "whose").read_text() == "own"
-    assert datadirs.discard(prefix) == []
+    assert datadirs.discard_set_aside_data(prefix) == []
     (left,) = datadirs.interrupted_discards()
     members[0]["state"] = "stopped"
     if removed == "PG_VERSION":  # it still has its control file
         with pytest.raises(AgentError, match="no primary"):
-            datadirs.remove(left)
+            datadirs.delete_copy_if_primary_runs(left)
         members[0]["state"] = "running"
-    datadirs.remove(left)
+    datadirs.delete_copy_if_primary_runs(left)
     assert list(disk.iterdir()) == [live]
 
 
@@ -79,9 +79,9 @@ def test_incomplete_data_is_discarded_once_there_is_a_primary(disk, members):
     (half := disk / f"pgdata.before-{STAMP}").mkdir()
     members[0]["state"] = "stopped"
     with pytest.raises(AgentError, match="no primary"):
-        datadirs.discard("pgdata.before")
+        datadirs.discard_set_aside_data("pgdata.before")
     members[0]["state"] = "running"
-    assert datadirs.discard("pgdata.before") == [half.name]
+    assert datadirs.discard_set_aside_data("pgdata.before") == [half.name]
     assert not half.exists()
 
 
@@ -109,7 +109,7 @@ def test_a_placeholder_stands_in_for_a_vacated_replica(disk, members, monkeypatc
 def test_agent_and_controller_agree_on_what_is_a_placeholder(disk):
     def found():
         fact = DataFact(str(disk))
-        return datadirs.is_placeholder(), fact.parse(answers_of([fact])[fact.key]).held
+        return datadirs.is_placeholder(), fact.parse(answers_of([fact])[fact.key]).is_placeholder
 
     assert found() == (False, False)
     data(host.DATA)
@@ -125,7 +125,7 @@ def test_the_old_primarys_data_replaces_an_unfinished_clone(disk):
     data(disk / f"pgdata.before-{STAMP}", whose="own")
     (host.DATA / "base").mkdir(parents=True)
     for _ in range(2):
-        datadirs.reinstate(STAMP)
+        datadirs.reinstate_old_primary_data(STAMP)
         assert (host.DATA / "whose").read_text() == "own"
 
 
@@ -140,7 +140,7 @@ def test_a_copy_gets_the_history_files_that_it_lacks(disk):
         wal = data(disk / name) / "pg_wal"
         for file in (f"{name:0>24}", *(f"{each:08X}.history" for each in timelines)):
             (wal / file).write_text(name)
-    datadirs.add_histories(disk / "copy")
+    datadirs.add_history_files(disk / "copy")
     found = {path.name: path.read_text() for path in disk.glob("copy/pg_wal/0*")}
     assert found == {"00000002.history": "copy", "00000003.history": "pgdata", f"{'copy':0>24}": "copy"}
 
@@ -156,7 +156,7 @@ def test_a_copy_gets_the_history_files_that_it_lacks(disk):
     ids=["streaming", "recovering", "copy before its cutover", "stopped"],
 )
 def test_only_a_streaming_replica_drops_the_markers_of_a_restore(disk, monkeypatch, status, removed):
-    markers = [data(host.DATA) / host.HOLD, host.DATA / promotion.SUSPENDED]
+    markers = [data(host.DATA) / host.ARCHIVE_HOLD_FILE, host.DATA / promotion.SUSPENDED_JOBS_FILE]
     for marker in markers:
         marker.touch()
     monkeypatch.setattr(cluster, "local_status", lambda: status)

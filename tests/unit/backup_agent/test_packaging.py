@@ -18,7 +18,7 @@ PACKAGE = Path(agent.__file__).parent
 
 def install():
     given = context("backup: {repositories: [{type: host}], encrypt: false}\n")
-    for name, content in pgbackrest.files(given, given.inventory.first_db).items():
+    for name, content in pgbackrest.render_backup_files(given, given.inventory.first_db).items():
         (host.CONFIG / name).write_bytes(content)
 
 
@@ -35,7 +35,7 @@ def test_it_imports_nothing_else_of_kbpg():
 
 def test_it_runs_from_its_zip_file_and_reports_errors_in_one_line(disk):
     install()
-    argv = [sys.executable, "-I", "-S", host.CONFIG / pgbackrest.PROGRAM, "remove", "a b"]
+    argv = [sys.executable, "-I", "-S", host.CONFIG / pgbackrest.AGENT_LAUNCHER, "remove", "a b"]
     done = subprocess.run(
         argv, env={"TMPDIR": str(host.TEMPORARY)}, capture_output=True, text=True, check=False
     )

@@ -20,7 +20,7 @@ def test_the_error_is_extracted_from_the_log():
                                     HINT: is archive_command right?
 2026-12-23 12:29:19.782 P00   INFO: backup command end: aborted with exception [082]
 """
-    assert repository.error_in(text) == "[082]: unable to find a valid archive"
+    assert repository.parse_first_error(text) == "[082]: unable to find a valid archive"
 
 
 def test_a_hanging_or_empty_repository_hides_no_other(disk, monkeypatch):
@@ -47,7 +47,7 @@ def test_a_hanging_or_empty_repository_hides_no_other(disk, monkeypatch):
     created, scheduler = [], BackupScheduler()
     monkeypatch.setattr(subprocess, "run", run)
     monkeypatch.setattr(Repo, "create_stanza", lambda repo: created.append(repo.number))
-    monkeypatch.setattr(RepoSchedule, "work", lambda *_: None)
+    monkeypatch.setattr(RepoSchedule, "expire_and_back_up_if_due", lambda *_: None)
     scheduler.tick(LocalStatus(True, 1, 0))
     scheduler._worker.join()
     state = host.read_state("state")
@@ -82,7 +82,7 @@ def test_backups_with_another_key_are_reported_with_a_remedy(disk, monkeypatch, 
     status = {"key": 1, "cipher": cipher, "status": {"code": 99, "message": message}}
     # pgBackRest prints binary data unescaped
     output = json.dumps([{"name": "kb-1", "repo": [status]}]).encode().replace(b"\\u0019", b"\x19\xff")
-    monkeypatch.setattr(repository, "run", lambda *_: output)
+    monkeypatch.setattr(repository, "run_pgbackrest", lambda *_: output)
     with pytest.raises(AgentError) as caught:
         Repo(1, "").info()
     assert expected in str(caught.value)

@@ -7,7 +7,7 @@ from tests.worlds.agent_host import NOON, SETTINGS, STANZA, at, backup, history
 
 from kbpg.backup.agent import AgentError, backups
 from kbpg.backup.agent.repository import Repo
-from kbpg.backup.agent.schedule import backup_due, full_backups_to_keep, last_slot, restore_test_due
+from kbpg.backup.agent.schedule import backup_due, full_backups_to_keep, last_scheduled_time, restore_test_due
 from kbpg.backup.agent.scheduler import RepoSchedule
 
 HOUR, DAY = 60, 1440
@@ -37,8 +37,8 @@ def test_an_urgent_backup_does_not_wait_for_its_slot():
 
 
 def test_a_slot_later_today_was_last_due_yesterday():
-    assert last_slot(["14:30"], NOON) == at(-21.5 * HOUR)
-    assert last_slot(["02:00", "14:30"], NOON) == at(-10 * HOUR)
+    assert last_scheduled_time(["14:30"], NOON) == at(-21.5 * HOUR)
+    assert last_scheduled_time(["02:00", "14:30"], NOON) == at(-10 * HOUR)
 
 
 @pytest.mark.parametrize(
@@ -81,5 +81,5 @@ def test_a_failed_backup_is_reported_and_not_repeated_at_once(disk, monkeypatch)
     monkeypatch.setattr(backups, "take_backup", take_backup)
     schedule = RepoSchedule()
     for _ in range(2):
-        schedule.work(Repo(1, STANZA), [], history(1))
+        schedule.expire_and_back_up_if_due(Repo(1, STANZA), [], history(1))
     assert (attempts, schedule.error) == (["full"], "repository 1: no response")

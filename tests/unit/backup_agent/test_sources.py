@@ -24,8 +24,8 @@ def waldump(monkeypatch):
 
 def readable():
     """Return the content of each segment that a restore without a primary finds."""
-    sources, found = WalSources.everything(STANZA), {}
-    sources.add_unfinished()
+    sources, found = WalSources.from_all_sources(STANZA), {}
+    sources.add_partial_segments()
     for name in sources.catalog.segments:
         sources.fetch(name, host.TEMPORARY / "fetched")
         found[name] = records_in(host.TEMPORARY / "fetched").decode()
@@ -54,8 +54,8 @@ def test_only_the_newest_streamed_segment_may_be_partial(archive, streamed, used
 def test_a_failover_is_followed_in_streamed_wal(archive):
     stream(archive, segment(1), f"{segment(2)}.partial", f"{segment(2, 2)}.partial")
     (archive.with_name("stream") / "00000002.history").write_text(history(2, (1, 2 * SIZE + 99)).text())
-    sources = WalSources.everything(STANZA)
-    sources.add_unfinished()
+    sources = WalSources.from_all_sources(STANZA)
+    sources.add_partial_segments()
     found = sources.catalog.history(sources.catalog.newest_timeline())
     assert [found.segment(n, SIZE) for n in sources.catalog.segments_on(found)] == [segment(1), segment(2, 2)]
 

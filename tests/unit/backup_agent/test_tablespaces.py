@@ -41,7 +41,7 @@ def create(location):
     for root in (host.DATA.parent, host.LIVE_MOUNTS):
         shutil.rmtree(root)
     for directory, whose in ((host.DATA, "own"), (datadirs.copy_path("restored"), "copy")):
-        storage = tablespaces.storage(data(directory, whose=whose), location)
+        storage = tablespaces.storage_path(data(directory, whose=whose), location)
         (storage / VERSION).mkdir(parents=True)
         (storage / VERSION / "table").write_text(whose)
         (directory / LINK).symlink_to(location if whose == "own" else storage)
@@ -77,11 +77,11 @@ def is_killed(action, step):
 
 
 def swap_in():
-    datadirs.swap_in("restored", STAMP)
+    datadirs.swap_copy_into_pgdata("restored", STAMP)
 
 
 def swap_out():
-    datadirs.swap_out("restored", STAMP)
+    datadirs.revert_copy_swap("restored", STAMP)
 
 
 def set_aside():
@@ -89,11 +89,11 @@ def set_aside():
 
 
 def keep_for_undo():
-    datadirs.keep_for_undo(STAMP)
+    datadirs.keep_replaced_data_for_undo(STAMP)
 
 
 def reinstate():
-    datadirs.reinstate(STAMP)
+    datadirs.reinstate_old_primary_data(STAMP)
 
 
 UNCHANGED = {"pgdata": "own", "copy-restored": "copy"}
@@ -127,14 +127,14 @@ def test_a_move_survives_an_interruption_at_every_step(disk, location, before, k
 def test_discarding_removes_only_the_replaced_tablespace(location, tmp_path):
     create(location)
     swap_in()
-    datadirs.discard("pgdata.replica")
+    datadirs.discard_set_aside_data("pgdata.replica")
     assert owners(host.DATA, location) == {"copy"}
     assert [each.read_text() for each in tmp_path.rglob("table")] == ["copy"]
 
 
 def test_replay_writes_to_the_copys_storage(disk, location):
     create(location)
-    tablespaces.redirect(disk / "copy-restored", location)
+    tablespaces.redirect_location_to_copy(disk / "copy-restored", location)
     (location / VERSION / "table").write_text("replayed")
     assert owners(host.DATA, location) == {"own"}
     assert owners(disk / "copy-restored", location) == {"copy", "replayed"}
@@ -142,4 +142,4 @@ def test_replay_writes_to_the_copys_storage(disk, location):
 
 def test_a_tablespace_outside_the_mounts_is_refused(disk, tmp_path):
     with pytest.raises(AgentError, match=r"not under a directory of postgresql\.mounts"):
-        tablespaces.storage(disk / "copy-restored", tmp_path / "elsewhere")
+        tablespaces.storage_path(disk / "copy-restored", tmp_path / "elsewhere")

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from kbpg.__main__ import run
-from kbpg.credentials.certificate_store import Stored, write
-from kbpg.credentials.certificates import pki_of
+from kbpg.__main__ import run_command_line
+from kbpg.credentials.certificate_store import StoredCertificates, write
+from kbpg.credentials.certificates import pki_for_inventory
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.journal import Redactor
 from kbpg.engine.model import (
@@ -29,11 +29,11 @@ from kbpg.engine.model import (
     Want,
 )
 from kbpg.errors import HostError
-from kbpg.hosts.connect import refuse
+from kbpg.hosts.connect import raise_if_unreachable
 from kbpg.hosts.controller import LocalHost
-from kbpg.hosts.settings import Silence
+from kbpg.hosts.settings import NullRecorder
 from kbpg.inventory.load import load
-from kbpg.session import Needs, Session, Talk, read_context
+from kbpg.session import Session, SessionRequirements, UserInteraction, read_context
 
 INVENTORY = """\
 cluster: {name: test}
@@ -73,7 +73,7 @@ class World:
     states: dict[tuple[str, str], State | NotKnown] = field(default_factory=dict)
     broken: dict[tuple[str, str], Fix] = field(default_factory=dict)
     unreachable: dict[str, HostError] = field(default_factory=dict)
-    opened: list[tuple[str, Needs]] = field(default_factory=list)
+    opened: list[tuple[str, SessionRequirements]] = field(default_factory=list)
 
     def fails(self, place: str, resource: str) -> None:
         """Let the fix of a resource fail, with a real command that fails."""
@@ -108,7 +108,7 @@ class Thing(Resource):
         return self._impact
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        lines = change.lines()
+        lines = change.diff_lines()
         if self.id.startswith("file:") and lines != ["create"]:
             return [f"-maxconn {change.have['max']}", f"+maxconn {change.want['max']}"]  # type: ignore[index]
         return lines
@@ -120,7 +120,7 @@ class Thing(Resource):
         else:
             self._world.states[self._place, self.id] = self._want
 
-    def evidence(self, site: Site) -> list[str]:
+    def failure_details(self, site: Site) -> list[str]:
         if not self.id.startswith("container:"):
             return []
         return ["last lines of the container's log:", "  FATAL:  data directory has invalid permissions"]
@@ -177,20 +177,28 @@ def world(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> World:
     Path("credentials/postgres.env").write_text(CREDENTIALS)
     Path("credentials/postgres.env").chmod(0o600)
     inventory = load(Path("inventory.yaml"))
-    write(pki_of(inventory), Stored(inventory.pki_path))
+    write(pki_for_inventory(inventory), StoredCertificates(inventory.pki_path))
 
     @contextlib.contextmanager
     def opened(
-        options: Any, doing: str, needs: Needs, talk: Talk, *, besides: Any = None, **more: Any
+        options: Any,
+        doing: str,
+        needs: SessionRequirements,
+        talk: UserInteraction,
+        *,
+        besides: Any = None,
+        **more: Any,
     ) -> Iterator[Session]:
         world.opened.append((doing, needs))
         context, found = read_context(options, credentials_exist=needs.credentials_exist)
-        options.mask = Redactor.of(context).mask
+        options.mask = Redactor.from_context(context).mask
         hosts = {name: LocalHost(name=name) for name in DATABASES + PROXIES if name not in world.unreachable}
         controller = LocalHost()
         if besides:
-            refuse(world.unreachable, options.limit, lambda: besides(context, hosts, controller))
-        yield Session(context, found, hosts, controller, Silence(), world.unreachable)
+            raise_if_unreachable(
+                world.unreachable, options.limit, lambda: besides(context, hosts, controller)
+            )
+        yield Session(context, found, hosts, controller, NullRecorder(), world.unreachable)
 
     monkeypatch.setattr("kbpg.cli.session_setup.open_session", opened)
     return world
@@ -199,6 +207,6 @@ def world(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> World:
 @pytest.fixture
 def whole(world: World) -> World:
     """A world in which nothing differs."""
-    assert run(["apply-all", "--json"]) == 0
+    assert run_command_line(["apply-all", "--json"]) == 0
     world.opened.clear()
     return world

@@ -11,7 +11,7 @@ import pytest
 from tests.unit.cli.conftest import Thing, World
 
 from kbpg import steps
-from kbpg.__main__ import run
+from kbpg.__main__ import run_command_line
 from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Stage, Step
 from kbpg.services.connection_strings import FORMATS
 from kbpg.steps.s00_credentials import CredentialsFile
@@ -37,7 +37,7 @@ def cluster(world: World, monkeypatch: pytest.MonkeyPatch) -> World:
     }
     others = [step for step in steps.ALL if step.number not in mine]
     monkeypatch.setattr("kbpg.steps.ALL", tuple(sorted([*others, *mine.values()], key=lambda s: s.number)))
-    assert run(["apply-all", "--json"]) == 0
+    assert run_command_line(["apply-all", "--json"]) == 0
     for name in ("pgbouncer", "pgvector"):
         del world.states[CLUSTER, name]
     return world
@@ -51,7 +51,7 @@ def test_an_application_gets_a_database_a_role_and_its_lines(
     cluster: World, capsys: pytest.CaptureFixture[str]
 ) -> None:
     capsys.readouterr()
-    assert run(["app", "shop", "--yes"]) == 0
+    assert run_command_line(["app", "shop", "--yes"]) == 0
     out, err = capsys.readouterr()
     found = variables(out)
     password = re.search("^POSTGRES_ROLE_SHOP_PASS='?(.+?)'?$", CREDENTIALS.read_text(), re.MULTILINE)
@@ -64,7 +64,7 @@ def test_an_application_gets_a_database_a_role_and_its_lines(
     assert order == sorted(order)
 
     text = INVENTORY.read_text()
-    assert run(["app", "shop"]) == 0  # nobody has to be asked: nothing changes
+    assert run_command_line(["app", "shop"]) == 0  # nobody has to be asked: nothing changes
     again, err = capsys.readouterr()
     assert (again, INVENTORY.read_text()) == (out, text)
     assert "changed" not in err
@@ -74,7 +74,7 @@ def test_nothing_is_done_where_nobody_agrees(cluster: World, capsys: pytest.Capt
     before = INVENTORY.read_text()
     capsys.readouterr()
     cluster.opened.clear()
-    assert run(["app", "shop"]) == 1
+    assert run_command_line(["app", "shop"]) == 1
     out, err = capsys.readouterr()
     assert out == ""
     assert err.endswith("error: nothing was changed\nhint: --yes goes ahead without asking\n")
@@ -87,19 +87,19 @@ def test_a_failure_says_what_stands_and_how_to_go_on(
 ) -> None:
     cluster.fails(CLUSTER, "pgvector")
     capsys.readouterr()
-    assert run(["app", "shop", "--yes"]) == 1
+    assert run_command_line(["app", "shop", "--yes"]) == 1
     out, err = capsys.readouterr()
     assert out == ""
     assert "inventory.yaml has the database and the role shop; the cluster may not have them yet\n" in err
     assert err.endswith("hint: when the cause is mended: kbpg app shop\n")
     cluster.broken.clear()
-    assert run(["app", "shop", "--format", "libpq"]) == 0
+    assert run_command_line(["app", "shop", "--format", "libpq"]) == 0
     assert capsys.readouterr().out.startswith("postgresql://shop:")
 
 
 def test_other_changes_that_wait_are_named(cluster: World, capsys: pytest.CaptureFixture[str]) -> None:
     cluster.states["db-1", "container:patroni"] = {"state": "exited"}
-    assert run(["app", "shop", "--yes"]) == 0
+    assert run_command_line(["app", "shop", "--yes"]) == 0
     assert "apply-all would change 1 other thing (impact: restart): kbpg plan" in capsys.readouterr().err
 
 
@@ -113,7 +113,7 @@ def test_a_restart_that_waits_is_not_made_along_the_way(
     monkeypatch.setattr("kbpg.steps.ALL", tuple(newer if s.number == 4 else s for s in steps.ALL))
     cluster.states["proxy-1", "container:pgbouncer"] = {"image": "old"}
     before = dict(cluster.states)
-    assert run(["app", "shop", "--yes"]) == 1
+    assert run_command_line(["app", "shop", "--yes"]) == 1
     out, err = capsys.readouterr()
     assert out == ""
     assert "other changes wait that would cut clients' connections: container:pgbouncer\n" in err
@@ -123,7 +123,7 @@ def test_a_restart_that_waits_is_not_made_along_the_way(
 
 def test_json(cluster: World, capsys: pytest.CaptureFixture[str]) -> None:
     capsys.readouterr()
-    assert run(["app", "shop", "--yes", "--json", "--format", "node"]) == 0
+    assert run_command_line(["app", "shop", "--yes", "--json", "--format", "node"]) == 0
     document = json.loads(capsys.readouterr().out)
     assert set(document) == {"name", "inventory", "written", "failed", "outcomes", "left", "format", "uri"}
     assert (document["name"], document["written"], document["failed"]) == ("shop", True, False)
@@ -147,7 +147,7 @@ def test_names_that_cannot_be_used(
 ) -> None:
     before = f"{INVENTORY.read_text()}{more}\n"
     INVENTORY.write_text(before)
-    assert run(["app", name, "--yes"]) == 2
+    assert run_command_line(["app", name, "--yes"]) == 2
     assert problem in capsys.readouterr().err
     assert INVENTORY.read_text() == before
     assert not world.opened
@@ -155,25 +155,25 @@ def test_names_that_cannot_be_used(
 
 def test_no_application_before_there_is_a_cluster(world: World, capsys: pytest.CaptureFixture[str]) -> None:
     CREDENTIALS.unlink()
-    assert run(["app", "shop", "--yes"]) == 2
+    assert run_command_line(["app", "shop", "--yes"]) == 2
     assert "build the cluster first: kbpg apply-all" in capsys.readouterr().err
     assert "shop" not in INVENTORY.read_text()
 
 
 @pytest.mark.parametrize("command", ["uri", "app"])
 def test_the_help_names_every_format(world: World, capsys: pytest.CaptureFixture[str], command: str) -> None:
-    assert run([command, "--help"]) == 0
+    assert run_command_line([command, "--help"]) == 0
     words = re.findall(r"\w+", capsys.readouterr().out)
     assert set(FORMATS) <= set(words)
 
 
 def test_an_unknown_format(world: World, capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(["uri", "--format", "jbdc"]) == 2
+    assert run_command_line(["uri", "--format", "jbdc"]) == 2
     assert "no format jbdc, did you mean jdbc?" in capsys.readouterr().err
 
 
 def test_a_uri_for_a_driver_with_one_address(world: World, capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(["uri", "--format", "node", "--json"]) == 0
+    assert run_command_line(["uri", "--format", "node", "--json"]) == 0
     out, err = capsys.readouterr()
     assert json.loads(out)["format"] == "node"
     assert err.startswith("note: the URL names 192.0.2.11 alone")

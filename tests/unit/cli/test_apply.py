@@ -15,11 +15,11 @@ from syrupy.assertion import SnapshotAssertion
 from tests.unit.cli.conftest import PASSWORD, Thing
 
 from kbpg import steps as catalogue
-from kbpg.__main__ import run
+from kbpg.__main__ import run_command_line
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Site
 from kbpg.errors import AccessDenied, InputError, Unreachable
-from kbpg.session import BUILD, CHANGE, PLAN
+from kbpg.session import CHANGE_ALL_HOSTS, INSTALL, PLAN
 
 CONFIGURATION = "file:/opt/keybuzz/haproxy/haproxy.cfg"
 Capture = pytest.CaptureFixture[str]
@@ -34,16 +34,16 @@ def said(capsys: Capture) -> str:
 
 
 def test_a_first_apply_makes_everything(world: Any, capsys: Capture, snapshot: SnapshotAssertion) -> None:
-    assert run(["apply-all"]) == 0
+    assert run_command_line(["apply-all"]) == 0
     assert said(capsys) == snapshot
     assert world.states["db-3", "container:patroni"] == {"state": "running"}
-    assert world.opened == [("apply-all", BUILD)]
+    assert world.opened == [("apply-all", INSTALL)]
 
 
 def test_a_second_apply_changes_nothing(whole: Any, capsys: Capture, snapshot: SnapshotAssertion) -> None:
     before = dict(whole.states)
     capsys.readouterr()
-    assert run(["apply-all"]) == 0
+    assert run_command_line(["apply-all"]) == 0
     assert said(capsys) == snapshot
     assert whole.states == before
 
@@ -52,7 +52,7 @@ def test_a_changed_option_is_shown_as_a_difference(whole: Any, capsys: Capture) 
     for proxy in ("proxy-1", "proxy-2"):
         whole.states[proxy, CONFIGURATION] = {"max": 5000}
     capsys.readouterr()
-    assert run(["apply-all"]) == 0
+    assert run_command_line(["apply-all"]) == 0
     assert (
         f"  ~ proxy-1, proxy-2 · {CONFIGURATION} [reload]\n      -maxconn 5000\n      +maxconn 6000\n"
     ) in capsys.readouterr().err
@@ -63,7 +63,7 @@ def test_a_failed_command_ends_the_run(whole: Any, capsys: Capture, snapshot: Sn
         del whole.states[database, "container:patroni"]
     whole.fails("db-2", "container:patroni")
     capsys.readouterr()
-    assert run(["apply-all"]) == 1
+    assert run_command_line(["apply-all"]) == 1
     assert said(capsys) == snapshot
     assert whole.states["db-1", "container:patroni"] == {"state": "running"}
 
@@ -74,7 +74,7 @@ def test_a_fix_without_effect_shows_what_it_ran_and_the_log(
     whole.states["db-2", "container:patroni"] = {"state": "restarting"}
     whole.does_nothing("db-2", "container:patroni")
     capsys.readouterr()
-    assert run(["step", "patroni"]) == 1
+    assert run_command_line(["step", "patroni"]) == 1
     assert said(capsys) == snapshot
 
 
@@ -84,7 +84,7 @@ def test_an_unmet_requirement_stops_before_any_change(
     for database in ("db-1", "db-3"):
         world.states[database, "require:disk"] = {"fit": False}
     before = dict(world.states)
-    assert run(["apply-all"]) == 1
+    assert run_command_line(["apply-all"]) == 1
     assert said(capsys) == snapshot
     assert world.states == before
 
@@ -97,8 +97,8 @@ def test_what_a_later_step_raises_comes_before_any_change_also_while_tls_changes
     monkeypatch.setattr("kbpg.steps.ALL", (*steps, broken))
     before = dict(world.states)
     for changes in (False, True):
-        monkeypatch.setattr("kbpg.services.tls_change.changes", lambda *_, now=changes: now)
-        assert run(["apply-all"]) == 2
+        monkeypatch.setattr("kbpg.services.tls_change.is_tls_mode_changing", lambda *_, now=changes: now)
+        assert run_command_line(["apply-all"]) == 2
         assert "error: a template is missing" in capsys.readouterr().err
     assert world.states == before
 
@@ -111,7 +111,7 @@ def test_a_host_that_is_away_does_not_hide_what_others_lack(
         world.states[place, "require:disk"] = {"fit": False}
     world.unreachable["db-3"] = AccessDenied("db-3", "sudo wants a password", hint="NOPASSWD")
     before = dict(world.states)
-    assert run(command) == 1
+    assert run_command_line(command) == 1
     err = capsys.readouterr().err.splitlines()
     assert err[-5:] == [
         "error: db-3: sudo wants a password",
@@ -127,7 +127,7 @@ def test_several_hosts_that_are_away_and_what_others_lack_are_one_error(world: A
     world.states["db-1", "require:disk"] = {"fit": False}
     for away in ("db-2", "db-3"):
         world.unreachable[away] = Unreachable(away, "no answer")
-    assert run(["apply-all"]) == 1
+    assert run_command_line(["apply-all"]) == 1
     err = capsys.readouterr().err.splitlines()
     assert [line for line in err if line.startswith("error:")] == ["error: 2 hosts cannot be used"]
     at = err.index("  db-3: no answer")
@@ -139,27 +139,27 @@ def test_several_hosts_that_are_away_and_what_others_lack_are_one_error(world: A
 
 def test_a_host_that_is_away_alone_is_told_alone(world: Any, capsys: Capture) -> None:
     world.unreachable["db-3"] = Unreachable("db-3", "no answer")
-    assert run(["apply-all"]) == 1
+    assert run_command_line(["apply-all"]) == 1
     assert "besides" not in capsys.readouterr().err
 
 
 def test_a_step_alone_touches_nothing_else(whole: Any, capsys: Capture) -> None:
     del whole.states["proxy-1", CONFIGURATION]
     del whole.states["db-1", "container:patroni"]
-    assert run(["step", "03"]) == 0
+    assert run_command_line(["step", "03"]) == 0
     assert ("proxy-1", CONFIGURATION) in whole.states
     assert ("db-1", "container:patroni") not in whole.states
-    assert whole.opened == [("step 03 haproxy", CHANGE)]
+    assert whole.opened == [("step 03 haproxy", CHANGE_ALL_HOSTS)]
 
 
 @pytest.mark.parametrize("which", ["3", "03", "haproxy"])
 def test_a_step_has_three_names(whole: Any, which: str) -> None:
-    assert run(["step", which]) == 0
+    assert run_command_line(["step", which]) == 0
     assert whole.opened[0][0] == "step 03 haproxy"
 
 
 def test_limit_keeps_other_hosts_as_they_are(world: Any) -> None:
-    assert run(["apply-all", "--limit", "db-1,proxy-2"]) == 0
+    assert run_command_line(["apply-all", "--limit", "db-1,proxy-2"]) == 0
     touched = {place for place, name in world.states if name == "directory:/opt/keybuzz"}
     assert touched == {"db-1", "proxy-2"}
 
@@ -167,7 +167,7 @@ def test_limit_keeps_other_hosts_as_they_are(world: Any) -> None:
 def test_apply_as_json(whole: Any, capsys: Capture) -> None:
     whole.states["proxy-1", CONFIGURATION] = {"max": 5000}
     capsys.readouterr()
-    assert run(["--json", "apply-all"]) == 0
+    assert run_command_line(["--json", "apply-all"]) == 0
     document = json.loads(capsys.readouterr().out)
     assert document["outcomes"] == [
         {
@@ -187,7 +187,7 @@ def test_apply_as_json(whole: Any, capsys: Capture) -> None:
 
 def test_a_failure_as_json(world: Any, capsys: Capture) -> None:
     world.fails("db-2", "container:patroni")
-    assert run(["--json", "apply-all"]) == 1
+    assert run_command_line(["--json", "apply-all"]) == 1
     document = json.loads(capsys.readouterr().out)
     assert document["failed"] is True
     failed = [outcome for outcome in document["outcomes"] if outcome["status"] == "failed"]
@@ -199,7 +199,7 @@ def test_plan_lists_everything_and_touches_nothing(
     world: Any, capsys: Capture, snapshot: SnapshotAssertion
 ) -> None:
     before = dict(world.states)
-    assert run(["plan"]) == 3
+    assert run_command_line(["plan"]) == 3
     captured = capsys.readouterr()
     assert captured.out == snapshot
     assert captured.err == ""
@@ -209,7 +209,7 @@ def test_plan_lists_everything_and_touches_nothing(
 
 def test_plan_of_a_whole_cluster(whole: Any, capsys: Capture) -> None:
     capsys.readouterr()
-    assert run(["plan"]) == 0
+    assert run_command_line(["plan"]) == 0
     assert capsys.readouterr().out == "plan: nothing would change, 18 ok\n"
 
 
@@ -220,22 +220,22 @@ def test_plan_says_what_is_not_known_and_what_is_not_met(
     whole.states["proxy-1", CONFIGURATION] = {"max": 5000}
     whole.states["proxy-2", CONFIGURATION] = {"max": 4000}
     capsys.readouterr()
-    assert run(["plan"]) == 3
+    assert run_command_line(["plan"]) == 3
     assert capsys.readouterr().out == snapshot
     whole.states["db-1", "require:disk"] = {"fit": False}
-    assert run(["plan"]) == 1
+    assert run_command_line(["plan"]) == 1
     assert capsys.readouterr().out == snapshot
 
 
 def test_not_known_yet_counts_as_a_change(whole: Any) -> None:
     whole.states["cluster", "probe:1 leader, 2 streaming"] = NotKnown("waits for a leader")
-    assert run(["plan"]) == 3
+    assert run_command_line(["plan"]) == 3
 
 
 def test_plan_as_json(whole: Any, capsys: Capture) -> None:
     whole.states["proxy-1", CONFIGURATION] = {"max": 5000}
     capsys.readouterr()
-    assert run(["plan", "--json"]) == 3
+    assert run_command_line(["plan", "--json"]) == 3
     document = json.loads(capsys.readouterr().out)
     assert document["impact"] == "reload"
     assert document["ok"] == 17
@@ -254,7 +254,7 @@ def test_a_password_in_the_log_of_a_container_that_fails_is_masked(
     whole.states["db-2", "container:patroni"] = {"state": "restarting"}
     whole.does_nothing("db-2", "container:patroni")
     capsys.readouterr()
-    assert run(["apply-all", *form]) == 1
+    assert run_command_line(["apply-all", *form]) == 1
     text = said(capsys)
     assert "PASSWORD '***'" in text
     assert PASSWORD not in text

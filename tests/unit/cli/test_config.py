@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from tests.unit.cli.conftest import World
 
-from kbpg.__main__ import run
+from kbpg.__main__ import run_command_line
 from kbpg.cli import session_setup
 from kbpg.errors import UsageError
 from kbpg.operations import config
@@ -62,7 +62,7 @@ def test_a_mistake_touches_nothing(
     arguments: list[str], message: str, untouched: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     before = untouched.read_bytes()
-    assert run(["config", "set", *arguments]) == 2
+    assert run_command_line(["config", "set", *arguments]) == 2
     said = capsys.readouterr()
     assert sorted(said.err.splitlines()) == sorted(message.splitlines())
     assert said.out == ""
@@ -73,7 +73,7 @@ def test_an_inventory_that_was_wrong_before_is_named_with_its_line(
     untouched: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     untouched.write_text(untouched.read_text() + "failover: quick\n")
-    assert run(["config", "set", "work_mem=1MB"]) == 2
+    assert run_command_line(["config", "set", "work_mem=1MB"]) == 2
     assert "inventory.yaml:9: failover: wanted instant, fast, balanced or tolerant" in capsys.readouterr().err
 
 
@@ -94,5 +94,5 @@ def test_what_the_command_line_hides_is_masked_before_the_first_question(
         assert learned == [Secret("push --token=hush")]
         raise UsageError("enough")
 
-    monkeypatch.setattr(config, "tried", tried)
-    assert run(["config", "set", "archive_command=push --token=hush", "work_mem=4MB"]) == 2
+    monkeypatch.setattr(config, "validate_settings", tried)
+    assert run_command_line(["config", "set", "archive_command=push --token=hush", "work_mem=4MB"]) == 2

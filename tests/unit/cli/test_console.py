@@ -10,7 +10,7 @@ import threading
 import pytest
 from tests.worlds.waiting import HANG_TIMEOUT, until
 
-from kbpg.cli.console import Console, Line, Style, plain, require_consent
+from kbpg.cli.console import Console, Line, Style, require_confirmation, to_plain_text
 from kbpg.engine.options import Options
 from kbpg.errors import Refused
 from kbpg.secret import Secret
@@ -44,15 +44,15 @@ def masked(text: str) -> str:
 
 
 def test_text_without_colour() -> None:
-    assert plain(LINES) == TEXT
+    assert to_plain_text(LINES) == TEXT
 
 
 def test_a_pipe_gets_plain_text() -> None:
     console, out, err = consoles(terminal=False)
     with console:
-        console.busy("reading the hosts")
-        console.say(LINES)
-        console.result(LINES)
+        console.show_spinner("reading the hosts")
+        console.log(LINES)
+        console.print_result(LINES)
     assert (out.getvalue(), err.getvalue()) == (TEXT, TEXT)
 
 
@@ -62,11 +62,11 @@ def test_whatever_is_printed_is_masked(terminal: bool, monkeypatch: pytest.Monke
     monkeypatch.setattr("sys.stdin", io.StringIO("y"))
     console, out, err = consoles(terminal=terminal)
     with console:
-        console.busy("asks hunter22")
-        console.say([Line("said hunter22", Style.BAD)])
-        console.result([Line("found hunter22")])
-        console.ask("really hunter22?")
-        console.data({"outcomes": [{"lines": ["said hunter22"], "number": 1, "none": None}]})
+        console.show_spinner("asks hunter22")
+        console.log([Line("said hunter22", Style.BAD)])
+        console.print_result([Line("found hunter22")])
+        console.confirm("really hunter22?")
+        console.print_json({"outcomes": [{"lines": ["said hunter22"], "number": 1, "none": None}]})
     assert "hunter22" not in out.getvalue() + err.getvalue()
     assert "said ***" in err.getvalue()
     assert '"said ***"' in out.getvalue()
@@ -75,7 +75,7 @@ def test_whatever_is_printed_is_masked(terminal: bool, monkeypatch: pytest.Monke
 def test_a_terminal_gets_the_same_text_in_colour() -> None:
     console, out, _ = consoles()
     with console:
-        console.result(LINES)
+        console.print_result(LINES)
     assert ESCAPES.sub("", out.getvalue()) == TEXT
     assert "\x1b[31m-maxconn 5000\x1b[0m" in out.getvalue()
     assert "\x1b[32m+maxconn [6000]\x1b[0m" in out.getvalue()
@@ -90,24 +90,24 @@ def test_no_colour_where_none_is_wanted(way: str, monkeypatch: pytest.MonkeyPatc
         monkeypatch.setenv("TERM", "dumb")
     console, out, err = consoles(color=way != "option")
     with console:
-        console.result(LINES)
-        console.say(LINES)
+        console.print_result(LINES)
+        console.log(LINES)
     assert (out.getvalue(), err.getvalue()) == (TEXT, TEXT)
 
 
 def test_long_lines_are_left_whole() -> None:
     console, out, _ = consoles()
     with console:
-        console.result([Line("x" * 500, Style.GOOD)])
+        console.print_result([Line("x" * 500, Style.GOOD)])
     assert "x" * 500 in out.getvalue()
 
 
 def test_a_spinner_says_what_goes_on_and_leaves_nothing() -> None:
     console, out, err = consoles()
     with console:
-        console.busy("02 patroni · containers")
+        console.show_spinner("02 patroni · containers")
         until(lambda: "02 patroni · containers  0 s" in err.getvalue(), "the spinner")
-        console.say([Line("  db-1: sending the image", Style.QUIET)])
+        console.log([Line("  db-1: sending the image", Style.QUIET)])
     text = err.getvalue()
     assert "db-1: sending the image" in text
     assert text.endswith("\x1b[2K"), "the spinner's line is cleared"
@@ -118,8 +118,8 @@ def test_a_spinner_says_what_goes_on_and_leaves_nothing() -> None:
 def test_a_spinner_without_colour() -> None:
     console, _, err = consoles(color=False)
     with console:
-        console.busy("reading the hosts")
-        console.say(LINES)
+        console.show_spinner("reading the hosts")
+        console.log(LINES)
     assert not re.search(r"\x1b\[[0-9;]*m", err.getvalue())
     for line in TEXT.splitlines():
         assert line in err.getvalue()
@@ -130,7 +130,7 @@ def test_many_threads_speak_in_whole_lines() -> None:
 
     def speak(name: str) -> None:
         for _ in range(50):
-            console.say([Line(name * 40), Line(name * 40)])
+            console.log([Line(name * 40), Line(name * 40)])
 
     threads = [threading.Thread(target=speak, args=(name,)) for name in "abcd"]
     for thread in threads:
@@ -148,8 +148,8 @@ def test_many_threads_speak_in_whole_lines() -> None:
 def test_a_document_is_the_whole_of_standard_output() -> None:
     console, out, _ = consoles()
     with console:
-        console.busy("reading")
-        console.data({"name": "ü", "list": [1]})
+        console.show_spinner("reading")
+        console.print_json({"name": "ü", "list": [1]})
     assert json.loads(out.getvalue()) == {"name": "ü", "list": [1]}
     assert "\x1b" not in out.getvalue()
     assert "ü" in out.getvalue()
@@ -160,8 +160,8 @@ def test_only_yes_is_yes(answer: str, accepted: bool, monkeypatch: pytest.Monkey
     console, out, err = consoles()
     monkeypatch.setattr("sys.stdin", io.StringIO(answer))
     with console:
-        console.busy("connecting")
-        assert console.ask("trust it?") is accepted
+        console.show_spinner("connecting")
+        assert console.confirm("trust it?") is accepted
     assert err.getvalue().endswith("trust it? [y/N] ")
     assert out.getvalue() == ""
 
@@ -181,8 +181,8 @@ def test_a_secret_is_asked_for_and_not_shown(
     monkeypatch.setattr("getpass.getpass", getpass)
     console, out, err = consoles()
     with console:
-        console.busy("connecting")
-        assert console.secret("the password, not hunter22?") == told
+        console.show_spinner("connecting")
+        assert console.prompt_secret("the password, not hunter22?") == told
     assert asked == ["the password, not ***? "]
     assert "a word" not in out.getvalue() + err.getvalue()
 
@@ -190,9 +190,9 @@ def test_a_secret_is_asked_for_and_not_shown(
 def test_only_a_terminal_is_asked(monkeypatch: pytest.MonkeyPatch) -> None:
     console, _, _ = consoles()
     monkeypatch.setattr("sys.stdin", io.StringIO("y"))
-    assert console.asking is None
+    assert console.prompter is None
     monkeypatch.setattr("sys.stdin", Terminal("y\n"))
-    assert console.asking is not None
+    assert console.prompter is not None
     assert console.asking("trust it?")
 
 
@@ -211,8 +211,8 @@ def test_consent_is_yes_or_an_answer_at_a_terminal(
     monkeypatch.setattr("sys.stdin", stdin)
     console, _, err = consoles()
     if agreed:
-        require_consent(Options(yes=yes), console, "remove it?")
+        require_confirmation(Options(yes=yes), console, "remove it?")
     else:
         with pytest.raises(Refused, match="nothing was removed"):
-            require_consent(Options(yes=yes), console, "remove it?", "nothing was removed")
+            require_confirmation(Options(yes=yes), console, "remove it?", "nothing was removed")
     assert ("remove it?" in err.getvalue()) is asked

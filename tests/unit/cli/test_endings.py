@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from tests.worlds.waiting import HANG_TIMEOUT
 
-from kbpg.__main__ import run
+from kbpg.__main__ import run_command_line
 from kbpg.engine.facts import NotKnown
 from kbpg.errors import CommandFailed, InventoryError, LockHeld, Refused
 
@@ -60,7 +60,7 @@ def test_an_error_is_shown_as_lines(
     world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture, error: Exception, code: int, text: str
 ) -> None:
     raising(monkeypatch, error)
-    assert run(["plan"]) == code
+    assert run_command_line(["plan"]) == code
     captured = capsys.readouterr()
     assert (captured.out, captured.err) == ("", text)
     assert not Path(".kbpg").exists()
@@ -72,7 +72,7 @@ def test_a_defect_leaves_its_traceback_in_a_file(
     raising(monkeypatch, ValueError(f"bad value {SECRET}\nmore"))
     before = os.umask(0)
     try:
-        assert run(["plan"]) == 1
+        assert run_command_line(["plan"]) == 1
     finally:
         os.umask(before)
     (path,) = Path(".kbpg").glob("crash-*.log")
@@ -93,7 +93,7 @@ def test_a_defect_where_nothing_can_be_written(
 ) -> None:
     Path(".kbpg").write_text("in the way")
     raising(monkeypatch, ZeroDivisionError("division by zero"))
-    assert run(["plan"]) == 1
+    assert run_command_line(["plan"]) == 1
     lines = capsys.readouterr().err.splitlines()
     assert lines[0] == "internal error: ZeroDivisionError: division by zero"
     assert lines[1].startswith("hint: its traceback could not be kept: ")
@@ -104,7 +104,7 @@ def test_an_interrupted_run_says_how_to_go_on(
     world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     raising(monkeypatch, KeyboardInterrupt())
-    assert run(["plan"]) == 130
+    assert run_command_line(["plan"]) == 130
     assert capsys.readouterr().err == (
         "interrupted; what was done stays done, run the same command again to continue\n"
     )
@@ -137,10 +137,10 @@ def test_wrong_credentials_and_inventories_open_no_connection(
     monkeypatch.setattr("kbpg.hosts.ssh.connect", connect)
     good = Path("credentials/postgres.env").read_text()
     Path("credentials/postgres.env").write_text(good + "POSTGRES_APP_PASS='again'\n")
-    assert run(["apply-all"]) == 2
+    assert run_command_line(["apply-all"]) == 2
     assert "credentials/postgres.env:10: POSTGRES_APP_PASS: given again" in capsys.readouterr().err
     Path("credentials/postgres.env").write_text(good)
     Path("inventory.yaml").write_text(Path("inventory.yaml").read_text() + "nonsense: 1\n")
-    assert run(["apply-all"]) == 2
+    assert run_command_line(["apply-all"]) == 2
     assert "inventory.yaml:9: nonsense: unknown key" in capsys.readouterr().err
     assert not Path(".kbpg").exists()

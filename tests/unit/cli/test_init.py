@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from kbpg.__main__ import run
+from kbpg.__main__ import run_command_line
 from kbpg.inventory.load import load
 
 Capture = pytest.CaptureFixture[str]
@@ -67,7 +67,7 @@ def _sleeps(pid: int) -> bool:
 
 def test_options_say_everything(capsys: Capture) -> None:
     more = ["--name", "shop", "--user", "ops", "--load-balancer", "db.example.org"]
-    assert run(["init", *HOSTS, *more]) == 0
+    assert run_command_line(["init", *HOSTS, *more]) == 0
     captured = capsys.readouterr()
     assert captured.err == ""
     assert captured.out.splitlines() == [
@@ -88,40 +88,40 @@ def test_options_say_everything(capsys: Capture) -> None:
         "px2": "192.0.2.22",
     }
     assert [path.name for path in Path().iterdir()] == ["inventory.yaml"]
-    assert run(["inventory", "check"]) == 0
+    assert run_command_line(["inventory", "check"]) == 0
 
 
 def test_what_is_not_said_is_the_default() -> None:
-    assert run(["init", *HOSTS]) == 0
+    assert run_command_line(["init", *HOSTS]) == 0
     inventory = load("inventory.yaml")
     assert (inventory.cluster.name, inventory.ssh.user) == ("keybuzz", None)
     assert inventory.cluster.load_balancer is None
 
 
 def test_another_path_is_in_the_next_commands(capsys: Capture) -> None:
-    assert run(["-i", "my shop.yaml", "init", *HOSTS]) == 0
+    assert run_command_line(["-i", "my shop.yaml", "init", *HOSTS]) == 0
     assert "  kbpg -i 'my shop.yaml' apply-all  " in capsys.readouterr().out
     assert len(addresses("my shop.yaml")) == 5
 
 
 def test_the_environment_names_the_file(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
     monkeypatch.setenv("KBPG_INVENTORY", "shop.yaml")
-    assert run(["init", *HOSTS]) == 0
+    assert run_command_line(["init", *HOSTS]) == 0
     assert "kbpg -i shop.yaml plan" in capsys.readouterr().out
     assert Path("shop.yaml").exists()
 
 
 def test_json_is_the_document_of_inventory_check(capsys: Capture) -> None:
-    assert run(["init", "--json", *HOSTS]) == 0
+    assert run_command_line(["init", "--json", *HOSTS]) == 0
     written = json.loads(capsys.readouterr().out)
-    assert run(["inventory", "check", "--json"]) == 0
+    assert run_command_line(["inventory", "check", "--json"]) == 0
     assert written == json.loads(capsys.readouterr().out)
 
 
 def test_the_umask_holds() -> None:
     before = os.umask(0o027)
     try:
-        assert run(["init", *HOSTS]) == 0
+        assert run_command_line(["init", *HOSTS]) == 0
     finally:
         os.umask(before)
     assert Path("inventory.yaml").stat().st_mode & 0o777 == 0o640
@@ -129,7 +129,7 @@ def test_the_umask_holds() -> None:
 
 def test_without_a_terminal_missing_hosts_are_named_by_their_options(capsys: Capture) -> None:
     for given, missing in (([], "--db and --proxy"), (DB, "--proxy"), (HOSTS[-2:], "--db")):
-        assert run(["init", *given]) == 2
+        assert run_command_line(["init", *given]) == 2
         first, hint = capsys.readouterr().err.splitlines()
         assert first == f"error: no hosts given: {missing} missing, and there is no terminal to ask at"
         assert "--db NAME=ADDRESS" in hint
@@ -148,7 +148,7 @@ def test_without_a_terminal_missing_hosts_are_named_by_their_options(capsys: Cap
     ],
 )
 def test_options_that_make_no_inventory_are_refused(given: list[str], said: str, capsys: Capture) -> None:
-    assert run(["init", *given]) == 2
+    assert run_command_line(["init", *given]) == 2
     captured = capsys.readouterr()
     assert said in captured.err
     assert captured.out == ""
@@ -159,7 +159,7 @@ def test_a_file_that_is_there_stays(capsys: Capture) -> None:
     Path("inventory.yaml").write_text("mine")
     Path("link.yaml").symlink_to("nowhere")
     for path in ("inventory.yaml", "link.yaml"):
-        assert run(["-i", path, "init", *HOSTS]) == 2
+        assert run_command_line(["-i", path, "init", *HOSTS]) == 2
         said = capsys.readouterr().err
         assert said.startswith(
             f"error: {path}: is there already, and is not overwritten\nhint: edit it, then: kbpg"
@@ -173,10 +173,10 @@ def test_a_file_that_came_while_questions_were_answered_stays(
     monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     monkeypatch.setattr(
-        "kbpg.cli.init.filled", lambda answers: Path("inventory.yaml").write_text("mine") and ""
+        "kbpg.cli.init.render_inventory", lambda answers: Path("inventory.yaml").write_text("mine") and ""
     )
     monkeypatch.setattr("kbpg.cli.init.parse", lambda text, path: None)
-    assert run(["init", *HOSTS]) == 2
+    assert run_command_line(["init", *HOSTS]) == 2
     assert "is there already" in capsys.readouterr().err
     assert [path.read_text() for path in Path().iterdir()] == ["mine"]
 
@@ -188,7 +188,7 @@ def test_a_file_system_without_hard_links_serves_too(
         raise PermissionError(errno.EPERM, "Operation not permitted")
 
     monkeypatch.setattr("os.link", link)
-    assert run(["init", *HOSTS]) == 0
+    assert run_command_line(["init", *HOSTS]) == 0
     assert [path.name for path in Path().iterdir()] == ["inventory.yaml"]
 
 
@@ -197,21 +197,21 @@ def test_a_directory_that_takes_no_file_is_named(monkeypatch: pytest.MonkeyPatch
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr("os.link", full)
-    assert run(["init", *HOSTS]) == 2
+    assert run_command_line(["init", *HOSTS]) == 2
     assert capsys.readouterr().err == "error: inventory.yaml: cannot be written: no space left on device\n"
     assert list(Path().iterdir()) == []
 
 
 def test_no_directory_is_made(capsys: Capture) -> None:
-    assert run(["-i", "prodution/inventory.yaml", "init", *HOSTS]) == 2
+    assert run_command_line(["-i", "prodution/inventory.yaml", "init", *HOSTS]) == 2
     assert capsys.readouterr().err.startswith("error: prodution: no such directory\nhint: make it first")
-    assert run(["-i", ".", "init", *HOSTS]) == 2
+    assert run_command_line(["-i", ".", "init", *HOSTS]) == 2
     assert capsys.readouterr().err.startswith("error: .: is a directory\n")
     assert list(Path().iterdir()) == []
 
 
 def test_who_has_no_inventory_is_told_of_init(capsys: Capture) -> None:
-    assert run(["inventory", "check"]) == 2
+    assert run_command_line(["inventory", "check"]) == 2
     hint = "hint: kbpg init writes one, -i PATH names another"
     assert capsys.readouterr().err == f"inventory.yaml: no such file\n{hint}\n"
 

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from syrupy.assertion import SnapshotAssertion
 
-from kbpg.__main__ import run
-from kbpg.engine.journal import Journal, Redactor, author
+from kbpg.__main__ import run_command_line
+from kbpg.engine.journal import Journal, Redactor, run_metadata
 from kbpg.errors import Refused
 from kbpg.secret import Secret
 
@@ -104,7 +104,7 @@ def test_output(case: str, capsys: Capture, snapshot: SnapshotAssertion) -> None
     words = LISTS[case]
     if "last" in words:
         (DIRECTORY / "20261128T090000Z-plan-9.jsonl").rmdir()
-    assert run(["journal", *words]) == 0
+    assert run_command_line(["journal", *words]) == 0
     captured = capsys.readouterr()
     here = str(Path.cwd())
     assert (captured.out.replace(here, "HERE"), captured.err.replace(here, "HERE")) == snapshot
@@ -127,7 +127,7 @@ def test_output(case: str, capsys: Capture, snapshot: SnapshotAssertion) -> None
     ],
 )
 def test_what_cannot_be_shown(words: list[str], code: int, said: str, capsys: Capture) -> None:
-    assert run(["journal", *words]) == code
+    assert run_command_line(["journal", *words]) == code
     captured = capsys.readouterr()
     assert captured.out == ""
     assert said in captured.err
@@ -136,11 +136,11 @@ def test_what_cannot_be_shown(words: list[str], code: int, said: str, capsys: Ca
 def test_nothing_has_run_yet(capsys: Capture, tmp_path: Path) -> None:
     (tmp_path / "new").mkdir()
     Path("new/inventory.yaml").touch()
-    assert run(["journal", "-i", "new/inventory.yaml"]) == 0
+    assert run_command_line(["journal", "-i", "new/inventory.yaml"]) == 0
     captured = capsys.readouterr()
     assert captured.out == ""
     assert captured.err == f"nothing has run yet: no journal in {tmp_path}/new/.kbpg/journal\n"
-    assert run(["journal", "-i", "new/inventory.yaml", "--json"]) == 0
+    assert run_command_line(["journal", "-i", "new/inventory.yaml", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["runs"] == []
     assert sorted(path.name for path in Path("new").iterdir()) == ["inventory.yaml"]
 
@@ -149,7 +149,7 @@ def test_a_directory_that_cannot_be_listed(capsys: Capture) -> None:
     Path("other").mkdir()
     Path("other/.kbpg").mkdir()
     Path("other/.kbpg/journal").write_text("a file")
-    assert run(["journal", "-i", "other/inventory.yaml"]) == 1
+    assert run_command_line(["journal", "-i", "other/inventory.yaml"]) == 1
     assert capsys.readouterr().err.endswith("/journal: not a directory\n")
 
 
@@ -166,7 +166,7 @@ def test_how_a_command_ends_is_written_down(
     error: BaseException | None, code: int, ending: str, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     def plan(options: Any, steps: Any) -> int:
-        about = author(options.words, options.inventory)
+        about = run_metadata(options.words, options.inventory)
         with Journal(options.journal, "plan", Redactor([Secret("hunter22")]), about) as journal:
             options.mask = journal.mask
             options.journals.append(journal)
@@ -176,13 +176,13 @@ def test_how_a_command_ends_is_written_down(
         return 0
 
     monkeypatch.setattr("kbpg.cli.install.show_plan", plan)
-    assert run(["plan", "--limit", "hunter22"]) == code
+    assert run_command_line(["plan", "--limit", "hunter22"]) == code
     capsys.readouterr()
     (DIRECTORY / "20261128T090000Z-plan-9.jsonl").rmdir()
     for name in DIRECTORY.glob("20261*Z-*-?.jsonl"):
         name.unlink()
     (path,) = (path for path in DIRECTORY.glob("*-plan-*.jsonl") if re.fullmatch(r".*-\d{2,}", path.stem))
-    assert run(["journal", "show", path.stem, "--json"]) == 0
+    assert run_command_line(["journal", "show", path.stem, "--json"]) == 0
     shown = json.loads(capsys.readouterr().out)
     assert (shown["exit"], shown["ending"], shown["arguments"]) == (code, ending, ["plan", "--limit", "***"])
 
@@ -200,5 +200,5 @@ def test_a_journal_that_cannot_be_ended_changes_no_exit_code(
         return 3
 
     monkeypatch.setattr("kbpg.cli.install.show_plan", plan)
-    assert run(["plan"]) == 3
+    assert run_command_line(["plan"]) == 3
     assert "cannot be written: Is a directory" in capsys.readouterr().err

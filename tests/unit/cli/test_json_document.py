@@ -13,19 +13,19 @@ from typing import Any
 import pytest
 from tests.unit.cli.conftest import World
 
-from kbpg.__main__ import run
-from kbpg.cli.app import command
-from kbpg.cli.diagnose import document as diagnosed
-from kbpg.cli.status import document as status
-from kbpg.cluster.switchover import Handover
-from kbpg.drills.measurements import DrillSeries, build
-from kbpg.drills.workload import Crowd
+from kbpg.__main__ import run_command_line
+from kbpg.cli.app import build_root_command
+from kbpg.cli.diagnose import diagnosis_to_json as diagnosed
+from kbpg.cli.status import status_to_json as status
+from kbpg.cluster.switchover import SwitchoverResult
+from kbpg.drills.measurements import DrillSeries, build_json_report
+from kbpg.drills.workload import ClientMix
 from kbpg.health.diagnose import Diagnosis
 from kbpg.health.finding import Action, Finding, Repair, Severity
 from kbpg.health.repair import RepairAttempt, RepairVerdict
-from kbpg.health.status import ClusterStatus, MemberStatus, Proxy
+from kbpg.health.status import ClusterStatus, MemberStatus, ProxyStatus
 from kbpg.inventory.load import load
-from kbpg.operations.config import Shown
+from kbpg.operations.config import ConfigComparison
 from kbpg.services.raft import Consensus, RaftStatus
 
 DOCUMENT = Path(__file__).parents[3] / "docs" / "json.md"
@@ -36,7 +36,7 @@ FINDING = Finding("replica-lag", Severity.WARNING, "db-2", "title", "seen", "why
 STATUS = RaftStatus("192.0.2.1:7000", True, 3, 100, 10, {"192.0.2.1:7000": True}, state="follower")
 CONSENSUS = Consensus(
     {"db-1": "192.0.2.1:7000", "db-2": "192.0.2.2:7000"}, {"db-1": "no answer", "db-2": STATUS}
-).document()
+).to_json()
 STANDING = ClusterStatus("test", datetime(2026, 11, 29, tzinfo=UTC), None, None, (), ())
 
 
@@ -73,7 +73,7 @@ def leaves(group: Any, path: tuple[str, ...] = ()) -> Iterator[str]:
 
 def test_every_command_has_a_section() -> None:
     headings = " ".join(sections())
-    commands = set(leaves(command()))
+    commands = set(leaves(build_root_command()))
     missing = {name for name in commands if not re.search(rf"kbpg {name}(?: [A-Z:]+)* --json", headings)}
     assert missing == WITHOUT
     assert len(commands) > 30
@@ -83,15 +83,15 @@ def test_every_command_has_a_section() -> None:
     ("title", "index", "found"),
     [
         ("kbpg diagnose --json", 0, {*diagnosed(Diagnosis((), 0), {}), "repairs"}),
-        ("kbpg diagnose --json", 1, set(RepairAttempt(FINDING, RepairVerdict.MENDED).document())),
-        ("kbpg diagnose --json", 2, set(FINDING.document())),
+        ("kbpg diagnose --json", 1, set(RepairAttempt(FINDING, RepairVerdict.MENDED).to_json())),
+        ("kbpg diagnose --json", 2, set(FINDING.to_json())),
         ("kbpg raft status --json", 0, set(CONSENSUS)),
         ("kbpg raft status --json", 1, {key for member in CONSENSUS["members"] for key in member}),
         ("kbpg status --json", 0, set(status(STANDING))),
         ("kbpg status --json", 1, names(MemberStatus)),
-        ("kbpg status --json", 2, names(Proxy)),
-        ("kbpg config show --json", 0, set(Shown("db-1", ()).document())),
-        ("kbpg switchover --json", 0, names(Handover)),
+        ("kbpg status --json", 2, names(ProxyStatus)),
+        ("kbpg config show --json", 0, set(ConfigComparison("db-1", ()).to_json())),
+        ("kbpg switchover --json", 0, names(SwitchoverResult)),
     ],
 )
 def test_the_keys_are_the_documented_ones(title: str, index: int, found: set[str]) -> None:
@@ -105,8 +105,10 @@ def test_every_verdict_of_a_repair_is_documented(verdict: RepairVerdict) -> None
 
 
 def test_the_keys_of_all_drills_are_documented(world: World) -> None:
-    drills = DrillSeries(datetime(2026, 11, 29, tzinfo=UTC), 1.0, (), Crowd())
-    assert set(build(drills, load(Path("inventory.yaml")))) <= tables("kbpg drill DRILL --json")[0]
+    drills = DrillSeries(datetime(2026, 11, 29, tzinfo=UTC), 1.0, (), ClientMix())
+    assert (
+        set(build_json_report(drills, load(Path("inventory.yaml")))) <= tables("kbpg drill DRILL --json")[0]
+    )
 
 
 @pytest.mark.parametrize(
@@ -121,7 +123,7 @@ def test_the_keys_of_all_drills_are_documented(world: World) -> None:
 def test_what_is_printed_has_the_documented_keys(
     world: World, capsys: pytest.CaptureFixture[str], words: str, code: int, title: str
 ) -> None:
-    assert run([*words.split(), "--json"]) == code
+    assert run_command_line([*words.split(), "--json"]) == code
     assert set(json.loads(capsys.readouterr().out)) == tables(title)[0]
 
 
@@ -131,6 +133,6 @@ def test_what_is_printed_has_the_documented_keys(
 def test_what_has_no_table_is_documented_in_a_line(
     world: World, capsys: pytest.CaptureFixture[str], words: str, keys: set[str]
 ) -> None:
-    assert run([*words.split(), "--json"]) == 0
+    assert run_command_line([*words.split(), "--json"]) == 0
     assert set(json.loads(capsys.readouterr().out)) == keys
     assert all(f"`{key}`" in sections()[f"kbpg {words} --json"] for key in keys)

@@ -17,16 +17,16 @@ from tests.unit.health.test_health_findings import wrong_mode
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.health_world import INVENTORY, World
 
-from kbpg.__main__ import run
+from kbpg.__main__ import run_command_line
 from kbpg.cli import monitoring
-from kbpg.credentials.certificate_store import Stored, write
-from kbpg.credentials.certificates import pki_of
-from kbpg.credentials.model import Wanted, generate
+from kbpg.credentials.certificate_store import StoredCertificates, write
+from kbpg.credentials.certificates import pki_for_inventory
+from kbpg.credentials.model import ExtraSecrets, generate
 from kbpg.engine.options import Options
 from kbpg.hosts.controller import LocalHost
-from kbpg.hosts.settings import Silence
+from kbpg.hosts.settings import NullRecorder
 from kbpg.inventory.load import load
-from kbpg.session import JUDGE, Needs, Session, read_context
+from kbpg.session import READ_FOR_DIAGNOSIS, Session, SessionRequirements, read_context
 
 Capture = pytest.CaptureFixture[str]
 METRICS = "/opt/keybuzz/monitoring/metrics"
@@ -55,28 +55,32 @@ def cluster(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Cluster:
     monkeypatch.chdir(tmp_path)
     Path("inventory.yaml").write_text(WATCHED)
     Path("credentials").mkdir()
-    credentials = generate("kb_admin", "kb_app", Wanted.of(load("inventory.yaml")))
+    credentials = generate("kb_admin", "kb_app", ExtraSecrets.from_inventory(load("inventory.yaml")))
     lines = (f"{name}='{value.reveal()}'\n" for name, value in credentials.values().items())
     Path("credentials/postgres.env").write_text("".join(lines))
     Path("credentials/postgres.env").chmod(0o600)
     found = Cluster()
 
     @contextlib.contextmanager
-    def opened(options: Options, doing: str, needs: Needs, talk: object, **more: object) -> Iterator[Session]:
-        assert needs == JUDGE  # which takes no lock: one that another kbpg holds is nothing to wait for
+    def opened(
+        options: Options, doing: str, needs: SessionRequirements, talk: object, **more: object
+    ) -> Iterator[Session]:
+        assert (
+            needs == READ_FOR_DIAGNOSIS
+        )  # which takes no lock: one that another kbpg holds is nothing to wait for
         context, file = read_context(options, credentials_exist=True)
         away = found.world.unreachable
         hosts = {name: host for name, host in found.hosts.items() if name not in away}
-        yield Session(context, file, hosts, LocalHost(), Silence(), away)
+        yield Session(context, file, hosts, LocalHost(), NullRecorder(), away)
 
     monkeypatch.setattr("kbpg.cli.session_setup.open_session", opened)
-    monkeypatch.setattr("kbpg.health.diagnose.take", lambda *_: found.world.snapshot())
+    monkeypatch.setattr("kbpg.health.diagnose.take_snapshot", lambda *_: found.world.snapshot())
     return found
 
 
 def test_a_look_gives_both_proxies_the_same_metrics(cluster: Cluster, capsys: Capture) -> None:
     wrong_mode(cluster.world)
-    assert run(["monitoring", "watch", "--once"]) == 0
+    assert run_command_line(["monitoring", "watch", "--once"]) == 0
     file = cluster.hosts["proxy-1"].files[FILE]
     assert (file.owner, file.mode) == ("0:0", 0o644)
     assert cluster.page("proxy-1") == cluster.page("proxy-2")
@@ -88,7 +92,7 @@ def test_a_look_gives_both_proxies_the_same_metrics(cluster: Cluster, capsys: Ca
 
 def test_a_proxy_that_is_away_keeps_nobody_from_looking(cluster: Cluster, capsys: Capture) -> None:
     cluster.world.off("proxy-1")
-    assert run(["monitoring", "watch", "--once", "--json"]) == 0
+    assert run_command_line(["monitoring", "watch", "--once", "--json"]) == 0
     said = json.loads(capsys.readouterr().out)
     assert set(said) == tables("kbpg monitoring watch --json")[0]
     assert said["written"] == ["proxy-2"]
@@ -99,7 +103,7 @@ def test_a_proxy_that_is_away_keeps_nobody_from_looking(cluster: Cluster, capsys
 def test_where_no_proxy_takes_them_it_says_what_is_missing(cluster: Cluster, capsys: Capture) -> None:
     for host in cluster.hosts.values():
         del host.directories[METRICS]
-    assert run(["monitoring", "watch", "--once"]) == 1
+    assert run_command_line(["monitoring", "watch", "--once"]) == 1
     assert "hint: kbpg apply-all" in capsys.readouterr().err
 
 
@@ -108,20 +112,20 @@ def test_without_monitoring_it_says_what_to_write(
     words: list[str], cluster: Cluster, capsys: Capture
 ) -> None:
     Path("inventory.yaml").write_text(INVENTORY)
-    assert run(["monitoring", *words]) == 2
+    assert run_command_line(["monitoring", *words]) == 2
     assert "write `monitoring: {}` into it, then: kbpg apply-all" in capsys.readouterr().err
 
 
 @pytest.fixture
 def looks(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Let each look of a watch be a Python program of this list, in place of another kbpg."""
-    programs, real = list[str](), monitoring._once
+    programs, real = list[str](), monitoring._watch_once_command_line
 
     def once(options: Options) -> list[str]:
         assert real(options)[-4:] == ["monitoring", "watch", "--once", "--no-color"]
         return [sys.executable, "-c", programs.pop(0)]
 
-    monkeypatch.setattr(monitoring, "_once", once)
+    monkeypatch.setattr(monitoring, "_watch_once_command_line", once)
     return programs
 
 
@@ -154,7 +158,7 @@ def test_a_watch_outlives_what_goes_wrong_until_it_is_ended(
         lambda: inventory.write_text("nonsense"),
         lambda: signal.raise_signal(number),
     )
-    assert run(["monitoring", "watch", "--no-color"]) == 0
+    assert run_command_line(["monitoring", "watch", "--no-color"]) == 0
     assert [round(length, -2) for length in seconds] == [100, 100, 3600, 3600]
     assert capfd.readouterr().out == "looked\nlooked\n"
 
@@ -163,9 +167,9 @@ def test_a_look_that_never_ends_is_ended(
     cluster: Cluster, looks: list[str], monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     looks.append("import time; time.sleep(300); open('finished', 'w')")
-    monkeypatch.setattr(monitoring, "LONGEST", 0.5)
+    monkeypatch.setattr(monitoring, "CHECK_TIMEOUT", 0.5)
     pauses(monkeypatch, lambda: signal.raise_signal(signal.SIGTERM))
-    assert run(["monitoring", "watch", "--no-color"]) == 0
+    assert run_command_line(["monitoring", "watch", "--no-color"]) == 0
     assert not Path("finished").exists()
     assert "a look did not end within 0.5 s" in capsys.readouterr().err
 
@@ -174,7 +178,7 @@ def test_a_watch_that_is_ended_ends_its_look(cluster: Cluster, looks: list[str])
     looks.append(
         "import os, signal, time; os.kill(os.getppid(), signal.SIGTERM); time.sleep(300); open('finished', 'w')"
     )
-    assert run(["monitoring", "watch", "--no-color"]) == 0
+    assert run_command_line(["monitoring", "watch", "--no-color"]) == 0
     assert not Path("finished").exists()
 
 
@@ -185,23 +189,23 @@ def test_a_watch_that_is_ended_ends_its_look(cluster: Cluster, looks: list[str])
 def built(cluster: Cluster) -> None:
     """Let the cluster have certificates."""
     inventory = load("inventory.yaml")
-    write(pki_of(inventory), Stored(inventory.pki_path))
+    write(pki_for_inventory(inventory), StoredCertificates(inventory.pki_path))
 
 
 def test_before_there_is_a_cluster_nobody_has_its_certificate(cluster: Cluster, capsys: Capture) -> None:
-    assert run(["monitoring", "config", "there"]) == 2
+    assert run_command_line(["monitoring", "config", "there"]) == 2
     assert "hint: build the cluster first: kbpg apply-all" in capsys.readouterr().err
 
 
 @pytest.mark.usefixtures("built")
 def test_files_for_a_prometheus_of_ones_own(capsys: Capture) -> None:
     Path("inventory.yaml").write_text(WATCHED.replace("clock: report", "clock: report, firewall: managed"))
-    assert run(["monitoring", "config", "new/there"]) == 0
+    assert run_command_line(["monitoring", "config", "new/there"]) == 0
     assert "monitoring.scrape_from" in capsys.readouterr().out
     there = Path("new/there")
     assert {"prometheus.yml", "rules.yml", "ca.crt", "dashboards"} == {each.name for each in there.iterdir()}
     before = {each: each.stat().st_ino for each in there.rglob("*.*")}
-    assert run(["monitoring", "config", "new/there", "--json"]) == 0
+    assert run_command_line(["monitoring", "config", "new/there", "--json"]) == 0
     said = json.loads(capsys.readouterr().out)
     assert set(said) == tables("kbpg monitoring config DIRECTORY --json")[0]
     assert said["written"] == []
@@ -213,11 +217,11 @@ def test_what_somebody_has_changed_is_only_replaced_when_told_to(capsys: Capture
     Path("there").mkdir()
     mine = Path("there/prometheus.yml")
     mine.write_text("mine")
-    assert run(["monitoring", "config", "there"]) == 1
+    assert run_command_line(["monitoring", "config", "there"]) == 1
     assert "prometheus.yml is there with another content" in capsys.readouterr().err
     assert [each.name for each in Path("there").iterdir()] == ["prometheus.yml"]
     assert mine.read_text() == "mine"
-    assert run(["monitoring", "config", "there", "--yes"]) == 0
+    assert run_command_line(["monitoring", "config", "there", "--yes"]) == 0
     assert "scrape_configs" in mine.read_text()
 
 
@@ -225,12 +229,12 @@ def test_what_somebody_has_changed_is_only_replaced_when_told_to(capsys: Capture
 @pytest.mark.parametrize("place", ["inventory.yaml", "there"])
 def test_a_place_where_nothing_can_be_written(place: str, capsys: Capture) -> None:
     Path("there/rules.yml").mkdir(parents=True)
-    assert run(["monitoring", "config", place]) == 2
+    assert run_command_line(["monitoring", "config", place]) == 2
     assert capsys.readouterr().err.startswith(f"error: {place}")
 
 
 def test_the_help_names_both(capsys: Capture) -> None:
-    assert run(["monitoring", "--help"]) == 0
+    assert run_command_line(["monitoring", "--help"]) == 0
     out: Any = capsys.readouterr().out
     assert "watch" in out
     assert "config" in out

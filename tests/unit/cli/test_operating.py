@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from kbpg.__main__ import run
+from kbpg.__main__ import run_command_line
 from kbpg.cli import operate
 from kbpg.errors import HostError
-from kbpg.operations.restart import Restarted
+from kbpg.operations.restart import RestartResult
 
 Capture = pytest.CaptureFixture[str]
 
@@ -169,7 +169,7 @@ def unconnected(world: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 def test_what_makes_no_sense_touches_nothing(arguments: list[str], lines: list[str], capsys: Capture) -> None:
-    assert run(arguments) == 2
+    assert run_command_line(arguments) == 2
     captured = capsys.readouterr()
     assert captured.out == ""
     assert captured.err.splitlines() == [line.replace("{here}", str(Path.cwd())) for line in lines]
@@ -179,23 +179,23 @@ def test_a_rotation_that_was_broken_off_is_said(capsys: Capture) -> None:
     old = Path("credentials/postgres.env")
     new = Path("credentials/postgres.env.new")
     new.write_text(old.read_text().replace("-b'", "-new'"))
-    assert run(["credentials", "rotate", "rest"]) == 2
+    assert run_command_line(["credentials", "rotate", "rest"]) == 2
     assert capsys.readouterr().err.splitlines() == [
         "error: a rotation of app was broken off, and rest is not part of it",
         "hint: first: kbpg credentials rotate --resume",
     ]
-    assert run(["credentials", "show"]) == 0
+    assert run_command_line(["credentials", "show"]) == 0
     shown = capsys.readouterr()
     assert "-new" not in shown.out + shown.err
     assert "a rotation is not ended, the new passwords are in" in shown.err
-    assert run(["uri", "--show-password"]) == 0
+    assert run_command_line(["uri", "--show-password"]) == 0
     shown = capsys.readouterr()
     assert "-new@" in shown.out
     assert shown.err == "a rotation of passwords is not ended: this password is its new one\n"
 
 
 def test_nothing_to_resume_is_no_error(capsys: Capture) -> None:
-    assert run(["credentials", "rotate", "--resume"]) == 0
+    assert run_command_line(["credentials", "rotate", "--resume"]) == 0
     assert capsys.readouterr().out == "no rotation was broken off: nothing to do\n"
 
 
@@ -204,13 +204,13 @@ def test_nothing_to_resume_is_no_error(capsys: Capture) -> None:
 )
 def test_a_lost_credentials_file_stops_what_needs_it(command: list[str], capsys: Capture) -> None:
     Path("credentials/postgres.env").unlink()
-    assert run(command) == 2
+    assert run_command_line(command) == 2
     assert "credentials/postgres.env: no such file" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("command", ["failover", "pause", "resume", "psql", "logs", "destroy"])
 def test_help_says_what_a_command_does(command: str, capsys: Capture) -> None:
-    assert run([command, "--help"]) == 0
+    assert run_command_line([command, "--help"]) == 0
     shown = capsys.readouterr().out
     assert f"Usage: kbpg {command} " in shown
     assert "Global options" in shown
@@ -230,12 +230,12 @@ def test_restart_takes_a_limit_as_it_takes_hosts(
 ) -> None:
     seen: list[Any] = []
 
-    def restarted(site: Any, hosts: list[str], **how: Any) -> Restarted:
+    def restarted(site: Any, hosts: list[str], **how: Any) -> RestartResult:
         seen.append((hosts, how))
-        return Restarted(list(hosts))
+        return RestartResult(list(hosts))
 
     monkeypatch.setattr(operate, "restart_nodes", restarted)
-    assert run(["restart", *words]) == 0
+    assert run_command_line(["restart", *words]) == 0
     assert seen == [(chosen, {"pending": False, "without": ()})]
 
 
@@ -244,17 +244,17 @@ def test_restart_goes_on_without_a_proxy_as_its_hint_says(
 ) -> None:
     seen: list[Any] = []
 
-    def restarted(site: Any, hosts: list[str], *, pending: bool, without: tuple[str, ...]) -> Restarted:
+    def restarted(site: Any, hosts: list[str], *, pending: bool, without: tuple[str, ...]) -> RestartResult:
         seen.append(without)
-        return Restarted(list(hosts))
+        return RestartResult(list(hosts))
 
     monkeypatch.setattr(operate, "restart_nodes", restarted)
     world.unreachable["proxy-2"] = HostError("proxy-2", "no route to host")
-    assert run(["restart"]) == 1
+    assert run_command_line(["restart"]) == 1
     *_, hint = capsys.readouterr().err.splitlines()
     assert hint == "hint: bring it back, or go on: --without proxy-2"
     assert seen == []
-    assert run(["restart", "--without", "proxy-2"]) == 0
+    assert run_command_line(["restart", "--without", "proxy-2"]) == 0
     assert seen == [("proxy-2",)]
 
 
@@ -272,8 +272,8 @@ def test_every_pooler_gets_new_connections_and_one_that_does_not_is_named(
         if host.name in away:
             raise HostError(host.name, "PgBouncer did not take RECONNECT")
 
-    monkeypatch.setattr("kbpg.services.pgbouncer.reconnect", reconnect)
-    assert run(["reconnect"]) == (1 if away else 0)
+    monkeypatch.setattr("kbpg.services.pgbouncer.reconnect_servers", reconnect)
+    assert run_command_line(["reconnect"]) == (1 if away else 0)
     assert asked == ["proxy-1", "proxy-2"]
     told = capsys.readouterr().out.splitlines()
     assert told == (

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 from syrupy.assertion import SnapshotAssertion
 
-from kbpg.__main__ import run
-from kbpg.cli.app import command
-from kbpg.cli.options import TAKE
+from kbpg.__main__ import run_command_line
+from kbpg.cli.app import build_root_command
+from kbpg.cli.options import COMMANDS_WITH_LIMIT
 from kbpg.engine.options import Options
 from kbpg.errors import Exit
 
@@ -51,18 +51,21 @@ def seen(monkeypatch: pytest.MonkeyPatch) -> list[Options]:
 def test_an_option_stands_before_and_after(
     seen: list[Options], given: list[str], attribute: str, value: object
 ) -> None:
-    assert run([*given, "plan"]) == 0
-    assert run(["plan", *given]) == 0
-    assert run(["plan"]) == 0
+    assert run_command_line([*given, "plan"]) == 0
+    assert run_command_line(["plan", *given]) == 0
+    assert run_command_line(["plan"]) == 0
     before, after, without = (getattr(options, attribute) for options in seen)
     assert before == after == value
     assert without == getattr(Options(), attribute) != value
 
 
 def test_options_on_both_sides_add_up(seen: list[Options]) -> None:
-    assert run(["-i", "a.yaml", "--limit", "a", "-v", "--json", "plan", "-v", "--limit", "b", "-y"]) == 0
+    assert (
+        run_command_line(["-i", "a.yaml", "--limit", "a", "-v", "--json", "plan", "-v", "--limit", "b", "-y"])
+        == 0
+    )
     options = seen[0]
-    assert options.inventory == Path("a.yaml")
+    assert options.inventory_path == Path("a.yaml")
     assert options.limit == {"a", "b"}
     assert (options.verbose, options.json, options.yes) == (2, True, True)
 
@@ -71,10 +74,10 @@ def test_the_last_inventory_wins_and_the_environment_is_the_default(
     seen: list[Options], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("KBPG_INVENTORY", "from-environment.yaml")
-    assert run(["plan"]) == 0
-    assert run(["-i", "a.yaml", "plan"]) == 0
-    assert run(["-i", "a.yaml", "plan", "-i", "b.yaml"]) == 0
-    assert [str(options.inventory) for options in seen] == ["from-environment.yaml", "a.yaml", "b.yaml"]
+    assert run_command_line(["plan"]) == 0
+    assert run_command_line(["-i", "a.yaml", "plan"]) == 0
+    assert run_command_line(["-i", "a.yaml", "plan", "-i", "b.yaml"]) == 0
+    assert [str(options.inventory_path) for options in seen] == ["from-environment.yaml", "a.yaml", "b.yaml"]
 
 
 def _commands(below: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
@@ -83,12 +86,12 @@ def _commands(below: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[st
         yield from _commands(inner, (*path, name))
 
 
-COMMANDS = [path for path, _ in _commands(command())]
+COMMANDS = [path for path, _ in _commands(build_root_command())]
 
 
 @pytest.mark.parametrize("path", COMMANDS, ids=lambda path: " ".join(path) or "kbpg")
 def test_help(path: tuple[str, ...], world: Any, capsys: Capture, snapshot: SnapshotAssertion) -> None:
-    assert run([*path, "--help"]) == 0
+    assert run_command_line([*path, "--help"]) == 0
     captured = capsys.readouterr()
     assert captured.out == snapshot
     assert captured.err == ""
@@ -96,8 +99,8 @@ def test_help(path: tuple[str, ...], world: Any, capsys: Capture, snapshot: Snap
 
 WHOLE = [
     (path, below)
-    for path, below in _commands(command())
-    if not hasattr(below, "commands") and " ".join(path) not in TAKE
+    for path, below in _commands(build_root_command())
+    if not hasattr(below, "commands") and " ".join(path) not in COMMANDS_WITH_LIMIT
 ]
 
 
@@ -108,17 +111,17 @@ def test_what_takes_no_limit_says_so_and_its_help_is_silent(
     words = [param.name for param in below.params if param.param_type_name == "argument" and param.required]
     for line in (["--limit", "db-1", *path, *words], [*path, *words, "--limit", "db-1"]):
         to = ["--to", "db-1"] if path == ("failover",) else []
-        assert run([*line, *to]) == 2
+        assert run_command_line([*line, *to]) == 2
         first = capsys.readouterr().err.splitlines()[0]
         assert re.fullmatch(f"error: .*{path[-1]}.* --limit", first)
-    assert run([*path, "--help"]) == 0
+    assert run_command_line([*path, "--help"]) == 0
     assert "--limit" not in capsys.readouterr().out
 
 
 def test_the_commands_that_take_a_limit_are_there_and_say_so(capsys: Capture) -> None:
-    assert {" ".join(path) for path in COMMANDS} >= TAKE
-    for name in sorted(TAKE):
-        assert run([*name.split(), "--help"]) == 0
+    assert {" ".join(path) for path in COMMANDS} >= COMMANDS_WITH_LIMIT
+    for name in sorted(COMMANDS_WITH_LIMIT):
+        assert run_command_line([*name.split(), "--help"]) == 0
         assert "--limit HOST[,HOST]" in capsys.readouterr().out
 
 
@@ -142,21 +145,21 @@ def test_the_commands_that_take_a_limit_are_there_and_say_so(capsys: Capture) ->
 def test_a_wrong_command_line(
     arguments: list[str], world: Any, capsys: Capture, snapshot: SnapshotAssertion
 ) -> None:
-    assert run(arguments) == 2
+    assert run_command_line(arguments) == 2
     captured = capsys.readouterr()
     assert captured.err == snapshot
     assert captured.out == ""
 
 
 def test_nothing_given_is_a_question(capsys: Capture) -> None:
-    assert run([]) == 2
+    assert run_command_line([]) == 2
     assert capsys.readouterr().err.startswith("Usage: kbpg")
 
 
 def test_version(capsys: Capture) -> None:
     from kbpg import __version__
 
-    assert run(["--version"]) == 0
+    assert run_command_line(["--version"]) == 0
     assert capsys.readouterr().out == f"kbpg {__version__}\n"
 
 
@@ -171,12 +174,12 @@ def test_version(capsys: Capture) -> None:
     ],
 )
 def test_uri_is_one_line(world: Any, capsys: Capture, given: list[str], port: int) -> None:
-    assert run(["uri", *given]) == 0
+    assert run_command_line(["uri", *given]) == 0
     captured = capsys.readouterr()
     assert captured.err == ""
     assert captured.out.count("\n") == 1
     assert captured.out.startswith(f"postgresql://kb_app:***@192.0.2.11:{port},192.0.2.12:{port}/keybuzz")
-    assert run(["uri", *given, "--show-password"]) == 0
+    assert run_command_line(["uri", *given, "--show-password"]) == 0
     assert ":wonderful-secret-0123456789-b@" in capsys.readouterr().out
 
 
@@ -185,25 +188,25 @@ def test_uri_of_a_database_and_a_role(world: Any, capsys: Capture) -> None:
     path.write_text(
         path.read_text() + "databases: [{name: shop}]\nroles: [{name: clerk}, {name: team, login: false}]\n"
     )
-    assert run(["uri", "--database", "shop", "--role", "clerk", "--read-only", "--pooled"]) == 0
+    assert run_command_line(["uri", "--database", "shop", "--role", "clerk", "--read-only", "--pooled"]) == 0
     assert "clerk:***@192.0.2.11:6432,192.0.2.12:6432/shop_ro" in capsys.readouterr().out
-    assert run(["uri", "--role", "kb_admin"]) == 0
+    assert run_command_line(["uri", "--role", "kb_admin"]) == 0
     assert capsys.readouterr().out.startswith("postgresql://kb_admin:***@")
-    assert run(["uri", "--role", "clerk", "--show-password"]) == 2
+    assert run_command_line(["uri", "--role", "clerk", "--show-password"]) == 2
     assert "POSTGRES_ROLE_CLERK_PASS missing" in capsys.readouterr().err
     for words, said in (
         (["--database", "shopp"], "no database shopp, did you mean shop?\nhint: databases: keybuzz, shop"),
         (["--role", "team"], "no role team\nhint: roles: kb_app, kb_admin, clerk"),
     ):
-        assert run(["uri", *words]) == 2
+        assert run_command_line(["uri", *words]) == 2
         assert said in capsys.readouterr().err
 
 
 def test_uri_never_makes_up_a_password(world: Any, capsys: Capture) -> None:
     Path("credentials/postgres.env").unlink()
-    assert run(["uri"]) == 0
+    assert run_command_line(["uri"]) == 0
     capsys.readouterr()
-    assert run(["uri", "--show-password"]) == 2
+    assert run_command_line(["uri", "--show-password"]) == 2
     captured = capsys.readouterr()
     assert captured.out == ""
     assert captured.err.endswith("no such file\nhint: run kbpg step 00 first\n")

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from kbpg.cli.console import Console, plain
-from kbpg.cli.diagnose import ConsoleGuide, closing
+from kbpg.cli.console import Console, to_plain_text
+from kbpg.cli.diagnose import ConsoleRepairPrompter, format_repair_summary
 from kbpg.engine.options import Options
 from kbpg.errors import HostError, Refused
 from kbpg.health.finding import Action, Finding, Repair, Severity
 from kbpg.health.repair import RepairAttempt, RepairVerdict
-from kbpg.secret import masked
+from kbpg.secret import mask_json_strings
 
 REPAIR = Repair(Action.REINITIALIZE, "db-2", "clone db-2 anew from db-1", "its data is removed first")
 FINDING = Finding(
@@ -28,10 +28,10 @@ FINDING = Finding(
 )
 
 
-def guide(err: io.StringIO, *, terminal: bool = True, **how: Any) -> ConsoleGuide:
+def guide(err: io.StringIO, *, terminal: bool = True, **how: Any) -> ConsoleRepairPrompter:
     options = Options(**how)
-    console = Console(mask=options.masked, err=err, out=io.StringIO(), terminal=False)
-    return ConsoleGuide(console, options, terminal=terminal)
+    console = Console(mask=options.mask_secrets, err=err, out=io.StringIO(), terminal=False)
+    return ConsoleRepairPrompter(console, options, terminal=terminal)
 
 
 @pytest.mark.parametrize(("answer", "agreed"), [("y\n", True), ("yes\n", True), ("n\n", False), ("", False)])
@@ -40,7 +40,7 @@ def test_what_will_be_done_and_its_risk_are_said_before_the_question(
 ) -> None:
     err = io.StringIO()
     monkeypatch.setattr("sys.stdin", io.StringIO(answer))
-    assert guide(err).agrees(FINDING, REPAIR) is agreed
+    assert guide(err).confirm_repair(FINDING, REPAIR) is agreed
     assert err.getvalue() == (
         "db-2: no valid checkpoint record: does not stream\n"
         "  will clone db-2 anew from db-1\n"
@@ -51,20 +51,20 @@ def test_what_will_be_done_and_its_risk_are_said_before_the_question(
 
 def test_yes_is_not_asked_again() -> None:
     err = io.StringIO()
-    assert guide(err, yes=True, terminal=False).agrees(FINDING, REPAIR)
+    assert guide(err, yes=True, terminal=False).confirm_repair(FINDING, REPAIR)
     assert "go ahead" not in err.getvalue()
 
 
 def test_where_nobody_can_answer_nothing_is_done() -> None:
     err = io.StringIO()
-    assert not guide(err, terminal=False).agrees(FINDING, REPAIR)
+    assert not guide(err, terminal=False).confirm_repair(FINDING, REPAIR)
     assert "risk: its data is removed first" in err.getvalue()
 
 
 def test_a_refusal_is_shown_with_its_reason_and_the_way_by_hand() -> None:
     err = io.StringIO()
     refusal = Refused("the data on db-2 is left alone: no healthy leader exists", hint="look")
-    guide(err).ended(RepairAttempt(FINDING, RepairVerdict.REFUSED, error=refusal, seconds=1.2))
+    guide(err).report_attempt(RepairAttempt(FINDING, RepairVerdict.REFUSED, error=refusal, seconds=1.2))
     assert err.getvalue() == (
         "  refused (1 s)\n    the data on db-2 is left alone: no healthy leader exists\n    hint: look\n"
     )
@@ -77,10 +77,10 @@ def test_a_password_in_an_error_is_masked() -> None:
     def mask(text: str) -> str:
         return text.replace("hunter2", "***")
 
-    guide(err, mask=mask).ended(attempt)
+    guide(err, mask=mask).report_attempt(attempt)
     assert "hunter2" not in err.getvalue()
     assert "said ***" in err.getvalue()
-    document = masked(attempt.document(), mask)
+    document = mask_json_strings(attempt.to_json(), mask)
     assert document["error"] == ["db-2: said ***"]
     assert document["repair"]["host"] == "db-2"
 
@@ -90,6 +90,8 @@ def test_the_end_counts_what_became_of_the_repairs() -> None:
         RepairAttempt(FINDING, verdict)
         for verdict in (RepairVerdict.MENDED, RepairVerdict.MENDED, RepairVerdict.REFUSED)
     ]
-    assert plain(closing(attempts, True)) == "3 repairs: 2 mended, 1 refused\n"
-    assert "--yes goes ahead" in plain(closing([RepairAttempt(FINDING, RepairVerdict.DECLINED)], False))
-    assert plain(closing([], True)) == "nothing that kbpg can mend\n"
+    assert to_plain_text(format_repair_summary(attempts, True)) == "3 repairs: 2 mended, 1 refused\n"
+    assert "--yes goes ahead" in to_plain_text(
+        format_repair_summary([RepairAttempt(FINDING, RepairVerdict.DECLINED)], False)
+    )
+    assert to_plain_text(format_repair_summary([], True)) == "nothing that kbpg can mend\n"

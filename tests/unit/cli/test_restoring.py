@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 from tests.worlds.small_cluster import CREDENTIALS, context
 
-from kbpg.__main__ import run
+from kbpg.__main__ import run_command_line
 from kbpg.backup.agent.planner import Target
-from kbpg.backup.operations.restore_placement import Ground
+from kbpg.backup.operations.restore_placement import CopyPlacement
 from kbpg.cli.console import Console
 from kbpg.cli.recovery_target import parse_target, parse_time
-from kbpg.cli.restore import _check_clone, _confirm_fewer_replicas
+from kbpg.cli.restore import _confirm_fewer_replicas, _validate_clone_inventory
 from kbpg.engine.options import Options
 from kbpg.errors import Refused, UsageError
 from kbpg.secret import Secret
@@ -25,8 +25,10 @@ def no_inventory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
-@pytest.mark.parametrize("ground", [Ground("db-2", vacated=True, full="db-1"), Ground("db-2", full="db-1")])
-def test_yes_alone_costs_no_replica(ground: Ground) -> None:
+@pytest.mark.parametrize(
+    "ground", [CopyPlacement("db-2", vacated=True, full="db-1"), CopyPlacement("db-2", full="db-1")]
+)
+def test_yes_alone_costs_no_replica(ground: CopyPlacement) -> None:
     options = Options(yes=True)
     with Console(mask=str) as console, pytest.raises(Refused) as caught:
         _confirm_fewer_replicas(options, console, ground)
@@ -39,7 +41,7 @@ def test_yes_alone_costs_no_replica(ground: Ground) -> None:
     [("orders", "such as public.orders"), ("shop.public.orders", "--database shop --table public.orders")],
 )
 def test_a_table_is_named_with_its_schema(table: str, hint: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(["restore", "--to", "1m", "--table", table]) == 2
+    assert run_command_line(["restore", "--to", "1m", "--table", table]) == 2
     error = capsys.readouterr().err
     assert f"--table: expected SCHEMA.TABLE, got {table}" in error
     assert f"hint: {hint}" in error
@@ -113,7 +115,7 @@ def test_a_time_is_in_the_past() -> None:
 def test_conflicting_options_are_refused(
     arguments: str, message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert run(["restore", *arguments.split()]) == 2
+    assert run_command_line(["restore", *arguments.split()]) == 2
     assert message in capsys.readouterr().err
 
 
@@ -125,7 +127,7 @@ def check_clone(ours: str, theirs: str, password: Secret) -> None:
         context(f"backup: {{repositories: [{each}]}}\n" if each else "") for each in (ours, theirs)
     )
     clone = replace(clone, credentials=replace(CREDENTIALS, superuser_password=password))
-    _check_clone(clone, source, Path("other.yaml"))
+    _validate_clone_inventory(clone, source, Path("other.yaml"))
 
 
 @pytest.mark.parametrize(

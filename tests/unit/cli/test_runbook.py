@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kbpg.cli.app import command
+from kbpg.cli.app import build_root_command
 from kbpg.engine.options import Options
 
 DOCUMENT = Path(__file__).parents[3] / "docs" / "operations.md"
@@ -27,7 +27,7 @@ def commands(document: Path = DOCUMENT) -> list[str]:
 @pytest.mark.parametrize("line", [*commands(), *commands(APPLICATIONS)])
 def test_a_command_of_the_runbook_can_be_parsed(line: str) -> None:
     words = shlex.split(re.split(" [<>] ", line)[0], comments=True)[1:]
-    current = command()
+    current = build_root_command()
     context = current.make_context("kbpg", words, obj=Options())
     while hasattr(current, "commands"):
         name, current, rest = current.resolve_command(context, [*context._protected_args, *context.args])

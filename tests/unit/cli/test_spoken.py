@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kbpg.cli.options import spoken, unspoken
-from kbpg.secret import without_secrets
+from kbpg.cli.options import redact_arguments, secrets_in_assignments
+from kbpg.secret import mask_secret_settings
 
 
 @pytest.mark.parametrize(
@@ -26,7 +26,7 @@ from kbpg.secret import without_secrets
     ],
 )
 def test_what_may_be_a_secret_is_left_out(line: str, kept: str) -> None:
-    assert " ".join(spoken(line.split())) == kept
+    assert " ".join(redact_arguments(line.split())) == kept
 
 
 @pytest.mark.parametrize(
@@ -48,7 +48,9 @@ def test_what_may_be_a_secret_is_left_out(line: str, kept: str) -> None:
 def test_what_is_left_out_is_masked_elsewhere_unless_it_is_a_word_like_any_other(
     word: str, masked: str | None
 ) -> None:
-    assert [secret.reveal() for secret in unspoken([word])] == ([] if masked is None else [masked])
+    assert [secret.reveal() for secret in secrets_in_assignments([word])] == (
+        [] if masked is None else [masked]
+    )
 
 
 def test_a_document_is_told_without_values_that_may_be_secrets() -> None:
@@ -59,7 +61,7 @@ def test_a_document_is_told_without_values_that_may_be_secrets() -> None:
         "restore_command": None,
     }
     document = {"ttl": 30, "standby": [{"primary_conninfo": "p"}], "postgresql": {"parameters": parameters}}
-    assert without_secrets(document) == {
+    assert mask_secret_settings(document) == {
         "ttl": 30,
         "standby": [{"primary_conninfo": "***"}],
         "postgresql": {

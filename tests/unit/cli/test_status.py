@@ -22,11 +22,11 @@ from syrupy.assertion import SnapshotAssertion
 from tests.worlds.clock import Clock
 from tests.worlds.waiting import HANG_TIMEOUT
 
-from kbpg.__main__ import run
+from kbpg.__main__ import run_command_line
 from kbpg.errors import ConnectionLost, HostError, Unreachable
 from kbpg.hosts.controller import LocalHost
-from kbpg.hosts.settings import Silence
-from kbpg.session import JUDGE, Needs, Session, open_session, read_context
+from kbpg.hosts.settings import NullRecorder
+from kbpg.session import READ_FOR_DIAGNOSIS, Session, SessionRequirements, open_session, read_context
 
 Capture = pytest.CaptureFixture[str]
 Answers = dict[str, dict[str, Any]]
@@ -51,7 +51,7 @@ class Near(LocalHost):
     def connection_error(self) -> HostError | None:
         return None if self.alive else ConnectionLost(self.name, "the SSH connection was lost")
 
-    def dial(self, port: int, *, address: str | None = None, timeout: float = 5.0) -> socket.socket:
+    def open_tcp(self, port: int, *, address: str | None = None, timeout: float = 5.0) -> socket.socket:
         if port in WEB and self._web:
             return socket.create_connection(("127.0.0.1", self._web), timeout)
         if port in WEB or not self._opened:
@@ -140,11 +140,11 @@ def cluster(
         unreachable = {name: Unreachable(name, "no answer from 192.0.2.9:22 within 10 s") for name in lost}
 
         @contextlib.contextmanager
-        def opened(options: Any, doing: str, needs: Needs, talk: object) -> Iterator[Session]:
-            assert needs == JUDGE
+        def opened(options: Any, doing: str, needs: SessionRequirements, talk: object) -> Iterator[Session]:
+            assert needs == READ_FOR_DIAGNOSIS
             context, found = read_context(options)
             context = replace(context, pki=replace(context.pki, exposed=exposed or {}))
-            yield Session(context, found, hosts, LocalHost(), Silence(), unreachable)
+            yield Session(context, found, hosts, LocalHost(), NullRecorder(), unreachable)
 
         monkeypatch.setattr("kbpg.cli.status.open_session", opened)
         yield hosts
@@ -158,7 +158,7 @@ def test_keys_that_others_may_read_are_told_and_no_reason_to_stop(
     world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     with cluster(monkeypatch, WHOLE, exposed={Path("credentials/pki/ca.key"): 0o640}):
-        assert run(["status", "--json"]) == 0
+        assert run_command_line(["status", "--json"]) == 0
     said = capsys.readouterr()
     assert json.loads(said.out)["leader"] == "db-1"
     assert said.err.strip() == (
@@ -170,9 +170,9 @@ def test_a_healthy_cluster(
     world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture, snapshot: SnapshotAssertion
 ) -> None:
     with cluster(monkeypatch, WHOLE):
-        assert run(["status"]) == 0
+        assert run_command_line(["status"]) == 0
         assert timeless(capsys.readouterr().out) == snapshot
-        assert run(["status", "--json"]) == 0
+        assert run_command_line(["status", "--json"]) == 0
     document = json.loads(capsys.readouterr().out)
     assert document["leader"] == "db-1"
     known = {key: document["members"][2][key] for key in ("name", "address", "role", "state", "timeline")}
@@ -193,7 +193,7 @@ def test_a_cluster_in_trouble(
 ) -> None:
     answers = {"db-1": WHOLE["db-1"], "proxy-1": routes("db-2")}
     with cluster(monkeypatch, answers, lost=("db-3",), closed=("proxy-2",)):
-        assert run(["status"]) == 0  # a leader serves
+        assert run_command_line(["status"]) == 0  # a leader serves
     assert timeless(capsys.readouterr().out) == snapshot
 
 
@@ -202,14 +202,14 @@ def test_two_that_say_they_lead_are_no_leader(
 ) -> None:
     answers = {**WHOLE, "db-2": WHOLE["db-1"]}
     with cluster(monkeypatch, answers):
-        assert run(["status", "--json"]) == 1
+        assert run_command_line(["status", "--json"]) == 1
     document = json.loads(capsys.readouterr().out)
     assert (document["leader"], document["problem"]) == (None, "db-1 and db-2 say that they lead")
 
 
 def test_no_leader(world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
     with cluster(monkeypatch, {"db-2": WHOLE["db-2"]}):
-        assert run(["status"]) == 1
+        assert run_command_line(["status"]) == 1
     assert capsys.readouterr().out.startswith("down: no leader; db-1 did not answer")
 
 
@@ -223,7 +223,7 @@ def test_a_leader_that_is_slow_is_not_down(
             raise TimeoutError
 
         monkeypatch.setattr(hosts["db-1"], "dial", slow)
-        assert run(["status"]) == 0
+        assert run_command_line(["status"]) == 0
     first = capsys.readouterr().out.splitlines()[0]
     assert first.startswith(
         "degraded: others say that db-1 leads, 2 of 2 replicas stream; db-1 did not answer"
@@ -258,7 +258,7 @@ def test_a_watch_prints_a_block_each_time_until_it_is_interrupted(
 ) -> None:
     pauses = interrupt_after(2, monkeypatch)
     with cluster(monkeypatch, WHOLE):
-        assert run(["status", *words]) == 0
+        assert run_command_line(["status", *words]) == 0
     out = capsys.readouterr()
     assert out.out.count("healthy: db-1 leads") == 2
     assert (len(pauses), out.err) == (2, "")
@@ -270,7 +270,7 @@ def test_a_watch_in_json_is_a_document_a_line(
 ) -> None:
     interrupt_after(3, monkeypatch)
     with cluster(monkeypatch, WHOLE):
-        assert run(["status", "--watch", "--json"]) == 0
+        assert run_command_line(["status", "--watch", "--json"]) == 0
     documents = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
     assert [document["status"] for document in documents] == ["healthy"] * 3
 
@@ -293,7 +293,7 @@ def test_a_watch_outlives_a_host(world: Any, monkeypatch: pytest.MonkeyPatch, ca
         ]
         monkeypatch.setattr("kbpg.cli.status.time.sleep", lambda _: refreshes.pop(0)())
         monkeypatch.setattr("kbpg.cli.status.connect_one", connect)
-        assert run(["status", "--watch", "--json"]) == 0
+        assert run_command_line(["status", "--watch", "--json"]) == 0
     states = [json.loads(line)["members"][2]["state"] for line in capsys.readouterr().out.splitlines()]
     assert states[:2] == ["streaming", "unreachable"]
     assert states[-1] == "streaming"
@@ -306,7 +306,7 @@ def test_a_page_in_a_file_is_old_some_time_after_the_last_refresh_of_a_watch(
 ) -> None:
     interrupt_after(1, monkeypatch)
     with cluster(monkeypatch, WHOLE):
-        assert run(["status", *watch, "--html", str(tmp_path / "status.html")]) == 0
+        assert run_command_line(["status", *watch, "--html", str(tmp_path / "status.html")]) == 0
     page = (tmp_path / "status.html").read_text()
     assert said in page
     assert ("<script>" in page) is bool(watch)
@@ -322,9 +322,9 @@ def test_a_served_page_is_that_of_now_until_ctrl_c(
         pages.extend((page(), page()))
         signal.raise_signal(signal.SIGINT)
 
-    monkeypatch.setattr("kbpg.report.http_server.serve", serve)
+    monkeypatch.setattr("kbpg.report.http_server.serve_page", serve)
     with cluster(monkeypatch, WHOLE):
-        assert run(["status", "--serve", "--watch", "60"]) == 0
+        assert run_command_line(["status", "--serve", "--watch", "60"]) == 0
     assert "http://127.0.0.1:8480/" in capsys.readouterr().out
     assert "Healthy: db-1 leads" in pages[0]
     assert '<meta http-equiv="refresh" content="60">' in pages[0]
@@ -333,13 +333,13 @@ def test_a_served_page_is_that_of_now_until_ctrl_c(
 
 @pytest.mark.parametrize("more", [["--json"], ["--html", "x.html"]])
 def test_a_served_page_is_all_there_is(more: list[str], world: Any, capsys: Capture) -> None:
-    assert run(["status", "--serve", *more]) == 2
+    assert run_command_line(["status", "--serve", *more]) == 2
     assert f"--serve goes without {more[0]}" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("words", [["--watch", "0"], ["--watch=often"], ["--serve", "99999"]])
 def test_a_watch_without_sense(words: list[str], world: Any, capsys: Capture) -> None:
-    assert run(["status", *words]) == 2
+    assert run_command_line(["status", *words]) == 2
     assert words[0].partition("=")[0] in capsys.readouterr().err
 
 
@@ -369,7 +369,7 @@ def test_credentials_that_cannot_be_used_are_refused_before_any_connection(
         file.unlink()
     else:
         file.write_text(text)
-    assert run(words) == 2
+    assert run_command_line(words) == 2
     captured = capsys.readouterr()
     assert captured.out == ""
     assert said in captured.err

@@ -10,18 +10,18 @@ from typing import Any
 import pytest
 from syrupy.assertion import SnapshotAssertion
 
-from kbpg.cli.console import WIDTH, plain
-from kbpg.cli.status import HEIGHT, document, lines
+from kbpg.cli.console import WIDTH, to_plain_text
+from kbpg.cli.status import SCREEN_HEIGHT, format_status_screen, status_to_json
 from kbpg.health.status import (
     ClusterStatus,
     ClusterVerdict,
+    DowntimePrediction,
     Endpoints,
     MemberStatus,
-    Pool,
-    Prediction,
-    Proxy,
-    Raft,
-    behind,
+    PoolStatus,
+    ProxyStatus,
+    RaftSummary,
+    format_replication_lag,
 )
 
 # Noon wherever the test runs
@@ -49,10 +49,10 @@ def replica(number: int, **more: Any) -> MemberStatus:
     return MemberStatus(name, address, "replica", "streaming", **{**known, **more})
 
 
-def proxy(number: int, **more: Any) -> Proxy:
+def proxy(number: int, **more: Any) -> ProxyStatus:
     pools = (
-        Pool("keybuzz", "kb_app", 12, 0, 3, 5, 0.0),
-        Pool("postgres", "pgbouncer_auth", 0, 0, 0, 1, 0.0),
+        PoolStatus("keybuzz", "kb_app", 12, 0, 3, 5, 0.0),
+        PoolStatus("postgres", "pgbouncer_auth", 0, 0, 0, 1, 0.0),
     )
     readers = ("db-slave-01", "db-slave-02")
     known = {
@@ -62,7 +62,7 @@ def proxy(number: int, **more: Any) -> Proxy:
         "pools": pools,
         "pgbouncer_version": "1.24.1",
     }
-    return Proxy(f"haproxy-{number:02d}", f"10.0.0.1{number}", True, True, **{**known, **more})
+    return ProxyStatus(f"haproxy-{number:02d}", f"10.0.0.1{number}", True, True, **{**known, **more})
 
 
 def unreachable(member: MemberStatus) -> MemberStatus:
@@ -76,15 +76,17 @@ HEALTHY = ClusterStatus(
     None,
     (leader(), replica(1), replica(2)),
     (proxy(1), proxy(2)),
-    Raft("db-master-01", True, 4, 3, 3),
+    RaftSummary("db-master-01", True, 4, 3, 3),
     rpo_zero=True,
     paused=False,
     endpoints=Endpoints(("10.0.0.11", "10.0.0.12"), 6432, 5432, 5433),
     predicted=(
-        Prediction("postgresql-crash", "PostgreSQL crashes on the leader", 0.55, 5.25, 1.75),
-        Prediction("leader-power-cut", "the leader's host loses power", 18.55, 25.75, 21.9),
-        Prediction("leader-network-cut", "the leader's host is cut off the network", 18.55, 25.75, 21.9),
-        Prediction("switchover", "planned switchover", 1.55, 10.25, 1.85),
+        DowntimePrediction("postgresql-crash", "PostgreSQL crashes on the leader", 0.55, 5.25, 1.75),
+        DowntimePrediction("leader-power-cut", "the leader's host loses power", 18.55, 25.75, 21.9),
+        DowntimePrediction(
+            "leader-network-cut", "the leader's host is cut off the network", 18.55, 25.75, 21.9
+        ),
+        DowntimePrediction("switchover", "planned switchover", 1.55, 10.25, 1.85),
     ),
 )
 GONE = replace(
@@ -97,13 +99,13 @@ GONE = replace(
         replace(replica(2, lag_bytes=None, lag_seconds=None, sync=None), state="running"),
     ),
     proxies=(proxy(1, routes_to=()), proxy(2, routes_to=())),
-    raft=Raft("db-slave-01", True, 5, 3, 2, ("db-master-01",)),
+    raft=RaftSummary("db-slave-01", True, 5, 3, 2, ("db-master-01",)),
     rpo_zero=None,
 )
 HOST_LOST = replace(
     HEALTHY,
     members=(leader(), replica(1), unreachable(replica(2))),
-    raft=Raft("db-master-01", True, 4, 3, 2, ("db-slave-02",)),
+    raft=RaftSummary("db-master-01", True, 4, 3, 2, ("db-slave-02",)),
 )
 LAGGING = replace(
     HEALTHY,
@@ -127,10 +129,10 @@ ALONE = replace(
     HEALTHY,
     members=(leader(), unreachable(replica(1)), unreachable(replica(2))),
     proxies=(
-        Proxy("haproxy-01", "10.0.0.11", None, None, problem=LOST),
-        proxy(2, paused=True, pools=(Pool("keybuzz", "kb_app", 3, 40, 3, 0, 12.5),)),
+        ProxyStatus("haproxy-01", "10.0.0.11", None, None, problem=LOST),
+        proxy(2, paused=True, pools=(PoolStatus("keybuzz", "kb_app", 3, 40, 3, 0, 12.5),)),
     ),
-    raft=Raft(None, False, 4, 3, 1, ("db-slave-01", "db-slave-02"), ("db-master-01",)),
+    raft=RaftSummary(None, False, 4, 3, 1, ("db-slave-01", "db-slave-02"), ("db-master-01",)),
     rpo_zero=False,
 )
 PROMOTING = replace(HEALTHY, members=(leader(read_only=True), replica(1), replica(2)))
@@ -140,7 +142,7 @@ BARE = ClusterStatus(
     None,
     "Patroni answered on no host",
     tuple(unreachable(member) for member in HEALTHY.members),
-    tuple(Proxy(each.name, each.address, None, None, problem=LOST) for each in HEALTHY.proxies),
+    tuple(ProxyStatus(each.name, each.address, None, None, problem=LOST) for each in HEALTHY.proxies),
 )
 UPGRADING = replace(
     HEALTHY,
@@ -165,13 +167,13 @@ ALL = {
 def test_a_screen(name: str, snapshot: SnapshotAssertion) -> None:
     status, verdict = ALL[name]
     assert status.verdict is verdict
-    assert plain(lines(status)) == snapshot
+    assert to_plain_text(format_status_screen(status)) == snapshot
 
 
 @pytest.mark.parametrize("name", ALL)
 def test_a_screen_fits(name: str) -> None:
-    shown = lines(ALL[name][0])
-    assert len(shown) <= HEIGHT
+    shown = format_status_screen(ALL[name][0])
+    assert len(shown) <= SCREEN_HEIGHT
     assert max(len(line.text) for line in shown) <= WIDTH
 
 
@@ -181,14 +183,14 @@ def test_long_names_and_addresses_fit_too() -> None:
         for m in HOST_LOST.members
     )
     status = replace(HOST_LOST, members=members, leader=members[0].name)
-    shown = lines(status)
-    assert status.serves
+    shown = format_status_screen(status)
+    assert status.accepts_writes
     assert max(len(line.text) for line in shown) <= WIDTH
     assert any("streaming" in line.text for line in shown)
 
 
 def test_the_first_line_says_how_it_stands_in_words() -> None:
-    first = {name: lines(status)[0].text for name, (status, _) in ALL.items()}
+    first = {name: format_status_screen(status)[0].text for name, (status, _) in ALL.items()}
     assert first["healthy"] == "healthy: db-master-01 leads, 2 of 2 replicas stream, RPO 0"
     assert first["leader-gone"] == "down: no leader; db-master-01 unreachable"
     assert first["two-leaders"].startswith("down: two leaders, db-master-01 and db-slave-01 say")
@@ -197,7 +199,7 @@ def test_the_first_line_says_how_it_stands_in_words() -> None:
 
 def test_more_problems_than_there_is_room_for_are_counted() -> None:
     members = tuple(unreachable(replace(replica(1), name=f"db-{n:02d}")) for n in range(40))
-    shown = [line.text for line in lines(replace(HEALTHY, members=(leader(), *members)))]
+    shown = [line.text for line in format_status_screen(replace(HEALTHY, members=(leader(), *members)))]
     assert sum("unreachable: no answer" in text for text in shown) == 1
     assert "and 40 more" in shown  # commits wait, too: nobody streams
     assert shown[-1].startswith("hint: kbpg diagnose")
@@ -231,7 +233,7 @@ def test_when_a_replica_lags(member: MemberStatus, lags: bool) -> None:
     ],
 )
 def test_how_far_behind(lag_bytes: int | None, lag_seconds: float | None, text: str) -> None:
-    assert behind(replica(1, lag_bytes=lag_bytes, lag_seconds=lag_seconds)) == text
+    assert format_replication_lag(replica(1, lag_bytes=lag_bytes, lag_seconds=lag_seconds)) == text
 
 
 def test_an_asynchronous_cluster_is_healthy_and_says_what_it_may_lose() -> None:
@@ -250,14 +252,14 @@ def test_commits_that_wait_for_nobody_and_for_somebody_who_is_not_there() -> Non
 def test_a_leader_that_lets_kbpg_ask_nothing_still_serves() -> None:
     refusing = leader(read_only=None, postgresql=None, refused="password authentication failed")
     status = replace(HEALTHY, members=(refusing, *HEALTHY.members[1:]))
-    assert status.serves
+    assert status.accepts_writes
     assert [problem.title for problem in status.problems] == ["PostgreSQL on db-master-01 refuses kbpg"]
 
 
 def test_a_leader_whose_postgresql_is_silent_does_not_serve() -> None:
     status = replace(HEALTHY, members=(leader(answers=False), *HEALTHY.members[1:]))
     assert status.verdict is ClusterVerdict.DOWN
-    assert "leads but does not serve, its PostgreSQL does not answer" in lines(status)[0].text
+    assert "leads but does not serve, its PostgreSQL does not answer" in format_status_screen(status)[0].text
 
 
 def test_who_is_late_may_lead_unless_haproxy_knows_better() -> None:
@@ -265,15 +267,17 @@ def test_who_is_late_may_lead_unless_haproxy_knows_better() -> None:
     silent = tuple(proxy(n, routes_to=None, haproxy_problem="no answer within 2 s") for n in (1, 2))
     status = replace(GONE, members=(late, *GONE.members[1:]), proxies=silent)
     assert status.verdict is ClusterVerdict.UNKNOWN
-    assert not status.serves
-    assert lines(status)[0].text.startswith("unknown: nobody who answered leads; db-master-01 did not answer")
+    assert not status.accepts_writes
+    assert format_status_screen(status)[0].text.startswith(
+        "unknown: nobody who answered leads; db-master-01 did not answer"
+    )
     assert replace(status, proxies=GONE.proxies).verdict is ClusterVerdict.DOWN
     refuses = replace(late, state="no answer")
     assert replace(status, members=(refuses, *GONE.members[1:])).verdict is ClusterVerdict.DOWN
 
 
 def test_the_document_is_plain_json_with_the_documented_keys() -> None:
-    found = json.loads(json.dumps(document(POOL_PAUSED)))
+    found = json.loads(json.dumps(status_to_json(POOL_PAUSED)))
     assert (found["status"], found["serves"], found["leader"]) == ("degraded", True, "db-master-01")
     assert found["problems"] == [
         {
@@ -305,5 +309,7 @@ def test_the_screen_says_who_serves_reads(
 ) -> None:
     proxies = tuple(proxy(number, reads_from=nodes) for number, nodes in enumerate(reads, 1))
     endpoints = Endpoints(("10.0.0.11",), 6432, 5432, 5433, "keybuzz_ro", fallback)
-    shown = [each.text for each in lines(replace(HEALTHY, proxies=proxies, endpoints=endpoints))]
+    shown = [
+        each.text for each in format_status_screen(replace(HEALTHY, proxies=proxies, endpoints=endpoints))
+    ]
     assert [text for text in shown if text.startswith("reads")] == [f"reads      {line}"]

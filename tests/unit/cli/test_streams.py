@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from kbpg.__main__ import run
+from kbpg.__main__ import run_command_line
 
 Capture = pytest.CaptureFixture[str]
 Kbpg = Callable[..., subprocess.CompletedProcess[bytes]]
@@ -65,7 +65,7 @@ def test_other_errors_of_the_system_are_still_defects(
         raise OSError("what is this")
 
     monkeypatch.setattr("kbpg.cli.install.show_plan", plan)
-    assert run(["plan"]) == 1
+    assert run_command_line(["plan"]) == 1
     assert capsys.readouterr().err.startswith("internal error: OSError: what is this\n")
 
 
@@ -95,7 +95,7 @@ def test_a_password_is_printed_as_it_is_or_not_at_all(kbpg: Kbpg, words: str) ->
 
 
 def test_the_inventory_check_in_json(world: Any, capsys: Capture) -> None:
-    assert run(["--json", "inventory", "check"]) == 0
+    assert run_command_line(["--json", "inventory", "check"]) == 0
     assert json.loads(capsys.readouterr().out) == {
         "path": "inventory.yaml",
         "cluster": "test",

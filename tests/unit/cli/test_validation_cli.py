@@ -12,16 +12,16 @@ import pytest
 from tests.worlds.health_world import INVENTORY, SYSTEM_ID, World
 from tests.worlds.validation_world import document, pretended, world
 
-from kbpg.__main__ import run
-from kbpg.cli.console import Style, plain
-from kbpg.cli.validate import shown
-from kbpg.drills.measurements import Measured, remember
+from kbpg.__main__ import run_command_line
+from kbpg.cli.console import Style, to_plain_text
+from kbpg.cli.validate import format_results
+from kbpg.drills.measurements import DrillMeasurement, save_measurements
 from kbpg.errors import Unreachable
-from kbpg.health.acceptance.run import ALL
+from kbpg.health.acceptance.run import ALL_CHECKS
 from kbpg.hosts.controller import LocalHost
-from kbpg.hosts.settings import Silence
+from kbpg.hosts.settings import NullRecorder
 from kbpg.inventory.load import load
-from kbpg.session import JUDGE, Needs, Session, Talk, read_context
+from kbpg.session import READ_FOR_DIAGNOSIS, Session, SessionRequirements, UserInteraction, read_context
 
 Capture = pytest.CaptureFixture[str]
 PASSWORD = "wonderful-secret-0123456789"
@@ -45,20 +45,22 @@ def away(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[Any]:
     opened: list[Any] = []
 
     @contextlib.contextmanager
-    def open_session(options: Any, doing: str, needs: Needs, talk: Talk) -> Iterator[Session]:
+    def open_session(
+        options: Any, doing: str, needs: SessionRequirements, talk: UserInteraction
+    ) -> Iterator[Session]:
         opened.append((doing, needs, talk.ask))
         context, found = read_context(options, credentials_exist=needs.credentials_exist)
         lost = {
             h.name: Unreachable(h.name, f"no answer, {PASSWORD}-RAFT_PASS") for h in context.inventory.hosts
         }
-        yield Session(context, found, {}, LocalHost(), Silence(), lost)
+        yield Session(context, found, {}, LocalHost(), NullRecorder(), lost)
 
     monkeypatch.setattr("kbpg.session.open_session", open_session)
     return opened
 
 
 def test_a_cluster_that_is_away_fails_with_a_report(away: list[Any], capsys: Capture) -> None:
-    assert run(["validate", "--report", "out/today"]) == 1
+    assert run_command_line(["validate", "--report", "out/today"]) == 1
     captured = capsys.readouterr()
     assert "✗ leader elected and active" in captured.out
     assert "– write through 6432" in captured.out
@@ -70,31 +72,31 @@ def test_a_cluster_that_is_away_fails_with_a_report(away: list[Any], capsys: Cap
         assert PASSWORD not in path.read_text()
         assert f"wrote out/today/{path.name}" in captured.out
     assert PASSWORD not in captured.out + captured.err
-    assert away == [("validate", JUDGE, None)]
+    assert away == [("validate", READ_FOR_DIAGNOSIS, None)]
 
 
 def test_json_is_the_whole_of_standard_output(away: list[Any], capsys: Capture) -> None:
-    assert run(["validate", "--json", "--report", "out"]) == 1
+    assert run_command_line(["validate", "--json", "--report", "out"]) == 1
     found = json.loads(capsys.readouterr().out)
     assert found["passed"] is False
-    assert len(found["checks"]) == len(ALL)
+    assert len(found["checks"]) == len(ALL_CHECKS)
     assert found == json.loads(Path("out/report.json").read_text())
 
 
-SWITCHED = Measured("switchover", 2.4, 0, "2026-11-20T10:00:00Z", 1)
+SWITCHED = DrillMeasurement("switchover", 2.4, 0, "2026-11-20T10:00:00Z", 1)
 
 
 def reported(monkeypatch: pytest.MonkeyPatch, seen: World) -> dict[str, float]:
     """Return the measured seconds, by fault, in the report of a cluster on which all that is tried passes."""
     monkeypatch.setattr("kbpg.health.acceptance.run.validate", lambda *_: pretended(seen))
-    run(["validate", "--report", "out"])
+    run_command_line(["validate", "--report", "out"])
     faults = json.loads(Path("out/report.json").read_text())["recovery"]["faults"]
     return {each["fault"]: each["measured_seconds"] for each in faults if each["measured"]}
 
 
 @pytest.mark.usefixtures("away")
 def test_what_drills_of_this_cluster_measured_is_in_the_report(monkeypatch: pytest.MonkeyPatch) -> None:
-    remember(Path(".kbpg"), load("inventory.yaml"), SYSTEM_ID, [SWITCHED])
+    save_measurements(Path(".kbpg"), load("inventory.yaml"), SYSTEM_ID, [SWITCHED])
     assert reported(monkeypatch, world()) == {"switchover": 2.4}
 
 
@@ -126,7 +128,7 @@ def leader_says_nothing_of_it(cluster: World) -> None:
 def test_what_may_be_another_cluster_s_is_not_in_it(
     monkeypatch: pytest.MonkeyPatch, changed: Callable[[World], None]
 ) -> None:
-    remember(Path(".kbpg"), load("inventory.yaml"), SYSTEM_ID, [SWITCHED])
+    save_measurements(Path(".kbpg"), load("inventory.yaml"), SYSTEM_ID, [SWITCHED])
     seen = world()
     changed(seen)
     assert reported(monkeypatch, seen) == {}
@@ -142,24 +144,24 @@ def test_what_may_be_another_cluster_s_is_not_in_it(
 def test_what_makes_no_sense_is_refused_before_anything_is_opened(
     away: list[Any], capsys: Capture, arguments: list[str], words: str
 ) -> None:
-    assert run(["validate", *arguments]) == 2
+    assert run_command_line(["validate", *arguments]) == 2
     assert words in capsys.readouterr().err
     assert away == []
 
 
 def test_without_credentials_nothing_is_tried(away: list[Any], capsys: Capture) -> None:
     Path("credentials/postgres.env").unlink()
-    assert run(["validate"]) == 2
+    assert run_command_line(["validate"]) == 2
     assert "no such file" in capsys.readouterr().err
 
 
 def test_a_healthy_cluster_reads_in_groups() -> None:
-    lines = shown(document(), [Path("out/report.md")])
-    text = plain(lines)
+    lines = format_results(document(), [Path("out/report.md")])
+    text = to_plain_text(lines)
     groups = ["Cluster", "Database", "HAProxy", "PgBouncer", "Access", "Encryption", "Live tests"]
     assert [line for line in text.splitlines() if line in groups] == groups
-    assert text.count("✓") == len(ALL)
-    assert f"all {len(ALL)} checks passed in 2.8 s\nwrote out/report.md\n" in text
+    assert text.count("✓") == len(ALL_CHECKS)
+    assert f"all {len(ALL_CHECKS)} checks passed in 2.8 s\nwrote out/report.md\n" in text
     assert "hint" not in text
     assert not [line for line in lines if line.style is Style.BAD]
 
@@ -167,7 +169,7 @@ def test_a_healthy_cluster_reads_in_groups() -> None:
 def test_what_failed_comes_with_its_evidence() -> None:
     broken = world()
     broken.stop("db-3", "patroni")
-    lines = plain(shown(document(broken), [])).splitlines()
+    lines = to_plain_text(format_results(document(broken), [])).splitlines()
     at = next(i for i, line in enumerate(lines) if "✗ Patroni REST" in line)
     assert lines[at].endswith("db-3: nothing answers there")
     assert lines[at + 1] == "      db-1: Patroni 4.1.5, primary, running"

@@ -10,7 +10,15 @@ from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import DATABASES, PROXIES, context, site
 
 from kbpg.cluster import replicas as module
-from kbpg.cluster.replicas import SERVERS, any_will_do, await_fitness, candidates, choose, leader, patience
+from kbpg.cluster.replicas import (
+    SERVERS,
+    await_replicas_eligible,
+    can_leave_choice_to_patroni,
+    candidate_timeout,
+    choose_switchover_candidate,
+    find_primary,
+    list_switchover_candidates,
+)
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Site
 from kbpg.errors import Refused, UsageError
@@ -20,7 +28,7 @@ from kbpg.services.sql_facts import RowsFact
 
 CONTEXT = context()
 NODE = NodeFact(8008)
-REPLICAS = RowsFact(CONTEXT.superuser(), "replicas", module._REPLICAS, live=True)
+REPLICAS = RowsFact(CONTEXT.superuser_login(), "replicas", module._REPLICAS, live=True)
 REPLICA = NodeStatus("running", "replica", 1, "4.1.5", "7", False, False, True, ())
 LIMIT = 16 << 20
 
@@ -39,7 +47,7 @@ def there(
     }
     answers["db-1"] = {NODE.key: replace(REPLICA, role="primary"), REPLICAS.key: rows}
     if replay:
-        fact = RowsFact(CONTEXT.superuser(), "replay", module._REPLAY, live=True)
+        fact = RowsFact(CONTEXT.superuser_login(), "replay", module._REPLAY, live=True)
         answers["db-2"] = {**answers["db-2"], fact.key: (replay,)}
     answers |= {name: {SERVERS.key: found} for name, found in (servers or {}).items()}
     return site("cluster", {n: FakeHost(n) for n in (*DATABASES, *PROXIES)}, answers)
@@ -51,17 +59,17 @@ def well(name: str, lag: int | None = 0, *, state: str = "streaming", sync: str 
 
 @pytest.fixture(autouse=True)
 def _hasty(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "patience", lambda _: 0.0)
-    monkeypatch.setattr("kbpg.engine.model.INTERVAL", 0.0)
+    monkeypatch.setattr(module, "candidate_timeout", lambda _: 0.0)
+    monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0.0)
 
 
 def test_the_closest_replica_takes_over() -> None:
     world = there(well("db-2", 900), well("db-3", 30))
-    assert [each.name for each in candidates(world, "db-1")] == ["db-3", "db-2"]
-    assert choose(world, "db-1").name == "db-3"
-    assert choose(world, "db-1", "db-2").name == "db-2"
-    assert any_will_do(world, "db-1")
-    assert not any_will_do(there(well("db-2")), "db-1")
+    assert [each.name for each in list_switchover_candidates(world, "db-1")] == ["db-3", "db-2"]
+    assert choose_switchover_candidate(world, "db-1").name == "db-3"
+    assert choose_switchover_candidate(world, "db-1", "db-2").name == "db-2"
+    assert can_leave_choice_to_patroni(world, "db-1")
+    assert not can_leave_choice_to_patroni(there(well("db-2")), "db-1")
 
 
 @pytest.mark.parametrize(
@@ -80,9 +88,9 @@ def test_the_closest_replica_takes_over() -> None:
 def test_one_that_lacks_something_is_refused_with_the_reason(row: Row | None, why: str) -> None:
     world = there(*((row,) if row else ()), well("db-3"))
     with pytest.raises(Refused) as caught:
-        choose(world, "db-1", "db-2")
+        choose_switchover_candidate(world, "db-1", "db-2")
     assert caught.value.message == f"db-2 cannot take over from db-1: {why}"
-    assert choose(world, "db-1").name == "db-3"
+    assert choose_switchover_candidate(world, "db-1").name == "db-3"
 
 
 IDLE, MB = ("Activity", "RecoveryWalStream"), 1 << 20
@@ -108,21 +116,21 @@ def test_one_that_has_received_all_replays_it_first(replay: tuple[str, str, int,
     """Patroni would let it lead: clients wait until it has replayed."""
     world = there(well("db-2"), well("db-3"), replay=replay)
     if not why:
-        assert choose(world, "db-1", "db-2").name == "db-2"
+        assert choose_switchover_candidate(world, "db-1", "db-2").name == "db-2"
         return
     with pytest.raises(Refused, match=f"db-2 cannot take over from db-1: {why}"):
-        choose(world, "db-1", "db-2")
-    assert choose(world, "db-1").name == "db-3"
+        choose_switchover_candidate(world, "db-1", "db-2")
+    assert choose_switchover_candidate(world, "db-1").name == "db-3"
 
 
 def test_one_whose_patroni_is_silent_is_refused() -> None:
     with pytest.raises(Refused, match="db-2 cannot take over from db-1: its Patroni does not answer"):
-        choose(there(well("db-2"), well("db-3"), silent="db-2"), "db-1", "db-2")
+        choose_switchover_candidate(there(well("db-2"), well("db-3"), silent="db-2"), "db-1", "db-2")
 
 
 def test_nobody_is_refused_with_every_reason() -> None:
     with pytest.raises(Refused, match="nobody can take over from db-1") as caught:
-        choose(there(well("db-3", LIMIT * 2)), "db-1")
+        choose_switchover_candidate(there(well("db-3", LIMIT * 2)), "db-1")
     assert caught.value.detail == (
         f"db-3: streaming, quorum, lag {LIMIT * 2} bytes: it lags by {LIMIT * 2} bytes, "
         f"and {LIMIT} are allowed (haproxy.replica_max_lag)",
@@ -138,9 +146,9 @@ def test_without_synchronous_replication_one_that_streams_will_do_unless_it_lags
         return replace(there(well("db-2", lag, sync="async")), context=replace(CONTEXT, inventory=inventory))
 
     limit = inventory.timers.maximum_lag_on_failover
-    assert choose(asynchronous(limit), "db-1").name == "db-2"
+    assert choose_switchover_candidate(asynchronous(limit), "db-1").name == "db-2"
     with pytest.raises(Refused) as caught:
-        choose(asynchronous(limit + 1), "db-1")
+        choose_switchover_candidate(asynchronous(limit + 1), "db-1")
     assert f"{limit} are allowed (timers.maximum_lag_on_failover)" in caught.value.detail[0]
 
 
@@ -149,7 +157,7 @@ def test_without_synchronous_replication_one_that_streams_will_do_unless_it_lags
 )
 def test_what_makes_no_sense_is_the_users_error(to: str, why: str) -> None:
     with pytest.raises(UsageError, match=why):
-        choose(there(well("db-2"), well("db-3")), "db-1", to)
+        choose_switchover_candidate(there(well("db-2"), well("db-3")), "db-1", to)
 
 
 @pytest.mark.parametrize(
@@ -172,7 +180,7 @@ def test_one_that_may_take_over_in_a_moment_is_waited_for(
 ) -> None:
     views = [(row,) if row else () for row in course]
     world, looked = looks(monkeypatch, *views, (well("db-2", 5),))
-    found = choose(world, "db-1", to)
+    found = choose_switchover_candidate(world, "db-1", to)
     assert (found.name, found.lag) == ("db-2", 5)
     assert len(looked) == len(course) + 1
 
@@ -181,7 +189,7 @@ def test_a_wait_is_said_once(monkeypatch: pytest.MonkeyPatch) -> None:
     late = well("db-2", sync="async")
     world, _ = looks(monkeypatch, (late,), (late,), (well("db-2"),))
     said: list[str] = []
-    choose(replace(world, say=said.append), "db-1", "db-2")
+    choose_switchover_candidate(replace(world, say=said.append), "db-1", "db-2")
     assert said == [f"waiting for db-2: streaming, async, lag 0 bytes: {module.NOT_SYNCHRONOUS}"]
 
 
@@ -194,13 +202,13 @@ def test_one_that_will_not_be_fit_is_refused_at_once(lasting: str, monkeypatch: 
     else:
         world = replace(world, context=context('versions: {patroni: "3.3.11"}\n'))
     with pytest.raises(Refused):
-        choose(world, "db-1", "db-2")
+        choose_switchover_candidate(world, "db-1", "db-2")
     assert len(looked) == 1
 
 
 def test_patience_goes_by_patronis_rounds() -> None:
-    assert patience(context()) == module.START + module.ROUNDS * 2
-    assert patience(context("failover: tolerant\n")) > 30
+    assert candidate_timeout(context()) == module.REJOIN_SECONDS + module.CYCLES_UNTIL_SYNCHRONOUS * 2
+    assert candidate_timeout(context("failover: tolerant\n")) > 30
 
 
 # --- what the proxies have ------------------------------------------------------------------------------
@@ -219,16 +227,16 @@ ALL = frozenset(f"192.0.2.{number}" for number in (1, 2, 3))
 def test_one_that_a_proxy_does_not_have_does_not_take_over(px_1: object, px_2: object, who: str) -> None:
     """It was just added, or has moved to another address: HAProxy gets to know it in step 03."""
     world = there(well("db-2"), well("db-3", 900), servers={"px-1": px_1, "px-2": px_2})
-    assert choose(world, "db-1").name == "db-3"
-    assert not any_will_do(world, "db-1")
+    assert choose_switchover_candidate(world, "db-1").name == "db-3"
+    assert not can_leave_choice_to_patroni(world, "db-1")
     with pytest.raises(Refused, match=f"HAProxy on {who} does not have its address yet"):
-        choose(world, "db-1", "db-2")
+        choose_switchover_candidate(world, "db-1", "db-2")
 
 
 def test_proxies_that_have_all_or_do_not_tell_stand_in_nobodys_way() -> None:
     servers: dict[str, object] = {"px-1": ALL, "px-2": NotKnown("HAProxy does not tell its servers")}
     world = there(well("db-2"), well("db-3"), servers=servers)
-    assert any_will_do(world, "db-1")
+    assert can_leave_choice_to_patroni(world, "db-1")
 
 
 STATE = (
@@ -261,7 +269,7 @@ def test_a_haproxy_that_does_not_tell(output: Output) -> None:
 
 def looks(monkeypatch: pytest.MonkeyPatch, *views: tuple[Row, ...]) -> tuple[Site, list[int]]:
     """Return a cluster that shows one view after the other, the last for ever, and how often it was looked at."""
-    monkeypatch.setattr(module, "patience", lambda _: 30.0)
+    monkeypatch.setattr(module, "candidate_timeout", lambda _: 30.0)
     world, looked = there(*views[0]), list[int]()
 
     def look(wanted: object) -> None:
@@ -275,14 +283,14 @@ def looks(monkeypatch: pytest.MonkeyPatch, *views: tuple[Row, ...]) -> tuple[Sit
 def test_a_replica_that_is_synchronous_in_a_moment_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     early, late = well("db-3", sync="async"), well("db-3")
     world, looked = looks(monkeypatch, (well("db-2"), early), (well("db-2"), early), (well("db-2"), late))
-    await_fitness(world, "db-1")
+    await_replicas_eligible(world, "db-1")
     assert len(looked) == 3
-    assert any_will_do(world, "db-1")
+    assert can_leave_choice_to_patroni(world, "db-1")
 
 
 def test_one_that_lags_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     world, looked = looks(monkeypatch, (well("db-2"), well("db-3", 2 * LIMIT)), (well("db-2"), well("db-3")))
-    await_fitness(world, "db-1")
+    await_replicas_eligible(world, "db-1")
     assert len(looked) == 2
 
 
@@ -299,26 +307,26 @@ def test_what_does_not_pass_by_itself_is_not_waited_for(
     rows: tuple[Row, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world, looked = looks(monkeypatch, rows)
-    await_fitness(world, "db-1")
+    await_replicas_eligible(world, "db-1")
     assert len(looked) == 1
 
 
 def test_one_that_is_never_synchronous_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     """Patroni before 4.0 has one synchronous standby by name."""
     world, looked = looks(monkeypatch, (well("db-2", sync="sync"), well("db-3", sync="potential")))
-    await_fitness(replace(world, context=context('versions: {patroni: "3.3.11"}\n')), "db-1")
+    await_replicas_eligible(replace(world, context=context('versions: {patroni: "3.3.11"}\n')), "db-1")
     assert len(looked) == 1
 
 
 def test_the_wait_for_one_that_is_never_synchronous_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     world, looked = looks(monkeypatch, (well("db-2"), well("db-3", sync="async")))
-    monkeypatch.setattr(module, "patience", lambda _: 0.05)
-    await_fitness(world, "db-1")
+    monkeypatch.setattr(module, "candidate_timeout", lambda _: 0.05)
+    await_replicas_eligible(world, "db-1")
     assert len(looked) > 1
-    assert not any_will_do(world, "db-1")
+    assert not can_leave_choice_to_patroni(world, "db-1")
 
 
 def test_a_cluster_without_a_leader_has_nobody_to_take_over_from() -> None:
     world = site("cluster", {n: FakeHost(n) for n in DATABASES}, {n: {NODE.key: REPLICA} for n in DATABASES})
     with pytest.raises(Refused, match="no leader: waits for a leader"):
-        leader(world)
+        find_primary(world)

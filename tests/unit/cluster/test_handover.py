@@ -18,10 +18,10 @@ from tests.worlds.waiting import HANG_TIMEOUT, until
 from kbpg.cluster import switchover as module
 from kbpg.cluster.patroni_change import PatroniRefused
 from kbpg.cluster.replicas import Candidate
-from kbpg.cluster.switchover import Handover, Search, switchover
+from kbpg.cluster.switchover import ProxyWriteProbe, SwitchoverResult, switchover
 from kbpg.engine.model import Site
 from kbpg.errors import ConnectionLost, HostError, LockLost, NotConverged
-from kbpg.services.raft import RaftStatus, member_fact
+from kbpg.services.raft import RaftStatus, raft_status_fact
 
 Ask = Callable[..., None]
 
@@ -76,7 +76,7 @@ class World:
         }
         for name, stand_in in replaced.items():
             monkeypatch.setattr(module, name, stand_in)
-        monkeypatch.setattr(Search, "run", lambda search, proxies, _: self.search(search, proxies))
+        monkeypatch.setattr(ProxyWriteProbe, "run", lambda search, proxies, _: self.search(search, proxies))
 
     @contextmanager
     def wait(self, *_: object, **__: object) -> Iterator[Waiting]:
@@ -101,12 +101,12 @@ class World:
             assert not stop.is_set()  # type: ignore[attr-defined]
         return self.leader
 
-    def search(self, search: Search, proxies: Sequence[str]) -> list[str]:
+    def search(self, search: ProxyWriteProbe, proxies: Sequence[str]) -> list[str]:
         for name in self.reach:
             search.reached(name)
         return [name for name in proxies if name not in self.reach]
 
-    def run(self, to: str = "") -> Handover:
+    def run(self, to: str = "") -> SwitchoverResult:
         hosts = {name: FakeHost(name) for name in (*DATABASES, *PROXIES)}
         return switchover(site("cluster", hosts, said=self.said), leaving="db-1", to=to)
 
@@ -133,8 +133,8 @@ def test_a_candidate_is_named_where_it_must_be_that_one(to: str, fit: bool, worl
 
 def test_without_a_quorum_nobody_is_made_to_wait(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """Raft would keep the request, and the leader would give way later, unannounced."""
-    monkeypatch.setattr("kbpg.cluster.patroni_change.ELECTION", 0.0, raising=False)
-    alone = {member_fact(context()).key: RaftStatus(None, False, 1, 9, 9, {})}
+    monkeypatch.setattr("kbpg.cluster.patroni_change.ELECTION_TIMEOUT", 0.0, raising=False)
+    alone = {raft_status_fact(context()).key: RaftStatus(None, False, 1, 9, 9, {})}
     hosts = {name: FakeHost(name) for name in (*DATABASES, *PROXIES)}
     with pytest.raises(NotConverged, match="nothing was changed: Raft has no quorum"):
         switchover(site("cluster", hosts, dict.fromkeys(DATABASES, alone)), leaving="db-1")

@@ -8,16 +8,16 @@ import pytest
 from tests.worlds.small_cluster import DATABASES, knowing, site
 
 from kbpg.cluster import restart
-from kbpg.cluster.replicas import CLONE_RATE, RoomFact
-from kbpg.cluster.restart import ClonePatience, Patience
+from kbpg.cluster.replicas import MIN_CLONE_RATE, RoomFact
+from kbpg.cluster.restart import CloneAwareTimeout, WaitTimeout
 from kbpg.engine.facts import Fact
 from kbpg.engine.model import Site
-from kbpg.services.patroni import CREATING, NodeFact, NodeStatus
+from kbpg.services.patroni import CLONING_STATE, NodeFact, NodeStatus
 
 NODE = NodeFact(8008)
 ROOM = RoomFact("/opt/keybuzz/postgres/data", "/opt/keybuzz/postgres/data/pgdata")
 DEADLINE = 180.0
-SIZE = 60 * 60 * CLONE_RATE
+SIZE = 60 * 60 * MIN_CLONE_RATE
 """Bytes that a clone takes an hour for at most."""
 
 
@@ -31,7 +31,7 @@ class World:
         for name in DATABASES:
             self.become(name, "running", "primary" if name == "db-1" else "replica")
         monkeypatch.setattr(restart.time, "monotonic", lambda: self.now)
-        self.wait = ClonePatience(self.site, DEADLINE)
+        self.wait = CloneAwareTimeout(self.site, DEADLINE)
 
     @property
     def site(self) -> Site:
@@ -50,7 +50,7 @@ class World:
         self.become("db-3", state)
         self.wait._site = self.site
         self.now = 1000.0 + seconds
-        return self.wait.over()
+        return self.wait.has_expired()
 
 
 @pytest.fixture
@@ -61,8 +61,8 @@ def world(monkeypatch: pytest.MonkeyPatch) -> World:
 def test_a_plain_wait_ends_at_its_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = iter([0.0, 4.9, 5.0])
     monkeypatch.setattr(restart.time, "monotonic", lambda: next(clock))
-    wait = Patience(5)
-    assert [wait.over(), wait.over()] == [False, True]
+    wait = WaitTimeout(5)
+    assert [wait.has_expired(), wait.has_expired()] == [False, True]
 
 
 def test_without_a_clone_it_is_the_same(world: World) -> None:
@@ -72,22 +72,22 @@ def test_without_a_clone_it_is_the_same(world: World) -> None:
 
 
 def test_a_clone_is_waited_for_and_what_comes_after_it_too(world: World) -> None:
-    assert not any(world.over_at(seconds, CREATING) for seconds in range(0, 3000, 60))
+    assert not any(world.over_at(seconds, CLONING_STATE) for seconds in range(0, 3000, 60))
     assert not world.over_at(3100, "starting")
     assert world.over_at(3000 + 180, "starting")
     assert world.looks == [ROOM.key]  # a size is measured once: `du` reads a whole directory
 
 
 def test_a_clone_that_is_slower_than_the_rule_is_not(world: World) -> None:
-    most = round(DEADLINE + SIZE / CLONE_RATE)
-    assert not any(world.over_at(seconds, CREATING) for seconds in range(0, most, 60))
-    assert world.over_at(most, CREATING)
+    most = round(DEADLINE + SIZE / MIN_CLONE_RATE)
+    assert not any(world.over_at(seconds, CLONING_STATE) for seconds in range(0, most, 60))
+    assert world.over_at(most, CLONING_STATE)
     assert world.wait.seconds == most
 
 
 def test_what_is_waited_for_is_said_from_time_to_time(world: World) -> None:
     for seconds in range(0, 130, 10):
-        world.over_at(seconds, CREATING)
+        world.over_at(seconds, CLONING_STATE)
     assert world.said == [
         f"db-3 clones the data of db-1, {SIZE >> 20} MB: waiting, {minutes} minutes more at most"
         for minutes in (63, 62, 61)
@@ -96,10 +96,10 @@ def test_what_is_waited_for_is_said_from_time_to_time(world: World) -> None:
 
 def test_a_clone_without_a_leader_is_not_waited_for(world: World) -> None:
     world.become("db-1", "running")
-    assert world.over_at(180, CREATING)
+    assert world.over_at(180, CLONING_STATE)
 
 
 def test_a_leader_that_does_not_tell_its_size_has_none(world: World) -> None:
     del world.answers["db-1"][ROOM.key]
-    assert not world.over_at(179, CREATING)
-    assert world.over_at(180, CREATING)
+    assert not world.over_at(179, CLONING_STATE)
+    assert world.over_at(180, CLONING_STATE)

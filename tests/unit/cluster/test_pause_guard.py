@@ -16,7 +16,16 @@ from tests.worlds.small_cluster import context
 from tests.worlds.waiting import HANG_TIMEOUT, until
 
 from kbpg.cluster import pooler_pause
-from kbpg.cluster.pooler_pause import FAILED, RESUMED, Left, arm, bound, left_behind, note_path, read_note
+from kbpg.cluster.pooler_pause import (
+    FAILED,
+    RESUMED,
+    LeftoverPause,
+    parse_leftover_pauses,
+    parse_pause_state_file,
+    pause_state_file_path,
+    pause_time_limit,
+    start_pause_guard,
+)
 
 DOCKER = """#!/bin/sh
 echo "$@" >> "$DOCKER_LOG"
@@ -84,7 +93,7 @@ class Shell:
             patience,
         )
         self.process = subprocess.Popen(
-            ["setsid", "--wait", "sh", "-c", pooler_pause._SCRIPT, "kbpg-guard", *words],
+            ["setsid", "--wait", "sh", "-c", pooler_pause._GUARD_SCRIPT, "kbpg-guard", *words],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             bufsize=0,
@@ -142,8 +151,8 @@ def shell(tmp_path: Path) -> Iterator[Shell]:
         found.process.wait(HANG_TIMEOUT)
 
 
-def left(shell: Shell) -> Left:
-    found = read_note(shell.note.read_text())
+def left(shell: Shell) -> LeftoverPause:
+    found = parse_pause_state_file(shell.note.read_text())
     assert found is not None
     return found
 
@@ -176,8 +185,8 @@ def test_a_resume_that_fails_is_tried_again_until_it_is_taken(shell: Shell) -> N
         "again"
     )
     assert len(lines) == 3
-    assert not left(shell).ended
-    assert not left(shell).lasts(time.time())
+    assert not left(shell).was_resumed
+    assert not left(shell).may_still_be_active(time.time())
     shell.broken.unlink()
     assert shell.end() == 0
     assert not shell.note.exists()
@@ -201,7 +210,7 @@ def test_a_docker_that_hangs_is_asked_again(shell: Shell) -> None:
     until(lambda: shell.tries >= 2)
     shell.hangs.unlink()
     assert shell.end() == 0
-    assert left(shell).ended
+    assert left(shell).was_resumed
 
 
 def test_in_a_pgbouncer_that_does_not_run_nobody_waits(shell: Shell) -> None:
@@ -222,7 +231,7 @@ def test_a_controller_that_dies_before_the_handover(shell: Shell) -> None:
     first, last = left(shell).lines
     assert first.endswith("switchover from a to b: clients of pgbouncer are made to wait")
     assert last.endswith("killed or cut off: the guard let the clients of pgbouncer go on")
-    assert left(shell).ended
+    assert left(shell).was_resumed
 
 
 def test_a_controller_that_dies_meanwhile_the_new_leader_is_waited_for(shell: Shell) -> None:
@@ -286,7 +295,7 @@ def test_a_pgbouncer_that_cannot_be_told_is_said(shell: Shell) -> None:
     shell.start(persistence="1", TICK="1")
     shell.hang_up()
     assert shell.end() == 1
-    assert not left(shell).ended
+    assert not left(shell).was_resumed
     assert "could not let the clients" in left(shell).lines[-1]
 
 
@@ -302,12 +311,12 @@ def test_a_note_that_cannot_be_written_means_no_guard(shell: Shell, tmp_path: Pa
 
 def test_what_kbpg_tells_the_guard() -> None:
     host = FakeHost("px-1")
-    guard = arm(context(), host, "switchover", "db-2")
-    guard.beat()
-    assert guard.under_way()
-    guard.dismiss()
+    guard = start_pause_guard(context(), host, "switchover", "db-2")
+    guard.send_heartbeat()
+    assert guard.announce_switchover()
+    guard.stop_guard()
     assert host.watches[0].sent == b".hd"
-    assert not guard.alive
+    assert not guard.is_running
 
 
 @pytest.mark.parametrize(
@@ -321,24 +330,24 @@ def test_what_kbpg_tells_the_guard() -> None:
 )
 def test_what_the_guard_says_of_a_resume(alive: bool, printed: str, wanted: str) -> None:
     host = FakeHost("px-1")
-    guard = arm(context(), host, "switchover", "db-2")
+    guard = start_pause_guard(context(), host, "switchover", "db-2")
     host.watches[0].last, host.watches[0].alive = printed, alive
-    assert guard.resume() == wanted
+    assert guard.resume_pgbouncer() == wanted
 
 
 def test_the_guard_tries_for_a_minute_at_least() -> None:
-    assert pooler_pause.PERSISTENCE >= 60
+    assert pooler_pause.RESUME_RETRY_SECONDS >= 60
 
 
 @pytest.mark.parametrize(("patience", "wanted"), [(60, 20), (0, 20), (12, 8), (1, 2)])
 def test_a_pause_ends_before_pgbouncer_gives_its_clients_up(patience: int, wanted: int) -> None:
-    assert bound(context(f"pgbouncer: {{query_wait_timeout: {patience}}}\n")) == wanted
+    assert pause_time_limit(context(f"pgbouncer: {{query_wait_timeout: {patience}}}\n")) == wanted
 
 
 def test_notes() -> None:
-    assert note_path(context()) == "/opt/keybuzz/kbpg/pause"
-    assert left_behind({"px-1": None, "px-2": "\n", "px-3": "2026-11-23T16:00:00Z x\n"}) == {
-        "px-3": Left(("2026-11-23T16:00:00Z x",))
+    assert pause_state_file_path(context()) == "/opt/keybuzz/kbpg/pause"
+    assert parse_leftover_pauses({"px-1": None, "px-2": "\n", "px-3": "2026-11-23T16:00:00Z x\n"}) == {
+        "px-3": LeftoverPause(("2026-11-23T16:00:00Z x",))
     }
 
 
@@ -356,4 +365,4 @@ def test_notes() -> None:
 )
 def test_whether_a_pause_may_still_be_under_way(lines: tuple[str, ...], lasts: bool) -> None:
     now = 1795449602.0  # 2026-11-23 16:00:02 UTC
-    assert Left(lines).lasts(now) is lasts
+    assert LeftoverPause(lines).may_still_be_active(now) is lasts

@@ -49,8 +49,8 @@ class Console:
 def console(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> Console:
     console = Console(clock)
     monkeypatch.setattr("kbpg.hosts.sql.connect", console.connect)
-    monkeypatch.setattr(pgbouncer, "rows", console.rows)
-    monkeypatch.setattr(pgbouncer, "give", console.give)
+    monkeypatch.setattr(pgbouncer, "fetch_show_rows", console.rows)
+    monkeypatch.setattr(pgbouncer, "execute_on_console", console.give)
     return console
 
 
@@ -58,12 +58,12 @@ def test_of_two_the_second_waits_for_what_the_first_has_opened_anew(console: Con
     """As where both proxies' HAProxies are reloaded, and one PgBouncer has connections through either."""
     host = FakeHost("px-1")
     with ThreadPoolExecutor(2) as pool:
-        for job in [pool.submit(pgbouncer.reconnect, context(""), host) for _ in range(2)]:
+        for job in [pool.submit(pgbouncer.reconnect_servers, context(""), host) for _ in range(2)]:
             job.result(HANG_TIMEOUT)
     assert (console.commands, console.dropped) == (2, 0)
 
 
 def test_one_pgbouncer_does_not_wait_for_another(console: Console) -> None:
-    with pgbouncer._turn("px-2"), ThreadPoolExecutor(1) as pool:
-        pool.submit(pgbouncer.reconnect, context(""), FakeHost("px-1")).result(HANG_TIMEOUT)
+    with pgbouncer._reconnect_lock("px-2"), ThreadPoolExecutor(1) as pool:
+        pool.submit(pgbouncer.reconnect_servers, context(""), FakeHost("px-1")).result(HANG_TIMEOUT)
     assert console.commands == 1

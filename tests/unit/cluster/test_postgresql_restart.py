@@ -18,11 +18,11 @@ from tests.worlds.small_cluster import DATABASES, PROXIES, site
 from kbpg.cli import operate
 from kbpg.cluster import restart as module
 from kbpg.cluster.restart import restart_postgresql
-from kbpg.cluster.switchover import Handover, Search
+from kbpg.cluster.switchover import ProxyWriteProbe, SwitchoverResult
 from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.operations import restart
-from kbpg.operations.restart import Restarted, restart_nodes
+from kbpg.operations.restart import RestartResult, restart_nodes
 from kbpg.resources import rolling
 from kbpg.services.patroni import NodeFact, NodeStatus
 
@@ -61,42 +61,46 @@ def clients(monkeypatch: pytest.MonkeyPatch) -> Waiting:
     def wait(*_: object, **__: object) -> Iterator[Waiting]:
         yield found
 
-    def search(self: Search, proxies: Sequence[str], ends: float) -> list[str]:
+    def search(self: ProxyWriteProbe, proxies: Sequence[str], ends: float) -> list[str]:
         self.seen["px-2"] = "no route to host"
         return [name for name in proxies if name == "px-2"]
 
     monkeypatch.setattr(module, "pause_clients", wait)
     monkeypatch.setattr(module, "checkpoint", lambda *_: None)
-    monkeypatch.setattr(module, "change_by_rest", lambda *_: None)
-    monkeypatch.setattr(Search, "run", search)
+    monkeypatch.setattr(module, "request_patroni_change", lambda *_: None)
+    monkeypatch.setattr(ProxyWriteProbe, "run", search)
     return found
 
 
 def test_a_proxy_through_which_no_write_came_is_told_with_what_was_seen(clients: Waiting) -> None:
     said: list[str] = []
-    assert restart_postgresql(cluster(said).at("db-1")) == LATE
+    assert restart_postgresql(cluster(said).for_place("db-1")) == LATE
     assert said[-1] == "px-2: no write reached db-1 through it: no route to host"
 
 
 def test_what_keeps_clients_waiting_is_told_before_that(clients: Waiting) -> None:
     clients.problems["px-2"] = "cannot be reached any more"
-    assert restart_postgresql(cluster([]).at("db-1")) == {"px-2": "cannot be reached any more"}
+    assert restart_postgresql(cluster([]).for_place("db-1")) == {"px-2": "cannot be reached any more"}
 
 
 def test_clients_do_not_wait_for_a_replica(clients: Waiting) -> None:
     said: list[str] = []
-    assert restart_postgresql(cluster(said).at("db-2")) == {}
+    assert restart_postgresql(cluster(said).for_place("db-2")) == {}
     assert said == []
 
 
 def test_the_problems_of_all_restarts_and_switchovers_are_one_result(
     clients: Waiting, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    handed_over = Handover("db-1", "db-2", problems={"px-1": "no write reached db-2 through it: refused"})
+    handed_over = SwitchoverResult(
+        "db-1", "db-2", problems={"px-1": "no write reached db-2 through it: refused"}
+    )
     monkeypatch.setattr(rolling, "switchover", lambda site, leaving, pause_options: handed_over)
     monkeypatch.setattr(rolling.OneNodeAtATime, "_problems", lambda *_, **__: [])
-    monkeypatch.setattr(rolling.LeaderSettings, "shift", lambda *_: SimpleNamespace(shrinks=[], grows=[]))
-    monkeypatch.setattr(restart, "leader", lambda site: "db-1")
+    monkeypatch.setattr(
+        rolling.PrimarySettings, "pending_limit_changes", lambda *_: SimpleNamespace(shrinks=[], grows=[])
+    )
+    monkeypatch.setattr(restart, "find_primary", lambda site: "db-1")
     done = restart_nodes(cluster([]), DATABASES)
     assert done.hosts == ["db-2", "db-3", "db-1"]
     assert done.problems == {**handed_over.problems, **LATE}
@@ -114,10 +118,10 @@ def test_the_command_fails_where_writes_do_not_come_through(
         found = cluster([])
         yield found, found
 
-    monkeypatch.setattr(operate, "_opened", opened)
-    monkeypatch.setattr(operate, "_all_proxies", lambda *_: None)
-    monkeypatch.setattr(operate, "restart_nodes", lambda *_, **__: Restarted(["db-2", "db-1"], problems))
-    assert operate.restart_hosts(Options(), (), (), pending=False) == code
+    monkeypatch.setattr(operate, "_open_session_and_site", opened)
+    monkeypatch.setattr(operate, "_require_proxies_reachable", lambda *_: None)
+    monkeypatch.setattr(operate, "restart_nodes", lambda *_, **__: RestartResult(["db-2", "db-1"], problems))
+    assert operate.restart_postgresql(Options(), (), (), pending=False) == code
     printed = capsys.readouterr().out
     assert "restarted: db-2, db-1" in printed
     assert ("px-2: no write reached db-1 through it" in printed) is bool(problems)

@@ -7,7 +7,14 @@ from typing import Any
 
 import pytest
 
-from kbpg.cluster.replicas import RESERVE, ReplicaState, needed, why_no_room, why_not_away, why_not_replace
+from kbpg.cluster.replicas import (
+    CLONE_WAL_RESERVE,
+    ReplicaState,
+    check_disk_space_for_clone,
+    disk_space_for_clone,
+    why_not_replace_data,
+    why_not_stop_patroni,
+)
 from kbpg.services.raft import RaftStatus
 
 GB = 1 << 30
@@ -27,11 +34,11 @@ FIT = ReplicaState(
 
 
 def test_a_replica_of_a_healthy_leader_may_be_cloned_anew() -> None:
-    assert why_not_replace(FIT) is None
+    assert why_not_replace_data(FIT) is None
 
 
 def test_data_that_cannot_be_read_is_judged_by_the_hosts_record() -> None:
-    assert why_not_replace(replace(FIT, identifier="")) is None
+    assert why_not_replace_data(replace(FIT, identifier="")) is None
 
 
 @pytest.mark.parametrize(
@@ -52,25 +59,25 @@ def test_data_that_cannot_be_read_is_judged_by_the_hosts_record() -> None:
     ],
 )
 def test_one_wrong_fact_is_a_refusal_with_its_reason(change: dict[str, Any], reason: str) -> None:
-    assert reason in (why_not_replace(replace(FIT, **change)) or "")
+    assert reason in (why_not_replace_data(replace(FIT, **change)) or "")
 
 
 def test_data_moved_aside_needs_room_for_both() -> None:
-    tight = replace(FIT, free=needed(GB) - 1)
-    assert why_no_room(tight, keep=True) == (
-        f"a clone needs {needed(GB) >> 20} MB on db-2 beside the data that is there, "
-        f"and {(needed(GB) - 1) >> 20} MB are free"
+    tight = replace(FIT, free=disk_space_for_clone(GB) - 1)
+    assert check_disk_space_for_clone(tight, keep=True) == (
+        f"a clone needs {disk_space_for_clone(GB) >> 20} MB on db-2 beside the data that is there, "
+        f"and {(disk_space_for_clone(GB) - 1) >> 20} MB are free"
     )
-    assert why_no_room(tight, keep=False) is None
-    assert why_no_room(replace(tight, free=needed(GB)), keep=True) is None
+    assert check_disk_space_for_clone(tight, keep=False) is None
+    assert check_disk_space_for_clone(replace(tight, free=disk_space_for_clone(GB)), keep=True) is None
 
 
 def test_an_unknown_size_is_no_permission() -> None:
-    assert "cannot be read" in (why_no_room(replace(FIT, leader_size=0), keep=False) or "")
+    assert "cannot be read" in (check_disk_space_for_clone(replace(FIT, leader_size=0), keep=False) or "")
 
 
 def test_a_clone_needs_more_than_the_leaders_size() -> None:
-    assert needed(10 * GB) == 11 * GB + RESERVE
+    assert disk_space_for_clone(10 * GB) == 11 * GB + CLONE_WAL_RESERVE
 
 
 def raft(name: str, **connected: bool) -> RaftStatus:
@@ -82,15 +89,15 @@ AWAY = ("db-2", "192.0.2.2:7000", ("db-1",))
 
 
 def test_a_replica_may_go_while_the_others_have_a_quorum() -> None:
-    assert why_not_away(*AWAY, {"db-1": raft("db-1", n2=True, n3=True)}) is None
+    assert why_not_stop_patroni(*AWAY, {"db-1": raft("db-1", n2=True, n3=True)}) is None
 
 
 def test_a_replica_that_is_away_already_may_be_started_again() -> None:
-    assert why_not_away(*AWAY, {"db-1": raft("db-1", n2=False, n3=True)}) is None
+    assert why_not_stop_patroni(*AWAY, {"db-1": raft("db-1", n2=False, n3=True)}) is None
 
 
 def test_of_five_two_may_be_away() -> None:
-    assert why_not_away(*AWAY, {"db-1": raft("db-1", n2=True, n3=False, n4=True, n5=True)}) is None
+    assert why_not_stop_patroni(*AWAY, {"db-1": raft("db-1", n2=True, n3=False, n4=True, n5=True)}) is None
 
 
 @pytest.mark.parametrize(
@@ -107,4 +114,4 @@ def test_of_five_two_may_be_away() -> None:
 def test_a_node_stays_where_the_others_need_it(
     leaders: tuple[str, ...], statuses: dict[str, RaftStatus], reason: str
 ) -> None:
-    assert reason in (why_not_away("db-2", "192.0.2.2:7000", leaders, statuses) or "")
+    assert reason in (why_not_stop_patroni("db-2", "192.0.2.2:7000", leaders, statuses) or "")

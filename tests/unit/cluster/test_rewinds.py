@@ -10,7 +10,7 @@ from kbpg.errors import Refused
 
 def cluster(*addresses):
     rows = tuple((str(address),) for address in addresses)
-    answers = {"db-1": {rewinds.rewind_clients(context()).key: rows}}
+    answers = {"db-1": {rewinds.rewind_clients_fact(context()).key: rows}}
     return site("cluster", {name: FakeHost(name) for name in DATABASES}, answers)
 
 

@@ -20,7 +20,14 @@ from tests.worlds.waiting import HANG_TIMEOUT, until
 
 from kbpg.cluster import pooler_pause
 from kbpg.cluster import pooler_pause as moments
-from kbpg.cluster.pooler_pause import FAILED, RESUMED, PauseOptions, PoolerPause, pause_clients, serving
+from kbpg.cluster.pooler_pause import (
+    FAILED,
+    RESUMED,
+    PauseOptions,
+    PoolerPause,
+    pause_clients,
+    proxies_with_running_pgbouncer,
+)
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, KbpgError, NotConverged
 from kbpg.hosts import sql
@@ -74,8 +81,8 @@ def consoles(monkeypatch: pytest.MonkeyPatch) -> Iterator[Consoles]:
         yield
 
     monkeypatch.setattr(sql, "connect", found.connect)
-    monkeypatch.setattr(sql, "cut_after", uncut)
-    monkeypatch.setattr(moments, "await_quiet", lambda *_: None)
+    monkeypatch.setattr(sql, "disconnect_after", uncut)
+    monkeypatch.setattr(moments, "await_no_long_transactions", lambda *_: None)
     yield found
     found.test_over.set()
 
@@ -83,7 +90,7 @@ def consoles(monkeypatch: pytest.MonkeyPatch) -> Iterator[Consoles]:
 @pytest.fixture
 def impatient(consoles: Consoles, monkeypatch: pytest.MonkeyPatch) -> None:
     """Let PAUSE wait a moment only: for tests in which it does not end."""
-    pause = pooler_pause.Clients.pause
+    pause = pooler_pause.PgBouncerControl.pause
 
     def delivered(clients: Any) -> None:
         """Return once the console has the command and, unless it is busy, has answered."""
@@ -92,8 +99,8 @@ def impatient(consoles: Consoles, monkeypatch: pytest.MonkeyPatch) -> None:
         pause(clients)
         until(lambda: len(said) > before if clients.name in consoles.busy else clients._paused.done())
 
-    monkeypatch.setattr(pooler_pause.Clients, "pause", delivered)
-    monkeypatch.setattr(pooler_pause, "TRANSACTION_DEADLINE", 0.2)
+    monkeypatch.setattr(pooler_pause.PgBouncerControl, "pause", delivered)
+    monkeypatch.setattr(pooler_pause, "TRANSACTION_TIMEOUT", 0.2)
 
 
 def there(said: list[str] | None = None, **containers: object) -> Site:
@@ -120,10 +127,10 @@ def test_clients_wait_and_go_on(consoles: Consoles) -> None:
     world = there()
     with PoolerPause(world, PROXIES, "switchover", "db-2") as clients:
         assert clients.pause()
-        assert clients.waiting
-        clients.go_on("px-1")
+        assert clients.has_paused_clients
+        clients.resume_clients("px-1")
         assert consoles.said == {"px-1": ["PAUSE", "RESUME"], "px-2": ["PAUSE"]}
-        assert clients.waiting
+        assert clients.has_paused_clients
     assert consoles.said == {name: ["PAUSE", "RESUME"] for name in PROXIES}
     assert [told(world, name) for name in PROXIES] == [b"hd", b"hd"]
     assert clients.problems == {}
@@ -135,7 +142,7 @@ def test_clients_go_on_though_the_lock_is_lost_meanwhile(consoles: Consoles) -> 
         assert clients.pause()
         for host in world.hosts.values():
             host.guard = SimpleNamespace(path="", alive=False)  # type: ignore[attr-defined]
-            assert host.lock_lost()
+            assert host.has_lost_lock()
     assert consoles.said == {name: ["PAUSE", "RESUME"] for name in PROXIES}
 
 
@@ -180,10 +187,10 @@ def test_a_release_that_takes_its_time_is_waited_for(
         assert ends.wait(HANG_TIMEOUT)
         return FAILED
 
-    monkeypatch.setattr(pooler_pause.PauseGuard, "resume", resume)
+    monkeypatch.setattr(pooler_pause.PauseGuard, "resume_pgbouncer", resume)
     with PoolerPause(there(), PROXIES, "x") as clients:
         clients.pause()
-        threading.Thread(target=clients.go_on, args=("px-1",)).start()
+        threading.Thread(target=clients.resume_clients, args=("px-1",)).start()
         assert begun.wait(HANG_TIMEOUT)
         threading.Timer(0.2, ends.set).start()
     assert list(clients.problems) == ["px-1"]
@@ -230,7 +237,7 @@ def test_a_transaction_that_does_not_end_lets_everybody_go_on(consoles: Consoles
     world = there()
     with PoolerPause(world, PROXIES, "x") as clients:
         assert not clients.pause()
-        assert not clients.waiting
+        assert not clients.has_paused_clients
     assert not consoles.transaction_ended
     assert consoles.said == {name: ["PAUSE", "RESUME"] for name in PROXIES}
     assert told(world, "px-1") == b"d"
@@ -241,7 +248,7 @@ def test_a_transaction_may_be_cut(consoles: Consoles) -> None:
     consoles.busy.add("px-2")
     with PoolerPause(there(), PROXIES, "x") as clients:
         assert clients.pause(cut=True)
-        assert clients.waiting
+        assert clients.has_paused_clients
 
 
 def test_a_pause_that_is_refused_is_the_proxys_error(consoles: Consoles) -> None:
@@ -310,8 +317,8 @@ def test_a_console_that_does_not_answer_stops_a_switchover_and_not_a_rollout(con
 
 def test_only_proxies_whose_pgbouncer_runs_have_clients() -> None:
     world = there(**{"2": STOPPED})
-    assert serving(world) == ["px-1"]
-    assert serving(there(), without=["px-1"]) == ["px-2"]
+    assert proxies_with_running_pgbouncer(world) == ["px-1"]
+    assert proxies_with_running_pgbouncer(there(), without=["px-1"]) == ["px-2"]
 
 
 @pytest.mark.usefixtures("impatient")
@@ -329,9 +336,9 @@ def test_a_quiet_moment_is_waited_for_unless_transactions_are_cut(
     consoles: Consoles, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     looked: list[object] = []
-    monkeypatch.setattr(moments, "await_quiet", lambda *words: looked.append(words[1:]))
+    monkeypatch.setattr(moments, "await_no_long_transactions", lambda *words: looked.append(words[1:]))
     with pause_clients(there(), "db-1", "x", PauseOptions()) as clients:
-        assert clients.waiting
+        assert clients.has_paused_clients
     assert looked == [("db-1", list(PROXIES))]
     with pause_clients(there(), "db-1", "x", PauseOptions(cut=True)):
         pass

@@ -13,7 +13,7 @@ from kbpg.engine.model import Change, Site
 from kbpg.errors import ConnectionLost, KbpgError, NotConverged
 from kbpg.health import repair
 from kbpg.operations import config, failover, password_rotation, raft, reinit
-from kbpg.resources.adoption import HandoverFirst
+from kbpg.resources.adoption import SwitchoverPrerequisites
 from kbpg.resources.patroni import DynamicConfig
 from kbpg.services.patroni import NodeFact, NodeStatus, StreamingReplica
 
@@ -24,9 +24,9 @@ LONG = 5.0
 
 @pytest.fixture(autouse=True)
 def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kbpg.engine.model.INTERVAL", 0.001)
-    monkeypatch.setattr(failover, "DEADLINE", LONG)
-    monkeypatch.setattr(switchover, "SETTLE", LONG)
+    monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0.001)
+    monkeypatch.setattr(failover, "PROMOTION_TIMEOUT", LONG)
+    monkeypatch.setattr(switchover, "CONFIRM_TIMEOUT", LONG)
 
 
 def lost(*names: str) -> dict[str, FakeHost]:
@@ -95,24 +95,28 @@ def clone(where: Site) -> object:
 
 WAITS: dict[str, tuple[Callable[[Site], object], str, tuple[str, ...]]] = {
     "a clone": (clone, "db-1", ("db-2",)),
-    "a failover": (lambda where: failover._await(where, "db-2"), "", ("db-2",)),
+    "a failover": (lambda where: failover._await_promotion(where, "db-2"), "", ("db-2",)),
     "a rebuild": (
-        lambda where: raft.Rebuild(where)._await("db-2", "lead", LONG, ["db-2"], lambda: False),
+        lambda where: raft.Rebuild(where)._await_condition("db-2", "lead", LONG, ["db-2"], lambda: False),
         "",
         ("db-2",),
     ),
     "a rotation": (
-        lambda where: password_rotation._await(where, "so", LONG, lambda: False),
+        lambda where: password_rotation._await_condition(where, "so", LONG, lambda: False),
         "db-1",
         ("db-3",),
     ),
-    "a switchover": (lambda where: switchover._settle(where, "db-1", "db-2"), "", ("db-2",)),
+    "a switchover": (
+        lambda where: switchover._await_patroni_confirmation(where, "db-1", "db-2"),
+        "",
+        ("db-2",),
+    ),
     "a new configuration": (
-        lambda where: DynamicConfig(where.context)._taken_over(where, dict.fromkeys(DATABASES)),
+        lambda where: DynamicConfig(where.context)._wait_for_reload(where, dict.fromkeys(DATABASES)),
         "db-1",
         ("db-3",),
     ),
-    "a parameter that waits": (lambda where: repair._waits_for_restart(where, "db-2"), "db-1", ("db-2",)),
+    "a parameter that waits": (lambda where: repair._has_pending_restart(where, "db-2"), "db-1", ("db-2",)),
 }
 
 
@@ -156,7 +160,7 @@ def test_a_switchover_goes_on_while_who_left_is_away() -> None:
             waits.facts._knowledge.put("db-2", {NODE.key: status("db-2", "db-2")})
 
     waits.refresh = look
-    switchover._settle(waits, "db-1", "db-2")
+    switchover._await_patroni_confirmation(waits, "db-1", "db-2")
 
 
 @pytest.mark.parametrize("gone", [("db-1",), DATABASES], ids=["one", "all"])
@@ -164,29 +168,29 @@ def test_the_way_back_is_tried_whoever_is_away(
     gone: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whoever is left may lead; where nobody is, the way back itself says so, and at once."""
-    monkeypatch.setattr(config, "LEADER_DEADLINE", LONG if gone == DATABASES else 0.05)
+    monkeypatch.setattr(config, "PRIMARY_TIMEOUT", LONG if gone == DATABASES else 0.05)
     looks: list[None] = []
-    config._await_leader(there("", *gone, look=lambda: looks.append(None)))
+    config._await_primary(there("", *gone, look=lambda: looks.append(None)))
     assert (len(looks) <= 2) is (gone == DATABASES)  # one for the quorum, one for the leader
 
 
 def test_nobody_hands_over_whose_connection_has_ended(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(replicas, "patience", lambda _: LONG)
+    monkeypatch.setattr(replicas, "candidate_timeout", lambda _: LONG)
     passing = replicas.Candidate("db-2", "streaming", "async", 0, "not synchronous", passing=True)
-    monkeypatch.setattr(replicas, "candidates", lambda *_: [passing])
+    monkeypatch.setattr(replicas, "list_switchover_candidates", lambda *_: [passing])
     for wait, gone in (
-        (lambda where: replicas.choose(where, "db-1"), "db-1"),
-        (lambda where: replicas.choose(where, "db-1", "db-2"), "db-2"),
-        (lambda where: replicas.await_fitness(where, "db-1"), "db-1"),
+        (lambda where: replicas.choose_switchover_candidate(where, "db-1"), "db-1"),
+        (lambda where: replicas.choose_switchover_candidate(where, "db-1", "db-2"), "db-2"),
+        (lambda where: replicas.await_replicas_eligible(where, "db-1"), "db-1"),
     ):
         with pytest.raises(ConnectionLost, match=f"{gone}: the connection has ended"):
             wait(there("db-1", gone))
 
 
 def test_a_handover_of_an_adopted_cluster_waits_for_its_leader(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kbpg.resources.adoption.configure", lambda *_: None)
+    monkeypatch.setattr("kbpg.resources.adoption.patch_dynamic_config", lambda *_: None)
     monkeypatch.setattr("kbpg.resources.adoption.SYNCHRONOUS_DEADLINE", 0.05)
-    first = HandoverFirst(context())
+    first = SwitchoverPrerequisites(context())
 
     def outcome(*gone: str) -> KbpgError:
         waits = there("db-1")

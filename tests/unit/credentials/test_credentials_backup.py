@@ -8,8 +8,8 @@ import pytest
 from tests.worlds.small_cluster import HOSTS
 
 from kbpg.credentials import rotation
-from kbpg.credentials.file import complete, parse, render
-from kbpg.credentials.model import BACKUP, BACKUP_KEY, Wanted, all_secrets, generate
+from kbpg.credentials.file import complete_credentials, parse, render
+from kbpg.credentials.model import BACKUP_KEY, BACKUP_SECRET_NAMES, ExtraSecrets, all_secrets, generate
 from kbpg.engine.options import Options
 from kbpg.errors import CredentialsError, UsageError
 from kbpg.inventory.load import parse as inventory_of
@@ -27,42 +27,42 @@ def text(*repositories: str, more: str = "") -> str:
     return f"cluster: {{name: kb}}\n{backup}{HOSTS}"
 
 
-def wanted(*repositories: str, more: str = "") -> Wanted:
-    return Wanted.of(inventory_of(text(*repositories, more=more), "inventory.yaml"))
+def wanted(*repositories: str, more: str = "") -> ExtraSecrets:
+    return ExtraSecrets.from_inventory(inventory_of(text(*repositories, more=more), "inventory.yaml"))
 
 
 def test_an_inventory_wants_what_its_repositories_need() -> None:
     assert wanted().backup == ()
     assert wanted("{type: host}").backup == (BACKUP_KEY,)
     assert wanted("{type: host}", more=", encrypt: false").backup == ()
-    assert wanted(AZURE, "{type: host}", S3).backup == BACKUP
+    assert wanted(AZURE, "{type: host}", S3).backup == BACKUP_SECRET_NAMES
 
 
 def test_a_key_that_is_missing_is_made_once_and_masked() -> None:
-    found = parse(PLAIN, path="f", wanted=Wanted((), (BACKUP_KEY,)))
-    assert found.missing == (BACKUP_KEY,)
-    new = complete(found)
+    found = parse(PLAIN, path="f", wanted=ExtraSecrets((), (BACKUP_KEY,)))
+    assert found.missing_names == (BACKUP_KEY,)
+    new = complete_credentials(found)
     assert new.generated == {BACKUP_KEY}
     assert new.backup[BACKUP_KEY] in all_secrets(new)
     written = render(new, found).reveal()
     assert written == f"{PLAIN}# added by kbpg\nBACKUP_KEY='{new.backup[BACKUP_KEY].reveal()}'\n"
     again = parse(written, path="f", wanted=found.wanted)
-    assert complete(again) == new
-    assert complete(again).backup == new.backup
+    assert complete_credentials(again) == new
+    assert complete_credentials(again).backup == new.backup
 
 
 def test_without_backups_nothing_is_wanted_read_or_written() -> None:
     """The file may have such names for another program."""
     theirs = f"{PLAIN}BACKUP_KEY=\nBACKUP_KEY=x\nBACKUP_S3_KEY=y\nBACKUP_DIR=/srv\n"
     found = parse(theirs, path="f")
-    assert not found.missing
-    assert complete(found).backup == {}
-    assert render(complete(found), found).reveal() == theirs
+    assert not found.missing_names
+    assert complete_credentials(found).backup == {}
+    assert render(complete_credentials(found), found).reveal() == theirs
 
 
 def test_secrets_of_a_store_have_no_rules_of_passwords() -> None:
     found = parse(PLAIN + STORE, path="f", wanted=wanted(S3, more=", encrypt: false"))
-    assert {name: value.reveal() for name, value in complete(found).backup.items()} == {
+    assert {name: value.reveal() for name, value in complete_credentials(found).backup.items()} == {
         "BACKUP_S3_KEY": "AKIA",
         "BACKUP_S3_SECRET": 'a "b$c/é+=',
     }
@@ -100,13 +100,13 @@ def test_a_new_cluster_begins_with_a_file_of_the_stores_secrets(tmp_path: Path) 
     assert "BACKUP_S3_SECRET: missing: write the line" in str(caught.value)
     context, found = read_context(options(tmp_path, text(S3), STORE))
     assert found
-    assert found.begun
+    assert found.has_only_backup_secrets
     assert context.credentials.backup["BACKUP_S3_KEY"] == Secret("AKIA")
     written = render(context.credentials, found).reveal()
     assert written.startswith(STORE)
     again = parse(written, path="f", wanted=found.wanted)
-    assert not again.missing
-    assert complete(again) == context.credentials
+    assert not again.missing_names
+    assert complete_credentials(again) == context.credentials
 
 
 def test_a_lost_file_can_be_looked_for_without_the_stores_secrets(tmp_path: Path) -> None:
@@ -116,10 +116,10 @@ def test_a_lost_file_can_be_looked_for_without_the_stores_secrets(tmp_path: Path
 
 
 def test_the_key_of_backups_is_never_rotated() -> None:
-    assert not set(rotation.names_for(["all"], ())) & {*BACKUP}
+    assert not set(rotation.variables_for_arguments(["all"], ())) & {*BACKUP_SECRET_NAMES}
     for word in ("BACKUP_KEY", "backup", "backup-key"):
         with pytest.raises(UsageError, match="no backup of before could be read"):
-            rotation.names_for([word], ())
+            rotation.variables_for_arguments([word], ())
 
 
 def test_a_rotation_keeps_the_secrets_of_backups(tmp_path: Path) -> None:
@@ -127,6 +127,6 @@ def test_a_rotation_keeps_the_secrets_of_backups(tmp_path: Path) -> None:
     whole = f"{PLAIN}BACKUP_KEY=short\n{STORE}"
     path.write_text(whole)
     found = parse(whole, path=path, wanted=wanted(S3))
-    new = rotation.begin(found, ["POSTGRES_APP_PASS"])
-    assert rotation.changed(found, new) == ("POSTGRES_APP_PASS",)
-    assert complete(new).backup == complete(found).backup
+    new = rotation.start_rotation(found, ["POSTGRES_APP_PASS"])
+    assert rotation.changed_variables(found, new) == ("POSTGRES_APP_PASS",)
+    assert complete_credentials(new).backup == complete_credentials(found).backup

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kbpg.credentials.file import password_problems, user_problems
+from kbpg.credentials.file import password_problems, user_name_problems
 from kbpg.secret import Secret
 
 
@@ -45,6 +45,6 @@ def test_only_the_rest_password_must_be_ascii() -> None:
 
 
 def test_user_names() -> None:
-    assert list(user_problems("ü" * 31 + "x")) == []
-    assert len(list(user_problems("ü" * 32))) == 1
-    assert len(list(user_problems("a\u200bb"))) == 1
+    assert list(user_name_problems("ü" * 31 + "x")) == []
+    assert len(list(user_name_problems("ü" * 32))) == 1
+    assert len(list(user_name_problems("a\u200bb"))) == 1

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.credentials import file
-from kbpg.credentials.file import check_users, load, parse
+from kbpg.credentials.file import check_users_match_inventory, load, parse
 from kbpg.errors import CredentialsError, Exit
 
 BROKEN = sorted((Path(__file__).parent / "broken").glob("*.env"))
@@ -88,8 +88,8 @@ def test_export_blank_lines_comments_and_foreign_names() -> None:
     }
     start, end = found.spans["POSTGRES_SUPERPASS"]
     assert text[start:end] == "'superpass'"
-    assert found.too_open
-    assert set(found.missing).isdisjoint(found.lines)
+    assert found.is_accessible_to_others
+    assert set(found.missing_names).isdisjoint(found.lines)
 
 
 def test_nothing_found_shows_a_password() -> None:
@@ -160,7 +160,7 @@ def test_whatever_is_accepted_is_what_the_shells_see(
 ) -> None:
     line = f"{'export ' if exported else ''}POSTGRES_APP_PASS={written}"
     try:
-        found = file.assignment(line)
+        found = file.parse_assignment(line)
     except file.ShellSyntaxError:
         assume(False)
         raise AssertionError from None
@@ -191,9 +191,9 @@ def test_any_text_is_read_or_refused(text: str) -> None:
 
 def test_users_are_those_of_the_inventory() -> None:
     found = parse(f"{OTHERS}POSTGRES_APP_PASS=app-password\n", path="f")
-    check_users(found, superuser="kb_admin", app_user="kb_app")
+    check_users_match_inventory(found, superuser="kb_admin", app_user="kb_app")
     with pytest.raises(CredentialsError) as caught:
-        check_users(found, superuser="root", app_user="shop")
+        check_users_match_inventory(found, superuser="root", app_user="shop")
     assert caught.value.message.splitlines() == [
         "f:1: POSTGRES_SUPERUSER: is kb_admin, but cluster.superuser in the inventory is root",
         "f:3: POSTGRES_APP_USER: is kb_app, but cluster.app_user in the inventory is shop",
@@ -233,7 +233,7 @@ def test_symbolic_links_are_followed_and_a_dangling_one_is_no_missing_file(tmp_p
     target.chmod(0o644)
     found = load(link)
     assert found is not None
-    assert (found.path, found.mode, found.too_open) == (link, 0o644, True)
+    assert (found.path, found.mode, found.is_accessible_to_others) == (link, 0o644, True)
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="needs a user other than root")

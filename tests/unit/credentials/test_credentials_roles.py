@@ -6,31 +6,31 @@ from pathlib import Path
 
 import pytest
 
-from kbpg.credentials.file import complete, load, parse, render, write
-from kbpg.credentials.model import Wanted, all_secrets, generate, role_password_name
+from kbpg.credentials.file import complete_credentials, load, parse, render, write
+from kbpg.credentials.model import ExtraSecrets, all_secrets, generate, role_password_name
 from kbpg.errors import CredentialsError
 from kbpg.secret import Secret
 
 
 def test_a_new_file_has_them(tmp_path: Path) -> None:
-    new = generate("kb_admin", "kb_app", Wanted(("reporting", "_a1")))
+    new = generate("kb_admin", "kb_app", ExtraSecrets(("reporting", "_a1")))
     path = tmp_path / "postgres.env"
     write(path, render(new))
-    found = load(path, Wanted(("reporting", "_a1")))
+    found = load(path, ExtraSecrets(("reporting", "_a1")))
     assert found
-    assert found.missing == ()
-    assert complete(found) == new
-    assert complete(found).roles == new.roles
+    assert found.missing_names == ()
+    assert complete_credentials(found) == new
+    assert complete_credentials(found).roles == new.roles
     assert set(new.roles.values()) <= set(all_secrets(new))
     assert len({secret.reveal() for secret in all_secrets(new)}) == len(all_secrets(new))
     assert f"POSTGRES_ROLE_REPORTING_PASS='{new.roles['reporting'].reveal()}'\n" in path.read_text()
 
 
 def test_a_role_that_is_added_gets_one_and_the_others_keep_theirs() -> None:
-    before = generate("kb_admin", "kb_app", Wanted(("a",)))
-    found = parse(render(before).reveal(), path="f", wanted=Wanted(("a", "b")))
-    assert found.missing == ("POSTGRES_ROLE_B_PASS",)
-    after = complete(found)
+    before = generate("kb_admin", "kb_app", ExtraSecrets(("a",)))
+    found = parse(render(before).reveal(), path="f", wanted=ExtraSecrets(("a", "b")))
+    assert found.missing_names == ("POSTGRES_ROLE_B_PASS",)
+    after = complete_credentials(found)
     assert after.roles["a"] == before.roles["a"]
     assert after.generated == {"POSTGRES_ROLE_B_PASS"}
     text = render(after, found).reveal()
@@ -39,9 +39,9 @@ def test_a_role_that_is_added_gets_one_and_the_others_keep_theirs() -> None:
 
 
 def test_a_role_that_left_keeps_its_password_in_the_file() -> None:
-    before = generate("kb_admin", "kb_app", Wanted(("a", "b")))
-    found = parse(render(before).reveal(), path="f", wanted=Wanted(("a",)))
-    after = complete(found)
+    before = generate("kb_admin", "kb_app", ExtraSecrets(("a", "b")))
+    found = parse(render(before).reveal(), path="f", wanted=ExtraSecrets(("a",)))
+    after = complete_credentials(found)
     assert set(after.roles) == {"a"}
     assert render(after, found) == render(before)
 
@@ -66,6 +66,8 @@ def test_a_wrong_line_is_named(line: str, said: str) -> None:
 def test_names_of_roles_give_different_names_in_the_file() -> None:
     assert role_password_name("a_b1") == "POSTGRES_ROLE_A_B1_PASS"
     found = parse(
-        render(generate("kb_admin", "kb_app", Wanted(("a",)))).reveal(), path="f", wanted=Wanted(("a",))
+        render(generate("kb_admin", "kb_app", ExtraSecrets(("a",)))).reveal(),
+        path="f",
+        wanted=ExtraSecrets(("a",)),
     )
     assert isinstance(found.values["POSTGRES_ROLE_A_PASS"], Secret)

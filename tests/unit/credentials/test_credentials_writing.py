@@ -17,7 +17,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.worlds.waiting import HANG_TIMEOUT
 
-from kbpg.credentials.file import Found, complete, load, parse, password_problems, render, write
+from kbpg.credentials.file import (
+    ParsedCredentialsFile,
+    complete_credentials,
+    load,
+    parse,
+    password_problems,
+    render,
+    write,
+)
 from kbpg.credentials.model import NAMES, PASSWORDS, Credentials, all_secrets, generate
 from kbpg.errors import CredentialsError
 from kbpg.secret import Secret
@@ -40,7 +48,7 @@ def names(directory: Path) -> list[str]:
     return sorted(path.name for path in directory.iterdir())
 
 
-def found_in(text: Secret) -> Found:
+def found_in(text: Secret) -> ParsedCredentialsFile:
     return parse(text.reveal(), path="f")
 
 
@@ -72,30 +80,34 @@ def test_a_rendered_file_reads_back_and_renders_the_same() -> None:
     credentials = replace(generate("kb_admin", "kb_app"), app_password=TRICKY, superuser_password=TRICKY)
     text = render(credentials)
     found = found_in(text)
-    assert complete(found) == credentials
-    assert found.missing == ()
+    assert complete_credentials(found) == credentials
+    assert found.missing_names == ()
     assert render(credentials, found) == text
 
 
 def test_a_file_with_the_four_names_gets_the_others_appended() -> None:
     found = parse(HAND_WRITTEN, path="f")
-    credentials = complete(found)
+    credentials = complete_credentials(found)
     assert (credentials.superuser, credentials.app_user) == ("kb_admin", "kb_app")
     assert credentials.superuser_password == Secret("superpass")
     assert credentials.app_password == Secret("chang\\ed by hand")
     text = render(credentials, found).reveal()
     assert text.startswith(HAND_WRITTEN + "\n# added by kbpg\nPOSTGRES_REPLICATION_PASS='")
     added = text.removeprefix(HAND_WRITTEN).splitlines()[2:]
-    assert [line.partition("=")[0] for line in added] == list(found.missing)
+    assert [line.partition("=")[0] for line in added] == list(found.missing_names)
     assert len(added) == 5
     again = found_in(Secret(text))
-    assert complete(again) == credentials
+    assert complete_credentials(again) == credentials
     assert render(credentials, again) == Secret(text)
 
 
 def test_a_changed_password_changes_its_value_and_nothing_else() -> None:
-    found = found_in(render(complete(parse(HAND_WRITTEN, path="f")), parse(HAND_WRITTEN, path="f")))
-    credentials = replace(complete(found), app_password=TRICKY, superuser_password=Secret("another one"))
+    found = found_in(
+        render(complete_credentials(parse(HAND_WRITTEN, path="f")), parse(HAND_WRITTEN, path="f"))
+    )
+    credentials = replace(
+        complete_credentials(found), app_password=TRICKY, superuser_password=Secret("another one")
+    )
     text = render(credentials, found).reveal()
     before, after = found.text.reveal().splitlines(), text.splitlines()
     changed = [new for old, new in zip(before, after, strict=True) if old != new]
@@ -103,7 +115,7 @@ def test_a_changed_password_changes_its_value_and_nothing_else() -> None:
         "POSTGRES_APP_PASS='a'\\''b\"c$d\\e%f@g:h/i ü'",
         "POSTGRES_SUPERPASS='another one'",
     ]
-    assert complete(found_in(Secret(text))) == credentials
+    assert complete_credentials(found_in(Secret(text))) == credentials
 
 
 PASSWORD = st.text(
@@ -127,7 +139,7 @@ def test_the_shell_sources_what_was_rendered(
     assert done.stdout.decode("utf-8") == password
     found = load(file)
     assert found is not None
-    assert complete(found) == credentials
+    assert complete_credentials(found) == credentials
 
 
 def test_written_for_the_owner_alone(tmp_path: Path) -> None:

@@ -10,27 +10,27 @@ from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 from tests.worlds.pki_world import DAY, NOW, inventory, parsed
 
-from kbpg.credentials.certificate_store import Names, Pki, names_of
+from kbpg.credentials.certificate_store import Pki, SubjectAltNames, required_alt_names
 from kbpg.credentials.certificates import (
     CLIENT_USAGE,
     HOST_USAGES,
     SERVER,
-    Purpose,
+    CertificateRequirements,
     certificate_pem,
-    given,
+    create_ca_certificate,
+    issue_leaf_certificate,
     key_pem,
-    leaf,
-    make_authority,
+    load_user_certificates,
     new_key,
-    pki_of,
+    pki_for_inventory,
 )
 from kbpg.errors import CredentialsError
 
 CLUSTER = inventory()
-NAMES = names_of(CLUSTER)
+NAMES = required_alt_names(CLUSTER)
 
 
-SIGNS = make_authority(new_key(), "any", NOW).extensions.get_extension_for_class(x509.KeyUsage).value
+SIGNS = create_ca_certificate(new_key(), "any", NOW).extensions.get_extension_for_class(x509.KeyUsage).value
 
 
 class Own:
@@ -43,7 +43,7 @@ class Own:
         self.root = self.authority("root", None)
         self.issuer = self.authority("between", 0)
         self.put("ca.crt", certificate_pem(self.root))
-        self.leaf("kbpg", Names((), ()), (CLIENT_USAGE,))
+        self.leaf("kbpg", SubjectAltNames((), ()), (CLIENT_USAGE,))
         for name, names in NAMES.items():
             self.leaf(name, names)
 
@@ -72,13 +72,15 @@ class Own:
     def leaf(
         self,
         name: str,
-        names: Names,
+        names: SubjectAltNames,
         usages: tuple[x509.ObjectIdentifier, ...] = HOST_USAGES,
         *,
         age: timedelta = timedelta(0),
     ) -> None:
         key = new_key()
-        made = leaf(key, name, Purpose(names, usages), self.issuer, self.key, NOW - age)
+        made = issue_leaf_certificate(
+            key, name, CertificateRequirements(names, usages), self.issuer, self.key, NOW - age
+        )
         self.put(f"{name}.crt", certificate_pem(made) + certificate_pem(self.issuer))
         self.put(f"{name}.key", key_pem(key).reveal().encode())
 
@@ -88,7 +90,7 @@ class Own:
         path.chmod(0o600)
 
     def read(self, *, dates: bool = True) -> Pki:
-        return given(self.directory, NAMES, now=NOW, dates=dates)
+        return load_user_certificates(self.directory, NAMES, now=NOW, dates=dates)
 
     def problems(self) -> list[str]:
         with pytest.raises(CredentialsError) as caught:
@@ -106,7 +108,7 @@ def test_good_ones_are_taken_as_they_are(own: Own) -> None:
     before = {path.name: path.read_bytes() for path in own.directory.iterdir()}
     pki = own.read()
     assert pki.ca_key is None
-    assert pki.files() == {}
+    assert pki.file_contents() == {}
     assert pki.ca == before["ca.crt"]
     assert set(pki.hosts) == set(NAMES)
     assert pki.hosts["db-1"].certificate == before["db-1.crt"]
@@ -117,7 +119,7 @@ def test_good_ones_are_taken_as_they_are(own: Own) -> None:
 
 def test_the_inventory_names_the_directory(own: Own, tmp_path: Path) -> None:
     path = str(tmp_path / "inventory.yaml")
-    found = pki_of(inventory("tls: {certificates: own}", path=path), now=NOW)
+    found = pki_for_inventory(inventory("tls: {certificates: own}", path=path), now=NOW)
     assert found == own.read()
     assert not (tmp_path / "credentials").exists()
 
@@ -130,7 +132,7 @@ def test_links_are_followed_where_somebody_else_puts_the_files(own: Own, tmp_pat
 
 def test_every_problem_is_said_at_once(own: Own) -> None:
     names = NAMES["db-1"]
-    own.leaf("db-1", Names(names.dns[1:], names.addresses[1:]))
+    own.leaf("db-1", SubjectAltNames(names.dns[1:], names.addresses[1:]))
     own.leaf("db-2", NAMES["db-2"], age=826 * DAY)
     own.leaf("db-3", NAMES["db-3"], (SERVER,))
     (own.directory / "px-1.crt").unlink()
@@ -161,7 +163,7 @@ def test_the_chain_must_lead_to_the_authority(own: Own) -> None:
 
 
 def test_another_authority_is_refused(own: Own) -> None:
-    own.put("ca.crt", certificate_pem(make_authority(new_key(), "root", NOW)))
+    own.put("ca.crt", certificate_pem(create_ca_certificate(new_key(), "root", NOW)))
     assert len(own.problems()) == len(NAMES) + 1
     own.put("ca.crt", (own.directory / "db-1.crt").read_bytes())
     assert "ca.crt: CN=db-1 is no authority (CA)" in own.problems()
@@ -169,26 +171,26 @@ def test_another_authority_is_refused(own: Own) -> None:
 
 def test_an_authority_that_has_expired_is_refused(own: Own) -> None:
     with pytest.raises(CredentialsError, match="CN=root expired on"):
-        given(own.directory, NAMES, now=NOW + 3653 * DAY)
+        load_user_certificates(own.directory, NAMES, now=NOW + 3653 * DAY)
 
 
 def test_a_wildcard_stands_for_one_label(own: Own) -> None:
     cluster = inventory("", path="i.yaml").model_copy(
         update={"cluster": CLUSTER.cluster.model_copy(update={"load_balancer": "pg.example.org"})}
     )
-    names = names_of(cluster)
+    names = required_alt_names(cluster)
     for name, wanted in names.items():
         dns = tuple("*.example.org" if each == "pg.example.org" else each for each in wanted.dns)
-        own.leaf(name, Names(dns, wanted.addresses))
-    assert given(own.directory, names, now=NOW)
+        own.leaf(name, SubjectAltNames(dns, wanted.addresses))
+    assert load_user_certificates(own.directory, names, now=NOW)
     for name, wanted in names.items():
-        own.leaf(name, Names(("*.org", *wanted.dns[:-1]), wanted.addresses))
+        own.leaf(name, SubjectAltNames(("*.org", *wanted.dns[:-1]), wanted.addresses))
     with pytest.raises(CredentialsError, match=r"is not good for pg\.example\.org"):
-        given(own.directory, names, now=NOW)
+        load_user_certificates(own.directory, names, now=NOW)
 
 
 def test_a_directory_that_is_missing_is_one_message(tmp_path: Path) -> None:
     with pytest.raises(CredentialsError) as caught:
-        given(tmp_path / "none", NAMES, now=NOW)
+        load_user_certificates(tmp_path / "none", NAMES, now=NOW)
     assert f"{tmp_path}/none/ca.crt: no such file" in caught.value.message
     assert not list(tmp_path.iterdir())

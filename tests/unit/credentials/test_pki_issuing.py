@@ -14,7 +14,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from tests.worlds.pki_world import NOW, Store, handshake, inventory, parsed
 from tests.worlds.small_cluster import HOSTS
 
-from kbpg.credentials.certificate_store import Leaf, Names, Pki, names_of
+from kbpg.credentials.certificate_store import LeafCertificate, Pki, SubjectAltNames, required_alt_names
 from kbpg.inventory.load import parse
 
 DOORS = ("px-1", "px-2")
@@ -31,13 +31,13 @@ def common_name(name: x509.Name) -> str:
 
 
 def test_a_db_host_goes_by_every_name_that_a_client_may_use() -> None:
-    found = names_of(inventory())
+    found = required_alt_names(inventory())
     assert list(found) == ["db-1", "db-2", "db-3", "px-1", "px-2"]
-    assert found["db-2"].texts() == (
+    assert found["db-2"].as_strings() == (
         *("db-2", "localhost", *DOORS),
         *("192.0.2.2", "127.0.0.1", *DOOR_ADDRESSES),
     )
-    assert found["px-1"].texts() == ("px-1", "localhost", "192.0.2.11", "127.0.0.1")
+    assert found["px-1"].as_strings() == ("px-1", "localhost", "192.0.2.11", "127.0.0.1")
 
 
 @pytest.mark.parametrize(
@@ -52,13 +52,15 @@ def test_the_load_balancer_is_a_name_of_all(
     balancer: str, dns: tuple[str, ...], addresses: tuple[str, ...]
 ) -> None:
     text = f'cluster: {{name: kb, load_balancer: "{balancer}"}}\n{HOSTS}'
-    for names in names_of(parse(text, "i.yaml")).values():
+    for names in required_alt_names(parse(text, "i.yaml")).values():
         assert set(dns) <= set(names.dns)
         assert set(map(ipaddress.ip_address, addresses)) <= set(names.addresses)
 
 
 def test_a_name_is_not_taken_twice() -> None:
-    found = Names.of(["a", "A.", "127.0.0.1", "127.0.0.1", "::1", "0:0:0:0:0:0:0:1", "a.b"])
+    found = SubjectAltNames.from_strings(
+        ["a", "A.", "127.0.0.1", "127.0.0.1", "::1", "0:0:0:0:0:0:0:1", "a.b"]
+    )
     assert found.dns == ("a", "a.b")
     assert [str(address) for address in found.addresses] == ["127.0.0.1", "::1"]
 
@@ -128,8 +130,8 @@ def fresh(directory: Path) -> Pki:
 
 def test_a_handshake_with_every_name_goes_well(tmp_path: Path) -> None:
     pki = fresh(tmp_path)
-    for host, names in names_of(inventory()).items():
-        for name in names.texts():
+    for host, names in required_alt_names(inventory()).items():
+        for name in names.as_strings():
             assert handshake(pki.hosts[host], pki.ca, name, tmp_path) is None, (host, name)
 
 
@@ -173,6 +175,6 @@ def test_clients_are_verified_too(tmp_path: Path) -> None:
 
 def test_the_client_certificate_cannot_serve(tmp_path: Path) -> None:
     pki = fresh(tmp_path)
-    refusal = handshake(Leaf(pki.client.certificate, pki.client.key), pki.ca, "kbpg", tmp_path)
+    refusal = handshake(LeafCertificate(pki.client.certificate, pki.client.key), pki.ca, "kbpg", tmp_path)
     assert refusal is not None
     assert "certificate verify failed" in refusal

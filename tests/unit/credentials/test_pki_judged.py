@@ -23,20 +23,20 @@ from tests.worlds.pki_world import DAY, NOW, inventory
 
 from kbpg.credentials.certificates import (
     HOST_USAGES,
-    Judgement,
-    Purpose,
+    CertificateRequirements,
+    HandshakeResult,
     certificate_pem,
-    judge_certificates,
+    handshake_in_memory,
+    issue_leaf_certificate,
     key_pem,
-    leaf,
+    load_into_ssl_context,
     new_key,
-    pki_of,
-    shake,
-    show,
+    pki_for_inventory,
+    verify_by_handshake,
 )
-from kbpg.credentials.certificates import informal as informal_in
+from kbpg.credentials.certificates import rfc5280_violations as informal_in
 from kbpg.errors import CredentialsError
-from kbpg.hosts.trust import Trust, authority_file
+from kbpg.hosts.trust import Trust, ca_certificate_file
 
 NO_USAGE = "ca.crt: CN=root: it has no key usage (keyUsage=critical,keyCertSign,cRLSign)"
 
@@ -63,11 +63,13 @@ def test_it_is_refused_where_patroni_would_refuse_it(informal: Own, tmp_path: Pa
     path = str(tmp_path / "inventory.yaml")
     strict = 'versions: {python: "3.13"}\ntls: {certificates: own}'
     with pytest.raises(CredentialsError) as caught:
-        pki_of(inventory(strict, path=path), now=NOW)
+        pki_for_inventory(inventory(strict, path=path), now=NOW)
     assert caught.value.message == (
         f"{informal.directory}/{NO_USAGE}: Python 3.13, which Patroni runs on (versions.python), refuses it"
     )
-    assert pki_of(inventory(strict, path=path), now=NOW, early=False), "a cluster that runs can be operated"
+    assert pki_for_inventory(inventory(strict, path=path), now=NOW, early=False), (
+        "a cluster that runs can be operated"
+    )
 
 
 @pytest.mark.parametrize("shows", ["client", "anyone"])
@@ -85,22 +87,22 @@ def test_kbpg_reaches_such_a_cluster_with_every_python(
     client = getattr(Trust(informal.directory, "require"), shows)
     client.check_hostname = False
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    show(server, informal.read().hosts["db-1"])
-    shake(server, client)
+    load_into_ssl_context(server, informal.read().hosts["db-1"])
+    handshake_in_memory(server, client)
     with pytest.raises(ssl.SSLCertVerificationError, match="key usage"):
         _strictly(server, as_python_3_13(cafile=str(informal.directory / "ca.crt")))
 
 
 def _strictly(server: ssl.SSLContext, client: ssl.SSLContext) -> None:
     client.check_hostname = False
-    shake(server, client)
+    handshake_in_memory(server, client)
 
 
 def test_what_kbpg_issues_passes_the_strictest(tmp_path: Path) -> None:
-    pki = pki_of(inventory(path=str(tmp_path / "inventory.yaml")))
+    pki = pki_for_inventory(inventory(path=str(tmp_path / "inventory.yaml")))
     for made in pki.hosts.values():
-        assert judge_certificates(made, pki.client, pki.ca.decode()) == Judgement()
-        assert judge_certificates(made, made, pki.ca.decode()) == Judgement()
+        assert verify_by_handshake(made, pki.client, pki.ca.decode()) == HandshakeResult()
+        assert verify_by_handshake(made, made, pki.ca.decode()) == HandshakeResult()
 
 
 def test_a_chain_that_openssl_refuses_is_refused(own: Own) -> None:
@@ -127,7 +129,9 @@ def test_an_authority_without_its_root_is_refused(own: Own) -> None:
 
 def signed(own: Own, key: rsa.RSAPrivateKey, issuer_key: ed25519.Ed25519PrivateKey | None = None) -> None:
     """Give db-1 a certificate for `key`, signed by `issuer_key` or else by the one between."""
-    made = leaf(key, "db-1", Purpose(NAMES["db-1"], HOST_USAGES), own.issuer, own.key, NOW)
+    made = issue_leaf_certificate(
+        key, "db-1", CertificateRequirements(NAMES["db-1"], HOST_USAGES), own.issuer, own.key, NOW
+    )
     if issuer_key:
         builder = x509.CertificateBuilder(
             made.issuer,
@@ -176,7 +180,7 @@ def test_what_strict_programs_miss_is_what_openssl_misses(
     root = builder.sign(own.root_key, SHA256())
     own.put("ca.crt", certificate_pem(root))
     pki = own.read()
-    found = judge_certificates(pki.hosts["db-1"], pki.client, pki.ca.decode())
+    found = verify_by_handshake(pki.hosts["db-1"], pki.client, pki.ca.decode())
     assert found.refused is None
     assert (found.strictly is None) == (missing is None) == (informal_in(root, root=True) == [])
     assert (pki.notes == ()) == (missing is None)
@@ -198,12 +202,14 @@ def test_certificates_and_keys_are_read_as_the_clean_files(save: Callable[[str],
     found = own.read()
     assert found == clean
     assert (found.ca, found.hosts, found.client) == (clean.ca, clean.hosts, clean.client)
-    assert Trust(own.directory, "require", authority=usable(own)).client
+    assert Trust(own.directory, "require", authority=usable(own)).ssl_context_with_client_cert
 
 
 def usable(own: Own) -> Path:
     """Return the authority's file that programs are given; it must be one that OpenSSL reads."""
-    found = authority_file(inventory("tls: {certificates: own}", path=str(own.directory.parent / "i.yaml")))
+    found = ca_certificate_file(
+        inventory("tls: {certificates: own}", path=str(own.directory.parent / "i.yaml"))
+    )
     ssl.create_default_context(cafile=str(found))
     return found
 

@@ -11,8 +11,8 @@ from tests.worlds.pki_world import DAY, NOW, Store, inventory, parsed
 from tests.worlds.small_cluster import HOSTS
 
 from kbpg.credentials import certificate_store
-from kbpg.credentials.certificate_store import load, names_of, write
-from kbpg.credentials.certificates import CA_LIFE, complete
+from kbpg.credentials.certificate_store import load, required_alt_names, write
+from kbpg.credentials.certificates import CA_LIFETIME, complete_pki
 from kbpg.errors import CredentialsError
 from kbpg.secret import Secret
 
@@ -44,7 +44,7 @@ def test_nothing_is_there_at_first(tmp_path: Path) -> None:
     pki = place.complete()
     assert pki.fresh == ALL
     assert not place.directory.exists()
-    assert load(place.directory).differing(pki) == dict.fromkeys(ALL, "missing")
+    assert load(place.directory).missing_or_outdated_files(pki) == dict.fromkeys(ALL, "missing")
 
 
 def test_everything_is_its_owners_alone(kept: Store) -> None:
@@ -60,7 +60,7 @@ def test_what_is_good_is_kept_byte_for_byte(kept: Store, days: int) -> None:
     pki = kept.run(NOW + days * DAY)
     assert pki.fresh == frozenset()
     assert kept.files() == before
-    assert {name: text.reveal().encode() for name, text in pki.files().items()} == before
+    assert {name: text.reveal().encode() for name, text in pki.file_contents().items()} == before
 
 
 @pytest.mark.parametrize("later", [370 * DAY, 830 * DAY])
@@ -153,16 +153,16 @@ def test_a_leaf_is_no_authority(kept: Store) -> None:
 
 
 def test_an_authority_that_has_expired_is_refused(kept: Store) -> None:
-    text = refused(kept, NOW + CA_LIFE)
+    text = refused(kept, NOW + CA_LIFETIME)
     assert f"{kept.directory}/ca.crt: expired on 2036-" in text
     assert "docs/tls.md" in text
     assert refused(kept, NOW - DAY).startswith(f"{kept.directory}/ca.crt: is valid from 2026-06-01 11:00 UTC")
     (kept.directory / "db-1.crt").unlink()
-    assert "expired" in refused(kept, NOW + CA_LIFE, early=False)
+    assert "expired" in refused(kept, NOW + CA_LIFETIME, early=False)
 
 
 def test_a_certificate_does_not_outlive_its_authority(kept: Store) -> None:
-    later = NOW + CA_LIFE - 10 * DAY
+    later = NOW + CA_LIFETIME - 10 * DAY
     pki = kept.run(later)
     assert parsed(pki.hosts["db-1"].certificate).not_valid_after_utc == parsed(pki.ca).not_valid_after_utc
     assert kept.complete(later + DAY).fresh == frozenset()
@@ -196,7 +196,7 @@ def test_who_only_looks_is_told_of_what_others_may_read(kept: Store) -> None:
     stored = load(kept.directory, lenient=True)
     assert stored.exposed == {kept.directory: 0o755, kept.directory / "ca.key": 0o640}
     assert set(stored.files) == ALL
-    whole = complete(stored, names_of(inventory()), "kb", now=NOW)
+    whole = complete_pki(stored, required_alt_names(inventory()), "kb", now=NOW)
     assert (whole.exposed, whole.fresh) == (stored.exposed, frozenset())
     assert load_all_refused(kept) == [
         f"{kept.directory}: mode 0755: wanted 0700",

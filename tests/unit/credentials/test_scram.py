@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kbpg.credentials.scram import ITERATIONS, matches, saslprep, verifier
+from kbpg.credentials.scram import ITERATIONS, make_verifier, saslprep, verifier_matches
 from kbpg.secret import Secret
 
 VECTORS = json.loads(Path(__file__).with_name("test_scram_vectors.json").read_text("utf-8"))
@@ -27,14 +27,14 @@ PASSWORD = Secret(BY_CASE["ascii"]["password"])
 def test_postgresql_stored_the_same(vector: dict[str, str]) -> None:
     password, stored = Secret(vector["password"]), vector["stored"]
     salt = base64.b64decode(stored.split("$")[1].partition(":")[2])
-    assert verifier(password, salt=salt) == stored
-    assert matches(stored, password)
+    assert make_verifier(password, salt=salt) == stored
+    assert verifier_matches(stored, password)
 
 
 @pytest.mark.parametrize("vector", VECTORS, ids=lambda vector: vector["case"])
 def test_another_password_does_not_match(vector: dict[str, str]) -> None:
-    assert not matches(vector["stored"], Secret(vector["password"] + "x"))
-    assert not matches(vector["stored"], Secret(""))
+    assert not verifier_matches(vector["stored"], Secret(vector["password"] + "x"))
+    assert not verifier_matches(vector["stored"], Secret(""))
 
 
 @pytest.mark.parametrize(
@@ -59,10 +59,10 @@ def test_saslprep(password: str, prepared: str | None) -> None:
 
 
 def test_equivalent_passwords_match_and_prohibited_ones_are_taken_as_they_are() -> None:
-    assert matches(BY_CASE["full-width"]["stored"], Secret("fullwidth"))
-    assert matches(BY_CASE["soft hyphen"]["stored"], Secret("softhyphen"))
-    assert matches(BY_CASE["decomposed"]["stored"], Secret("überlänge"))
-    assert not matches(BY_CASE["emoji and ligature"]["stored"], Secret("😀fi"))
+    assert verifier_matches(BY_CASE["full-width"]["stored"], Secret("fullwidth"))
+    assert verifier_matches(BY_CASE["soft hyphen"]["stored"], Secret("softhyphen"))
+    assert verifier_matches(BY_CASE["decomposed"]["stored"], Secret("überlänge"))
+    assert not verifier_matches(BY_CASE["emoji and ligature"]["stored"], Secret("😀fi"))
 
 
 @pytest.mark.parametrize(
@@ -89,16 +89,16 @@ def test_equivalent_passwords_match_and_prohibited_ones_are_taken_as_they_are() 
     ],
 )
 def test_what_is_no_verifier_of_the_password_does_not_match(stored: str | None) -> None:
-    assert not matches(stored, PASSWORD)
+    assert not verifier_matches(stored, PASSWORD)
 
 
 def test_both_keys_count() -> None:
     head, _, server_key = STORED.rpartition(":")
     before, _, _ = head.rpartition("$")
-    other = verifier(Secret("another one"), salt=b"0123456789abcdef")
+    other = make_verifier(Secret("another one"), salt=b"0123456789abcdef")
     other_stored, other_server = other.rpartition("$")[2].split(":")
-    assert not matches(f"{head}:{other_server}", PASSWORD)
-    assert not matches(f"{before}${other_stored}:{server_key}", PASSWORD)
+    assert not verifier_matches(f"{head}:{other_server}", PASSWORD)
+    assert not verifier_matches(f"{before}${other_stored}:{server_key}", PASSWORD)
 
 
 @settings(max_examples=25, deadline=None)
@@ -107,15 +107,15 @@ def test_both_keys_count() -> None:
     st.binary(min_size=1, max_size=32),
 )
 def test_round_trip(password: str, salt: bytes) -> None:
-    stored = verifier(Secret(password), salt=salt, iterations=3)
+    stored = make_verifier(Secret(password), salt=salt, iterations=3)
     assert stored.startswith("SCRAM-SHA-256$3:")
-    assert matches(stored, Secret(password))
-    assert stored == verifier(Secret(password), salt=salt, iterations=3)
-    assert not matches(stored, Secret(password + "a"))
+    assert verifier_matches(stored, Secret(password))
+    assert stored == make_verifier(Secret(password), salt=salt, iterations=3)
+    assert not verifier_matches(stored, Secret(password + "a"))
 
 
 def test_a_salt_is_random_and_16_bytes_long() -> None:
-    first, second = verifier(PASSWORD), verifier(PASSWORD)
+    first, second = make_verifier(PASSWORD), make_verifier(PASSWORD)
     assert first != second
     iterations, _, salt = first.split("$")[1].partition(":")
     assert (int(iterations), len(base64.b64decode(salt))) == (ITERATIONS, 16)
@@ -123,10 +123,10 @@ def test_a_salt_is_random_and_16_bytes_long() -> None:
 
 def test_bytes_that_are_not_utf8_are_hashed_as_they_are() -> None:
     undecodable = b"\xff\xfe".decode("utf-8", "surrogateescape")
-    assert matches(verifier(Secret(undecodable)), Secret(undecodable))
+    assert verifier_matches(make_verifier(Secret(undecodable)), Secret(undecodable))
 
 
 @pytest.mark.parametrize(("salt", "iterations"), [(b"", 4096), (b"salt", 0), (b"salt", 10_000_001)])
 def test_senseless_parameters_are_refused(salt: bytes, iterations: int) -> None:
     with pytest.raises(ValueError, match=r"salt is empty|iterations must be"):
-        verifier(PASSWORD, salt=salt, iterations=iterations)
+        make_verifier(PASSWORD, salt=salt, iterations=iterations)

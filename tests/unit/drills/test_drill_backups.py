@@ -13,16 +13,16 @@ from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import context
 
 from kbpg.backup.drills import backups
-from kbpg.backup.drills.backups import Moment, bring_back, restorable
+from kbpg.backup.drills.backups import ClockReading, primary_if_no_restore_leftovers, revert_restore_drill
 from kbpg.backup.operations import restore
-from kbpg.drills.observer import Ground, Scene
+from kbpg.drills.observer import DrillCluster, RunningDrill
 from kbpg.drills.workload import Attempt, AttemptOutcome
-from kbpg.engine.gather import site_of
+from kbpg.engine.gather import make_cluster_site
 from kbpg.engine.model import Site
 from kbpg.errors import KbpgError, Refused
 from kbpg.hosts.host import Output
 
-MOMENT = Moment(datetime(2026, 12, 24, tzinfo=UTC), asked=10.0, known=10.1)
+MOMENT = ClockReading(datetime(2026, 12, 24, tzinfo=UTC), asked=10.0, known=10.1)
 
 
 def row(n: int, begun: float, ended: float, *, timeline: int = 5) -> Attempt:
@@ -45,11 +45,16 @@ WRITTEN = [row(1, 9.0, 9.1), row(2, 9.95, 10.05), row(3, 11.0, 11.1), row(4, 30.
 )
 def test_the_moment_divides_the_rows(attempts: Sequence[Attempt], there: set[int], said: list[str]) -> None:
     events: list[str] = []
-    scene = Scene(
-        cast("Ground", None), "db-1", cast("Any", None), lambda: 0.0, lambda _, text: events.append(text), 0.0
+    scene = RunningDrill(
+        cast("DrillCluster", None),
+        "db-1",
+        cast("Any", None),
+        lambda: 0.0,
+        lambda _, text: events.append(text),
+        0.0,
     )
     rows = {(1, n) for n in there}
-    assert backups._misplaced(scene, attempts, rows, MOMENT, before=20.0, timeline=6) == said
+    assert backups._verify_restored_rows(scene, attempts, rows, MOMENT, before=20.0, timeline=6) == said
     assert events
 
 
@@ -65,20 +70,22 @@ def test_whether_a_diagnosis_names_it(
     monkeypatch: pytest.MonkeyPatch, seen: str, lasts: float, event: str, problems: list[str]
 ) -> None:
     cut: dict[str, tuple[list[int], float]] = {}
-    monkeypatch.setattr(backups, "NAMED_WITHIN", 0.05)
-    monkeypatch.setattr(backups, "_diagnosed", lambda ground: seen)
+    monkeypatch.setattr(backups, "DETECTION_TIMEOUT", 0.05)
+    monkeypatch.setattr(backups, "_diagnose_repository_problem", lambda ground: seen)
     monkeypatch.setattr(
         backups.host_faults,
         "cut_ports",
         lambda host, ports, seconds: cut.update({host.name: (ports, seconds)}),
     )
     links = SimpleNamespace(ask=lambda name, question: question(FakeHost(name)))
-    ground = Ground(
+    ground = DrillCluster(
         context("backup: {repositories: [{type: host}]}\n"), cast("Any", links), FakeHost("here"), print
     )
     events: list[str] = []
-    scene = Scene(ground, "", cast("Any", None), time.monotonic, lambda _, text: events.append(text), lasts)
-    backups.cut_off_repository(scene)
+    scene = RunningDrill(
+        ground, "", cast("Any", None), time.monotonic, lambda _, text: events.append(text), lasts
+    )
+    backups.inject_repository_outage(scene)
     assert cut == dict.fromkeys(("db-1", "db-2", "db-3"), ([8432], lasts))
     assert len(events) == 1
     assert events[0].startswith(event)
@@ -89,10 +96,12 @@ def test_whether_a_diagnosis_names_it(
 def order(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """What is done to the cluster, in order; db-2 leads."""
     found: list[str] = []
-    monkeypatch.setattr(backups, "leader", lambda site: "db-2")
-    monkeypatch.setattr(restore, "end_broken_off", lambda site: found.append("end what was begun"))
-    monkeypatch.setattr(restore, "discard", lambda site: found.append("discard"))
-    monkeypatch.setattr(backups, "go_back", lambda site: found.append("go back"))
+    monkeypatch.setattr(backups, "find_primary", lambda site: "db-2")
+    monkeypatch.setattr(
+        restore, "resolve_interrupted_restore", lambda site: found.append("end what was begun")
+    )
+    monkeypatch.setattr(restore, "discard_pre_restore_data", lambda site: found.append("discard"))
+    monkeypatch.setattr(backups, "undo_last_restore", lambda site: found.append("go back"))
     monkeypatch.setattr(backups, "switchover", lambda site, leaving: found.append(f"{leaving} hands over"))
     return found
 
@@ -101,7 +110,7 @@ def site(*names: str) -> Site:
     hosts = {name: FakeHost(name) for name in names}
     for host in hosts.values():
         host.programs["docker"] = lambda host, words, stdin: Output(0, "", "")
-    return site_of(context(), hosts, FakeHost("here"))
+    return make_cluster_site(context(), hosts, FakeHost("here"))
 
 
 @pytest.mark.parametrize(
@@ -122,19 +131,21 @@ def test_the_data_of_before_serves_in_the_end(
     kept: dict[str, list[str]],
     done: list[str],
 ) -> None:
-    monkeypatch.setattr(restore, "kept", lambda site: kept)
-    bring_back(site("db-1", "db-2", "db-3"), target)
+    monkeypatch.setattr(restore, "list_pre_restore_data", lambda site: kept)
+    revert_restore_drill(site("db-1", "db-2", "db-3"), target)
     assert order == ["end what was begun", *done, "discard"]
 
 
 def test_nothing_is_discarded_while_a_host_that_may_have_the_data_is_away(order: list[str]) -> None:
     with pytest.raises(KbpgError, match="db-1 cannot be reached"):
-        bring_back(site("db-2", "db-3"), "db-1")
+        revert_restore_drill(site("db-2", "db-3"), "db-1")
     assert order == []
 
 
 def test_data_that_a_person_keeps_is_not_mixed_with_the_drills(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(restore, "kept", lambda site: {"db-3": ["20261224T000000Z"]})
-    ground = Ground(context(), cast("Any", type("Links", (), {"connected": {}})), FakeHost("here"), print)
+    monkeypatch.setattr(restore, "list_pre_restore_data", lambda site: {"db-3": ["20261224T000000Z"]})
+    ground = DrillCluster(
+        context(), cast("Any", type("Links", (), {"connected": {}})), FakeHost("here"), print
+    )
     with pytest.raises(Refused, match="is kept on db-3"):
-        restorable(ground)
+        primary_if_no_restore_leftovers(ground)

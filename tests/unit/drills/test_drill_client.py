@@ -12,7 +12,7 @@ import psycopg
 import pytest
 from tests.worlds.waiting import HANG_TIMEOUT, until
 
-from kbpg.drills.workload import CANCELLED_WAIT, Access, AttemptOutcome, Client, Workload
+from kbpg.drills.workload import SYNC_WAIT_CANCELLED_WARNING, AccessPath, AttemptOutcome, Client, Workload
 
 Answer = Callable[["Server", str], None]
 
@@ -38,7 +38,7 @@ class Server:
         raise psycopg.OperationalError("server closed the connection unexpectedly\nmore")
 
 
-def tried(answer: Answer, *, pairs: bool = False, access: Access = Access.POOLED) -> Any:
+def tried(answer: Answer, *, pairs: bool = False, access: AccessPath = AccessPath.POOLED) -> Any:
     """Return the first attempt of a client whose server answers so, and the statements."""
     server = Server(answer)
 
@@ -49,7 +49,7 @@ def tried(answer: Answer, *, pairs: bool = False, access: Access = Access.POOLED
     client = Client(1, access, connect, time.monotonic, pause=0.001, pairs=pairs)
     client.start()
     until(lambda: bool(client.attempts), "the attempts")
-    client.leave()
+    client.request_stop()
     client.join(HANG_TIMEOUT)
     assert not client.is_alive()
     return client.attempts[0], server.said
@@ -74,7 +74,7 @@ def at(word: str, then: Callable[[Server], None]) -> Answer:
 def cancelled(server: Server) -> None:
     """The commit comes back, with the warning that no replica has it."""
     for handler in server.notices:
-        handler(SimpleNamespace(message_primary=f"{CANCELLED_WAIT} due to user request"))
+        handler(SimpleNamespace(message_primary=f"{SYNC_WAIT_CANCELLED_WARNING} due to user request"))
 
 
 def test_a_row_that_was_answered_is_acknowledged_with_the_servers_time_and_timeline() -> None:
@@ -110,10 +110,10 @@ def test_no_write_is_tried_twice() -> None:
     def connect(failed: int) -> Iterator[psycopg.Connection[Any]]:
         yield cast("psycopg.Connection[Any]", server)
 
-    client = Client(1, Access.POOLED, connect, time.monotonic, pause=0.001)
+    client = Client(1, AccessPath.POOLED, connect, time.monotonic, pause=0.001)
     client.start()
     until(lambda: len(client.attempts) >= 20, "the attempts")
-    client.leave()
+    client.request_stop()
     client.join(HANG_TIMEOUT)
     numbers = [attempt.first for attempt in client.attempts]
     assert len(set(numbers)) == len(numbers)
@@ -126,10 +126,10 @@ def test_a_client_without_a_connection_turns_to_the_next_address() -> None:
         asked.append(failed)
         raise psycopg.OperationalError("connection refused")
 
-    client = Client(1, Access.POOLED, connect, time.monotonic, pause=0.001)
+    client = Client(1, AccessPath.POOLED, connect, time.monotonic, pause=0.001)
     client.start()
     until(lambda: len(asked) >= 3, "the attempts")
-    client.leave()
+    client.request_stop()
     client.join(HANG_TIMEOUT)
     assert asked[:3] == [0, 1, 2]
     assert {attempt.outcome for attempt in client.attempts} == {AttemptOutcome.NO_CONNECTION}
@@ -137,11 +137,11 @@ def test_a_client_without_a_connection_turns_to_the_next_address() -> None:
 
 
 def test_a_workload_has_clients_for_every_way(small_context: Any) -> None:
-    from kbpg.drills.workload import Crowd
+    from kbpg.drills.workload import ClientMix
 
-    workload = Workload(small_context, Crowd(3, 2, 1), time.monotonic)
+    workload = Workload(small_context, ClientMix(3, 2, 1), time.monotonic)
     ways = [client.access for client in workload.clients]
-    assert ways == [Access.POOLED] * 3 + [Access.DIRECT] * 2 + [Access.READS]
+    assert ways == [AccessPath.POOLED] * 3 + [AccessPath.DIRECT] * 2 + [AccessPath.READS]
     assert len({client.number for client in workload.clients}) == 6
 
 

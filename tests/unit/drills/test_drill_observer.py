@@ -8,7 +8,7 @@ import pytest
 from tests.worlds.small_cluster import context
 
 from kbpg.drills import observer
-from kbpg.drills.observer import Look, Observer
+from kbpg.drills.observer import NodeSample, Observer
 from kbpg.local import poll
 from kbpg.services.patroni import NodeStatus, StreamingReplica
 
@@ -24,8 +24,8 @@ class Links:
     def __init__(self, *nodes: NodeStatus | None) -> None:
         self._nodes = dict(zip(("db-1", "db-2", "db-3"), nodes, strict=True))
 
-    def ask(self, name: str, question: object) -> Look:
-        return Look(0.0, name, self._nodes[name])
+    def ask(self, name: str, question: object) -> NodeSample:
+        return NodeSample(0.0, name, self._nodes[name])
 
 
 @pytest.mark.parametrize(
@@ -43,12 +43,12 @@ class Links:
     ],
 )
 def test_what_a_cluster_lacks(nodes: Any, missing: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(observer, "LOOK_EVERY", 0.001)
+    monkeypatch.setattr(observer, "NODE_POLL_INTERVAL", 0.001)
     links: Any = Links(*nodes)
     with Observer(context(), links, lambda: 0.0) as watching:
         for _ in poll(10, 0.001):
             if {look.host for look in watching.looks} == {"db-1", "db-2", "db-3"}:
                 break
-        lacking = watching.lacking()
+        lacking = watching.replication_problem()
     assert missing in lacking
     assert bool(missing) is bool(lacking)

@@ -6,8 +6,14 @@ from collections.abc import Sequence
 
 import pytest
 
-from kbpg.drills.measurements import BIN, counts, errors, longest_gap, series
-from kbpg.drills.workload import Attempt, AttemptOutcome, StoredRow, compare
+from kbpg.drills.measurements import (
+    BIN_SECONDS,
+    build_chart_series,
+    count_outcomes,
+    longest_time_without_success,
+    most_frequent_errors,
+)
+from kbpg.drills.workload import Attempt, AttemptOutcome, StoredRow, compare_attempts_with_rows
 
 
 def attempt(
@@ -28,7 +34,7 @@ def test_rows_that_are_there_as_told_are_no_problem() -> None:
         attempt(4, AttemptOutcome.REFUSED),
         attempt(5, AttemptOutcome.UNKNOWN),
     ]
-    tally = compare(tried, there(1, 2, 3))
+    tally = compare_attempts_with_rows(tried, there(1, 2, 3))
     assert tally.problems == []
     assert (tally.acknowledged, tally.refused, tally.unknown, tally.unknown_there) == (3, 1, 1, 0)
 
@@ -44,30 +50,30 @@ def test_rows_that_are_there_as_told_are_no_problem() -> None:
     ],
 )
 def test_what_must_not_be_is_said(tried: Sequence[Attempt], rows: Sequence[StoredRow], said: str) -> None:
-    assert compare(tried, rows).problems == [said]
+    assert compare_attempts_with_rows(tried, rows).problems == [said]
 
 
 def test_what_was_written_to_restored_data_is_gone_with_it() -> None:
     tried = [attempt(n, ended=float(n), timeline=4 + n) for n in (1, 2, 3)]
-    tally = compare(tried, there(1, 3), {6})
+    tally = compare_attempts_with_rows(tried, there(1, 3), {6})
     assert tally.problems == []
     assert tally.acknowledged == 2
-    (said,) = compare(tried, there(1, 2, 3), {6}).problems
+    (said,) = compare_attempts_with_rows(tried, there(1, 2, 3), {6}).problems
     assert said == "1 rows are there although they were written to restored data"
 
 
 def test_what_is_unknown_may_be_there_or_not() -> None:
     tried = [attempt(1, AttemptOutcome.UNKNOWN), attempt(2, AttemptOutcome.UNKNOWN)]
-    tally = compare(tried, there(2))
+    tally = compare_attempts_with_rows(tried, there(2))
     assert tally.problems == []
     assert tally.unknown_there == 1
 
 
 def test_an_old_leader_that_writes_after_the_new_one_began_is_a_problem() -> None:
     old, new = attempt(1, ended=5.0, timeline=3), attempt(2, ended=4.5, timeline=4)
-    (said,) = compare([old, new], there(1, 2)).problems
+    (said,) = compare_attempts_with_rows([old, new], there(1, 2)).problems
     assert said == "timeline 3 still took writes 0.500 s after timeline 4 had begun"
-    apart = compare([attempt(1, ended=4.0, timeline=3), new], there(1, 2))
+    apart = compare_attempts_with_rows([attempt(1, ended=4.0, timeline=3), new], there(1, 2))
     assert apart.problems == []
     assert (apart.terms[3].last, apart.terms[4].first) == (104.0, 104.5)
 
@@ -75,17 +81,20 @@ def test_an_old_leader_that_writes_after_the_new_one_began_is_a_problem() -> Non
 def test_the_gap_is_that_of_the_client_who_waited_longest() -> None:
     quick = [attempt(n, ended=n * 0.1) for n in range(1, 100)]
     stuck = [attempt(n, ended=t, client=2) for n, t in enumerate((1.0, 2.0, 6.5, 7.0, 8.0, 9.0, 9.9), 1)]
-    seconds, begin = longest_gap([*quick, *stuck], 0.0, 10.0)
+    seconds, begin = longest_time_without_success([*quick, *stuck], 0.0, 10.0)
     assert (seconds, begin) == (4.5, 2.0)
 
 
 def test_a_client_that_never_succeeds_waits_all_the_time() -> None:
-    assert longest_gap([attempt(1, AttemptOutcome.NO_CONNECTION, ended=3.0)], 1.0, 11.0) == (10.0, 1.0)
+    assert longest_time_without_success([attempt(1, AttemptOutcome.NO_CONNECTION, ended=3.0)], 1.0, 11.0) == (
+        10.0,
+        1.0,
+    )
 
 
 def test_failures_are_no_successes() -> None:
     tried = [attempt(1, ended=1.0), attempt(2, AttemptOutcome.UNKNOWN, ended=2.0), attempt(3, ended=4.0)]
-    assert longest_gap(tried, 0.0, 4.0) == (3.0, 1.0)
+    assert longest_time_without_success(tried, 0.0, 4.0) == (3.0, 1.0)
 
 
 def test_counts_and_errors() -> None:
@@ -95,17 +104,28 @@ def test_counts_and_errors() -> None:
         attempt(0, AttemptOutcome.NO_CONNECTION, rows=0, error="refused", ended=1.5),
         attempt(3, AttemptOutcome.UNKNOWN, error="gone", ended=1.0),
     ]
-    assert counts(tried) == {"acknowledged": 2, "refused": 0, "unknown": 1, "errors": 3, "failed_connects": 2}
-    assert errors(tried)[0] == {"outcome": "no connection", "text": "refused", "count": 2, "first": 1.5}
+    assert count_outcomes(tried) == {
+        "acknowledged": 2,
+        "refused": 0,
+        "unknown": 1,
+        "errors": 3,
+        "failed_connects": 2,
+    }
+    assert most_frequent_errors(tried)[0] == {
+        "outcome": "no connection",
+        "text": "refused",
+        "count": 2,
+        "first": 1.5,
+    }
 
 
 def test_every_attempt_is_on_the_curve() -> None:
     tried = [attempt(n, ended=n * 0.1) for n in range(100)] + [
         attempt(200, AttemptOutcome.REFUSED, ended=99.0)
     ]
-    curves = series({"pooled": tried}, 9.9)["pooled"]
+    curves = build_chart_series({"pooled": tried}, 9.9)["pooled"]
     assert sum(curves["acknowledged"]) == 100
     assert sum(curves["failed"]) == 1
     assert len({len(curve) for curve in curves.values()}) == 1
-    assert len(curves["failed"]) == int(9.9 / BIN) + 1
+    assert len(curves["failed"]) == int(9.9 / BIN_SECONDS) + 1
     assert curves["latency_ms"][0] == pytest.approx(10.0)

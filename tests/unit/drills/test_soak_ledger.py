@@ -33,8 +33,8 @@ def test_expected_rows_match_snapshots_on_every_branch(actions):
         snapshots.append(table | {(1, second)})
     ledger = Ledger(reversed(commits), cutovers)
     for second, table in enumerate(snapshots):
-        assert ledger.expected(second + 0.5) == (table, table)
-    assert ledger.expected(inf) == (snapshots[-1], snapshots[-1])
+        assert ledger.expected_rows(second + 0.5) == (table, table)
+    assert ledger.expected_rows(inf) == (snapshots[-1], snapshots[-1])
 
 
 def test_commits_in_flight_or_unknown_are_optional_and_refused_ones_forbidden():
@@ -46,9 +46,9 @@ def test_commits_in_flight_or_unknown_are_optional_and_refused_ones_forbidden():
         Attempt(1, 4, 1, 6, 8, AttemptOutcome.ACKNOWLEDGED, at=106, timeline=2),
     ]
     ledger = Ledger(commits_of(attempts))
-    assert ledger.expected(99) == (set(), set())
-    assert ledger.expected(107) == ({(1, 1)}, {(1, 1), (1, 2), (1, 4)})
-    assert ledger.expected(109) == ({(1, 1), (1, 4)}, {(1, 1), (1, 2), (1, 4)})
+    assert ledger.expected_rows(99) == (set(), set())
+    assert ledger.expected_rows(107) == ({(1, 1)}, {(1, 1), (1, 2), (1, 4)})
+    assert ledger.expected_rows(109) == ({(1, 1), (1, 4)}, {(1, 1), (1, 2), (1, 4)})
 
 
 def test_lost_extra_and_duplicate_rows_are_reported():

@@ -14,13 +14,13 @@ import pytest
 from tests.unit.cli.test_json_document import tables
 from tests.worlds.small_cluster import HOSTS, context
 
-from kbpg.__main__ import run
+from kbpg.__main__ import run_command_line
 from kbpg.credentials.model import generate_password
 from kbpg.drills import undo
-from kbpg.drills.soak.checks import window_problems
-from kbpg.drills.soak.ledger import timestamp
+from kbpg.drills.soak.checks import recovery_window_problems
+from kbpg.drills.soak.ledger import format_timestamp
 from kbpg.errors import NotConverged, Refused
-from kbpg.hosts.reconnecting import Links
+from kbpg.hosts.reconnecting import ReconnectingHosts
 
 BACKUP = "backup: {repositories: [{type: host}]}\n"
 
@@ -97,7 +97,9 @@ class Cluster:
 
 
 def listing(window, gaps=()):
-    ranges = [{"from": timestamp(since), "to": until and timestamp(until)} for since, until in window]
+    ranges = [
+        {"from": format_timestamp(since), "to": until and format_timestamp(until)} for since, until in window
+    ]
     return {"earliest": None, "window": ranges, "gaps": gaps}
 
 
@@ -107,34 +109,34 @@ def cluster(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "inventory.yaml").write_text(f"cluster: {{name: kb}}\n{BACKUP}{HOSTS}")
     for name, value in {
-        "cli.soak.working": lambda *_: nullcontext(Mock(context=fake.context)),
-        "cli.soak.links_to": lambda *_: Links(lambda name: fake, {}),
+        "cli.soak.open_session_with_spinner": lambda *_: nullcontext(Mock(context=fake.context)),
+        "cli.soak.reconnecting_host_links": lambda *_: ReconnectingHosts(lambda name: fake, {}),
         "cli.soak.read_context": lambda *_, **__: (fake.context, None),
         "cli.soak.Commands": lambda *_: fake.kbpg,
-        "drills.host_faults.of_a_lab": lambda _: True,
-        "drills.host_faults.commands": lambda *_, **__: (["true"], ["true"]),
-        "drills.host_faults.off": fake.power_off,
-        "drills.host_faults.on": lambda _, __, *names: fake.off.difference_update(names),
-        "drills.observer.leader": lambda _: "db-1",
-        "drills.undo._drop": lambda *_: setattr(fake, "dropped", True),
-        "drills.soak.runner.restorable": Mock(),
-        "drills.soak.runner.make_database": Mock(),
-        "drills.soak.runner.fresh_table": Mock(),
+        "drills.host_faults.is_lab_inventory": lambda _: True,
+        "drills.host_faults.power_control_commands": lambda *_, **__: (["true"], ["true"]),
+        "drills.host_faults.power_off_hosts": fake.power_off,
+        "drills.host_faults.power_on_hosts": lambda _, __, *names: fake.off.difference_update(names),
+        "drills.observer.find_primary": lambda _: "db-1",
+        "drills.undo._drop_drill_database": lambda *_: setattr(fake, "dropped", True),
+        "drills.soak.runner.primary_if_no_restore_leftovers": Mock(),
+        "drills.soak.runner.recreate_drill_database": Mock(),
+        "drills.soak.runner.recreate_drill_table": Mock(),
         "drills.soak.cluster.refuse_user_data": Mock(),
         "drills.soak.cluster.health_problem": lambda _: "",
         "drills.soak.cluster.query": lambda *_: [("segment",)],
         "drills.soak.cluster.read_rows": lambda _, schema="": fake.copy if schema else fake.rows,
-        "drills.soak.clients.through_proxies": lambda *_: nullcontext(fake),
+        "drills.soak.clients.connect_through_proxies": lambda *_: nullcontext(fake),
         "drills.soak.clients.PAUSE": 0.005,
         "drills.soak.checks.UPLOAD_TIMEOUT": 0,
-        "operations.password_rotation.prove": fake.prove,
+        "operations.password_rotation.verify_passwords": fake.prove,
     }.items():
         monkeypatch.setattr(f"kbpg.{name}", value)
     return fake
 
 
 def soak(*words):
-    return run(["drill", "soak", "--seed", "1", *words])
+    return run_command_line(["drill", "soak", "--seed", "1", *words])
 
 
 def test_a_correct_cluster_passes_and_is_cleaned_up(cluster, capsys, tmp_path):
@@ -146,7 +148,7 @@ def test_a_correct_cluster_passes_and_is_cleaned_up(cluster, capsys, tmp_path):
     assert result["acknowledged"] == len(cluster.history)
     refusals = {(each["detail"], each["degraded"]) for each in result["events"] if each["outcome"] != "ok"}
     assert refusals == {("error: not now", "the repository is down")}
-    assert (cluster.dropped, cluster.kept, undo.read(tmp_path / ".kbpg")) == (True, None, None)
+    assert (cluster.dropped, cluster.kept, undo.read_state_file(tmp_path / ".kbpg")) == (True, None, None)
 
 
 @pytest.mark.parametrize(
@@ -165,14 +167,14 @@ def test_a_defect_fails_the_test_and_keeps_the_data(cluster, capsys, tmp_path, d
     output = capsys.readouterr()
     assert output.out.startswith("seed 1 failed")
     assert message in output.err
-    assert (cluster.dropped, cluster.outage, undo.read(tmp_path / ".kbpg")) == (False, False, None)
+    assert (cluster.dropped, cluster.outage, undo.read_state_file(tmp_path / ".kbpg")) == (False, False, None)
 
 
 def test_ctrl_c_ends_all_faults(cluster, tmp_path):
     cluster.defect = "interrupt"
     assert soak("--events", "20") == 130
     assert (cluster.off, cluster.outage) == (set(), False)
-    assert undo.read(tmp_path / ".kbpg").undo == (undo.Undo(undo.UndoKind.DATABASE),)
+    assert undo.read_state_file(tmp_path / ".kbpg").undo == (undo.UndoStep(undo.UndoKind.DATABASE),)
 
 
 @pytest.mark.parametrize(
@@ -186,9 +188,9 @@ def test_ctrl_c_ends_all_faults(cluster, tmp_path):
     ],
 )
 def test_usage_errors(cluster, monkeypatch, capsys, tmp_path, settings, words, message):
-    monkeypatch.setattr("kbpg.drills.host_faults.of_a_lab", lambda _: False)
+    monkeypatch.setattr("kbpg.drills.host_faults.is_lab_inventory", lambda _: False)
     (tmp_path / "inventory.yaml").write_text(f"cluster: {{name: kb{settings}{HOSTS}")
-    assert run(["drill", *words.split()]) == 2
+    assert run_command_line(["drill", *words.split()]) == 2
     assert message in capsys.readouterr().err
     assert not cluster.history
 
@@ -205,4 +207,6 @@ def test_usage_errors(cluster, monkeypatch, capsys, tmp_path, settings, words, m
     ],
 )
 def test_the_window_must_cover_the_test_but_not_earlier_gaps(window, complete):
-    assert (not window_problems(listing(window, [{"first": "A", "last": "B"}]), 10, {"A"})) is complete
+    assert (
+        not recovery_window_problems(listing(window, [{"first": "A", "last": "B"}]), 10, {"A"})
+    ) is complete

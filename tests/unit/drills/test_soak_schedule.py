@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from tests.worlds.small_cluster import context
 
 from kbpg.drills.soak.events import EVENTS
-from kbpg.drills.soak.schedule import ORDERED, schedule
+from kbpg.drills.soak.schedule import ORDERED_EVENTS, schedule
 
 
 def rounds(seed, events=EVENTS):
@@ -30,7 +30,7 @@ def test_the_seed_decides_the_schedule(seed):
 def test_each_round_has_every_event_and_rotates_passwords_before_cutovers(seed):
     for steps in rounds(seed):
         assert Counter(names(steps)) == {event.name: event.count for event in EVENTS}
-        assert tuple(name for name in names(steps) if name in ORDERED) == ORDERED
+        assert tuple(name for name in names(steps) if name in ORDERED_EVENTS) == ORDERED_EVENTS
 
 
 @given(st.integers())

@@ -16,10 +16,10 @@ from tests.worlds.small_cluster import CountingHost, Value, context, hosts, path
 
 from kbpg.engine import canary
 from kbpg.engine import run as run_module
-from kbpg.engine.canary import Canary, Route
+from kbpg.engine.canary import Route, WriteCanary
 from kbpg.engine.compare import Report
-from kbpg.engine.model import CLUSTER, CONTROLLER, AllAtOnce, Change, Impact, Site, Stage, Status, Undo
-from kbpg.errors import WritesAway
+from kbpg.engine.model import CLUSTER, CONTROLLER, Change, Impact, ParallelRollout, Site, Stage, Status, Undo
+from kbpg.errors import WriteOutage
 from kbpg.hosts.host import Output
 
 LONGEST_GAP = 0.3
@@ -33,7 +33,7 @@ class Kept(Value):
         self.writes, self.marker, self.loads = (path(name),), marker and path(marker), loads
         self.loaded_again: list[str] = []
 
-    def undo(self, site: Site, change: Change) -> Undo | None:
+    def prepare_undo(self, site: Site, change: Change) -> Undo | None:
         return (lambda site: self.loaded_again.append(site.place)) if self.loads else None
 
 
@@ -95,24 +95,24 @@ def cluster(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     # The writers run in step with the clock
     monkeypatch.setattr(canary, "threading", SimpleNamespace(Thread=Thread, Event=Event, Lock=threading.Lock))
     monkeypatch.setattr(Route, "write", write)
-    monkeypatch.setattr(canary, "LONGEST_GAP", LONGEST_GAP)
-    monkeypatch.setattr(canary, "INTERVAL", 0.05)
-    monkeypatch.setattr(canary.Canary, "_notice", 0.05)
-    monkeypatch.setattr(run_module, "RETURN", 2.0)
+    monkeypatch.setattr(canary, "MAX_WRITE_GAP", LONGEST_GAP)
+    monkeypatch.setattr(canary, "WRITE_INTERVAL", 0.05)
+    monkeypatch.setattr(canary.WriteCanary, "_haproxy_detection_seconds", 0.05)
+    monkeypatch.setattr(run_module, "WRITE_RECOVERY_TIMEOUT", 2.0)
     return found
 
 
-def only_failure(report: Report) -> WritesAway:
-    (failed,) = report.of(Status.FAILED)
+def only_failure(report: Report) -> WriteOutage:
+    (failed,) = report.outcomes_with_status(Status.FAILED)
     assert (failed.place, failed.resource) == (CLUSTER, "writes")
-    assert isinstance(failed.error, WritesAway)
+    assert isinstance(failed.error, WriteOutage)
     return failed.error
 
 
 def waits(site: Site) -> None:
     """Look for ten seconds, as a fix that waits for something."""
     for _ in site.poll(10):
-        site.look({})
+        site.refresh_facts({})
 
 
 def test_the_change_that_takes_writes_away_is_taken_back_and_the_run_stops(
@@ -166,7 +166,7 @@ def test_what_was_changed_before_and_did_no_harm_stays(clock: Clock, cluster: Cl
     only_failure(report)
     assert cluster.has("db-1", "good") == "new"
     assert cluster.has("db-2", "bad") is None
-    assert {o.resource for o in report.of(Status.CHANGED)} == {"value:good", "value:pause"}
+    assert {o.resource for o in report.outcomes_with_status(Status.CHANGED)} == {"value:good", "value:pause"}
 
 
 def test_files_that_a_program_has_just_loaded_come_back_and_are_loaded_again(
@@ -225,17 +225,17 @@ def test_nobody_writes_where_nothing_differs_or_only_the_controller(cluster: Clu
     assert cluster.tries == 0
 
 
-class Waits(AllAtOnce):
+class Waits(ParallelRollout):
     """A rollout that keeps writes away for as long as a switchover may."""
 
     def __init__(self, cluster: Cluster, clock: Clock) -> None:
         self._cluster, self._clock = cluster, clock
 
-    def before(self, site: Site, impact: Impact) -> None:
+    def before_change(self, site: Site, impact: Impact) -> None:
         put(self._cluster.hosts["db-1"], bad="new")
         ends = self._clock.now + 3 * LONGEST_GAP
         while self._clock.now < ends:
-            site.look({})
+            site.refresh_facts({})
             self._clock.sleep(0.01)
         put(self._cluster.hosts["db-1"], bad="old")
 
@@ -245,7 +245,7 @@ def test_writes_may_be_away_for_as_long_as_announced(
     clock: Clock, cluster: Cluster, impact: Impact, failed: bool
 ) -> None:
     report = cluster.apply(replace(stage(("db-2", Value("a", impact=impact))), rollout=Waits(cluster, clock)))
-    assert report.failed is failed
+    assert report.has_failures is failed
     put(cluster.hosts["db-1"], bad="old")
 
 
@@ -260,9 +260,9 @@ def test_a_proxy_with_one_closed_port_is_not_watched(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As while the primary port becomes another one: nothing listens there yet."""
-    write = Route.write
+    write = Route.try_test_write
     monkeypatch.setattr(Route, "write", lambda way: way.name != "px-1:5432" and write(way))
-    found = Canary(context(), cluster.hosts)
-    found.begin()
-    found.end()
+    found = WriteCanary(context(), cluster.hosts)
+    found.start()
+    found.stop()
     assert {way.name for way in found.ways} == {"px-2:5432", "px-2:6432"}

@@ -16,8 +16,8 @@ from psycopg import errors
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import CountingHost, ValueFact, answer_value, context, hosts, put, run
 
-from kbpg.engine.facts import CallFact, Fact, Knowledge, LocalFact, NotKnown, RestFact, ShellFact, SqlFact
-from kbpg.engine.gather import gather, site_of
+from kbpg.engine.facts import CallFact, Fact, FactStore, LocalFact, NotKnown, RestFact, ShellFact, SqlFact
+from kbpg.engine.gather import gather, make_cluster_site
 from kbpg.engine.model import CONTROLLER, Site
 from kbpg.errors import ConnectionLost
 from kbpg.hosts.host import Output, Reader
@@ -29,15 +29,15 @@ SUPERUSER = Login("kb_admin", PASSWORD, "postgres", 5432)
 APPLICATION = Login("kb_app", PASSWORD, "keybuzz", 6432)
 
 
-def reason(knowledge: Knowledge, host: str, fact: Fact[Any]) -> str:
+def reason(knowledge: FactStore, host: str, fact: Fact[Any]) -> str:
     """Return why there is no answer."""
     with pytest.raises(NotKnown) as silence:
         knowledge.get(host, fact.key)
     return silence.value.reason
 
 
-def gathered(on: dict[str, CountingHost], wanted: dict[str, Sequence[Fact[Any]]]) -> Knowledge:
-    knowledge = Knowledge()
+def gathered(on: dict[str, CountingHost], wanted: dict[str, Sequence[Fact[Any]]]) -> FactStore:
+    knowledge = FactStore()
     gather(on, knowledge, wanted)
     return knowledge
 
@@ -117,11 +117,11 @@ Places = Callable[[dict[str, CountingHost]], Site]
 
 
 def _of_run(on: dict[str, CountingHost]) -> Site:
-    return run(on).reading.site("db-1")
+    return run(on).reading.make_site("db-1")
 
 
 def _of_operation(on: dict[str, CountingHost]) -> Site:
-    return site_of(context(), on, FakeHost("controller"))
+    return make_cluster_site(context(), on, FakeHost("controller"))
 
 
 @pytest.mark.parametrize("place", [_of_run, _of_operation])
@@ -132,19 +132,19 @@ def test_while_a_question_is_asked_again_its_answer_of_before_is_there(place: Pl
     meanwhile: list[str | None] = []
 
     def answer(host: FakeHost, question: Any) -> Output:
-        meanwhile.append(site.facts.known(a, "db-1"))
+        meanwhile.append(site.facts.get_or_none(a, "db-1"))
         return answer_value(host, question)
 
     put(world["db-1"], a="1", b="1")
     world["db-1"].answers = {ValueFact: answer}
-    site.look({"db-1": [a, b]})
+    site.refresh_facts({"db-1": [a, b]})
     put(world["db-1"], a="2", b="2")
-    facts = site.look({"db-1": [a]})
+    facts = site.refresh_facts({"db-1": [a]})
     assert meanwhile == [None, None, "1"]
     assert (facts.get(a, "db-1"), facts.get(b, "db-1")) == ("2", "1")
     put(world["db-1"], a="?")
     with pytest.raises(NotKnown, match="waits for something"):
-        site.look({"db-1": [a]}).get(a, "db-1")
+        site.refresh_facts({"db-1": [a]}).get(a, "db-1")
 
 
 # --- the controller, other protocols -----------------------------------------------------------------
@@ -177,7 +177,7 @@ class Call(CallFact[str]):
     def key(self) -> str:
         return f"call:{self.error!r}"
 
-    def ask(self, reader: Reader) -> str:
+    def fetch(self, reader: Reader) -> str:
         if self.error:
             raise self.error
         return reader.name

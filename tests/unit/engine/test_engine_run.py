@@ -23,14 +23,14 @@ from tests.worlds.small_cluster import (
     step,
 )
 
-from kbpg.engine.compare import Report, ResourceOutcome, Silent
+from kbpg.engine.compare import NullListener, Report, ResourceOutcome
 from kbpg.engine.facts import Fact, Facts, LocalFact, NotKnown
 from kbpg.engine.model import (
     CLUSTER,
     CONTROLLER,
-    AllAtOnce,
     Change,
     Impact,
+    ParallelRollout,
     Placed,
     Resource,
     Site,
@@ -52,7 +52,7 @@ def statuses(report: Report) -> dict[tuple[str, str], Status]:
 
 
 def only(report: Report, status: Status) -> ResourceOutcome:
-    (outcome,) = report.of(status)
+    (outcome,) = report.outcomes_with_status(status)
     return outcome
 
 
@@ -96,7 +96,7 @@ def test_what_differs_is_fixed_once_and_seen_again(before: str | None, status: S
     value = Value("a")
     report = run(world).apply([step(stage(("db-1", value)))])
     assert statuses(report) == {("db-1", "a"): status}
-    assert not report.failed
+    assert not report.has_failures
     assert len(value.places) == fixes
     assert content(world["db-1"], "a") == "new"
     assert world["db-1"].asked("value:a") == 1 + fixes
@@ -212,7 +212,7 @@ def test_a_failure_on_one_host_lets_the_others_finish_the_stage_then_stops() -> 
         ("px-1", "later"): Status.NOT_ATTEMPTED,
         (CLUSTER, "x"): Status.NOT_ATTEMPTED,
     }
-    why = {o.resource: o.lines for o in report.of(Status.NOT_ATTEMPTED)}
+    why = {o.resource: o.lines for o in report.outcomes_with_status(Status.NOT_ATTEMPTED)}
     assert why["value:c"] == ("value:bad failed before it",)
     assert why["value:later"] == why["value:x"] == ("01 one failed at db-2",)
 
@@ -286,7 +286,7 @@ def test_what_fails_because_its_connection_has_ended_is_told_as_that(place: str)
 class Mute(Value):
     """A resource whose evidence cannot be had."""
 
-    def evidence(self, site: Site) -> list[str]:
+    def failure_details(self, site: Site) -> list[str]:
         raise Unreachable("db-1", "the connection is lost")
 
 
@@ -419,15 +419,15 @@ def test_requirements_that_connected_hosts_do_not_meet_are_told_without_the_othe
     put(world["db-1"], fit="no")
     put(world["db-2"], fit="yes", far="yes")
     far = Value("far", "yes")
-    far.asks = lambda place, context: [("db-3", far.fact)]  # type: ignore[method-assign]
+    far.required_facts = lambda place, context: [("db-3", far.fact)]  # type: ignore[method-assign]
     far.have = lambda facts: {"value": facts.get(far.fact, "db-3") or ""}  # type: ignore[method-assign]
     required = stage(*((name, Value("fit", "yes")) for name in DATABASES), ("db-2", far), requirement=True)
-    found = run(world).unmet([step(required, stage(("db-1", Value("a"))))])
+    found = run(world).unmet_requirements([step(required, stage(("db-1", Value("a"))))])
     assert [(o.place, o.resource, o.status) for o in found] == [("db-1", "value:fit", Status.FAILED)]
     assert found[0].lines == ("value: no → yes",)
     assert [world["db-1"].asked("value:a"), world["db-1"].asked("value:fit")] == [0, 1]
     assert all(host.journal == [] for host in world.values())
-    assert run(world, limit=["db-2"]).unmet([step(required)]) == []
+    assert run(world, limit=["db-2"]).unmet_requirements([step(required)]) == []
 
 
 def test_the_requirements_of_the_steps_before_hold_too_and_nothing_else_of_them() -> None:
@@ -595,7 +595,7 @@ class Elsewhere(Value):
         super().__init__(name, fix=doing(write(name, "new", host)))
         self._host = host
 
-    def asks(self, place: str, context: object) -> list[tuple[str, Fact[object]]]:
+    def required_facts(self, place: str, context: object) -> list[tuple[str, Fact[object]]]:
         return [(self._host, self.fact)]
 
     def have(self, facts: Facts) -> Want:
@@ -619,7 +619,7 @@ def test_a_look_during_a_fix_asks_again_what_it_names_and_nothing_else() -> None
 
     def fix(site: Site, change: Change) -> None:
         put(world["db-2"], seen="2", unseen="2")
-        facts = site.look({"db-2": [seen]})
+        facts = site.refresh_facts({"db-2": [seen]})
         looked.extend([facts.get(seen, "db-2"), facts.get(unseen, "db-2")])
         write("a", "new")(site)
 
@@ -660,14 +660,14 @@ class Ordered:
     events: list[str] = field(default_factory=list)
     impacts: Mapping[str, Impact] = field(default_factory=dict)
 
-    def waves(self, impacts: Mapping[str, Impact], facts: Facts) -> Sequence[Sequence[str]]:
+    def plan_batches(self, impacts: Mapping[str, Impact], facts: Facts) -> Sequence[Sequence[str]]:
         self.impacts = dict(impacts)
         return [[name for name in wave if name in impacts] for wave in self.order]
 
-    def before(self, site: Site, impact: Impact) -> None:
+    def before_change(self, site: Site, impact: Impact) -> None:
         self._event(f"before {site.place} {impact}")
 
-    def after(self, site: Site, impact: Impact) -> None:
+    def after_change(self, site: Site, impact: Impact) -> None:
         self._event(f"after {site.place} {impact}")
 
     def _event(self, event: str) -> None:
@@ -695,7 +695,7 @@ def test_a_rollout_goes_wave_by_wave_with_the_worst_impact_of_each_place() -> No
     world = hosts()
     put(world["db-2"], a="new")
     rollout = Ordered([["db-3"], ["db-1"], ["db-2"]])
-    assert not rolled(rollout, world).failed
+    assert not rolled(rollout, world).has_failures
     assert rollout.impacts == {"db-1": Impact.RESTART, "db-2": Impact.NONE, "db-3": Impact.RESTART}
     assert rollout.events == [
         *("before db-3 restart", "fix db-3 a", "fix db-3 b", "after db-3 restart"),
@@ -722,7 +722,7 @@ def test_a_gate_that_fails_stops_the_waves_after_it(
         **{(place, name): Status.NOT_ATTEMPTED for place in ("db-1", "db-2") for name in "ab"},
     }
     assert not any("db-1" in event or "db-2" in event for event in rollout.events)
-    waiting = {o.lines for o in report.of(Status.NOT_ATTEMPTED) if o.place != "db-3"}
+    waiting = {o.lines for o in report.outcomes_with_status(Status.NOT_ATTEMPTED) if o.place != "db-3"}
     assert waiting == {("another host failed before",)}
 
 
@@ -740,14 +740,14 @@ def test_what_a_rollout_looks_at_is_asked_on_every_db_host_first() -> None:
 def test_all_at_once_is_one_wave() -> None:
     impacts = {"a": Impact.NONE, "b": Impact.RESTART}
     report = run(hosts()).report
-    assert AllAtOnce().waves(impacts, Facts(run(hosts()).reading.knowledge, "a")) == [["a", "b"]]
+    assert ParallelRollout().plan_batches(impacts, Facts(run(hosts()).reading.knowledge, "a")) == [["a", "b"]]
     assert report.outcomes == []
 
 
 # --- who watches -------------------------------------------------------------------------------------
 
 
-class Watching(Silent):
+class Watching(NullListener):
     """A listener that writes down what it is told."""
 
     def __init__(self) -> None:
@@ -766,7 +766,7 @@ class Watching(Silent):
         assert seconds >= 0
         self.seen.append(f"end {step.number}, {len(outcomes)}")
 
-    def note(self, place: str, text: str) -> None:
+    def report_progress(self, place: str, text: str) -> None:
         self.seen.append(f"{place}: {text}")
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 import pytest
 from tests.worlds.waiting import HANG_TIMEOUT
 
-from kbpg.engine.journal import DEPTH, tee
+from kbpg.engine.journal import QUEUE_DEPTH, tee
 
 """Seconds for a test's whole stream; it takes milliseconds."""
 
@@ -41,7 +41,7 @@ def chunks(count: int) -> list[bytes]:
 
 
 def test_every_consumer_gets_every_byte_in_order() -> None:
-    sent, taken = chunks(5 * DEPTH), [[], [], []]  # type: tuple[list[bytes], list[list[bytes]]]
+    sent, taken = chunks(5 * QUEUE_DEPTH), [[], [], []]  # type: tuple[list[bytes], list[list[bytes]]]
     assert within_deadline(lambda: tee(sent, [keeping(each) for each in taken])) is None
     assert taken == [sent, sent, sent]
 
@@ -53,24 +53,24 @@ def test_the_pace_is_the_slowest_consumers() -> None:
     slow: list[bytes] = []
 
     def source() -> Iterator[bytes]:
-        for number, chunk in enumerate(chunks(3 * DEPTH)):
+        for number, chunk in enumerate(chunks(3 * QUEUE_DEPTH)):
             ahead.append(number)
-            if number == DEPTH:
+            if number == QUEUE_DEPTH:
                 threading.Timer(0.05, begin.set).start()
             yield chunk
 
     def late(stream: Iterator[bytes]) -> None:
         assert begin.wait(HANG_TIMEOUT)
         # One chunk more than fits may have been taken from the source by now, and waits
-        assert ahead[-1] <= DEPTH
+        assert ahead[-1] <= QUEUE_DEPTH
         slow.extend(stream)
 
     assert within_deadline(lambda: tee(source(), [keeping(fast), late])) is None
-    assert fast == slow == chunks(3 * DEPTH)
+    assert fast == slow == chunks(3 * QUEUE_DEPTH)
 
 
 def test_a_consumer_that_fails_does_not_stop_the_others_and_its_error_is_raised() -> None:
-    sent = chunks(5 * DEPTH)
+    sent = chunks(5 * QUEUE_DEPTH)
     taken: list[bytes] = []
 
     def failing(stream: Iterator[bytes]) -> None:
@@ -83,7 +83,7 @@ def test_a_consumer_that_fails_does_not_stop_the_others_and_its_error_is_raised(
 
 
 def test_a_consumer_may_leave_early() -> None:
-    sent = chunks(5 * DEPTH)
+    sent = chunks(5 * QUEUE_DEPTH)
     taken: list[bytes] = []
     assert within_deadline(lambda: tee(sent, [lambda stream: next(stream), keeping(taken)])) is None
     assert taken == sent
@@ -93,7 +93,7 @@ def test_when_all_consumers_fail_the_stream_still_ends() -> None:
     def failing(stream: Iterator[bytes]) -> None:
         raise ValueError("at once")
 
-    assert isinstance(within_deadline(lambda: tee(chunks(5 * DEPTH), [failing, failing])), ValueError)
+    assert isinstance(within_deadline(lambda: tee(chunks(5 * QUEUE_DEPTH), [failing, failing])), ValueError)
 
 
 def test_a_source_that_fails_ends_the_streams_and_its_error_is_the_one_raised() -> None:

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 import kbpg
-from kbpg.credentials.model import Wanted
+from kbpg.credentials.model import ExtraSecrets
 from kbpg.engine.facts import Fact
 from kbpg.hosts.sql import Login
 from kbpg.secret import Secret
@@ -33,7 +33,7 @@ VALUES: dict[str, tuple[Any, ...]] = {
     "tuple[str, ...]": (*((text,) for text in TEXTS), *itertools.permutations(TEXTS, 2)),
     "tuple[int, ...]": ((1,), (2,), (12,), (1, 2)),
     "tuple[Endpoint, ...]": ((("127.0.0.1", 1),),),
-    "Wanted": (Wanted(), Wanted(("a",))),
+    "Wanted": (ExtraSecrets(), ExtraSecrets(("a",))),
     "Secret": (SECRET,),
     "Secret | None": (None, SECRET),
     "Login": tuple(

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from kbpg import __version__
 from kbpg.engine import journal as journals
-from kbpg.engine.journal import Journal, Redactor, RunRecord, author, matching_runs, parse
+from kbpg.engine.journal import Journal, Redactor, RunRecord, matching_runs, parse_journal, run_metadata
 from kbpg.secret import Secret
 
 NAME = "20261128T061003Z-apply-all-12345.jsonl"
@@ -26,15 +26,15 @@ OLD = (
 
 
 def written(directory: Path, *, code: int | None = 0, ending: str = "") -> RunRecord:
-    about = author(["apply-all", "--limit", "db-1", "hunter22"], Path("inventory.yaml"))
+    about = run_metadata(["apply-all", "--limit", "db-1", "hunter22"], Path("inventory.yaml"))
     journal = Journal(directory, "apply-all", Redactor([Secret("hunter22")]), about)
     with journal:
         journal.record("db-1", ["read", "date"], status=0, seconds=0.25)
         journal.record("db-2", ["docker", "restart", "x"], status="timeout", seconds=2)
     if code is not None:
-        journal.end(code, ending)
-    (name,) = journals.names(directory)
-    return journals.read(directory, name)
+        journal.record_exit(code, ending)
+    (name,) = journals.list_journal_files(directory)
+    return journals.read_journal(directory, name)
 
 
 def test_who_ran_what_and_how_it_ended_is_read_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -46,7 +46,12 @@ def test_who_ran_what_and_how_it_ended_is_read_back(tmp_path: Path, monkeypatch:
     assert record.arguments == ("apply-all", "--limit", "db-1", "***")
     assert record.inventory == str(Path.cwd() / "inventory.yaml")
     assert (record.code, record.ending) == (1, "db-2: no answer with ***")
-    assert (record.hosts, record.acts, record.damaged, record.running) == (("db-2", "db-1"), 1, 0, False)
+    assert (record.hosts, record.modifying_command_count, record.damaged, record.running) == (
+        ("db-2", "db-1"),
+        1,
+        0,
+        False,
+    )
     assert [entry.status for entry in record.entries] == ["timeout", 0]
 
 
@@ -57,36 +62,36 @@ def test_a_kbpg_that_was_killed_has_no_end(tmp_path: Path) -> None:
 
 
 def test_a_kbpg_that_still_runs_is_seen_to(tmp_path: Path) -> None:
-    with Journal(tmp_path, "apply-all", Redactor(), author([], Path("i"))) as journal:
+    with Journal(tmp_path, "apply-all", Redactor(), run_metadata([], Path("i"))) as journal:
         journal.record("db-1", ["true"], status=0, seconds=0)
-        (name,) = journals.names(tmp_path)
-        assert journals.read(tmp_path, name).running
-    assert not journals.read(tmp_path, name).running
+        (name,) = journals.list_journal_files(tmp_path)
+        assert journals.read_journal(tmp_path, name).running
+    assert not journals.read_journal(tmp_path, name).running
 
 
 def test_what_has_run_no_command_writes_no_end_either(tmp_path: Path) -> None:
     with Journal(tmp_path / "journal", "plan", Redactor()) as journal:
         pass
-    journal.end(0, "")
+    journal.record_exit(0, "")
     assert not (tmp_path / "journal").exists()
 
 
 def test_a_lock_that_cannot_be_had_does_not_matter(tmp_path: Path) -> None:
-    with Journal(tmp_path, "apply-all", Redactor(), author([], Path("i"))) as journal:
+    with Journal(tmp_path, "apply-all", Redactor(), run_metadata([], Path("i"))) as journal:
         assert journal.path is not None
         journal.path.touch()
         with journal.path.open() as other:
             fcntl.flock(other, fcntl.LOCK_SH)
             journal.record("db-1", ["true"], status=0, seconds=0)
-    assert len(journals.read(tmp_path, journal.path.name).entries) == 1
+    assert len(journals.read_journal(tmp_path, journal.path.name).entries) == 1
 
 
 def test_an_old_journal_says_what_it_has() -> None:
-    record = parse(NAME, OLD)
+    record = parse_journal(NAME, OLD)
     assert (record.id, record.command) == ("20261128T061003Z-apply-all-12345", "apply-all")
     assert (record.who, record.arguments, record.code, record.seconds) == (None, None, None, None)
     assert [entry.host for entry in record.entries] == ["db-1", "db-2"]
-    assert record.took == pytest.approx(1.937)
+    assert record.duration_seconds == pytest.approx(1.937)
     assert (record.entries[1].sent, record.entries[1].received) == (3, 40)
 
 
@@ -109,15 +114,15 @@ def test_an_old_journal_says_what_it_has() -> None:
 )
 def test_only_what_surely_looks_is_a_look(command: list[str], looks: bool) -> None:
     line = {"time": "2026-11-28T06:10:04Z", "host": "a", "command": command, "status": 0, "seconds": 0}
-    (entry,) = parse(NAME, json.dumps(line)).entries
-    assert entry.looks is looks
+    (entry,) = parse_journal(NAME, json.dumps(line)).entries
+    assert entry.is_read_only is looks
 
 
 def test_hosts_and_acts_can_be_picked() -> None:
-    record = parse(NAME, OLD)
-    assert [entry.host for entry in record.only(["db-1"]).entries] == ["db-1"]
-    assert [entry.command for entry in record.only(acts=True).entries] == [("rm", "-f", "/x")]
-    assert record.only() == record
+    record = parse_journal(NAME, OLD)
+    assert [entry.host for entry in record.filter_entries(["db-1"]).entries] == ["db-1"]
+    assert [entry.command for entry in record.filter_entries(acts=True).entries] == [("rm", "-f", "/x")]
+    assert record.filter_entries() == record
 
 
 @pytest.mark.parametrize(
@@ -142,7 +147,7 @@ def test_hosts_and_acts_can_be_picked() -> None:
     ],
 )
 def test_a_damaged_line_is_counted(line: str) -> None:
-    record = parse(NAME, line + "\n" + OLD)
+    record = parse_journal(NAME, line + "\n" + OLD)
     assert (record.damaged, len(record.entries)) == (1, 2)
 
 
@@ -154,7 +159,7 @@ def test_no_text_reaches_a_terminal_with_control_characters() -> None:
         "status": "\x07",
         "seconds": 0,
     }
-    (entry,) = parse(NAME, json.dumps(line)).entries
+    (entry,) = parse_journal(NAME, json.dumps(line)).entries
     assert entry.host == "a\\x1b[31m"
     assert entry.command == ("e\\u202evil", "\\ud800", "two\nlines")
     assert entry.status == "\\x07"
@@ -177,9 +182,9 @@ lines = st.recursive(
 @settings(max_examples=300)
 @given(st.lists(lines.map(json.dumps) | st.text(max_size=40), max_size=4), st.integers(0, 60))
 def test_any_content_is_a_record(content: list[str], cut: int) -> None:
-    record = parse(NAME, "\n".join(content) + OLD[:cut])
-    assert record.took >= 0
-    assert record.acts >= 0
+    record = parse_journal(NAME, "\n".join(content) + OLD[:cut])
+    assert record.duration_seconds >= 0
+    assert record.modifying_command_count >= 0
     assert all(text.isprintable() for text in record.hosts)
 
 
@@ -190,7 +195,7 @@ def test_what_is_no_journal_is_left_alone(tmp_path: Path) -> None:
     (tmp_path / "20261128T061005Z-plan-1.jsonl").symlink_to(tmp_path / NAME)
     (tmp_path / "99999999T999999Z-plan-1.jsonl").write_text(OLD)
     os.mkfifo(tmp_path / "20261128T061006Z-plan-1.jsonl")
-    names = journals.names(tmp_path)
+    names = journals.list_journal_files(tmp_path)
     assert "notes.txt" not in names
     found = list(journals.read_records(tmp_path, names))
     assert [each.id for each in found if isinstance(each, RunRecord)] == [NAME.removesuffix(".jsonl")]
@@ -203,10 +208,10 @@ def test_what_is_no_journal_is_left_alone(tmp_path: Path) -> None:
 
 
 def test_no_directory_is_no_journals(tmp_path: Path) -> None:
-    assert journals.names(tmp_path / "none") == []
+    assert journals.list_journal_files(tmp_path / "none") == []
     (tmp_path / "file").touch()
     with pytest.raises(journals.UnreadableJournal, match="not a directory"):
-        journals.names(tmp_path / "file")
+        journals.list_journal_files(tmp_path / "file")
 
 
 IDS = ["20261128T061003Z-plan-12", "20261128T061003Z-plan-1", "20261127T000000Z-status-7"]

@@ -18,7 +18,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from psycopg import sql
 
-from kbpg.engine.journal import KEPT, KEPT_WATCHES, LONGEST, Journal, Redactor
+from kbpg.engine.journal import MAX_ARGUMENT_LENGTH, MAX_JOURNALS, MAX_WATCH_JOURNALS, Journal, Redactor
 from kbpg.errors import KbpgError
 from kbpg.secret import Secret
 
@@ -68,7 +68,8 @@ def test_what_runs_no_command_leaves_no_file(tmp_path: Path) -> None:
 
 def test_a_watch_does_not_push_out_what_people_did(tmp_path: Path) -> None:
     watches = [
-        tmp_path / f"20260102T{n // 60:02}{n % 60:02}00Z-monitoring-watch-7.jsonl" for n in range(KEPT)
+        tmp_path / f"20260102T{n // 60:02}{n % 60:02}00Z-monitoring-watch-7.jsonl"
+        for n in range(MAX_JOURNALS)
     ]
     people = [tmp_path / f"20260101T0000{n:02}Z-apply-all-{n}.jsonl" for n in range(9)]
     for path in (*watches, *people):
@@ -76,12 +77,12 @@ def test_a_watch_does_not_push_out_what_people_did(tmp_path: Path) -> None:
     with Journal(tmp_path, "monitoring watch", Redactor()) as journal:
         journal.record("db-1", ["true"], status=0, seconds=0)
     assert journal.path is not None
-    kept = {path.name for path in (journal.path, *watches[1 - KEPT_WATCHES :], *people)}
+    kept = {path.name for path in (journal.path, *watches[1 - MAX_WATCH_JOURNALS :], *people)}
     assert {path.name for path in tmp_path.iterdir()} == kept
 
 
 def test_only_the_newest_journals_are_kept_and_nothing_else_is_touched(tmp_path: Path) -> None:
-    old = [tmp_path / f"20260101T{n // 60:02}{n % 60:02}00Z-plan-{n}.jsonl" for n in range(KEPT + 3)]
+    old = [tmp_path / f"20260101T{n // 60:02}{n % 60:02}00Z-plan-{n}.jsonl" for n in range(MAX_JOURNALS + 3)]
     others = [tmp_path / "notes.jsonl", tmp_path / "20250101T000000Z-plan-1.jsonl.gz", tmp_path / "a"]
     for path in (*old, *others):
         path.write_text("kept")
@@ -95,7 +96,7 @@ def test_only_the_newest_journals_are_kept_and_nothing_else_is_touched(tmp_path:
 
 
 def test_a_clock_that_was_set_back_does_not_cost_the_new_journal(tmp_path: Path) -> None:
-    for n in range(KEPT):
+    for n in range(MAX_JOURNALS):
         (tmp_path / f"20990101T{n // 60:02}{n % 60:02}00Z-plan-{n}.jsonl").write_text("")
     with Journal(tmp_path, "plan", Redactor()) as journal:
         journal.record("db-1", ["true"], status=0, seconds=0)
@@ -110,9 +111,11 @@ def test_a_journal_masks_and_writes_nothing_for_that(tmp_path: Path) -> None:
 
 def test_commands_are_masked_and_cut(tmp_path: Path) -> None:
     with Journal(tmp_path, "x", Redactor([Secret(NASTY)])) as journal:
-        journal.record("db-1", ["psql", f"password={NASTY}", "y" * (LONGEST + 7)], status=0, seconds=0)
+        journal.record(
+            "db-1", ["psql", f"password={NASTY}", "y" * (MAX_ARGUMENT_LENGTH + 7)], status=0, seconds=0
+        )
     (line,) = lines(journal)
-    assert line["command"] == ["psql", "password=***", "y" * LONGEST + "… 7 more characters"]
+    assert line["command"] == ["psql", "password=***", "y" * MAX_ARGUMENT_LENGTH + "… 7 more characters"]
 
 
 def test_many_threads_write_whole_lines(tmp_path: Path) -> None:

@@ -14,9 +14,9 @@ from tests.worlds.fake_host import FakeHolding, FakeHost
 from tests.worlds.waiting import HANG_TIMEOUT, until
 
 from kbpg.engine import lock
-from kbpg.engine.lock import Locks
+from kbpg.engine.lock import HostLocks
 from kbpg.errors import HostError, LockHeld, Unreachable
-from kbpg.hosts.command import Link
+from kbpg.hosts.command import SshConnection
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.ssh import SshHost
 
@@ -26,7 +26,9 @@ class Busy(FakeHost):
 
     told = "held"
 
-    def hold(self, argv: Sequence[str], *, shown: str, marker: str, timeout: float) -> FakeHolding:
+    def start_background(
+        self, argv: Sequence[str], *, shown: str, marker: str, timeout: float
+    ) -> FakeHolding:
         self.held = FakeHolding(self.told)
         return self.held
 
@@ -34,46 +36,48 @@ class Busy(FakeHost):
 class Gone(FakeHost):
     """A host that cannot be reached."""
 
-    def hold(self, argv: Sequence[str], *, shown: str, marker: str, timeout: float) -> FakeHolding:
+    def start_background(
+        self, argv: Sequence[str], *, shown: str, marker: str, timeout: float
+    ) -> FakeHolding:
         raise Unreachable(self.name, "no answer")
 
 
 def acquire(*hosts: FakeHost) -> None:
-    with Locks.acquire(hosts, who="root@here", doing="apply-all"):
+    with HostLocks.acquire(hosts, who="root@here", doing="apply-all"):
         pytest.fail("the lock was had")
 
 
 def test_all_hosts_are_guarded_while_the_lock_is_held() -> None:
     hosts = [FakeHost("a"), FakeHost("b")]
-    with Locks.acquire(hosts, who="root@here", doing="apply-all"):
+    with HostLocks.acquire(hosts, who="root@here", doing="apply-all"):
         assert [host.guard.path for host in hosts if host.guard] == ["/run/kbpg.commands.lock"] * 2
-        assert not any(host.lock_lost() for host in hosts)
+        assert not any(host.has_lost_lock() for host in hosts)
     assert [host.guard for host in hosts] == [None, None]
     assert [host.held.alive for host in hosts if host.held] == [False, False]
 
 
 def test_a_lock_whose_process_was_ended_is_lost_on_that_host_alone() -> None:
     hosts = [FakeHost("a"), FakeHost("b")]
-    with Locks.acquire(hosts, who="root@here", doing="apply-all"):
+    with HostLocks.acquire(hosts, who="root@here", doing="apply-all"):
         assert hosts[0].held is not None
         hosts[0].held.alive = False
-        assert [host.lock_lost() for host in hosts] == [True, False]
-    assert not hosts[0].lock_lost()
+        assert [host.has_lost_lock() for host in hosts] == [True, False]
+    assert not hosts[0].has_lost_lock()
 
 
 @pytest.mark.parametrize(
     ("connected", "held", "lost"), [(True, False, True), (True, True, False), (False, False, False)]
 )
 def test_a_broken_connection_is_no_lost_lock(connected: bool, held: bool, lost: bool) -> None:
-    host = SshHost("a", "192.0.2.1", cast(Link, SimpleNamespace(alive=connected)))
-    assert not host.lock_lost()
+    host = SshHost("a", "192.0.2.1", cast(SshConnection, SimpleNamespace(alive=connected)))
+    assert not host.has_lost_lock()
     host.guard = SimpleNamespace(path="", alive=held)
-    assert host.lock_lost() is lost
+    assert host.has_lost_lock() is lost
 
 
 def test_an_error_inside_lets_go_too() -> None:
     host = FakeHost("a")
-    with pytest.raises(RuntimeError), Locks.acquire([host], who="root@here", doing="apply-all"):
+    with pytest.raises(RuntimeError), HostLocks.acquire([host], who="root@here", doing="apply-all"):
         raise RuntimeError
     assert host.guard is None
     assert host.held is not None
@@ -81,7 +85,7 @@ def test_an_error_inside_lets_go_too() -> None:
 
 
 def test_no_hosts_are_no_locks() -> None:
-    with Locks.acquire([], who="root@here", doing="apply-all"):
+    with HostLocks.acquire([], who="root@here", doing="apply-all"):
         pass
 
 
@@ -123,7 +127,7 @@ def test_a_holder_that_has_not_written_its_name_yet_is_somebody() -> None:
 @pytest.mark.parametrize(("patience", "told"), [(0, "running"), (HANG_TIMEOUT, "ok")])
 def test_the_last_command_of_a_killed_kbpg_is_waited_for(patience: int, told: str, tmp_path: Path) -> None:
     """By the script of the lock itself, with a command that holds its file as kbpg's commands do."""
-    script = lock._SCRIPT.replace("exec cat >/dev/null", "")
+    script = lock._LOCK_SCRIPT.replace("exec cat >/dev/null", "")
     argv = ["flock", "--shared", str(tmp_path / "kbpg.commands.lock"), "sh", "-c", "echo began; read line"]
     with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as command:
         assert command.stdin is not None
@@ -144,14 +148,14 @@ def test_who_waits_for_the_last_command_of_another_is_who_has_the_lock(tmp_path:
     holder = tmp_path / "kbpg.holder"
     holder.write_text(FORMER)
     words = [str(tmp_path), "root@second", "now", "apply-all"]
-    script = ["sh", "-c", lock._SCRIPT, "kbpg-lock", *words]
+    script = ["sh", "-c", lock._LOCK_SCRIPT, "kbpg-lock", *words]
     command = ["flock", "--shared", str(tmp_path / "kbpg.commands.lock"), "sh", "-c", "echo began; read line"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as former:
         assert former.stdin is not None
         assert former.stdout is not None
         assert former.stdout.readline() == b"began\n"
         # Its wait for the command times out when its input is closed
-        gated = 'flock() { [ "$1" != --timeout ] || read line; command flock "$@"; }\n' + lock._SCRIPT
+        gated = 'flock() { [ "$1" != --timeout ] || read line; command flock "$@"; }\n' + lock._LOCK_SCRIPT
         waiting = ["sh", "-c", gated, "kbpg-lock", *words, "0.01"]
         with subprocess.Popen(waiting, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as second:
             until(lambda: f"pid {second.pid}\n" in holder.read_text(), "the second holder")
@@ -168,11 +172,13 @@ def test_what_others_are_told_is_on_one_line() -> None:
     class Curious(FakeHost):
         words: tuple[str, ...] = ()
 
-        def hold(self, argv: Sequence[str], *, shown: str, marker: str, timeout: float) -> FakeHolding:
+        def start_background(
+            self, argv: Sequence[str], *, shown: str, marker: str, timeout: float
+        ) -> FakeHolding:
             self.words = tuple(argv)
             return FakeHolding("ok")
 
     host = Curious("a")
-    with Locks.acquire([host], who="root@h\nere", doing="apply\tall", directory="/run/x"):
+    with HostLocks.acquire([host], who="root@h\nere", doing="apply\tall", directory="/run/x"):
         pass
     assert (host.words[4], host.words[5], host.words[7]) == ("/run/x", "root@h ere", "apply all")

@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from kbpg.cli.activity import _sessions
-from kbpg.health.activity import Working, blockers
+from kbpg.cli.activity import _format_sessions
+from kbpg.health.activity import ActiveSession, find_blocking_sessions
 
 
-def working(pid: int, *blocked_by: int, state: str = "active", client: str = "192.0.2.9") -> Working:
-    return Working(
+def working(pid: int, *blocked_by: int, state: str = "active", client: str = "192.0.2.9") -> ActiveSession:
+    return ActiveSession(
         pid, "kb_app", "shop", "web", client, state, 75.0, 2.0, "", blocked_by, "update t\n set a = 1"
     )
 
@@ -19,16 +19,17 @@ def working(pid: int, *blocked_by: int, state: str = "active", client: str = "19
 def test_the_one_who_holds_up_the_others_is_named_once_with_all_of_them() -> None:
     holder, alone = working(1, state="idle in transaction"), working(9)
     first, second = working(2, 1), working(3, 2)
-    assert list(blockers([first, second, holder, alone])) == [(holder, [first, second])]
+    assert list(find_blocking_sessions([first, second, holder, alone])) == [(holder, [first, second])]
 
 
 def test_nobody_is_named_where_nobody_waits() -> None:
-    assert list(blockers([working(1), working(2)])) == []
+    assert list(find_blocking_sessions([working(1), working(2)])) == []
 
 
 def test_what_to_do_is_said() -> None:
     shown = [
-        line.text for line in _sessions([working(1, state="idle in transaction"), working(2, 1)], whole=False)
+        line.text
+        for line in _format_sessions([working(1, state="idle in transaction"), working(2, 1)], whole=False)
     ]
     assert (
         "1 session waits for pid 1: kb_app from 192.0.2.9 (web), which has left its transaction open for 75.0 s"
@@ -48,8 +49,8 @@ def test_the_address_is_that_of_pgbouncers_client(monkeypatch: pytest.MonkeyPatc
         "CLIENTS": [{"ptr": "0x1", "addr": "192.0.2.77"}],
         "SERVERS": [{"link": "0x1", "remote_pid": 7}, {"link": "", "remote_pid": 8}],
     }
-    monkeypatch.setattr(activity, "_ask", lambda site, query: [row])
+    monkeypatch.setattr(activity, "_query_primary", lambda site, query: [row])
     monkeypatch.setattr(activity.pgbouncer, "shown", lambda context, host, what: answers[what])
     site: Any = SimpleNamespace(context=SimpleNamespace(proxy_names=["proxy-1"]), hosts={"proxy-1": None})
-    (found,) = activity.sessions(site)
+    (found,) = activity.list_active_sessions(site)
     assert found.client == "192.0.2.77 by way of proxy-1"

@@ -13,14 +13,14 @@ from tests.worlds.small_cluster import context
 
 from kbpg.backup.services.archiver import Archiver
 from kbpg.backup.services.backup_state import ArchiveState, BackupStateFact
-from kbpg.backup.services.wal_stream import Safe
-from kbpg.cli.status import document, lines
+from kbpg.backup.services.wal_stream import DataLossWindow
+from kbpg.cli.status import format_status_screen, status_to_json
 from kbpg.engine.facts import NotKnown
 from kbpg.errors import UsageError
-from kbpg.health.queries import NeighboursFact, RepositorySpaceFact, repository_space
+from kbpg.health.queries import NeighboursFact, RepositorySpaceFact, repository_space_queries
 from kbpg.hosts.host import Output
-from kbpg.operations.attach import container_of
-from kbpg.report.status import html
+from kbpg.operations.attach import container_for_component
+from kbpg.report.status import render_html
 
 FACT = BackupStateFact("/opt/keybuzz")
 BACKUP = "backup: {repositories: [{type: host}]}\n"
@@ -91,12 +91,12 @@ def status(state, archiver=WORKING):
     answers = QueryBatch(BACKUP)
     for proxy in ("px-1", "px-2"):
         answers.put(proxy, pooler=replace(POOLER, pools=()))
-    answers.put("db-1", backups=state, archiver=archiver, safe=Safe(10.0, None))
+    answers.put("db-1", backups=state, archiver=archiver, safe=DataLossWindow(10.0, None))
     return answers.status()
 
 
 def screen(found):
-    return "\n".join(line.text for line in lines(found))
+    return "\n".join(line.text for line in format_status_screen(found))
 
 
 def test_absent_and_malformed_state(agent, tmp_path):
@@ -153,7 +153,7 @@ def test_a_kept_copy_is_reported(agent, tmp_path):
 @pytest.mark.parametrize("free", [599, 600])
 def test_repository_space_allows_for_growth(agent, host, free):
     world = World(INVENTORY if host == "db-1" else INVENTORY.replace("directory, path: /srv/backup", "host"))
-    world.say(host, repository_space(world.context, host)[1], free * MB)
+    world.say(host, repository_space_queries(world.context, host)[1], free * MB)
     doubled = backup(4, type="incr", info={"size": 2000 * MB})
     found = findings(agent(backups=[backup(2), doubled]), world=world)
     expected = [("backup-repository-space", host, "kbpg backup expire")] if free < 600 else []
@@ -196,8 +196,8 @@ def test_status_and_diagnose_agree_on_a_stuck_archive(agent, archiver, archive, 
     world.say("db-1", world.ask.views.archiver, archiver)
     assert [each.id for each in findings(state, world=world)] == expected
     found = status(state, archiver)
-    assert (document(found)["status"], found.serves) == ("degraded" if expected else "healthy", True)
-    assert ("WAL archiving is stuck" in html(found, [])) == bool(expected)
+    assert (status_to_json(found)["status"], found.serves) == ("degraded" if expected else "healthy", True)
+    assert ("WAL archiving is stuck" in render_html(found, [])) == bool(expected)
     assert ("any point since" in screen(found)) == (not expected)
 
 
@@ -214,7 +214,7 @@ def test_a_new_installation_has_time_for_its_first_segment(agent, tmp_path):
 def test_an_uncovered_gap_ends_the_recovery_window(agent):
     found = status(agent(gaps=gap(False)))
     assert (found.verdict, found.backups.earliest, found.backups.surviving) == ("degraded", None, None)
-    assert list(document(found)["backups"]["gaps"]) == gap(False)
+    assert list(status_to_json(found)["backups"]["gaps"]) == gap(False)
     assert "ends at a gap" in screen(found)
 
 
@@ -234,7 +234,9 @@ def test_a_new_primary_promises_no_window_before_it_has_checked(agent):
 def test_the_second_backup_container_is_known():
     name = "pgbackrest-backup"
     assert NeighboursFact(()).parse(Output(0, f"{name}\timage\t/opt/keybuzz/postgres/data\n")) == ()
-    assert container_of(context(BACKUP + "postgresql: {mounts: [/srv/fast]}\n"), "db-1", name) == name
+    assert (
+        container_for_component(context(BACKUP + "postgresql: {mounts: [/srv/fast]}\n"), "db-1", name) == name
+    )
     with pytest.raises(UsageError) as caught:
-        container_of(context(BACKUP), "db-1", name)
+        container_for_component(context(BACKUP), "db-1", name)
     assert "postgresql.mounts" in caught.value.hint

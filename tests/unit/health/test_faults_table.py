@@ -28,7 +28,7 @@ def test_every_fault_that_there_is_was_recorded() -> None:
 def test_every_finding_is_in_the_table_or_named_above_it() -> None:
     rows = {each["id"] for each in json.loads(faults_table.RECORD.read_text()).values()}
     named = [*rows, *faults_table.ELSEWHERE, *faults_table.UNITS]
-    assert sorted(named) == sorted(check.id for check in diagnose.ALL)
+    assert sorted(named) == sorted(check.id for check in diagnose.ALL_CHECKS)
 
 
 @pytest.mark.parametrize("id_", faults_table.ELSEWHERE)

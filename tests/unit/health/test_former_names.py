@@ -28,7 +28,7 @@ def renamed() -> World:
 
 def test_a_replica_under_its_former_name_streams() -> None:
     world = renamed()
-    assert world.snapshot().streaming == {"db-2", "db-3"}
+    assert world.snapshot().streaming_replicas == {"db-2", "db-3"}
     assert world.diagnose().healthy, [found.id for found in world.diagnose().findings]
 
 

@@ -14,15 +14,15 @@ from syrupy.assertion import SnapshotAssertion
 from tests.unit.health.test_health_findings import edited, forgotten_pause, wrong_mode
 from tests.worlds.health_world import CREDENTIALS, INVENTORY, World
 
-from kbpg.__main__ import run
+from kbpg.__main__ import run_command_line
 from kbpg.cli.session_setup import CONNECT_DEADLINE
 from kbpg.engine.options import Options
 from kbpg.errors import Exit
-from kbpg.health.batch import LOGS
-from kbpg.health.diagnose import Diagnosis, examine
+from kbpg.health.batch import LOG_READ_TIMEOUT
+from kbpg.health.diagnose import Diagnosis, diagnose_cluster
 from kbpg.hosts.controller import LocalHost
-from kbpg.hosts.settings import Silence
-from kbpg.session import JUDGE, Needs, Session, read_context
+from kbpg.hosts.settings import NullRecorder
+from kbpg.session import READ_FOR_DIAGNOSIS, Session, SessionRequirements, read_context
 
 Capture = pytest.CaptureFixture[str]
 Show = Callable[[World], None]
@@ -41,15 +41,15 @@ def cluster(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Show:
     def show(world: World) -> None:
         @contextlib.contextmanager
         def opened(
-            options: Options, doing: str, needs: Needs, talk: object, **more: object
+            options: Options, doing: str, needs: SessionRequirements, talk: object, **more: object
         ) -> Iterator[Session]:
-            assert needs == JUDGE
+            assert needs == READ_FOR_DIAGNOSIS
             assert options.patience == CONNECT_DEADLINE
             context, found = read_context(options, credentials_exist=True)
-            yield Session(context, found, {}, LocalHost(), Silence(), world.unreachable)
+            yield Session(context, found, {}, LocalHost(), NullRecorder(), world.unreachable)
 
         monkeypatch.setattr("kbpg.cli.session_setup.open_session", opened)
-        monkeypatch.setattr("kbpg.health.diagnose.take", lambda *_: world.snapshot())
+        monkeypatch.setattr("kbpg.health.diagnose.take_snapshot", lambda *_: world.snapshot())
 
     return show
 
@@ -61,9 +61,9 @@ def said(capsys: Capture) -> str:
 
 def test_healthy(cluster: Show, capsys: Capture, snapshot: SnapshotAssertion) -> None:
     cluster(World())
-    assert run(["diagnose"]) == Exit.OK
+    assert run_command_line(["diagnose"]) == Exit.OK
     assert said(capsys) == snapshot
-    assert run(["diagnose", "--json"]) == Exit.OK
+    assert run_command_line(["diagnose", "--json"]) == Exit.OK
     document = json.loads(capsys.readouterr().out)
     assert (document["healthy"], document["worst"], document["unreachable"]) == (True, "notice", [])
 
@@ -74,9 +74,9 @@ def test_three_faults(cluster: Show, capsys: Capture, snapshot: SnapshotAssertio
     world.off("proxy-2")
     forgotten_pause(world)
     cluster(world)
-    assert run(["diagnose"]) == Exit.FAILED
+    assert run_command_line(["diagnose"]) == Exit.FAILED
     assert said(capsys) == snapshot
-    assert run(["diagnose", "--json"]) == Exit.FAILED
+    assert run_command_line(["diagnose", "--json"]) == Exit.FAILED
     document = json.loads(capsys.readouterr().out)
     assert [f["id"] for f in document["findings"] if f["severity"] == "critical"] == [
         "host-unreachable",
@@ -95,19 +95,19 @@ def test_whoever_waits_for_a_diagnosis_waits_less_for_logs(
 
     def examined(*args: Any) -> Diagnosis:
         given.append(args[-1])
-        return examine(*args)
+        return diagnose_cluster(*args)
 
-    monkeypatch.setattr("kbpg.cli.diagnose.examine", examined)
+    monkeypatch.setattr("kbpg.cli.diagnose.diagnose_cluster", examined)
     cluster(World())
-    assert run(["diagnose"]) == Exit.OK
-    assert given == [LOGS]
+    assert run_command_line(["diagnose"]) == Exit.OK
+    assert given == [LOG_READ_TIMEOUT]
 
 
 def test_warnings_only(cluster: Show, capsys: Capture) -> None:
     world = World()
     edited(world)
     cluster(world)
-    assert run(["diagnose"]) == Exit.DIFFERS
+    assert run_command_line(["diagnose"]) == Exit.DIFFERS
     assert "kbpg step 03 --limit proxy-2" in said(capsys)
 
 
@@ -116,8 +116,8 @@ def test_one_host(cluster: Show, capsys: Capture) -> None:
     wrong_mode(world)
     edited(world)
     cluster(world)
-    assert run(["diagnose", "--host", "proxy-2", "--json"]) == Exit.DIFFERS
+    assert run_command_line(["diagnose", "--host", "proxy-2", "--json"]) == Exit.DIFFERS
     assert {f["host"] for f in json.loads(capsys.readouterr().out)["findings"]} == {"proxy-2", "cluster"}
-    assert run(["diagnose", "--limit", "proxy-1"]) == Exit.OK
-    assert run(["diagnose", "--host", "proxy-9"]) == Exit.INPUT
+    assert run_command_line(["diagnose", "--limit", "proxy-1"]) == Exit.OK
+    assert run_command_line(["diagnose", "--host", "proxy-9"]) == Exit.INPUT
     assert "did you mean proxy-" in capsys.readouterr().err

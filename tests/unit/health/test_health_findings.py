@@ -16,38 +16,38 @@ from tests.worlds.pki_world import DAY, NOW
 
 from kbpg.backup.services.archiver import Archiver
 from kbpg.backup.services.backup_state import BackupStateFact
-from kbpg.backup.services.restore_state import CHANGING, COPYING, Change, restore_note
-from kbpg.backup.services.wal_stream import Safe, SafeFact
-from kbpg.cluster.pooler_pause import note_fact
+from kbpg.backup.services.restore_state import COPYING, CUTTING_OVER, Cutover, restore_state_fact
+from kbpg.backup.services.wal_stream import DataLossWindow, SafeFact
+from kbpg.cluster.pooler_pause import pause_state_file_fact
 from kbpg.credentials import certificates
-from kbpg.credentials.certificate_store import Names, names_of
-from kbpg.credentials.certificates import CLIENT_USAGE, HOST_USAGES, Purpose
+from kbpg.credentials.certificate_store import SubjectAltNames, required_alt_names
+from kbpg.credentials.certificates import CLIENT_USAGE, HOST_USAGES, CertificateRequirements
 from kbpg.credentials.model import generate
 from kbpg.engine.facts import NotKnown
 from kbpg.errors import AccessDenied, Exit
 from kbpg.health import diagnose
 from kbpg.health.check import Check, Observation
-from kbpg.health.diagnose import judge
+from kbpg.health.diagnose import run_checks
 from kbpg.health.finding import Action, Finding, Severity
 from kbpg.health.queries import (
+    DiskUsage,
     LogsFact,
-    Neighbour,
     NeighboursFact,
+    OtherContainer,
     SwappedFact,
     UnknownStatementsFact,
-    Usage,
 )
 from kbpg.resources.files import DataDirectory, DataDirectoryFact
 from kbpg.resources.live_restore import DaemonFileFact
-from kbpg.resources.preflight import ListeningSocket, PortsFact, data_fact, record_fact
+from kbpg.resources.preflight import ListeningSocket, PortsFact, cluster_record_fact, data_directory_fact
 from kbpg.services.data_directory import DataFact
 from kbpg.services.docker import BACKUP_CONTAINER, DB_EXPORTERS, LABEL_SPEC, STREAM_CONTAINER, ImagesFact
 from kbpg.services.files import FileFact, FileState
 from kbpg.services.layout import REPLICATION_USER
-from kbpg.services.machine import ClockFact, Daemon, Hardware, HardwareFact, Offset, SystemFact
+from kbpg.services.machine import ClockFact, ClockOffset, DockerDaemon, Hardware, HardwareFact, SystemFact
 from kbpg.services.patroni import LEADER_ROLES
 from kbpg.services.postgres import UNLISTED_CONNECTIONS
-from kbpg.services.raft import RaftStatus, rebuild_note
+from kbpg.services.raft import RaftStatus, rebuild_state_fact
 from kbpg.steps.s00_credentials import CredentialsFact
 
 Break = Callable[[World], None]
@@ -73,7 +73,7 @@ def test_a_healthy_cluster_has_two_notices() -> None:
     assert [f.id for f in diagnosis.findings] == ["raft-deprecated", "pgvector-vulnerable"]
     assert diagnosis.healthy
     assert diagnosis.exit_code == Exit.OK
-    assert diagnosis.passed == len(diagnose.ALL) - 2
+    assert diagnosis.passed == len(diagnose.ALL_CHECKS) - 2
     assert diagnosis.unknown == 0
 
 
@@ -96,7 +96,7 @@ def test_two_db_hosts_off_are_two_findings() -> None:
     found = {f.id: f for f in world.diagnose().findings}
     assert set(found) >= {"host-unreachable", "synchronous-missing"}
     assert "raft-no-quorum" not in found
-    unreachable = world.diagnose().of("host-unreachable")
+    unreachable = world.diagnose().findings_with_ids("host-unreachable")
     assert any("cluster: Raft has no quorum" in f.explains for f in unreachable)
 
 
@@ -133,14 +133,14 @@ def test_a_host_that_stops_answering_is_unreachable() -> None:
 
 
 def skewed(world: World) -> None:
-    world.say("db-3", ClockFact(), Offset(3.0, 0.01))
+    world.say("db-3", ClockFact(), ClockOffset(3.0, 0.01))
 
 
 def disks(world: World, host: str, **free: int) -> None:
     """Let `host` have disks of 100 GB: of the data, of Docker, of a directory to mount."""
     paths = {"data": BASE, "docker": "/var/lib/docker", "mount": "/srv/backup"}
-    usage = tuple(Usage(paths[name], 100 * GB, gigabytes * GB) for name, gigabytes in free.items())
-    world.say(host, world.ask.usage_of(world.context, host), usage)
+    usage = tuple(DiskUsage(paths[name], 100 * GB, gigabytes * GB) for name, gigabytes in free.items())
+    world.say(host, world.ask.disk_usage_query(world.context, host), usage)
 
 
 def nearly_full(world: World) -> None:
@@ -220,7 +220,7 @@ def no_image(world: World) -> None:
 
 
 def stranger(world: World) -> None:
-    neighbour = Neighbour("postgres", "postgres:16", ("/opt/keybuzz/postgres/data",))
+    neighbour = OtherContainer("postgres", "postgres:16", ("/opt/keybuzz/postgres/data",))
     world.say("db-2", NeighboursFact(("patroni",)), (neighbour,))
 
 
@@ -251,7 +251,7 @@ def damaged_control(world: World) -> None:
 
 
 def unreadable_control(world: World, host: str) -> None:
-    world.change(host, data_fact(world.context.inventory), system_identifier="", readable=False)
+    world.change(host, data_directory_fact(world.context.inventory), system_identifier="", readable=False)
 
 
 def damaged_control_still_streaming(world: World) -> None:
@@ -276,7 +276,7 @@ def test_damaged_data_of_a_replica_says_whose_it_is_and_where_a_copy_is() -> Non
 
 def record(**values: object) -> Break:
     def apply(world: World) -> None:
-        fact = record_fact(world.context.inventory)
+        fact = cluster_record_fact(world.context.inventory)
         text = json.dumps(json.loads(world.get("db-2", fact).text) | values)
         world.change("db-2", fact, text=text)
 
@@ -284,7 +284,7 @@ def record(**values: object) -> Break:
 
 
 def no_record(world: World) -> None:
-    world.say("db-2", record_fact(world.context.inventory), None)
+    world.say("db-2", cluster_record_fact(world.context.inventory), None)
 
 
 def read_only_leader(world: World) -> None:
@@ -308,11 +308,11 @@ def leader_of_others(world: World) -> None:
 
 
 def other_version(world: World) -> None:
-    world.change("db-2", data_fact(world.context.inventory), version="15")
+    world.change("db-2", data_directory_fact(world.context.inventory), version="15")
 
 
 def in_the_mount(world: World) -> None:
-    world.change("db-2", data_fact(world.context.inventory), path=f"{BASE}/postgres/data")
+    world.change("db-2", data_directory_fact(world.context.inventory), path=f"{BASE}/postgres/data")
 
 
 def nobody_leads(world: World) -> None:
@@ -559,7 +559,7 @@ def test_a_member_that_answers_has_a_log_that_can_be_read() -> None:
     world = World()
     world.log("db-2", "patroni", *EMPTY_LOG)
     world.lost("db-2")
-    assert not world.diagnose().of("raft-log-damaged")
+    assert not world.diagnose().findings_with_ids("raft-log-damaged")
 
 
 def test_two_damaged_raft_logs_are_left_to_the_rebuild() -> None:
@@ -567,7 +567,7 @@ def test_two_damaged_raft_logs_are_left_to_the_rebuild() -> None:
     for host in ("db-2", "db-3"):
         raft_log(*EMPTY_LOG, host=host)(world)
     world.change("db-1", world.ask.node, role="replica", replicas=())
-    found = world.diagnose().of("raft-log-damaged")
+    found = world.diagnose().findings_with_ids("raft-log-damaged")
     assert [(f.host, f.remedy, f.repair) for f in found] == [
         (host, "kbpg raft rebuild", None) for host in ("db-2", "db-3")
     ]
@@ -578,7 +578,7 @@ def test_a_damaged_raft_log_beside_a_host_that_is_away_is_no_reason_to_rebuild()
     world.off("db-3")
     raft_log(*EMPTY_LOG)(world)
     world.change("db-1", world.ask.node, role="replica", replicas=())
-    (found,) = world.diagnose().of("raft-log-damaged")
+    (found,) = world.diagnose().findings_with_ids("raft-log-damaged")
     assert (found.remedy, found.repair) == ("kbpg raft status", None)
 
 
@@ -676,7 +676,7 @@ STREAMED = INVENTORY.replace("{type: directory, path: /srv/backup}]", "{type: ho
 )
 def test_a_proxy_that_does_not_receive_wal_is_told_of(streamed: float | None, seen: list[str]) -> None:
     world = World(STREAMED)
-    world.say("db-1", SafeFact(world.context.superuser()), Safe(50.0, streamed))
+    world.say("db-1", SafeFact(world.context.superuser_login()), DataLossWindow(50.0, streamed))
     found = [each for each in world.diagnose().findings if each.id == "backup-stream"]
     assert [(each.host, each.seen) for each in found] == [("proxy-2", text) for text in seen]
 
@@ -876,7 +876,7 @@ def unfinished_pause(world: World) -> None:
         "2026-11-23T16:00:00Z switchover from db-1 to db-2: clients of pgbouncer are made to wait\n"
         "2026-11-23T16:00:01Z kbpg was heard no more: the guard let the clients of pgbouncer go on\n"
     )
-    world.say("proxy-1", note_fact(world.context), FileState("0:0", 0o600, "", text))
+    world.say("proxy-1", pause_state_file_fact(world.context), FileState("0:0", 0o600, "", text))
 
 
 def waiting(world: World) -> None:
@@ -924,11 +924,11 @@ def no_way(world: World) -> None:
         world.silence("proxy-1", each, "port 6432: FATAL:  query_wait_timeout")
 
 
-def restore_left(world: World, stage: str = CHANGING) -> None:
-    change = Change("db-1", "db-2", "restored", "20261224T083000Z", stage=stage)
-    note = FileState("0:0", 0o600, "", change.text())
+def restore_left(world: World, stage: str = CUTTING_OVER) -> None:
+    change = Cutover("db-1", "db-2", "restored", "20261224T083000Z", stage=stage)
+    note = FileState("0:0", 0o600, "", change.to_json_text())
     for name in world.context.db_names:
-        world.say(name, restore_note(world.context), note)
+        world.say(name, restore_state_fact(world.context), note)
 
 
 # --- not finished, not begun ---------------------------------------------------------------------------
@@ -937,7 +937,7 @@ def restore_left(world: World, stage: str = CHANGING) -> None:
 def rebuild_left(world: World) -> None:
     note = FileState("0:0", 0o600, "", '{"id": "20261123T154501Z", "doing": "kbpg raft rebuild"}\n')
     for name in ("db-2", "db-3"):
-        world.say(name, rebuild_note(world.context), note)
+        world.say(name, rebuild_state_fact(world.context), note)
         world.stop(name, "patroni")
 
 
@@ -974,10 +974,10 @@ def shows(world: World, host: str, ends: datetime) -> None:
     """Let a host show a certificate that is valid until then, at noon of the first of June 2026."""
     world.taken = NOW.timestamp()
     key = certificates.new_key()
-    issuer = certificates.make_authority(key, "test", NOW)
-    purpose = Purpose(Names.of([host]), HOST_USAGES)
-    made = certificates.leaf(
-        key, host, purpose, issuer, key, ends + certificates.BACKDATED - certificates.LEAF_LIFE
+    issuer = certificates.create_ca_certificate(key, "test", NOW)
+    purpose = CertificateRequirements(SubjectAltNames.from_strings([host]), HOST_USAGES)
+    made = certificates.issue_leaf_certificate(
+        key, host, purpose, issuer, key, ends + certificates.BACKDATED - certificates.LEAF_LIFETIME
     )
     text = certificates.certificate_pem(made)
     leaf = dataclasses.replace(world.context.pki.hosts[host], certificate=text)
@@ -1000,7 +1000,7 @@ def test_a_certificate_says_when_it_ends() -> None:
     assert finding.seen == f"{BASE}/patroni/tls/server.crt expires on 2026-06-11, in 10 days"
     assert finding.remedy == "kbpg credentials renew-tls"
     expired(world)
-    seen = {f.host: f.seen for f in world.diagnose().of("certificate-expires")}
+    seen = {f.host: f.seen for f in world.diagnose().findings_with_ids("certificate-expires")}
     assert seen["proxy-1"] == f"{BASE}/pgbouncer/tls/server.crt expired on 2026-06-01"
 
 
@@ -1026,10 +1026,12 @@ def on_controller(world: World, *, ca: datetime | None = None, client: datetime 
     """Let the files on the controller be valid until then, at noon of the first of June 2026."""
     world.taken = NOW.timestamp()
     far = NOW + 1000 * DAY
-    key, authority = certificates.new_key(), (ca or far) + certificates.BACKDATED - certificates.CA_LIFE
-    issuer = certificates.make_authority(key, "test", authority)
-    made = (client or ca or far) + certificates.BACKDATED - certificates.LEAF_LIFE
-    leaf = certificates.leaf(key, "kbpg", Purpose(Names((), ()), (CLIENT_USAGE,)), issuer, key, made)
+    key, authority = certificates.new_key(), (ca or far) + certificates.BACKDATED - certificates.CA_LIFETIME
+    issuer = certificates.create_ca_certificate(key, "test", authority)
+    made = (client or ca or far) + certificates.BACKDATED - certificates.LEAF_LIFETIME
+    leaf = certificates.issue_leaf_certificate(
+        key, "kbpg", CertificateRequirements(SubjectAltNames((), ()), (CLIENT_USAGE,)), issuer, key, made
+    )
     pki = world.context.pki
     client_leaf = dataclasses.replace(pki.client, certificate=certificates.certificate_pem(leaf))
     world.settle(
@@ -1079,7 +1081,7 @@ def test_an_authority_that_ends_is_told_once_and_not_renewed() -> None:
 def test_the_users_own_are_replaced_by_the_user() -> None:
     world = World(INVENTORY + "tls: {certificates: own}\n")
     own_expires(world)
-    directory = world.context.inventory.own_certificates_path
+    directory = world.context.inventory.user_certificates_path
     assert only(world).remedy == f"put a new kbpg.crt and its key into {directory}"
     authority_expires(world)
     assert only(world).remedy.startswith(
@@ -1091,8 +1093,8 @@ def test_an_authority_of_the_users_that_issued_nothing_in_use_may_end() -> None:
     """The old one stays beside its successor, for clients that know no other."""
     world = World(INVENTORY + "tls: {certificates: own}\n")
     on_controller(world)
-    old = certificates.make_authority(
-        certificates.new_key(), "old", NOW + 5 * DAY + certificates.BACKDATED - certificates.CA_LIFE
+    old = certificates.create_ca_certificate(
+        certificates.new_key(), "old", NOW + 5 * DAY + certificates.BACKDATED - certificates.CA_LIFETIME
     )
     pki = world.context.pki
     both = certificates.certificate_pem(old) + pki.ca
@@ -1223,7 +1225,7 @@ def test_an_index_is_built_anew_once_after_the_update(
     world = World()
     runs(world, "16.16", "0.8.7", *noted)
     has_index(world, "hnsw", built)
-    (*rest,) = world.diagnose().of("index-rebuild")
+    (*rest,) = world.diagnose().findings_with_ids("index-rebuild")
     assert bool(rest) is found
     if found:
         assert rest[0].evidence == ("public.items_idx",)
@@ -1236,7 +1238,7 @@ def test_what_another_cluster_has_noted_is_not_counted() -> None:
     row = ("16.16", "0.8.7", "900", SYSTEM_ID, "123 16.11/0.8.1@600 16.16/0.8.7@800")
     world.say("db-1", world.ask.views.versions, (row,))
     has_index(world, "hnsw", 1)
-    assert not world.diagnose().of("index-rebuild")
+    assert not world.diagnose().findings_with_ids("index-rebuild")
 
 
 def test_an_update_that_is_still_to_come_is_told_before() -> None:
@@ -1245,11 +1247,11 @@ def test_an_update_that_is_still_to_come_is_told_before() -> None:
     has_index(world, "bpchar", 750, "codes_idx")
     world.say("db-1", world.ask.views.plugins, (("cdc", "wal2json"),))
     assert shown(world) == []
-    found = world.diagnose().of("index-rebuild")
+    found = world.diagnose().findings_with_ids("index-rebuild")
     assert [finding.severity for finding in found] == [Severity.NOTICE] * 2
     assert "after an update to 16.16 or newer they want to be built anew" in found[0].seen
     assert "NaN" in found[1].why
-    (plugin,) = world.diagnose().of("plugin-refused")
+    (plugin,) = world.diagnose().findings_with_ids("plugin-refused")
     assert "which PostgreSQL 16.15 and newer want" in plugin.seen
     assert "output_plugin_libraries: 'pgoutput, test_decoding, wal2json'" in plugin.remedy
 
@@ -1442,7 +1444,7 @@ def test_every_kind_of_finding_is_tried() -> None:
         "backup-repository-space", "backup-test-failed",  # in test_backup_health.py
         "pgbouncer-vulnerable", "port-blocked", "volume-unmounted",  # in test_server_findings.py
     }  # fmt: skip
-    assert {check.id for check in diagnose.ALL} == tried | here | left
+    assert {check.id for check in diagnose.ALL_CHECKS} == tried | here | left
 
 
 def test_a_postgresql_that_tells_kbpg_nothing_says_why_and_passes_no_check() -> None:
@@ -1451,13 +1453,13 @@ def test_a_postgresql_that_tells_kbpg_nothing_says_why_and_passes_no_check() -> 
     for host in world.context.db_names:
         world.mute(host, REJECTED)
     diagnosis = world.diagnose()
-    assert [f.host for f in diagnosis.of("postgres-silent")] == ["db-1", "db-2", "db-3"]
+    assert [f.host for f in diagnosis.findings_with_ids("postgres-silent")] == ["db-1", "db-2", "db-3"]
     assert diagnosis.exit_code == Exit.FAILED
-    assert REJECTED in diagnosis.of("postgres-silent")[0].seen
+    assert REJECTED in diagnosis.findings_with_ids("postgres-silent")[0].seen
     assert diagnosis.unknown > 10
     # Two checks find a notice, and this one three
-    assert diagnosis.passed + diagnosis.unknown == len(diagnose.ALL) - 3
-    assert diagnosis.document()["unknown"] == diagnosis.unknown
+    assert diagnosis.passed + diagnosis.unknown == len(diagnose.ALL_CHECKS) - 3
+    assert diagnosis.to_json()["unknown"] == diagnosis.unknown
 
 
 def one_query_fails(world: World) -> None:
@@ -1483,7 +1485,7 @@ def test_a_host_that_has_room_for_the_data_of_before_a_restore_only() -> None:
     world.mute("db-2", "port 5432: connection refused")
     world.change("db-2", world.ask.node, state="stopped", role="uninitialized")
     world.change("db-2", DataFact("/opt/keybuzz/postgres/data"), version="")
-    (finding,) = world.diagnose().of("postgres-down")
+    (finding,) = world.diagnose().findings_with_ids("postgres-down")
     assert finding.severity == Severity.WARNING
     assert finding.remedy == "kbpg restore --discard"
 
@@ -1504,7 +1506,7 @@ def test_a_postgresql_whose_silence_has_a_name_is_not_called_silent(
     world = World()
     apply(world)
     assert shown(world)[:1] == expected
-    assert not world.diagnose().of("postgres-silent")
+    assert not world.diagnose().findings_with_ids("postgres-silent")
 
 
 def test_a_password_that_another_role_has_changed_does_not_explain_the_silence_of_a_node() -> None:
@@ -1519,7 +1521,7 @@ def test_a_changed_replication_password_explains_the_replicas() -> None:
     replication_password(world)
     ids = {f.id for f in world.diagnose().findings if f.severity > Severity.NOTICE}
     assert ids == {"role-password", "synchronous-missing"}
-    (finding,) = world.diagnose().of("role-password")
+    (finding,) = world.diagnose().findings_with_ids("role-password")
     assert finding.subject == REPLICATION_USER
     assert finding.explains == ("db-2: wrong replication password", "db-3: wrong replication password")
 
@@ -1537,10 +1539,12 @@ def test_who_has_no_password_of_kbpg_s_gets_a_new_one_from_the_superuser() -> No
     roles = world.get("db-1", world.ask.roles)
     old = {**next(iter(roles.values())), "login": True, "verifier": "md5" + "0" * 32}
     world.say("db-1", world.ask.roles, {**roles, "old_app": old})
-    found = {each.subject: each.remedy for each in world.diagnose().of("scram-missing")}
+    found = {each.subject: each.remedy for each in world.diagnose().findings_with_ids("scram-missing")}
     assert found.pop("old_app") == 'kbpg psql -c "\\password old_app"'
     (ours,) = found
-    assert found[ours] == next(f.remedy for f in world.diagnose().of("role-password") if f.subject == ours)
+    assert found[ours] == next(
+        f.remedy for f in world.diagnose().findings_with_ids("role-password") if f.subject == ours
+    )
 
 
 def test_each_full_disk_is_named_and_only_the_data_s_explains_more() -> None:
@@ -1548,7 +1552,7 @@ def test_each_full_disk_is_named_and_only_the_data_s_explains_more() -> None:
     broken("FATAL:  the database system is starting up")(world)
     before = shown(world)
     disks(world, "db-2", data=50, docker=2, mount=9)
-    seen = {f.seen.rpartition(" at ")[2]: f for f in world.diagnose().of("disk-full")}
+    seen = {f.seen.rpartition(" at ")[2]: f for f in world.diagnose().findings_with_ids("disk-full")}
     assert list(seen) == ["/var/lib/docker", "/srv/backup"]
     assert all(path in f.remedy and f.subject == path for path, f in seen.items())
     assert "no container can be replaced" in seen["/var/lib/docker"].why
@@ -1587,7 +1591,7 @@ def test_a_proxy_asks_patroni_in_the_way_that_patroni_speaks(tls: str, between: 
     world = World(text)
     world.context = dataclasses.replace(world.context, between=between)
     all_down(world)
-    (no_leader,) = world.diagnose().of("haproxy-no-leader")
+    (no_leader,) = world.diagnose().findings_with_ids("haproxy-no-leader")
     assert no_leader.remedy.endswith(f" 'curl -sSI -m 3 {asked}://192.0.2.1:8008/primary'")
 
     world = World(text)
@@ -1595,14 +1599,14 @@ def test_a_proxy_asks_patroni_in_the_way_that_patroni_speaks(tls: str, between: 
     servers = world.get("proxy-1", world.ask.haproxy)
     down = [dataclasses.replace(s, status="DOWN", check="L4TOUT") if s.name == "db-2" else s for s in servers]
     world.say("proxy-1", world.ask.haproxy, tuple(down))
-    (replica,) = world.diagnose().of("haproxy-replica-down")
+    (replica,) = world.diagnose().findings_with_ids("haproxy-replica-down")
     assert replica.remedy.endswith(f" 'curl -sSI -m 3 {asked}://192.0.2.2:8008/replica'")
 
 
 def test_a_db_host_shows_any_proxy_a_certificate_for_its_address() -> None:
     inventory = World().context.inventory
-    names = names_of(inventory)
-    assert all(host.address in names[host.name].texts() for host in inventory.db)
+    names = required_alt_names(inventory)
+    assert all(host.address in names[host.name].as_strings() for host in inventory.db)
 
 
 @pytest.mark.parametrize(
@@ -1657,7 +1661,7 @@ def test_no_secret_is_in_a_finding() -> None:
     world.log(
         "db-2", "patroni", f"ERROR: ALTER ROLE kb_app PASSWORD '{password}'", f"STATEMENT: '{verifier}'"
     )
-    text = str([f.document() for f in world.diagnose().findings])
+    text = str([f.to_json() for f in world.diagnose().findings])
     assert password not in text
     assert "c2FsdA==" not in text
     assert "ALTER ROLE kb_app PASSWORD '***'" in text
@@ -1669,7 +1673,7 @@ def test_in_an_unfinished_rotation_the_password_of_before_is_in_no_finding_eithe
     world.context = dataclasses.replace(world.context, former=former)
     world.stop("db-2", "patroni", "restarting")
     world.log("db-2", "patroni", f"ERROR: ALTER ROLE kb_app PASSWORD '{former.app_password.reveal()}'")
-    text = str([f.document() for f in world.diagnose().findings])
+    text = str([f.to_json() for f in world.diagnose().findings])
     assert former.app_password.reveal() not in text
     assert "ALTER ROLE kb_app PASSWORD '***'" in text
 
@@ -1677,7 +1681,7 @@ def test_in_an_unfinished_rotation_the_password_of_before_is_in_no_finding_eithe
 def test_the_remedy_names_the_inventory_where_it_is_another() -> None:
     world = World()
     stopped(world)
-    (finding,) = world.diagnose().of("container-stopped")
+    (finding,) = world.diagnose().findings_with_ids("container-stopped")
     assert finding.remedy == "kbpg step 02 --limit db-2"
 
 
@@ -1691,7 +1695,7 @@ def test_patroni_3_calls_its_leader_master() -> None:
 def test_strict_says_that_writes_wait() -> None:
     world = World(INVENTORY.replace("{name: test}", "{name: test, synchronous: strict}"))
     asynchronous(world)
-    assert "writes wait" in world.diagnose().of("synchronous-missing")[0].seen
+    assert "writes wait" in world.diagnose().findings_with_ids("synchronous-missing")[0].seen
 
 
 def test_causes_that_go_round_are_all_shown() -> None:
@@ -1700,7 +1704,7 @@ def test_causes_that_go_round_are_all_shown() -> None:
 
     one = Check("one", "one", CRITICAL, "because", "do", seen("db-1"), explained_by=("two",))
     two = Check("two", "two", CRITICAL, "because", "do", seen("db-1"), explained_by=("one",))
-    diagnosis = judge(World().snapshot(), (one, two))
+    diagnosis = run_checks(World().snapshot(), (one, two))
     assert [f.id for f in diagnosis.findings] == ["one", "two"]
 
 
@@ -1711,7 +1715,7 @@ def test_worst_comes_first_and_decides_the_exit_code() -> None:
     mute_pooler(world)
     assert [f.severity for f in world.diagnose().findings][:2] == [CRITICAL, WARNING]
     assert world.diagnose().exit_code == Exit.FAILED
-    assert [f.host for f in world.diagnose().limited(["db-1"]).findings] == ["cluster", "cluster"]
+    assert [f.host for f in world.diagnose().filter_by_hosts(["db-1"]).findings] == ["cluster", "cluster"]
 
 
 STARTED = datetime(2026, 11, 23, 13, 33, 55, tzinfo=UTC).timestamp()
@@ -1767,8 +1771,8 @@ def test_a_server_that_somebody_took_out_of_service_is_given_back_by_a_command()
     world.say("proxy-1", world.ask.haproxy, tuple(dataclasses.replace(s, status="MAINT") for s in servers))
     diagnosis = world.diagnose()
     for finding, server in (
-        (diagnosis.of("haproxy-no-leader")[0], "primary/db-1"),
-        (diagnosis.of("haproxy-replica-down")[0], "replicas/db-2"),
+        (diagnosis.findings_with_ids("haproxy-no-leader")[0], "primary/db-1"),
+        (diagnosis.findings_with_ids("haproxy-replica-down")[0], "replicas/db-2"),
     ):
         assert f"set server {server} state ready" in finding.remedy
         assert "took the server out of service" in finding.why
@@ -1820,7 +1824,7 @@ def test_empty_hosts_are_not_built_where_the_data_is_elsewhere() -> None:
     world.off("db-1")
     world.bare("db-2")
     world.bare("db-3")
-    found = world.diagnose().of("host-empty")
+    found = world.diagnose().findings_with_ids("host-empty")
     assert [f.host for f in found] == ["db-2", "db-3"]
     assert {f.repair for f in found} == {None}
     assert {f.remedy for f in found} == {"bring db-1 back first: the cluster's data may be there alone"}
@@ -1829,11 +1833,11 @@ def test_empty_hosts_are_not_built_where_the_data_is_elsewhere() -> None:
 def test_empty_hosts_that_are_a_majority_are_not_built() -> None:
     world = World()
     record = json.dumps({"cluster": "test", "system_identifier": SYSTEM_ID})
-    world.say("db-1", record_fact(world.context.inventory), FileState("0:0", 0o644, "", record))
+    world.say("db-1", cluster_record_fact(world.context.inventory), FileState("0:0", 0o644, "", record))
     world.bare("db-2")
     world.bare("db-3")
     world.change("db-1", world.ask.node, role="replica")
-    found = world.diagnose().of("host-empty")
+    found = world.diagnose().findings_with_ids("host-empty")
     assert {f.repair for f in found} == {None}
     assert all("kbpg raft rebuild --without db-2 --without db-3" in f.remedy for f in found)
 
@@ -1848,9 +1852,9 @@ def test_empty_hosts_that_are_a_majority_are_not_built() -> None:
 )
 def test_a_docker_whose_restart_stops_the_containers(daemon: bool, content: bytes | None, seen: str) -> None:
     world = World()
-    world.change("db-2", SystemFact(), daemon=Daemon(live_restore=daemon))
+    world.change("db-2", SystemFact(), daemon=DockerDaemon(live_restore=daemon))
     world.change("db-2", DaemonFileFact(), content=content)
-    (found,) = world.diagnose().of("docker-restart")
+    (found,) = world.diagnose().findings_with_ids("docker-restart")
     assert (found.host, found.seen, found.remedy) == ("db-2", seen, "kbpg step 01 --limit db-2")
     assert found.repair
 
@@ -1858,14 +1862,14 @@ def test_a_docker_whose_restart_stops_the_containers(daemon: bool, content: byte
 @pytest.mark.parametrize(
     ("text", "content", "daemon", "ids"),
     [
-        ("live_restore: off, ", b"{}", Daemon(), []),
-        ("", b"{}", Daemon(swarm=True), []),
-        ("", b'{\n  // ours\n  "icc": true\n}', Daemon(), ["docker-settings"]),
-        ("live_restore: off, ", b"{\n  // ours\n}", Daemon(), ["docker-settings"]),
+        ("live_restore: off, ", b"{}", DockerDaemon(), []),
+        ("", b"{}", DockerDaemon(swarm=True), []),
+        ("", b'{\n  // ours\n  "icc": true\n}', DockerDaemon(), ["docker-settings"]),
+        ("live_restore: off, ", b"{\n  // ours\n}", DockerDaemon(), ["docker-settings"]),
     ],
 )
 def test_where_docker_cannot_have_the_setting_it_is_not_asked_for(
-    text: str, content: bytes, daemon: Daemon, ids: list[str]
+    text: str, content: bytes, daemon: DockerDaemon, ids: list[str]
 ) -> None:
     world = World(INVENTORY.replace("prepare: {", f"prepare: {{{text}"))
     world.change("db-2", SystemFact(), daemon=daemon)

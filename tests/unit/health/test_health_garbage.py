@@ -14,14 +14,14 @@ from tests.worlds.health_world import World
 from kbpg.engine.facts import NotKnown
 from kbpg.health import diagnose
 from kbpg.health.check import Check, Observation
-from kbpg.health.diagnose import judge
+from kbpg.health.diagnose import run_checks
 from kbpg.health.finding import Severity
 from kbpg.health.queries import (
+    DiskUsage,
     LogsFact,
     NeighboursFact,
     SwappedFact,
     UnknownStatementsFact,
-    Usage,
     UsageFact,
 )
 from kbpg.hosts.host import Output
@@ -86,7 +86,7 @@ def test_some_answers_are_garbage(healthy: World, seed: int, share: float) -> No
                     answers[key] = _spoilt(answers[key], chance)
         findings = healthy.diagnose().findings
         assert all(finding.seen for finding in findings)
-        assert all(finding.document() for finding in findings)
+        assert all(finding.to_json() for finding in findings)
     finally:
         healthy.answers = before
 
@@ -106,14 +106,14 @@ def test_a_check_that_fails_is_a_finding(healthy: World) -> None:
         raise KeyError("Status")
 
     check = Check("odd", "odd", Severity.CRITICAL, "why", "do", examine)
-    (finding,) = judge(healthy.snapshot(), (check,)).findings
+    (finding,) = run_checks(healthy.snapshot(), (check,)).findings
     assert (finding.id, finding.subject, finding.severity) == ("check-failed", "odd", Severity.WARNING)
 
 
 def test_ids_are_unique_and_causes_are_known() -> None:
-    ids = [check.id for check in diagnose.ALL]
+    ids = [check.id for check in diagnose.ALL_CHECKS]
     assert len(ids) == len(set(ids))
-    assert {cause for check in diagnose.ALL for cause in check.explained_by} <= set(ids)
+    assert {cause for check in diagnose.ALL_CHECKS for cause in check.explained_by} <= set(ids)
 
 
 # --- parsers, with what real programs print -------------------------------------------------------------
@@ -129,7 +129,7 @@ CSV = (
 
 def test_haproxys_statistics() -> None:
     servers = HaproxyFact(8404).parse(200, CSV)
-    assert [(s.proxy, s.name, s.up, s.rising) for s in servers] == [
+    assert [(s.proxy, s.name, s.is_up, s.is_coming_up) for s in servers] == [
         ("primary", "db-1", True, False),
         ("primary", "db-2", False, True),
     ]
@@ -160,7 +160,12 @@ def test_every_status_of_a_server_while_it_is_checked_or_not(
     status: str, up: bool, rising: bool, held: bool, check: str
 ) -> None:
     (server,) = HaproxyFact(8404).parse(200, f"{CSV.splitlines()[0]}\nprimary,db-1,0,3,{status},{check},,\n")
-    assert (server.up, server.rising, server.held, server.check) == (up, rising, held, "L7OK")
+    assert (server.is_up, server.is_coming_up, server.is_manually_disabled, server.check) == (
+        up,
+        rising,
+        held,
+        "L7OK",
+    )
 
 
 @pytest.mark.parametrize(("status", "body"), [(404, CSV), (200, {"a": 1}), (200, "<html>"), (200, "")])
@@ -206,6 +211,6 @@ def test_each_file_system_is_told_once_by_the_first_path_on_it() -> None:
     said = "8f01 100 25 4096 /opt/kb\n77 50 40 4096 /srv/b b\n8f01 100 24 4096 /var/lib/docker\n"
     fact = UsageFact(("/opt/kb", "/srv/b b"))
     found = fact.parse(Output(1, said, "stat: cannot read file system information for '/var/lib/containerd'"))
-    assert found == (Usage("/opt/kb", 409600, 102400), Usage("/srv/b b", 204800, 163840))
+    assert found == (DiskUsage("/opt/kb", 409600, 102400), DiskUsage("/srv/b b", 204800, 163840))
     with pytest.raises(NotKnown):
         fact.parse(Output(1, "", "stat: cannot read"))

@@ -12,11 +12,11 @@ from tests.worlds.clock import Clock
 from tests.worlds.health_world import World
 
 from kbpg.engine.facts import NotKnown
-from kbpg.health.batch import DEADLINE, LOGS
-from kbpg.health.diagnose import Diagnosis, examine, judge, judge_with_logs
-from kbpg.health.queries import LogsFact, of_docker, placed, wanted
+from kbpg.health.batch import LOG_READ_TIMEOUT, QUERY_TIMEOUT
+from kbpg.health.diagnose import Diagnosis, diagnose_cluster, run_checks, run_checks_with_logs
+from kbpg.health.queries import LogsFact, build_diagnosis_queries, docker_queries, list_step_resources
 from kbpg.health.snapshot import Snapshot
-from kbpg.hosts.host import Output, Question, Reader
+from kbpg.hosts.host import Output, Reader, ShellQuery
 
 CHECKPOINT = "PANIC:  could not locate a valid checkpoint record"
 
@@ -28,14 +28,14 @@ class Docker(Reader):
         self.name, self.address = name, "192.0.2.2"
         self.asked: list[str] = []
 
-    def read(self, questions: Iterable[Question], *, timeout: float = 60.0) -> Mapping[str, Output]:
+    def read(self, questions: Iterable[ShellQuery], *, timeout: float = 60.0) -> Mapping[str, Output]:
         self.asked += [each.key for each in questions]
         return {key: Output(0, f"kbpg-log-of patroni\n{CHECKPOINT}\n") for key in self.asked}
 
-    def dial(self, port: int, *, address: str | None = None, timeout: float = 5.0) -> socket.socket:
+    def open_tcp(self, port: int, *, address: str | None = None, timeout: float = 5.0) -> socket.socket:
         raise NotImplementedError
 
-    def forward(self, port: int, *, address: str | None = None) -> AbstractContextManager[int]:
+    def forward_port(self, port: int, *, address: str | None = None) -> AbstractContextManager[int]:
         raise NotImplementedError
 
 
@@ -48,7 +48,7 @@ def without_logs(world: World) -> Snapshot:
 
 def test_nothing_is_read_on_a_healthy_cluster() -> None:
     snapshot = without_logs(World())
-    assert judge_with_logs(snapshot, {}).healthy
+    assert run_checks_with_logs(snapshot, {}).healthy
     assert snapshot.unread == set()
 
 
@@ -56,19 +56,19 @@ def test_the_log_of_what_is_wrong_is_read_and_names_the_cause() -> None:
     world = World()
     world.lost("db-2")
     snapshot = without_logs(world)
-    assert [finding.id for finding in judge(snapshot).findings if finding.host == "db-2"] == [
+    assert [finding.id for finding in run_checks(snapshot).findings if finding.host == "db-2"] == [
         "replica-not-streaming"
     ]
     assert snapshot.unread == {"db-2"}
     host, other = Docker("db-2"), Docker("db-3")
-    found = judge_with_logs(without_logs(world), {"db-2": host, "db-3": other})
+    found = run_checks_with_logs(without_logs(world), {"db-2": host, "db-3": other})
     (finding,) = [finding for finding in found.findings if finding.host == "db-2"]
     assert finding.id == "replica-no-checkpoint"
     assert CHECKPOINT in "\n".join(finding.evidence)
     assert (host.asked, other.asked) == ([LogsFact(("patroni",)).key], [])
     # What is judged from its snapshot later, as a report does, sees the same
     assert found.snapshot is not None
-    assert judge(found.snapshot).findings == found.findings
+    assert run_checks(found.snapshot).findings == found.findings
 
 
 def test_a_docker_that_does_not_answer_is_not_asked_for_logs() -> None:
@@ -77,7 +77,7 @@ def test_a_docker_that_does_not_answer_is_not_asked_for_logs() -> None:
     world.lost("db-2")
     world.silence("db-2", world.containers("db-2"), "no answer within 5 s")
     snapshot = without_logs(world)
-    judge(snapshot)
+    run_checks(snapshot)
     assert "db-2" in snapshot.unread
     host = Docker("db-2")
     assert snapshot.with_logs({"db-2": host}) is snapshot
@@ -86,26 +86,26 @@ def test_a_docker_that_does_not_answer_is_not_asked_for_logs() -> None:
 
 def test_a_docker_that_hangs_when_logs_are_wanted_costs_the_deadline_and_the_logs(clock: Clock) -> None:
     class Hanging(Docker):
-        def read(self, questions: Iterable[Question], *, timeout: float = 60.0) -> Mapping[str, Output]:
+        def read(self, questions: Iterable[ShellQuery], *, timeout: float = 60.0) -> Mapping[str, Output]:
             clock.block()
             return super().read(questions, timeout=timeout)
 
     world = World()
     world.lost("db-2")
-    found = judge_with_logs(without_logs(world), {"db-2": Hanging("db-2")}, 0.2)
+    found = run_checks_with_logs(without_logs(world), {"db-2": Hanging("db-2")}, 0.2)
     assert clock.now == 0.2
-    assert found.findings == judge(without_logs(world)).findings
+    assert found.findings == run_checks(without_logs(world)).findings
 
 
 @pytest.mark.parametrize(
     ("given", "took", "left"),
     [
-        (LOGS, 0.5, DEADLINE),
-        (LOGS, 4.0, LOGS + 1.0),
-        (LOGS, DEADLINE, LOGS),
-        (LOGS, DEADLINE + 1, LOGS),
-        (DEADLINE, 0.5, DEADLINE),
-        (DEADLINE, DEADLINE, DEADLINE),
+        (LOG_READ_TIMEOUT, 0.5, QUERY_TIMEOUT),
+        (LOG_READ_TIMEOUT, 4.0, LOG_READ_TIMEOUT + 1.0),
+        (LOG_READ_TIMEOUT, QUERY_TIMEOUT, LOG_READ_TIMEOUT),
+        (LOG_READ_TIMEOUT, QUERY_TIMEOUT + 1, LOG_READ_TIMEOUT),
+        (QUERY_TIMEOUT, 0.5, QUERY_TIMEOUT),
+        (QUERY_TIMEOUT, QUERY_TIMEOUT, QUERY_TIMEOUT),
     ],
 )
 def test_logs_have_what_the_pass_left_of_its_time_and_some_of_their_own(
@@ -119,12 +119,12 @@ def test_logs_have_what_the_pass_left_of_its_time_and_some_of_their_own(
 
     def with_logs(snapshot: Snapshot, hosts: Mapping[str, Reader], deadline: float) -> Diagnosis:
         deadlines.append(deadline)
-        return judge(snapshot)
+        return run_checks(snapshot)
 
     monkeypatch.setattr("kbpg.health.diagnose.time", SimpleNamespace(monotonic=lambda: now[0]))
-    monkeypatch.setattr("kbpg.health.diagnose.take", take)
-    monkeypatch.setattr("kbpg.health.diagnose.judge_with_logs", with_logs)
-    assert examine(world.context, {}, logs=given).seconds == took
+    monkeypatch.setattr("kbpg.health.diagnose.take_snapshot", take)
+    monkeypatch.setattr("kbpg.health.diagnose.run_checks_with_logs", with_logs)
+    assert diagnose_cluster(world.context, {}, logs=given).seconds == took
     assert deadlines == [left]
 
 
@@ -132,7 +132,7 @@ def test_a_log_that_cannot_be_read_is_no_log_and_is_not_asked_again() -> None:
     world = World()
     world.silence("db-2", LogsFact(("patroni",)), "Docker does not answer")
     snapshot = world.snapshot()
-    assert snapshot.log("db-2", "patroni") == ()
+    assert snapshot.container_log("db-2", "patroni") == ()
     assert snapshot.unread == set()
     assert isinstance(world.get("db-2", LogsFact(("patroni",))), NotKnown)
 
@@ -140,8 +140,8 @@ def test_a_log_that_cannot_be_read_is_no_log_and_is_not_asked_again() -> None:
 def test_what_is_asked_early_is_what_a_pass_asks() -> None:
     """Else a host would be asked twice."""
     world = World()
-    questions = wanted(world.context, placed(world.context))
+    questions = build_diagnosis_queries(world.context, list_step_resources(world.context))
     for host in world.context.inventory.hosts:
-        early = {fact.key for fact in of_docker(world.context, host.name)}
+        early = {fact.key for fact in docker_queries(world.context, host.name)}
         assert len(early) == (4 if host.role == "db" else 5)
         assert early <= {fact.key for fact in questions[host.name]}

@@ -12,17 +12,17 @@ import pytest
 from tests.worlds.clock import Clock
 
 from kbpg.cli.session_setup import CONNECT_DEADLINE
-from kbpg.engine.facts import Fact, Knowledge, NotKnown
+from kbpg.engine.facts import Fact, FactStore, NotKnown
 from kbpg.errors import ConnectionLost, KbpgError
 from kbpg.health import batch
-from kbpg.health.batch import QueryBatch, look
-from kbpg.health.queries import LogsFact, Usage, UsageFact
-from kbpg.hosts.host import Output, Question, Reader
+from kbpg.health.batch import QueryBatch, query_hosts
+from kbpg.health.queries import DiskUsage, LogsFact, UsageFact
+from kbpg.hosts.host import Output, Reader, ShellQuery
 from kbpg.hosts.sql import Login
 from kbpg.secret import Secret
 from kbpg.services.docker import ContainersFact
 from kbpg.services.patroni import NodeFact, NodeStatus
-from kbpg.services.raft import SETTLING, RaftFact, RaftStatus
+from kbpg.services.raft import RECONNECT_GRACE, RaftFact, RaftStatus
 from kbpg.services.sql_facts import RowsFact
 
 pytestmark = pytest.mark.usefixtures("clock")
@@ -37,7 +37,7 @@ class Host(Reader):
         self.name, self.address = "db-1", "192.0.2.1"
         self.hangs, self.lost = hangs, lost
 
-    def read(self, questions: Iterable[Question], *, timeout: float = 60.0) -> Mapping[str, Output]:
+    def read(self, questions: Iterable[ShellQuery], *, timeout: float = 60.0) -> Mapping[str, Output]:
         questions = list(questions)
         if self.lost:
             raise ConnectionLost(self.name, "the connection is lost")
@@ -48,12 +48,12 @@ class Host(Reader):
             for each in questions
         }
 
-    def dial(self, port: int, *, address: str | None = None, timeout: float = 5.0) -> socket.socket:
+    def open_tcp(self, port: int, *, address: str | None = None, timeout: float = 5.0) -> socket.socket:
         assert self.hangs
         self.hangs.block()
         raise TimeoutError
 
-    def forward(self, port: int, *, address: str | None = None) -> AbstractContextManager[int]:
+    def forward_port(self, port: int, *, address: str | None = None) -> AbstractContextManager[int]:
         raise NotImplementedError
 
 
@@ -68,22 +68,22 @@ USAGE, CONTAINERS, RAFT = UsageFact(("/",)), ContainersFact(("patroni",)), RaftF
 def test_a_docker_and_a_port_that_hang_cost_the_deadline_and_nothing_else(
     clock: Clock, hanging: Host
 ) -> None:
-    facts = look({"db-1": hanging}, {"db-1": [USAGE, CONTAINERS, RAFT]}, deadline=DEADLINE)
+    facts = query_hosts({"db-1": hanging}, {"db-1": [USAGE, CONTAINERS, RAFT]}, deadline=DEADLINE)
     assert clock.now == pytest.approx(DEADLINE)
-    assert facts.get(USAGE, "db-1") == (Usage("/", 409600, 102400),)
+    assert facts.get(USAGE, "db-1") == (DiskUsage("/", 409600, 102400),)
     for fact in (CONTAINERS, RAFT):
         with pytest.raises(NotKnown, match=r"no answer within 0\.4 s"):
             facts.get(fact, "db-1")
 
 
 def test_what_is_answered_in_time_is_not_waited_for(clock: Clock) -> None:
-    facts = look({"db-1": Host()}, {"db-1": [USAGE, CONTAINERS]}, deadline=30)
+    facts = query_hosts({"db-1": Host()}, {"db-1": [USAGE, CONTAINERS]}, deadline=30)
     assert clock.now == 0
     assert facts.get(CONTAINERS, "db-1") == {}
 
 
 def test_a_lost_host_says_why() -> None:
-    facts = look({"db-1": Host(lost=True)}, {"db-1": [USAGE], "db-2": [USAGE]}, deadline=5)
+    facts = query_hosts({"db-1": Host(lost=True)}, {"db-1": [USAGE], "db-2": [USAGE]}, deadline=5)
     with pytest.raises(NotKnown, match="the connection is lost"):
         facts.get(USAGE, "db-1")
     with pytest.raises(NotKnown, match="db-2 is not connected"):
@@ -93,7 +93,7 @@ def test_a_lost_host_says_why() -> None:
 class Unwritable(Host):
     """A host whose commands cannot be written down."""
 
-    def read(self, questions: Iterable[Question], *, timeout: float = 60.0) -> Mapping[str, Output]:
+    def read(self, questions: Iterable[ShellQuery], *, timeout: float = 60.0) -> Mapping[str, Output]:
         raise KbpgError("the journal .kbpg/journal/x.jsonl cannot be written: No space left on device")
 
 
@@ -102,7 +102,7 @@ def test_a_journal_that_cannot_be_written_is_no_silence_of_the_host(monkeypatch:
     printed: list[object] = []
     monkeypatch.setattr(threading, "excepthook", printed.append)
     with pytest.raises(KbpgError, match="cannot be written: No space left on device"):
-        look({"db-1": Unwritable()}, {"db-1": [USAGE, CONTAINERS]}, deadline=5)
+        query_hosts({"db-1": Unwritable()}, {"db-1": [USAGE, CONTAINERS]}, deadline=5)
     assert printed == []
 
 
@@ -129,13 +129,13 @@ class Members:
             return status(said if isinstance(said, str) else None)
 
         monkeypatch.setattr(RaftFact, "ask", ask)
-        monkeypatch.setattr("kbpg.health.batch.PAUSE", 0.01)
+        monkeypatch.setattr("kbpg.health.batch.ELECTION_POLL_INTERVAL", 0.01)
 
     def look(self, deadline: float, *more: Fact[object]) -> dict[str, str | None]:
         """Return whom each member names after a pass, "?" where it says nothing."""
         wanted: dict[str, list[Fact[object]]] = {name: [RAFT, *more] for name in self.hosts}
-        facts = look(self.hosts, wanted, deadline=deadline)
-        found = {name: facts.known(RAFT, name) for name in self.hosts}
+        facts = query_hosts(self.hosts, wanted, deadline=deadline)
+        found = {name: facts.get_or_none(RAFT, name) for name in self.hosts}
         return {name: each.leader if each else "?" for name, each in found.items()}
 
 
@@ -162,10 +162,10 @@ def test_members_that_do_not_agree_are_not_waited_for_much_longer(
     clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What they say in the end counts."""
-    monkeypatch.setattr("kbpg.health.batch.ELECTION", 0.2)
+    monkeypatch.setattr("kbpg.health.batch.ELECTION_TIMEOUT", 0.2)
     members = Members(clock, monkeypatch, a=["a"], b=["c", None])
     assert members.look(30) == {"a": "a", "b": None}
-    assert clock.now == pytest.approx(batch.ELECTION, abs=batch.PAUSE)
+    assert clock.now == pytest.approx(batch.ELECTION_TIMEOUT, abs=batch.ELECTION_POLL_INTERVAL)
     assert min(members.asked.values()) > 1
 
 
@@ -205,9 +205,9 @@ def test_the_rest_of_a_pass_goes_on_during_an_election(clock: Clock, monkeypatch
 
 def test_what_diagnose_waits_for_with_a_host_off_is_10_s() -> None:
     """The sum of ADR 0024: to be sure that the host does not answer, all questions to the others, logs of theirs."""
-    assert CONNECT_DEADLINE + batch.DEADLINE + batch.LOGS <= 10
+    assert CONNECT_DEADLINE + batch.QUERY_TIMEOUT + batch.LOG_READ_TIMEOUT <= 10
     # An election is part of a pass, and so are the seconds in which members find out that the host is away, before it
-    assert SETTLING + batch.ELECTION < batch.DEADLINE
+    assert RECONNECT_GRACE + batch.ELECTION_TIMEOUT < batch.QUERY_TIMEOUT
 
 
 NODE, LOGIN = NodeFact(8008), Login("kb_admin", Secret("word"), "postgres", 5432)
@@ -227,7 +227,7 @@ class Answering:
     def __call__(
         self,
         readers: Mapping[str, Reader],
-        knowledge: Knowledge,
+        knowledge: FactStore,
         wanted: Mapping[str, Sequence[Fact[object]]],
     ) -> None:
         for name, facts in wanted.items():
@@ -262,12 +262,14 @@ def test_a_postgresql_that_runs_and_answers_nothing_is_asked_once_more(
     """A slow one, or one that has just begun to start, is no silent one: what is said then counts."""
     answers = Answering(first, later)
     monkeypatch.setattr("kbpg.health.batch.gather", answers)
-    facts = look({"db-1": Host()}, {"db-1": [NODE, *ROWS]})
+    facts = query_hosts({"db-1": Host()}, {"db-1": [NODE, *ROWS]})
     assert set(answers.asked.values()) == {times}
     counts = later if times == 2 else first
-    assert facts.known(NODE, "db-1") == (None if isinstance(counts[NODE.key], NotKnown) else counts[NODE.key])
+    assert facts.get_or_none(NODE, "db-1") == (
+        None if isinstance(counts[NODE.key], NotKnown) else counts[NODE.key]
+    )
     for fact in ROWS:
-        assert facts.known(fact, "db-1") == (() if counts[fact.key] == () else None)
+        assert facts.get_or_none(fact, "db-1") == (() if counts[fact.key] == () else None)
 
 
 def test_a_patroni_that_says_nothing_at_the_second_look_has_said_what_it_said(
@@ -275,7 +277,7 @@ def test_a_patroni_that_says_nothing_at_the_second_look_has_said_what_it_said(
 ) -> None:
     answers = Answering(said(running(), SILENCE, SILENCE), said(SILENCE, (), ()))
     monkeypatch.setattr("kbpg.health.batch.gather", answers)
-    facts = look({"db-1": Host()}, {"db-1": [NODE, *ROWS]})
+    facts = query_hosts({"db-1": Host()}, {"db-1": [NODE, *ROWS]})
     assert facts.get(NODE, "db-1") == running()
     assert facts.get(ROWS[0], "db-1") == ()
 
@@ -285,13 +287,13 @@ def test_the_second_look_waits_longer_than_the_first(clock: Clock, monkeypatch: 
     first = said(running(), SILENCE, SILENCE)
     answers = Answering(first, said(running(), (), ()))
 
-    def slow(readers: Mapping[str, Reader], knowledge: Knowledge, wanted: Any) -> None:
+    def slow(readers: Mapping[str, Reader], knowledge: FactStore, wanted: Any) -> None:
         if answers.asked.get(ROWS[0].key):
             clock.block(3 * DEADLINE)
         answers(readers, knowledge, wanted)
 
     monkeypatch.setattr("kbpg.health.batch.gather", slow)
-    facts = look({"db-1": Host()}, {"db-1": [NODE, *ROWS]}, deadline=DEADLINE)
+    facts = query_hosts({"db-1": Host()}, {"db-1": [NODE, *ROWS]}, deadline=DEADLINE)
     assert facts.get(ROWS[0], "db-1") == ()
 
 
@@ -300,27 +302,27 @@ def test_what_was_begun_is_not_asked_again() -> None:
     asked: list[str] = []
 
     class Counting(Host):
-        def read(self, questions: Iterable[Question], *, timeout: float = 60.0) -> Mapping[str, Output]:
+        def read(self, questions: Iterable[ShellQuery], *, timeout: float = 60.0) -> Mapping[str, Output]:
             questions = list(questions)
             asked.extend(each.key for each in questions)
             return super().read(questions, timeout=timeout)
 
     host = Counting()
     begun = QueryBatch()
-    begun.ask({"db-1": host}, {"db-1": [CONTAINERS]})
-    facts = look({"db-1": host}, {"db-1": [USAGE, CONTAINERS]}, begun=begun)
+    begun.start_queries({"db-1": host}, {"db-1": [CONTAINERS]})
+    facts = query_hosts({"db-1": host}, {"db-1": [USAGE, CONTAINERS]}, begun=begun)
     assert sorted(asked) == sorted([USAGE.key, CONTAINERS.key])
     assert facts.get(CONTAINERS, "db-1") == {}
-    assert facts.get(USAGE, "db-1") == (Usage("/", 409600, 102400),)
+    assert facts.get(USAGE, "db-1") == (DiskUsage("/", 409600, 102400),)
 
 
 def test_what_was_begun_and_hangs_costs_the_deadline_too(clock: Clock, hanging: Host) -> None:
     begun = QueryBatch()
-    begun.ask({"db-1": hanging}, {"db-1": [CONTAINERS]})
-    facts = look({"db-1": hanging}, {"db-1": [USAGE]}, deadline=DEADLINE, begun=begun)
+    begun.start_queries({"db-1": hanging}, {"db-1": [CONTAINERS]})
+    facts = query_hosts({"db-1": hanging}, {"db-1": [USAGE]}, deadline=DEADLINE, begun=begun)
     assert clock.now == pytest.approx(DEADLINE)
-    assert facts.known(CONTAINERS, "db-1") is None
-    assert facts.get(USAGE, "db-1") == (Usage("/", 409600, 102400),)
+    assert facts.get_or_none(CONTAINERS, "db-1") is None
+    assert facts.get(USAGE, "db-1") == (DiskUsage("/", 409600, 102400),)
 
 
 def test_what_was_begun_long_ago_is_asked_again(clock: Clock) -> None:
@@ -328,17 +330,17 @@ def test_what_was_begun_long_ago_is_asked_again(clock: Clock) -> None:
     asked: list[str] = []
 
     class Changing(Host):
-        def read(self, questions: Iterable[Question], *, timeout: float = 60.0) -> Mapping[str, Output]:
+        def read(self, questions: Iterable[ShellQuery], *, timeout: float = 60.0) -> Mapping[str, Output]:
             asked.append("again" if asked else "first")
             return {USAGE.key: Output(0, "9 100 25 4096 /" if len(asked) > 1 else "9 1 1 1 /")}
 
     host, begun = Changing(), QueryBatch()
-    begun.ask({"db-1": host}, {"db-1": [USAGE]})
-    begun.answers(DEADLINE, DEADLINE)
-    clock.sleep(batch.RECENT + 0.1)
-    facts = look({"db-1": host}, {"db-1": [USAGE]}, begun=begun)
+    begun.start_queries({"db-1": host}, {"db-1": [USAGE]})
+    begun.collect_results(DEADLINE, DEADLINE)
+    clock.sleep(batch.MAX_RESULT_AGE + 0.1)
+    facts = query_hosts({"db-1": host}, {"db-1": [USAGE]}, begun=begun)
     assert asked == ["first", "again"]
-    assert facts.get(USAGE, "db-1") == (Usage("/", 409600, 102400),)
+    assert facts.get(USAGE, "db-1") == (DiskUsage("/", 409600, 102400),)
 
 
 def test_hosts_begin_to_be_asked_from_threads_of_their_own() -> None:
@@ -349,13 +351,13 @@ def test_hosts_begin_to_be_asked_from_threads_of_their_own() -> None:
         host.name = f"h-{number}"
     begun = QueryBatch()
     threads = [
-        threading.Thread(target=begun.ask, args=({name: host}, {name: [CONTAINERS]}))
+        threading.Thread(target=begun.start_queries, args=({name: host}, {name: [CONTAINERS]}))
         for name, host in hosts.items()
     ]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    facts = look(hosts, {name: [USAGE] for name in hosts}, begun=begun)
+    facts = query_hosts(hosts, {name: [USAGE] for name in hosts}, begun=begun)
     assert all(facts.get(CONTAINERS, name) == {} for name in hosts)
-    assert all(facts.get(USAGE, name) == (Usage("/", 409600, 102400),) for name in hosts)
+    assert all(facts.get(USAGE, name) == (DiskUsage("/", 409600, 102400),) for name in hosts)

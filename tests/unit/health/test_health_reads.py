@@ -25,7 +25,7 @@ def test_readers_that_the_leader_still_serves_are_a_notice() -> None:
     world.say("proxy-2", world.ask.views.reads, ((False, "192.0.2.1"),))
     found = world.diagnose()
     assert found.healthy
-    (notice,) = found.of("reads-on-leader")
+    (notice,) = found.findings_with_ids("reads-on-leader")
     assert (notice.host, notice.severity) == ("proxy-2", Severity.NOTICE)
     assert notice.repair
     assert notice.repair.action is Action.RECONNECT_POOLER
@@ -46,8 +46,8 @@ def test_without_replicas_the_finding_says_who_serves_reads(fallback: str, inste
     found = world.diagnose()
     above = {finding.id for finding in found.findings if finding.severity > Severity.NOTICE}
     assert above == {"haproxy-replica-down"}
-    assert not found.of("reads-on-leader")
-    assert all(instead in finding.seen for finding in found.of("haproxy-replica-down"))
+    assert not found.findings_with_ids("reads-on-leader")
+    assert all(instead in finding.seen for finding in found.findings_with_ids("haproxy-replica-down"))
 
 
 def test_what_is_not_in_the_inventory_is_a_notice() -> None:
@@ -56,6 +56,6 @@ def test_what_is_not_in_the_inventory_is_a_notice() -> None:
     world.say("db-1", world.ask.roles, {**world.get("db-1", world.ask.roles), **more})
     found = world.diagnose()
     assert found.healthy
-    (notice,) = found.of("unmanaged")
+    (notice,) = found.findings_with_ids("unmanaged")
     assert (notice.host, notice.subject, notice.severity) == ("cluster", "role gone", Severity.NOTICE)
     assert notice.repair is None

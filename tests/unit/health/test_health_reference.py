@@ -10,12 +10,14 @@ DOCUMENT = Path(__file__).parents[3] / "docs" / "findings.md"
 
 
 def test_the_document_is_current() -> None:
-    assert DOCUMENT.read_text() == reference.markdown(), "python -m kbpg.health.reference > docs/findings.md"
+    assert DOCUMENT.read_text() == reference.render_markdown(), (
+        "python -m kbpg.health.reference > docs/findings.md"
+    )
 
 
 def test_every_check_has_a_page_that_says_why_and_what_to_do() -> None:
-    text = reference.markdown()
-    for check in diagnose.ALL:
+    text = reference.render_markdown()
+    for check in diagnose.ALL_CHECKS:
         page = text.split(f"\n## {check.id}\n", 1)[1].split("\n## ", 1)[0]
         assert check.title in page
         assert "Mend: `" in page
@@ -24,4 +26,4 @@ def test_every_check_has_a_page_that_says_why_and_what_to_do() -> None:
 
 def test_no_finding_sends_its_reader_to_a_record_of_decisions() -> None:
     """Whoever installed the package does not have them."""
-    assert "adr/" not in reference.markdown()
+    assert "adr/" not in reference.render_markdown()

@@ -17,7 +17,7 @@ from tests.unit.health.test_health_findings import (
 from tests.worlds.health_world import World
 
 from kbpg.engine.model import Impact
-from kbpg.health.check import RESTARTS
+from kbpg.health.check import RESTART_RISK
 from kbpg.health.finding import Action, Finding, Severity
 from kbpg.services.docker import LABEL_SPEC
 
@@ -26,7 +26,7 @@ RUNNING_OUT = "FATAL:  could not connect to the primary server: password authent
 
 def one(world: World, id_: str) -> Finding:
     """Return the one finding of a check."""
-    (found,) = world.diagnose().of(id_)
+    (found,) = world.diagnose().findings_with_ids(id_)
     return found
 
 
@@ -53,12 +53,12 @@ def test_a_step_is_applied_as_a_whole_with_all_its_risks() -> None:
     """A role's password is set by step 02 too, which would also replace the old container."""
     world = World()
     world.role("kb_admin", verifier="SCRAM-SHA-256$4096:c2FsdA==$eA==:eA==")
-    assert RESTARTS not in risk(one(world, "role-password"))
+    assert RESTART_RISK not in risk(one(world, "role-password"))
     world.container("db-3", "patroni")["Config"]["Labels"][LABEL_SPEC] = "0123456789ab"
-    assert world.snapshot().impact(2, "cluster") >= Impact.RESTART
-    assert world.snapshot().impact(2, "db-2") is Impact.NONE
-    assert risk(one(world, "role-password")).endswith(RESTARTS)
-    assert risk(one(world, "container-old")) == RESTARTS
+    assert world.snapshot().step_impact(2, "cluster") >= Impact.RESTART
+    assert world.snapshot().step_impact(2, "db-2") is Impact.NONE
+    assert risk(one(world, "role-password")).endswith(RESTART_RISK)
+    assert risk(one(world, "container-old")) == RESTART_RISK
 
 
 def test_the_end_of_a_pause_is_not_without_risk() -> None:

@@ -17,13 +17,18 @@ from tests.worlds import hostile
 from tests.worlds.small_cluster import context
 from tests.worlds.validation_world import document, world
 
-from kbpg.credentials.file import complete, parse, render
-from kbpg.engine.journal import parse as read_journal
+from kbpg.credentials.file import complete_credentials, parse, render
+from kbpg.engine.journal import parse_journal as read_journal
 from kbpg.errors import CredentialsError
 from kbpg.hosts.host import Output
-from kbpg.operations.credential_recovery import Remains, why_not_recover
-from kbpg.operations.password_adoption import Taken, completed, take_over, unfit
-from kbpg.report.acceptance import block, cell, code, html, junit, markdown
+from kbpg.operations.credential_recovery import RecoveredSecrets, why_not_recover
+from kbpg.operations.password_adoption import (
+    HostPasswords,
+    find_invalid_passwords,
+    read_passwords_from_hosts,
+    with_adopted_passwords,
+)
+from kbpg.report.acceptance import block, cell, code, render_html, render_junit, render_markdown
 from kbpg.secret import Secret
 from kbpg.services.running_config import PoolerInUseFact
 
@@ -55,7 +60,7 @@ def broken() -> Any:
 @functools.cache
 def shape() -> list[str]:
     """Return the tags of the page of an ordinary report."""
-    return [tag for tag, _ in Page(html(filled(broken(), "x"))).tags]
+    return [tag for tag, _ in Page(render_html(filled(broken(), "x"))).tags]
 
 
 def filled(value: Any, text: str) -> Any:
@@ -73,7 +78,7 @@ def filled(value: Any, text: str) -> Any:
 @settings(max_examples=100)
 @given(hostile.anything)
 def test_a_page_has_the_same_tags_whatever_is_in_it(text: str) -> None:
-    page = Page(html(filled(broken(), text)))
+    page = Page(render_html(filled(broken(), text)))
     assert [tag for tag, _ in page.tags] == shape()
     for tag, attributes in page.tags:
         assert tag != "script"
@@ -84,7 +89,7 @@ def test_a_page_has_the_same_tags_whatever_is_in_it(text: str) -> None:
 @settings(max_examples=100)
 @given(hostile.anything)
 def test_junit_is_xml_with_the_text_in_it(text: str) -> None:
-    suites = Tree.fromstring(junit(filled(broken(), text)))  # noqa: S314 - it was just written
+    suites = Tree.fromstring(render_junit(filled(broken(), text)))  # noqa: S314 - it was just written
     # XML 1.0 cannot hold the others
     shown = "".join(c if c in "\t\n\r" or (c >= " " and c not in "\ufffe\uffff") else "\ufffd" for c in text)
     message = suites.find(".//failure").get("message")  # type: ignore[union-attr]
@@ -97,7 +102,7 @@ def test_junit_is_xml_with_the_text_in_it(text: str) -> None:
 @given(hostile.anything)
 def test_markdown_has_the_same_lines_whatever_is_in_it(text: str) -> None:
     def rows(value: str) -> list[int]:
-        page = markdown(filled(broken(), value))
+        page = render_markdown(filled(broken(), value))
         lines = re.sub(r"^(`{3,})\n.*?\n\1$", "", page, flags=re.MULTILINE | re.DOTALL).split("\n")
         return [len(re.findall(r"(?<!\\)(?:\\\\)*\|", line)) for line in lines if line.startswith("|")]
 
@@ -145,21 +150,21 @@ def test_a_password_of_a_host_is_kept_as_it_is_or_refused(said: dict[str, str]) 
     inventory = parse_inventory(HOSTS, "inventory.yaml")
     hosts: dict[str, Any] = {name: Host(name, answer) for name in ("db-1", "db-2", "db-3")}
     hosts["px-1"] = Host("px-1", userlist)
-    taken = take_over(inventory, hosts)
+    taken = read_passwords_from_hosts(inventory, hosts)
     try:
-        whole = completed(four(), taken, strict=True)
+        whole = with_adopted_passwords(four(), taken, strict=True)
     except CredentialsError:
         event("refused")
         assert taken.unfit
         return
     finally:
-        assert not unfit(taken.values)
+        assert not find_invalid_passwords(taken.values)
     event("accepted")
-    credentials = complete(whole)
+    credentials = complete_credentials(whole)
     again = parse(render(credentials, four()).reveal(), path="credentials/postgres.env")
     assert again.values["RAFT_PASS"].reveal() == said["raft"]
     assert again.values["POSTGRES_REPLICATION_PASS"].reveal() == said["repl"]
-    assert again.missing == ()
+    assert again.missing_names == ()
 
 
 @pytest.mark.parametrize(
@@ -168,10 +173,10 @@ def test_a_password_of_a_host_is_kept_as_it_is_or_refused(said: dict[str, str]) 
 )
 def test_what_the_file_cannot_hold_is_said_before_anything_is_written(password: str, why: str) -> None:
     told = {"RAFT_PASS": Secret(password)}
-    taken = Taken(unfit=unfit(told))
+    taken = HostPasswords(unfit=find_invalid_passwords(told))
     with pytest.raises(CredentialsError, match=rf"RAFT_PASS: missing, and the one in use .*{why}"):
-        completed(four(), taken, strict=True)
-    assert "RAFT_PASS" in completed(four(), taken, strict=False).missing
+        with_adopted_passwords(four(), taken, strict=True)
+    assert "RAFT_PASS" in with_adopted_passwords(four(), taken, strict=False).missing_names
     every = dict.fromkeys(
         (
             "POSTGRES_SUPERPASS",
@@ -183,7 +188,7 @@ def test_what_the_file_cannot_hold_is_said_before_anything_is_written(password: 
         ),
         Secret("fitting-password"),
     )
-    refused = why_not_recover(context(), Remains("kb_admin", {**every, **told}))
+    refused = why_not_recover(context(), RecoveredSecrets("kb_admin", {**every, **told}))
     assert refused is not None
     assert why in " ".join(refused.detail)
     assert password not in " ".join(refused.lines())

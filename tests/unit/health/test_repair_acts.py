@@ -9,12 +9,12 @@ import pytest
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import context
 
-from kbpg.engine.facts import Fact, Facts, Knowledge
+from kbpg.engine.facts import Fact, Facts, FactStore
 from kbpg.engine.model import Site
 from kbpg.health import repair
 from kbpg.health.finding import Action, Repair
 from kbpg.services import pgbouncer
-from kbpg.services.pgbouncer import Pooler, PoolerFact
+from kbpg.services.pgbouncer import PgBouncerStatus, PoolerFact
 
 
 def database(name: str, *, paused: int = 0, disabled: int = 0) -> dict[str, Any]:
@@ -46,16 +46,18 @@ def test_every_database_that_pgbouncer_holds_is_let_go(
 ) -> None:
     """A word of PgBouncer's console is of letters, digits and underscores, or stands in double quotes (admin.c)."""
     given: list[str] = []
-    monkeypatch.setattr(pgbouncer, "command", lambda context, host, text: given.append(text))
-    knowledge, here = Knowledge(), context()
-    shown = Pooler(databases=tuple(databases), state={"paused": state})
+    monkeypatch.setattr(pgbouncer, "run_console_command", lambda context, host, text: given.append(text))
+    knowledge, here = FactStore(), context()
+    shown = PgBouncerStatus(databases=tuple(databases), state={"paused": state})
 
     def look(wanted: Mapping[str, Sequence[Fact[object]]]) -> None:
-        knowledge.put("proxy-1", {PoolerFact(pgbouncer.console(here)).key: shown})
+        knowledge.put("proxy-1", {PoolerFact(pgbouncer.console_login(here)).key: shown})
 
     hosts, controller = {"proxy-1": FakeHost("proxy-1")}, FakeHost("controller")
     facts = Facts(knowledge, "cluster")
     site = Site("cluster", hosts, controller, here, facts, look, lambda text: None)
-    what = repair.perform(repair.Bench(site, None, ()), Repair(Action.RESUME_POOLER, "proxy-1", "resume"))
+    what = repair.perform_repair(
+        repair.RepairContext(site, None, ()), Repair(Action.RESUME_POOLER, "proxy-1", "resume")
+    )
     assert given == said
     assert what == f"{', '.join(said) or 'nothing was held any more'} on proxy-1"

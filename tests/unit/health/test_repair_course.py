@@ -11,7 +11,7 @@ from kbpg.errors import HostError, Refused
 from kbpg.health.check import HOST_FAULT
 from kbpg.health.diagnose import Diagnosis
 from kbpg.health.finding import Action, Finding, Repair, Severity
-from kbpg.health.repair import SETTLE, Course, RepairAttempt, RepairVerdict
+from kbpg.health.repair import FINDING_CLEAR_TIMEOUT, RepairAttempt, RepairLoop, RepairVerdict
 
 
 def finding(id_: str, host: str = "db-2", *, can: bool = True, step: str = "02") -> Finding:
@@ -46,17 +46,17 @@ class World:
             self.findings = [each for each in self.findings if each.id != name] + self.comes.pop(name, [])
         return f"mended {name}"
 
-    def agrees(self, found: Finding, repair: Repair) -> bool:
+    def confirm_repair(self, found: Finding, repair: Repair) -> bool:
         return found.id not in self.declined
 
-    def ended(self, attempt: RepairAttempt) -> None:
+    def report_attempt(self, attempt: RepairAttempt) -> None:
         self.attempts.append(attempt)
 
     def sleep(self, seconds: float) -> None:
         self.now += seconds
 
     def run(self) -> list[tuple[str, RepairVerdict]]:
-        course = Course(self.examine, self.act, self, self.sleep, lambda: self.now)
+        course = RepairLoop(self.examine, self.act, self, self.sleep, lambda: self.now)
         diagnosis, attempts = course.run()
         assert attempts == self.attempts
         assert diagnosis.findings == tuple(self.findings)
@@ -83,7 +83,7 @@ def test_a_repair_that_does_not_help_is_said_and_not_tried_again() -> None:
     world = World(names(finding("a"), finding("b", "db-3")), stubborn={"a"})
     assert world.run() == [("a", RepairVerdict.USELESS), ("b", RepairVerdict.MENDED)]
     assert world.done == ["a", "b"]
-    assert world.now > SETTLE
+    assert world.now > FINDING_CLEAR_TIMEOUT
 
 
 def test_one_kind_of_repair_is_done_once_a_host() -> None:
@@ -164,7 +164,7 @@ def test_an_attempt_as_json() -> None:
     attempt = RepairAttempt(
         finding("a"), RepairVerdict.REFUSED, error=Refused("no leader", hint="look"), seconds=1.23456
     )
-    document = attempt.document()
+    document = attempt.to_json()
     assert document["verdict"] == "refused"
     assert document["error"] == ["no leader", "hint: look"]
     assert document["seconds"] == 1.235

@@ -54,6 +54,6 @@ def test_what_kbpg_cannot_judge_is_left_alone(fake: FakeHost, reason: str) -> No
 
 
 def test_one_that_does_not_come_is_not_waited_for_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(repair, "DEADLINE", -1.0)
+    monkeypatch.setattr(repair, "DOCKER_START_TIMEOUT", -1.0)
     with pytest.raises(NotConverged, match="does not answer"):
         start_docker(host(starts=False))

@@ -7,10 +7,10 @@ from tests.worlds.health_world import World
 
 from kbpg.health.queries import OutdatedPgbouncerFact
 from kbpg.hosts.host import Output
-from kbpg.resources.firewall import Rules, RulesFact
+from kbpg.resources.firewall import LoadedRules, RulesFact
 from kbpg.services.connectivity import ConnectivityFact, FirewallNameFact
 from kbpg.services.volumes import MissingVolumesFact
-from kbpg.steps.s01_prepare import needs
+from kbpg.steps.s01_prepare import host_requirements
 
 
 def address(world, name):
@@ -19,7 +19,7 @@ def address(world, name):
 
 def reaches(world, source, target, state):
     inventory = world.context.inventory
-    fact = ConnectivityFact.of(inventory, inventory.host(source))
+    fact = ConnectivityFact.for_source_host(inventory, inventory.host(source))
     found = world.get(source, fact)
     world.say(source, fact, found | {each: state for each in found if each[0] == address(world, target)})
 
@@ -38,7 +38,7 @@ def test_a_port_is_blocked_if_it_responds_differently_to_its_own_host(local, rem
     world = World()
     reaches(world, "db-2", "db-2", local)
     reaches(world, "proxy-1", "db-2", remote)
-    found = [(each.host, each.evidence) for each in world.diagnose().of("port-blocked")]
+    found = [(each.host, each.evidence) for each in world.diagnose().findings_with_ids("port-blocked")]
     assert found == [("db-2", ("proxy-1 cannot reach port 5432, 8008",))] * blocked
 
 
@@ -46,14 +46,14 @@ def test_a_host_whose_every_attempt_times_out_has_slow_ssh_and_accuses_nobody():
     world = World()
     for host in world.context.inventory.hosts:
         reaches(world, "proxy-1", host.name, "timeout")
-    assert not world.diagnose().of("port-blocked")
+    assert not world.diagnose().findings_with_ids("port-blocked")
 
 
 def test_kbpgs_own_outdated_rules_are_left_to_apply_all():
     world = World()
     reaches(world, "proxy-1", "db-2", "timeout")
-    world.say("db-2", RulesFact(), Rules(("tcp dport 5432 drop",)))
-    assert not world.diagnose().of("port-blocked")
+    world.say("db-2", RulesFact(), LoadedRules(("tcp dport 5432 drop",)))
+    assert not world.diagnose().findings_with_ids("port-blocked")
 
 
 @pytest.mark.parametrize(
@@ -68,15 +68,15 @@ def test_the_rule_fits_the_firewall(firewall, rule):
     world = World()
     reaches(world, "proxy-1", "db-2", "timeout")
     world.say("db-2", FirewallNameFact(), firewall)
-    (finding,) = world.diagnose().of("port-blocked")
+    (finding,) = world.diagnose().findings_with_ids("port-blocked")
     assert finding.remedy.endswith(rule.format(address(world, "proxy-1")))
 
 
 def test_a_missing_volume_is_critical():
     world = World()
-    paths = needs(world.context, world.context.inventory.host("db-2")).paths
+    paths = host_requirements(world.context, world.context.inventory.host("db-2")).paths
     world.say("db-2", MissingVolumesFact(paths), {paths[0]: "/opt"})
-    (finding,) = world.diagnose().of("volume-unmounted")
+    (finding,) = world.diagnose().findings_with_ids("volume-unmounted")
     assert (finding.host, str(finding.severity)) == ("db-2", "critical")
 
 
@@ -107,5 +107,5 @@ def test_fstab_is_compared_with_what_is_mounted(tmp_path, fstab, missing):
 def test_an_older_pgbouncer_is_flagged(version, remedy):
     world = World()
     world.say("proxy-1", OutdatedPgbouncerFact(), version)
-    (finding,) = world.diagnose().of("pgbouncer-vulnerable")
+    (finding,) = world.diagnose().findings_with_ids("pgbouncer-vulnerable")
     assert (finding.host, finding.remedy) == ("proxy-1", remedy)

@@ -9,26 +9,26 @@ import pytest
 from tests.worlds.small_cluster import context
 
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Facts, Knowledge, Late, NotKnown
+from kbpg.engine.facts import Facts, FactStore, FactTimeout, NotKnown
 from kbpg.engine.model import CLUSTER
 from kbpg.errors import Unreachable
 from kbpg.health import status
 from kbpg.health.status import (
     ClusterStatus,
-    Follower,
     PortFact,
-    Postgres,
+    PostgresStatus,
+    ReplicationConnection,
     StatusProblem,
-    StatusQuestions,
-    together,
+    StatusQueries,
+    build_status,
 )
 from kbpg.hosts.host import Reader
 from kbpg.services.haproxy import Server
 from kbpg.services.patroni import Member, NodeStatus, StreamingReplica
-from kbpg.services.pgbouncer import Pooler
-from kbpg.services.raft import LOOK_AGAIN, RaftStatus
+from kbpg.services.pgbouncer import PgBouncerStatus
+from kbpg.services.raft import POLL_INTERVAL, RaftStatus
 
-SILENT = Late("no answer within 2 s")
+SILENT = FactTimeout("no answer within 2 s")
 REFUSED = NotKnown("no answer from port 8008 (connection refused)")
 UNASKED = NotKnown("was not asked")
 RAFT = [f"192.0.2.{number}:7000" for number in (1, 2, 3)]
@@ -49,9 +49,10 @@ def node(role: str, **more: Any) -> NodeStatus:
     return NodeStatus(**{**known, **more})
 
 
-def followers(*lags: tuple[int | None, float | None]) -> tuple[Follower, ...]:
+def followers(*lags: tuple[int | None, float | None]) -> tuple[ReplicationConnection, ...]:
     return tuple(
-        Follower(f"db-{number}", "streaming", "quorum", *lag) for number, lag in enumerate(lags, start=2)
+        ReplicationConnection(f"db-{number}", "streaming", "quorum", *lag)
+        for number, lag in enumerate(lags, start=2)
     )
 
 
@@ -60,7 +61,7 @@ def raft(term: int = 7, leader: str | None = RAFT[0], quorum: bool = True, **apa
     return RaftStatus(leader, quorum, term, 100, 10, partners)
 
 
-POOLER = Pooler(
+POOLER = PgBouncerStatus(
     pools=(
         {
             "database": "keybuzz",
@@ -91,13 +92,13 @@ class QueryBatch:
 
     def __init__(self, settings: str = "", missing: tuple[str, ...] = ()) -> None:
         self.context: Context = context(settings)
-        self.ask = StatusQuestions.of(self.context, missing)
-        self.knowledge = Knowledge()
-        leading = Postgres(False, "16.11", True, False, followers((0, None), (4096, 0.25)))
+        self.ask = StatusQueries.from_context(self.context, missing)
+        self.knowledge = FactStore()
+        leading = PostgresStatus(False, "16.11", True, False, followers((0, None), (4096, 0.25)))
         replicas = tuple(StreamingReplica(name, "streaming", "quorum") for name in ("db-2", "db-3"))
         self.says("node", node("primary", replicas=replicas), node("replica"), node("replica"))
         self.says("cluster", (), (), ())
-        self.says("postgres", leading, *[Postgres(True, "16.11", True)] * 2)
+        self.says("postgres", leading, *[PostgresStatus(True, "16.11", True)] * 2)
         self.says("raft", raft(), raft(), raft())
         for name in ("px-1", "px-2"):
             self.put(name, primary=True, pgbouncer=True, haproxy=SERVERS, pooler=POOLER)
@@ -112,7 +113,7 @@ class QueryBatch:
 
     def status(self, *lost: str) -> ClusterStatus:
         errors = {name: Unreachable(name, "no route to it") for name in lost}
-        return together(self.context, Facts(self.knowledge, CLUSTER), self.ask, errors)
+        return build_status(self.context, Facts(self.knowledge, CLUSTER), self.ask, errors)
 
 
 def test_a_healthy_cluster() -> None:
@@ -136,7 +137,7 @@ def test_a_healthy_cluster() -> None:
 
 def test_only_the_leaders_word_counts_for_lag() -> None:
     answers = QueryBatch()
-    stale = Postgres(False, "16.11", True, False, followers((10**9, 99.0), (10**9, 99.0)))
+    stale = PostgresStatus(False, "16.11", True, False, followers((10**9, 99.0), (10**9, 99.0)))
     answers.put("db-3", postgres=stale)
     assert [member.lag_bytes for member in answers.status().members] == [None, 0, 4096]
 
@@ -152,7 +153,7 @@ def test_without_postgresql_the_leaders_patroni_is_asked_for_lag_and_sync() -> N
     status = answers.status()
     assert [(member.lag_bytes, member.sync) for member in status.members[1:]] == [(77, True), (None, False)]
     assert status.rpo_zero is True
-    assert status.serves
+    assert status.accepts_writes
     assert status.notes
 
 
@@ -166,26 +167,31 @@ def test_a_renamed_host_has_the_lag_of_its_former_name() -> None:
     answers = QueryBatch()
     replicas = tuple(StreamingReplica(name, "streaming", "quorum") for name in ("old", "db-3"))
     answers.says("node", node("primary", replicas=replicas), node("replica", name="old"))
-    lags = (Follower("old", "streaming", "quorum", 77, 0.5), *followers((0, None), (4096, 0.25))[1:])
-    answers.put("db-1", postgres=Postgres(False, "16.11", True, False, lags))
+    lags = (
+        ReplicationConnection("old", "streaming", "quorum", 77, 0.5),
+        *followers((0, None), (4096, 0.25))[1:],
+    )
+    answers.put("db-1", postgres=PostgresStatus(False, "16.11", True, False, lags))
     renamed = answers.status().members[1]
     assert (renamed.name, renamed.state, renamed.lag_bytes, renamed.sync) == ("db-2", "streaming", 77, True)
 
 
 def test_a_lag_in_seconds_is_not_known_while_bytes_are_behind_and_none_was_measured() -> None:
     answers = QueryBatch()
-    answers.put("db-1", postgres=Postgres(False, "16.11", True, False, followers((8192, None), (0, None))))
+    answers.put(
+        "db-1", postgres=PostgresStatus(False, "16.11", True, False, followers((8192, None), (0, None)))
+    )
     assert [member.lag_seconds for member in answers.status().members] == [None, None, 0.0]
 
 
 @pytest.mark.parametrize(
     ("leading", "title"),
     [
-        (Postgres(False, "16.11", False, False, followers((0, 0.0), (0, 0.0))), "RPO is not 0"),
-        (Postgres(False, "16.11", True, False, ()), "commits wait"),
+        (PostgresStatus(False, "16.11", False, False, followers((0, 0.0), (0, 0.0))), "RPO is not 0"),
+        (PostgresStatus(False, "16.11", True, False, ()), "commits wait"),
     ],
 )
-def test_what_commits_wait_for(leading: Postgres, title: str) -> None:
+def test_what_commits_wait_for(leading: PostgresStatus, title: str) -> None:
     answers = QueryBatch()
     answers.put("db-1", postgres=leading, node=node("primary"))
     assert title in [problem.title for problem in answers.status().problems]
@@ -216,14 +222,14 @@ def test_a_leader_whose_postgresql_does_not_run_leads_no_more() -> None:
     [
         (NotKnown("port 5432: connection refused"), False),
         (SILENT, True),  # Patroni there has just asked it
-        (Postgres(True, "16.11", True), False),
-        (Postgres(refused="role does not exist"), True),
+        (PostgresStatus(True, "16.11", True), False),
+        (PostgresStatus(refused="role does not exist"), True),
     ],
 )
 def test_whether_the_leader_serves(postgres: object, serves: bool) -> None:
     answers = QueryBatch()
     answers.put("db-1", postgres=postgres)
-    assert answers.status().serves is serves
+    assert answers.status().accepts_writes is serves
 
 
 def test_a_postgresql_that_is_late_is_told_as_that() -> None:
@@ -261,7 +267,7 @@ def test_others_say_who_leads_where_the_leader_is_late(
     for name in ("px-1", "px-2"):
         answers.put(name, haproxy=haproxy)
     status = answers.status(*lost)
-    assert (status.leader, status.verdict, status.serves) == (leader, verdict, leader is not None)
+    assert (status.leader, status.verdict, status.accepts_writes) == (leader, verdict, leader is not None)
     if leader:
         assert status.summary == "others say that db-1 leads, 2 of 2 replicas stream"
 
@@ -277,9 +283,9 @@ class Dialled:
 
 
 def test_a_port_that_is_slow_is_not_closed() -> None:
-    assert PortFact(5432).ask(cast("Reader", Dialled(ConnectionRefusedError()))) is False
-    with pytest.raises(Late, match=r"no answer within 1\.5 s"):
-        PortFact(5432).ask(cast("Reader", Dialled(TimeoutError())))
+    assert PortFact(5432).fetch(cast("Reader", Dialled(ConnectionRefusedError()))) is False
+    with pytest.raises(FactTimeout, match=r"no answer within 1\.5 s"):
+        PortFact(5432).fetch(cast("Reader", Dialled(TimeoutError())))
     answers = QueryBatch()
     answers.put("px-1", primary=SILENT)
     problem = answers.status().problems[0]
@@ -316,7 +322,7 @@ def test_rafts_leader_is_believed_and_else_the_newest_with_a_quorum() -> None:
 )
 def test_a_paused_pgbouncer(state: dict[str, str], paused: int) -> None:
     answers = QueryBatch()
-    console = Pooler(databases=({"name": "keybuzz", "paused": paused},), state=state)
+    console = PgBouncerStatus(databases=({"name": "keybuzz", "paused": paused},), state=state)
     answers.put("px-1", pooler=console)
     status = answers.status()
     assert [proxy.paused for proxy in status.proxies] == [True, False]
@@ -357,4 +363,4 @@ def test_of_raft_something_is_known_before_the_pass_is_over() -> None:
     raft = QueryBatch().ask.raft
     assert raft is not None
     assert raft.settling is not None
-    assert raft.settling + LOOK_AGAIN < status.DEADLINE / 2
+    assert raft.settling + POLL_INTERVAL < status.QUERY_DEADLINE / 2

@@ -9,7 +9,7 @@ from tests.worlds.clock import Clock
 from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.errors import Unreachable
-from kbpg.health.acceptance.attempts import NoResult, run_concurrently
+from kbpg.health.acceptance.attempts import AttemptFailed, run_concurrently
 
 
 def test_results_and_reasons_by_key() -> None:
@@ -17,7 +17,7 @@ def test_results_and_reasons_by_key() -> None:
         if key == "host":
             raise Unreachable("db-1", "no answer")
         if key == "nothing":
-            raise NoResult("not there")
+            raise AttemptFailed("not there")
         if key == "refused":
             raise ConnectionRefusedError("nothing answers on db-1:5432")
         return len(key)

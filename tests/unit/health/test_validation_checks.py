@@ -16,11 +16,11 @@ from tests.worlds.validation_world import CONFIG, READ, found, pretended, result
 from kbpg.credentials.model import generate
 from kbpg.engine.facts import NotKnown
 from kbpg.errors import Exit, HostError, Unreachable
-from kbpg.health.acceptance.attempts import NoResult
-from kbpg.health.acceptance.check import Acceptance, CheckOutcome, CheckVerdict, judged
-from kbpg.health.acceptance.run import ALL, Validation, examine, validate
-from kbpg.health.acceptance.subject import pooler_config
-from kbpg.health.queries import views
+from kbpg.health.acceptance.attempts import AttemptFailed
+from kbpg.health.acceptance.check import AcceptanceCheck, CheckOutcome, CheckVerdict, verdict_from_problems
+from kbpg.health.acceptance.run import ALL_CHECKS, ValidationResult, run_checks, validate
+from kbpg.health.acceptance.subject import make_pgbouncer_config_fact
+from kbpg.health.queries import build_sql_queries
 
 CHECKLIST = (
     "3 PostgreSQL nodes configured",
@@ -56,15 +56,15 @@ CHECKLIST = (
 
 
 def test_the_list_has_every_line_of_the_checklist() -> None:
-    words = subject().words
-    titles = [check.title.format(**words) for check in ALL]
+    words = subject().title_variables
+    titles = [check.title.format(**words) for check in ALL_CHECKS]
     assert set(CHECKLIST) <= set(titles)
-    assert len({check.id for check in ALL}) == len(ALL)
+    assert len({check.id for check in ALL_CHECKS}) == len(ALL_CHECKS)
 
 
 def test_what_a_check_needs_comes_before_it() -> None:
     seen: set[str] = set()
-    for check in ALL:
+    for check in ALL_CHECKS:
         assert set(check.needs) <= seen, check.id
         seen.add(check.id)
 
@@ -82,7 +82,7 @@ Break = Callable[[World], None]
 
 def _config(**values: str) -> Break:
     def change(world: World) -> None:
-        world.answers["proxy-2"][pooler_config(world.context).key] = {**CONFIG, **values}
+        world.answers["proxy-2"][make_pgbouncer_config_fact(world.context).key] = {**CONFIG, **values}
 
     return change
 
@@ -204,23 +204,23 @@ def test_keys_that_others_may_read_are_told_beside_the_credentials_file() -> Non
 
 @pytest.mark.parametrize("method", ["md5", "password", "trust"])
 def test_a_weak_rule_is_named(method: str) -> None:
-    from kbpg.health.acceptance.access import strong_only
+    from kbpg.health.acceptance.access import check_scram_only
 
     broken = world()
-    rules = views(broken.context).rules
+    rules = build_sql_queries(broken.context).rules
     broken.say("db-2", rules, (("host", "all", "kb_app", "192.0.2.11", method, ""),))
-    verdict = strong_only(subject(broken))
+    verdict = check_scram_only(subject(broken))
     lines = (verdict.summary, *verdict.evidence)
     assert f"db-2: pg_hba.conf lets kb_app in by {method} from 192.0.2.11" in lines
     assert "db-1: pg_hba_file_rules: 1 scram-sha-256" in lines
 
 
 def test_a_role_with_another_password_is_named() -> None:
-    from kbpg.health.acceptance.access import strong_only
+    from kbpg.health.acceptance.access import check_scram_only
 
     broken = world()
     broken.role("kb_app", verifier="md5" + "0" * 32)
-    verdict = strong_only(subject(broken))
+    verdict = check_scram_only(subject(broken))
     assert "role kb_app has no SCRAM password" in (verdict.summary, *verdict.evidence)
 
 
@@ -229,8 +229,8 @@ def test_a_role_with_another_password_is_named() -> None:
 
 def _check(
     examine: Callable[[Any], CheckVerdict], ident: str = "one", needs: tuple[str, ...] = ()
-) -> Acceptance:
-    return Acceptance(ident, f"title of {ident}", "group", examine, needs)
+) -> AcceptanceCheck:
+    return AcceptanceCheck(ident, f"title of {ident}", "group", examine, needs)
 
 
 def _raising(error: Exception) -> Callable[[Any], CheckVerdict]:
@@ -244,7 +244,7 @@ def _raising(error: Exception) -> Callable[[Any], CheckVerdict]:
     ("error", "words"),
     [
         (NotKnown("Docker does not answer"), "Docker does not answer"),
-        (NoResult("not there after 5 s"), "not there after 5 s"),
+        (AttemptFailed("not there after 5 s"), "not there after 5 s"),
         (HostError("db-1", "connection lost"), "db-1: connection lost"),
         (psycopg.OperationalError("connection failed: FATAL:  no more"), "no more"),
         (ConnectionRefusedError("nothing answers"), "nothing answers"),
@@ -252,8 +252,8 @@ def _raising(error: Exception) -> Callable[[Any], CheckVerdict]:
     ],
 )
 def test_an_error_is_a_failure_of_its_check_alone(error: Exception, words: str) -> None:
-    passing = _check(lambda _: judged([], "fine", ["line"]), "two")
-    first, second = examine(subject(), [_check(_raising(error)), passing])
+    passing = _check(lambda _: verdict_from_problems([], "fine", ["line"]), "two")
+    first, second = run_checks(subject(), [_check(_raising(error)), passing])
     assert (first.outcome, first.summary) == (CheckOutcome.FAILED, words)
     assert second.outcome is CheckOutcome.PASSED
 
@@ -261,7 +261,7 @@ def test_an_error_is_a_failure_of_its_check_alone(error: Exception, words: str) 
 def test_a_check_that_needs_a_failed_or_skipped_one_is_skipped() -> None:
     never = _check(_raising(AssertionError("was made")), "two", ("one",))
     third = _check(_raising(AssertionError("was made")), "three", ("two",))
-    found = examine(subject(), [_check(_raising(NoResult("no"))), never, third])
+    found = run_checks(subject(), [_check(_raising(AttemptFailed("no"))), never, third])
     assert [r.outcome for r in found] == [CheckOutcome.FAILED, CheckOutcome.SKIPPED, CheckOutcome.SKIPPED]
     assert found[2].summary == "needs: title of two"
 
@@ -269,8 +269,8 @@ def test_a_check_that_needs_a_failed_or_skipped_one_is_skipped() -> None:
 def test_a_secret_in_what_a_check_says_is_masked() -> None:
     whole = subject()
     password = whole.context.credentials.app_password.reveal()
-    leaking = _check(lambda _: judged([f"password={password}"], "", [f"as '{password}'"]))
-    (result,) = examine(whole, [leaking])
+    leaking = _check(lambda _: verdict_from_problems([f"password={password}"], "", [f"as '{password}'"]))
+    (result,) = run_checks(whole, [leaking])
     assert password not in result.summary + "".join(result.evidence)
     assert "***" in result.summary
 
@@ -280,15 +280,15 @@ def test_in_an_unfinished_rotation_the_password_of_before_is_masked_too() -> Non
     whole = subject()
     whole = dataclasses.replace(whole, context=dataclasses.replace(whole.context, former=former))
     password = former.superuser_password.reveal()
-    (result,) = examine(whole, [_check(lambda _: judged([f"password={password}"], "", []))])
+    (result,) = run_checks(whole, [_check(lambda _: verdict_from_problems([f"password={password}"], "", []))])
     assert result.summary == "password=***"
-    assert Validation(whole, (), datetime.now(UTC), 0.0, 0.0).mask(password) == "***"
+    assert ValidationResult(whole, (), datetime.now(UTC), 0.0, 0.0).secret_masker(password) == "***"
 
 
 def test_one_problem_is_said_once_and_several_are_counted() -> None:
-    one = judged(["a is wrong"], "fine", ["line"])
+    one = verdict_from_problems(["a is wrong"], "fine", ["line"])
     assert (one.summary, one.evidence) == ("a is wrong", ("line",))
-    two = judged(["a is wrong", "b is wrong"], "fine", ["line"])
+    two = verdict_from_problems(["a is wrong", "b is wrong"], "fine", ["line"])
     assert (two.summary, two.evidence) == (
         "a is wrong, and 1 more",
         ("a is wrong", "b is wrong", "line"),
@@ -305,14 +305,14 @@ def test_with_every_host_away_it_ends_and_says_so() -> None:
     assert [ident for ident, outcome in outcomes.items() if outcome is CheckOutcome.PASSED] == ["credentials"]
     assert outcomes["write-pooled"] is CheckOutcome.SKIPPED
     assert said[0] == "reading the hosts"
-    assert len(said) == 1 + len(ALL)
+    assert len(said) == 1 + len(ALL_CHECKS)
 
 
 def test_what_is_skipped_is_not_passed() -> None:
     whole = pretended()
-    assert whole.passed
+    assert whole.all_passed
     assert whole.exit_code is Exit.OK
     skipped = dataclasses.replace(whole.results[0], outcome=CheckOutcome.SKIPPED)
     rest = dataclasses.replace(whole, results=(skipped, *whole.results[1:]))
-    assert not rest.passed
+    assert not rest.all_passed
     assert rest.exit_code is Exit.FAILED

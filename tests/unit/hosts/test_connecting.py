@@ -15,7 +15,7 @@ from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.engine.options import Options
 from kbpg.hosts.connect import connect_all
-from kbpg.hosts.settings import Silence
+from kbpg.hosts.settings import NullRecorder
 from kbpg.inventory.load import load
 
 NAMES = ("db-1", "db-2", "db-3", "proxy-1")
@@ -41,7 +41,7 @@ def test_the_ssh_configuration_says_what_the_inventory_does_not(options: Options
         closed.bind(("127.0.0.1", 0))
         port = closed.getsockname()[1]
         (tmp_path / "home/.ssh/config").write_text(f"Host alias-*\n HostName 127.0.0.1\n Port {port}\n")
-        hosts, errors = connect_all(load(options.inventory), options, Silence(), None, stack)
+        hosts, errors = connect_all(load(options.inventory_path), options, NullRecorder(), None, stack)
     assert hosts == {}
     assert [errors[name].reason for name in NAMES] == [f"127.0.0.1:{port} refused the connection"] * 4
 
@@ -53,7 +53,7 @@ def test_a_quick_command_waits_less_unless_the_inventory_sets_the_timeout(option
     with socket.create_server(("127.0.0.1", 0)) as silent, ExitStack() as stack:
         port = silent.getsockname()[1]
         (tmp_path / "home/.ssh/config").write_text(f"Host alias-*\n HostName 127.0.0.1\n Port {port}\n")
-        _, errors = connect_all(load(options.inventory), options, Silence(), None, stack)
+        _, errors = connect_all(load(options.inventory), options, NullRecorder(), None, stack)
     assert all(f"does not speak SSH within {seconds} s" in errors[name].reason for name in NAMES)
 
 
@@ -63,9 +63,9 @@ def test_ctrl_c_ends_the_program_while_hosts_are_silent(tmp_path: Path) -> None:
         options = write_inventory(
             tmp_path, {name: server.getsockname()[1] for name, server in silent.items()}
         )
-        text = options.inventory.read_text()
-        options.inventory.write_text(text.replace("connect_timeout: 2", "connect_timeout: 120"))
-        argv = [sys.executable, "-m", "kbpg", "--inventory", str(options.inventory), "plan"]
+        text = options.inventory_path.read_text()
+        options.inventory_path.write_text(text.replace("connect_timeout: 2", "connect_timeout: 120"))
+        argv = [sys.executable, "-m", "kbpg", "--inventory", str(options.inventory_path), "plan"]
         program = stack.enter_context(subprocess.Popen(argv, stderr=subprocess.PIPE, text=True))
         stack.callback(program.kill)
         for server in silent.values():
@@ -96,5 +96,5 @@ def test_a_host_that_cannot_be_asked_is_not_left_connected(
 
     monkeypatch.setattr("kbpg.hosts.ssh.connect", lambda name, *_, **__: Connected(name))
     with ExitStack() as stack, pytest.raises(RuntimeError, match="new thread"):
-        connect_all(load(options.inventory), options, Silence(), None, stack, connected=cannot)
+        connect_all(load(options.inventory_path), options, NullRecorder(), None, stack, connected=cannot)
     assert sorted(closed) == sorted(NAMES)

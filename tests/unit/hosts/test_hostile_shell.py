@@ -32,9 +32,9 @@ from kbpg.engine.model import CLUSTER
 from kbpg.health.checks import postgres, remedies, replication
 from kbpg.health.queries import LogsFact, UsageFact
 from kbpg.health.snapshot import Snapshot
-from kbpg.hosts.command import Sudo, limited, marked_line
+from kbpg.hosts.command import Sudo, command_line_with_markers, wrap_with_timeout
 from kbpg.hosts.controller import LocalHost
-from kbpg.hosts.host import as_option
+from kbpg.hosts.host import quote_ssh_option_path
 from kbpg.operations import attach, removal
 from kbpg.operations.config import LibrariesFact, TrialFact
 from kbpg.resources.files import DataDirectoryFact, DirectoryFact, ListingFact
@@ -108,7 +108,7 @@ def test_the_credentials_file_is_what_a_shell_sources(place: Path, name: str, va
     shown = "".join(f"printf '%s\\0' \"$A{at}\"\n" for at in range(len(values)))
     assert sh(text + shown, place, name).decode().split("\0")[:-1] == values
     for at, value in enumerate(values):
-        found = file.assignment(text.split("\n")[at])
+        found = file.parse_assignment(text.split("\n")[at])
         assert found is not None
         assert found.value.reveal() == value
 
@@ -119,10 +119,10 @@ def test_a_command_on_a_host_gets_its_words(
     place: Path, words: list[str], sudo: bool, lock_file: str
 ) -> None:
     way = Sudo(("env",) if sudo else ())
-    line = marked_line(limited(["docker", *words], 20, guard=None), way, "mark")
+    line = command_line_with_markers(wrap_with_timeout(["docker", *words], 20, guard=None), way, "mark")
     assert calls(line, place) == [["docker", *words]]
     guard = SimpleNamespace(path=lock_file, alive=True)
-    split = limited(["docker", *words], 20, guard=guard)
+    split = wrap_with_timeout(["docker", *words], 20, guard=guard)
     assert split[-1 - len(words) :] == ("docker", *words)
     assert lock_file in split
 
@@ -214,9 +214,9 @@ def test_a_library_that_is_missing_is_named(place: Path, words: list[str]) -> No
 @given(st.lists(hostile.anything, min_size=1, max_size=3))
 def test_words_of_psql_and_of_logs_reach_the_program(place: Path, words: list[str]) -> None:
     file = "/nowhere/kbpg-pass.x"
-    line = shlex.join(["sh", "-c", attach._USE, "psql", file, "0", *words])
+    line = shlex.join(["sh", "-c", attach._PSQL_WITH_PASSWORD_FILE_SCRIPT, "psql", file, "0", *words])
     assert calls(line, place) == [["psql", *words]]
-    line = shlex.join(["sh", "-c", attach._SCRIPT, "logs", "/nowhere", "app", "", "0", "", *words])
+    line = shlex.join(["sh", "-c", attach._LOGS_SCRIPT, "logs", "/nowhere", "app", "", "0", "", *words])
     assert calls(line, place) == [["docker", "logs", *words]]
 
 
@@ -228,7 +228,7 @@ def test_what_destroy_empties_is_what_it_was_given(place: Path, name: str, other
         for each in (name, other):
             os.mkdir(f"{directory}/{each}")  # noqa: PTH102
             Path(f"{directory}/{each}/file").touch()
-        LocalHost().run(["sh", "-c", removal._EMPTY, "remove", f"{directory}/{name}"])
+        LocalHost().run(["sh", "-c", removal._REMOVE_DIRECTORIES_SCRIPT, "remove", f"{directory}/{name}"])
         left = [each for each in listed(directory) if listed(f"{directory}/{each}")]
         assert left == [other]
 
@@ -238,7 +238,7 @@ def test_what_destroy_empties_is_what_it_was_given(place: Path, name: str, other
 def test_the_holder_of_the_lock_is_told_as_it_is(place: Path, who: str, doing: str) -> None:
     with tempfile.TemporaryDirectory(dir=place) as directory:
         words = [" ".join(word.split()) for word in (directory, who, "now", doing)]
-        script = lock._SCRIPT.replace("exec cat >/dev/null", "")
+        script = lock._LOCK_SCRIPT.replace("exec cat >/dev/null", "")
         LocalHost().run(["sh", "-c", script, "kbpg-lock", *words, "0"])
         lines = Path(directory, "kbpg.holder").read_text().split("\n")
         assert lines[:3] == [f"who {words[1]}", "since now", f"doing {words[3]}"]
@@ -285,7 +285,9 @@ def pasted(line: str, place: Path) -> list[str]:
 @settings(max_examples=100)
 @given(hostile.anything)
 def test_a_slot_with_any_name_is_dropped_by_that_name(place: Path, name: str) -> None:
-    words = pasted(replication.psql(snapshot(), "db-1", replication.dropping(name)), place)
+    words = pasted(
+        replication.format_psql_command(snapshot(), "db-1", replication.drop_slot_sql(name)), place
+    )
     assert words[-2] == "-c"
     tokens = hostile.sql(words[-1])
     assert [value for kind, value in tokens if kind == "literal"] == [name]
@@ -300,8 +302,8 @@ def test_a_slot_with_any_name_is_dropped_by_that_name(place: Path, name: str) ->
 @settings(max_examples=100)
 @given(hostile.anything)
 def test_a_parameter_with_any_name_is_reset_by_that_name(place: Path, name: str) -> None:
-    query = f"alter system reset {remedies._parameter(name)}"
-    words = pasted(replication.psql(snapshot(), "db-1", query, "select 1"), place)
+    query = f"alter system reset {remedies._quote_parameter_name(name)}"
+    words = pasted(replication.format_psql_command(snapshot(), "db-1", query, "select 1"), place)
     assert (words[-4], words[-2:]) == ("-c", ["-c", "select 1"])
     kinds = hostile.sql(words[-3])
     assert [value for _, value in kinds[:3]] == ["alter", "system", "reset"]
@@ -315,7 +317,7 @@ def test_a_password_is_asked_for_the_role_it_names(place: Path, name: str) -> No
     known = {id(seen.ask.roles): {name: {"verifier": "md5x", "login": True}}}
     seen = snapshot(known)
     object.__setattr__(seen, "facts", SimpleNamespace(known=lambda fact, host: next(iter(known.values()))))
-    (found,) = postgres.scram(seen)
+    (found,) = postgres.check_scram_authentication(seen)
     assert found.host == CLUSTER
     (call,) = calls(found.remedy.replace("{kbpg}", "kbpg"), place)
     assert call[:3] == ["kbpg", "psql", "-c"]
@@ -349,7 +351,7 @@ def test_a_container_with_any_name_is_stopped_by_that_name(place: Path, name: st
             ),
         )
     )
-    line = Snapshot.on_host(cast(Snapshot, seen), "db-1", "docker stop", name)
+    line = Snapshot.format_ssh_command(cast(Snapshot, seen), "db-1", "docker stop", name)
     (call,) = calls(line, place)
     assert calls(call[-1], place) == [["docker", "stop", name]]
 
@@ -362,12 +364,20 @@ def test_a_container_with_any_name_is_stopped_by_that_name(place: Path, name: st
 def test_ssh_takes_a_path_for_one_file(name: str) -> None:
     """`ssh -G` prints what it has understood, without connecting; 33 files would be too many for it."""
     path = f"/k/{name}"
-    argv = ["/usr/bin/ssh", "-F", "none", "-G", "-o", f"UserKnownHostsFile={as_option(Path(path))}", "x"]
+    argv = [
+        "/usr/bin/ssh",
+        "-F",
+        "none",
+        "-G",
+        "-o",
+        f"UserKnownHostsFile={quote_ssh_option_path(Path(path))}",
+        "x",
+    ]
     ended = subprocess.run(argv, capture_output=True, text=True, timeout=HANG_TIMEOUT)
     (shown,) = (line for line in ended.stdout.splitlines() if line.startswith("userknownhostsfile "))
     # Tokens are replaced here or, by older ones, when it connects
     assert shown.removeprefix("userknownhostsfile ") in (path, path.replace("%", "%%"))
-    many = as_option(Path("/k/" + " ".join("ab" for _ in range(40))))
+    many = quote_ssh_option_path(Path("/k/" + " ".join("ab" for _ in range(40))))
     argv[5] = f"UserKnownHostsFile={many}"
     assert subprocess.run(argv, capture_output=True, timeout=HANG_TIMEOUT).returncode == 0
 
@@ -380,7 +390,7 @@ def test_ssh_takes_a_path_for_one_file(name: str) -> None:
 def test_libpq_finds_the_password_in_its_file(password: str) -> None:
     with tempfile.TemporaryDirectory() as directory:
         file = Path(directory, "pgpass")
-        file.write_text(attach._line(Secret(password)), encoding="utf-8")
+        file.write_text(attach._format_pgpass_line(Secret(password)), encoding="utf-8")
         file.chmod(0o600)
         # Nothing listens on port 1 of this machine; libpq has read the file before it dials
         words = {"hostaddr": "127.0.0.1", "port": "1", "user": "u", "dbname": "d", "passfile": str(file)}

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from tests.unit.hosts.test_hosts_config import Settings, config, home
 
-from kbpg.hosts.host import ssh_command
+from kbpg.hosts.host import format_ssh_command
 
 __all__ = ["home"]
 
@@ -39,14 +39,14 @@ def test_what_the_inventory_leaves_open_comes_from_the_configuration(
     expected: str,
 ) -> None:
     config(home, text)
-    assert ssh_command("db-1", "127.0.0.5", Settings(**settings), "true") == expected
+    assert format_ssh_command("db-1", "127.0.0.5", Settings(**settings), "true") == expected
 
 
 def test_the_keys_that_ssh_tries_by_itself_are_left_to_it(home: Path) -> None:
     (home / ".ssh" / "id_rsa").touch()
-    assert ssh_command("db-1", "127.0.0.5", Settings(), "true") == "ssh root@127.0.0.5 true"
+    assert format_ssh_command("db-1", "127.0.0.5", Settings(), "true") == "ssh root@127.0.0.5 true"
 
 
 def test_sudo_runs_all_of_a_command(home: Path) -> None:
-    line = ssh_command("db-1", "127.0.0.5", Settings(user="ops"), "cd /x && rm 'a b'")
+    line = format_ssh_command("db-1", "127.0.0.5", Settings(user="ops"), "cd /x && rm 'a b'")
     assert shlex.split(shlex.split(line)[-1]) == ["sudo", "sh", "-c", "cd /x && rm 'a b'"]

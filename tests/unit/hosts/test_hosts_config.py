@@ -10,8 +10,8 @@ import pytest
 
 from kbpg.errors import Unreachable
 from kbpg.hosts import ssh_config
-from kbpg.hosts.settings import resolve, resolve_jump, resolve_jumps
-from kbpg.local import user
+from kbpg.hosts.settings import resolve_jump_host, resolve_jump_hosts, resolve_ssh_target
+from kbpg.local import current_username
 
 
 @dataclass(frozen=True)
@@ -32,8 +32,8 @@ class Settings:
 def home(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A home directory whose configuration is read by OpenSSH, or by kbpg as if there were no OpenSSH."""
     if request.param == "own reader":
-        monkeypatch.setattr(ssh_config, "program", lambda: None)
-    elif not ssh_config.program():
+        monkeypatch.setattr(ssh_config, "find_ssh_executable", lambda: None)
+    elif not ssh_config.find_ssh_executable():
         pytest.skip("needs an SSH client (openssh-client)")
     monkeypatch.delenv("SSH_AUTH_SOCK", raising=False)
     (tmp_path / ".ssh").mkdir()
@@ -49,16 +49,16 @@ def config(home: Path, text: str) -> None:
 
 def test_a_jump_host_has_its_own_fingerprints(home: Path) -> None:
     settings = Settings(fingerprints=("SHA256:host",), jump="gate", jump_fingerprints=("SHA256:gate",))
-    target = resolve("db-1", "127.0.0.5", settings)
+    target = resolve_ssh_target("db-1", "127.0.0.5", settings)
     assert target.pinned == ("SHA256:host",)
-    assert resolve_jump(target, "gate", settings).pinned == ("SHA256:gate",)
-    assert resolve_jump(target, "gate", Settings(fingerprints=("SHA256:host",))).pinned == ()
+    assert resolve_jump_host(target, "gate", settings).pinned == ("SHA256:gate",)
+    assert resolve_jump_host(target, "gate", Settings(fingerprints=("SHA256:host",))).pinned == ()
 
 
 def test_without_a_configuration_the_defaults_hold(home: Path) -> None:
     (home / ".ssh" / "id_rsa").touch()
-    target = resolve("db-1", "127.0.0.5", Settings())
-    assert (target.where, target.user, target.key, target.jumps) == ("127.0.0.5:22", "root", None, ())
+    target = resolve_ssh_target("db-1", "127.0.0.5", Settings())
+    assert (target.host_and_port, target.user, target.key, target.jumps) == ("127.0.0.5:22", "root", None, ())
     assert target.more_keys == (home / ".ssh" / "id_rsa",)
     assert target.known_hosts == (home / ".ssh" / "known_hosts", Path("/etc/ssh/ssh_known_hosts"))
     assert (target.key_name, target.agent, target.identities_only) == ("127.0.0.5", None, False)
@@ -106,37 +106,37 @@ def test_what_the_inventory_leaves_open_is_looked_up(
     home: Path, settings: dict[str, Any], text: str, expected: dict[str, Any]
 ) -> None:
     config(home, text)
-    target = resolve("db-1", "127.0.0.5", Settings(**settings))
+    target = resolve_ssh_target("db-1", "127.0.0.5", Settings(**settings))
     assert {name: getattr(target, name) for name in expected} == expected
 
 
 def test_what_is_said_of_all_hosts_but_this_one_is_not_said_of_its_address(home: Path) -> None:
     config(home, "Host * !db-1\n HostName 127.0.0.99\n User other\n Port 99\n")
-    assert resolve("db-1", "127.0.0.5", Settings()).where == "127.0.0.5:22"
+    assert resolve_ssh_target("db-1", "127.0.0.5", Settings()).host_and_port == "127.0.0.5:22"
     config(home, "Host 127.0.0.5\n Port 7\nHost * !db-1\n HostName 127.0.0.99\n User other\n Port 99\n")
-    target = resolve("db-1", "127.0.0.5", Settings())
-    assert (target.where, target.user) == ("127.0.0.5:7", "root")
+    target = resolve_ssh_target("db-1", "127.0.0.5", Settings())
+    assert (target.host_and_port, target.user) == ("127.0.0.5:7", "root")
 
 
 def test_a_host_whose_user_nobody_states_is_root_s(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ssh_config, "program", lambda: None)
+    monkeypatch.setattr(ssh_config, "find_ssh_executable", lambda: None)
     for module in ("settings", "ssh_config"):
         monkeypatch.setattr(f"kbpg.hosts.{module}.user", lambda: "ann")
     config(home, "Host db-1\n User ann\nHost db-2\n ProxyJump gate\n")
-    assert resolve("db-1", "127.0.0.5", Settings()).user == "ann"
-    target = resolve("db-2", "127.0.0.6", Settings())
-    assert (target.user, resolve_jump(target, "gate", Settings()).user) == ("root", "ann")
+    assert resolve_ssh_target("db-1", "127.0.0.5", Settings()).user == "ann"
+    target = resolve_ssh_target("db-2", "127.0.0.6", Settings())
+    assert (target.user, resolve_jump_host(target, "gate", Settings()).user) == ("root", "ann")
 
 
 def test_no_command_of_the_configuration_is_run_for_a_host_that_is_not_there(home: Path) -> None:
     config(home, f'Match exec "echo %h >>{home}/ran; true"\n Port 7\n')
-    assert resolve("db-1", "127.0.0.5", Settings()).port == 7
+    assert resolve_ssh_target("db-1", "127.0.0.5", Settings()).port == 7
     assert set((home / "ran").read_text().split()) == {"db-1", "127.0.0.5"}
 
 
 def test_known_hosts_files_of_the_configuration_come_before_the_system_s(home: Path) -> None:
     config(home, "Host *\n UserKnownHostsFile ~/one /two\n")
-    known = resolve("db-1", "127.0.0.5", Settings()).known_hosts
+    known = resolve_ssh_target("db-1", "127.0.0.5", Settings()).known_hosts
     assert known == (home / "one", Path("/two"), Path("/etc/ssh/ssh_known_hosts"))
 
 
@@ -153,58 +153,67 @@ def test_known_hosts_files_of_the_configuration_come_before_the_system_s(home: P
 def test_a_configuration_that_cannot_be_honoured_is_an_error(home: Path, text: str, said: str) -> None:
     config(home, text)
     with pytest.raises(Unreachable, match=said) as caught:
-        resolve("db-1", "127.0.0.5", Settings())
+        resolve_ssh_target("db-1", "127.0.0.5", Settings())
     assert caught.value.host == "db-1"
 
 
 @pytest.mark.parametrize(
     ("jump", "where", "user"),
     [
-        ("gate", "gate:22", user()),
+        ("gate", "gate:22", current_username()),
         ("ops@gate:2222", "gate:2222", "ops"),
         ("ops@[::1]:2222", "[::1]:2222", "ops"),
-        ("[::1]", "[::1]:22", user()),
-        ("::1", "[::1]:22", user()),
+        ("[::1]", "[::1]:22", current_username()),
+        ("::1", "[::1]:22", current_username()),
     ],
 )
 def test_a_jump_host_has_its_own_place_and_the_target_s_key(
     home: Path, jump: str, where: str, user: str
 ) -> None:
     settings = Settings(key=Path("/key"), known_hosts=Path("/kh"), user="deploy", port=99)
-    hop = resolve_jump(resolve("db-1", "127.0.0.5", settings), jump, settings)
-    assert (hop.where, hop.user, hop.key, hop.known_hosts) == (where, user, Path("/key"), (Path("/kh"),))
+    hop = resolve_jump_host(resolve_ssh_target("db-1", "127.0.0.5", settings), jump, settings)
+    assert (hop.host_and_port, hop.user, hop.key, hop.known_hosts) == (
+        where,
+        user,
+        Path("/key"),
+        (Path("/kh"),),
+    )
     assert hop.name.startswith("db-1: jump host ")
 
 
 def test_a_jump_host_is_looked_up_too(home: Path) -> None:
     config(home, "Host gate\n HostName 127.0.0.8\n User ops\n ProxyJump elsewhere\n")
-    hop = resolve_jump(resolve("db-1", "127.0.0.5", Settings()), "gate", Settings())
-    assert (hop.where, hop.user, hop.jumps) == ("127.0.0.8:22", "ops", ("elsewhere",))
+    hop = resolve_jump_host(resolve_ssh_target("db-1", "127.0.0.5", Settings()), "gate", Settings())
+    assert (hop.host_and_port, hop.user, hop.jumps) == ("127.0.0.8:22", "ops", ("elsewhere",))
 
 
 def test_the_first_jump_host_may_have_one_of_its_own(home: Path) -> None:
     config(home, "Host db-1\n ProxyJump one,two\nHost one\n ProxyJump zero\nHost two\n ProxyJump other\n")
-    hops = resolve_jumps(resolve("db-1", "127.0.0.5", Settings()), Settings())
+    hops = resolve_jump_hosts(resolve_ssh_target("db-1", "127.0.0.5", Settings()), Settings())
     assert [hop.host for hop in hops] == ["zero", "one", "two"]
 
 
 @pytest.mark.parametrize("more", ["", " Port 2222\n"])
 def test_a_jump_host_of_all_hosts_is_itself_reached_directly(home: Path, more: str) -> None:
     config(home, f"Host *\n ProxyJump ops@gate\n{more}")
-    hops = resolve_jumps(resolve("db-1", "127.0.0.5", Settings()), Settings())
+    hops = resolve_jump_hosts(resolve_ssh_target("db-1", "127.0.0.5", Settings()), Settings())
     assert [hop.host for hop in hops] == ["gate"]
 
 
 def test_jump_hosts_that_lead_through_each_other_are_refused(home: Path) -> None:
     config(home, "Host db-1 b\n ProxyJump a\nHost a\n ProxyJump b\n")
     with pytest.raises(Unreachable, match="lead through each other"):
-        resolve_jumps(resolve("db-1", "127.0.0.5", Settings()), Settings())
+        resolve_jump_hosts(resolve_ssh_target("db-1", "127.0.0.5", Settings()), Settings())
 
 
 def test_a_jump_host_of_the_inventory_is_logged_in_to_as_root(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings = Settings(jump="gate")
-    assert resolve_jump(resolve("db-1", "127.0.0.5", settings), "gate", settings).user == "root"
+    assert (
+        resolve_jump_host(resolve_ssh_target("db-1", "127.0.0.5", settings), "gate", settings).user == "root"
+    )
     config(home, "Host gate\n User ops\n")
-    assert resolve_jump(resolve("db-1", "127.0.0.5", settings), "gate", settings).user == "ops"
+    assert (
+        resolve_jump_host(resolve_ssh_target("db-1", "127.0.0.5", settings), "gate", settings).user == "ops"
+    )

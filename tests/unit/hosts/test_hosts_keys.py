@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kbpg.errors import HostKeyError
-from kbpg.hosts.known_hosts import HostKey, known_keys, verify
+from kbpg.hosts.known_hosts import HostKey, known_keys, verify_host_key
 
 KEY = HostKey("ssh-ed25519", b"the wire form of a key")
 
@@ -43,7 +43,7 @@ def hashed(name: str) -> str:
 )
 def test_names_are_matched_as_ssh_does(tmp_path: Path, patterns: str, name: str, matches: bool) -> None:
     path = tmp_path / "known_hosts"
-    path.write_text(f"{patterns} ssh-ed25519 {KEY.encoded} a comment\n")
+    path.write_text(f"{patterns} ssh-ed25519 {KEY.base64_key} a comment\n")
     assert bool(known_keys([path], name)) == matches
 
 
@@ -76,7 +76,7 @@ def test_a_file_that_cannot_be_written_stops(tmp_path: Path) -> None:
     blocked = tmp_path / "file"
     blocked.touch()
     with pytest.raises(HostKeyError, match="db-1: its host key cannot be remembered in"):
-        verify(
+        verify_host_key(
             KEY,
             host="db-1",
             where="127.0.0.5:22",

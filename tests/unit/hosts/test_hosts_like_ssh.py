@@ -13,7 +13,7 @@ from tests.unit.hosts.test_hosts_config import Settings
 
 from kbpg.errors import Unreachable
 from kbpg.hosts import ssh_config
-from kbpg.hosts.settings import resolve
+from kbpg.hosts.settings import resolve_ssh_target
 
 OTHER = " HostName 127.0.0.99\n User other\n Port 99\n IdentityFile /other\n"
 """What leads to another machine."""
@@ -82,7 +82,7 @@ def of_ssh(config: Path) -> dict[str, object] | None:
 
 
 def of_kbpg() -> dict[str, object]:
-    target = resolve("db-1", "127.0.0.5", Settings())
+    target = resolve_ssh_target("db-1", "127.0.0.5", Settings())
     place = target.host if target.port == 22 else f"[{target.host}]:{target.port}"
     return {
         "host": target.host,
@@ -100,7 +100,7 @@ def of_kbpg() -> dict[str, object]:
 @pytest.fixture(params=CONFIGURATIONS)
 def config(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The user's configuration, in a home directory of its own."""
-    if not ssh_config.program():
+    if not ssh_config.find_ssh_executable():
         pytest.skip("needs an SSH client (openssh-client)")
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.delenv("SSH_AUTH_SOCK", raising=False)
@@ -123,7 +123,7 @@ def test_the_same_as_ssh(config: Path) -> None:
 
 def test_without_openssh_the_same_or_a_reason(config: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     expected = of_ssh(config)
-    monkeypatch.setattr(ssh_config, "program", lambda: None)
+    monkeypatch.setattr(ssh_config, "find_ssh_executable", lambda: None)
     try:
         found = of_kbpg()
     except Unreachable as error:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from tests.worlds.shell_answers import answers_of
 from tests.worlds.waiting import HANG_TIMEOUT
 
-from kbpg.hosts.host import Joint, ScriptAnswers, compose
+from kbpg.hosts.host import CombinedQueries, ScriptOutput, compose_script
 
 
 @dataclass(frozen=True)
@@ -21,12 +21,14 @@ class Ask:
     script: str
 
 
-def executed(*scripts: str, shell: str = "sh") -> tuple[ScriptAnswers, bytes, bytes]:
-    composed = compose([Ask(f"q{number}", script) for number, script in enumerate(scripts)], "boundary")
+def executed(*scripts: str, shell: str = "sh") -> tuple[ScriptOutput, bytes, bytes]:
+    composed = compose_script(
+        [Ask(f"q{number}", script) for number, script in enumerate(scripts)], "boundary"
+    )
     done = subprocess.run(
         [shell, "-s"], input=composed.text, capture_output=True, check=True, timeout=HANG_TIMEOUT
     )
-    return ScriptAnswers(composed), done.stdout, done.stderr
+    return ScriptOutput(composed), done.stdout, done.stderr
 
 
 @pytest.mark.parametrize("shell", ["sh", "bash"])
@@ -36,13 +38,13 @@ def test_answers_are_read_however_they_are_cut(shell: str, size: int) -> None:
     done = False
     for start in range(0, len(stderr), size):
         assert not done
-        done = reading.add(False, stderr[start : start + size])
+        done = reading.add_output(False, stderr[start : start + size])
     for start in range(0, len(stdout), size):
         assert not done
-        done = reading.add(True, stdout[start : start + size])
+        done = reading.add_output(True, stdout[start : start + size])
 
     assert done
-    answers = reading.answers(1.5)
+    answers = reading.outputs_by_key(1.5)
     assert [(answers[key].status, answers[key].stdout) for key in ("q0", "q1")] == [(0, "a\n"), (9, "c")]
     assert answers["q2"].stdout == ""
     assert answers["q2"].status != 0
@@ -52,17 +54,17 @@ def test_answers_are_read_however_they_are_cut(shell: str, size: int) -> None:
 
 def test_what_is_being_answered_is_known_meanwhile() -> None:
     reading, stdout, stderr = executed("echo a", "echo b", "echo c")
-    assert (reading.current(), reading.complete) == ("q0", False)
-    reading.add(True, stdout[: stdout.index(b"b\n")])
-    assert (reading.current(), reading.complete) == ("q1", False)
-    reading.add(True, stdout[stdout.index(b"b\n") :])
-    assert (reading.current(), reading.complete) == ("q2", False)
-    assert reading.add(False, stderr)
+    assert (reading.current_query_key(), reading.is_complete) == ("q0", False)
+    reading.add_output(True, stdout[: stdout.index(b"b\n")])
+    assert (reading.current_query_key(), reading.is_complete) == ("q1", False)
+    reading.add_output(True, stdout[stdout.index(b"b\n") :])
+    assert (reading.current_query_key(), reading.is_complete) == ("q2", False)
+    assert reading.add_output(False, stderr)
 
 
 def test_two_questions_with_one_key_are_refused() -> None:
     with pytest.raises(ValueError, match="one key for several questions: a"):
-        compose([Ask("a", "true"), Ask("b", "true"), Ask("a", "false")], "boundary")
+        compose_script([Ask("a", "true"), Ask("b", "true"), Ask("a", "false")], "boundary")
 
 
 @given(st.lists(st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"])), max_size=5))
@@ -71,24 +73,24 @@ def test_any_text_comes_back_as_it_was(texts: list[str]) -> None:
         return "'" + text.replace("'", "'\\''") + "'"
 
     reading, stdout, stderr = executed(*(f"printf %s {quoted(text)}" for text in texts))
-    reading.add(True, stdout)
-    reading.add(False, stderr)
-    assert [answer.stdout for answer in reading.answers(0).values()] == texts
+    reading.add_output(True, stdout)
+    reading.add_output(False, stderr)
+    assert [answer.stdout for answer in reading.outputs_by_key(0).values()] == texts
 
 
 @given(st.lists(st.text(st.sampled_from("'\"\\`$(){};&|<>#\n =a"), max_size=12), min_size=1, max_size=4))
 def test_no_fragment_breaks_another(scripts: list[str]) -> None:
     # In a directory that is not ours to write to: a fragment may well be a redirection.
     asks = [Ask(f"x{number}", f"set -f; cd /proc/self; {text}") for number, text in enumerate(scripts)]
-    composed = compose([*asks, Ask("last", "echo here")], "boundary")
+    composed = compose_script([*asks, Ask("last", "echo here")], "boundary")
     done = subprocess.run(
         ["sh", "-s"], input=composed.text, capture_output=True, check=False, timeout=HANG_TIMEOUT
     )
-    reading = ScriptAnswers(composed)
-    reading.add(True, done.stdout)
-    reading.add(False, done.stderr)
-    assert reading.complete
-    assert reading.answers(0)["last"].stdout == "here\n"
+    reading = ScriptOutput(composed)
+    reading.add_output(True, done.stdout)
+    reading.add_output(False, done.stderr)
+    assert reading.is_complete
+    assert reading.outputs_by_key(0)["last"].stdout == "here\n"
 
 
 # --- questions that share their processes ------------------------------------------------------------
@@ -107,8 +109,10 @@ class Word:
         return f"echo alone {self.key}; exit 3"
 
     @staticmethod
-    def together(questions: Sequence[Word]) -> Joint:
-        return Joint(questions[0].prepared, tuple(f"echo $all {each.key}; s=4" for each in questions))
+    def together(questions: Sequence[Word]) -> CombinedQueries:
+        return CombinedQueries(
+            questions[0].prepared, tuple(f"echo $all {each.key}; s=4" for each in questions)
+        )
 
 
 @pytest.mark.parametrize("shell", ["sh", "bash"])
@@ -127,6 +131,6 @@ def test_questions_of_one_kind_are_asked_at_once(shell: str, prepared: str, said
 
 
 def test_one_question_of_its_kind_is_asked_by_itself() -> None:
-    composed = compose([Word("a", "exit 1"), Ask("b", "true")], "boundary")
+    composed = compose_script([Word("a", "exit 1"), Ask("b", "true")], "boundary")
     assert b"echo alone a" in composed.text
     assert b"$all" not in composed.text

@@ -11,7 +11,7 @@ from tests.worlds.waiting import HANG_TIMEOUT, until
 from kbpg.errors import CommandFailed, ConnectionLost, HostError, Unreachable
 from kbpg.hosts import reconnecting as module
 from kbpg.hosts.controller import LocalHost
-from kbpg.hosts.reconnecting import Links
+from kbpg.hosts.reconnecting import ReconnectingHosts
 
 
 class Host(LocalHost):
@@ -37,22 +37,22 @@ def off(name: str) -> dict[str, HostError]:
 
 def test_connected_hosts_are_left_alone() -> None:
     hosts = {"a": Host("a"), "b": Host("b")}
-    with Links(never, hosts) as links:
+    with ReconnectingHosts(never, hosts) as links:
         for _ in range(3):
-            assert links.now() == (hosts, {})
-        assert links.ask("a", lambda host: host.name) == "a"
+            assert links.connected_and_lost_hosts() == (hosts, {})
+        assert links.call_on_host("a", lambda host: host.name) == "a"
     assert hosts["a"].alive, "whoever opened it closes it"
 
 
 def test_a_lost_host_comes_back() -> None:
     first, second = Host("a"), Host("a")
     again: Any = {"a": second}.__getitem__
-    with Links(again, {"a": first}) as links:
+    with ReconnectingHosts(again, {"a": first}) as links:
         first.alive = False
-        found, lost = links.now()
+        found, lost = links.connected_and_lost_hosts()
         assert found == {}
         assert "connection was lost" in lost["a"].reason
-        until(lambda: links.now() == ({"a": second}, {}))
+        until(lambda: links.connected_and_lost_hosts() == ({"a": second}, {}))
     assert not second.alive
 
 
@@ -63,8 +63,8 @@ def test_a_host_that_stays_away_is_tried_again_and_again_and_says_why() -> None:
         tried.append(name)
         raise Unreachable(name, f"attempt {len(tried)}")
 
-    with Links(connect, {}, off("a")) as links:
-        until(lambda: "attempt 3" in links.now()[1]["a"].reason)
+    with ReconnectingHosts(connect, {}, off("a")) as links:
+        until(lambda: "attempt 3" in links.connected_and_lost_hosts()[1]["a"].reason)
     assert set(tried) == {"a"}
 
 
@@ -78,14 +78,14 @@ def test_one_attempt_at_a_time_and_nobody_waits_for_it() -> None:
         finished.set()
         return Host(name)
 
-    with Links(connect, {}, off("a")) as links:
+    with ReconnectingHosts(connect, {}, off("a")) as links:
         for _ in range(3):
-            assert set(links.now()[1]) == {"a"}
+            assert set(links.connected_and_lost_hosts()[1]) == {"a"}
         assert not finished.is_set()
         assert tried.acquire(timeout=HANG_TIMEOUT)
         assert not tried.acquire(blocking=False)
         release.set()
-        until(lambda: set(links.now()[0]) == {"a"})
+        until(lambda: set(links.connected_and_lost_hosts()[0]) == {"a"})
 
 
 def test_a_host_that_is_connected_too_late_is_closed() -> None:
@@ -95,14 +95,14 @@ def test_a_host_that_is_connected_too_late_is_closed() -> None:
         assert release.wait(HANG_TIMEOUT)
         return late
 
-    with Links(connect, {}, off("a")) as links:
-        links.now()
+    with ReconnectingHosts(connect, {}, off("a")) as links:
+        links.connected_and_lost_hosts()
     release.set()
     until(lambda: not late.alive)
 
 
 def test_who_needs_a_host_asks_until_it_is_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "AGAIN_AFTER", 0.001)
+    monkeypatch.setattr(module, "RECONNECT_INTERVAL", 0.001)
     attempts: list[Any] = [Unreachable("a", "off"), Unreachable("a", "off"), Host("a")]
 
     def connect(name: str) -> Any:
@@ -111,8 +111,8 @@ def test_who_needs_a_host_asks_until_it_is_back(monkeypatch: pytest.MonkeyPatch)
             raise found
         return found
 
-    with Links(connect, {}) as links:
-        assert links.within("a", HANG_TIMEOUT, lambda host: host.name) == "a"
+    with ReconnectingHosts(connect, {}) as links:
+        assert links.call_with_retries("a", HANG_TIMEOUT, lambda host: host.name) == "a"
         assert not attempts
 
 
@@ -126,9 +126,9 @@ def test_a_host_on_which_something_failed_is_connected_anew() -> None:
     def fail(host: object) -> None:
         raise CommandFailed("a", "false", 1, "")
 
-    with Links(connect, {"a": Host("a")}) as links:
+    with ReconnectingHosts(connect, {"a": Host("a")}) as links:
         with pytest.raises(CommandFailed):
-            links.ask("a", fail)
-        assert links.ask("a", lambda host: host.name) == "a"
-        assert links.ask("a", lambda host: host.name) == "a"
+            links.call_on_host("a", fail)
+        assert links.call_on_host("a", lambda host: host.name) == "a"
+        assert links.call_on_host("a", lambda host: host.name) == "a"
     assert connected == ["a"]

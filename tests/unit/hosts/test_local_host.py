@@ -92,7 +92,7 @@ def test_a_command_that_does_not_exist() -> None:
 @pytest.fixture
 def deadline_after_output(monkeypatch: pytest.MonkeyPatch) -> None:
     """Start a command's timeout only once it has printed something: starting a shell can take any time."""
-    start = LocalHost._start
+    start = LocalHost._start_process
 
     def started(host: LocalHost, argv: Sequence[str]) -> subprocess.Popen[bytes]:
         process = start(host, argv)
@@ -195,7 +195,7 @@ def test_only_this_machine_is_dialled() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         accepted = threading.Thread(target=lambda: server.accept()[0].close())
         accepted.start()
-        host.dial(server.getsockname()[1]).close()
+        host.open_tcp(server.getsockname()[1]).close()
         accepted.join(HANG_TIMEOUT)
     with pytest.raises(HostError, match="dials no address but this machine's own"):
-        host.dial(80, address="192.0.2.1")
+        host.open_tcp(80, address="192.0.2.1")

@@ -15,14 +15,14 @@ from psycopg.sql import SQL, Identifier, Literal
 from tests.worlds.small_cluster import context
 from tests.worlds.waiting import HANG_TIMEOUT
 
-from kbpg.cluster.patroni_change import wake
+from kbpg.cluster.patroni_change import wake_patroni
 from kbpg.credentials import scram
 from kbpg.engine.journal import Journal, Redactor
-from kbpg.engine.model import Recorded
+from kbpg.engine.model import RecordingWriter
 from kbpg.errors import LockLost
 from kbpg.hosts import rest, sql
 from kbpg.hosts.controller import LocalHost
-from kbpg.hosts.host import Writer, noted
+from kbpg.hosts.host import Writer, journaled_change
 from kbpg.secret import Secret
 from kbpg.services import pgbouncer, raft
 
@@ -66,7 +66,7 @@ def server() -> Iterator[int]:
 
 
 def test_requests_that_change_something_are_noted(journal: Kept, server: int) -> None:
-    host = Recorded(LocalHost(journal, name="db-1"))
+    host = RecordingWriter(LocalHost(journal, name="db-1"))
     login = ("kbpg", Secret("hush-hush"))
     rest.request(host, "GET", server, "/cluster")
     rest.request(host, "PATCH", server, "/config", {"ttl": 30}, login=login)
@@ -86,7 +86,7 @@ def test_a_setting_that_may_be_a_secret_is_sent_and_not_noted(journal: Kept, ser
 
 def test_what_could_not_be_asked_is_noted_as_failed(journal: Kept) -> None:
     host = LocalHost(journal, name="db-1")
-    with pytest.raises(ZeroDivisionError), noted(host, ("Raft", "remove", "a:1")):
+    with pytest.raises(ZeroDivisionError), journaled_change(host, ("Raft", "remove", "a:1")):
         raise ZeroDivisionError
     assert journal.kept == [("db-1", ("Raft", "remove", "a:1"), "failed")]
 
@@ -102,7 +102,9 @@ class Connection:
 
 def test_the_console_of_pgbouncer_is_noted(journal: Kept) -> None:
     connection = Connection()
-    pgbouncer.give(LocalHost(journal, name="proxy-1"), cast("psycopg.Connection[Any]", connection), "PAUSE")
+    pgbouncer.execute_on_console(
+        LocalHost(journal, name="proxy-1"), cast("psycopg.Connection[Any]", connection), "PAUSE"
+    )
     assert connection.taken == b"PAUSE"
     assert journal.kept == [("proxy-1", ("PgBouncer", "PAUSE"), 0)]
 
@@ -110,12 +112,12 @@ def test_the_console_of_pgbouncer_is_noted(journal: Kept) -> None:
 class Unlocked(LocalHost):
     """A host whose lock somebody has ended."""
 
-    def lock_lost(self) -> bool:
+    def has_lost_lock(self) -> bool:
         return True
 
 
 def unlocked(journal: Kept) -> Writer:
-    return Recorded(Unlocked(journal, name="db-1"))
+    return RecordingWriter(Unlocked(journal, name="db-1"))
 
 
 def test_without_the_lock_patroni_is_asked_and_not_changed(journal: Kept, server: int) -> None:
@@ -133,7 +135,7 @@ def test_without_the_lock_raft_and_postgresql_are_not_changed(
     journal: Kept, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with pytest.raises(LockLost, match="`Raft remove a:1` was not run"):
-        raft.command(unlocked(journal), 1, Secret("word"), ["remove", "a:1"])
+        raft.run_raft_command(unlocked(journal), 1, Secret("word"), ["remove", "a:1"])
     connection = Connection()
 
     @contextmanager
@@ -141,8 +143,8 @@ def test_without_the_lock_raft_and_postgresql_are_not_changed(
         yield connection
 
     monkeypatch.setattr(sql, "connect", connect)
-    monkeypatch.setattr(sql, "_shown", lambda statement, _: statement.as_string(None))
-    login = context().superuser()
+    monkeypatch.setattr(sql, "_redact_statement", lambda statement, _: statement.as_string(None))
+    login = context().superuser_login()
     with pytest.raises(LockLost, match=f"`SQL {login.database} CHECKPOINT` was not run"):
         sql.execute(unlocked(journal), login, SQL("CHECKPOINT"))
     assert connection.taken == b""
@@ -155,20 +157,22 @@ def test_without_the_lock_raft_and_postgresql_are_not_changed(
 def test_without_the_lock_clients_still_go_on(journal: Kept, text: str, given: bool) -> None:
     connection = Connection()
     with nullcontext() if given else pytest.raises(LockLost):
-        pgbouncer.give(unlocked(journal), cast("psycopg.Connection[Any]", connection), text)
+        pgbouncer.execute_on_console(unlocked(journal), cast("psycopg.Connection[Any]", connection), text)
     assert connection.taken == (text.encode() if given else b"")
 
 
 def test_without_the_lock_a_patroni_that_clients_wait_for_is_woken(journal: Kept, server: int) -> None:
     inventory = context(f"ports: {{patroni: {server}}}\n")
-    wake(inventory, unlocked(journal))
+    wake_patroni(inventory, unlocked(journal))
     assert [command[:2] for _, command, _ in journal.kept] == [("PATCH", "/config")]
 
 
 def test_sql_is_noted_without_verifiers() -> None:
-    verifier = scram.verifier(Secret("wonderful"))
+    verifier = scram.make_verifier(Secret("wonderful"))
     statement = SQL("ALTER ROLE {} PASSWORD {}").format(Identifier("it's"), Literal(verifier))
-    shown = sql._shown(statement, cast("psycopg.Connection[Any]", None))
+    shown = sql._redact_statement(statement, cast("psycopg.Connection[Any]", None))
     assert shown == """ALTER ROLE "it's" PASSWORD '***'"""
     hashed = SQL("ALTER ROLE x PASSWORD {}").format(Literal("md5" + "0" * 32))
-    assert sql._shown(hashed, cast("psycopg.Connection[Any]", None)) == "ALTER ROLE x PASSWORD '***'"
+    assert (
+        sql._redact_statement(hashed, cast("psycopg.Connection[Any]", None)) == "ALTER ROLE x PASSWORD '***'"
+    )

@@ -15,16 +15,16 @@ from tests.worlds.fake_host import FakeHost
 from tests.worlds.pki_world import Store
 from tests.worlds.small_cluster import context
 
-from kbpg.credentials.certificate_store import Leaf, Pki
+from kbpg.credentials.certificate_store import LeafCertificate, Pki
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Facts, Knowledge
+from kbpg.engine.facts import Facts, FactStore
 from kbpg.engine.model import Site
 from kbpg.errors import HostError
 from kbpg.hosts import rest
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.host import Output, Writer
 from kbpg.hosts.trust import TlsState, Trust
-from kbpg.services.docker import signalled
+from kbpg.services.docker import signal_container_command
 from kbpg.steps import node
 
 
@@ -49,7 +49,7 @@ def test_who_speaks_tls_shows_its_certificate(store: Store, pki: Pki, host: Loca
     serving = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     serving.load_cert_chain(store.directory / "db-1.crt", store.directory / "db-1.key")
     with Listener().listening(serving) as listener:
-        assert rest.certificate(host, listener.port) == pki.hosts["db-1"].certificate.decode()
+        assert rest.fetch_server_certificate(host, listener.port) == pki.hosts["db-1"].certificate.decode()
 
 
 def test_kbpg_shows_its_new_certificate_once_step_00_has_written_it(store, host):
@@ -61,10 +61,10 @@ def test_kbpg_shows_its_new_certificate_once_step_00_has_written_it(store, host)
 
 def test_who_does_not_shows_none(host: LocalHost) -> None:
     with Listener().listening() as listener:
-        assert rest.certificate(host, listener.port) is None
+        assert rest.fetch_server_certificate(host, listener.port) is None
         port = listener.port
     with pytest.raises(ConnectionRefusedError):
-        rest.certificate(host, port)
+        rest.fetch_server_certificate(host, port)
 
 
 @pytest.mark.parametrize(
@@ -82,15 +82,15 @@ def test_what_is_waited_for(transport: str, shown: str, behind: str, pki: Pki) -
     world: Context = replace(context(f"tls: {transport}\n"), pki=pki)
     assert world.tls == mode
     seen = {"own": pki.hosts["db-1"], "other": pki.hosts["db-2"]}.get(shown)
-    assert node._behind(world, "db-1", seen.certificate.decode() if seen else None) == behind
+    assert node._describe_stale_tls(world, "db-1", seen.certificate.decode() if seen else None) == behind
 
 
 def test_a_users_own_certificate_may_stand_among_other_lines(pki: Pki) -> None:
     own = pki.hosts["db-1"].certificate
     given = b"Bag Attributes\r\n" + own.replace(b"\n", b"\r\n") + pki.ca
-    hosts = {**pki.hosts, "db-1": Leaf(given, pki.hosts["db-1"].key)}
+    hosts = {**pki.hosts, "db-1": LeafCertificate(given, pki.hosts["db-1"].key)}
     world = replace(context("tls: require\n"), pki=replace(pki, hosts=hosts))
-    assert node._behind(world, "db-1", own.decode()) == ""
+    assert node._describe_stale_tls(world, "db-1", own.decode()) == ""
 
 
 class Served(FakeHost):
@@ -100,7 +100,7 @@ class Served(FakeHost):
     reloads = 1
 
     def run(self, argv: Sequence[str], **options: Any) -> Output:
-        assert list(argv) == signalled("patroni", "HUP")
+        assert list(argv) == signal_container_command("patroni", "HUP")
         self.reloads += 1
         return Output(0, "", "", 0.0)
 
@@ -116,9 +116,9 @@ def test_a_certificate_that_came_with_other_settings_takes_a_second_reload(
     def shown(host: Served, port: int) -> str:
         return pki.hosts["db-1" if host.reloads >= host.takes else "db-2"].certificate.decode()
 
-    monkeypatch.setattr(rest, "certificate", shown)
-    monkeypatch.setattr(node, "ROUND_MARGIN", -world.inventory.timers.loop_wait)
-    node._await_tls(world, site_at(world, host))
+    monkeypatch.setattr(rest, "fetch_server_certificate", shown)
+    monkeypatch.setattr(node, "HA_LOOP_MARGIN", -world.inventory.timers.loop_wait)
+    node._wait_for_rest_tls(world, site_at(world, host))
     assert host.reloads == takes
 
 
@@ -126,16 +126,18 @@ def test_a_certificate_that_came_with_other_settings_takes_a_second_reload(
 def test_a_certificate_that_is_never_taken_is_an_error(pki: Pki, monkeypatch: pytest.MonkeyPatch) -> None:
     host = Served("db-1")
     world = replace(context("tls: require\n"), pki=pki)
-    monkeypatch.setattr(rest, "certificate", lambda host, port: pki.hosts["db-2"].certificate.decode())
-    monkeypatch.setattr(node, "ROUND_MARGIN", -world.inventory.timers.loop_wait)
+    monkeypatch.setattr(
+        rest, "fetch_server_certificate", lambda host, port: pki.hosts["db-2"].certificate.decode()
+    )
+    monkeypatch.setattr(node, "HA_LOOP_MARGIN", -world.inventory.timers.loop_wait)
     monkeypatch.setattr(node, "TLS_MARGIN", 0.5)
     with pytest.raises(HostError, match="did not take its new settings: it still shows its former"):
-        node._await_tls(world, site_at(world, host))
+        node._wait_for_rest_tls(world, site_at(world, host))
     assert host.reloads > 1
 
 
 def site_at(world: Context, host: Writer) -> Site:
-    knowledge = Knowledge()
+    knowledge = FactStore()
     return Site(
         "db-1", {"db-1": host}, LocalHost(), world, Facts(knowledge, "db-1"), lambda wanted: None, print
     )

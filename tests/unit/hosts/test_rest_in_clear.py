@@ -17,10 +17,10 @@ from tests.worlds.pki_world import Store
 from tests.worlds.small_cluster import CREDENTIALS, DATABASES, HOSTS
 from tests.worlds.waiting import HANG_TIMEOUT
 
-from kbpg.cluster.patroni_change import NO_TLS, change_by_rest
-from kbpg.credentials.certificate_store import certificate_file, key_file
+from kbpg.cluster.patroni_change import NO_TLS_HINT, request_patroni_change
+from kbpg.credentials.certificate_store import certificate_file_name, key_file_name
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Knowledge
+from kbpg.engine.facts import FactStore
 from kbpg.errors import HostError
 from kbpg.hosts import rest
 from kbpg.hosts.controller import LocalHost
@@ -28,7 +28,7 @@ from kbpg.hosts.host import Output
 from kbpg.hosts.trust import Mode, Trust
 from kbpg.inventory.load import parse
 from kbpg.operations import password_rotation
-from kbpg.services.tls_change import TlsFact, changes
+from kbpg.services.tls_change import TlsFact, is_tls_mode_changing
 
 
 class Listener:
@@ -108,7 +108,7 @@ class World:
         file.write_text("# Written by kbpg\n#\n" + (f"# tls: {tag}\n" if tag else "") + "scope: kb\n")
 
     def change(self) -> None:
-        change_by_rest(self.context, self.host, "PATCH", "/config", {"ttl": 30})
+        request_patroni_change(self.context, self.host, "PATCH", "/config", {"ttl": 30})
 
 
 @pytest.fixture
@@ -128,17 +128,17 @@ def test_who_takes_the_port_of_a_patroni_gets_no_password(
     world.written_for("require")
     if heard_before:  # a request without a login goes to whoever is there, and what it speaks is remembered
         assert rest.request(world.host, "GET", somebody.port, "/patroni").status == 200
-        assert not world.trust.speaks("db-1", somebody.port)
+        assert not world.trust.expects_tls("db-1", somebody.port)
     with pytest.raises(HostError, match=REFUSED) as caught:
         world.change()
-    assert caught.value.hint == NO_TLS
+    assert caught.value.hint == NO_TLS_HINT
     assert [login for login in somebody.logins if login] == []
 
 
 def test_nor_by_the_proof_of_a_rotation(world: World, somebody: Listener) -> None:
     world.written_for("require")
-    with pytest.raises(password_rotation.Untold, match="a password is not sent in clear"):
-        password_rotation._asked(world.context, world.host, CREDENTIALS.rest_password)
+    with pytest.raises(password_rotation.LoginInconclusive, match="a password is not sent in clear"):
+        password_rotation._rest_api_accepts_password(world.context, world.host, CREDENTIALS.rest_password)
     assert somebody.logins == []
 
 
@@ -150,7 +150,7 @@ def test_nor_where_there_is_no_configuration_of_kbpg_s(world: World, somebody: L
 
 def test_nor_without_an_authority_to_prove_it_by(world: World, store: Store, somebody: Listener) -> None:
     world.written_for("require")
-    (store.directory / certificate_file("ca")).unlink()
+    (store.directory / certificate_file_name("ca")).unlink()
     with pytest.raises(HostError, match=r"in clear \(.*ca\.crt is missing"):
         world.change()
     assert somebody.logins == []
@@ -182,11 +182,13 @@ def test_with_tls_off_nothing_is_asked(tmp_path: Path, store: Store, somebody: L
 
 def test_what_was_heard_is_no_reason_not_to_ask_for_proof(tmp_path: Path, store: Store) -> None:
     serving = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    serving.load_cert_chain(store.directory / certificate_file("db-1"), store.directory / key_file("db-1"))
+    serving.load_cert_chain(
+        store.directory / certificate_file_name("db-1"), store.directory / key_file_name("db-1")
+    )
     with Listener().listening(serving) as patroni:
         world = World(tmp_path, store, patroni.port)
         world.written_for("require")
-        world.trust.learn("db-1", patroni.port, False)
+        world.trust.remember_tls_support("db-1", patroni.port, False)
         world.change()
         assert len(patroni.logins) == 1
 
@@ -208,14 +210,16 @@ def test_a_change_of_tls_is_known_by_the_hosts_own_files(
     for host, said in zip(hosts.values(), says, strict=True):
         host.trust = world.trust
         host.answers[TlsFact] = lambda _host, _question, said=said: Output(0, said)
-    assert changes(world.context, hosts, Knowledge()) is first_pass
+    assert is_tls_mode_changing(world.context, hosts, FactStore()) is first_pass
     assert world.trust.changing is changing
 
 
 def test_who_answers_in_clear_that_it_speaks_tls_is_asked_with_tls(tmp_path: Path, store: Store) -> None:
     """An exporter that was just starting when it was asked first: its connection was reset, as by one without TLS."""
     serving = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    serving.load_cert_chain(store.directory / certificate_file("db-1"), store.directory / key_file("db-1"))
+    serving.load_cert_chain(
+        store.directory / certificate_file_name("db-1"), store.directory / key_file_name("db-1")
+    )
     asked = []
 
     def serve(listener: socket.socket) -> None:
@@ -233,8 +237,8 @@ def test_who_answers_in_clear_that_it_speaks_tls_is_asked_with_tls(tmp_path: Pat
         server = threading.Thread(target=serve, args=(listener,), daemon=True)
         server.start()
         world = World(tmp_path, store, port)
-        world.trust.learn("db-1", port, False)
+        world.trust.remember_tls_support("db-1", port, False)
         assert rest.request(world.host, "GET", port, "/metrics").body == "up 1\n"
         server.join(HANG_TIMEOUT)
     assert asked == [False, True]
-    assert world.trust.speaks("db-1", port)
+    assert world.trust.expects_tls("db-1", port)

@@ -66,7 +66,7 @@ def listener(request: pytest.FixtureRequest) -> Iterator[Listener]:
 
 def connect(listener: Listener) -> psycopg.Connection[object]:
     login = Login("kb_admin", Secret(PASSWORD), listener.port, "postgres")
-    return sql.through(cast(Reader, Host()), login, listener.port)
+    return sql.connect_via_local_port(cast(Reader, Host()), login, listener.port)
 
 
 @pytest.mark.parametrize("listener", ["cleartext"], indirect=True)

@@ -16,10 +16,10 @@ from kbpg.errors import HostError
 from kbpg.hosts import sql
 from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import Login
-from kbpg.secret import Secret, without_passwords
+from kbpg.secret import Secret, mask_sql_passwords
 
 LOGIN = Login("kb_admin", Secret("secret"), 5432, "postgres", former=Secret("of before"))
-VERIFIER = scram.verifier(Secret("wonderful"))
+VERIFIER = scram.make_verifier(Secret("wonderful"))
 
 
 class Host:
@@ -49,7 +49,7 @@ def test_what_changes_something_is_not_logged_also_with_the_password_of_before(
 ) -> None:
     with pytest.raises(HostError):
         sql.execute(cast(Reader, Host()), LOGIN, SQL("select 1"))
-    wanted = {"statement_timeout": "30000", "role": "none", **sql.UNLOGGED}
+    wanted = {"statement_timeout": "30000", "role": "none", **sql.NO_LOGGING_SETTINGS}
     assert opened == [wanted, wanted]
     assert wanted["log_statement"] == "none"
     assert wanted["log_min_error_statement"] == "panic"
@@ -99,7 +99,7 @@ def test_who_reads_may_be_anybody_and_asks_for_nothing_that_needs_a_superuser(
     ],
 )
 def test_a_password_in_a_statement_is_hidden_whoever_set_it(text: str, shown: str) -> None:
-    assert without_passwords(text) == shown
+    assert mask_sql_passwords(text) == shown
     assert Redactor().mask(text) == shown
 
 

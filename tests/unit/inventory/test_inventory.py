@@ -12,7 +12,7 @@ from pydantic import ValidationError
 from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.errors import Exit, InventoryError, UsageError
-from kbpg.inventory.document import human_size, split_jump, version_tuple
+from kbpg.inventory.document import format_exact_size, split_jump_host, version_tuple
 from kbpg.inventory.load import load, parse
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.services import BaseImages
@@ -147,7 +147,7 @@ def test_a_base_image_may_be_pinned_by_its_digest(tag: str) -> None:
 
 def test_what_ssh_is_not_told_stays_open() -> None:
     inv = inventory()
-    ssh = inv.ssh_for(inv.first_db)
+    ssh = inv.ssh_settings_for(inv.first_db)
     assert (ssh.host, ssh.port, ssh.user, ssh.key, ssh.jump, ssh.known_hosts) == (None,) * 6
     assert (ssh.connect_timeout, ssh.sudo) == (10, True)
 
@@ -163,7 +163,7 @@ db:
 proxies: [{name: d, address: 10.0.0.4}]
 """
     inv = parse(text, tmp_path / "inventory.yaml")
-    a, b, c = (inv.ssh_for(host) for host in inv.db)
+    a, b, c = (inv.ssh_settings_for(host) for host in inv.db)
     assert (a.host, a.port, a.user, a.key, a.jump, a.sudo) == (
         "a.example",
         22,
@@ -195,7 +195,7 @@ proxies:
   - {{name: d, address: 10.0.0.4, ssh: {{fingerprint: {TWO}}}}}
 """
     inv = parse(text, "inventory.yaml")
-    pins = {host.name: inv.ssh_for(host) for host in inv.hosts}
+    pins = {host.name: inv.ssh_settings_for(host) for host in inv.hosts}
     assert {name: (ssh.fingerprints, ssh.jump_fingerprints) for name, ssh in pins.items()} == {
         "a": ((ONE,), (ONE,)),
         "b": ((ONE, TWO), ()),
@@ -373,11 +373,11 @@ def test_two_mistakes_in_one_section_are_both_named() -> None:
 
 
 def test_small_readers() -> None:
-    assert split_jump("root@bastion:2222") == ("root", "bastion", 2222)
-    assert split_jump("bastion") == (None, "bastion", None)
-    assert split_jump("u@[2001:db8::1]:22") == ("u", "2001:db8::1", 22)
+    assert split_jump_host("root@bastion:2222") == ("root", "bastion", 2222)
+    assert split_jump_host("bastion") == (None, "bastion", None)
+    assert split_jump_host("u@[2001:db8::1]:22") == ("u", "2001:db8::1", 22)
     assert version_tuple("3.3.11") > version_tuple("3.3.6")
-    assert [human_size(size) for size in (0, 1000, 1024, 16 * 1024**2, 1024**4)] == [
+    assert [format_exact_size(size) for size in (0, 1000, 1024, 16 * 1024**2, 1024**4)] == [
         "0",
         "1000",
         "1kB",

@@ -9,7 +9,7 @@ import pytest
 
 from kbpg.errors import UsageError
 from kbpg.inventory import document
-from kbpg.inventory.edit import given, listed, spelled, taken_out
+from kbpg.inventory.edit import append_list_entry, remove_key, set_value, to_yaml_scalar
 from kbpg.inventory.load import parse
 
 SHIPPED = Path(__file__).parents[3] / "inventory.yaml"
@@ -40,7 +40,7 @@ def test_a_line_of_the_shipped_inventory_becomes_what_is_given(
     path: tuple[str, ...], value: str, diff: list[str]
 ) -> None:
     text = SHIPPED.read_text(encoding="utf-8")
-    edited = given(text, path, value)
+    edited = set_value(text, path, value)
     assert changed(text, edited) == diff
     parse(edited, SHIPPED)
 
@@ -94,7 +94,7 @@ def test_a_block_keeps_its_indentation_its_comments_and_its_order(
     path: tuple[str, ...], value: str, old: str, new: str
 ) -> None:
     assert BLOCK.count(old) == 1
-    assert given(BLOCK, path, value) == BLOCK.replace(old, new)
+    assert set_value(BLOCK, path, value) == BLOCK.replace(old, new)
 
 
 @pytest.mark.parametrize(
@@ -118,7 +118,7 @@ def test_a_block_keeps_its_indentation_its_comments_and_its_order(
     ],
 )
 def test_sections_that_are_missing_empty_or_in_brackets(text: str, edited: str) -> None:
-    assert given(text, WORK_MEM, "64MB") == edited
+    assert set_value(text, WORK_MEM, "64MB") == edited
 
 
 @pytest.mark.parametrize(
@@ -146,12 +146,12 @@ def test_sections_that_are_missing_empty_or_in_brackets(text: str, edited: str) 
     ],
 )
 def test_a_value_means_what_was_typed(value: str, scalar: str, meant: object) -> None:
-    assert spelled(value) == scalar
-    root, _ = document.read(given("a: {}\n", ("a", "b"), value).encode())
+    assert to_yaml_scalar(value) == scalar
+    root, _ = document.parse_yaml(set_value("a: {}\n", ("a", "b"), value).encode())
     node = root.find(("a", "b"))[1]
     assert node is not None
     assert node.value == meant
-    assert type(node.value) in (type(meant), document.Word)
+    assert type(node.value) in (type(meant), document.Yaml11Boolean)
 
 
 @pytest.mark.parametrize(
@@ -170,7 +170,7 @@ def test_a_value_means_what_was_typed(value: str, scalar: str, meant: object) ->
     ],
 )
 def test_a_key_is_taken_out(text: str, edited: str) -> None:
-    assert taken_out(text, WORK_MEM) == edited
+    assert remove_key(text, WORK_MEM) == edited
 
 
 @pytest.mark.parametrize(
@@ -184,20 +184,20 @@ def test_a_key_is_taken_out(text: str, edited: str) -> None:
 )
 def test_what_cannot_be_edited_is_refused_with_what_to_do(text: str) -> None:
     with pytest.raises(UsageError) as caught:
-        given(text, WORK_MEM, "64MB")
+        set_value(text, WORK_MEM, "64MB")
     assert "postgresql.parameters.work_mem" in caught.value.message
     assert caught.value.hint == "give it the value 64MB by hand, then: kbpg apply-all"
 
 
 def test_a_value_over_several_lines_is_not_cut_in_two() -> None:
     text = "postgresql:\n  parameters:\n    work_mem: a\n      b\n    jit: off\n"
-    assert taken_out(text, WORK_MEM) == "postgresql:\n  parameters:\n    jit: off\n"
-    assert given(text, WORK_MEM, "1MB") == "postgresql:\n  parameters:\n    work_mem: 1MB\n    jit: off\n"
+    assert remove_key(text, WORK_MEM) == "postgresql:\n  parameters:\n    jit: off\n"
+    assert set_value(text, WORK_MEM, "1MB") == "postgresql:\n  parameters:\n    work_mem: 1MB\n    jit: off\n"
 
 
 def test_in_and_out_again_leaves_every_other_line() -> None:
     text = SHIPPED.read_text(encoding="utf-8")
-    again = taken_out(given(given(text, WORK_MEM, "64MB"), WORK_MEM, "1MB"), WORK_MEM)
+    again = remove_key(set_value(set_value(text, WORK_MEM, "64MB"), WORK_MEM, "1MB"), WORK_MEM)
     assert changed(text, again) == ["-   #parameters: {}\n"]
     assert parse(again, SHIPPED) == parse(text, SHIPPED)
 
@@ -207,8 +207,10 @@ def test_in_and_out_again_leaves_every_other_line() -> None:
 
 def test_a_list_of_the_shipped_inventory_gets_its_first_entries() -> None:
     text = SHIPPED.read_text(encoding="utf-8")
-    edited = listed(
-        listed(text, "databases", {"name": "shop"}), "databases", {"name": "blog", "owner": "kb_app"}
+    edited = append_list_entry(
+        append_list_entry(text, "databases", {"name": "shop"}),
+        "databases",
+        {"name": "blog", "owner": "kb_app"},
     )
     assert changed(text, edited) == [
         "- #databases: []\n",
@@ -240,14 +242,14 @@ def test_a_list_of_the_shipped_inventory_gets_its_first_entries() -> None:
     ],
 )
 def test_an_entry_comes_behind_the_others(before: str, after: str) -> None:
-    assert listed(before, "roles", {"name": "x"}) == after
+    assert append_list_entry(before, "roles", {"name": "x"}) == after
 
 
 def test_words_that_mean_something_else_are_quoted() -> None:
-    assert listed("a: 1\n", "roles", {"name": "on"}).endswith('- {name: "on"}\n')
+    assert append_list_entry("a: 1\n", "roles", {"name": "on"}).endswith('- {name: "on"}\n')
 
 
 @pytest.mark.parametrize("text", ["roles: 5\n", "roles: {a: 1}\n", "roles: [{name: y}  # comment\n  ]\n"])
 def test_what_is_no_list_that_can_be_edited_is_left_alone(text: str) -> None:
     with pytest.raises(UsageError, match="not written in a way that kbpg can edit"):
-        listed(text, "roles", {"name": "x"})
+        append_list_entry(text, "roles", {"name": "x"})

@@ -11,13 +11,13 @@ import typer
 from typer.testing import CliRunner
 
 from kbpg.cli import inventory as command
-from kbpg.health.checks.postgres import FAULTS
+from kbpg.health.checks.postgres import PGVECTOR_BUGS
 from kbpg.inventory import document
 from kbpg.inventory.document import version_tuple
 from kbpg.inventory.load import load, parse
 from kbpg.inventory.model import Inventory
-from kbpg.inventory.reference import json_schema, reference
-from kbpg.inventory.types import Section, section_of
+from kbpg.inventory.reference import json_schema, render_reference
+from kbpg.inventory.types import Section, section_model_of
 
 ROOT = Path(__file__).parents[3]
 SHIPPED = ROOT / "inventory.yaml"
@@ -32,7 +32,7 @@ def keys(model: type[Section], prefix: str = "") -> set[str]:
     """Return the paths of all keys, without those of single hosts."""
     found = set()
     for name, field in model.model_fields.items():
-        inner = section_of(field.annotation)
+        inner = section_model_of(field.annotation)
         if name in {"db", "proxies"}:
             continue
         if name in {"databases", "roles", "repositories"}:
@@ -68,7 +68,7 @@ def test_the_shipped_inventory_is_the_topology_of_the_design() -> None:
 def test_a_new_inventory_has_a_pgvector_without_known_faults_and_an_old_one_keeps_its_own() -> None:
     """An inventory that names no version belongs to a cluster that was made with 0.8.1."""
     shipped = load(SHIPPED).versions.pgvector
-    assert not [what for _, fixed, what in FAULTS if version_tuple(shipped) < version_tuple(fixed)]
+    assert not [what for _, fixed, what in PGVECTOR_BUGS if version_tuple(shipped) < version_tuple(fixed)]
     text = re.sub(r"(?m)^  pgvector: .*\n", "", SHIPPED.read_text(encoding="utf-8"))
     assert parse(text, SHIPPED).versions.pgvector == "0.8.1"
 
@@ -80,12 +80,12 @@ def test_every_commented_default_is_the_default() -> None:
 
 
 def test_every_key_is_in_the_shipped_inventory() -> None:
-    root, _ = document.read(uncommented().encode())
+    root, _ = document.parse_yaml(uncommented().encode())
     assert written(root) == keys(Inventory)
 
 
 def test_the_reference_is_current() -> None:
-    assert (ROOT / "docs/inventory.md").read_text(encoding="utf-8") == reference(), (
+    assert (ROOT / "docs/inventory.md").read_text(encoding="utf-8") == render_reference(), (
         "python -m kbpg.inventory.reference > docs/inventory.md"
     )
 

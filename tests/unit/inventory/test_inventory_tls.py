@@ -69,9 +69,9 @@ def test_a_host_is_not_called_as_the_authority_is(name: str) -> None:
 
 def test_paths_are_relative_to_the_inventory() -> None:
     inventory = parse(text("tls: {certificates: own}\ncredentials: keys/pg.env"), "/srv/kb/i.yaml")
-    assert inventory.own_certificates_path == Path("/srv/kb/own")
+    assert inventory.user_certificates_path == Path("/srv/kb/own")
     assert inventory.pki_path == Path("/srv/kb/keys/pki")
-    assert parse(text(""), "i.yaml").own_certificates_path is None
+    assert parse(text(""), "i.yaml").user_certificates_path is None
 
 
 def test_the_schema_knows_the_word() -> None:

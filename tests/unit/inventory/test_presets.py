@@ -10,9 +10,9 @@ from kbpg.errors import InventoryError
 from kbpg.hosts.trust import TlsState
 from kbpg.inventory.load import parse
 from kbpg.inventory.model import PRESETS, Inventory
-from kbpg.inventory.prediction import recovery_times
-from kbpg.inventory.reference import preset_inventory, preset_reference
-from kbpg.inventory.types import section_of
+from kbpg.inventory.prediction import predict_recovery_times
+from kbpg.inventory.reference import preset_inventory, render_presets_section
+from kbpg.inventory.types import section_model_of
 from kbpg.services import patroni
 from kbpg.services.templates import render
 
@@ -29,7 +29,7 @@ def inventory(more: str = "") -> Inventory:
 
 @pytest.mark.parametrize("name", PRESETS)
 def test_patroni_accepts_the_timers_of_every_preset(name: str) -> None:
-    configuration = patroni.configuration(inventory(f"failover: {name}"), {})
+    configuration = patroni.build_dynamic_config(inventory(f"failover: {name}"), {})
     ttl, loop_wait = configuration["ttl"], configuration["loop_wait"]
     retry = configuration["retry_timeout"]
     assert ttl >= 10
@@ -41,7 +41,9 @@ def test_patroni_accepts_the_timers_of_every_preset(name: str) -> None:
 @pytest.mark.parametrize("name", PRESETS)
 def test_clients_may_wait_longer_than_any_failover_takes(name: str) -> None:
     found = inventory(f"failover: {name}")
-    assert found.pgbouncer.query_wait_timeout > 1.5 * max(r.high for r in recovery_times(found))
+    assert found.pgbouncer.query_wait_timeout > 1.5 * max(
+        r.worst_case_seconds for r in predict_recovery_times(found)
+    )
 
 
 @pytest.mark.parametrize("name", PRESETS)
@@ -54,7 +56,7 @@ def test_the_old_leader_is_out_before_its_lock_expires(name: str) -> None:
 def test_the_default_is_fast_and_fast_is_what_the_models_say() -> None:
     assert inventory() == inventory("failover: fast")
     for section, keys in PRESETS["fast"].items():
-        model = section_of(Inventory.model_fields[section].annotation)
+        model = section_model_of(Inventory.model_fields[section].annotation)
         assert model is not None
         assert {key: model.model_fields[key].default for key in keys} == keys
 
@@ -66,7 +68,7 @@ def test_every_preset_names_the_same_keys() -> None:
 
 def test_a_preset_reaches_patroni_haproxy_and_pgbouncer() -> None:
     found = inventory("failover: tolerant")
-    assert patroni.configuration(found, {})["primary_start_timeout"] == 60
+    assert patroni.build_dynamic_config(found, {})["primary_start_timeout"] == 60
     haproxy = render("haproxy/haproxy.cfg.j2", inventory=found, host=found.proxies[0], tls=TlsState("off"))
     assert "inter 2000ms fastinter 1000ms downinter 1000ms fall 3 rise 2" in haproxy
     assert found.pgbouncer.query_wait_timeout == 180
@@ -119,7 +121,7 @@ def test_clocks_may_differ_as_before_where_patroni_takes_the_ttl_by_itself() -> 
 
 
 def test_the_reference_has_the_predicted_times_of_every_preset() -> None:
-    text = preset_reference()
-    for row, recovery in enumerate(recovery_times(preset_inventory("fast"))):
-        times = [recovery_times(preset_inventory(name))[row].text for name in PRESETS]
+    text = render_presets_section()
+    for row, recovery in enumerate(predict_recovery_times(preset_inventory("fast"))):
+        times = [predict_recovery_times(preset_inventory(name))[row].summary for name in PRESETS]
         assert f"| {recovery.title} | {' | '.join(times)} |" in text

@@ -13,7 +13,14 @@ import pytest
 
 from kbpg.errors import UsageError
 from kbpg.inventory.load import load, parse
-from kbpg.inventory.template import Answers, NamedAddress, filled, hosts_in, problems_of, template_path
+from kbpg.inventory.template import (
+    Answers,
+    NamedAddress,
+    parse_hosts,
+    render_inventory,
+    template_path,
+    validate_answers,
+)
 
 ROOT = Path(__file__).parents[3]
 NAMED = (
@@ -35,26 +42,26 @@ PROXIES = (NamedAddress("px1", "192.0.2.21"),)
     ],
 )
 def test_hosts_are_understood_as_people_write_them(line: str) -> None:
-    assert hosts_in(line, "db") == NAMED
+    assert parse_hosts(line, "db") == NAMED
 
 
 def test_addresses_alone_are_numbered_by_their_place() -> None:
-    found = hosts_in("192.0.2.1, first=192.0.2.2 192.0.2.3", "db")
+    found = parse_hosts("192.0.2.1, first=192.0.2.2 192.0.2.3", "db")
     assert [str(host) for host in found] == ["db-1=192.0.2.1", "first=192.0.2.2", "db-3=192.0.2.3"]
-    assert hosts_in("", "db") == ()
+    assert parse_hosts("", "db") == ()
 
 
 @pytest.mark.parametrize("line", ["db1", "db1 db2=192.0.2.12", "db1=192.0.2.11 db1", "192.0.2.11 db1"])
 def test_a_name_without_an_address_is_named(line: str) -> None:
     with pytest.raises(UsageError, match="db1 has no address: write db1=ADDRESS"):
-        hosts_in(line, "db")
+        parse_hosts(line, "db")
 
 
 def test_what_was_not_said_yet_is_no_problem() -> None:
-    assert problems_of(Answers()) == []
-    assert problems_of(Answers(db=NAMED)) == []
-    assert problems_of(Answers(proxies=PROXIES)) == []
-    assert problems_of(Answers("kb", NAMED, PROXIES, "", "")) == []
+    assert validate_answers(Answers()) == []
+    assert validate_answers(Answers(db=NAMED)) == []
+    assert validate_answers(Answers(proxies=PROXIES)) == []
+    assert validate_answers(Answers("kb", NAMED, PROXIES, "", "")) == []
 
 
 @pytest.mark.parametrize(
@@ -91,14 +98,14 @@ def test_what_was_not_said_yet_is_no_problem() -> None:
     ],
 )
 def test_the_rules_of_the_inventory_judge(answers: Answers, said: str) -> None:
-    (problem,) = problems_of(answers)
+    (problem,) = validate_answers(answers)
     assert problem.startswith(said)
     assert problem.isprintable()
 
 
 def test_only_the_answers_differ_from_the_shipped_inventory() -> None:
     before = template_path().read_text(encoding="utf-8").splitlines()
-    after = filled(Answers("shop", NAMED, PROXIES, "ops", "db.example.org")).splitlines()
+    after = render_inventory(Answers("shop", NAMED, PROXIES, "ops", "db.example.org")).splitlines()
     added = [line[2:] for line in difflib.ndiff(before, after) if line.startswith("+ ")]
     removed = [line[2:] for line in difflib.ndiff(before, after) if line.startswith("- ")]
     assert added[:4] == [
@@ -118,8 +125,8 @@ def test_words_that_yaml_reads_as_something_else_stay_names() -> None:
         NamedAddress("007", "192.0.2.3"),
     )
     answers = Answers("on", hosts, PROXIES, "null", "")
-    assert problems_of(answers) == []
-    inventory = parse(filled(answers), "inventory.yaml")
+    assert validate_answers(answers) == []
+    inventory = parse(render_inventory(answers), "inventory.yaml")
     assert (inventory.cluster.name, inventory.ssh.user) == ("on", "null")
     assert [host.name for host in inventory.db] == ["no", "1e3", "007"]
 
@@ -140,7 +147,7 @@ def test_a_template_that_somebody_has_edited_serves_too(
         f"cluster: {{name: old, load_balancer: 10.0.0.10}}\nssh: {{user: old, port: 2200}}\n{hosts}"
     )
     monkeypatch.setattr("kbpg.inventory.template.template_path", lambda: file)
-    inventory = parse(filled(Answers("new", NAMED, PROXIES, "", "")), "inventory.yaml")
+    inventory = parse(render_inventory(Answers("new", NAMED, PROXIES, "", "")), "inventory.yaml")
     assert [(host.name, host.address, host.ssh.port) for host in inventory.hosts] == [
         (*host, None) for host in (*NAMED, *PROXIES)
     ]

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kbpg.drills.workload import Crowd
+from kbpg.drills.workload import ClientMix
 from kbpg.hosts.trust import TlsState
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory, OwnDatabase
@@ -69,13 +69,13 @@ def changed(**sections: dict[str, Any]) -> Inventory:
     ],
 )
 def test_parameters_follow_the_hardware(memory: int, cores: int, expected: dict[str, object]) -> None:
-    found = postgres.parameters(memory, cores, DEFAULT)
+    found = postgres.compute_parameters(memory, cores, DEFAULT)
     assert {name: found[name] for name in expected} == expected
 
 
 @given(st.integers(1, 4096 * GB), st.integers(1, 1024))
 def test_parameters_are_sound_on_any_host(memory: int, cores: int) -> None:
-    found = postgres.parameters(memory, cores, DEFAULT)
+    found = postgres.compute_parameters(memory, cores, DEFAULT)
     assert list(found) == sorted(found)
     assert json.loads(json.dumps(found)) == found, "Patroni keeps them as JSON"
     for name in (
@@ -112,30 +112,32 @@ def megabytes(value: object) -> int:
     ],
 )
 def test_wal_leaves_room_on_the_disk(disk: int | None, sizes: tuple[str, ...]) -> None:
-    found = postgres.parameters(64 * GB, 4, DEFAULT, disk)
+    found = postgres.compute_parameters(64 * GB, 4, DEFAULT, disk)
     names = ("max_wal_size", "min_wal_size", "wal_keep_size", "max_slot_wal_keep_size")
     assert tuple(found[name] for name in names) == sizes
 
 
 @given(st.integers(6 * GB, 1 << 50), st.integers(1, 4096 * GB))
 def test_wal_never_takes_more_than_its_share(disk: int, memory: int) -> None:
-    found = postgres.parameters(memory, 4, DEFAULT, disk)
+    found = postgres.compute_parameters(memory, 4, DEFAULT, disk)
     for name, share in (("max_wal_size", 10), ("wal_keep_size", 5), ("max_slot_wal_keep_size", 25)):
         assert megabytes(found[name]) * MB <= disk * share / 100
-        assert megabytes(found[name]) <= megabytes(postgres.parameters(memory, 4, DEFAULT)[name])
+        assert megabytes(found[name]) <= megabytes(postgres.compute_parameters(memory, 4, DEFAULT)[name])
     assert megabytes(found["min_wal_size"]) >= 32
 
 
 @pytest.mark.parametrize("gigabytes", [9, 20, 50, 99, 250])
 def test_a_few_blocks_less_disk_change_nothing(gigabytes: int) -> None:
     disk = gigabytes * GB
-    same = postgres.parameters(64 * GB, 4, DEFAULT, disk - 64 * MB)
-    assert postgres.parameters(64 * GB, 4, DEFAULT, disk - 200 * MB) == same
+    same = postgres.compute_parameters(64 * GB, 4, DEFAULT, disk - 64 * MB)
+    assert postgres.compute_parameters(64 * GB, 4, DEFAULT, disk - 200 * MB) == same
 
 
 def test_a_few_megabytes_less_memory_change_nothing() -> None:
     some = 7 * GB + 900 * MB
-    assert postgres.parameters(some, 4, DEFAULT) == postgres.parameters(some - 5 * MB, 4, DEFAULT)
+    assert postgres.compute_parameters(some, 4, DEFAULT) == postgres.compute_parameters(
+        some - 5 * MB, 4, DEFAULT
+    )
 
 
 def promised(inventory: Inventory) -> list[dict[str, dict[str, str]]]:
@@ -160,7 +162,7 @@ def test_all_pools_of_all_pgbouncers_fit_with_room_to_spare(
     databases = promised(inventory)
     assert {"keybuzz", "keybuzz_ro", "postgres", "postgres_ro", "*"} <= databases[0].keys()
     opened = sum(int(each["max_db_connections"]) for proxy in databases for each in proxy.values())
-    reserved = int(postgres.parameters(GB, 1, inventory)["superuser_reserved_connections"])
+    reserved = int(postgres.compute_parameters(GB, 1, inventory)["superuser_reserved_connections"])
     assert postgres.max_connections(inventory) >= max(100, opened + reserved + postgres.DIRECT_CONNECTIONS)
 
 
@@ -172,8 +174,11 @@ def with_databases(count: int) -> Inventory:
 def test_a_new_cluster_has_room_for_three_more_databases() -> None:
     """Only a restart of PostgreSQL changes the value."""
     first = postgres.max_connections(DEFAULT)
-    found = [postgres.parameters(64 * GB, 4, with_databases(count), connections=first) for count in range(5)]
-    assert found[:4] == [postgres.parameters(64 * GB, 4, DEFAULT)] * 4
+    found = [
+        postgres.compute_parameters(64 * GB, 4, with_databases(count), connections=first)
+        for count in range(5)
+    ]
+    assert found[:4] == [postgres.compute_parameters(64 * GB, 4, DEFAULT)] * 4
     then = int(found[4]["max_connections"])
     assert then > first
     assert postgres.max_connections(with_databases(7), then) == then
@@ -181,8 +186,8 @@ def test_a_new_cluster_has_room_for_three_more_databases() -> None:
 
 
 def test_a_cluster_from_before_there_was_room_keeps_what_it_has() -> None:
-    found = postgres.parameters(64 * GB, 4, DEFAULT, connections=330)
-    assert found == postgres.parameters(64 * GB, 4, DEFAULT) | {"max_connections": 330}
+    found = postgres.compute_parameters(64 * GB, 4, DEFAULT, connections=330)
+    assert found == postgres.compute_parameters(64 * GB, 4, DEFAULT) | {"max_connections": 330}
 
 
 def test_a_value_that_is_enough_stays() -> None:
@@ -215,7 +220,7 @@ def test_the_limit_of_a_database_keeps_no_pool_of_it_from_being_full(superuser_a
 def test_the_clients_of_a_drill_have_a_server_connection_each() -> None:
     """Its database is one that the inventory does not name, and a single proxy may serve them all."""
     (limits, _) = ((each["*"]["pool_size"], each["*"]["max_db_connections"]) for each in promised(DEFAULT))
-    assert min(map(int, limits)) >= Crowd().pooled
+    assert min(map(int, limits)) >= ClientMix().pooled
 
 
 def test_the_inventory_has_the_last_word() -> None:
@@ -225,7 +230,7 @@ def test_the_inventory_has_the_last_word() -> None:
             "parameters": {"work_mem": "3MB", "jit": True, "log_checkpoints": False, "my.own": 1.5},
         }
     )
-    found = postgres.parameters(GB, 1, inventory)
+    found = postgres.compute_parameters(GB, 1, inventory)
     names = ("max_connections", "work_mem", "jit", "log_checkpoints", "my.own")
     assert [found[name] for name in names] == [77, "3MB", "on", "off", 1.5]
 
@@ -251,9 +256,9 @@ def test_what_cannot_be_had_becomes_the_nearest_that_can(
 ) -> None:
     """On a host with 8 GB."""
     inventory = changed(postgresql={"parameters": own})
-    found = postgres.parameters(8 * GB, 4, inventory)
+    found = postgres.compute_parameters(8 * GB, 4, inventory)
     assert {name: found[name] for name in own} == {**own, **becomes}
-    assert postgres.adapted(8 * GB, inventory).keys() == becomes.keys()
+    assert postgres.adjusted_parameters(8 * GB, inventory).keys() == becomes.keys()
 
 
 @pytest.mark.parametrize(
@@ -271,30 +276,30 @@ def test_what_cannot_be_had_becomes_the_nearest_that_can(
 )
 def test_shared_memory_has_room_for_what_the_settings_allow(own: dict[str, Any], size: int) -> None:
     """As much as before with the settings that kbpg computes: a change of it replaces the containers."""
-    assert postgres.shared_memory(changed(postgresql={"parameters": own})) == size * GB
+    assert postgres.container_shm_size(changed(postgresql={"parameters": own})) == size * GB
 
 
 LOGGED = {"log_connections": "on", "log_disconnections": "on", "log_statement": "ddl"}
 
 
 def test_connections_and_changes_of_the_schema_are_logged_unless_the_inventory_says_no() -> None:
-    found = postgres.parameters(GB, 1, DEFAULT)
+    found = postgres.compute_parameters(GB, 1, DEFAULT)
     assert {name: found[name] for name in LOGGED} == LOGGED
     off = {"log_connections": False, "log_disconnections": "off", "log_statement": "none"}
-    found = postgres.parameters(GB, 1, changed(postgresql={"parameters": off}))
+    found = postgres.compute_parameters(GB, 1, changed(postgresql={"parameters": off}))
     assert {name: found[name] for name in LOGGED} == {**off, "log_connections": "off"}
 
 
 def test_the_log_holds_what_replicas_need_and_more_where_the_inventory_says_so() -> None:
-    assert postgres.parameters(GB, 1, DEFAULT)["wal_level"] == "replica"
+    assert postgres.compute_parameters(GB, 1, DEFAULT)["wal_level"] == "replica"
     inventory = changed(postgresql={"parameters": {"wal_level": "logical"}})
-    assert postgres.parameters(GB, 1, inventory)["wal_level"] == "logical"
+    assert postgres.compute_parameters(GB, 1, inventory)["wal_level"] == "logical"
 
 
 @pytest.mark.parametrize(("pgvector", "workers"), [("0.8.1", 0), ("0.7.4", 0), ("0.8.2", 4), ("0.10.0", 4)])
 def test_parallel_index_builds_are_off_while_pgvector_overflows(pgvector: str, workers: int) -> None:
     inventory = changed(versions={"pgvector": pgvector})
-    assert postgres.parameters(GB, 8, inventory)["max_parallel_maintenance_workers"] == workers
+    assert postgres.compute_parameters(GB, 8, inventory)["max_parallel_maintenance_workers"] == workers
 
 
 @pytest.mark.parametrize(
@@ -313,17 +318,17 @@ def test_synchronous_mode_is_what_this_patroni_knows(
     patroni: str, synchronous: str, expected: tuple[str | bool, bool]
 ) -> None:
     inventory = changed(versions={"patroni": patroni}, cluster={"synchronous": synchronous})
-    found = dynamic.configuration(inventory, {})
+    found = dynamic.build_dynamic_config(inventory, {})
     assert (found["synchronous_mode"], found["synchronous_mode_strict"]) == expected
 
 
 @pytest.mark.parametrize(("nodes", "replicas"), [(3, 1), (5, 2), (7, 3)])
 def test_as_many_replicas_acknowledge_as_may_be_lost(nodes: int, replicas: int) -> None:
-    assert dynamic.synchronous_nodes(nodes) == replicas
+    assert dynamic.synchronous_node_count(nodes) == replicas
 
 
 def test_the_dynamic_configuration_survives_the_way_through_json() -> None:
-    found = dynamic.configuration(DEFAULT, postgres.parameters(8 * GB, 4, DEFAULT))
+    found = dynamic.build_dynamic_config(DEFAULT, postgres.compute_parameters(8 * GB, 4, DEFAULT))
     assert json.loads(json.dumps(found)) == found
     assert found["failsafe_mode"] is False
     assert found["postgresql"]["use_pg_rewind"] is True
@@ -332,6 +337,6 @@ def test_the_dynamic_configuration_survives_the_way_through_json() -> None:
 def test_what_follows_from_the_hardware_is_known_by_name() -> None:
     """While a host cannot be asked these stay as they are (`wanted_configuration`)."""
     safe = changed(versions={"pgvector": "0.8.2"})
-    small = postgres.parameters(GB, 1, safe, 5 * GB)
-    large = postgres.parameters(256 * GB, 64, safe, 5000 * GB)
-    assert {name for name in small if small[name] != large[name]} == postgres.FROM_HARDWARE
+    small = postgres.compute_parameters(GB, 1, safe, 5 * GB)
+    large = postgres.compute_parameters(256 * GB, 64, safe, 5000 * GB)
+    assert {name for name in small if small[name] != large[name]} == postgres.HARDWARE_PARAMETERS

@@ -11,16 +11,16 @@ import pytest
 from kbpg.errors import Refused
 from kbpg.lab.docker import (
     DockerError,
+    assign_host_addresses,
     build_arguments,
     capability_arguments,
     docker,
-    hosts,
     inspect,
     parse_network,
     run_arguments,
 )
 
-HOST = hosts(IPv4Network("172.29.77.0/24"))[0]
+HOST = assign_host_addresses(IPv4Network("172.29.77.0/24"))[0]
 SAID: dict[str, Any] = {
     "Name": "kbpg-lab",
     "Labels": {"kbpg.lab": "abc", "kbpg.lab.directory": "/home/me/.lab"},

@@ -9,11 +9,18 @@ import paramiko
 import yaml
 
 from kbpg.inventory.load import load
-from kbpg.lab.docker import hosts
+from kbpg.lab.docker import assign_host_addresses
 from kbpg.lab.images import BuildSettings
-from kbpg.lab.lab import ensure_key, known_hosts, remove_facts, render_inventory, ssh_arguments, write
+from kbpg.lab.lab import (
+    ensure_ssh_key,
+    remove_inventory_and_credentials,
+    render_inventory,
+    render_known_hosts,
+    ssh_arguments,
+    write_file_atomically,
+)
 
-HOSTS = hosts(IPv4Network("172.29.77.0/24"), ["spare-01"])
+HOSTS = assign_host_addresses(IPv4Network("172.29.77.0/24"), ["spare-01"])
 PLAIN = BuildSettings()
 FULL = BuildSettings(
     ca_bundle="/etc/ssl/own: #1.pem", args={"PIP_CERT": "/etc/ssl/own.pem", "A": "it's"}, wheels="/tmp/w h"
@@ -59,19 +66,19 @@ def test_kbpg_reads_the_inventory(tmp_path: Path) -> None:
 
 
 def test_known_hosts_name_addresses_and_drop_comments() -> None:
-    assert known_hosts({"172.29.77.120": "ssh-ed25519 AAAA root@db-master-01"}) == (
+    assert render_known_hosts({"172.29.77.120": "ssh-ed25519 AAAA root@db-master-01"}) == (
         "172.29.77.120 ssh-ed25519 AAAA\n"
     )
 
 
 def test_a_key_is_made_once_and_is_private(tmp_path: Path) -> None:
-    line = ensure_key(tmp_path)
+    line = ensure_ssh_key(tmp_path)
     private = tmp_path / "id_ed25519"
     key = paramiko.Ed25519Key.from_private_key_file(str(private))
     assert line.split()[:2] == ["ssh-ed25519", key.get_base64()]
     assert private.stat().st_mode & 0o777 == 0o600
     before = private.read_bytes()
-    assert ensure_key(tmp_path) == line
+    assert ensure_ssh_key(tmp_path) == line
     assert private.read_bytes() == before
 
 
@@ -79,20 +86,20 @@ def test_a_file_is_replaced_whole_with_its_mode(tmp_path: Path) -> None:
     target = tmp_path / "known_hosts"
     target.write_text("old")
     target.chmod(0o644)
-    write(target, "new", mode=0o600)
+    write_file_atomically(target, "new", mode=0o600)
     assert target.read_text() == "new"
     assert target.stat().st_mode & 0o777 == 0o600
     assert [file.name for file in tmp_path.iterdir()] == ["known_hosts"]
 
 
 def test_down_keeps_the_key_and_removes_what_is_untrue(tmp_path: Path) -> None:
-    ensure_key(tmp_path)
+    ensure_ssh_key(tmp_path)
     (tmp_path / "credentials").mkdir()
     for name in ("inventory.yaml", "known_hosts", "credentials/postgres.env"):
         (tmp_path / name).write_text("")
-    remove_facts(tmp_path)
+    remove_inventory_and_credentials(tmp_path)
     assert sorted(file.name for file in tmp_path.iterdir()) == ["id_ed25519", "id_ed25519.pub"]
-    remove_facts(tmp_path)
+    remove_inventory_and_credentials(tmp_path)
 
 
 def test_ssh_uses_the_lab_s_key_and_host_keys_alone() -> None:

@@ -8,13 +8,21 @@ from pathlib import Path
 import pytest
 
 from kbpg.errors import UsageError
-from kbpg.lab.docker import DEFAULT_SUBNETS, FORBIDDEN, choose_subnet, hosts, in_order, lab_id, parse_subnet
+from kbpg.lab.docker import (
+    DEFAULT_SUBNETS,
+    FORBIDDEN_SUBNET,
+    assign_host_addresses,
+    choose_subnet,
+    lab_id,
+    parse_subnet,
+    sort_addresses,
+)
 
 SUBNET = IPv4Network("172.29.77.0/24")
 
 
 def test_the_five_hosts_have_the_last_numbers_of_the_shipped_inventory() -> None:
-    assert [(h.container, h.role, h.address) for h in hosts(SUBNET)] == [
+    assert [(h.container, h.role, h.address) for h in assign_host_addresses(SUBNET)] == [
         ("kbpg-db-master-01", "db", "172.29.77.120"),
         ("kbpg-db-slave-01", "db", "172.29.77.121"),
         ("kbpg-db-slave-02", "db", "172.29.77.122"),
@@ -24,7 +32,7 @@ def test_the_five_hosts_have_the_last_numbers_of_the_shipped_inventory() -> None
 
 
 def test_extra_hosts_get_addresses_that_nobody_has() -> None:
-    extra = hosts(SUBNET, ["spare-01", "spare-02"], taken={"172.29.77.200"})[5:]
+    extra = assign_host_addresses(SUBNET, ["spare-01", "spare-02"], taken={"172.29.77.200"})[5:]
     assert [(h.name, h.role, h.address) for h in extra] == [
         ("spare-01", "extra", "172.29.77.201"),
         ("spare-02", "extra", "172.29.77.202"),
@@ -33,7 +41,7 @@ def test_extra_hosts_get_addresses_that_nobody_has() -> None:
 
 def test_too_many_extra_hosts_are_refused() -> None:
     with pytest.raises(UsageError, match="no free address for the extra host h55"):
-        hosts(SUBNET, [f"h{n}" for n in range(56)])
+        assign_host_addresses(SUBNET, [f"h{n}" for n in range(56)])
 
 
 def test_a_new_lab_takes_the_first_free_default() -> None:
@@ -49,7 +57,7 @@ def test_no_free_default_asks_for_one() -> None:
 
 
 def test_the_default_inventory_s_network_is_no_default() -> None:
-    assert not any(subnet.overlaps(FORBIDDEN) for subnet in DEFAULT_SUBNETS)
+    assert not any(subnet.overlaps(FORBIDDEN_SUBNET) for subnet in DEFAULT_SUBNETS)
 
 
 @pytest.mark.parametrize(
@@ -86,7 +94,7 @@ def test_a_lab_s_id_follows_from_its_absolute_directory(
 
 
 def test_addresses_are_sorted_by_number() -> None:
-    assert in_order(["172.29.77.120", "172.29.77.12", "172.29.77.11"]) == [
+    assert sort_addresses(["172.29.77.120", "172.29.77.12", "172.29.77.11"]) == [
         "172.29.77.11",
         "172.29.77.12",
         "172.29.77.120",

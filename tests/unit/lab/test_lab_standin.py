@@ -8,14 +8,14 @@ from pathlib import Path
 import pytest
 
 from kbpg.errors import KbpgError
-from kbpg.lab.images import BASES, DEBIAN, HOST_IMAGE, PGVECTOR
+from kbpg.lab.images import DEBIAN, HOST_IMAGE, PGVECTOR, STAND_IN_BUILDERS
 from kbpg.lab.standin import (
-    certificates,
-    lab_templates,
-    labels,
+    lab_templates_directory,
     mmdebstrap_arguments,
-    run,
-    write_certificates,
+    run_command,
+    split_pem_certificates,
+    stand_in_labels,
+    write_extra_ca_certificates,
 )
 from kbpg.lab.standin_postgresql import PG16_14, copy_postgresql
 
@@ -24,8 +24,8 @@ TWO = "-----BEGIN CERTIFICATE-----\nBBBB\n-----END CERTIFICATE-----\n"
 
 
 def test_a_bundle_is_split_into_certificates() -> None:
-    assert certificates(f"# first\n{ONE}\n{TWO.rstrip()}") == {ONE, TWO}
-    assert certificates("nothing") == set()
+    assert split_pem_certificates(f"# first\n{ONE}\n{TWO.rstrip()}") == {ONE, TWO}
+    assert split_pem_certificates("nothing") == set()
 
 
 def test_only_certificates_that_debian_does_not_trust_are_added(
@@ -34,12 +34,12 @@ def test_only_certificates_that_debian_does_not_trust_are_added(
     bundle = tmp_path / "bundle.pem"
     bundle.write_text(ONE + TWO)
     monkeypatch.setenv("SSL_CERT_FILE", str(bundle))
-    write_certificates(tmp_path / "added", trusted=ONE)
+    write_extra_ca_certificates(tmp_path / "added", trusted=ONE)
     assert [file.read_text() for file in (tmp_path / "added").iterdir()] == [TWO]
 
 
 def test_a_stand_in_says_what_it_is_and_what_is_in_it() -> None:
-    assert labels({"postgresql": "16.11"}) == {
+    assert stand_in_labels({"postgresql": "16.11"}) == {
         "kbpg.stand-in": "1",
         "kbpg.stand-in.postgresql": "16.11",
     }
@@ -69,23 +69,27 @@ def test_other_conda_packages_contribute_only_shared_libraries(tmp_path: Path) -
 
 
 def test_images_are_tagged_as_the_public_ones_and_built_in_order() -> None:
-    assert next(iter(BASES)) == DEBIAN
+    assert next(iter(STAND_IN_BUILDERS)) == DEBIAN
     assert f":{PG16_14.pgvector}-pg16-trixie" in PGVECTOR
-    assert HOST_IMAGE not in BASES
+    assert HOST_IMAGE not in STAND_IN_BUILDERS
 
 
 def test_templates_are_found() -> None:
-    assert {path.name for path in lab_templates().iterdir()} == {"host", "inventory.yaml.j2", "standin"}
+    assert {path.name for path in lab_templates_directory().iterdir()} == {
+        "host",
+        "inventory.yaml.j2",
+        "standin",
+    }
 
 
 def test_a_failing_program_is_named_with_its_last_words() -> None:
     with pytest.raises(
         KbpgError, match="`sh -c echo out; echo why >&2; exit 3` ended with exit code 3"
     ) as caught:
-        run(["sh", "-c", "echo out; echo why >&2; exit 3"])
+        run_command(["sh", "-c", "echo out; echo why >&2; exit 3"])
     assert caught.value.detail == ("why",)
 
 
 def test_a_missing_program_is_named() -> None:
     with pytest.raises(KbpgError, match="`kbpg-no-such-program` did not run"):
-        run(["kbpg-no-such-program"])
+        run_command(["kbpg-no-such-program"])

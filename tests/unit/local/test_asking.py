@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from kbpg.__main__ import run
+from kbpg.__main__ import run_command_line
 from kbpg.errors import Exit
 from kbpg.prompts import SUDO_PASSWORD_VARIABLE, SudoPasswords
 from kbpg.secret import Secret
@@ -14,7 +14,7 @@ from kbpg.secret import Secret
 
 def test_programs_that_kbpg_starts_do_not_inherit_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(SUDO_PASSWORD_VARIABLE, "a word")
-    assert run(["--version"]) == 0
+    assert run_command_line(["--version"]) == 0
     assert SUDO_PASSWORD_VARIABLE not in os.environ
 
 
@@ -22,7 +22,7 @@ def test_one_that_no_line_can_hold_is_an_error(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv(SUDO_PASSWORD_VARIABLE, "two\nlines")
-    assert run(["--version"]) == Exit.INPUT
+    assert run_command_line(["--version"]) == Exit.INPUT
     said = capsys.readouterr().err
     assert SUDO_PASSWORD_VARIABLE in said
     assert "two" not in said
@@ -31,9 +31,9 @@ def test_one_that_no_line_can_hold_is_an_error(
 def test_who_masks_learns_what_is_known_and_what_comes() -> None:
     learnt: list[Secret] = []
     passwords = SudoPasswords(Secret("given"))
-    passwords.taken("ops", Secret("taken"))
-    passwords.learnt_by(learnt.extend)
-    passwords.told(Secret("told"))
+    passwords.remember_accepted("ops", Secret("taken"))
+    passwords.set_mask_callback(learnt.extend)
+    passwords.register_for_masking(Secret("told"))
     assert learnt == [Secret("taken"), Secret("given"), Secret("told")]
     assert "given" not in repr(passwords)
     assert "taken" not in repr(passwords)

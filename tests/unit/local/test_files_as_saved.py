@@ -19,12 +19,12 @@ from cryptography.hazmat.primitives.serialization import (
 from kbpg.credentials import file as credentials
 from kbpg.credentials.model import generate
 from kbpg.errors import CredentialsError, InventoryError, UsageError
-from kbpg.hosts.login import private_key
-from kbpg.inventory.edit import assignments, edit
+from kbpg.hosts.login import load_private_key
+from kbpg.inventory.edit import parse_assignments, prepare_settings_edit
 from kbpg.inventory.load import load, parse
 from kbpg.inventory.model import Inventory
-from kbpg.local import EncodingError, decode
-from kbpg.steps.images import build_authorities
+from kbpg.local import EncodingError, decode_text
+from kbpg.steps.images import read_build_ca_bundle
 
 INVENTORY = """\
 # Das Geschäft
@@ -86,12 +86,12 @@ def test_an_inventory_is_read_as_the_clean_file(save: Callable[[str], bytes], tm
 def test_an_edited_inventory_is_clean_and_whole(save: Callable[[str], bytes], tmp_path: Path) -> None:
     file = tmp_path / "inventory.yaml"
     file.write_bytes(save(INVENTORY))
-    change = edit(file, assignments(["ttl=40"]))
+    change = prepare_settings_edit(file, parse_assignments(["ttl=40"]))
     change.write()
     assert file.read_bytes() == INVENTORY.replace("ttl: 30", "ttl: 40").encode()
     change.restore()
     assert file.read_bytes() == save(INVENTORY)
-    assert not edit(file, assignments(["ttl=30"])).changes
+    assert not prepare_settings_edit(file, parse_assignments(["ttl=30"])).has_changes
 
 
 @saved
@@ -111,7 +111,7 @@ def test_credentials_are_read_as_the_clean_file_and_written_clean(
     }
     assert (found.text, found.spans, found.lines) == (clean.text, clean.spans, clean.lines)
     assert not found.for_shells
-    credentials.write(file, credentials.render(credentials.complete(found), found))
+    credentials.write(file, credentials.render(credentials.complete_credentials(found), found))
     assert file.read_text(encoding="utf-8").startswith(PASSWORDS)
     again = credentials.load(file)
     assert again is not None
@@ -136,7 +136,7 @@ def test_a_file_that_kbpg_wrote_is_for_shells(tmp_path: Path) -> None:
 )
 def test_what_is_in_no_known_encoding_is_refused_with_its_line(data: bytes, line: int, text: str) -> None:
     with pytest.raises(EncodingError, match=text) as caught:
-        decode(data)
+        decode_text(data)
     assert caught.value.line == line
 
 
@@ -199,9 +199,9 @@ def test_numbers_that_a_spreadsheet_has_as_text() -> None:
 def test_a_parameter_reaches_postgresql_in_its_own_spelling(written: str, meant: str, tmp_path: Path) -> None:
     file = tmp_path / "inventory.yaml"
     file.write_text(INVENTORY, encoding="utf-8")
-    (wanted,) = assignments([f"some.setting={written}"])
+    (wanted,) = parse_assignments([f"some.setting={written}"])
     assert wanted.value == meant
-    assert str(edit(file, [wanted]).inventory.postgresql.parameters["some.setting"]) == meant
+    assert str(prepare_settings_edit(file, [wanted]).inventory.postgresql.parameters["some.setting"]) == meant
     if '"' not in written:
         parameters = inventory(postgresql="memory: 8GB").postgresql.parameters
         text = INVENTORY.replace('log_line_prefix: "%m [%p] "', f"some.setting: {written}")
@@ -211,20 +211,20 @@ def test_a_parameter_reaches_postgresql_in_its_own_spelling(written: str, meant:
 def test_a_number_on_the_command_line(tmp_path: Path) -> None:
     file = tmp_path / "inventory.yaml"
     file.write_text(INVENTORY, encoding="utf-8")
-    change = edit(file, assignments(["max_connections=1_000", "ttl=1m"]))
+    change = prepare_settings_edit(file, parse_assignments(["max_connections=1_000", "ttl=1m"]))
     assert (change.inventory.postgresql.max_connections, change.inventory.timers.ttl) == (1000, 60)
     assert b"max_connections: 1000\n" in change.after
 
 
 def test_a_file_without_end_is_refused_at_once() -> None:
-    for read in (load, lambda path: edit(path, assignments(["ttl=40"]))):
+    for read in (load, lambda path: prepare_settings_edit(path, parse_assignments(["ttl=40"]))):
         with pytest.raises(InventoryError, match="/dev/zero:1: too large for an inventory"):
             read(Path("/dev/zero"))
 
 
 def test_a_unit_that_could_be_two_is_refused() -> None:
     with pytest.raises(UsageError, match="could be minutes or megabytes: write 5min or 5MB"):
-        assignments(["some.setting=5m"])
+        parse_assignments(["some.setting=5m"])
 
 
 def refusal(**sections: Any) -> str:
@@ -272,7 +272,7 @@ def test_ssh_keys_are_read_too(save: Callable[[str], bytes], made: Any, tmp_path
     text = made.private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, NoEncryption()).decode()
     file = tmp_path / "id"
     file.write_bytes(save(text))
-    key = private_key(file)
+    key = load_private_key(file)
     assert key.sign_ssh_data(b"x").asbytes()
     public = made.public_key().public_bytes(Encoding.OpenSSH, PublicFormat.OpenSSH).decode().split()[1]
     assert key.get_base64() == public
@@ -283,11 +283,11 @@ def test_the_certificates_that_builds_trust(tmp_path: Path) -> None:
     clean = "-----BEGIN CERTIFICATE-----\nMII=\n-----END CERTIFICATE-----\n"
     for save in SAVED.values():
         file.write_bytes(save(clean))
-        assert build_authorities(file) == clean.encode()
+        assert read_build_ca_bundle(file) == clean.encode()
     file.write_text("nothing")
     with pytest.raises(CredentialsError, match=r"ca\.pem: no certificate in it"):
-        build_authorities(file)
+        read_build_ca_bundle(file)
     file.unlink()
     with pytest.raises(CredentialsError, match=r"ca\.pem: no such file") as caught:
-        build_authorities(file)
+        read_build_ca_bundle(file)
     assert caught.value.hint == "correct build.ca_bundle in the inventory"

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from kbpg.hosts.settings import resolve
+from kbpg.hosts.settings import resolve_ssh_target
 from kbpg.inventory.model import Ssh
-from kbpg.local import expanded, home, user
+from kbpg.local import current_username, expand_tilde, home_directory
 
 SILENT = Ssh(None, None, None, None, None, None, 5.0, True)
 NAMES = ("LOGNAME", "USER", "LNAME", "USERNAME")
@@ -29,18 +29,26 @@ def nobody(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_somebody_has_a_home_and_a_name(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv("LOGNAME", "somebody")
-    assert (home(), expanded("~/key"), user()) == (tmp_path, tmp_path / "key", "somebody")
+    assert (home_directory(), expand_tilde("~/key"), current_username()) == (
+        tmp_path,
+        tmp_path / "key",
+        "somebody",
+    )
 
 
 @pytest.mark.usefixtures("nobody")
 def test_nobody_has_neither() -> None:
-    assert (home(), expanded("~/key"), user()) == (None, Path("~/key"), str(os.getuid()))
+    assert (home_directory(), expand_tilde("~/key"), current_username()) == (
+        None,
+        Path("~/key"),
+        str(os.getuid()),
+    )
 
 
 @pytest.mark.usefixtures("nobody")
 def test_without_a_home_the_files_in_it_are_left_out() -> None:
-    target = resolve("db-1", "127.0.0.5", SILENT)
-    assert (target.where, target.user, target.more_keys) == ("127.0.0.5:22", "root", ())
+    target = resolve_ssh_target("db-1", "127.0.0.5", SILENT)
+    assert (target.host_and_port, target.user, target.more_keys) == ("127.0.0.5:22", "root", ())
     assert target.known_hosts == (Path("/etc/ssh/ssh_known_hosts"),)
 
 
@@ -49,7 +57,7 @@ def test_a_home_without_a_name(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) 
     monkeypatch.setenv("HOME", str(tmp_path))
     (tmp_path / ".ssh").mkdir()
     (tmp_path / ".ssh/config").write_text("Host db-1\n HostName 127.0.0.9\n IdentityFile ~/.ssh/%u\n")
-    target = resolve("db-1", "127.0.0.5", SILENT)
+    target = resolve_ssh_target("db-1", "127.0.0.5", SILENT)
     assert (target.host, target.more_keys) == ("127.0.0.9", (tmp_path / ".ssh" / str(os.getuid()),))
     monkeypatch.setenv("LOGNAME", "somebody")
-    assert resolve("db-1", "127.0.0.5", SILENT).more_keys == (tmp_path / ".ssh" / "somebody",)
+    assert resolve_ssh_target("db-1", "127.0.0.5", SILENT).more_keys == (tmp_path / ".ssh" / "somebody",)

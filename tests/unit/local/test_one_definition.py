@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kbpg.backup.agent.host import DATA
-from kbpg.services.layout import DATA_INSIDE, PATRONI_STOP
+from kbpg.services.layout import CONTAINER_DATA_PATH, PATRONI_STOP_TIMEOUT
 
 SOURCE = Path(__file__).parents[3] / "src" / "kbpg"
 
@@ -47,9 +47,9 @@ def test_a_path_a_user_or_a_message_has_one_home(text: str, home: str) -> None:
 
 def test_only_the_backup_agent_repeats_the_data_path() -> None:
     """It cannot import the layout."""
-    homes = [name for name, tree in trees().items() if any(DATA_INSIDE in c for c in constants(tree))]
+    homes = [name for name, tree in trees().items() if any(CONTAINER_DATA_PATH in c for c in constants(tree))]
     assert homes == ["backup/agent/host.py", "services/layout.py"]
-    assert str(DATA.parent) == DATA_INSIDE
+    assert str(DATA.parent) == CONTAINER_DATA_PATH
 
 
 def test_patroni_has_one_time_to_stop_in() -> None:
@@ -60,6 +60,6 @@ def test_patroni_has_one_time_to_stop_in() -> None:
         for node in ast.walk(tree)
         if isinstance(node, ast.Assign) and isinstance(node.value, ast.Constant)
         for target in node.targets
-        if isinstance(target, ast.Name) and "STOP" in target.id and node.value.value == PATRONI_STOP
+        if isinstance(target, ast.Name) and "STOP" in target.id and node.value.value == PATRONI_STOP_TIMEOUT
     ]
     assert homes == ["services/layout.py: PATRONI_STOP"]

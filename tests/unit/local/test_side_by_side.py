@@ -9,8 +9,8 @@ import time
 import pytest
 from tests.worlds.waiting import HANG_TIMEOUT
 
-from kbpg.local import Ask, Job, side_by_side
-from kbpg.prompts import Asking
+from kbpg.local import Job, YesNoPrompt, run_parallel_jobs
+from kbpg.prompts import Prompter
 from kbpg.secret import Secret
 
 
@@ -21,11 +21,11 @@ def unexpected(result: object) -> None:
 def test_results_come_in_the_order_of_the_jobs() -> None:
     first = threading.Event()
 
-    def second(ask: Ask | None) -> bool:
+    def second(ask: YesNoPrompt | None) -> bool:
         first.set()
         return False
 
-    results = side_by_side({"a": lambda ask: first.wait(HANG_TIMEOUT), "b": second}, undo=unexpected)
+    results = run_parallel_jobs({"a": lambda ask: first.wait(HANG_TIMEOUT), "b": second}, undo=unexpected)
     assert list(results.items()) == [("a", True), ("b", False)]
 
 
@@ -40,7 +40,7 @@ def test_questions_are_asked_in_the_callers_thread() -> None:
         return lambda ask: ask is not None and ask(f"{name}?")
 
     jobs = {name: job(name) for name in "abc"}
-    assert side_by_side(jobs, ask=ask, undo=unexpected) == {"a": False, "b": True, "c": False}
+    assert run_parallel_jobs(jobs, ask=ask, undo=unexpected) == {"a": False, "b": True, "c": False}
     assert sorted(question for question, _ in asked) == ["a?", "b?", "c?"]
     assert {thread for _, thread in asked} == {threading.current_thread()}
 
@@ -53,24 +53,24 @@ def test_who_can_be_asked_for_secrets_is_asked_in_the_callers_thread_too() -> No
         return Secret("told") if question == "a?" else None
 
     def job(name: str) -> Job[tuple[bool, Secret | None]]:
-        def work(ask: Ask | None) -> tuple[bool, Secret | None]:
-            assert isinstance(ask, Asking)
+        def work(ask: YesNoPrompt | None) -> tuple[bool, Secret | None]:
+            assert isinstance(ask, Prompter)
             return ask("sure?"), ask.secret(f"{name}?")
 
         return work
 
     jobs = {name: job(name) for name in "ab"}
-    results = side_by_side(jobs, ask=Asking(lambda question: True, secret), undo=unexpected)
+    results = run_parallel_jobs(jobs, ask=Prompter(lambda question: True, secret), undo=unexpected)
     assert results == {"a": (True, Secret("told")), "b": (True, None)}
     assert {thread for _, thread in asked} == {threading.current_thread()}
 
 
 def test_what_a_job_raises_is_raised() -> None:
-    def broken(ask: Ask | None) -> None:
+    def broken(ask: YesNoPrompt | None) -> None:
         raise LookupError("no such thing")
 
     with pytest.raises(LookupError, match="no such thing"):
-        side_by_side({"a": broken}, undo=unexpected)
+        run_parallel_jobs({"a": broken}, undo=unexpected)
 
 
 def test_an_interrupted_question_waits_for_nobody() -> None:
@@ -81,7 +81,7 @@ def test_an_interrupted_question_waits_for_nobody() -> None:
     def ask(question: str) -> bool:
         raise KeyboardInterrupt
 
-    def curious(ask: Ask | None) -> object:
+    def curious(ask: YesNoPrompt | None) -> object:
         assert ask
         return "yes" if ask("?") else "no"
 
@@ -89,12 +89,12 @@ def test_an_interrupted_question_waits_for_nobody() -> None:
         undone.append(result)
         all_undone.release()
 
-    def slow(ask: Ask | None) -> object:
+    def slow(ask: YesNoPrompt | None) -> object:
         return go_on.wait(HANG_TIMEOUT) and "slow"
 
     jobs: dict[str, Job[object]] = {"a": lambda ask: "at once", "b": curious, "c": curious, "d": slow}
     with pytest.raises(KeyboardInterrupt):
-        side_by_side(jobs, ask=ask, undo=undo)
+        run_parallel_jobs(jobs, ask=ask, undo=undo)
     assert "slow" not in undone
     go_on.set()
     for _ in jobs:
@@ -106,13 +106,13 @@ def test_ctrl_c_that_wakes_nobody_is_seen_all_the_same() -> None:
     """As a signal is that comes just before the caller's thread waits: noted, and its wait is not interrupted."""
     go_on, ended = threading.Event(), threading.Event()
 
-    def slow(ask: Ask | None) -> None:
+    def slow(ask: YesNoPrompt | None) -> None:
         time.sleep(0.3)  # by then the caller waits
         signal.pthread_kill(threading.get_ident(), signal.SIGINT)
         go_on.wait(HANG_TIMEOUT)
         ended.set()
 
     with pytest.raises(KeyboardInterrupt):
-        side_by_side({"a": slow}, undo=lambda result: None)
+        run_parallel_jobs({"a": slow}, undo=lambda result: None)
     assert not ended.is_set()
     go_on.set()

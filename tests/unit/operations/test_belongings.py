@@ -9,8 +9,8 @@ import pytest
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import context
 
-from kbpg.engine.gather import site_of
-from kbpg.operations.removal import HostFootprint, strangers, take_stock
+from kbpg.engine.gather import make_cluster_site
+from kbpg.operations.removal import HostFootprint, find_ownership_problems, read_host_footprints
 from kbpg.services.data_directory import DataState, Ownership
 from kbpg.services.docker import ContainersFact, ImagesFact
 from kbpg.services.files import FileFact
@@ -36,11 +36,11 @@ def stock() -> dict[str, HostFootprint]:
 
 
 def found(name: str, **change: Any) -> list[str]:
-    return strangers(CONTEXT, {**stock(), name: replace(stock()[name], **change)})
+    return find_ownership_problems(CONTEXT, {**stock(), name: replace(stock()[name], **change)})
 
 
 def test_what_kbpg_made_for_this_cluster_is_its_own() -> None:
-    assert strangers(CONTEXT, stock()) == []
+    assert find_ownership_problems(CONTEXT, stock()) == []
 
 
 def test_what_a_killed_run_has_left_is_still_its_own() -> None:
@@ -96,5 +96,5 @@ def test_the_routes_of_a_proxy_are_read_from_its_configuration() -> None:
             FileFact: lambda host, question: Output(0, f"0:0 644\n{config}"),
         },
     )
-    site = site_of(CONTEXT, {"px-1": proxy}, FakeHost("c"))
-    assert take_stock(site)["px-1"].routes == {"192.0.2.1", "2001:db8::1"}
+    site = make_cluster_site(CONTEXT, {"px-1": proxy}, FakeHost("c"))
+    assert read_host_footprints(site)["px-1"].routes == {"192.0.2.1", "2001:db8::1"}

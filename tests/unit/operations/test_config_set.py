@@ -22,14 +22,20 @@ from tests.worlds.small_cluster import (
     step,
 )
 
-from kbpg.cli.config import without_effect
+from kbpg.cli.config import ineffective_setting_warnings
 from kbpg.engine.compare import Comparison, Report, ResourceOutcome
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Change, Impact, Placed, Status
 from kbpg.engine.run import Run
 from kbpg.errors import InventoryError, NotConverged, UsageError
 from kbpg.hosts.host import Output
-from kbpg.inventory.edit import Edit, SettingChange, assignments, edit, replace
+from kbpg.inventory.edit import (
+    Edit,
+    SettingChange,
+    parse_assignments,
+    prepare_settings_edit,
+    replace_content_atomically,
+)
 from kbpg.inventory.load import parse
 from kbpg.operations import config
 from kbpg.operations.config import (
@@ -38,14 +44,14 @@ from kbpg.operations.config import (
     ServerSetting,
     SettingsFact,
     TrialFact,
-    ValueTrial,
+    ValueValidation,
 )
 from kbpg.services.machine import Hardware, HardwareFact
 from kbpg.services.patroni import NodeFact
 from kbpg.steps import settings
 
 CONTEXT = context()
-SERVER, NODE = SettingsFact(CONTEXT.superuser()), NodeFact(8008)
+SERVER, NODE = SettingsFact(CONTEXT.superuser_login()), NodeFact(8008)
 GB = 1 << 30
 
 # --- what KEY=VALUE means ------------------------------------------------------------------------------
@@ -65,9 +71,9 @@ GB = 1 << 30
     ],
 )
 def test_every_name_has_its_key_in_the_inventory(word: str, path: tuple[str, ...], value: str) -> None:
-    (found,) = assignments([word])
+    (found,) = parse_assignments([word])
     assert (found.path, found.value) == (path, value)
-    assert found.of_postgresql is (path[0] == "postgresql")
+    assert found.is_postgresql_setting is (path[0] == "postgresql")
 
 
 @pytest.mark.parametrize(
@@ -86,13 +92,13 @@ def test_every_name_has_its_key_in_the_inventory(word: str, path: tuple[str, ...
 )
 def test_what_cannot_be_meant_is_said(words: list[str], unset: list[str], message: str) -> None:
     with pytest.raises(UsageError) as caught:
-        assignments(words, unset)
+        parse_assignments(words, unset)
     assert caught.value.message == message
 
 
 def test_all_mistakes_are_said_at_once() -> None:
     with pytest.raises(UsageError) as caught:
-        assignments(["port=1", "fsync=off", "x"])
+        parse_assignments(["port=1", "fsync=off", "x"])
     assert caught.value.message == "3 settings cannot be set"
     assert len(caught.value.detail) == 3
 
@@ -110,7 +116,7 @@ def file(tmp_path: Path) -> Path:
 
 def test_an_edit_writes_only_when_told_and_can_be_taken_back(file: Path) -> None:
     before = file.read_bytes()
-    found = edit(file, assignments(["work_mem=64MB", "ttl=25"]))
+    found = prepare_settings_edit(file, parse_assignments(["work_mem=64MB", "ttl=25"]))
     assert file.read_bytes() == before
     assert found.inventory.postgresql.parameters["work_mem"] == "64MB"
     assert found.inventory.timers.ttl == 25
@@ -123,7 +129,7 @@ def test_an_edit_writes_only_when_told_and_can_be_taken_back(file: Path) -> None
 
 
 def test_a_file_that_somebody_changed_meanwhile_is_not_overwritten(file: Path) -> None:
-    found = edit(file, assignments(["ttl=25"]))
+    found = prepare_settings_edit(file, parse_assignments(["ttl=25"]))
     file.write_text("somebody else's")
     with pytest.raises(UsageError, match="was changed by somebody else"):
         found.write()
@@ -133,7 +139,7 @@ def test_a_file_that_somebody_changed_meanwhile_is_not_overwritten(file: Path) -
 def test_a_symbolic_link_stays_one(file: Path, tmp_path: Path) -> None:
     link = tmp_path / "link.yaml"
     link.symlink_to(file)
-    edit(link, assignments(["ttl=25"])).write()
+    prepare_settings_edit(link, parse_assignments(["ttl=25"])).write()
     assert link.is_symlink()
     assert "ttl: 25" in file.read_text()
 
@@ -148,7 +154,7 @@ def test_a_write_that_fails_leaves_the_file_and_nothing_beside_it(
 
     monkeypatch.setattr(os, "fsync", full)
     with pytest.raises(OSError, match="No space"):
-        replace(file, b"new")
+        replace_content_atomically(file, b"new")
     assert file.read_bytes() == before
     assert [each.name for each in file.parent.iterdir()] == ["inventory.yaml"]
 
@@ -174,7 +180,7 @@ def test_a_write_that_fails_leaves_the_file_and_nothing_beside_it(
 def test_the_rules_of_the_inventory_hold(file: Path, words: list[str], message: str) -> None:
     before = file.read_bytes()
     with pytest.raises(UsageError) as caught:
-        edit(file, assignments(words))
+        prepare_settings_edit(file, parse_assignments(words))
     assert caught.value.message.startswith(message), caught.value.message
     assert file.read_bytes() == before
 
@@ -182,7 +188,7 @@ def test_the_rules_of_the_inventory_hold(file: Path, words: list[str], message: 
 def test_a_file_that_was_wrong_before_says_so_with_its_line(file: Path) -> None:
     file.write_text(file.read_text() + "nonsense: 1\n")
     with pytest.raises(InventoryError, match=r"inventory\.yaml:\d+: nonsense"):
-        edit(file, assignments(["ttl=25"]))
+        prepare_settings_edit(file, parse_assignments(["ttl=25"]))
 
 
 # --- what PostgreSQL says ------------------------------------------------------------------------------
@@ -191,22 +197,22 @@ def test_a_file_that_was_wrong_before_says_so_with_its_line(file: Path) -> None:
 @pytest.mark.parametrize(
     ("output", "trial"),
     [
-        (Output(0, "65536\n"), ValueTrial(text="65536")),
-        (Output(0, "\n"), ValueTrial(text="")),
+        (Output(0, "65536\n"), ValueValidation(text="65536")),
+        (Output(0, "\n"), ValueValidation(text="")),
         (
             Output(
                 1,
                 '2026 GMT [1] FATAL:  invalid value for parameter "work_mem": "64QB"\n'
                 '2026 GMT [1] HINT:  Valid units for this parameter are "B" and "kB".\n',
             ),
-            ValueTrial(
+            ValueValidation(
                 refused='invalid value for parameter "work_mem": "64QB"; '
                 'valid units for this parameter are "B" and "kB"'
             ),
         ),
     ],
 )
-def test_what_the_program_answers(output: Output, trial: ValueTrial) -> None:
+def test_what_the_program_answers(output: Output, trial: ValueValidation) -> None:
     assert TrialFact("work_mem", "64QB", 16).parse(output) == trial
 
 
@@ -258,8 +264,8 @@ KNOWN = server(
 
 
 def asked(
-    words: list[str], trials: dict[str, ValueTrial], *, leader: str | None = "db-1"
-) -> dict[str, ValueTrial]:
+    words: list[str], trials: dict[str, ValueValidation], *, leader: str | None = "db-1"
+) -> dict[str, ValueValidation]:
     answers: dict[str, dict[str, object]] = {}
     for name in DATABASES:
         role = "primary" if name == leader else "replica"
@@ -268,16 +274,16 @@ def asked(
             SERVER.key: KNOWN,
             HardwareFact().key: Hardware(GB, 2),
         }
-    wanted = assignments(words)
+    wanted = parse_assignments(words)
     for each in wanted:
         fact = TrialFact(each.name, each.value or "", 16)
-        answers["db-1"][fact.key] = trials.get(each.name, ValueTrial(text="1"))
-    return config.tried(site("cluster", hosts(), answers), wanted)
+        answers["db-1"][fact.key] = trials.get(each.name, ValueValidation(text="1"))
+    return config.validate_settings(site("cluster", hosts(), answers), wanted)
 
 
 def test_the_leader_is_asked_and_timers_are_not_postgresqls() -> None:
-    assert asked(["work_mem=8MB", "ttl=25"], {"work_mem": ValueTrial(text="8192")}) == {
-        "work_mem": ValueTrial(text="8192")
+    assert asked(["work_mem=8MB", "ttl=25"], {"work_mem": ValueValidation(text="8192")}) == {
+        "work_mem": ValueValidation(text="8192")
     }
 
 
@@ -296,26 +302,26 @@ def test_the_leader_is_asked_and_timers_are_not_postgresqls() -> None:
         ),
         (["foo.bar=1"], {}, "foo.bar: the running PostgreSQL does not know it, so it cannot be checked"),
         (["wal_segment_size=1MB"], {}, "wal_segment_size: it is fixed when PostgreSQL is built"),
-        (["work_mem=a"], {"work_mem": ValueTrial(refused="invalid")}, "work_mem: invalid"),
+        (["work_mem=a"], {"work_mem": ValueValidation(refused="invalid")}, "work_mem: invalid"),
         (
             ["shared_buffers=2GB"],
-            {"shared_buffers": ValueTrial(text="262144")},
+            {"shared_buffers": ValueValidation(text="262144")},
             "shared_buffers: 2048 MB is more than the 1024 MB of a db host",
         ),
         (
             ["maintenance_work_mem=2GB"],
-            {"maintenance_work_mem": ValueTrial(text="2097152")},
+            {"maintenance_work_mem": ValueValidation(text="2097152")},
             "maintenance_work_mem: 2048 MB is more than the 1024 MB of a db host",
         ),
         (
             ["wal_keep_size=0"],
-            {"wal_keep_size": ValueTrial(text="0")},
+            {"wal_keep_size": ValueValidation(text="0")},
             "wal_keep_size: wanted 16MB or more: Patroni",
         ),
     ],
 )
 def test_what_postgresql_would_not_take_is_refused(
-    words: list[str], trials: dict[str, ValueTrial], message: str
+    words: list[str], trials: dict[str, ValueValidation], message: str
 ) -> None:
     with pytest.raises(UsageError) as caught:
         asked(words, trials)
@@ -332,7 +338,7 @@ def test_without_a_leader_nobody_can_be_asked() -> None:
 
 def outcome(resource: str, status: Status) -> ResourceOutcome:
     found = Comparison(Placed("db-1", Value("x")), Change({}, {"a": 1}), Impact.NONE, ("why",))
-    made = ResourceOutcome.of(settings.SETTINGS_STEP, found, status)
+    made = ResourceOutcome.from_comparison(settings.SETTINGS_STEP, found, status)
     return ResourceOutcome(made.step, made.place, resource, status, made.lines)
 
 
@@ -347,28 +353,32 @@ def outcome(resource: str, status: Status) -> ResourceOutcome:
 )
 def test_only_a_whole_cluster_is_changed(resource: str, status: Status, fits: bool) -> None:
     report = Report([outcome(resource, status)])
-    assert config.in_the_way(report) == ([] if fits else report.outcomes)
+    assert config.blocking_outcomes(report) == ([] if fits else report.outcomes)
 
 
 def test_settings_need_only_some_stages_and_a_preset_the_proxies_too() -> None:
     stages = [each.title for each in settings.SETTINGS_STEP.stages(CONTEXT)]
     assert stages == ["not paused", "configuration", "cluster", "restarts"]
-    assert [each.number for each in config.steps_for(assignments(["ttl=25"]))] == [2]
+    assert [each.number for each in config.steps_for_settings(parse_assignments(["ttl=25"]))] == [2]
     # A ttl that an older image does not take: all nodes must have the new one
     first = settings.SETTINGS_STEP.stages(context("failover: instant\n"))[0]
     assert first.requirement
     assert [(each.place, each.resource.id) for each in first.items] == [(n, "patroni:ttl") for n in DATABASES]
-    assert [each.number for each in config.steps_for(assignments(["failover=fast"]))] == [2, 3, 4]
+    assert [each.number for each in config.steps_for_settings(parse_assignments(["failover=fast"]))] == [
+        2,
+        3,
+        4,
+    ]
 
 
 def applied(
     file: Path, spoil: Callable[[Edit], None] = lambda edited: None, *, breaks: int = 1
-) -> config.Applied:
+) -> config.ApplyResult:
     """Apply an edit on a cluster whose first `breaks` fixes fail; `spoil` happens while they do."""
     there = hosts(DATABASES)
     for host in there.values():
         put(host, x="old")
-    edited = edit(file, assignments(["ttl=25"]))
+    edited = prepare_settings_edit(file, parse_assignments(["ttl=25"]))
     fixes: list[str] = []
 
     def fix(at: object, change: Change) -> None:
@@ -385,12 +395,12 @@ def applied(
     def made() -> Run:
         return run(there)
 
-    return config.apply(site("cluster", there, leader), edited, steps, made, made)
+    return config.apply_with_rollback(site("cluster", there, leader), edited, steps, made, made)
 
 
 def test_what_goes_well_stays_written(file: Path) -> None:
     found = applied(file, breaks=0)
-    assert not found.report.failed
+    assert not found.report.has_failures
     assert found.back is None
     assert "ttl: 25" in file.read_text()
 
@@ -399,9 +409,9 @@ def test_a_refusal_brings_the_file_and_the_cluster_back(file: Path) -> None:
     before = file.read_bytes()
     written: list[bytes] = []
     found = applied(file, lambda edited: written.append(file.read_bytes()))
-    assert found.report.failed
+    assert found.report.has_failures
     assert found.back is not None
-    assert not found.back.failed
+    assert not found.back.has_failures
     assert b"ttl: 25" in written[0]  # a run that is killed is finished by the next apply-all
     assert written[1] == file.read_bytes() == before
 
@@ -418,9 +428,9 @@ def test_a_file_that_changed_meanwhile_stays_and_is_said(file: Path) -> None:
 
 
 def test_settings_that_stood_there_already_are_applied_and_never_taken_back(file: Path) -> None:
-    edit(file, assignments(["ttl=25"])).write()
+    prepare_settings_edit(file, parse_assignments(["ttl=25"])).write()
     found = applied(file)
-    assert found.report.failed
+    assert found.report.has_failures
     assert found.back is None
     assert "ttl: 25" in file.read_text()
 
@@ -428,12 +438,17 @@ def test_settings_that_stood_there_already_are_applied_and_never_taken_back(file
 # --- afterwards ----------------------------------------------------------------------------------------
 
 
-def verified(changes: dict[str, ServerSetting], errors: tuple[str, ...] = ()) -> config.Verified:
+def verified(changes: dict[str, ServerSetting], errors: tuple[str, ...] = ()) -> config.VerificationResult:
     answers: dict[str, dict[str, object]] = {
-        name: {SERVER.key: KNOWN, FileErrorsFact(CONTEXT.superuser()).key: ()} for name in DATABASES
+        name: {SERVER.key: KNOWN, FileErrorsFact(CONTEXT.superuser_login()).key: ()} for name in DATABASES
     }
-    answers["db-3"] = {SERVER.key: {**KNOWN, **changes}, FileErrorsFact(CONTEXT.superuser()).key: errors}
-    return config.verify(site("cluster", hosts(), answers), {"work_mem": ValueTrial(text="4096")})
+    answers["db-3"] = {
+        SERVER.key: {**KNOWN, **changes},
+        FileErrorsFact(CONTEXT.superuser_login()).key: errors,
+    }
+    return config.verify_effective_settings(
+        site("cluster", hosts(), answers), {"work_mem": ValueValidation(text="4096")}
+    )
 
 
 def test_what_is_in_force_everywhere_is_shown() -> None:
@@ -487,4 +502,4 @@ def test_a_lag_that_counts_without_synchronous_commit_alone_is_said(
     words: list[str], mode: str, told: bool
 ) -> None:
     inventory = parse(f"cluster: {{name: kb, synchronous: '{mode}'}}\n{HOSTS}", "i.yaml")
-    assert bool(without_effect(inventory, assignments(words))) is told
+    assert bool(ineffective_setting_warnings(inventory, parse_assignments(words))) is told

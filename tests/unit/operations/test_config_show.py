@@ -7,17 +7,24 @@ from typing import Any
 import pytest
 from tests.worlds.small_cluster import DATABASES, context, hosts, knowing, site
 
-from kbpg.cli.config import shown
-from kbpg.cli.console import plain
+from kbpg.cli.config import format_settings_comparison
+from kbpg.cli.console import to_plain_text
 from kbpg.engine.facts import NotKnown
 from kbpg.errors import NotConverged
-from kbpg.operations.config import ServerSetting, SettingRow, SettingsFact, Shown, look, rows
-from kbpg.resources.patroni import wanted_configuration
+from kbpg.operations.config import (
+    ConfigComparison,
+    ServerSetting,
+    SettingRow,
+    SettingsFact,
+    build_setting_rows,
+    compare_config_with_inventory,
+)
+from kbpg.resources.patroni import desired_configuration
 from kbpg.services.machine import DiskSizeFact, Hardware, HardwareFact
 from kbpg.services.patroni import ConfigFact, NodeFact
 
 CONTEXT = context()
-NODE, CONFIG, SERVER = NodeFact(8008), ConfigFact(8008), SettingsFact(CONTEXT.superuser())
+NODE, CONFIG, SERVER = NodeFact(8008), ConfigFact(8008), SettingsFact(CONTEXT.superuser_login())
 GB = 1 << 30
 
 
@@ -27,7 +34,7 @@ def answers(changed: dict[str, Any] | None = None, leader: str = "db-2") -> dict
         HardwareFact().key: Hardware(2 * GB, 2),
         DiskSizeFact("/opt/keybuzz").key: 100 * GB,
     }
-    right = wanted_configuration(CONTEXT, knowing(dict.fromkeys(DATABASES, machine), "db-1"))
+    right = desired_configuration(CONTEXT, knowing(dict.fromkeys(DATABASES, machine), "db-1"))
     found: dict[str, dict[str, object]] = {}
     for name in DATABASES:
         role = "primary" if name == leader else "replica"
@@ -40,30 +47,32 @@ def answers(changed: dict[str, Any] | None = None, leader: str = "db-2") -> dict
     return found
 
 
-def seen(found: dict[str, dict[str, object]]) -> Shown:
-    return look(site("cluster", hosts(), found))
+def seen(found: dict[str, dict[str, object]]) -> ConfigComparison:
+    return compare_config_with_inventory(site("cluster", hosts(), found))
 
 
 def test_a_cluster_as_the_inventory_wants_it() -> None:
     found = seen(answers())
     assert found.leader == "db-2"
-    assert found.agrees
-    assert found.document()["agrees"] is True
-    assert plain(shown(found)).endswith("cluster and inventory agree, nothing waits for a restart\n")
+    assert found.matches_inventory
+    assert found.to_json()["agrees"] is True
+    assert to_plain_text(format_settings_comparison(found)).endswith(
+        "cluster and inventory agree, nothing waits for a restart\n"
+    )
 
 
 def test_what_differs_stands_beside_what_the_inventory_wants() -> None:
     found = seen(answers({"ttl": 45, "nofailover_hint": "x", "pause": True}))
-    assert not found.agrees
+    assert not found.matches_inventory
     assert [row for row in found.rows if row.differs] == [
         SettingRow("nofailover_hint", "x", None),
         SettingRow("ttl", "45", "20"),
     ]
-    lines = plain(shown(found)).splitlines()
+    lines = to_plain_text(format_settings_comparison(found)).splitlines()
     assert any(line.split() == ["ttl", "45", "20"] for line in lines)
     assert any(line.split() == ["pause", "True", "left", "alone"] for line in lines)
     assert "2 settings differ: apply-all makes them as the inventory" in lines
-    assert {s["key"] for s in found.document()["settings"] if s["left_alone"]} == {"pause"}
+    assert {s["key"] for s in found.to_json()["settings"] if s["left_alone"]} == {"pause"}
 
 
 def test_what_waits_for_a_restart_and_who_does_not_answer() -> None:
@@ -72,10 +81,10 @@ def test_what_waits_for_a_restart_and_who_does_not_answer() -> None:
     world["db-1"][SERVER.key] = {"shared_buffers": waiting}
     world["db-3"][SERVER.key] = NotKnown("connection refused")
     found = seen(world)
-    assert not found.agrees
+    assert not found.matches_inventory
     assert found.pending == {"db-1": ["shared_buffers"], "db-2": []}
     assert found.silent == {"db-3": "connection refused"}
-    text = plain(shown(found))
+    text = to_plain_text(format_settings_comparison(found))
     assert "db-1: waits for a restart: shared_buffers\n" in text
     assert "db-3: connection refused\n" in text
 
@@ -94,8 +103,10 @@ def test_a_host_whose_memory_is_not_known_leaves_the_rest_to_be_seen() -> None:
     found = seen(world)
     assert found.unknown == "db-3 is away"
     assert not [row for row in found.rows if row.differs]
-    assert not found.agrees
-    assert "what the inventory wants is not known: db-3 is away\n" in plain(shown(found))
+    assert not found.matches_inventory
+    assert "what the inventory wants is not known: db-3 is away\n" in to_plain_text(
+        format_settings_comparison(found)
+    )
 
 
 def test_without_a_leader_nothing_can_be_said() -> None:
@@ -105,5 +116,5 @@ def test_without_a_leader_nothing_can_be_said() -> None:
 
 def test_postgresqls_parameters_come_last_and_by_name() -> None:
     wanted = {"ttl": 20, "postgresql": {"parameters": {"b": 1, "a": True}, "use_slots": True}}
-    names = [row.key for row in rows(wanted, wanted)]
+    names = [row.key for row in build_setting_rows(wanted, wanted)]
     assert names == ["ttl", "postgresql.use_slots", "postgresql.parameters.a", "postgresql.parameters.b"]

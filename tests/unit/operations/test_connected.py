@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.worlds.small_cluster import PROXIES, site
 
-from kbpg.operations.removal import _SESSIONS, PoolFact, connected
+from kbpg.operations.removal import _SESSIONS, PoolFact, count_connected_clients
 from kbpg.services import pgbouncer
 from kbpg.services.sql_facts import RowsFact
 
@@ -25,10 +25,10 @@ def test_a_client_of_haproxy_is_counted(
 ) -> None:
     there = site("cluster", {})
     address = str(there.context.inventory.proxies[0].address)
-    sessions = RowsFact(there.context.superuser(), "sessions", _SESSIONS, live=True)
-    pool = PoolFact(pgbouncer.console(there.context))
+    sessions = RowsFact(there.context.superuser_login(), "sessions", _SESSIONS, live=True)
+    pool = PoolFact(pgbouncer.console_login(there.context))
     answers: dict[str, dict[str, object]] = {
         "db-1": {sessions.key: tuple((address, False, pid) for pid in from_proxy)},
         PROXIES[0]: {pool.key: (0, tuple(servers))},
     }
-    assert connected(site("cluster", {}, answers)) == through
+    assert count_connected_clients(site("cluster", {}, answers)) == through

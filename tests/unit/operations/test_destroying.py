@@ -18,7 +18,7 @@ from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.cli import destroy as command
 from kbpg.cli.console import Console
-from kbpg.engine.gather import site_of
+from kbpg.engine.gather import make_cluster_site
 from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.errors import CommandFailed, KbpgError
@@ -100,7 +100,7 @@ class World:
         return Output(0, "abc\n" if argv[0] == "images" else "")
 
     def site(self) -> Site:
-        return site_of(self.context, self.hosts, FakeHost("controller"))
+        return make_cluster_site(self.context, self.hosts, FakeHost("controller"))
 
     def files(self, name: str) -> set[str]:
         base = self.base(name)
@@ -254,7 +254,7 @@ def test_several_that_fail_are_one_error(world: World, monkeypatch: pytest.Monke
     def fail(site: Site, belongings: HostFootprint, removed: object, **more: bool) -> None:
         raise CommandFailed(belongings.host, "docker rm", 1, "busy")
 
-    monkeypatch.setattr(removal, "_containers", fail)
+    monkeypatch.setattr(removal, "_remove_containers", fail)
     with pytest.raises(KbpgError, match="2 hosts failed") as caught:
         destroy(world.site(), before(), RemovalOptions())
     assert caught.value.hint == "run the same command again"
@@ -263,11 +263,11 @@ def test_several_that_fail_are_one_error(world: World, monkeypatch: pytest.Monke
 def ordered(world: World, monkeypatch: pytest.MonkeyPatch, *seen: BeforeRemoval) -> None:
     """Give the command; each look finds the next of `seen`."""
     looks = iter(seen)
-    monkeypatch.setattr(removal, "look", lambda site: next(looks))
-    monkeypatch.setattr(command, "workplace", lambda session, console: world.site())
+    monkeypatch.setattr(removal, "read_state_before_removal", lambda site: next(looks))
+    monkeypatch.setattr(command, "site_for_session", lambda session, console: world.site())
     session = cast(Session, SimpleNamespace(context=world.context))
     with Console(mask=str) as console:
-        command._destroy(session, console, Options(yes=True), RemovalOptions(), None)
+        command._confirm_and_destroy(session, console, Options(yes=True), RemovalOptions(), None)
 
 
 def test_who_leads_when_the_answer_comes_is_stopped_last(

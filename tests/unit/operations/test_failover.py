@@ -11,7 +11,7 @@ from tests.worlds.fake_host import FakeHost
 from tests.worlds.patroni_server import Served, replica, served
 from tests.worlds.small_cluster import DATABASES, context
 
-from kbpg.engine.gather import site_of
+from kbpg.engine.gather import make_cluster_site
 from kbpg.errors import HostError, NotConverged, Refused
 from kbpg.operations import failover
 
@@ -22,7 +22,7 @@ def quorum(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def site(hosts: dict[str, FakeHost]) -> Any:
-    return site_of(context(), hosts, FakeHost("controller"))
+    return make_cluster_site(context(), hosts, FakeHost("controller"))
 
 
 def test_nothing_is_asked_where_something_would_be_lost() -> None:
@@ -76,7 +76,7 @@ def test_another_node_that_leads_afterwards_is_no_success() -> None:
 
 @pytest.mark.usefixtures("clock")
 def test_a_node_that_never_leads(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(failover, "DEADLINE", 0.3)
+    monkeypatch.setattr(failover, "PROMOTION_TIMEOUT", 0.3)
     world = Served({name: replica() for name in DATABASES}, act=lambda *asked: 503)
     with served(world) as hosts:
         hosts["db-2"].programs["docker"] = lambda host, argv, stdin: failover_log()

@@ -5,7 +5,7 @@ from tests.worlds.fake_docker import image, with_docker
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import context
 
-from kbpg.engine.gather import site_of
+from kbpg.engine.gather import make_cluster_site
 from kbpg.errors import InventoryError, Refused
 from kbpg.operations import images
 from kbpg.steps import images as specs
@@ -14,7 +14,7 @@ from kbpg.steps import images as specs
 def test_versions_are_read_from_dpkg_records():
     text = "Package: a\nStatus: ok\nVersion: 1:2-3\nDescription: x\n Version: 9\n\n"
     text += "Package: b\n\nPackage: c\nVersion: 4\n"
-    assert images.parse_records(text) == {"a": "1:2-3", "c": "4"}
+    assert images.parse_dpkg_status(text) == {"a": "1:2-3", "c": "4"}
 
 
 def test_patches_are_part_of_the_image_but_their_explanations_are_not(monkeypatch):
@@ -44,7 +44,7 @@ def site_with(tags):
             found["Config"]["Labels"]["kbpg.revision"] = revision
             for host in needing:
                 hosts[host].images[tagged] = found
-    return site_of(current, hosts, FakeHost("controller"))
+    return make_cluster_site(current, hosts, FakeHost("controller"))
 
 
 @pytest.fixture(autouse=True)

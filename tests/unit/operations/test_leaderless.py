@@ -7,13 +7,13 @@ from dataclasses import replace
 import pytest
 
 from kbpg.operations.failover import (
-    Leaderless,
-    refuse_loss,
-    what_is_lost,
-    what_may_be_lost,
+    FailoverState,
+    data_loss_error,
+    describe_certain_loss,
+    describe_possible_loss,
     why_not_fail_over,
 )
-from kbpg.operations.position import NO_DATA, Position
+from kbpg.operations.position import NO_DATA, WalPosition
 from kbpg.services.patroni import NodeStatus
 from kbpg.services.raft import Consensus, RaftStatus
 
@@ -29,17 +29,17 @@ def raft(*, quorum: bool = True) -> Consensus:
     return Consensus(MEMBERS, {"db-1": "refused", "db-2": status, "db-3": status})
 
 
-SEEN = Leaderless(
+SEEN = FailoverState(
     "db-2",
     raft(),
     {"db-1": GONE, "db-2": REPLICA, "db-3": REPLICA},
     (),
-    {"db-1": Position(4, 500, "7"), "db-2": Position(4, 500, "7"), "db-3": Position(4, 400, "7")},
+    {"db-1": WalPosition(4, 500, "7"), "db-2": WalPosition(4, 500, "7"), "db-3": WalPosition(4, 400, "7")},
 )
 """db-1, which led, is gone; its data can be read."""
 
 
-def refused(seen: Leaderless) -> tuple[str, str]:
+def refused(seen: FailoverState) -> tuple[str, str]:
     refusal = why_not_fail_over(seen)
     assert refusal is not None
     return refusal.message, refusal.hint or ""
@@ -47,8 +47,8 @@ def refused(seen: Leaderless) -> tuple[str, str]:
 
 def test_the_most_advanced_replica_may_lead_and_nothing_is_lost() -> None:
     assert why_not_fail_over(SEEN) is None
-    assert what_is_lost(SEEN) == []
-    assert what_may_be_lost(SEEN, "quorum") == []
+    assert describe_certain_loss(SEEN) == []
+    assert describe_possible_loss(SEEN, "quorum") == []
 
 
 def test_not_while_a_leader_leads() -> None:
@@ -86,7 +86,7 @@ def test_without_a_quorum_the_way_is_another_one() -> None:
         ),
         ({"positions": {**SEEN.positions, "db-2": "no pg_control"}}, "no failover to db-2: no pg_control"),
         (
-            {"positions": {**SEEN.positions, "db-3": Position(9, 900, "8")}},
+            {"positions": {**SEEN.positions, "db-3": WalPosition(9, 900, "8")}},
             "no failover to db-2: the data on db-3 is of another system",
         ),
     ],
@@ -101,32 +101,32 @@ def test_a_better_node_that_answers_is_named() -> None:
 
 def test_what_is_lost_is_counted_in_bytes_on_one_timeline_and_named_on_another() -> None:
     behind = replace(SEEN, host="db-3")
-    assert what_is_lost(behind) == [
+    assert describe_certain_loss(behind) == [
         "db-1 has 100 bytes of WAL that db-3 does not have",
         "db-2 has 100 bytes of WAL that db-3 does not have",
     ]
-    refusal = refuse_loss(behind)
+    refusal = data_loss_error(behind)
     assert refusal.hint == "kbpg failover --to db-2, or start db-1, or go on with --accept-loss"
-    newer = replace(SEEN, positions={**SEEN.positions, "db-1": Position(5, 1, "7")})
-    (line,) = what_is_lost(newer)
+    newer = replace(SEEN, positions={**SEEN.positions, "db-1": WalPosition(5, 1, "7")})
+    (line,) = describe_certain_loss(newer)
     assert "db-1 is on timeline 5" in line
 
 
 def test_an_older_timeline_is_no_loss_however_far_it_reaches() -> None:
-    older = replace(SEEN, positions={**SEEN.positions, "db-1": Position(3, 9000, "7")})
-    assert what_is_lost(older) == []
+    older = replace(SEEN, positions={**SEEN.positions, "db-1": WalPosition(3, 9000, "7")})
+    assert describe_certain_loss(older) == []
 
 
 @pytest.mark.parametrize(("synchronous", "comforted"), [("quorum", True), ("strict", True), ("off", False)])
 def test_a_node_that_tells_nothing_may_have_what_others_lack(synchronous: str, comforted: bool) -> None:
     away = replace(SEEN, positions={**SEEN.positions, "db-1": "cannot be reached"})
-    (line,) = what_may_be_lost(away, synchronous)
+    (line,) = describe_possible_loss(away, synchronous)
     assert line.startswith("db-1: cannot be reached: what only it has is lost")
     assert ("unless it had none then" in line) is comforted
 
 
 def test_two_that_tell_nothing_comfort_nobody_and_empty_ones_do_not_count() -> None:
     away = {"db-1": "cannot be reached", "db-3": "cannot be reached"}
-    lines = what_may_be_lost(replace(SEEN, positions={**SEEN.positions, **away}), "quorum")
+    lines = describe_possible_loss(replace(SEEN, positions={**SEEN.positions, **away}), "quorum")
     assert [line.endswith("is lost") for line in lines] == [True, True]
-    assert what_may_be_lost(replace(SEEN, positions={**SEEN.positions, "db-1": NO_DATA}), "off") == []
+    assert describe_possible_loss(replace(SEEN, positions={**SEEN.positions, "db-1": NO_DATA}), "off") == []

@@ -16,7 +16,7 @@ from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.engine.journal import Redactor
 from kbpg.errors import UsageError
-from kbpg.operations.attach import LONGEST, LogRequest, container_of, masked_lines
+from kbpg.operations.attach import MAX_LINE_BYTES, LogRequest, container_for_component, masked_lines
 from kbpg.secret import Secret
 
 
@@ -24,7 +24,7 @@ from kbpg.secret import Secret
     ("host", "component"), [("db-2", "patroni"), ("px-1", "haproxy"), ("px-2", "pgbouncer")]
 )
 def test_a_component_is_the_container_of_that_name(host: str, component: str) -> None:
-    assert container_of(context(), host, component) == component
+    assert container_for_component(context(), host, component) == component
 
 
 @pytest.mark.parametrize(
@@ -39,20 +39,22 @@ def test_a_component_is_the_container_of_that_name(host: str, component: str) ->
 )
 def test_what_a_host_does_not_have(host: str, component: str, message: str, hint: str) -> None:
     with pytest.raises(UsageError, match=message) as caught:
-        container_of(context(), host, component)
+        container_for_component(context(), host, component)
     assert hint in (caught.value.hint or "")
 
 
 def test_backups_have_a_log_where_there_are_some() -> None:
     found = context("backup: {repositories: [{type: host}]}\n")
-    assert [container_of(found, host, "pgbackrest") for host in ("db-1", "px-2")] == ["pgbackrest"] * 2
+    assert [container_for_component(found, host, "pgbackrest") for host in ("db-1", "px-2")] == [
+        "pgbackrest"
+    ] * 2
     with pytest.raises(UsageError, match="px-1 has no pgbackrest") as caught:
-        container_of(found, "px-1", "pgbackrest")
+        container_for_component(found, "px-1", "pgbackrest")
     assert "pgbackrest runs on db-1, db-2, db-3, px-2; px-1 has" in (caught.value.hint or "")
 
 
 def words(**how: Any) -> str:
-    return " ".join(LogRequest("patroni", **how).shown())
+    return " ".join(LogRequest("patroni", **how).command_for_journal())
 
 
 def test_what_docker_is_asked() -> None:
@@ -90,7 +92,7 @@ def test_a_password_on_the_line_after_its_word_is_masked() -> None:
 @pytest.mark.parametrize("size", [1 << 10, 1 << 15, 1 << 20])
 @pytest.mark.parametrize("ends", [b"\nnext\n", b"\nnext", b""])
 def test_a_line_that_is_too_long_shows_no_half_of_a_secret(size: int, ends: bytes) -> None:
-    line = b"x" * (LONGEST - 5) + SECRET.encode() + b"y" * LONGEST
+    line = b"x" * (MAX_LINE_BYTES - 5) + SECRET.encode() + b"y" * MAX_LINE_BYTES
     text = b"first\n" + line + ends
     pieces = (text[at : at + size] for at in range(0, len(text), size))
     shown = list(masked_lines(pieces, Redactor([Secret(SECRET)]).mask))
@@ -98,12 +100,12 @@ def test_a_line_that_is_too_long_shows_no_half_of_a_secret(size: int, ends: byte
 
 
 def test_the_longest_line_that_is_shown() -> None:
-    text = b"x" * LONGEST
+    text = b"x" * MAX_LINE_BYTES
     assert list(masked_lines(iter([text, b"\n\n", text]), str)) == [text.decode(), "", text.decode()]
 
 
 def test_a_password_after_a_line_that_is_too_long_is_masked() -> None:
-    text = b"x" * LONGEST + b" PASSWORD\n'hunter2' and more\n'quoted'\n"
+    text = b"x" * MAX_LINE_BYTES + b" PASSWORD\n'hunter2' and more\n'quoted'\n"
     shown = list(masked_lines(iter([text]), Redactor().mask))
     assert shown[1:] == ["'***' and more", "'quoted'"]
 

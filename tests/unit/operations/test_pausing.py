@@ -14,10 +14,10 @@ from tests.worlds.patroni_server import Served, replica, served
 from tests.worlds.small_cluster import DATABASES, context
 
 from kbpg.cluster import patroni_change
-from kbpg.engine.gather import site_of
+from kbpg.engine.gather import make_cluster_site
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.operations import password_rotation, patroni_pause
-from kbpg.services.patroni import UNCONFIRMED_PAUSE
+from kbpg.services.patroni import UNCONFIRMED_PAUSE_KEY
 from kbpg.services.raft import RaftFact, RaftStatus
 
 
@@ -40,7 +40,7 @@ def patched(node: dict[str, Any], body: dict[str, Any]) -> None:
 
 
 def site(hosts: dict[str, FakeHost]) -> Any:
-    return site_of(context(), hosts, FakeHost("controller"))
+    return make_cluster_site(context(), hosts, FakeHost("controller"))
 
 
 def test_paused_and_not_paused_again() -> None:
@@ -51,9 +51,9 @@ def test_paused_and_not_paused_again() -> None:
         assert patroni_pause.pause(site(hosts)) == patroni_pause.PauseObservation(True, False, DATABASES, {})
         assert patroni_pause.resume(site(hosts)) == patroni_pause.PauseObservation(False, True, DATABASES, {})
     assert world.asked == [
-        ("db-1", "PATCH", "/config", {"pause": True, UNCONFIRMED_PAUSE: ANY}),
-        ("db-1", "PATCH", "/config", {UNCONFIRMED_PAUSE: None}),
-        ("db-1", "PATCH", "/config", {"pause": None, UNCONFIRMED_PAUSE: None}),
+        ("db-1", "PATCH", "/config", {"pause": True, UNCONFIRMED_PAUSE_KEY: ANY}),
+        ("db-1", "PATCH", "/config", {UNCONFIRMED_PAUSE_KEY: None}),
+        ("db-1", "PATCH", "/config", {"pause": None, UNCONFIRMED_PAUSE_KEY: None}),
     ]
 
 
@@ -80,7 +80,7 @@ def test_a_node_that_does_not_follow_is_an_error(monkeypatch: pytest.MonkeyPatch
     ):
         patroni_pause.pause(site(hosts))
     assert caught.value.detail == ("db-3 does not say that Patroni is paused",)
-    assert not any("pause" in node or UNCONFIRMED_PAUSE in node for node in world.nodes.values())
+    assert not any("pause" in node or UNCONFIRMED_PAUSE_KEY in node for node in world.nodes.values())
 
 
 @pytest.mark.parametrize("set_", [patroni_pause.pause, patroni_pause.resume])
@@ -172,7 +172,7 @@ class Consensus:
         """`quorum`: whether there is one; `seen`: whether the members say so."""
         self.world = Served({name: replica() for name in DATABASES}, act=self.take)
         self.quorum, self.seen, self.log = quorum, seen, list[dict[str, Any]]()
-        monkeypatch.setattr(patroni_change, "ELECTION", 0.0, raising=False)
+        monkeypatch.setattr(patroni_change, "ELECTION_TIMEOUT", 0.0, raising=False)
         monkeypatch.setattr(RaftFact, "ask", lambda *_: self.status())
 
     def status(self) -> RaftStatus:
@@ -218,11 +218,11 @@ def test_nothing_is_asked_for_without_a_quorum(
 
 def test_an_election_is_waited_for(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
     raft = Consensus(monkeypatch, quorum=False, seen=False)
-    monkeypatch.setattr(patroni_change, "ELECTION", 30.0)
+    monkeypatch.setattr(patroni_change, "ELECTION_TIMEOUT", 30.0)
     with served(raft.world) as hosts:
         clock.after(0.3, raft.comes_back)
         assert patroni_pause.pause(site(hosts)).confirmed == DATABASES
-    assert raft.world.asked[0][2:] == ("/config", {"pause": True, UNCONFIRMED_PAUSE: ANY})
+    assert raft.world.asked[0][2:] == ("/config", {"pause": True, UNCONFIRMED_PAUSE_KEY: ANY})
 
 
 def test_a_pause_that_raft_did_not_confirm_is_taken_back(
@@ -235,7 +235,7 @@ def test_a_pause_that_raft_did_not_confirm_is_taken_back(
         with pytest.raises(NotConverged, match="and the pause was taken back"):
             patroni_pause.pause(site(hosts))
     assert not raft.paused
-    assert UNCONFIRMED_PAUSE not in raft.world.nodes["db-3"]
+    assert UNCONFIRMED_PAUSE_KEY not in raft.world.nodes["db-3"]
 
 
 def test_the_end_of_a_pause_is_asked_for_until_raft_confirms_it(
@@ -251,7 +251,7 @@ def test_the_end_of_a_pause_is_asked_for_until_raft_confirms_it(
 
 @pytest.mark.usefixtures("clock")
 def test_a_pause_that_comes_after_its_command_has_failed_is_marked(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(patroni_pause, "SETTLING", 0.1)
+    monkeypatch.setattr(patroni_pause, "UNKNOWN_OUTCOME_TIMEOUT", 0.1)
     raft = Consensus(monkeypatch, quorum=False, seen=True)
     with served(raft.world) as hosts:
         with pytest.raises(HostError, match="may do it later") as caught:
@@ -260,11 +260,11 @@ def test_a_pause_that_comes_after_its_command_has_failed_is_marked(monkeypatch: 
         assert caught.value.detail == ("it could not be taken back: nothing was changed: Raft has no quorum",)
         assert caught.value.hint == "once Raft has a quorum again: kbpg resume"
         raft.comes_back()
-        assert UNCONFIRMED_PAUSE in raft.world.nodes["db-3"]
+        assert UNCONFIRMED_PAUSE_KEY in raft.world.nodes["db-3"]
         # Somebody who wants it now confirms it
         assert patroni_pause.pause(site(hosts)).confirmed == DATABASES
     assert raft.paused
-    assert UNCONFIRMED_PAUSE not in raft.world.nodes["db-3"]
+    assert UNCONFIRMED_PAUSE_KEY not in raft.world.nodes["db-3"]
 
 
 def test_a_member_without_the_others_is_not_asked(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -19,7 +19,7 @@ PASSWORD = CREDENTIALS.app_password.reveal()
 
 
 def test_the_superuser_comes_over_the_socket_without_a_password() -> None:
-    argv = attach.direct(CONTEXT, ["-c", "select 1"], terminal=None)
+    argv = attach.superuser_psql_command(CONTEXT, ["-c", "select 1"], terminal=None)
     assert argv[-4:] == ["patroni", "psql", "-c", "select 1"]
     assert "PGUSER=kb_admin" in argv
     assert "PGDATABASE=keybuzz" in argv
@@ -29,22 +29,28 @@ def test_the_superuser_comes_over_the_socket_without_a_password() -> None:
 
 def test_what_the_superuser_types_is_not_recorded_unless_psql_may_be_led_elsewhere() -> None:
     """PgBouncer refuses an option that it does not know, and PostgreSQL one that is the superuser's alone."""
-    options = f"PGOPTIONS={attach.NOT_RECORDED}"
-    assert options in attach.direct(CONTEXT, [], terminal="xterm")
-    assert options in attach.direct(CONTEXT, ["--command", r"\password kb_app"], terminal="xterm")
-    assert options not in attach.direct(CONTEXT, ["-h", "haproxy-01", "-p", "6432"], terminal="xterm")
-    assert options not in attach.pooled(CONTEXT, [], terminal=None, password_file="/run/x")
+    options = f"PGOPTIONS={attach.NO_UTILITY_TRACKING}"
+    assert options in attach.superuser_psql_command(CONTEXT, [], terminal="xterm")
+    assert options in attach.superuser_psql_command(
+        CONTEXT, ["--command", r"\password kb_app"], terminal="xterm"
+    )
+    assert options not in attach.superuser_psql_command(
+        CONTEXT, ["-h", "haproxy-01", "-p", "6432"], terminal="xterm"
+    )
+    assert options not in attach.pooled_psql_command(CONTEXT, [], terminal=None, password_file="/run/x")
 
 
 def test_a_terminal_is_one_on_the_host_too_and_keeps_no_history() -> None:
-    argv = attach.direct(CONTEXT, [], terminal="xterm")
+    argv = attach.superuser_psql_command(CONTEXT, [], terminal="xterm")
     assert "--tty" in argv
     assert "TERM=xterm" in argv
     assert "PSQL_HISTORY=/dev/null" in argv
 
 
 def test_the_application_comes_through_both_proxies() -> None:
-    argv = attach.pooled(CONTEXT, ["-At"], terminal=None, password_file="/run/postgresql/kbpg-pass.x")
+    argv = attach.pooled_psql_command(
+        CONTEXT, ["-At"], terminal=None, password_file="/run/postgresql/kbpg-pass.x"
+    )
     assert "PGUSER=kb_app" in argv
     assert "PGHOST=192.0.2.11,192.0.2.12" in argv
     assert "PGPORT=6432" in argv
@@ -60,14 +66,14 @@ def test_the_password_travels_through_standard_input_alone() -> None:
         return Output(0, "/run/postgresql/kbpg-pass.x")
 
     host = FakeHost("db-1", programs={"docker": docker})
-    assert attach.leave_password(CONTEXT, host) == "/run/postgresql/kbpg-pass.x"
+    assert attach.write_password_file(CONTEXT, host) == "/run/postgresql/kbpg-pass.x"
     assert got == [f"*:*:*:*:{PASSWORD}\n".encode()]
     assert not any(PASSWORD in word for argv in host.journal for word in argv)
 
 
 def test_the_password_file_is_for_its_owner_and_goes_away(tmp_path: Path) -> None:
     """The two scripts as a shell runs them, with a psql that shows what it was given."""
-    leave = attach._LEAVE.replace("/run/postgresql", str(tmp_path))
+    leave = attach._WRITE_PASSWORD_FILE_SCRIPT.replace("/run/postgresql", str(tmp_path))
     made = subprocess.run(
         ["sh", "-c", leave], input=b"*:*:*:*:x\n", capture_output=True, check=True, timeout=HANG_TIMEOUT
     )
@@ -79,7 +85,16 @@ def test_the_password_file_is_for_its_owner_and_goes_away(tmp_path: Path) -> Non
     os.mkfifo(tmp_path / "time-is-up")
     (tmp_path / "sleep").write_text(f"#!/bin/sh\nexec cat {tmp_path}/time-is-up\n")
     (tmp_path / "sleep").chmod(0o755)
-    argv = ["sh", "-c", attach._USE, "psql", str(file), "0.2", "-c", "select 'a b'"]
+    argv = [
+        "sh",
+        "-c",
+        attach._PSQL_WITH_PASSWORD_FILE_SCRIPT,
+        "psql",
+        str(file),
+        "0.2",
+        "-c",
+        "select 'a b'",
+    ]
     path = {"PATH": f"{tmp_path}:/usr/bin:/bin"}
     ran = subprocess.run(
         argv, input=b"typed\n", capture_output=True, check=True, timeout=HANG_TIMEOUT, env=path

@@ -9,12 +9,23 @@ import pytest
 import yaml
 from tests.worlds.small_cluster import DATABASES, context
 
-from kbpg.operations.position import NO_DATA, Position
-from kbpg.operations.raft import BeforeRebuild, alone, whole, why_not_rebuild
-from kbpg.services.raft import Consensus, RaftStatus, addresses, holds_without, why_not_remove
+from kbpg.operations.position import NO_DATA, WalPosition
+from kbpg.operations.raft import (
+    BeforeRebuild,
+    config_without_partners,
+    render_full_patroni_config,
+    why_not_rebuild,
+)
+from kbpg.services.raft import (
+    Consensus,
+    RaftStatus,
+    keeps_quorum_without,
+    raft_addresses,
+    removal_refusal_reason,
+)
 
 CONTEXT = context()
-MEMBERS = addresses(CONTEXT)
+MEMBERS = raft_addresses(CONTEXT)
 GHOST = "192.0.2.99:7000"
 
 
@@ -31,18 +42,18 @@ def consensus(**how: Any) -> Consensus:
 
 def test_three_that_agree() -> None:
     found = consensus()
-    assert found.healthy
-    assert found.with_quorum == list(DATABASES)
-    assert found.ghosts == {}
-    document = found.document()
+    assert found.is_healthy
+    assert found.hosts_with_quorum_and_leader == list(DATABASES)
+    assert found.members_not_in_inventory == {}
+    document = found.to_json()
     assert (document["healthy"], document["quorum"]) == (True, True)
     assert [each["host"] for each in document["members"]] == list(DATABASES)
 
 
 def test_a_silent_member_is_shown_with_its_reason() -> None:
     found = Consensus(MEMBERS, {**consensus().seen, "db-2": "no answer"})
-    assert not found.healthy
-    assert found.document()["members"][1] == {
+    assert not found.is_healthy
+    assert found.to_json()["members"][1] == {
         "host": "db-2",
         "address": MEMBERS["db-2"],
         "error": "no answer",
@@ -50,8 +61,8 @@ def test_a_silent_member_is_shown_with_its_reason() -> None:
 
 
 def test_ghosts_are_named_with_those_who_count_them() -> None:
-    assert consensus(ghosts=(GHOST,)).ghosts == {GHOST: list(DATABASES)}
-    assert not consensus(ghosts=(GHOST,)).healthy
+    assert consensus(ghosts=(GHOST,)).members_not_in_inventory == {GHOST: list(DATABASES)}
+    assert not consensus(ghosts=(GHOST,)).is_healthy
 
 
 @pytest.mark.parametrize(
@@ -64,19 +75,19 @@ def test_ghosts_are_named_with_those_who_count_them() -> None:
     ],
 )
 def test_who_may_be_removed(found: Consensus, address: str, reason: str | None) -> None:
-    why = why_not_remove(found, address)
+    why = removal_refusal_reason(found, address)
     assert why is None if reason is None else reason in str(why)
 
 
 def test_a_member_of_the_inventory_that_is_gone_may_be_removed() -> None:
     found = Consensus(MEMBERS, {**consensus(away="db-3").seen, "db-3": "no answer"})
-    assert why_not_remove(found, MEMBERS["db-3"]) is None
+    assert removal_refusal_reason(found, MEMBERS["db-3"]) is None
 
 
 def test_ghosts_count_for_the_quorum() -> None:
-    assert holds_without(member("db-1"), MEMBERS["db-2"])
-    assert not holds_without(member("db-1", away="db-3"), MEMBERS["db-2"])
-    assert not holds_without(member("db-1", ghosts=(GHOST, "192.0.2.98:7000")), MEMBERS["db-2"])
+    assert keeps_quorum_without(member("db-1"), MEMBERS["db-2"])
+    assert not keeps_quorum_without(member("db-1", away="db-3"), MEMBERS["db-2"])
+    assert not keeps_quorum_without(member("db-1", ghosts=(GHOST, "192.0.2.98:7000")), MEMBERS["db-2"])
 
 
 def test_a_quorum_that_the_leader_does_not_see_is_none() -> None:
@@ -84,19 +95,22 @@ def test_a_quorum_that_the_leader_does_not_see_is_none() -> None:
     others = {name: member(name) for name in ("db-2", "db-3")}
     leader = replace(member("db-1", quorum=False, ghosts=(GHOST,)), leader=MEMBERS["db-1"], state="leader")
     found = Consensus(MEMBERS, {"db-1": leader, **others})
-    assert found.with_quorum == []
-    assert not found.document()["quorum"]
+    assert found.hosts_with_quorum_and_leader == []
+    assert not found.to_json()["quorum"]
     # A leader that is silent is believed to be one: others hear it
-    assert Consensus(MEMBERS, {"db-1": "no answer", **others}).with_quorum == ["db-2", "db-3"]
+    assert Consensus(MEMBERS, {"db-1": "no answer", **others}).hosts_with_quorum_and_leader == [
+        "db-2",
+        "db-3",
+    ]
     # One that is cut off takes nothing from those who follow another
     elsewhere = {name: replace(status, leader=MEMBERS["db-2"]) for name, status in others.items()}
-    assert Consensus(MEMBERS, {"db-1": leader, **elsewhere}).with_quorum == ["db-2", "db-3"]
+    assert Consensus(MEMBERS, {"db-1": leader, **elsewhere}).hosts_with_quorum_and_leader == ["db-2", "db-3"]
 
 
 LOST = BeforeRebuild(
     consensus(quorum=False),
     leaders=(),
-    positions={name: Position(2, 100, "7") for name in DATABASES},
+    positions={name: WalPosition(2, 100, "7") for name in DATABASES},
     states=dict.fromkeys(DATABASES, "running"),
     recorded=dict.fromkeys(DATABASES, "7"),
 )
@@ -115,7 +129,7 @@ def test_a_lost_quorum_may_be_rebuilt() -> None:
         ({"states": {**LOST.states, "db-2": "exited"}}, "does not run on db-2: start it first"),
         ({"states": {**LOST.states, "db-2": "missing"}}, "does not run on db-2: start it first"),
         ({"positions": dict.fromkeys(DATABASES, "cannot be read")}, "no node's data can be read"),
-        ({"positions": {**LOST.positions, "db-2": Position(2, 9, "8")}}, "data of different systems"),
+        ({"positions": {**LOST.positions, "db-2": WalPosition(2, 9, "8")}}, "data of different systems"),
         ({"recorded": {**LOST.recorded, "db-2": "8"}}, "data of different systems"),
         (
             {"positions": {**LOST.positions, "db-2": "no pg_control"}},
@@ -137,7 +151,7 @@ GONE = replace(
     lost=("db-1", "db-2"),
     without=("db-1", "db-2"),
     states={"db-3": "running"},
-    positions={"db-3": Position(2, 100, "7")},
+    positions={"db-3": WalPosition(2, 100, "7")},
 )
 """db-3 alone is on this side; the others may lead on the other."""
 
@@ -188,7 +202,7 @@ def test_what_was_built_anew_already_is_finished_whoever_is_up() -> None:
 def test_a_node_whose_data_cannot_be_read_is_left_out_by_name_alone() -> None:
     seen = replace(LOST, positions={**LOST.positions, "db-2": "no pg_control"}, without=("db-2",))
     assert why_not_rebuild(seen) is None
-    assert seen.left_out == ("db-2",)
+    assert seen.excluded_with_unknown_position == ("db-2",)
     assert why_not_rebuild(replace(seen, without=("db-1",))) is not None
 
 
@@ -202,7 +216,7 @@ def test_an_empty_host_that_is_named_needs_no_container() -> None:
     )
     assert "does not run on db-2" in (why_not_rebuild(seen) or "")
     assert why_not_rebuild(replace(seen, without=("db-2",))) is None
-    assert replace(seen, without=("db-2",)).bare == ("db-2",)
+    assert replace(seen, without=("db-2",)).excluded_without_container == ("db-2",)
 
 
 def test_a_host_whose_docker_is_silent_is_left_out_by_name_and_only_where_raft_is_silent_too() -> None:
@@ -215,24 +229,24 @@ def test_a_host_whose_docker_is_silent_is_left_out_by_name_and_only_where_raft_i
     assert "Docker on db-2 does not answer, so patroni there" in (why_not_rebuild(seen) or "")
     left_out = replace(seen, without=("db-2",))
     assert why_not_rebuild(left_out) is None
-    assert left_out.bare == ("db-2",)
+    assert left_out.excluded_without_container == ("db-2",)
     alive = why_not_rebuild(replace(left_out, consensus=LOST.consensus)) or ""
     assert alive.startswith("Raft on db-2 still answers")
 
 
 def test_two_leaders_are_no_rebuild_that_goes_on() -> None:
     left = replace(LOST, started="20261123T135809Z", leaders=("db-1", "db-2"), consensus=consensus())
-    assert not left.half_done
+    assert not left.only_joins_remain
 
 
 def test_a_rebuild_that_was_left_half_way_goes_on() -> None:
     """Its containers are stopped, or its first node leads already: neither is a reason to refuse then."""
     left = replace(LOST, started="20261123T135809Z", states=dict.fromkeys(DATABASES, "exited"))
     assert why_not_rebuild(left) is None
-    assert not left.half_done
+    assert not left.only_joins_remain
     leading = replace(left, leaders=("db-1",), consensus=consensus())
     assert why_not_rebuild(leading) is None
-    assert leading.half_done
+    assert leading.only_joins_remain
 
 
 def test_a_restarted_container_is_no_reason_to_refuse() -> None:
@@ -240,8 +254,8 @@ def test_a_restarted_container_is_no_reason_to_refuse() -> None:
 
 
 def test_alone_differs_in_its_partners_only() -> None:
-    text = whole(CONTEXT, "db-1")
-    before, after = yaml.safe_load(text), yaml.safe_load(alone(text))
+    text = render_full_patroni_config(CONTEXT, "db-1")
+    before, after = yaml.safe_load(text), yaml.safe_load(config_without_partners(text))
     assert before["raft"].pop("partner_addrs") == [MEMBERS["db-2"], MEMBERS["db-3"]]
     assert after["raft"].pop("partner_addrs") == []
     assert before == after

@@ -15,35 +15,39 @@ from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import CREDENTIALS, DATABASES, context
 
 from kbpg.cli import raft as raft_commands
-from kbpg.cli.console import plain
-from kbpg.engine.facts import Fact, Facts, Knowledge, NotKnown
+from kbpg.cli.console import to_plain_text
+from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown
 from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Output
 from kbpg.operations import raft
-from kbpg.operations.position import NO_DATA, Position
-from kbpg.operations.raft import BeforeRebuild, Rebuild, whole, why_not_rebuild
+from kbpg.operations.position import NO_DATA, WalPosition
+from kbpg.operations.raft import BeforeRebuild, Rebuild, render_full_patroni_config, why_not_rebuild
 from kbpg.services.data_directory import DataFact, DataState
 from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.files import FileFact, FileState
 from kbpg.services.haproxy import HaproxyFact, Server
-from kbpg.services.layout import layout
+from kbpg.services.layout import host_paths
 from kbpg.services.patroni import NodeFact, NodeStatus, StreamingReplica
-from kbpg.services.raft import Consensus, RaftFact, RaftStatus, addresses
+from kbpg.services.raft import Consensus, RaftFact, RaftStatus, raft_addresses
 from kbpg.services.sql_facts import RowsFact
 from kbpg.session import Session
 
 CONTEXT = context()
-PATHS = layout(CONTEXT)
-MEMBERS = addresses(CONTEXT)
-CONFIG = f"{PATHS.patroni}/patroni.yml"
+PATHS = host_paths(CONTEXT)
+MEMBERS = raft_addresses(CONTEXT)
+CONFIG = f"{PATHS.patroni_dir}/patroni.yml"
 NOTE = f"{PATHS.base}/kbpg/raft-rebuild.json"
-POSITIONS = {"db-1": Position(2, 10, "7"), "db-2": Position(2, 30, "7"), "db-3": Position(2, 20, "7")}
+POSITIONS = {
+    "db-1": WalPosition(2, 10, "7"),
+    "db-2": WalPosition(2, 30, "7"),
+    "db-3": WalPosition(2, 20, "7"),
+}
 
 
 HAPROXY = HaproxyFact(CONTEXT.inventory.ports.stats)
-SENDER = RowsFact(CONTEXT.superuser(), "from whom it streams", "", live=True).key
+SENDER = RowsFact(CONTEXT.superuser_login(), "from whom it streams", "", live=True).key
 
 
 def _server(name: str, *, up: bool) -> Server:
@@ -71,8 +75,10 @@ class Cluster:
 
     def __post_init__(self) -> None:
         for number, name in enumerate(DATABASES, 1):
-            host = with_docker(FakeHost(name, f"192.0.2.{number}"), PATHS.raft, PATHS.patroni, PATHS.pgdata)
-            host.directories |= {f"{PATHS.base}/kbpg": host.directories[PATHS.raft]}
+            host = with_docker(
+                FakeHost(name, f"192.0.2.{number}"), PATHS.raft_dir, PATHS.patroni_dir, PATHS.pgdata
+            )
+            host.directories |= {f"{PATHS.base}/kbpg": host.directories[PATHS.raft_dir]}
             host.containers["patroni"] = {"State": {"Status": "running"}}
             host.programs |= {n: self._noted(n, p) for n, p in host.programs.items()}
             host.programs["test"] = lambda h, argv, _: Output(0 if argv[1] in h.directories else 1, "")
@@ -100,7 +106,7 @@ class Cluster:
             self.joined.append(host.name)
 
     def site(self) -> Site:
-        knowledge = Knowledge()
+        knowledge = FactStore()
 
         def look(wanted: Mapping[str, Sequence[Fact[object]]]) -> None:
             for name in wanted:
@@ -127,7 +133,7 @@ class Cluster:
         return {
             NodeFact(8008).key: self._node(name) if up else NotKnown("no answer"),
             RaftFact(7000, CREDENTIALS.raft_password).key: self._raft(name) if up else NotKnown("no answer"),
-            DataFact(PATHS.data).key: self.data.get(name, DataState(PATHS.pgdata, present=True)),
+            DataFact(PATHS.data_mount).key: self.data.get(name, DataState(PATHS.pgdata, present=True)),
             DB_CONTAINERS.key: NotKnown("no answer") if name == self.mute else dict(host.containers),
             FileFact(NOTE).key: FileState("0:0", 0o600, "", note.content.decode()) if note else None,
             FileFact(f"{PATHS.base}/kbpg/cluster.json").key: None,
@@ -152,11 +158,11 @@ LOST = BeforeRebuild(Consensus(MEMBERS, {}), (), POSITIONS, dict.fromkeys(DATABA
 
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
-    monkeypatch.setattr("kbpg.engine.model.INTERVAL", 0)
-    monkeypatch.setattr(raft, "WATCHED", 0)
-    monkeypatch.setattr(raft, "read_position", lambda _, host: POSITIONS[host.name])
+    monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0)
+    monkeypatch.setattr(raft, "ELECTION_TIMEOUT", 0)
+    monkeypatch.setattr(raft, "read_wal_position", lambda _, host: POSITIONS[host.name])
     asked: list[Any] = []
-    monkeypatch.setattr(raft, "change_by_rest", lambda *words: asked.append(words[2:4]))
+    monkeypatch.setattr(raft, "request_patroni_change", lambda *words: asked.append(words[2:4]))
     return Cluster()
 
 
@@ -173,7 +179,7 @@ def test_the_most_advanced_starts_alone_and_the_others_join_it(cluster: Cluster)
 def test_afterwards_every_node_has_its_whole_configuration_and_no_note(cluster: Cluster) -> None:
     Rebuild(cluster.site()).run(LOST)
     for name, host in cluster.hosts.items():
-        assert host.files[CONFIG].content.decode() == whole(CONTEXT, name)
+        assert host.files[CONFIG].content.decode() == render_full_patroni_config(CONTEXT, name)
         assert (host.files[CONFIG].owner, host.files[CONFIG].mode) == ("999:999", 0o600)
         assert NOTE not in host.files
 
@@ -182,10 +188,13 @@ def test_raft_is_moved_aside_and_data_is_not_touched(cluster: Cluster) -> None:
     Rebuild(cluster.site()).run(LOST)
     for host in cluster.hosts.values():
         moves = [words for words in host.journal if words[0] in ("mv", "rm", "install", "chown", "chmod")]
-        assert [words[2] for words in moves if words[0] == "mv"] == [PATHS.raft]
-        assert not [words for words in moves if PATHS.data in " ".join(words)]
-        assert sum(path.startswith(f"{PATHS.raft}.before-") for path in host.directories) == 1
-        assert (host.directories[PATHS.raft].owner, host.directories[PATHS.raft].mode) == ("999:999", 0o700)
+        assert [words[2] for words in moves if words[0] == "mv"] == [PATHS.raft_dir]
+        assert not [words for words in moves if PATHS.data_mount in " ".join(words)]
+        assert sum(path.startswith(f"{PATHS.raft_dir}.before-") for path in host.directories) == 1
+        assert (host.directories[PATHS.raft_dir].owner, host.directories[PATHS.raft_dir].mode) == (
+            "999:999",
+            0o700,
+        )
 
 
 @pytest.mark.parametrize("what", ["docker stop", "mv", "install", "docker start", "rm"])
@@ -198,20 +207,20 @@ def test_killed_anywhere_the_next_run_finishes(cluster: Cluster, what: str, wher
     for host in cluster.hosts.values():
         notes = [json.loads(file.content)["id"] for path, file in host.files.items() if path == NOTE]
         assert notes or what == "rm"
-    before = Rebuild(cluster.site()).look()
+    before = Rebuild(cluster.site()).read_state()
     if what != "rm":
         assert before.started
         assert Rebuild(cluster.site()).run(before) == "db-2"
     assert cluster.leader == "db-2"
     assert sorted(cluster.joined) == ["db-1", "db-3"]
     assert {host.files[CONFIG].content.decode() for host in cluster.hosts.values()} == {
-        whole(CONTEXT, name) for name in DATABASES
+        render_full_patroni_config(CONTEXT, name) for name in DATABASES
     }
 
 
 def unreadable(monkeypatch: pytest.MonkeyPatch, *names: str) -> None:
     found = POSITIONS | dict.fromkeys(names, "the position of its data cannot be read: no pg_control")
-    monkeypatch.setattr(raft, "read_position", lambda _, host: found[host.name])
+    monkeypatch.setattr(raft, "read_wal_position", lambda _, host: found[host.name])
 
 
 def test_data_that_cannot_be_read_after_the_stop_ends_it_and_everything_runs_again(
@@ -253,28 +262,30 @@ def test_a_node_that_certainly_holds_nothing_is_no_obstacle(
 ) -> None:
     unreadable(monkeypatch, "db-1")
     cluster.data["db-1"] = DataState(PATHS.pgdata, present=False)
-    assert Rebuild(cluster.site()).look().positions["db-1"] == NO_DATA
+    assert Rebuild(cluster.site()).read_state().positions["db-1"] == NO_DATA
     assert Rebuild(cluster.site()).run(LOST) == "db-2"
     assert cluster.joined == ["db-1", "db-3"]
 
 
 def test_a_host_whose_docker_is_silent_is_told_and_can_be_left_out(cluster: Cluster) -> None:
     cluster.mute = "db-3"
-    seen = Rebuild(cluster.site()).look()
+    seen = Rebuild(cluster.site()).read_state()
     assert seen.states == {"db-1": "running", "db-2": "running", "db-3": "unknown"}
     assert seen.positions["db-3"] == "the position of its data cannot be read: Docker does not answer"
     assert "--without db-3" in (why_not_rebuild(seen) or "")
     work = Rebuild(cluster.site(), ("db-3",))
-    before = work.look()
+    before = work.read_state()
     assert why_not_rebuild(before) is None
-    assert "stop Patroni and PostgreSQL on db-1, db-2" in plain(raft_commands.intended(before))
+    assert "stop Patroni and PostgreSQL on db-1, db-2" in to_plain_text(
+        raft_commands.format_rebuild_plan(before)
+    )
     assert work.run(before) == "db-2"
     assert cluster.joined == ["db-1"]
     assert cluster.hosts["db-3"].journal == []
 
 
 def test_docker_that_falls_silent_amid_a_rebuild_is_an_error_of_its_host(cluster: Cluster) -> None:
-    before, cluster.mute = Rebuild(cluster.site()).look(), "db-3"
+    before, cluster.mute = Rebuild(cluster.site()).read_state(), "db-3"
     with pytest.raises(HostError, match="db-3: Docker does not answer") as caught:
         Rebuild(cluster.site()).run(before)
     assert caught.value.hint == "run the same command again to go on"
@@ -291,10 +302,10 @@ def ordered(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, meanwhile: Callab
         meanwhile()
         return True
 
-    monkeypatch.setattr(raft_commands, "working", working)
-    monkeypatch.setattr(raft_commands, "workplace", lambda *_: cluster.site())
-    monkeypatch.setattr(raft_commands, "_typed", typed)
-    raft_commands.rebuild_consensus(Options(), ())
+    monkeypatch.setattr(raft_commands, "open_session_with_spinner", working)
+    monkeypatch.setattr(raft_commands, "site_for_session", lambda *_: cluster.site())
+    monkeypatch.setattr(raft_commands, "_prompt_for_confirmation_word", typed)
+    raft_commands.rebuild_raft_cluster(Options(), ())
 
 
 def test_a_quorum_that_came_back_before_the_answer_is_left_alone(
@@ -329,7 +340,7 @@ def cut_off(cluster: Cluster, **seen: Any) -> BeforeRebuild:
     cluster.gone = ("db-1", "db-2")
     for name, value in seen.items():
         setattr(cluster, name, value)
-    return Rebuild(cluster.site(), cluster.gone).look()
+    return Rebuild(cluster.site(), cluster.gone).read_state()
 
 
 def test_proxies_are_asked_whether_those_given_up_are_alive(cluster: Cluster) -> None:
@@ -339,7 +350,7 @@ def test_proxies_are_asked_whether_those_given_up_are_alive(cluster: Cluster) ->
     assert f"HAProxy on {proxy} has db-1 up" in (why_not_rebuild(before) or "")
     before = cut_off(cluster, proxies={proxy: frozenset(), other: frozenset()})
     assert why_not_rebuild(before) is None
-    shown = plain(raft_commands.intended(before))
+    shown = to_plain_text(raft_commands.format_rebuild_plan(before))
     assert (
         f"HAProxy on {proxy}, {other} was asked whether db-1, db-2 is up; nobody else here can tell" in shown
     )
@@ -350,7 +361,9 @@ def test_proxies_are_asked_whether_those_given_up_are_alive(cluster: Cluster) ->
 def test_that_no_proxy_can_be_asked_is_said(cluster: Cluster, proxies: dict[str, None]) -> None:
     before = cut_off(cluster, proxies=proxies)
     assert why_not_rebuild(before) is None
-    assert "no proxy can be asked whether db-1, db-2 is up" in plain(raft_commands.intended(before))
+    assert "no proxy can be asked whether db-1, db-2 is up" in to_plain_text(
+        raft_commands.format_rebuild_plan(before)
+    )
 
 
 @pytest.mark.parametrize(("address", "sender"), [("192.0.2.1", "db-1"), ("198.51.100.1", "")])
@@ -361,5 +374,5 @@ def test_a_replica_that_still_streams_is_seen(cluster: Cluster, address: str, se
 
 
 def test_where_all_can_be_stopped_nobody_has_to_be_switched_off(cluster: Cluster) -> None:
-    before = Rebuild(cluster.site()).look()
-    assert "switched off" not in plain(raft_commands.intended(before))
+    before = Rebuild(cluster.site()).read_state()
+    assert "switched off" not in to_plain_text(raft_commands.format_rebuild_plan(before))

@@ -11,24 +11,24 @@ import pytest
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import CREDENTIALS, DATABASES, PROXIES, context
 
-from kbpg.backup.services.pgbackrest import SecretsFact, files
+from kbpg.backup.services.pgbackrest import SecretsFact, render_backup_files
 from kbpg.credentials import scram
 from kbpg.credentials.file import parse, render
-from kbpg.credentials.model import BACKUP_KEY, Wanted, generate
-from kbpg.engine.gather import site_of
+from kbpg.credentials.model import BACKUP_KEY, ExtraSecrets, generate
+from kbpg.engine.gather import make_cluster_site
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Output
 from kbpg.operations.credential_recovery import (
-    Remains,
-    checks,
-    credentials_of,
-    fits_application,
-    look,
-    unknown_of_backups,
+    RecoveredSecrets,
+    build_credentials,
+    is_application_password,
+    match_passwords_to_verifiers,
+    missing_backup_keys,
+    read_secrets_from_hosts,
     why_not_recover,
 )
 from kbpg.secret import Secret
-from kbpg.services.files import NOTHING_THERE
+from kbpg.services.files import NOT_FOUND_STATUS
 from kbpg.services.running_config import PatroniInUseFact, PoolerInUseFact
 
 CONTEXT = context()
@@ -54,7 +54,7 @@ VERIFIERS = {
 
 
 def rows(passwords: dict[str, Secret]) -> str:
-    return "".join(f"{role} {scram.verifier(password)}\n" for role, password in passwords.items())
+    return "".join(f"{role} {scram.make_verifier(password)}\n" for role, password in passwords.items())
 
 
 def remains(
@@ -64,7 +64,7 @@ def remains(
     odd: dict[str, Any] | None = None,
     server: str | None = None,
     backups: str | None = None,
-) -> Remains:
+) -> RecoveredSecrets:
     """Return what is read where Patroni runs with `in_use`, on db-3 with `odd`, and the server prints `server`.
 
     `backups` is pgBackRest's configuration on the db hosts.
@@ -76,7 +76,7 @@ def remains(
         return Output(0, json.dumps(found))
 
     def configuration(host: FakeHost, question: object) -> Output:
-        return Output(NOTHING_THERE, "") if backups is None else Output(0, backups)
+        return Output(NOT_FOUND_STATUS, "") if backups is None else Output(0, backups)
 
     def docker(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
         assert not any(password.reveal() in " ".join(argv) for password in VERIFIERS.values())
@@ -90,14 +90,14 @@ def remains(
         else FakeHost(name, answers={PoolerInUseFact: _userlist})
         for name in only
     }
-    return look(site_of(CONTEXT, hosts, FakeHost("c")))
+    return read_secrets_from_hosts(make_cluster_site(CONTEXT, hosts, FakeHost("c")))
 
 
 def _userlist(host: FakeHost, question: object) -> Output:
     return Output(0, f'"pgbouncer_auth" "{CREDENTIALS.pgbouncer_password.reveal()}"\n')
 
 
-def refused(seen: Remains) -> Refused:
+def refused(seen: RecoveredSecrets) -> Refused:
     refusal = why_not_recover(CONTEXT, seen)
     assert refusal is not None
     return refusal
@@ -106,9 +106,9 @@ def refused(seen: Remains) -> Refused:
 def test_all_but_the_applications_password_comes_back() -> None:
     seen = remains()
     assert why_not_recover(CONTEXT, seen) is None
-    assert set(checks(CONTEXT, seen).values()) == {True}
-    assert credentials_of(CONTEXT, seen, CREDENTIALS.app_password) == CREDENTIALS
-    new = credentials_of(CONTEXT, seen, None)
+    assert set(match_passwords_to_verifiers(CONTEXT, seen).values()) == {True}
+    assert build_credentials(CONTEXT, seen, CREDENTIALS.app_password) == CREDENTIALS
+    new = build_credentials(CONTEXT, seen, None)
     assert new.app_password not in (CREDENTIALS.app_password, Secret(""))
 
 
@@ -118,16 +118,16 @@ def test_one_host_of_each_kind_is_enough() -> None:
 
 def test_the_applications_password_is_checked_against_the_server() -> None:
     seen = remains()
-    assert fits_application(CONTEXT, seen, CREDENTIALS.app_password)
-    assert not fits_application(CONTEXT, seen, Secret("another-password"))
+    assert is_application_password(CONTEXT, seen, CREDENTIALS.app_password)
+    assert not is_application_password(CONTEXT, seen, Secret("another-password"))
     with pytest.raises(Refused, match="no PostgreSQL tells"):
-        fits_application(CONTEXT, remains(server=""), CREDENTIALS.app_password)
+        is_application_password(CONTEXT, remains(server=""), CREDENTIALS.app_password)
 
 
 def test_without_a_server_nothing_is_checked_and_the_rest_is_recovered() -> None:
     seen = remains(server="")
     assert why_not_recover(CONTEXT, seen) is None
-    assert set(checks(CONTEXT, seen).values()) == {None}
+    assert set(match_passwords_to_verifiers(CONTEXT, seen).values()) == {None}
 
 
 def test_a_kind_of_host_that_is_missing() -> None:
@@ -161,13 +161,13 @@ def test_a_host_that_is_lost_meanwhile_is_no_end() -> None:
 
     answers = {
         PatroniInUseFact: lambda host, question: Output(0, json.dumps(IN_USE)),
-        SecretsFact: lambda host, question: Output(NOTHING_THERE, ""),
+        SecretsFact: lambda host, question: Output(NOT_FOUND_STATUS, ""),
     }
     hosts = {
         "db-1": FakeHost("db-1", answers=answers, programs={"docker": lost}),
         "px-1": FakeHost("px-1", answers={PoolerInUseFact: _userlist}),
     }
-    seen = look(site_of(CONTEXT, hosts, FakeHost("c")))
+    seen = read_secrets_from_hosts(make_cluster_site(CONTEXT, hosts, FakeHost("c")))
     assert why_not_recover(CONTEXT, seen) is None
     assert not seen.verifiers
 
@@ -179,25 +179,25 @@ def test_nothing_of_it_shows_itself() -> None:
 
 
 def test_own_roles_that_have_a_password_are_named() -> None:
-    from kbpg.cli.console import plain
-    from kbpg.cli.credentials import _done
+    from kbpg.cli.console import to_plain_text
+    from kbpg.cli.credentials import _format_recovery_result
 
     with_roles = context("roles:\n  - {name: reports}\n  - {name: later}\n")
     seen = remains(server=rows({**VERIFIERS, "reports": Secret("one-more-password")}))
-    shown = plain(_done(with_roles, seen, CREDENTIALS.app_password))
+    shown = to_plain_text(_format_recovery_result(with_roles, seen, CREDENTIALS.app_password))
     assert "POSTGRES_ROLE_REPORTS_PASS: on no host" in shown
     assert "LATER" not in shown
 
 
 def test_secrets_of_backups_are_those_the_user_wrote_and_none_is_made_up() -> None:
-    wanted = Wanted((), (BACKUP_KEY, "BACKUP_AZURE_KEY"))
+    wanted = ExtraSecrets((), (BACKUP_KEY, "BACKUP_AZURE_KEY"))
     begun = parse("BACKUP_AZURE_KEY=abc\n", path="f", wanted=wanted)
     credentials = generate("kb_admin", "kb_app", wanted, begun.values)
-    found = credentials_of(replace(CONTEXT, credentials=credentials), remains(), None)
+    found = build_credentials(replace(CONTEXT, credentials=credentials), remains(), None)
     text = render(found, begun).reveal()
     assert text.startswith("BACKUP_AZURE_KEY=abc\n# added by kbpg\nPOSTGRES_SUPERUSER=")
     assert BACKUP_KEY not in text
-    assert parse(text, path="f", wanted=wanted).missing == (BACKUP_KEY,)
+    assert parse(text, path="f", wanted=wanted).missing_names == (BACKUP_KEY,)
 
 
 REPOSITORIES = """\
@@ -217,23 +217,23 @@ OF_BACKUPS = {
 
 def test_secrets_of_backups_come_from_the_configuration_that_kbpg_wrote() -> None:
     backed = replace(context(REPOSITORIES), credentials=replace(CREDENTIALS, backup=OF_BACKUPS))
-    written = files(backed, backed.inventory.db[0])["pgbackrest.conf"].decode()
+    written = render_backup_files(backed, backed.inventory.db[0])["pgbackrest.conf"].decode()
     lost = replace(backed, credentials=CREDENTIALS)
     seen = remains(backups=written)
     assert why_not_recover(lost, seen) is None
     assert seen.sources[BACKUP_KEY] == DATABASES
-    assert credentials_of(lost, seen, CREDENTIALS.app_password) == backed.credentials
-    assert unknown_of_backups(lost, seen) == []
-    assert unknown_of_backups(lost, remains()) == list(OF_BACKUPS)
+    assert build_credentials(lost, seen, CREDENTIALS.app_password) == backed.credentials
+    assert missing_backup_keys(lost, seen) == []
+    assert missing_backup_keys(lost, remains()) == list(OF_BACKUPS)
 
 
 def test_the_key_of_backups_comes_back_though_the_inventory_has_none_now() -> None:
-    found = credentials_of(CONTEXT, remains(backups="repo1-cipher-pass=the-key\n"), None)
+    found = build_credentials(CONTEXT, remains(backups="repo1-cipher-pass=the-key\n"), None)
     assert "BACKUP_KEY='the-key'" in render(found).reveal()
 
 
 def test_another_key_of_backups_in_a_begun_file_is_refused() -> None:
-    wanted = Wanted((), (BACKUP_KEY,))
+    wanted = ExtraSecrets((), (BACKUP_KEY,))
     begun = parse("BACKUP_KEY=one\n", path="f", wanted=wanted)
     mine = replace(CONTEXT, credentials=generate("kb_admin", "kb_app", wanted, begun.values))
     refusal = why_not_recover(mine, remains(backups="repo1-cipher-pass=another\n"))

@@ -13,7 +13,7 @@ from tests.worlds.fake_docker import with_docker
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import DATABASES, context, looking
 
-from kbpg.cluster.replicas import ReplicaQuestions
+from kbpg.cluster.replicas import ReplicaInspector
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Site
 from kbpg.errors import CommandFailed, CommandTimeout, HostError, NotConverged, Refused
@@ -21,17 +21,22 @@ from kbpg.health import repair as acts
 from kbpg.health.finding import Action, Repair
 from kbpg.hosts.host import Output
 from kbpg.operations import reinit
-from kbpg.operations.reinit import reinitialize, restart_patroni, set_aside, start_container
+from kbpg.operations.reinit import (
+    reinitialize,
+    reinitialize_keeping_old_data,
+    restart_patroni,
+    start_container,
+)
 from kbpg.services.data_directory import DataState
 from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.files import FileState
-from kbpg.services.layout import layout
+from kbpg.services.layout import host_paths
 from kbpg.services.patroni import NodeStatus, StreamingReplica
-from kbpg.services.raft import RaftStatus, rebuild_note
+from kbpg.services.raft import RaftStatus, rebuild_state_fact
 from kbpg.steps import ALL
 
 CONTEXT = context()
-PATHS = layout(CONTEXT)
+PATHS = host_paths(CONTEXT)
 GB = 1 << 30
 WHOLE = DataState(PATHS.pgdata, True, "16", "7")
 RECORD = '{"cluster": "kb", "system_identifier": "7"}'
@@ -58,7 +63,7 @@ class Cluster:
         return looking(self.hosts, CONTEXT, self.seen)
 
     def seen(self, name: str) -> dict[str, object]:
-        watch, host = ReplicaQuestions(CONTEXT, "db-2"), self.hosts[name]
+        watch, host = ReplicaInspector(CONTEXT, "db-2"), self.hosts[name]
         up = self.answers or name != "db-2" or self._started()
         role = "primary" if name == self.leader else "replica"
         replicas = tuple(
@@ -76,7 +81,9 @@ class Cluster:
             watch._self.key: ((name != self.leader, "7"),) if up else NotKnown("no answer"),
             watch._room.key: (GB, self.free),
             watch._data.key: self.data,
-            rebuild_note(CONTEXT).key: FileState("0:0", 0o600, "", "{}") if name == self.rebuilding else None,
+            rebuild_state_fact(CONTEXT).key: FileState("0:0", 0o600, "", "{}")
+            if name == self.rebuilding
+            else None,
             watch._record.key: FileState("0:0", 0o600, "", self.record),
             DB_CONTAINERS.key: NotKnown("Docker does not answer") if self.silent else dict(host.containers),
         }
@@ -97,7 +104,7 @@ def cluster() -> Iterator[Cluster]:
     with socket.create_server(("127.0.0.1", 0)) as postgresql:
         found = Cluster()
         for number, name in enumerate(DATABASES, 1):
-            host = with_docker(FakeHost(name, f"192.0.2.{number}"), PATHS.data, PATHS.pgdata)
+            host = with_docker(FakeHost(name, f"192.0.2.{number}"), PATHS.data_mount, PATHS.pgdata)
             host.containers["patroni"] = {"State": {"Status": "running"}}
             host.services["192.0.2.1", 5432] = postgresql.getsockname()
             found.hosts[name] = host
@@ -106,11 +113,11 @@ def cluster() -> Iterator[Cluster]:
 
 @pytest.fixture(autouse=True)
 def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kbpg.engine.model.INTERVAL", 0)
+    monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0)
 
 
 def test_data_is_moved_between_stop_and_start_and_kept(cluster: Cluster) -> None:
-    said = set_aside(cluster.site(), "db-2")
+    said = reinitialize_keeping_old_data(cluster.site(), "db-2")
     assert cluster.did() == ["docker stop", "mv -T", "docker start"]
     _, _, old, new = next(words for words in cluster.hosts["db-2"].journal if words[0] == "mv")
     assert old == PATHS.pgdata
@@ -122,7 +129,7 @@ def test_data_is_moved_between_stop_and_start_and_kept(cluster: Cluster) -> None
 
 def test_data_with_a_damaged_pg_control_is_the_records(cluster: Cluster) -> None:
     cluster.data = DataState(PATHS.pgdata, True, "16", "", readable=False)
-    set_aside(cluster.site(), "db-2")
+    reinitialize_keeping_old_data(cluster.site(), "db-2")
     assert cluster.did() == ["docker stop", "mv -T", "docker start"]
 
 
@@ -132,7 +139,7 @@ def test_data_with_a_damaged_pg_control_stays_without_a_record_of_this_system(
 ) -> None:
     cluster.data, cluster.record = DataState(PATHS.pgdata, True, "16", "", readable=False), record
     with pytest.raises(Refused, match="the data on db-2 is left alone"):
-        set_aside(cluster.site(), "db-2")
+        reinitialize_keeping_old_data(cluster.site(), "db-2")
     assert cluster.did() == []
 
 
@@ -150,7 +157,7 @@ def asked(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> list[object]:
     cluster.answers = True
     cluster.hosts["db-2"].journal.append(["docker", "start", "patroni"])
     words: list[object] = []
-    monkeypatch.setattr(reinit, "change_by_rest", lambda *given: words.append(given[2:]))
+    monkeypatch.setattr(reinit, "request_patroni_change", lambda *given: words.append(given[2:]))
     return words
 
 
@@ -185,7 +192,7 @@ def test_a_replica_that_goes_on_with_its_old_data_was_not_cloned(
 @pytest.mark.parametrize("leader", [None, "db-2"])
 def test_nothing_is_done_without_another_leader(cluster: Cluster, leader: str | None) -> None:
     cluster.leader, cluster.answers = leader, True
-    for act in (reinitialize, set_aside):
+    for act in (reinitialize, reinitialize_keeping_old_data):
         with pytest.raises(Refused) as refused:
             act(cluster.site(), "db-2")
         assert "docker stop" in (refused.value.hint or "")
@@ -196,7 +203,7 @@ def test_nothing_is_done_without_another_leader(cluster: Cluster, leader: str | 
 def test_too_little_room_is_refused_before_anything_stops(cluster: Cluster) -> None:
     cluster.free = GB
     with pytest.raises(Refused, match="free"):
-        set_aside(cluster.site(), "db-2")
+        reinitialize_keeping_old_data(cluster.site(), "db-2")
     assert cluster.did() == []
 
 
@@ -210,7 +217,7 @@ def test_a_leader_lost_meanwhile_leaves_the_data_and_starts_the_node_again(clust
 
     cluster.hosts["db-2"].programs["docker"] = losing
     with pytest.raises(Refused, match="no healthy leader"):
-        set_aside(cluster.site(), "db-2")
+        reinitialize_keeping_old_data(cluster.site(), "db-2")
     assert cluster.did() == ["docker stop", "docker start"]
     assert PATHS.pgdata in cluster.hosts["db-2"].directories
 
@@ -230,7 +237,7 @@ def failing(cluster: Cluster, *broken: str) -> None:
 def test_a_stop_that_does_not_end_in_time_does_not_leave_the_node_stopped(cluster: Cluster) -> None:
     failing(cluster, "stop")
     with pytest.raises(CommandTimeout, match="docker stop"):
-        set_aside(cluster.site(), "db-2")
+        reinitialize_keeping_old_data(cluster.site(), "db-2")
     assert cluster.did() == ["docker stop", "docker restart"]
     assert PATHS.pgdata in cluster.hosts["db-2"].directories
 
@@ -239,7 +246,7 @@ def test_a_node_that_cannot_be_started_again_is_said_beside_what_went_wrong(clus
     failing(cluster, "start")
     cluster.hosts["db-2"].programs["mv"] = lambda host, argv, stdin: Output(1, "", "read-only file system")
     with pytest.raises(CommandFailed, match="mv") as caught:
-        set_aside(cluster.site(), "db-2")
+        reinitialize_keeping_old_data(cluster.site(), "db-2")
     assert caught.value.detail[0] == "read-only file system"
     assert caught.value.detail[1].startswith("Patroni was not started again: `docker start` did not end")
     assert "docker start patroni" in caught.value.detail[1]
@@ -252,11 +259,11 @@ def test_docker_that_falls_silent_meanwhile_does_not_hide_what_went_wrong(cluste
 
     cluster.hosts["db-2"].programs["mv"] = mv
     with pytest.raises(CommandFailed, match="mv"):
-        set_aside(cluster.site(), "db-2")
+        reinitialize_keeping_old_data(cluster.site(), "db-2")
     assert cluster.did() == ["docker stop", "mv -T", "docker start"]
 
 
-@pytest.mark.parametrize("act", [set_aside, partial(start_container, name="patroni")])
+@pytest.mark.parametrize("act", [reinitialize_keeping_old_data, partial(start_container, name="patroni")])
 def test_docker_that_does_not_answer_is_an_error_of_its_host(
     cluster: Cluster, act: Callable[[Site, str], str]
 ) -> None:
@@ -270,16 +277,16 @@ def own_data(site: Site, host: str) -> str:
     repair = Repair(
         Action.OWN_DATA, host, "own it", parameters={"path": PATHS.pgdata, "container": "patroni"}
     )
-    return acts.perform(acts.Bench(site, None, ALL), repair)
+    return acts.perform_repair(acts.RepairContext(site, None, ALL), repair)
 
 
 def by_repair(site: Site, host: str) -> str:
     repair = Repair(Action.START_CONTAINER, host, "start it", parameters={"container": "patroni"})
-    return acts.perform(acts.Bench(site, None, ALL), repair)
+    return acts.perform_repair(acts.RepairContext(site, None, ALL), repair)
 
 
 @pytest.mark.parametrize("noted", DATABASES)
-@pytest.mark.parametrize("act", [set_aside, restart_patroni, by_repair, own_data])
+@pytest.mark.parametrize("act", [reinitialize_keeping_old_data, restart_patroni, by_repair, own_data])
 def test_nothing_starts_patroni_while_a_rebuild_of_the_consensus_is_not_finished(
     cluster: Cluster, act: Callable[[Site, str], str], noted: str
 ) -> None:
@@ -304,7 +311,7 @@ def test_another_container_is_started_all_the_same(cluster: Cluster) -> None:
 def test_a_replica_that_does_not_come_back_is_said_with_its_log(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reinit, "CLONE_RATE", 1 << 60)
+    monkeypatch.setattr(reinit, "MIN_CLONE_RATE", 1 << 60)
     cluster.recovers = False
     with pytest.raises(NotConverged, match="db-2 does not stream yet") as failed:
         reinit.await_streaming(cluster.site(), "db-2", clone=GB, seconds=0)

@@ -9,15 +9,15 @@ from tests.worlds.small_cluster import DATABASES, context
 
 from kbpg.backup.operations import restore, restore_copy
 from kbpg.backup.operations.restore_copy import CopyRequest, is_reusable
-from kbpg.backup.operations.restore_placement import Room
+from kbpg.backup.operations.restore_placement import DiskSpace
 from kbpg.backup.services import agent
-from kbpg.backup.services.restore_state import COPYING, Change
+from kbpg.backup.services.restore_state import COPYING, Cutover
 from kbpg.cli.recovery_target import parse_target
-from kbpg.engine.gather import site_of
+from kbpg.engine.gather import make_cluster_site
 from kbpg.errors import HostError, Refused
 
 GB, DAY = 1 << 30, 86400
-PENDING = Change("db-1", "db-3", restore.COPY, "20261224T000000Z", 1, COPYING)
+PENDING = Cutover("db-1", "db-3", restore.COPY, "20261224T000000Z", 1, COPYING)
 
 
 def request(text, database="", part="", **options):
@@ -100,7 +100,7 @@ def cluster(monkeypatch):
         (restore, "forget", lambda *_: setattr(found, "pending", None)),
         (restore, "holds", lambda *_: False),
         (restore_copy, "_await_primary", lambda *_, **__: ("db-1", found.timeline)),
-        (restore_copy, "replica_rooms", lambda *_: dict.fromkeys(DATABASES, Room(9 * GB, found.free))),
+        (restore_copy, "replica_rooms", lambda *_: dict.fromkeys(DATABASES, DiskSpace(9 * GB, found.free))),
         (restore_copy, "mark_wal", lambda *_: {"switched": 0, "segment": ""}),
         (restore_copy, "_await_wal", lambda *_: None),
         (restore_copy, "await_archived", lambda *_: found.events.append("archived")),
@@ -111,8 +111,10 @@ def cluster(monkeypatch):
 
 
 def make_copy(cluster, text="xid:7"):
-    site = site_of(context(), {name: FakeHost(name) for name in DATABASES}, FakeHost("here"), print)
-    return restore_copy.make_copy(site, request(text), lambda ground: cluster.events.append("confirm"), print)
+    site = make_cluster_site(context(), {name: FakeHost(name) for name in DATABASES}, FakeHost("here"), print)
+    return restore_copy.restore_or_reuse_copy(
+        site, request(text), lambda ground: cluster.events.append("confirm"), print
+    )
 
 
 @pytest.mark.parametrize(

@@ -14,17 +14,17 @@ from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import context, looking
 
 from kbpg.backup.operations import restore
-from kbpg.backup.services.restore_state import CHANGING, COPYING, SERVING, Change, restore_note
-from kbpg.engine.gather import site_of
+from kbpg.backup.services.restore_state import COPYING, CUTTING_OVER, SERVING, Cutover, restore_state_fact
+from kbpg.engine.gather import make_cluster_site
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Output
 from kbpg.operations.patroni_pause import PauseObservation
 from kbpg.services.data_directory import DataFact
-from kbpg.services.layout import layout
+from kbpg.services.layout import host_paths
 from kbpg.services.patroni import NodeFact, NodeStatus
 from kbpg.services.sql_facts import RolesFact
 
-CHANGE = Change("db-1", "db-2", restore.COPY, "20261224T000000Z", timeline=1)
+CHANGE = Cutover("db-1", "db-2", restore.COPY, "20261224T000000Z", timeline=1)
 
 
 def test_a_copy_is_removed_once_somebody_leads_again(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -37,15 +37,15 @@ def test_a_copy_is_removed_once_somebody_leads_again(monkeypatch: pytest.MonkeyP
             raise HostError(host.name, "backup: copy-restored stays: nobody leads the cluster")
         return False
 
-    monkeypatch.setattr(restore, "call", ask)
-    monkeypatch.setattr(restore.patroni_pause, "resume", lambda site: None)
+    monkeypatch.setattr(restore, "call_agent", ask)
+    monkeypatch.setattr(restore.patroni_pause, "resume_pgbouncer", lambda site: None)
     host = FakeHost("db-2")
     host.programs["docker"] = lambda host, words, stdin: Output(0, "", "")
     host.programs["rm"] = host.programs["sh"] = host.programs["docker"]
     # The replica's data did not give way
     host.answers[DataFact] = lambda host, question: Output(0, "/data/pgdata\n16\n77\n0\n")
-    site = site_of(context(), {"db-2": host}, FakeHost("here"))
-    assert restore._take_back(site, Change("db-1", "db-2", restore.COPY, "20261224T000000Z"))
+    site = make_cluster_site(context(), {"db-2": host}, FakeHost("here"))
+    assert restore._roll_back_cutover(site, Cutover("db-1", "db-2", restore.COPY, "20261224T000000Z"))
     assert asked == ["holds-lock", "give-back", "remove", "remove", "remove"]
 
 
@@ -63,8 +63,8 @@ def test_a_replica_that_waits_for_what_nobody_has_is_told_from_one_that_replays(
 ) -> None:
     host = FakeHost("db-2")
     host.programs["docker"] = lambda host, words, stdin: Output(0, "", f"{log}\n")
-    site = site_of(context(), {"db-2": host}, FakeHost("here"))
-    assert restore._waits_in_vain(site, "db-2") == in_vain
+    site = make_cluster_site(context(), {"db-2": host}, FakeHost("here"))
+    assert restore._requests_unavailable_wal(site, "db-2") == in_vain
 
 
 @pytest.mark.parametrize(
@@ -86,7 +86,7 @@ def test_data_that_runs_is_not_set_aside(
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
     for _ in range(2):  # a run that was killed is done again
         done = subprocess.run(
-            restore.set_aside_command(str(data), stamp), capture_output=True, text=True, check=False
+            restore.move_data_aside_command(str(data), stamp), capture_output=True, text=True, check=False
         )
         assert (done.returncode == 0, done.stderr) == (moved, error)
         there = [each.name for each in data.parent.iterdir()]
@@ -103,7 +103,7 @@ def test_only_a_postgresql_is_stopped(tmp_path: Path, monkeypatch: pytest.Monkey
     for program, code, said in (("sleep", 1, "PostgreSQL does not run\n"), ("postgres", 0, "stops\n")):
         with subprocess.Popen([program, "60"]) as process:
             (tmp_path / "postmaster.pid").write_text(f"{process.pid}\n")
-            words = restore.STOP[restore.STOP.index("sh") :]
+            words = restore.STOP_POSTGRES_COMMAND[restore.STOP_POSTGRES_COMMAND.index("sh") :]
             done = subprocess.run(words, capture_output=True, text=True, check=False)
             process.kill()
         assert (done.returncode, done.stdout + done.stderr) == (code, said)
@@ -119,9 +119,9 @@ def noting(*names: str) -> dict[str, FakeHost]:
 
 def stages(hosts: dict[str, FakeHost]) -> dict[str, str]:
     """Return how far the restore is by the note of each host that has one."""
-    path = restore_note(context()).path
+    path = restore_state_fact(context()).path
     return {
-        name: Change(**json.loads(host.files[path].content)).stage
+        name: Cutover(**json.loads(host.files[path].content)).stage
         for name, host in hosts.items()
         if path in host.files
     }
@@ -146,7 +146,7 @@ def test_clients_do_not_change_over_where_another_leads_than_before_the_copy(
     """Copy and cluster may both be on timeline 2 then."""
     done: list[str] = []
     answers = iter(seen)
-    monkeypatch.setattr(restore, "_prepare", lambda site, change: change)
+    monkeypatch.setattr(restore, "_prepare_copy_for_cutover", lambda site, change: change)
     monkeypatch.setattr(restore, "current_primary", lambda site: next(answers))
 
     def pause(site: Any) -> PauseObservation:
@@ -154,13 +154,13 @@ def test_clients_do_not_change_over_where_another_leads_than_before_the_copy(
         return PauseObservation(paused=True, changed=True, confirmed=(), silent={})
 
     monkeypatch.setattr(restore.patroni_pause, "pause", pause)
-    monkeypatch.setattr(restore.patroni_pause, "resume", lambda site: done.append("resume"))
+    monkeypatch.setattr(restore.patroni_pause, "resume_pgbouncer", lambda site: done.append("resume"))
     monkeypatch.setattr(restore, "discard_copy", lambda site, host: done.append(f"remove the copy on {host}"))
-    monkeypatch.setattr(restore, "forget", lambda site, host: done.append("forget"))
+    monkeypatch.setattr(restore, "remove_state_files", lambda site, host: done.append("forget"))
     hosts = noting("db-1", "db-2", "db-3")
-    site = site_of(context(), hosts, FakeHost("here"), lambda place, text: None)
+    site = make_cluster_site(context(), hosts, FakeHost("here"), lambda place, text: None)
     with pytest.raises(Refused, match="the leader has changed since the copy was made") as caught:
-        restore.change_over(site, replace(CHANGE, name=name))
+        restore.cut_over(site, replace(CHANGE, name=name))
     assert caught.value.hint == "run the same command again"
     end = "remove the copy on db-2" if name == restore.COPY else "forget"
     assert done == [*(["pause", "resume"] if len(seen) > 1 else []), end]
@@ -169,9 +169,9 @@ def test_clients_do_not_change_over_where_another_leads_than_before_the_copy(
 def test_the_way_back_remembers_who_led_before_it_was_made_ready(monkeypatch: pytest.MonkeyPatch) -> None:
     leading = [("db-1", 4)]
     monkeypatch.setattr(restore, "current_primary", lambda site: leading[-1])
-    monkeypatch.setattr(restore, "kept", lambda site: {"db-2": ["20261223T000000Z"]})
+    monkeypatch.setattr(restore, "list_pre_restore_data", lambda site: {"db-2": ["20261223T000000Z"]})
     monkeypatch.setattr(restore, "discard_pending_copy", lambda site: leading.append(("db-3", 5)))
-    site = site_of(context(), noting("db-2"), FakeHost("here"), lambda place, text: None)
+    site = make_cluster_site(context(), noting("db-2"), FakeHost("here"), lambda place, text: None)
     change = restore.prepare_undo(site)
     assert (change.leaving, change.timeline) == ("db-1", 4)
     assert (change.to, change.name) == ("db-2", "before-20261223T000000Z")
@@ -193,9 +193,9 @@ def test_the_way_back_remembers_who_led_before_it_was_made_ready(monkeypatch: py
 def test_the_host_of_the_copy_knows_whether_it_has_led(tmp_path: Path, there: list[str], said: str) -> None:
     for each in there:
         (tmp_path / each).mkdir(parents=True)
-    site = site_of(context(), {}, FakeHost("here"), lambda place, text: None)
-    command = restore.place_command(site, replace(CHANGE, stamp="S"))
-    command = command.replace(layout(context()).data, str(tmp_path))
+    site = make_cluster_site(context(), {}, FakeHost("here"), lambda place, text: None)
+    command = restore.copy_location_command(site, replace(CHANGE, stamp="S"))
+    command = command.replace(host_paths(context()).data_mount, str(tmp_path))
     done = subprocess.run(["sh", "-c", command], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == said
 
@@ -209,39 +209,39 @@ def test_the_guard_leaves_a_copy_alone_that_has_led(
     (tmp_path / "docker").chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
     words = ["1", restore.COPY, "S", "0", f"echo {place}"]
-    subprocess.run(["sh", "-c", restore._GUARD, "guard", *words], stdin=subprocess.DEVNULL, check=True)
+    subprocess.run(["sh", "-c", restore._GUARD_SCRIPT, "guard", *words], stdin=subprocess.DEVNULL, check=True)
     asked = (tmp_path / "asked").read_text() if (tmp_path / "asked").exists() else ""
     assert ("give-back" in asked) == ("pg_ctl stop" in asked) == acts
 
 
-@pytest.mark.parametrize(("stage", "place"), [(SERVING, ""), (CHANGING, "led")])
+@pytest.mark.parametrize(("stage", "place"), [(SERVING, ""), (CUTTING_OVER, "led")])
 def test_data_that_has_led_is_not_taken_back(stage: str, place: str) -> None:
     """Though it has not the lock now: another host took over, or nobody did."""
     host = FakeHost("db-2")
     host.programs["sh"] = lambda host, words, stdin: Output(0, f"{place}\n")
-    site = site_of(context(), {"db-2": host}, FakeHost("here"), lambda place, text: None)
-    assert not restore._take_back(site, replace(CHANGE, stage=stage))
+    site = make_cluster_site(context(), {"db-2": host}, FakeHost("here"), lambda place, text: None)
+    assert not restore._roll_back_cutover(site, replace(CHANGE, stage=stage))
     assert [words[0] for words in host.journal] == ([] if stage == SERVING else ["sh"])
 
 
-@pytest.mark.parametrize(("waited", "stage"), [({"px-1": 1.9}, SERVING), ({}, CHANGING)])
+@pytest.mark.parametrize(("waited", "stage"), [({"px-1": 1.9}, SERVING), ({}, CUTTING_OVER)])
 def test_nothing_is_taken_back_once_clients_have_gone_on(
     monkeypatch: pytest.MonkeyPatch, waited: dict[str, float], stage: str
 ) -> None:
-    def take_lead(site: Any, change: Change, done: restore.ChangedOver) -> None:
+    def take_lead(site: Any, change: Cutover, done: restore.CutoverResult) -> None:
         done.waited.update(waited)
         raise HostError("db-2", "the SSH connection was lost")
 
     seen: list[str] = []
     for name in ("_pause", "_start_copy", "checkpoint"):
         monkeypatch.setattr(restore, name, lambda site, _: None)
-    monkeypatch.setattr(restore, "_prepare", lambda site, change: change)
-    monkeypatch.setattr(restore, "_apply", lambda *_: {})
-    monkeypatch.setattr(restore, "_take_lead", take_lead)
-    monkeypatch.setattr(restore, "_take_back", lambda site, change: seen.append(change.stage))
-    site = site_of(context(), noting("db-2"), FakeHost("here"), lambda place, text: None)
+    monkeypatch.setattr(restore, "_prepare_copy_for_cutover", lambda site, change: change)
+    monkeypatch.setattr(restore, "_apply_step_collecting_failures", lambda *_: {})
+    monkeypatch.setattr(restore, "_switch_clients_to_copy", take_lead)
+    monkeypatch.setattr(restore, "_roll_back_cutover", lambda site, change: seen.append(change.stage))
+    site = make_cluster_site(context(), noting("db-2"), FakeHost("here"), lambda place, text: None)
     with pytest.raises(HostError, match="was lost"):
-        restore.change_over(site, CHANGE)
+        restore.cut_over(site, CHANGE)
     assert seen == [stage]
 
 
@@ -262,12 +262,12 @@ def test_a_copy_whose_host_failed_as_it_took_the_lock_may_have_commits(
             return "db-3"
         raise Refused("nobody")
 
-    monkeypatch.setattr(restore, "leader", leader)
+    monkeypatch.setattr(restore, "find_primary", leader)
     hosts = noting("db-1", "db-2")
     hosts["db-1"].programs["test"] = lambda host, words, stdin: Output(int(not aside), "")
     hosts["db-2"].programs["sh"] = lambda host, words, stdin: Output(0, place)
-    site = site_of(context(), hosts, FakeHost("here"), lambda place, text: None)
-    assert restore._may_have_led(site, CHANGE) == found
+    site = make_cluster_site(context(), hosts, FakeHost("here"), lambda place, text: None)
+    assert restore._copy_may_have_been_primary(site, CHANGE) == found
 
 
 def test_restored_data_that_nobody_leads_is_started_before_patroni_is_resumed(
@@ -278,11 +278,11 @@ def test_restored_data_that_nobody_leads_is_started_before_patroni_is_resumed(
     status = NodeStatus("stopped", "replica", 2, "4", "7", False, True, False, ())
     key = NodeFact(context().inventory.ports.patroni).key
     site = looking(noting("db-1", "db-2"), context(), lambda name: {key: status})
-    monkeypatch.setattr(restore, "call", lambda host, *words, timeout: "/restart" in asked)
+    monkeypatch.setattr(restore, "call_agent", lambda host, *words, timeout: "/restart" in asked)
     monkeypatch.setattr(
-        restore, "change_by_rest", lambda context, host, verb, path, *more: asked.append(path)
+        restore, "request_patroni_change", lambda context, host, verb, path, *more: asked.append(path)
     )
-    assert restore._serving(site, CHANGE) == "db-2"
+    assert restore._ensure_restored_primary(site, CHANGE) == "db-2"
     assert asked == ["/restart"]
 
 
@@ -297,11 +297,13 @@ def test_what_is_left_is_done_after_all_know_that_the_restored_data_serves(
         int("PG_VERSION" in words[1] and not cloned), ""
     )
     hosts["db-1"].programs["docker"] = lambda host, words, stdin: Output(0, "")
-    monkeypatch.setattr(restore, "call", lambda host, *words, timeout=0: None)
-    monkeypatch.setattr(restore, "hold_where_full", lambda site, host, like: False)
-    monkeypatch.setattr(restore.patroni_pause, "resume", lambda site: known.append(stages(hosts)))
+    monkeypatch.setattr(restore, "call_agent", lambda host, *words, timeout=0: None)
+    monkeypatch.setattr(restore, "add_placeholder_if_disk_full", lambda site, host, like: False)
+    monkeypatch.setattr(restore.patroni_pause, "resume_pgbouncer", lambda site: known.append(stages(hosts)))
     monkeypatch.setattr(restore, "_await_replicas", lambda site: None)
-    restore.finish(site_of(context(), hosts, FakeHost("here"), lambda place, text: None), CHANGE)
+    restore.finish_cutover(
+        make_cluster_site(context(), hosts, FakeHost("here"), lambda place, text: None), CHANGE
+    )
     assert known == [dict.fromkeys(hosts, SERVING)]
     assert any("pg_ctl stop" in " ".join(words) for words in hosts["db-1"].journal) != cloned
     assert stages(hosts) == {}
@@ -312,9 +314,9 @@ def test_a_copy_that_could_not_be_removed_stays_recorded(
 ) -> None:
     hosts = noting("db-2")
     hosts["db-2"].programs["docker"] = lambda *_: Output(1, "", "the cluster has no primary")
-    monkeypatch.setattr(restore, "holds", lambda site, host: False)
-    site = site_of(context(), hosts, FakeHost("here"), lambda place, text: None)
-    restore.write(site, replace(CHANGE, stage=COPYING))
+    monkeypatch.setattr(restore, "has_placeholder", lambda site, host: False)
+    site = make_cluster_site(context(), hosts, FakeHost("here"), lambda place, text: None)
+    restore.write_state_files(site, replace(CHANGE, stage=COPYING))
     restore.discard_copy(site, "db-2")
     assert stages(hosts) == {"db-2": COPYING}
 
@@ -324,10 +326,10 @@ def test_a_copy_gets_the_live_verifiers_and_needs_a_new_timeline() -> None:
     hosts["db-2"].programs["docker"] = lambda host, words, stdin: (
         roles.update(json.loads(stdin)) or Output(0, "2")
     )
-    live = {RolesFact(context().superuser()).key: {"kb_app": {"verifier": "current"}}}
+    live = {RolesFact(context().superuser_login()).key: {"kb_app": {"verifier": "current"}}}
     site = looking(hosts, context(), lambda name: live)
-    assert restore._prepare(site, CHANGE).new_timeline == 2
+    assert restore._prepare_copy_for_cutover(site, CHANGE).new_timeline == 2
     assert roles["kb_app"]["verifier"] == "current"
     assert roles["kb_admin"]["verifier"].startswith("SCRAM-SHA-256$")
     with pytest.raises(Refused, match="would reuse timeline 2"):
-        restore._prepare(site, replace(CHANGE, timeline=2))
+        restore._prepare_copy_for_cutover(site, replace(CHANGE, timeline=2))

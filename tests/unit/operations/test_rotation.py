@@ -9,16 +9,16 @@ from tests.worlds.rotation_world import Killed, World, build, secrets_in
 from tests.worlds.small_cluster import DATABASES, PROXIES, context
 
 from kbpg.credentials import rotation, scram
-from kbpg.credentials.file import Found, complete, load
-from kbpg.credentials.model import Wanted
-from kbpg.engine.canary import Canary
+from kbpg.credentials.file import ParsedCredentialsFile, complete_credentials, load
+from kbpg.credentials.model import ExtraSecrets
+from kbpg.engine.canary import WriteCanary
 from kbpg.engine.model import Status
 from kbpg.errors import CredentialsError, NotConverged, Refused
 from kbpg.services.layout import POOLER_USER
 from kbpg.session import read_context
 from kbpg.steps import ALL, s02_patroni
-from kbpg.steps.rotation import APPLICATIONS_STEP, EVERYTHING, SERVERS_STEP
-from kbpg.steps.settings import titled
+from kbpg.steps.rotation import ALL_ROTATION_STEPS, APPLICATIONS_STEP, DB_HOST_PASSWORDS_STEP
+from kbpg.steps.settings import select_stages
 
 USERS = {
     "kb_admin": "superuser_password",
@@ -57,17 +57,17 @@ def killed_at(world: World, moment: tuple[int, str], *words: str) -> str:
 def assert_in_force(world: World, before: str, *names: str) -> None:
     """The file has new passwords for `names` and no others, they are in force, and everything agrees."""
     found, new = _found(world), world.path.read_text()
-    assert not rotation.new_path(world.path).exists()
+    assert not rotation.pending_file_path(world.path).exists()
     changed = {
         line.partition("=")[0]
         for line, other in zip(new.splitlines(), before.splitlines(), strict=True)
         if line != other
     }
-    assert changed == {rotation.KINDS.get(name, name) for name in names}
-    credentials = complete(found)
+    assert changed == {rotation.ROTATABLE_PASSWORDS.get(name, name) for name in names}
+    credentials = complete_credentials(found)
     for user, field in USERS.items():
-        assert scram.matches(world.roles[user], getattr(credentials, field)), user
-    assert scram.matches(world.roles["reporting"], credentials.roles["reporting"])
+        assert scram.verifier_matches(world.roles[user], getattr(credentials, field)), user
+    assert scram.verifier_matches(world.roles["reporting"], credentials.roles["reporting"])
     assert set(world.poolers.values()) == {credentials.pgbouncer_password.reveal()}
     through_pooler = {user: world.roles[user] for user in ("kb_admin", "kb_app", "reporting")}
     assert list(world.logins.values()) == [through_pooler] * len(PROXIES)
@@ -76,11 +76,11 @@ def assert_in_force(world: World, before: str, *names: str) -> None:
     assert world.paused == set()
     context, _ = read_context(world.options, credentials_exist=True)
     assert context.former is None
-    report = world.run(context).plan(EVERYTHING)
+    report = world.run(context).plan(ALL_ROTATION_STEPS)
     assert [each.lines for each in report.outcomes if each.status is not Status.OK] == []
 
 
-TOGETHER = (*(word for word in rotation.KINDS if word != "raft"), "role", "reporting")
+TOGETHER = (*(word for word in rotation.ROTATABLE_PASSWORDS if word != "raft"), "role", "reporting")
 ACTS = 34
 """Acts of a rotation of these in this world that change something; one test counts them. Raft's is by itself."""
 EVERY = (*TOGETHER[:-2], "POSTGRES_ROLE_REPORTING_PASS")
@@ -89,12 +89,12 @@ EVERY = (*TOGETHER[:-2], "POSTGRES_ROLE_REPORTING_PASS")
 def test_a_rotation_takes_its_stages_by_titles_that_there_are() -> None:
     """The gates are requirements; only the inventory's own roles may be missing, where it has none."""
     (plain, own) = context(), context("roles: [{name: reporting}]\n")
-    gates = [stage.title for stage in SERVERS_STEP.stages(plain) if stage.requirement]
+    gates = [stage.title for stage in DB_HOST_PASSWORDS_STEP.stages(plain) if stage.requirement]
     assert gates == [stage.title for stage in s02_patroni.stages(plain) if stage.requirement] != []
     assert [stage.title for stage in APPLICATIONS_STEP.stages(plain)] == ["role"]
     assert [stage.title for stage in APPLICATIONS_STEP.stages(own)] == ["role", "roles"]
     with pytest.raises(KeyError, match="not paused at all"):
-        titled(s02_patroni.stages(plain), ("not paused at all",))
+        select_stages(s02_patroni.stages(plain), ("not paused at all",))
 
 
 def test_everything_at_once_in_an_order(world: World, capsys: pytest.CaptureFixture[str]) -> None:
@@ -122,7 +122,7 @@ def test_everything_at_once_in_an_order(world: World, capsys: pytest.CaptureFixt
     ]
 
 
-@pytest.mark.parametrize("word", rotation.KINDS)
+@pytest.mark.parametrize("word", rotation.ROTATABLE_PASSWORDS)
 def test_one_alone_leaves_the_others(world: World, word: str) -> None:
     before = world.path.read_text()
     assert rotate(world, word) == 0
@@ -152,17 +152,19 @@ def test_pgbouncer_is_never_without_a_password_of_a_role_that_it_knows(
 ) -> None:
     """It lets the old one in until it has read the new one; who is not in its file would be refused with both."""
     users, met = ("kb_admin", "kb_app", "reporting"), list[str]()
-    old, plain = complete(_found(world)), World.act
+    old, plain = complete_credentials(_found(world)), World.act
 
     def act(self: World, text: str) -> object:
-        path = rotation.new_path(self.path)
-        new = complete(load(path if path.exists() else self.path, Wanted(("reporting",))) or _found(self))
+        path = rotation.pending_file_path(self.path)
+        new = complete_credentials(
+            load(path if path.exists() else self.path, ExtraSecrets(("reporting",))) or _found(self)
+        )
         for host, logins in self.logins.items():
             for user in users:
                 passwords = [
                     each.roles.get(user) or getattr(each, USERS.get(user, "")) for each in (old, new)
                 ]
-                if not any(scram.matches(logins.get(user), password) for password in passwords):
+                if not any(scram.verifier_matches(logins.get(user), password) for password in passwords):
                     met.append(f"{user} on {host}, before {text}")
         return plain(self, text)
 
@@ -191,7 +193,7 @@ def test_killed_twice_and_asked_for_by_name_it_goes_on(world: World) -> None:
     before, world.kill = world.path.read_text(), (2, "before")
     with pytest.raises(Killed):
         rotate(world, "app", "pgbouncer", "rest")
-    new = rotation.new_path(world.path).read_text()
+    new = rotation.pending_file_path(world.path).read_text()
     world.kill = (len(world.acts) + 4, "after")
     with pytest.raises(Killed):
         rotate(world, resume=True)
@@ -202,18 +204,18 @@ def test_killed_twice_and_asked_for_by_name_it_goes_on(world: World) -> None:
 
 
 def test_a_cluster_that_differs_is_refused_before_anything(world: World) -> None:
-    world.roles["replicator"] = scram.verifier(complete(_found(world)).app_password)
+    world.roles["replicator"] = scram.make_verifier(complete_credentials(_found(world)).app_password)
     before = world.path.read_bytes()
     with pytest.raises(Refused) as caught:
         rotate(world, "app")
     assert caught.value.detail == ("cluster: role:replicator: password: differs → matches",)
     assert world.acts == []
     assert world.path.read_bytes() == before
-    assert not rotation.new_path(world.path).exists()
+    assert not rotation.pending_file_path(world.path).exists()
 
 
-def _found(world: World) -> Found:
-    found = load(world.path, Wanted(("reporting",)))
+def _found(world: World) -> ParsedCredentialsFile:
+    found = load(world.path, ExtraSecrets(("reporting",)))
     assert found is not None
     return found
 
@@ -230,7 +232,7 @@ def test_an_old_password_that_is_still_let_in_keeps_the_old_file(
     )
     assert "--resume" in caught.value.detail[-1]
     assert world.path.read_bytes() == before
-    assert rotation.new_path(world.path).exists()
+    assert rotation.pending_file_path(world.path).exists()
 
 
 def test_a_file_edited_meanwhile_is_not_replaced(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -241,7 +243,7 @@ def test_a_file_edited_meanwhile_is_not_replaced(world: World, monkeypatch: pyte
             file.write("# mine\n")
         return []
 
-    monkeypatch.setattr(password_rotation, "prove", edited)
+    monkeypatch.setattr(password_rotation, "verify_passwords", edited)
     with pytest.raises(CredentialsError, match="was changed while the passwords were rotated"):
         rotate(world, "rest")
     assert world.path.read_text().endswith("# mine\n")
@@ -255,7 +257,7 @@ def test_the_reload_of_a_patroni_that_lets_nobody_in_is_a_signal(world: World) -
         "\n".join(s for s in text if "PATRONI_REST" not in s) + "\nPATRONI_REST_PASS=brand-new\n"
     )
     context, _ = read_context(world.options, credentials_exist=True)
-    assert not world.run(context).apply(EVERYTHING[:1]).failed
+    assert not world.run(context).apply(ALL_ROTATION_STEPS[:1]).has_failures
     assert sorted(act for act in world.acts if "kill -HUP 1 " in act) == [
         f"{n}: kill -HUP 1 patroni" for n in DATABASES
     ]
@@ -267,10 +269,10 @@ def test_no_write_is_tried_while_clients_are_made_to_wait(
 ) -> None:
     tried: list[set[str]] = []
 
-    def begin(canary: Canary) -> None:
+    def begin(canary: WriteCanary) -> None:
         tried.append(set(world.paused) if canary._proxies else set())
 
-    monkeypatch.setattr(Canary, "begin", begin)
+    monkeypatch.setattr(WriteCanary, "begin", begin)
     assert rotate(world, "pgbouncer") == 0
     assert rotate(world, "raft") == 0
     assert tried
@@ -284,10 +286,10 @@ def test_an_older_file_does_not_overwrite_the_password_of_raft(world: World) -> 
         "\n".join(s for s in text.splitlines() if "RAFT_PASS" not in s) + "\nRAFT_PASS=of-an-older-copy\n"
     )
     context, _ = read_context(world.options, credentials_exist=True)
-    unmet = world.run(context).unmet([ALL[2]])
+    unmet = world.run(context).unmet_requirements([ALL[2]])
     assert [(each.place, each.resource) for each in unmet] == [(name, "raft:password") for name in DATABASES]
     assert "remove the line RAFT_PASS=" in unmet[0].lines[1]
     world.path.write_text(text)
     context, _ = read_context(world.options, credentials_exist=True)
-    assert not world.run(context).unmet([ALL[2]])
+    assert not world.run(context).unmet_requirements([ALL[2]])
     assert world.rafts == used

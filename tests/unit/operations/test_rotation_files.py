@@ -14,26 +14,33 @@ from tests.unit.session.test_session import UNUSED, closed_ports, write_inventor
 from tests.worlds.clock import Clock
 
 from kbpg.credentials import rotation
-from kbpg.credentials.file import Found, load, parse, render, write
-from kbpg.credentials.model import Wanted, generate
+from kbpg.credentials.file import ParsedCredentialsFile, load, parse, render, write
+from kbpg.credentials.model import ExtraSecrets, generate
 from kbpg.engine.options import Options
 from kbpg.errors import CredentialsError, KbpgError, LockHeld, UsageError
 from kbpg.secret import Secret
-from kbpg.session import CHANGE, LOOK, MEND, Talk, open_session, read_context
+from kbpg.session import (
+    CHANGE_ALL_HOSTS,
+    READ_REACHABLE_HOSTS,
+    REPAIR,
+    UserInteraction,
+    open_session,
+    read_context,
+)
 
 ROLES = ("reporting", "a_b")
 
 
 @pytest.fixture
-def found(tmp_path: Path) -> Found:
+def found(tmp_path: Path) -> ParsedCredentialsFile:
     path = tmp_path / "postgres.env"
-    text = render(generate("kb_admin", "kb_app", Wanted(ROLES))).reveal()
+    text = render(generate("kb_admin", "kb_app", ExtraSecrets(ROLES))).reveal()
     write(path, Secret(f"{text}\n# ours\nexport OTHER='left alone' # here\n"))
     return _load(path)
 
 
-def _load(path: Path) -> Found:
-    loaded = load(path, Wanted(ROLES))
+def _load(path: Path) -> ParsedCredentialsFile:
+    loaded = load(path, ExtraSecrets(ROLES))
     assert loaded is not None
     return loaded
 
@@ -46,13 +53,19 @@ def _load(path: Path) -> Found:
         (["role", "a_b", "app"], ["POSTGRES_ROLE_A_B_PASS", "POSTGRES_APP_PASS"]),
         (
             ["all"],
-            [*rotation.KINDS.values(), "POSTGRES_ROLE_REPORTING_PASS", "POSTGRES_ROLE_A_B_PASS"],
+            [
+                *rotation.ROTATABLE_PASSWORDS.values(),
+                "POSTGRES_ROLE_REPORTING_PASS",
+                "POSTGRES_ROLE_A_B_PASS",
+            ],
         ),
     ],
 )
 def test_words_are_names(words: Sequence[str], names: Sequence[str]) -> None:
-    assert rotation.names_for(words, ROLES) == tuple(names)
-    assert rotation.names_for(" ".join(rotation.words_for(names)).split(), ROLES) == tuple(names)
+    assert rotation.variables_for_arguments(words, ROLES) == tuple(names)
+    assert rotation.variables_for_arguments(
+        " ".join(rotation.arguments_for_variables(names)).split(), ROLES
+    ) == tuple(names)
 
 
 @pytest.mark.parametrize(
@@ -65,119 +78,127 @@ def test_words_are_names(words: Sequence[str], names: Sequence[str]) -> None:
 )
 def test_words_that_mean_nothing(words: Sequence[str], text: str) -> None:
     with pytest.raises(UsageError, match=text):
-        rotation.names_for(words, ROLES)
+        rotation.variables_for_arguments(words, ROLES)
 
 
-def test_the_new_file_is_the_old_one_but_for_the_passwords(found: Found) -> None:
+def test_the_new_file_is_the_old_one_but_for_the_passwords(found: ParsedCredentialsFile) -> None:
     before = found.path.read_bytes()
-    new = rotation.begin(found, ["POSTGRES_APP_PASS", "POSTGRES_ROLE_A_B_PASS"])
+    new = rotation.start_rotation(found, ["POSTGRES_APP_PASS", "POSTGRES_ROLE_A_B_PASS"])
     assert found.path.read_bytes() == before
     assert new.path == found.path.with_name("postgres.env.new")
     assert stat.S_IMODE(new.path.stat().st_mode) == 0o600
-    assert rotation.changed(found, new) == ("POSTGRES_APP_PASS", "POSTGRES_ROLE_A_B_PASS")
+    assert rotation.changed_variables(found, new) == ("POSTGRES_APP_PASS", "POSTGRES_ROLE_A_B_PASS")
     pairs = zip(before.decode().splitlines(), new.path.read_text().splitlines(), strict=True)
-    assert [old.partition("=")[0] for old, now in pairs if old != now] == list(rotation.changed(found, new))
-    rotation.end(found, new)
+    assert [old.partition("=")[0] for old, now in pairs if old != now] == list(
+        rotation.changed_variables(found, new)
+    )
+    rotation.finish_rotation(found, new)
     assert [each.name for each in found.path.parent.iterdir()] == ["postgres.env"]
     assert found.path.read_text() == new.text.reveal()
     assert stat.S_IMODE(found.path.stat().st_mode) == 0o600
 
 
-def test_what_is_not_what_was_written_is_no_rotation(found: Found) -> None:
+def test_what_is_not_what_was_written_is_no_rotation(found: ParsedCredentialsFile) -> None:
     with pytest.raises(CredentialsError, match="not what was written there"):
-        rotation.begin(found, ["PATRONI_REST_PASS"], lambda: found.values["PATRONI_REST_PASS"])
-    assert not rotation.new_path(found.path).exists()
-    assert rotation.left(found.path, Wanted(ROLES)) is None
+        rotation.start_rotation(found, ["PATRONI_REST_PASS"], lambda: found.values["PATRONI_REST_PASS"])
+    assert not rotation.pending_file_path(found.path).exists()
+    assert rotation.load_unfinished_rotation(found.path, ExtraSecrets(ROLES)) is None
 
 
-def test_a_role_that_is_new_since_a_rotation_was_broken_off_waits(found: Found) -> None:
-    new = rotation.begin(found, ["POSTGRES_APP_PASS"])
+def test_a_role_that_is_new_since_a_rotation_was_broken_off_waits(found: ParsedCredentialsFile) -> None:
+    new = rotation.start_rotation(found, ["POSTGRES_APP_PASS"])
     with pytest.raises(CredentialsError, match="come to want more: POSTGRES_ROLE_LATER_PASS") as caught:
-        rotation.left(found.path, Wanted((*ROLES, "later")))
+        rotation.load_unfinished_rotation(found.path, ExtraSecrets((*ROLES, "later")))
     assert "--resume" in str(caught.value.hint)
     lines = new.path.read_text().splitlines()
     new.path.write_text("\n".join(line for line in lines if "PATRONI_REST_PASS" not in line))
     with pytest.raises(CredentialsError, match="not a file that kbpg wrote"):
-        rotation.left(found.path, Wanted(ROLES))
+        rotation.load_unfinished_rotation(found.path, ExtraSecrets(ROLES))
 
 
-def test_what_cannot_be_read_back_is_no_rotation(found: Found, monkeypatch: pytest.MonkeyPatch) -> None:
-    def unreadable(path: Path, roles: Sequence[str]) -> Found:
+def test_what_cannot_be_read_back_is_no_rotation(
+    found: ParsedCredentialsFile, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def unreadable(path: Path, roles: Sequence[str]) -> ParsedCredentialsFile:
         raise CredentialsError(f"{path}: cannot be read")
 
     monkeypatch.setattr(rotation, "load", unreadable)
     with pytest.raises(CredentialsError, match="cannot be read"):
-        rotation.begin(found, ["PATRONI_REST_PASS"])
-    assert not rotation.new_path(found.path).exists()
+        rotation.start_rotation(found, ["PATRONI_REST_PASS"])
+    assert not rotation.pending_file_path(found.path).exists()
 
 
-def test_a_link_stays_a_link(found: Found, tmp_path: Path) -> None:
+def test_a_link_stays_a_link(found: ParsedCredentialsFile, tmp_path: Path) -> None:
     link = tmp_path / "elsewhere" / "postgres.env"
     link.parent.mkdir()
     link.symlink_to(found.path)
     mine = _load(link)
-    new = rotation.begin(mine, ["PATRONI_REST_PASS"])
+    new = rotation.start_rotation(mine, ["PATRONI_REST_PASS"])
     assert new.path.parent == found.path.parent
-    rotation.end(mine, new)
+    rotation.finish_rotation(mine, new)
     assert link.is_symlink()
     assert _load(found.path).values == new.values
 
 
 @pytest.mark.parametrize("which", ["postgres.env", "postgres.env.new"])
-def test_a_file_that_was_edited_meanwhile_is_not_thrown_away(found: Found, which: str) -> None:
-    new = rotation.begin(found, ["PATRONI_REST_PASS"])
+def test_a_file_that_was_edited_meanwhile_is_not_thrown_away(
+    found: ParsedCredentialsFile, which: str
+) -> None:
+    new = rotation.start_rotation(found, ["PATRONI_REST_PASS"])
     edited = found.path.with_name(which)
     edited.write_text(edited.read_text() + "# mine\n")
     with pytest.raises(CredentialsError, match=f"{which}: was changed while"):
-        rotation.end(found, new)
+        rotation.finish_rotation(found, new)
     assert new.path.exists()
 
 
-def test_who_holds_it_is_seen(found: Found) -> None:
-    assert not rotation.under_way(found.path)
-    held = rotation.hold(rotation.begin(found, ["PATRONI_REST_PASS"]))
-    assert rotation.under_way(found.path)
+def test_who_holds_it_is_seen(found: ParsedCredentialsFile) -> None:
+    assert not rotation.is_in_progress(found.path)
+    held = rotation.acquire_rotation_lock(rotation.start_rotation(found, ["PATRONI_REST_PASS"]))
+    assert rotation.is_in_progress(found.path)
     os.close(held)
-    assert not rotation.under_way(found.path)
+    assert not rotation.is_in_progress(found.path)
 
 
-def test_who_holds_it_is_not_waited_for(found: Found, clock: Clock) -> None:
-    new = rotation.begin(found, ["PATRONI_REST_PASS"])
-    held = rotation.hold(new)
+def test_who_holds_it_is_not_waited_for(found: ParsedCredentialsFile, clock: Clock) -> None:
+    new = rotation.start_rotation(found, ["PATRONI_REST_PASS"])
+    held = rotation.acquire_rotation_lock(new)
     # One that waited would wait for this, and get it
     clock.after(5.0, lambda: os.close(held))
     with pytest.raises(LockHeld, match="passwords are being rotated by another kbpg") as caught:
-        rotation.hold(new)
+        rotation.acquire_rotation_lock(new)
     assert caught.value.hint == "wait for its end; what it leaves: kbpg credentials rotate --resume"
     os.close(held)
-    os.close(rotation.hold(new))
+    os.close(rotation.acquire_rotation_lock(new))
 
 
-def test_a_look_whether_it_is_held_is_in_nobodys_way(clock: Clock, found: Found) -> None:
-    new = rotation.begin(found, ["PATRONI_REST_PASS"])
+def test_a_look_whether_it_is_held_is_in_nobodys_way(clock: Clock, found: ParsedCredentialsFile) -> None:
+    new = rotation.start_rotation(found, ["PATRONI_REST_PASS"])
     looking = os.open(new.path, os.O_RDONLY)
     fcntl.flock(looking, fcntl.LOCK_SH)
     clock.after(0.1, lambda: os.close(looking))
-    os.close(rotation.hold(new))
+    os.close(rotation.acquire_rotation_lock(new))
 
 
 # --- other commands ------------------------------------------------------------------------------------
 
 
 @pytest.fixture
-def broken_off(tmp_path: Path) -> tuple[Options, Found]:
+def broken_off(tmp_path: Path) -> tuple[Options, ParsedCredentialsFile]:
     options = write_inventory(tmp_path, UNUSED)
     path = tmp_path / "credentials" / "postgres.env"
     write(path, render(generate("kb_admin", "kb_app")))
     old = parse(path.read_text(), path=path)
-    return options, rotation.begin(old, ["POSTGRES_APP_PASS"])
+    return options, rotation.start_rotation(old, ["POSTGRES_APP_PASS"])
 
 
-def test_a_command_that_changes_something_names_the_way(broken_off: tuple[Options, Found]) -> None:
+def test_a_command_that_changes_something_names_the_way(
+    broken_off: tuple[Options, ParsedCredentialsFile],
+) -> None:
     options, new = broken_off
     with (
         pytest.raises(CredentialsError) as caught,
-        open_session(options, "apply-all", CHANGE),
+        open_session(options, "apply-all", CHANGE_ALL_HOSTS),
     ):
         pytest.fail("it opened")
     assert caught.value.lines() == [
@@ -186,11 +207,11 @@ def test_a_command_that_changes_something_names_the_way(broken_off: tuple[Option
     ]
 
 
-def test_amid_a_rotation_that_runs_it_waits(broken_off: tuple[Options, Found]) -> None:
+def test_amid_a_rotation_that_runs_it_waits(broken_off: tuple[Options, ParsedCredentialsFile]) -> None:
     options, new = broken_off
-    held = rotation.hold(new)
+    held = rotation.acquire_rotation_lock(new)
     try:
-        with pytest.raises(LockHeld, match="being rotated"), open_session(options, "x", CHANGE):
+        with pytest.raises(LockHeld, match="being rotated"), open_session(options, "x", CHANGE_ALL_HOSTS):
             pytest.fail("it opened")
     finally:
         os.close(held)
@@ -202,33 +223,37 @@ def test_a_look_has_both_and_says_so(tmp_path: Path) -> None:
         path = tmp_path / "credentials" / "postgres.env"
         write(path, render(generate("kb_admin", "kb_app")))
         old = parse(path.read_text(), path=path)
-        new = rotation.begin(old, ["POSTGRES_APP_PASS"])
+        new = rotation.start_rotation(old, ["POSTGRES_APP_PASS"])
         said: list[str] = []
-        with open_session(options, "status", LOOK, Talk(tell=said.append)) as session:
-            login = session.context.application(6432)
+        with open_session(
+            options, "status", READ_REACHABLE_HOSTS, UserInteraction(tell=said.append)
+        ) as session:
+            login = session.context.application_login(6432)
             for each, password in ((new, login.password), (old, login.former)):
                 assert password == each.values["POSTGRES_APP_PASS"]
                 assert session.journal.mask(password.reveal()) == "***"  # type: ignore[union-attr]
-            assert session.context.superuser().former is None
+            assert session.context.superuser_login().former is None
         assert said == [
             "a rotation of passwords was broken off: each password in force is that of postgres.env or of "
             "postgres.env.new; kbpg credentials rotate --resume ends it"
         ]
         with (  # hosts are dialled: what mends a cluster is not held up
             pytest.raises(KbpgError, match="4 hosts cannot be used"),
-            open_session(options, "failover", replace(MEND, partial=False)),
+            open_session(options, "failover", replace(REPAIR, partial=False)),
         ):
             pytest.fail("it opened")
 
 
-def test_the_new_file_alone_is_no_credentials_file(broken_off: tuple[Options, Found]) -> None:
+def test_the_new_file_alone_is_no_credentials_file(broken_off: tuple[Options, ParsedCredentialsFile]) -> None:
     options, new = broken_off
     (new.path.parent / "postgres.env").unlink()
     with pytest.raises(CredentialsError, match=r"no such file, but postgres\.env\.new"):
         read_context(options)
 
 
-def test_raft_s_password_among_others_is_none_of_ours(broken_off: tuple[Options, Found]) -> None:
+def test_raft_s_password_among_others_is_none_of_ours(
+    broken_off: tuple[Options, ParsedCredentialsFile],
+) -> None:
     options, new = broken_off
     raft = new.values["RAFT_PASS"].reveal()
     new.path.write_text(new.path.read_text().replace(raft, "brand-new-of-raft"))

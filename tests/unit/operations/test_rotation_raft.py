@@ -13,17 +13,17 @@ from tests.worlds.small_cluster import DATABASES, PROXIES
 
 from kbpg.credentials import rotation
 from kbpg.credentials.file import load
-from kbpg.credentials.model import Wanted
+from kbpg.credentials.model import ExtraSecrets
 from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown
-from kbpg.engine.gather import site_of
+from kbpg.engine.gather import make_cluster_site
 from kbpg.engine.model import Site
 from kbpg.errors import ConnectionLost, NotConverged, Refused
 from kbpg.hosts.controller import LocalHost
 from kbpg.operations import password_rotation
-from kbpg.operations.password_rotation import Sides, next_one, prove
+from kbpg.operations.password_rotation import RaftPasswordState, next_host_to_restart, verify_passwords
 from kbpg.services import raft
-from kbpg.services.raft import RaftStatus, member_fact
+from kbpg.services.raft import RaftStatus, raft_status_fact
 from kbpg.session import read_context
 
 ACTS = 19
@@ -39,8 +39,10 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> World:
     return build(tmp_path, monkeypatch)
 
 
-def sides(new: Sequence[str] = (), old: Sequence[str] = (), silent: Sequence[str] = ()) -> Sides:
-    return Sides(dict.fromkeys(new, STATUS), dict.fromkeys(old, STATUS), dict.fromkeys(silent, "no answer"))
+def sides(new: Sequence[str] = (), old: Sequence[str] = (), silent: Sequence[str] = ()) -> RaftPasswordState:
+    return RaftPasswordState(
+        dict.fromkeys(new, STATUS), dict.fromkeys(old, STATUS), dict.fromkeys(silent, "no answer")
+    )
 
 
 @pytest.mark.parametrize(
@@ -58,22 +60,22 @@ def test_the_majority_goes_over_with_the_leader(count: int, leader: str, order: 
     names, done = list(FIVE)[:count], list[str]()
     while old := [name for name in names if name not in done]:
         seen = sides(done, old)
-        done.append(next_one(seen, leader, FIVE))
+        done.append(next_host_to_restart(seen, leader, FIVE))
         side = done if leader in done else [name for name in names if name not in done]
         assert leader in side
-        assert len(side) >= seen.majority
+        assert len(side) >= seen.quorum_size
     assert done == order
 
 
 def test_where_nobody_leads_whoever_is_left_comes_next() -> None:
-    assert next_one(sides(["n1"], ["n3"], ["n2"]), "", FIVE) == "n3"
-    assert not sides(["n1"], ["n3"], ["n2"]).may_lead
-    assert sides(["n1"], ["n2", "n3"]).may_lead
+    assert next_host_to_restart(sides(["n1"], ["n3"], ["n2"]), "", FIVE) == "n3"
+    assert not sides(["n1"], ["n3"], ["n2"]).has_side_with_majority
+    assert sides(["n1"], ["n2", "n3"]).has_side_with_majority
 
 
 def test_the_leader_stays_where_it_would_have_no_majority() -> None:
-    assert password_rotation.why_not_leader(sides(["n1"], ["n2", "n3"])) is None
-    assert password_rotation.why_not_leader(sides([], ["n2"], ["n1", "n3"])) == (
+    assert password_rotation.why_not_restart_primary(sides(["n1"], ["n2", "n3"])) is None
+    assert password_rotation.why_not_restart_primary(sides([], ["n2"], ["n1", "n3"])) == (
         "0 of 3 members have the new password: with the leader no majority"
     )
 
@@ -89,7 +91,7 @@ def test_the_leader_stays_where_it_would_have_no_majority() -> None:
     ],
 )
 def test_commits_do_not_wait_for_the_one_that_goes(counted: list[str], any_of: bool, unsafe: bool) -> None:
-    assert password_rotation.unsafe(counted, "n2", any_of=any_of) is unsafe
+    assert password_rotation.would_lack_synchronous_standby(counted, "n2", any_of=any_of) is unsafe
 
 
 def test_the_leader_always_has_a_majority(world: World, capsys: pytest.CaptureFixture[str]) -> None:
@@ -157,7 +159,7 @@ def test_two_sides_without_a_majority_are_mended_by_the_next_one(world: World) -
     with pytest.raises(Killed):
         rotate(world, "raft")
     world.kill = None
-    plain = raft._answer
+    plain = raft._send_command
     assert world.side("db-1") == {"db-1", "db-3"}
 
     def answer(reader: object, *words: object) -> object:
@@ -168,7 +170,7 @@ def test_two_sides_without_a_majority_are_mended_by_the_next_one(world: World) -
         return plain(reader, *words)  # type: ignore[arg-type]
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(raft, "_answer", answer)
+        patch.setattr(raft, "_send_command", answer)
         patch.setattr(World, "side", lambda self, name: frozenset({name}))
         world.leader = ""
         with pytest.raises(NotConverged):
@@ -185,7 +187,7 @@ def test_a_raft_that_is_not_whole_is_refused_before_anything(world: World) -> No
         rotate(world, "raft")
     assert "db-3: closed the connection" in caught.value.detail
     assert world.acts == []
-    assert not rotation.new_path(world.path).exists()
+    assert not rotation.pending_file_path(world.path).exists()
 
 
 def test_others_that_were_broken_off_come_first(world: World) -> None:
@@ -203,39 +205,39 @@ def test_amid_it_members_are_asked_with_both_passwords(world: World) -> None:
         rotate(world, "raft")
     context: Context
     context, _ = read_context(world.options, credentials_exist=True)
-    assert [member_fact(context).ask(world.hosts[name]).has_quorum for name in DATABASES] == [
+    assert [raft_status_fact(context).fetch(world.hosts[name]).has_quorum for name in DATABASES] == [
         True,
         False,
         True,
     ]
-    assert load(world.path, Wanted(("reporting",))) is not None
+    assert load(world.path, ExtraSecrets(("reporting",))) is not None
     assert world.paused.isdisjoint(PROXIES)
 
 
 @pytest.fixture
 def lost(world: World, monkeypatch: pytest.MonkeyPatch) -> Site:
     """A site whose db-2 has lost its connection."""
-    plain = raft._answer
+    plain = raft._send_command
 
     def answer(reader: Any, *words: Any) -> object:
         if reader.name == "db-2":
             raise ConnectionLost("db-2", "the SSH connection was lost")
         return plain(reader, *words)
 
-    monkeypatch.setattr(raft, "_answer", answer)
+    monkeypatch.setattr(raft, "_send_command", answer)
     context, _ = read_context(world.options, credentials_exist=True)
-    return site_of(context, world.hosts, LocalHost())
+    return make_cluster_site(context, world.hosts, LocalHost())
 
 
 def test_a_member_whose_host_is_lost_is_silent(lost: Site) -> None:
-    seen = password_rotation.look(lost)
+    seen = password_rotation.read_raft_password_state(lost)
     assert (set(seen.new), seen.silent) == ({"db-1", "db-3"}, {"db-2": "the SSH connection was lost"})
 
 
 def test_a_host_that_is_lost_ends_no_proof_of_the_others(lost: Site, world: World) -> None:
     world.rafts["db-3"] = "another"
     with pytest.raises(NotConverged, match="not proven") as caught:
-        prove(lost, ["RAFT_PASS"])
+        verify_passwords(lost, ["RAFT_PASS"])
     assert caught.value.detail == (
         "db-2: Raft: the new password could not be tried: the SSH connection was lost",
         "db-3: Raft: the new password is refused",

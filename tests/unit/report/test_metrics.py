@@ -10,10 +10,10 @@ from tests.unit.health.test_health_findings import DAY, NOW, shows, waiting
 from tests.worlds.health_world import World
 
 from kbpg.backup.services.backup_state import BackupStateFact
-from kbpg.drills.measurements import Measured
-from kbpg.health.diagnose import judge
+from kbpg.drills.measurements import DrillMeasurement
+from kbpg.health.diagnose import run_checks
 from kbpg.inventory.monitoring import Monitoring
-from kbpg.monitoring.report.metrics import Metric, of_diagnosis, text
+from kbpg.monitoring.report.metrics import Metric, metrics_from_diagnosis, render_metrics
 
 SAMPLE = re.compile(r'(\w+)(?:\{((?:\w+="(?:[^"\\\n]|\\[\\"n])*",?)*)\})? (\S+)')
 
@@ -37,7 +37,9 @@ def samples(page: str) -> dict[tuple[str, str], float]:
 
 def page(world: World) -> dict[tuple[str, str], float]:
     snapshot = world.snapshot()
-    return samples(text(of_diagnosis(judge(snapshot), snapshot, {}, finished=1.5), same))
+    return samples(
+        render_metrics(metrics_from_diagnosis(run_checks(snapshot), snapshot, {}, finished=1.5), same)
+    )
 
 
 def test_labels_hold_any_text_and_equal_ones_come_once() -> None:
@@ -46,24 +48,26 @@ def test_labels_hold_any_text_and_equal_ones_come_once() -> None:
         Metric("m", "About it.", ((labels, 1), (labels, 2), ({}, 1797636138.25))),
         Metric("none", "", ()),
     ]
-    assert text(metrics, same) == (
+    assert render_metrics(metrics, same) == (
         '# HELP m About it.\n# TYPE m gauge\nm{x="a \\"b\\" \\\\ c\\nd"} 2\nm 1797636138.25\n'
     )
 
 
 def test_secrets_are_masked() -> None:
-    assert "secret" not in text(
+    assert "secret" not in render_metrics(
         [Metric("m", "", (({"x": "a secret"}, 1),))], lambda t: t.replace("secret", "***")
     )
 
 
 def test_all_that_is_known_of_a_healthy_cluster() -> None:
     world = World()
-    drilled = Measured("leader-power-cut", 21.5, 0, "2026-12-01T00:00:00Z", 1)
+    drilled = DrillMeasurement("leader-power-cut", 21.5, 0, "2026-12-01T00:00:00Z", 1)
     snapshot = world.snapshot()
     snapshot.inventory = snapshot.inventory.model_copy(update={"monitoring": Monitoring(check_every=120)})
-    metrics = of_diagnosis(judge(snapshot), snapshot, {"leader-power-cut": drilled}, finished=1797636138.0)
-    found = samples(text(metrics, same))
+    metrics = metrics_from_diagnosis(
+        run_checks(snapshot), snapshot, {"leader-power-cut": drilled}, finished=1797636138.0
+    )
+    found = samples(render_metrics(metrics, same))
     assert found["kbpg_check_finished_seconds", ""] == 1797636138
     assert found["kbpg_check_every_seconds", ""] == 120
     assert found["kbpg_recovery_measured_seconds", 'fault="leader-power-cut"'] == 21.5

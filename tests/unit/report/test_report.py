@@ -13,11 +13,20 @@ import pytest
 from tests.worlds.validation_world import document, pretended, world
 
 from kbpg.credentials.model import all_secrets
-from kbpg.drills.measurements import Measured
+from kbpg.drills.measurements import DrillMeasurement
 from kbpg.errors import UsageError
-from kbpg.health.acceptance.run import ALL
-from kbpg.report.acceptance import build, found, html, junit, markdown, seconds, size, verdict
-from kbpg.report.files import FILES, prepare, write
+from kbpg.health.acceptance.run import ALL_CHECKS
+from kbpg.report.acceptance import (
+    build_report,
+    format_versions,
+    render_html,
+    render_junit,
+    render_markdown,
+    seconds,
+    size,
+    summarize_results,
+)
+from kbpg.report.files import VALIDATION_FILES, prepare_report_directory, write_report_files
 
 Document = dict[str, Any]
 
@@ -66,20 +75,20 @@ class Page(HTMLParser):
 
 def test_every_form_has_every_check(healthy: Document) -> None:
     titles = [check["title"] for check in healthy["checks"]]
-    assert len(titles) == len(ALL)
-    page = Page(html(healthy)).text
-    for text in (page, markdown(healthy)):
+    assert len(titles) == len(ALL_CHECKS)
+    page = Page(render_html(healthy)).text
+    for text in (page, render_markdown(healthy)):
         assert all(title in text for title in titles)
         assert all(check["summary"] in text for check in healthy["checks"])
         assert all(line in text for check in healthy["checks"] for line in check["evidence"])
-        assert f"all {len(ALL)} checks passed" in text.lower()
+        assert f"all {len(ALL_CHECKS)} checks passed" in text.lower()
 
 
 def test_the_topology_has_roles_addresses_and_lag(healthy: Document, broken: Document) -> None:
     assert healthy["topology"]["leader"] == "db-1"
     assert [node["role"] for node in healthy["topology"]["nodes"]] == ["leader", "replica", "replica"]
     assert healthy["topology"]["nodes"][1]["lag_bytes"] == 0
-    page = Page(html(healthy))
+    page = Page(render_html(healthy))
     assert sum(tag == "svg" for tag, _ in page.tags) == 2  # one for wide screens, one for narrow ones
     for words in ("db-2", "192.0.2.2", "replica", "lag 0 B", "quorum", "timeline 1", "leader", "HAProxy ✓"):
         assert words in page.text
@@ -89,7 +98,7 @@ def test_the_topology_has_roles_addresses_and_lag(healthy: Document, broken: Doc
 
 
 def test_predicted_figures_stand_next_to_what_is_not_measured(healthy: Document) -> None:
-    for text in (Page(html(healthy)).text, markdown(healthy)):
+    for text in (Page(render_html(healthy)).text, render_markdown(healthy)):
         assert "21.9 s (19–25)" in text
         assert text.count("not measured yet") == 4
         assert "no acknowledged commit, as long as one replica streams" in text
@@ -97,11 +106,11 @@ def test_predicted_figures_stand_next_to_what_is_not_measured(healthy: Document)
 
 def test_a_drill_that_was_measured_is_shown_with_its_date() -> None:
     drills = {
-        "switchover": Measured("switchover", 2.4, 0, "2026-11-20T10:00:00Z", 1),
-        "leader-power-cut": Measured("leader-poweroff", 21.3, 1, "2026-11-21T10:00:00Z", 5),
+        "switchover": DrillMeasurement("switchover", 2.4, 0, "2026-11-20T10:00:00Z", 1),
+        "leader-power-cut": DrillMeasurement("leader-poweroff", 21.3, 1, "2026-11-21T10:00:00Z", 5),
     }
-    measured = build(pretended(), drills)
-    text, page = markdown(measured), Page(html(measured)).text
+    measured = build_report(pretended(), drills)
+    text, page = render_markdown(measured), Page(render_html(measured)).text
     assert "| 2.4 s (2026-11-20, switchover, no rows lost) |" in text
     assert "| 21.3 s (2026-11-21, leader-poweroff, the worst of 5 runs, 1 row lost) |" in text
     assert "2026-11-21, leader-poweroff, the worst of 5 runs, 1 row lost" in page
@@ -119,10 +128,10 @@ def test_a_drill_that_was_measured_is_shown_with_its_date() -> None:
 
 
 def test_a_broken_cluster_is_said_first_and_its_causes_next(broken: Document) -> None:
-    page = html(broken)
+    page = render_html(broken)
     counts = broken["counts"]
     assert counts["failed"] > 3
-    assert verdict(broken).startswith(f"{counts['failed']} failed")
+    assert summarize_results(broken).startswith(f"{counts['failed']} failed")
     assert page.index("failed") < page.index("What is wrong, and what mends it") < page.index('id="checks"')
     mended = next(f["remedy"] for f in broken["findings"] if f["id"] == "container-stopped")
     assert mended in Page(page).text
@@ -141,15 +150,15 @@ def test_versions_and_connection_strings(healthy: Document) -> None:
 
 
 def test_json_is_the_document(healthy: Document, tmp_path: Path) -> None:
-    write(tmp_path, healthy)
+    write_report_files(tmp_path, healthy)
     assert json.loads((tmp_path / "report.json").read_text()) == healthy
     assert {"passed", "counts", "checks", "findings", "topology", "recovery", "versions"} <= set(healthy)
 
 
 def test_junit_counts_and_names(broken: Document) -> None:
-    suites = Tree.fromstring(junit(broken))  # noqa: S314 - it was just written
+    suites = Tree.fromstring(render_junit(broken))  # noqa: S314 - it was just written
     cases = suites.findall("./testsuite/testcase")
-    assert suites.get("tests") == str(len(ALL)) == str(len(cases))
+    assert suites.get("tests") == str(len(ALL_CHECKS)) == str(len(cases))
     assert suites.get("failures") == str(len(suites.findall(".//failure"))) == str(broken["counts"]["failed"])
     assert suites.get("skipped") == str(len(suites.findall(".//skipped"))) == str(broken["counts"]["skipped"])
     for suite in suites.findall("./testsuite"):
@@ -181,19 +190,19 @@ def hostile(value: Any) -> Any:
 
 def test_hostile_texts_stay_texts(broken: Document) -> None:
     changed = hostile(broken)
-    page = Page(html(changed))
+    page = Page(render_html(changed))
     assert page.open == []
     assert not any(tag == "script" for tag, _ in page.tags)
     assert "<script>alert(1)</script>" in page.text
-    suites = Tree.fromstring(junit(changed))  # noqa: S314 - it was just written
+    suites = Tree.fromstring(render_junit(changed))  # noqa: S314 - it was just written
     assert "<script>" in str(suites.find(".//failure").get("message"))  # type: ignore[union-attr]
-    rows = [line for line in markdown(changed).splitlines() if line.startswith("| ✗")]
+    rows = [line for line in render_markdown(changed).splitlines() if line.startswith("| ✗")]
     assert rows
     assert all(len(re.findall(r"(?<!\\)\|", row)) == 5 for row in rows)
 
 
 def test_the_page_needs_nothing_else(healthy: Document) -> None:
-    page = html(healthy)
+    page = render_html(healthy)
     assert not any(tag in ("script", "iframe", "img", "object") for tag, _ in Page(page).tags)
     for _, attributes in Page(page).tags:
         for name in ("src", "href", "xlink:href", "action"):
@@ -211,7 +220,7 @@ def test_no_secret_is_in_any_file(tmp_path: Path) -> None:
     cluster.log("db-3", "patroni", f"FATAL: password={secrets[0]} is wrong", f"PGPASSWORD='{secrets[2]}'")
     cluster.silence("proxy-2", cluster.ask.haproxy, f"answered {secrets[1]}")
     cluster.change("db-2", cluster.ask.node, state=f"running {secrets[3]}")
-    paths = write(tmp_path, document(cluster))
+    paths = write_report_files(tmp_path, document(cluster))
     assert {path.name for path in paths} == {"report.md", "report.html", "report.json", "junit.xml"}
     for path in paths:
         text = path.read_text()
@@ -221,20 +230,22 @@ def test_no_secret_is_in_any_file(tmp_path: Path) -> None:
 
 
 def test_files_are_whole_and_for_everybody(healthy: Document, tmp_path: Path) -> None:
-    prepare(tmp_path / "a" / "b")
+    prepare_report_directory(tmp_path / "a" / "b")
     for _ in range(2):
-        paths = write(tmp_path / "a" / "b", healthy)
-        assert [path.name for path in paths] == list(FILES)
+        paths = write_report_files(tmp_path / "a" / "b", healthy)
+        assert [path.name for path in paths] == list(VALIDATION_FILES)
         assert all(path.stat().st_mode & 0o777 == 0o644 for path in paths)
-    assert sorted(p.name for p in (tmp_path / "a" / "b").iterdir()) == sorted(FILES)  # nothing half-written
+    assert sorted(p.name for p in (tmp_path / "a" / "b").iterdir()) == sorted(
+        VALIDATION_FILES
+    )  # nothing half-written
 
 
 def test_a_path_that_is_no_directory_is_refused(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(UsageError, match="file exists"):
-        prepare(tmp_path / "file")
+        prepare_report_directory(tmp_path / "file")
     with pytest.raises(UsageError, match="not a directory"):
-        prepare(tmp_path / "file" / "below")
+        prepare_report_directory(tmp_path / "file" / "below")
 
 
 # --- words ----------------------------------------------------------------------------------------------
@@ -255,5 +266,5 @@ def test_sizes(value: int | None, text: str) -> None:
 
 
 def test_versions_are_said_in_few_words() -> None:
-    assert found({"a": "16.11", "b": "16.11"}) == "16.11"
-    assert found({"a": "16.11", "b": "16.10", "c": None}) == "16.11 (a); 16.10 (b); not known (c)"
+    assert format_versions({"a": "16.11", "b": "16.11"}) == "16.11"
+    assert format_versions({"a": "16.11", "b": "16.10", "c": None}) == "16.11 (a); 16.10 (b); not known (c)"

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from tests.worlds.validation_world import document, world
 
-from kbpg.report.acceptance import html
+from kbpg.report.acceptance import render_html
 
 BROWSER = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
 pytestmark = [
@@ -72,7 +72,7 @@ def pages(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     broken = world()
     broken.stop("db-3", "patroni")
     broken.off("proxy-2")
-    return {"healthy": html(document()), "broken": html(document(broken))}
+    return {"healthy": render_html(document()), "broken": render_html(document(broken))}
 
 
 def measure(directory: Path, page: str, width: int, *more: str, script: str = MEASURE) -> dict[str, Any]:

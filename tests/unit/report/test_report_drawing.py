@@ -7,7 +7,14 @@ from typing import Any
 
 import pytest
 
-from kbpg.report.topology import HEIGHT, WIDTH, Drawing, describe, tall, wide
+from kbpg.report.topology import (
+    CARD_HEIGHT,
+    CARD_WIDTH,
+    TopologyDiagram,
+    build_narrow_diagram,
+    build_wide_diagram,
+    describe_topology,
+)
 
 
 def topology(nodes: int, proxies: int, leader: int | None = 0, **first: Any) -> dict[str, Any]:
@@ -44,26 +51,26 @@ def topology(nodes: int, proxies: int, leader: int | None = 0, **first: Any) -> 
     }
 
 
-@pytest.mark.parametrize("draw", [wide, tall])
+@pytest.mark.parametrize("draw", [build_wide_diagram, build_narrow_diagram])
 @pytest.mark.parametrize(("nodes", "proxies"), [(3, 1), (3, 2), (5, 3), (7, 2), (3, 5)])
 def test_cards_lie_inside_and_apart(draw: Any, nodes: int, proxies: int) -> None:
-    drawing: Drawing = draw(topology(nodes, proxies, leader=nodes - 1))
+    drawing: TopologyDiagram = draw(topology(nodes, proxies, leader=nodes - 1))
     assert len(drawing.cards) == nodes + proxies
     for card in drawing.cards:
         assert card.x >= 0
-        assert card.x + WIDTH <= drawing.width
+        assert card.x + CARD_WIDTH <= drawing.width
         assert card.y >= 0
-        assert card.y + HEIGHT <= drawing.height
+        assert card.y + CARD_HEIGHT <= drawing.height
     for one, other in combinations(drawing.cards, 2):
-        assert abs(one.x - other.x) >= WIDTH or abs(one.y - other.y) >= HEIGHT
+        assert abs(one.x - other.x) >= CARD_WIDTH or abs(one.y - other.y) >= CARD_HEIGHT
 
 
 def test_the_narrow_one_fits_a_phone_as_it_is() -> None:
-    assert tall(topology(7, 3)).width <= 390 - 2 * 14 - 2 * 8 - 2
+    assert build_narrow_diagram(topology(7, 3)).width <= 390 - 2 * 14 - 2 * 8 - 2
 
 
 def test_lines_lead_from_proxies_to_the_leader_and_from_it_to_replicas() -> None:
-    kinds = [line.kind for line in wide(topology(3, 2)).lines]
+    kinds = [line.kind for line in build_wide_diagram(topology(3, 2)).lines]
     assert kinds.count("entry") == 1
     assert kinds.count("writes") == 1
     assert kinds.count("replication") == 2
@@ -71,16 +78,19 @@ def test_lines_lead_from_proxies_to_the_leader_and_from_it_to_replicas() -> None
 
 
 def test_without_a_leader_nothing_replicates_and_nothing_is_good() -> None:
-    for drawing in (wide(topology(3, 2, leader=None)), tall(topology(3, 2, leader=None))):
+    for drawing in (
+        build_wide_diagram(topology(3, 2, leader=None)),
+        build_narrow_diagram(topology(3, 2, leader=None)),
+    ):
         assert not {line.kind for line in drawing.lines} & {"writes", "replication"}
         assert drawing.nowhere == "no leader found"
         assert {card.kind for card in drawing.cards if card.role == "replica"} == {"waiting"}
-    assert wide(topology(3, 2)).nowhere == tall(topology(3, 2)).nowhere == ""
+    assert build_wide_diagram(topology(3, 2)).nowhere == build_narrow_diagram(topology(3, 2)).nowhere == ""
 
 
 def test_what_is_broken_looks_broken() -> None:
     lost = topology(3, 2, leader=1, role="unknown", state="no answer", problem="no answer from db-0:22")
-    card = next(card for card in wide(lost).cards if card.name == "db-0")
+    card = next(card for card in build_wide_diagram(lost).cards if card.name == "db-0")
     assert card.kind == "down"
     assert card.words[0] == ("no answer", "bad")
     assert card.title == "db-0: no answer from db-0:22"
@@ -88,17 +98,20 @@ def test_what_is_broken_looks_broken() -> None:
 
 def test_a_long_name_is_shortened_and_whole_in_its_title() -> None:
     name = "db-with-a-name-of-sixty-three-characters"
-    card = next(c for c in wide(topology(3, 2, name=name)).cards if c.name == name)
-    assert card.short.endswith("…")
-    assert len(card.short) <= 21
+    card = next(c for c in build_wide_diagram(topology(3, 2, name=name)).cards if c.name == name)
+    assert card.truncated_name.endswith("…")
+    assert len(card.truncated_name) <= 21
     assert name in card.title
 
 
 def test_it_is_also_said_in_words() -> None:
-    words = describe(topology(3, 2))
+    words = describe_topology(topology(3, 2))
     assert words.startswith("Applications reach the proxies p-0, p-1, which lead to the leader.")
     assert "db-1 is replica, streaming, 42 bytes behind" in words
 
 
 def test_a_load_balancer_is_the_way_in() -> None:
-    assert wide({**topology(3, 2), "load_balancer": "192.0.2.10"}).entry == "load balancer 192.0.2.10"
+    assert (
+        build_wide_diagram({**topology(3, 2), "load_balancer": "192.0.2.10"}).entry
+        == "load balancer 192.0.2.10"
+    )

@@ -23,10 +23,16 @@ from tests.worlds.drill_document import (
     switchover,
 )
 
-from kbpg.report.acceptance import drill_junit
-from kbpg.report.drill import html, kinds, markdown, sessions, verdict
-from kbpg.report.drill_chart import errors, happened, tick, wait, word
-from kbpg.report.files import DRILL_FILES, write
+from kbpg.report.acceptance import render_drill_junit
+from kbpg.report.drill import (
+    describe_clients,
+    group_runs_by_drill,
+    render_html,
+    render_markdown,
+    summarize_drills,
+)
+from kbpg.report.drill_chart import errors, event_label, format_axis_tick, format_wait, label_events
+from kbpg.report.files import DRILL_FILES, write_report_files
 
 Document = dict[str, Any]
 
@@ -52,33 +58,36 @@ Document = dict[str, Any]
     ],
 )
 def test_the_verdict_is_one_sentence(drills: tuple[Document, ...], said: str) -> None:
-    assert verdict(document(*drills)) == said
-    assert said[1:] in Page(html(document(*drills))).text
-    assert said in markdown(document(*drills))
+    assert summarize_drills(document(*drills)) == said
+    assert said[1:] in Page(render_html(document(*drills))).text
+    assert said in render_markdown(document(*drills))
 
 
 def test_runs_of_a_drill_are_one_line_with_the_median_and_the_worst() -> None:
-    found = {kind.name: kind for kind in kinds(document(crash(1, 3), switchover(), crash(2, 3), crash(3, 3)))}
+    found = {
+        kind.name: kind
+        for kind in group_runs_by_drill(document(crash(1, 3), switchover(), crash(2, 3), crash(3, 3)))
+    }
     assert list(found) == ["postmaster-crash", "switchover"]
     kind = found["postmaster-crash"]
-    assert kind.waits["pooled"].text == "2.5 s / 2.8 s"
-    assert (kind.errors["pooled"], kind.errors["direct"]) == (9, 24)
-    assert (kind.predicted, kind.goal) == ("0.3–5.5 s", ("≤ 3 s ✓", "good"))
-    assert found["switchover"].waits["direct"].text == "2.9 s"
-    assert found["switchover"].goal == ("–", "")
+    assert kind.longest_waits["pooled"].formatted == "2.5 s / 2.8 s"
+    assert (kind.error_counts["pooled"], kind.error_counts["direct"]) == (9, 24)
+    assert (kind.predicted_downtime, kind.rto_goal_label) == ("0.3–5.5 s", ("≤ 3 s ✓", "good"))
+    assert found["switchover"].longest_waits["direct"].formatted == "2.9 s"
+    assert found["switchover"].rto_goal_label == ("–", "")
 
 
 def test_a_goal_that_one_run_misses_is_missed() -> None:
     bad = crash(2, 2) | {"goal": {"rto": 3.0, "met": False}}
-    assert kinds(document(crash(1, 2), bad))[0].goal == ("≤ 3 s ✗ 1 of 2", "bad")
+    assert group_runs_by_drill(document(crash(1, 2), bad))[0].rto_goal_label == ("≤ 3 s ✗ 1 of 2", "bad")
 
 
 def test_every_form_has_every_drill_with_its_problems_and_events() -> None:
     found = several()
-    page = Page(html(found))
+    page = Page(render_html(found))
     assert page.open == []
     assert sum(tag == "svg" for tag, _ in page.tags) == 2 * len(found["drills"])
-    for text in (page.text, markdown(found)):
+    for text in (page.text, render_markdown(found)):
         for drill in found["drills"]:
             assert drill["title"] in text
             assert drill["summary"] in text
@@ -91,14 +100,14 @@ def test_every_form_has_every_drill_with_its_problems_and_events() -> None:
 
 def test_ports_are_the_clusters_own_where_they_are_known() -> None:
     own = document(crash(), ports={"pooled": 7432})
-    for text in (html(own), markdown(own)):
+    for text in (render_html(own), render_markdown(own)):
         assert "7432" in text
         assert "5432" in text
         assert "6432" not in text
 
 
 def test_every_drawing_is_named_and_described_once() -> None:
-    tree = html(several())
+    tree = render_html(several())
     ids = re.findall(r' id="([^"]+)"', tree)
     assert len(ids) == len(set(ids))
     for labels in re.findall(r'<svg[^>]* aria-labelledby="([^"]+)"', tree):
@@ -111,7 +120,7 @@ def test_every_drawing_is_named_and_described_once() -> None:
 
 
 def test_junit_has_a_case_a_run_and_its_problems() -> None:
-    suites = Tree.fromstring(drill_junit(several()))  # noqa: S314 - it was just written
+    suites = Tree.fromstring(render_drill_junit(several()))  # noqa: S314 - it was just written
     cases = suites.findall("./testsuite/testcase")
     assert (suites.get("tests"), suites.get("failures"), len(cases)) == ("8", "1", 8)
     assert [suite.get("name") for suite in suites.findall("./testsuite")][:2] == [
@@ -125,7 +134,7 @@ def test_junit_has_a_case_a_run_and_its_problems() -> None:
 
 
 def test_files_of_drills_are_written_like_those_of_a_validation(tmp_path: Path) -> None:
-    paths = write(tmp_path, several(), DRILL_FILES)
+    paths = write_report_files(tmp_path, several(), DRILL_FILES)
     assert [path.name for path in paths] == ["drill.md", "drill.html", "drill.json", "junit.xml"]
     assert json.loads((tmp_path / "drill.json").read_text()) == several()
 
@@ -144,7 +153,7 @@ def hostile(value: Any) -> Any:
 
 def test_hostile_texts_stay_texts() -> None:
     for changed in (hostile(document(broken(), poweroff(1, 2))), hostile(document(sequence(), idle()))):
-        page = Page(html(changed))
+        page = Page(render_html(changed))
         assert page.open == []
         assert not any(tag == "script" for tag, _ in page.tags)
         assert "<script>alert(1)</script>" in page.text
@@ -152,8 +161,8 @@ def test_hostile_texts_stay_texts() -> None:
             assert not any(
                 "script" in (value or "") for name, value in attributes.items() if name != "datetime"
             )
-        Tree.fromstring(drill_junit(changed))  # noqa: S314 - it was just written
-        text = markdown(changed)
+        Tree.fromstring(render_drill_junit(changed))  # noqa: S314 - it was just written
+        text = render_markdown(changed)
         assert "<script>" not in text.replace("&lt;", "")
         widths = {len(re.findall(r"(?<!\\)\|", line)) for line in text.splitlines() if line.startswith("|")}
         assert widths <= {14, 7, 4}
@@ -187,33 +196,33 @@ def absent(value: Any, key: str) -> Any:
 )
 def test_what_was_not_seen_may_be_absent(key: str) -> None:
     changed = absent(document(poweroff(), crash(1, 2), crash(2, 2), broken()), key)
-    page = html(changed)
+    page = render_html(changed)
     assert Page(page).open == []
     assert "None" not in page
-    assert "None" not in markdown(changed)
-    drill_junit(changed)
+    assert "None" not in render_markdown(changed)
+    render_drill_junit(changed)
 
 
 @pytest.mark.parametrize(
     "found", [document(), document(nothing()), document(idle()), document(nothing(), idle())]
 )
 def test_nothing_measured_is_said(found: Document) -> None:
-    page = Page(html(found))
+    page = Page(render_html(found))
     assert page.open == []
-    assert "None" not in page.text + markdown(found)
+    assert "None" not in page.text + render_markdown(found)
     assert ("Nothing was measured over time." in page.text) == (nothing() in found["drills"])
     assert ("none acknowledged" in page.text) == (idle() in found["drills"])
-    Tree.fromstring(drill_junit(found))  # noqa: S314 - it was just written
+    Tree.fromstring(render_drill_junit(found))  # noqa: S314 - it was just written
 
 
 def test_an_empty_list_of_drills_did_not_pass() -> None:
-    page = html(document())
+    page = render_html(document())
     assert 'class="panel verdict bad"' in page
     assert "<table" not in page
 
 
 def test_the_page_needs_nothing_else() -> None:
-    page = html(several())
+    page = render_html(several())
     assert not any(tag in ("script", "iframe", "img", "object") for tag, _ in Page(page).tags)
     assert "@import" not in page
     assert "url(" not in page
@@ -227,7 +236,7 @@ def test_the_page_needs_nothing_else() -> None:
     ("value", "text"), [(None, "–"), (0.0, "0.00 s"), (0.4, "0.40 s"), (0.96, "1.0 s"), (21.23, "21.2 s")]
 )
 def test_waits_are_in_seconds(value: float | None, text: str) -> None:
-    assert wait(value) == text
+    assert format_wait(value) == text
 
 
 @pytest.mark.parametrize(
@@ -238,9 +247,17 @@ def test_errors_are_counted_in_words(value: int | None, text: str) -> None:
 
 
 def test_moments_count_from_the_fault() -> None:
-    assert [event["when"] for event in happened(switchover())] == ["+0.0 s", "+1.9 s", "+2.6 s", "+4.1 s"]
-    assert [event["when"] for event in happened(switchover() | {"fault_at": None})][:2] == ["5.0 s", "6.9 s"]
-    assert (tick(-5.0, True), tick(0.0, True), tick(10.0, True), tick(0.1 + 0.2, False)) == (
+    assert [event["when"] for event in label_events(switchover())] == ["+0.0 s", "+1.9 s", "+2.6 s", "+4.1 s"]
+    assert [event["when"] for event in label_events(switchover() | {"fault_at": None})][:2] == [
+        "5.0 s",
+        "6.9 s",
+    ]
+    assert (
+        format_axis_tick(-5.0, True),
+        format_axis_tick(0.0, True),
+        format_axis_tick(10.0, True),
+        format_axis_tick(0.1 + 0.2, False),
+    ) == (
         "−5 s",
         "0 s",
         "+10 s",
@@ -249,15 +266,21 @@ def test_moments_count_from_the_fault() -> None:
 
 
 def test_several_faults_are_numbered_and_unknown_events_keep_their_name() -> None:
-    faults = [event["what"] for event in happened(sequence(3)) if event["kind"] == "fault"]
+    faults = [event["what"] for event in label_events(sequence(3)) if event["kind"] == "fault"]
     assert faults == ["fault 1", "fault 2", "fault 3"]
-    assert happened(proxy())[0]["what"] == "fault"
-    assert (word("checkpoint"), word("a-kind-with-a-long-name")) == ("checkpoint", "a-kind-with-a-l…")
+    assert label_events(proxy())[0]["what"] == "fault"
+    assert (event_label("checkpoint"), event_label("a-kind-with-a-long-name")) == (
+        "checkpoint",
+        "a-kind-with-a-l…",
+    )
 
 
 def test_the_clients_are_said() -> None:
-    assert sessions(document()) == (
+    assert describe_clients(document()) == (
         "Clients: 16 write through PgBouncer, 4 write without it, 4 read, each pausing 5 ms between rows."
     )
-    assert sessions(document(workload={"pooled": 1, "direct": 0})) == "Clients: 1 write through PgBouncer."
-    assert sessions(document(workload=None)) == "Clients: none."
+    assert (
+        describe_clients(document(workload={"pooled": 1, "direct": 0}))
+        == "Clients: 1 write through PgBouncer."
+    )
+    assert describe_clients(document(workload=None)) == "Clients: none."

@@ -19,7 +19,7 @@ from tests.unit.report.test_report_browser import (
 )
 from tests.worlds.drill_document import document, idle, nothing, sequence, several
 
-from kbpg.report.drill import html
+from kbpg.report.drill import render_html
 
 PAPER = 680
 """Pixels between the margins of an A4 page."""
@@ -59,7 +59,10 @@ addEventListener("load", () => {
 @pytest.fixture(scope="module")
 def pages() -> dict[str, str]:
     """Return the page of several drills, and that of unusual ones."""
-    return {"several": html(several()), "unusual": html(document(sequence(), idle(), nothing()))}
+    return {
+        "several": render_html(several()),
+        "unusual": render_html(document(sequence(), idle(), nothing())),
+    }
 
 
 @pytest.mark.parametrize("which", ["several", "unusual"])

@@ -21,22 +21,22 @@ from tests.worlds.drill_document import (
 )
 
 from kbpg.report.drill_chart import (
-    MOST,
-    TALL,
-    WIDE,
-    Bin,
+    MAX_LABELS,
+    NARROW_LAYOUT,
+    WIDE_LAYOUT,
     Chart,
-    Frame,
+    ChartLayout,
+    EventMark,
     Label,
-    Mark,
-    bins,
-    chart,
-    charts,
-    coarser,
+    TimeBin,
+    build_chart,
+    build_charts,
+    downsample_bins,
+    find_outage_span,
     longest_gap,
-    nice,
-    outage,
-    place,
+    parse_time_bins,
+    place_labels,
+    round_up_to_nice_number,
 )
 
 ALL = [poweroff(), crash(), switchover(), proxy(), broken(), idle(), sequence()]
@@ -55,11 +55,11 @@ def shape(drawn: Chart, kind: str) -> str:
 # --- the whole ------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("frame", [WIDE, TALL], ids=lambda frame: frame.name)
+@pytest.mark.parametrize("frame", [WIDE_LAYOUT, NARROW_LAYOUT], ids=lambda frame: frame.name)
 @pytest.mark.parametrize("found", ALL, ids=lambda found: found["name"])
-def test_everything_lies_inside(found: dict[str, Any], frame: Frame) -> None:
-    drawn = chart(found, frame)
-    assert drawn.height <= (300 if frame is WIDE else 420)
+def test_everything_lies_inside(found: dict[str, Any], frame: ChartLayout) -> None:
+    drawn = build_chart(found, frame)
+    assert drawn.height <= (300 if frame is WIDE_LAYOUT else 420)
     for each in drawn.shapes:
         assert "nan" not in each.path
         for x in re.findall(r"[MHL](-?[\d.]+)", each.path):
@@ -72,7 +72,7 @@ def test_everything_lies_inside(found: dict[str, Any], frame: Frame) -> None:
 
 
 def test_the_parts_of_a_power_cut() -> None:
-    drawn = chart(poweroff(), WIDE)
+    drawn = build_chart(poweroff(), WIDE_LAYOUT)
     assert texts(drawn, "outage") == ["21.3 s without a write"]
     assert texts(drawn, "label") == [
         *("fault", "noticed +18.9 s", "new leader +20.0 s", "writes again +21.3 s", "mended +30.0 s"),
@@ -93,7 +93,7 @@ def test_the_parts_of_a_power_cut() -> None:
 
 
 def test_the_outage_begins_at_the_fault_and_ends_with_the_first_write() -> None:
-    drawn = chart(poweroff(), WIDE)
+    drawn = build_chart(poweroff(), WIDE_LAYOUT)
     begin, end = (float(x) for x in re.findall(r"[MH]([\d.]+)", shape(drawn, "away"))[:2])
     fault, again = (float(re.findall(r"M([\d.]+)", shape(drawn, kind))[0]) for kind in ("fault", "recovered"))
     assert abs(begin - fault) < 4
@@ -101,12 +101,12 @@ def test_the_outage_begins_at_the_fault_and_ends_with_the_first_write() -> None:
 
 
 def test_writes_that_never_come_back_are_shaded_to_the_end() -> None:
-    drawn = chart(broken(), WIDE)
+    drawn = build_chart(broken(), WIDE_LAYOUT)
     assert texts(drawn, "outage") == ["55.0 s without a write until the end"]
 
 
 def test_what_only_some_clients_wait_for_is_no_outage() -> None:
-    drawn = chart(proxy(), WIDE)
+    drawn = build_chart(proxy(), WIDE_LAYOUT)
     assert texts(drawn, "outage") == ["longest wait 0.90 s"]
     assert not [each for each in drawn.shapes if each.kind == "away"]
 
@@ -114,19 +114,19 @@ def test_what_only_some_clients_wait_for_is_no_outage() -> None:
 def test_a_wait_that_is_known_to_begin_somewhere_is_shaded_there() -> None:
     found = proxy()
     found["figures"]["pooled"]["rto_at"] = 5.1
-    drawn = chart(found, WIDE)
+    drawn = build_chart(found, WIDE_LAYOUT)
     assert texts(drawn, "outage") == ["longest wait 0.90 s"]
     assert shape(drawn, "away")
 
 
 def test_of_many_faults_only_the_numbers_are_written() -> None:
-    for frame in (WIDE, TALL):
-        assert texts(chart(sequence(), frame), "label") == [str(number) for number in range(1, 13)]
+    for frame in (WIDE_LAYOUT, NARROW_LAYOUT):
+        assert texts(build_chart(sequence(), frame), "label") == [str(number) for number in range(1, 13)]
 
 
 def test_nothing_is_drawn_of_nothing() -> None:
-    assert charts(nothing()) == ()
-    assert len(charts(drill("x", "x", [(1.0, "fault", "x")]))) == 2
+    assert build_charts(nothing()) == ()
+    assert len(build_charts(drill("x", "x", [(1.0, "fault", "x")]))) == 2
 
 
 # --- labels ---------------------------------------------------------------------------------------------
@@ -137,40 +137,42 @@ def apart(labels: tuple[Label, ...]) -> None:
     for one, other in combinations(labels, 2):
         upper, lower = sorted((one, other), key=lambda label: label.row)
         if one.row == other.row:
-            assert one.span[1] <= other.span[0] or other.span[1] <= one.span[0]
+            assert one.x_extent[1] <= other.x_extent[0] or other.x_extent[1] <= one.x_extent[0]
         else:
-            assert not lower.span[0] < upper.mark.x < lower.span[1]
+            assert not lower.x_extent[0] < upper.mark.x < lower.x_extent[1]
 
 
 @pytest.mark.parametrize(
     "xs", [(0, 1, 2, 3), (0, 60, 61, 300), (300, 320, 330, 335), (50,) * 4, (0, 300, 310)]
 )
 def test_labels_lie_apart(xs: tuple[float, ...]) -> None:
-    labels = place([Mark(x, "ten chars.", "fault", rank) for rank, x in enumerate(xs)], 0, 336)
+    labels = place_labels([EventMark(x, "ten chars.", "fault", rank) for rank, x in enumerate(xs)], 0, 336)
     assert len(labels) == len(xs)
-    assert all(label.span[0] >= 0 and label.span[1] <= 336 for label in labels)
+    assert all(label.x_extent[0] >= 0 and label.x_extent[1] <= 336 for label in labels)
     apart(labels)
 
 
 def test_labels_that_find_no_place_are_those_of_the_lowest_rank() -> None:
-    marks = [Mark(x, "a label of some length", "fault", 40 - x) for x in range(40)]
-    labels = place(marks, 0, 336)
-    assert 0 < len(labels) <= MOST
-    assert max(label.mark.rank for label in labels) <= MOST
+    marks = [EventMark(x, "a label of some length", "fault", 40 - x) for x in range(40)]
+    labels = place_labels(marks, 0, 336)
+    assert 0 < len(labels) <= MAX_LABELS
+    assert max(label.mark.rank for label in labels) <= MAX_LABELS
     apart(labels)
-    assert place([Mark(5, "wider than all there is", "fault")], 0, 20) == ()
+    assert place_labels([EventMark(5, "wider than all there is", "fault")], 0, 20) == ()
 
 
 # --- series ---------------------------------------------------------------------------------------------
 
 
-def steady(*counts: int) -> tuple[Bin, ...]:
-    return tuple(Bin(index / 4, (index + 1) / 4, count, 0, 5.0, 9.0) for index, count in enumerate(counts))
+def steady(*counts: int) -> tuple[TimeBin, ...]:
+    return tuple(
+        TimeBin(index / 4, (index + 1) / 4, count, 0, 5.0, 9.0) for index, count in enumerate(counts)
+    )
 
 
 def test_coarser_bins_keep_sums_and_extremes() -> None:
-    fine = bins(series(60.0, pooled=(5.0, 26.0)), "pooled")
-    coarse = coarser(fine, 50)
+    fine = parse_time_bins(series(60.0, pooled=(5.0, 26.0)), "pooled")
+    coarse = downsample_bins(fine, 50)
     assert len(fine) == 240
     assert len(coarse) == 48
     assert sum(each.acknowledged for each in coarse) == sum(each.acknowledged for each in fine)
@@ -180,13 +182,17 @@ def test_coarser_bins_keep_sums_and_extremes() -> None:
 
 
 def test_lists_of_different_lengths_are_no_reason_to_fail() -> None:
-    found = bins(
+    found = parse_time_bins(
         {"bin": 0.5, "begin": 1.0, "pooled": {"acknowledged": [4, 2], "failed": [], "latency_ms": [3.0]}},
         "pooled",
     )
-    assert found == (Bin(1.0, 1.5, 4, 0, 3.0, None), Bin(1.5, 2.0, 2, 0, None, None))
-    assert found[0].rate == 8.0
-    assert bins({"bin": 0, "begin": 0.0, "pooled": {}}, "pooled") == bins(None, "pooled") == ()
+    assert found == (TimeBin(1.0, 1.5, 4, 0, 3.0, None), TimeBin(1.5, 2.0, 2, 0, None, None))
+    assert found[0].acknowledged_per_second == 8.0
+    assert (
+        parse_time_bins({"bin": 0, "begin": 0.0, "pooled": {}}, "pooled")
+        == parse_time_bins(None, "pooled")
+        == ()
+    )
 
 
 def test_the_longest_gap_is_found_after_the_fault() -> None:
@@ -209,11 +215,13 @@ def test_the_longest_gap_is_found_after_the_fault() -> None:
     ],
 )
 def test_when_nobody_could_write(counts: tuple[int, ...], waited: float | None, expected: Any) -> None:
-    assert outage(steady(*counts), 0.25, waited) == (None if expected is None else pytest.approx(expected))
+    assert find_outage_span(steady(*counts), 0.25, waited) == (
+        None if expected is None else pytest.approx(expected)
+    )
 
 
 @pytest.mark.parametrize(
     ("value", "step"), [(0, 1), (0.03, 0.05), (1, 1), (1.2, 2), (4.9, 5), (70, 100), (200, 200)]
 )
 def test_steps_are_round(value: float, step: float) -> None:
-    assert nice(value) == pytest.approx(step)
+    assert round_up_to_nice_number(value) == pytest.approx(step)

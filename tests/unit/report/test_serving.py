@@ -11,7 +11,7 @@ import pytest
 from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.errors import KbpgError, UsageError
-from kbpg.report.http_server import serve
+from kbpg.report.http_server import serve_page
 
 Ask = Callable[..., tuple[int, str]]
 
@@ -31,7 +31,7 @@ def ask() -> Ask:
         ports.append(int(address.removesuffix("/").rpartition(":")[2]))
         ready.set()
 
-    threading.Thread(target=serve, args=(page, 0, began), daemon=True).start()
+    threading.Thread(target=serve_page, args=(page, 0, began), daemon=True).start()
     assert ready.wait(HANG_TIMEOUT)
 
     def asked(path: str = "/", method: str = "GET", **headers: str) -> tuple[int, str]:
@@ -70,8 +70,8 @@ def test_a_port_that_is_taken() -> None:
     def again(address: str) -> None:
         port = int(address.removesuffix("/").rpartition(":")[2])
         with pytest.raises(UsageError, match=f"port {port} of this machine: address already in use"):
-            serve(str, port, lambda _: None)
+            serve_page(str, port, lambda _: None)
         signal.raise_signal(signal.SIGINT)
 
     with pytest.raises(KeyboardInterrupt):
-        serve(str, 0, again)
+        serve_page(str, 0, again)

@@ -21,8 +21,8 @@ from tests.unit.report.test_report_browser import (
 )
 from tests.worlds.waiting import HANG_TIMEOUT
 
-from kbpg.report.http_server import serve
-from kbpg.report.status import html
+from kbpg.report.http_server import serve_page
+from kbpg.report.status import render_html
 
 MEASURE = """
 <script>
@@ -47,7 +47,7 @@ addEventListener("load", () => {
 
 
 def page(age: timedelta, every: float | None = 60.0) -> str:
-    return html(replace(GONE, at=datetime.now(UTC) - age), [], every=every)
+    return render_html(replace(GONE, at=datetime.now(UTC) - age), [], every=every)
 
 
 @pytest.mark.parametrize("width", [PHONE, SCREEN])
@@ -80,7 +80,9 @@ def address() -> str:
         found.append(at)
         ready.set()
 
-    threading.Thread(target=serve, args=(partial(page, timedelta(hours=5)), 0, began), daemon=True).start()
+    threading.Thread(
+        target=serve_page, args=(partial(page, timedelta(hours=5)), 0, began), daemon=True
+    ).start()
     assert ready.wait(HANG_TIMEOUT)
     return found[0]
 

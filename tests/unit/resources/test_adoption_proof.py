@@ -11,7 +11,13 @@ from tests.worlds.health_world import World
 
 from kbpg.credentials import scram
 from kbpg.engine.facts import Facts, NotKnown
-from kbpg.resources.adoption import Proof, covers, lets_in, on_host, sources
+from kbpg.resources.adoption import (
+    AdoptionCheck,
+    directory_contains,
+    hba_allows_password_login,
+    mount_sources,
+    to_host_path,
+)
 from kbpg.resources.files import DataDirectory, DataDirectoryFact
 from kbpg.secret import Secret
 from kbpg.services.data_directory import DataFact
@@ -23,18 +29,18 @@ MOUNT = "/opt/keybuzz/postgres/data"
 
 def doubts(world: World, host: str = "db-2", rules: Any = ()) -> list[str]:
     facts: Facts = world.snapshot().facts
-    proof = Proof(world.context, facts)
-    hba = next(f for f in proof.questions() if isinstance(f, RowsFact) and f.name == "who may connect")
+    proof = AdoptionCheck(world.context, facts)
+    hba = next(f for f in proof.required_facts() if isinstance(f, RowsFact) and f.name == "who may connect")
     if rules:
         for name in world.context.db_names:
             world.answers[name][hba.key] = rules
-        proof = Proof(world.context, world.snapshot().facts)
-    return proof.doubts(host)
+        proof = AdoptionCheck(world.context, world.snapshot().facts)
+    return proof.find_obstacles(host)
 
 
 def where(world: World) -> RowsFact:
     """Return the question for PostgreSQL's own directory."""
-    facts = Proof(world.context, world.snapshot().facts).questions()
+    facts = AdoptionCheck(world.context, world.snapshot().facts).required_facts()
     return next(f for f in facts if isinstance(f, RowsFact) and f.name == "data directory")
 
 
@@ -113,7 +119,7 @@ def other_superuser_password(world: World) -> None:
 
 
 def other_app_password(world: World) -> None:
-    world.role("kb_app", verifier=scram.verifier(Secret("another-password")))
+    world.role("kb_app", verifier=scram.make_verifier(Secret("another-password")))
 
 
 def md5(world: World) -> None:
@@ -179,7 +185,7 @@ REPLICATION = ("host", ["replication"], ["replicator"], "192.0.2.0", "255.255.25
     ],
 )
 def test_who_is_let_in(rules: list[Any], allowed: bool) -> None:
-    assert lets_in(rules, "replication", "replicator", "192.0.2.2") is allowed
+    assert hba_allows_password_login(rules, "replication", "replicator", "192.0.2.2") is allowed
 
 
 def test_another_replication_user_needs_a_line_for_kbpgs() -> None:
@@ -203,9 +209,9 @@ def test_mounts_by_either_option() -> None:
         "Mounts": [{"Source": "/srv", "Destination": "/var/lib"}],
         "HostConfig": {"Binds": ["/srv/a:/a"]},
     }
-    assert on_host(mounted, "/var/lib/pg/data") == "/srv/pg/data"
-    assert on_host(mounted, "/a") == "/srv/a"
-    assert on_host(mounted, "/elsewhere") == ""
-    assert sources(container) == ["/srv/a", "/srv/b"]
-    assert covers("/opt/keybuzz", MOUNT)
-    assert not covers("/opt/key", MOUNT)
+    assert to_host_path(mounted, "/var/lib/pg/data") == "/srv/pg/data"
+    assert to_host_path(mounted, "/a") == "/srv/a"
+    assert to_host_path(mounted, "/elsewhere") == ""
+    assert mount_sources(container) == ["/srv/a", "/srv/b"]
+    assert directory_contains("/opt/keybuzz", MOUNT)
+    assert not directory_contains("/opt/key", MOUNT)

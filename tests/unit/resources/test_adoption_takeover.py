@@ -18,7 +18,13 @@ from kbpg.engine.model import CLUSTER, Impact, Placed, Status
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Output
 from kbpg.inventory.load import load
-from kbpg.resources.adoption import Adopted, AdoptionDone, AdoptionOrder, HandoverFirst, KeptAside
+from kbpg.resources.adoption import (
+    AdoptedClusterRecord,
+    AdoptionDone,
+    AdoptionOrder,
+    SavedOriginalConfiguration,
+    SwitchoverPrerequisites,
+)
 from kbpg.resources.databases import Role
 from kbpg.resources.files import File, ListingFact
 from kbpg.resources.rolling import OneProxyAtATime
@@ -48,7 +54,7 @@ def answers(record: object = None, *, data: str = MINE) -> dict[str, dict[str, o
 
 def adopt(known: dict[str, dict[str, object]]) -> FakeHost:
     """Compare and fix on db-2, and return the host."""
-    resource, host = Adopted(CONTEXT), with_docker(FakeHost("db-2"), "/opt/keybuzz/kbpg")
+    resource, host = AdoptedClusterRecord(CONTEXT), with_docker(FakeHost("db-2"), "/opt/keybuzz/kbpg")
     place = site("db-2", {"db-2": host}, known)
     change = compare(Placed("db-2", resource), place.facts).change
     assert change is not None
@@ -72,7 +78,7 @@ def test_the_record_has_the_leaders_identifier_at_once(record: object) -> None:
 
 def test_a_host_that_is_recorded_is_left_alone() -> None:
     known = answers({"cluster": "kb", "system_identifier": MINE})
-    assert compare(Placed("db-2", Adopted(CONTEXT)), knowing(known, "db-2")).status is Status.OK
+    assert compare(Placed("db-2", AdoptedClusterRecord(CONTEXT)), knowing(known, "db-2")).status is Status.OK
 
 
 @pytest.mark.parametrize(
@@ -91,7 +97,7 @@ def test_what_is_not_this_systems_is_refused(known: dict[str, dict[str, object]]
 def test_without_a_leader_nothing_is_known() -> None:
     known = answers()
     known["db-1"][NODE.key] = known["db-3"][NODE.key]
-    assert compare(Placed("db-2", Adopted(CONTEXT)), knowing(known, "db-2")).unknown
+    assert compare(Placed("db-2", AdoptedClusterRecord(CONTEXT)), knowing(known, "db-2")).is_unknown
 
 
 # --- the order -------------------------------------------------------------------------------------------
@@ -135,11 +141,11 @@ KEPT, FILES = ListingFact("/opt/keybuzz/kbpg/before-adoption"), ListingFact("/op
 
 
 def kept(labels: dict[str, str], there: set[str], files: set[str]) -> list[str]:
-    resource = KeptAside(CONTEXT, "patroni", "/opt/keybuzz/patroni")
+    resource = SavedOriginalConfiguration(CONTEXT, "patroni", "/opt/keybuzz/patroni")
     container = {"patroni": {"Config": {"Labels": labels}}}
     known = {CONTAINERS.key: container, KEPT.key: frozenset(there), FILES.key: frozenset(files)}
     found = compare(Placed("db-2", resource), knowing({"db-2": known}, "db-2")).change
-    return found.lines() if found else []
+    return found.diff_lines() if found else []
 
 
 def test_what_is_left_to_be_kept() -> None:
@@ -162,7 +168,7 @@ def test_a_copy_that_was_cut_off_is_made_again_before_anything_is_taken_away() -
 
     def fix(there: set[str]) -> list[str]:
         resource, container = (
-            KeptAside(CONTEXT, "patroni", "/opt/keybuzz/patroni"),
+            SavedOriginalConfiguration(CONTEXT, "patroni", "/opt/keybuzz/patroni"),
             {"Config": {"Labels": {}}},
         )
         known = {CONTAINERS.key: {"patroni": container}, KEPT.key: there, FILES.key: {"db1.yml"}}
@@ -208,12 +214,12 @@ TIMERS = {"loop_wait": 2, "retry_timeout": 5, "ttl": 20}
 def test_what_a_handover_needs(config: dict[str, object], wrong: set[str]) -> None:
     known = answers()
     known["db-1"][ConfigFact(8008).key] = config
-    change = compare(Placed(CLUSTER, HandoverFirst(CONTEXT)), knowing(known, CLUSTER)).change
-    assert (set(change.names()) if change else set()) == wrong
+    change = compare(Placed(CLUSTER, SwitchoverPrerequisites(CONTEXT)), knowing(known, CLUSTER)).change
+    assert (set(change.changed_keys()) if change else set()) == wrong
 
 
 def test_a_node_in_an_image_of_its_own_gets_no_ttl_that_it_does_not_take() -> None:
-    wanted = HandoverFirst(context("failover: instant\n")).want(knowing({}, CLUSTER))
+    wanted = SwitchoverPrerequisites(context("failover: instant\n")).want(knowing({}, CLUSTER))
     assert wanted == {"ttl": 20, "loop_wait": 1, "retry_timeout": 4, "synchronous": True}
 
 
@@ -224,8 +230,8 @@ def test_proxies_are_replaced_one_after_another() -> None:
     rollout = OneProxyAtATime(lambda name: pytest.fail(f"{name} is not waited for here"))
     facts = knowing({}, CLUSTER)
     restart = {"px-1": Impact.RESTART, "px-2": Impact.RESTART}
-    assert rollout.waves(restart, facts) == [["px-1"], ["px-2"]]
-    assert rollout.waves({"px-1": Impact.NONE, "px-2": Impact.RELOAD}, facts) == [["px-1", "px-2"]]
+    assert rollout.plan_batches(restart, facts) == [["px-1"], ["px-2"]]
+    assert rollout.plan_batches({"px-1": Impact.NONE, "px-2": Impact.RELOAD}, facts) == [["px-1", "px-2"]]
     mixed = {"px-1": Impact.RESTART, "px-2": Impact.RELOAD, "px-3": Impact.NONE}
-    assert rollout.waves(mixed, facts) == [["px-2", "px-3"], ["px-1"]]
-    rollout.after(site("px-1", {}), Impact.RELOAD)
+    assert rollout.plan_batches(mixed, facts) == [["px-2", "px-3"], ["px-1"]]
+    rollout.after_change(site("px-1", {}), Impact.RELOAD)

@@ -10,7 +10,7 @@ import pytest
 
 from kbpg.health.queries import LogsFact
 from kbpg.hosts.host import Output
-from kbpg.resources.container import READ_LINES, last_lines, read_command, script
+from kbpg.resources.container import LOG_SCAN_LINES, docker_logs_command, filter_log_tail, log_tail_script
 
 AT = "2026-11-29 16:51:44.539 UTC [29037] "
 CONNECTIONS = (
@@ -39,14 +39,14 @@ def noisy() -> list[str]:
 
 def test_the_last_lines_are_of_what_is_no_connection() -> None:
     text = "\n".join(noisy())
-    assert last_lines(text, 3) == list(OTHERS[-3:])
-    assert last_lines(text, 100) == list(OTHERS)
-    assert last_lines("", 8) == []
+    assert filter_log_tail(text, 3) == list(OTHERS[-3:])
+    assert filter_log_tail(text, 100) == list(OTHERS)
+    assert filter_log_tail("", 8) == []
 
 
 @pytest.mark.parametrize("line", CONNECTIONS)
 def test_each_line_of_a_connection_is_left_out(line: str) -> None:
-    assert last_lines(line, 8) == []
+    assert filter_log_tail(line, 8) == []
 
 
 @pytest.mark.parametrize("end", ["", "\n"])
@@ -57,10 +57,12 @@ def test_the_host_gives_the_same(tmp_path: Path, end: str) -> None:
     docker.write_text(f'#!/bin/sh\necho "$@" >"{tmp_path}/asked"\ncat "{tmp_path}/said" >&2\n')
     docker.chmod(0o755)
     path = {**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}"}
-    ran = subprocess.run(["sh", "-c", script("patroni", 4)], env=path, capture_output=True, check=True)
+    ran = subprocess.run(
+        ["sh", "-c", log_tail_script("patroni", 4)], env=path, capture_output=True, check=True
+    )
     assert ran.stdout.decode("latin-1").splitlines() == list(OTHERS[-4:])
     assert ran.stdout.endswith(b"\n")
-    assert (tmp_path / "asked").read_text() == f"logs --tail {READ_LINES} patroni\n"
+    assert (tmp_path / "asked").read_text() == f"logs --tail {LOG_SCAN_LINES} patroni\n"
     fact = LogsFact(("patroni", "none"))
     ran = subprocess.run(["sh", "-c", fact.script], env=path, capture_output=True, check=True)
     found = fact.parse(Output(ran.returncode, ran.stdout.decode("latin-1"), ""))
@@ -68,4 +70,4 @@ def test_the_host_gives_the_same(tmp_path: Path, end: str) -> None:
 
 
 def test_enough_is_read() -> None:
-    assert read_command("patroni") == ["docker", "logs", "--tail", "2000", "patroni"]
+    assert docker_logs_command("patroni") == ["docker", "logs", "--tail", "2000", "patroni"]

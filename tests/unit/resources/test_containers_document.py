@@ -19,8 +19,13 @@ from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import CREDENTIALS, context
 from tests.worlds.waiting import HANG_TIMEOUT
 
-from kbpg.inventory.rules import USUAL, haproxy_memory, pgbouncer_memory
-from kbpg.resources.container import THROW_AWAY, THROW_AWAY_WITH_NETWORK, ContainerSpec, pids_limit
+from kbpg.inventory.rules import DEFAULT_MEMORY_LIMIT, haproxy_memory_limit, pgbouncer_memory_limit
+from kbpg.resources.container import (
+    ONE_OFF_OPTIONS,
+    ONE_OFF_OPTIONS_WITH_NETWORK,
+    ContainerSpec,
+    postgres_pids_limit,
+)
 from kbpg.services.templates import render
 from kbpg.steps import node, s03_haproxy, s04_pgbouncer
 
@@ -31,9 +36,9 @@ ITEMS = [*(f"4.{n}" for n in range(1, 13)), *(f"5.{n}" for n in range(1, 33))]
 CONTEXT = context()
 DB, PROXY = CONTEXT.inventory.db[0], CONTEXT.inventory.proxies[0]
 SPECS = {
-    "patroni": node._container(CONTEXT, DB),
-    "haproxy": s03_haproxy._container(CONTEXT),
-    "pgbouncer": s04_pgbouncer._container(CONTEXT, PROXY),
+    "patroni": node._container_spec(CONTEXT, DB),
+    "haproxy": s03_haproxy._container_spec(CONTEXT),
+    "pgbouncer": s04_pgbouncer._container_spec(CONTEXT, PROXY),
 }
 DOCKERFILES = {name: render(f"{name}/Dockerfile.j2", inventory=CONTEXT.inventory) for name in SPECS}
 SOURCES = {
@@ -61,9 +66,9 @@ def made(name: str) -> Made:
     spec = SPECS[name]
     host = with_docker(FakeHost("h"))
     host.images = {spec.image: image(spec.inputs, spec.image)}
-    assert docker(host, spec.argv()[1:], b"").ok
+    assert docker(host, spec.docker_run_command()[1:], b"").ok
     shown = host.containers[name]
-    options = spec.argv()[: spec.argv().index(spec.image)]
+    options = spec.docker_run_command()[: spec.docker_run_command().index(spec.image)]
     return Made(options, shown["Config"], shown["HostConfig"], DOCKERFILES[name])
 
 
@@ -183,7 +188,7 @@ def test_the_figures_in_the_document_are_those_in_use() -> None:
     text = DOCUMENT.read_text(encoding="utf-8")
     assert "`PidsLimit` is 1024 for the proxies; for Patroni 4096, from 3073 `max_connections` 8192" in text
     assert {SPECS[name].pids_limit for name in ("haproxy", "pgbouncer")} == {1024}
-    assert [pids_limit(n) for n in (25, 100, 3072, 3073, 7168, 7169, 10_000)] == [
+    assert [postgres_pids_limit(n) for n in (25, 100, 3072, 3073, 7168, 7169, 10_000)] == [
         *(4096, 4096, 4096),
         *(8192, 8192),
         *(16384, 16384),
@@ -204,33 +209,36 @@ def test_the_connections_that_the_usual_limit_is_enough_for_are_as_documented() 
             f"haproxy: {{max_connections: {8750 + more}}}\n"
             f"pgbouncer: {{max_client_connections: {14740 + more}}}\n"
         ).inventory
-        assert {haproxy_memory(inventory) == USUAL, pgbouncer_memory(inventory) == USUAL} == {usual}
+        assert {
+            haproxy_memory_limit(inventory) == DEFAULT_MEMORY_LIMIT,
+            pgbouncer_memory_limit(inventory) == DEFAULT_MEMORY_LIMIT,
+        } == {usual}
 
 
 def test_no_secret_is_in_the_command_line_of_a_container() -> None:
-    words = " ".join(word for spec in SPECS.values() for word in spec.argv())
+    words = " ".join(word for spec in SPECS.values() for word in spec.docker_run_command())
     assert [secret for secret in SECRETS if secret.reveal() in words] == []
 
 
 def test_a_throw_away_container_is_held_as_tightly() -> None:
-    words = " ".join(THROW_AWAY)
+    words = " ".join(ONE_OFF_OPTIONS)
     for option in ("--network none", "--read-only", "--cap-drop ALL", "no-new-privileges", "--pids-limit"):
         assert option in words
     runs = [m for text in SOURCES.values() for m in re.findall(r'"docker", "run",[^\n\]]*', text)]
     # `docker run --detach` is a container that stays: ContainerSpec
     assert [line for line in runs if "THROW_AWAY" not in line and "--detach" not in line] == []
     assert len(runs) == 6
-    assert set(THROW_AWAY) - set(THROW_AWAY_WITH_NETWORK) == {"none"}
+    assert set(ONE_OFF_OPTIONS) - set(ONE_OFF_OPTIONS_WITH_NETWORK) == {"none"}
 
 
 def test_a_changed_limit_of_connections_leaves_the_container_alone() -> None:
     def spec(settings: str) -> ContainerSpec:
         wanted = context(settings)
-        return node._container(wanted, wanted.inventory.db[0])
+        return node._container_spec(wanted, wanted.inventory.db[0])
 
-    assert spec("postgresql: {max_connections: 3000}\n").state() == SPECS["patroni"].state()
+    assert spec("postgresql: {max_connections: 3000}\n").expected_state() == SPECS["patroni"].expected_state()
     assert spec("postgresql: {max_connections: 4000}\n").pids_limit == 8192
-    assert spec("pgbouncer: {pool_size: 200}\n").state() == SPECS["patroni"].state()
+    assert spec("pgbouncer: {pool_size: 200}\n").expected_state() == SPECS["patroni"].expected_state()
 
 
 # --- what the health checks say, by a real shell -------------------------------------------------------

@@ -19,12 +19,12 @@ from tests.worlds import hostile
 from kbpg.engine.facts import NotKnown
 from kbpg.hosts.host import Output
 from kbpg.resources import firewall
-from kbpg.resources.firewall import Guarded, Rules, RulesFact
+from kbpg.resources.firewall import LoadedRules, PortRule, RulesFact
 
 GUARDED = (
-    Guarded(7000, "Raft", tuple(ip_network(f"10.0.0.{n}") for n in (120, 121, 122))),
-    Guarded(6432, "PgBouncer", (ip_network("10.9.0.0/16"), ip_network("2001:db8::/32"))),
-    Guarded(8404, "HAProxy's statistics", None),
+    PortRule(7000, "Raft", tuple(ip_network(f"10.0.0.{n}") for n in (120, 121, 122))),
+    PortRule(6432, "PgBouncer", (ip_network("10.9.0.0/16"), ip_network("2001:db8::/32"))),
+    PortRule(8404, "HAProxy's statistics", None),
 )
 Rule = dict[str, Any]
 
@@ -95,16 +95,16 @@ def listed(mask: Any = IN_1_1_3) -> dict[str, list[Rule]]:
 
 
 def read(document: Any) -> tuple[str, ...]:
-    return firewall.read(json.dumps(document))
+    return firewall.parse_nft_listing(json.dumps(document))
 
 
 @pytest.mark.parametrize("mask", [IN_0_9_8, IN_1_0_6, IN_1_1_3, NUMERIC])
 def test_what_was_loaded_is_what_is_wanted_whatever_the_version(mask: Any) -> None:
-    assert read(listed(mask)) == firewall.wanted(GUARDED)
+    assert read(listed(mask)) == firewall.expected_rule_lines(GUARDED)
 
 
 def test_who_reaches_a_port_is_readable() -> None:
-    assert firewall.read_reach(read(listed())) == {
+    assert firewall.allowed_sources_by_port(read(listed())) == {
         7000: "10.0.0.120, 10.0.0.121, 10.0.0.122",
         6432: "10.9.0.0/16, 2001:db8::/32",
     }
@@ -148,7 +148,7 @@ def rules_before_the_chain(d: Any) -> None:
 def test_other_words_for_the_same_rules_are_no_difference(change: Callable[[Any], None]) -> None:
     document = listed()
     change(document)
-    assert read(document) == firewall.wanted(GUARDED)
+    assert read(document) == firewall.expected_rule_lines(GUARDED)
 
 
 def set_at(index: int, key: str, value: Any) -> Callable[[Any], None]:
@@ -227,25 +227,25 @@ def another_chain(d: Any) -> None:
 def test_every_difference_is_seen(change: Callable[[Any], None]) -> None:
     document = listed()
     change(document)
-    assert read(document) != firewall.wanted(GUARDED)
+    assert read(document) != firewall.expected_rule_lines(GUARDED)
 
 
 def test_a_port_without_its_drop_is_open_and_rules_behind_a_drop_do_not_count() -> None:
     document = listed()
     without(6)(document)
-    assert 7000 not in firewall.read_reach(read(document))
+    assert 7000 not in firewall.allowed_sources_by_port(read(document))
     document = listed()
     document["nftables"].append(rule(match("tcp", "dport", 6432), ACCEPT))
-    assert firewall.read_reach(read(document))[6432] == "10.9.0.0/16, 2001:db8::/32"
+    assert firewall.allowed_sources_by_port(read(document))[6432] == "10.9.0.0/16, 2001:db8::/32"
     document = listed()
     document["nftables"].insert(3, dropping(7000))
-    assert firewall.read_reach(read(document))[7000] == "nobody"
+    assert firewall.allowed_sources_by_port(read(document))[7000] == "nobody"
 
 
 @pytest.mark.parametrize("text", ["", "{", "null", "[]", "{}", '{"nftables": 7}', '{"nftables": [7]}'])
 def test_what_is_no_listing_is_not_known(text: str) -> None:
     with pytest.raises(ValueError, match=r"."):
-        firewall.read(text)
+        firewall.parse_nft_listing(text)
     with pytest.raises(NotKnown):
         RulesFact().parse(Output(0, f"confirmed\nawake\n{text}"))
 
@@ -281,21 +281,24 @@ def test_hostile_listings_are_a_difference_or_not_known_and_print_on_one_line(
 @pytest.mark.parametrize(
     ("output", "rules"),
     [
-        (Output(44, ""), Rules()),
-        (Output(45, ""), Rules(nft=False)),
+        (Output(44, ""), LoadedRules()),
+        (Output(45, ""), LoadedRules(nft=False)),
         (
             Output(46, "", "Operation not permitted (you must be root)\nmore"),
-            Rules(error="nft does not tell its rules: Operation not permitted (you must be root)"),
+            LoadedRules(error="nft does not tell its rules: Operation not permitted (you must be root)"),
         ),
         (Output(1, "confirmed\nawake\n", "Error: JSON support not compiled-in"), None),
         (
             Output(0, f"unconfirmed\nawake\n{json.dumps(listed())}\n"),
-            Rules(firewall.wanted(GUARDED), unconfirmed=True),
+            LoadedRules(firewall.expected_rule_lines(GUARDED), unconfirmed=True),
         ),
-        (Output(0, f"confirmed\nawake\n{json.dumps(listed())}\n"), Rules(firewall.wanted(GUARDED))),
+        (
+            Output(0, f"confirmed\nawake\n{json.dumps(listed())}\n"),
+            LoadedRules(firewall.expected_rule_lines(GUARDED)),
+        ),
     ],
 )
-def test_answers(output: Output, rules: Rules | None) -> None:
+def test_answers(output: Output, rules: LoadedRules | None) -> None:
     found = RulesFact().parse(output)
     if rules is None:
         assert "JSON support" in found.error

@@ -17,7 +17,7 @@ from tests.unit.resources.test_firewall_listing import GUARDED, listed
 from tests.worlds.small_cluster import context
 from tests.worlds.waiting import HANG_TIMEOUT
 
-from kbpg.engine.facts import Facts, Knowledge, NotKnown
+from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.engine.model import ABSENT, Change, Site
 from kbpg.engine.run import Run
 from kbpg.errors import CommandFailed, NotConverged
@@ -25,9 +25,17 @@ from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.host import Output
 from kbpg.operations.removal import remove_firewall
 from kbpg.resources import firewall
-from kbpg.resources.firewall import FirewallRules, FirewallUnit, Rules, RulesFact, Unit, UnitFact, load
-from kbpg.resources.preflight import Needs, PreflightSubject
-from kbpg.resources.preflight import firewall as check
+from kbpg.resources.firewall import (
+    FirewallRules,
+    FirewallUnit,
+    LoadedRules,
+    RulesFact,
+    UnitFact,
+    UnitState,
+    load_rules,
+)
+from kbpg.resources.preflight import HostRequirements, PreflightSubject
+from kbpg.resources.preflight import check_firewall as check
 from kbpg.resources.system import Nftables
 from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.machine import System, SystemFact
@@ -76,9 +84,9 @@ class World:
 
     def site(self) -> Site:
         host = LocalHost()
-        return Run(context(), {"db-1": host}, host).reading.site("db-1")
+        return Run(context(), {"db-1": host}, host).reading.make_site("db-1")
 
-    def asked(self) -> Rules:
+    def asked(self) -> LoadedRules:
         question = RulesFact()
         return question.parse(LocalHost().read([question])[question.key])
 
@@ -91,13 +99,13 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> World:
         program.chmod(0o755)
     found = World(tmp_path, str(tmp_path / "guard"))
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    monkeypatch.setattr(firewall, "GUARD", found.guard)
-    monkeypatch.setattr(firewall, "GUARD", found.guard)
+    monkeypatch.setattr(firewall, "GUARD_FILE_PREFIX", found.guard)
+    monkeypatch.setattr(firewall, "GUARD_FILE_PREFIX", found.guard)
     return found
 
 
 def test_rules_are_tried_loaded_and_confirmed_and_no_guard_is_left(world: World) -> None:
-    load(world.site(), b"the rules\n")
+    load_rules(world.site(), b"the rules\n")
     assert world.table == "the rules\n"
     assert world.calls == ["-c -f -", "-f -"]
     assert world.guards == []
@@ -106,7 +114,7 @@ def test_rules_are_tried_loaded_and_confirmed_and_no_guard_is_left(world: World)
 def test_rules_that_nft_refuses_are_not_loaded_and_its_words_are_told(world: World) -> None:
     (world.directory / "table").write_text("before")
     with pytest.raises(CommandFailed) as caught:
-        load(world.site(), b"nonsense\n")
+        load_rules(world.site(), b"nonsense\n")
     assert "syntax error" in "\n".join(caught.value.lines())
     assert (world.table, world.guards, world.calls) == ("before", [], ["-c -f -"])
 
@@ -115,7 +123,7 @@ def test_where_the_kernel_refuses_them_the_guard_does_not_remove_those_of_before
     (world.directory / "table").write_text("before")
     (world.directory / "broken").touch()
     with pytest.raises(CommandFailed) as caught:
-        load(world.site(), b"the rules\n")
+        load_rules(world.site(), b"the rules\n")
     assert "Operation not supported" in "\n".join(caught.value.lines())
     assert (world.table, world.guards) == ("before", [])
 
@@ -129,7 +137,7 @@ def test_rules_that_are_not_confirmed_are_taken_away_by_the_host(
     original = LocalHost.run
 
     def cut_off(self: LocalHost, argv: list[str], **more: object) -> Output:
-        if argv[2] == firewall._CONFIRM:
+        if argv[2] == firewall._CONFIRM_SCRIPT:
             (world.directory / "time-is-up").write_text("")
             # Reading ends when the guard has removed the table
             (world.directory / "taken").read_text()
@@ -137,7 +145,7 @@ def test_rules_that_are_not_confirmed_are_taken_away_by_the_host(
 
     monkeypatch.setattr(LocalHost, "run", cut_off)
     with pytest.raises(NotConverged, match="the host removed the firewall's rules"):
-        load(site, b"the rules\n")
+        load_rules(site, b"the rules\n")
     assert (world.table, world.guards) == (None, [])
 
 
@@ -146,7 +154,7 @@ def test_a_guard_that_is_not_needed_ends_with_all_its_processes(world: World, sh
     argv = ["sh", "-c", "sleep 60; true"]
     with subprocess.Popen(argv, start_new_session=True, stdout=subprocess.PIPE) as guard:
         (world.directory / "guard.1").write_text(f"{guard.pid}\n")
-        LocalHost().run([shell, "-c", firewall._CONFIRM, "kbpg-firewall", f"{world.guard}.1"])
+        LocalHost().run([shell, "-c", firewall._CONFIRM_SCRIPT, "kbpg-firewall", f"{world.guard}.1"])
         # Standard output ends with the last process that has it
         assert guard.communicate(timeout=HANG_TIMEOUT) == (b"", None)
     assert world.guards == []
@@ -157,7 +165,7 @@ def test_a_guard_that_an_earlier_run_left_has_no_say_any_more(world: World) -> N
     (world.directory / "table").write_text("before")
     (world.directory / "listing").write_text(json.dumps(listed()))
     assert world.asked().unconfirmed
-    load(world.site(), b"the rules\n")
+    load_rules(world.site(), b"the rules\n")
     assert world.guards == []
     assert not world.asked().unconfirmed
 
@@ -168,7 +176,7 @@ def test_rules_that_take_writes_away_give_way_to_those_of_before(world: World, b
         (world.directory / "table").write_text(before)
     rules, site = FirewallRules(GUARDED, b"the rules\n"), world.site()
     change = Change(ABSENT, {"rules": "new"})
-    undo = rules.undo(site, change)
+    undo = rules.prepare_undo(site, change)
     rules.fix(site, change)
     assert undo is not None
     undo(site)
@@ -180,37 +188,37 @@ def test_rules_that_take_writes_away_give_way_to_those_of_before(world: World, b
 
 
 def test_the_question_reads_only_and_knows_all_answers(world: World) -> None:
-    assert world.asked() == Rules()
+    assert world.asked() == LoadedRules()
     (world.directory / "table").touch()
     (world.directory / "listing").write_text(json.dumps(listed()))
-    assert world.asked() == Rules(firewall.wanted(GUARDED))
+    assert world.asked() == LoadedRules(firewall.expected_rule_lines(GUARDED))
     (world.directory / "table").write_text("table inet kbpg {\n\tflags dormant\n")
-    assert world.asked().lines == ("table dormant", *firewall.wanted(GUARDED))
+    assert world.asked().lines == ("table dormant", *firewall.expected_rule_lines(GUARDED))
     (world.directory / "silent").touch()
     assert world.asked().error.endswith("Operation not permitted")
     (world.directory / "nft").rename(world.directory / "other")
     if not any(Path(directory, "nft").exists() for directory in os.environ["PATH"].split(":")):
-        assert world.asked() == Rules(nft=False)
+        assert world.asked() == LoadedRules(nft=False)
 
 
 def knowing(**answers: object) -> Facts:
-    knowledge = Knowledge()
+    knowledge = FactStore()
     keys = {"rules": RulesFact().key, "unit": UnitFact().key, "system": SystemFact().key}
     knowledge.put("db-1", {keys[name]: answer for name, answer in answers.items()})
     return Facts(knowledge, "db-1")
 
 
-WANTED = firewall.wanted(GUARDED)
+WANTED = firewall.expected_rule_lines(GUARDED)
 
 
-def difference(resource: FirewallRules, rules: Rules) -> list[str]:
+def difference(resource: FirewallRules, rules: LoadedRules) -> list[str]:
     facts = knowing(rules=rules)
     change = Change(resource.have(facts), resource.want(facts))
     return resource.diff(change, facts) if change.have != change.want else []
 
 
 def test_the_plan_of_new_rules_says_who_reaches_what() -> None:
-    assert difference(FirewallRules(GUARDED), Rules()) == [
+    assert difference(FirewallRules(GUARDED), LoadedRules()) == [
         "7000 Raft: 10.0.0.120, 10.0.0.121, 10.0.0.122",
         "6432 PgBouncer: 10.9.0.0/16, 2001:db8::/32",
         "8404 HAProxy's statistics: everyone",
@@ -219,31 +227,37 @@ def test_the_plan_of_new_rules_says_who_reaches_what() -> None:
 
 def test_the_plan_of_changed_rules_says_which_port_is_open_to_others() -> None:
     resource = FirewallRules(GUARDED)
-    assert difference(resource, Rules(WANTED)) == []
+    assert difference(resource, LoadedRules(WANTED)) == []
     fewer = tuple(line for line in WANTED if line != "tcp dport 7000 drop")
-    assert difference(resource, Rules(fewer)) == ["7000 Raft: everyone → 10.0.0.120, 10.0.0.121, 10.0.0.122"]
+    assert difference(resource, LoadedRules(fewer)) == [
+        "7000 Raft: everyone → 10.0.0.120, 10.0.0.121, 10.0.0.122"
+    ]
     more = (*WANTED, "tcp dport 8404 drop")
-    assert difference(resource, Rules(more)) == ["8404 HAProxy's statistics: nobody → everyone"]
+    assert difference(resource, LoadedRules(more)) == ["8404 HAProxy's statistics: nobody → everyone"]
     foreign = (*WANTED, "tcp dport 9999 drop")
-    assert difference(resource, Rules(foreign)) == ["9999: nobody → none"]
+    assert difference(resource, LoadedRules(foreign)) == ["9999: nobody → none"]
 
 
 def test_a_difference_that_is_in_no_port_is_shown_as_rules() -> None:
-    without_loopback = tuple(line for line in WANTED if line != firewall.LOOPBACK)
-    assert difference(FirewallRules(GUARDED), Rules(without_loopback)) == [f"+{firewall.LOOPBACK}"]
+    without_loopback = tuple(line for line in WANTED if line != firewall.ACCEPT_LOOPBACK)
+    assert difference(FirewallRules(GUARDED), LoadedRules(without_loopback)) == [
+        f"+{firewall.ACCEPT_LOOPBACK}"
+    ]
 
 
 def test_rules_that_the_host_would_remove_are_to_be_loaded_again() -> None:
-    assert difference(FirewallRules(GUARDED), Rules(WANTED, unconfirmed=True)) == ["unconfirmed: True → none"]
+    assert difference(FirewallRules(GUARDED), LoadedRules(WANTED, unconfirmed=True)) == [
+        "unconfirmed: True → none"
+    ]
 
 
 def test_a_host_that_does_not_tell_is_not_known_and_without_a_firewall_none_of_its_business() -> None:
-    silent = Rules(error="nft does not tell its rules: Operation not permitted")
+    silent = LoadedRules(error="nft does not tell its rules: Operation not permitted")
     with pytest.raises(NotKnown, match="Operation not permitted"):
         FirewallRules(GUARDED).have(knowing(rules=silent))
-    for rules in (silent, Rules(), Rules(nft=False)):
+    for rules in (silent, LoadedRules(), LoadedRules(nft=False)):
         assert difference(FirewallRules(), rules) == []
-    assert difference(FirewallRules(), Rules(WANTED)) == [
+    assert difference(FirewallRules(), LoadedRules(WANTED)) == [
         "remove: every port is open again to whoever reaches the host"
     ]
 
@@ -273,34 +287,34 @@ def test_a_cluster_that_is_destroyed_leaves_no_rule_and_no_unit(world: World) ->
 @pytest.mark.parametrize(
     ("output", "found"),
     [
-        (Output(45, ""), Unit(systemd=False)),
-        (Output(44, ""), Unit(systemd=True)),
-        (Output(0, "enabled\nactive\n[Unit]\nx\n"), Unit(True, "[Unit]\nx\n", "enabled", "active")),
-        (Output(0, "\n\n"), Unit(True, "", "unknown", "unknown")),
+        (Output(45, ""), UnitState(systemd=False)),
+        (Output(44, ""), UnitState(systemd=True)),
+        (Output(0, "enabled\nactive\n[Unit]\nx\n"), UnitState(True, "[Unit]\nx\n", "enabled", "active")),
+        (Output(0, "\n\n"), UnitState(True, "", "unknown", "unknown")),
     ],
 )
-def test_how_the_unit_is(output: Output, found: Unit) -> None:
+def test_how_the_unit_is(output: Output, found: UnitState) -> None:
     assert UnitFact().parse(output) == found
 
 
-GOOD = Unit(True, "text", "enabled", "active")
+GOOD = UnitState(True, "text", "enabled", "active")
 
 
 @pytest.mark.parametrize(
     ("found", "lines"),
     [
         (GOOD, []),
-        (Unit(systemd=False), []),
-        (Unit(systemd=True), ["create"]),
+        (UnitState(systemd=False), []),
+        (UnitState(systemd=True), ["create"]),
         (replace(GOOD, enabled="disabled"), ["at boot: disabled → enabled"]),
         (replace(GOOD, active="inactive"), ["now: inactive → active"]),
         (replace(GOOD, text="other"), ["content: d9298a10d1b0 → 982d9e3eb996"]),
     ],
 )
-def test_drift_of_the_unit(found: Unit, lines: list[str]) -> None:
+def test_drift_of_the_unit(found: UnitState, lines: list[str]) -> None:
     resource, facts = FirewallUnit(b"text"), knowing(unit=found)
     change = Change(resource.have(facts), resource.want(facts))
-    assert (change.lines() if change.have != change.want else []) == lines
+    assert (change.diff_lines() if change.have != change.want else []) == lines
     gone = FirewallUnit()
     assert gone.want(facts) is ABSENT
     assert (gone.have(facts) is ABSENT) == (found.text is None)
@@ -309,7 +323,7 @@ def test_drift_of_the_unit(found: Unit, lines: list[str]) -> None:
 def test_the_unit_is_removed_where_no_systemd_runs_either(world: World) -> None:
     path = world.directory / "unit"
     path.touch()
-    script = firewall.REMOVE_UNIT.replace("/run/systemd/system", str(world.directory / "nothing"))
+    script = firewall.REMOVE_UNIT_SCRIPT.replace("/run/systemd/system", str(world.directory / "nothing"))
     LocalHost().run(["sh", "-c", script, "kbpg-firewall", str(path), "kbpg-firewall.service"])
     assert not path.exists()
 
@@ -325,7 +339,7 @@ def stages(settings: str) -> dict[str, list[str]]:
 
 
 def test_the_step_loads_before_it_keeps_and_removes_the_unit_first() -> None:
-    file, unit = "file:/opt/keybuzz/kbpg/firewall.nft", f"unit:{firewall.UNIT}"
+    file, unit = "file:/opt/keybuzz/kbpg/firewall.nft", f"unit:{firewall.FIREWALL_UNIT}"
     managed = stages("prepare: {firewall: managed}\n")
     assert managed["nftables"] == ["package:nftables"]
     assert managed["firewall"] == ["firewall", file, unit]
@@ -337,18 +351,18 @@ def test_the_step_loads_before_it_keeps_and_removes_the_unit_first() -> None:
 @pytest.mark.parametrize(
     ("settings", "rules", "debian", "says"),
     [
-        ("", Rules(nft=False), False, None),
-        ("prepare: {firewall: managed}\n", Rules(nft=False), True, None),
-        ("prepare: {firewall: managed}\n", Rules(), False, None),
-        ("prepare: {firewall: managed}\n", Rules(nft=False), False, "kbpg cannot install it on Rocky"),
-        ("prepare: {firewall: managed}\n", Rules(error="nft fails"), True, "nft fails"),
+        ("", LoadedRules(nft=False), False, None),
+        ("prepare: {firewall: managed}\n", LoadedRules(nft=False), True, None),
+        ("prepare: {firewall: managed}\n", LoadedRules(), False, None),
+        ("prepare: {firewall: managed}\n", LoadedRules(nft=False), False, "kbpg cannot install it on Rocky"),
+        ("prepare: {firewall: managed}\n", LoadedRules(error="nft fails"), True, "nft fails"),
     ],
 )
-def test_the_preflight(settings: str, rules: Rules, debian: bool, says: str | None) -> None:
+def test_the_preflight(settings: str, rules: LoadedRules, debian: bool, says: str | None) -> None:
     inventory = context(settings).inventory
     name = "debian" if debian else "rocky"
     system = System(name, "", name.title(), "x86_64", debian, "26.1.5", "", "chronyd", 1_048_576)
-    needs = Needs(DB_CONTAINERS, (), {}, ())
+    needs = HostRequirements(DB_CONTAINERS, (), {}, ())
     problem = check(
         PreflightSubject(inventory, inventory.host("db-1"), needs, knowing(rules=rules, system=system))
     )
@@ -357,5 +371,5 @@ def test_the_preflight(settings: str, rules: Rules, debian: bool, says: str | No
 
 
 def test_nftables_is_installed_where_it_is_missing() -> None:
-    assert Nftables().have(knowing(rules=Rules(nft=False))) is ABSENT
-    assert Nftables().have(knowing(rules=Rules())) == Nftables().want(knowing(rules=Rules()))
+    assert Nftables().have(knowing(rules=LoadedRules(nft=False))) is ABSENT
+    assert Nftables().have(knowing(rules=LoadedRules())) == Nftables().want(knowing(rules=LoadedRules()))

@@ -15,7 +15,7 @@ from kbpg.errors import InventoryError
 from kbpg.inventory.load import parse
 from kbpg.inventory.model import Inventory
 from kbpg.resources import firewall
-from kbpg.resources.firewall import Guarded, guarded, merged, rules_file, shown
+from kbpg.resources.firewall import PortRule, format_network, merge_networks, port_rules, render_rules_file
 
 HOSTS = """
 db:
@@ -36,8 +36,8 @@ def inventory(prepare: str = "firewall: managed", more: str = "", hosts: str = H
 
 def table(inv: Inventory, name: str) -> dict[int, str | None]:
     return {
-        each.port: None if each.sources is None else " ".join(map(shown, each.sources))
-        for each in guarded(inv, inv.host(name))
+        each.port: None if each.sources is None else " ".join(map(format_network, each.sources))
+        for each in port_rules(inv, inv.host(name))
     }
 
 
@@ -122,7 +122,7 @@ networks = st.builds(
 @settings(max_examples=200)
 @given(st.lists(networks, max_size=6))
 def test_merged_networks_hold_the_same_addresses_and_never_overlap(given: list[firewall.Network]) -> None:
-    found = merged(given)
+    found = merge_networks(given)
     for index, each in enumerate(found):
         assert not any(each.version == o.version and each.overlaps(o) for o in found[index + 1 :])  # type: ignore[arg-type]
     for each in given:
@@ -143,7 +143,7 @@ def statements(text: str) -> list[str]:
 def test_the_file_replaces_the_own_table_and_touches_nothing_else() -> None:
     inv = inventory('firewall: managed, allowed_clients: [10.9.0.0/16, "2001:db8::/32"]')
     for host in inv.hosts:
-        found = statements(rules_file(inv, host).decode())
+        found = statements(render_rules_file(inv, host).decode())
         assert found[:6] == [
             "add table inet kbpg",
             "delete table inet kbpg",
@@ -159,7 +159,7 @@ def test_the_file_replaces_the_own_table_and_touches_nothing_else() -> None:
 
 def test_each_drop_comes_after_the_ways_in_and_only_attempts_to_connect_get_there() -> None:
     inv = inventory('firewall: managed, allowed_clients: ["2001:db8::/32"]')
-    found = statements(rules_file(inv, inv.host("px-1")).decode())
+    found = statements(render_rules_file(inv, inv.host("px-1")).decode())
     at = found.index('tcp flags & (fin | syn | rst | ack) != syn accept comment "no attempt to connect"')
     assert all(found.index(line) > at for line in found if "dport" in line)
     mine = [line for line in found if "dport 6432 " in line]
@@ -176,20 +176,22 @@ def test_a_role_that_may_connect_to_the_nodes_opens_postgresql_s_port_and_no_oth
 
 def test_a_port_for_everyone_has_no_rule() -> None:
     inv = inventory()
-    assert "dport" not in "\n".join(statements(rules_file(inv, inv.host("px-1")).decode()))
+    assert "dport" not in "\n".join(statements(render_rules_file(inv, inv.host("px-1")).decode()))
 
 
 @given(st.lists(networks, max_size=5))
 @settings(max_examples=100)
 def test_what_stands_in_the_file_are_addresses_of_their_family(given: list[firewall.Network]) -> None:
-    text = firewall.render("firewall/firewall.nft.j2", guarded=[Guarded(6432, "PgBouncer", merged(given))])
+    text = firewall.render(
+        "firewall/firewall.nft.j2", guarded=[PortRule(6432, "PgBouncer", merge_networks(given))]
+    )
     found: list[firewall.Network] = []
     for family, sources in re.findall(r"(ip6?) saddr \{ (.*?) \} tcp", text):
         for each in sources.split(", "):
             network = ip_network(each)
             assert network.version == (6 if family == "ip6" else 4)
             found.append(network)
-    assert merged(found) == merged(given)
+    assert merge_networks(found) == merge_networks(given)
     assert text.count("{") == text.count("}")
 
 
@@ -199,9 +201,9 @@ def test_what_stands_in_the_file_are_addresses_of_their_family(given: list[firew
 )
 def test_systemd_takes_the_unit(tmp_path: Path) -> None:
     inv = inventory()
-    (tmp_path / "firewall.nft").write_bytes(rules_file(inv, inv.host("db-1")))
-    unit = tmp_path / firewall.UNIT
-    text = firewall.unit_file(inv).decode()
+    (tmp_path / "firewall.nft").write_bytes(render_rules_file(inv, inv.host("db-1")))
+    unit = tmp_path / firewall.FIREWALL_UNIT
+    text = firewall.render_unit_file(inv).decode()
     unit.write_text(text.replace("/usr/sbin/nft", "/bin/true"))
     done = subprocess.run(
         ["systemd-analyze", "verify", "--man=no", str(unit)],
@@ -210,7 +212,7 @@ def test_systemd_takes_the_unit(tmp_path: Path) -> None:
         timeout=60,
         check=False,
     )
-    assert not [line for line in done.stderr.splitlines() if firewall.UNIT in line], done.stderr
+    assert not [line for line in done.stderr.splitlines() if firewall.FIREWALL_UNIT in line], done.stderr
     assert "/opt/keybuzz/kbpg/firewall.nft" in text
 
 
@@ -273,5 +275,5 @@ def test_also_where_ssh_goes_another_way_than_the_host_s_own_address() -> None:
 def test_the_own_address_of_every_host_is_let_in_where_kbpg_s_tunnels_end() -> None:
     inv = inventory("firewall: managed, allowed_clients: []")
     for host in inv.hosts:
-        for each in guarded(inv, host):
+        for each in port_rules(inv, host):
             assert any(ip_address(host.address) in network for network in each.sources or ()), each.title

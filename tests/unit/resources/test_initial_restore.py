@@ -7,13 +7,13 @@ from tests.worlds.fake_host import FakeFile, FakeHost
 from tests.worlds.small_cluster import context, knowing, site
 
 from kbpg.backup.agent.planner import Target
-from kbpg.backup.resources.initial_restore import NoInterruptedRestore, RestoredData, source_directory
+from kbpg.backup.resources.initial_restore import NoInterruptedRestore, RestoredData, source_config_directory
 from kbpg.engine.compare import compare
 from kbpg.engine.context import InitialData
 from kbpg.engine.model import Placed
 from kbpg.errors import Refused
 from kbpg.hosts.host import Output
-from kbpg.resources.identity import restores
+from kbpg.resources.identity import restore_source_identifier
 from kbpg.services.data_directory import DataFact, DataState
 from kbpg.services.files import FileFact, FileState
 
@@ -55,7 +55,7 @@ class FirstHost:
         resource = RestoredData(CONTEXT, InitialData("latest", Target(), identifier, source), None, {})
         if change := self.change(resource):
             resource.fix(site("db-1", {"db-1": self.host}, self.facts()), change)
-        return restores(CONTEXT, knowing(self.facts(), "db-1"))
+        return restore_source_identifier(CONTEXT, knowing(self.facts(), "db-1"))
 
 
 @pytest.fixture
@@ -97,7 +97,7 @@ def test_a_running_cluster_can_be_cloned_but_not_recovered(first):
         first.restore()
     assert "start-job" not in first.commands
     assert first.restore(source=CONTEXT) == "7"
-    assert first.host.journal.count(["rm", "-rf", source_directory(CONTEXT)]) == 2, (
+    assert first.host.journal.count(["rm", "-rf", source_config_directory(CONTEXT)]) == 2, (
         "it holds the source's keys"
     )
 

@@ -20,8 +20,8 @@ from kbpg.engine.model import Impact, Site, Status
 from kbpg.engine.run import Run
 from kbpg.errors import NotConverged
 from kbpg.hosts.host import Output
-from kbpg.resources.live_restore import DaemonFile, DaemonFileFact, LiveRestore, taken_back
-from kbpg.services.layout import ENDS_CONTAINERS, layout
+from kbpg.resources.live_restore import DaemonFile, DaemonFileFact, LiveRestore, revert_live_restore
+from kbpg.services.layout import SHUTDOWN_UNIT, host_paths
 from kbpg.services.machine import SystemFact
 from kbpg.services.templates import render, templates_directory
 
@@ -74,7 +74,7 @@ class World:
 
     @property
     def site(self) -> Site:
-        return Run(context(), {"px-1": self.host}, FakeHost("controller")).reading.site("px-1")
+        return Run(context(), {"px-1": self.host}, FakeHost("controller")).reading.make_site("px-1")
 
     def run(self, *, plan: bool = False) -> tuple[Status, Impact, tuple[str, ...]]:
         run = Run(context(), {"px-1": self.host}, FakeHost("controller"))
@@ -97,25 +97,25 @@ def test_it_is_set_beside_what_is_there_and_taken_back(content: bytes | None) ->
     assert world.host.files[PATH].mode == (0o644 if content is None else 0o640)
     assert world.run()[0] is Status.OK
 
-    assert taken_back(world.site, NOTE)
+    assert revert_live_restore(world.site, NOTE)
     assert not world.live, "a restart of Docker would leave the host's other containers stopped"
     assert (world.host.files[PATH].content if PATH in world.host.files else None) == (content or None)
     assert NOTE not in world.host.files
-    assert not taken_back(world.site, NOTE)
+    assert not revert_live_restore(world.site, NOTE)
 
 
 def test_what_others_wrote_meanwhile_stays() -> None:
     world = World(None)
     world.run()
     world.host.files[PATH].content = b'{"live-restore": true, "mtu": 1400}'
-    assert taken_back(world.site, NOTE)
+    assert revert_live_restore(world.site, NOTE)
     assert world.host.files[PATH].content == b'{"mtu": 1400}'
 
 
 def test_a_setting_that_was_there_is_nobody_elses_to_take_back() -> None:
     world = World(b'{"live-restore": true}')
     assert world.run()[0] is Status.CHANGED, "the file has it, the daemon has not read it"
-    assert taken_back(world.site, NOTE)
+    assert revert_live_restore(world.site, NOTE)
     assert world.live
     assert world.host.files[PATH].content == b'{"live-restore": true}'
 
@@ -125,7 +125,7 @@ def test_a_host_that_has_it_already_is_left_alone() -> None:
         world.live = True
         assert world.run()[0] is Status.OK
         assert world.host.journal == []
-        assert not taken_back(world.site, NOTE)
+        assert not revert_live_restore(world.site, NOTE)
 
 
 @pytest.mark.parametrize(
@@ -199,22 +199,22 @@ def test_the_script_for_a_shutdown_is_one_for_any_shell(shell: str) -> None:
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze (systemd)")
 def test_systemd_takes_the_unit_that_ends_containers_at_a_shutdown(tmp_path: Path) -> None:
-    paths = layout(context())
-    unit = tmp_path / ENDS_CONTAINERS
+    paths = host_paths(context())
+    unit = tmp_path / SHUTDOWN_UNIT
     unit.write_text(
         render(
             f"docker/{unit.name}.j2",
-            script=paths.end_containers,
-            markers=paths.markers,
+            script=paths.shutdown_script,
+            markers=paths.markers_dir,
             seconds=120,
-            directories=[paths.base, paths.data],
+            directories=[paths.base, paths.data_mount],
         )
     )
     argv = ["systemd-analyze", "verify", "--man=no", str(unit)]
     done = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)
-    assert not [line for line in done.stderr.splitlines() if ENDS_CONTAINERS in line], done.stderr
+    assert not [line for line in done.stderr.splitlines() if SHUTDOWN_UNIT in line], done.stderr
     text = unit.read_text()
     # Stopped after Docker, and before what PostgreSQL needs
     assert "Before=docker.service" in text
     assert "After=network.target" in text
-    assert f"ExecStop=/bin/sh {paths.end_containers} {paths.markers} 120" in text
+    assert f"ExecStop=/bin/sh {paths.shutdown_script} {paths.markers_dir} 120" in text

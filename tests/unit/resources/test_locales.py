@@ -11,7 +11,7 @@ from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Placed
 from kbpg.errors import NotConverged
 from kbpg.hosts.host import Output
-from kbpg.resources.locales import ImageLocales, LocalesFact, same, wanted
+from kbpg.resources.locales import ImageLocales, LocalesFact, is_same_locale, required_locales
 from kbpg.services.docker import Image, ImagesFact
 from kbpg.steps import s02_patroni
 
@@ -67,7 +67,7 @@ def test_of_an_image_that_is_to_be_built_nothing_is_known() -> None:
 )
 def test_an_image_is_asked_only_for_locales_that_not_every_one_has(text: str, names: list[str]) -> None:
     found = context(f"{text}\n")
-    assert wanted(found.inventory) == names
+    assert required_locales(found.inventory) == names
     titles = [stage.title for stage in s02_patroni.stages(found)]
     assert ("locales" in titles) is bool(names)
     if names:
@@ -75,6 +75,6 @@ def test_an_image_is_asked_only_for_locales_that_not_every_one_has(text: str, na
 
 
 def test_two_spellings_of_a_locale() -> None:
-    assert same("de_DE.UTF-8", "de_DE.utf8")
-    assert same("icu:de_DE", "icu:de-DE")
-    assert not same("de_DE.UTF-8", "de_AT.UTF-8")
+    assert is_same_locale("de_DE.UTF-8", "de_DE.utf8")
+    assert is_same_locale("icu:de_DE", "icu:de-DE")
+    assert not is_same_locale("de_DE.UTF-8", "de_AT.UTF-8")

@@ -11,17 +11,30 @@ from tests.worlds.certificates import placeholders
 from kbpg.credentials.model import generate
 from kbpg.engine.compare import compare
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Facts, Knowledge, NotKnown
+from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.engine.model import Placed, Status
 from kbpg.inventory.load import parse
 from kbpg.inventory.model import Host
-from kbpg.resources.preflight import ListeningSocket, Needed, PortsInUse, Preflight, collisions, skew
+from kbpg.resources.preflight import (
+    ListeningSocket,
+    PortsInUse,
+    Preflight,
+    RequiredPort,
+    excessive_clock_skew,
+    find_port_conflicts,
+)
 from kbpg.services.connectivity import ConnectivityFact
-from kbpg.services.data_directory import DataState, Ownership, damaged, judge, odd_one_out
+from kbpg.services.data_directory import (
+    DataState,
+    Ownership,
+    check_data_ownership,
+    describe_identifier_mismatch,
+    is_own_data_with_bad_pg_control,
+)
 from kbpg.services.files import FileState
-from kbpg.services.machine import Daemon, Disk, Hardware, Offset, System, version
+from kbpg.services.machine import ClockOffset, Disk, DockerDaemon, Hardware, System, parse_docker_version
 from kbpg.services.volumes import MissingVolumesFact
-from kbpg.steps.s01_prepare import needs
+from kbpg.steps.s01_prepare import host_requirements
 
 HOSTS = """
 db:
@@ -60,7 +73,7 @@ def healthy(host: Host) -> dict[str, Any]:
     own = PortsInUse((), frozenset({"127.0.0.1", host.address}))
     return {
         "system": DEBIAN,
-        "clock": Offset(0.001, 0.01),
+        "clock": ClockOffset(0.001, 0.01),
         "hardware": Hardware(8 * GB, 4),
         f"disk:{BASE}": ROOM,
         DISK: ROOM,
@@ -74,11 +87,11 @@ def healthy(host: Host) -> dict[str, Any]:
 def lines(host: str, settings: str = "", **changed: dict[str, Any]) -> list[str]:
     """Return what the preflight of `host` says; `changed` are answers by host (`db_1`) and key."""
     ctx = context(settings)
-    knowledge = Knowledge()
+    knowledge = FactStore()
     for each in ctx.inventory.hosts:
-        knowledge.put(each.name, {MissingVolumesFact(needs(ctx, each).paths).key: {}})
+        knowledge.put(each.name, {MissingVolumesFact(host_requirements(ctx, each).paths).key: {}})
         knowledge.put(each.name, healthy(each) | changed.get(each.name.replace("-", "_"), {}))
-    resource = Preflight(ctx, ctx.inventory.host(host), needs(ctx, ctx.inventory.host(host)))
+    resource = Preflight(ctx, ctx.inventory.host(host), host_requirements(ctx, ctx.inventory.host(host)))
     found = compare(Placed(host, resource), Facts(knowledge, host))
     assert found.status in (Status.OK, Status.DIFFERS)
     return list(found.lines)
@@ -110,7 +123,7 @@ def test_all_problems_are_told_at_once() -> None:
 def test_a_docker_that_cannot_carry_the_cluster_is_named_before_anything_is_built(
     kind: str, what: str
 ) -> None:
-    said = lines("px-1", px_1={"system": replace(DEBIAN, daemon=Daemon(kind))})
+    said = lines("px-1", px_1={"system": replace(DEBIAN, daemon=DockerDaemon(kind))})
     assert said[0].lower().startswith("docker: ")
     assert kind in said[0].lower()
     assert len(said) == 2
@@ -120,7 +133,8 @@ def test_a_docker_that_cannot_carry_the_cluster_is_named_before_anything_is_buil
 def test_users_that_are_not_the_hosts_are_no_problem() -> None:
     """Every container is started with the host's (`--userns=host`)."""
     assert (
-        lines("px-1", px_1={"system": replace(DEBIAN, daemon=Daemon(security=frozenset({"userns"})))}) == []
+        lines("px-1", px_1={"system": replace(DEBIAN, daemon=DockerDaemon(security=frozenset({"userns"})))})
+        == []
     )
 
 
@@ -189,7 +203,7 @@ def test_system_and_docker(settings: str, system: System, said: str) -> None:
     ("text", "parts"), [("26.1.5+dfsg1", (26, 1)), ("20.10.24", (20, 10)), ("dev", (0, 0)), ("", (0, 0))]
 )
 def test_versions_of_docker(text: str, parts: tuple[int, int]) -> None:
-    assert version(text) == parts
+    assert parse_docker_version(text) == parts
 
 
 @pytest.mark.parametrize(
@@ -294,12 +308,12 @@ def test_an_address_that_the_host_does_not_have() -> None:
 
 # --- ports -------------------------------------------------------------------------------------------
 
-NEEDED = Needed(5432, "PostgreSQL", "patroni", ("10.0.0.120", "127.0.0.1"))
+NEEDED = RequiredPort(5432, "PostgreSQL", "patroni", ("10.0.0.120", "127.0.0.1"))
 ID = "ab" * 32
 
 
 def taken(listener: ListeningSocket, containers: dict[str, Any] | None = None) -> list[str]:
-    return collisions([NEEDED], PortsInUse((listener,)), containers or {})
+    return find_port_conflicts([NEEDED], PortsInUse((listener,)), containers or {})
 
 
 @pytest.mark.parametrize(
@@ -374,20 +388,20 @@ def test_several_ports_are_all_listed() -> None:
 def test_skew_is_told_where_the_clock_is_away_from_the_others(
     offsets: list[float], limit: float, away: dict[int, float]
 ) -> None:
-    hosts = {str(i): Offset(seconds, 0.01) for i, seconds in enumerate(offsets)}
-    found = {i: skew(str(i), hosts, limit) for i in range(len(offsets))}
+    hosts = {str(i): ClockOffset(seconds, 0.01) for i, seconds in enumerate(offsets)}
+    found = {i: excessive_clock_skew(str(i), hosts, limit) for i in range(len(offsets))}
     assert {i: pytest.approx(each) for i, each in found.items() if each is not None} == away
 
 
 def test_an_uncertain_reading_accuses_nobody() -> None:
-    hosts = {"a": Offset(0.0, 0.01), "b": Offset(0.0, 0.01), "c": Offset(0.9, 0.5)}
-    assert skew("c", hosts, 0.5) is None
+    hosts = {"a": ClockOffset(0.0, 0.01), "b": ClockOffset(0.0, 0.01), "c": ClockOffset(0.9, 0.5)}
+    assert excessive_clock_skew("c", hosts, 0.5) is None
 
 
 def test_the_message_about_a_clock() -> None:
-    said = one("db-2", db_2={"clock": Offset(-1.5, 0.01)})
+    said = one("db-2", db_2={"clock": ClockOffset(-1.5, 0.01)})
     assert said == "clock: 1.501 s behind the other hosts: wanted at most 0.5 s"
-    assert one("px-1", db_2={"clock": Offset(-1.5, 0.01)}) == ""
+    assert one("px-1", db_2={"clock": ClockOffset(-1.5, 0.01)}) == ""
 
 
 # --- data --------------------------------------------------------------------------------------------
@@ -414,7 +428,7 @@ KB = Ownership("kb", "111")
     ],
 )
 def test_whose_data_it_is(data: DataState, owner: Ownership, why: str | None) -> None:
-    found = judge(data, owner, "kb", 16)
+    found = check_data_ownership(data, owner, "kb", 16)
     assert (found is None) == (why is None)
     assert (why or "") in (found or "")
 
@@ -439,7 +453,7 @@ BROKEN = replace(MINE, system_identifier="", readable=False)
 def test_data_is_damaged_where_the_record_alone_explains_it(
     data: DataState, owner: Ownership, is_damaged: bool
 ) -> None:
-    assert damaged(data, owner, "kb", 16) is is_damaged
+    assert is_own_data_with_bad_pg_control(data, owner, "kb", 16) is is_damaged
 
 
 def test_foreign_data_is_described_with_the_commands_to_look_at_it() -> None:
@@ -456,7 +470,7 @@ def test_foreign_data_is_described_with_the_commands_to_look_at_it() -> None:
 
 @pytest.mark.parametrize("text", ["", "{", "[]", "null", '{"cluster": null}'])
 def test_a_record_that_says_nothing_explains_nothing(text: str) -> None:
-    assert Ownership.of(text) == Ownership()
+    assert Ownership.from_record(text) == Ownership()
 
 
 def ids(*each: str) -> dict[str, frozenset[str]]:
@@ -477,7 +491,7 @@ def ids(*each: str) -> dict[str, frozenset[str]]:
     ],
 )
 def test_all_db_hosts_hold_one_cluster(identifiers: dict[str, frozenset[str]], odd: list[str]) -> None:
-    assert [name for name in identifiers if odd_one_out(name, identifiers)] == odd
+    assert [name for name in identifiers if describe_identifier_mismatch(name, identifiers)] == odd
 
 
 def test_the_odd_one_out_is_told_what_the_others_have() -> None:
@@ -496,7 +510,7 @@ def test_a_blocked_port_stops_only_an_installation(installed):
     inventory = context().inventory
     answers = {}
     for host in inventory.hosts:
-        fact = ConnectivityFact.of(inventory, host)
+        fact = ConnectivityFact.for_source_host(inventory, host)
         answers[host.name.replace("-", "_")] = {
             fact.key: dict.fromkeys(fact.endpoints, "refused"),
             RECORD: record() if installed else None,

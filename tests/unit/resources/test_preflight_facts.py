@@ -18,19 +18,19 @@ from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.hosts.controller import LocalHost
-from kbpg.hosts.host import Output, Question
+from kbpg.hosts.host import Output, ShellQuery
 from kbpg.resources.files import DataDirectory, DataDirectoryFact
 from kbpg.resources.preflight import ListeningSocket, PortsFact
 from kbpg.resources.system import SysctlFact
 from kbpg.services.data_directory import DataFact, DataState
 from kbpg.services.machine import (
-    CAPABILITIES,
-    MACHINE_BELOW,
+    CAPABILITIES_SCRIPT,
+    CONTAINER_HOST_CLOCK,
+    MAX_CLOCK_READINGS,
     TIME_SERVICES,
-    TRIES,
     ClockFact,
+    ClockOffset,
     DiskFact,
-    Offset,
     SystemFact,
 )
 
@@ -273,7 +273,7 @@ def test_what_a_busy_daemon_may_do_is_read_every_time(shell: str) -> None:
         try:
             assert busy.stdout is not None
             busy.stdout.readline()
-            script = f"d=/proc/{busy.pid}; for i in $(seq 200); do {CAPABILITIES}; done"
+            script = f"d=/proc/{busy.pid}; for i in $(seq 200); do {CAPABILITIES_SCRIPT}; done"
             said = subprocess.run([shell, "-c", script], capture_output=True, text=True, check=True).stdout
         finally:
             busy.kill()
@@ -385,7 +385,7 @@ def test_each_time_service_is_known_by_its_process(tmp_path: Path, shell: str, n
         (ALL_CAPABILITIES, "", ""),
         (ALL_CAPABILITIES, "time_service=ntp-daemon\n", "ntp-daemon"),
         # A container of LXC: it has its machine's clock, and chrony would not start
-        (NO_SYS_TIME, "", MACHINE_BELOW),
+        (NO_SYS_TIME, "", CONTAINER_HOST_CLOCK),
     ],
 )
 def test_who_may_not_set_the_clock_needs_no_service_for_it(
@@ -406,7 +406,7 @@ def test_who_may_not_set_the_clock_needs_no_service_for_it(
 )
 def test_old_docker_needs_apparmors_program_where_the_kernel_has_it(text: str, unconfinable: bool) -> None:
     answer = Output(0, SYSTEM.format("20000", ALL_CAPABILITIES) + text)
-    assert SystemFact().parse(answer).unconfinable is unconfinable
+    assert SystemFact().parse(answer).lacks_required_apparmor_parser is unconfinable
 
 
 @pytest.mark.parametrize(
@@ -422,7 +422,7 @@ def test_old_docker_needs_apparmors_program_where_the_kernel_has_it(text: str, u
 )
 def test_where_packages_can_be_installed(text: str, debian: bool) -> None:
     said = f"{text}\nmachine=x86_64\nhard=1\nnr_open=1\ncapabilities=0\n"
-    assert SystemFact().parse(Output(0, said)).debian is debian
+    assert SystemFact().parse(Output(0, said)).is_debian_based is debian
 
 
 @pytest.mark.parametrize("shell", SHELLS)
@@ -443,7 +443,7 @@ class Shell(LocalHost):
         super().__init__()
         self.path = path
 
-    def read(self, questions: Iterable[Question], *, timeout: float = 60) -> Mapping[str, Output]:
+    def read(self, questions: Iterable[ShellQuery], *, timeout: float = 60) -> Mapping[str, Output]:
         script = "".join(question.script for question in questions)
         env = {"PATH": f"{self.path}:{os.environ['PATH']}"}
         done = subprocess.run(["sh", "-c", script], capture_output=True, text=True, env=env, timeout=timeout)
@@ -458,7 +458,7 @@ class Distant(LocalHost):
         self.delays, self.ahead, self.asked, self.now = delays, ahead, 0, 0.0
         monkeypatch.setattr("kbpg.services.machine.time", SimpleNamespace(time=lambda: self.now))
 
-    def read(self, questions: Iterable[Question], *, timeout: float = 60) -> Mapping[str, Output]:
+    def read(self, questions: Iterable[ShellQuery], *, timeout: float = 60) -> Mapping[str, Output]:
         self.now += self.delays[self.asked]
         self.asked += 1
         return {"date": Output(0, f"{self.now + self.ahead:.9f}\n")}
@@ -472,27 +472,27 @@ def fake_date(directory: Path, text: str) -> str:
 
 
 def test_the_clock_of_this_machine_is_its_own() -> None:
-    found = ClockFact().ask(Shell("/usr/bin"))
+    found = ClockFact().fetch(Shell("/usr/bin"))
     assert abs(found.seconds) <= found.uncertainty + 0.001
 
 
 def test_the_hosts_own_date_is_asked_by_its_name(tmp_path: Path) -> None:
     path = fake_date(tmp_path, 'exec /bin/date -d "1 hour" "$@"')
-    found = ClockFact().ask(Shell(path))
+    found = ClockFact().fetch(Shell(path))
     assert found.seconds == pytest.approx(3600, abs=found.uncertainty + 0.001)
 
 
 def test_a_vague_reading_is_repeated_and_the_best_one_counts(monkeypatch: pytest.MonkeyPatch) -> None:
     host = Distant(monkeypatch, [0.4, 0, 0])
-    found = ClockFact().ask(host)
+    found = ClockFact().fetch(host)
     assert host.asked == 2
     assert found.uncertainty == 0
 
 
 def test_three_vague_readings_are_enough(monkeypatch: pytest.MonkeyPatch) -> None:
     host = Distant(monkeypatch, [0.3, 0.22, 0.25])
-    found = ClockFact().ask(host)
-    assert host.asked == TRIES
+    found = ClockFact().fetch(host)
+    assert host.asked == MAX_CLOCK_READINGS
     assert found.uncertainty == pytest.approx(0.11)
 
 
@@ -501,25 +501,25 @@ def test_a_vague_reading_of_a_clock_that_is_certainly_near_is_enough(
     monkeypatch: pytest.MonkeyPatch, ahead: float, asked: int
 ) -> None:
     host = Distant(monkeypatch, [0.24, 0, 0], ahead)
-    assert abs(ClockFact(0.5).ask(host).seconds - ahead) <= 0.12
+    assert abs(ClockFact(0.5).fetch(host).seconds - ahead) <= 0.12
     assert host.asked == asked
 
 
 @pytest.mark.parametrize(
     ("reading", "enough"),
     [
-        (Offset(0.19, 0.2), True),
-        (Offset(0.11, 0.2), True),
-        (Offset(0.0, 0.09), True),
-        (Offset(0.21, 0.2), False),  # perhaps too far ahead
-        (Offset(0.09, 0.2), False),  # perhaps too far behind
-        (Offset(0.15, 0.21), False),  # near, but a third clock could not be told apart
+        (ClockOffset(0.19, 0.2), True),
+        (ClockOffset(0.11, 0.2), True),
+        (ClockOffset(0.0, 0.09), True),
+        (ClockOffset(0.21, 0.2), False),  # perhaps too far ahead
+        (ClockOffset(0.09, 0.2), False),  # perhaps too far behind
+        (ClockOffset(0.15, 0.21), False),  # near, but a third clock could not be told apart
     ],
 )
-def test_what_is_known_of_a_near_clock(reading: Offset, enough: bool) -> None:
-    assert reading.certainly_near(0.5) is enough
+def test_what_is_known_of_a_near_clock(reading: ClockOffset, enough: bool) -> None:
+    assert reading.is_certainly_within(0.5) is enough
 
 
 def test_a_date_that_tells_no_time_is_said(tmp_path: Path) -> None:
     with pytest.raises(NotKnown, match="does not tell the time: what time is it"):
-        ClockFact().ask(Shell(fake_date(tmp_path, "echo what time is it")))
+        ClockFact().fetch(Shell(fake_date(tmp_path, "echo what time is it")))

@@ -10,9 +10,9 @@ from tests.worlds.small_cluster import context, knowing
 from kbpg.engine.context import Context
 from kbpg.hosts.host import Output
 from kbpg.resources.container import Container
-from kbpg.resources.preflight import ListeningSocket, Needed, PortsFact, PortsInUse, collisions
+from kbpg.resources.preflight import ListeningSocket, PortsFact, PortsInUse, RequiredPort, find_port_conflicts
 from kbpg.steps import s03_haproxy, s04_pgbouncer
-from kbpg.steps.s01_prepare import needs
+from kbpg.steps.s01_prepare import host_requirements
 
 
 def test_a_child_that_is_gone_does_not_make_the_port_somebody_else_s() -> None:
@@ -41,7 +41,9 @@ def test_a_proxy_needs_its_ports_where_it_takes_clients() -> None:
     """The statistics stay where they were."""
     for listen, at in (("host", ("192.0.2.11", "127.0.0.1")), ("any", ("0.0.0.0",))):
         given = listening(listen)
-        found = {need.port: need.addresses for need in needs(given, given.inventory.host("px-1")).ports}
+        found = {
+            need.port: need.addresses for need in host_requirements(given, given.inventory.host("px-1")).ports
+        }
         assert found == {5432: at, 5433: at, 6432: at, 8404: ("192.0.2.11",)}
 
 
@@ -59,7 +61,7 @@ def test_a_proxy_needs_its_ports_where_it_takes_clients() -> None:
 def test_who_takes_all_addresses_collides_with_whoever_has_one(address: str, host: bool, any_: bool) -> None:
     ports = PortsInUse((ListeningSocket(address, 6432, "other", 7),))
     for at, collides in ((("192.0.2.11", "127.0.0.1"), host), (("0.0.0.0",), any_)):
-        found = collisions([Needed(6432, "PgBouncer", "pgbouncer", at)], ports, {})
+        found = find_port_conflicts([RequiredPort(6432, "PgBouncer", "pgbouncer", at)], ports, {})
         assert bool(found) is collides, (address, at)
 
 

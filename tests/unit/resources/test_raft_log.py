@@ -11,7 +11,7 @@ from tests.worlds.fake_docker import with_docker
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import DATABASES, context, looking
 
-from kbpg.cluster.replicas import ReplicaQuestions
+from kbpg.cluster.replicas import ReplicaInspector
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, NotConverged, Refused
@@ -19,16 +19,16 @@ from kbpg.health import repair
 from kbpg.health.finding import Action, Repair
 from kbpg.hosts.host import Output
 from kbpg.operations import raft
-from kbpg.operations.raft import renew
+from kbpg.operations.raft import reset_raft_log
 from kbpg.services.data_directory import DataState
 from kbpg.services.docker import DB_CONTAINERS
-from kbpg.services.layout import layout
+from kbpg.services.layout import host_paths
 from kbpg.services.patroni import NodeStatus, StreamingReplica
-from kbpg.services.raft import RaftStatus, addresses
+from kbpg.services.raft import RaftStatus, raft_addresses
 
 CONTEXT = context()
-PATHS = layout(CONTEXT)
-MEMBERS = addresses(CONTEXT)
+PATHS = host_paths(CONTEXT)
+MEMBERS = raft_addresses(CONTEXT)
 START, STOP = ["docker", "start", "patroni"], ["docker", "stop", "--time", "120", "patroni"]
 
 
@@ -48,7 +48,7 @@ class Cluster:
 
     def __post_init__(self) -> None:
         for number, name in enumerate(DATABASES, 1):
-            host = with_docker(FakeHost(name, f"192.0.2.{number}"), PATHS.raft, PATHS.pgdata)
+            host = with_docker(FakeHost(name, f"192.0.2.{number}"), PATHS.raft_dir, PATHS.pgdata)
             host.containers["patroni"] = {"State": {"Status": "restarting"}}
             host.programs["test"] = lambda h, argv, _: Output(0 if argv[1] in h.directories else 1, "")
             self.hosts[name] = host
@@ -57,7 +57,7 @@ class Cluster:
         return looking(self.hosts, CONTEXT, self.seen)
 
     def seen(self, name: str) -> dict[str, object]:
-        watch = ReplicaQuestions(CONTEXT, "db-2")
+        watch = ReplicaInspector(CONTEXT, "db-2")
         up = name != "db-2" or self.answers or self._started()
         leader = "" if self.lost_at_stop and STOP in self.hosts["db-2"].journal else self.leader
         replicas = tuple(StreamingReplica(n, "streaming", "quorum") for n in DATABASES if n != name)
@@ -90,24 +90,24 @@ class Cluster:
 
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
-    monkeypatch.setattr("kbpg.engine.model.INTERVAL", 0)
-    monkeypatch.setattr(raft, "now", lambda: "20261129T221500Z")
+    monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0)
+    monkeypatch.setattr(raft, "directory_timestamp", lambda: "20261129T221500Z")
     return Cluster()
 
 
 def test_the_log_is_moved_aside_between_stop_and_start_and_kept(cluster: Cluster) -> None:
-    aside = f"{PATHS.raft}.before-20261129T221500Z"
-    said = renew(cluster.site(), "db-2")
+    aside = f"{PATHS.raft_dir}.before-20261129T221500Z"
+    said = reset_raft_log(cluster.site(), "db-2")
     assert cluster.done() == [
         STOP,
-        ["mv", "-T", PATHS.raft, aside],
-        ["install", "-d", "-m", "0700", PATHS.raft],
-        ["chown", "999:999", PATHS.raft],
+        ["mv", "-T", PATHS.raft_dir, aside],
+        ["install", "-d", "-m", "0700", PATHS.raft_dir],
+        ["chown", "999:999", PATHS.raft_dir],
         START,
     ]
     directories = cluster.hosts["db-2"].directories
     assert aside in directories
-    assert (directories[PATHS.raft].owner, directories[PATHS.raft].mode) == ("999:999", 0o700)
+    assert (directories[PATHS.raft_dir].owner, directories[PATHS.raft_dir].mode) == ("999:999", 0o700)
     assert said.startswith("db-2 is a member of Raft again")
     assert f"rm -rf {aside}" in said
     assert not cluster.hosts["db-1"].journal + cluster.hosts["db-3"].journal
@@ -127,22 +127,22 @@ def test_a_log_that_may_be_needed_is_left_alone(
     monkeypatch.setitem(MEMBERS, "nobody", "192.0.2.9:7000")
     changed = replace(cluster, **change, hosts={})
     with pytest.raises(Refused, match=reason):
-        renew(changed.site(), "db-2")
+        reset_raft_log(changed.site(), "db-2")
     assert changed.done() == []
 
 
 def test_a_leader_lost_meanwhile_leaves_the_log_and_starts_patroni_again(cluster: Cluster) -> None:
     cluster.lost_at_stop = True
     with pytest.raises(Refused, match="no node leads"):
-        renew(cluster.site(), "db-2")
+        reset_raft_log(cluster.site(), "db-2")
     assert cluster.done() == [STOP, START]
 
 
 def test_a_member_that_does_not_come_back_is_said(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(raft, "MEMBER_DEADLINE", 0)
+    monkeypatch.setattr(raft, "MEMBER_REJOIN_TIMEOUT", 0)
     cluster.joins = False
     with pytest.raises(NotConverged, match="db-2 is no member of Raft again within 0 s"):
-        renew(cluster.site(), "db-2")
+        reset_raft_log(cluster.site(), "db-2")
 
 
 def test_what_was_moved_stays_moved_where_patroni_cannot_be_started(cluster: Cluster) -> None:
@@ -155,14 +155,14 @@ def test_what_was_moved_stays_moved_where_patroni_cannot_be_started(cluster: Clu
 
     cluster.hosts["db-2"].programs["docker"] = fails
     with pytest.raises(HostError, match="no room"):
-        renew(cluster.site(), "db-2")
-    assert f"{PATHS.raft}.before-20261129T221500Z" in cluster.hosts["db-2"].directories
+        reset_raft_log(cluster.site(), "db-2")
+    assert f"{PATHS.raft_dir}.before-20261129T221500Z" in cluster.hosts["db-2"].directories
 
 
 def test_the_repair_does_it(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     awaited: list[str] = []
-    monkeypatch.setattr(repair, "await_streaming_or_lead", lambda _, host: awaited.append(host))
-    bench = repair.Bench(cluster.site(), None, ())
-    said = repair.perform(bench, Repair(Action.RENEW_RAFT_LOG, "db-2", "begin anew"))
+    monkeypatch.setattr(repair, "wait_until_streaming_or_primary", lambda _, host: awaited.append(host))
+    bench = repair.RepairContext(cluster.site(), None, ())
+    said = repair.perform_repair(bench, Repair(Action.RENEW_RAFT_LOG, "db-2", "begin anew"))
     assert said.startswith("db-2 is a member of Raft again")
     assert awaited == ["db-2"]

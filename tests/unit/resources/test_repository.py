@@ -12,14 +12,20 @@ import pytest
 from tests.worlds.small_cluster import context
 
 from kbpg.backup.agent.catalog import OTHER_KEY
-from kbpg.backup.resources.repository import HEAD, PLAIN, ReadableBackups, StanzasFact, readable
+from kbpg.backup.resources.repository import (
+    HEADER_BYTES,
+    PLAINTEXT_HEADER,
+    ReadableBackups,
+    StanzasFact,
+    is_readable_with_key,
+)
 from kbpg.backup.services.backup_state import BackupState, BackupStateFact
 from kbpg.backup.services.pgbackrest import SecretsFact
-from kbpg.engine.facts import Facts, Knowledge, NotKnown
+from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.engine.model import Change
 from kbpg.hosts.host import Output
 from kbpg.secret import Secret
-from kbpg.services.layout import layout
+from kbpg.services.layout import host_paths
 from kbpg.steps.s00_credentials import SameBackupKey
 from kbpg.steps.s07_backup import stages
 
@@ -43,7 +49,7 @@ FORMER = "kb-7722589778547270376"
     ],
 )
 def test_a_list_of_backups_is_read_with_its_own_key(head: bytes, key: Secret | None, wanted: bool) -> None:
-    assert readable(head, key) is wanted
+    assert is_readable_with_key(head, key) is wanted
 
 
 def asked(path: Path) -> Output:
@@ -62,7 +68,7 @@ def test_only_clusters_of_this_name_count(tmp_path: Path) -> None:
     ):
         (tmp_path / "backup" / name).mkdir(parents=True)
         (tmp_path / "backup" / name / file).write_bytes(ENCRYPTED + b"more")
-    assert len(ENCRYPTED) == HEAD
+    assert len(ENCRYPTED) == HEADER_BYTES
     found = StanzasFact(str(tmp_path), "kb").parse(asked(tmp_path))
     assert found == {FORMER: ENCRYPTED, "kb-1": ENCRYPTED}
 
@@ -74,7 +80,7 @@ def test_only_clusters_of_this_name_count(tmp_path: Path) -> None:
         ("true", "keyB", ENCRYPTED, "are encrypted with another key than BACKUP_KEY"),
         ("true", "keyB", OPEN, "are not encrypted"),
         ("false", "", ENCRYPTED, "are encrypted, and backup.encrypt is false"),
-        ("false", "", PLAIN, ""),
+        ("false", "", PLAINTEXT_HEADER, ""),
     ],
 )
 def test_what_cannot_be_read_is_named_with_what_to_do(encrypt: str, key: str, head: bytes, said: str) -> None:
@@ -85,7 +91,7 @@ def test_what_cannot_be_read_is_named_with_what_to_do(encrypt: str, key: str, he
     (placed,) = stage.items
     assert placed.place == "px-2"
     assert isinstance(placed.resource, ReadableBackups)
-    knowledge = Knowledge()
+    knowledge = FactStore()
     knowledge.put("px-2", {StanzasFact("/b", "kb").key: {FORMER: head}})
     facts = Facts(knowledge, "px-2")
     have, want = placed.resource.have(facts), placed.resource.want(facts)
@@ -112,8 +118,8 @@ def test_a_proxy_that_is_added_does_not_take_the_backups_over(first: object, las
     assert "backups elsewhere" not in [each.title for each in stages(named)]
     found = context("backup: {repositories: [{type: host, path: /b}], encrypt: false}\n")
     (placed,) = next(each for each in stages(found) if each.title == "backups elsewhere").items
-    fact, knowledge = StanzasFact("/b", "kb"), Knowledge()
-    assert [*placed.resource.asks(placed.place, found)] == [("px-1", fact), ("px-2", fact)]
+    fact, knowledge = StanzasFact("/b", "kb"), FactStore()
+    assert [*placed.resource.required_facts(placed.place, found)] == [("px-1", fact), ("px-2", fact)]
     for name, there in (("px-1", first), ("px-2", last)):
         knowledge.put(name, {fact.key: there})
     facts = Facts(knowledge, placed.place)
@@ -136,9 +142,9 @@ def test_a_proxy_that_is_added_does_not_take_the_backups_over(first: object, las
 def test_a_key_in_use_is_replaced_only_if_it_opens_nothing(used: str, error: str, wanted: bool) -> None:
     plain = context("backup: {repositories: [{type: host}]}\n")
     given = replace(plain, credentials=replace(plain.credentials, backup={"BACKUP_KEY": Secret("keyB")}))
-    same, base = SameBackupKey(given), layout(given).base
+    same, base = SameBackupKey(given), host_paths(given).base
     state = BackupState(datetime(2026, 12, 24, tzinfo=UTC), True, error, FORMER)
-    knowledge = Knowledge()
+    knowledge = FactStore()
     answers = {SecretsFact(base).key: {"BACKUP_KEY": Secret(used)}, BackupStateFact(base).key: state}
     knowledge.put("db-1", answers)
     facts = Facts(knowledge, "db-1")

@@ -9,16 +9,16 @@ from tests.worlds.fake_docker import with_docker
 from tests.worlds.fake_host import FakeFile, FakeHost
 from tests.worlds.small_cluster import DATABASES, context, stage, step
 
-from kbpg.engine.facts import Facts, Knowledge, NotKnown
+from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.engine.model import Status
 from kbpg.engine.run import Run
 from kbpg.resources.files import File
-from kbpg.resources.identity import RemovedFile, born, signs
+from kbpg.resources.identity import RemovedFile, initialization_facts, is_cluster_initialized
 from kbpg.services.data_directory import DataState
 from kbpg.services.files import FileState
 
 CONTEXT = context()
-RECORD, DATA = (fact.key for _, fact in signs(CONTEXT)[:2])
+RECORD, DATA = (fact.key for _, fact in initialization_facts(CONTEXT)[:2])
 PATH = "/opt/keybuzz/patroni/bootstrap.yml"
 MARKER = "/opt/keybuzz/patroni/loaded"
 EMPTY = DataState("/opt/keybuzz/postgres/data/pgdata", present=False)
@@ -30,14 +30,14 @@ def record(identifier: str) -> FileState:
 
 def known(**changed: dict[str, Any]) -> Facts:
     """Return what bare hosts tell; `changed` are answers by host (`db_1`) and key."""
-    knowledge = Knowledge()
+    knowledge = FactStore()
     for name in DATABASES:
         knowledge.put(name, {RECORD: None, DATA: EMPTY} | changed.get(name.replace("-", "_"), {}))
     return Facts(knowledge, "db-1")
 
 
 def test_all_db_hosts_are_asked_for_record_and_data() -> None:
-    assert [(name, fact.key) for name, fact in signs(CONTEXT)] == [
+    assert [(name, fact.key) for name, fact in initialization_facts(CONTEXT)] == [
         (name, key)
         for name in DATABASES
         for key in ("file:/opt/keybuzz/kbpg/cluster.json", "data:/opt/keybuzz/postgres/data")
@@ -59,7 +59,7 @@ def test_all_db_hosts_are_asked_for_record_and_data() -> None:
     ids=["bare", "claimed", "no-control", "recorded", "data", "unreadable", "no-record-told", "no-data-told"],
 )
 def test_one_host_that_knows_or_may_know_is_enough(third: dict[str, Any], is_born: bool) -> None:
-    assert born(CONTEXT, known(db_3=third)) is is_born
+    assert is_cluster_initialized(CONTEXT, known(db_3=third)) is is_born
 
 
 def host(*there: str) -> FakeHost:

@@ -18,26 +18,26 @@ from tests.worlds.small_cluster import context, knowing, site, stage, step
 from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.engine.facts import NotKnown, ShellFact
-from kbpg.engine.gather import site_of
+from kbpg.engine.gather import make_cluster_site
 from kbpg.engine.model import Change, Impact, Site, Status
 from kbpg.engine.run import Run
 from kbpg.errors import HostError
 from kbpg.hosts.host import Output
 from kbpg.resources.container import (
-    Configuration,
     Container,
+    ContainerConfiguration,
     ContainerSpec,
-    Health,
-    Loaded,
-    LoadedAhead,
-    argv_of,
-    log_lines,
-    state_of,
+    DockerHealthCheck,
+    LoadedBeforeReplacement,
+    LoadedConfiguration,
+    parse_container_state,
+    read_log_tail,
+    run_command_from_inspect,
 )
 from kbpg.resources.files import File
 from kbpg.services.docker import ContainersFact, Image, ImagesFact
-from kbpg.services.files import FileFact, combined
-from kbpg.services.machine import Daemon, SystemFact
+from kbpg.services.files import FileFact, combined_digest
+from kbpg.services.machine import DockerDaemon, SystemFact
 
 IMAGE, INPUTS = "app:latest", "a1b2c3d4e5f6" * 5 + "0000"
 SPEC = ContainerSpec(
@@ -55,13 +55,13 @@ SPEC = ContainerSpec(
     cap_drop=("ALL",),
     pids_limit=256,
     open_files=20_000,
-    health=Health("app --ping"),
+    health=DockerHealthCheck("app --ping"),
 )
 CONTAINERS = ContainersFact(("app", "other"))
 PATH, MARKER = "/opt/app/app.conf", "/opt/kbpg/app"
 CONTENT = b"new\n"
 SERVER = SystemFact().parse(Output(0, SYSTEM))
-CONFIG = Configuration("app", MARKER, combined([CONTENT]))
+CONFIG = ContainerConfiguration("app", MARKER, combined_digest([CONTENT]))
 TAKE_AWAY, PACK_LOG = ["kbpg-take-away", "app", "30"], ["kbpg-pack-logs"]
 """Scripts of services/saved_logs.py, the first with its words."""
 WRITE_MARKER = ["write", MARKER, "0:0", "0600"]
@@ -83,7 +83,7 @@ class World:
         self.refuses: HostError | None = None
         self.file = File(PATH, CONTENT, marker=MARKER)
         self.container = Container(spec, CONTAINERS, CONFIG)
-        self.loaded = Loaded(CONFIG, CONTAINERS, self._reload, [self.file])
+        self.loaded = LoadedConfiguration(CONFIG, CONTAINERS, self._reload, [self.file])
 
     def _reload(self, site: Site) -> None:
         self.reloads.append(site.host.name)
@@ -135,10 +135,10 @@ def test_a_container_that_was_just_started_is_what_was_wanted() -> None:
     assert world.host.journal == [
         ["rm", "-f", MARKER],
         ["write", PATH, "0:0", "0644"],
-        SPEC.argv(SERVER),
+        SPEC.docker_run_command(SERVER),
         WRITE_MARKER,
     ]
-    assert SPEC.found(world.inspected) == SPEC.state()
+    assert SPEC.actual_state(world.inspected) == SPEC.expected_state()
     assert world.reloads == []
     assert world.apply() == [Status.OK] * 3
     assert world.host.journal == []
@@ -147,8 +147,8 @@ def test_a_container_that_was_just_started_is_what_was_wanted() -> None:
 def test_a_container_is_started_as_one_before_it_was(world: World) -> None:
     before = world.inspected
     world.host.containers.clear()
-    world.host.run(argv_of(before))
-    assert state_of(world.inspected) == state_of(before)
+    world.host.run(run_command_from_inspect(before))
+    assert parse_container_state(world.inspected) == parse_container_state(before)
     assert {**world.inspected, "Id": ""} == {**before, "Id": ""}
 
 
@@ -175,7 +175,7 @@ DRIFTS: dict[str, Callable[[dict[str, Any]], object]] = {
 
 
 def test_every_option_that_is_looked_at_is_tried_here() -> None:
-    assert {"status", *DRIFTS} == set(SPEC.state())
+    assert {"status", *DRIFTS} == set(SPEC.expected_state())
 
 
 @pytest.mark.parametrize("option", DRIFTS)
@@ -186,7 +186,7 @@ def test_each_options_drift_is_seen_and_recreates_the_container(option: str, wor
     assert impact is Impact.RESTART
     assert [line.split(":")[0] for line in lines] == [option]
     assert world.apply() == [Status.OK, Status.CHANGED, Status.OK]
-    assert world.did == [TAKE_AWAY, SPEC.argv(SERVER), PACK_LOG, WRITE_MARKER]
+    assert world.did == [TAKE_AWAY, SPEC.docker_run_command(SERVER), PACK_LOG, WRITE_MARKER]
     assert world.inspected["Id"] != before
     assert world.reloads == []
     assert world.apply() == [Status.OK] * 3
@@ -209,16 +209,24 @@ def test_what_a_daemon_json_adds_to_every_container_is_no_difference(world: Worl
 
 
 def test_users_of_the_host_where_the_daemon_has_others() -> None:
-    assert "--userns=host" not in SPEC.argv(SERVER)
-    remapped = Daemon(security=frozenset({"seccomp", "userns"}))
-    assert "--userns=host" in SPEC.argv(dataclasses.replace(SERVER, daemon=remapped))
+    assert "--userns=host" not in SPEC.docker_run_command(SERVER)
+    remapped = DockerDaemon(security=frozenset({"seccomp", "userns"}))
+    assert "--userns=host" in SPEC.docker_run_command(dataclasses.replace(SERVER, daemon=remapped))
 
 
 def test_a_default_limit_of_open_files_that_is_too_low_is_overruled(world: World) -> None:
-    assert "--ulimit=nofile=1048576:1048576" in SPEC.argv(SERVER)
-    assert "--ulimit=nofile=30000:30000" in SPEC.argv(dataclasses.replace(SERVER, open_files=30_000))
-    assert "--ulimit=nofile=1048576:1048576" in SPEC.argv(dataclasses.replace(SERVER, open_files=1 << 30))
-    assert not [word for word in dataclasses.replace(SPEC, open_files=0).argv(SERVER) if "nofile" in word]
+    assert "--ulimit=nofile=1048576:1048576" in SPEC.docker_run_command(SERVER)
+    assert "--ulimit=nofile=30000:30000" in SPEC.docker_run_command(
+        dataclasses.replace(SERVER, open_files=30_000)
+    )
+    assert "--ulimit=nofile=1048576:1048576" in SPEC.docker_run_command(
+        dataclasses.replace(SERVER, open_files=1 << 30)
+    )
+    assert not [
+        word
+        for word in dataclasses.replace(SPEC, open_files=0).docker_run_command(SERVER)
+        if "nofile" in word
+    ]
     # A container of before, which has no limit of its own, and a `default-ulimits` that came later
     world.inspected["HostConfig"]["Ulimits"] = [{"Name": "nofile", "Soft": 1024, "Hard": 4096}]
     assert world.plan()["container:app"] == (Impact.RESTART, ("ulimits: nofile=4096 → ",))
@@ -235,7 +243,7 @@ def test_a_container_without_a_limit_of_its_own_has_the_one_that_it_inherited(
     world.inspected["HostConfig"]["Ulimits"] = None
     known = {CONTAINERS.key: {"app": world.inspected}, SystemFact().key: system}
     have = world.container.have(knowing({"px-1": known}, "px-1"))
-    assert (have == SPEC.state()) is enough
+    assert (have == SPEC.expected_state()) is enough
 
 
 @pytest.mark.parametrize(
@@ -252,8 +260,8 @@ def test_a_container_without_a_limit_of_its_own_has_the_one_that_it_inherited(
         ("read_only", False),
         ("cap_drop", ()),
         ("pids_limit", 512),
-        ("health", Health("app --ping", interval=10)),
-        ("health", Health("app --pong")),
+        ("health", DockerHealthCheck("app --ping", interval=10)),
+        ("health", DockerHealthCheck("app --pong")),
         ("health", None),
         ("memory", 1 << 30),
     ],
@@ -263,10 +271,10 @@ def test_each_field_of_a_spec_is_in_its_digest_or_its_state(name: str, value: An
     if name in ("image", "memory"):
         # The name of an image is no matter, what is in it is; memory is changed in place (test_memory_limit.py)
         assert other.digest() == SPEC.digest()
-        assert other.state() == SPEC.state()
+        assert other.expected_state() == SPEC.expected_state()
     else:
         assert other.digest() != SPEC.digest()
-        assert other.state() != SPEC.state()
+        assert other.expected_state() != SPEC.expected_state()
 
 
 PLAIN = ContainerSpec("app", IMAGE, INPUTS, ("app",), (), 30)
@@ -274,7 +282,7 @@ PLAIN = ContainerSpec("app", IMAGE, INPUTS, ("app",), (), 30)
 
 def test_a_spec_without_the_later_options_has_the_command_line_it_always_had() -> None:
     """So its digest is the one it had: a kbpg that knows more options restarts nothing that does not use them."""
-    assert PLAIN._options() == [
+    assert PLAIN._docker_run_options() == [
         *("--restart", "unless-stopped", "--network", "host", "--security-opt", "no-new-privileges"),
         *("--stop-timeout", "30", "--shm-size", "67108864", "--log-driver=json-file"),
         *("--log-opt=max-size=20m", "--log-opt=max-file=5"),
@@ -293,7 +301,7 @@ def test_a_container_of_an_older_docker_or_a_spec_without_limits_shows_none() ->
             "Privileged": False,
         },
     }
-    found = state_of(shown)
+    found = parse_container_state(shown)
     names = ("user", "read_only", "cap_drop", "cap_add", "security_opt", "pids_limit", "health")
     assert [found[name] for name in names] == ["", False, "", "", "", 0, "not looked at"]
 
@@ -339,7 +347,9 @@ def test_other_spellings_of_the_security_options_and_selinux_labels_are_no_diffe
 def test_the_image_is_compared_by_its_inputs_alone() -> None:
     other = dataclasses.replace(SPEC, inputs="f" * 64)
     assert other.digest() == SPEC.digest()
-    assert {name for name in SPEC.state() if SPEC.state()[name] != other.state()[name]} == {"image"}
+    assert {
+        name for name in SPEC.expected_state() if SPEC.expected_state()[name] != other.expected_state()[name]
+    } == {"image"}
 
 
 @pytest.mark.parametrize(
@@ -371,14 +381,14 @@ def test_a_stopped_container_with_other_options_is_replaced_without_a_restart_fo
     DRIFTS["user"](world.inspected)
     assert world.plan()["container:app"][0] is Impact.NONE
     world.apply()
-    assert world.did == [TAKE_AWAY, SPEC.argv(SERVER), PACK_LOG, WRITE_MARKER]
+    assert world.did == [TAKE_AWAY, SPEC.docker_run_command(SERVER), PACK_LOG, WRITE_MARKER]
 
 
 def test_a_replacement_that_is_taken_back_keeps_the_log_of_the_failed_container(world: World) -> None:
-    before = state_of(world.inspected)
-    place = site_of(context(), {"px-1": world.host}, FakeHost("controller")).at("px-1")
-    place.look({"px-1": (CONTAINERS,)})
-    undo = world.container.undo(place, Change(before, {**SPEC.state(), "user": "1:1"}))
+    before = parse_container_state(world.inspected)
+    place = make_cluster_site(context(), {"px-1": world.host}, FakeHost("controller")).for_place("px-1")
+    place.refresh_facts({"px-1": (CONTAINERS,)})
+    undo = world.container.prepare_undo(place, Change(before, {**SPEC.expected_state(), "user": "1:1"}))
     assert undo
     world.host.containers["app"]["Config"]["User"] = "1:1"
     world.host.programs["sed"] = lambda *_: Output(0, "")
@@ -386,7 +396,7 @@ def test_a_replacement_that_is_taken_back_keeps_the_log_of_the_failed_container(
     undo(place)
     assert [words[0] for words in world.did] == ["kbpg-take-away", "docker", "kbpg-pack-logs", "sed"]
     assert world.did[0] == ["kbpg-take-away", "app", "0"]  # at once: clients wait
-    assert state_of(world.inspected) == before
+    assert parse_container_state(world.inspected) == before
 
 
 def test_a_container_that_does_not_stay_up_ends_with_its_log(world: World) -> None:
@@ -398,7 +408,7 @@ def test_a_container_that_does_not_stay_up_ends_with_its_log(world: World) -> No
 
     world.host.programs["docker"] = falls_over
     assert Status.FAILED in world.apply()
-    (failed,) = world.report.of(Status.FAILED)
+    (failed,) = world.report.outcomes_with_status(Status.FAILED)
     assert failed.error is not None
     assert failed.error.message == "did not converge: status: exited → running"
     assert failed.error.detail == (
@@ -411,7 +421,7 @@ def test_a_container_that_does_not_stay_up_ends_with_its_log(world: World) -> No
 
 
 def test_log_lines_of_a_host_that_is_not_connected_are_none() -> None:
-    assert log_lines(site("px-1", {}), "app", "px-2") == []
+    assert read_log_tail(site("px-1", {}), "app", "px-2") == []
 
 
 # --- loaded ------------------------------------------------------------------------------------------
@@ -578,8 +588,8 @@ ANSWERS = ContainersFact(("other",))
 """Any fact will do for whether the program answers."""
 
 
-def ahead(world: World, spec: ContainerSpec) -> LoadedAhead:
-    return LoadedAhead(world.loaded, Container(spec, CONTAINERS, CONFIG), ANSWERS)
+def ahead(world: World, spec: ContainerSpec) -> LoadedBeforeReplacement:
+    return LoadedBeforeReplacement(world.loaded, Container(spec, CONTAINERS, CONFIG), ANSWERS)
 
 
 def applied_ahead(world: World, spec: ContainerSpec) -> Status:

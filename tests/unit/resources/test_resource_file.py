@@ -16,14 +16,14 @@ from tests.worlds.small_cluster import ValueFact, answer_value, context, put, st
 from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.engine.compare import compare
-from kbpg.engine.facts import Fact, Facts, Knowledge, NotKnown, ShellFact
+from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown, ShellFact
 from kbpg.engine.model import ABSENT, Impact, Placed, Resource, Status
 from kbpg.engine.run import Run
 from kbpg.errors import NotConverged
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.host import Output
 from kbpg.resources.files import Directory, DirectoryFact, File
-from kbpg.services.files import RUN_KEY, FileFact, FileState, digest
+from kbpg.services.files import SECRET_DIGEST_KEY, FileFact, FileState, content_digest
 
 PATH = "/opt/app/app.conf"
 MARKER = "/opt/app/loaded"
@@ -98,7 +98,7 @@ def test_the_check_comes_before_everything_and_stops_it() -> None:
         raise NotConverged("HAProxy would not load it")
 
     run = apply(on, File(PATH, b"new\n", marker=MARKER, check=check))
-    (failed,) = run.report.of(Status.FAILED)
+    (failed,) = run.report.outcomes_with_status(Status.FAILED)
     assert failed.error is not None
     assert failed.error.message == "HAProxy would not load it"
     assert on.journal == []
@@ -129,17 +129,17 @@ def test_nothing_of_a_secret_file_is_shown() -> None:
 
 def test_nothing_of_a_secret_file_is_shown_even_if_it_was_read() -> None:
     file = File(PATH, b"password=new-secret\n", secret=True)
-    knowledge = Knowledge()
-    read = FileState("0:0", 0o644, digest(b"x", secret=True), "password=old-secret\n")
+    knowledge = FactStore()
+    read = FileState("0:0", 0o644, content_digest(b"x", secret=True), "password=old-secret\n")
     knowledge.put("db-1", {FileFact(PATH).key: read})
     assert compare(Placed("db-1", file), Facts(knowledge, "db-1")).lines == ("content: differs → matches",)
 
 
 def test_the_digest_of_a_secret_is_keyed_and_that_of_others_is_not() -> None:
-    assert digest(b"abc") == "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"
-    assert digest(b"abc", secret=True) != digest(b"abc")
-    assert digest(b"abc", secret=True) == digest(RUN_KEY.encode() + b"abc")
-    assert len(RUN_KEY) == 32
+    assert content_digest(b"abc") == "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"
+    assert content_digest(b"abc", secret=True) != content_digest(b"abc")
+    assert content_digest(b"abc", secret=True) == content_digest(SECRET_DIGEST_KEY.encode() + b"abc")
+    assert len(SECRET_DIGEST_KEY) == 32
 
 
 def test_a_content_made_of_facts_waits_for_them() -> None:
@@ -192,7 +192,7 @@ def test_a_real_file_is_read_whole(tmp_path: Path, content: bytes, secret: bool)
     found = fact.parse(asked(fact))
     assert found is not None
     assert (found.owner, found.mode) == (f"{os.getuid()}:{os.getgid()}", 0o640)
-    assert found.digest == digest(content, secret=secret)
+    assert found.digest == content_digest(content, secret=secret)
     assert found.text == (None if secret else content.decode())
 
 
@@ -296,7 +296,7 @@ def test_a_directory_gets_owner_and_mode(there: FakeDirectory | None, changes: b
 
 
 def test_absent_is_said_as_absent() -> None:
-    knowledge = Knowledge()
+    knowledge = FactStore()
     resources: Sequence[tuple[Resource, Fact[object]]] = [
         (File(PATH, b""), FileFact(PATH)),
         (Directory("/opt/x"), DirectoryFact("/opt/x")),

@@ -14,8 +14,8 @@ from kbpg.engine.facts import Fact, Facts, NotKnown
 from kbpg.engine.model import Placed, Status
 from kbpg.engine.run import Run
 from kbpg.errors import Refused
-from kbpg.resources.identity import Claimed, Identified, Unborn
-from kbpg.services.data_directory import DataFact, DataState, read_record, record_path
+from kbpg.resources.identity import HostClaim, NoExistingCluster, RecordedSystemIdentifier
+from kbpg.services.data_directory import DataFact, DataState, ownership_record_path, parse_json_object
 from kbpg.services.files import FileFact, FileState
 from kbpg.services.patroni import NodeFact
 
@@ -39,12 +39,12 @@ def kept(on: FakeHost) -> object:
 
 
 def test_the_record_is_below_the_base_directory() -> None:
-    assert record_path(CONTEXT.inventory.cluster.base_dir) == PATH
+    assert ownership_record_path(CONTEXT.inventory.cluster.base_dir) == PATH
 
 
 def claim(on: FakeHost) -> tuple[Status, BaseException | None]:
     run = Run(CONTEXT, {"db-2": on}, FakeHost("controller"))
-    (outcome,) = run.apply([step(stage(("db-2", Claimed(CONTEXT))))]).outcomes
+    (outcome,) = run.apply([step(stage(("db-2", HostClaim(CONTEXT))))]).outcomes
     return outcome.status, outcome.error
 
 
@@ -75,7 +75,7 @@ def test_a_host_of_another_cluster_is_refused_and_not_touched() -> None:
 
 @pytest.mark.parametrize("text", [None, "", "{", "[]", "42", "null"])
 def test_a_record_that_cannot_be_read_is_empty(text: str | None) -> None:
-    assert read_record(text) == {}
+    assert parse_json_object(text) == {}
 
 
 # --- the identifier ----------------------------------------------------------------------------------
@@ -94,7 +94,7 @@ def identified(
             "database_system_identifier": identifier,
         }
         nodes[name] = {NODE.key: NODE.parse(200, body)}
-    resource = Identified(CONTEXT, NODE)
+    resource = RecordedSystemIdentifier(CONTEXT, NODE)
     fact: Fact[object] = resource.facts[0]
     (output,) = on.read([fact]).values()  # type: ignore[list-item]
     nodes["db-2"][fact.key] = fact.parse(output)  # type: ignore[attr-defined]
@@ -102,7 +102,7 @@ def identified(
 
 
 def fix(facts: Facts, on: FakeHost) -> None:
-    resource = Identified(CONTEXT, NODE)
+    resource = RecordedSystemIdentifier(CONTEXT, NODE)
     change = compare(Placed("db-2", resource), facts).change
     assert change is not None
     resource.fix(site("db-2", {"db-2": on}), change)
@@ -120,7 +120,7 @@ def test_ports_are_added_once_to_the_record_of_an_older_kbpg() -> None:
     fix(facts, on)
     assert kept(on) == {"cluster": "kb", "system_identifier": MINE, "ports": PORTS}
     facts, _ = identified(kept(on))
-    assert compare(Placed("db-2", Identified(CONTEXT, NODE)), facts).change is None
+    assert compare(Placed("db-2", RecordedSystemIdentifier(CONTEXT, NODE)), facts).change is None
 
 
 def test_other_ports_are_refused_and_not_touched() -> None:
@@ -135,7 +135,7 @@ def test_other_ports_are_refused_and_not_touched() -> None:
 
 def test_the_identifier_that_is_there_is_right() -> None:
     facts, _ = identified({"cluster": "kb", "system_identifier": MINE, "ports": PORTS})
-    resource = Identified(CONTEXT, NODE)
+    resource = RecordedSystemIdentifier(CONTEXT, NODE)
     shown = {"system_identifier": MINE, "ports": "postgresql 5432, patroni 8008, raft 7000"}
     assert resource.have(facts) == resource.want(facts) == shown
 
@@ -154,11 +154,11 @@ def test_another_identifier_is_refused_and_not_touched() -> None:
 def test_nothing_is_written_down_before_a_leader_tells(leader: str | None, identifier: str, why: str) -> None:
     facts, _ = identified(None, leader=leader, identifier=identifier)
     with pytest.raises(NotKnown, match=why):
-        Identified(CONTEXT, NODE).want(facts)
+        RecordedSystemIdentifier(CONTEXT, NODE).want(facts)
 
 
 def test_every_node_is_asked_who_leads_and_this_one_for_its_record() -> None:
-    asked = list(Identified(CONTEXT, NODE).asks("db-2", CONTEXT))
+    asked = list(RecordedSystemIdentifier(CONTEXT, NODE).required_facts("db-2", CONTEXT))
     assert [(place, fact.key) for place, fact in asked] == [
         ("db-2", f"file:{PATH}"),
         *((name, NODE.key) for name in CONTEXT.db_names),
@@ -180,4 +180,6 @@ def test_what_a_restore_from_nothing_left_half_done_is_in_no_ones_way(
 ) -> None:
     text = FileState("0:0", 0o600, "", json.dumps(record))
     told = {"db-1": {FileFact(PATH).key: text, DataFact("/opt/keybuzz/postgres/data").key: data}}
-    assert (compare(Placed("db-1", Unborn(CONTEXT)), knowing(told, "db-1")).change is None) is empty
+    assert (
+        compare(Placed("db-1", NoExistingCluster(CONTEXT)), knowing(told, "db-1")).change is None
+    ) is empty

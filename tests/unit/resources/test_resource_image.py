@@ -13,12 +13,12 @@ from tests.worlds.fake_docker import docker, image, with_docker
 from tests.worlds.fake_host import FakeHost, UnknownToFake
 from tests.worlds.small_cluster import DATABASES, context, stage, step
 
-from kbpg.engine.facts import Facts, Knowledge
+from kbpg.engine.facts import Facts, FactStore
 from kbpg.engine.model import CONTROLLER, Placed, Status
 from kbpg.engine.run import Run
 from kbpg.errors import CommandFailed, HostError, KbpgError
 from kbpg.hosts.host import Output
-from kbpg.resources.image import SWAP, Images, ImageSpec
+from kbpg.resources.image import SWAP_TAGS_SCRIPT, Images, ImageSpec
 from kbpg.services.docker import Image, ImagesFact
 
 ONE = ImageSpec(
@@ -50,7 +50,7 @@ def sh(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
         return Output(0, f"{form}:" + json.dumps({name: host.images[name] for name in NAMES}))
     if words == LOAD_ZSTD:
         return load(host, "zstd", stdin)
-    if words[2] == SWAP:
+    if words[2] == SWAP_TAGS_SCRIPT:
         current, previous = words[4:]
         replaced = host.images.get(current)
         tag(host, previous, current)
@@ -253,7 +253,7 @@ def test_replaced_images_are_kept_and_come_back_without_a_build_or_a_transfer():
     world.has(*DATABASES)
     newer = [dataclasses.replace(spec, inputs="9" * 64) for spec in (ONE, TWO)]
     run = Run(world.context, world.hosts, world.controller)
-    assert not run.apply([step(stage((CONTROLLER, Images("all", newer, DATABASES))))]).failed
+    assert not run.apply([step(stage((CONTROLLER, Images("all", newer, DATABASES))))]).has_failures
     assert not world.whole()
     before = world.built(), world.loaded()
 
@@ -261,7 +261,9 @@ def test_replaced_images_are_kept_and_come_back_without_a_build_or_a_transfer():
 
     assert world.whole()
     assert (world.built(), world.loaded()) == before
-    assert all(host.images[ONE.previous] == image("9" * 64, ONE.previous) for host in world.hosts.values())
+    assert all(
+        host.images[ONE.previous_tag] == image("9" * 64, ONE.previous_tag) for host in world.hosts.values()
+    )
 
 
 def test_a_controller_without_docker_that_must_build_says_so() -> None:
@@ -312,8 +314,8 @@ def test_an_image_cannot_be_built_on_a_host_that_is_away() -> None:
 
 
 def test_the_context_of_a_build_is_the_same_bytes_for_the_same_files() -> None:
-    assert ONE.context() == ONE.context()
-    with tarfile.open(fileobj=io.BytesIO(ONE.context())) as tar:
+    assert ONE.build_context_tar() == ONE.build_context_tar()
+    with tarfile.open(fileobj=io.BytesIO(ONE.build_context_tar())) as tar:
         members = {member.name: (member.mode, member.mtime, member.uid) for member in tar}
         assert members == {"Dockerfile": (0o644, 0, 0), "b.txt": (0o644, 0, 0)}
         content = tar.extractfile("b.txt")
@@ -322,7 +324,7 @@ def test_the_context_of_a_build_is_the_same_bytes_for_the_same_files() -> None:
 
 
 def test_the_command_of_a_build() -> None:
-    assert ONE.build() == [
+    assert ONE.build_command() == [
         *("env", "DOCKER_BUILDKIT=0", "docker", "build", "--force-rm", "--tag", "one:latest"),
         *("--cpu-shares", "64", "--label", f"kbpg.inputs={'1' * 64}", "--network", "host", "-"),
     ]
@@ -331,7 +333,7 @@ def test_the_command_of_a_build() -> None:
 def test_what_is_missing_is_said_for_each_host_and_image() -> None:
     fact = ImagesFact(tuple(NAMES))
     images = Images("all", (ONE, TWO), DATABASES)
-    knowledge = Knowledge()
+    knowledge = FactStore()
     for name in DATABASES:
         knowledge.put(name, {fact.key: {ONE.name: Image(ONE.inputs)} if name == "db-1" else {}})
     have = images.have(Facts(knowledge, CONTROLLER))
@@ -340,7 +342,9 @@ def test_what_is_missing_is_said_for_each_host_and_image() -> None:
     assert [key for key, value in have.items() if value == "missing"] == [
         *("db-1 two:latest", "db-2 one:latest", "db-2 two:latest", "db-3 one:latest", "db-3 two:latest"),
     ]
-    assert [place for place, asked in images.asks(CONTROLLER, context()) if asked == fact] == list(DATABASES)
+    assert [place for place, asked in images.required_facts(CONTROLLER, context()) if asked == fact] == list(
+        DATABASES
+    )
     assert Placed(CONTROLLER, images).resource.id == "image:all"
 
 

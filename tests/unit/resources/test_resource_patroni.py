@@ -23,10 +23,10 @@ from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import CREDENTIALS, DATABASES, HOSTS, context, knowing, site
 
 from kbpg.cluster import restart
-from kbpg.cluster.patroni_change import PatroniRefused, change_by_rest
+from kbpg.cluster.patroni_change import PatroniRefused, request_patroni_change
 from kbpg.engine.compare import Comparison, compare
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Fact, Facts, Knowledge, NotKnown
+from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown
 from kbpg.engine.model import CLUSTER, Change, Impact, Placed, Site
 from kbpg.errors import HostError
 from kbpg.hosts.host import Output
@@ -34,17 +34,17 @@ from kbpg.inventory.load import parse
 from kbpg.inventory.services import Timers
 from kbpg.resources.patroni import (
     DynamicConfig,
-    LeaderSettings,
     PendingRestart,
-    ShortTtl,
-    flatten,
-    patch,
-    wanted_configuration,
+    PrimarySettings,
+    ShortTtlSupported,
+    build_config_patch,
+    desired_configuration,
+    flatten_config,
 )
 from kbpg.services import patroni as patroni_service
 from kbpg.services import postgres
 from kbpg.services.docker import DB_CONTAINERS, LABEL_SMALLEST_TTL
-from kbpg.services.machine import DiskSizeFact, Hardware, HardwareFact, smallest
+from kbpg.services.machine import DiskSizeFact, Hardware, HardwareFact, minimum_hardware
 from kbpg.services.patroni import ConfigFact, NodeFact
 from kbpg.services.raft import RaftFact
 from kbpg.services.sql_facts import RowsFact
@@ -81,22 +81,22 @@ def patched(config: dict[str, Any], data: Mapping[str, Any]) -> dict[str, Any]:
 
 @given(have=trees, want=trees)
 def test_a_patch_turns_what_is_into_what_must_be(have: dict[str, Any], want: dict[str, Any]) -> None:
-    after = patched(copy.deepcopy(have), patch(have, want))
-    assert flatten(after) == flatten(want)
-    assert patch(after, want) == {}
+    after = patched(copy.deepcopy(have), build_config_patch(have, want))
+    assert flatten_config(after) == flatten_config(want)
+    assert build_config_patch(after, want) == {}
 
 
 @given(have=trees, want=trees)
 def test_a_patch_holds_only_what_differs(have: dict[str, Any], want: dict[str, Any]) -> None:
-    assert patch(want, want) == {}
-    for name, value in patch(have, want).items():
+    assert build_config_patch(want, want) == {}
+    for name, value in build_config_patch(have, want).items():
         assert (name not in want) if value is None else (str(have.get(name)) != str(want[name]))
 
 
 @given(have=trees, want=trees)
 def test_no_patch_is_needed_exactly_where_nothing_differs(have: dict[str, Any], want: dict[str, Any]) -> None:
-    if not patch(have, want):
-        assert flatten(have) == flatten(want)
+    if not build_config_patch(have, want):
+        assert flatten_config(have) == flatten_config(want)
 
 
 def test_a_patch_as_it_is_sent() -> None:
@@ -106,7 +106,7 @@ def test_a_patch_as_it_is_sent() -> None:
         "postgresql": {"use_slots": True, "parameters": {"jit": "on", "work_mem": "4MB"}},
     }
     want = {"ttl": 20, "postgresql": {"use_slots": True, "parameters": {"work_mem": "4MB", "a": 1}}}
-    assert patch(have, want) == {
+    assert build_config_patch(have, want) == {
         "pause": None,
         "ttl": 20,
         "postgresql": {"parameters": {"jit": None, "a": 1}},
@@ -115,8 +115,8 @@ def test_a_patch_as_it_is_sent() -> None:
 
 def test_a_value_of_the_same_text_is_the_same() -> None:
     """Patroni would leave it alone, so that it can neither be patched nor must be."""
-    assert flatten({"a": {"b": "200", "c": "True"}}) == flatten({"a": {"b": 200, "c": True}})
-    assert patch({"a": {"b": "200"}}, {"a": {"b": 200}}) == {}
+    assert flatten_config({"a": {"b": "200", "c": "True"}}) == flatten_config({"a": {"b": 200, "c": True}})
+    assert build_config_patch({"a": {"b": "200"}}, {"a": {"b": 200}}) == {}
 
 
 # --- the configuration -------------------------------------------------------------------------------
@@ -129,9 +129,9 @@ def hardware(*memory: int) -> dict[str, dict[str, object]]:
 
 def test_the_smallest_host_decides() -> None:
     facts = knowing(hardware(64 * GB, 8 * GB, 16 * GB), CLUSTER)
-    assert smallest(facts, DATABASES) == Hardware(8 * GB, 4)
-    small = wanted_configuration(CONTEXT, facts)
-    assert small == wanted_configuration(CONTEXT, knowing(hardware(8 * GB, 8 * GB, 8 * GB), CLUSTER))
+    assert minimum_hardware(facts, DATABASES) == Hardware(8 * GB, 4)
+    small = desired_configuration(CONTEXT, facts)
+    assert small == desired_configuration(CONTEXT, knowing(hardware(8 * GB, 8 * GB, 8 * GB), CLUSTER))
     assert small["postgresql"]["parameters"]["shared_buffers"] == "2GB"
 
 
@@ -140,7 +140,7 @@ def test_the_smallest_disk_limits_wal() -> None:
     fact = DiskSizeFact(CONTEXT.inventory.cluster.base_dir)
     for name, disk in zip(DATABASES, (1000 * GB, 20 * GB), strict=False):  # db-3 does not tell
         found[name][fact.key] = disk
-    parameters = wanted_configuration(CONTEXT, knowing(found, CLUSTER))["postgresql"]["parameters"]
+    parameters = desired_configuration(CONTEXT, knowing(found, CLUSTER))["postgresql"]["parameters"]
     assert (parameters["max_wal_size"], parameters["max_slot_wal_keep_size"]) == ("2GB", "5GB")
 
 
@@ -163,7 +163,7 @@ def test_the_inventorys_memory_is_a_limit_and_no_promise() -> None:
     facts = knowing(hardware(8 * GB, 8 * GB, 8 * GB), CLUSTER)
     for memory, buffers in (("4GB", "1GB"), ("64GB", "2GB")):
         limited = context(f"postgresql: {{memory: {memory}}}\n")
-        assert wanted_configuration(limited, facts)["postgresql"]["parameters"]["shared_buffers"] == buffers
+        assert desired_configuration(limited, facts)["postgresql"]["parameters"]["shared_buffers"] == buffers
 
 
 def status(role: str, pending: bool = False, state: str = "running") -> object:
@@ -179,7 +179,7 @@ def answers(config: Mapping[str, Any], leader: str = "db-2") -> dict[str, dict[s
 
 
 def right() -> dict[str, Any]:
-    return wanted_configuration(CONTEXT, knowing(hardware(8 * GB, 8 * GB, 8 * GB), CLUSTER))
+    return desired_configuration(CONTEXT, knowing(hardware(8 * GB, 8 * GB, 8 * GB), CLUSTER))
 
 
 def test_connections_that_are_enough_stay() -> None:
@@ -235,18 +235,18 @@ def test_what_the_inventory_gives_itself_is_no_matter_of_hardware() -> None:
 
 def test_a_host_that_the_limit_names_has_to_tell() -> None:
     found = without_db_1(right(), replace(CONTEXT, limit=frozenset({"db-1", "db-2"})))
-    assert found.unknown
+    assert found.is_unknown
 
 
 def test_a_wish_that_cannot_be_had_is_told_with_the_reason() -> None:
     wishes = context("postgresql: {parameters: {wal_keep_size: 0, maintenance_work_mem: 16GB}}\n")
     known = knowing(answers(right()), CLUSTER)
-    notes = DynamicConfig(wishes).remarks(known)
+    notes = DynamicConfig(wishes).plan_notes(known)
     assert notes[0].startswith("wal_keep_size: 0 becomes 16MB: Patroni takes no less")
     assert notes[1].startswith("maintenance_work_mem: 16GB becomes ")
     found = compare(Placed(CLUSTER, DynamicConfig(wishes)), known)
     assert found.lines[-2:] == tuple(notes)
-    assert DynamicConfig(CONTEXT).remarks(known) == []
+    assert DynamicConfig(CONTEXT).plan_notes(known) == []
 
 
 def test_a_setting_that_postgresql_does_not_have_is_told() -> None:
@@ -255,9 +255,9 @@ def test_a_setting_that_postgresql_does_not_have_is_told() -> None:
     found = answers(right())
     found["db-2"][wishes.present.key] = (("jit",),)
     told = "work_memm: this PostgreSQL has no such setting, and Patroni leaves it out"
-    assert wishes.remarks(knowing(found, CLUSTER)) == [told]
+    assert wishes.plan_notes(knowing(found, CLUSTER)) == [told]
     del found["db-2"][wishes.present.key]
-    assert wishes.remarks(knowing(found, CLUSTER)) == []
+    assert wishes.plan_notes(knowing(found, CLUSTER)) == []
 
 
 @pytest.mark.parametrize(("before", "changes"), [(20, False), (30, False), (10, False), (15, True)])
@@ -282,7 +282,7 @@ def test_whether_a_node_takes_a_short_ttl_is_said_by_its_image(
     labels: dict[str, str] | None, taken: bool
 ) -> None:
     found = {"db-1": {DB_CONTAINERS.key: {"patroni": {"Config": {"Labels": labels}}}}}
-    short = compare(Placed("db-1", ShortTtl(context("failover: instant\n"))), knowing(found, "db-1"))
+    short = compare(Placed("db-1", ShortTtlSupported(context("failover: instant\n"))), knowing(found, "db-1"))
     assert (short.change is None) is taken
     assert taken or "kbpg apply-all replaces the image first" in short.lines[-1]
 
@@ -316,7 +316,7 @@ def test_without_synchronous_commit_the_inventory_says_how_far() -> None:
 
 def lag_of(mode: str, more: str = "") -> int:
     inventory = parse(f"cluster: {{name: kb, synchronous: '{mode}'}}\n{more}{HOSTS}", "i.yaml")
-    return int(patroni_service.configuration(inventory, {})["maximum_lag_on_failover"])
+    return int(patroni_service.build_dynamic_config(inventory, {})["maximum_lag_on_failover"])
 
 
 # --- what drifts -----------------------------------------------------------------------------------------
@@ -355,8 +355,10 @@ def test_a_change_is_taken_back_once_somebody_leads(monkeypatch: pytest.MonkeyPa
     looks = iter([knowing({}, CLUSTER), knowing({}, CLUSTER), known])
     site = Mock(facts=known, look=lambda wanted: next(looks), poll=lambda seconds, some: iter([None] * 9))
     sent = []
-    monkeypatch.setattr("kbpg.resources.patroni.configure", lambda site, *asked: sent.append(asked))
-    undo = DynamicConfig(CONTEXT).undo(site, change)
+    monkeypatch.setattr(
+        "kbpg.resources.patroni.patch_dynamic_config", lambda site, *asked: sent.append(asked)
+    )
+    undo = DynamicConfig(CONTEXT).prepare_undo(site, change)
     assert undo
     undo(site)
     assert sent == [("db-2", {"ttl": 60})]
@@ -386,7 +388,7 @@ def test_a_change_that_needs_restarts_says_so(parameters: dict[str, Any], impact
     settings = [("shared_buffers", "131072"), *((name, str(parameters.get(name, 64))) for name in bounds)]
     if "max_connections" not in parameters:
         settings[1] = ("max_connections", str(right()["postgresql"]["parameters"]["max_connections"]))
-    found["db-2"][LeaderSettings(CONTEXT).settings.key] = tuple(settings)
+    found["db-2"][PrimarySettings(CONTEXT).settings.key] = tuple(settings)
     assert compare(Placed(CLUSTER, DynamicConfig(CONTEXT)), knowing(found, CLUSTER)).impact is impact
 
 
@@ -394,7 +396,7 @@ def test_another_level_of_wal_is_a_restart_of_every_node() -> None:
     """All that decides is that pg_settings calls it a parameter of the postmaster, as PostgreSQL 16 does."""
     wanted = context("postgresql: {parameters: {wal_level: logical}}\n")
     found = answers(right())
-    found["db-2"][LeaderSettings(wanted).settings.key] = (("wal_level", "replica"),)
+    found["db-2"][PrimarySettings(wanted).settings.key] = (("wal_level", "replica"),)
     compared = compare(Placed(CLUSTER, DynamicConfig(wanted)), knowing(found, CLUSTER))
     assert compared.lines == ("postgresql.parameters.wal_level: replica → logical",)
     assert compared.impact is Impact.SWITCHOVER
@@ -461,7 +463,7 @@ LOGIN = f"kbpg:{CREDENTIALS.rest_password.reveal()}"
 
 
 def test_a_change_is_asked_for_with_the_password(patroni: Patroni) -> None:
-    change_by_rest(CONTEXT, world(patroni)["db-1"], "PATCH", "/config", {"ttl": 20})
+    request_patroni_change(CONTEXT, world(patroni)["db-1"], "PATCH", "/config", {"ttl": 20})
     assert patroni.asked == [("PATCH", "/config", {"ttl": 20}, LOGIN)]
 
 
@@ -494,7 +496,7 @@ def test_a_change_that_is_not_made_is_the_hosts_error(
 ) -> None:
     patroni.answer, patroni.raw = answer, raw
     with pytest.raises(HostError) as caught:
-        change_by_rest(CONTEXT, world(patroni)["db-1"], "PATCH", "/config", {})
+        request_patroni_change(CONTEXT, world(patroni)["db-1"], "PATCH", "/config", {})
     assert caught.value.message.startswith(why)
     assert isinstance(caught.value, PatroniRefused) is ("refused" in why)
     assert "<" not in caught.value.message
@@ -503,7 +505,7 @@ def test_a_change_that_is_not_made_is_the_hosts_error(
 
 def test_a_patroni_that_is_down_is_the_hosts_error() -> None:
     with pytest.raises(HostError, match="db-1: Patroni did not answer POST /reload: "):
-        change_by_rest(CONTEXT, FakeHost("db-1"), "POST", "/reload", {})
+        request_patroni_change(CONTEXT, FakeHost("db-1"), "POST", "/reload", {})
 
 
 class Looking:
@@ -513,7 +515,7 @@ class Looking:
         self, knowledge: Mapping[str, Mapping[str, object]], looks: Sequence[Mapping[str, object]]
     ) -> None:
         self._answers, self._looks = knowledge, iter(looks)
-        self.knowledge = Knowledge()
+        self.knowledge = FactStore()
         for name, found in knowledge.items():
             self.knowledge.put(name, found)
         self.looked = 0
@@ -564,7 +566,7 @@ def test_a_setting_that_raft_did_not_confirm_is_sent_again(
     patroni: Patroni, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It may come into force later: whoever is told of a failure would believe that it does not."""
-    monkeypatch.setattr("kbpg.cluster.patroni_change.INTERVAL", 0.0, raising=False)
+    monkeypatch.setattr("kbpg.cluster.patroni_change.POLL_INTERVAL", 0.0, raising=False)
     patroni.answers = iter([(409, PAGE), (503, PAGE), (200, "")])
     fixed(patroni, {**right(), "ttl": 60}, [everywhere("12:00")])
     assert [body for _, _, body, _ in patroni.asked] == [{"ttl": 20}] * 3
@@ -573,7 +575,7 @@ def test_a_setting_that_raft_did_not_confirm_is_sent_again(
 def test_a_parameter_is_waited_for_until_every_node_has_read_it(
     patroni: Patroni, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kbpg.cluster.restart.INTERVAL", 0.0)
+    monkeypatch.setattr("kbpg.cluster.restart.POLL_INTERVAL", 0.0)
     config = right()
     config["postgresql"]["parameters"]["work_mem"] = "1GB"
     one_late = {**everywhere("12:01"), "db-3": (("12:00", False),)}
@@ -592,7 +594,7 @@ def test_a_parameter_is_waited_for_until_every_node_has_read_it(
 
 def test_the_end_of_the_wait_is_no_error(patroni: Patroni, monkeypatch: pytest.MonkeyPatch) -> None:
     """A value that only reads differently causes no reload: the comparison that follows decides."""
-    monkeypatch.setattr("kbpg.cluster.restart.INTERVAL", 0.0)
+    monkeypatch.setattr("kbpg.cluster.restart.POLL_INTERVAL", 0.0)
     monkeypatch.setattr(
         "kbpg.resources.patroni.RELOAD_MARGIN", -2.0 * CONTEXT.inventory.timers.loop_wait + 0.05
     )
@@ -616,7 +618,7 @@ def test_a_pending_restart_and_what_it_means(role: str, pending: bool, impact: I
 
 
 def test_a_node_that_does_not_answer_is_unknown() -> None:
-    assert compare(Placed("db-1", PendingRestart(CONTEXT)), knowing({}, "db-1")).unknown
+    assert compare(Placed("db-1", PendingRestart(CONTEXT)), knowing({}, "db-1")).is_unknown
 
 
 def test_a_restart_is_asked_of_the_node_itself(patroni: Patroni) -> None:
@@ -629,7 +631,7 @@ def leading(setting: str, pending: bool = True) -> dict[str, dict[str, object]]:
     """Return a cluster whose leader, db-2, runs with this max_connections where 200 is configured."""
     found = answers({"postgresql": {"parameters": {"max_connections": 200}}})
     found["db-2"][NODE.key] = status("primary", pending)
-    found["db-2"][LeaderSettings(CONTEXT).settings.key] = (("max_connections", setting),)
+    found["db-2"][PrimarySettings(CONTEXT).settings.key] = (("max_connections", setting),)
     found["db-1"][NODE.key] = status("replica", pending)
     return found
 
@@ -670,7 +672,7 @@ def test_a_node_that_a_switchover_has_restarted_is_left_alone(patroni: Patroni) 
 
 
 def test_a_patroni_that_is_busy_is_asked_again(patroni: Patroni, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kbpg.cluster.restart.INTERVAL", 0.0)
+    monkeypatch.setattr("kbpg.cluster.restart.POLL_INTERVAL", 0.0)
     patroni.answers = iter(
         [(503, "demote already in progress"), (503, "follow already in progress"), (200, "")]
     )
@@ -680,8 +682,8 @@ def test_a_patroni_that_is_busy_is_asked_again(patroni: Patroni, monkeypatch: py
 
 @pytest.mark.usefixtures("clock")
 def test_a_restart_that_is_refused_is_said(patroni: Patroni, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kbpg.cluster.restart.INTERVAL", 0.1)
-    monkeypatch.setattr("kbpg.cluster.restart.RETURN_DEADLINE", 0.5)
+    monkeypatch.setattr("kbpg.cluster.restart.POLL_INTERVAL", 0.1)
+    monkeypatch.setattr("kbpg.cluster.restart.REJOIN_TIMEOUT", 0.5)
     patroni.answers = itertools.repeat((503, "demote already in progress"))
     with pytest.raises(HostError, match="Patroni refused POST /restart with 503: demote already in progress"):
         PendingRestart(CONTEXT).fix(site("db-3", world(patroni)), Change({"pending restart": True}, {}))
@@ -707,7 +709,7 @@ def restarting(patroni: Patroni, *states: str) -> Site:
 def test_a_replica_that_still_replays_is_waited_for(
     patroni: Patroni, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kbpg.engine.model.INTERVAL", 0.0)
+    monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0.0)
     there = restarting(patroni, "starting", "starting", "running")
     restart.restart_postgresql(there)
     assert there.facts.get(NODE).state == "running"
@@ -717,14 +719,14 @@ def test_a_replica_that_still_replays_is_waited_for(
 def test_a_replica_that_does_not_start_is_the_hosts_error(
     patroni: Patroni, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kbpg.engine.model.INTERVAL", 0.0)
+    monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0.0)
     with pytest.raises(HostError, match="restart failed") as caught:
         restart.restart_postgresql(restarting(patroni, "starting", "start failed"))
     assert caught.value.hint == "kbpg logs db-3 patroni"
 
 
 def test_a_replica_has_time_for_what_it_has_to_replay(patroni: Patroni) -> None:
-    to_replay = RowsFact(CONTEXT.superuser(), "to replay", restart._TO_REPLAY, live=True)
+    to_replay = RowsFact(CONTEXT.superuser_login(), "to replay", restart._TO_REPLAY, live=True)
     there = site("db-3", world(patroni), {"db-3": {to_replay.key: ((5 * GB,),)}})
     restart.restart_postgresql(there)
     assert patroni.asked == [("POST", "/restart", {"timeout": 90 + 512}, LOGIN)]
@@ -734,6 +736,6 @@ def test_a_replica_has_time_for_what_it_has_to_replay(patroni: Patroni) -> None:
     ("place", "setting", "advised"), [("db-1", "250", True), ("db-2", "250", False), ("db-1", "100", False)]
 )
 def test_a_replica_that_waits_for_its_leader_says_so(place: str, setting: str, advised: bool) -> None:
-    said = PendingRestart(CONTEXT).advice(knowing(leading(setting), place))
+    said = PendingRestart(CONTEXT).failure_hint(knowing(leading(setting), place))
     why = "max_connections shrinks, and a replica keeps the leader's until that was restarted"
     assert said == (f"{why}: run it without --limit" if advised else None)

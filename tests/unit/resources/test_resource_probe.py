@@ -37,7 +37,7 @@ def run(world: dict[str, CountingHost], resource: Probe) -> Run:
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kbpg.engine.model.INTERVAL", 0.001)
+    monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0.001)
 
 
 def test_what_is_so_is_not_waited_for() -> None:

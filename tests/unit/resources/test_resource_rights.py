@@ -8,8 +8,8 @@ from tests.worlds.small_cluster import HOSTS, context
 
 from kbpg.errors import InventoryError
 from kbpg.inventory.load import parse
-from kbpg.resources.databases import PublicRights
-from kbpg.resources.roles import Settings, settings_of
+from kbpg.resources.databases import PublicPrivileges
+from kbpg.resources.roles import SessionDefaults, role_settings
 from kbpg.steps import s05_pgvector
 
 __all__ = ["statements"]
@@ -32,13 +32,13 @@ OWNER = "GRANT USAGE, CREATE ON SCHEMA public TO pg_database_owner"
 def test_what_everybody_may_do_too_much_is_revoked_and_the_owner_has_its_own_right(
     answer: tuple[bool, bool, bool], wanted: list[str], statements: Statements
 ) -> None:
-    fix(PublicRights(CONTEXT, "keybuzz"), (answer,))
+    fix(PublicPrivileges(CONTEXT, "keybuzz"), (answer,))
     assert statements.seen == wanted
     assert statements.where == {(LEADER, "kb_admin", "keybuzz")}
 
 
 def test_where_only_the_owner_makes_tables_nothing_is_done() -> None:
-    assert compared(PublicRights(CONTEXT, "keybuzz"), ((False, False, True),)).change is None
+    assert compared(PublicPrivileges(CONTEXT, "keybuzz"), ((False, False, True),)).change is None
 
 
 def test_each_database_of_the_inventory_and_postgres_is_looked_at() -> None:
@@ -54,9 +54,9 @@ def test_each_database_of_the_inventory_and_postgres_is_looked_at() -> None:
 IDLE = "idle_in_transaction_session_timeout"
 
 
-def settings(text: str = "", role: str = "kb_app") -> Settings:
+def settings(text: str = "", role: str = "kb_app") -> SessionDefaults:
     wanted = context(text)
-    return Settings(wanted, "ROLE", role, settings_of(wanted, role))
+    return SessionDefaults(wanted, "ROLE", role, role_settings(wanted, role))
 
 
 def row(entry: str, name: str = "kb_app", kind: str = "ROLE") -> tuple[str, str, str]:
@@ -171,6 +171,6 @@ def test_a_setting_is_written_as_it_is_meant_and_found_again(
 
 def test_a_database_has_settings_too(statements: Statements) -> None:
     wanted = context(ROLES)
-    resource = Settings(wanted, "DATABASE", "keybuzz", wanted.inventory.application_database.settings)
+    resource = SessionDefaults(wanted, "DATABASE", "keybuzz", wanted.inventory.application_database.settings)
     fix(resource, (row("search_path=public", "keybuzz", "DATABASE"),))
     assert statements.seen == ["ALTER DATABASE \"keybuzz\" SET \"search_path\" TO 'billing', 'public'"]

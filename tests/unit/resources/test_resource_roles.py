@@ -13,20 +13,20 @@ from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import DATABASES, HOSTS, knowing, site
 
 from kbpg.cli import output
-from kbpg.cli.output import plan_document
+from kbpg.cli.output import plan_to_json
 from kbpg.credentials import scram
-from kbpg.credentials.model import Wanted, generate
+from kbpg.credentials.model import ExtraSecrets, generate
 from kbpg.engine.compare import Comparison, Report, ResourceOutcome, compare
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Fact, Facts, Knowledge, SqlFact
+from kbpg.engine.facts import Fact, Facts, FactStore, SqlFact
 from kbpg.engine.model import ABSENT, CLUSTER, Placed, Resource, Status
 from kbpg.errors import NotConverged, Refused
 from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import Login
 from kbpg.inventory.load import parse
-from kbpg.resources.databases import Database, Unmanaged
-from kbpg.resources.grants import ALL_RIGHTS, DatabaseGrant, OwnerAccess, SchemaGrant, creators
-from kbpg.resources.identity import signs
+from kbpg.resources.databases import Database, UnmanagedObjects
+from kbpg.resources.grants import ALL_PRIVILEGES, DatabaseGrant, OwnerAccess, SchemaGrant, table_creator_roles
+from kbpg.resources.identity import initialization_facts
 from kbpg.resources.roles import ManagedRole, Membership, PasswordKnown
 from kbpg.services.data_directory import DataFact, DataState
 from kbpg.services.files import FileFact
@@ -49,7 +49,7 @@ Rows = Sequence[tuple[Any, ...]]
 
 def context(text: str = TEXT, *, written: bool = True) -> Context:
     inventory = parse(text + HOSTS, "i.yaml")
-    credentials = generate("kb_admin", "kb_app", Wanted.of(inventory))
+    credentials = generate("kb_admin", "kb_app", ExtraSecrets.from_inventory(inventory))
     if written:
         credentials = dataclasses.replace(credentials, generated=frozenset())
     return Context(inventory, credentials, pki=placeholders(inventory))
@@ -108,7 +108,7 @@ def fix(resource: Resource, **answers: object) -> None:
 def has(name: str, **changes: object) -> dict[str, dict[str, object]]:
     right = {"login": True, "superuser": False, "replication": False, "valid": True}
     password = CONTEXT.credentials.roles.get(name)
-    return {name: {**right, "verifier": scram.verifier(password) if password else None, **changes}}
+    return {name: {**right, "verifier": scram.make_verifier(password) if password else None, **changes}}
 
 
 def rows(
@@ -177,7 +177,7 @@ def test_a_password_that_nobody_told_is_not_replaced(statements: list[str]) -> N
     assert statements == []
     known = {
         **answers,
-        "roles": has("reporting", verifier=scram.verifier(new.credentials.roles["reporting"])),
+        "roles": has("reporting", verifier=scram.make_verifier(new.credentials.roles["reporting"])),
     }
     assert compared(role, **known).change is None, "made up and set in this run"
     requirement = PasswordKnown(new, "reporting")
@@ -199,11 +199,12 @@ def test_without_a_leader_a_password_is_made_up_only_where_no_cluster_is() -> No
     new = context(written=False)
     resource = PasswordKnown(new, "reporting")
     bare = {
-        fact: None if isinstance(fact, FileFact) else DataState("/x", present=False) for _, fact in signs(new)
+        fact: None if isinstance(fact, FileFact) else DataState("/x", present=False)
+        for _, fact in initialization_facts(new)
     }
 
     def found(answers: Mapping[Fact[Any], object]) -> Comparison:
-        knowledge = Knowledge()
+        knowledge = FactStore()
         for host in DATABASES:
             knowledge.put(host, {fact.key: answer for fact, answer in answers.items()})
         return compare(Placed(CLUSTER, resource), Facts(knowledge, CLUSTER))
@@ -231,7 +232,7 @@ def test_memberships_are_those_of_the_inventory(statements: list[str]) -> None:
         'postgres: GRANT "pg_monitor" TO "reporting"',
         'postgres: REVOKE "kb_app" FROM "reporting"',
     ]
-    assert compared(member, role_attributes=()).unknown
+    assert compared(member, role_attributes=()).is_unknown
 
 
 def test_a_membership_goes_whoever_granted_it(statements: list[str]) -> None:
@@ -470,8 +471,8 @@ def test_who_may_make_tables_in_a_schema() -> None:
     inventory = context(MAKERS).inventory
     shop = inventory.databases[0]
     always = ["shop_owner", "kb_admin", "deployers", "migrator"]
-    assert creators(inventory, shop, "public") == always
-    assert creators(inventory, shop, "sales") == [*always, "importer", "nightly"]
+    assert table_creator_roles(inventory, shop, "public") == always
+    assert table_creator_roles(inventory, shop, "sales") == [*always, "importer", "nightly"]
 
 
 def test_the_owner_is_let_into_what_others_make(statements: list[str]) -> None:
@@ -484,7 +485,7 @@ def test_the_owner_is_let_into_what_others_make(statements: list[str]) -> None:
         (name, schema, kind, "shop_owner", each)
         for name, schema in makers
         for kind, rights in kinds.items()
-        for each in ALL_RIGHTS[rights]
+        for each in ALL_PRIVILEGES[rights]
         if not (schema and kind == "schemas")
     ]
     schemas = (("public", "pg_database_owner"), ("sales", "shop_owner"))
@@ -529,9 +530,9 @@ def test_the_owner_is_let_into_what_others_make(statements: list[str]) -> None:
 
 def test_the_stages_are_in_the_order_in_which_things_need_each_other() -> None:
     stages = (
-        *s05_pgvector.requirements(CONTEXT),
-        *s05_pgvector.roles(CONTEXT),
-        *s05_pgvector.databases(CONTEXT),
+        *s05_pgvector.role_password_requirements(CONTEXT),
+        *s05_pgvector.role_stages(CONTEXT),
+        *s05_pgvector.database_stages(CONTEXT),
     )
     assert [[item.resource.id for item in stage.items] for stage in stages] == [
         ["role password:shop_owner", "role password:reporting"],
@@ -597,7 +598,7 @@ def test_a_role_creates_databases_where_its_entry_says_so(
     wanted = context(f"cluster: {{name: kb}}\nroles: [{{name: kb_app, create_databases: {said}}}]\n")
     role = ManagedRole(wanted, wanted.inventory.roles[0])
     other = said == "false"
-    there = has("kb_app", verifier=scram.verifier(wanted.credentials.app_password))
+    there = has("kb_app", verifier=scram.make_verifier(wanted.credentials.app_password))
     fix(role, roles=there, role_attributes=rows("kb_app", rights=(other, False, False)))
     (statement,) = statements
     assert f" {word} " in statement
@@ -609,10 +610,10 @@ def test_a_role_creates_databases_where_its_entry_says_so(
 def test_what_left_the_inventory_is_remarked_on_and_stays() -> None:
     there = tuple((name, "UTF8", True, []) for name in ("postgres", "template1", "keybuzz", "shop", "old"))
     roles = {name: {} for name in ("kb_admin", "kb_app", "replicator", "readers", "pg_monitor", "gone")}
-    found = compared(Unmanaged(CONTEXT), databases=there, roles=roles)
+    found = compared(UnmanagedObjects(CONTEXT), databases=there, roles=roles)
     assert found.change is None
     assert [line.split(" is not")[0] for line in found.lines] == ["database old", "role gone"]
-    assert compare(Placed(CLUSTER, Unmanaged(CONTEXT)), knowing({}, CLUSTER)).lines == ()
+    assert compare(Placed(CLUSTER, UnmanagedObjects(CONTEXT)), knowing({}, CLUSTER)).lines == ()
 
 
 def test_a_missing_role_is_absent() -> None:
@@ -623,9 +624,9 @@ def test_a_missing_role_is_absent() -> None:
 
 def test_a_plan_that_changes_nothing_still_shows_remarks() -> None:
     there = (("old", "UTF8", True, []),)
-    found = compared(Unmanaged(CONTEXT), databases=there, roles={})
-    report = Report([ResourceOutcome.of(ALL[5], found, Status.OK)])
-    shown = [line.text for line in output.plan_lines(report)]
+    found = compared(UnmanagedObjects(CONTEXT), databases=there, roles={})
+    report = Report([ResourceOutcome.from_comparison(ALL[5], found, Status.OK)])
+    shown = [line.text for line in output.format_plan(report)]
     assert shown[0] == "note: database old is not in the inventory: it stays, and kbpg does nothing about it"
     assert shown[-1] == "plan: nothing would change, 1 ok"
-    assert plan_document(report, [])["notes"] == [shown[0].removeprefix("note: ")]
+    assert plan_to_json(report, [])["notes"] == [shown[0].removeprefix("note: ")]

@@ -13,14 +13,14 @@ from tests.worlds.small_cluster import CREDENTIALS, DATABASES, context
 
 from kbpg.cluster.pooler_pause import PauseOptions
 from kbpg.cluster.restart import MendingFact
-from kbpg.cluster.switchover import Handover
-from kbpg.engine.facts import Fact, Facts, Knowledge, NotKnown
+from kbpg.cluster.switchover import SwitchoverResult
+from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown
 from kbpg.engine.model import Impact, Site
 from kbpg.errors import ConnectionLost, HostError, NotConverged
 from kbpg.hosts.host import Output
 from kbpg.inventory.load import parse
 from kbpg.resources import rolling
-from kbpg.resources.patroni import LeaderSettings
+from kbpg.resources.patroni import PrimarySettings
 from kbpg.resources.rolling import OneNodeAtATime, RestartOrder
 from kbpg.services.patroni import ConfigFact, NodeFact, NodeStatus, StreamingReplica
 from kbpg.services.raft import RaftFact, RaftStatus
@@ -44,8 +44,8 @@ class Cluster:
     cut: set[tuple[str, str]] = field(default_factory=set)
     uncounted: set[str] = field(default_factory=set)
 
-    def knowledge(self) -> Knowledge:
-        found = Knowledge()
+    def knowledge(self) -> FactStore:
+        found = FactStore()
         for name in DATABASES:
             found.put(name, {NODE.key: self._node(name), RAFT.key: self._raft(name)})
         return found
@@ -79,7 +79,7 @@ class Cluster:
 
 def waves(impacts: Mapping[str, Impact], cluster: Cluster | None = None, settings: str = "") -> list[str]:
     rollout = OneNodeAtATime(context(settings))
-    found = rollout.waves(impacts, Facts((cluster or Cluster()).knowledge(), "cluster"))
+    found = rollout.plan_batches(impacts, Facts((cluster or Cluster()).knowledge(), "cluster"))
     assert all(len(wave) == 1 for wave in found)
     return [wave[0] for wave in found]
 
@@ -103,7 +103,9 @@ def test_a_first_start_follows_the_addresses_as_text() -> None:
     )
     inventory = parse(f"cluster: {{name: kb}}\n{hosts}proxies:\n  - {{name: p, address: 192.0.2.50}}\n", "i")
     rollout = OneNodeAtATime(replace(context(), inventory=inventory))
-    found = rollout.waves(dict.fromkeys(("n9", "n10", "n100"), Impact.NONE), Facts(Knowledge(), "cluster"))
+    found = rollout.plan_batches(
+        dict.fromkeys(("n9", "n10", "n100"), Impact.NONE), Facts(FactStore(), "cluster")
+    )
     assert found == [["n100"], ["n10"], ["n9"]]
 
 
@@ -121,7 +123,7 @@ class Watched:
     streams: bool = False
 
     def __post_init__(self) -> None:
-        self.knowledge = Knowledge()
+        self.knowledge = FactStore()
         self.hosts = {name: FakeHost(name) for name in DATABASES}
 
     def look(self, wanted: Mapping[str, Sequence[Fact[object]]]) -> None:
@@ -146,7 +148,7 @@ class Watched:
         return Site(place, self.hosts, controller, CONTEXT, facts, self.look, lambda text: None)
 
 
-def _answer(found: Knowledge, host: str, fact: Fact[object]) -> object:
+def _answer(found: FactStore, host: str, fact: Fact[object]) -> object:
     try:
         return found.get(host, fact.key)
     except NotKnown as silence:
@@ -158,20 +160,20 @@ def switched(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The hosts that a switchover was asked to leave."""
     left: list[str] = []
 
-    def leave(site: Site, *, leaving: str, pause_options: PauseOptions) -> Handover:
+    def leave(site: Site, *, leaving: str, pause_options: PauseOptions) -> SwitchoverResult:
         assert pause_options.lenient
         left.append(" without ".join((leaving, *pause_options.without)))
-        return Handover(leaving, "db-2")
+        return SwitchoverResult(leaving, "db-2")
 
     monkeypatch.setattr(rolling, "switchover", leave)
-    monkeypatch.setattr("kbpg.engine.model.INTERVAL", 0.0)
-    monkeypatch.setattr(rolling, "INTERVAL", 0.0)
+    monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0.0)
+    monkeypatch.setattr(rolling, "POLL_INTERVAL", 0.0)
     return left
 
 
 def before(cluster: Cluster, place: str, impact: Impact = Impact.RESTART) -> Watched:
     watched = Watched(iter([cluster]))
-    OneNodeAtATime(CONTEXT).before(watched.site(place), impact)
+    OneNodeAtATime(CONTEXT).before_change(watched.site(place), impact)
     return watched
 
 
@@ -190,7 +192,7 @@ def test_the_proxies_that_a_restart_goes_on_without_are_left_out_of_its_switchov
 ) -> None:
     watched = Restarting(iter([Cluster()] * 2))
     pause_options = PauseOptions(lenient=True, without=("px-2",))
-    RestartOrder(CONTEXT, pause_options).before(watched.site("db-1"), Impact.SWITCHOVER)
+    RestartOrder(CONTEXT, pause_options).before_change(watched.site("db-1"), Impact.SWITCHOVER)
     assert switched == ["db-1 without px-2"]
 
 
@@ -227,13 +229,13 @@ def test_nodes_that_were_just_started_are_waited_for_before_one_that_serves_goes
     new = Cluster(silent={"db-3"}, no_raft={"db-3"})
     impacts = {"db-1": Impact.RESTART, "db-2": Impact.RESTART, "db-3": Impact.NONE}
     rollout = OneNodeAtATime(CONTEXT)
-    assert rollout.waves(impacts, Facts(new.knowledge(), "cluster")) == [["db-3"], ["db-2"], ["db-1"]]
+    assert rollout.plan_batches(impacts, Facts(new.knowledge(), "cluster")) == [["db-3"], ["db-2"], ["db-1"]]
     watched = Watched(iter([new, Cluster(lagging={"db-3"}), Cluster()]))
-    rollout.before(watched.site("db-2"), Impact.RESTART)
+    rollout.before_change(watched.site("db-2"), Impact.RESTART)
     assert watched.looked == 3
     # The next one is not waited for again: whatever ails it now is no clone
     with pytest.raises(NotConverged, match="db-3 does not stream"):
-        rollout.before(Watched(iter([new])).site("db-1"), Impact.RESTART)
+        rollout.before_change(Watched(iter([new])).site("db-1"), Impact.RESTART)
 
 
 def test_the_wait_for_new_nodes_ends(switched: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
@@ -241,10 +243,10 @@ def test_the_wait_for_new_nodes_ends(switched: list[str], monkeypatch: pytest.Mo
     new = Cluster(lagging={"db-3"})
     rollout = OneNodeAtATime(CONTEXT)
     silent = Cluster(silent={"db-3"}).knowledge()
-    rollout.waves({"db-2": Impact.RESTART, "db-3": Impact.NONE}, Facts(silent, "cluster"))
+    rollout.plan_batches({"db-2": Impact.RESTART, "db-3": Impact.NONE}, Facts(silent, "cluster"))
     watched = Watched(iter([new] * 10_000))
     with pytest.raises(NotConverged, match="not restarted: db-3 does not stream"):
-        rollout.before(watched.site("db-2"), Impact.RESTART)
+        rollout.before_change(watched.site("db-2"), Impact.RESTART)
     assert watched.looked > 1
 
 
@@ -272,7 +274,7 @@ SICK = Cluster(silent={"db-2"}, no_quorum={"db-2"}, cut={("db-1", "db-2"), ("db-
 def test_the_node_that_is_not_well_itself_may_go(
     switched: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kbpg.cluster.restart.QUIET", 0.0)
+    monkeypatch.setattr("kbpg.cluster.restart.REWIND_IDLE_SECONDS", 0.0)
     assert before(SICK, "db-2").looked == 2
 
 
@@ -280,19 +282,19 @@ def test_a_replica_whose_data_patroni_rewinds_is_waited_for(
     switched: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A pg_rewind that is broken off leaves data on which PostgreSQL does not start again."""
-    monkeypatch.setattr("kbpg.cluster.restart.QUIET", 0.0)
+    monkeypatch.setattr("kbpg.cluster.restart.REWIND_IDLE_SECONDS", 0.0)
     watched = Watched(iter([SICK]), mending=iter([True, True, False]))
-    OneNodeAtATime(CONTEXT).before(watched.site("db-2"), Impact.RESTART)
+    OneNodeAtATime(CONTEXT).before_change(watched.site("db-2"), Impact.RESTART)
     assert watched.looked == 4
-    monkeypatch.setattr("kbpg.cluster.restart.REWIND_DEADLINE", 0.0)
+    monkeypatch.setattr("kbpg.cluster.restart.REWIND_TIMEOUT", 0.0)
     watched = Watched(iter([SICK]), mending=iter([True] * 2))
     with pytest.raises(NotConverged, match="db-2 is not restarted: Patroni still rewinds its data"):
-        OneNodeAtATime(CONTEXT).before(watched.site("db-2"), Impact.RESTART)
+        OneNodeAtATime(CONTEXT).before_change(watched.site("db-2"), Impact.RESTART)
 
 
 def test_nobody_waits_any_more_for_a_replica_that_streams(switched: list[str]) -> None:
     watched = Watched(iter([SICK]), mending=iter([True]), streams=True)
-    OneNodeAtATime(CONTEXT).before(watched.site("db-2"), Impact.RESTART)
+    OneNodeAtATime(CONTEXT).before_change(watched.site("db-2"), Impact.RESTART)
     assert watched.looked == 2
 
 
@@ -309,7 +311,7 @@ def test_a_program_that_mends_data_is_seen_and_the_look_does_not_see_itself() ->
 
 def test_a_replica_that_is_counted_in_a_moment_is_waited_for(switched: list[str]) -> None:
     watched = Watched(iter([Cluster(uncounted={"db-3"}), Cluster(uncounted={"db-3"}), Cluster()]))
-    OneNodeAtATime(CONTEXT).before(watched.site("db-2"), Impact.RESTART)
+    OneNodeAtATime(CONTEXT).before_change(watched.site("db-2"), Impact.RESTART)
     assert watched.looked == 3
 
 
@@ -320,7 +322,7 @@ def test_a_replica_that_is_counted_in_a_moment_is_waited_for(switched: list[str]
 def test_a_node_stays_while_commits_would_wait_for_nobody_else(
     uncounted: set[str], why: str, switched: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rolling, "COUNTED_DEADLINE", 0.0)
+    monkeypatch.setattr(rolling, "SYNCHRONOUS_DEADLINE", 0.0)
     with pytest.raises(NotConverged, match=f"not restarted: {why}"):
         before(Cluster(uncounted=uncounted), "db-2")
 
@@ -339,17 +341,17 @@ def test_after_a_restart_the_cluster_is_waited_for(switched: list[str]) -> None:
         Cluster(cut={("db-2", "db-3")}),
     ]
     watched = Watched(iter([*on_its_way, Cluster()]))
-    OneNodeAtATime(CONTEXT).after(watched.site("db-2"), Impact.RESTART)
+    OneNodeAtATime(CONTEXT).after_change(watched.site("db-2"), Impact.RESTART)
     assert watched.looked == 4
 
 
 def test_a_cluster_that_does_not_come_back_is_said(
     switched: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rolling, "RETURN_DEADLINE", 0.0)
+    monkeypatch.setattr(rolling, "REJOIN_TIMEOUT", 0.0)
     watched = Watched(iter([Cluster(lagging={"db-2"})] * 1000))
     with pytest.raises(NotConverged, match="not whole again within 0 s: db-2 does not stream"):
-        OneNodeAtATime(CONTEXT).after(watched.site("db-2"), Impact.RESTART)
+        OneNodeAtATime(CONTEXT).after_change(watched.site("db-2"), Impact.RESTART)
 
 
 def test_after_a_start_the_raft_port_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -366,7 +368,7 @@ def test_after_a_start_the_raft_port_is_waited_for(monkeypatch: pytest.MonkeyPat
                 return listener.getsockname() if len(dialled) == 3 and key == (host.address, 7000) else None
 
         host.services = Late()
-        OneNodeAtATime(CONTEXT).after(watched.site("db-2"), Impact.NONE)
+        OneNodeAtATime(CONTEXT).after_change(watched.site("db-2"), Impact.NONE)
         assert len(dialled) == 3
     assert watched.looked == 0
 
@@ -376,19 +378,19 @@ def test_a_node_that_does_not_listen_is_left_to_the_probe_that_follows(
 ) -> None:
     monkeypatch.setattr(rolling, "LISTEN_DEADLINE", 0.1)
     watched = Watched(iter([]))
-    OneNodeAtATime(CONTEXT).after(watched.site("db-2"), Impact.NONE)
+    OneNodeAtATime(CONTEXT).after_change(watched.site("db-2"), Impact.NONE)
     assert watched.looked == 0
 
 
 # --- restarts for parameters -------------------------------------------------------------------------
 
 CONFIG = ConfigFact(8008)
-SETTINGS = LeaderSettings(CONTEXT).settings
+SETTINGS = PrimarySettings(CONTEXT).settings
 SHRINKS, GROWS = ("max_connections", "250"), ("max_wal_senders", "5")
 """What the leader runs with, where 200 and 10 are configured."""
 
 
-def bounded(cluster: Cluster, *settings: tuple[str, str]) -> Knowledge:
+def bounded(cluster: Cluster, *settings: tuple[str, str]) -> FactStore:
     found = cluster.knowledge()
     config = {"postgresql": {"parameters": {"max_connections": 200, "max_wal_senders": 10}}}
     for name in DATABASES:
@@ -407,13 +409,13 @@ def bounded(cluster: Cluster, *settings: tuple[str, str]) -> Knowledge:
 )
 def test_who_is_restarted_first_for_a_bound(settings: tuple[tuple[str, str], ...], order: list[str]) -> None:
     facts = Facts(bounded(Cluster(leader="db-2"), *settings), "cluster")
-    found = RestartOrder(CONTEXT).waves(dict.fromkeys(DATABASES, Impact.RESTART), facts)
+    found = RestartOrder(CONTEXT).plan_batches(dict.fromkeys(DATABASES, Impact.RESTART), facts)
     assert [wave[0] for wave in found] == order
 
 
 def test_a_leader_that_waits_for_nothing_is_not_restarted() -> None:
     facts = Facts(bounded(Cluster(leader="db-2"), SHRINKS), "cluster")
-    found = RestartOrder(CONTEXT).waves(dict.fromkeys(("db-1", "db-3"), Impact.RESTART), facts)
+    found = RestartOrder(CONTEXT).plan_batches(dict.fromkeys(("db-1", "db-3"), Impact.RESTART), facts)
     assert found == [["db-1"], ["db-3"]]
 
 
@@ -433,37 +435,37 @@ class Restarting(Watched):
 
 def test_a_leader_that_shrinks_stays_the_leader(switched: list[str]) -> None:
     watched = Restarting(iter([Cluster()]), settings=(SHRINKS,))
-    RestartOrder(CONTEXT).before(watched.site("db-1"), Impact.RESTART)
+    RestartOrder(CONTEXT).before_change(watched.site("db-1"), Impact.RESTART)
     assert switched == []
 
 
 def test_after_a_switchover_the_old_leader_streams_before_it_is_restarted(switched: list[str]) -> None:
     after = [Cluster(leader="db-2", silent={"db-1"}), Cluster(leader="db-2", lagging={"db-1"})]
     watched = Restarting(iter([Cluster(), *after, Cluster(leader="db-2")]), settings=(GROWS,))
-    RestartOrder(CONTEXT).before(watched.site("db-1"), Impact.SWITCHOVER)
+    RestartOrder(CONTEXT).before_change(watched.site("db-1"), Impact.SWITCHOVER)
     assert (switched, watched.looked) == (["db-1"], 4)
 
 
 def test_an_old_leader_that_does_not_come_back_is_not_restarted(
     switched: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rolling, "RETURN_DEADLINE", 0.0)
+    monkeypatch.setattr(rolling, "REJOIN_TIMEOUT", 0.0)
     away = [Cluster(leader="db-2", silent={"db-1"})] * 1000
     watched = Restarting(iter([Cluster(), *away]), settings=(GROWS,))
     with pytest.raises(NotConverged, match="not whole again within 0 s: db-1 does not stream"):
-        RestartOrder(CONTEXT).before(watched.site("db-1"), Impact.SWITCHOVER)
+        RestartOrder(CONTEXT).before_change(watched.site("db-1"), Impact.SWITCHOVER)
 
 
 def test_a_host_that_is_lost_is_not_waited_for() -> None:
     watched = Watched(iter([]))
 
     class Lost(FakeHost):
-        def dial(self, port: int, *, address: str | None = None, timeout: float = 5.0) -> socket.socket:
+        def open_tcp(self, port: int, *, address: str | None = None, timeout: float = 5.0) -> socket.socket:
             raise HostError("db-2", "the connection is lost")
 
     watched.hosts["db-2"] = Lost("db-2")
     with pytest.raises(HostError, match="the connection is lost"):
-        OneNodeAtATime(CONTEXT).after(watched.site("db-2"), Impact.NONE)
+        OneNodeAtATime(CONTEXT).after_change(watched.site("db-2"), Impact.NONE)
 
 
 def test_that_a_connection_has_ended_is_said_and_not_what_it_looks_like(switched: list[str]) -> None:
@@ -471,7 +473,7 @@ def test_that_a_connection_has_ended_is_said_and_not_what_it_looks_like(switched
     watched = Watched(iter([Cluster(silent={"db-3"})]))
     watched.hosts["db-3"].ended = ConnectionLost("db-3", "the SSH connection was lost")
     with pytest.raises(ConnectionLost):
-        OneNodeAtATime(CONTEXT).before(watched.site("db-2"), Impact.RESTART)
+        OneNodeAtATime(CONTEXT).before_change(watched.site("db-2"), Impact.RESTART)
     assert watched.looked == 1
 
 
@@ -479,5 +481,5 @@ def test_a_cluster_is_not_waited_for_through_a_connection_that_has_ended(switche
     watched = Watched(iter([Cluster(silent={"db-3"})] * 2))
     watched.hosts["db-3"].ended = ConnectionLost("db-3", "the SSH connection was lost")
     with pytest.raises(ConnectionLost):
-        OneNodeAtATime(CONTEXT).after(watched.site("db-2"), Impact.RESTART)
+        OneNodeAtATime(CONTEXT).after_change(watched.site("db-2"), Impact.RESTART)
     assert watched.looked == 1

@@ -17,9 +17,9 @@ from kbpg.engine.model import ABSENT, CLUSTER, Placed, Resource
 from kbpg.errors import HostError, NotConverged
 from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import Login
-from kbpg.resources.databases import Database, Extension, OnLeader, Role, Schema
-from kbpg.resources.roles import AuthQuery, NothingRecorded
-from kbpg.resources.versions import VersionsBefore, VersionsNoted
+from kbpg.resources.databases import Database, Extension, PrimaryResource, Role, Schema
+from kbpg.resources.roles import AuthQuery, NoPasswordsInStatStatements
+from kbpg.resources.versions import RecordedVersions, VersionsRecordedBeforeUpdate
 from kbpg.secret import Secret
 from kbpg.services.patroni import NodeFact
 from kbpg.services.sql_facts import RolesFact, RowsFact
@@ -85,7 +85,7 @@ def fix(resource: Resource, answer: object) -> None:
 # --- on the leader -----------------------------------------------------------------------------------
 
 
-RESOURCES: list[OnLeader] = [
+RESOURCES: list[PrimaryResource] = [
     Role(CONTEXT, "kb_app", PASSWORD),
     Database(CONTEXT, KEYBUZZ),
     Schema(CONTEXT, "keybuzz", "kb_app", "kb_app"),
@@ -95,14 +95,14 @@ RESOURCES: list[OnLeader] = [
 
 
 @pytest.mark.parametrize("resource", RESOURCES, ids=lambda resource: resource.id)
-def test_it_is_asked_on_every_db_host_and_waits_for_a_leader(resource: OnLeader) -> None:
-    asked = list(resource.asks(CLUSTER, CONTEXT))
+def test_it_is_asked_on_every_db_host_and_waits_for_a_leader(resource: PrimaryResource) -> None:
+    asked = list(resource.required_facts(CLUSTER, CONTEXT))
     assert {place for place, _ in asked} == set(DATABASES)
     assert {fact.key for _, fact in asked} == {NODE.key, resource.facts[0].key}
     found = compared(resource, {}, leader=None)
-    assert found.unknown
+    assert found.is_unknown
     assert found.lines == ("not known yet: waits for a leader",)
-    assert not found.fixable
+    assert not found.is_fixable
 
 
 # --- roles -------------------------------------------------------------------------------------------
@@ -113,7 +113,7 @@ def role(**changes: object) -> dict[str, dict[str, object]]:
         "login": True,
         "superuser": False,
         "replication": False,
-        "verifier": scram.verifier(PASSWORD),
+        "verifier": scram.make_verifier(PASSWORD),
         "valid": True,
     }
     return {"kb_app": {**right, **changes}}
@@ -129,7 +129,7 @@ def role(**changes: object) -> dict[str, dict[str, object]]:
         ({"valid": False}, "valid: False → True"),
         ({"verifier": None}, "password: differs → matches"),
         ({"verifier": "md5" + "0" * 32}, "password: differs → matches"),
-        ({"verifier": scram.verifier(Secret("other"))}, "password: differs → matches"),
+        ({"verifier": scram.make_verifier(Secret("other"))}, "password: differs → matches"),
     ],
 )
 def test_a_role_and_each_way_it_may_drift(change: dict[str, object], line: str | None) -> None:
@@ -142,7 +142,7 @@ def test_a_role_that_is_not_there() -> None:
 
 
 def test_the_roles_of_a_row() -> None:
-    fact = RolesFact(CONTEXT.superuser())
+    fact = RolesFact(CONTEXT.superuser_login())
     assert fact.parse([("a", True, False, True, "SCRAM", False)]) == {
         "a": {"login": True, "superuser": False, "replication": True, "verifier": "SCRAM", "valid": False}
     }
@@ -167,7 +167,7 @@ def test_a_role_is_made_or_altered_with_a_verifier_and_no_password(
     (statement,) = statements.seen
     assert statement.startswith(begins)
     verifier = statement.removeprefix(begins).strip().strip("'")
-    assert scram.matches(verifier, PASSWORD)
+    assert scram.verifier_matches(verifier, PASSWORD)
     assert PASSWORD.reveal() not in statement
     assert statements.where == {(LEADER, "kb_admin", "postgres")}
 
@@ -370,7 +370,7 @@ def ran(postgresql: str, noted: str | None) -> tuple[tuple[object, ...]]:
 
 
 def test_versions_are_noted_with_the_transaction_from_which_on_they_run(statements: Statements) -> None:
-    resource = VersionsNoted(CONTEXT)
+    resource = RecordedVersions(CONTEXT)
     assert compared(resource, ran("16.11", "77 16.11/0.8.7@700")).change is None
     assert compared(resource, ran("16.11", None)).lines == ("create",)
     assert compared(resource, ran("16.16", "77 16.11/0.8.7@700")).lines == ("postgresql: 16.11 → 16.16",)
@@ -387,13 +387,13 @@ def test_nodes_are_replaced_also_where_the_versions_before_cannot_be_noted(
     """With an update at once, the versions of before are known only before the nodes are replaced."""
     titles = [stage.title for stage in s02_patroni.stages(CONTEXT)]
     assert titles.index("versions before") < titles.index(s02_patroni.NODES) < titles.index("versions")
-    assert compared(VersionsBefore(CONTEXT), (), leader=None).change is None
+    assert compared(VersionsRecordedBeforeUpdate(CONTEXT), (), leader=None).change is None
 
     def full(*_: object) -> None:
         raise HostError(LEADER, "no space left on device")
 
     monkeypatch.setattr("kbpg.hosts.sql.execute", full)
-    resource = VersionsBefore(CONTEXT)
+    resource = VersionsRecordedBeforeUpdate(CONTEXT)
     fix(resource, ran("16.11", None))
     assert compared(resource, ran("16.11", None)).change is None
 
@@ -403,7 +403,7 @@ def test_nodes_are_replaced_also_where_the_versions_before_cannot_be_noted(
 
 def test_statements_with_a_password_are_forgotten_where_the_extension_is(statements: Statements) -> None:
     """Each node has statistics of its own: a replica that has led shows what was set there."""
-    resource = NothingRecorded(CONTEXT)
+    resource = NoPasswordsInStatStatements(CONTEXT)
     in_postgres, in_keybuzz = resource.facts
 
     def told(postgres: object, keybuzz: object) -> dict[str, dict[str, object]]:
@@ -411,7 +411,7 @@ def test_statements_with_a_password_are_forgotten_where_the_extension_is(stateme
 
     for nothing in (told((), ()), told((), NotKnown("no such database")), told((("public", 0),), ())):
         assert compare(Placed("db-3", resource), knowing(nothing, "db-3")).change is None
-    assert compare(Placed("db-3", resource), knowing(told(NotKnown("silent"), ()), "db-3")).unknown
+    assert compare(Placed("db-3", resource), knowing(told(NotKnown("silent"), ()), "db-3")).is_unknown
     there = told((), (("monitor", 3),))
     found = compare(Placed("db-3", resource), knowing(there, "db-3"))
     assert found.lines == ("statements with a password: 3 → 0",)

@@ -9,9 +9,9 @@ from kbpg.credentials import scram
 from kbpg.engine.compare import compare
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import CLUSTER, Placed
-from kbpg.hosts.sql import UNLOGGED
+from kbpg.hosts.sql import NO_LOGGING_SETTINGS
 from kbpg.resources.patroni import NotPaused
-from kbpg.resources.roles import FUNCTIONS, RewindRights, SuperuserAccess
+from kbpg.resources.roles import REWIND_FUNCTIONS, RewindPrivileges, SuperuserAccess
 from kbpg.services.patroni import NodeFact, NodeStatus
 
 CONTEXT = context("ports: {postgresql: 5440}\n")
@@ -20,7 +20,7 @@ LEADS = NodeStatus("running", "primary", 1, "4.1.5", "77", False, False, False, 
 REFUSAL = NotKnown('port 5432: password authentication failed for user "kb_admin"')
 
 
-def seen(resource: SuperuserAccess | RewindRights, answer: object) -> object:
+def seen(resource: SuperuserAccess | RewindPrivileges, answer: object) -> object:
     (fact,) = resource.facts
     return compare(Placed(CLUSTER, resource), knowing({"db-1": {NODE.key: LEADS, fact.key: answer}}, CLUSTER))
 
@@ -55,21 +55,21 @@ def test_the_verifier_goes_in_by_standard_input_and_matches() -> None:
     ((argv, stdin),) = ran
     assert argv[argv.index("-p") + 1] == "5440"
     *before, statement = stdin.decode().splitlines()
-    assert before == [f"SET {name} = '{value}';" for name, value in UNLOGGED.items()]
+    assert before == [f"SET {name} = '{value}';" for name, value in NO_LOGGING_SETTINGS.items()]
     assert statement.startswith('ALTER ROLE "kb_admin" WITH LOGIN PASSWORD ')
     assert statement.endswith(
         " VALID UNTIL 'infinity';"
     )  # one that has expired is refused with the same words
     verifier = statement.rpartition("PASSWORD '")[2].partition("'")[0]
-    assert scram.matches(verifier, CREDENTIALS.superuser_password)
+    assert scram.verifier_matches(verifier, CREDENTIALS.superuser_password)
     assert not [word for word in argv if "SCRAM" in word or CREDENTIALS.superuser_password.reveal() in word]
 
 
 def test_a_right_that_is_missing_is_seen() -> None:
-    everything = (tuple(True for _ in FUNCTIONS),)
-    assert seen(RewindRights(CONTEXT, "rewind_user"), everything).change is None  # type: ignore[attr-defined]
+    everything = (tuple(True for _ in REWIND_FUNCTIONS),)
+    assert seen(RewindPrivileges(CONTEXT, "rewind_user"), everything).change is None  # type: ignore[attr-defined]
     one_less = ((True, True, None, True),)
-    found = seen(RewindRights(CONTEXT, "rewind_user"), one_less)
+    found = seen(RewindPrivileges(CONTEXT, "rewind_user"), one_less)
     assert found.lines == ("may execute: 3 → 4",)  # type: ignore[attr-defined]
 
 

@@ -12,11 +12,17 @@ from tests.worlds.shell_answers import answers_of
 from tests.worlds.small_cluster import DATABASES, context
 
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Facts, Knowledge, NotKnown
+from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.engine.model import ABSENT, Change
 from kbpg.errors import NotConverged
-from kbpg.resources.userlist import NOBODY, KnownLogins, OwnLogin, Userlist, UserlistFact
-from kbpg.services.files import FileState, digest
+from kbpg.resources.userlist import (
+    UNMATCHABLE_VERIFIER,
+    AuthUserEntry,
+    Userlist,
+    UserlistFact,
+    UserlistVerifiers,
+)
+from kbpg.services.files import FileState, content_digest
 from kbpg.services.patroni import NodeFact, NodeStatus
 from kbpg.services.sql_facts import RolesFact
 
@@ -40,26 +46,26 @@ ROLES = {
 
 def known(wanted: Context, roles: dict[str, Any] | None = None, content: bytes | None = None) -> Facts:
     """Return what is known where db-1 leads and has `roles` (None: nobody leads), and the proxy has the file."""
-    knowledge = Knowledge()
+    knowledge = FactStore()
     for host in DATABASES:
         status = NodeStatus("running", "replica", 1, "4.1.5", "7", False, False, True, (), "kb", host)
         leads = (
             dataclasses.replace(status, role="primary") if roles is not None and host == "db-1" else status
         )
         knowledge.put(host, {NodeFact(wanted.inventory.ports.patroni).key: leads})
-        knowledge.put(host, {RolesFact(wanted.superuser()).key: roles or {}})
-    file = OwnLogin(wanted)
+        knowledge.put(host, {RolesFact(wanted.superuser_login()).key: roles or {}})
+    file = AuthUserEntry(wanted)
     found = state = None
     if content is not None:
         found = listed(content)
-        state = FileState("999:999", 0o600, digest(content, secret=True), None)
+        state = FileState("999:999", 0o600, content_digest(content, secret=True), None)
     knowledge.put(PROXY, {file.listed.key: found, file.facts[0].key: state})
     return Facts(knowledge, PROXY)
 
 
 def written(wanted: Context, roles: dict[str, Any], before: bytes | None = None) -> dict[str, str]:
     """Return what is written into the file, by role, without PgBouncer's own."""
-    content = KnownLogins(wanted).content(known(wanted, roles, before))
+    content = UserlistVerifiers(wanted).desired_content(known(wanted, roles, before))
     assert content.startswith(OWN)
     lines = content.removeprefix(OWN).decode().splitlines()
     return {line.split('"')[1]: line.split('"')[3] for line in lines}
@@ -74,7 +80,7 @@ def test_roles_whose_password_kbpg_has_are_in_it_with_what_postgresql_has() -> N
 
 def test_before_the_roles_are_made_there_are_none() -> None:
     assert written(context(), {}) == {}
-    assert OwnLogin(context()).content(known(context())) == OWN
+    assert AuthUserEntry(context()).desired_content(known(context())) == OWN
 
 
 def test_the_superuser_is_not_in_it_where_it_may_not_come_through_pgbouncer() -> None:
@@ -97,45 +103,48 @@ def test_whom_postgresql_refuses_no_password_lets_in(change: dict[str, Any]) -> 
     roles = {**ROLES, "kb_app": role("kb_app", **change)}
     assert "kb_app" not in written(context(), roles)
     before = OWN + b'"kb_app" "SCRAM-SHA-256$before"\n'
-    assert written(context(), roles, before)["kb_app"] == NOBODY
+    assert written(context(), roles, before)["kb_app"] == UNMATCHABLE_VERIFIER
 
 
 def test_a_role_that_leaves_the_inventory_stays_with_what_postgresql_has() -> None:
     """PgBouncer would refuse it until it restarts."""
     before = OWN + b'"gone" "SCRAM-SHA-256$1"\n"shop" "SCRAM-SHA-256$2"\n'
     found = written(context(), ROLES, before)
-    assert (found["shop"], found["gone"]) == (ROLES["shop"]["verifier"], NOBODY)
+    assert (found["shop"], found["gone"]) == (ROLES["shop"]["verifier"], UNMATCHABLE_VERIFIER)
 
 
 def test_each_step_compares_its_own_part() -> None:
     wanted = context()
-    whole = OwnLogin(wanted).content(known(wanted, ROLES))
+    whole = AuthUserEntry(wanted).desired_content(known(wanted, ROLES))
 
     def differ(content: bytes | None) -> list[bool]:
         facts = known(wanted, ROLES, content)
-        return [each.have(facts) != each.want(facts) for each in (OwnLogin(wanted), KnownLogins(wanted))]
+        return [
+            each.have(facts) != each.want(facts)
+            for each in (AuthUserEntry(wanted), UserlistVerifiers(wanted))
+        ]
 
     assert differ(whole) == [False, False]
     assert differ(OWN) == [False, True]
     assert differ(whole.replace(b"five", b"four")) == [True, False]
     assert differ(whole.replace(b"4096:kb_app", b"4096:other")) == [False, True]
     assert differ(None) == [True, False]  # step 04 makes the file
-    assert OwnLogin(wanted).have(known(wanted, ROLES)) is ABSENT
+    assert AuthUserEntry(wanted).have(known(wanted, ROLES)) is ABSENT
 
 
 def test_without_a_leader_nobody_is_taken_out() -> None:
     wanted = context()
     facts = known(wanted, None, OWN + b'"kb_app" "SCRAM-SHA-256$1"\n')
-    assert OwnLogin(wanted).have(facts) == OwnLogin(wanted).want(facts)
+    assert AuthUserEntry(wanted).have(facts) == AuthUserEntry(wanted).want(facts)
     with pytest.raises(NotKnown, match="waits for a leader"):
-        KnownLogins(wanted).have(facts)
+        UserlistVerifiers(wanted).have(facts)
 
     class Site:
         def __init__(self) -> None:
             self.facts = facts
 
     with pytest.raises(NotConverged, match="waits for a leader"):
-        OwnLogin(wanted).fix(Site(), Change(ABSENT, {}))  # type: ignore[arg-type]
+        AuthUserEntry(wanted).fix(Site(), Change(ABSENT, {}))  # type: ignore[arg-type]
 
 
 def test_the_host_tells_names_and_digests_alone(tmp_path: Path) -> None:
@@ -146,9 +155,11 @@ def test_the_host_tells_names_and_digests_alone(tmp_path: Path) -> None:
         return fact.parse(answers_of([fact])[fact.key])
 
     assert found() is None
-    others = f'"shop" "SCRAM-SHA-256$4096:x"\n"odd ""name""" "{NOBODY}"\n'.encode()
+    others = f'"shop" "SCRAM-SHA-256$4096:x"\n"odd ""name""" "{UNMATCHABLE_VERIFIER}"\n'.encode()
     path.write_bytes(OWN + others)
-    assert found() == Userlist(digest(OWN, secret=True), digest(others, secret=True), ("shop", 'odd "name"'))
+    assert found() == Userlist(
+        content_digest(OWN, secret=True), content_digest(others, secret=True), ("shop", 'odd "name"')
+    )
     path.write_bytes(OWN)
-    assert found() == Userlist(digest(OWN, secret=True), digest(b"", secret=True), ())
+    assert found() == Userlist(content_digest(OWN, secret=True), content_digest(b"", secret=True), ())
     assert "SCRAM" not in answers_of([fact])[fact.key].stdout

@@ -12,7 +12,7 @@ from tests.worlds.small_cluster import HOSTS, context
 
 from kbpg.errors import UsageError
 from kbpg.inventory.load import parse
-from kbpg.monitoring.services.alertmanager import configuration, without_secrets
+from kbpg.monitoring.services.alertmanager import mask_secrets, render_alertmanager_config
 
 FILE = """\
 # who is woken
@@ -37,7 +37,7 @@ def made(tmp_path: Path, text: str | bytes | None) -> str:
     named = "" if text is None else f", receivers: {file}"
     if text is not None:
         file.write_bytes(text if isinstance(text, bytes) else text.encode())
-    return configuration(context(f"monitoring: {{server: px-1{named}}}\n")).decode()
+    return render_alertmanager_config(context(f"monitoring: {{server: px-1{named}}}\n")).decode()
 
 
 def words(text: str) -> Any:
@@ -111,7 +111,7 @@ def test_what_is_no_file_of_receivers_is_refused_with_its_line(
 def test_a_file_that_is_not_there_is_named(tmp_path: Path) -> None:
     inventory = f"monitoring: {{server: px-1, receivers: {tmp_path / 'none.yaml'}}}\n"
     with pytest.raises(UsageError, match=r"none\.yaml: no such file or directory"):
-        configuration(context(inventory))
+        render_alertmanager_config(context(inventory))
     assert parse(f"cluster: {{name: kb}}\n{inventory}{HOSTS}", "i.yaml").monitoring
 
 
@@ -129,7 +129,7 @@ route: {group_wait: soon}
         'not a valid duration string: "soon"',
         'undefined receiver "night" used in route',
     ]
-    assert without_secrets(said, content) == [
+    assert mask_secrets(said, content) == [
         "parse …: invalid port … after host",
         "line 4: cannot unmarshal !!str … into config.URL",
         *said[2:],

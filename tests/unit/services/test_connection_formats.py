@@ -75,11 +75,11 @@ def test_urls_have_only_what_their_drivers_know(name: str) -> None:
 
 @pytest.mark.parametrize("name", FORMATS)
 def test_where_one_address_is_named_it_is_said_that_the_other_is_not(name: str) -> None:
-    said, text = FORMATS[name].alone(BOTH), written(name)
+    said, text = FORMATS[name].single_address_warning(BOTH), written(name)
     assert bool(said) == (name in ("node", "pq", "env", "docker"))
     assert said or "192.0.2.12" in text
     balanced = Endpoint(("192.0.2.10",), 6432, "shop", "shop")
-    assert FORMATS[name].alone(balanced) == ""
+    assert FORMATS[name].single_address_warning(balanced) == ""
 
 
 def test_jdbc() -> None:

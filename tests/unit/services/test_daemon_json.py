@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from kbpg.services.daemon_json import UnreadableDaemonJson, changed, settings
+from kbpg.services.daemon_json import UnreadableDaemonJson, parse_settings, update_setting
 
 NAME = "live-restore"
 TEXTS = {
@@ -31,13 +31,13 @@ def without(found: dict[str, object]) -> dict[str, object]:
 
 @pytest.mark.parametrize("content", TEXTS.values(), ids=TEXTS)
 def test_a_setting_comes_and_goes_and_all_else_stays(content: bytes) -> None:
-    on = changed(content, NAME, True)
-    assert settings(on) == {**settings(content), NAME: True}
-    assert changed(on, NAME, True) == on
-    off = changed(on, NAME, False)
-    assert settings(off) == {**settings(content), NAME: False}
-    assert changed(off, NAME, None) == content
-    assert changed(content, NAME, None) == content
+    on = update_setting(content, NAME, True)
+    assert parse_settings(on) == {**parse_settings(content), NAME: True}
+    assert update_setting(on, NAME, True) == on
+    off = update_setting(on, NAME, False)
+    assert parse_settings(off) == {**parse_settings(content), NAME: False}
+    assert update_setting(off, NAME, None) == content
+    assert update_setting(content, NAME, None) == content
 
 
 @pytest.mark.parametrize(
@@ -49,9 +49,9 @@ def test_a_setting_comes_and_goes_and_all_else_stays(content: bytes) -> None:
     ],
 )
 def test_a_setting_that_is_there_changes_its_value_alone(content: bytes) -> None:
-    assert changed(content, NAME, True) == content.replace(b"false", b"true")
-    gone = changed(content, NAME, None)
-    assert json.loads(gone) == without(settings(content))
+    assert update_setting(content, NAME, True) == content.replace(b"false", b"true")
+    gone = update_setting(content, NAME, None)
+    assert json.loads(gone) == without(parse_settings(content))
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ def test_a_setting_that_is_there_changes_its_value_alone(content: bytes) -> None
     ],
 )
 def test_what_docker_cannot_read_is_named(content: bytes, said: str) -> None:
-    for read in (settings, lambda text: changed(text, NAME, True)):
+    for read in (parse_settings, lambda text: update_setting(text, NAME, True)):
         with pytest.raises(UnreadableDaemonJson) as error:
             read(content)
         assert str(error.value).startswith(said)

@@ -14,12 +14,12 @@ from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import context
 from tests.worlds.waiting import HANG_TIMEOUT, until
 
-from kbpg.engine.gather import site_of
+from kbpg.engine.gather import make_cluster_site
 from kbpg.engine.model import Site
 from kbpg.hosts.host import Output
 from kbpg.operations.attach import LogRequest
 from kbpg.services import saved_logs
-from kbpg.services.saved_logs import PREFIX, remove_former, taken_away
+from kbpg.services.saved_logs import RETIRED_PREFIX, remove_container_keeping_log, remove_retired_containers
 
 # A container is a directory with its log: lines that begin with their time, as `docker logs --timestamps` has them
 DOCKER = r"""#!/bin/sh
@@ -87,8 +87,8 @@ class World:
 
     @property
     def site(self) -> Site:
-        site = site_of(context(), {"db-1": self.host}, FakeHost("controller"))
-        return site.at("db-1")
+        site = make_cluster_site(context(), {"db-1": self.host}, FakeHost("controller"))
+        return site.for_place("db-1")
 
     def start(self, name: str, *lines: str) -> None:
         """Start a container with a log: "HH:MM text"."""
@@ -98,13 +98,13 @@ class World:
 
     def replace(self, name: str, *lines: str) -> None:
         """Replace it, and wait until its log is packed."""
-        with taken_away(self.site, name, 10):
+        with remove_container_keeping_log(self.site, name, 10):
             self.start(name, *lines)
         until(lambda: not self.waiting() and self.logs.exists(), "the former containers to be removed")
         subprocess.run(["flock", self.logs, "true"], timeout=HANG_TIMEOUT, check=True)  # old ones go last
 
     def waiting(self) -> list[str]:
-        return [path.name for path in self.containers.iterdir() if path.name.startswith(PREFIX)]
+        return [path.name for path in self.containers.iterdir() if path.name.startswith(RETIRED_PREFIX)]
 
     def shown(self, **how: Any) -> list[str]:
         argv = LogRequest("patroni", **how).command(str(self.logs))
@@ -128,7 +128,7 @@ def thrice(world: World) -> World:
     """Return a host whose second container has just been taken away: its log is not packed yet."""
     world.replace("patroni", "12:00 three", "13:00 four")
     world.start("patroni-exporter", "12:00 somebody else's")
-    world.host.run(["sh", "-c", saved_logs._TAKE_AWAY, "kbpg-take-away", "patroni", "10"])
+    world.host.run(["sh", "-c", saved_logs._STOP_AND_RENAME, "kbpg-take-away", "patroni", "10"])
     world.start("patroni", "14:00 five", "15:00 six")
     return world
 
@@ -186,7 +186,7 @@ def test_a_container_that_cannot_be_renamed_is_removed(world: World) -> None:
 def test_where_the_disk_is_nearly_full_a_log_goes_with_its_container(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(saved_logs, "ROOM", 1 << 60)
+    monkeypatch.setattr(saved_logs, "MIN_FREE_BYTES", 1 << 60)
     world.replace("patroni", "12:00 three")
     assert list(world.logs.iterdir()) == []
 
@@ -195,7 +195,7 @@ def test_the_oldest_logs_go_first(world: World, monkeypatch: pytest.MonkeyPatch)
     for hour in (12, 13, 14):
         world.replace("patroni", f"{hour}:00 more")
     size = max(file.stat().st_size for file in world.logs.iterdir())
-    monkeypatch.setattr(saved_logs, "LIMIT", 2 * size + 10)
+    monkeypatch.setattr(saved_logs, "MAX_TOTAL_BYTES", 2 * size + 10)
     kept = sorted(world.logs.iterdir())[-1:]
     world.replace("patroni", "15:00 last")
     assert sorted(world.logs.iterdir())[:-1] == kept
@@ -203,6 +203,6 @@ def test_the_oldest_logs_go_first(world: World, monkeypatch: pytest.MonkeyPatch)
 
 
 def test_containers_whose_logs_are_not_packed_yet_are_removed_with_the_cluster(thrice: World) -> None:
-    remove_former(thrice.host)
+    remove_retired_containers(thrice.host)
     assert sorted(path.name for path in thrice.containers.iterdir()) == ["patroni", "patroni-exporter"]
-    remove_former(thrice.host)
+    remove_retired_containers(thrice.host)

@@ -105,7 +105,7 @@ def read_patroni(inventory: Inventory, found: dict[str, str], tls: TlsState) -> 
     assert {words[4] for words in hba[1:]} == {"scram-sha-256", "reject"}
     assert {words[0] for words in hba[1:]} == {spoken.hba}
     assert file["postgresql"]["pg_ident"] == [f"kbpg postgres {cluster.superuser}"]
-    dcs = patroni.configuration(inventory, postgres.parameters(MEMORY, CORES, inventory))
+    dcs = patroni.build_dynamic_config(inventory, postgres.compute_parameters(MEMORY, CORES, inventory))
     options = [{"encoding": "UTF8"}, {"locale": inventory.postgresql.locale}, "data-checksums"]
     options += [{"auth-local": "peer"}, {"auth-host": "scram-sha-256"}]
     assert yaml.safe_load(found["patroni/bootstrap.yml"]) == {"bootstrap": {"dcs": dcs, "initdb": options}}

@@ -19,12 +19,12 @@ from kbpg.engine.run import Run
 from kbpg.errors import KbpgError
 from kbpg.hosts.host import Output
 from kbpg.resources.container import (
-    Configuration,
     Container,
+    ContainerConfiguration,
     ContainerSpec,
     MemoryCgroupFact,
     MemoryLimit,
-    limit_of,
+    format_memory_limit,
 )
 from kbpg.services.docker import ContainersFact
 
@@ -64,7 +64,7 @@ class World:
 
     def _run(self, spec: ContainerSpec) -> tuple[Run, list[Any]]:
         self.host.journal.clear()
-        container = Container(spec, CONTAINERS, Configuration("app", "/opt/kbpg/app", "1"))
+        container = Container(spec, CONTAINERS, ContainerConfiguration("app", "/opt/kbpg/app", "1"))
         resources = [container, MemoryLimit(spec, CONTAINERS)]
         run = Run(context(), {"px-1": self.host}, FakeHost("controller"))
         return run, [step(stage(*(("px-1", each) for each in resources)))]
@@ -90,7 +90,7 @@ class World:
         return self.found["HostConfig"]["Memory"], self.found["HostConfig"]["MemorySwap"]
 
     def error(self) -> KbpgError:
-        (failed,) = self.report.of(Status.FAILED)
+        (failed,) = self.report.outcomes_with_status(Status.FAILED)
         assert failed.error is not None
         return failed.error
 
@@ -105,7 +105,9 @@ def test_a_container_is_started_with_its_limit_and_without_swap(world: World) ->
     assert world.shown == (GB, GB)
     assert world.apply(SPEC) == [Status.OK] * 2
     assert world.host.journal == []
-    assert PLAIN.argv() == [word for word in SPEC.argv() if not word.startswith("--memory")]
+    assert PLAIN.docker_run_command() == [
+        word for word in SPEC.docker_run_command() if not word.startswith("--memory")
+    ]
 
 
 def test_a_container_of_before_gets_its_limit_while_it_runs() -> None:
@@ -240,7 +242,7 @@ def test_a_container_that_was_just_replaced_is_not_changed_again() -> None:
     ],
 )
 def test_limits_as_text(memory: int, swap: int, text: str) -> None:
-    assert limit_of(memory, swap) == text
+    assert format_memory_limit(memory, swap) == text
 
 
 @pytest.mark.parametrize(

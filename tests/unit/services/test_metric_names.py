@@ -9,10 +9,10 @@ from pathlib import Path
 
 from tests.worlds.health_world import World
 
-from kbpg.health.diagnose import judge
-from kbpg.monitoring.report.metrics import of_diagnosis
-from kbpg.monitoring.services.alerts import alarms
-from kbpg.monitoring.services.dashboards import dashboards
+from kbpg.health.diagnose import run_checks
+from kbpg.monitoring.report.metrics import metrics_from_diagnosis
+from kbpg.monitoring.services.alerts import alert_rules
+from kbpg.monitoring.services.dashboards import render_dashboards
 
 RECORDED = Path(__file__).parent / "recorded" / "metrics.txt"
 NO_METRICS = re.compile(
@@ -29,12 +29,12 @@ def names(expression: str) -> set[str]:
 
 def expressions() -> Iterator[tuple[str, str]]:
     """Yield every expression with where it is."""
-    for file, text in dashboards().items():
+    for file, text in render_dashboards().items():
         for panel in json.loads(text)["panels"]:
             for target in panel["targets"]:
                 yield f"{file}: {panel['title']}", target["expr"]
-    for alarm in alarms(World().context.inventory):
-        yield alarm.name, alarm.rule("test")["expr"]
+    for alarm in alert_rules(World().context.inventory):
+        yield alarm.name, alarm.to_prometheus_rule("test")["expr"]
 
 
 def test_names_are_found_in_an_expression() -> None:
@@ -44,7 +44,7 @@ def test_names_are_found_in_an_expression() -> None:
 
 def test_every_metric_is_there() -> None:
     snapshot = World().snapshot()
-    own = {metric.name for metric in of_diagnosis(judge(snapshot), snapshot, {}, finished=0)}
+    own = {metric.name for metric in metrics_from_diagnosis(run_checks(snapshot), snapshot, {}, finished=0)}
     known = {*RECORDED.read_text().split(), *own, "ALERTS"}  # the last one is Prometheus's own
     for where, expression in expressions():
         patterns = re.findall(r'__name__=~"([^"]+)"', expression)

@@ -9,16 +9,22 @@ from typing import Any
 import pytest
 
 from kbpg.backup.services.pgbackrest import SecretsFact
-from kbpg.credentials.file import Found, parse
-from kbpg.credentials.model import BACKUP_KEY, Wanted
+from kbpg.credentials.file import ParsedCredentialsFile, parse
+from kbpg.credentials.model import BACKUP_KEY, ExtraSecrets
 from kbpg.engine.facts import NotKnown
 from kbpg.errors import CredentialsError
 from kbpg.hosts.host import Output
 from kbpg.inventory.load import parse as parse_inventory
-from kbpg.operations.password_adoption import Taken, compared, completed, passwords_of, take_over
+from kbpg.operations.password_adoption import (
+    HostPasswords,
+    compare_across_hosts,
+    extract_patroni_passwords,
+    read_passwords_from_hosts,
+    with_adopted_passwords,
+)
 from kbpg.secret import Secret
-from kbpg.services.files import NOTHING_THERE
-from kbpg.services.running_config import PatroniInUse, PatroniInUseFact, PoolerInUseFact
+from kbpg.services.files import NOT_FOUND_STATUS
+from kbpg.services.running_config import PatroniInUseFact, PoolerInUseFact, RunningPatroniConfig
 
 FOUR = """\
 POSTGRES_SUPERUSER=kb_admin
@@ -50,11 +56,11 @@ proxies:
 """
 
 
-def four() -> Found:
+def four() -> ParsedCredentialsFile:
     return parse(FOUR, path="credentials/postgres.env", mode=0o600)
 
 
-def running(**changed: Any) -> PatroniInUse:
+def running(**changed: Any) -> RunningPatroniConfig:
     found = FACT.parse(Output(0, json.dumps(PROGRAM | changed)))
     assert found is not None
     return found
@@ -65,7 +71,7 @@ class Host:
 
     def __init__(self, name: str, address: str, output: Output) -> None:
         self.name, self.address, self._output = name, address, output
-        self.backups = Output(NOTHING_THERE, "")
+        self.backups = Output(NOT_FOUND_STATUS, "")
 
     def read(self, questions: Any, *, timeout: float = 0) -> Any:
         return {
@@ -104,7 +110,7 @@ def test_kbpgs_own_file() -> None:
     )
     found = FACT.parse(Output(0, text))
     assert found is not None
-    assert passwords_of(found) == {
+    assert extract_patroni_passwords(found) == {
         "PATRONI_REST_PASS": Secret("a-secret"),
         "RAFT_PASS": Secret("b-secret"),
         "POSTGRES_REPLICATION_PASS": Secret("c-secret"),
@@ -112,14 +118,14 @@ def test_kbpgs_own_file() -> None:
 
 
 def test_nothing_there_and_nothing_to_read() -> None:
-    assert FACT.parse(Output(NOTHING_THERE, "")) is None
+    assert FACT.parse(Output(NOT_FOUND_STATUS, "")) is None
     with pytest.raises(NotKnown, match="cannot be read: its container is exited"):
         FACT.parse(Output(1, "", "its container is exited\n"))
 
 
 def test_passwords_of_other_users_are_not_taken() -> None:
     roles = PROGRAM["roles"] | {"replication": ["repl", "x-secret"]}
-    assert passwords_of(running(roles=roles)) == {
+    assert extract_patroni_passwords(running(roles=roles)) == {
         "RAFT_PASS": Secret("raft-secret"),
         "POSTGRES_REWIND_PASS": Secret("rewind-secret"),
     }
@@ -141,7 +147,9 @@ def test_poolers_password(text: str, password: str | None) -> None:
 
 def test_what_all_hosts_agree_on() -> None:
     a, b = Secret("a-secret"), Secret("b-secret")
-    agreed, differing = compared({"db-1": {"X": a, "Y": a}, "db-2": {"X": a, "Y": b}, "db-3": {"X": a}})
+    agreed, differing = compare_across_hosts(
+        {"db-1": {"X": a, "Y": a}, "db-2": {"X": a, "Y": b}, "db-3": {"X": a}}
+    )
     assert agreed == {"X": a}
     assert differing == {"Y": ["db-1", "db-2"]}
 
@@ -149,9 +157,11 @@ def test_what_all_hosts_agree_on() -> None:
 def test_the_file_is_completed_and_nothing_in_it_changes() -> None:
     program = Output(0, json.dumps(PROGRAM))
     pooler = Output(0, '"pgbouncer_auth" "pool-secret"\n')
-    taken = take_over(parse_inventory(HOSTS, "i.yaml"), hosts(program, program, program, pooler))
-    whole = completed(four(), taken, strict=True)
-    assert whole.missing == ("PATRONI_REST_PASS",)  # another user's there, so kbpg's own is a new one
+    taken = read_passwords_from_hosts(
+        parse_inventory(HOSTS, "i.yaml"), hosts(program, program, program, pooler)
+    )
+    whole = with_adopted_passwords(four(), taken, strict=True)
+    assert whole.missing_names == ("PATRONI_REST_PASS",)  # another user's there, so kbpg's own is a new one
     assert whole.values["RAFT_PASS"] == Secret("raft-secret")
     assert whole.values["PGBOUNCER_AUTH_PASS"] == Secret("pool-secret")
     assert whole.values["POSTGRES_SUPERPASS"] == Secret("super-secret")
@@ -164,7 +174,9 @@ def test_a_password_in_use_is_never_made_up() -> None:
     silent = Output(1, "", "its container is exited")
     inventory = parse_inventory(HOSTS, "i.yaml")
     with pytest.raises(CredentialsError) as raised:
-        completed(four(), take_over(inventory, hosts(program, other, silent, silent)), strict=True)
+        with_adopted_passwords(
+            four(), read_passwords_from_hosts(inventory, hosts(program, other, silent, silent)), strict=True
+        )
     assert raised.value.lines() == [
         "credentials/postgres.env: RAFT_PASS: missing, and the hosts use different ones: db-1, db-2\n"
         "credentials/postgres.env: RAFT_PASS: missing, and db-3 has one that cannot be read: what Patroni runs with "
@@ -174,9 +186,9 @@ def test_a_password_in_use_is_never_made_up() -> None:
     # One that is told by the others is enough
     assert (
         "RAFT_PASS"
-        not in completed(
-            four(), take_over(inventory, hosts(program, program, silent, silent)), strict=True
-        ).missing
+        not in with_adopted_passwords(
+            four(), read_passwords_from_hosts(inventory, hosts(program, program, silent, silent)), strict=True
+        ).missing_names
     )
 
 
@@ -185,12 +197,12 @@ def test_the_key_of_backups_is_taken_from_the_hosts() -> None:
     program = Output(0, json.dumps(PROGRAM))
     found = hosts(program, program, program, Output(0, ""))
     found["db-2"].backups = Output(0, "repo1-cipher-type=aes-256-cbc\nrepo1-cipher-pass=the-key\n")
-    taken = take_over(parse_inventory(HOSTS, "i.yaml"), found)
-    wanted = replace(four(), wanted=Wanted((), (BACKUP_KEY,)))
-    assert completed(wanted, taken, strict=False).values[BACKUP_KEY] == Secret("the-key")
+    taken = read_passwords_from_hosts(parse_inventory(HOSTS, "i.yaml"), found)
+    wanted = replace(four(), wanted=ExtraSecrets((), (BACKUP_KEY,)))
+    assert with_adopted_passwords(wanted, taken, strict=False).values[BACKUP_KEY] == Secret("the-key")
     assert Secret("the-key") in taken.seen
 
 
 def test_a_look_does_without() -> None:
-    taken = Taken(unread={"db-1": "no answer"})
-    assert "RAFT_PASS" in completed(four(), taken, strict=False).missing
+    taken = HostPasswords(unread={"db-1": "no answer"})
+    assert "RAFT_PASS" in with_adopted_passwords(four(), taken, strict=False).missing_names

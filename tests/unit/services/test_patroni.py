@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kbpg.engine.facts import Facts, Knowledge, NotKnown
+from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.services.patroni import (
     ClusterFact,
     ConfigFact,
@@ -18,8 +18,8 @@ from kbpg.services.patroni import (
     NodeFact,
     NodeStatus,
     StreamingReplica,
-    leader_of,
-    streaming_of,
+    primary_from_facts,
+    streaming_replicas,
 )
 
 VERSIONS = ("3.3.11", "4.1.5")
@@ -43,7 +43,7 @@ def test_the_leader_of_both_versions(
     version: str, role: str, identifier: str, timeline: int, sync: dict[str, str]
 ) -> None:
     status = NODE.parse(200, recorded(version)["leader"])
-    assert status.leads
+    assert status.is_primary
     assert (status.role, status.state, status.version) == (role, "running", version)
     assert (status.system_identifier, status.timeline) == (identifier, timeline)
     assert (status.pending_restart, status.paused, status.receiving) == (False, False, False)
@@ -54,7 +54,7 @@ def test_the_leader_of_both_versions(
 @pytest.mark.parametrize("version", VERSIONS)
 def test_a_replica_of_both_versions(version: str) -> None:
     status = NODE.parse(200, recorded(version)["standby"])
-    assert not status.leads
+    assert not status.is_primary
     assert (status.role, status.version, status.receiving) == ("replica", version, True)
     assert status.replicas == ()
 
@@ -88,7 +88,7 @@ def test_a_node_that_starts_answers_503_with_a_status() -> None:
 @pytest.mark.parametrize("role", ["primary", "master"])
 @pytest.mark.parametrize("state", ["starting", "stopped", "stopping", "crashed", "restarting"])
 def test_a_node_that_does_not_run_does_not_lead(role: str, state: str) -> None:
-    assert not NODE.parse(503, {"state": state, "role": role}).leads
+    assert not NODE.parse(503, {"state": state, "role": role}).is_primary
 
 
 def test_pending_restart_and_pause() -> None:
@@ -139,7 +139,7 @@ def test_no_shape_of_an_answer_is_more_than_unknown(body: dict[str, Any], status
 
 def seen(**roles: tuple[str, str]) -> Facts:
     """Return what each host says of itself: role and state."""
-    knowledge = Knowledge()
+    knowledge = FactStore()
     for host, (role, state) in roles.items():
         knowledge.put(host, {NODE.key: NODE.parse(200, {"role": role, "state": state})})
     return Facts(knowledge, "a")
@@ -147,18 +147,20 @@ def seen(**roles: tuple[str, str]) -> Facts:
 
 def test_the_leader_is_who_says_so_of_itself() -> None:
     facts = seen(a=("replica", "running"), b=("primary", "running"), c=("primary", "starting"))
-    assert leader_of(facts, NODE, ["a", "b", "c", "silent"]) == "b"
-    assert leader_of(seen(a=("master", "running")), NODE, ["a"]) == "a"
+    assert primary_from_facts(facts, NODE, ["a", "b", "c", "silent"]) == "b"
+    assert primary_from_facts(seen(a=("master", "running")), NODE, ["a"]) == "a"
 
 
 def test_nobody_leads() -> None:
     with pytest.raises(NotKnown, match="waits for a leader"):
-        leader_of(seen(a=("replica", "running"), b=("primary", "stopped")), NODE, ["a", "b", "silent"])
+        primary_from_facts(
+            seen(a=("replica", "running"), b=("primary", "stopped")), NODE, ["a", "b", "silent"]
+        )
 
 
 def test_two_leaders_are_no_leader() -> None:
     with pytest.raises(NotKnown, match="a and b both say that they lead"):
-        leader_of(seen(a=("primary", "running"), b=("master", "running")), NODE, ["a", "b"])
+        primary_from_facts(seen(a=("primary", "running"), b=("master", "running")), NODE, ["a", "b"])
 
 
 def test_only_replicas_that_stream_count() -> None:
@@ -167,12 +169,12 @@ def test_only_replicas_that_stream_count() -> None:
         for name, state in {"b": "streaming", "c": "catchup", "d": "backup"}.items()
     ]
     rows.append({**rows[0], "application_name": "kbpg_wal_stream", "usename": "kbpg_wal_stream"})
-    knowledge = Knowledge()
+    knowledge = FactStore()
     knowledge.put(
         "a", {NODE.key: NODE.parse(200, {"state": "running", "role": "primary", "replication": rows})}
     )
-    assert streaming_of(Facts(knowledge, "a"), NODE, "a", "abcd") == {
+    assert streaming_replicas(Facts(knowledge, "a"), NODE, "a", "abcd") == {
         "b": StreamingReplica("b", "streaming", "async")
     }
     with pytest.raises(NotKnown):
-        streaming_of(Facts(knowledge, "a"), NODE, "b", "abcd")
+        streaming_replicas(Facts(knowledge, "a"), NODE, "b", "abcd")

@@ -9,13 +9,13 @@ import pytest
 import yaml
 from tests.worlds.small_cluster import context
 
-from kbpg.monitoring.services.alerts import alarms
-from kbpg.monitoring.services.prometheus import files
-from kbpg.monitoring.services.scrape_targets import targets
+from kbpg.monitoring.services.alerts import alert_rules
+from kbpg.monitoring.services.prometheus import render_prometheus_files
+from kbpg.monitoring.services.scrape_targets import list_scrape_targets
 
 
 def configuration(settings: str = "", **more: str) -> dict[str, Any]:
-    found = files(context(f"monitoring: {{}}\n{settings}"), **more)
+    found = render_prometheus_files(context(f"monitoring: {{}}\n{settings}"), **more)
     return dict(yaml.safe_load(found["prometheus.yml"]))
 
 
@@ -25,7 +25,7 @@ def test_every_target_is_scraped_under_the_name_of_its_host() -> None:
         for job in configuration()["scrape_configs"]
         for each in job["static_configs"]
     }
-    wanted = targets(context().inventory)
+    wanted = list_scrape_targets(context().inventory)
     assert scraped == {(t.job, t.host.name, f"{t.host.address}:{t.port}") for t in wanted}
     assert len(scraped) == 15
 
@@ -84,9 +84,11 @@ def test_where_no_commit_waits_for_a_replica_its_absence_is_no_alarm() -> None:
     inventory = context().inventory
     cluster = inventory.cluster.model_copy(update={"synchronous": "off"})
     alone = inventory.model_copy(update={"cluster": cluster})
-    assert {a.name for a in alarms(inventory)} - {a.name for a in alarms(alone)} == {"NoSyncStandby"}
+    assert {a.name for a in alert_rules(inventory)} - {a.name for a in alert_rules(alone)} == {
+        "NoSyncStandby"
+    }
 
 
 def rules(settings: str) -> set[str]:
-    found = yaml.safe_load(files(context(f"monitoring: {{}}\n{settings}"))["rules.yml"])
+    found = yaml.safe_load(render_prometheus_files(context(f"monitoring: {{}}\n{settings}"))["rules.yml"])
     return {rule["alert"] for group in found["groups"] for rule in group["rules"]}

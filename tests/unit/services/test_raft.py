@@ -27,7 +27,7 @@ from cryptography.fernet import Fernet
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.waiting import HANG_TIMEOUT
 
-from kbpg.engine.facts import Knowledge, NotKnown
+from kbpg.engine.facts import FactStore, NotKnown
 from kbpg.engine.gather import gather
 from kbpg.secret import Secret
 from kbpg.services import raft
@@ -97,7 +97,7 @@ Behaviour = Callable[[Line], object]
 @pytest.fixture(autouse=True)
 def _one_look(monkeypatch: pytest.MonkeyPatch) -> None:
     """Believe the first answer, whoever is away in it."""
-    monkeypatch.setattr(raft, "SETTLING", 0.0)
+    monkeypatch.setattr(raft, "RECONNECT_GRACE", 0.0)
 
 
 @contextlib.contextmanager
@@ -126,13 +126,13 @@ def member(*behaviours: Behaviour) -> Iterator[FakeHost]:
 
 def ask(*behaviours: Behaviour, password: str = PASSWORD, settling: float | None = None) -> RaftStatus:
     with member(*behaviours) as host:
-        return RaftFact(PORT, Secret(password), settling=settling).ask(host)
+        return RaftFact(PORT, Secret(password), settling=settling).fetch(host)
 
 
 def refusal(behaviour: Behaviour, password: str = PASSWORD) -> str:
     """Return the reason for which there is no status; nothing but `NotKnown` may be raised on the way."""
     fact = RaftFact(PORT, Secret(password))
-    knowledge = Knowledge()
+    knowledge = FactStore()
     with member(behaviour) as host:
         gather({"db-1": host}, knowledge, {"db-1": [fact]})
     with pytest.raises(NotKnown) as silence:
@@ -185,7 +185,7 @@ def test_a_status_is_read_whole() -> None:
 
 @pytest.mark.usefixtures("clock")
 def test_a_partner_that_is_away_for_a_moment_is_not_away(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(raft, "SETTLING", HANG_TIMEOUT)
+    monkeypatch.setattr(raft, "RECONNECT_GRACE", HANG_TIMEOUT)
     back = {**STATUS, "raft_term": 8, "partner_node_status_server_192.0.2.3:7000": 2}
     status = ask(answering(STATUS), answering(STATUS), answering(back))
     assert (status.term, status.partners) == (8, {"192.0.2.2:7000": True, "192.0.2.3:7000": True})
@@ -193,15 +193,15 @@ def test_a_partner_that_is_away_for_a_moment_is_not_away(monkeypatch: pytest.Mon
 
 @pytest.mark.usefixtures("clock")
 def test_a_partner_that_stays_away_is_away(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(raft, "SETTLING", 0.15)
-    monkeypatch.setattr(raft, "LOOK_AGAIN", 0.2)
+    monkeypatch.setattr(raft, "RECONNECT_GRACE", 0.15)
+    monkeypatch.setattr(raft, "POLL_INTERVAL", 0.2)
     assert ask(answering(STATUS), answering(STATUS)).partners["192.0.2.3:7000"] is False
 
 
 @pytest.mark.usefixtures("clock")
 def test_who_only_shows_what_is_says_how_long_that_takes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(raft, "SETTLING", HANG_TIMEOUT)
-    monkeypatch.setattr(raft, "LOOK_AGAIN", 0.2)
+    monkeypatch.setattr(raft, "RECONNECT_GRACE", HANG_TIMEOUT)
+    monkeypatch.setattr(raft, "POLL_INTERVAL", 0.2)
     assert ask(answering(STATUS), answering(STATUS), settling=0.15).partners["192.0.2.3:7000"] is False
 
 
@@ -261,7 +261,7 @@ def test_an_answer_with_another_password_is_told() -> None:
 
 def test_a_port_where_nothing_listens() -> None:
     with pytest.raises(NotKnown, match="Raft on port 7000: db-1: nothing answers"):
-        RaftFact(PORT, Secret(PASSWORD)).ask(FakeHost("db-1"))
+        RaftFact(PORT, Secret(PASSWORD)).fetch(FakeHost("db-1"))
 
 
 class Impatient(socket.socket):
@@ -275,7 +275,7 @@ class Impatient(socket.socket):
 
 @dataclass
 class ImpatientHost(FakeHost):
-    def dial(self, port: int, *, address: str | None = None, timeout: float = 5.0) -> socket.socket:
+    def open_tcp(self, port: int, *, address: str | None = None, timeout: float = 5.0) -> socket.socket:
         stream = super().dial(port, address=address, timeout=timeout)
         return Impatient(fileno=stream.detach())
 
@@ -289,7 +289,7 @@ def test_silence_ends() -> None:
 
     with member(silent) as host:
         with pytest.raises(NotKnown, match="Raft on port 7000: timed out"):
-            RaftFact(PORT, Secret(PASSWORD)).ask(ImpatientHost("db-1", services=host.services))
+            RaftFact(PORT, Secret(PASSWORD)).fetch(ImpatientHost("db-1", services=host.services))
         done.set()
 
 
@@ -402,7 +402,7 @@ def test_an_answer_that_is_no_status_is_unknown(answer: object, why: str) -> Non
 def test_who_asks_a_member_alone_is_told_the_same(answer: object) -> None:
     """Not all who ask do so through `gather`, which takes whatever an answer raises for an unknown one."""
     with member(answering(answer)) as host, pytest.raises(NotKnown, match="unexpected answer"):
-        raft.status_now(host, PORT, Secret(PASSWORD))
+        raft.fetch_raft_status(host, PORT, Secret(PASSWORD))
 
 
 UNREADABLE = {
@@ -422,8 +422,8 @@ def test_a_message_that_cannot_be_read_is_no_other_password(error: str) -> None:
         line.send_packed(zlib.compress(UNREADABLE[error]))
 
     with member(odd) as host, pytest.raises(NotKnown, match="unexpected answer") as caught:
-        raft.status_now(host, PORT, Secret(PASSWORD))
-    assert not isinstance(caught.value, raft.OtherPassword)
+        raft.fetch_raft_status(host, PORT, Secret(PASSWORD))
+    assert not isinstance(caught.value, raft.RaftPasswordMismatch)
     assert error.split()[0].rstrip(":") in caught.value.reason
 
 

@@ -13,11 +13,11 @@ from hypothesis import strategies as st
 from psycopg.conninfo import conninfo_to_dict
 from tests.worlds.waiting import HANG_TIMEOUT
 
-from kbpg.credentials.model import Credentials, Wanted, generate
+from kbpg.credentials.model import Credentials, ExtraSecrets, generate
 from kbpg.inventory.load import parse
 from kbpg.inventory.model import Inventory
 from kbpg.secret import Secret
-from kbpg.services.connection_strings import Endpoint, UriKind, libpq
+from kbpg.services.connection_strings import Endpoint, UriKind, format_libpq_uri
 
 TRICKY = "a'b\"c$d\\e%f@g:h/i ü"
 HOSTS = """
@@ -38,7 +38,7 @@ PATIENT = "connect_timeout=3&tcp_user_timeout=1000&keepalives_idle=1&keepalives_
 
 
 def uri(*arguments: Any, **more: Any) -> str:
-    return libpq(Endpoint.of(*arguments, **more))
+    return format_libpq_uri(Endpoint.from_inventory(*arguments, **more))
 
 
 def inventory(cluster: str = "", ports: str = "", more: str = "") -> Inventory:
@@ -182,7 +182,7 @@ def test_the_machines_own_psql_accepts_the_options(kind: UriKind) -> None:
 
 
 def test_a_role_and_a_database_of_the_inventory() -> None:
-    secrets = generate("kb_admin", "kb_app", Wanted(("reporting",)))
+    secrets = generate("kb_admin", "kb_app", ExtraSecrets(("reporting",)))
     kind = UriKind.READ_ONLY_POOLED
     text = uri(inventory(), secrets, kind, role="reporting", database="shop", show_password=True)
     read = conninfo_to_dict(text)

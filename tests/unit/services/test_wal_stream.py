@@ -14,7 +14,7 @@ from types import ModuleType
 
 import pytest
 
-from kbpg.backup.services.wal_stream import Safe
+from kbpg.backup.services.wal_stream import DataLossWindow
 from kbpg.services.templates import templates_directory
 
 CLUSTER = "7711359422993199136"
@@ -117,6 +117,6 @@ def test_the_receiver_begins_anew_only_where_it_cannot_go_on(
 
 
 def test_the_newest_moment_that_survives() -> None:
-    assert Safe(40.0, 0.5).until(NOON) == NOON - timedelta(seconds=0.5)
-    assert Safe(40.0, None).until(NOON) == NOON - timedelta(seconds=40)
-    assert Safe(None, None).until(NOON) is None
+    assert DataLossWindow(40.0, 0.5).recoverable_until(NOON) == NOON - timedelta(seconds=0.5)
+    assert DataLossWindow(40.0, None).recoverable_until(NOON) == NOON - timedelta(seconds=40)
+    assert DataLossWindow(None, None).recoverable_until(NOON) is None

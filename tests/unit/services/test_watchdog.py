@@ -26,15 +26,15 @@ import pytest
 import yaml
 from tests.worlds.waiting import HANG_TIMEOUT
 
-from kbpg.credentials.certificate_store import Names
+from kbpg.credentials.certificate_store import SubjectAltNames
 from kbpg.credentials.certificates import (
     HOST_USAGES,
-    LEAF_LIFE,
-    Purpose,
+    LEAF_LIFETIME,
+    CertificateRequirements,
     certificate_pem,
+    create_ca_certificate,
+    issue_leaf_certificate,
     key_pem,
-    leaf,
-    make_authority,
     new_key,
 )
 from kbpg.inventory import rules
@@ -212,7 +212,7 @@ def accepted() -> Iterator[tuple[int, int, int]]:
         for retry in (3, 5, 10, 30):
             ttl = max(20, loop_wait + 2 * retry)
             found = Timers(ttl=ttl, loop_wait=loop_wait, retry_timeout=retry)
-            assert not list(rules.timers(EMPTY.model_copy(update={"timers": found})))
+            assert not list(rules.check_timers(EMPTY.model_copy(update={"timers": found})))
             yield ttl, loop_wait, retry
 
 
@@ -315,7 +315,7 @@ def test_the_process_is_killed(tmp_path: Path, patroni: Writer, monkeypatch: pyt
             patroni("1")
 
     monkeypatch.setattr(watchdog, "time", SimpleNamespace(monotonic=lambda: now, sleep=sleep))
-    watchdog.watch(patroni.process.pid, str(tmp_path))
+    watchdog.enable_keepalive(patroni.process.pid, str(tmp_path))
     assert now == pytest.approx(1.5, abs=watchdog.GLANCE)
     assert patroni.process.wait(HANG_TIMEOUT) == -9
 
@@ -390,10 +390,17 @@ class Node:
         self.directory, self.tls = directory, directory / "tls"
         self.tls.mkdir()
         self.woken: list[tuple[str, bytes]] = []
-        issued = datetime.now(UTC) - LEAF_LIFE + timedelta(days=30)
+        issued = datetime.now(UTC) - LEAF_LIFETIME + timedelta(days=30)
         ca_key, key = new_key(), new_key()
-        ca = make_authority(ca_key, "test", issued)
-        own = leaf(key, "db-1", Purpose(Names.of(["127.0.0.1"]), HOST_USAGES), ca, ca_key, issued)
+        ca = create_ca_certificate(ca_key, "test", issued)
+        own = issue_leaf_certificate(
+            key,
+            "db-1",
+            CertificateRequirements(SubjectAltNames.from_strings(["127.0.0.1"]), HOST_USAGES),
+            ca,
+            ca_key,
+            issued,
+        )
         (self.tls / "ca.crt").write_bytes(certificate_pem(ca))
         (self.tls / "server.crt").write_bytes(certificate_pem(own))
         (self.tls / "server.key").write_text(key_pem(key).reveal())

@@ -23,8 +23,8 @@ from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg import session as session_module
 from kbpg.credentials import certificate_store
-from kbpg.credentials.certificate_store import Stored, write
-from kbpg.credentials.certificates import pki_of
+from kbpg.credentials.certificate_store import StoredCertificates, write
+from kbpg.credentials.certificates import pki_for_inventory
 from kbpg.engine.context import Context
 from kbpg.engine.options import Options
 from kbpg.errors import (
@@ -40,11 +40,19 @@ from kbpg.errors import (
 )
 from kbpg.hosts.host import Writer
 from kbpg.inventory.load import load
-from kbpg.session import READ, SALVAGE, Needs, Talk, interruptible, open_session, read_context
+from kbpg.session import (
+    READ_ALL_HOSTS,
+    RECOVER_CREDENTIALS,
+    SessionRequirements,
+    UserInteraction,
+    close_on_interrupt,
+    open_session,
+    read_context,
+)
 from kbpg.steps.s00_credentials import StoredFact
 
 NAMES = ("db-1", "db-2", "db-3", "proxy-1")
-CHANGES = Needs(lock=True)
+CHANGES = SessionRequirements(lock=True)
 UNUSED = {name: 1024 + index for index, name in enumerate(NAMES)}
 """Ports for tests that never dial."""
 
@@ -79,7 +87,7 @@ def test_every_host_that_does_not_answer_is_named(tmp_path: Path) -> None:
         options = write_inventory(tmp_path, ports)
         with (
             pytest.raises(KbpgError, match="4 hosts cannot be used") as caught,
-            open_session(options, "plan", READ),
+            open_session(options, "plan", READ_ALL_HOSTS),
         ):
             pytest.fail("it opened")
     lines = caught.value.lines()
@@ -94,7 +102,7 @@ def test_one_host_that_does_not_answer_is_its_own_error(tmp_path: Path) -> None:
         options.limit = frozenset({"db-2"})
         with (
             pytest.raises(Unreachable, match=r"db-2: .* refused the connection"),
-            open_session(options, "plan", READ),
+            open_session(options, "plan", READ_ALL_HOSTS),
         ):
             pytest.fail("it opened")
 
@@ -102,7 +110,7 @@ def test_one_host_that_does_not_answer_is_its_own_error(tmp_path: Path) -> None:
 def test_a_partial_session_goes_on_without_them(tmp_path: Path) -> None:
     with closed_ports() as ports:
         options = write_inventory(tmp_path, ports)
-        with open_session(options, "status", SALVAGE) as session:
+        with open_session(options, "status", RECOVER_CREDENTIALS) as session:
             assert dict(session.hosts) == {}
             assert sorted(session.unreachable) == sorted(NAMES)
 
@@ -117,7 +125,7 @@ def test_what_is_done_ahead_has_ended_when_the_session_begins(tmp_path: Path) ->
 
     with (
         closed_ports() as ports,
-        open_session(write_inventory(tmp_path, ports), "status", SALVAGE, ahead=ahead) as session,
+        open_session(write_inventory(tmp_path, ports), "status", RECOVER_CREDENTIALS, ahead=ahead) as session,
     ):
         assert done == [session.context]
 
@@ -131,7 +139,7 @@ def test_hosts_are_tried_side_by_side(tmp_path: Path, monkeypatch: pytest.Monkey
         raise TimeoutError
 
     monkeypatch.setattr(socket, "create_connection", time_out)
-    with open_session(write_inventory(tmp_path, UNUSED), "status", SALVAGE) as session:
+    with open_session(write_inventory(tmp_path, UNUSED), "status", RECOVER_CREDENTIALS) as session:
         assert len(session.unreachable) == 4
     assert not together.broken
 
@@ -145,7 +153,7 @@ def test_a_known_hosts_file_that_is_none_is_noticed_before_dialling(tmp_path: Pa
             pytest.raises(
                 HostKeyError, match=r"db-1: .* cannot be looked up in .*/known_hosts: is a directory"
             ),
-            open_session(options, "plan", READ),
+            open_session(options, "plan", READ_ALL_HOSTS),
         ):
             pytest.fail("it opened")
 
@@ -184,7 +192,7 @@ def test_new_credentials_stay_in_memory(tmp_path: Path) -> None:
 def test_the_session_knows_the_secrets_before_the_first_connection(tmp_path: Path) -> None:
     with closed_ports() as ports:
         options = write_inventory(tmp_path, ports)
-        with open_session(options, "plan", SALVAGE) as session:
+        with open_session(options, "plan", RECOVER_CREDENTIALS) as session:
             secret = session.context.credentials.raft_password.reveal()
             assert options.mask(f"a {secret} b") == session.journal.mask(f"a {secret} b") == "a *** b"
 
@@ -198,7 +206,7 @@ def test_what_fails_because_its_connection_has_ended_is_told_as_that(
         error = HostError("db-1", "PgBouncer did not take PAUSE")
         with (
             pytest.raises(HostError) as told,
-            open_session(write_inventory(tmp_path, UNUSED), "switchover", SALVAGE),
+            open_session(write_inventory(tmp_path, UNUSED), "switchover", RECOVER_CREDENTIALS),
         ):
             raise error
         assert told.value is (host.ended or error)
@@ -218,7 +226,7 @@ def test_ctrl_c_does_not_wait_for_a_host() -> None:
     woken: list[bool] = []
 
     def work() -> None:
-        with interruptible([host]), ThreadPoolExecutor(1) as pool:
+        with close_on_interrupt([host]), ThreadPoolExecutor(1) as pool:
             waiting = pool.submit(lambda: woken.append(host.closed.wait(HANG_TIMEOUT)))
             os.kill(os.getpid(), signal.SIGINT)
             waiting.result()
@@ -284,9 +292,9 @@ def test_where_a_host_is_missing_the_others_are_asked_what_they_lack(
 def with_certificates(directory: Path, *, days_ago: int = 0) -> Options:
     """Return options of an inventory whose certificates were made some days ago."""
     options = write_inventory(directory, UNUSED)
-    read = load(options.inventory)
+    read = load(options.inventory_path)
     made = datetime.now(UTC) - timedelta(days=days_ago)
-    write(pki_of(read, now=made), Stored(read.pki_path))
+    write(pki_for_inventory(read, now=made), StoredCertificates(read.pki_path))
     return options
 
 
@@ -301,7 +309,7 @@ def test_stored_certificates_are_used_also_when_they_have_expired(tmp_path: Path
     context, _ = read_context(with_certificates(tmp_path, days_ago=900))
     assert context.pki.fresh == frozenset()
     stored = certificate_store.load(context.inventory.pki_path)
-    assert stored.differing(context.pki) == {}
+    assert stored.missing_or_outdated_files(context.pki) == {}
 
 
 def test_broken_certificates_are_said_before_a_connection_is_opened(tmp_path: Path) -> None:
@@ -309,7 +317,7 @@ def test_broken_certificates_are_said_before_a_connection_is_opened(tmp_path: Pa
     (tmp_path / "credentials" / "pki" / "db-1.key").write_text("nonsense\n")
     with (
         pytest.raises(CredentialsError, match=r"pki/db-1\.key: no private key can be read"),
-        open_session(options, "plan", READ),
+        open_session(options, "plan", READ_ALL_HOSTS),
     ):
         pytest.fail("it opened")
     assert not (tmp_path / ".kbpg").exists()
@@ -319,33 +327,33 @@ def test_broken_certificates_are_said_before_a_connection_is_opened(tmp_path: Pa
 def test_keys_that_others_may_read_stop_all_but_who_only_looks(tmp_path: Path, own: bool) -> None:
     options = with_certificates(tmp_path)
     if own:
-        options.inventory.write_text(
-            f"{options.inventory.read_text()}tls: {{certificates: credentials/pki}}\n"
+        options.inventory_path.write_text(
+            f"{options.inventory_path.read_text()}tls: {{certificates: credentials/pki}}\n"
         )
     key = tmp_path / "credentials" / "pki" / "db-1.key"
     key.chmod(0o644)
     for lock in (True, False):
         with (
             pytest.raises(CredentialsError, match=r"pki/db-1\.key: mode 0644: wanted 0600"),
-            open_session(options, "x", Needs(lock=lock, partial=True)),
+            open_session(options, "x", SessionRequirements(lock=lock, partial=True)),
         ):
             pytest.fail("it opened")
     with pytest.raises(CredentialsError, match="0644"):
         read_context(options)
-    with open_session(options, "status", Needs(partial=True, lenient=True)) as session:
+    with open_session(options, "status", SessionRequirements(partial=True, lenient=True)) as session:
         assert session.context.pki.exposed == {key: 0o644}
         if not own:
-            assert StoredFact.of(session.context).read().exposed == {key: 0o644}
+            assert StoredFact.from_context(session.context).read().exposed == {key: 0o644}
 
 
 @pytest.mark.parametrize("renewing", [False, True])
 def test_the_users_own_that_have_expired_stop_only_who_writes(tmp_path: Path, renewing: bool) -> None:
     options = with_certificates(tmp_path, days_ago=900)
-    path = options.inventory
+    path = options.inventory_path
     path.write_text(f"{path.read_text()}tls: {{certificates: credentials/pki}}\n")
     with (
         pytest.raises(CredentialsError if renewing else KbpgError) as caught,
-        open_session(options, "logs", Needs(renewing=renewing), only=()),
+        open_session(options, "logs", SessionRequirements(renewing=renewing), only=()),
     ):
         pytest.fail("it opened")
     assert ("expired on" in str(caught.value)) is renewing
@@ -354,7 +362,7 @@ def test_the_users_own_that_have_expired_stop_only_who_writes(tmp_path: Path, re
 def test_the_journal_knows_the_keys(tmp_path: Path) -> None:
     options = with_certificates(tmp_path)
     line = (tmp_path / "credentials" / "pki" / "db-1.key").read_text().splitlines()[1]
-    with pytest.raises(KbpgError), open_session(options, "plan", READ):
+    with pytest.raises(KbpgError), open_session(options, "plan", READ_ALL_HOSTS):
         pytest.fail("it opened")
     assert options.mask(f"a {line} b") == "a *** b"
 
@@ -382,7 +390,7 @@ def without_key_usage(certificate: bytes, key: bytes) -> bytes:
 def test_what_strict_programs_refuse_is_told_by_who_judges_certificates(tmp_path: Path) -> None:
     with closed_ports() as ports:
         options = write_inventory(tmp_path, ports)
-        files = pki_of(load(options.inventory)).files()
+        files = pki_for_inventory(load(options.inventory_path)).file_contents()
         own = tmp_path / "own"
         own.mkdir()
         for name, content in files.items():
@@ -390,12 +398,12 @@ def test_what_strict_programs_refuse_is_told_by_who_judges_certificates(tmp_path
             (own / name).chmod(0o600)
         ca, key = (files[name].reveal().encode() for name in ("ca.crt", "ca.key"))
         (own / "ca.crt").write_bytes(without_key_usage(ca, key))
-        with options.inventory.open("a") as file:
+        with options.inventory_path.open("a") as file:
             file.write("tls: {certificates: own}\n")
         told: dict[bool, list[str]] = {True: [], False: []}
         for renewing, texts in told.items():
-            needs = Needs(partial=True, renewing=renewing)
-            with open_session(options, "plan", needs, Talk(tell=texts.append)):
+            needs = SessionRequirements(partial=True, renewing=renewing)
+            with open_session(options, "plan", needs, UserInteraction(tell=texts.append)):
                 pass
     assert [text.partition(": ")[0] for text in told[True]] == [str(own / "ca.crt")]
     assert "it has no key usage" in told[True][0]

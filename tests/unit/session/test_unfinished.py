@@ -18,18 +18,34 @@ from tests.worlds.small_cluster import HOSTS
 
 import kbpg.session as session_module
 from kbpg.backup.operations import restore
-from kbpg.backup.services.restore_state import COPYING, SERVING, Change, broken_off, restore_note
-from kbpg.cluster.pooler_pause import note_path
+from kbpg.backup.services.restore_state import (
+    COPYING,
+    SERVING,
+    Cutover,
+    find_unfinished_restore,
+    restore_state_fact,
+)
+from kbpg.cluster.pooler_pause import pause_state_file_path
 from kbpg.drills import host_faults, undo
-from kbpg.drills.undo import Undo, UndoKind, UndoNote
+from kbpg.drills.undo import UndoKind, UndoPlan, UndoStep
 from kbpg.engine.options import Options
 from kbpg.errors import HostError, KbpgError
 from kbpg.hosts.host import Output
-from kbpg.services.raft import rebuild_note
-from kbpg.session import CHANGE, HAND_OVER, LOOK, MEND, OPERATIONS, Needs, Talk, open_session, read_context
+from kbpg.services.raft import rebuild_state_fact
+from kbpg.session import (
+    CHANGE_ALL_HOSTS,
+    CHANGE_WITH_CLIENT_PAUSE,
+    INTERRUPTIBLE_OPERATIONS,
+    READ_REACHABLE_HOSTS,
+    REPAIR,
+    SessionRequirements,
+    UserInteraction,
+    open_session,
+    read_context,
+)
 
 NAMES = ("db-1", "db-2", "db-3", "px-1", "px-2")
-DRILL = UndoNote("power", "db-1", (Undo(UndoKind.POWER_ON, "db-1"), Undo(UndoKind.START, "db-2")))
+DRILL = UndoPlan("power", "db-1", (UndoStep(UndoKind.POWER_ON, "db-1"), UndoStep(UndoKind.START, "db-2")))
 BEGAN = "2026-11-23T16:00:00Z switchover from db-1 to db-2: clients of pgbouncer are made to wait"
 
 
@@ -42,8 +58,8 @@ class Cluster:
     order: list[str] = field(default_factory=list)
     said: list[str] = field(default_factory=list)
 
-    def open(self, needs: Needs) -> None:
-        with open_session(self.options, "test", needs, Talk(tell=self.said.append)):
+    def open(self, needs: SessionRequirements) -> None:
+        with open_session(self.options, "test", needs, UserInteraction(tell=self.said.append)):
             self.order.append("open")
 
 
@@ -53,7 +69,7 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     from kbpg.credentials.model import generate
 
     options = Options(chosen=tmp_path / "inventory.yaml")
-    options.inventory.write_text(f"cluster: {{name: kb}}\n{HOSTS}")
+    options.inventory_path.write_text(f"cluster: {{name: kb}}\n{HOSTS}")
     write(tmp_path / "credentials/postgres.env", render(generate("kb_admin", "kb_app")))
     hosts = {name: with_docker(FakeHost(name), "/opt/keybuzz/kbpg") for name in NAMES}
     found = Cluster(options, hosts)
@@ -64,28 +80,28 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
 
     monkeypatch.setattr(session_module, "connect_all", connect_all)
     monkeypatch.setattr(
-        host_faults, "on", lambda context, controller, *names: found.order.append(f"on {names}")
+        host_faults, "power_on_hosts", lambda context, controller, *names: found.order.append(f"on {names}")
     )
-    monkeypatch.setattr(undo, "perform", lambda act, *_: found.order.append(act.text))
+    monkeypatch.setattr(undo, "run_undo_step", lambda act, *_: found.order.append(act.text))
     return found
 
 
 def test_nothing_is_said_of_a_cluster_without_notes(cluster: Cluster) -> None:
-    for needs in (LOOK, CHANGE, MEND, HAND_OVER):
+    for needs in (READ_REACHABLE_HOSTS, CHANGE_ALL_HOSTS, REPAIR, CHANGE_WITH_CLIENT_PAUSE):
         cluster.open(needs)
     assert cluster.said == []
 
 
 def test_a_drill_is_taken_back_by_who_holds_the_lock(cluster: Cluster) -> None:
-    undo.write(cluster.options.state, DRILL)
-    cluster.open(LOOK)
+    undo.write_state_file(cluster.options.state_directory, DRILL)
+    cluster.open(READ_REACHABLE_HOSTS)
     assert cluster.order == ["connect", "open"]
     assert cluster.said == [
         "a drill (power) was broken off, kbpg apply-all takes back what it left: db-1 is switched on, the containers "
         "of db-2 are started"
     ]
     cluster.order.clear()
-    cluster.open(CHANGE)
+    cluster.open(CHANGE_ALL_HOSTS)
     on = "on ('db-1',)"
     assert cluster.order == [
         on,
@@ -94,7 +110,7 @@ def test_a_drill_is_taken_back_by_who_holds_the_lock(cluster: Cluster) -> None:
         "the containers of db-2 are started",
         "open",
     ]
-    assert undo.left(cluster.options.state) is None
+    assert undo.read_interrupted_drill(cluster.options.state_directory) is None
 
 
 def test_a_drill_of_which_something_is_left_is_remembered(
@@ -103,33 +119,33 @@ def test_a_drill_of_which_something_is_left_is_remembered(
     def fail(*_: object) -> None:
         raise KbpgError("the disk is full")
 
-    undo.write(cluster.options.state, DRILL)
-    monkeypatch.setattr(undo, "perform", fail)
-    cluster.open(CHANGE)
+    undo.write_state_file(cluster.options.state_directory, DRILL)
+    monkeypatch.setattr(undo, "run_undo_step", fail)
+    cluster.open(CHANGE_ALL_HOSTS)
     assert cluster.said[-1].endswith("not all of it is taken back: the disk is full")
-    assert undo.left(cluster.options.state) == DRILL
+    assert undo.read_interrupted_drill(cluster.options.state_directory) == DRILL
 
 
 def test_who_makes_clients_wait_ends_an_earlier_pause_first(cluster: Cluster) -> None:
     context, _ = read_context(cluster.options)
-    path = note_path(context)
+    path = pause_state_file_path(context)
     cluster.hosts["px-2"].files[path] = FakeFile(f"{BEGAN}\n".encode())
     cluster.hosts["px-2"].programs["docker"] = lambda *_: Output(0, "")
-    cluster.open(CHANGE)
+    cluster.open(CHANGE_ALL_HOSTS)
     assert path in cluster.hosts["px-2"].files
-    cluster.open(HAND_OVER)
+    cluster.open(CHANGE_WITH_CLIENT_PAUSE)
     assert path not in cluster.hosts["px-2"].files
     assert cluster.said == ["px-2: an earlier kbpg did not end a pause of PgBouncer", f"  {BEGAN}"]
 
 
 def test_who_makes_clients_wait_is_told_of_a_rebuild(cluster: Cluster) -> None:
     context, _ = read_context(cluster.options)
-    cluster.hosts["db-3"].files[rebuild_note(context).path] = FakeFile(b'{"id": "20261123T154501Z"}')
-    cluster.open(HAND_OVER)
+    cluster.hosts["db-3"].files[rebuild_state_fact(context).path] = FakeFile(b'{"id": "20261123T154501Z"}')
+    cluster.open(CHANGE_WITH_CLIENT_PAUSE)
     assert cluster.said == ["a rebuild of the consensus is not finished (noted on db-3): kbpg raft rebuild"]
 
 
-RESTORE = Change("db-1", "db-2", "restored", "20261224T083000Z")
+RESTORE = Cutover("db-1", "db-2", "restored", "20261224T083000Z")
 
 
 def note_restore(cluster: Cluster, *names: str, stage: str = "") -> Callable[[], list[str]]:
@@ -142,9 +158,9 @@ def note_restore(cluster: Cluster, *names: str, stage: str = "") -> Callable[[],
         for key, value in RESTORE.__dict__.items()
         if key not in ("timeline", "stage", "new_timeline")
     }
-    text = replace(RESTORE, stage=stage).text() if stage else json.dumps(old)
+    text = replace(RESTORE, stage=stage).to_json_text() if stage else json.dumps(old)
     context, _ = read_context(cluster.options)
-    path = restore_note(context).path
+    path = restore_state_fact(context).path
     for name in names:
         cluster.hosts[name].files[path] = FakeFile(text.encode())
     return lambda: [name for name, host in cluster.hosts.items() if path in host.files]
@@ -157,20 +173,22 @@ def test_a_restore_is_ended_from_any_machine_by_who_changes_something(
     ended = []
     monkeypatch.setattr(
         restore,
-        "call",
+        "call_agent",
         lambda host, *words, timeout=0: (host.name, *words) == ("db-2", "holds-lock") and leads,
     )
-    monkeypatch.setattr(restore.patroni_pause, "resume", lambda site: ended.append(("taken back", RESTORE)))
+    monkeypatch.setattr(
+        restore.patroni_pause, "resume_pgbouncer", lambda site: ended.append(("taken back", RESTORE))
+    )
     monkeypatch.setattr(restore, "discard_copy", lambda site, host: None)
-    monkeypatch.setattr(restore, "finish", lambda site, change: ended.append(("finished", change)))
+    monkeypatch.setattr(restore, "finish_cutover", lambda site, change: ended.append(("finished", change)))
     monkeypatch.setattr(restore, "_await_replicas", lambda site: None)
     for name, status in (("db-1", 1), ("db-2", 0)):  # nothing is set aside, and nothing is known of the copy
         cluster.hosts[name].programs["sh"] = lambda *_, status=status: Output(status, "")
     cluster.hosts["db-2"].programs["docker"] = lambda *_: Output(0, "")
     left = note_restore(cluster, "db-1", "db-2", "db-3")
-    cluster.open(LOOK)
+    cluster.open(READ_REACHABLE_HOSTS)
     assert ended == []
-    cluster.open(CHANGE)
+    cluster.open(CHANGE_ALL_HOSTS)
     assert ended == [("finished" if leads else "taken back", RESTORE)]
     assert ("the restored data serves, on db-2" in cluster.said[-1]) == leads
     assert ("the data of before serves" in cluster.said[-1]) != leads
@@ -179,7 +197,7 @@ def test_a_restore_is_ended_from_any_machine_by_who_changes_something(
 
 def test_a_note_that_a_host_kept_while_it_was_away_does_not_count(cluster: Cluster) -> None:
     left = note_restore(cluster, "db-1", "db-3")
-    cluster.open(CHANGE)
+    cluster.open(CHANGE_ALL_HOSTS)
     assert cluster.said == []
     assert left() == []
 
@@ -188,11 +206,11 @@ def test_without_the_host_of_the_copy_the_others_have_to_agree(cluster: Cluster)
     left = note_restore(cluster, "db-1", "db-3")
     del cluster.hosts["db-2"]
     with pytest.raises(HostError, match="a restore was broken off there") as caught:
-        cluster.open(CHANGE)
+        cluster.open(CHANGE_ALL_HOSTS)
     assert "remove /opt/keybuzz/kbpg/restore.json on the db hosts" in "\n".join(caught.value.lines())
     assert left() == ["db-1", "db-3"]
     cluster.hosts["db-3"].files.clear()
-    cluster.open(CHANGE)
+    cluster.open(CHANGE_ALL_HOSTS)
     assert left() == []
 
 
@@ -201,39 +219,39 @@ def test_after_a_failover_what_was_left_of_a_restore_is_done_all_the_same(
 ) -> None:
     """It is enough that one host knows that the restored data has led."""
     ended = []
-    monkeypatch.setattr(restore, "call", lambda host, *words, timeout: False)
-    monkeypatch.setattr(restore, "leader", lambda site: "db-3")
-    monkeypatch.setattr(restore, "finish", lambda site, change: ended.append(change.stage))
+    monkeypatch.setattr(restore, "call_agent", lambda host, *words, timeout: False)
+    monkeypatch.setattr(restore, "find_primary", lambda site: "db-3")
+    monkeypatch.setattr(restore, "finish_cutover", lambda site, change: ended.append(change.stage))
     cluster.hosts["db-2"].programs["sh"] = lambda host, words, stdin: Output(0, "")
     note_restore(cluster, "db-1", "db-2")
     note_restore(cluster, "db-3", stage=SERVING)
-    cluster.open(CHANGE)
+    cluster.open(CHANGE_ALL_HOSTS)
     assert ended == [SERVING]
     assert "the restored data serves, on db-3" in cluster.said[-1]
 
 
 def test_the_copy_of_an_interrupted_restore_stays_and_blocks_nothing(cluster: Cluster) -> None:
     left = note_restore(cluster, "db-1", "db-2", "db-3", stage=COPYING)
-    cluster.open(CHANGE)
+    cluster.open(CHANGE_ALL_HOSTS)
     assert cluster.order[-1] == "open"
     assert not [words for words in cluster.hosts["db-2"].journal if words[0] == "docker"]
     assert left() == ["db-1", "db-2", "db-3"]
     del cluster.hosts["db-2"]
-    cluster.open(CHANGE)
+    cluster.open(CHANGE_ALL_HOSTS)
     assert cluster.order[-1] == "open"
     assert left() == ["db-1", "db-3"]
 
 
 def test_a_note_that_was_being_written_counts_as_far_as_it_got() -> None:
     copying, serving = replace(RESTORE, stage=COPYING), replace(RESTORE, stage=SERVING)
-    assert broken_off({"db-1": RESTORE, "db-2": copying, "db-3": RESTORE}) == RESTORE
-    assert broken_off({"db-1": RESTORE, "db-2": serving, "db-3": RESTORE}) == serving
-    assert broken_off({"db-1": RESTORE, "db-3": serving}) == serving
-    assert broken_off({"db-1": None, "db-3": serving}) is None
+    assert find_unfinished_restore({"db-1": RESTORE, "db-2": copying, "db-3": RESTORE}) == RESTORE
+    assert find_unfinished_restore({"db-1": RESTORE, "db-2": serving, "db-3": RESTORE}) == serving
+    assert find_unfinished_restore({"db-1": RESTORE, "db-3": serving}) == serving
+    assert find_unfinished_restore({"db-1": None, "db-3": serving}) is None
 
 
 def test_every_operation_of_the_list_can_be_asked() -> None:
-    for operation in OPERATIONS:
+    for operation in INTERRUPTIBLE_OPERATIONS:
         assert callable(importlib.import_module(operation.module).unfinished)
 
 

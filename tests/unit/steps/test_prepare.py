@@ -14,7 +14,7 @@ from tests.worlds.fake_host import FakeHost
 
 from kbpg.credentials.model import generate
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Facts, Knowledge
+from kbpg.engine.facts import Facts, FactStore
 from kbpg.engine.model import ABSENT, Change, Placed, Site, Stage, Status, Step
 from kbpg.engine.run import Run
 from kbpg.errors import NotConverged, PreflightFailed
@@ -24,9 +24,16 @@ from kbpg.inventory.load import parse
 from kbpg.resources import system
 from kbpg.resources.files import DataDirectory, DataDirectoryOwner
 from kbpg.resources.preflight import Preflight
-from kbpg.resources.system import Docker, Setting, Sysctls, TimeService, locked, start
+from kbpg.resources.system import (
+    Docker,
+    KernelSetting,
+    Sysctls,
+    TimeService,
+    is_apt_lock_error,
+    start_service,
+)
 from kbpg.services.machine import System, SystemFact
-from kbpg.steps.s01_prepare import needs, stages
+from kbpg.steps.s01_prepare import host_requirements, stages
 
 HOSTS = """
 db:
@@ -45,7 +52,7 @@ def context(settings: str = "") -> Context:
 
 
 def knowing(key: str, answer: object, host: str = "db-1") -> Facts:
-    knowledge = Knowledge()
+    knowledge = FactStore()
     knowledge.put(host, {key: answer})
     return Facts(knowledge, host)
 
@@ -106,7 +113,10 @@ def test_directories_of_each_role() -> None:
 def test_the_preflight_asks_each_host_for_what_has_to_agree() -> None:
     ctx = context()
     host = ctx.inventory.host("db-2")
-    asked = {(name, fact.key) for name, fact in Preflight(ctx, host, needs(ctx, host)).asks("db-2", ctx)}
+    asked = {
+        (name, fact.key)
+        for name, fact in Preflight(ctx, host, host_requirements(ctx, host)).required_facts("db-2", ctx)
+    }
     assert {("px-1", "clock"), ("db-1", "clock"), ("db-3", "data:/opt/keybuzz/postgres/data")} <= asked
     assert ("db-2", "ports:5432,7000,8008") in asked
     assert ("db-1", "ports:5432,7000,8008") not in asked
@@ -115,7 +125,7 @@ def test_the_preflight_asks_each_host_for_what_has_to_agree() -> None:
 def test_the_preflight_never_fixes() -> None:
     ctx = context()
     host = ctx.inventory.host("db-1")
-    resource = Preflight(ctx, host, needs(ctx, host))
+    resource = Preflight(ctx, host, host_requirements(ctx, host))
     with pytest.raises(PreflightFailed, match="db-1 is not fit"):
         resource.fix(site(), Change({}, {}))
 
@@ -143,7 +153,7 @@ def test_no_data_directory_is_fine() -> None:
 )
 def test_drift_of_the_data_directory(found: DataDirectory, differs: list[str]) -> None:
     resource, facts = owner(found)
-    assert Change(resource.have(facts), resource.want(facts)).lines() == differs
+    assert Change(resource.have(facts), resource.want(facts)).diff_lines() == differs
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="needs root")
@@ -174,8 +184,8 @@ def test_drift_of_a_real_data_directory_is_mended_and_its_content_is_not_touched
 
 # --- kernel settings ---------------------------------------------------------------------------------
 
-SETTINGS = (Setting("vm.swappiness", 1), Setting("net.core.somaxconn", 4096, at_least=True))
-KEY = system.fact(SETTINGS).key
+SETTINGS = (KernelSetting("vm.swappiness", 1), KernelSetting("net.core.somaxconn", 4096, at_least=True))
+KEY = system.sysctl_fact(SETTINGS).key
 
 
 @pytest.mark.parametrize(
@@ -194,17 +204,17 @@ KEY = system.fact(SETTINGS).key
 )
 def test_kernel_settings(have: dict[str, int], differs: list[str]) -> None:
     facts, resource = knowing(KEY, have), Sysctls(SETTINGS)
-    assert Change(resource.have(facts), resource.want(facts)).lines() == differs
+    assert Change(resource.have(facts), resource.want(facts)).diff_lines() == differs
 
 
 def test_the_file_for_the_next_boot_keeps_larger_values_and_is_stable() -> None:
-    text = system.content(SETTINGS, {"vm.swappiness": 60, "net.core.somaxconn": 65535})
+    text = system.render_sysctl_file(SETTINGS, {"vm.swappiness": 60, "net.core.somaxconn": 65535})
     assert text.decode().splitlines()[1:] == ["vm.swappiness = 1", "net.core.somaxconn = 65535"]
-    assert system.content(SETTINGS, {"vm.swappiness": 1, "net.core.somaxconn": 65535}) == text
+    assert system.render_sysctl_file(SETTINGS, {"vm.swappiness": 1, "net.core.somaxconn": 65535}) == text
 
 
 def test_overcommit_is_left_alone() -> None:
-    assert not [each for each in system.DATABASE if each.name == "vm.overcommit_memory"]
+    assert not [each for each in system.DB_HOST_SYSCTLS if each.name == "vm.overcommit_memory"]
 
 
 # --- packages ----------------------------------------------------------------------------------------
@@ -247,7 +257,7 @@ def test_docker_comes_with_apparmors_program_where_the_kernel_has_it(
         "sh": lambda host, argv, stdin: Output(0, ""),
     }
     host.answers[SystemFact] = lambda host, question: Output(0, SYSTEM + missing)
-    Docker().fix(Run(context(), {"db-1": host}, host).reading.site("db-1"), Change(ABSENT, {}))
+    Docker().fix(Run(context(), {"db-1": host}, host).reading.make_site("db-1"), Change(ABSENT, {}))
     (asked,) = [argv for argv in host.journal if "install" in argv]
     assert asked[asked.index("--no-install-recommends") + 1 :] == packages
 
@@ -261,13 +271,13 @@ def test_docker_comes_with_apparmors_program_where_the_kernel_has_it(
     ],
 )
 def test_another_apt_is_waited_for(said: str, waits: bool) -> None:
-    assert locked(Output(100, "", said)) is waits
+    assert is_apt_lock_error(Output(100, "", said)) is waits
 
 
 def site() -> Site:
     local = LocalHost()
     run = Run(context(), {"db-1": local}, local)
-    return run.reading.site("db-1")
+    return run.reading.make_site("db-1")
 
 
 @pytest.mark.parametrize(
@@ -278,7 +288,9 @@ def test_a_daemon_that_answers_is_started(systemd: bool, started: list[str]) -> 
     host = FakeHost("db-1")
     host.programs |= dict.fromkeys(("systemctl", "service", "sh"), lambda host, argv, stdin: Output(0, ""))
     host.programs["test"] = lambda host, argv, stdin: Output(0 if systemd else 1, "")
-    start(Run(context(), {"db-1": host}, host).reading.site("db-1"), "docker", "docker version", deadline=5)
+    start_service(
+        Run(context(), {"db-1": host}, host).reading.make_site("db-1"), "docker", "docker version", deadline=5
+    )
     argv, waiting = host.journal[1:]
     assert argv == started
     assert "until said=$(docker version 2>&1)" in waiting[2]
@@ -288,12 +300,12 @@ def test_a_daemon_is_waited_for_until_it_answers(tmp_path: Path) -> None:
     """By a real shell, which asks every half second."""
     there = tmp_path / "there"
     threading.Timer(0.3, there.touch).start()
-    start(site(), "kbpg-no-such-service", f"test -e {there}", deadline=10)
+    start_service(site(), "kbpg-no-such-service", f"test -e {there}", deadline=10)
     assert there.exists()
 
 
 def test_a_daemon_that_never_answers_is_told_with_its_last_words() -> None:
     with pytest.raises(NotConverged, match="does not answer within 1 s") as caught:
-        start(site(), "kbpg-no-such-service", "echo nobody is there; false", deadline=1)
+        start_service(site(), "kbpg-no-such-service", "echo nobody is there; false", deadline=1)
     assert "nobody is there" in caught.value.detail
     assert "kbpg-no-such-service" in str(caught.value.hint)

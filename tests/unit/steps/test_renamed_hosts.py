@@ -14,14 +14,19 @@ from tests.worlds.small_cluster import HOSTS, context
 from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Facts, Knowledge
+from kbpg.engine.facts import Facts, FactStore
 from kbpg.engine.model import Placed, Site, Stage, Status, Step
 from kbpg.engine.run import Run
 from kbpg.errors import KbpgError, Refused
-from kbpg.resources.certificate_names import CheckedNames, former_names, refuse_part, without_former_names
-from kbpg.services.patroni import NodeFact, StreamingReplica, member_name, streaming_of
+from kbpg.resources.certificate_names import (
+    HaproxyServerNames,
+    find_old_host_names,
+    refuse_partial_run_during_rename,
+    replace_old_host_names,
+)
+from kbpg.services.patroni import NodeFact, StreamingReplica, member_name, streaming_replicas
 from kbpg.services.templates import render
-from kbpg.steps.s03_haproxy import CONFIGURATION, NAMED
+from kbpg.steps.s03_haproxy import CONFIGURATION, RENAME_SERVERS
 
 CONFIG, MARKER = "/opt/keybuzz/haproxy/haproxy.cfg", "/opt/keybuzz/kbpg/loaded/haproxy"
 NODE = NodeFact(8008)
@@ -44,7 +49,7 @@ def configuration(of: Context) -> str:
 
 
 def test_replicas_are_found_by_what_patroni_on_them_calls_itself() -> None:
-    knowledge = Knowledge()
+    knowledge = FactStore()
     for host, member in {"a": "old-a", "b": "old-b"}.items():
         rows = [
             {"application_name": name, "state": "streaming", "sync_state": "sync"} for name in ("old-b", "c")
@@ -54,7 +59,7 @@ def test_replicas_are_found_by_what_patroni_on_them_calls_itself() -> None:
     facts = Facts(knowledge, "a")
     assert member_name(facts, NODE, "b") == "old-b"
     assert member_name(facts, NODE, "silent") == "silent"
-    assert streaming_of(facts, NODE, "a", ["a", "b", "c"]) == {
+    assert streaming_replicas(facts, NODE, "a", ["a", "b", "c"]) == {
         "b": StreamingReplica("old-b", "streaming", "sync"),
         "c": StreamingReplica("c", "streaming", "sync"),
     }
@@ -62,15 +67,15 @@ def test_replicas_are_found_by_what_patroni_on_them_calls_itself() -> None:
 
 def test_former_names_are_those_that_haproxy_checks(monkeypatch: pytest.MonkeyPatch) -> None:
     wanted, old = context(), configuration(before(monkeypatch))
-    assert former_names(wanted.inventory, old) == FORMER
-    assert former_names(wanted.inventory, configuration(wanted)) == {}
-    between = without_former_names(wanted.inventory, old)
+    assert find_old_host_names(wanted.inventory, old) == FORMER
+    assert find_old_host_names(wanted.inventory, configuration(wanted)) == {}
+    between = replace_old_host_names(wanted.inventory, old)
     assert "verifyhost" not in between
     assert "server 'db-1' 192.0.2.1:5432 check-ssl verify required ca-file" in between
     assert between.count("check-ssl verify required ca-file") == old.count(
         "check-ssl verify required ca-file"
     )
-    assert former_names(wanted.inventory, between) == dict.fromkeys(FORMER, "")
+    assert find_old_host_names(wanted.inventory, between) == dict.fromkeys(FORMER, "")
 
 
 def test_without_tls_the_servers_are_renamed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -79,15 +84,15 @@ def test_without_tls_the_servers_are_renamed(monkeypatch: pytest.MonkeyPatch) ->
     old = configuration(wanted)
     for name, former in FORMER.items():
         old = old.replace(f"server '{name}'", f"server '{former}'")
-    assert former_names(wanted.inventory, old) == FORMER
-    assert without_former_names(wanted.inventory, old) == configuration(wanted)
+    assert find_old_host_names(wanted.inventory, old) == FORMER
+    assert replace_old_host_names(wanted.inventory, old) == configuration(wanted)
 
 
 def test_a_name_that_stays_is_checked_on(monkeypatch: pytest.MonkeyPatch) -> None:
     wanted = context()
     one = configuration(wanted).replace("verifyhost 'db-2'", "verifyhost 'old'")
-    assert former_names(wanted.inventory, one) == {"db-2": "old"}
-    between = without_former_names(wanted.inventory, one)
+    assert find_old_host_names(wanted.inventory, one) == {"db-2": "old"}
+    between = replace_old_host_names(wanted.inventory, one)
     assert "verifyhost 'db-1'" in between
     assert "verifyhost 'old'" not in between
 
@@ -113,7 +118,7 @@ class World:
         self.reloads += 1
 
     def apply(self) -> list[Status]:
-        stage = Stage("names", (Placed("px-1", CheckedNames(self.context, self.reload)),))
+        stage = Stage("names", (Placed("px-1", HaproxyServerNames(self.context, self.reload)),))
         run = Run(self.context, {"px-1": self.host}, FakeHost("controller"))
         self.report = run.apply([Step(2, "patroni", "", lambda _: [stage])])
         return [each.status for each in self.report.outcomes]
@@ -139,9 +144,9 @@ def test_a_run_that_ended_before_the_reload_is_gone_on_with(monkeypatch: pytest.
 def test_a_part_of_a_run_is_refused_while_names_change(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World(configuration(before(monkeypatch)))
     with pytest.raises(Refused, match=r"db-1 \(old-1\), .*: one step would change a part"):
-        refuse_part(world.context, {"px-1": world.host}, "one step")
+        refuse_partial_run_during_rename(world.context, {"px-1": world.host}, "one step")
     world.host.files[CONFIG] = FakeFile(configuration(world.context).encode())
-    refuse_part(world.context, {"px-1": world.host}, "one step")
+    refuse_partial_run_during_rename(world.context, {"px-1": world.host}, "one step")
 
 
 def test_the_new_worker_finds_what_is_known_of_renamed_servers(tmp_path: Path) -> None:
@@ -154,7 +159,7 @@ def test_the_new_worker_finds_what_is_known_of_renamed_servers(tmp_path: Path) -
     (tmp_path / "servers.state").write_text(known)
     assert shutil.which("awk")
     (tmp_path / "haproxy.cfg").write_text(configuration(context()))
-    script = NAMED.replace(CONFIGURATION, "haproxy.cfg")
+    script = RENAME_SERVERS.replace(CONFIGURATION, "haproxy.cfg")
     subprocess.run(["sh", "-ec", script], cwd=tmp_path, check=True, timeout=HANG_TIMEOUT)
     assert (tmp_path / "servers.state").read_text() == (
         head

@@ -6,13 +6,13 @@ from dataclasses import replace
 import pytest
 from tests.worlds.health_world import INVENTORY
 
-from kbpg.credentials.certificates import pki_of
-from kbpg.credentials.model import Wanted, generate
+from kbpg.credentials.certificates import pki_for_inventory
+from kbpg.credentials.model import ExtraSecrets, generate
 from kbpg.engine.context import Context
 from kbpg.inventory.load import parse
 from kbpg.resources.files import File
 from kbpg.steps import ALL
-from kbpg.steps.rotation import EVERYTHING, certificate_steps
+from kbpg.steps.rotation import ALL_ROTATION_STEPS, certificate_steps
 
 FEATURES = "backup: {repositories: [{type: host}], stream_wal: true}\nmonitoring: {server: proxy-1}\n"
 
@@ -36,11 +36,15 @@ def context(tmp_path_factory):
     inventory = parse(
         re.sub(r"(?m)^backup:.*\n", FEATURES, INVENTORY), tmp_path_factory.mktemp("kb") / "i.yaml"
     )
-    return Context(inventory, generate("kb_admin", "kb_app", Wanted.of(inventory)), pki=pki_of(inventory))
+    return Context(
+        inventory,
+        generate("kb_admin", "kb_app", ExtraSecrets.from_inventory(inventory)),
+        pki=pki_for_inventory(inventory),
+    )
 
 
 def test_renewal_applies_every_file_with_a_certificate(context):
-    new = pki_of(context.inventory)
+    new = pki_for_inventory(context.inventory)
     renewed = replace(context, pki=replace(context.pki, hosts=new.hosts, client=new.client))
     changed = changed_files(context, renewed)
     assert any("/monitoring/" in path for _, path in changed)
@@ -49,8 +53,8 @@ def test_renewal_applies_every_file_with_a_certificate(context):
 
 
 def test_rotation_applies_every_file_with_a_password(context):
-    new = generate("kb_admin", "kb_app", Wanted.of(context.inventory))
+    new = generate("kb_admin", "kb_app", ExtraSecrets.from_inventory(context.inventory))
     rotated = replace(context, credentials=replace(new, backup=context.credentials.backup))
     changed = changed_files(context, rotated)
     assert any("/monitoring/" in path for _, path in changed)
-    assert changed <= files(rotated, EVERYTHING).keys()
+    assert changed <= files(rotated, ALL_ROTATION_STEPS).keys()

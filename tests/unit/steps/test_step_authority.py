@@ -11,8 +11,8 @@ from tests.worlds.fake_host import FakeFile, FakeHost
 from tests.worlds.pki_world import DAY, NOW
 from tests.worlds.small_cluster import CREDENTIALS, DATABASES, HOSTS, PROXIES
 
-from kbpg.credentials.certificate_store import Pki, demand_written
-from kbpg.credentials.certificates import pki_of
+from kbpg.credentials.certificate_store import Pki, require_saved_to_disk
+from kbpg.credentials.certificates import pki_for_inventory
 from kbpg.engine.context import Context
 from kbpg.engine.model import CONTROLLER, Status
 from kbpg.engine.run import Run
@@ -33,7 +33,7 @@ class World:
         self.inventory = load(path)
         self.directory = self.inventory.pki_path
         self.hosts = {name: with_docker(FakeHost(name)) for name in (*DATABASES, *PROXIES)}
-        self.pki = pki_of(self.inventory, now=NOW)
+        self.pki = pki_for_inventory(self.inventory, now=NOW)
 
     def apply(self, pki: Pki | None = None, limit: str = "", *, plan: bool = False) -> dict[str, Status]:
         """Run step 00 and return how each resource of certificates ended, by place and kind."""
@@ -63,10 +63,10 @@ def test_they_are_written_once(world: World) -> None:
     assert planned[f"{CONTROLLER} files"] is Status.DIFFERS
     assert not world.directory.exists()
     assert world.apply()[f"{CONTROLLER} files"] is Status.CHANGED
-    assert set(world.files()) == set(world.pki.files())
+    assert set(world.files()) == set(world.pki.file_contents())
     assert world.directory.stat().st_mode & 0o777 == 0o700
     before = world.files()
-    again = world.apply(pki_of(world.inventory, now=NOW + DAY))
+    again = world.apply(pki_for_inventory(world.inventory, now=NOW + DAY))
     assert set(again.values()) == {Status.OK}
     assert world.files() == before
 
@@ -74,7 +74,7 @@ def test_they_are_written_once(world: World) -> None:
 def test_what_expires_is_renewed_by_name(world: World) -> None:
     world.apply()
     before = world.files()
-    later = pki_of(world.inventory, now=NOW + 380 * DAY)
+    later = pki_for_inventory(world.inventory, now=NOW + 380 * DAY)
     assert world.apply(later, plan=True)[f"{CONTROLLER} files"] is Status.DIFFERS
     assert "db-1.crt" in "\n".join(world.lines)
     assert world.apply(later)[f"{CONTROLLER} files"] is Status.CHANGED
@@ -85,7 +85,7 @@ def test_what_expires_is_renewed_by_name(world: World) -> None:
 def test_nothing_secret_is_shown(world: World) -> None:
     world.apply(plan=True)
     world.apply()
-    world.apply(pki_of(world.inventory, now=NOW, renew=True), plan=True)
+    world.apply(pki_for_inventory(world.inventory, now=NOW, renew=True), plan=True)
     assert "outdated" in "\n".join(world.lines)
     shown = "\n".join(line for each in world.report.outcomes for line in (*each.lines, *each.commands))
     secrets = [line for key in world.pki.private_keys() for line in key.reveal().splitlines()[1:-1]]
@@ -112,7 +112,7 @@ def test_with_the_authority_hosts_that_trust_it_are_fine(world: World) -> None:
         world.trusted_by(host)
     assert set(world.apply().values()) == {Status.OK}
     (world.directory / "db-2.crt").unlink()
-    assert world.apply(pki_of(world.inventory, now=NOW))[f"{CONTROLLER} files"] is Status.CHANGED
+    assert world.apply(pki_for_inventory(world.inventory, now=NOW))[f"{CONTROLLER} files"] is Status.CHANGED
 
 
 def test_a_host_that_cannot_be_asked_matters_only_without_the_authority(world: World) -> None:
@@ -126,7 +126,7 @@ def test_a_host_that_cannot_be_asked_matters_only_without_the_authority(world: W
 
 
 def test_two_first_runs_at_once_make_one_authority(world: World) -> None:
-    other = pki_of(world.inventory, now=NOW)
+    other = pki_for_inventory(world.inventory, now=NOW)
     world.apply()
     before = world.files()
     assert world.apply(other)[f"{CONTROLLER} as read"] is Status.FAILED
@@ -136,8 +136,8 @@ def test_two_first_runs_at_once_make_one_authority(world: World) -> None:
 
 def test_a_renewal_meanwhile_is_not_undone(world: World) -> None:
     world.apply()
-    read = pki_of(world.inventory, now=NOW)
-    world.apply(pki_of(world.inventory, now=NOW, renew=True))
+    read = pki_for_inventory(world.inventory, now=NOW)
+    world.apply(pki_for_inventory(world.inventory, now=NOW, renew=True))
     before = world.files()
     assert world.apply(read)[f"{CONTROLLER} as read"] is Status.FAILED
     assert world.files() == before
@@ -145,10 +145,10 @@ def test_a_renewal_meanwhile_is_not_undone(world: World) -> None:
 
 def test_two_renewals_at_once_are_both_good(world: World) -> None:
     world.apply()
-    one, two = (pki_of(world.inventory, now=NOW, renew=True) for _ in range(2))
+    one, two = (pki_for_inventory(world.inventory, now=NOW, renew=True) for _ in range(2))
     world.apply(one)
     assert world.apply(two)[f"{CONTROLLER} files"] is Status.CHANGED
-    assert pki_of(world.inventory, now=NOW) == dataclasses.replace(two, fresh=frozenset())
+    assert pki_for_inventory(world.inventory, now=NOW) == dataclasses.replace(two, fresh=frozenset())
 
 
 def test_the_users_own_are_none_of_kbpgs_business(tmp_path: Path) -> None:
@@ -161,8 +161,10 @@ def test_the_users_own_are_none_of_kbpgs_business(tmp_path: Path) -> None:
 
 def test_what_is_only_in_memory_must_not_reach_a_host(world: World) -> None:
     with pytest.raises(CredentialsError, match=r"ca\.crt, ca\.key, db-1\.crt") as caught:
-        demand_written(world.pki, world.directory)
+        require_saved_to_disk(world.pki, world.directory)
     assert caught.value.hint == "run kbpg step 00 first"
     world.apply()
-    demand_written(pki_of(world.inventory, now=NOW), world.directory)
-    demand_written(pki_of(world.inventory, now=NOW + 390 * DAY, early=False), world.directory)
+    require_saved_to_disk(pki_for_inventory(world.inventory, now=NOW), world.directory)
+    require_saved_to_disk(
+        pki_for_inventory(world.inventory, now=NOW + 390 * DAY, early=False), world.directory
+    )

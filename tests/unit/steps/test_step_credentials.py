@@ -12,8 +12,8 @@ from tests.worlds.fake_host import FakeDirectory, FakeFile, FakeHost
 from tests.worlds.small_cluster import CREDENTIALS, DATABASES, HOSTS, PROXIES
 
 from kbpg.credentials import file
-from kbpg.credentials.certificates import pki_of
-from kbpg.credentials.model import BACKUP_KEY, Wanted, generate
+from kbpg.credentials.certificates import pki_for_inventory
+from kbpg.credentials.model import BACKUP_KEY, ExtraSecrets, generate
 from kbpg.engine.context import Context
 from kbpg.engine.model import CONTROLLER, Status
 from kbpg.engine.run import Run
@@ -33,7 +33,7 @@ class World:
         path = directory / "inventory.yaml"
         path.write_text(f"cluster: {{name: kb}}\n{HOSTS}")
         inventory = load(path)
-        self.context = Context(inventory, CREDENTIALS, pki=pki_of(inventory))
+        self.context = Context(inventory, CREDENTIALS, pki=pki_for_inventory(inventory))
         self.file = self.context.inventory.credentials_path
         self.hosts = {name: with_docker(FakeHost(name)) for name in (*DATABASES, *PROXIES)}
 
@@ -66,7 +66,7 @@ def test_a_missing_file_is_written_once(world: World) -> None:
     assert world.file.stat().st_mode & 0o777 == 0o600
     found = file.load(world.file)
     assert found is not None
-    assert file.complete(found) == CREDENTIALS
+    assert file.complete_credentials(found) == CREDENTIALS
     before = world.file.read_bytes()
     assert world.apply()[CONTROLLER] is Status.OK
     assert world.file.read_bytes() == before
@@ -84,7 +84,7 @@ def test_the_missions_four_names_are_completed_and_left_as_they_are(world: World
     assert world.file.read_text().startswith(MISSIONS)
     found = file.load(world.file)
     assert found is not None
-    assert found.missing == ()
+    assert found.missing_names == ()
     assert world.apply()[CONTROLLER] is Status.OK
 
 
@@ -138,7 +138,7 @@ def test_no_passwords_are_made_up_for_a_cluster_that_exists(
         **dict.fromkeys(PROXIES, Status.OK),
         CONTROLLER: Status.NOT_ATTEMPTED,
     }
-    (failed,) = world.report.of(Status.FAILED)
+    (failed,) = world.report.outcomes_with_status(Status.FAILED)
     assert failed.lines[0] == f"{world.file} is missing, but this host holds {said}"
     assert failed.lines[1].startswith("hint: restore the file from a backup")
     assert not world.file.exists()
@@ -150,7 +150,7 @@ def test_a_proxy_that_serves_a_cluster_is_a_trace_of_it(name: str, limit: str | 
     container(world.hosts[PROXIES[1]], name, **{LABEL_SPEC: "1f"})
     found = world.apply(limit)
     assert {place for place, status in found.items() if status is Status.FAILED} == {PROXIES[1]}
-    (failed,) = world.report.of(Status.FAILED)
+    (failed,) = world.report.outcomes_with_status(Status.FAILED)
     assert failed.lines[0] == f"{world.file} is missing, but this host holds container {name}"
     assert not world.file.exists()
 
@@ -206,19 +206,19 @@ def test_a_role_that_the_inventory_gains_gets_its_password(world: World) -> None
     path = world.context.inventory.path
     path.write_text(path.read_text() + "roles: [{name: clerk}, {name: team, login: false}]\n")
     inventory = load(path)
-    found = file.load(world.file, Wanted.of(inventory))
+    found = file.load(world.file, ExtraSecrets.from_inventory(inventory))
     assert found is not None
-    assert found.missing == ("POSTGRES_ROLE_CLERK_PASS",)
-    world.context = Context(inventory, file.complete(found), pki=pki_of(inventory))
+    assert found.missing_names == ("POSTGRES_ROLE_CLERK_PASS",)
+    world.context = Context(inventory, file.complete_credentials(found), pki=pki_for_inventory(inventory))
     statuses = world.apply()
     assert Status.CHANGED in statuses.values(), world.report.outcomes
-    assert not world.report.failed
+    assert not world.report.has_failures
     after = world.file.read_text()
     assert after.startswith(before)
     assert after.removeprefix(before).count("POSTGRES_ROLE_") == 1
-    again = file.load(world.file, Wanted.of(inventory))
+    again = file.load(world.file, ExtraSecrets.from_inventory(inventory))
     assert again is not None
-    world.context = Context(inventory, file.complete(again), pki=pki_of(inventory))
+    world.context = Context(inventory, file.complete_credentials(again), pki=pki_for_inventory(inventory))
     assert Status.CHANGED not in world.apply().values()
     assert world.file.read_text() == after
 
@@ -228,9 +228,9 @@ def with_backups(world: World) -> None:
     path = world.context.inventory.path
     path.write_text(f"cluster: {{name: kb}}\nbackup: {{repositories: [{{type: host}}]}}\n{HOSTS}")
     inventory = load(path)
-    found = file.load(world.file, Wanted.of(inventory))
+    found = file.load(world.file, ExtraSecrets.from_inventory(inventory))
     assert found is not None
-    world.context = Context(inventory, file.complete(found), pki=pki_of(inventory))
+    world.context = Context(inventory, file.complete_credentials(found), pki=pki_for_inventory(inventory))
 
 
 def test_a_cluster_that_gains_backups_gets_their_key(world: World) -> None:
@@ -249,7 +249,7 @@ def test_no_key_is_made_up_for_backups_that_exist(limit: str | None, world: Worl
     with_backups(world)
     world.hosts["db-2"].files["/opt/keybuzz/backup/pgbackrest.conf"] = FakeFile(b"repo1-cipher-pass=x")
     assert world.apply(limit)["db-2"] is Status.FAILED
-    (failed,) = world.report.of(Status.FAILED)
+    (failed,) = world.report.outcomes_with_status(Status.FAILED)
     assert "has no BACKUP_KEY, but this host makes backups already" in failed.lines[0]
     assert failed.lines[1].startswith("hint: restore the line BACKUP_KEY=… from your copy")
     assert world.file.read_text() == before
@@ -265,7 +265,7 @@ def test_the_key_that_backups_are_encrypted_with_is_not_replaced(world: World) -
     assert Status.FAILED not in world.apply().values()
     world.hosts["db-2"].files["/opt/keybuzz/backup/pgbackrest.conf"] = FakeFile(b"repo1-cipher-pass=x\n")
     assert world.apply("db-1")["db-2"] is Status.FAILED
-    (failed,) = world.report.of(Status.FAILED)
+    (failed,) = world.report.outcomes_with_status(Status.FAILED)
     assert "is not the key with which this host encrypts backups" in failed.lines[0]
 
 
@@ -274,11 +274,13 @@ def test_a_file_that_was_only_begun_is_none_of_a_cluster_that_exists(world: Worl
     path.write_text(f"cluster: {{name: kb}}\nbackup: {{repositories: [{{type: host}}]}}\n{HOSTS}")
     inventory = load(path)
     world.write("BACKUP_KEY=x\n")
-    credentials = generate("kb_admin", "kb_app", Wanted.of(inventory), {BACKUP_KEY: Secret("x")})
-    world.context = Context(inventory, credentials, pki=pki_of(inventory))
+    credentials = generate(
+        "kb_admin", "kb_app", ExtraSecrets.from_inventory(inventory), {BACKUP_KEY: Secret("x")}
+    )
+    world.context = Context(inventory, credentials, pki=pki_for_inventory(inventory))
     data(world.hosts["db-3"])
     assert world.apply()["db-3"] is Status.FAILED
-    (failed,) = world.report.of(Status.FAILED)
+    (failed,) = world.report.outcomes_with_status(Status.FAILED)
     assert failed.lines[0].startswith(
         f"{world.file} has no passwords of the cluster, but this host holds data"
     )

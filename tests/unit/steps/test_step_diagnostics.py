@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 from tests.worlds.small_cluster import CREDENTIALS, DATABASES, context, knowing, site
 
-from kbpg.cluster.restart import ClonePatience
+from kbpg.cluster.restart import CloneAwareTimeout
 from kbpg.credentials import scram
 from kbpg.engine.compare import Comparison, compare
 from kbpg.engine.context import Context
@@ -24,7 +24,7 @@ from kbpg.steps import ALL
 
 CONTEXT = context()
 NODE, CLUSTER, RAFT = NodeFact(8008), ClusterFact(8008), RaftFact(7000, CREDENTIALS.raft_password)
-ROLES = RolesFact(CONTEXT.superuser())
+ROLES = RolesFact(CONTEXT.superuser_login())
 LEADER = "db-1"
 Answers = dict[str, dict[str, object]]
 ROWS: Mapping[str, tuple[tuple[object, ...], ...]] = {
@@ -66,7 +66,7 @@ def members() -> tuple[Member, ...]:
 
 def well() -> Answers:
     """Return what is known of a cluster that is well."""
-    verifier = scram.verifier(Secret("x"))
+    verifier = scram.make_verifier(Secret("x"))
     role = {"login": True, "superuser": False, "replication": False, "verifier": verifier, "valid": True}
     names = ("kb_admin", "kb_app", "replicator", "rewind_user", "pgbouncer_auth", "somebody")
     partners = {f"192.0.2.{number}:7000": True for number in (1, 2, 3)}
@@ -84,7 +84,7 @@ def well() -> Answers:
     for step in ALL:
         for stage in step.stages(CONTEXT):
             for item in stage.items:
-                for place, fact in item.resource.asks(item.place, CONTEXT):
+                for place, fact in item.resource.required_facts(item.place, CONTEXT):
                     if isinstance(fact, RowsFact) and fact.name in ROWS:
                         found.setdefault(place, {})[fact.key] = ROWS[fact.name]
     return found
@@ -116,7 +116,7 @@ def test_a_cluster_that_is_well_passes_every_check(which: tuple[int, str, str]) 
 @pytest.mark.parametrize("which", PROBES, ids=str)
 def test_where_nothing_answers_no_check_passes(which: tuple[int, str, str]) -> None:
     found = check(PROBES[which], {})
-    assert found.unknown
+    assert found.is_unknown
     assert "unexpected" not in found.lines[0]
 
 
@@ -325,14 +325,14 @@ def test_where_nobody_leads_a_limit_helps_nothing() -> None:
 def test_a_replica_that_is_being_cloned_puts_the_deadline_of_the_cluster_off(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    class Hour(ClonePatience):
+    class Hour(CloneAwareTimeout):
         """A clone that took an hour and then failed."""
 
-        def over(self) -> bool:
+        def has_expired(self) -> bool:
             self.seconds = 3600
             return True
 
-    monkeypatch.setattr(probe, "ClonePatience", Hour)
+    monkeypatch.setattr(probe, "CloneAwareTimeout", Hour)
     formed = next(p.resource for (step, _, _), p in PROBES.items() if step == 2)
     answers = well()
     become("db-1", replicas=only_one)(answers)

@@ -17,7 +17,7 @@ from kbpg.engine.model import Placed, Site, Stage, Status, Step
 from kbpg.engine.run import Run
 from kbpg.errors import HostError, LockLost, NotConverged
 from kbpg.hosts.host import Output, Reader
-from kbpg.resources.container import Loaded
+from kbpg.resources.container import LoadedConfiguration
 from kbpg.steps import s03_haproxy
 from kbpg.steps.images import proxy_images
 
@@ -75,7 +75,7 @@ def world(monkeypatch: pytest.MonkeyPatch) -> World:
     def reconnect(context: Context, host: Reader, through: str) -> None:
         world.pgbouncer.append(f"RECONNECT {through}")
 
-    monkeypatch.setattr("kbpg.services.pgbouncer.reconnect", reconnect)
+    monkeypatch.setattr("kbpg.services.pgbouncer.reconnect_servers", reconnect)
     assert world.apply() == [*[Status.CHANGED] * 8, Status.OK, Status.OK]
     assert world.apply() == [Status.OK] * 10
     world.checked.clear()
@@ -87,7 +87,7 @@ def test_a_configuration_that_haproxy_refuses_never_reaches_the_disk(world: Worl
     world.set(context("haproxy: {max_connections: 777}\n"))
     world.refuses = "[ALERT] config : parsing [/dev/stdin:3] : unknown keyword"
     assert world.apply()[6] is Status.FAILED
-    (failed,) = world.report.of(Status.FAILED)
+    (failed,) = world.report.outcomes_with_status(Status.FAILED)
     assert isinstance(failed.error, NotConverged)
     assert failed.error.message == "HAProxy would not load the new configuration"
     assert failed.error.detail[0] == world.refuses
@@ -155,7 +155,9 @@ STOPPED = {"Name": "/pgbouncer", "State": {"Status": "exited"}}
 def reload(world: World, at: Site | None = None) -> None:
     """Reload as the resource would."""
     (loaded,) = [
-        i.resource for i in world.step.stages(world.context)[0].items if isinstance(i.resource, Loaded)
+        i.resource
+        for i in world.step.stages(world.context)[0].items
+        if isinstance(i.resource, LoadedConfiguration)
     ]
     loaded._reload(at or there(world))
 
@@ -191,7 +193,7 @@ def test_a_reload_waits_until_a_node_is_up_by_the_check_that_stays(
     (tmp_path / "servers.state").write_text(
         "1\n# be_id be_name srv_id srv_name srv_addr srv_op_state\n" + known
     )
-    script = s03_haproxy.TOO_EARLY + " echo reloaded"
+    script = s03_haproxy.EXIT_UNLESS_PRIMARY_UP + " echo reloaded"
     done = subprocess.run(["sh", "-c", script], cwd=tmp_path, capture_output=True, text=True, check=False)
     assert (done.stdout, done.stderr) == ("" if early else "reloaded\n", "")
     assert (tmp_path / "servers.state").exists() != early
@@ -225,7 +227,7 @@ def refusing(monkeypatch: pytest.MonkeyPatch, error: HostError) -> None:
         if host.name == error.host:
             raise error
 
-    monkeypatch.setattr("kbpg.services.pgbouncer.reconnect", reconnect)
+    monkeypatch.setattr("kbpg.services.pgbouncer.reconnect_servers", reconnect)
 
 
 def test_another_proxys_pgbouncer_that_does_not_reconnect_is_said(

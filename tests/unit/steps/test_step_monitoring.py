@@ -29,8 +29,8 @@ from kbpg.services.postgres import max_connections
 from kbpg.services.templates import render
 from kbpg.steps import s08_monitoring
 from kbpg.steps.images import exporters_image
-from kbpg.steps.rotation import CONSUMERS_STEP
-from kbpg.steps.s01_prepare import needs
+from kbpg.steps.rotation import OTHER_SERVICES_STEP
+from kbpg.steps.s01_prepare import host_requirements
 
 PASSWORD = r"eight\exporters:password"
 BASE = "/opt/keybuzz/monitoring"
@@ -79,7 +79,7 @@ class World:
     def apply(self) -> set[Status]:
         self.host.journal.clear()
         report = Run(self.context, {self.host.name: self.host}, FakeHost("controller")).apply([self.step])
-        assert not report.failed, [outcome.error for outcome in report.outcomes if outcome.error]
+        assert not report.has_failures, [outcome.error for outcome in report.outcomes if outcome.error]
         return {outcome.status for outcome in report.outcomes}
 
     def shown(self, name: str) -> dict[str, Any]:
@@ -149,7 +149,8 @@ def test_a_new_password_restarts_whom_it_is_for(world: World) -> None:
 
 def test_a_password_is_written_as_its_reader_wants_it() -> None:
     (_, postgresql), (_, pgbouncer) = (
-        exporter_containers.exporters(context(), context().inventory.host(name)) for name in ("db-1", "px-1")
+        exporter_containers.host_exporters(context(), context().inventory.host(name))
+        for name in ("db-1", "px-1")
     )
     assert postgresql.files["password"].decode() == PASSWORD
     assert pgbouncer.files["pgpass"].decode() == "*:*:*:kbpg_metrics:" + r"eight\\exporters\:password" + "\n"
@@ -228,8 +229,8 @@ def test_pgbouncer_shows_the_role_its_figures_and_no_more() -> None:
 
 
 def test_a_rotation_takes_the_exporters_where_there_are_some() -> None:
-    assert [stage.title for stage in CONSUMERS_STEP.stages(context())] == ["exporters"]
-    assert [*CONSUMERS_STEP.stages(plain())] == []
+    assert [stage.title for stage in OTHER_SERVICES_STEP.stages(context())] == ["exporters"]
+    assert [*OTHER_SERVICES_STEP.stages(plain())] == []
 
 
 # --- what else knows of them -------------------------------------------------------------------------
@@ -239,7 +240,7 @@ def test_the_preflight_wants_their_ports_free_or_theirs() -> None:
     for name, ports in (("db-1", {9100, 9187}), ("px-1", {9100, 9127})):
         found = {}
         for given in (plain(), context()):
-            need = needs(given, given.inventory.host(name))
+            need = host_requirements(given, given.inventory.host(name))
             found[given.inventory.monitoring is not None] = {each.port: each.container for each in need.ports}
         more = {port: found[True][port] for port in found[True].keys() - found[False].keys()}
         assert more.keys() == ports

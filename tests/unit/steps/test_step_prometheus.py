@@ -99,7 +99,7 @@ class World:
 
     def apply(self) -> list[Status]:
         def stages(_: Context) -> list[Stage]:
-            found = prometheus.server(self.context)
+            found = prometheus.monitoring_server_stages(self.context)
             return [stage for stage in found if not any(item.place == CONTROLLER for item in stage.items)]
 
         run = Run(self.context, self.hosts, FakeHost("controller"))
@@ -163,7 +163,7 @@ def test_what_a_program_refuses_never_replaces_what_works(world: World, path: st
     world.refuses = {part: f'parse "http://h:x/{TOKEN}": invalid port ":x" after host'}
     world.apply()
     assert host.files[path].content == before
-    (failed,) = world.report.of(Status.FAILED)
+    (failed,) = world.report.outcomes_with_status(Status.FAILED)
     assert isinstance(failed.error, NotConverged)
     assert "what it had before stays" in failed.error.message
     if path == ALERTMANAGER:

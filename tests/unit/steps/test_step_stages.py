@@ -20,13 +20,13 @@ from kbpg.backup.services import pgbackrest
 from kbpg.cli import output
 from kbpg.credentials.model import Credentials
 from kbpg.engine.context import Context
-from kbpg.engine.facts import CallFact, Facts, Knowledge, LocalFact, RestFact, ShellFact, SqlFact
+from kbpg.engine.facts import CallFact, Facts, FactStore, LocalFact, RestFact, ShellFact, SqlFact
 from kbpg.engine.model import CLUSTER, CONTROLLER, Change, Impact, Placed, Stage, Status, Step
 from kbpg.engine.run import Run
 from kbpg.hosts.host import Output
 from kbpg.inventory.load import load
 from kbpg.inventory.types import METRICS_ROLE
-from kbpg.resources.container import Container, Loaded, LoadedAhead
+from kbpg.resources.container import Container, LoadedBeforeReplacement, LoadedConfiguration
 from kbpg.resources.files import File
 from kbpg.resources.firewall import rules_path
 from kbpg.resources.identity import RemovedFile
@@ -119,9 +119,9 @@ def items(cluster: Context) -> list[Placed]:
 
 def on_all_hosts(cluster: Context) -> Facts:
     """Return facts of hosts of 8 GB, with the kernel settings that any file is made of."""
-    knowledge = Knowledge()
+    knowledge = FactStore()
     for item in items(cluster):
-        for host, fact in item.resource.asks(item.place, cluster):
+        for host, fact in item.resource.required_facts(item.place, cluster):
             if isinstance(fact, HardwareFact):
                 knowledge.put(host, {fact.key: Hardware(8 * GB, 4)})
             if isinstance(fact, SysctlFact):
@@ -143,7 +143,7 @@ def files(cluster: Context) -> Iterator[tuple[str, File, str]]:
             yield (
                 item.place,
                 item.resource,
-                item.resource.content(facts.at(item.place)).decode(errors="replace"),
+                item.resource.desired_content(facts.for_place(item.place)).decode(errors="replace"),
             )
 
 
@@ -197,7 +197,7 @@ def test_every_place_is_a_host_the_cluster_or_the_controller(cluster: Context) -
 def test_every_question_goes_to_a_host_that_there_is(cluster: Context) -> None:
     known = {*(host.name for host in cluster.inventory.hosts), CONTROLLER}
     for item in items(cluster):
-        for place, fact in item.resource.asks(item.place, cluster):
+        for place, fact in item.resource.required_facts(item.place, cluster):
             assert place in known
             assert isinstance(fact, LocalFact) == (place == CONTROLLER)
             assert isinstance(fact, ShellFact | RestFact | SqlFact | CallFact | LocalFact)
@@ -207,7 +207,7 @@ def test_one_key_is_one_question(cluster: Context) -> None:
     """A fact is asked once for all who name it, so what shares a key on a host must be the same question."""
     seen: dict[tuple[str, str], tuple[type, dict[str, object]]] = {}
     for item in items(cluster):
-        for place, fact in item.resource.asks(item.place, cluster):
+        for place, fact in item.resource.required_facts(item.place, cluster):
             question = (type(fact), vars(fact))
             assert seen.setdefault((place, fact.key), question) == question
 
@@ -299,8 +299,8 @@ def test_no_command_that_starts_a_container_holds_a_password(cluster: Context) -
     exporters = EXPORTERS if cluster.inventory.monitoring else ()
     assert {spec.name for spec in specs} == {"patroni", "haproxy", "pgbouncer", *backup, *exporters}
     for spec in specs:
-        assert revealed(json.dumps(spec.argv())) == []
-        assert not any(word.startswith(("--env", "-e")) for word in spec.argv())
+        assert revealed(json.dumps(spec.docker_run_command())) == []
+        assert not any(word.startswith(("--env", "-e")) for word in spec.docker_run_command())
 
 
 def test_no_image_holds_a_password(cluster: Context) -> None:
@@ -308,14 +308,14 @@ def test_no_image_holds_a_password(cluster: Context) -> None:
     specs = {spec.name: spec for resource in images for spec in resource.specs}
     assert len(specs) == (4 if cluster.inventory.monitoring else 3)
     for spec in specs.values():
-        assert revealed(json.dumps(spec.build())) == []
+        assert revealed(json.dumps(spec.build_command())) == []
         if cluster is not CONTEXTS["old"]:  # whose certificates and wheels are not there
-            assert revealed(spec.context().decode()) == []
+            assert revealed(spec.build_context_tar().decode()) == []
 
 
 def test_no_name_and_no_question_shows_a_password(cluster: Context) -> None:
     for item in items(cluster):
-        asked = [fact for _, fact in item.resource.asks(item.place, cluster)]
+        asked = [fact for _, fact in item.resource.required_facts(item.place, cluster)]
         scripts = [fact.script for fact in asked if isinstance(fact, ShellFact)]
         queries = [fact.query for fact in asked if isinstance(fact, SqlFact)]
         shown = [item.resource.id, *(fact.key for fact in asked), *map(repr, asked), *scripts, *queries]
@@ -357,9 +357,9 @@ def test_the_inventorys_packages_are_in_patronis_image_alone() -> None:
     ]
     assert (
         b"install -y --no-install-recommends pgbackrest=2.55.1-* ca-certificates zstd jq "
-        in patroni_image(more).context()
+        in patroni_image(more).build_context_tar()
     )
-    assert b"jq" not in patroni_image(plain).context()
+    assert b"jq" not in patroni_image(plain).build_context_tar()
 
 
 def test_what_a_container_reads_is_written_before_it_starts(cluster: Context) -> None:
@@ -367,7 +367,9 @@ def test_what_a_container_reads_is_written_before_it_starts(cluster: Context) ->
     placed = items(cluster)
     order = {(item.place, item.resource.id): number for number, item in enumerate(placed)}
     for item in placed:
-        if isinstance(item.resource, Loaded) and not isinstance(item.resource, LoadedAhead):
+        if isinstance(item.resource, LoadedConfiguration) and not isinstance(
+            item.resource, LoadedBeforeReplacement
+        ):
             name = item.resource.config.container
             directory = f"{cluster.inventory.cluster.base_dir}/{DIRECTORIES.get(name, name)}/"
             read = [i for i in placed if isinstance(i.resource, File) and i.place == item.place]
@@ -381,7 +383,7 @@ def test_a_patroni_that_will_be_replaced_reloads_before_any_is(cluster: Context)
     """Its pg_hba must know new hosts before they want to clone it, which is before it is itself replaced."""
     titles = [each.title for step, each in stages(cluster) if step.number == 2]
     assert titles.index("files") < titles.index("ahead") < titles.index("nodes")
-    ahead = [item.place for item in items(cluster) if isinstance(item.resource, LoadedAhead)]
+    ahead = [item.place for item in items(cluster) if isinstance(item.resource, LoadedBeforeReplacement)]
     assert ahead == list(cluster.db_names)
 
 
@@ -543,12 +545,12 @@ def test_a_node_that_leads_is_replaced_after_a_switchover(role: str, impact: Imp
         (i.place, i.resource) for i in items(cluster) if i.resource.id == "container:patroni"
     )
     assert isinstance(container, Container)
-    knowledge = Knowledge()
+    knowledge = FactStore()
     if role:
         status = NodeStatus("running", role, 1, "4.1.5", "7", False, False, False, ())
         knowledge.put(place, {NodeFact(cluster.inventory.ports.patroni).key: status})
     facts = Facts(knowledge, place)
-    wanted = container.spec.state()
+    wanted = container.spec.expected_state()
     assert container.impact(Change({**wanted, "image": "other"}, wanted), facts) is impact
     assert container.impact(Change({**wanted, "status": "exited"}, wanted), facts) is Impact.NONE
 
@@ -557,7 +559,7 @@ def test_the_plan_of_a_first_installation_has_one_line_per_step() -> None:
     cluster = CONTEXTS["default"]
     report = plan(cluster, bare).report
     assert output.is_first_installation(report, cluster)
-    lines = [line.text for line in output.installation_lines(report)]
+    lines = [line.text for line in output.format_first_installation_plan(report)]
     assert [line[:2] for line in lines if line[:2].isdigit()] == [f"{step.number:02}" for step in ALL]
     assert len(lines) < 20
 

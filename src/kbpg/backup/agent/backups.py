@@ -11,7 +11,7 @@ from datetime import UTC, datetime, timedelta
 
 from kbpg.backup.agent import AgentError, cluster, host
 from kbpg.backup.agent.catalog import SeenBackup
-from kbpg.backup.agent.repository import Repo, run, run_with_progress
+from kbpg.backup.agent.repository import Repo, run_pgbackrest, run_with_progress
 from kbpg.backup.agent.schedule import full_backups_to_keep
 from kbpg.backup.agent.spool import local_history, ready_files
 
@@ -21,7 +21,7 @@ _RELATION_FILE = re.compile(r"(?:global|base/(\d+)|pg_tblspc/(\d+)/[^/]+/(\d+))/
 
 
 @contextmanager
-def _one_at_a_time() -> Iterator[None]:
+def _hold_backup_lock() -> Iterator[None]:
     """Wait for a running backup or expiry, where pgBackRest would fail."""
     with (host.TEMPORARY / "backup.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -30,21 +30,21 @@ def _one_at_a_time() -> Iterator[None]:
 
 def take_backup(repo: Repo, kind: str, report: Callable[[float], None] = lambda percent: None) -> SeenBackup:
     """Take a `full` or `incr` backup, apply the retention policy, and return the backup."""
-    with _one_at_a_time():
+    with _hold_backup_lock():
         repo.create_stanza()
         argv = repo.argv("backup", f"--type={kind}", "--no-expire-auto", level="detail")
-        run_with_progress(argv, report, cluster.environment())
+        run_with_progress(argv, report, cluster.libpq_environment())
         backup = repo.backups()[-1]
     expire(repo)
     return backup
 
 
-def check(repo: Repo) -> None:
+def check_archiving(repo: Repo) -> None:
     """Verify that a WAL segment reaches the repository."""
     if not repo.backups():
-        with _one_at_a_time():
+        with _hold_backup_lock():
             repo.create_stanza()
-    run(repo.argv("check"), env=cluster.environment())
+    run_pgbackrest(repo.argv("check"), env=cluster.libpq_environment())
 
 
 def expire(repo: Repo, keep_full: int = 0) -> list[str]:
@@ -52,7 +52,7 @@ def expire(repo: Repo, keep_full: int = 0) -> list[str]:
     status = cluster.local_status()
     if status is None or not status.primary:
         raise AgentError("this node is no longer the primary")
-    with _one_at_a_time():
+    with _hold_backup_lock():
         before, oldest = repo.backups(), datetime.now(UTC) - timedelta(seconds=host.settings().keep)
         count = full_backups_to_keep(before, local_history(status.timeline), oldest, keep_full)
         kept = [each.started for each in before if each.kind == "full"][-count:]
@@ -61,11 +61,13 @@ def expire(repo: Repo, keep_full: int = 0) -> list[str]:
             prefix = f"--repo{repo.number}-retention-full"
             # In a full repository, the next WAL upload would take the space that the ballast frees
             with repo.upload_lock() if ready_files(host.DATA, 5) else nullcontext():
-                if ballast := repo.find([BALLAST]).get(BALLAST):
+                if ballast := repo.find_archived_files([BALLAST]).get(BALLAST):
                     repo.truncate(ballast)
-                run(repo.argv("expire", f"{prefix}-type=count", f"{prefix}={count}"), timeout=86400)
+                run_pgbackrest(
+                    repo.argv("expire", f"{prefix}-type=count", f"{prefix}={count}"), timeout=86400
+                )
     with suppress(AgentError):  # it may still be full
-        ballast = repo.find([BALLAST]).get(BALLAST)
+        ballast = repo.find_archived_files([BALLAST]).get(BALLAST)
         if not ballast or not ballast.size:
             repo.push_marker(BALLAST, os.urandom(BALLAST_SIZE))
     return expired
@@ -73,7 +75,7 @@ def expire(repo: Repo, keep_full: int = 0) -> list[str]:
 
 def corrupt_relations(repo: Repo, backup: SeenBackup) -> list[str]:
     """Return the relations in which a backup found invalid page checksums."""
-    files: Sequence[str] = (repo.details(backup.label).get("error-list") or ()) if backup.error else ()
+    files: Sequence[str] = (repo.backup_details(backup.label).get("error-list") or ()) if backup.error else ()
     return [_relation_name(file) for file in files[:20]]
 
 

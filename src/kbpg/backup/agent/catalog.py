@@ -89,7 +89,7 @@ class SeenBackup:
         return not self.error and not self.damaged
 
     @property
-    def earliest(self) -> datetime:
+    def earliest_recovery_target(self) -> datetime:
         """Return the earliest recovery target: pgBackRest rounds the end time down to the second."""
         return self.ended + timedelta(seconds=1)
 
@@ -181,7 +181,7 @@ class Catalog:
         numbers = {segment_number(name, size) for name in self.segments}
         return sorted(number for number in numbers if history.segment(number, size) in self.segments)
 
-    def first_missing(self, history: History, lsn: int) -> int:
+    def first_missing_segment(self, history: History, lsn: int) -> int:
         """Return the number of the first segment that recovery from `lsn` would not find."""
         number = lsn // self.segment_size
         while history.segment(number, self.segment_size) in self.segments:
@@ -200,7 +200,7 @@ class Catalog:
             expected = max(expected, number + 1)
         return found
 
-    def periods(self, history: History) -> Iterator[Period]:
+    def served_periods(self, history: History) -> Iterator[Period]:
         """Yield which history the cluster served when, newest first, beginning with the current `history`.
 
         A failover continues a period; a restore starts a new one.

@@ -11,10 +11,10 @@ from contextlib import suppress
 
 from kbpg.backup.agent import AgentError, cluster, host
 from kbpg.backup.agent.repository import repos
-from kbpg.backup.agent.spool import holds_wal
+from kbpg.backup.agent.spool import contains_named_segment
 from kbpg.backup.agent.wal import History, history_name, parse_lsn, segment_number, timeline_of
 
-AHEAD = 64
+PREFETCH_SEGMENTS = 64
 """Segments that are fetched ahead of replay."""
 _PRIMARY_WAL = """
 select pg_walfile_name(pg_current_wal_lsn()), array(select name from pg_ls_waldir()),
@@ -24,7 +24,7 @@ select pg_walfile_name(pg_current_wal_lsn()), array(select name from pg_ls_waldi
 
 def fetch_removed_wal(status: cluster.LocalStatus | None) -> bool:
     """Fetch the next segments if this replica needs that, and return whether it is catching up."""
-    if (status and status.timeline) or not _standby_runs() or not (primary := cluster.primary()):
+    if (status and status.timeline) or not _is_standby_running() or not (primary := cluster.primary()):
         return False
     with cluster.connect(primary["host"]) as connection:
         current, on_primary, size = connection.execute(_PRIMARY_WAL).fetchall()[0]
@@ -36,18 +36,19 @@ def fetch_removed_wal(status: cluster.LocalStatus | None) -> bool:
     stanza, wal = host.own_stanza(), host.DATA / "pg_wal"
     # The last local segment is usually incomplete, so it is fetched again
     last = replayed = (status.lsn if status else redo) // size
-    while holds_wal(wal / history.segment(last + 1, size), stanza):
+    while contains_named_segment(wal / history.segment(last + 1, size), stanza):
         last += 1
     if history.segment(replayed, size) in on_primary:
         return False
-    if history.segment(last, size) in on_primary or (status and last - replayed > AHEAD // 2):
+    if history.segment(last, size) in on_primary or (status and last - replayed > PREFETCH_SEGMENTS // 2):
         return True
     names = [
-        history.segment(each, size) for each in range(last, min(last + AHEAD, segment_number(current, size)))
+        history.segment(each, size)
+        for each in range(last, min(last + PREFETCH_SEGMENTS, segment_number(current, size)))
     ]
     # One more than the primary lacks: streaming resumes at the start of the segment with the last record
     names = names[: sum(name not in on_primary for name in names) + 1]
-    return _fetch(names) > 1 or last > replayed
+    return _fetch_segments_into_pg_wal(names) > 1 or last > replayed
 
 
 def redo_point() -> tuple[int, int]:
@@ -63,19 +64,23 @@ def redo_point() -> tuple[int, int]:
     return control.timeline, control.redo
 
 
-def _standby_runs() -> bool:
+def _is_standby_running() -> bool:
     return (host.DATA / "standby.signal").exists() and (host.DATA / "postmaster.pid").exists()
 
 
-def _fetch(names: list[str]) -> int:
+def _fetch_segments_into_pg_wal(names: list[str]) -> int:
     """Place consecutive segments in pg_wal, and return how many."""
     wal, done = host.DATA / "pg_wal", 0
     new = wal / "kbpg-fetching"
     for repo in repos():
         with suppress(AgentError):
-            archived = repo.find(names[done:])
+            archived = repo.find_archived_files(names[done:])
             for name in names[done:]:
-                if name not in archived or not _standby_runs() or host.spare_bytes(wal, 1, 64 << 20) < 0:
+                if (
+                    name not in archived
+                    or not _is_standby_running()
+                    or host.free_bytes_above_reserve(wal, 1, 64 << 20) < 0
+                ):
                     break
                 repo.download(archived[name], new)
                 host.fsync(new)

@@ -22,24 +22,24 @@ if TYPE_CHECKING:  # slow imports are left to the functions that need them: most
 LOCAL = "127.0.0.1"
 
 
-def _patroni_file(name: str) -> Any:
+def _read_patroni_config(name: str) -> Any:
     import yaml
 
     return yaml.safe_load((host.PATRONI / name).read_text(encoding="utf-8"))
 
 
-def _password() -> str:
-    return str(_patroni_file("secrets.yml")["postgresql"]["authentication"]["superuser"]["password"])
+def _superuser_password() -> str:
+    return str(_read_patroni_config("secrets.yml")["postgresql"]["authentication"]["superuser"]["password"])
 
 
-def own_name() -> str:
+def local_node_name() -> str:
     """Return this node's name in Patroni."""
-    return str(_patroni_file("patroni.yml")["name"])
+    return str(_read_patroni_config("patroni.yml")["name"])
 
 
-def environment() -> dict[str, str]:
+def libpq_environment() -> dict[str, str]:
     """Return the environment in which libpq programs log in as the superuser, through a password file."""
-    escaped = _password().replace("\\", "\\\\").replace(":", "\\:")
+    escaped = _superuser_password().replace("\\", "\\\\").replace(":", "\\:")
     with tempfile.NamedTemporaryFile("w", encoding="utf-8", dir=host.TEMPORARY, delete=False) as new:
         new.write(f"*:*:*:*:{escaped}\n")
     file = Path(new.name).replace(host.TEMPORARY / "pgpass")
@@ -77,7 +77,7 @@ def connect(address: str = LOCAL, database: str = "postgres") -> Iterator[psycop
     try:
         with psycopg.connect(
             node_conninfo(address, database),
-            password=_password(),
+            password=_superuser_password(),
             connect_timeout=5,
             tcp_user_timeout=15_000,
             options="-c search_path=pg_catalog -c role=none -c synchronous_commit=local "
@@ -114,11 +114,11 @@ def local_status() -> LocalStatus | None:
     return None
 
 
-def _rest(path: str, body: bytes | None = None, headers: dict[str, str] | None = None) -> Any:
+def _call_patroni_api(path: str, body: bytes | None = None, headers: dict[str, str] | None = None) -> Any:
     import ssl
     import urllib.request
 
-    api, context = _patroni_file("patroni.yml")["restapi"], None
+    api, context = _read_patroni_config("patroni.yml")["restapi"], None
     if "certfile" in api:
         context = ssl.create_default_context(cafile=api["cafile"])
         context.load_cert_chain(api["certfile"], api["keyfile"])
@@ -131,7 +131,7 @@ def _rest(path: str, body: bytes | None = None, headers: dict[str, str] | None =
 def members() -> list[dict[str, Any]]:
     """Return the cluster's members as the local Patroni knows them; none if it does not respond."""
     try:
-        return list(_rest("/cluster").get("members") or ())
+        return list(_call_patroni_api("/cluster").get("members") or ())
     except (OSError, ValueError):
         return []
 
@@ -141,17 +141,17 @@ def primary() -> dict[str, Any] | None:
     return next((m for m in members() if m.get("role") == "leader" and m.get("state") == "running"), None)
 
 
-def holds_lock(timeout: float = 15.0) -> bool:
+def holds_leader_lock(timeout: float = 15.0) -> bool:
     """Wait for any primary, then return whether it is this node."""
     deadline = time.monotonic() + timeout
     while (found := primary()) is None and time.monotonic() < deadline:
         time.sleep(0.5)
-    return found is not None and found["name"] == own_name()
+    return found is not None and found["name"] == local_node_name()
 
 
 def resume_patroni() -> None:
     """End Patroni's maintenance mode."""
-    login = _patroni_file("secrets.yml")["restapi"]["authentication"]
+    login = _read_patroni_config("secrets.yml")["restapi"]["authentication"]
     token = base64.b64encode(f"{login['username']}:{login['password']}".encode()).decode()
     headers = {"Content-Type": "application/json", "Authorization": f"Basic {token}"}
-    _rest("/config", b'{"pause": null, "kbpg_unconfirmed_pause": null}', headers)
+    _call_patroni_api("/config", b'{"pause": null, "kbpg_unconfirmed_pause": null}', headers)

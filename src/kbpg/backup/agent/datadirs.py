@@ -30,7 +30,7 @@ def copy_path(name: str) -> Path:
     return host.DATA.parent / f"{PREFIX}{name}"
 
 
-def _replica_path(stamp: str) -> Path:
+def _replaced_replica_data_path(stamp: str) -> Path:
     return host.DATA.parent / f"pgdata.replica-{stamp}"
 
 
@@ -39,7 +39,7 @@ def has_control_file(directory: Path) -> bool:
     return (directory / "global" / "pg_control").exists()
 
 
-def _move(source: Path, destination: Path) -> None:
+def _move_data_directory(source: Path, destination: Path) -> None:
     tablespaces.move(source, destination)
     source.rename(destination)
     host.fsync(destination.parent)
@@ -49,10 +49,10 @@ def _move(source: Path, destination: Path) -> None:
 def _has_primary(directory: Path) -> bool:
     """Return whether the cluster that a directory belongs to has a running primary."""
     identifier = str(host.control_data(directory).identifier)
-    return cluster.primary() is not None and identifier == host.identifier_of(host.own_stanza())
+    return cluster.primary() is not None and identifier == host.system_identifier_of(host.own_stanza())
 
 
-def delete(directory: Path) -> None:
+def force_delete_copy(directory: Path) -> None:
     """Delete a copy unconditionally."""
     if not directory.name.startswith(PREFIX):
         raise AgentError(f"{directory} is not a copy")
@@ -65,15 +65,15 @@ def delete(directory: Path) -> None:
     copy.log.unlink(missing_ok=True)
 
 
-def remove(directory: Path) -> None:
+def delete_copy_if_primary_runs(directory: Path) -> None:
     """Delete a copy. Raises `AgentError` while there is no primary: it might be the only data left."""
     if has_control_file(directory) and not _has_primary(directory):
         Instance(directory).stop()
         raise AgentError(f"{directory} is kept: the cluster has no primary")
-    delete(directory)
+    force_delete_copy(directory)
 
 
-def add_histories(copy: Path, more: Iterable[History] = ()) -> None:
+def add_history_files(copy: Path, more: Iterable[History] = ()) -> None:
     """Give a copy the history files of the live data, and `more`.
 
     PostgreSQL picks the first timeline number without one. And a replica does not start unless the primary can send
@@ -90,33 +90,33 @@ def add_histories(copy: Path, more: Iterable[History] = ()) -> None:
 # --- Cutover ---
 
 
-def swap_in(name: str, stamp: str) -> None:
+def swap_copy_into_pgdata(name: str, stamp: str) -> None:
     """Make a copy this host's data directory, and keep the one it replaces."""
-    copy, replica = copy_path(name), _replica_path(stamp)
+    copy, replica = copy_path(name), _replaced_replica_data_path(stamp)
     if copy.exists():
-        (copy / host.HOLD).touch()
+        (copy / host.ARCHIVE_HOLD_FILE).touch()
         if not replica.exists():
-            add_histories(copy)
+            add_history_files(copy)
             host.DATA.mkdir(exist_ok=True)  # it is missing if the data was lost
-            _move(host.DATA, replica)
-        _move(copy, host.DATA)
+            _move_data_directory(host.DATA, replica)
+        _move_data_directory(copy, host.DATA)
         Instance(copy).log.unlink(missing_ok=True)
     elif not replica.exists():
         raise AgentError(f"{copy} does not exist")
 
 
-def swap_out(name: str, stamp: str) -> None:
+def revert_copy_swap(name: str, stamp: str) -> None:
     """Reverse `swap_copy_into_pgdata`, however far it got."""
-    copy, replica = copy_path(name), _replica_path(stamp)
+    copy, replica = copy_path(name), _replaced_replica_data_path(stamp)
     if replica.exists():
         if host.DATA.exists():
-            _move(host.DATA, copy)
+            _move_data_directory(host.DATA, copy)
         tablespaces.move(copy, copy)
-        _move(replica, host.DATA)
+        _move_data_directory(replica, host.DATA)
     tablespaces.move(host.DATA, host.DATA)
 
 
-def keep_for_undo(stamp: str) -> Path:
+def keep_replaced_data_for_undo(stamp: str) -> Path:
     """Finish setting the replaced data aside, and return its directory.
 
     The old primary's directory was only renamed while clients waited. If there was no primary, the data that the
@@ -124,20 +124,20 @@ def keep_for_undo(stamp: str) -> Path:
     """
     before = copy_path(f"before-{stamp}")
     if not before.exists():
-        _move(_replica_path(stamp), before)
+        _move_data_directory(_replaced_replica_data_path(stamp), before)
     tablespaces.move(before, before)
     return before
 
 
-def reinstate(stamp: str) -> None:
+def reinstate_old_primary_data(stamp: str) -> None:
     """Put the old primary's data back, unless a complete clone has replaced it."""
     before = copy_path(f"before-{stamp}")
     if before.exists() and not has_control_file(host.DATA):
         shutil.rmtree(host.DATA, ignore_errors=True)
-        _move(before, host.DATA)
+        _move_data_directory(before, host.DATA)
 
 
-def discard(prefix: str) -> list[str]:
+def discard_set_aside_data(prefix: str) -> list[str]:
     """Delete the data that is kept aside, and return its names. Raises `AgentError` without a primary."""
     found = sorted(each for each in host.DATA.parent.glob(f"{prefix}-*") if each.is_dir())
     if found and cluster.primary() is None:
@@ -148,7 +148,7 @@ def discard(prefix: str) -> list[str]:
         Instance(each).stop()
         Instance(each).log.unlink(missing_ok=True)
         # Renamed first, so that an undo never finds a half-deleted directory
-        delete(each.rename(each.with_name(f"{PREFIX}{each.name}")))
+        force_delete_copy(each.rename(each.with_name(f"{PREFIX}{each.name}")))
     return [each.name for each in found]
 
 
@@ -171,13 +171,13 @@ def add_placeholder(*, vacate: bool) -> None:
         return
     if cluster.local_status() is not None:
         raise AgentError("PostgreSQL is still running")
-    identifier, new = int(host.identifier_of(host.own_stanza())), copy_path("place")
+    identifier, new = int(host.system_identifier_of(host.own_stanza())), copy_path("place")
     shutil.rmtree(new, ignore_errors=True)
     for directory in (new, new / "global"):
         directory.mkdir(mode=0o700)
     (new / "global" / "pg_control").write_bytes(struct.pack("=Q", identifier))
     if host.DATA.exists():
-        _move(host.DATA, copy_path(VACATED))
+        _move_data_directory(host.DATA, copy_path(VACATED))
     new.rename(host.DATA)
 
 
@@ -185,9 +185,9 @@ def remove_placeholder() -> None:
     """Let Patroni clone the data again."""
     vacated, old = copy_path(VACATED), copy_path("place")
     if vacated.exists() and not host.DATA.exists():
-        _move(vacated, host.DATA)
+        _move_data_directory(vacated, host.DATA)
     for copy in (vacated, copy_path(RESTORED)):  # the clone needs their space
-        remove(copy)
+        delete_copy_if_primary_runs(copy)
     with suppress(FileNotFoundError):
         shutil.rmtree(old)
     if is_placeholder():

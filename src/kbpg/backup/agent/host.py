@@ -23,7 +23,7 @@ STATE = Path("/var/lib/pgbackrest")
 LIVE_MOUNTS = Path("/mnt/live")
 """Where the directories of `postgresql.mounts` are; see `tablespaces`."""
 TEMPORARY = Path("/tmp")  # noqa: S108 (private to the container)
-HOLD = "archive.hold"
+ARCHIVE_HOLD_FILE = "archive.hold"
 """While a data directory has this file it archives nothing: a cutover to it may still be rolled back."""
 MAX_REPOSITORIES = 4
 SMALLEST_RESERVE = 256 << 20
@@ -127,12 +127,12 @@ def own_stanza() -> str:
         raise
 
 
-def identifier_of(stanza: str) -> str:
+def system_identifier_of(stanza: str) -> str:
     """Return the system identifier in a stanza's name."""
     return stanza.rpartition("-")[2]
 
 
-def spare_bytes(path: Path, percent: int, least: int = SMALLEST_RESERVE) -> int:
+def free_bytes_above_reserve(path: Path, percent: int, least: int = SMALLEST_RESERVE) -> int:
     """Return the free space at `path` above a reserve of `percent` of the disk, and of `least` bytes or more."""
     usage = shutil.disk_usage(path)
     return usage.free - max(usage.total * percent // 100, least)

@@ -15,7 +15,7 @@ from typing import Any
 from kbpg.backup.agent import AgentError, cluster, host
 
 SOCKET = Path("/run/postgresql")
-SESSION = {
+SESSION_ENVIRONMENT = {
     "PGOPTIONS": "-c session_replication_role=replica -c default_transaction_read_only=off -c role=none "
     "-c statement_timeout=0",
     "PGCLIENTENCODING": "UTF8",
@@ -74,7 +74,12 @@ def psql(conninfo: str, statements: str, env: Mapping[str, str]) -> str:
     """Run statements and return their rows."""
     argv = ["psql", "-XAtq", "-v", "ON_ERROR_STOP=1", "-d", conninfo, "-f", "-"]
     done = subprocess.run(
-        argv, env={**env, **SESSION}, input=statements, capture_output=True, text=True, check=False
+        argv,
+        env={**env, **SESSION_ENVIRONMENT},
+        input=statements,
+        capture_output=True,
+        text=True,
+        check=False,
     )
     if done.returncode:
         raise AgentError(first_error(done.stderr))
@@ -96,14 +101,14 @@ class Instance:
         """Run statements and return their rows as text."""
         return psql(self.conninfo(database), f"set search_path = pg_catalog;\n{statements}", os.environ)
 
-    def column(self, query: str, database: str = "postgres") -> list[Any]:
+    def query_column(self, query: str, database: str = "postgres") -> list[Any]:
         """Return the only column of a query."""
         rows = self.execute(f"select json_agg(value) from ({query}) as rows (value)", database)  # noqa: S608
         return list(json.loads(rows or "[]"))
 
     def databases(self) -> list[str]:
         """Return the databases that accept connections."""
-        return self.column("select datname from pg_database where datallowconn and datconnlimit <> -2")
+        return self.query_column("select datname from pg_database where datallowconn and datconnlimit <> -2")
 
     def _pid_file(self) -> list[str]:
         with suppress(OSError):

@@ -72,7 +72,7 @@ class Job:
         try:
             outcome = {"status": DONE, "result": work(self, self.state()["request"])}
         except Exception as error:  # noqa: BLE001 (the state file is the only place to report it)
-            outcome = {"status": FAILED, "error": describe(error)}
+            outcome = {"status": FAILED, "error": describe_error(error)}
         self.update(**outcome, finished=time.time())
 
     def wait(self, seconds: float) -> dict[str, Any]:
@@ -91,7 +91,7 @@ class Job:
         (host.STATE / f"{self._state}.json").unlink(missing_ok=True)
 
 
-def describe(error: Exception) -> str:
+def describe_error(error: Exception) -> str:
     """Return an error as one line."""
     text = str(error) if isinstance(error, (AgentError, OSError)) else f"{type(error).__name__}: {error}"
     return " ".join(text.split())

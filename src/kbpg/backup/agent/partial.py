@@ -11,7 +11,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from kbpg.backup.agent import AgentError, cluster
-from kbpg.backup.agent.instance import SESSION, Instance, first_error, psql, quote_ident, quote_literal
+from kbpg.backup.agent.instance import (
+    SESSION_ENVIRONMENT,
+    Instance,
+    first_error,
+    psql,
+    quote_ident,
+    quote_literal,
+)
 
 _MOVE_TABLE = """
 declare each record;
@@ -128,24 +135,24 @@ class Selection:
     target: str
 
 
-def _on_primary(primary: str, database: str, statements: str) -> str:
-    return psql(cluster.node_conninfo(primary, database), statements, cluster.environment())
+def _execute_on_primary(primary: str, database: str, statements: str) -> str:
+    return psql(cluster.node_conninfo(primary, database), statements, cluster.libpq_environment())
 
 
-def check(copy: Instance, selection: Selection, primary: str) -> None:
+def check_selection_can_be_loaded(copy: Instance, selection: Selection, primary: str) -> None:
     """Raise `AgentError` if the live cluster cannot take the selection. Changes nothing."""
     database = selection.database
     if not selection.part:
-        for role in copy.column(_ROLES, database):
-            _on_primary(primary, "postgres", f"select {quote_literal(role)}::regrole")
-    elif publication := _on_primary(primary, database, _PUBLISHING):
+        for role in copy.query_column(_ROLES, database):
+            _execute_on_primary(primary, "postgres", f"select {quote_literal(role)}::regrole")
+    elif publication := _execute_on_primary(primary, database, _PUBLISHING):
         raise AgentError(
             f"the publication {publication} is for all tables, and its subscribers would stop at a table that they "
             f"lack; use --database {database} alone, which restores into a new database"
         )
 
 
-def rename(copy: Instance, selection: Selection) -> None:
+def rename_selection_in_copy(copy: Instance, selection: Selection) -> None:
     """Give the selection its new name in the copy. If it does not exist, the copy is unchanged."""
     database, part, target = (
         selection.database,
@@ -163,7 +170,7 @@ def rename(copy: Instance, selection: Selection) -> None:
     copy.execute(f"begin; {' '.join(statements)} commit;", database)
 
 
-def load(copy: Instance, selection: Selection, primary: str) -> dict[str, int]:
+def load_selection_into_primary(copy: Instance, selection: Selection, primary: str) -> dict[str, int]:
     """Load the renamed selection into the primary, completely or not at all; return the tables and rows loaded."""
     target = selection.target
     if selection.part:
@@ -173,9 +180,9 @@ def load(copy: Instance, selection: Selection, primary: str) -> dict[str, int]:
             f"--schema={quote_ident(target)}",
             copy.conninfo(selection.database),
         ]
-        return _transfer(dump, primary, selection.database)
+        return _pipe_dump_into_primary(dump, primary, selection.database)
     name = f"{quote_literal(target)}::name"
-    if _on_primary(primary, "postgres", f"select 1 from pg_database where datname = {name}"):  # noqa: S608
+    if _execute_on_primary(primary, "postgres", f"select 1 from pg_database where datname = {name}"):  # noqa: S608
         raise AgentError(f"there is a database {target} already; if an interrupted restore left it, drop it")
     # These options leave only CREATE DATABASE and its settings
     argv = ["pg_dump", "--create", "--schema-only", "--section=data", copy.conninfo(target)]
@@ -183,18 +190,22 @@ def load(copy: Instance, selection: Selection, primary: str) -> dict[str, int]:
     if definition.returncode:
         raise AgentError(first_error(definition.stderr))
     try:
-        _on_primary(
+        _execute_on_primary(
             primary, "postgres", definition.stdout + copy.execute(_PRIVILEGES.format(target=name), target)
         )
         # Dropping a restored subscription would drop the live one's slot
-        return _transfer(["pg_dump", "--no-subscriptions", copy.conninfo(target)], primary, target)
+        return _pipe_dump_into_primary(
+            ["pg_dump", "--no-subscriptions", copy.conninfo(target)], primary, target
+        )
     except AgentError:
         with suppress(AgentError):
-            _on_primary(primary, "postgres", f"drop database if exists {quote_ident(target)} with (force)")
+            _execute_on_primary(
+                primary, "postgres", f"drop database if exists {quote_ident(target)} with (force)"
+            )
         raise
 
 
-def _transfer(dump: Sequence[str], primary: str, database: str) -> dict[str, int]:
+def _pipe_dump_into_primary(dump: Sequence[str], primary: str, database: str) -> dict[str, int]:
     """Pipe a dump into the primary in one transaction.
 
     psql cannot tell a truncated dump from a complete one, so COMMIT is sent only after pg_dump has succeeded.
@@ -203,7 +214,7 @@ def _transfer(dump: Sequence[str], primary: str, database: str) -> dict[str, int
     with tempfile.TemporaryFile() as output:
         with subprocess.Popen(
             [*argv, "-c", "begin", "-f", "-"],
-            env={**cluster.environment(), **SESSION},
+            env={**cluster.libpq_environment(), **SESSION_ENVIRONMENT},
             stdin=subprocess.PIPE,
             stdout=output,
             stderr=output,

@@ -101,7 +101,7 @@ class Planner:
             if segment_name(fork.timeline, fork.lsn // size, size) in self.catalog.segments:
                 newest = fork.lsn // size
         found = self.last_commit(history, end)
-        if self.catalog.first_missing(history, found.lsn) < required:
+        if self.catalog.first_missing_segment(history, found.lsn) < required:
             # No plan reaches this position, so `latest` reports the gap and earlier targets still work
             return Position(history.timeline, required * size, found.time)
         return found
@@ -112,28 +112,28 @@ class Planner:
         Raises `AgentError` if the target cannot be reached.
         """
         if target.kind == "backup":
-            return self._to_backup(target.value)
+            return self._plan_to_backup(target.value)
         if not self.catalog.backups:
             raise AgentError("there is no backup to restore from")
         history = self.catalog.history(timeline)
         if target.kind == "time":
-            return self._to_time(target, history, now)
+            return self._plan_to_time(target, history, now)
         end = now or self.end_of_wal(history)
         history = self.catalog.history(end.timeline)
-        lsn = end.lsn if target.kind == "latest" else self._find(target, history)
+        lsn = end.lsn if target.kind == "latest" else self._find_target_lsn(target, history)
         if now and lsn > now.lsn:
             raise AgentError(f"{target} is past the end of the WAL, {format_lsn(now.lsn)}")
         backup = self._newest_backup(target, history, lambda each: each.stop_lsn <= lsn + 1)
-        return self._to_lsn(backup, history, lsn, exclusive=target.exclusive)
+        return self._plan_to_lsn(backup, history, lsn, exclusive=target.exclusive)
 
-    def _to_backup(self, label: str) -> RecoveryPlan:
+    def _plan_to_backup(self, label: str) -> RecoveryPlan:
         named = [each for each in self.catalog.backups if each.label == label]
         if not named:
             raise AgentError(f"there is no backup {label}")
         backup = max(named, key=lambda each: each.usable)
-        return self._to_lsn(backup, self.catalog.history(backup.timeline), 0)
+        return self._plan_to_lsn(backup, self.catalog.history(backup.timeline), 0)
 
-    def _find(self, target: Target, history: History) -> int:
+    def _find_target_lsn(self, target: Target, history: History) -> int:
         if target.kind == "lsn":
             return parse_lsn(target.value)
         start = min(each.stop_lsn for each in self.catalog.backups)
@@ -145,22 +145,22 @@ class Planner:
                 return record.lsn
         raise AgentError(f"{Target(target.kind, target.value)} is not in the WAL since the oldest backup")
 
-    def _to_time(self, target: Target, current: History, now: Position | None) -> RecoveryPlan:
+    def _plan_to_time(self, target: Target, current: History, now: Position | None) -> RecoveryPlan:
         time = datetime.fromisoformat(target.value)
-        period = next((each for each in self.catalog.periods(current) if each.start <= time), None)
+        period = next((each for each in self.catalog.served_periods(current) if each.start <= time), None)
         if period is None:
             raise AgentError(f"no backup is older than {target}")
-        history, end = period.history, _known_end(period, now)
-        backup = self._newest_backup(target, history, lambda each: each.earliest <= time)
+        history, end = period.history, _known_last_commit(period, now)
+        backup = self._newest_backup(target, history, lambda each: each.earliest_recovery_target <= time)
         if end and end.time <= time:
-            return self._to_lsn(backup, history, end.lsn)
+            return self._plan_to_lsn(backup, history, end.lsn)
         # Recovery stops before the first commit after the target, so it must be able to read one
         last = end or self.end_of_wal(history)
         history = self.catalog.history(last.timeline)
-        limit = self.catalog.first_missing(history, backup.start_lsn) * self.catalog.segment_size
+        limit = self.catalog.first_missing_segment(history, backup.start_lsn) * self.catalog.segment_size
         gap = limit <= last.lsn
         if gap and (limit < backup.stop_lsn or (last := self.last_commit(history, limit)).time < time):
-            raise self._gap(backup, history)
+            raise self._missing_wal_error(backup, history)
         if last.time < time:
             raise AgentError(
                 f"cannot verify that the WAL is complete up to {target}: its last commit is from "
@@ -172,7 +172,7 @@ class Planner:
             )
             final = next(commits, WalRecord(0))
             if final.time is None or final.time <= time:
-                return self._to_lsn(backup, history, final.lsn)
+                return self._plan_to_lsn(backup, history, final.lsn)
         return RecoveryPlan(backup.label, backup.repository, backup.size, history.timeline, time=target.value)
 
     def _newest_backup(
@@ -186,20 +186,20 @@ class Planner:
             raise AgentError(f"every backup before {target} has corrupt pages; --allow-damaged restores one")
         if older:
             raise AgentError(f"every backup before {target} has failed its restore test")
-        earliest = format_time(min(each.earliest for each in self.catalog.backups))
+        earliest = format_time(min(each.earliest_recovery_target for each in self.catalog.backups))
         raise AgentError(f"no backup is older than {target}; the oldest backup is from {earliest}")
 
-    def _to_lsn(
+    def _plan_to_lsn(
         self, backup: SeenBackup, history: History, lsn: int, *, exclusive: bool = False
     ) -> RecoveryPlan:
         needed = max(lsn, backup.stop_lsn - 1) // self.catalog.segment_size
-        if self.catalog.first_missing(history, backup.start_lsn) <= needed:
-            raise self._gap(backup, history)
+        if self.catalog.first_missing_segment(history, backup.start_lsn) <= needed:
+            raise self._missing_wal_error(backup, history)
         return RecoveryPlan(backup.label, backup.repository, backup.size, history.timeline, lsn, exclusive)
 
-    def _gap(self, backup: SeenBackup, history: History) -> AgentError:
+    def _missing_wal_error(self, backup: SeenBackup, history: History) -> AgentError:
         size = self.catalog.segment_size
-        missing = self.catalog.first_missing(history, backup.start_lsn)
+        missing = self.catalog.first_missing_segment(history, backup.start_lsn)
         message = f"{MISSING_WAL} segment {history.segment(missing, size)}"
         if missing * size < backup.stop_lsn:
             return AgentError(f"{message}, without which backup {backup.label} is inconsistent")
@@ -209,24 +209,29 @@ class Planner:
             f"(--to lsn:{format_lsn(last.lsn)})"
         )
 
-    def window(self, timeline: int, now: Position | None) -> list[tuple[datetime, datetime | None]]:
+    def recovery_window(self, timeline: int, now: Position | None) -> list[tuple[datetime, datetime | None]]:
         """Return the time ranges that can be restored, oldest first; the last one may end at None: now."""
         merged: list[tuple[datetime, datetime | None]] = []
-        for period in reversed(list(self.catalog.periods(self.catalog.history(timeline)))):
-            for start, end in self._ranges(period, now):
+        for period in reversed(list(self.catalog.served_periods(self.catalog.history(timeline)))):
+            for start, end in self._restorable_ranges(period, now):
                 joins = merged and start <= (merged[-1][1] or start)
                 merged.append((merged.pop()[0] if joins else start, end))
         return merged
 
-    def _ranges(self, period: Period, now: Position | None) -> Iterator[tuple[datetime, datetime | None]]:
-        history, known, limit = period.history, _known_end(period, now), 0
+    def _restorable_ranges(
+        self, period: Period, now: Position | None
+    ) -> Iterator[tuple[datetime, datetime | None]]:
+        history, known, limit = period.history, _known_last_commit(period, now), 0
         for backup in self.catalog.backups_on(history):
             if not backup.usable or backup.start_lsn < limit:
                 continue
-            limit = self.catalog.first_missing(history, backup.start_lsn) * self.catalog.segment_size
+            limit = self.catalog.first_missing_segment(history, backup.start_lsn) * self.catalog.segment_size
             if limit < backup.stop_lsn:
                 continue
-            start, end = max(backup.earliest, period.start), period.end.time if period.end else None
+            start, end = (
+                max(backup.earliest_recovery_target, period.start),
+                period.end.time if period.end else None,
+            )
             if known is None or limit <= known.lsn:
                 last = self.last_commit(history, limit).time
                 end = min(last, end or last)
@@ -239,7 +244,7 @@ class Planner:
         backups = [each for each in self.catalog.backups_on(history) if each.usable]
         for gap in self.catalog.gaps(history):
             before = any(each.stop_lsn <= gap.start * size for each in backups)
-            after = [each.earliest for each in backups if each.start_lsn >= gap.stop * size]
+            after = [each.earliest_recovery_target for each in backups if each.start_lsn >= gap.stop * size]
             yield {
                 "first": history.segment(gap[0], size),
                 "last": history.segment(gap[-1], size),
@@ -248,7 +253,7 @@ class Planner:
             }
 
 
-def _known_end(period: Period, now: Position | None) -> Position | None:
+def _known_last_commit(period: Period, now: Position | None) -> Position | None:
     """Return the last commit of a period, if it is certain that there was no later one."""
     if period.end is None:
         return now

@@ -16,10 +16,10 @@ from kbpg.backup.agent import AgentError, cluster, host
 from kbpg.backup.agent.catalog import EPOCH, Cutover, Position
 from kbpg.backup.agent.instance import Instance, quote_ident, quote_literal
 from kbpg.backup.agent.sources import WalSources
-from kbpg.backup.agent.spool import Spool, holds_wal, ready_files
+from kbpg.backup.agent.spool import Spool, contains_named_segment, ready_files
 from kbpg.backup.agent.wal import is_segment, timeline_of
 
-SUSPENDED = "kbpg-suspended.json"
+SUSPENDED_JOBS_FILE = "kbpg-suspended.json"
 """In a data directory: the statements, by database, that re-enable its subscriptions and pg_cron jobs."""
 _SUBSCRIPTIONS = """
 select subname from pg_subscription
@@ -29,8 +29,8 @@ select subname from pg_subscription
 
 def set_passwords(copy: Instance, roles: Mapping[str, Mapping[str, str]]) -> None:
     """Give each role its `verifier` and `attributes`, creating it if it is newer than the recovery target."""
-    existing = copy.column("select rolname from pg_roles")
-    expired = copy.column("select rolname from pg_roles where rolvaliduntil < now()")
+    existing = copy.query_column("select rolname from pg_roles")
+    expired = copy.query_column("select rolname from pg_roles where rolvaliduntil < now()")
     statements = []
     for name, role in roles.items():
         verb, validity = (
@@ -44,17 +44,17 @@ def set_passwords(copy: Instance, roles: Mapping[str, Mapping[str, str]]) -> Non
     copy.execute("\n".join(statements))
 
 
-def suspend_jobs(copy: Instance) -> None:
+def suspend_subscriptions_and_cron(copy: Instance) -> None:
     """Disable subscriptions and pg_cron jobs until after the cutover: Patroni starts the copy before it."""
-    file = copy.path / SUSPENDED
+    file = copy.path / SUSPENDED_JOBS_FILE
     resume = json.loads(file.read_text(encoding="utf-8")) if file.exists() else []
     suspend = []
     for database in copy.databases():
-        for name in map(quote_ident, copy.column(_SUBSCRIPTIONS, database)):
+        for name in map(quote_ident, copy.query_column(_SUBSCRIPTIONS, database)):
             suspend.append((database, f"alter subscription {name} disable"))
             resume.append((database, f"alter subscription {name} enable"))
         if copy.execute("select 1 from pg_extension where extname = 'pg_cron'", database):
-            for job in copy.column("select jobid from cron.job where active", database):
+            for job in copy.query_column("select jobid from cron.job where active", database):
                 suspend.append((database, f"update cron.job set active = false where jobid = {job:d}"))  # noqa: S608
                 resume.append((database, f"update cron.job set active = true where jobid = {job:d}"))  # noqa: S608
     if resume:
@@ -64,14 +64,14 @@ def suspend_jobs(copy: Instance) -> None:
         copy.execute(statement, database)
 
 
-def release() -> None:
+def resume_archiving_and_jobs() -> None:
     """After the cutover: start archiving, subscriptions and scheduled jobs."""
-    (host.DATA / host.HOLD).unlink(missing_ok=True)
+    (host.DATA / host.ARCHIVE_HOLD_FILE).unlink(missing_ok=True)
     with suppress(FileNotFoundError):
-        for database, statement in json.loads((host.DATA / SUSPENDED).read_text(encoding="utf-8")):
+        for database, statement in json.loads((host.DATA / SUSPENDED_JOBS_FILE).read_text(encoding="utf-8")):
             with cluster.connect(database=database) as connection:
                 connection.execute(statement)
-        (host.DATA / SUSPENDED).unlink()
+        (host.DATA / SUSPENDED_JOBS_FILE).unlink()
 
 
 def remove_inherited_markers() -> None:
@@ -79,7 +79,9 @@ def remove_inherited_markers() -> None:
 
     With them it would never archive, and keep all its WAL. A copy that waits for its cutover does not stream.
     """
-    markers = [file for name in (host.HOLD, SUSPENDED) if (file := host.DATA / name).exists()]
+    markers = [
+        file for name in (host.ARCHIVE_HOLD_FILE, SUSPENDED_JOBS_FILE) if (file := host.DATA / name).exists()
+    ]
     if not markers:
         return
     status = cluster.local_status()  # queried now: the directory may just have been swapped
@@ -93,7 +95,11 @@ def describe_cutover(before: Path, timeline: int) -> Cutover | None:
     """Return the cutover from the data in `before` to `timeline`, and queue its remaining WAL for upload."""
     stanza = host.own_stanza()
     sources, spool = WalSources(stanza), Spool(stanza)
-    segments = [each for each in before.glob("pg_wal/*") if is_segment(each.name) and holds_wal(each, stanza)]
+    segments = [
+        each
+        for each in before.glob("pg_wal/*")
+        if is_segment(each.name) and contains_named_segment(each, stanza)
+    ]
     if not segments:
         return None
     sources.add_files([*segments, *before.glob("pg_wal/*.history")])
@@ -104,7 +110,7 @@ def describe_cutover(before: Path, timeline: int) -> Cutover | None:
         last = sources.planner.last_commit(history)
         unarchived.add(before / "pg_wal" / history.segment(last.lsn // size, size))
     for path in sorted(unarchived):
-        if path.exists() and host.spare_bytes(before, 1, 64 << 20) > 0:
+        if path.exists() and host.free_bytes_above_reserve(before, 1, 64 << 20) > 0:
             spool.add(path)
     stopped = datetime.fromtimestamp(max(each.stat().st_mtime for each in segments), UTC)
     return Cutover(timeline, max(stopped, last.time), last) if history.timeline < timeline else None
@@ -121,11 +127,13 @@ def describe_cutover_without_primary(before: Path, timeline: int) -> Cutover:
 
 def detach_from_source(copy: Instance, roles: Mapping[str, object]) -> None:
     """Turn a copy into a clone: nothing in it opens, feeds from or archives into the cluster it came from."""
-    suspend_jobs(copy)
-    (copy.path / SUSPENDED).unlink(missing_ok=True)
+    suspend_subscriptions_and_cron(copy)
+    (copy.path / SUSPENDED_JOBS_FILE).unlink(missing_ok=True)
     # Dropping a subscription would otherwise drop the source's slot on the publisher
     copy.execute("update pg_subscription set subslotname = null")
-    others = set(copy.column("select rolname from pg_authid where rolpassword is not null")) - set(roles)
+    others = set(copy.query_column("select rolname from pg_authid where rolpassword is not null")) - set(
+        roles
+    )
     copy.execute("".join(f"alter role {quote_ident(name)} password null;" for name in others))
     copy.stop()
     _change_system_identifier(copy.path)

@@ -18,7 +18,7 @@ from kbpg.backup.agent import AgentError, cluster, datadirs, host, tablespaces
 from kbpg.backup.agent.catalog import SeenBackup
 from kbpg.backup.agent.instance import Instance
 from kbpg.backup.agent.planner import RecoveryPlan
-from kbpg.backup.agent.repository import Repo, repos, run, run_with_progress
+from kbpg.backup.agent.repository import Repo, repos, run_pgbackrest, run_with_progress
 from kbpg.backup.agent.sources import WalSources
 from kbpg.backup.agent.wal import History, format_lsn, history_name, is_segment, segment_number, timeline_of
 
@@ -33,17 +33,17 @@ _HISTORIES = "select name, pg_read_file('pg_wal/' || name) from pg_ls_waldir() w
 _INVALID_DATABASES = "select datname from pg_database where datconnlimit = -2"
 
 
-def guarding_disks(progress: Progress, percent: int, least: int = host.SMALLEST_RESERVE) -> Progress:
+def with_disk_space_guard(progress: Progress, percent: int, least: int = host.SMALLEST_RESERVE) -> Progress:
     """Wrap `progress` so that recovery is aborted before it fills a disk that the live replica uses."""
 
-    def spare(disk: Path) -> int:
-        return host.spare_bytes(disk, percent, least)
+    def free_bytes(disk: Path) -> int:
+        return host.free_bytes_above_reserve(disk, percent, least)
 
     # A mount that is low already may have nothing to do with tablespaces: abort only if it gets lower
-    floors = {disk: min(0, spare(disk) - (16 << 20)) for disk in tablespaces.disks()}
+    floors = {disk: min(0, free_bytes(disk) - (16 << 20)) for disk in tablespaces.writable_directories()}
 
     def report(phase: str, done: float) -> None:
-        if any(spare(disk) < floor for disk, floor in floors.items()):
+        if any(free_bytes(disk) < floor for disk, floor in floors.items()):
             raise AgentError("not enough disk space: the restore was stopped before it filled the disk")
         progress(phase, done)
 
@@ -60,22 +60,22 @@ def recover(copy: Instance, sources: WalSources, plan: RecoveryPlan, progress: P
         raise AgentError("; ".join([f"backup {plan.backup} is no longer available", *sources.errors]))
     history = sources.catalog.history(plan.timeline)
     _restore_files(copy, Repo(backup.repository, sources.stanza), backup, progress)
-    _replay(copy, sources, backup, plan, progress)
-    reached = _correct_history(copy).forks[-1]
+    _replay_wal(copy, sources, backup, plan, progress)
+    reached = _correct_timeline_history(copy).forks[-1]
     expected = max(plan.lsn - PAGE_HEADER * plan.exclusive, backup.stop_lsn)
     if not history.contains(reached.timeline, reached.lsn) or reached.lsn < expected:
         raise AgentError(f"recovery stopped before its target, at {format_lsn(reached.lsn)}")
-    invalid = copy.column(_INVALID_DATABASES)
+    invalid = copy.query_column(_INVALID_DATABASES)
     if invalid and (plan.time or plan.exclusive):
         # DROP DATABASE takes effect before its commit record. Stop right after the previous commit instead
         last = sources.planner.last_commit(history, reached.lsn)
-        datadirs.delete(copy.path)
+        datadirs.force_delete_copy(copy.path)
         return recover(copy, sources, replace(plan, lsn=last.lsn, exclusive=False, time=""), progress)
     return {
         "backup": backup.label,
         "timeline": reached.timeline,
         "lsn": format_lsn(reached.lsn),
-        "last_commit": copy.column("select pg_last_xact_replay_timestamp()")[0],
+        "last_commit": copy.query_column("select pg_last_xact_replay_timestamp()")[0],
         "invalid_databases": invalid,
     }
 
@@ -85,22 +85,22 @@ def _restore_files(copy: Instance, repo: Repo, backup: SeenBackup, progress: Pro
     copy.path.mkdir(mode=0o700)
     options = [f"--pg1-path={copy.path}", f"--set={backup.label}", "--target-timeline=current"]
     options.append(f"--process-max={min(8, os.cpu_count() or 1)}")
-    for each in repo.details(backup.label).get("tablespace") or ():
-        own = tablespaces.storage(copy.path, Path(each["destination"]))
+    for each in repo.backup_details(backup.label).get("tablespace") or ():
+        own = tablespaces.storage_path(copy.path, Path(each["destination"]))
         own.mkdir(parents=True, exist_ok=True)
         options.append(f"--tablespace-map={each['oid']}={own}")
-    if backup.error and b"--checksum-page-error" in run(["pgbackrest", "help", "restore"]):
+    if backup.error and b"--checksum-page-error" in run_pgbackrest(["pgbackrest", "help", "restore"]):
         options.append("--no-checksum-page-error")  # 2.60 and later refuse such a backup by default
     argv = repo.argv("restore", *options, level="detail")
     run_with_progress(argv, lambda percent: progress("restoring files", percent))
     copy.clear_recovery_settings()
-    (copy.path / host.HOLD).unlink(missing_ok=True)
+    (copy.path / host.ARCHIVE_HOLD_FILE).unlink(missing_ok=True)
 
 
-def _replay(
+def _replay_wal(
     copy: Instance, sources: WalSources, backup: SeenBackup, plan: RecoveryPlan, progress: Progress
 ) -> None:
-    datadirs.add_histories(copy.path, sources.catalog.histories.values())
+    datadirs.add_history_files(copy.path, sources.catalog.histories.values())
     options = {"recovery_target_timeline": str(plan.timeline), "recovery_target_action": "promote"}
     if plan.time:
         options["recovery_target_time"] = plan.time
@@ -111,7 +111,7 @@ def _replay(
         options["recovery_target_inclusive"] = "off" if plan.exclusive else "on"
     tablespaces.prepare_replay(copy.path)
     feeder = WalFeeder(sources, sources.catalog.history(plan.timeline), backup.start_lsn)
-    with feeder.serving(copy.path / "kbpg-wal") as command:
+    with feeder.serve_restore_command(copy.path / "kbpg-wal") as command:
         while not copy.is_running():
             try:
                 copy.start(
@@ -122,11 +122,11 @@ def _replay(
                 missing = re.search('directory "(.+)" does not exist$', str(error))
                 if feeder.error or not missing or Path(missing[1]).exists():
                     raise AgentError(feeder.error or str(error)) from error
-                tablespaces.redirect(copy.path, Path(missing[1]))
+                tablespaces.redirect_location_to_copy(copy.path, Path(missing[1]))
     tablespaces.finish_replay(copy.path)
 
 
-def _correct_history(copy: Instance) -> History:
+def _correct_timeline_history(copy: Instance) -> History:
     """Return the history of the copy's new timeline, and drop timelines it never reached from the file.
 
     pg_rewind and pgBackRest assume that the LSNs in a history file ascend.
@@ -151,13 +151,15 @@ class WalFeeder:
 
     def __init__(self, sources: WalSources, history: History, start_lsn: int) -> None:
         self._sources, self._history, self._size = sources, history, sources.catalog.segment_size
-        self._numbers = range(start_lsn // self._size, sources.catalog.first_missing(history, start_lsn))
+        self._numbers = range(
+            start_lsn // self._size, sources.catalog.first_missing_segment(history, start_lsn)
+        )
         self._downloads: dict[int, Future[Path]] = {}
         self._finished = threading.Event()
         self.percent, self.error = 0.0, ""
 
     @contextmanager
-    def serving(self, directory: Path) -> Iterator[str]:
+    def serve_restore_command(self, directory: Path) -> Iterator[str]:
         """Serve from a new `directory`, and yield the restore_command."""
         directory.mkdir()
         for name in ("request", "reply"):
@@ -171,7 +173,7 @@ class WalFeeder:
 
             def serve() -> None:
                 while name := requests.readline().decode().strip():
-                    replies.write(b"ok\n" if self._provide(name, directory, pool) else b"missing\n")
+                    replies.write(b"ok\n" if self._provide_segment(name, directory, pool) else b"missing\n")
 
             server = pool.submit(serve)
             try:
@@ -185,7 +187,7 @@ class WalFeeder:
                 server.result()
         shutil.rmtree(directory)
 
-    def _provide(self, name: str, directory: Path, pool: ThreadPoolExecutor) -> bool:
+    def _provide_segment(self, name: str, directory: Path, pool: ThreadPoolExecutor) -> bool:
         number = segment_number(name, self._size) if is_segment(name) else -1
         if number not in self._numbers or name != self._history.segment(number, self._size):
             return False
@@ -221,7 +223,7 @@ def start_new_timeline(copy: Instance) -> None:
         with cluster.connect(primary["host"]) as connection:
             for name, text in connection.execute(_HISTORIES):
                 histories |= History.parse(timeline_of(name), text).with_ancestors()
-    datadirs.add_histories(copy.path, histories.values())
+    datadirs.add_history_files(copy.path, histories.values())
     copy.clear_recovery_settings()
     (copy.path / "recovery.signal").touch()
     copy.start({"restore_command": "false", "recovery_target_timeline": "current"})

@@ -38,11 +38,11 @@ class PgBackRestError(AgentError):
     """pgBackRest failed with the exit code `code`."""
 
     def __init__(self, code: int, output: str) -> None:
-        super().__init__(error_in(output) or f"pgBackRest exited with code {code}")
+        super().__init__(parse_first_error(output) or f"pgBackRest exited with code {code}")
         self.code = code
 
 
-def error_in(output: str) -> str:
+def parse_first_error(output: str) -> str:
     """Return the first error in pgBackRest's output, without timestamps and hints."""
     lines = [line.strip() for line in output.replace("ASSERT: ", "ERROR: ").splitlines() if line.strip()]
     first = next((number for number, line in enumerate(lines) if "ERROR: " in line), None)
@@ -61,7 +61,7 @@ def _openssh_fingerprints(text: str) -> str:
     )
 
 
-def run(
+def run_pgbackrest(
     argv: Sequence[str], timeout: float = TRANSFER_TIMEOUT, env: Mapping[str, str] | None = None
 ) -> bytes:
     """Run pgBackRest and return its output."""
@@ -138,12 +138,12 @@ class Repo:
     stanza: str
 
     @property
-    def _config(self) -> Path:
+    def _config_path(self) -> Path:
         return host.CONFIG / f"repo{self.number}.conf"
 
     def argv(self, action: str, *options: str, level: str = "warn") -> list[str]:
         """Return a pgBackRest command line."""
-        argv = ["pgbackrest", f"--config={self._config}", f"--log-level-console={level}"]
+        argv = ["pgbackrest", f"--config={self._config_path}", f"--log-level-console={level}"]
         if self.stanza:
             argv.append(f"--stanza={self.stanza}")
         if action not in ("archive-push", "check", "stanza-create"):
@@ -159,7 +159,7 @@ class Repo:
 
     def info(self, *options: str) -> list[dict[str, Any]]:
         """Return `pgbackrest info` for the clusters of this name. Other clusters may have other keys."""
-        output = run(
+        output = run_pgbackrest(
             self.argv("info", QUICK, "--output=json", *options), TRANSFER_TIMEOUT if options else INFO_TIMEOUT
         )
         own = re.compile(rf"{re.escape(host.settings().cluster)}-\d+|\[invalid]")
@@ -175,7 +175,7 @@ class Repo:
         """Return the stanza's backups, oldest first."""
         return [SeenBackup.parse(each) for stanza in self.info() for each in stanza.get("backup") or ()]
 
-    def details(self, label: str) -> dict[str, Any]:
+    def backup_details(self, label: str) -> dict[str, Any]:
         """Return one backup with its tablespaces and its files with corrupt pages."""
         for stanza in self.info(f"--set={label}"):
             for backup in stanza.get("backup") or ():
@@ -191,18 +191,20 @@ class Repo:
 
     def create_stanza(self) -> None:
         """Create the stanza unless it exists."""
-        run(self.argv("stanza-create", QUICK), 2 * INFO_TIMEOUT, env=cluster.environment())
+        run_pgbackrest(self.argv("stanza-create", QUICK), 2 * INFO_TIMEOUT, env=cluster.libpq_environment())
 
     def annotate(self, label: str, values: Mapping[str, str]) -> None:
         """Set annotations of a backup; an empty value removes one."""
-        run(self.argv("annotate", f"--set={label}", *(f"--annotation={k}={v}" for k, v in values.items())))
+        run_pgbackrest(
+            self.argv("annotate", f"--set={label}", *(f"--annotation={k}={v}" for k, v in values.items()))
+        )
 
-    def files(self, directory: str, *, recurse: bool = False) -> dict[str, ArchivedFile]:
+    def list_files(self, directory: str, *, recurse: bool = False) -> dict[str, ArchivedFile]:
         """List a directory, by the names that the files had in pg_wal."""
         options = (TRANSFER, "--recurse") if recurse else (QUICK,)
         listed, found = (
             json.loads(
-                run(
+                run_pgbackrest(
                     self.argv("repo-ls", *options, "--output=json", directory),
                     LISTING_TIMEOUT if recurse else INFO_TIMEOUT,
                 )
@@ -217,22 +219,22 @@ class Repo:
                 found[name] = ArchivedFile(f"{directory}/{path}", file["time"], checksum, file["size"])
         return found
 
-    def archive(self) -> dict[str, ArchivedFile]:
+    def list_wal_archive(self) -> dict[str, ArchivedFile]:
         """List the whole WAL archive."""
-        return self.files(f"archive/{self.stanza}", recurse=True)
+        return self.list_files(f"archive/{self.stanza}", recurse=True)
 
-    def find(self, names: Iterable[str]) -> dict[str, ArchivedFile]:
+    def find_archived_files(self, names: Iterable[str]) -> dict[str, ArchivedFile]:
         """List only the directories of the archive that these files belong in."""
         # A stanza never sees a second system identifier, so its archive ID is always VERSION-1
         version = host.settings().postgresql
         found: dict[str, ArchivedFile] = {}
         for directory in {f"/{name[:16]}" if is_segment(name[:24]) else "" for name in names}:
-            found |= self.files(f"archive/{self.stanza}/{version}-1{directory}")
+            found |= self.list_files(f"archive/{self.stanza}/{version}-1{directory}")
         return found
 
     def read(self, file: ArchivedFile, *, raw: bool = False) -> bytes:
         """Return a file's content, decrypted unless `raw`."""
-        return run(self.argv("repo-get", TRANSFER, *(["--raw"] if raw else []), file.path))
+        return run_pgbackrest(self.argv("repo-get", TRANSFER, *(["--raw"] if raw else []), file.path))
 
     def download(self, file: ArchivedFile, target: Path) -> None:
         """Write a WAL segment to `target` and verify its checksum.
@@ -249,26 +251,26 @@ class Repo:
 
     def remove(self, file: ArchivedFile) -> None:
         """Delete a file. pgBackRest 2.55 cannot do that through a repository server."""
-        run(self.argv("repo-rm", TRANSFER, file.path))
+        run_pgbackrest(self.argv("repo-rm", TRANSFER, file.path))
 
     def truncate(self, file: ArchivedFile) -> None:
         """Replace a file with an empty one, which needs no free space."""
-        run(self.argv("repo-put", TRANSFER, "--raw", file.path))
+        run_pgbackrest(self.argv("repo-put", TRANSFER, "--raw", file.path))
 
     def push(self, path: Path) -> None:
         """Archive a file. For WAL, hold `upload_lock`."""
-        run(self.argv("archive-push", TRANSFER, str(path)))
+        run_pgbackrest(self.argv("archive-push", TRANSFER, str(path)))
 
     def push_marker(self, name: str, content: bytes = b"") -> None:
         """Store a file of kbpg's own next to the timeline histories; pgBackRest ignores it there."""
         with tempfile.TemporaryDirectory() as directory:
             (path := Path(directory, name)).write_bytes(content)
-            run(self.argv("archive-push", QUICK, str(path)), INFO_TIMEOUT)
+            run_pgbackrest(self.argv("archive-push", QUICK, str(path)), INFO_TIMEOUT)
 
     @contextmanager
     def upload_lock(self) -> Iterator[None]:
         """Exclude this host's archive.sh: two uploads of a segment would write to the same temporary file."""
-        with self._config.open("rb") as file:
+        with self._config_path.open("rb") as file:
             fcntl.flock(file, fcntl.LOCK_EX)
             yield
 
@@ -315,7 +317,7 @@ def combined_info() -> list[dict[str, Any]]:
     return list(stanzas.values())
 
 
-def unreachable_in(info: Sequence[Mapping[str, Any]]) -> set[int]:
+def unreachable_repositories(info: Sequence[Mapping[str, Any]]) -> set[int]:
     """Return the repositories that `combined_info` could not read."""
     return {repo["key"] for each in info for repo in each["repo"] if repo["status"]["code"] == UNREADABLE}
 

@@ -11,13 +11,13 @@ from typing import Any
 from kbpg.backup.agent import AgentError, cluster, datadirs, host, tablespaces
 from kbpg.backup.agent.catalog import DISK_FULL, TEST_FAILED, TEST_PASSED
 from kbpg.backup.agent.instance import Instance
-from kbpg.backup.agent.jobs import Job, describe
+from kbpg.backup.agent.jobs import Job, describe_error
 from kbpg.backup.agent.planner import RecoveryPlan, Target
-from kbpg.backup.agent.recovery import guarding_disks, recover
+from kbpg.backup.agent.recovery import recover, with_disk_space_guard
 from kbpg.backup.agent.repository import PgBackRestError, Repo, repos
 from kbpg.backup.agent.sources import WalSources
 
-RESERVE = 10
+DISK_RESERVE_PERCENT = 10
 """Percent of each disk that a test leaves free for the live replica."""
 DAMAGE_CODES = (26, 29, 55, 95)
 """pgBackRest's ChecksumError, FormatError, FileMissingError and CryptoError."""
@@ -34,29 +34,29 @@ def run_test(job: Job, request: dict[str, Any]) -> dict[str, Any]:
     """
     error = ""
     try:
-        return _test(job, request.get("repository"))
+        return _test_newest_backup(job, request.get("repository"))
     except Exception as failure:
-        error = "" if isinstance(failure, DamagedBackup) else describe(failure)
+        error = "" if isinstance(failure, DamagedBackup) else describe_error(failure)
         raise
     finally:
         with suppress(AgentError):  # without a primary the scheduler removes it later
-            datadirs.remove(datadirs.copy_path(datadirs.TESTED))
+            datadirs.delete_copy_if_primary_runs(datadirs.copy_path(datadirs.TESTED))
         host.write_state("restore-test", {"error": error})
 
 
-def _test(job: Job, number: int | None) -> dict[str, Any]:
+def _test_newest_backup(job: Job, number: int | None) -> dict[str, Any]:
     status, copy = cluster.local_status(), Instance(datadirs.copy_path(datadirs.TESTED))
     if status is None or not status.timeline:
         raise AgentError("this replica is not streaming")
     if datadirs.copy_path(datadirs.RESTORED).exists():
         raise AgentError("this host holds the copy of a restore")
-    datadirs.remove(copy.path)
+    datadirs.delete_copy_if_primary_runs(copy.path)
     sources = WalSources(host.own_stanza())
     sources.add_files(host.DATA.glob("pg_wal/*.history"))
     sources.add_repositories([repo for repo in repos() if number in (None, repo.number)])
     plan = sources.planner.plan(Target(), status.timeline)
     needed = int((plan.size - tablespaces.bytes_on_mounts()) * 1.1)
-    if (spare := host.spare_bytes(host.DATA.parent, RESERVE)) < needed:
+    if (spare := host.free_bytes_above_reserve(host.DATA.parent, DISK_RESERVE_PERCENT)) < needed:
         raise AgentError(
             f"not enough disk space: a restore test needs {needed >> 20} MB, and {max(spare, 0) >> 20} MB are free "
             "beyond the reserve for the replica"
@@ -77,7 +77,7 @@ def _test(job: Job, number: int | None) -> dict[str, Any]:
 def _restore_and_verify(job: Job, copy: Instance, sources: WalSources, plan: RecoveryPlan) -> dict[str, Any]:
     started = time.monotonic()
     try:
-        reached = recover(copy, sources, plan, guarding_disks(job.report, RESERVE))
+        reached = recover(copy, sources, plan, with_disk_space_guard(job.report, DISK_RESERVE_PERCENT))
     except PgBackRestError as error:
         local = any(text in str(error) for text in (DISK_FULL, "certificate", "TLS"))
         if error.code in DAMAGE_CODES and not local:

@@ -13,27 +13,27 @@ from kbpg.backup.agent.catalog import EPOCH, Cutover, Position, SeenBackup
 from kbpg.backup.agent.instance import Instance
 from kbpg.backup.agent.jobs import DONE, FAILED, RUNNING, Job
 from kbpg.backup.agent.planner import RecoveryPlan, Target
-from kbpg.backup.agent.recovery import guarding_disks, recover, start_new_timeline
-from kbpg.backup.agent.repository import combined_info, repos, unreachable_in
+from kbpg.backup.agent.recovery import recover, start_new_timeline, with_disk_space_guard
+from kbpg.backup.agent.repository import combined_info, repos, unreachable_repositories
 from kbpg.backup.agent.sources import WalSources
 from kbpg.backup.agent.spool import Spool
 from kbpg.backup.agent.uploader import HEARTBEAT_INTERVAL
 
-QUIET = 2 * HEARTBEAT_INTERVAL + 5
+ARCHIVE_IDLE_TIMEOUT = 2 * HEARTBEAT_INTERVAL + 5
 """Seconds without an upload after which a cluster counts as lost."""
 Request = dict[str, Any]
 """`target`; `now`, a commit that the primary has just made, if there is one; `stanza` unless it is this
 cluster's; `down`, the repositories not to wait for again."""
 
 
-def _copy() -> Instance:
+def _restored_instance() -> Instance:
     return Instance(datadirs.copy_path(datadirs.RESTORED))
 
 
-def _sources(request: Request) -> WalSources:
-    sources = WalSources.everything(request.get("stanza") or host.own_stanza(), request.get("down", ()))
+def _wal_sources_for(request: Request) -> WalSources:
+    sources = WalSources.from_all_sources(request.get("stanza") or host.own_stanza(), request.get("down", ()))
     if not request.get("now"):
-        sources.add_unfinished()
+        sources.add_partial_segments()
     return sources
 
 
@@ -42,9 +42,9 @@ def list_backups() -> dict[str, Any]:
     info, status = combined_info(), cluster.local_status()
     # The last byte written: after a WAL switch, the next segment does not exist yet
     now = Position(status.timeline, status.lsn - 1, datetime.now(UTC)) if status and status.primary else None
-    sources = _sources({"now": now, "down": unreachable_in(info)})
+    sources = _wal_sources_for({"now": now, "down": unreachable_repositories(info)})
     timeline = now.timeline if now else sources.catalog.newest_timeline()
-    window = sources.planner.window(timeline, now)
+    window = sources.planner.recovery_window(timeline, now)
     return {
         "stanza": sources.stanza,
         "info": info,
@@ -59,19 +59,19 @@ def clusters_with_backups() -> dict[str, str]:
     newest = {
         each["name"]: SeenBackup.parse(each["backup"][-1]) for each in combined_info() if each["backup"]
     }
-    return {host.identifier_of(stanza): backup.ended.isoformat() for stanza, backup in newest.items()}
+    return {host.system_identifier_of(stanza): backup.ended.isoformat() for stanza, backup in newest.items()}
 
 
 def end_of_wal() -> tuple[int, int]:
     """Return the newest timeline and the last commit that a restore on this host would reach without a primary."""
-    sources = _sources({})
+    sources = _wal_sources_for({})
     timeline = sources.catalog.newest_timeline()
     return timeline, sources.planner.end_of_wal(sources.catalog.history(timeline)).lsn
 
 
-def plan(request: Request) -> dict[str, Any]:
+def plan_restore(request: Request) -> dict[str, Any]:
     """Return the recovery plan, the bytes that it needs on the data disk, and the repositories it had to skip."""
-    sources, now = _sources(request), None
+    sources, now = _wal_sources_for(request), None
     if given := request.get("now"):
         now = Position(given["timeline"], given["lsn"], datetime.fromisoformat(given["time"]))
     timeline = now.timeline if now else sources.catalog.newest_timeline()
@@ -99,7 +99,7 @@ def is_archiving(stanza: str) -> bool:
         return sources.last_upload
 
     first = last_upload()
-    deadline = time.monotonic() + min(QUIET, first + QUIET - time.time())
+    deadline = time.monotonic() + min(ARCHIVE_IDLE_TIMEOUT, first + ARCHIVE_IDLE_TIMEOUT - time.time())
     while (remaining := deadline - time.monotonic()) > 0:
         time.sleep(min(remaining, 5))
         if last_upload() != first:
@@ -110,7 +110,7 @@ def is_archiving(stanza: str) -> bool:
 def copy_state() -> dict[str, Any]:
     """Return the restore job, if its copy is being made or can be used; `idle` is the seconds since it finished."""
     state, loading = Job("restore").state(), Job("load").state()
-    if state.get("status") == RUNNING or (state.get("status") == DONE and _copy().path.exists()):
+    if state.get("status") == RUNNING or (state.get("status") == DONE and _restored_instance().path.exists()):
         now = time.time()
         finished = state.get("finished", now)
         used = now if loading.get("status") == RUNNING else max(finished, loading.get("finished", 0))
@@ -125,14 +125,14 @@ def remove_copy(name: str, *, force: bool = False) -> None:
     if name == datadirs.RESTORED:
         Job("load").cancel()
         Job("restore").cancel()
-    (datadirs.delete if force else datadirs.remove)(datadirs.copy_path(name))
+    (datadirs.force_delete_copy if force else datadirs.delete_copy_if_primary_runs)(datadirs.copy_path(name))
 
 
 def _stop_other_copies() -> None:
     """Free the socket. A restore test is cancelled, and runs again later."""
     Job("test").cancel()
     with suppress(AgentError):
-        datadirs.remove(datadirs.copy_path(datadirs.TESTED))
+        datadirs.delete_copy_if_primary_runs(datadirs.copy_path(datadirs.TESTED))
     for directory in host.DATA.parent.glob("pgdata.before-*"):
         Instance(directory).stop()
 
@@ -141,24 +141,24 @@ def run_restore(job: Job, request: Request) -> dict[str, Any]:
     """The job that makes the copy."""
     _stop_other_copies()
     Job("load").cancel()
-    copy, progress = _copy(), guarding_disks(job.report, 1, 32 << 20)
-    datadirs.delete(copy.path)
+    copy, progress = _restored_instance(), with_disk_space_guard(job.report, 1, 32 << 20)
+    datadirs.force_delete_copy(copy.path)
     try:
-        return recover(copy, _sources(request), RecoveryPlan(**request["plan"]), progress)
+        return recover(copy, _wal_sources_for(request), RecoveryPlan(**request["plan"]), progress)
     except BaseException:
-        datadirs.delete(copy.path)
+        datadirs.force_delete_copy(copy.path)
         raise
 
 
-def run_load(job: Job, request: dict[str, Any]) -> dict[str, Any]:
+def run_partial_load_job(job: Job, request: dict[str, Any]) -> dict[str, Any]:
     """The job that loads part of the copy into the primary. Renaming that part uses the copy up for any other."""
-    copy, selection = _copy(), partial.Selection(**request["selection"])
+    copy, selection = _restored_instance(), partial.Selection(**request["selection"])
     if not Job("restore").state().get("selection"):
         copy.start()
-        partial.check(copy, selection, request["primary"])
+        partial.check_selection_can_be_loaded(copy, selection, request["primary"])
         Job("restore").update(status=FAILED)  # if this job is killed now, the copy must not be used
         try:
-            partial.rename(copy, selection)
+            partial.rename_selection_in_copy(copy, selection)
         except AgentError:
             Job("restore").update(status=DONE)
             raise
@@ -167,12 +167,15 @@ def run_load(job: Job, request: dict[str, Any]) -> dict[str, Any]:
     copy.stop()
     (copy.path / "standby.signal").touch()
     copy.start({"hot_standby": "on", "recovery_target_timeline": "current"})
-    return {**partial.load(copy, selection, request["primary"]), "target": selection.target}
+    return {
+        **partial.load_selection_into_primary(copy, selection, request["primary"]),
+        "target": selection.target,
+    }
 
 
-def start_copy() -> None:
+def start_restored_instance() -> None:
     """Start the copy again after a restart of the container."""
-    _copy().start()
+    _restored_instance().start()
 
 
 def prepare_cutover(name: str, roles: dict[str, dict[str, str]]) -> int:
@@ -185,7 +188,7 @@ def prepare_cutover(name: str, roles: dict[str, dict[str, str]]) -> int:
         start_new_timeline(copy)
     try:
         promotion.set_passwords(copy, roles)
-        promotion.suspend_jobs(copy)
+        promotion.suspend_subscriptions_and_cron(copy)
     finally:
         copy.stop()
     return host.control_data(copy.path).timeline
@@ -193,7 +196,7 @@ def prepare_cutover(name: str, roles: dict[str, dict[str, str]]) -> int:
 
 def prepare_bootstrap(request: dict[str, Any]) -> None:
     """Prepare the copy to be the first data of a new cluster; Patroni's bootstrap command only renames it."""
-    copy, job = _copy(), Job("restore")
+    copy, job = _restored_instance(), Job("restore")
     restored = job.state()["request"]
     copy.start()
     promotion.set_passwords(copy, request["roles"])

@@ -12,11 +12,11 @@ from kbpg.backup.agent.catalog import SeenBackup
 from kbpg.backup.agent.host import AgentSettings
 from kbpg.backup.agent.wal import History
 
-SLACK = timedelta(hours=1)
+FULL_BACKUP_TOLERANCE = timedelta(hours=1)
 """A full backup may be this early; otherwise it would slip to the next day."""
 
 
-def last_slot(at: Sequence[str], now: datetime) -> datetime:
+def last_scheduled_time(at: Sequence[str], now: datetime) -> datetime:
     """Return the most recent of the daily times `at`."""
     today = (now.replace(hour=int(each[:2]), minute=int(each[3:]), second=0, microsecond=0) for each in at)
     return max(slot if slot <= now else slot - timedelta(days=1) for slot in today)
@@ -33,10 +33,10 @@ def backup_due(
     full = [each for each in backups if each.kind == "full"]
     if not full:
         return "full"
-    if backups[-1].started >= last_slot(settings.at, now) and not urgent:
+    if backups[-1].started >= last_scheduled_time(settings.at, now) and not urgent:
         return None
     damaged = any(each.damaged for each in backups[backups.index(full[-1]) :])
-    expired = now - full[-1].started > timedelta(seconds=settings.full_every) - SLACK
+    expired = now - full[-1].started > timedelta(seconds=settings.full_every) - FULL_BACKUP_TOLERANCE
     return "full" if damaged or expired else "incr"
 
 
@@ -56,7 +56,7 @@ def full_backups_to_keep(
     The newest intact backup of the current `history` is always kept.
     """
     full = [each for each in backups if each.kind == "full"]
-    needed = limit or 1 + sum(each.earliest > oldest_target for each in full)
+    needed = limit or 1 + sum(each.earliest_recovery_target > oldest_target for each in full)
     intact = [each for each in backups if each.usable and history.contains(each.timeline, each.stop_lsn)]
     if not intact:
         return needed

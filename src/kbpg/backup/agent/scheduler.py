@@ -12,11 +12,11 @@ from typing import Any
 from kbpg.backup.agent import AgentError, backups, cluster, datadirs, host
 from kbpg.backup.agent.catalog import SeenBackup
 from kbpg.backup.agent.cluster import LocalStatus
-from kbpg.backup.agent.jobs import FAILED, INTERRUPTED, Job, describe
-from kbpg.backup.agent.repository import NO_BACKUP, OK, Repo, combined_info, repos, unreachable_in
+from kbpg.backup.agent.jobs import FAILED, INTERRUPTED, Job, describe_error
+from kbpg.backup.agent.repository import NO_BACKUP, OK, Repo, combined_info, repos, unreachable_repositories
 from kbpg.backup.agent.schedule import backup_due, restore_test_due
 from kbpg.backup.agent.sources import WalSources
-from kbpg.backup.agent.spool import Spool, holds_wal, local_history, ready_files
+from kbpg.backup.agent.spool import Spool, contains_named_segment, local_history, ready_files
 from kbpg.backup.agent.wal import History
 
 POLL_INTERVAL = 60.0
@@ -56,7 +56,7 @@ class RepoSchedule:
         self._next_scan = self._next_attempt = self._next_expiry = NEVER
         self._delay = 30.0
 
-    def scan(self, repo: Repo, history: History) -> None:
+    def scan_for_wal_gaps(self, repo: Repo, history: History) -> None:
         """Update `gaps`, and queue missing segments that are still in pg_wal."""
         started = time.monotonic()
         if started < self._next_scan:
@@ -73,7 +73,10 @@ class RepoSchedule:
             for path in (
                 host.DATA / "pg_wal" / name for name in names if name not in waiting | sources.conflicts
             ):
-                if holds_wal(path, repo.stanza) and host.spare_bytes(path, host.settings().disk_reserve) > 0:
+                if (
+                    contains_named_segment(path, repo.stanza)
+                    and host.free_bytes_above_reserve(path, host.settings().disk_reserve) > 0
+                ):
                     spool.add(path)
             if set(names) <= waiting - sources.conflicts:
                 continue
@@ -87,7 +90,7 @@ class RepoSchedule:
                 del suspects[names[0]]
         self.suspects = suspects
 
-    def work(self, repo: Repo, taken: Sequence[SeenBackup], history: History) -> None:
+    def expire_and_back_up_if_due(self, repo: Repo, taken: Sequence[SeenBackup], history: History) -> None:
         """Expire and back up, if either is due."""
         abandoned = bool(taken) and not history.contains(taken[-1].timeline, taken[-1].stop_lsn)
         urgent = abandoned or any(not gap["covered"] for gap in self.gaps)
@@ -110,7 +113,7 @@ class RepoSchedule:
                 request_poll()
             self.error, self._delay = "", 30.0
         except (AgentError, OSError) as error:
-            self.error = f"repository {repo.number}: {describe(error)}"
+            self.error = f"repository {repo.number}: {describe_error(error)}"
             host.log(self.error)
             self._next_attempt = time.monotonic() + self._delay
             self._delay = min(self._delay * 3, RETRY_INTERVAL)
@@ -127,7 +130,7 @@ class BackupScheduler:
 
     def tick(self, status: LocalStatus | None) -> None:
         """Poll if it is time, or if the role, the timeline or the settings have changed."""
-        if status is None or (host.DATA / host.HOLD).exists():
+        if status is None or (host.DATA / host.ARCHIVE_HOLD_FILE).exists():
             return
         seen, requested = (status.primary, status.timeline, host.settings()), host.STATE / "poll"
         if seen != self._seen:
@@ -148,7 +151,7 @@ class BackupScheduler:
             return
         taken = _backups_by_repository(info)
         if status.primary:
-            state |= self._on_primary(taken, local_history(status.timeline), idle=idle)
+            state |= self._run_primary_tasks(taken, local_history(status.timeline), idle=idle)
         if len(taken) == seen[2].repositories and not any(
             s.suspects or s.error for s in self._schedules.values()
         ):
@@ -157,7 +160,7 @@ class BackupScheduler:
 
     def _poll(self, *, create: bool) -> list[dict[str, Any]]:
         info = combined_info()
-        down = unreachable_in(info)
+        down = unreachable_repositories(info)
         existing = _backups_by_repository(info)
         missing = [repo for repo in repos() if create and repo not in existing and repo.number not in down]
         errors = []
@@ -171,22 +174,22 @@ class BackupScheduler:
             raise AgentError("; ".join(errors))
         return combined_info() if missing else info
 
-    def _on_primary(
+    def _run_primary_tasks(
         self, taken: dict[Repo, list[SeenBackup]], history: History, *, idle: bool
     ) -> dict[str, Any]:
         schedules = self._schedules = {repo: self._schedules.get(repo) or RepoSchedule() for repo in taken}
         corrupt = set[str]()
         for repo in (each for each in taken if taken[each]):
             with suppress(AgentError):  # it has just become unreachable, which the next poll reports
-                schedules[repo].scan(repo, history)
+                schedules[repo].scan_for_wal_gaps(repo, history)
                 corrupt.update(backups.corrupt_relations(repo, taken[repo][-1]))
 
-        def work() -> None:
+        def run_due_work() -> None:
             for repo, schedule in schedules.items():
-                schedule.work(repo, taken[repo], history)
+                schedule.expire_and_back_up_if_due(repo, taken[repo], history)
 
         if idle:
-            self._worker = Thread(target=work, daemon=True)
+            self._worker = Thread(target=run_due_work, daemon=True)
             self._worker.start()
         return {
             "gaps": [gap for each in schedules.values() for gap in each.gaps],
@@ -204,7 +207,7 @@ def schedule_restore_test(status: LocalStatus | None) -> None:
     if last.get("status") == INTERRUPTED:
         job.cancel()
     if (leftover := datadirs.copy_path(datadirs.TESTED)).exists():
-        datadirs.remove(leftover)
+        datadirs.delete_copy_if_primary_runs(leftover)
     # The list of backups must be newer than the last test, or it lacks that test's result
     if status is None or not status.timeline or not state.get("info") or state["at"] <= last.get("at", ""):
         return
@@ -227,7 +230,7 @@ def schedule_restore_test(status: LocalStatus | None) -> None:
     replicas = sorted(each["name"] for each in cluster.members() if each.get("state") == "streaming")
     in_use = any(host.DATA.parent.glob("pgdata.before-*/postmaster.pid")) or Job("restore").is_running()
     if (
-        replicas[:1] == [cluster.own_name()]
+        replicas[:1] == [cluster.local_node_name()]
         and not in_use
         and not datadirs.copy_path(datadirs.RESTORED).exists()
     ):

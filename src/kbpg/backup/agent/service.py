@@ -12,9 +12,9 @@ from typing import NoReturn
 from kbpg.backup.agent import cluster, datadirs, host, promotion
 from kbpg.backup.agent.catchup import fetch_removed_wal
 from kbpg.backup.agent.cluster import LocalStatus
-from kbpg.backup.agent.jobs import describe
+from kbpg.backup.agent.jobs import describe_error
 from kbpg.backup.agent.scheduler import BackupScheduler, request_poll, schedule_restore_test
-from kbpg.backup.agent.spool import Spool, age
+from kbpg.backup.agent.spool import Spool, file_age
 from kbpg.backup.agent.uploader import Uploader, clean_spool
 
 STATUS_INTERVAL = 5.0
@@ -38,25 +38,30 @@ class Service:
         tasks: list[Task] = [BackupScheduler().tick] if part != "rest" else []
         if part != "backups":
             tasks += [each.tick for each in self._uploaders]
-            tasks += [self._tend_spool, self._catch_up, self._finish_restores, schedule_restore_test]
+            tasks += [
+                self._clean_spool_and_write_state,
+                self._catch_up_from_archive,
+                self._finish_restores,
+                schedule_restore_test,
+            ]
         for task in tasks:
-            Thread(target=self._repeat, args=(task,), daemon=True).start()
+            Thread(target=self._run_task_forever, args=(task,), daemon=True).start()
         while True:
             time.sleep(STATUS_INTERVAL)
             self._status = cluster.local_status()
 
-    def _repeat(self, task: Task) -> NoReturn:
+    def _run_task_forever(self, task: Task) -> NoReturn:
         last_error = ""
         while True:
             try:
                 task(self._status)
                 last_error = ""
             except Exception as error:  # noqa: BLE001 (a task must outlive any failure)
-                if describe(error) != last_error:
-                    host.log(last_error := describe(error))
+                if describe_error(error) != last_error:
+                    host.log(last_error := describe_error(error))
             time.sleep(TASK_INTERVAL)
 
-    def _catch_up(self, status: LocalStatus | None) -> None:
+    def _catch_up_from_archive(self, status: LocalStatus | None) -> None:
         catching_up = False
         try:
             catching_up = fetch_removed_wal(status)
@@ -65,15 +70,17 @@ class Service:
 
     def _finish_restores(self, status: LocalStatus | None) -> None:
         """Do what a killed kbpg has left undone."""
-        held = any((host.DATA / name).exists() for name in (host.HOLD, promotion.SUSPENDED))
-        if held and status and status.primary and cluster.holds_lock(0):
-            promotion.release()
+        held = any(
+            (host.DATA / name).exists() for name in (host.ARCHIVE_HOLD_FILE, promotion.SUSPENDED_JOBS_FILE)
+        )
+        if held and status and status.primary and cluster.holds_leader_lock(0):
+            promotion.resume_archiving_and_jobs()
         promotion.remove_inherited_markers()
         while self._leftovers:
-            datadirs.remove(self._leftovers[-1])
+            datadirs.delete_copy_if_primary_runs(self._leftovers[-1])
             self._leftovers.pop()
 
-    def _tend_spool(self, status: LocalStatus | None) -> None:
+    def _clean_spool_and_write_state(self, status: LocalStatus | None) -> None:
         clean_spool()
         spool = Spool(host.own_stanza())
         spooled, discarded = spool.files(), spool.files("discarded")
@@ -89,7 +96,7 @@ class Service:
             ],
             "errors": {each.number: each.error for each in uploaders if each.error},
             "spooled": len(spooled),
-            "oldest_spooled": round(max(map(age, spooled), default=0)),
+            "oldest_spooled": round(max(map(file_age, spooled), default=0)),
             "discarded": len(discarded),
             "catching_up": self._catching_up,
         }

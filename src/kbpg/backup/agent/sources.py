@@ -18,7 +18,7 @@ from kbpg.backup.agent import AgentError, host
 from kbpg.backup.agent.catalog import Catalog, Cutover, SeenBackup
 from kbpg.backup.agent.planner import MISSING_WAL, Planner, WalRecord
 from kbpg.backup.agent.repository import ArchivedFile, Repo, repos
-from kbpg.backup.agent.spool import Spool, holds_wal
+from kbpg.backup.agent.spool import Spool, contains_named_segment
 from kbpg.backup.agent.wal import (
     History,
     format_lsn,
@@ -70,11 +70,11 @@ class WalSources:
         self._partial: list[tuple[str, Fetch]] = []
 
     @classmethod
-    def everything(cls, stanza: str, skip: Collection[int] = ()) -> WalSources:
+    def from_all_sources(cls, stanza: str, skip: Collection[int] = ()) -> WalSources:
         """Return the reachable repositories, except those to `skip`, plus the spool and pg_wal."""
         sources, wal = cls(stanza), host.DATA / "pg_wal"
         # Listed before the repositories: a file that is uploaded and removed meanwhile is in one of the lists
-        local = sources._valid([*Spool(stanza).files(), *wal.glob("[0-9A-F]*")])
+        local = sources._without_invalid_segments([*Spool(stanza).files(), *wal.glob("[0-9A-F]*")])
         sources.add_files(each for each in local if each.suffix == ".history")
         sources.add_repositories([repo for repo in repos(stanza) if repo.number not in skip])
         sources.add_files(local)
@@ -84,7 +84,7 @@ class WalSources:
         """Add the backups and the archive of these repositories. Raises `AgentError` if none responds."""
 
         def query(repo: Repo) -> tuple[list[SeenBackup], dict[str, ArchivedFile]]:
-            return repo.backups(), repo.archive()
+            return repo.backups(), repo.list_wal_archive()
 
         with ThreadPoolExecutor() as pool:
             results = {repo: pool.submit(query, repo) for repo in chosen}
@@ -116,8 +116,10 @@ class WalSources:
         catalog.backups = sorted([*catalog.backups, *backups], key=lambda each: each.stop_lsn)
         self.repos.append(repo)
 
-    def _valid(self, paths: Iterable[Path]) -> list[Path]:
-        return [path for path in paths if not is_segment(path.name) or holds_wal(path, self.stanza)]
+    def _without_invalid_segments(self, paths: Iterable[Path]) -> list[Path]:
+        return [
+            path for path in paths if not is_segment(path.name) or contains_named_segment(path, self.stanza)
+        ]
 
     def add_files(self, paths: Iterable[Path]) -> None:
         """Add local segments, history files and cutover markers."""
@@ -129,10 +131,10 @@ class WalSources:
             elif cutover := Cutover.parse(path.name):
                 self.catalog.cutovers[cutover.timeline] = cutover
 
-    def add_unfinished(self) -> None:
+    def add_partial_segments(self) -> None:
         """Add the WAL after the last complete segment: `.partial` files, and what `backup.stream_wal` received."""
         for repo in (each for each in self.repos if each.number == host.settings().streamed):
-            streamed = repo.files(f"stream/{host.identifier_of(self.stanza)}", recurse=True)
+            streamed = repo.list_files(f"stream/{host.system_identifier_of(self.stanza)}", recurse=True)
             for name, file in sorted(streamed.items()):
                 if name.endswith(".history"):
                     self._add_history(name, partial(repo.read, file, raw=True))
@@ -143,25 +145,27 @@ class WalSources:
             segment = name[:24]
             if segment in self._archived or (name != segment and segment <= newest):
                 continue
-            if name == segment or self._extends(segment, fetch):
+            if name == segment or self._extends_timeline(segment, fetch):
                 self.catalog.segments.add(segment)
                 self._fetchers[segment].insert(0, fetch)
 
-    def _extends(self, name: str, fetch: Fetch) -> bool:
+    def _extends_timeline(self, name: str, fetch: Fetch) -> bool:
         """Return whether an incomplete segment adds to the end of its timeline; elsewhere it would hide a gap."""
         if any(each > name and each[:8] == name[:8] for each in self.catalog.segments):
             return False
-        return self._extent(name, fetch) > max(
-            (self._extent(name, f) for f in self._fetchers[name]), default=0
+        return self._last_commit_lsn(name, fetch) > max(
+            (self._last_commit_lsn(name, f) for f in self._fetchers[name]), default=0
         )
 
-    def _extent(self, name: str, fetch: Fetch) -> int:
+    def _last_commit_lsn(self, name: str, fetch: Fetch) -> int:
         """Return the LSN of the last commit in an incomplete segment; 0 if it holds no WAL."""
         size = self.catalog.segment_size
         number = segment_number(name, size)
         with tempfile.TemporaryDirectory() as directory:
             fetch(path := Path(directory, segment_name(1, number, size)))
-            if not holds_wal(path, self.stanza):  # pg_receivewal creates the file before its first record
+            if not contains_named_segment(
+                path, self.stanza
+            ):  # pg_receivewal creates the file before its first record
                 return 0
             # 1: it may still hold the end of a record from the segment before
             return max(
@@ -187,7 +191,7 @@ class WalSources:
             except (AgentError, FileNotFoundError) as error:
                 errors.append(str(error))
                 continue
-            if holds_wal(target, self.stanza, name):
+            if contains_named_segment(target, self.stanza, name):
                 return
             errors.append("the file holds other WAL than its name says")
         raise AgentError(f"cannot read WAL segment {name}: {errors[0]}")
@@ -195,7 +199,7 @@ class WalSources:
     def _fetch_newly_archived(self, name: str, target: Path) -> None:
         """Fetch a segment that was local when it was listed, and has moved to the archive since."""
         for repo in self.repos:
-            if name not in self.conflicts and (file := repo.find([name]).get(name)):
+            if name not in self.conflicts and (file := repo.find_archived_files([name]).get(name)):
                 return repo.download(file, target)
         raise AgentError(f"{MISSING_WAL} it")
 

@@ -18,12 +18,12 @@ _PAGE_HEADER = struct.Struct("=8xQ8xQI")
 """xlp_pageaddr, xlp_sysid and xlp_seg_size of `XLogLongPageHeaderData`."""
 
 
-def holds_wal(path: Path, stanza: str, name: str = "") -> bool:
+def contains_named_segment(path: Path, stanza: str, name: str = "") -> bool:
     """Return whether a file holds the segment it is named after. A recycled or preallocated one does not."""
     try:
         with path.open("rb") as file:
             address, identifier, size = _PAGE_HEADER.unpack(file.read(_PAGE_HEADER.size))
-        if str(identifier) != host.identifier_of(stanza) or size != path.stat().st_size:
+        if str(identifier) != host.system_identifier_of(stanza) or size != path.stat().st_size:
             return False
     except (FileNotFoundError, struct.error):
         return False
@@ -36,7 +36,7 @@ def local_history(timeline: int) -> History:
     return History.parse(timeline, file.read_text(encoding="utf-8") if timeline > 1 else "")
 
 
-def age(path: Path) -> float:
+def file_age(path: Path) -> float:
     """Return the seconds since a file was written; 0 if it is gone."""
     with suppress(FileNotFoundError):
         return time.time() - path.stat().st_mtime
@@ -46,14 +46,16 @@ def age(path: Path) -> float:
 def ready_files(directory: Path, older_than: float = float("-inf")) -> list[Path]:
     """Return the files in a data directory's pg_wal that wait for archive_command."""
     wal = directory / "pg_wal"
-    return sorted(wal / each.stem for each in wal.glob("archive_status/*.ready") if age(each) >= older_than)
+    return sorted(
+        wal / each.stem for each in wal.glob("archive_status/*.ready") if file_age(each) >= older_than
+    )
 
 
 class Spool:
     """A cluster's directory under `.archive`; archive.sh describes its content."""
 
     def __init__(self, stanza: str) -> None:
-        self.root = host.DATA.parent / ".archive" / host.identifier_of(stanza)
+        self.root = host.DATA.parent / ".archive" / host.system_identifier_of(stanza)
 
     def path(self, directory: str, name: str) -> Path:
         """Return a path in a subdirectory, which is created if needed."""

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from kbpg.backup.agent import AgentError, host
 
-PRIVATE = ".kbpg"
+PRIVATE_DIRECTORY = ".kbpg"
 
 
 def real_path(path: Path) -> Path:
@@ -23,7 +23,7 @@ def real_path(path: Path) -> Path:
     return host.LIVE_MOUNTS / path.relative_to("/")
 
 
-def storage(directory: Path, location: Path) -> Path:
+def storage_path(directory: Path, location: Path) -> Path:
     """Return where a data directory keeps the tablespace whose live path is `location`.
 
     That is on the same mount, so that a cutover only renames it. If the tablespace takes up the whole mount it is on
@@ -35,25 +35,29 @@ def storage(directory: Path, location: Path) -> Path:
     if directory == host.DATA:
         return real_path(location)
     root = host.DATA.parent if location in mounts else real_path(max(mounts))
-    return root / PRIVATE / directory.name / location.relative_to("/")
+    return root / PRIVATE_DIRECTORY / directory.name / location.relative_to("/")
 
 
-def _links(directory: Path) -> Iterator[tuple[Path, Path, Path]]:
+def _tablespace_links(directory: Path) -> Iterator[tuple[Path, Path, Path]]:
     """Yield each link in pg_tblspc, the tablespace's live path, and where its files are now."""
     for link in [each for each in directory.glob("pg_tblspc/[0-9]*") if each.is_symlink()]:
         target = link.readlink()
-        parts = target.parts[target.parts.index(PRIVATE) + 2 :] if PRIVATE in target.parts else target.parts
-        yield link, Path("/", *parts), _resolve(target)
+        parts = (
+            target.parts[target.parts.index(PRIVATE_DIRECTORY) + 2 :]
+            if PRIVATE_DIRECTORY in target.parts
+            else target.parts
+        )
+        yield link, Path("/", *parts), _resolve_link_target(target)
 
 
-def _resolve(target: Path) -> Path:
-    return target if PRIVATE in target.parts else real_path(target)
+def _resolve_link_target(target: Path) -> Path:
+    return target if PRIVATE_DIRECTORY in target.parts else real_path(target)
 
 
 def require_mounted() -> None:
     """Raise `AgentError` if a live tablespace is outside `postgresql.mounts`, where replay could reach it."""
-    for _, location, _ in _links(host.DATA):
-        storage(host.DATA, location)
+    for _, location, _ in _tablespace_links(host.DATA):
+        storage_path(host.DATA, location)
 
 
 def _version_directory(directory: Path) -> str:
@@ -67,9 +71,9 @@ def _relink(link: Path, target: Path) -> None:
     host.fsync(link.parent)
 
 
-def redirect(copy: Path, location: Path) -> None:
+def redirect_location_to_copy(copy: Path, location: Path) -> None:
     """Make the replay of CREATE TABLESPACE at `location` write to the copy's own storage."""
-    own = storage(copy, location) / _version_directory(copy)
+    own = storage_path(copy, location) / _version_directory(copy)
     own.mkdir(parents=True, exist_ok=True)
     location.mkdir(parents=True, exist_ok=True)
     _relink(location / own.name, own)
@@ -82,14 +86,14 @@ def prepare_replay(copy: Path) -> None:
             raise AgentError(f"the backup container does not have {mount} yet: run kbpg apply-all")
         for link in mount.rglob("PG_*"):
             if link.is_symlink():
-                redirect(copy, link.parent)
-        redirect(copy, mount)
+                redirect_location_to_copy(copy, link.parent)
+        redirect_location_to_copy(copy, mount)
 
 
 def finish_replay(copy: Path) -> None:
     """Point tablespaces that replay created directly at the copy's storage."""
-    for link, location, _ in _links(copy):
-        _relink(link, storage(copy, location))
+    for link, location, _ in _tablespace_links(copy):
+        _relink(link, storage_path(copy, location))
 
 
 def move(directory: Path, destination: Path) -> None:
@@ -97,13 +101,13 @@ def move(directory: Path, destination: Path) -> None:
 
     The new link is created first, as `new-OID`, so that an interrupted move is completed before the next one.
     """
-    for link, location, _ in _links(directory):
+    for link, location, _ in _tablespace_links(directory):
         pending, name = link.with_name(f"new-{link.name}"), _version_directory(directory)
         if pending.is_symlink():
             _complete_move(link, pending, name)
-        target = location if destination == host.DATA else storage(destination, location)
+        target = location if destination == host.DATA else storage_path(destination, location)
         if link.readlink() != target:
-            if (_resolve(target) / name).exists():
+            if (_resolve_link_target(target) / name).exists():
                 raise AgentError(f"cannot move a tablespace to {target}: it holds other data")
             pending.symlink_to(target)
             host.fsync(link.parent)
@@ -111,7 +115,10 @@ def move(directory: Path, destination: Path) -> None:
 
 
 def _complete_move(link: Path, pending: Path, name: str) -> None:
-    source, target = _resolve(link.readlink()) / name, _resolve(pending.readlink()) / name
+    source, target = (
+        _resolve_link_target(link.readlink()) / name,
+        _resolve_link_target(pending.readlink()) / name,
+    )
     if source.exists() and not target.exists():
         try:
             target.parent.mkdir(parents=True, exist_ok=True)
@@ -141,24 +148,24 @@ def _rename_or_copy(source: Path, target: Path) -> None:
         new.rename(target)
 
 
-def disks() -> list[Path]:
+def writable_directories() -> list[Path]:
     """Return the directories that a copy may write to."""
     return [host.DATA.parent, *(real_path(Path(mount)) for mount in host.settings().mounts)]
 
 
 def remove(directory: Path) -> None:
     """Delete the private storage of a copy, or of data that was set aside."""
-    for root in disks():
+    for root in writable_directories():
         with suppress(FileNotFoundError):
-            shutil.rmtree(root / PRIVATE / directory.name)
+            shutil.rmtree(root / PRIVATE_DIRECTORY / directory.name)
         with suppress(OSError):
-            (root / PRIVATE).rmdir()
+            (root / PRIVATE_DIRECTORY).rmdir()
 
 
 def bytes_on_mounts() -> int:
     """Return the size of the live tablespaces whose copies do not go to the data disk."""
     total = 0
-    for _, location, now in _links(host.DATA):
+    for _, location, now in _tablespace_links(host.DATA):
         for file in now.rglob("*") if str(location) not in host.settings().mounts else ():
             with suppress(FileNotFoundError):
                 total += file.stat().st_size

@@ -14,7 +14,7 @@ from pathlib import Path
 from kbpg.backup.agent import AgentError, cluster, host
 from kbpg.backup.agent.repository import ArchivedFile, Repo, checksum_of, repos
 from kbpg.backup.agent.sources import conflict_marker
-from kbpg.backup.agent.spool import Spool, age, holds_wal, ready_files
+from kbpg.backup.agent.spool import Spool, contains_named_segment, file_age, ready_files
 from kbpg.backup.agent.wal import is_segment, timeline_of
 
 READY_GRACE = 3.0
@@ -44,7 +44,7 @@ class Uploader:
 
     def tick(self, status: cluster.LocalStatus | None) -> None:
         """Do one pass, and keep its error for the state file."""
-        if self.number > host.settings().repositories or (host.DATA / host.HOLD).exists():
+        if self.number > host.settings().repositories or (host.DATA / host.ARCHIVE_HOLD_FILE).exists():
             self.error = ""
             return
         repo, primary = Repo(self.number, host.own_stanza()), bool(status and status.primary)
@@ -66,7 +66,9 @@ class Uploader:
             for files in (ready_files(host.DATA, READY_GRACE), spool.files())
         )
         self.conflicts &= {each.name for each in ready}
-        archived = repo.find(each.name for each in (*ready, *spooled)) if ready or spooled else {}
+        archived = (
+            repo.find_archived_files(each.name for each in (*ready, *spooled)) if ready or spooled else {}
+        )
         if not primary:
             for path in ready:
                 with suppress(KeyError, FileNotFoundError):
@@ -76,7 +78,7 @@ class Uploader:
         due = [
             each
             for each in spooled
-            if each.name in archived or not is_segment(each.name) or age(each) > SPOOL_GRACE
+            if each.name in archived or not is_segment(each.name) or file_age(each) > SPOOL_GRACE
         ]
         if (ready or due) and (member := cluster.primary()):
             self._upload_exclusively(repo, member["host"], ready, due)
@@ -91,17 +93,17 @@ class Uploader:
                 return
             # In this order: a file that leaves the primary's queue meanwhile is in the archive
             current, queue = connection.execute(_PRIMARY_QUEUE).fetchall()[0]
-            queued, archived = set(queue), repo.find(each.name for each in (*ready, *spooled))
+            queued, archived = set(queue), repo.find_archived_files(each.name for each in (*ready, *spooled))
             for path in (each for each in spooled if each.name not in queued):
                 connection.execute("select")  # raises if the lock went away with the primary
                 if timeline_of(path.name) > timeline_of(current) or (
                     is_segment(path.name) and path.name >= current
                 ):
                     spool.set_aside(path, "is not in the primary's history")
-                elif problem := store(repo, path, archived.get(path.name)):
+                elif problem := upload_if_missing(repo, path, archived.get(path.name)):
                     spool.set_aside(path, problem)
             for path in (each for each in ready if each.name in queued):
-                problem = store(repo, path, archived.get(path.name))
+                problem = upload_if_missing(repo, path, archived.get(path.name))
                 # archive.sh moves segments of other timelines to the spool, so only this one's can block it
                 if problem and path.name in archived and timeline_of(path.name) == timeline_of(current):
                     self._report_conflict(repo, path.name, archived[path.name])
@@ -117,11 +119,11 @@ class Uploader:
             self.conflicts |= {name}
 
 
-def store(repo: Repo, path: Path, archived: ArchivedFile | None) -> str:
+def upload_if_missing(repo: Repo, path: Path, archived: ArchivedFile | None) -> str:
     """Upload a file unless the repository has it. Return why it must not be uploaded, or ""."""
     with suppress(FileNotFoundError):  # archived and removed meanwhile
         checksum = checksum_of(path)
-        if is_segment(path.name.removesuffix(".partial")) and not holds_wal(path, repo.stanza):
+        if is_segment(path.name.removesuffix(".partial")) and not contains_named_segment(path, repo.stanza):
             return "does not hold the WAL it is named after" if path.exists() else ""
         if archived and archived.checksum and archived.checksum != checksum:
             return f"differs from the file in repository {repo.number}"
@@ -143,9 +145,9 @@ def flush() -> None:
     files = [*spool.files(), *ready_files(host.DATA)]
     for repo in repos():
         with suppress(AgentError):
-            archived = repo.find(each.name for each in files)
+            archived = repo.find_archived_files(each.name for each in files)
             for path in files:
-                store(repo, path, archived.get(path.name))
+                upload_if_missing(repo, path, archived.get(path.name))
 
 
 def repair_conflicts() -> dict[str, list[str]]:
@@ -156,10 +158,14 @@ def repair_conflicts() -> dict[str, list[str]]:
     spool, segments, on_server = Spool(host.own_stanza()), set[str](), []
     ready = {each.name: each for each in ready_files(host.DATA) if is_segment(each.name)}
     for repo in repos():
-        archived = repo.find(ready)
+        archived = repo.find_archived_files(ready)
         for name, path in ready.items():
             theirs = archived.get(name)
-            if not theirs or not holds_wal(path, repo.stanza) or not store(repo, path, theirs):
+            if (
+                not theirs
+                or not contains_named_segment(path, repo.stanza)
+                or not upload_if_missing(repo, path, theirs)
+            ):
                 continue
             kept = spool.path("set-aside", f"{Path(theirs.path).name}.repository-{repo.number}")
             kept.write_bytes(repo.read(theirs))
@@ -182,12 +188,16 @@ def clean_spool() -> None:
     waiting = {each.name for each in (*ready_files(host.DATA), *spool.files())}
     for path in (
         *(each for each in markers if each.stem not in waiting),
-        *(each for each in spool.files("set-aside") if age(each) > KEEP_SET_ASIDE),
-        *(each for each in (*spool.files("discarded"), *spool.root.glob("spool/new-*")) if age(each) > DAY),
+        *(each for each in spool.files("set-aside") if file_age(each) > KEEP_SET_ASIDE),
+        *(
+            each
+            for each in (*spool.files("discarded"), *spool.root.glob("spool/new-*"))
+            if file_age(each) > DAY
+        ),
     ):
         path.unlink(missing_ok=True)
-    for path in (each for each in spool.files() if is_segment(each.name) and age(each) > 60):
-        if not settings.disk_reserve or host.spare_bytes(spool.root, settings.disk_reserve) >= 0:
+    for path in (each for each in spool.files() if is_segment(each.name) and file_age(each) > 60):
+        if not settings.disk_reserve or host.free_bytes_above_reserve(spool.root, settings.disk_reserve) >= 0:
             break
         path.unlink(missing_ok=True)
         spool.path("discarded", path.name).touch()

@@ -12,15 +12,15 @@ import psycopg
 
 from kbpg.backup.agent.planner import Target
 from kbpg.backup.operations import backups, restore, restore_copy
-from kbpg.backup.services.restore_state import Change
-from kbpg.cluster.replicas import leader
+from kbpg.backup.services.restore_state import Cutover
+from kbpg.cluster.replicas import find_primary
 from kbpg.cluster.switchover import switchover
 from kbpg.drills import host_faults
-from kbpg.drills.observer import Ground, Scene
-from kbpg.drills.workload import TABLE, Access, Attempt, AttemptOutcome
+from kbpg.drills.observer import DrillCluster, RunningDrill
+from kbpg.drills.workload import TABLE, AccessPath, Attempt, AttemptOutcome
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, KbpgError, Refused
-from kbpg.health.diagnose import examine
+from kbpg.health.diagnose import diagnose_cluster
 from kbpg.hosts import sql
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import DRILL_DATABASE
@@ -29,64 +29,69 @@ from kbpg.services.layout import PGBACKREST
 # --- Repository outage ---
 
 
-PORTS = {"sftp": 22, "s3": 443, "azure": 443, "gcs": 443}
+DEFAULT_REPOSITORY_PORTS = {"sftp": 22, "s3": 443, "azure": 443, "gcs": 443}
 """Default ports by repository type."""
-LOOK_EVERY = 5.0
-NAMED_WITHIN = 90.0
+DIAGNOSE_INTERVAL = 5.0
+DETECTION_TIMEOUT = 90.0
 """Seconds for `kbpg diagnose` to detect the outage: the primary's host polls once a minute, with a 30 s timeout."""
-ARCHIVED_WITHIN = 300.0
+ARCHIVE_TIMEOUT = 300.0
 """Seconds to archive all WAL afterwards: a hung attempt times out after 135 s, then PostgreSQL may wait 60 s."""
 
 
-def ports(inventory: Inventory) -> list[int]:
+def repository_ports(inventory: Inventory) -> list[int]:
     """Return the TCP ports of the repository servers; a shared directory has none."""
     backup = inventory.backup
     found = [
-        inventory.ports.backup if each.type == "host" else each.port or PORTS[each.type]
+        inventory.ports.backup if each.type == "host" else each.port or DEFAULT_REPOSITORY_PORTS[each.type]
         for each in (backup.repositories if backup else ())
         if each.type != "directory"
     ]
     return sorted(set(found))
 
 
-def cut_off_repository(scene: Scene) -> None:
+def inject_repository_outage(scene: RunningDrill) -> None:
     """Block all db hosts from the repositories for the drill's duration, and check that `kbpg diagnose` detects it.
 
     Raises `HostError`.
     """
     ground, began = scene.ground, scene.clock()
     for name in ground.context.db_names:
-        ground.links.ask(
-            name, lambda host: host_faults.cut_ports(host, ports(ground.context.inventory), scene.lasts)
+        ground.links.call_on_host(
+            name,
+            lambda host: host_faults.block_outgoing_ports(
+                host, repository_ports(ground.context.inventory), scene.lasts
+            ),
         )
     named = False
     while (left := began + scene.lasts - scene.clock()) > 0:
-        if not named and (seen := _diagnosed(ground)):
+        if not named and (seen := _diagnose_repository_problem(ground)):
             named = True
             scene.happened("named", f"kbpg diagnose: {seen}")
-        time.sleep(min(LOOK_EVERY, left))
+        time.sleep(min(DIAGNOSE_INTERVAL, left))
     if not named:
         scene.happened(
             "unnamed", "kbpg diagnose did not detect the outage: the primary's host checks only once a minute"
         )
-        if scene.lasts >= NAMED_WITHIN:
+        if scene.lasts >= DETECTION_TIMEOUT:
             scene.problems.append(
                 f"kbpg diagnose did not detect the repository outage within {scene.lasts:g} s"
             )
 
 
-def _diagnosed(ground: Ground) -> str:
+def _diagnose_repository_problem(ground: DrillCluster) -> str:
     """Return the first repository problem that `kbpg diagnose` finds, or ""."""
-    found = examine(ground.context, ground.links.connected).of("backup-repository")
+    found = diagnose_cluster(ground.context, ground.links.connected_hosts).findings_with_ids(
+        "backup-repository"
+    )
     return found[0].seen if found else ""
 
 
-def await_archive(scene: Scene) -> None:
+def wait_until_wal_archived(scene: RunningDrill) -> None:
     """Wait until all WAL written so far is archived. Raises `KbpgError` on timeout."""
     began = scene.clock()
-    site, primary = scene.ground.site, scene.ground.leader()
+    site, primary = scene.ground.site, scene.ground.current_primary()
     restore_copy.await_archived(
-        site, primary, restore_copy.mark_wal(site, primary)["segment"], ARCHIVED_WITHIN
+        site, primary, restore_copy.commit_and_switch_wal(site, primary)["segment"], ARCHIVE_TIMEOUT
     )
     scene.happened("archived", f"all WAL was archived {scene.clock() - began:.1f} s after the outage ended")
 
@@ -95,7 +100,7 @@ def await_archive(scene: Scene) -> None:
 
 
 @dataclass(frozen=True)
-class Moment:
+class ClockReading:
     """A time on the primary's clock, and the drill's clock just before (`asked`) and after (`known`) reading it."""
 
     at: datetime
@@ -103,91 +108,98 @@ class Moment:
     known: float
 
 
-def restorable(ground: Ground) -> str:
+def primary_if_no_restore_leftovers(ground: DrillCluster) -> str:
     """Return the primary's name. Raises `Refused` if an earlier restore left data that the drill would remove."""
-    if found := restore.kept(ground.site):
+    if found := restore.list_pre_restore_data(ground.site):
         raise Refused(
             f"data from before an earlier restore is still kept on {', '.join(found)}, and the drill would remove it",
             hint="kbpg restore --undo returns to that data, kbpg restore --discard removes it",
         )
-    if pending := restore.pending(ground.site):
+    if pending := restore.pending_restore(ground.site):
         raise Refused(
             f"{pending.to} holds the copy of an unfinished restore, which the drill would remove",
             hint="repeat that restore, or run kbpg restore --discard",
         )
-    return ground.leader()
+    return ground.current_primary()
 
 
-def have_backup(ground: Ground, target: str) -> None:
+def ensure_backup_exists(ground: DrillCluster, target: str) -> None:
     """Take a backup if there is none to restore from. Raises `KbpgError`."""
-    if not any(each.usable for each in backups.holdings(ground.site).own.backups):
+    if not any(each.usable for each in backups.read_repository_contents(ground.site).own.backups):
         ground.say("no backup exists yet; taking one")
         backups.back_up(ground.site, lambda *_: None)
 
 
-def there_and_back(scene: Scene) -> None:
+def restore_verify_and_undo(scene: RunningDrill) -> None:
     """Restore the cluster to a point in time while clients write, verify the rows, and undo the restore.
 
     Raises `KbpgError`; `revert_restore_drill` then undoes what has been changed.
     """
-    moment = _moment(scene)
+    moment = _read_primary_clock(scene)
     scene.happened("noted", f"recovery target: {moment.at:%H:%M:%S.%f} UTC")
-    scene.workload.go_on(moment.known, scene.clock() + 30.0)  # so that each client has a later row
+    scene.workload.wait_for_clients_to_succeed(
+        moment.known, scene.clock() + 30.0
+    )  # so that each client has a later row
     site = scene.ground.site
-    change = _restore_copy(site, moment.at)
+    change = _restore_copy_to_time(site, moment.at)
     before = scene.clock()
-    restore.change_over(site, change)
-    attempts = scene.workload.attempts(Access.POOLED, Access.DIRECT)
-    timeline, rows = _rows(scene.ground, change.to)
+    restore.cut_over(site, change)
+    attempts = scene.workload.attempts(AccessPath.POOLED, AccessPath.DIRECT)
+    timeline, rows = _read_timeline_and_rows(scene.ground, change.to)
     scene.set_aside.add(timeline)
-    scene.problems += _misplaced(scene, attempts, rows, moment, before, timeline)
-    scene.workload.go_on(scene.clock(), scene.clock() + 60.0)
-    go_back(site)
-    scene.happened("returned", f"restore undone: {leader(site)} is the primary, with the pre-restore data")
+    scene.problems += _verify_restored_rows(scene, attempts, rows, moment, before, timeline)
+    scene.workload.wait_for_clients_to_succeed(scene.clock(), scene.clock() + 60.0)
+    undo_last_restore(site)
+    scene.happened(
+        "returned", f"restore undone: {find_primary(site)} is the primary, with the pre-restore data"
+    )
 
 
-def _moment(scene: Scene) -> Moment:
+def _read_primary_clock(scene: RunningDrill) -> ClockReading:
     """Return the time on the primary's clock, which also stamps its commits. Raises `KbpgError`."""
     ground, asked = scene.ground, scene.clock()
-    (at,) = _ask(ground, ground.leader(), "select extract(epoch from clock_timestamp())::float8")[0]
-    return Moment(datetime.fromtimestamp(float(at), UTC), asked, scene.clock())
+    (at,) = _query_drill_database(
+        ground, ground.current_primary(), "select extract(epoch from clock_timestamp())::float8"
+    )[0]
+    return ClockReading(datetime.fromtimestamp(float(at), UTC), asked, scene.clock())
 
 
-def _restore_copy(site: Site, moment: datetime) -> Change:
+def _restore_copy_to_time(site: Site, moment: datetime) -> Cutover:
     """Restore a copy to `moment` on a replica's host, and return the planned cutover. Raises `KbpgError`."""
 
-    def refuse(ground: object) -> None:
+    def refuse_to_remove_replica(ground: object) -> None:
         raise Refused(
             "no host has disk space for a second copy of the data, and a drill never removes a replica"
         )
 
     request = restore_copy.CopyRequest(moment.isoformat(), Target("time", moment.isoformat()))
-    return restore_copy.make_copy(site, request, refuse, lambda *_: None).change
+    return restore_copy.restore_or_reuse_copy(site, request, refuse_to_remove_replica, lambda *_: None).change
 
 
-def _rows(ground: Ground, name: str) -> tuple[int, set[tuple[int, int]]]:
+def _read_timeline_and_rows(ground: DrillCluster, name: str) -> tuple[int, set[tuple[int, int]]]:
     """Return a node's current timeline and the drill's rows on it. Raises `KbpgError`."""
     timeline = "('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int"
-    (number,) = _ask(ground, name, f"select {timeline}")[0]
-    return int(number), {(row[0], row[1]) for row in _ask(ground, name, f"select client, n from {TABLE}")}  # noqa: S608
+    (number,) = _query_drill_database(ground, name, f"select {timeline}")[0]
+    rows = _query_drill_database(ground, name, f"select client, n from {TABLE}")  # noqa: S608
+    return int(number), {(row[0], row[1]) for row in rows}
 
 
-def _ask(ground: Ground, name: str, query: str) -> list[tuple[Any, ...]]:
+def _query_drill_database(ground: DrillCluster, name: str, query: str) -> list[tuple[Any, ...]]:
     """Run a query in the drill database on a node. Raises `HostError`."""
     try:
         with sql.connect(
-            ground.links.connected[name], ground.context.superuser(DRILL_DATABASE)
+            ground.links.connected_hosts[name], ground.context.superuser_login(DRILL_DATABASE)
         ) as connection:
             return connection.execute(query.encode()).fetchall()
     except (OSError, psycopg.Error) as error:
         raise HostError(name, f"could not query the drill database: {error}") from error
 
 
-def _misplaced(
-    scene: Scene,
+def _verify_restored_rows(
+    scene: RunningDrill,
     attempts: Sequence[Attempt],
     rows: set[tuple[int, int]],
-    moment: Moment,
+    moment: ClockReading,
     before: float,
     timeline: int,
 ) -> list[str]:
@@ -198,8 +210,8 @@ def _misplaced(
     known = [
         each for each in attempts if each.outcome is AttemptOutcome.ACKNOWLEDGED and each.timeline != timeline
     ]
-    earlier = {(each.client, n) for each in known if each.ended < moment.asked for n in each.numbers}
-    later = {(each.client, n) for each in known if each.begun > moment.known for n in each.numbers}
+    earlier = {(each.client, n) for each in known if each.ended < moment.asked for n in each.row_numbers}
+    later = {(each.client, n) for each in known if each.begun > moment.known for n in each.row_numbers}
     scene.happened(
         "restored",
         f"restored in {before - moment.known:.1f} s, cutover done: {len(earlier & rows)} rows from before the "
@@ -219,23 +231,23 @@ def _misplaced(
     return found
 
 
-def go_back(site: Site) -> None:
+def undo_last_restore(site: Site) -> None:
     """Cut over to the data from before the last restore. Raises `KbpgError`."""
-    restore.change_over(site, restore.prepare_undo(site))
+    restore.cut_over(site, restore.prepare_undo(site))
 
 
-def bring_back(site: Site, target: str) -> None:
+def revert_restore_drill(site: Site, target: str) -> None:
     """Return to the pre-restore data of `target` unless the drill already has, and remove what else it created.
 
     Idempotent. Raises `KbpgError`.
     """
     if missing := [name for name in site.context.db_names if name not in site.hosts]:
         raise KbpgError(f"could not connect to {', '.join(missing)}", hint="kbpg diagnose")
-    restore.end_broken_off(site)
-    if target in restore.kept(site):
-        if leader(site) == target:
+    restore.resolve_interrupted_restore(site)
+    if target in restore.list_pre_restore_data(site):
+        if find_primary(site) == target:
             switchover(site, leaving=target)
         # A job that the drill started there may still be running
         site.hosts[target].run(["docker", "restart", "--time", "2", PGBACKREST], timeout=60)
-        go_back(site)
-    restore.discard(site)
+        undo_last_restore(site)
+    restore.discard_pre_restore_data(site)

@@ -6,39 +6,39 @@ from collections.abc import Iterable
 
 from kbpg.engine.model import CLUSTER
 from kbpg.health.check import NODE_FAULT, Check, Observation
-from kbpg.health.checks.containers import last_lines
+from kbpg.health.checks.containers import last_log_lines
 from kbpg.health.finding import Severity
 from kbpg.health.snapshot import Snapshot
 from kbpg.services.layout import PATRONI
 
 
-def conflicts(snapshot: Snapshot) -> Iterable[Observation]:
+def check_archive_conflicts(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the hosts with segments that differ from the archived ones."""
-    for host in snapshot.db:
+    for host in snapshot.connected_db_hosts:
         state = snapshot.backup_state(host)
         if state and state.archive.conflicts:
             first, *others = map(str, state.archive.conflicts)
             yield Observation(host, first, tuple(others))
 
 
-def failing(snapshot: Snapshot) -> Iterable[Observation]:
+def check_archiving_stuck(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the primary if its archive_command fails or hangs."""
-    primary = snapshot.leader
-    archiver = snapshot.facts.known(snapshot.ask.views.archiver, primary) if primary else None
+    primary = snapshot.primary
+    archiver = snapshot.facts.get_or_none(snapshot.ask.views.archiver, primary) if primary else None
     if primary is None or archiver is None:
         return
     state = snapshot.backup_state(primary)
-    if reason := archiver.stuck(state):
+    if reason := archiver.stuck_reason(state):
         waiting = archiver.waiting + (state.archive.spooled if state else 0)
         yield Observation(
             primary,
             f"{reason} (files waiting: {waiting}, last archived: {archiver.last_archived or 'none'})",
-            (*(state.archive.errors if state else ()), *last_lines(snapshot, primary, PATRONI)),
+            (*(state.archive.errors if state else ()), *last_log_lines(snapshot, primary, PATRONI)),
         )
 
 
-def gaps(snapshot: Snapshot) -> Iterable[Observation]:
-    state = snapshot.backup_state(snapshot.leader)
+def check_archive_gaps(snapshot: Snapshot) -> Iterable[Observation]:
+    state = snapshot.backup_state(snapshot.primary)
     for gap in state.gaps if state else ():
         subject = f"repository {gap.repository}: {gap.first}"
         if gap.covered:
@@ -54,15 +54,15 @@ def gaps(snapshot: Snapshot) -> Iterable[Observation]:
             yield Observation(CLUSTER, f"{gap}, and has no later backup", subject=subject)
 
 
-def discarded(snapshot: Snapshot) -> Iterable[Observation]:
+def check_discarded_wal(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the hosts that discarded unarchived WAL in the last 24 hours."""
-    for host in snapshot.db:
+    for host in snapshot.connected_db_hosts:
         state = snapshot.backup_state(host)
         if state is None or not state.archive.discarded:
             continue
         seen = f"WAL segments discarded in the last 24 hours: {state.archive.discarded}"
-        if state.archive.discarding:
-            severity = Severity.CRITICAL if host == snapshot.leader else Severity.WARNING
+        if state.archive.is_discarding_wal:
+            severity = Severity.CRITICAL if host == snapshot.primary else Severity.WARNING
             yield Observation(host, seen, state.archive.errors, severity=severity)
         else:
             yield Observation(host, seen, remedy="{kbpg} backup list", severity=Severity.NOTICE)
@@ -76,7 +76,7 @@ ARCHIVE_CHECKS = (
         "archiving stops at this segment, and a restore could replay the wrong WAL; first make sure that no other "
         "cluster writes to the repository",
         "{kbpg} backup repair --yes",
-        conflicts,
+        check_archive_conflicts,
     ),
     Check(
         "archive-failing",
@@ -84,7 +84,7 @@ ARCHIVE_CHECKS = (
         Severity.WARNING,
         "unarchived WAL accumulates on the data disk, and the recovery window ends at the last archived segment",
         "{kbpg} logs {host} patroni",
-        failing,
+        check_archiving_stuck,
         explained_by=(*NODE_FAULT, "disk-full", "archive-conflict"),
     ),
     Check(
@@ -94,7 +94,7 @@ ARCHIVE_CHECKS = (
         "archiving failed and free disk space fell below backup.disk_reserve, so WAL was discarded to keep "
         "PostgreSQL running, which can leave a gap in the archive; this becomes a notice once archiving works again",
         "fix the repository, then {kbpg} backup",
-        discarded,
+        check_discarded_wal,
     ),
     Check(
         "backup-gap",
@@ -103,6 +103,6 @@ ARCHIVE_CHECKS = (
         "recovery cannot pass a missing segment, so this repository cannot restore later commits; a backup starts "
         "automatically, and this becomes a notice when it completes",
         "{kbpg} backup",
-        gaps,
+        check_archive_gaps,
     ),
 )

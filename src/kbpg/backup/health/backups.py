@@ -10,14 +10,14 @@ from kbpg.backup.services import wal_stream
 from kbpg.backup.services.pgbackrest import Stanza
 from kbpg.backup.services.wal_stream import SafeFact
 from kbpg.engine.model import CLUSTER
-from kbpg.health.check import LEADERLESS, Check, Observation
+from kbpg.health.check import NO_SINGLE_PRIMARY, Check, Observation
 from kbpg.health.finding import Action, Repair, Severity
-from kbpg.health.queries import repository_space
+from kbpg.health.queries import repository_space_queries
 from kbpg.health.snapshot import Snapshot
 from kbpg.resources.container import Container
 from kbpg.services.layout import PGBACKREST, PGBACKREST_BACKUP, WAL_STREAM
 
-GRACE = timedelta(hours=6)
+BACKUP_GRACE_PERIOD = timedelta(hours=6)
 """Time allowed for a scheduled backup to complete."""
 MB = 1 << 20
 HEADROOM = 1.5
@@ -26,7 +26,7 @@ MIN_FREE = 32 * MB
 """Two uncompressed WAL segments."""
 
 
-def none_at_all(snapshot: Snapshot) -> Iterable[Observation]:
+def check_backups_configured(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the cluster if backups are not configured."""
     if (
         snapshot.inventory.backup is None
@@ -35,26 +35,26 @@ def none_at_all(snapshot: Snapshot) -> Iterable[Observation]:
         yield Observation(CLUSTER, "the inventory has no `backup:` section, and WAL is not archived")
 
 
-def containers(snapshot: Snapshot) -> Iterable[Observation]:
+def check_backup_containers(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the backup containers that are missing, stopped, or differ from the inventory."""
-    for _, found in snapshot.differing(Container):
+    for _, found in snapshot.drifted_resources(Container):
         host, name = found.placed.place, found.placed.resource.id.removeprefix("container:")
         if found.change and name in (PGBACKREST, PGBACKREST_BACKUP):
             will = f"start the container {name} on {host} as configured in the inventory"
             repair = Repair(Action.APPLY_STEP, host, will, parameters={"step": "07"})
-            lines = tuple(found.change.lines())
+            lines = tuple(found.change.diff_lines())
             seen = f"the container {name} is not in the expected state: {lines[0]}"
             yield Observation(host, seen, lines, repair=repair, subject="" if name == PGBACKREST else name)
 
 
-def not_streamed(snapshot: Snapshot) -> Iterable[Observation]:
+def check_wal_stream(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the repository host if backup.stream_wal is on and its stream is down or lagging."""
-    keeper, leader = snapshot.inventory.repository_host, snapshot.leader
-    if keeper is None or not wal_stream.wanted(snapshot.context):
+    keeper, leader = snapshot.inventory.repository_host, snapshot.primary
+    if keeper is None or not wal_stream.is_streaming_enabled(snapshot.context):
         return
-    for _, found in snapshot.differing(Container):
+    for _, found in snapshot.drifted_resources(Container):
         if found.change and found.placed.resource.id == f"container:{WAL_STREAM}":
-            lines = tuple(found.change.lines())
+            lines = tuple(found.change.diff_lines())
             will = f"start the container {WAL_STREAM} on {keeper.name} as configured in the inventory"
             repair = Repair(Action.APPLY_STEP, keeper.name, will, parameters={"step": "07"})
             seen = f"the container {WAL_STREAM} is not in the expected state: {lines[0]}"
@@ -62,49 +62,51 @@ def not_streamed(snapshot: Snapshot) -> Iterable[Observation]:
                 keeper.name, seen, lines, f"{{kbpg}} step 07 --limit {keeper.name}", repair=repair
             )
             return
-    safe = snapshot.facts.known(SafeFact(snapshot.context.superuser()), leader) if leader else None
+    safe = (
+        snapshot.facts.get_or_none(SafeFact(snapshot.context.superuser_login()), leader) if leader else None
+    )
     if safe and safe.streamed is None:
         yield Observation(keeper.name, f"{leader} is not streaming WAL to this host")
-    elif safe and safe.streamed and safe.streamed > wal_stream.MOST:
+    elif safe and safe.streamed and safe.streamed > wal_stream.MAX_STREAM_LOSS:
         yield Observation(keeper.name, f"the WAL stream is {safe.streamed:.0f} s behind")
 
 
-def unavailable(snapshot: Snapshot) -> Iterable[Observation]:
+def check_repositories_available(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the repositories that the primary cannot read."""
-    found = snapshot.backup_state(snapshot.leader)
+    found = snapshot.backup_state(snapshot.primary)
     if found is None:
         return
     if found.error:
-        yield Observation(snapshot.leader or CLUSTER, f"pgBackRest reports: {found.error}")
-    for problem in found.own.problems if found.own else ():
-        yield Observation(snapshot.leader or CLUSTER, problem, subject=problem)
+        yield Observation(snapshot.primary or CLUSTER, f"pgBackRest reports: {found.error}")
+    for problem in found.own_stanza.problems if found.own_stanza else ():
+        yield Observation(snapshot.primary or CLUSTER, problem, subject=problem)
 
 
-def first(snapshot: Snapshot) -> Iterable[Observation]:
+def check_first_backup_exists(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the repositories that have no backup yet."""
-    for name, ended in _newest(snapshot):
+    for name, ended in _newest_backup_times(snapshot):
         if ended is None:
             yield Observation(CLUSTER, f"{name} has no backup of this cluster", subject=name)
 
 
-def _newest(snapshot: Snapshot) -> Iterator[tuple[str, datetime | None]]:
+def _newest_backup_times(snapshot: Snapshot) -> Iterator[tuple[str, datetime | None]]:
     """Yield each repository whose backups are known, and when the newest one ended."""
-    backup, found = snapshot.inventory.backup, snapshot.backup_state(snapshot.leader)
+    backup, found = snapshot.inventory.backup, snapshot.backup_state(snapshot.primary)
     if backup is None or found is None or found.error:
         return
-    own = found.own or Stanza(found.stanza)
+    own = found.own_stanza or Stanza(found.stanza)
     for number, repository in enumerate(backup.repositories, 1):
         if number not in own.unread:
             made = [each.ended for each in own.backups if each.repository == number and not each.error]
             yield f"repository {number} ({repository.type})", max(made, default=None)
 
 
-def late(snapshot: Snapshot) -> Iterable[Observation]:
+def check_backup_age(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the repositories whose newest backup is older than the schedule allows."""
     backup = snapshot.inventory.backup
-    for name, ended in _newest(snapshot):
+    for name, ended in _newest_backup_times(snapshot):
         age = datetime.now(UTC) - ended if ended else timedelta()
-        if backup and ended and age > _longest_gap(backup.at) + GRACE:
+        if backup and ended and age > _longest_backup_interval(backup.at) + BACKUP_GRACE_PERIOD:
             hours = f"{age.total_seconds() / 3600:.0f} hours ago"
             yield Observation(
                 CLUSTER,
@@ -113,25 +115,25 @@ def late(snapshot: Snapshot) -> Iterable[Observation]:
             )
 
 
-def _longest_gap(at: tuple[str, ...]) -> timedelta:
+def _longest_backup_interval(at: tuple[str, ...]) -> timedelta:
     """Return the longest interval between two backups in a daily schedule."""
     minutes = sorted(int(each[:2]) * 60 + int(each[3:]) for each in at)
     following = [*minutes[1:], minutes[0] + 24 * 60]
     return timedelta(minutes=max(b - a for a, b in zip(minutes, following, strict=True)))
 
 
-def damaged(snapshot: Snapshot) -> Iterable[Observation]:
+def check_unrestorable_backups(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the backups that failed a restore test, until their repository has a later full backup."""
-    found = snapshot.backup_state(snapshot.leader)
-    backups = found.own.backups if found and found.own else ()
+    found = snapshot.backup_state(snapshot.primary)
+    backups = found.own_stanza.backups if found and found.own_stanza else ()
     for each in backups:
-        if each.damaged and not any(_replaces(later, each) for later in backups):
+        if each.damaged and not any(_supersedes_damaged_backup(later, each) for later in backups):
             yield Observation(
                 CLUSTER, f"{each.label} could not be restored: {each.damaged}", subject=each.label
             )
 
 
-def _replaces(later: SeenBackup, damaged: SeenBackup) -> bool:
+def _supersedes_damaged_backup(later: SeenBackup, damaged: SeenBackup) -> bool:
     return (
         later.repository == damaged.repository
         and later.usable
@@ -140,39 +142,39 @@ def _replaces(later: SeenBackup, damaged: SeenBackup) -> bool:
     )
 
 
-def page_errors(snapshot: Snapshot) -> Iterable[Observation]:
+def check_page_checksum_errors(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the relations in which the newest backups found page checksum errors."""
-    found = snapshot.backup_state(snapshot.leader)
+    found = snapshot.backup_state(snapshot.primary)
     for relation in dict.fromkeys(found.corrupt if found else ()):
         yield Observation(CLUSTER, relation, subject=relation)
 
 
-def failed(snapshot: Snapshot) -> Iterable[Observation]:
+def check_last_backup_failed(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the primary if its last scheduled backup failed."""
-    found = snapshot.backup_state(snapshot.leader)
+    found = snapshot.backup_state(snapshot.primary)
     if found and found.backup_error:
-        yield Observation(snapshot.leader or CLUSTER, found.backup_error)
+        yield Observation(snapshot.primary or CLUSTER, found.backup_error)
 
 
-def untested(snapshot: Snapshot) -> Iterable[Observation]:
+def check_incomplete_restore_tests(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the hosts whose last restore test failed for a local reason, until a later test passes on any host."""
-    primary = snapshot.backup_state(snapshot.leader)
-    backups = primary.own.backups if primary and primary.own else ()
-    for host in snapshot.db:
+    primary = snapshot.backup_state(snapshot.primary)
+    backups = primary.own_stanza.backups if primary and primary.own_stanza else ()
+    for host in snapshot.connected_db_hosts:
         found = snapshot.backup_state(host)
         test = found.failed_test if found else None
         if test and not any(each.proven and each.proven > test.at for each in backups):
             yield Observation(host, test.error)
 
 
-def low_space(snapshot: Snapshot) -> Iterable[Observation]:
+def check_repository_space(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the `host` and `directory` repositories that may be too full for the next full backup."""
-    found = snapshot.backup_state(snapshot.leader)
-    backups = found.own.backups if found and found.own else ()
-    for host in (*snapshot.leaders[:1], *snapshot.proxies):
-        for number, fact in repository_space(snapshot.context, host).items():
-            free = snapshot.facts.known(fact, host)
-            full = _next_full_size([each for each in backups if each.repository == number])
+    found = snapshot.backup_state(snapshot.primary)
+    backups = found.own_stanza.backups if found and found.own_stanza else ()
+    for host in (*snapshot.primaries[:1], *snapshot.connected_proxies):
+        for number, fact in repository_space_queries(snapshot.context, host).items():
+            free = snapshot.facts.get_or_none(fact, host)
+            full = _estimate_full_backup_size([each for each in backups if each.repository == number])
             needed = max(int(full * HEADROOM), MIN_FREE)
             if free is not None and free < needed:
                 yield Observation(
@@ -183,7 +185,7 @@ def low_space(snapshot: Snapshot) -> Iterable[Observation]:
                 )
 
 
-def _next_full_size(backups: list[SeenBackup]) -> int:
+def _estimate_full_backup_size(backups: list[SeenBackup]) -> int:
     """Estimate the stored size of a full backup: the newest database size at the last full backup's compression."""
     full = [each for each in backups if each.kind == "full" and each.size]
     return backups[-1].size * full[-1].stored // full[-1].size if full else 0
@@ -196,7 +198,7 @@ BACKUP_CHECKS = (
         Severity.NOTICE,
         "replicas are not backups: data deleted on the primary is deleted on them too",
         "add a backup repository to the inventory (docs/backup.md), then {kbpg} apply-all",
-        none_at_all,
+        check_backups_configured,
     ),
     Check(
         "backup-container",
@@ -204,7 +206,7 @@ BACKUP_CHECKS = (
         Severity.WARNING,
         "without it, a db host takes no backups and uploads no missing WAL, and a repository host accepts no WAL",
         "{kbpg} step 07 --limit {host}",
-        containers,
+        check_backup_containers,
     ),
     Check(
         "backup-repository",
@@ -212,8 +214,8 @@ BACKUP_CHECKS = (
         Severity.CRITICAL,
         "WAL accumulates on the db hosts until it is archived, and this repository cannot be used for restores",
         "fix access to the repository, then {kbpg} backup check",
-        unavailable,
-        explained_by=(*LEADERLESS, "backup-container"),
+        check_repositories_available,
+        explained_by=(*NO_SINGLE_PRIMARY, "backup-container"),
     ),
     Check(
         "backup-repository-space",
@@ -222,7 +224,7 @@ BACKUP_CHECKS = (
         "old backups expire only after a new one completes, and a full repository accepts neither backups nor WAL; "
         "add disk space, lower backup.keep, or expire more backups with --keep-full N",
         "{kbpg} backup expire",
-        low_space,
+        check_repository_space,
     ),
     Check(
         "backup-stream",
@@ -230,8 +232,8 @@ BACKUP_CHECKS = (
         Severity.WARNING,
         "losing all db hosts now would lose the unarchived commits, up to backup.archive_timeout of them",
         "{kbpg} logs {host} kbpg-wal-stream",
-        not_streamed,
-        explained_by=(*LEADERLESS, "host-unreachable"),
+        check_wal_stream,
+        explained_by=(*NO_SINGLE_PRIMARY, "host-unreachable"),
     ),
     Check(
         "backup-first",
@@ -239,8 +241,8 @@ BACKUP_CHECKS = (
         Severity.NOTICE,
         "nothing can be restored until the first backup, which starts as soon as a repository is available",
         "{kbpg} backup",
-        first,
-        explained_by=(*LEADERLESS, "backup-repository", "backup-page-errors"),
+        check_first_backup_exists,
+        explained_by=(*NO_SINGLE_PRIMARY, "backup-repository", "backup-page-errors"),
     ),
     Check(
         "backup-failed",
@@ -248,8 +250,8 @@ BACKUP_CHECKS = (
         Severity.WARNING,
         "until a backup succeeds, restores depend on an older one and on all WAL archived since",
         "{kbpg} backup",
-        failed,
-        explained_by=(*LEADERLESS, "backup-repository", "archive-conflict", "backup-page-errors"),
+        check_last_backup_failed,
+        explained_by=(*NO_SINGLE_PRIMARY, "backup-repository", "archive-conflict", "backup-page-errors"),
     ),
     Check(
         "backup-late",
@@ -257,8 +259,8 @@ BACKUP_CHECKS = (
         Severity.WARNING,
         "a restore takes longer, because it must replay all WAL written since that backup",
         "{kbpg} backup",
-        late,
-        explained_by=(*LEADERLESS, "backup-repository", "backup-page-errors"),
+        check_backup_age,
+        explained_by=(*NO_SINGLE_PRIMARY, "backup-repository", "backup-page-errors"),
     ),
     Check(
         "backup-page-errors",
@@ -268,7 +270,7 @@ BACKUP_CHECKS = (
         "a replica or an earlier backup may have the intact pages",
         "switch over to an intact replica and reinit the damaged host, or restore the table; "
         "then {kbpg} backup --full",
-        page_errors,
+        check_page_checksum_errors,
     ),
     Check(
         "backup-damaged",
@@ -276,7 +278,7 @@ BACKUP_CHECKS = (
         Severity.CRITICAL,
         "it failed a restore test, and incremental backups that depend on it are unusable too",
         "check the repository's storage, then {kbpg} backup --full",
-        damaged,
+        check_unrestorable_backups,
     ),
     Check(
         "backup-test-failed",
@@ -284,6 +286,6 @@ BACKUP_CHECKS = (
         Severity.WARNING,
         "the backup remains usable but unverified: the cause lies elsewhere, such as low disk space on this host",
         "{kbpg} logs {host} pgbackrest",
-        untested,
+        check_incomplete_restore_tests,
     ),
 )

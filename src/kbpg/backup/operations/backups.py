@@ -10,9 +10,14 @@ from datetime import UTC, datetime
 from kbpg.backup.agent.catalog import SeenBackup
 from kbpg.backup.operations.restore_copy import await_archived
 from kbpg.backup.services import agent
-from kbpg.backup.services.pgbackrest import REPOSITORY, Stanza, backup_container, stanzas
+from kbpg.backup.services.pgbackrest import (
+    CONTAINER_REPOSITORY_DIR,
+    Stanza,
+    backup_container_name,
+    parse_stanzas,
+)
 from kbpg.backup.services.wal_stream import SafeFact
-from kbpg.cluster.replicas import leader
+from kbpg.cluster.replicas import find_primary
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Writer
@@ -20,7 +25,7 @@ from kbpg.services.layout import PGBACKREST
 
 
 @dataclass(frozen=True)
-class Holdings:
+class RepositoryContents:
     """What the repositories hold of this cluster (`own`), and of `former` clusters with its name.
 
     `repositories` are their types, in the inventory's order. `window` and `gaps` are as in docs/json.md. `surviving`
@@ -34,7 +39,7 @@ class Holdings:
     gaps: Sequence[Mapping[str, str | None]] = ()
     surviving: datetime | None = None
 
-    def place(self, backup: SeenBackup) -> str:
+    def repository_type(self, backup: SeenBackup) -> str:
         """Return the type of the repository that has a backup."""
         number = backup.repository
         return self.repositories[number - 1] if number <= len(self.repositories) else str(number)
@@ -49,72 +54,83 @@ def require_backups(site: Site) -> None:
         )
 
 
-def _primary(site: Site) -> Writer:
+def _primary_host(site: Site) -> Writer:
     require_backups(site)
-    return site.hosts[leader(site)]
+    return site.hosts[find_primary(site)]
 
 
-def holdings(site: Site) -> Holdings:
+def read_repository_contents(site: Site) -> RepositoryContents:
     """Query the repositories from the primary or, without one, from any db host. Raises `Refused`, `HostError`."""
     require_backups(site)
     names = [name for name in site.context.db_names if name in site.hosts]
     with suppress(Refused):
-        names = [leader(site)]
+        names = [find_primary(site)]
     if not names:
         raise Refused("no db host is reachable", hint="kbpg diagnose")
     for name in names[:-1]:
         with suppress(HostError):
-            return _holdings_from(site, name)
-    return _holdings_from(site, names[-1])
+            return _read_repository_contents_from(site, name)
+    return _read_repository_contents_from(site, names[-1])
 
 
-def _holdings_from(site: Site, name: str) -> Holdings:
-    found, backup = agent.call(site.hosts[name], "info", timeout=3600), site.context.inventory.backup
+def _read_repository_contents_from(site: Site, name: str) -> RepositoryContents:
+    found, backup = agent.call_agent(site.hosts[name], "info", timeout=3600), site.context.inventory.backup
     if "window" not in found:
-        raise agent.outdated(site.hosts[name])
-    every = stanzas(found["info"])
+        raise agent.outdated_agent_error(site.hosts[name])
+    every = parse_stanzas(found["info"])
     own = next((each for each in every if each.name == found["stanza"]), Stanza(found["stanza"]))
-    fact, reaches_now = SafeFact(site.context.superuser()), any(not each["to"] for each in found["window"])
-    safe = site.look({name: (fact,)}).known(fact, name) if reaches_now else None
+    fact, reaches_now = (
+        SafeFact(site.context.superuser_login()),
+        any(not each["to"] for each in found["window"]),
+    )
+    safe = site.refresh_facts({name: (fact,)}).get_or_none(fact, name) if reaches_now else None
     if safe and found["spooled"]:  # PostgreSQL counts these segments as archived
         safe = replace(safe, archived=None)
-    return Holdings(
+    return RepositoryContents(
         own,
         [each for each in every if each is not own],
         [each.type for each in backup.repositories] if backup else [],
         found["window"],
         found["gaps"],
-        safe.until(datetime.now(UTC)) if safe else None,
+        safe.recoverable_until(datetime.now(UTC)) if safe else None,
     )
 
 
 def back_up(site: Site, progress: agent.OnProgress, *, full: bool = False) -> tuple[SeenBackup, list[str]]:
     """Take a backup in every repository. Return the last one, and the relations with corrupt pages."""
     request = {"type": "full" if full else "incr"}
-    result = agent.run_job(_primary(site), "backup", request, progress, backup_container(site.context))
+    result = agent.run_job(
+        _primary_host(site), "backup", request, progress, backup_container_name(site.context)
+    )
     return SeenBackup.parse(result["backup"]), result["corrupt"]
 
 
-def check(site: Site) -> None:
+def check_wal_archiving(site: Site) -> None:
     """Verify that a WAL segment reaches every repository."""
-    agent.call(_primary(site), "check", timeout=600, container=backup_container(site.context))
+    agent.call_agent(_primary_host(site), "check", timeout=600, container=backup_container_name(site.context))
 
 
 def expire(site: Site, keep_full: int = 0) -> list[str]:
     """Apply the retention policy now, or keep only `keep_full` full backups. Return the expired backups."""
-    container = backup_container(site.context)
+    container = backup_container_name(site.context)
     return list(
-        agent.call(_primary(site), "expire", str(keep_full), timeout=agent.LONGEST, container=container)
+        agent.call_agent(
+            _primary_host(site),
+            "expire",
+            str(keep_full),
+            timeout=agent.LONG_COMMAND_TIMEOUT,
+            container=container,
+        )
     )
 
 
-def repair(site: Site) -> list[str]:
+def repair_wal_archive(site: Site) -> list[str]:
     """Replace archived WAL segments that differ from the primary's, and return their names."""
-    primary, server = _primary(site), site.context.inventory.repository_host
+    primary, server = _primary_host(site), site.context.inventory.repository_host
     if server and server.name not in site.hosts:
         raise Refused(f"{server.name}, which holds the repository, is unreachable", hint="kbpg diagnose")
-    found = agent.call(primary, "repair", timeout=3600)
-    if server and (paths := [f"{REPOSITORY}/{path}" for path in found["on_server"]]):
+    found = agent.call_agent(primary, "repair", timeout=3600)
+    if server and (paths := [f"{CONTAINER_REPOSITORY_DIR}/{path}" for path in found["on_server"]]):
         site.hosts[server.name].run(["docker", "exec", PGBACKREST, "rm", "-f", *paths])
     if found["segments"]:
         await_archived(site, primary.name, found["segments"][-1])

@@ -17,55 +17,57 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 
 from kbpg.backup.operations.restore_placement import (
-    give_place,
-    held,
-    hold_where_full,
-    holds,
-    room_on,
-    while_stopped,
+    add_placeholder_if_disk_full,
+    has_placeholder,
+    hosts_with_placeholder,
+    read_disk_space,
+    remove_placeholder,
+    run_agent_with_patroni_stopped,
 )
-from kbpg.backup.services.agent import LONGEST, call, login_roles
+from kbpg.backup.services.agent import LONG_COMMAND_TIMEOUT, call_agent, login_roles
 from kbpg.backup.services.restore_state import (
-    CHANGING,
     COPYING,
+    CUTTING_OVER,
     SERVING,
-    Change,
-    broken_off,
-    noted,
-    restore_note,
+    Cutover,
+    cutovers_by_host,
+    find_unfinished_restore,
+    restore_state_fact,
 )
-from kbpg.cluster.patroni_change import change_by_rest
-from kbpg.cluster.pooler_pause import LENIENT, bound, pause_clients
-from kbpg.cluster.replicas import leader
-from kbpg.cluster.switchover import Search, checkpoint, keep_waking
+from kbpg.cluster.patroni_change import request_patroni_change
+from kbpg.cluster.pooler_pause import LENIENT_PAUSE, pause_clients, pause_time_limit
+from kbpg.cluster.replicas import find_primary
+from kbpg.cluster.switchover import ProxyWriteProbe, checkpoint, wake_patroni_while_paused
 from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown
-from kbpg.engine.gather import site_of
+from kbpg.engine.gather import make_cluster_site
 from kbpg.engine.model import Site, Status, Step
 from kbpg.engine.options import Options
 from kbpg.engine.run import Run
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.hosts.controller import LocalHost
-from kbpg.hosts.host import Holding
-from kbpg.local import at_once
+from kbpg.hosts.host import BackgroundProcess
+from kbpg.local import parallel_map
 from kbpg.operations import patroni_pause
-from kbpg.operations.reinit import CLONE_START, await_streaming, now, reinitialize
-from kbpg.services.layout import PATRONI, PATRONI_STOP, layout
-from kbpg.services.patroni import NodeFact, leader_of
+from kbpg.operations.reinit import CLONE_BASE_TIMEOUT, await_streaming, directory_timestamp, reinitialize
+from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, host_paths
+from kbpg.services.patroni import NodeFact, primary_from_facts
 from kbpg.services.sql_facts import RolesFact, RowsFact
 from kbpg.steps.restored import LOGINS_STEP, ROLES_STEP
-from kbpg.unfinished import Opening, Unfinished
+from kbpg.unfinished import OpeningSession, UnfinishedWork
 
 COPY = "restored"
 """The name of the copy; there is only one at a time."""
-ELECTED = 60.0
+ELECTION_TIMEOUT = 60.0
 """Seconds for another node to be promoted after the primary's host was lost."""
 # After a power loss postmaster.pid is stale, and its pid may now belong to a Patroni thread
-_RUNS = 'exec 2>/dev/null; [ "$(cat "/proc/$(head -n 1 "$PGDATA/postmaster.pid")/comm")" = postgres ]'
-STOP = [
+_POSTGRES_RUNNING_TEST = (
+    'exec 2>/dev/null; [ "$(cat "/proc/$(head -n 1 "$PGDATA/postmaster.pid")/comm")" = postgres ]'
+)
+STOP_POSTGRES_COMMAND = [
     *("docker", "exec", PATRONI, "sh", "-c"),
-    f'({_RUNS}) || {{ echo "PostgreSQL is not running" >&2; exit 1; }}; '
-    f"exec pg_ctl stop --mode=fast --wait --timeout={PATRONI_STOP}",
+    f'({_POSTGRES_RUNNING_TEST}) || {{ echo "PostgreSQL is not running" >&2; exit 1; }}; '
+    f"exec pg_ctl stop --mode=fast --wait --timeout={PATRONI_STOP_TIMEOUT}",
 ]
 
 
@@ -76,9 +78,12 @@ def current_primary(site: Site) -> tuple[str, int]:
     """Return the primary and its timeline; ("", 0) if there is none. Raises `Refused` if there are several."""
     node = NodeFact(site.context.inventory.ports.patroni)
     try:
-        primary = leader(site)
+        primary = find_primary(site)
     except Refused:
-        if any((found := site.facts.known(node, name)) and found.leads for name in site.context.db_names):
+        if any(
+            (found := site.facts.get_or_none(node, name)) and found.is_primary
+            for name in site.context.db_names
+        ):
             raise
         return "", 0
     return primary, site.facts.get(node, primary).timeline
@@ -86,12 +91,12 @@ def current_primary(site: Site) -> tuple[str, int]:
 
 def discard_pending_copy(site: Site) -> str:
     """Remove the copy that an earlier command left, at the user's request. Return its host, or ""."""
-    change = pending(site)
+    change = pending_restore(site)
     if change is None or change.stage != COPYING or change.to not in site.hosts:
         return ""
     site.say(f"{change.to}: removing the copy of the restore that began at {change.stamp}")
-    vacated = holds(site, change.to)
-    call(site.hosts[change.to], "remove", COPY, "--force", timeout=LONGEST)
+    vacated = has_placeholder(site, change.to)
+    call_agent(site.hosts[change.to], "remove", COPY, "--force", timeout=LONG_COMMAND_TIMEOUT)
     discard_copy(site, change.to)
     if vacated:
         _await_replicas(site)
@@ -101,10 +106,10 @@ def discard_pending_copy(site: Site) -> str:
 def discard_copy(site: Site, host: str) -> None:
     """Remove the copy. A host whose data was removed for it becomes a replica again. Raises `HostError`."""
     removed = _remove_copy(site, host)
-    if holds(site, host):
-        give_place(site, host)
+    if has_placeholder(site, host):
+        remove_placeholder(site, host)
     if removed:
-        forget(site, host)
+        remove_state_files(site, host)
 
 
 def _remove_copy(site: Site, name: str) -> bool:
@@ -113,9 +118,9 @@ def _remove_copy(site: Site, name: str) -> bool:
     Return whether it was removed, which is false if there is no primary for `ELECTION_TIMEOUT` seconds.
     """
     with suppress(HostError):
-        for _ in site.poll(ELECTED, each=[name]):
+        for _ in site.poll(ELECTION_TIMEOUT, each=[name]):
             with suppress(HostError):
-                call(site.hosts[name], "remove", COPY, timeout=LONGEST)
+                call_agent(site.hosts[name], "remove", COPY, timeout=LONG_COMMAND_TIMEOUT)
                 return True
     return False
 
@@ -124,7 +129,7 @@ def _remove_copy(site: Site, name: str) -> bool:
 
 
 @dataclass
-class ChangedOver:
+class CutoverResult:
     """The result of a cutover: by proxy, how many seconds clients waited, and why they may wait longer."""
 
     leader: str
@@ -132,11 +137,11 @@ class ChangedOver:
     problems: dict[str, str] = field(default_factory=dict)
 
 
-SILENCE = 5
+HEARTBEAT_TIMEOUT = 5
 """Seconds without a heartbeat from kbpg before the guard acts."""
-BEAT = 1.0
+HEARTBEAT_INTERVAL = 1.0
 # Runs on the copy's host. Once the copy has the leader lock, the remaining work can wait for the next kbpg command.
-_GUARD = r"""
+_GUARD_SCRIPT = r"""
 trap '' HUP PIPE
 echo kbpg-copy:guarded
 while :; do
@@ -153,73 +158,81 @@ $program resume
 """
 
 
-def change_over(site: Site, change: Change) -> ChangedOver:
+def cut_over(site: Site, change: Cutover) -> CutoverResult:
     """Cut clients over from the primary to a copy.
 
     A state file stays on the db hosts until all is done, so the next kbpg command, from any machine, can finish the
     work. Raises `KbpgError`; then either the old primary continues, or the copy is already the primary.
     """
-    change = _prepare(site, change)
-    _pause(site, change)
-    done = ChangedOver(change.to)
+    change = _prepare_copy_for_cutover(site, change)
+    _pause_patroni_for_cutover(site, change)
+    done = CutoverResult(change.to)
     site.say(f"{change.to}: replacing its data directory with the restored data")
-    with _guarded(site, change) as guard:
+    with _run_cutover_guard(site, change) as guard:
         try:
             _start_copy(site, change)
-            done.problems |= _apply(site, replace(site.context, future_primary=change.to), ROLES_STEP)
+            done.problems |= _apply_step_collecting_failures(
+                site, replace(site.context, future_primary=change.to), ROLES_STEP
+            )
             if change.leaving:
                 checkpoint(site, change.leaving)
-                _take_lead(site, change, done)
-            _require_lock(site, change, done)
+                _switch_clients_to_copy(site, change, done)
+            _require_copy_has_leader_lock(site, change, done)
         except BaseException as error:
             # Once clients have resumed, the copy has their commits
-            if _take_back(site, replace(change, stage=SERVING) if done.waited else change):
-                forget(site, change.to)
+            if _roll_back_cutover(site, replace(change, stage=SERVING) if done.waited else change):
+                remove_state_files(site, change.to)
             elif isinstance(error, KbpgError):
                 error.detail = (*error.detail, f"the restored data is live on {change.to}")
                 error.hint = "once every host is back, run kbpg apply-all to finish the restore"
             raise
         finally:
             guard.send(b"d")
-    done.problems |= _apply(site, site.context, LOGINS_STEP)
-    finish(site, change)
+    done.problems |= _apply_step_collecting_failures(site, site.context, LOGINS_STEP)
+    finish_cutover(site, change)
     return done
 
 
-def _prepare(site: Site, change: Change) -> Change:
+def _prepare_copy_for_cutover(site: Site, change: Cutover) -> Cutover:
     """Give the copy the current passwords and stop it. Raises `HostError`."""
-    fact = RolesFact(site.context.superuser())
-    live = site.look({change.leaving: (fact,)}).known(fact, change.leaving) if change.leaving else None
+    fact = RolesFact(site.context.superuser_login())
+    live = (
+        site.refresh_facts({change.leaving: (fact,)}).get_or_none(fact, change.leaving)
+        if change.leaving
+        else None
+    )
     roles = login_roles(site.context.credentials, live or {})
-    timeline = call(site.hosts[change.to], "prepare-cutover", change.name, data=roles, timeout=LONGEST)
+    timeline = call_agent(
+        site.hosts[change.to], "prepare-cutover", change.name, data=roles, timeout=LONG_COMMAND_TIMEOUT
+    )
     if timeline <= change.timeline:
         raise Refused(
             f"the restored data would reuse timeline {timeline}: a timeline history file is missing",
             hint="make sure that the repository is reachable (kbpg backup check), and run the command again",
         )
-    return replace(change, stage=CHANGING, new_timeline=timeline)
+    return replace(change, stage=CUTTING_OVER, new_timeline=timeline)
 
 
-def _apply(site: Site, context: Context, step: Step) -> dict[str, str]:
+def _apply_step_collecting_failures(site: Site, context: Context, step: Step) -> dict[str, str]:
     """Apply a step and return what failed. A grant that does not fit the restored data must not stop a restore."""
     report = Run(context, site.hosts, site.controller, watched=False).apply([step])
     return {
         each.resource: f"{each.error.message if each.error else 'not applied'}; run kbpg apply-all"
-        for each in report.of(Status.FAILED)
+        for each in report.outcomes_with_status(Status.FAILED)
     }
 
 
-def _pause(site: Site, change: Change) -> None:
+def _pause_patroni_for_cutover(site: Site, change: Cutover) -> None:
     """Record the cutover and pause Patroni to prevent a failover. If that fails, the copy is discarded.
 
     Raises `Refused` if the primary has changed since the copy was made, `NotConverged` and `HostError`.
     """
     paused = False
     try:
-        _require_same_leader(site, change)
-        write(site, change)
+        _require_same_primary(site, change)
+        write_state_files(site, change)
         paused = patroni_pause.pause(site).changed
-        _require_same_leader(site, change)
+        _require_same_primary(site, change)
     except KbpgError as error:
         try:
             if paused:
@@ -227,13 +240,13 @@ def _pause(site: Site, change: Change) -> None:
             if change.name == COPY:
                 discard_copy(site, change.to)
             else:
-                forget(site, change.to)
+                remove_state_files(site, change.to)
         except KbpgError as problem:
             error.detail = (*error.detail, problem.message)
         raise
 
 
-def _require_same_leader(site: Site, change: Change) -> None:
+def _require_same_primary(site: Site, change: Cutover) -> None:
     """Raise `Refused` if the primary or its timeline has changed since the copy was made.
 
     The copy might have the same number as the new timeline. Patroni would then rewind no node, and the archive would
@@ -252,7 +265,7 @@ def _require_same_leader(site: Site, change: Change) -> None:
 
 
 @contextmanager
-def _guarded(site: Site, change: Change) -> Iterator[Holding]:
+def _run_cutover_guard(site: Site, change: Cutover) -> Iterator[BackgroundProcess]:
     """Run a guard on the copy's host, which rolls the cutover back if kbpg's heartbeats stop."""
     rounds = str(site.context.inventory.timers.loop_wait + 1)
     words = [
@@ -260,24 +273,24 @@ def _guarded(site: Site, change: Change) -> Iterator[Holding]:
         "--wait",
         "sh",
         "-c",
-        _GUARD,
+        _GUARD_SCRIPT,
         "kbpg-guard",
-        str(SILENCE),
+        str(HEARTBEAT_TIMEOUT),
         change.name,
         change.stamp,
         rounds,
-        place_command(site, change),
+        copy_location_command(site, change),
     ]
-    guard = site.hosts[change.to].hold(
+    guard = site.hosts[change.to].start_background(
         words, shown="run the cutover guard", marker="kbpg-copy:guarded", timeout=10.0, guarded=True
     )
     ended = threading.Event()
 
-    def beat() -> None:
-        while not ended.wait(BEAT):
+    def send_heartbeats() -> None:
+        while not ended.wait(HEARTBEAT_INTERVAL):
             guard.send(b".")
 
-    threading.Thread(target=beat, daemon=True).start()
+    threading.Thread(target=send_heartbeats, daemon=True).start()
     try:
         yield guard
     finally:
@@ -285,14 +298,14 @@ def _guarded(site: Site, change: Change) -> Iterator[Holding]:
         guard.release()
 
 
-def place_command(site: Site, change: Change) -> str:
+def copy_location_command(site: Site, change: Cutover) -> str:
     """Return a shell command, for the copy's host, that prints where the copy is.
 
     `beside`: next to the host's own data. `instead`: in its place. `led`: it has held the leader lock, for which
     `archive.hold` was removed (`backup.agent.host.HOLD`). Nothing is printed while it is being moved.
     """
-    paths = layout(site.context)
-    beside = f"{paths.data}/copy-{COPY}" if change.name == COPY else f"{paths.pgdata}.{change.name}"
+    paths = host_paths(site.context)
+    beside = f"{paths.data_mount}/copy-{COPY}" if change.name == COPY else f"{paths.pgdata}.{change.name}"
     return (
         f"if [ ! -e {paths.pgdata}.replica-{change.stamp} ]; then [ ! -e {beside} ] || echo beside; "
         f"elif [ -e {paths.pgdata}/archive.hold ]; then echo instead; "
@@ -300,46 +313,55 @@ def place_command(site: Site, change: Change) -> str:
     )
 
 
-def _place(site: Site, change: Change) -> str:
-    return site.hosts[change.to].run(["sh", "-c", place_command(site, change)]).stdout.strip()
+def _read_copy_location(site: Site, change: Cutover) -> str:
+    return site.hosts[change.to].run(["sh", "-c", copy_location_command(site, change)]).stdout.strip()
 
 
-def _start_copy(site: Site, change: Change) -> None:
+def _start_copy(site: Site, change: Cutover) -> None:
     """Start the copy in place of the replica's data, without the leader lock. Raises `HostError`."""
     host = site.hosts[change.to]
     if change.leaving:
-        host.run(STOP, timeout=PATRONI_STOP + 30, check=not holds(site, change.to))
-        call(host, "take-place", change.name, change.stamp, timeout=LONGEST)
+        host.run(
+            STOP_POSTGRES_COMMAND,
+            timeout=PATRONI_STOP_TIMEOUT + 30,
+            check=not has_placeholder(site, change.to),
+        )
+        call_agent(host, "take-place", change.name, change.stamp, timeout=LONG_COMMAND_TIMEOUT)
     else:  # even a paused Patroni keeps trying to recover data that has crashed
-        while_stopped(site, change.to, "take-place", change.name, change.stamp)
+        run_agent_with_patroni_stopped(site, change.to, "take-place", change.name, change.stamp)
         _await_paused_patroni(site, change.to)
-    change_by_rest(site.context, host, "POST", "/restart", {"timeout": 600}, 660.0)
-    writable = RowsFact(site.context.superuser(), "writable", "select not pg_is_in_recovery()", live=True)
+    request_patroni_change(site.context, host, "POST", "/restart", {"timeout": 600}, 660.0)
+    writable = RowsFact(
+        site.context.superuser_login(), "writable", "select not pg_is_in_recovery()", live=True
+    )
     for _ in site.poll(60.0, each=[change.to]):
-        if site.look({change.to: (writable,)}).known(writable, change.to) == ((True,),):
+        if site.refresh_facts({change.to: (writable,)}).get_or_none(writable, change.to) == ((True,),):
             return
     raise HostError(change.to, "the restored copy does not accept writes")
 
 
 def _await_paused_patroni(site: Site, name: str) -> None:
     node = NodeFact(site.context.inventory.ports.patroni)
-    for _ in site.poll(ELECTED, each=[name]):
-        if (found := site.look({name: (node,)}).known(node, name)) and found.paused:
+    for _ in site.poll(ELECTION_TIMEOUT, each=[name]):
+        if (found := site.refresh_facts({name: (node,)}).get_or_none(node, name)) and found.paused:
             return
-    raise NotConverged(f"timed out after {ELECTED:.0f} s waiting for Patroni on {name}", hint="kbpg diagnose")
+    raise NotConverged(
+        f"timed out after {ELECTION_TIMEOUT:.0f} s waiting for Patroni on {name}", hint="kbpg diagnose"
+    )
 
 
+_POSTGRES_STATE_COMMAND = f"{_POSTGRES_RUNNING_TEST} && echo runs || echo stopped"
 _SET_ASIDE = f"""\
 [ -e "$2" ] && exit 0
 if [ -e "$1/postmaster.pid" ]; then
-    said=$(docker exec {PATRONI} sh -c {shlex.quote(f"{_RUNS} && echo runs || echo stopped")}) || exit
+    said=$(docker exec {PATRONI} sh -c {shlex.quote(_POSTGRES_STATE_COMMAND)}) || exit
     [ "$said" = stopped ] || {{ echo "PostgreSQL is still running" >&2; exit 1; }}
 fi
 exec mv -T "$1" "$2"
 """
 
 
-def set_aside_command(pgdata: str, stamp: str) -> list[str]:
+def move_data_aside_command(pgdata: str, stamp: str) -> list[str]:
     """Return the idempotent command that moves the data of a stopped primary aside, unchanged.
 
     Clients are waiting, so the host's shell does it: the backup agent would take 0.3 s to start.
@@ -347,148 +369,165 @@ def set_aside_command(pgdata: str, stamp: str) -> list[str]:
     return ["sh", "-c", _SET_ASIDE, "set-aside", pgdata, f"{pgdata}.before-{stamp}"]
 
 
-def _take_lead(site: Site, change: Change, done: ChangedOver) -> None:
+def _switch_clients_to_copy(site: Site, change: Cutover, done: CutoverResult) -> None:
     """Stop the old primary, keep its data, and resume each proxy once a write through it reaches the copy.
 
     The result is recorded in `done`. Raises `KbpgError`, possibly after the old primary was stopped.
     """
     leaving = site.hosts[change.leaving]
     # One command: if Patroni found this data stopped and in place, it would make it follow the copy
-    stop = f"{shlex.join(STOP)} && {shlex.join(set_aside_command(layout(site.context).pgdata, change.stamp))}"
-    with pause_clients(site, change.leaving, f"restore cutover from {change.leaving}", LENIENT) as clients:
-        leaving.run(["sh", "-c", f"trap '' HUP PIPE; {stop}"], timeout=PATRONI_STOP + 60)
+    move_aside = move_data_aside_command(host_paths(site.context).pgdata, change.stamp)
+    stop = f"{shlex.join(STOP_POSTGRES_COMMAND)} && {shlex.join(move_aside)}"
+    with pause_clients(
+        site, change.leaving, f"restore cutover from {change.leaving}", LENIENT_PAUSE
+    ) as clients:
+        leaving.run(["sh", "-c", f"trap '' HUP PIPE; {stop}"], timeout=PATRONI_STOP_TIMEOUT + 60)
 
-        def reached(proxy: str) -> None:
-            clients.go_on(proxy)
+        def resume_proxy(proxy: str) -> None:
+            clients.resume_clients(proxy)
             done.waited.setdefault(proxy, time.monotonic() - clients.since)
 
-        search, ends = Search(site, change.to, reached), clients.since + bound(site.context)
+        search, ends = (
+            ProxyWriteProbe(site, change.to, resume_proxy),
+            clients.since + pause_time_limit(site.context),
+        )
         # One releases the lock and the other takes it. The new primary's Patroni allows commits without replicas only
         # in its next HA cycle, after `loop_wait`
-        keep_waking(site, (change.leaving, change.to), clients, ends, pause=0.1)
-        late = search.run(list(clients.each), ends)
-    done.problems |= {name: search.missed(name) for name in late} | clients.problems
+        wake_patroni_while_paused(site, (change.leaving, change.to), clients, ends, pause=0.1)
+        late = search.wait_for_writes(list(clients.each), ends)
+    done.problems |= {name: search.describe_failure(name) for name in late} | clients.problems
 
 
-def _require_lock(site: Site, change: Change, done: ChangedOver) -> None:
-    if not _leads(site, change.to, 30.0):
+def _require_copy_has_leader_lock(site: Site, change: Cutover, done: CutoverResult) -> None:
+    if not _await_host_is_primary(site, change.to, 30.0):
         raise NotConverged(f"{change.to} did not acquire the leader lock", hint="kbpg status")
     for name, seconds in done.waited.items():
         site.say(f"{change.to} is the primary; clients of {name} waited {seconds:.1f} s")
 
 
-def _leads(site: Site, host: str, seconds: float) -> bool:
+def _await_host_is_primary(site: Site, host: str, seconds: float) -> bool:
     node, names = NodeFact(site.context.inventory.ports.patroni), site.context.db_names
     for _ in site.poll(seconds, some=names):
-        facts = site.look(dict.fromkeys(names, (node,)))
+        facts = site.refresh_facts(dict.fromkeys(names, (node,)))
         with suppress(NotKnown):
-            if leader_of(facts, node, names) == host:
+            if primary_from_facts(facts, node, names) == host:
                 return True
     return False
 
 
-def _take_back(site: Site, change: Change) -> bool:
+def _roll_back_cutover(site: Site, change: Cutover) -> bool:
     """Give the copy's host its own data back, and return whether that was done.
 
     It is not done if the copy is or has been the primary, because it may have commits that no other node has. Patroni
     then decides on the primary. Raises `HostError`.
     """
     host = site.hosts[change.to]
-    if change.stage == SERVING or (place := _place(site, change)) == "led":
+    if change.stage == SERVING or (place := _read_copy_location(site, change)) == "led":
         return False
     if place != "beside":
-        if call(host, "holds-lock", timeout=30):
+        if call_agent(host, "holds-lock", timeout=30):
             return False
-        host.run(STOP, timeout=PATRONI_STOP + 30, check=False)
-    call(host, "give-back", change.name, change.stamp, timeout=LONGEST)
+        host.run(STOP_POSTGRES_COMMAND, timeout=PATRONI_STOP_TIMEOUT + 30, check=False)
+    call_agent(host, "give-back", change.name, change.stamp, timeout=LONG_COMMAND_TIMEOUT)
     with suppress(HostError):  # it may have lost power; it then gets a clone, and its old data is kept
-        _bring_back(site, change)
+        _put_back_old_primary_data(site, change)
     patroni_pause.resume(site)
     if change.name == COPY:
         discard_copy(site, change.to)
     return True
 
 
-def _bring_back(site: Site, change: Change) -> None:
+def _put_back_old_primary_data(site: Site, change: Cutover) -> None:
     """Put the stopped primary's data back, if it was set aside. Raises `HostError`."""
-    leaving, paths = site.hosts.get(change.leaving), layout(site.context)
-    aside = f"test -e {paths.data}/pgdata.before-{change.stamp} && test ! -e {paths.pgdata}/global/pg_control"
+    leaving, paths = site.hosts.get(change.leaving), host_paths(site.context)
+    aside = f"test -e {paths.data_mount}/pgdata.before-{change.stamp} && test ! -e {paths.pgdata}/global/pg_control"
     if leaving is None or not leaving.run(["sh", "-c", aside], check=False).ok:
         return
     node = NodeFact(site.context.inventory.ports.patroni)
-    found = site.look({change.leaving: (node,)}).known(node, change.leaving)
+    found = site.refresh_facts({change.leaving: (node,)}).get_or_none(node, change.leaving)
     if found and found.paused:
-        call(leaving, "bring-back", change.stamp)
+        call_agent(leaving, "bring-back", change.stamp)
     else:  # Patroni may be cloning, and removes the data directory if that fails
-        while_stopped(site, change.leaving, "bring-back", change.stamp)
+        run_agent_with_patroni_stopped(site, change.leaving, "bring-back", change.stamp)
 
 
-def _may_have_led(site: Site, change: Change) -> bool:
+def _copy_may_have_been_primary(site: Site, change: Cutover) -> bool:
     """Return whether there is no primary, and only the copy could have been one since the old primary stopped.
 
     It may have been the primary briefly, until its host failed. Promoting it loses nothing, because the old primary's
     data is kept. Raises `HostError`.
     """
-    leaving, aside = site.hosts.get(change.leaving), f"{layout(site.context).pgdata}.before-{change.stamp}"
+    leaving, aside = (
+        site.hosts.get(change.leaving),
+        f"{host_paths(site.context).pgdata}.before-{change.stamp}",
+    )
     if (
         leaving is None
-        or _place(site, change) != "instead"
+        or _read_copy_location(site, change) != "instead"
         or not leaving.run(["test", "-e", aside], check=False).ok
     ):
         return False
     try:
-        leader(site)
+        find_primary(site)
     except Refused:
         return True
     return False
 
 
-def _serving(site: Site, change: Change) -> str:
+def _ensure_restored_primary(site: Site, change: Cutover) -> str:
     """Return the primary that serves the restored data. Raises `HostError`, `NotConverged`.
 
     Without a primary, a paused Patroni starts no PostgreSQL, and once resumed it might choose the old data. So the
     copy is started first and takes the leader lock.
     """
     host, node = site.hosts[change.to], NodeFact(site.context.inventory.ports.patroni)
-    for _ in site.poll(ELECTED, each=[change.to]):
-        if call(host, "holds-lock", timeout=30):
+    for _ in site.poll(ELECTION_TIMEOUT, each=[change.to]):
+        if call_agent(host, "holds-lock", timeout=30):
             return change.to
         with suppress(Refused):
-            if (leading := leader(site)) != change.to:
+            if (leading := find_primary(site)) != change.to:
                 return leading
-        found = site.facts.known(node, change.to)
-        if found and found.paused and not found.leads:
-            change_by_rest(site.context, host, "POST", "/restart", {"timeout": 600}, 660.0)
+        found = site.facts.get_or_none(node, change.to)
+        if found and found.paused and not found.is_primary:
+            request_patroni_change(site.context, host, "POST", "/restart", {"timeout": 600}, 660.0)
     raise NotConverged("there is no primary for the restored data", hint="kbpg status")
 
 
-def finish(site: Site, change: Change) -> None:
+def finish_cutover(site: Site, change: Cutover) -> None:
     """Finish after the copy became the primary: make the other nodes follow it, and clean up. Idempotent."""
-    _note_serving(site, change)
-    call(site.hosts[change.to], "let-archive")
+    _record_serving_stage(site, change)
+    call_agent(site.hosts[change.to], "let-archive")
     if change.leaving:
         _retire_old_primary(site, change)
     else:
-        _keep_for_undo(site, change, change.to)
+        _keep_old_data_for_undo(site, change, change.to)
     patroni_pause.resume(site)
     _await_replicas(site)
-    call(site.hosts[change.to], "discard", "pgdata.replica", timeout=LONGEST)
-    forget(site, change.to)
+    call_agent(site.hosts[change.to], "discard", "pgdata.replica", timeout=LONG_COMMAND_TIMEOUT)
+    remove_state_files(site, change.to)
 
 
-def _keep_for_undo(site: Site, change: Change, name: str) -> None:
+def _keep_old_data_for_undo(site: Site, change: Cutover, name: str) -> None:
     """Finish setting the replaced data on `name` aside, and record where it ended. Raises `HostError`."""
     if not change.new_timeline:  # begun by an older version, whose agent is still installed
         return
     flags = [] if change.leaving else ["--no-primary"]
-    marker = call(
-        site.hosts[name], "keep-for-undo", change.stamp, str(change.new_timeline), *flags, timeout=LONGEST
+    marker = call_agent(
+        site.hosts[name],
+        "keep-for-undo",
+        change.stamp,
+        str(change.new_timeline),
+        *flags,
+        timeout=LONG_COMMAND_TIMEOUT,
     )
     if marker:  # on every host: the next restore needs it even if the repository is read-only
-        at_once(lambda each: call(site.hosts[each], "record-cutover", marker), _copy_first(site, change.to))
+        parallel_map(
+            lambda each: call_agent(site.hosts[each], "record-cutover", marker),
+            _db_hosts_with_copy_host_first(site, change.to),
+        )
 
 
-def _retire_old_primary(site: Site, change: Change) -> None:
+def _retire_old_primary(site: Site, change: Cutover) -> None:
     leaving = site.hosts.get(change.leaving)
     if leaving is None:
         raise HostError(
@@ -496,51 +535,55 @@ def _retire_old_primary(site: Site, change: Change) -> None:
             "is unreachable, and holds the data from before the restore",
             hint="bring it back, then run kbpg resume; until then Patroni stays paused, or that data would be lost",
         )
-    pgdata = layout(site.context).pgdata
+    pgdata = host_paths(site.context).pgdata
     # Both exist if an earlier run resumed Patroni: that host now follows the restored data, or is even the primary
     cloned = f"[ -e {pgdata}.before-{change.stamp} ] && [ -e {pgdata}/PG_VERSION ]"
     if not leaving.run(["sh", "-c", cloned], check=False).ok:
-        leaving.run(STOP, timeout=PATRONI_STOP + 30, check=False)
-        leaving.run(set_aside_command(pgdata, change.stamp))
-        _keep_for_undo(site, change, change.leaving)
-        if hold_where_full(site, change.leaving, change.to):
+        leaving.run(STOP_POSTGRES_COMMAND, timeout=PATRONI_STOP_TIMEOUT + 30, check=False)
+        leaving.run(move_data_aside_command(pgdata, change.stamp))
+        _keep_old_data_for_undo(site, change, change.leaving)
+        if add_placeholder_if_disk_full(site, change.leaving, change.to):
             site.say(
                 f"{change.leaving} has no disk space for a clone next to the old data, so it is not a replica"
             )
 
 
-REWINDING = 60.0
+REWIND_TIMEOUT = 60.0
 """Seconds for Patroni to rewind a replica, after which one that does not start is reinitialized."""
 
 
 def _await_replicas(site: Site) -> None:
     """Wait until every replica without a placeholder is streaming. Raises `Refused`, `NotConverged`, `HostError`."""
-    leading = leader(site)
-    size, idle = room_on(site, leading).data, held(site)
+    leading = find_primary(site)
+    size, idle = read_disk_space(site, leading).data, hosts_with_placeholder(site)
     since = time.monotonic()
     for name in (name for name in site.context.db_names if name != leading and name in site.hosts):
         if name in idle:
             continue
-        if _cannot_follow(site, name, since):
+        if _replica_needs_new_clone(site, name, since):
             site.say(f"{name}: could not be rewound, and needs a new clone")
             reinitialize(site, name)
         else:
-            await_streaming(site, name, clone=size, seconds=CLONE_START)
+            await_streaming(site, name, clone=size, seconds=CLONE_BASE_TIMEOUT)
 
 
-def _cannot_follow(site: Site, name: str, since: float) -> bool:
+def _replica_needs_new_clone(site: Site, name: str, since: float) -> bool:
     """Give Patroni time to rewind a replica, and return whether it needs a new clone instead."""
-    for _ in site.poll(since + REWINDING - time.monotonic()):
+    for _ in site.poll(since + REWIND_TIMEOUT - time.monotonic()):
         with suppress(NotConverged):
             await_streaming(site, name, seconds=5)
             return False
-        if _logged(site, name, ("Failed to rewind from healthy primary",), time.monotonic() - since + 10):
+        if _recent_log_contains(
+            site, name, ("Failed to rewind from healthy primary",), time.monotonic() - since + 10
+        ):
             return True
-    found = site.facts.known(NodeFact(site.context.inventory.ports.patroni), name)
-    return bool(found and (found.state in ("start failed", "crashed") or _waits_in_vain(site, name)))
+    found = site.facts.get_or_none(NodeFact(site.context.inventory.ports.patroni), name)
+    return bool(
+        found and (found.state in ("start failed", "crashed") or _requests_unavailable_wal(site, name))
+    )
 
 
-NOT_TO_HAVE = (
+MISSING_WAL_MESSAGES = (
     "is not in this server's history",
     "could not receive timeline history file",
     "has already been removed",
@@ -548,16 +591,16 @@ NOT_TO_HAVE = (
 """What a replica logs about WAL that its primary does not have (walreceiver.c, walsender.c)."""
 
 
-def _waits_in_vain(site: Site, host: str) -> bool:
+def _requests_unavailable_wal(site: Site, host: str) -> bool:
     """Return whether a replica cannot start because it requests WAL that the primary never had or has removed.
 
     pg_rewind could not help it, for example because the WAL from before a clone is missing. A replica with a lot to
     replay is also still starting, and is left alone.
     """
-    return _logged(site, host, NOT_TO_HAVE, 15)
+    return _recent_log_contains(site, host, MISSING_WAL_MESSAGES, 15)
 
 
-def _logged(site: Site, host: str, texts: Sequence[str], seconds: float) -> bool:
+def _recent_log_contains(site: Site, host: str, texts: Sequence[str], seconds: float) -> bool:
     log = site.hosts[host].run(["docker", "logs", "--since", f"{seconds:.0f}s", PATRONI], check=False)
     return any(text in log.stdout + log.stderr for text in texts)
 
@@ -565,11 +608,11 @@ def _logged(site: Site, host: str, texts: Sequence[str], seconds: float) -> bool
 # --- Data kept from before a restore ---
 
 
-def kept(site: Site) -> dict[str, list[str]]:
+def list_pre_restore_data(site: Site) -> dict[str, list[str]]:
     """Return, by host, the timestamps of the data directories kept from before restores, oldest first."""
     found = {}
     for name in (name for name in site.context.db_names if name in site.hosts):
-        listed = site.hosts[name].run(["ls", "-1", layout(site.context).data]).stdout.split()
+        listed = site.hosts[name].run(["ls", "-1", host_paths(site.context).data_mount]).stdout.split()
         stamps = sorted(
             each.rpartition("-")[2] for each in listed if re.fullmatch(r"pgdata\.before-\w+", each)
         )
@@ -578,30 +621,30 @@ def kept(site: Site) -> dict[str, list[str]]:
     return found
 
 
-def discard(site: Site) -> dict[str, list[str]]:
+def discard_pre_restore_data(site: Site) -> dict[str, list[str]]:
     """Remove all kept data and return what was removed, by host. Hosts that lacked space become replicas again.
 
     Raises `Refused` if there is no primary, `HostError` and `NotConverged`.
     """
     removed = {host: [f"copy-{COPY}"]} if (host := discard_pending_copy(site)) else {}
-    for name in kept(site):
-        leader(site)
+    for name in list_pre_restore_data(site):
+        find_primary(site)
         removed.setdefault(name, []).extend(
-            call(site.hosts[name], "discard", "pgdata.before", timeout=LONGEST)
+            call_agent(site.hosts[name], "discard", "pgdata.before", timeout=LONG_COMMAND_TIMEOUT)
         )
-    if idle := held(site):
+    if idle := hosts_with_placeholder(site):
         for name in idle:
-            give_place(site, name)
+            remove_placeholder(site, name)
         _await_replicas(site)
     return removed
 
 
-def prepare_undo(site: Site) -> Change:
+def prepare_undo(site: Site) -> Cutover:
     """Return the cutover to the data that the last restore replaced.
 
     Raises `Refused` if there is none, or if its host is the primary.
     """
-    found = kept(site)
+    found = list_pre_restore_data(site)
     if not found:
         raise Refused(
             "there is no data from before a restore to return to",
@@ -615,101 +658,103 @@ def prepare_undo(site: Site) -> Change:
             hint="run kbpg switchover, then try again",
         )
     discard_pending_copy(site)
-    return Change(leading, host, f"before-{found[host][-1]}", now(), timeline)
+    return Cutover(leading, host, f"before-{found[host][-1]}", directory_timestamp(), timeline)
 
 
 # --- State file, for the next command if kbpg is killed ---
 
 
-def write(site: Site, change: Change) -> None:
+def write_state_files(site: Site, change: Cutover) -> None:
     """Write the state file on every db host; last on the copy's host, whose file decides. Raises `HostError`."""
-    for name in reversed(_copy_first(site, change.to)):
-        _write_on(site, name, change)
+    for name in reversed(_db_hosts_with_copy_host_first(site, change.to)):
+        _write_state_file(site, name, change)
 
 
-def _note_serving(site: Site, change: Change) -> None:
+def _record_serving_stage(site: Site, change: Cutover) -> None:
     """Record on every responding db host that the copy has been the primary; from now on there is no rollback.
 
     Patroni stays paused until then, so no node takes over from the copy earlier. Raises `HostError` only for the
     copy's host.
     """
-    for name in _copy_first(site, change.to):
+    for name in _db_hosts_with_copy_host_first(site, change.to):
         with suppress(*(() if name == change.to else (HostError,))):
-            _write_on(site, name, replace(change, stage=SERVING))
+            _write_state_file(site, name, replace(change, stage=SERVING))
 
 
-def _write_on(site: Site, name: str, change: Change) -> None:
-    path = restore_note(site.context).path
-    site.hosts[name].write(path, change.text().encode(), owner="0:0", mode=0o600)
+def _write_state_file(site: Site, name: str, change: Cutover) -> None:
+    path = restore_state_fact(site.context).path
+    site.hosts[name].write(path, change.to_json_text().encode(), owner="0:0", mode=0o600)
 
 
-def forget(site: Site, copy_on: str) -> None:
+def remove_state_files(site: Site, copy_on: str) -> None:
     """Remove the state files. Raises `HostError` only for the copy's host: files left on other hosts are ignored."""
-    for name in _copy_first(site, copy_on):
+    for name in _db_hosts_with_copy_host_first(site, copy_on):
         with suppress(*(() if name == copy_on else (HostError,))):
-            site.hosts[name].run(["rm", "-f", restore_note(site.context).path])
+            site.hosts[name].run(["rm", "-f", restore_state_fact(site.context).path])
 
 
-def _copy_first(site: Site, copy_on: str) -> list[str]:
+def _db_hosts_with_copy_host_first(site: Site, copy_on: str) -> list[str]:
     names = [name for name in site.context.db_names if name in site.hosts]
     return sorted(names, key=lambda name: name != copy_on)
 
 
-def _state_files(site: Site) -> dict[str, Change | None]:
+def _read_state_files(site: Site) -> dict[str, Cutover | None]:
     names = [name for name in site.context.db_names if name in site.hosts]
-    return noted(site.context, site.look(dict.fromkeys(names, (restore_note(site.context),))), names)
+    return cutovers_by_host(
+        site.context, site.refresh_facts(dict.fromkeys(names, (restore_state_fact(site.context),))), names
+    )
 
 
-def pending(site: Site) -> Change | None:
+def pending_restore(site: Site) -> Cutover | None:
     """Return the restore that has begun and not finished, if any."""
-    return broken_off(_state_files(site))
+    return find_unfinished_restore(_read_state_files(site))
 
 
-class LeftRestore(Unfinished):
+class InterruptedRestore(UnfinishedWork):
     """A restore that was interrupted when kbpg was killed, as recorded on the db hosts."""
 
-    def end(self, opening: Opening) -> None:
-        end_broken_off(
-            site_of(
+    def finish(self, opening: OpeningSession) -> None:
+        resolve_interrupted_restore(
+            make_cluster_site(
                 opening.context, opening.hosts, LocalHost(opening.journal), lambda _, text: opening.say(text)
             )
         )
 
 
-def end_broken_off(site: Site) -> None:
+def resolve_interrupted_restore(site: Site) -> None:
     """Finish or roll back an interrupted restore, if there is one, and report which. Raises `KbpgError`."""
-    found = _state_files(site)
-    change = broken_off(found)
+    found = _read_state_files(site)
+    change = find_unfinished_restore(found)
     if change is None:
         if any(found.values()):
-            forget(site, "")
+            remove_state_files(site, "")
         return
     try:
-        _end(site, change, site.say)
+        _finish_or_roll_back(site, change, site.say)
     except KbpgError as error:
-        path = restore_note(site.context).path
+        path = restore_state_fact(site.context).path
         given_up = f"a restore on {change.to} was interrupted; to abandon it, remove {path} on the db hosts"
         error.detail = (*error.detail, given_up)
         raise
 
 
-def _end(site: Site, change: Change, say: Callable[[str], None]) -> None:
+def _finish_or_roll_back(site: Site, change: Cutover, say: Callable[[str], None]) -> None:
     if change.stage == COPYING:  # the copy stays, for the same command or --discard
         return
     host = site.hosts.get(change.to)
     if host is None:
         raise HostError(change.to, "is unreachable, and a restore on it was interrupted")
-    if not _may_have_led(site, change) and _take_back(site, change):
-        forget(site, change.to)
+    if not _copy_may_have_been_primary(site, change) and _roll_back_cutover(site, change):
+        remove_state_files(site, change.to)
         say("an interrupted restore was rolled back: the original data is live, and nothing was restored")
-        call(host, "holds-lock", timeout=30)  # waits until there is a primary
+        call_agent(host, "holds-lock", timeout=30)  # waits until there is a primary
         _await_replicas(site)
     else:
-        serving = _serving(site, change)
+        serving = _ensure_restored_primary(site, change)
         say(f"finishing an interrupted restore: the restored data is live on {serving}")
-        finish(site, change)
+        finish_cutover(site, change)
 
 
-def unfinished(context: Context, options: Options) -> Unfinished:
+def unfinished(context: Context, options: Options) -> UnfinishedWork:
     """Return the handler for an interrupted restore."""
-    return LeftRestore()
+    return InterruptedRestore()

@@ -14,14 +14,20 @@ from typing import Any
 from kbpg.backup.agent.planner import MISSING_WAL, Target
 from kbpg.backup.agent.wal import parse_lsn, timeline_of
 from kbpg.backup.operations import restore
-from kbpg.backup.operations.restore_placement import Ground, choose_ground, replica_rooms, rooms_on, vacate
+from kbpg.backup.operations.restore_placement import (
+    CopyPlacement,
+    read_disk_space_by_host,
+    read_primary_and_replica_disk_space,
+    replace_data_with_placeholder,
+    require_copy_placement,
+)
 from kbpg.backup.services import agent
-from kbpg.backup.services.restore_state import COPYING, Change
-from kbpg.cluster.replicas import leader, needed
+from kbpg.backup.services.restore_state import COPYING, Cutover
+from kbpg.cluster.replicas import disk_space_for_clone, find_primary
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, NotConverged, Refused
-from kbpg.operations.reinit import now, start_container
+from kbpg.operations.reinit import directory_timestamp, start_container
 from kbpg.services.layout import PATRONI, PGBACKREST
 from kbpg.services.patroni import NodeFact
 from kbpg.services.sql_facts import RowsFact
@@ -44,19 +50,21 @@ class CopyRequest:
 class RestoredCopy:
     """A running copy on `change.to`. `recovered` is where recovery stopped; `earlier` its job, if it was reused."""
 
-    change: Change
+    change: Cutover
     target: Target
     recovered: Mapping[str, Any]
     earlier: Mapping[str, Any]
 
 
-def make_copy(
-    site: Site, request: CopyRequest, confirm: Callable[[Ground], None], progress: agent.OnProgress
+def restore_or_reuse_copy(
+    site: Site, request: CopyRequest, confirm: Callable[[CopyPlacement], None], progress: agent.OnProgress
 ) -> RestoredCopy:
     """Reuse or restore a copy. `confirm` is called if that costs a replica. Raises `KbpgError`."""
     primary, timeline = _await_primary(site, required=bool(request.database))
-    change = restore.pending(site)
-    earlier = agent.call(site.hosts[change.to], "copy-state") if change and change.to in site.hosts else {}
+    change = restore.pending_restore(site)
+    earlier = (
+        agent.call_agent(site.hosts[change.to], "copy-state") if change and change.to in site.hosts else {}
+    )
     # After a failover the copy and the new primary may have the same timeline number
     valid = change and (request.database or (change.leaving, change.timeline) == (primary, timeline))
     if change and valid and is_reusable(earlier, request):
@@ -64,11 +72,11 @@ def make_copy(
         target, job = Target(**earlier["request"]["target"]), None
     else:
         target, earlier = request.target, {}
-        change, job = _prepare(site, request, primary, timeline, confirm)
+        change, job = _plan_and_reserve_host(site, request, primary, timeline, confirm)
     try:
         recovered = agent.run_job(site.hosts[change.to], "restore", job, progress)
     except agent.AgentFailed:
-        if not agent.call(site.hosts[change.to], "copy-state"):
+        if not agent.call_agent(site.hosts[change.to], "copy-state"):
             restore.discard_copy(site, change.to)
         raise
     return RestoredCopy(change, target, recovered, earlier)
@@ -83,7 +91,7 @@ def is_reusable(job: Mapping[str, Any], request: CopyRequest) -> bool:
         request.part,
     ):
         return False
-    return agent.has_target(job, request.text, request.target)
+    return agent.is_job_reusable_for_target(job, request.text, request.target)
 
 
 def _await_primary(site: Site, *, required: bool) -> tuple[str, int]:
@@ -91,12 +99,12 @@ def _await_primary(site: Site, *, required: bool) -> tuple[str, int]:
     names, node = site.context.db_names, NodeFact(site.context.inventory.ports.patroni)
     found = restore.current_primary(site)
     for name in (
-        each for each in names if not found[0] and not required and not site.facts.known(node, each)
+        each for each in names if not found[0] and not required and not site.facts.get_or_none(node, each)
     ):
         site.say(f"{name}: starting Patroni, which the cutover needs")
         start_container(site, name, PATRONI)
     for _ in site.poll(site.context.inventory.timers.ttl + 10):
-        if found[0] or any((state := site.facts.known(node, name)) and state.paused for name in names):
+        if found[0] or any((state := site.facts.get_or_none(node, name)) and state.paused for name in names):
             break
         found = restore.current_primary(site)
     if required and not found[0]:
@@ -107,78 +115,82 @@ def _await_primary(site: Site, *, required: bool) -> tuple[str, int]:
     return found
 
 
-def _prepare(
-    site: Site, request: CopyRequest, primary: str, timeline: int, confirm: Callable[[Ground], None]
-) -> tuple[Change, dict[str, Any]]:
+def _plan_and_reserve_host(
+    site: Site, request: CopyRequest, primary: str, timeline: int, confirm: Callable[[CopyPlacement], None]
+) -> tuple[Cutover, dict[str, Any]]:
     """Plan the recovery and reserve a host for it. Return its state file and the job's request."""
     job: dict[str, Any] = {"text": request.text, "target": asdict(request.target)}
     if primary:
-        rooms = replica_rooms(site, primary)
+        rooms = read_primary_and_replica_disk_space(site, primary)
         host = max(rooms.keys() - {primary}, key=lambda name: (rooms[name].free, name))
-        job["now"] = mark_wal(site, primary)
-        _await_wal(site, host, job["now"]["switched"])
+        job["now"] = commit_and_switch_wal(site, primary)
+        _await_wal_received(site, host, job["now"]["switched"])
     else:
-        host = _most_advanced(site)
-    job |= _plan(site, host, job)
+        host = _most_advanced_host(site)
+    job |= _plan_recovery(site, host, job)
     # Only now: a mistyped target must not cost an existing copy
     if restore.discard_pending_copy(site):
-        return _prepare(site, request, primary, timeline, confirm)
+        return _plan_and_reserve_host(site, request, primary, timeline, confirm)
     if primary:
-        ground = choose_ground(rooms, primary, job["size"], clients=not request.database)
+        ground = require_copy_placement(rooms, primary, job["size"], clients=not request.database)
     else:
-        ground, free = Ground(host), rooms_on(site, [host])[host].free
-        if free < needed(job["size"]):
+        ground, free = CopyPlacement(host), read_disk_space_by_host(site, [host])[host].free
+        if free < disk_space_for_clone(job["size"]):
             raise Refused(
-                f"not enough disk space on {host}: {needed(job['size']) >> 20} MB needed, {free >> 20} free"
+                f"not enough disk space on {host}: {disk_space_for_clone(job['size']) >> 20} MB needed, "
+                f"{free >> 20} free"
             )
-    if ground.tight:
+    if ground.costs_a_replica:
         confirm(ground)
     if ground.vacated:  # the replica's own WAL goes with its data
         await_archived(site, primary, job["now"]["segment"])
-    change = Change(primary, ground.host, restore.COPY, now(), timeline, COPYING)
-    restore.write(site, change)
+    change = Cutover(primary, ground.host, restore.COPY, directory_timestamp(), timeline, COPYING)
+    restore.write_state_files(site, change)
     if ground.vacated:
-        vacate(site, ground.host)
+        replace_data_with_placeholder(site, ground.host)
     site.say(f"{ground.host}: restoring a copy from backup {job['plan']['backup']}")
     return change, job
 
 
-def _plan(site: Site, host: str, job: Mapping[str, Any], *, flushed: bool = False) -> dict[str, Any]:
+def _plan_recovery(site: Site, host: str, job: Mapping[str, Any], *, flushed: bool = False) -> dict[str, Any]:
     try:
-        found = dict(agent.call(site.hosts[host], "plan", data=job, timeout=agent.LONGEST))
+        found = dict(agent.call_agent(site.hosts[host], "plan", data=job, timeout=agent.LONG_COMMAND_TIMEOUT))
     except agent.AgentFailed as error:
         if flushed or MISSING_WAL not in error.reason:
             raise Refused(error.reason, hint="kbpg backup list shows the recovery window") from error
         for name in (each for each in site.context.db_names if each in site.hosts):
             with suppress(HostError):
-                agent.call(site.hosts[name], "flush", timeout=agent.LONGEST)
-        return _plan(site, host, job, flushed=True)
+                agent.call_agent(site.hosts[name], "flush", timeout=agent.LONG_COMMAND_TIMEOUT)
+        return _plan_recovery(site, host, job, flushed=True)
     for problem in found["skipped"]:
         site.say(f"skipping {problem}")
     return found
 
 
-def _most_advanced(site: Site) -> str:
+def _most_advanced_host(site: Site) -> str:
     """Return the db host whose own WAL extends the archive furthest."""
     names = site.context.db_names
-    ends = {name: agent.call(site.hosts[name], "end-of-wal", timeout=agent.LONGEST) for name in names}
-    rooms = rooms_on(site, names)
+    ends = {
+        name: agent.call_agent(site.hosts[name], "end-of-wal", timeout=agent.LONG_COMMAND_TIMEOUT)
+        for name in names
+    }
+    rooms = read_disk_space_by_host(site, names)
     return max(names, key=lambda name: (ends[name], rooms[name].data))
 
 
-def _row(site: Site, host: str, query: str) -> tuple[Any, ...]:
-    fact = RowsFact(site.context.superuser(), query, query, live=True)
+def _fetch_first_row(site: Site, host: str, query: str) -> tuple[Any, ...]:
+    fact = RowsFact(site.context.superuser_login(), query, query, live=True)
     try:
-        return site.look({host: (fact,)}).get(fact, host)[0]
+        return site.refresh_facts({host: (fact,)}).get(fact, host)[0]
     except NotKnown as error:
         raise HostError(host, f"PostgreSQL did not respond: {error.reason}", hint="kbpg status") from None
 
 
-def mark_wal(site: Site, primary: str) -> dict[str, Any]:
+def commit_and_switch_wal(site: Site, primary: str) -> dict[str, Any]:
     """Commit a transaction and switch the WAL segment: recovery to any earlier time stops before that commit."""
     query = "select pg_current_xact_id()::text, clock_timestamp(), pg_current_wal_insert_lsn()::text"
-    _, time, lsn = _row(site, primary, query)
-    switched, segment = _row(
+    _, time, lsn = _fetch_first_row(site, primary, query)
+    switched, segment = _fetch_first_row(
         site, primary, "select lsn::text, pg_walfile_name(lsn) from pg_switch_wal() as lsn"
     )
     return {
@@ -190,10 +202,12 @@ def mark_wal(site: Site, primary: str) -> dict[str, Any]:
     }
 
 
-def _await_wal(site: Site, replica: str, lsn: int, seconds: float = 120.0) -> None:
+def _await_wal_received(site: Site, replica: str, lsn: int, seconds: float = 120.0) -> None:
     for _ in site.poll(seconds, each=[replica]):
         if (
-            parse_lsn(_row(site, replica, "select coalesce(pg_last_wal_receive_lsn(), '0/0')::text")[0])
+            parse_lsn(
+                _fetch_first_row(site, replica, "select coalesce(pg_last_wal_receive_lsn(), '0/0')::text")[0]
+            )
             >= lsn
         ):
             return
@@ -206,7 +220,9 @@ def await_archived(site: Site, primary: str, segment: str, seconds: float = 120.
     """Wait until the primary has archived a segment. Raises `NotConverged`."""
     for _ in site.poll(seconds, each=[primary]):
         if (
-            str(_row(site, primary, "select last_archived_wal from pg_stat_archiver")[0] or "")[:24]
+            str(_fetch_first_row(site, primary, "select last_archived_wal from pg_stat_archiver")[0] or "")[
+                :24
+            ]
             >= segment
         ):
             return
@@ -215,10 +231,10 @@ def await_archived(site: Site, primary: str, segment: str, seconds: float = 120.
     )
 
 
-def query(site: Site, copy: RestoredCopy, statement: str, database: str) -> str:
+def query_copy(site: Site, copy: RestoredCopy, statement: str, database: str) -> str:
     """Run SQL on the copy and return psql's output. Raises `HostError`."""
     host, superuser = site.hosts[copy.change.to], site.context.credentials.superuser
-    agent.call(host, "start-copy", timeout=agent.LONGEST)
+    agent.call_agent(host, "start-copy", timeout=agent.LONG_COMMAND_TIMEOUT)
     psql = ["psql", "-X", "-v", "ON_ERROR_STOP=1", "-h", "/run/postgresql", "-U", superuser, "-d", database]
     output = host.run(
         ["docker", "exec", "-i", PGBACKREST, *psql], stdin=statement.encode(), timeout=3600, check=False
@@ -228,16 +244,16 @@ def query(site: Site, copy: RestoredCopy, statement: str, database: str) -> str:
     return output.stdout
 
 
-def load_part(site: Site, copy: RestoredCopy, request: CopyRequest) -> dict[str, Any]:
+def load_partial_restore(site: Site, copy: RestoredCopy, request: CopyRequest) -> dict[str, Any]:
     """Load the requested part into the primary; return its new name (`target`), `tables` and `rows`.
 
     Raises `HostError`; nothing was loaded then, and the copy is kept.
     """
-    stamp = now().lower()[:15]
+    stamp = directory_timestamp().lower()[:15]
     # PostgreSQL truncates names at 63 bytes
     prefix = "restored" if request.part else request.database.encode()[:47].decode(errors="ignore")
     selection = {"database": request.database, "part": request.part, "target": f"{prefix}_{stamp}"}
-    address = str(site.context.inventory.host(leader(site)).address)
+    address = str(site.context.inventory.host(find_primary(site)).address)
     job = {"selection": copy.earlier.get("selection") or selection, "primary": address}
     started = copy.earlier.get("selection") and copy.earlier["load"].get("status") in ("running", "done")
     return dict(agent.run_job(site.hosts[copy.change.to], "load", None if started else job, lambda *_: None))

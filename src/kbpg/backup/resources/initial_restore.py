@@ -20,13 +20,13 @@ from kbpg.resources.container import ContainerSpec
 from kbpg.resources.identity import ClusterRecord
 from kbpg.services.data_directory import DataFact
 from kbpg.services.docker import BACKUP_CONTAINER
-from kbpg.services.layout import OWNER, PGBACKREST, layout
-from kbpg.services.machine import system_of
+from kbpg.services.layout import OWNER, PGBACKREST, host_paths
+from kbpg.services.machine import read_system_info
 
 
-def source_directory(context: Context) -> str:
+def source_config_directory(context: Context) -> str:
     """Return the directory on the first db host with the source's repository settings and keys during a restore."""
-    return f"{layout(context).backup}/source"
+    return f"{host_paths(context).backup_config_dir}/source"
 
 
 class RestoredData(ClusterRecord):
@@ -47,14 +47,14 @@ class RestoredData(ClusterRecord):
         return {"cluster": self._name, "restored": self._description}
 
     def have(self, facts: Facts) -> Want:
-        record = self._read(facts)
+        record = self._read_record(facts)
         if "cluster" not in record:
             return ABSENT
         return {"cluster": str(record["cluster"]), "restored": str(record.get("restored") or "nothing")}
 
     def fix(self, site: Site, change: Change) -> None:
         """Restore it, or attach to the job of an interrupted run. Raises `Refused`, `HostError`."""
-        self._require_own(change)
+        self._require_same_cluster(change)
         self._start_container(site)
         try:
             identifier = self._restore(site)
@@ -62,58 +62,61 @@ class RestoredData(ClusterRecord):
             self._remove_container(site)
             raise
         self._remove_container(site)
-        self._write(site, "", restores=identifier, restored=self._description)
+        self._write_record(site, "", restores=identifier, restored=self._description)
 
     def _start_container(self, site: Site) -> None:
-        directory = source_directory(site.context)
-        directories = [directory, f"{directory}/tls", f"{layout(site.context).backup}/state"]
+        directory = source_config_directory(site.context)
+        directories = [directory, f"{directory}/tls", f"{host_paths(site.context).backup_config_dir}/state"]
         site.host.run(["mkdir", "-p", "-m", "0700", *directories])
         site.host.run(["chown", OWNER, *directories])
         for name, content in self._files.items():
             site.host.write(f"{directory}/{name}", content, owner=OWNER, mode=0o600)
-        found = site.look({site.place: (BACKUP_CONTAINER,)}).get(BACKUP_CONTAINER).get(PGBACKREST)
-        if not found or self._container.found(found) != self._container.state():
+        found = site.refresh_facts({site.place: (BACKUP_CONTAINER,)}).get(BACKUP_CONTAINER).get(PGBACKREST)
+        if not found or self._container.actual_state(found) != self._container.expected_state():
             site.host.run(["docker", "rm", "--force", PGBACKREST], check=False)
-            site.host.run(self._container.argv(system_of(site)))
+            site.host.run(self._container.docker_run_command(read_system_info(site)))
 
     def _remove_container(self, site: Site) -> None:
         site.host.run(["docker", "rm", "--force", PGBACKREST])
-        site.host.run(["rm", "-rf", source_directory(site.context)])
+        site.host.run(["rm", "-rf", source_config_directory(site.context)])
 
     def _restore(self, site: Site) -> str:
         identifier, clone = self._choose_cluster(site), self._initial.source is not None
         stanza, target = f"{self._source}-{identifier}", self._initial.target
         if not clone:
-            _require_abandoned(site, stanza)
+            _require_source_not_archiving(site, stanza)
         request: dict[str, Any] = {"text": self._description, "stanza": stanza, "target": asdict(target)}
-        request |= agent.call(site.host, "plan", data=request, timeout=agent.LONGEST)
+        request |= agent.call_agent(site.host, "plan", data=request, timeout=agent.LONG_COMMAND_TIMEOUT)
         for problem in request["skipped"]:
             site.say(f"skipping {problem}; it may hold newer WAL")
-        reuse = self._is_reusable(agent.call(site.host, "copy-state"), request)
+        reuse = self._can_resume_job(agent.call_agent(site.host, "copy-state"), request)
         site.say(
             "continuing the earlier restore" if reuse else f"restoring backup {request['plan']['backup']}"
         )
-        self._write(site, "", restores=identifier)
+        self._write_record(site, "", restores=identifier)
         reported = set[tuple[str, float]]()
 
-        def progress(phase: str, percent: float) -> None:
+        def report_progress(phase: str, percent: float) -> None:
             if (phase, percent // 10) not in reported:
                 reported.add((phase, percent // 10))
                 site.say(f"{phase}: {percent:.0f} %")
 
         for line in agent.describe_recovery(
-            agent.run_job(site.host, "restore", None if reuse else request, progress)
+            agent.run_job(site.host, "restore", None if reuse else request, report_progress)
         ):
             site.say(line)
         if not clone:
-            _require_abandoned(site, stanza)
+            _require_source_not_archiving(site, stanza)
         roles = agent.login_roles(site.context.credentials, {})
-        agent.call(
-            site.host, "prepare-bootstrap", data={"roles": roles, "clone": clone}, timeout=agent.LONGEST
+        agent.call_agent(
+            site.host,
+            "prepare-bootstrap",
+            data={"roles": roles, "clone": clone},
+            timeout=agent.LONG_COMMAND_TIMEOUT,
         )
         return identifier
 
-    def _is_reusable(self, job: Mapping[str, Any], request: Mapping[str, Any]) -> bool:
+    def _can_resume_job(self, job: Mapping[str, Any], request: Mapping[str, Any]) -> bool:
         if not job or job["request"].get("stanza") != request["stanza"]:
             return False
         clone, target = self._initial.source is not None, self._initial.target
@@ -122,12 +125,14 @@ class RestoredData(ClusterRecord):
             return False
         if job["request"]["plan"] == request["plan"]:
             return True
-        return (clone or target.kind == "time") and agent.has_target(job, self._description, target)
+        return (clone or target.kind == "time") and agent.is_job_reusable_for_target(
+            job, self._description, target
+        )
 
     def _choose_cluster(self, site: Site) -> str:
         """Return the system identifier to restore: the one given now or in an earlier run, or else the only one."""
-        found: dict[str, str] = agent.call(site.host, "clusters")
-        earlier = self._read(site.facts).get("restores")
+        found: dict[str, str] = agent.call_agent(site.host, "clusters")
+        earlier = self._read_record(site.facts).get("restores")
         chosen = self._initial.identifier or (earlier if earlier in found else "")
         matching = sorted((each for each in found if chosen in ("", each)), key=found.__getitem__)
         if len(matching) == 1:
@@ -145,8 +150,8 @@ class RestoredData(ClusterRecord):
         )
 
 
-def _require_abandoned(site: Site, stanza: str) -> None:
-    if agent.call(site.host, "is-archiving", stanza, timeout=3600):
+def _require_source_not_archiving(site: Site, stanza: str) -> None:
+    if agent.call_agent(site.host, "is-archiving", stanza, timeout=3600):
         raise Refused(
             f"the cluster {stanza} is still running and archives into this repository",
             hint="stop it first; or, to clone it from its backups: kbpg restore --from ITS_INVENTORY",
@@ -160,14 +165,14 @@ class NoInterruptedRestore(ClusterRecord):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._data = DataFact(layout(context).data)
+        self._data = DataFact(host_paths(context).data_mount)
         self.facts = (*self.facts, self._data)
 
     def want(self, facts: Facts) -> Want:
         return {"interrupted": False}
 
     def have(self, facts: Facts) -> Want:
-        record = self._read(facts)
+        record = self._read_record(facts)
         pending = bool(record.get("restores")) and not record.get("restored")
         return {"interrupted": pending and not facts.get(self._data).system_identifier}
 

@@ -15,22 +15,22 @@ from kbpg.engine.model import Change, Resource, Site, Want
 from kbpg.errors import Refused
 from kbpg.hosts.host import Output
 from kbpg.secret import Secret
-from kbpg.services.files import NOTHING_THERE
+from kbpg.services.files import NOT_FOUND_STATUS
 
-PLAIN = b"[backrest]"
+PLAINTEXT_HEADER = b"[backrest]"
 """The first bytes of an unencrypted backup.info (`infoSave`, info/info.c)."""
-SALTED = b"Salted__"
+ENCRYPTED_HEADER = b"Salted__"
 """The first bytes of an encrypted one, in OpenSSL's format; 8 bytes of salt follow."""
-HEAD = 32
+HEADER_BYTES = 32
 
 
-def readable(head: bytes, key: Secret | None) -> bool:
+def is_readable_with_key(head: bytes, key: Secret | None) -> bool:
     """Return whether a backup.info that starts with `head` can be read with this key (None: no encryption).
 
     pgBackRest derives the key and IV from the passphrase as `openssl enc -aes-256-cbc -md sha1` does.
     """
-    if key is None or not head.startswith(SALTED):
-        return key is None and head.startswith(PLAIN)
+    if key is None or not head.startswith(ENCRYPTED_HEADER):
+        return key is None and head.startswith(PLAINTEXT_HEADER)
     from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
     salt, part, made = head[8:16], b"", b""
@@ -38,7 +38,7 @@ def readable(head: bytes, key: Secret | None) -> bool:
         part = hashlib.sha1(part + key.reveal().encode() + salt).digest()  # noqa: S324 (pgBackRest's choice)
         made += part
     cipher = Cipher(algorithms.AES(made[:32]), modes.CBC(made[32:48]))
-    return cipher.decryptor().update(head[16:HEAD]).startswith(PLAIN)
+    return cipher.decryptor().update(head[16:HEADER_BYTES]).startswith(PLAINTEXT_HEADER)
 
 
 @dataclass(frozen=True)
@@ -50,9 +50,9 @@ class StanzasFact(ShellFact[Mapping[str, bytes]]):
 
     @property
     def script(self) -> str:
-        head = f"""$(od -An -v -tx1 -N{HEAD} "$stanza/$file" | tr -d ' \\n')"""
+        head = f"""$(od -An -v -tx1 -N{HEADER_BYTES} "$stanza/$file" | tr -d ' \\n')"""
         return (
-            f"cd {shlex.quote(f'{self.path}/backup')} 2>/dev/null || exit {NOTHING_THERE}; "
+            f"cd {shlex.quote(f'{self.path}/backup')} 2>/dev/null || exit {NOT_FOUND_STATUS}; "
             f"for stanza in {shlex.quote(self.cluster)}-[0-9]*; do for file in backup.info backup.info.copy; do "
             f'if [ -s "$stanza/$file" ]; then echo "$stanza {head}"; break; fi; done; done'
         )
@@ -81,16 +81,24 @@ class ReadableBackups(Resource):
         return {"unreadable backups": "none"}
 
     def have(self, facts: Facts) -> Want:
-        return {"unreadable backups": ", ".join(self._others(facts)) or "none"}
+        return {"unreadable backups": ", ".join(self._unreadable_stanzas(facts)) or "none"}
 
-    def _others(self, facts: Facts) -> list[str]:
-        return [name for name, head in facts.get(self._there).items() if not readable(head, self._key)]
+    def _unreadable_stanzas(self, facts: Facts) -> list[str]:
+        return [
+            name for name, head in facts.get(self._there).items() if not is_readable_with_key(head, self._key)
+        ]
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        return [*(self._said(name, facts.get(self._there)[name]) for name in self._others(facts)), self._hint]
+        return [
+            *(
+                self._describe_unreadable_stanza(name, facts.get(self._there)[name])
+                for name in self._unreadable_stanzas(facts)
+            ),
+            self._hint,
+        ]
 
-    def _said(self, name: str, head: bytes) -> str:
-        if not head.startswith(SALTED):
+    def _describe_unreadable_stanza(self, name: str, head: bytes) -> str:
+        if not head.startswith(ENCRYPTED_HEADER):
             how = "are not encrypted, but backup.encrypt is true"
         elif self._key is None:
             how = "are encrypted, and backup.encrypt is false"
@@ -123,7 +131,7 @@ class NoBackupsElsewhere(Resource):
         self._there = StanzasFact(path, self._cluster)
         self.facts = (self._there,)
 
-    def asks(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
+    def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
         return [(name, self._there) for name in context.proxy_names]
 
     def want(self, facts: Facts) -> Want:
@@ -131,15 +139,15 @@ class NoBackupsElsewhere(Resource):
 
     def have(self, facts: Facts) -> Want:
         """Return the other proxies that have backups. Unreachable hosts are ignored."""
-        return {"backups elsewhere": ", ".join(self._others(facts)) or "none"}
+        return {"backups elsewhere": ", ".join(self._other_proxies_with_backups(facts)) or "none"}
 
-    def _others(self, facts: Facts) -> list[str]:
-        if facts.known(self._there, self._keeper) != {}:
+    def _other_proxies_with_backups(self, facts: Facts) -> list[str]:
+        if facts.get_or_none(self._there, self._keeper) != {}:
             return []
-        return [name for name in self._proxies if facts.known(self._there, name)]
+        return [name for name in self._proxies if facts.get_or_none(self._there, name)]
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        others = self._others(facts)
+        others = self._other_proxies_with_backups(facts)
         return [
             f"{', '.join(others)}: {self._path} contains backups of {self._cluster}, but the repository host is now "
             f"{self._keeper}",

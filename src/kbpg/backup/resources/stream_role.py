@@ -6,13 +6,19 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import ABSENT, Change, Site, State, Want
 from kbpg.inventory.types import STREAM_ROLE
-from kbpg.resources.databases import OnLeader
+from kbpg.resources.databases import PrimaryResource
 from kbpg.services.sql_facts import RolesFact
 
-_WANTED: State = {"login": True, "valid": True, "superuser": False, "replication": True, "password": "none"}
+_DESIRED_STATE: State = {
+    "login": True,
+    "valid": True,
+    "superuser": False,
+    "replication": True,
+    "password": "none",
+}
 
 
-class StreamRole(OnLeader):
+class StreamRole(PrimaryResource):
     """The role exists only if `wanted`. pg_hba.conf admits it only with that proxy's client certificate."""
 
     id = f"role:{STREAM_ROLE}"
@@ -23,10 +29,10 @@ class StreamRole(OnLeader):
         self.facts = (self._roles,)
 
     def want(self, facts: Facts) -> Want:
-        return _WANTED if self._wanted else ABSENT
+        return _DESIRED_STATE if self._wanted else ABSENT
 
     def have(self, facts: Facts) -> Want:
-        found = facts.get(self._roles, self.leader(facts)).get(STREAM_ROLE)
+        found = facts.get(self._roles, self.find_primary(facts)).get(STREAM_ROLE)
         if found is None:
             return ABSENT
         shown = {name: bool(found[name]) for name in ("login", "valid", "superuser", "replication")}

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from kbpg.backup.agent.catalog import format_time
 from kbpg.backup.agent.planner import Target
-from kbpg.backup.services.pgbackrest import INSIDE, PROGRAM
+from kbpg.backup.services.pgbackrest import AGENT_LAUNCHER, CONTAINER_CONFIG_DIR
 from kbpg.credentials import scram
 from kbpg.errors import HostError
 from kbpg.services.layout import PGBACKREST, POOLER_USER, REPLICATION_USER, REWIND_USER
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from kbpg.credentials.model import Credentials
     from kbpg.hosts.host import Writer
 
-LONGEST = 7 * 86400.0
+LONG_COMMAND_TIMEOUT = 7 * 86400.0
 """Seconds for a command whose duration depends on the size of the data."""
 TIMEOUT = 180.0
 RELATIVE_REUSE = 3600.0
@@ -32,27 +32,29 @@ class AgentFailed(HostError):
     """The agent reported an error; the connection to the host is intact."""
 
 
-def argv(*words: str, container: str = PGBACKREST) -> list[str]:
+def agent_command_line(*words: str, container: str = PGBACKREST) -> list[str]:
     """Return the command line of an agent command."""
-    return ["docker", "exec", "-i", container, "python3", f"{INSIDE}/{PROGRAM}", *words]
+    return ["docker", "exec", "-i", container, "python3", f"{CONTAINER_CONFIG_DIR}/{AGENT_LAUNCHER}", *words]
 
 
-def call(
+def call_agent(
     host: Writer, *words: str, data: object = None, timeout: float = TIMEOUT, container: str = PGBACKREST
 ) -> Any:
     """Run a command with `data` on its standard input, and return its result. Raises `HostError`."""
     stdin = b"" if data is None else json.dumps(data).encode()
-    output = host.run(argv(*words, container=container), stdin=stdin, timeout=timeout, check=False)
+    output = host.run(
+        agent_command_line(*words, container=container), stdin=stdin, timeout=timeout, check=False
+    )
     if not output.ok:
         lines = (output.stderr.strip() or output.stdout.strip()).splitlines()
         if lines and "invalid choice" in lines[-1]:
-            raise outdated(host)
+            raise outdated_agent_error(host)
         raise AgentFailed(host.name, lines[-1] if lines else "the backup agent was killed")
     lines = output.stdout.strip().splitlines()
     return json.loads(lines[-1]) if lines else None
 
 
-def outdated(host: Writer) -> HostError:
+def outdated_agent_error(host: Writer) -> HostError:
     """Return the error for an agent that another version of kbpg installed."""
     return HostError(host.name, "the backup agent is from another version of kbpg", hint="kbpg apply-all")
 
@@ -61,19 +63,19 @@ def run_job(
     host: Writer, name: str, request: object, progress: OnProgress, container: str = PGBACKREST
 ) -> Any:
     """Start a job, or attach to it if `request` is None, and return its result. Raises `HostError`."""
-    state = call(
+    state = call_agent(
         host, "wait-job" if request is None else "start-job", name, data=request, container=container
     )
     while state.get("status") == "running":
         if "phase" in state:
             progress(state["phase"], state["percent"])
-        state = call(host, "wait-job", name, container=container)
+        state = call_agent(host, "wait-job", name, container=container)
     if state.get("status") != "done":
         raise AgentFailed(host.name, state.get("error") or f"the {name} job was cancelled")
     return state["result"]
 
 
-def has_target(job: Mapping[str, Any], text: str, target: Target) -> bool:
+def is_job_reusable_for_target(job: Mapping[str, Any], text: str, target: Target) -> bool:
     """Return whether an earlier restore job can stand in for one to `target`, which the user wrote as `text`."""
     earlier = Target(**job["request"]["target"])
     if replace(earlier, value=target.value) != target:
@@ -100,7 +102,7 @@ def login_roles(credentials: Credentials, live: Mapping[str, Mapping[str, Any]])
     }
     return {
         name: {
-            "verifier": live.get(name, {}).get("verifier") or scram.verifier(password),
+            "verifier": live.get(name, {}).get("verifier") or scram.make_verifier(password),
             "attributes": attributes,
         }
         for name, (password, attributes) in roles.items()

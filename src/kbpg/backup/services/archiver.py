@@ -35,7 +35,7 @@ class Archiver:
     failing_for: float = 0.0
     primary_for: float = 0.0
 
-    def stuck(self, state: BackupState | None) -> str:
+    def stuck_reason(self, state: BackupState | None) -> str:
         """Return how archiving is stuck, or "". `state` is that of the primary's backup agent, if any."""
         configured_for = math.inf if state is None or state.configured_for is None else state.configured_for
         if self.last_archived is None and configured_for < INSTALL_GRACE:
@@ -46,7 +46,7 @@ class Archiver:
         waited = max(self.waiting_for, spooled_for)
         if min(waited, configured_for) > MAX_WAITING:
             return f"a WAL segment has been waiting for {waited:.0f} s"
-        if state and state.archive.discarding:
+        if state and state.archive.is_discarding_wal:
             return "a repository is failing, and WAL was discarded to free disk space"
         return ""
 

@@ -10,10 +10,10 @@ from datetime import UTC, datetime
 from typing import Any
 
 from kbpg.backup.agent.catalog import SeenBackup
-from kbpg.backup.services.pgbackrest import SCHEDULE, Stanza, stanzas
+from kbpg.backup.services.pgbackrest import AGENT_SETTINGS_FILE, Stanza, parse_stanzas
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.hosts.host import Output
-from kbpg.services.files import NOTHING_THERE
+from kbpg.services.files import NOT_FOUND_STATUS
 from kbpg.services.layout import Layout
 
 STALE_AFTER = 300
@@ -62,7 +62,7 @@ class ArchiveState:
     catching_up: bool = False
 
     @property
-    def discarding(self) -> bool:
+    def is_discarding_wal(self) -> bool:
         """Whether WAL was discarded and a repository still fails. PostgreSQL counts such WAL as archived."""
         return bool(self.discarded and self.errors)
 
@@ -100,11 +100,11 @@ class BackupState:
     configured_for: float | None = None
 
     @property
-    def own(self) -> Stanza | None:
+    def own_stanza(self) -> Stanza | None:
         """This cluster's stanza; None until it is created."""
         return next((each for each in self.stanzas if each.name == self.stanza), None)
 
-    def continuous_since(self, backup: SeenBackup) -> bool:
+    def is_wal_continuous_since(self, backup: SeenBackup) -> bool:
         """Return whether the backup's repository is known to have no gap from that backup on."""
         first = self.first_segments.get((backup.repository, backup.label), "")
         gaps = [gap for gap in self.gaps if gap.repository == backup.repository]
@@ -122,21 +122,21 @@ class BackupStateFact(ShellFact[BackupState | None]):
     def script(self) -> str:
         """Print the state files and the host's time, so that ages do not depend on the controller's clock."""
         paths = Layout(self.base)
-        directory = shlex.quote(paths.backup)
+        directory = shlex.quote(paths.backup_config_dir)
         sections = (
             f"cat {directory}/state/state.json",
             f"cat {directory}/state/archive.json 2>/dev/null",
             f"cat {directory}/state/restore-test.json 2>/dev/null",
             "date +%s",
-            f"stat -c %Y {directory}/{SCHEDULE} 2>/dev/null",
-            f"[ ! -d {shlex.quote(paths.restored_copy)} ] || echo yes",
+            f"stat -c %Y {directory}/{AGENT_SETTINGS_FILE} 2>/dev/null",
+            f"[ ! -d {shlex.quote(paths.restored_copy_dir)} ] || echo yes",
         )
         read = f"; printf '\\n{_SEPARATOR}\\n'; ".join(sections)
-        return f"[ -e {directory}/state/state.json ] || exit {NOTHING_THERE}; {read}"
+        return f"[ -e {directory}/state/state.json ] || exit {NOT_FOUND_STATUS}; {read}"
 
     def parse(self, output: Output) -> BackupState | None:
         """Raises `NotKnown` if state.json is malformed; the other files are optional."""
-        if output.status == NOTHING_THERE:
+        if output.status == NOT_FOUND_STATUS:
             return None
         try:
             state, archive, restore_test, now, configured, copy = output.stdout.split(f"\n{_SEPARATOR}")
@@ -146,14 +146,14 @@ class BackupStateFact(ShellFact[BackupState | None]):
                 bool(found["leads"]),
                 str(found["error"]),
                 str(found["stanza"]),
-                stanzas(found["info"]),
+                parse_stanzas(found["info"]),
                 str(found.get("configuration", "")),
-                gaps=tuple(map(_gap, found.get("gaps") or ())),
+                gaps=tuple(map(_parse_gap, found.get("gaps") or ())),
                 corrupt=tuple(map(str, found.get("corrupt") or ())),
                 backup_error=str(found.get("backup_error") or ""),
-                first_segments=_first_segments(found),
-                archive=_archive(archive, int(now)),
-                failed_test=_failed_test(restore_test),
+                first_segments=_parse_first_segments(found),
+                archive=_parse_archive_state(archive, int(now)),
+                failed_test=_parse_failed_restore_test(restore_test),
                 restored_copy=bool(copy.strip()),
                 configured_for=abs(int(now) - int(configured)) if configured.strip() else None,
             )
@@ -161,13 +161,13 @@ class BackupStateFact(ShellFact[BackupState | None]):
             raise NotKnown(f"could not read the backup state file: {error}") from None
 
 
-def _gap(found: Mapping[str, Any]) -> ArchiveGap:
+def _parse_gap(found: Mapping[str, Any]) -> ArchiveGap:
     return ArchiveGap(
         int(found["repository"]), str(found["first"]), str(found["last"]), bool(found["covered"])
     )
 
 
-def _first_segments(state: Mapping[str, Any]) -> dict[tuple[int, str], str]:
+def _parse_first_segments(state: Mapping[str, Any]) -> dict[tuple[int, str], str]:
     return {
         (int(each["database"].get("repo-key") or 1), str(each["label"])): str(
             each["archive"].get("start") or ""
@@ -178,7 +178,7 @@ def _first_segments(state: Mapping[str, Any]) -> dict[tuple[int, str], str]:
     }
 
 
-def _archive(text: str, now: int) -> ArchiveState:
+def _parse_archive_state(text: str, now: int) -> ArchiveState:
     try:
         found = json.loads(text)
         age = now - datetime.fromisoformat(found["at"]).timestamp()
@@ -198,7 +198,7 @@ def _archive(text: str, now: int) -> ArchiveState:
         return ArchiveState()
 
 
-def _failed_test(text: str) -> FailedRestoreTest | None:
+def _parse_failed_restore_test(text: str) -> FailedRestoreTest | None:
     try:
         found = json.loads(text)
         at = datetime.fromisoformat(found["at"]).astimezone(UTC)

@@ -23,8 +23,8 @@ from kbpg.errors import CredentialsError
 from kbpg.hosts.host import Output
 from kbpg.inventory.backup import DAY
 from kbpg.secret import Secret
-from kbpg.services.files import NOTHING_THERE, combined
-from kbpg.services.layout import PGBACKREST, PGBACKREST_BACKUP, Layout, layout
+from kbpg.services.files import NOT_FOUND_STATUS, combined_digest
+from kbpg.services.layout import PGBACKREST, PGBACKREST_BACKUP, Layout, host_paths
 from kbpg.services.templates import render, templates_directory
 
 if TYPE_CHECKING:
@@ -35,15 +35,15 @@ if TYPE_CHECKING:
 # --- Files on the hosts ---
 
 
-INSIDE = "/etc/pgbackrest"
+CONTAINER_CONFIG_DIR = "/etc/pgbackrest"
 """Where `Layout.backup_config_dir` is mounted in the containers."""
-CONFIGURATION = "pgbackrest.conf"
-PROGRAM, AGENT = "backup.py", "agent.zip"
+CONFIG_FILE = "pgbackrest.conf"
+AGENT_LAUNCHER, AGENT_ZIP = "backup.py", "agent.zip"
 """The backup agent's launcher and its code."""
-SCHEDULE = "backup.json"
-PUBLIC = frozenset({"archive.sh", "archive.env", PROGRAM, SCHEDULE})
+AGENT_SETTINGS_FILE = "backup.json"
+PUBLIC_FILES = frozenset({"archive.sh", "archive.env", AGENT_LAUNCHER, AGENT_SETTINGS_FILE})
 """Text files without secrets, whose diff may be shown."""
-REPOSITORY = "/repository"
+CONTAINER_REPOSITORY_DIR = "/repository"
 """Where a proxy's repository is mounted in its container."""
 
 
@@ -55,28 +55,30 @@ def tablespace_mounts(context: Context) -> list[str]:
     return [path for path in inventory.postgresql.mounts if path not in shared]
 
 
-def backup_container(context: Context) -> str:
+def backup_container_name(context: Context) -> str:
     """Return the container that takes backups. Copies run in another one if there may be tablespaces."""
     return PGBACKREST_BACKUP if tablespace_mounts(context) else PGBACKREST
 
 
-def mounts(context: Context) -> tuple[str, ...]:
+def repository_mounts(context: Context) -> tuple[str, ...]:
     """Return the mounts that a container on a db host needs to reach every repository; none without backups."""
     backup = context.inventory.backup
     if backup is None:
         return ()
     shared = [f"{each.path}:{each.path}:rw" for each in backup.repositories if each.type == "directory"]
-    return f"{layout(context).backup}:{INSIDE}:ro", *shared
+    return f"{host_paths(context).backup_config_dir}:{CONTAINER_CONFIG_DIR}:ro", *shared
 
 
 def repository_path(context: Context) -> str:
     """Return the directory of the repository on a proxy's disk."""
     backup = context.inventory.backup
     found = [each.path for each in backup.repositories if each.type == "host"] if backup else []
-    return (found[0] if found else None) or f"{layout(context).backup}/repository"
+    return (found[0] if found else None) or f"{host_paths(context).backup_config_dir}/repository"
 
 
-def files(context: Context, host: Host, restoring_into: Context | None = None) -> dict[str, bytes]:
+def render_backup_files(
+    context: Context, host: Host, restoring_into: Context | None = None
+) -> dict[str, bytes]:
     """Return a host's files in `Layout.backup_config_dir`, in the order to write them. Raises `CredentialsError`.
 
     `restoring_into` is the cluster whose host gets them, if that is another one.
@@ -85,7 +87,7 @@ def files(context: Context, host: Host, restoring_into: Context | None = None) -
     assert backup is not None  # noqa: S101 (only called if the inventory has it)
     numbers = range(1, len(backup.repositories) + 1)
 
-    def configuration(only: int = 0) -> bytes:
+    def render_config(only: int = 0) -> bytes:
         return render(
             "backup/pgbackrest.conf.j2",
             host=host,
@@ -96,24 +98,25 @@ def files(context: Context, host: Host, restoring_into: Context | None = None) -
             secrets=context.credentials.backup,
             server=inventory.repository_host,
             port=inventory.ports.backup,
-            clients=_common_names(context) if host.role == "proxy" else (),
+            clients=_db_host_common_names(context) if host.role == "proxy" else (),
         ).encode()
 
-    found = {CONFIGURATION: configuration()}
+    found = {CONFIG_FILE: render_config()}
     if host.role == "proxy":
         return found
     for each in backup.repositories:
-        for key, name in ((each.key, _KEYS.get(each.type, "")), (each.ca, f"{each.type}-ca.crt")):
+        for key, name in ((each.key, _KEY_FILES.get(each.type, "")), (each.ca, f"{each.type}-ca.crt")):
             if key:
-                found[name] = _read(context, key)
+                found[name] = _read_key_file(context, key)
     # archive-push writes to every repository that it knows, so each also has a file of its own
-    found |= {f"repo{number}.conf": configuration(number) for number in numbers}
-    found[SCHEDULE] = _schedule(
-        context, combined(found.values()), tablespace_mounts(restoring_into or context)
+    found |= {f"repo{number}.conf": render_config(number) for number in numbers}
+    found[AGENT_SETTINGS_FILE] = _agent_settings_json(
+        context, combined_digest(found.values()), tablespace_mounts(restoring_into or context)
     )
-    found[AGENT] = _agent_zip()
+    found[AGENT_ZIP] = _agent_zip()
     found |= {
-        name: (templates_directory() / "backup" / name).read_bytes() for name in (PROGRAM, "archive.sh")
+        name: (templates_directory() / "backup" / name).read_bytes()
+        for name in (AGENT_LAUNCHER, "archive.sh")
     }
     found["archive.env"] = (
         f"REPOSITORIES='{' '.join(map(str, numbers))}'\n"
@@ -134,15 +137,15 @@ def _agent_zip() -> bytes:
     return content.getvalue()
 
 
-def configured(context: Context, host: Host) -> str:
+def repository_config_digest(context: Context, host: Host) -> str:
     """Return the digest of a db host's repository configuration. Raises `CredentialsError`."""
-    return str(json.loads(files(context, host)[SCHEDULE])["configuration"])
+    return str(json.loads(render_backup_files(context, host)[AGENT_SETTINGS_FILE])["configuration"])
 
 
-_KEYS = {"sftp": "sftp.key", "gcs": "gcs.json"}
+_KEY_FILES = {"sftp": "sftp.key", "gcs": "gcs.json"}
 
 
-def _schedule(context: Context, version: str, mounts: Iterable[str]) -> bytes:
+def _agent_settings_json(context: Context, version: str, mounts: Iterable[str]) -> bytes:
     inventory = context.inventory
     backup = inventory.backup
     assert backup is not None  # noqa: S101 (see `render_backup_files`)
@@ -165,7 +168,7 @@ def _schedule(context: Context, version: str, mounts: Iterable[str]) -> bytes:
     return (json.dumps(asdict(settings), indent=1) + "\n").encode()
 
 
-def _common_names(context: Context) -> list[str]:
+def _db_host_common_names(context: Context) -> list[str]:
     """Return the common names of the db hosts' certificates. If kbpg issues them, these are the host names.
 
     Raises `CredentialsError`.
@@ -187,8 +190,8 @@ def _common_names(context: Context) -> list[str]:
     return list(dict.fromkeys(names.values()))
 
 
-def _read(context: Context, path: str) -> bytes:
-    file = context.inventory.resolve(path)
+def _read_key_file(context: Context, path: str) -> bytes:
+    file = context.inventory.resolve_path(path)
     try:
         return file.read_bytes()
     except OSError as error:
@@ -216,12 +219,12 @@ class SecretsFact(ShellFact[Mapping[str, Secret]]):
 
     @property
     def script(self) -> str:
-        path = shlex.quote(f"{Layout(self.base).backup}/{CONFIGURATION}")
-        return f"[ -e {path} ] || exit {NOTHING_THERE}; cat {path}"
+        path = shlex.quote(f"{Layout(self.base).backup_config_dir}/{CONFIG_FILE}")
+        return f"[ -e {path} ] || exit {NOT_FOUND_STATUS}; cat {path}"
 
     def parse(self, output: Output) -> Mapping[str, Secret]:
         """Return no secrets if this host takes no backups."""
-        if output.status not in (0, NOTHING_THERE):
+        if output.status not in (0, NOT_FOUND_STATUS):
             raise NotKnown(f"could not read the backup configuration: {output.stderr.strip()}")
         return {_SECRETS[name]: Secret(value) for name, value in _SECRET_LINE.findall(output.stdout)}
 
@@ -242,12 +245,12 @@ class Stanza:
     unread: tuple[int, ...] = ()
 
 
-def stanzas(info: Iterable[Mapping[str, Any]]) -> list[Stanza]:
+def parse_stanzas(info: Iterable[Mapping[str, Any]]) -> list[Stanza]:
     """Parse the output of `pgbackrest info --output=json`."""
-    return [_stanza(each) for each in info]
+    return [_parse_stanza(each) for each in info]
 
 
-def _stanza(info: Mapping[str, Any]) -> Stanza:
+def _parse_stanza(info: Mapping[str, Any]) -> Stanza:
     problems = {
         int(each["key"]): f"repository {each['key']}: {str(each['status']['message']).partition(chr(10))[0]}"
         for each in info.get("repo") or ()

@@ -10,18 +10,18 @@ from typing import TYPE_CHECKING
 
 from kbpg.engine.facts import Fact, Facts, NotKnown
 from kbpg.services.files import FileFact
-from kbpg.services.layout import layout
+from kbpg.services.layout import host_paths
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context
 
 
-COPYING, CHANGING, SERVING = "copying", "changing", "serving"
+COPYING, CUTTING_OVER, SERVING = "copying", "changing", "serving"
 """The stages of a restore: copying next to the live data; the cutover; the restored data has become the primary."""
 
 
 @dataclass(frozen=True)
-class Change:
+class Cutover:
     """A cutover from the primary `leaving` to the copy `name` on host `to`. `stamp` is used to name the kept data.
 
     `timeline` is the primary's from before the copy was made, 0 if unknown. `leaving` is "" if the cluster has no
@@ -33,58 +33,58 @@ class Change:
     name: str
     stamp: str
     timeline: int = 0
-    stage: str = CHANGING
+    stage: str = CUTTING_OVER
     new_timeline: int = 0
 
-    def text(self) -> str:
+    def to_json_text(self) -> str:
         """Return the contents of the state file."""
         return json.dumps(self.__dict__) + "\n"
 
 
-def restore_note(context: Context) -> FileFact:
-    return FileFact(f"{layout(context).own}/restore.json")
+def restore_state_fact(context: Context) -> FileFact:
+    return FileFact(f"{host_paths(context).state_dir}/restore.json")
 
 
-def asked(context: Context) -> dict[str, list[Fact[object]]]:
+def restore_state_facts(context: Context) -> dict[str, list[Fact[object]]]:
     """Return the facts that read the state file, by db host."""
-    return {name: [restore_note(context)] for name in context.db_names}
+    return {name: [restore_state_fact(context)] for name in context.db_names}
 
 
-def is_noted(context: Context, facts: Facts) -> bool:
+def has_restore_state(context: Context, facts: Facts) -> bool:
     """Return whether any db host has the state file."""
-    return any(facts.known(restore_note(context), name) for name in context.db_names)
+    return any(facts.get_or_none(restore_state_fact(context), name) for name in context.db_names)
 
 
-def noted(context: Context, facts: Facts, names: Iterable[str]) -> dict[str, Change | None]:
+def cutovers_by_host(context: Context, facts: Facts, names: Iterable[str]) -> dict[str, Cutover | None]:
     """Return the recorded cutover, or None, for each of these db hosts that responds."""
-    found = dict[str, Change | None]()
+    found = dict[str, Cutover | None]()
     for name in names:
         with suppress(NotKnown):
-            note = facts.get(restore_note(context), name)
-            found[name] = _read(note.text if note else None)
+            note = facts.get(restore_state_fact(context), name)
+            found[name] = _parse_cutover(note.text if note else None)
     return found
 
 
-def _read(text: str | None) -> Change | None:
+def _parse_cutover(text: str | None) -> Cutover | None:
     try:
-        return Change(**json.loads(text or ""))
+        return Cutover(**json.loads(text or ""))
     except (ValueError, TypeError):
         return None
 
 
-def broken_off(noted: dict[str, Change | None]) -> Change | None:
+def find_unfinished_restore(noted: dict[str, Cutover | None]) -> Cutover | None:
     """Return the unfinished restore at the furthest stage that any host has recorded; None if there is none.
 
     The host with the copy is authoritative. If it is not responding, all others must agree, since any one of them may
     have been down when the restore finished.
     """
     for change in filter(None, noted.values()):
-        same = {name: each for name, each in noted.items() if each and _same(each, change)}
+        same = {name: each for name, each in noted.items() if each and _is_same_restore(each, change)}
         if len(same) == len(noted) or change.to in same:
             return max(same.values(), key=lambda each: (each.stage == SERVING, each.stage != COPYING))
     return None
 
 
-def _same(one: Change, other: Change) -> bool:
+def _is_same_restore(one: Cutover, other: Cutover) -> bool:
     """Return whether both records belong to the same restore, at whatever stage."""
     return replace(one, stage=other.stage, new_timeline=other.new_timeline) == other

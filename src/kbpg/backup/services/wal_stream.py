@@ -20,24 +20,24 @@ if TYPE_CHECKING:
 
 DIRECTORY = "stream"
 """Inside the repository, so that the repository server can serve it to a db host during a restore."""
-PROGRAM = "stream.py"
+RECEIVER_SCRIPT = "stream.py"
 """The WAL receiver, in templates/backup/."""
-MOST = 5.0
+MAX_STREAM_LOSS = 5.0
 """The most seconds of changes that are lost with all db hosts while WAL is streamed."""
 
 
-def wanted(context: Context) -> bool:
+def is_streaming_enabled(context: Context) -> bool:
     backup = context.inventory.backup
     return bool(backup and backup.stream_wal)
 
 
-def receiver(context: Context) -> str:
+def receiver_common_name(context: Context) -> str:
     """Return the common name in the certificate of the proxy that receives WAL; "" if none does.
 
     Raises `CredentialsError` for a certificate without one.
     """
     keeper = context.inventory.repository_host
-    if not wanted(context) or keeper is None:
+    if not is_streaming_enabled(context) or keeper is None:
         return ""
     if context.pki.ca_key is not None:
         return keeper.name
@@ -53,13 +53,13 @@ def receiver(context: Context) -> str:
     return name
 
 
-def path(context: Context) -> str:
+def received_wal_path(context: Context) -> str:
     """Return the directory of the received WAL."""
     return f"{pgbackrest.repository_path(context)}/{DIRECTORY}"
 
 
 @dataclass(frozen=True)
-class Safe:
+class DataLossWindow:
     """How many seconds of changes would be lost with all db hosts, with only the archive and with the WAL stream.
 
     None if unknown, or if no receiver is connected.
@@ -68,14 +68,14 @@ class Safe:
     archived: float | None
     streamed: float | None
 
-    def until(self, now: datetime) -> datetime | None:
+    def recoverable_until(self, now: datetime) -> datetime | None:
         """Return the latest point in time that could be recovered; None if unknown."""
         known = [each for each in (self.archived, self.streamed) if each is not None]
         return now - timedelta(seconds=min(known)) if known else None
 
 
 @dataclass(frozen=True)
-class SafeFact(SqlFact[Safe]):
+class SafeFact(SqlFact[DataLossWindow]):
     """The current `DataLossWindow`, according to the primary.
 
     What a node counted as archived while it was a standby may only be spooled, so it is ignored. Timeline history
@@ -105,5 +105,5 @@ select case when not pg_is_in_recovery() and last_archived_wal is not null then 
          order by reply_time desc limit 1)
   from pg_catalog.pg_stat_archiver"""  # noqa: S608 (a constant)
 
-    def parse(self, rows: Sequence[tuple[Any, ...]]) -> Safe:
-        return Safe(*rows[0])
+    def parse(self, rows: Sequence[tuple[Any, ...]]) -> DataLossWindow:
+        return DataLossWindow(*rows[0])

@@ -23,34 +23,34 @@ from kbpg.engine.model import (
     State,
     Want,
 )
-from kbpg.hosts.trust import DIRECTORY
+from kbpg.hosts.trust import TLS_DIRECTORY
 from kbpg.inventory.model import Host
 from kbpg.resources.container import (
-    ALL,
-    SMALL,
+    ALL_CAPABILITIES,
+    PROXY_PIDS_LIMIT,
     BackgroundContainer,
-    Configuration,
+    ContainerConfiguration,
     ContainerSpec,
-    Loaded,
+    LoadedConfiguration,
     RemovedContainers,
-    log_lines,
-    memory,
+    read_log_tail,
+    tmpfs_mount,
 )
 from kbpg.resources.files import Directory, File
 from kbpg.resources.probe import Probe
-from kbpg.services.docker import BACKUP_CONTAINER, ContainersFact, signalled
-from kbpg.services.files import FileFact, combined
-from kbpg.services.layout import DATA_INSIDE, OWNER, PGBACKREST, PGBACKREST_BACKUP, layout
-from kbpg.services.patroni import NodeFact, leader_of
-from kbpg.services.saved_logs import taken_away
+from kbpg.services.docker import BACKUP_CONTAINER, ContainersFact, signal_container_command
+from kbpg.services.files import FileFact, combined_digest
+from kbpg.services.layout import CONTAINER_DATA_PATH, OWNER, PGBACKREST, PGBACKREST_BACKUP, host_paths
+from kbpg.services.patroni import NodeFact, primary_from_facts
+from kbpg.services.saved_logs import remove_container_keeping_log
 from kbpg.steps.images import patroni_image
-from kbpg.steps.node import certificate_files, certificates
+from kbpg.steps.node import tls_file_contents, tls_file_resources
 
 STOP_TIMEOUT = 10
 """Seconds for a running backup to stop. The next host that is due takes it again."""
-GIVES_WAY = 64
+CPU_SHARES = 64
 """PostgreSQL's container has 1024 CPU shares, so backups and restore tests get only what it leaves."""
-ANSWER_DEADLINE = 60.0
+REPOSITORY_DEADLINE = 60.0
 """Seconds for the primary's agent to read the repositories. It does so at startup, after a configuration change, and
 once a minute."""
 
@@ -70,62 +70,69 @@ def existing_backup_checks(context: Context, keeper: Host | None) -> list[Stage]
     return found
 
 
-def client_certificate(source: Context) -> Mapping[str, bytes]:
+def source_client_tls_files(source: Context) -> Mapping[str, bytes]:
     """Return TLS files for the source's repository server: valid for a week, if kbpg holds the CA's key."""
-    from kbpg.credentials.certificates import temporary_client
+    from kbpg.credentials.certificates import issue_temporary_client_certificate
 
     host = source.inventory.first_db
-    leaf = temporary_client(source.pki, host.name) or source.pki.hosts[host.name]
-    return certificate_files(replace(source, pki=replace(source.pki, hosts={host.name: leaf})), host)
+    leaf = issue_temporary_client_certificate(source.pki, host.name) or source.pki.hosts[host.name]
+    return tls_file_contents(replace(source, pki=replace(source.pki, hosts={host.name: leaf})), host)
 
 
-def repository_server(context: Context, host: Host) -> list[Resource]:
+def repository_server_resources(context: Context, host: Host) -> list[Resource]:
     """Return the resources of the pgBackRest server for a repository on this proxy's disk."""
-    paths, image = layout(context), patroni_image(context)
-    path, marker = pgbackrest.repository_path(context), paths.marker(PGBACKREST)
-    contents = pgbackrest.files(context, host)
+    paths, image = host_paths(context), patroni_image(context)
+    path, marker = pgbackrest.repository_path(context), paths.loaded_config_marker(PGBACKREST)
+    contents = pgbackrest.render_backup_files(context, host)
     files = [
-        *certificates(context, host, paths.backup, marker),
-        *(_file(context, name, content, marker) for name, content in contents.items()),
+        *tls_file_resources(context, host, paths.backup_config_dir, marker),
+        *(_backup_file_resource(context, name, content, marker) for name, content in contents.items()),
     ]
-    config = Configuration(
-        PGBACKREST, marker, combined([*contents.values(), *certificate_files(context, host).values()])
+    config = ContainerConfiguration(
+        PGBACKREST, marker, combined_digest([*contents.values(), *tls_file_contents(context, host).values()])
     )
     spec = ContainerSpec(
         name=PGBACKREST,
         image=image.name,
         inputs=image.inputs,
         command=("pgbackrest", "server"),
-        mounts=(f"{paths.backup}:{pgbackrest.INSIDE}:ro", f"{path}:{pgbackrest.REPOSITORY}:rw"),
+        mounts=(
+            f"{paths.backup_config_dir}:{pgbackrest.CONTAINER_CONFIG_DIR}:ro",
+            f"{path}:{pgbackrest.CONTAINER_REPOSITORY_DIR}:rw",
+        ),
         stop_timeout=STOP_TIMEOUT,
-        tmpfs=(memory("/tmp", 16, "1777"),),  # noqa: S108
+        tmpfs=(tmpfs_mount("/tmp", 16, "1777"),),  # noqa: S108
         user=OWNER,
         read_only=True,
-        cap_drop=ALL,
-        pids_limit=SMALL,
+        cap_drop=ALL_CAPABILITIES,
+        pids_limit=PROXY_PIDS_LIMIT,
     )
     return [
-        Directory(paths.backup, owner=OWNER, mode=0o700),
-        Directory(f"{paths.backup}/{DIRECTORY}", owner=OWNER, mode=0o700),
+        Directory(paths.backup_config_dir, owner=OWNER, mode=0o700),
+        Directory(f"{paths.backup_config_dir}/{TLS_DIRECTORY}", owner=OWNER, mode=0o700),
         Directory(path, owner=OWNER, mode=0o700),
         *files,
         BackgroundContainer(spec, BACKUP_CONTAINER, config),
-        Loaded(config, BACKUP_CONTAINER, _reload, files),
+        LoadedConfiguration(config, BACKUP_CONTAINER, _reload_repository_server, files),
     ]
 
 
-def _reload(site: Site) -> None:
-    site.host.run(signalled(PGBACKREST, "HUP"))
+def _reload_repository_server(site: Site) -> None:
+    site.host.run(signal_container_command(PGBACKREST, "HUP"))
 
 
-def agent_container(context: Context, name: str, configuration: Sequence[str]) -> ContainerSpec:
+def agent_container_spec(context: Context, name: str, configuration: Sequence[str]) -> ContainerSpec:
     """Return a container of the backup agent. `configuration` has the mounts that it needs to reach the repositories.
 
     Backups need the live tablespaces at their real paths, and copies must not find them there. So with
     `postgresql.mounts`, backups get a container of their own.
     """
-    paths, image, tablespaces = layout(context), patroni_image(context), pgbackrest.tablespace_mounts(context)
-    tmpfs = [memory("/run/postgresql", 16, "0755"), memory("/tmp", 256, "1777")]  # noqa: S108
+    paths, image, tablespaces = (
+        host_paths(context),
+        patroni_image(context),
+        pgbackrest.tablespace_mounts(context),
+    )
+    tmpfs = [tmpfs_mount("/run/postgresql", 16, "0755"), tmpfs_mount("/tmp", 256, "1777")]  # noqa: S108
     if name == PGBACKREST_BACKUP:
         part, mounts = ["backups"], [f"{path}:{path}:ro" for path in tablespaces]
     else:
@@ -133,15 +140,15 @@ def agent_container(context: Context, name: str, configuration: Sequence[str]) -
             ["rest"] * bool(tablespaces),
             [f"{path}:{LIVE_MOUNTS}{path}:rw" for path in tablespaces],
         )
-        tmpfs += [memory(path, 1) for path in tablespaces]
+        tmpfs += [tmpfs_mount(path, 1) for path in tablespaces]
     return ContainerSpec(
         name=name,
         image=image.name,
         inputs=image.inputs,
-        command=("python3", f"{pgbackrest.INSIDE}/{pgbackrest.PROGRAM}", "serve", *part),
+        command=("python3", f"{pgbackrest.CONTAINER_CONFIG_DIR}/{pgbackrest.AGENT_LAUNCHER}", "serve", *part),
         mounts=(
-            f"{paths.data}:{DATA_INSIDE}:rw",
-            f"{paths.backup}/state:{STATE}:rw",
+            f"{paths.data_mount}:{CONTAINER_DATA_PATH}:rw",
+            f"{paths.backup_config_dir}/state:{STATE}:rw",
             *configuration,
             *mounts,
         ),
@@ -150,88 +157,104 @@ def agent_container(context: Context, name: str, configuration: Sequence[str]) -
         tmpfs=tuple(tmpfs),
         user=OWNER,
         read_only=True,
-        cap_drop=ALL,
-        pids_limit=SMALL,
-        cpu_shares=GIVES_WAY,
+        cap_drop=ALL_CAPABILITIES,
+        pids_limit=PROXY_PIDS_LIMIT,
+        cpu_shares=CPU_SHARES,
     )
 
 
 def agent_resources(context: Context, host: Host) -> list[Resource]:
     """Return the backup agent on a db host."""
-    paths, contents = layout(context), pgbackrest.files(context, host)
-    mounts = (f"{paths.patroni}:/etc/patroni:ro", *pgbackrest.mounts(context))
+    paths, contents = host_paths(context), pgbackrest.render_backup_files(context, host)
+    mounts = (f"{paths.patroni_dir}:/etc/patroni:ro", *pgbackrest.repository_mounts(context))
     # The agent loads its code once; it reads all other files whenever it needs them
-    code = combined([contents[pgbackrest.PROGRAM], contents[pgbackrest.AGENT]])
+    code = combined_digest([contents[pgbackrest.AGENT_LAUNCHER], contents[pgbackrest.AGENT_ZIP]])
     containers: list[Resource] = []
-    for name in dict.fromkeys((PGBACKREST, pgbackrest.backup_container(context))):
-        spec = replace(agent_container(context, name, mounts), restart_for=code[:12])
+    for name in dict.fromkeys((PGBACKREST, pgbackrest.backup_container_name(context))):
+        spec = replace(agent_container_spec(context, name, mounts), restart_for=code[:12])
         containers.append(
-            BackgroundContainer(spec, ContainersFact((name,)), Configuration(name, paths.marker(name), code))
+            BackgroundContainer(
+                spec,
+                ContainersFact((name,)),
+                ContainerConfiguration(name, paths.loaded_config_marker(name), code),
+            )
         )
     unused = (f"repo{number + 1}.conf" for number in range(MAX_REPOSITORIES))
     return [
-        Directory(f"{paths.backup}/state", owner=OWNER, mode=0o700),
-        *(_file(context, name, content) for name, content in contents.items()),
+        Directory(f"{paths.backup_config_dir}/state", owner=OWNER, mode=0o700),
+        *(_backup_file_resource(context, name, content) for name, content in contents.items()),
         *(
-            File(f"{paths.backup}/{name}", b"", secret=True, absent=lambda facts: True)
+            File(f"{paths.backup_config_dir}/{name}", b"", secret=True, absent=lambda facts: True)
             for name in unused
             if name not in contents
         ),
-        *([_no_backup_container(context)] if len(containers) == 1 else []),
+        *([_backup_container_removal(context)] if len(containers) == 1 else []),
         *containers,
     ]
 
 
-def _no_backup_container(context: Context) -> Resource:
-    marker = layout(context).marker(PGBACKREST_BACKUP)
+def _backup_container_removal(context: Context) -> Resource:
+    marker = host_paths(context).loaded_config_marker(PGBACKREST_BACKUP)
     return RemovedContainers(f"container:{PGBACKREST_BACKUP}", {PGBACKREST_BACKUP: marker}, ())
 
 
-def _file(context: Context, name: str, content: bytes, marker: str | None = None) -> File:
-    path, secret = f"{layout(context).backup}/{name}", name not in pgbackrest.PUBLIC
+def _backup_file_resource(context: Context, name: str, content: bytes, marker: str | None = None) -> File:
+    path, secret = f"{host_paths(context).backup_config_dir}/{name}", name not in pgbackrest.PUBLIC_FILES
     return File(path, content, owner=OWNER, mode=0o600, secret=secret, marker=marker)
 
 
-def answers(context: Context) -> Probe:
+def repositories_reachable_probe(context: Context) -> Probe:
     """Return the probe that the primary's backup agent has read every repository."""
     node, state = (
         NodeFact(context.inventory.ports.patroni),
         BackupStateFact(context.inventory.cluster.base_dir),
     )
 
-    configured = {host.name: pgbackrest.configured(context, host) for host in context.inventory.db}
+    configured = {
+        host.name: pgbackrest.repository_config_digest(context, host) for host in context.inventory.db
+    }
 
-    def see(facts: Facts) -> State:
-        leader = leader_of(facts, node, context.db_names)
+    def read_state(facts: Facts) -> State:
+        leader = primary_from_facts(facts, node, context.db_names)
         found = facts.get(state, leader)
         if found is None or not found.leads or found.configuration != configured[leader]:
             raise NotKnown(f"{leader} has not checked the repositories yet")
         return {
-            "repositories": found.error or "; ".join(found.own.problems if found.own else ()) or "reachable"
+            "repositories": found.error
+            or "; ".join(found.own_stanza.problems if found.own_stanza else ())
+            or "reachable"
         }
 
     sources = [(name, fact) for name in context.db_names for fact in (node, state)]
-    evidence = partial(_evidence, context)
+    evidence = partial(_agent_log_lines, context)
     wanted: State = {"repositories": "reachable"}
     return Probe(
-        "the repositories answer", wanted, see, sources, deadline=ANSWER_DEADLINE, evidence_of=evidence
+        "the repositories answer",
+        wanted,
+        read_state,
+        sources,
+        deadline=REPOSITORY_DEADLINE,
+        evidence_of=evidence,
     )
 
 
-def _evidence(context: Context, site: Site) -> list[str]:
+def _agent_log_lines(context: Context, site: Site) -> list[str]:
     return [
-        line for name in context.db_names if name in site.hosts for line in log_lines(site, PGBACKREST, name)
+        line
+        for name in context.db_names
+        if name in site.hosts
+        for line in read_log_tail(site, PGBACKREST, name)
     ]
 
 
-class Removed(Resource):
+class BackupServicesRemoved(Resource):
     """Removes pgBackRest's containers and configuration from a host that had them. The backups are kept."""
 
     id = f"container:{PGBACKREST}"
 
     def __init__(self, context: Context) -> None:
-        self._paths = layout(context)
-        self._marker = FileFact(self._paths.marker(PGBACKREST))
+        self._paths = host_paths(context)
+        self._marker = FileFact(self._paths.loaded_config_marker(PGBACKREST))
         self.facts = (self._marker,)
 
     def want(self, facts: Facts) -> Want:
@@ -242,7 +265,7 @@ class Removed(Resource):
 
     def fix(self, site: Site, change: Change) -> None:
         """Remove the marker last, so that an interrupted run is resumed."""
-        with taken_away(site, PGBACKREST, STOP_TIMEOUT):
+        with remove_container_keeping_log(site, PGBACKREST, STOP_TIMEOUT):
             site.host.run(["docker", "rm", "--force", PGBACKREST_BACKUP], check=False)
-            site.host.run(["sh", "-c", 'rm -f "$0"/*.conf', self._paths.backup])
-        site.host.run(["rm", "-f", self._paths.marker(PGBACKREST_BACKUP), self._marker.path])
+            site.host.run(["sh", "-c", 'rm -f "$0"/*.conf', self._paths.backup_config_dir])
+        site.host.run(["rm", "-f", self._paths.loaded_config_marker(PGBACKREST_BACKUP), self._marker.path])

@@ -11,31 +11,31 @@ from kbpg.backup.services.wal_stream import SafeFact
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import CLUSTER, Placed, Resource, Site, Stage, State
-from kbpg.hosts.trust import DIRECTORY
+from kbpg.hosts.trust import TLS_DIRECTORY
 from kbpg.inventory.model import Host
 from kbpg.inventory.types import STREAM_ROLE
 from kbpg.resources.container import (
-    ALL,
-    SMALL,
+    ALL_CAPABILITIES,
+    PROXY_PIDS_LIMIT,
     BackgroundContainer,
-    Configuration,
+    ContainerConfiguration,
     ContainerSpec,
-    Loaded,
+    LoadedConfiguration,
     RemovedContainers,
-    log_lines,
-    memory,
+    read_log_tail,
+    tmpfs_mount,
 )
 from kbpg.resources.files import Directory, File
 from kbpg.resources.probe import Probe
 from kbpg.services.docker import STREAM_CONTAINER
-from kbpg.services.files import combined
-from kbpg.services.layout import OWNER, WAL_STREAM, layout
-from kbpg.services.patroni import NodeFact, leader_of
+from kbpg.services.files import combined_digest
+from kbpg.services.layout import OWNER, WAL_STREAM, host_paths
+from kbpg.services.patroni import NodeFact, primary_from_facts
 from kbpg.services.templates import templates_directory
 from kbpg.steps.images import patroni_image
-from kbpg.steps.node import certificate_files, certificates
+from kbpg.steps.node import tls_file_contents, tls_file_resources
 
-INSIDE = "/etc/wal-stream"
+CONTAINER_CONFIG_DIR = "/etc/wal-stream"
 STOP_TIMEOUT = 10
 """Seconds for the receiver to stop; it resumes where it left off."""
 MEMORY = 128 << 20
@@ -46,40 +46,52 @@ DEADLINE = 30.0
 
 def stages(context: Context) -> Sequence[Stage]:
     """Return the stages. If WAL streaming is off, they remove what was installed earlier."""
-    keeper = context.inventory.repository_host if wal_stream.wanted(context) else None
+    keeper = context.inventory.repository_host if wal_stream.is_streaming_enabled(context) else None
     role = Stage("WAL streaming role", (Placed(CLUSTER, StreamRole(context, wanted=keeper is not None)),))
     others = tuple(
-        Placed(each.name, _removed(context)) for each in context.inventory.proxies if each != keeper
+        Placed(each.name, _receiver_removal(context)) for each in context.inventory.proxies if each != keeper
     )
     gone = [Stage("remove unused WAL receivers", others)] if others else []
     if keeper is None:
         return (*gone, role)
-    receiver = tuple(Placed(keeper.name, each) for each in _receiver(context, keeper))
+    receiver = tuple(Placed(keeper.name, each) for each in _receiver_resources(context, keeper))
     return (
         *gone,
         role,
         Stage("WAL receiver", receiver),
-        Stage("streaming", (Placed(CLUSTER, _streams(context, keeper)),)),
+        Stage("streaming", (Placed(CLUSTER, _streaming_probe(context, keeper)),)),
     )
 
 
-def _removed(context: Context) -> RemovedContainers:
+def _receiver_removal(context: Context) -> RemovedContainers:
     """Return the resource that removes the WAL receiver, and the WAL that it has received, from a proxy."""
-    paths = layout(context)
-    markers = {WAL_STREAM: paths.marker(WAL_STREAM)}
-    return RemovedContainers("stream of WAL", markers, (wal_stream.path(context), paths.wal_stream))
+    paths = host_paths(context)
+    markers = {WAL_STREAM: paths.loaded_config_marker(WAL_STREAM)}
+    return RemovedContainers(
+        "stream of WAL", markers, (wal_stream.received_wal_path(context), paths.wal_receiver_dir)
+    )
 
 
-def _receiver(context: Context, keeper: Host) -> list[Resource]:
-    paths, image, marker = layout(context), patroni_image(context), layout(context).marker(WAL_STREAM)
-    received = wal_stream.path(context)
-    program = (templates_directory() / "backup" / wal_stream.PROGRAM).read_bytes()
+def _receiver_resources(context: Context, keeper: Host) -> list[Resource]:
+    paths, image, marker = (
+        host_paths(context),
+        patroni_image(context),
+        host_paths(context).loaded_config_marker(WAL_STREAM),
+    )
+    received = wal_stream.received_wal_path(context)
+    program = (templates_directory() / "backup" / wal_stream.RECEIVER_SCRIPT).read_bytes()
     files = [
-        *certificates(context, keeper, paths.wal_stream, marker),
-        File(f"{paths.wal_stream}/{wal_stream.PROGRAM}", program, owner=OWNER, mode=0o600, marker=marker),
+        *tls_file_resources(context, keeper, paths.wal_receiver_dir, marker),
+        File(
+            f"{paths.wal_receiver_dir}/{wal_stream.RECEIVER_SCRIPT}",
+            program,
+            owner=OWNER,
+            mode=0o600,
+            marker=marker,
+        ),
     ]
-    config = Configuration(
-        WAL_STREAM, marker, combined([program, *certificate_files(context, keeper).values()])
+    config = ContainerConfiguration(
+        WAL_STREAM, marker, combined_digest([program, *tls_file_contents(context, keeper).values()])
     )
     spec = ContainerSpec(
         name=WAL_STREAM,
@@ -87,50 +99,53 @@ def _receiver(context: Context, keeper: Host) -> list[Resource]:
         inputs=image.inputs,
         command=(
             "python3",
-            f"{INSIDE}/{wal_stream.PROGRAM}",
+            f"{CONTAINER_CONFIG_DIR}/{wal_stream.RECEIVER_SCRIPT}",
             str(context.inventory.ports.primary),
             STREAM_ROLE,
         ),
         mounts=(
-            f"{paths.wal_stream}:{INSIDE}:ro",
-            f"{pgbackrest.repository_path(context)}:{pgbackrest.REPOSITORY}:ro",
+            f"{paths.wal_receiver_dir}:{CONTAINER_CONFIG_DIR}:ro",
+            f"{pgbackrest.repository_path(context)}:{pgbackrest.CONTAINER_REPOSITORY_DIR}:ro",
             f"{received}:/stream:rw",
         ),
         stop_timeout=STOP_TIMEOUT,
-        tmpfs=(memory("/tmp", 16, "1777"),),  # noqa: S108
+        tmpfs=(tmpfs_mount("/tmp", 16, "1777"),),  # noqa: S108
         user=OWNER,
         read_only=True,
-        cap_drop=ALL,
-        pids_limit=SMALL,
+        cap_drop=ALL_CAPABILITIES,
+        pids_limit=PROXY_PIDS_LIMIT,
         memory=MEMORY,
     )
     return [
         Directory(received, owner=OWNER, mode=0o700),
-        Directory(paths.wal_stream, owner=OWNER, mode=0o700),
-        Directory(f"{paths.wal_stream}/{DIRECTORY}", owner=OWNER, mode=0o700),
+        Directory(paths.wal_receiver_dir, owner=OWNER, mode=0o700),
+        Directory(f"{paths.wal_receiver_dir}/{TLS_DIRECTORY}", owner=OWNER, mode=0o700),
         *files,
         BackgroundContainer(spec, STREAM_CONTAINER, config),
-        Loaded(config, STREAM_CONTAINER, _restart, files),
+        LoadedConfiguration(config, STREAM_CONTAINER, _restart_receiver, files),
     ]
 
 
-def _restart(site: Site) -> None:
+def _restart_receiver(site: Site) -> None:
     """Restart the receiver, so that it rereads its files."""
     site.host.run(["docker", "restart", "--time", str(STOP_TIMEOUT), WAL_STREAM], timeout=STOP_TIMEOUT + 30)
 
 
-def _streams(context: Context, keeper: Host) -> Probe:
+def _streaming_probe(context: Context, keeper: Host) -> Probe:
     """Return the probe that the primary streams to the receiver."""
-    node, safe = NodeFact(context.inventory.ports.patroni), SafeFact(context.superuser())
+    node, safe = NodeFact(context.inventory.ports.patroni), SafeFact(context.superuser_login())
 
-    def see(facts: Facts) -> State:
-        return {"streaming": facts.get(safe, leader_of(facts, node, context.db_names)).streamed is not None}
+    def read_state(facts: Facts) -> State:
+        return {
+            "streaming": facts.get(safe, primary_from_facts(facts, node, context.db_names)).streamed
+            is not None
+        }
 
     return Probe(
         f"{keeper.name} receives WAL",
         {"streaming": True},
-        see,
+        read_state,
         [(name, fact) for name in context.db_names for fact in (node, safe)],
         deadline=DEADLINE,
-        evidence_of=partial(log_lines, name=WAL_STREAM, host=keeper.name),
+        evidence_of=partial(read_log_tail, name=WAL_STREAM, host=keeper.name),
     )

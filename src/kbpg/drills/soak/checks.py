@@ -10,9 +10,9 @@ from typing import Any
 
 from psycopg.sql import SQL, Identifier
 
-from kbpg.credentials.rotation import KINDS
+from kbpg.credentials.rotation import ROTATABLE_PASSWORDS
 from kbpg.drills.soak import cluster
-from kbpg.drills.soak.ledger import timestamp
+from kbpg.drills.soak.ledger import format_timestamp
 from kbpg.drills.soak.state import Soak
 from kbpg.drills.workload import TABLE
 from kbpg.errors import KbpgError, NotConverged
@@ -27,9 +27,11 @@ LIST_INTERVAL = 2.0
 
 def check_live_rows(soak: Soak) -> None:
     """Compare the table on the primary with the ledger, while clients write."""
-    since = soak.now()
+    since = soak.server_time_after_commits()
     rows = cluster.read_rows(soak.ground)
-    until = soak.now()  # commits that were in flight during the query are in the ledger now
+    until = (
+        soak.server_time_after_commits()
+    )  # commits that were in flight during the query are in the ledger now
     if mismatches := soak.ledger().mismatches(rows, since, until):
         raise KbpgError(f"table public.{TABLE} on the primary does not match the ledger", detail=mismatches)
 
@@ -37,7 +39,7 @@ def check_live_rows(soak: Soak) -> None:
 def check_restore(soak: Soak, target: float) -> int:
     """Restore the table to a target, compare it with the ledger and return its row count. Clients have stopped."""
     table = ("--database", DRILL_DATABASE, "--table", f"public.{TABLE}")
-    result = soak.kbpg("restore", "--to", target_text(target), *table)
+    result = soak.kbpg("restore", "--to", format_recovery_target(target), *table)
     rows = cluster.read_rows(soak.ground, result["schema"])
     if mismatches := soak.ledger().mismatches(rows, target, target):
         raise KbpgError(
@@ -48,9 +50,9 @@ def check_restore(soak: Soak, target: float) -> int:
     return len(rows)
 
 
-def target_text(target: float) -> str:
+def format_recovery_target(target: float) -> str:
     """Return the argument of `restore --to`."""
-    return "latest" if target == inf else timestamp(target)
+    return "latest" if target == inf else format_timestamp(target)
 
 
 def check_passwords(soak: Soak, restored_to: float) -> None:
@@ -58,38 +60,44 @@ def check_passwords(soak: Soak, restored_to: float) -> None:
     context = soak.ground.context
     former = next((old for at, old in soak.revoked if at >= restored_to), context.credentials)
     current, revoked = context.credentials.values(), former.values()
-    names = [name for kind, name in KINDS.items() if kind == "app" or current[name] != revoked[name]]
+    names = [
+        name for kind, name in ROTATABLE_PASSWORDS.items() if kind == "app" or current[name] != revoked[name]
+    ]
     try:
-        password_rotation.prove(replace(soak.ground, context=replace(context, former=former)).site, names)
+        password_rotation.verify_passwords(
+            replace(soak.ground, context=replace(context, former=former)).site, names
+        )
     except NotConverged as error:
         raise KbpgError(
             "the current passwords are not in effect after the cutover", detail=error.detail
         ) from error
 
 
-def check_window(soak: Soak) -> None:
+def check_recovery_window(soak: Soak) -> None:
     """Check that the recovery window covers the whole test."""
     for _ in poll(UPLOAD_TIMEOUT, LIST_INTERVAL):
-        if not (problems := window_problems(soak.kbpg("backup", "list"), soak.start, soak.old_gaps)):
+        if not (problems := recovery_window_problems(soak.kbpg("backup", "list"), soak.start, soak.old_gaps)):
             return
     raise KbpgError(f"the recovery window still has a gap after {UPLOAD_TIMEOUT:g} s", detail=problems)
 
 
-def window(listing: Mapping[str, Any]) -> list[tuple[float, float]]:
+def parse_recovery_window(listing: Mapping[str, Any]) -> list[tuple[float, float]]:
     """Return the ranges of the recovery window in the output of `backup list`, in order; `inf` is the present."""
     return sorted((_unix_time(each["from"]), _unix_time(each["to"])) for each in listing["window"])
 
 
-def window_problems(listing: Mapping[str, Any], start: float, old_gaps: Collection[str]) -> list[str]:
+def recovery_window_problems(
+    listing: Mapping[str, Any], start: float, old_gaps: Collection[str]
+) -> list[str]:
     """Return the new gaps in the archive, and the first time from `start` on that cannot be restored."""
     gaps = [gap for gap in listing.get("gaps", ()) if gap["first"] not in old_gaps]
     problems = [f"the archive lacks WAL segments {gap['first']} to {gap['last']}" for gap in gaps]
     covered = start
-    for since, until in window(listing):
+    for since, until in parse_recovery_window(listing):
         if since <= covered:
             covered = max(covered, until)
     if covered < inf:
-        problems.append(f"the window does not continue after {timestamp(covered)}")
+        problems.append(f"the window does not continue after {format_timestamp(covered)}")
     return problems
 
 

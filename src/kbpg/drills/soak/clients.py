@@ -10,7 +10,15 @@ from typing import Any
 import psycopg
 
 from kbpg.drills.soak.ledger import Commit, commits_of
-from kbpg.drills.workload import Access, Attempt, AttemptOutcome, Client, Crowd, Workload, through_proxies
+from kbpg.drills.workload import (
+    AccessPath,
+    Attempt,
+    AttemptOutcome,
+    Client,
+    ClientMix,
+    Workload,
+    connect_through_proxies,
+)
 from kbpg.engine.context import Context
 from kbpg.errors import NotConverged
 from kbpg.local import poll
@@ -25,15 +33,15 @@ class Clients(Workload):
     """Four writers. They call `context` for each connection, and so follow password rotations."""
 
     def __init__(self, context: Callable[[], Context]) -> None:
-        super().__init__(context(), Crowd(pooled=0, direct=0, reads=0), time.monotonic)
+        super().__init__(context(), ClientMix(pooled=0, direct=0, reads=0), time.monotonic)
 
         def connect(port: int, proxy: int, failed: int) -> psycopg.Connection[Any]:
-            return through_proxies(context(), port, proxy, failed)
+            return connect_through_proxies(context(), port, proxy, failed)
 
         ports = context().inventory.ports
-        for access, port in ((Access.POOLED, ports.pgbouncer), (Access.DIRECT, ports.primary)):
+        for access, port in ((AccessPath.POOLED, ports.pgbouncer), (AccessPath.DIRECT, ports.primary)):
             for proxy in range(2):
-                self._add(access, partial(connect, port, proxy), PAUSE)
+                self._add_client(access, partial(connect, port, proxy), PAUSE)
 
     def commits(self) -> list[Commit]:
         """Return all commits so far, except those in flight."""

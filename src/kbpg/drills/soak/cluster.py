@@ -7,8 +7,8 @@ from typing import Any
 import psycopg
 from psycopg.sql import SQL, Composed, Identifier
 
-from kbpg.cluster.replicas import SYNCHRONOUS
-from kbpg.drills.observer import Ground, raft_problem, routing_problem
+from kbpg.cluster.replicas import SYNCHRONOUS_STATES
+from kbpg.drills.observer import DrillCluster, raft_problem, routing_problem
 from kbpg.drills.soak.ledger import Row
 from kbpg.drills.workload import TABLE
 from kbpg.engine.facts import NotKnown
@@ -16,7 +16,7 @@ from kbpg.errors import HostError, NotConverged, Refused
 from kbpg.hosts import sql
 from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.local import poll
-from kbpg.services.patroni import NodeFact, leader_of, streaming_of, synchronous_mode
+from kbpg.services.patroni import NodeFact, primary_from_facts, streaming_replicas, synchronous_mode
 
 RECOVERY_TIMEOUT = 300.0
 """Seconds for the cluster to become healthy. A former primary may first wait for a repository that is down."""
@@ -33,23 +33,27 @@ order by 1 limit 5
 """)
 
 
-def query(ground: Ground, statement: SQL | Composed, database: str = DRILL_DATABASE) -> list[tuple[Any, ...]]:
+def query(
+    ground: DrillCluster, statement: SQL | Composed, database: str = DRILL_DATABASE
+) -> list[tuple[Any, ...]]:
     """Run a statement on the primary as the superuser, and return its rows. Raises `KbpgError`."""
-    primary, login = ground.leader(), ground.context.superuser(database)
+    primary, login = ground.current_primary(), ground.context.superuser_login(database)
     try:
-        with sql.connect(ground.links.connected[primary], login, catalog=True) as connection:
+        with sql.connect(ground.links.connected_hosts[primary], login, catalog=True) as connection:
             cursor = connection.execute(statement)
             return cursor.fetchall() if cursor.description else []
     except (OSError, psycopg.Error) as error:
-        raise HostError(primary, f"query in database {database} failed: {sql.short(error)}") from error
+        raise HostError(
+            primary, f"query in database {database} failed: {sql.short_error_message(error)}"
+        ) from error
 
 
-def read_rows(ground: Ground, schema: str = "public") -> list[Row]:
+def read_rows(ground: DrillCluster, schema: str = "public") -> list[Row]:
     """Return the rows of the clients' table, or of a restored copy of it. Raises `KbpgError`."""
     return query(ground, SQL("select client, n from {}").format(Identifier(schema, TABLE)))
 
 
-def refuse_user_data(ground: Ground) -> None:
+def refuse_user_data(ground: DrillCluster) -> None:
     """Raise `Refused` if any database but the drill's holds user data."""
     found = [
         f"database {database}: {', '.join(name for (name,) in names)}"
@@ -64,18 +68,18 @@ def refuse_user_data(ground: Ground) -> None:
         )
 
 
-def health_problem(ground: Ground) -> str:
+def health_problem(ground: DrillCluster) -> str:
     """Return why the cluster is not healthy, or "". The cheapest check comes first."""
     try:
-        _, lost = ground.links.now()
+        _, lost = ground.links.connected_and_lost_hosts()
         for name in lost:
-            ground.links.ask(name, lambda host: None)
+            ground.links.call_on_host(name, lambda host: None)
         return _replication_problem(ground) or raft_problem(ground) or routing_problem(ground)
     except (HostError, NotKnown) as error:
         return str(error)
 
 
-def await_healthy(ground: Ground) -> None:
+def await_healthy(ground: DrillCluster) -> None:
     """Wait until the cluster is healthy. Raises `NotConverged`."""
     for _ in poll(RECOVERY_TIMEOUT, POLL_INTERVAL):
         if not (problem := health_problem(ground)):
@@ -83,19 +87,19 @@ def await_healthy(ground: Ground) -> None:
     raise NotConverged(f"the cluster did not recover within {RECOVERY_TIMEOUT:g} s: {problem}")
 
 
-def _replication_problem(ground: Ground) -> str:
+def _replication_problem(ground: DrillCluster) -> str:
     inventory, names = ground.context.inventory, ground.context.db_names
     node = NodeFact(inventory.ports.patroni)
-    facts = ground.site.look(dict.fromkeys(names, (node,)))
-    primary = leader_of(facts, node, names)
-    replicas = streaming_of(facts, node, primary, names)
+    facts = ground.site.refresh_facts(dict.fromkeys(names, (node,)))
+    primary = primary_from_facts(facts, node, names)
+    replicas = streaming_replicas(facts, node, primary, names)
     for name in names:
         status = facts.get(node, name)
         if status.paused:
             return f"Patroni is paused on {name}"
-        if name != primary and not (status.runs and name in replicas):
+        if name != primary and not (status.is_running and name in replicas):
             return f"{name} is not streaming from {primary} (state: {status.state})"
     enough = all if synchronous_mode(inventory) == "quorum" else any
-    if not enough(replica.sync_state in SYNCHRONOUS for replica in replicas.values()):
+    if not enough(replica.sync_state in SYNCHRONOUS_STATES for replica in replicas.values()):
         return "too few replicas are synchronous"
     return ""

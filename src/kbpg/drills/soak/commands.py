@@ -30,12 +30,12 @@ class Commands:
 
     def __init__(self, options: Options, inventory: Inventory, log: Callable[[str], None]) -> None:
         self._log = log if options.verbose else lambda line: None
-        self._argv = [*PROGRAM, "--inventory", str(options.inventory), "--json", "--yes"]
+        self._argv = [*PROGRAM, "--inventory", str(options.inventory_path), "--json", "--yes"]
         self._argv += ["--verbose"] * options.verbose
         self._argv += ["--accept-new-host-keys"] * options.accept_new_host_keys
         self._environment = dict(os.environ)
-        user = inventory.ssh_for(inventory.db[0]).user or ""
-        if password := options.passwords.given or options.passwords.of(user):
+        user = inventory.ssh_settings_for(inventory.db[0]).user or ""
+        if password := options.passwords.given or options.passwords.accepted_password(user):
             self._environment[SUDO_PASSWORD_VARIABLE] = password.reveal()
 
     def __call__(self, *words: str) -> Any:

@@ -8,12 +8,12 @@ from random import Random
 
 from psycopg.sql import SQL
 
-from kbpg.backup.drills.backups import ports
+from kbpg.backup.drills.backups import repository_ports
 from kbpg.drills import host_faults
 from kbpg.drills.soak import checks, cluster
-from kbpg.drills.soak.ledger import Cutover, timestamp
+from kbpg.drills.soak.ledger import Cutover, format_timestamp
 from kbpg.drills.soak.state import Soak
-from kbpg.drills.undo import BOOT
+from kbpg.drills.undo import BOOT_TIMEOUT
 from kbpg.errors import KbpgError, Refused
 from kbpg.inventory.model import Inventory
 
@@ -43,16 +43,16 @@ def _switch_wal(soak: Soak, random: Random) -> str:
 
 
 def _failover(soak: Soak, random: Random) -> str:
-    primary = soak.ground.leader()
+    primary = soak.ground.current_primary()
     soak.faults.power_off(primary)
     soak.clients.await_commits()
     soak.faults.power_on()
     return primary
 
 
-def _crash(soak: Soak, random: Random) -> str:
-    primary = soak.ground.leader()
-    soak.ground.links.ask(primary, host_faults.crash_postmaster)
+def _crash_primary(soak: Soak, random: Random) -> str:
+    primary = soak.ground.current_primary()
+    soak.ground.links.call_on_host(primary, host_faults.crash_postmaster)
     return primary
 
 
@@ -70,7 +70,7 @@ def _stop_repository(soak: Soak, random: Random) -> str:
 
 
 def _start_repository(soak: Soak, random: Random) -> str:
-    soak.outage_end = soak.now()
+    soak.outage_end = soak.server_time_after_commits()
     soak.faults.start_repository()
     return ""
 
@@ -83,8 +83,8 @@ def _backup(soak: Soak, random: Random) -> str:
     return str(soak.kbpg("backup", *(["--full"] if random.random() < 0.25 else []))["backup"])
 
 
-def _reinit(soak: Soak, random: Random) -> str:
-    primary = soak.ground.leader()
+def _reinit_replica(soak: Soak, random: Random) -> str:
+    primary = soak.ground.current_primary()
     replica = random.choice([name for name in soak.ground.context.db_names if name != primary])
     soak.kbpg("reinit", replica)
     return replica
@@ -93,30 +93,30 @@ def _reinit(soak: Soak, random: Random) -> str:
 def _reboot(soak: Soak, random: Random) -> str:
     host = random.choice(soak.ground.context.db_names)
     soak.kbpg("reboot", "--host", host)
-    soak.ground.links.within(host, BOOT, lambda again: again.run(["true"]))
+    soak.ground.links.call_with_retries(host, BOOT_TIMEOUT, lambda again: again.run(["true"]))
     return host
 
 
 def _rotate_passwords(soak: Soak, random: Random) -> str:
     kinds = ["app", *(kind for kind in SERVICE_PASSWORDS if random.random() < 0.5)]
-    revoked = soak.now(), soak.ground.context.credentials
+    revoked = soak.server_time_after_commits(), soak.ground.context.credentials
     try:
         soak.kbpg("credentials", "rotate", *kinds)
     except Refused as error:
-        soak.reload()
+        soak.reload_credentials()
         if soak.ground.context.former:
             raise KbpgError(
                 f"{error.message} and left the rotation unfinished", detail=error.detail
             ) from error
         raise
-    soak.reload()
+    soak.reload_credentials()
     soak.revoked.append(revoked)
     return ", ".join(kinds)
 
 
 def _rotate_certificates(soak: Soak, random: Random) -> str:
     soak.kbpg("credentials", "renew-tls")
-    soak.reload()
+    soak.reload_credentials()
     return ""
 
 
@@ -124,16 +124,16 @@ def _restore(soak: Soak, random: Random) -> str:
     """Restore the cluster to a point before the last password rotation."""
     if soak.cutovers:
         soak.kbpg("restore", "--discard")  # a long test would fill the disks
-    checks.check_window(soak)
-    until = soak.revoked[-1][0] if soak.revoked else soak.now()
+    checks.check_recovery_window(soak)
+    until = soak.revoked[-1][0] if soak.revoked else soak.server_time_after_commits()
     target = soak.ledger().random_target(random, soak.start, until)
     _cut_over(soak, target)
-    return f"to {timestamp(target)}"
+    return f"to {format_timestamp(target)}"
 
 
-def _undo(soak: Soak, random: Random) -> str:
+def _undo_restore(soak: Soak, random: Random) -> str:
     detail = ""
-    if soak.ground.leader() == soak.undo_host:  # `restore --undo` requires that host to be a replica
+    if soak.ground.current_primary() == soak.undo_host:  # `restore --undo` requires that host to be a replica
         detail = f"after a switchover {_switchover(soak, random)}"
         cluster.await_healthy(soak.ground)
     _cut_over(soak, None)
@@ -141,8 +141,8 @@ def _undo(soak: Soak, random: Random) -> str:
 
 
 def _cut_over(soak: Soak, target: float | None) -> None:
-    before, primary = soak.clients.await_commits(), soak.ground.leader()
-    result = soak.kbpg("restore", *(["--undo"] if target is None else ["--to", timestamp(target)]))
+    before, primary = soak.clients.await_commits(), soak.ground.current_primary()
+    result = soak.kbpg("restore", *(["--undo"] if target is None else ["--to", format_timestamp(target)]))
     for name, problem in result.get("problems", {}).items():
         soak.ground.say(f"the cutover reported: {name}: {problem}")
     checks.check_passwords(soak, soak.cutovers[-1].started if target is None else target)
@@ -151,32 +151,37 @@ def _cut_over(soak: Soak, target: float | None) -> None:
     checks.check_live_rows(soak)
 
 
-def _no_power_control(inventory: Inventory, lab: bool) -> str:
+def _skip_reason_without_power_control(inventory: Inventory, lab: bool) -> str:
     configured = lab or (inventory.drills.power_off and inventory.drills.power_on)
     return "" if configured else "the inventory does not set drills.power_off and drills.power_on"
 
 
-def _no_server(inventory: Inventory, lab: bool) -> str:
-    return "" if ports(inventory) else "the repository is a directory, which has no server to stop"
+def _skip_reason_without_repository_server(inventory: Inventory, lab: bool) -> str:
+    return "" if repository_ports(inventory) else "the repository is a directory, which has no server to stop"
 
 
-def _own_certificates(inventory: Inventory, lab: bool) -> str:
-    return "kbpg does not issue this cluster's certificates" if inventory.own_certificates_path else ""
+def _skip_reason_with_external_certificates(inventory: Inventory, lab: bool) -> str:
+    return "kbpg does not issue this cluster's certificates" if inventory.user_certificates_path else ""
 
 
 EVENTS = (
     Event("wal-switch", _switch_wal, count=5),
-    Event("failover", _failover, needs_healthy=True, unavailable=_no_power_control),
-    Event("crash", _crash),
+    Event("failover", _failover, needs_healthy=True, unavailable=_skip_reason_without_power_control),
+    Event("crash", _crash_primary),
     Event("switchover", _switchover, count=2),
-    Event("power-loss", _power_loss, unavailable=_no_power_control),
-    Event("repository-down", _stop_repository, unavailable=_no_server),
-    Event("repository-up", _start_repository, unavailable=_no_server),
+    Event("power-loss", _power_loss, unavailable=_skip_reason_without_power_control),
+    Event("repository-down", _stop_repository, unavailable=_skip_reason_without_repository_server),
+    Event("repository-up", _start_repository, unavailable=_skip_reason_without_repository_server),
     Event("backup", _backup, count=2, needs_repository=True),
     Event("password-rotation", _rotate_passwords, count=2, needs_healthy=True),
-    Event("certificate-rotation", _rotate_certificates, needs_healthy=True, unavailable=_own_certificates),
-    Event("reinit", _reinit),
+    Event(
+        "certificate-rotation",
+        _rotate_certificates,
+        needs_healthy=True,
+        unavailable=_skip_reason_with_external_certificates,
+    ),
+    Event("reinit", _reinit_replica),
     Event("reboot", _reboot, needs_healthy=True, needs_repository=True),
     Event("restore", _restore, needs_healthy=True, needs_repository=True),
-    Event("undo", _undo, needs_healthy=True, needs_repository=True),
+    Event("undo", _undo_restore, needs_healthy=True, needs_repository=True),
 )

@@ -9,14 +9,14 @@ import subprocess
 from collections.abc import Collection
 from pathlib import Path
 
-from kbpg.backup.drills.backups import ports
+from kbpg.backup.drills.backups import repository_ports
 from kbpg.drills import host_faults, undo
-from kbpg.drills.observer import Ground
-from kbpg.drills.undo import BOOT, Undo, UndoKind, UndoNote
-from kbpg.hosts.host import Holding, Writer
+from kbpg.drills.observer import DrillCluster
+from kbpg.drills.undo import BOOT_TIMEOUT, UndoKind, UndoPlan, UndoStep
+from kbpg.hosts.host import BackgroundProcess, Writer
 from kbpg.services.layout import PGBACKREST
 
-OUTAGE = 120.0
+MAX_OUTAGE_SECONDS = 120.0
 """Seconds that an outage is expected to last at most; `host_faults.block_outgoing_ports` adds its own margin."""
 _MARKER = "kbpg-drill:stopped"
 # Both guards act when their standard input closes. The delay lets a power-off command finish that is still running.
@@ -33,32 +33,34 @@ docker start "$1" >/dev/null 2>&1
 class Faults:
     """The active faults. `state` is the directory of drill.json. All methods raise `KbpgError`."""
 
-    def __init__(self, ground: Ground, state: Path, *, lab: bool) -> None:
+    def __init__(self, ground: DrillCluster, state: Path, *, lab: bool) -> None:
         self._ground, self._state, self._lab = ground, state, lab
         inventory = ground.context.inventory
         self._server = inventory.repository_host
         self._ports = [
-            port for port in ports(inventory) if not self._server or port != inventory.ports.backup
+            port for port in repository_ports(inventory) if not self._server or port != inventory.ports.backup
         ]
         self._power_guards: dict[str, subprocess.Popen[bytes]] = {}
-        self._server_guard: Holding | None = None
-        self._outage: list[Undo] = []
+        self._server_guard: BackgroundProcess | None = None
+        self._outage: list[UndoStep] = []
 
     @property
-    def active(self) -> bool:
+    def any_active(self) -> bool:
         """Return whether any fault is active."""
         return bool(self._power_guards or self._outage)
 
-    def record(self) -> None:
+    def write_undo_state_file(self) -> None:
         """Write what the next kbpg has to undo if this one is killed."""
-        power = [Undo(UndoKind.POWER_ON, name) for name in self._power_guards]
-        undo.write(self._state, UndoNote("soak", "", (*power, *self._outage, Undo(UndoKind.DATABASE))))
+        power = [UndoStep(UndoKind.POWER_ON, name) for name in self._power_guards]
+        undo.write_state_file(
+            self._state, UndoPlan("soak", "", (*power, *self._outage, UndoStep(UndoKind.DATABASE)))
+        )
 
     def power_off(self, *names: str) -> None:
         """Cut the power of these hosts."""
         ground = self._ground
         for name in names:
-            _, power_on = host_faults.commands(ground.context.inventory, name, lab=self._lab)
+            _, power_on = host_faults.power_control_commands(ground.context.inventory, name, lab=self._lab)
             self._power_guards[name] = subprocess.Popen(
                 ["sh", "-c", _POWER_GUARD, "kbpg-drill", *power_on],
                 stdin=subprocess.PIPE,
@@ -66,40 +68,40 @@ class Faults:
                 stderr=subprocess.DEVNULL,
                 start_new_session=True,
             )
-        self.record()
-        host_faults.off(ground.context, ground.controller, *names)
+        self.write_undo_state_file()
+        host_faults.power_off_hosts(ground.context, ground.controller, *names)
 
     def power_on(self) -> None:
         """Start the hosts that are off and wait for SSH. A repository outage continues."""
         ground, names = self._ground, list(self._power_guards)
         if not names:
             return
-        host_faults.on(ground.context, ground.controller, *names)
+        host_faults.power_on_hosts(ground.context, ground.controller, *names)
         for name in names:
-            ground.links.forget(name)
-            ground.links.within(name, BOOT, lambda host: host.run(["true"]))
+            ground.links.discard_connection(name)
+            ground.links.call_with_retries(name, BOOT_TIMEOUT, lambda host: host.run(["true"]))
             self._power_guards.pop(name).communicate(b"\n")
-        self.record()
+        self.write_undo_state_file()
         self._apply_outage(names)  # guards and packet filter rules do not survive a reboot
 
     def stop_repository(self) -> None:
         """Stop the repository server on its proxy, and drop the db hosts' packets to external repositories."""
-        self._outage = [Undo(UndoKind.REPOSITORY_SERVER, self._server.name)] if self._server else []
+        self._outage = [UndoStep(UndoKind.REPOSITORY_SERVER, self._server.name)] if self._server else []
         self._outage += [
-            Undo(UndoKind.REPOSITORY, name) for name in self._ground.context.db_names if self._ports
+            UndoStep(UndoKind.REPOSITORY, name) for name in self._ground.context.db_names if self._ports
         ]
-        self.record()
+        self.write_undo_state_file()
         self._apply_outage([act.host for act in self._outage])
 
     def start_repository(self) -> None:
         """End the repository outage, if there is one."""
         ground = self._ground
         for act in self._outage:
-            undo.perform(act, ground.context, ground.links, ground.controller)
+            undo.run_undo_step(act, ground.context, ground.links, ground.controller)
         if self._server_guard:
             self._server_guard.release()
         self._outage, self._server_guard = [], None
-        self.record()
+        self.write_undo_state_file()
 
     def clear(self) -> None:
         """End all faults."""
@@ -109,12 +111,18 @@ class Faults:
     def _apply_outage(self, names: Collection[str]) -> None:
         for act in self._outage:
             if act.host in names:
-                fault = self._stop_server if act.kind is UndoKind.REPOSITORY_SERVER else self._drop_packets
-                self._ground.links.within(act.host, BOOT, fault)
+                fault = (
+                    self._stop_repository_server
+                    if act.kind is UndoKind.REPOSITORY_SERVER
+                    else self._drop_packets
+                )
+                self._ground.links.call_with_retries(act.host, BOOT_TIMEOUT, fault)
 
-    def _stop_server(self, host: Writer) -> None:
+    def _stop_repository_server(self, host: Writer) -> None:
         argv = ["setsid", "--wait", "sh", "-c", _SERVER_GUARD, "kbpg-drill", PGBACKREST]
-        self._server_guard = host.hold(argv, shown="stop the repository server", marker=_MARKER, timeout=BOOT)
+        self._server_guard = host.start_background(
+            argv, shown="stop the repository server", marker=_MARKER, timeout=BOOT_TIMEOUT
+        )
 
     def _drop_packets(self, host: Writer) -> None:
-        host_faults.cut_ports(host, self._ports, OUTAGE)
+        host_faults.block_outgoing_ports(host, self._ports, MAX_OUTAGE_SECONDS)

@@ -21,7 +21,7 @@ ROUNDING = 1e-5
 """Seconds by which a time may change between a float and PostgreSQL's microseconds."""
 
 
-def timestamp(at: float) -> str:
+def format_timestamp(at: float) -> str:
     """Return a time as `restore --to` accepts it."""
     return datetime.fromtimestamp(at, UTC).isoformat(timespec="microseconds")
 
@@ -43,7 +43,7 @@ def commits_of(attempts: Iterable[Attempt]) -> Iterator[Commit]:
     """
     previous = -inf
     for attempt in attempts:
-        rows = [(attempt.client, n) for n in attempt.numbers]
+        rows = [(attempt.client, n) for n in attempt.row_numbers]
         if attempt.outcome is AttemptOutcome.ACKNOWLEDGED:
             previous, latest = attempt.at, attempt.at + (attempt.ended - attempt.begun)
             yield from (Commit(row, attempt.at, latest, attempt.timeline) for row in rows)
@@ -75,12 +75,12 @@ class Branch:
     commits: Sequence[Commit]
 
     @property
-    def first(self) -> float:
+    def first_commit_time(self) -> float:
         """Return the earliest time at which this branch is known to have served clients."""
         return self.commits[0].earliest
 
     @property
-    def last(self) -> float:
+    def last_commit_time(self) -> float:
         """Return the latest time at which this branch is known to have served clients."""
         return self.commits[-1].earliest
 
@@ -95,54 +95,58 @@ class Ledger:
         self._branches: list[Branch] = []
         origin = -inf
         for cutover in cutovers:
-            split = _first_after(cutover, rest)
+            split = _first_commit_index_after(cutover, rest)
             self._branches.append(Branch(origin, rest[:split]))
             origin, rest = inf if cutover.target is None else cutover.target, rest[split:]
         self._branches.append(Branch(origin, rest))
 
-    def expected(self, at: float) -> tuple[set[Row], set[Row]]:
+    def expected_rows(self, at: float) -> tuple[set[Row], set[Row]]:
         """Return the rows that must exist at a point in time, and all that may. `inf` is the latest data."""
         required, allowed = set[Row](), {each.row for each in self._unknown if each.earliest <= at}
-        index = self._serving(at)
+        index = self._branch_index_at(at)
         while at > -inf:
             branch = self._branches[index]
             required.update(each.row for each in branch.commits if each.latest < at - ROUNDING)
             allowed.update(each.row for each in branch.commits if each.earliest <= at + ROUNDING)
             at = branch.origin
-            index = index - 2 if at == inf else self._serving(at)
+            index = index - 2 if at == inf else self._branch_index_at(at)
         return required, allowed
 
     def mismatches(self, rows: Sequence[Row], since: float, until: float) -> list[str]:
         """Return how `rows` differ from the data at some time between `since` and `until`, both on one branch."""
-        (required, _), (_, allowed) = self.expected(since), self.expected(until)
+        (required, _), (_, allowed) = self.expected_rows(since), self.expected_rows(until)
         wrong = {
             "lost": required.difference(rows),
             "extra": set(rows) - allowed,
             "duplicate": {row for row, copies in Counter(rows).items() if copies > 1},
         }
-        return [f"{kind} rows: {self._describe(found)}" for kind, found in wrong.items() if found]
+        return [f"{kind} rows: {self._describe_rows(found)}" for kind, found in wrong.items() if found]
 
     def random_target(self, random: Random, since: float, until: float) -> float:
         """Return a recovery target in this range, but not during a cutover, when either branch would be correct."""
-        spans = [(max(since, branch.first), min(until, branch.last)) for branch in self._branches]
+        spans = [
+            (max(since, branch.first_commit_time), min(until, branch.last_commit_time))
+            for branch in self._branches
+        ]
         spans = [(start, end) for start, end in spans if start < end]
         ((start, end),) = random.choices(spans, [end - start for start, end in spans])
         return random.uniform(start, end)
 
-    def _serving(self, at: float) -> int:
-        return sum(branch.first <= at for branch in self._branches[1:])
+    def _branch_index_at(self, at: float) -> int:
+        return sum(branch.first_commit_time <= at for branch in self._branches[1:])
 
-    def _describe(self, rows: Collection[Row]) -> str:
+    def _describe_rows(self, rows: Collection[Row]) -> str:
         text = f"{len(rows)}, such as (client, n) = {min(rows)}"
         if known := [commit for commit in self._acknowledged if commit.row in rows]:
             first, last = (
-                f"{timestamp(each.earliest)} (timeline {each.timeline})" for each in (known[0], known[-1])
+                f"{format_timestamp(each.earliest)} (timeline {each.timeline})"
+                for each in (known[0], known[-1])
             )
             text += f", written from {first} to {last}"
         return text
 
 
-def _first_after(cutover: Cutover, commits: Sequence[Commit]) -> int:
+def _first_commit_index_after(cutover: Cutover, commits: Sequence[Commit]) -> int:
     for index, commit in enumerate(commits):
         if commit.earliest > cutover.started and commit.timeline != cutover.timeline:
             return index

@@ -12,14 +12,14 @@ from pathlib import Path
 from random import Random
 from typing import Literal
 
-from kbpg.backup.drills.backups import restorable
+from kbpg.backup.drills.backups import primary_if_no_restore_leftovers
 from kbpg.drills import undo
-from kbpg.drills.run import fresh_table, make_database
+from kbpg.drills.run import recreate_drill_database, recreate_drill_table
 from kbpg.drills.soak import checks, cluster
 from kbpg.drills.soak.events import Event
 from kbpg.drills.soak.schedule import Step, schedule
 from kbpg.drills.soak.state import Soak
-from kbpg.engine.lock import explained
+from kbpg.engine.lock import to_user_error
 from kbpg.errors import KbpgError, Refused
 from kbpg.local import poll
 
@@ -74,35 +74,35 @@ class Runner:
         """Run until the first failure, which keeps the data. Raises `KbpgError` if the cluster is not suitable."""
         soak, result = self._soak, self._result
         cluster.refuse_user_data(soak.ground)
-        restorable(soak.ground)
+        primary_if_no_restore_leftovers(soak.ground)
         try:
             self._set_up()
             self._run_events()
-            self._verify()
+            self._run_final_checks()
             self._clean_up()
         except Exception as error:  # noqa: BLE001 (any failure is reported with the events that led to it)
-            result.problems += explained(error).lines()
+            result.problems += to_user_error(error).lines()
         finally:
-            self._stop()
-        if not soak.faults.active:
-            undo.forget(self._state)
+            self._stop_faults_and_clients()
+        if not soak.faults.any_active:
+            undo.delete_state_file(self._state)
         result.acknowledged = sum(commit.timeline is not None for commit in soak.clients.commits())
         result.seconds = self._elapsed()
         return result
 
     def _set_up(self) -> None:
         soak = self._soak
-        soak.faults.record()
-        make_database(soak.ground)
-        fresh_table(soak.ground)
+        soak.faults.write_undo_state_file()
+        recreate_drill_database(soak.ground)
+        recreate_drill_table(soak.ground)
         cluster.await_healthy(soak.ground)
         soak.clients.start()
         soak.kbpg("backup")
         listing = soak.kbpg("backup", "list")
         soak.old_gaps = {gap["first"] for gap in listing.get("gaps", ())}
         for _ in poll(WINDOW_DELAY, 0):
-            soak.start = soak.now()
-            if not (problems := checks.window_problems(listing, soak.start, soak.old_gaps)):
+            soak.start = soak.server_time_after_commits()
+            if not (problems := checks.recovery_window_problems(listing, soak.start, soak.old_gaps)):
                 soak.ground.say(f"setup and first backup took {self._elapsed():.1f} s")
                 return
         raise KbpgError("the recovery window does not include the present after a backup", detail=problems)
@@ -111,7 +111,7 @@ class Runner:
         plan = self._plan
         deadline = inf if plan.minutes is None else time.monotonic() + plan.minutes * 60
         for step in islice(schedule(plan.seed, plan.events), plan.max_events):
-            with self._recorded(self._result.events, step.event.name) as record:
+            with self._record_step(self._result.events, step.event.name) as record:
                 self._run_step(step, record)
             if time.monotonic() >= deadline:
                 break
@@ -122,7 +122,7 @@ class Runner:
             record.detail = "before it started"
             cluster.await_healthy(soak.ground)
             checks.check_live_rows(soak)
-        if soak.faults.active:
+        if soak.faults.any_active:
             record.degraded = "the repository is down"
         elif not step.waits:
             record.degraded = cluster.health_problem(soak.ground)
@@ -138,21 +138,21 @@ class Runner:
         soak.clients.await_commits()
         record.outcome = "refused" if refused else "ok"
 
-    def _verify(self) -> None:
+    def _run_final_checks(self) -> None:
         soak, began = self._soak, self._elapsed()
         soak.faults.clear()
         cluster.await_healthy(soak.ground)
         checks.check_live_rows(soak)
         soak.clients.stop()
-        checks.check_window(soak)
+        checks.check_recovery_window(soak)
         soak.ground.say(f"healthy and no gap in the recovery window after {self._elapsed(began):.1f} s")
-        for target in islice(self._targets(), self._plan.restores):
-            with self._recorded(self._result.restores, "verify") as record:
-                record.detail = checks.target_text(target)
+        for target in islice(self._recovery_targets(), self._plan.restores):
+            with self._record_step(self._result.restores, "verify") as record:
+                record.detail = checks.format_recovery_target(target)
                 record.detail += f": {checks.check_restore(soak, target)} rows"
                 record.outcome = "ok"
 
-    def _targets(self) -> Iterator[float]:
+    def _recovery_targets(self) -> Iterator[float]:
         soak = self._soak
         yield inf
         if soak.outage_end:
@@ -165,9 +165,11 @@ class Runner:
         ground = self._soak.ground
         if self._soak.cutovers:
             self._soak.kbpg("restore", "--discard")
-        undo.perform(undo.Undo(undo.UndoKind.DATABASE), ground.context, ground.links, ground.controller)
+        undo.run_undo_step(
+            undo.UndoStep(undo.UndoKind.DATABASE), ground.context, ground.links, ground.controller
+        )
 
-    def _stop(self) -> None:
+    def _stop_faults_and_clients(self) -> None:
         try:
             self._soak.faults.clear()
         except KbpgError as error:
@@ -176,7 +178,7 @@ class Runner:
             self._soak.clients.stop()
 
     @contextmanager
-    def _recorded(self, records: list[Record], name: str) -> Iterator[Record]:
+    def _record_step(self, records: list[Record], name: str) -> Iterator[Record]:
         record = Record(len(records) + 1, name, self._elapsed())
         records.append(record)
         try:

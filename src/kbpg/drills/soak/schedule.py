@@ -8,7 +8,7 @@ from random import Random
 
 from kbpg.drills.soak.events import Event
 
-ORDERED = ("password-rotation", "restore", "password-rotation", "undo")
+ORDERED_EVENTS = ("password-rotation", "restore", "password-rotation", "undo")
 """These keep their order within a round, so that both cutovers go to data with revoked passwords."""
 OUTAGE_EXTRAS = 2
 """Random events during an outage, besides its WAL switches and failover."""
@@ -27,14 +27,14 @@ def schedule(seed: int, events: Sequence[Event]) -> Iterator[Step]:
     """Yield steps without end."""
     random = Random(seed)  # noqa: S311 (repeatable, not secret)
     while True:
-        deck = _shuffle(random, events)
-        if tuple(event.name for event in deck if event.name in ORDERED) != ORDERED:
+        deck = _shuffle_round(random, events)
+        if tuple(event.name for event in deck if event.name in ORDERED_EVENTS) != ORDERED_EVENTS:
             continue
         for event in deck:
             yield Step(event, event.needs_healthy or random.random() < 0.5, random.getrandbits(32))
 
 
-def _shuffle(random: Random, events: Sequence[Event]) -> list[Event]:
+def _shuffle_round(random: Random, events: Sequence[Event]) -> list[Event]:
     """Return a round in which the primary fails during an outage, with WAL that it could not archive."""
     deck = [event for event in events for _ in range(event.count)]
     named = {event.name: event for event in events}

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from kbpg.credentials.model import Credentials
-from kbpg.drills.observer import Ground
+from kbpg.drills.observer import DrillCluster
 from kbpg.drills.soak.clients import Clients
 from kbpg.drills.soak.faults import Faults
 from kbpg.drills.soak.ledger import Cutover, Ledger
@@ -18,7 +18,11 @@ class Soak:
     """`kbpg` runs a command and returns its JSON output; `read_context` reads the credentials again."""
 
     def __init__(
-        self, ground: Ground, faults: Faults, kbpg: Callable[..., Any], read_context: Callable[[], Context]
+        self,
+        ground: DrillCluster,
+        faults: Faults,
+        kbpg: Callable[..., Any],
+        read_context: Callable[[], Context],
     ) -> None:
         self.ground, self.faults, self.kbpg, self._read_context = ground, faults, kbpg, read_context
         self.clients = Clients(lambda: self.ground.context)
@@ -33,7 +37,7 @@ class Soak:
         """When each password rotation began, and the credentials until then."""
         self.outage_end: float | None = None
 
-    def now(self) -> float:
+    def server_time_after_commits(self) -> float:
         """Return the server's time, once every client has committed again. Raises `NotConverged`."""
         return self.clients.await_commits().at
 
@@ -41,6 +45,6 @@ class Soak:
         """Return the ledger as of now."""
         return Ledger(self.clients.commits(), self.cutovers)
 
-    def reload(self) -> None:
+    def reload_credentials(self) -> None:
         """Use the passwords and certificates that a command has written."""
         self.ground = replace(self.ground, context=self._read_context())

@@ -15,18 +15,24 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 
 import psycopg
 
-from kbpg.credentials.certificate_store import too_open
-from kbpg.health.acceptance.attempts import NoResult, run_concurrently
-from kbpg.health.acceptance.check import Acceptance, CheckOutcome, CheckVerdict, failed, judged
+from kbpg.credentials.certificate_store import describe_insecure_mode
+from kbpg.health.acceptance.attempts import AttemptFailed, run_concurrently
+from kbpg.health.acceptance.check import (
+    AcceptanceCheck,
+    CheckOutcome,
+    CheckVerdict,
+    failed_verdict,
+    verdict_from_problems,
+)
 from kbpg.hosts import sql
 from kbpg.hosts.host import Reader
-from kbpg.hosts.sql import REFUSED, Login
-from kbpg.hosts.tunnel import Forward, secured
-from kbpg.inventory.types import read_name
+from kbpg.hosts.sql import AUTHENTICATION_FAILED, Login
+from kbpg.hosts.tunnel import PortForward, wrap_with_tls
+from kbpg.inventory.types import read_only_database_name
 from kbpg.local import poll
 from kbpg.secret import Secret
 from kbpg.services import pgbouncer
-from kbpg.services.connection_strings import Endpoint, UriKind, libpq
+from kbpg.services.connection_strings import Endpoint, UriKind, format_libpq_uri
 
 if TYPE_CHECKING:
     from kbpg.health.acceptance.subject import AcceptanceSubject
@@ -37,19 +43,19 @@ if TYPE_CHECKING:
 # PostgreSQL manual, 53.7 ("Message Formats"). No real password is ever sent.
 
 
-PROTOCOL = 3 << 16
-TLS_REQUEST = 80877103
+PROTOCOL_VERSION = 3 << 16
+SSL_REQUEST_CODE = 80877103
 HANDSHAKE_TIMEOUT = 5.0
 """Seconds to wait for each response."""
-MAX_MESSAGE = 1 << 16
+MAX_MESSAGE_BYTES = 1 << 16
 """Bytes; these messages are under 200."""
-KINDS = {0: "trust", 3: "password", 5: "md5", 7: "gss", 9: "sspi", 10: "SASL"}
+AUTH_METHODS_BY_CODE = {0: "trust", 3: "password", 5: "md5", 7: "gss", 9: "sspi", 10: "SASL"}
 """Authentication request codes. AuthenticationOk (0) requests nothing, which pg_hba.conf calls trust."""
-NOBODYS = "not-a-password"
+DUMMY_PASSWORD = "not-a-password"  # noqa: S105
 
 
 @dataclass(frozen=True)
-class Offer:
+class AuthRequest:
     """The authentication method and SASL mechanisms that a server requested, and its reply to a plaintext password.
 
     `refusal` is the SQLSTATE and message with which it rejected that password, "" if it did not.
@@ -60,7 +66,7 @@ class Offer:
     refusal: str
 
     @property
-    def scram_only(self) -> bool:
+    def is_scram_only(self) -> bool:
         """Return whether the server offers only SCRAM and rejects a plaintext password."""
         wanted = all(name.startswith("SCRAM-SHA-256") for name in self.mechanisms)
         return self.kind == "SASL" and bool(self.mechanisms) and wanted and bool(self.refusal)
@@ -72,76 +78,78 @@ class Offer:
         return " ".join((self.kind, *self.mechanisms)) + f"; {refused}"
 
 
-def offered(reader: Reader, port: int, user: str, database: str) -> Offer:
+def probe_auth_method(reader: Reader, port: int, user: str, database: str) -> AuthRequest:
     """Start a connection through the host and return the auth request. Raises `NoResult`, OSError, HostError."""
-    with reader.dial(port, timeout=HANDSHAKE_TIMEOUT) as plain:
+    with reader.open_tcp(port, timeout=HANDSHAKE_TIMEOUT) as plain:
         plain.settimeout(HANDSHAKE_TIMEOUT)
         trust = reader.trust
         stream = (
-            encrypted(plain, trust.anyone, reader.address)
-            if trust and trust.speaks(reader.name, port)
+            negotiate_tls(plain, trust.ssl_context_without_client_cert, reader.address)
+            if trust and trust.expects_tls(reader.name, port)
             else plain
         )
-        kind, payload = _begin(stream, user, database)
+        kind, payload = _send_startup_message(stream, user, database)
         if kind == b"E":
-            raise NoResult(f"connection rejected before authentication: {_error(payload)}")
+            raise AttemptFailed(
+                f"connection rejected before authentication: {_parse_error_response(payload)}"
+            )
         if kind != b"R" or len(payload) < 4:
-            raise NoResult(f"unexpected message of type {kind!r}")
+            raise AttemptFailed(f"unexpected message of type {kind!r}")
         (code,) = struct.unpack("!i", payload[:4])
-        name = KINDS.get(code, f"kind {code}")
+        name = AUTH_METHODS_BY_CODE.get(code, f"kind {code}")
         if name != "SASL":
-            return Offer(name, (), "")
+            return AuthRequest(name, (), "")
         mechanisms = tuple(part.decode() for part in payload[4:].split(b"\0") if part)
-        return Offer(name, mechanisms, _insist(stream))
+        return AuthRequest(name, mechanisms, _send_plaintext_password(stream))
 
 
-def _begin(stream: socket.socket, user: str, database: str) -> tuple[bytes, bytes]:
+def _send_startup_message(stream: socket.socket, user: str, database: str) -> tuple[bytes, bytes]:
     """Send a StartupMessage; return the type and payload of the response."""
     texts = ("user", user, "database", database, "client_encoding", "UTF8")
-    body = struct.pack("!i", PROTOCOL) + b"".join(text.encode() + b"\0" for text in texts) + b"\0"
+    body = struct.pack("!i", PROTOCOL_VERSION) + b"".join(text.encode() + b"\0" for text in texts) + b"\0"
     stream.sendall(struct.pack("!i", len(body) + 4) + body)
-    return _message(stream)
+    return _read_message(stream)
 
 
-def refusal(reader: Reader, port: int, user: str, database: str) -> str:
+def probe_postgresql_without_tls(reader: Reader, port: int, user: str, database: str) -> str:
     """Return the error for a connection without TLS, "" if it is accepted. Raises OSError, HostError, `NoResult`."""
-    with reader.dial(port, timeout=HANDSHAKE_TIMEOUT) as stream:
+    with reader.open_tcp(port, timeout=HANDSHAKE_TIMEOUT) as stream:
         stream.settimeout(HANDSHAKE_TIMEOUT)
         try:
-            kind, payload = _begin(stream, user, database)
+            kind, payload = _send_startup_message(stream, user, database)
         except ConnectionError:
             return "the connection was closed"
-    return _error(payload) if kind == b"E" else ""
+    return _parse_error_response(payload) if kind == b"E" else ""
 
 
-def encrypted(stream: socket.socket, context: ssl.SSLContext, name: str) -> socket.socket:
+def negotiate_tls(stream: socket.socket, context: ssl.SSLContext, name: str) -> socket.socket:
     """Send an SSLRequest and return the TLS stream. Raises `NoResult` if the server declines, `ssl.SSLError`."""
-    stream.sendall(struct.pack("!ii", 8, TLS_REQUEST))
-    if _exactly(stream, 1) != b"S":
-        raise NoResult("the server does not support TLS")
-    return cast("socket.socket", secured(stream, context, name))
+    stream.sendall(struct.pack("!ii", 8, SSL_REQUEST_CODE))
+    if _read_exactly(stream, 1) != b"S":
+        raise AttemptFailed("the server does not support TLS")
+    return cast("socket.socket", wrap_with_tls(stream, context, name))
 
 
-def _insist(stream: socket.socket) -> str:
+def _send_plaintext_password(stream: socket.socket) -> str:
     """Send a dummy plaintext password; return the server's error, "" if there is none."""
-    body = NOBODYS.encode() + b"\0"
+    body = DUMMY_PASSWORD.encode() + b"\0"
     stream.sendall(b"p" + struct.pack("!i", len(body) + 4) + body)
     try:
-        kind, payload = _message(stream)
+        kind, payload = _read_message(stream)
     except ConnectionError:
         return "the connection was closed"
-    return _error(payload) if kind == b"E" else ""
+    return _parse_error_response(payload) if kind == b"E" else ""
 
 
-def _message(stream: socket.socket) -> tuple[bytes, bytes]:
-    kind = _exactly(stream, 1)
-    (length,) = struct.unpack("!i", _exactly(stream, 4))
-    if not 4 <= length <= MAX_MESSAGE:
-        raise NoResult("the server does not use the PostgreSQL protocol")
-    return kind, _exactly(stream, length - 4)
+def _read_message(stream: socket.socket) -> tuple[bytes, bytes]:
+    kind = _read_exactly(stream, 1)
+    (length,) = struct.unpack("!i", _read_exactly(stream, 4))
+    if not 4 <= length <= MAX_MESSAGE_BYTES:
+        raise AttemptFailed("the server does not use the PostgreSQL protocol")
+    return kind, _read_exactly(stream, length - 4)
 
 
-def _exactly(stream: socket.socket, count: int) -> bytes:
+def _read_exactly(stream: socket.socket, count: int) -> bytes:
     data = b""
     while len(data) < count:
         piece = stream.recv(count - len(data))
@@ -151,7 +159,7 @@ def _exactly(stream: socket.socket, count: int) -> bytes:
     return data
 
 
-def _error(payload: bytes) -> str:
+def _parse_error_response(payload: bytes) -> str:
     fields = {part[:1]: part[1:].decode("utf-8", "replace") for part in payload.split(b"\0") if part}
     return f"{fields.get(b'C', '?')}: {fields.get(b'M', 'no message')}"
 
@@ -159,133 +167,149 @@ def _error(payload: bytes) -> str:
 # --- Authentication ---
 
 
-WEAK = frozenset({"trust", "password", "md5", "ident", "pam", "ldap", "radius"})
+WEAK_AUTH_METHODS = frozenset({"trust", "password", "md5", "ident", "pam", "ldap", "radius"})
 """pg_hba.conf methods that need no password, or send one that can be read or replayed."""
 
 
-def works(kind: UriKind, *, admin: bool) -> Callable[[AcceptanceSubject], CheckVerdict]:
+def make_login_check(kind: UriKind, *, admin: bool) -> Callable[[AcceptanceSubject], CheckVerdict]:
     """Return a check that the user can log in through every proxy with this kind of connection string."""
 
-    def examine(subject: AcceptanceSubject) -> CheckVerdict:
+    def check_login(subject: AcceptanceSubject) -> CheckVerdict:
         ports = subject.context.inventory.ports
         port = ports.pgbouncer if kind is UriKind.POOLED else ports.primary
-        login = subject.login(port, admin=admin)
+        login = subject.login_for_port(port, admin=admin)
         refused = (
             kind is UriKind.POOLED and admin and not subject.context.inventory.pgbouncer.superuser_access
         )
         if refused:
-            return _kept_out(subject, login)
-        found, problems = _as(subject, login)
+            return _check_superuser_rejected(subject, login)
+        found, problems = _log_in_through_proxies(subject, login)
         wrong = [f"{p}: connected to a replica" for p, (_, replica) in found.items() if replica]
         wrong += [f"{p}: logged in as {who}" for p, (who, _) in found.items() if who != login.user]
         inventory = subject.context.inventory
-        evidence = [libpq(Endpoint.of(inventory, subject.context.credentials, kind, user=_which(admin)))]
+        evidence = [
+            format_libpq_uri(
+                Endpoint.from_inventory(inventory, subject.context.credentials, kind, user=_user_kind(admin))
+            )
+        ]
         if inventory.cluster.load_balancer:
             evidence.append(
                 f"{inventory.cluster.load_balancer} is not managed by kbpg: tested the proxies behind it"
             )
         evidence += [f"{proxy}: logged in as {who}, accepts writes" for proxy, (who, _) in found.items()]
-        return judged([*problems, *wrong], f"{login.user} can log in through {len(found)} proxies", evidence)
+        return verdict_from_problems(
+            [*problems, *wrong], f"{login.user} can log in through {len(found)} proxies", evidence
+        )
 
-    return examine
+    return check_login
 
 
-def _which(admin: bool) -> Literal["app", "superuser"]:
+def _user_kind(admin: bool) -> Literal["app", "superuser"]:
     return "superuser" if admin else "app"
 
 
-def _as(subject: AcceptanceSubject, login: Login) -> tuple[dict[str, tuple[str, bool]], list[str]]:
+def _log_in_through_proxies(
+    subject: AcceptanceSubject, login: Login
+) -> tuple[dict[str, tuple[str, bool]], list[str]]:
     """Log in through every proxy; return (current user, is a replica) by proxy, and the errors."""
 
-    def look(proxy: str) -> tuple[str, bool]:
+    def query_user_and_recovery_state(proxy: str) -> tuple[str, bool]:
         with sql.connect(subject.hosts[proxy], login, pooled=True) as connection:
-            who, replica = sql.ask(connection, "select current_user::text, pg_is_in_recovery()")[0]
+            who, replica = sql.fetch_rows(connection, "select current_user::text, pg_is_in_recovery()")[0]
         return str(who), bool(replica)
 
     names = subject.context.proxy_names
-    lost = subject.without(names)
-    found, reasons = run_concurrently([name for name in names if name not in lost], look)
+    lost = subject.unreachable_among(names)
+    found, reasons = run_concurrently(
+        [name for name in names if name not in lost], query_user_and_recovery_state
+    )
     return found, [f"{proxy}: {reason}" for proxy, reason in {**lost, **reasons}.items()]
 
 
-def _kept_out(subject: AcceptanceSubject, login: Login) -> CheckVerdict:
+def _check_superuser_rejected(subject: AcceptanceSubject, login: Login) -> CheckVerdict:
     """Check that PgBouncer rejects the superuser, as `pgbouncer.superuser_access: false` requires."""
-    found, reasons = _as(subject, login)
+    found, reasons = _log_in_through_proxies(subject, login)
     problems = [
         f"{proxy}: {who} can log in, which the inventory forbids" for proxy, (who, _) in found.items()
     ]
-    return judged(problems, f"{login.user} is refused, as set by pgbouncer.superuser_access", reasons)
+    return verdict_from_problems(
+        problems, f"{login.user} is refused, as set by pgbouncer.superuser_access", reasons
+    )
 
 
-def credentials(subject: AcceptanceSubject) -> CheckVerdict:
+def check_credentials_file(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that the credentials file is complete, and that only its owner can read it and the private keys."""
     path, found = subject.context.inventory.credentials_path, subject.found
     if found is None:
-        return failed(f"{path}: no such file")
-    problems = [f"{', '.join(found.missing)} missing"] if found.missing else []
+        return failed_verdict(f"{path}: no such file")
+    problems = [f"{', '.join(found.missing_names)} missing"] if found.missing_names else []
     if found.mode != 0o600:
         problems.append(
             f"mode is {found.mode:04o}, expected 0600" if found.mode is not None else "mode unknown"
         )
-    problems += [too_open(key, mode) for key, mode in subject.context.pki.exposed.items()]
-    count = len(found.names)
-    evidence = [f"{path}, {count - len(found.missing)} of {count} entries"]
+    problems += [describe_insecure_mode(key, mode) for key, mode in subject.context.pki.exposed.items()]
+    count = len(found.expected_names)
+    evidence = [f"{path}, {count - len(found.missing_names)} of {count} entries"]
     evidence += [f"mode {found.mode:04o}"] if found.mode is not None else []
-    return judged(problems, f"all {count} entries present, mode 0600", evidence)
+    return verdict_from_problems(problems, f"all {count} entries present, mode 0600", evidence)
 
 
-def wrong_password(subject: AcceptanceSubject) -> CheckVerdict:
+def check_wrong_password_refused(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that a wrong password is refused on the direct and pooled ports, for both users."""
     ports = subject.context.inventory.ports
     wrong = Secret(secrets.token_urlsafe(24))
     attempts = {
-        (proxy, port, admin): replace(subject.login(port, admin=admin), password=wrong, former=None)
+        (proxy, port, admin): replace(subject.login_for_port(port, admin=admin), password=wrong, former=None)
         for proxy in subject.context.proxy_names
         for port in (ports.primary, ports.pgbouncer)
         for admin in (False, True)
     }
-    lost = subject.without(subject.context.proxy_names)
+    lost = subject.unreachable_among(subject.context.proxy_names)
 
-    def attempt(key: tuple[str, int, bool]) -> str:
+    def try_login(key: tuple[str, int, bool]) -> str:
         try:
             with sql.connect(subject.hosts[key[0]], attempts[key], pooled=True):
                 return ""
         except psycopg.OperationalError as error:
-            return sql.short(error)
+            return sql.short_error_message(error)
 
-    said, reasons = run_concurrently([key for key in attempts if key[0] not in lost], attempt)
+    said, reasons = run_concurrently([key for key in attempts if key[0] not in lost], try_login)
     problems = [f"{proxy}: {reason}" for proxy, reason in lost.items()]
     where = {key: f"{key[0]} port {key[1]}, {login.user}" for key, login in attempts.items()}
     problems += [f"{where[key]}: {reason}" for key, reason in reasons.items()]
     problems += [f"{where[key]}: a wrong password was accepted" for key, text in said.items() if not text]
-    problems += [f"{where[key]}: {text}" for key, text in said.items() if text and REFUSED not in text]
-    evidence = [f"{where[key]}: {text}" for key, text in said.items() if REFUSED in text]
-    return judged(problems, f"refused in {len(evidence)} of {len(attempts)} attempts", evidence)
+    problems += [
+        f"{where[key]}: {text}" for key, text in said.items() if text and AUTHENTICATION_FAILED not in text
+    ]
+    evidence = [f"{where[key]}: {text}" for key, text in said.items() if AUTHENTICATION_FAILED in text]
+    return verdict_from_problems(
+        problems, f"refused in {len(evidence)} of {len(attempts)} attempts", evidence
+    )
 
 
-def strong_only(subject: AcceptanceSubject) -> CheckVerdict:
+def check_scram_only(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that only SCRAM is offered, configured and stored."""
-    problems, evidence = _rules(subject)
-    more, lines = _offers(subject)
-    weak, stored = _verifiers(subject)
+    problems, evidence = _check_hba_rules(subject)
+    more, lines = _check_offered_auth_methods(subject)
+    weak, stored = _check_password_verifiers(subject)
     problems, evidence = [*problems, *more, *weak], [*evidence, *lines, *stored]
     for proxy in subject.context.proxy_names:
-        config, reason = subject.known(subject.pooler_config, proxy)
+        config, reason = subject.get_fact_or_error(subject.pgbouncer_config_fact, proxy)
         kind = config.get("auth_type") if config else None
         if kind != "scram-sha-256":
             problems.append(f"{proxy}: PgBouncer's auth_type is {kind or f'unknown: {reason}'}")
         else:
             evidence.append(f"{proxy}: PgBouncer's auth_type is {kind}")
-    return judged(
+    return verdict_from_problems(
         problems, "every server offers only SCRAM-SHA-256 and refuses a plaintext password", evidence
     )
 
 
-def _rules(subject: AcceptanceSubject) -> tuple[list[str], list[str]]:
+def _check_hba_rules(subject: AcceptanceSubject) -> tuple[list[str], list[str]]:
     """Return the weak or invalid pg_hba.conf rules on each node, and the methods in use as evidence."""
     problems, evidence = [], []
     for name in subject.context.db_names:
-        rows, reason = subject.known(subject.snapshot.ask.views.rules, name)
+        rows, reason = subject.get_fact_or_error(subject.snapshot.ask.views.rules, name)
         if rows is None:
             problems.append(f"{name}: {reason}")
             continue
@@ -294,38 +318,38 @@ def _rules(subject: AcceptanceSubject) -> tuple[list[str], list[str]]:
         problems += [
             f"{name}: pg_hba.conf allows {row[4]} authentication for {row[2]} from {row[3] or row[0]}"
             for row in rows
-            if row[4] in WEAK
+            if row[4] in WEAK_AUTH_METHODS
         ]
         counted = ", ".join(f"{methods.count(each)} {each}" for each in sorted(set(methods)))
         evidence.append(f"{name}: pg_hba_file_rules: {counted}")
     return problems, evidence
 
 
-def _offers(subject: AcceptanceSubject) -> tuple[list[str], list[str]]:
+def _check_offered_auth_methods(subject: AcceptanceSubject) -> tuple[list[str], list[str]]:
     """Return problems for the servers that offer anything but SCRAM, and evidence for the others."""
     ports, names = subject.context.inventory.ports, subject.context.proxy_names
     database, user = subject.context.inventory.cluster.database, subject.context.credentials.app_user
     admin = subject.context.credentials.superuser
     places = [(name, port, user) for name in names for port in (ports.primary, ports.pgbouncer)]
     places += [(name, ports.postgresql, admin) for name in subject.context.db_names]
-    lost = subject.without([*names, *subject.context.db_names])
+    lost = subject.unreachable_among([*names, *subject.context.db_names])
 
-    def ask(place: tuple[str, int, str]) -> Offer:
+    def probe_port(place: tuple[str, int, str]) -> AuthRequest:
         name, port, who = place
-        return offered(subject.hosts[name], port, who, database)
+        return probe_auth_method(subject.hosts[name], port, who, database)
 
-    offers, reasons = run_concurrently([place for place in places if place[0] not in lost], ask)
+    offers, reasons = run_concurrently([place for place in places if place[0] not in lost], probe_port)
     problems = [f"{name}: {reason}" for name, reason in lost.items()]
     problems += [f"{place[0]} port {place[1]}: {reason}" for place, reason in reasons.items()]
-    problems += [f"{p[0]} port {p[1]} offers {o}" for p, o in offers.items() if not o.scram_only]
-    return problems, [f"{p[0]} port {p[1]} offers {o}" for p, o in offers.items() if o.scram_only]
+    problems += [f"{p[0]} port {p[1]} offers {o}" for p, o in offers.items() if not o.is_scram_only]
+    return problems, [f"{p[0]} port {p[1]} offers {o}" for p, o in offers.items() if o.is_scram_only]
 
 
-def _verifiers(subject: AcceptanceSubject) -> tuple[list[str], list[str]]:
+def _check_password_verifiers(subject: AcceptanceSubject) -> tuple[list[str], list[str]]:
     """Return the login roles without a SCRAM verifier, and the count of those with one as evidence."""
-    if subject.snapshot.leader is None:
+    if subject.snapshot.primary is None:
         return ["could not check the roles: there is no primary"], []
-    roles, reason = subject.known(subject.snapshot.ask.roles, subject.snapshot.leader)
+    roles, reason = subject.get_fact_or_error(subject.snapshot.ask.roles, subject.snapshot.primary)
     if roles is None:
         return [f"could not check the roles: {reason}"], []
     able = {name: str(role["verifier"] or "") for name, role in roles.items() if role["login"]}
@@ -334,152 +358,175 @@ def _verifiers(subject: AcceptanceSubject) -> tuple[list[str], list[str]]:
     return problems, [f"{len(able) - len(weak)} of {len(able)} login roles have a SCRAM verifier"]
 
 
-def _string(kind: UriKind, *, admin: bool) -> Acceptance:
+def _make_connection_string_check(kind: UriKind, *, admin: bool) -> AcceptanceCheck:
     words = "pooled" if kind is UriKind.POOLED else "direct"
     user = "{admin}" if admin else "{app}"
-    return Acceptance(
+    return AcceptanceCheck(
         f"connect-{'admin' if admin else 'app'}-{words}",
         f"connection string works with {user}, {words}",
         "Access",
-        works(kind, admin=admin),
+        make_login_check(kind, admin=admin),
         ("leader",),
     )
 
 
 ACCESS_CHECKS = (
-    *(_string(kind, admin=admin) for admin in (False, True) for kind in (UriKind.DIRECT, UriKind.POOLED)),
-    Acceptance("credentials", "credentials file complete, 0600", "Access", credentials),
-    Acceptance("wrong-password", "wrong password refused", "Access", wrong_password, ("leader",)),
-    Acceptance("strong-only", "MD5 and plaintext authentication refused", "Access", strong_only),
+    *(
+        _make_connection_string_check(kind, admin=admin)
+        for admin in (False, True)
+        for kind in (UriKind.DIRECT, UriKind.POOLED)
+    ),
+    AcceptanceCheck("credentials", "credentials file complete, 0600", "Access", check_credentials_file),
+    AcceptanceCheck(
+        "wrong-password", "wrong password refused", "Access", check_wrong_password_refused, ("leader",)
+    ),
+    AcceptanceCheck("strong-only", "MD5 and plaintext authentication refused", "Access", check_scram_only),
 )
 
 
 # --- Query cancellation ---
 
 
-SLEEP = 20
+QUERY_SLEEP_SECONDS = 20
 """Seconds that the query would sleep if it were not cancelled; nothing waits that long."""
-STARTED_DEADLINE = 5.0
+QUERY_START_TIMEOUT = 5.0
 """Seconds for the query to appear in pg_stat_activity."""
-READS = 3
+CANCELS_PER_READ_ROUTE = 3
 """Queries to cancel on each route to the replicas."""
-CANCELLED = 5.0
+CANCEL_TIMEOUT = 5.0
 """Seconds from the cancel request until the client gets the error; measured: milliseconds."""
 
 
 @dataclass
-class _Way:
+class _ForwardTarget:
     """The target of a forwarder's next connection: libpq sends a cancel request to the same address as the query."""
 
     host: Reader
     port: int
 
-    def dial(self) -> socket.socket:
-        return self.host.dial(self.port)
+    def open_connection(self) -> socket.socket:
+        return self.host.open_tcp(self.port)
 
 
-def cancel(subject: AcceptanceSubject) -> CheckVerdict:
+def check_query_cancellation(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that a query can be cancelled through its own proxy and through the next one."""
     names = [name for name in subject.context.proxy_names if name in subject.hosts]
     pairs = [(a, b) for i, a in enumerate(names) for b in dict.fromkeys((a, names[(i + 1) % len(names)]))]
-    login = subject.login(subject.context.inventory.ports.pgbouncer)
+    login = subject.login_for_port(subject.context.inventory.ports.pgbouncer)
     ways = {f"query through {a}, cancel through {b}": (login, a, b) for a, b in pairs}
-    return _judge_cancels(subject, ways, [str(subject.snapshot.leader)])
+    return _check_cancellation_routes(subject, ways, [str(subject.snapshot.primary)])
 
 
-def cancel_reads(subject: AcceptanceSubject) -> CheckVerdict:
+def check_replica_query_cancellation(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that a query on a replica can be cancelled, several times per route, since one could succeed by chance.
 
     libpq encrypts the cancel request, so without PgBouncer it reaches the right replica only with
     `haproxy.balance: source`.
     """
     inventory = subject.context.inventory
-    pooled = subject.login(inventory.ports.pgbouncer, database=read_name(inventory.cluster.database))
+    pooled = subject.login_for_port(
+        inventory.ports.pgbouncer, database=read_only_database_name(inventory.cluster.database)
+    )
     logins = {pooled.database: pooled}
     if inventory.haproxy.balance == "source":
-        logins[str(inventory.ports.replicas)] = subject.login(inventory.ports.replicas)
+        logins[str(inventory.ports.replicas)] = subject.login_for_port(inventory.ports.replicas)
     names = [name for name in subject.context.proxy_names if name in subject.hosts]
     ways = {
         f"{way} through {name}, {at + 1}": (login, name, name)
         for way, login in logins.items()
         for name in names
-        for at in range(READS)
+        for at in range(CANCELS_PER_READ_ROUTE)
     }
-    return _judge_cancels(subject, ways, [name for name in subject.context.db_names if name in subject.hosts])
+    return _check_cancellation_routes(
+        subject, ways, [name for name in subject.context.db_names if name in subject.hosts]
+    )
 
 
-def _judge_cancels(
+def _check_cancellation_routes(
     subject: AcceptanceSubject, ways: Mapping[str, tuple[Login, str, str]], runs_on: Sequence[str]
 ) -> CheckVerdict:
     """Test `ways`, each a login, the query's proxy and the cancel request's. Queries run on one of `runs_on`."""
-    lost = subject.without(subject.context.proxy_names)
-    took, reasons = run_concurrently(list(ways), lambda way: _cancel(subject, way, *ways[way], runs_on))
+    lost = subject.unreachable_among(subject.context.proxy_names)
+    took, reasons = run_concurrently(
+        list(ways), lambda way: _measure_query_cancellation(subject, way, *ways[way], runs_on)
+    )
     problems = [f"{name}: {reason}" for name, reason in (lost | reasons).items()]
     evidence = [f"{way}: cancelled after {ms:.0f} ms (57014)" for way, ms in took.items()]
     worst = max(took.values(), default=0.0)
-    return judged(problems, f"all {len(took)} queries cancelled within {worst:.0f} ms", evidence, **took)
+    return verdict_from_problems(
+        problems, f"all {len(took)} queries cancelled within {worst:.0f} ms", evidence, **took
+    )
 
 
-def _cancel(
+def _measure_query_cancellation(
     subject: AcceptanceSubject, name: str, login: Login, query: str, request: str, runs_on: Sequence[str]
 ) -> float:
     """Run a query through one proxy and cancel it through another; return the milliseconds it took."""
     mark = f"{subject.trial.name} {name}"
-    way = _Way(subject.hosts[query], login.port)
+    way = _ForwardTarget(subject.hosts[query], login.port)
     with (
-        Forward(way.dial) as local,
-        sql.through(way.host, login, local, named=False) as connection,
+        PortForward(way.open_connection) as local,
+        sql.connect_via_local_port(way.host, login, local, named=False) as connection,
     ):
         way.host = subject.hosts[request]
 
-        def ask_to_cancel() -> float:
-            _await_running(subject, mark, runs_on)
+        def send_cancel_request() -> float:
+            _wait_until_query_running(subject, mark, runs_on)
             asked = time.monotonic()
-            connection.cancel_safe(timeout=CANCELLED)
+            connection.cancel_safe(timeout=CANCEL_TIMEOUT)
             return asked
 
-        parts = {"sleep": lambda: _sleep(connection, mark), "cancel": ask_to_cancel}
+        parts = {
+            "sleep": lambda: _run_pg_sleep_until_cancelled(connection, mark),
+            "cancel": send_cancel_request,
+        }
         moments, reasons = run_concurrently(
-            parts, lambda part: parts[part](), deadline=STARTED_DEADLINE + CANCELLED
+            parts, lambda part: parts[part](), deadline=QUERY_START_TIMEOUT + CANCEL_TIMEOUT
         )
     if reasons:
-        raise NoResult("; ".join(reasons.values()))
+        raise AttemptFailed("; ".join(reasons.values()))
     return 1000 * (moments["sleep"] - moments["cancel"])
 
 
-def _sleep(connection: psycopg.Connection[Any], mark: str) -> float:
+def _run_pg_sleep_until_cancelled(connection: psycopg.Connection[Any], mark: str) -> float:
     """Run pg_sleep and return the time at which it was cancelled. Raises `NoResult` if it was not."""
     try:
-        connection.execute(f"select pg_sleep({SLEEP}) /* {mark} */".encode())
+        connection.execute(f"select pg_sleep({QUERY_SLEEP_SECONDS}) /* {mark} */".encode())
     except psycopg.errors.QueryCanceled:
         return time.monotonic()
-    raise NoResult(f"the query was not cancelled within {SLEEP} s")
+    raise AttemptFailed(f"the query was not cancelled within {QUERY_SLEEP_SECONDS} s")
 
 
-def _await_running(subject: AcceptanceSubject, mark: str, runs_on: Sequence[str]) -> None:
+def _wait_until_query_running(subject: AcceptanceSubject, mark: str, runs_on: Sequence[str]) -> None:
     """Wait until the query is running on one of the hosts; an earlier cancel request would be lost."""
-    login = subject.login(subject.context.inventory.ports.postgresql, admin=True)
+    login = subject.login_for_port(subject.context.inventory.ports.postgresql, admin=True)
     query = (
         "select count(*) from pg_catalog.pg_stat_activity"
         " where state = 'active' and pid <> pg_backend_pid() and query like '%%' || %s || '%%'"
     )
     with ExitStack() as stack:
         connections = [stack.enter_context(sql.connect(subject.hosts[name], login)) for name in runs_on]
-        for _ in poll(STARTED_DEADLINE, 0.02):
+        for _ in poll(QUERY_START_TIMEOUT, 0.02):
             for connection in connections:
                 row = connection.execute(query, (f"/* {mark} */",)).fetchone()
                 if row and row[0]:
                     return
-    raise NoResult(f"the query did not start within {STARTED_DEADLINE:g} s")
+    raise AttemptFailed(f"the query did not start within {QUERY_START_TIMEOUT:g} s")
 
 
-CANCELLING_CHECKS = (
-    Acceptance("cancel", "query cancellation through either PgBouncer", "Live tests", cancel, ("leader",)),
-    Acceptance(
+CANCELLATION_CHECKS = (
+    AcceptanceCheck(
+        "cancel",
+        "query cancellation through either PgBouncer",
+        "Live tests",
+        check_query_cancellation,
+        ("leader",),
+    ),
+    AcceptanceCheck(
         "cancel-reads",
         "query cancellation on replicas",
         "Live tests",
-        cancel_reads,
+        check_replica_query_cancellation,
         ("leader",),
     ),
 )
@@ -488,22 +535,22 @@ CANCELLING_CHECKS = (
 # --- TLS ---
 
 
-Place = tuple[str, int]
+HostPort = tuple[str, int]
 """A host and one of its ports."""
-SESSIONS = (
+SSL_SESSIONS_QUERY = (
     "select a.backend_type, coalesce(a.usename, ''), s.ssl, coalesce(s.version, '')"
     " from pg_catalog.pg_stat_ssl s join pg_catalog.pg_stat_activity a using (pid) where a.client_addr is not null"
 )
-POOLED = {"CLIENTS": "PgBouncer client", "SERVERS": "PgBouncer server connection"}
-TIMEOUT = HANDSHAKE_TIMEOUT
+PGBOUNCER_CONNECTION_LABELS = {"CLIENTS": "PgBouncer client", "SERVERS": "PgBouncer server connection"}
+TLS_PROBE_TIMEOUT = HANDSHAKE_TIMEOUT
 
 
-def _required(
+def _pass_if_tls_off(
     examine: Callable[[AcceptanceSubject], CheckVerdict],
 ) -> Callable[[AcceptanceSubject], CheckVerdict]:
     """Wrap a check so that it passes without running if the inventory turns TLS off."""
 
-    def unless_off(subject: AcceptanceSubject) -> CheckVerdict:
+    def check_unless_tls_off(subject: AcceptanceSubject) -> CheckVerdict:
         if subject.context.inventory.tls.mode == "off":
             return CheckVerdict(
                 CheckOutcome.PASSED,
@@ -511,10 +558,10 @@ def _required(
             )
         return examine(subject)
 
-    return unless_off
+    return check_unless_tls_off
 
 
-def _doors(subject: AcceptanceSubject) -> list[Place]:
+def _postgresql_protocol_ports(subject: AcceptanceSubject) -> list[HostPort]:
     context = subject.context
     ports = context.inventory.ports
     proxies = [
@@ -525,7 +572,7 @@ def _doors(subject: AcceptanceSubject) -> list[Place]:
     return [*proxies, *((name, ports.postgresql) for name in context.db_names)]
 
 
-def _webs(subject: AcceptanceSubject) -> list[Place]:
+def _http_ports(subject: AcceptanceSubject) -> list[HostPort]:
     context = subject.context
     ports = context.inventory.ports
     return [
@@ -534,34 +581,44 @@ def _webs(subject: AcceptanceSubject) -> list[Place]:
     ]
 
 
-def _shown(place: Place) -> str:
+def _format_host_port(place: HostPort) -> str:
     return f"{place[0]} port {place[1]}"
 
 
-def plaintext(subject: AcceptanceSubject) -> CheckVerdict:
+def check_non_tls_refused(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that every port refuses a client that does not use TLS."""
-    lost = subject.without([*subject.context.proxy_names, *subject.context.db_names])
+    lost = subject.unreachable_among([*subject.context.proxy_names, *subject.context.db_names])
     user, database = subject.context.credentials.app_user, subject.context.inventory.cluster.database
-    doors, webs = _doors(subject), _webs(subject)
+    doors, webs = _postgresql_protocol_ports(subject), _http_ports(subject)
 
-    def attempt(place: Place) -> str:
+    def connect_without_tls(place: HostPort) -> str:
         host = subject.hosts[place[0]]
-        return refusal(host, place[1], user, database) if place in doors else _web_refusal(host, place[1])
+        return (
+            probe_postgresql_without_tls(host, place[1], user, database)
+            if place in doors
+            else _probe_http_without_tls(host, place[1])
+        )
 
-    said, reasons = run_concurrently([place for place in (*doors, *webs) if place[0] not in lost], attempt)
+    said, reasons = run_concurrently(
+        [place for place in (*doors, *webs) if place[0] not in lost], connect_without_tls
+    )
     problems = [f"{name}: {reason}" for name, reason in lost.items()]
-    problems += [f"{_shown(place)}: {reason}" for place, reason in reasons.items()]
+    problems += [f"{_format_host_port(place)}: {reason}" for place, reason in reasons.items()]
     problems += [
-        f"{_shown(place)} accepts connections without TLS" for place, text in said.items() if not text
+        f"{_format_host_port(place)} accepts connections without TLS"
+        for place, text in said.items()
+        if not text
     ]
-    evidence = [f"{_shown(place)}: {text}" for place, text in said.items() if text]
-    return judged(problems, f"refused on {len(evidence)} of {len(doors) + len(webs)} ports", evidence)
+    evidence = [f"{_format_host_port(place)}: {text}" for place, text in said.items() if text]
+    return verdict_from_problems(
+        problems, f"refused on {len(evidence)} of {len(doors) + len(webs)} ports", evidence
+    )
 
 
-def _web_refusal(host: Reader, port: int) -> str:
+def _probe_http_without_tls(host: Reader, port: int) -> str:
     """Return how a plain HTTP request is refused, "" if it is served. Raises OSError, HostError."""
-    with host.dial(port, timeout=TIMEOUT) as stream:
-        stream.settimeout(TIMEOUT)
+    with host.open_tcp(port, timeout=TLS_PROBE_TIMEOUT) as stream:
+        stream.settimeout(TLS_PROBE_TIMEOUT)
         try:
             stream.sendall(b"GET / HTTP/1.0\r\n\r\n")
             answer = stream.recv(64)
@@ -572,60 +629,65 @@ def _web_refusal(host: Reader, port: int) -> str:
     return "" if answer.startswith(b"HTTP/") and b" 400 " not in answer else "the HTTP request was not served"
 
 
-def verified(subject: AcceptanceSubject) -> CheckVerdict:
+def check_server_certificates(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that every server certificate verifies with the cluster's CA, and not with the system's CAs."""
-    lost = subject.without([*subject.context.proxy_names, *subject.context.db_names])
-    doors = _doors(subject)
+    lost = subject.unreachable_among([*subject.context.proxy_names, *subject.context.db_names])
+    doors = _postgresql_protocol_ports(subject)
     stranger = ssl.create_default_context()
 
-    def attempt(place: Place) -> str:
+    def verify_certificate(place: HostPort) -> str:
         host = subject.hosts[place[0]]
         trust = host.trust
         if trust is None:
             return "no CA is configured"
-        _shake(host, place, trust.anyone, place in doors)
+        _do_tls_handshake(host, place, trust.ssl_context_without_client_cert, place in doors)
         try:
-            _shake(host, place, stranger, place in doors)
+            _do_tls_handshake(host, place, stranger, place in doors)
         except ssl.SSLCertVerificationError as error:
             return f"verified with the cluster's CA; without it: {error.verify_message}"
         raise ssl.SSLError("the certificate is trusted without the cluster's CA")
 
     said, reasons = run_concurrently(
-        [place for place in (*doors, *_webs(subject)) if place[0] not in lost], attempt
+        [place for place in (*doors, *_http_ports(subject)) if place[0] not in lost], verify_certificate
     )
     problems = [f"{name}: {reason}" for name, reason in lost.items()]
-    problems += [f"{_shown(place)}: {reason}" for place, reason in reasons.items()]
-    evidence = [f"{_shown(place)}: {text}" for place, text in said.items()]
-    return judged(problems, f"{len(said)} ports have a certificate signed by the cluster's CA", evidence)
+    problems += [f"{_format_host_port(place)}: {reason}" for place, reason in reasons.items()]
+    evidence = [f"{_format_host_port(place)}: {text}" for place, text in said.items()]
+    return verdict_from_problems(
+        problems, f"{len(said)} ports have a certificate signed by the cluster's CA", evidence
+    )
 
 
-def _shake(host: Reader, place: Place, context: ssl.SSLContext, postgresql: bool) -> None:
+def _do_tls_handshake(host: Reader, place: HostPort, context: ssl.SSLContext, postgresql: bool) -> None:
     """Complete a TLS handshake and disconnect. Raises `ssl.SSLError`, OSError, HostError, `NoResult`."""
-    with host.dial(place[1], timeout=TIMEOUT) as stream:
-        stream.settimeout(TIMEOUT)
-        how = encrypted if postgresql else secured
+    with host.open_tcp(place[1], timeout=TLS_PROBE_TIMEOUT) as stream:
+        stream.settimeout(TLS_PROBE_TIMEOUT)
+        how = negotiate_tls if postgresql else wrap_with_tls
         how(stream, context, host.address)
 
 
-def in_use(subject: AcceptanceSubject) -> CheckVerdict:
+def check_connections_encrypted(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that every current connection is encrypted, according to PostgreSQL and PgBouncer."""
     context = subject.context
-    login = subject.login(context.inventory.ports.postgresql, admin=True)
-    lost = subject.without([*context.proxy_names, *context.db_names])
+    login = subject.login_for_port(context.inventory.ports.postgresql, admin=True)
+    lost = subject.unreachable_among([*context.proxy_names, *context.db_names])
 
-    def sessions(name: str) -> list[tuple[str, str, bool, str]]:
+    def list_connections(name: str) -> list[tuple[str, str, bool, str]]:
         if name in context.db_names:
             with sql.connect(subject.hosts[name], login) as connection:
-                return [(str(a), str(b), bool(c), str(d)) for a, b, c, d in sql.ask(connection, SESSIONS)]
-        with sql.connect(subject.hosts[name], pgbouncer.console(context), pooled=True) as connection:
+                return [
+                    (str(a), str(b), bool(c), str(d))
+                    for a, b, c, d in sql.fetch_rows(connection, SSL_SESSIONS_QUERY)
+                ]
+        with sql.connect(subject.hosts[name], pgbouncer.console_login(context), pooled=True) as connection:
             return [
                 (kind, str(row["user"]), bool(row["tls"]), str(row["tls"]).split("/")[0])
-                for what, kind in POOLED.items()
-                for row in pgbouncer.rows(connection, what)
+                for what, kind in PGBOUNCER_CONNECTION_LABELS.items()
+                for row in pgbouncer.fetch_show_rows(connection, what)
             ]
 
     names = [name for name in (*context.db_names, *context.proxy_names) if name not in lost]
-    said, reasons = run_concurrently(names, sessions)
+    said, reasons = run_concurrently(names, list_connections)
     problems = [f"{name}: {reason}" for name, reason in {**lost, **reasons}.items()]
     evidence = []
     for name, rows in said.items():
@@ -635,19 +697,29 @@ def in_use(subject: AcceptanceSubject) -> CheckVerdict:
         counted = Counter(f"{kind} {user}, {version}" for kind, user, encrypted, version in rows if encrypted)
         evidence += [f"{name}: {count} × {what}" for what, count in sorted(counted.items())]
     total = sum(len(rows) for rows in said.values())
-    return judged(problems, f"all {total} connections are encrypted", evidence)
+    return verdict_from_problems(problems, f"all {total} connections are encrypted", evidence)
 
 
 ENCRYPTION_CHECKS = (
-    Acceptance(
-        "tls-only", "connections without TLS refused", "Encryption", _required(plaintext), ("leader",)
+    AcceptanceCheck(
+        "tls-only",
+        "connections without TLS refused",
+        "Encryption",
+        _pass_if_tls_off(check_non_tls_refused),
+        ("leader",),
     ),
-    Acceptance(
+    AcceptanceCheck(
         "tls-verified",
         "certificates signed by the cluster's CA",
         "Encryption",
-        _required(verified),
+        _pass_if_tls_off(check_server_certificates),
         ("leader",),
     ),
-    Acceptance("tls-in-use", "every connection encrypted", "Encryption", _required(in_use), ("leader",)),
+    AcceptanceCheck(
+        "tls-in-use",
+        "every connection encrypted",
+        "Encryption",
+        _pass_if_tls_off(check_connections_encrypted),
+        ("leader",),
+    ),
 )

@@ -12,18 +12,18 @@ import psycopg
 from kbpg.errors import HostError
 from kbpg.hosts import sql
 
-DEADLINE = 15.0
+ATTEMPT_TIMEOUT = 15.0
 """Seconds for one attempt. A working server responds in milliseconds, but a new login may wait out a 5 s timeout."""
 
 T = TypeVar("T")
 K = TypeVar("K")
 
 
-class NoResult(Exception):
+class AttemptFailed(Exception):
     """An attempt failed; the message is shown to the user."""
 
 
-class _Attempt(threading.Thread, Generic[T]):
+class _AttemptThread(threading.Thread, Generic[T]):
     def __init__(self, work: Callable[[], T]) -> None:
         super().__init__(daemon=True)
         self._work = work
@@ -38,14 +38,14 @@ class _Attempt(threading.Thread, Generic[T]):
 
 
 def run_concurrently(
-    keys: Iterable[K], work: Callable[[K], T], *, deadline: float = DEADLINE
+    keys: Iterable[K], work: Callable[[K], T], *, deadline: float = ATTEMPT_TIMEOUT
 ) -> tuple[dict[K, T], dict[K, str]]:
     """Run `work` for every key in parallel; return the results, and the reason for each failure.
 
     An attempt that exceeds `deadline` seconds keeps running in its thread until its connection closes. Host and
     database errors become reasons; any other exception is raised.
     """
-    attempts = {key: _Attempt(lambda key=key: work(key)) for key in keys}  # type: ignore[misc]
+    attempts = {key: _AttemptThread(lambda key=key: work(key)) for key in keys}  # type: ignore[misc]
     for attempt in attempts.values():
         attempt.start()
     ends = time.monotonic() + deadline
@@ -56,17 +56,17 @@ def run_concurrently(
         if attempt.result:
             results[key] = attempt.result[0]
         else:
-            reasons[key] = _reason(attempt.error, deadline)
+            reasons[key] = _describe_failure(attempt.error, deadline)
     return results, reasons
 
 
-def _reason(error: BaseException | None, deadline: float) -> str:
+def _describe_failure(error: BaseException | None, deadline: float) -> str:
     if error is None:
         return f"no response within {deadline:g} s"
     if isinstance(error, HostError):
         return error.reason
-    if isinstance(error, NoResult):
+    if isinstance(error, AttemptFailed):
         return str(error)
     if isinstance(error, psycopg.Error | OSError):
-        return sql.short(error)
+        return sql.short_error_message(error)
     raise error

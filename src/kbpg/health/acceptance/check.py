@@ -33,7 +33,9 @@ class CheckVerdict:
     figures: Mapping[str, float] = field(default_factory=lambda: MappingProxyType({}))
 
 
-def judged(problems: list[str], summary: str, evidence: list[str], **figures: float) -> CheckVerdict:
+def verdict_from_problems(
+    problems: list[str], summary: str, evidence: list[str], **figures: float
+) -> CheckVerdict:
     """Return a failure that lists `problems` if there are any, otherwise a pass with `summary`."""
     if problems:
         if len(problems) == 1:
@@ -43,16 +45,16 @@ def judged(problems: list[str], summary: str, evidence: list[str], **figures: fl
     return CheckVerdict(CheckOutcome.PASSED, summary, tuple(evidence), figures)
 
 
-def failed(summary: str, *evidence: str) -> CheckVerdict:
+def failed_verdict(summary: str, *evidence: str) -> CheckVerdict:
     return CheckVerdict(CheckOutcome.FAILED, summary, evidence)
 
 
-def skipped(reason: str) -> CheckVerdict:
+def skipped_verdict(reason: str) -> CheckVerdict:
     return CheckVerdict(CheckOutcome.SKIPPED, reason)
 
 
 @dataclass(frozen=True)
-class Acceptance:
+class AcceptanceCheck:
     """An acceptance check.
 
     `title` is a format string over `AcceptanceSubject.title_variables`. `needs` are the ids of prerequisite checks:
@@ -67,7 +69,7 @@ class Acceptance:
 
 
 @dataclass(frozen=True)
-class Result:
+class CheckResult:
     """The result of a check; `seconds` is how long it took."""
 
     id: str
@@ -79,7 +81,7 @@ class Result:
     seconds: float
     figures: Mapping[str, float] = field(default_factory=lambda: MappingProxyType({}))
 
-    def document(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         """Return the representation for `--json`."""
         return {
             "id": self.id,

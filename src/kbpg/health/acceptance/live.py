@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any
 import psycopg
 from psycopg.sql import SQL, Identifier, Literal
 
-from kbpg.health.acceptance.attempts import NoResult, run_concurrently
-from kbpg.health.acceptance.check import Acceptance, CheckVerdict, judged, skipped
-from kbpg.health.acceptance.trial_table import DIMENSIONS
+from kbpg.health.acceptance.attempts import AttemptFailed, run_concurrently
+from kbpg.health.acceptance.check import AcceptanceCheck, CheckVerdict, skipped_verdict, verdict_from_problems
+from kbpg.health.acceptance.trial_table import VECTOR_DIMENSIONS
 from kbpg.hosts import sql
 from kbpg.hosts.sql import Login
-from kbpg.inventory.types import read_name
+from kbpg.inventory.types import read_only_database_name
 
 if TYPE_CHECKING:
     from kbpg.health.acceptance.subject import AcceptanceSubject
@@ -26,73 +26,75 @@ if TYPE_CHECKING:
 
 REPLAY_DEADLINE = 5.0
 """Seconds for a committed row to become visible on a replica; measured: milliseconds."""
-VECTORS = 5000
+VECTOR_ROW_COUNT = 5000
 """Enough rows for the planner to choose the index."""
-NEAREST = 5
+NEAREST_NEIGHBOUR_COUNT = 5
 
-_ANY = "select id, embedding::text from {} where embedding is not null limit 1"
-_VECTORS = """
+_SAMPLE_VECTOR_QUERY = "select id, embedding::text from {} where embedding is not null limit 1"
+_INSERT_VECTORS_SQL = """
 insert into {table} (through, embedding)
 select 'vector', array_agg(random())::{vector}({dimensions})
   from generate_series(1, {rows}) as r, generate_series(1, {dimensions}) as d group by r
 """
 
 
-def write(subject: AcceptanceSubject, port: int) -> CheckVerdict:
+def check_write(subject: AcceptanceSubject, port: int) -> CheckVerdict:
     """Check that a row can be written and read back through this port of every proxy."""
-    subject.trial.make()
+    subject.trial.ensure_created()
 
-    def attempt(proxy: str) -> float:
+    def write_and_read_back(proxy: str) -> float:
         through = f"{proxy}:{port}"
-        with sql.connect(subject.hosts[proxy], subject.login(port), pooled=True) as connection:
+        with sql.connect(subject.hosts[proxy], subject.login_for_port(port), pooled=True) as connection:
             started = time.monotonic()
-            connection.execute(insert(subject, through))
+            connection.execute(build_insert_statement(subject, through))
             took = time.monotonic() - started
             query = SQL("select count(*) from {} where through = {}").format(
-                subject.trial.table, Literal(through)
+                subject.trial.qualified_name, Literal(through)
             )
             row = connection.execute(query).fetchone()
         if row is None or row[0] != 1:
-            raise NoResult("could not read back the inserted row")
+            raise AttemptFailed("could not read back the inserted row")
         return 1000 * took
 
     names = subject.context.proxy_names
-    lost = subject.without(names)
-    took, reasons = run_concurrently([name for name in names if name not in lost], attempt)
+    lost = subject.unreachable_among(names)
+    took, reasons = run_concurrently([name for name in names if name not in lost], write_and_read_back)
     problems = [f"{proxy}: {reason}" for proxy, reason in {**lost, **reasons}.items()]
     evidence = [
         f"{proxy}: one row written and read back, committed in {ms:.1f} ms" for proxy, ms in took.items()
     ]
     summary = f"written and read back through {len(took)} proxies"
     figures = {f"write through {proxy}:{port}": ms for proxy, ms in took.items()}
-    return judged(problems, summary, evidence, **figures)
+    return verdict_from_problems(problems, summary, evidence, **figures)
 
 
-def write_pooled(subject: AcceptanceSubject) -> CheckVerdict:
+def check_pooled_write(subject: AcceptanceSubject) -> CheckVerdict:
     """Check writes through PgBouncer."""
-    return write(subject, subject.context.inventory.ports.pgbouncer)
+    return check_write(subject, subject.context.inventory.ports.pgbouncer)
 
 
-def write_direct(subject: AcceptanceSubject) -> CheckVerdict:
+def check_direct_write(subject: AcceptanceSubject) -> CheckVerdict:
     """Check writes through HAProxy."""
-    return write(subject, subject.context.inventory.ports.primary)
+    return check_write(subject, subject.context.inventory.ports.primary)
 
 
-def insert(subject: AcceptanceSubject, through: str) -> Any:
+def build_insert_statement(subject: AcceptanceSubject, through: str) -> Any:
     """Return an INSERT of one row into the test table."""
-    return SQL("insert into {} (through) values ({})").format(subject.trial.table, Literal(through))
+    return SQL("insert into {} (through) values ({})").format(subject.trial.qualified_name, Literal(through))
 
 
-def replicated(subject: AcceptanceSubject) -> CheckVerdict:
+def check_writes_replicated(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that a row written through either port becomes visible on every replica, and measure the delay."""
-    subject.trial.make()
+    subject.trial.ensure_created()
     ports = subject.context.inventory.ports
-    replicas = [name for name in subject.context.db_names if name != subject.snapshot.leader]
-    lost = subject.without(replicas)
+    replicas = [name for name in subject.context.db_names if name != subject.snapshot.primary]
+    lost = subject.unreachable_among(replicas)
     problems = [f"{name}: {reason}" for name, reason in lost.items()]
     evidence, figures = [], {}
     for port in (ports.pgbouncer, ports.primary):
-        found, reasons = _seen(subject, port, [name for name in replicas if name not in lost])
+        found, reasons = _measure_replication_delay(
+            subject, port, [name for name in replicas if name not in lost]
+        )
         problems += [f"{name}, row written through port {port}: {reason}" for name, reason in reasons.items()]
         for name, (delay, trip) in found.items():
             evidence.append(
@@ -101,88 +103,102 @@ def replicated(subject: AcceptanceSubject) -> CheckVerdict:
             )
             figures[f"visible on {name}, written through {port}"] = delay
     worst = max(figures.values(), default=0.0)
-    return judged(problems, f"visible on {len(replicas)} replicas within {worst:.1f} ms", evidence, **figures)
+    return verdict_from_problems(
+        problems, f"visible on {len(replicas)} replicas within {worst:.1f} ms", evidence, **figures
+    )
 
 
-def _seen(
+def _measure_replication_delay(
     subject: AcceptanceSubject, port: int, replicas: list[str]
 ) -> tuple[dict[str, tuple[float, float]], dict[str, str]]:
     """Write one row and wait for it on the replicas; return each one's delay and round trip in ms, and errors."""
     through = f"replicas:{port}"
-    query = SQL("select count(*) from {} where through = {}").format(subject.trial.table, Literal(through))
-    login = subject.login(subject.context.inventory.ports.postgresql, admin=True)
-    proxy = subject.proxy
+    query = SQL("select count(*) from {} where through = {}").format(
+        subject.trial.qualified_name, Literal(through)
+    )
+    login = subject.login_for_port(subject.context.inventory.ports.postgresql, admin=True)
+    proxy = subject.first_connected_proxy
     with contextlib.ExitStack() as stack:
-        writer = stack.enter_context(sql.connect(subject.hosts[proxy], subject.login(port), pooled=True))
+        writer = stack.enter_context(
+            sql.connect(subject.hosts[proxy], subject.login_for_port(port), pooled=True)
+        )
         readers = {n: stack.enter_context(sql.connect(subject.hosts[n], login)) for n in replicas}
-        trips = {name: _trip(connection) for name, connection in readers.items()}
-        writer.execute(insert(subject, through))
+        trips = {name: _measure_round_trip_ms(connection) for name, connection in readers.items()}
+        writer.execute(build_insert_statement(subject, through))
         acknowledged = time.monotonic()
 
-        def await_row(name: str) -> tuple[float, float]:
+        def wait_for_row(name: str) -> tuple[float, float]:
             while True:
                 with contextlib.suppress(psycopg.errors.UndefinedTable):
                     row = readers[name].execute(query).fetchone()
                     if row and row[0] == 1:
                         return 1000 * (time.monotonic() - acknowledged), trips[name]
                 if time.monotonic() - acknowledged > REPLAY_DEADLINE:
-                    raise NoResult(f"not visible after {REPLAY_DEADLINE:g} s")
+                    raise AttemptFailed(f"not visible after {REPLAY_DEADLINE:g} s")
                 time.sleep(0.001)
 
-        return run_concurrently(replicas, await_row, deadline=REPLAY_DEADLINE + 1)
+        return run_concurrently(replicas, wait_for_row, deadline=REPLAY_DEADLINE + 1)
 
 
-def _trip(connection: psycopg.Connection[Any]) -> float:
+def _measure_round_trip_ms(connection: psycopg.Connection[Any]) -> float:
     started = time.monotonic()
     connection.execute("select 1")
     return 1000 * (time.monotonic() - started)
 
 
-def vector_search(subject: AcceptanceSubject) -> CheckVerdict:
+def check_vector_search(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that a nearest-neighbour search is correct and that the planner chooses the HNSW index for it."""
-    subject.trial.make()
-    proxy = subject.proxy
+    subject.trial.ensure_created()
+    proxy = subject.first_connected_proxy
     port = subject.context.inventory.ports.pgbouncer
     index = f"{subject.trial.name}_hnsw"
-    with sql.connect(subject.hosts[proxy], subject.login(port), pooled=True) as connection:
-        building = _fill(subject, connection, index)
-        near = connection.execute(SQL(_ANY).format(subject.trial.table)).fetchone()
+    with sql.connect(subject.hosts[proxy], subject.login_for_port(port), pooled=True) as connection:
+        building = _insert_and_index_vectors(subject, connection, index)
+        near = connection.execute(SQL(_SAMPLE_VECTOR_QUERY).format(subject.trial.qualified_name)).fetchone()
         if near is None:
-            raise NoResult("could not read back the inserted vectors")
+            raise AttemptFailed("could not read back the inserted vectors")
         search = SQL("select id, embedding operator({}) {} as distance from {} order by 2 limit {}").format(
-            subject.trial.distance, Literal(near[1]), subject.trial.table, Literal(NEAREST)
+            subject.trial.distance_operator,
+            Literal(near[1]),
+            subject.trial.qualified_name,
+            Literal(NEAREST_NEIGHBOUR_COUNT),
         )
         explained = connection.execute(SQL("explain (format json) {}").format(search)).fetchone()
         started = time.monotonic()
         rows = connection.execute(search).fetchall()
         took = 1000 * (time.monotonic() - started)
-    plan = _plan(explained[0] if explained else None)
+    plan = _plan_node_names(explained[0] if explained else None)
     problems = [] if f"Index Scan using {index}" in plan else [f"the index is not used: {' → '.join(plan)}"]
     if not rows or rows[0] != (near[0], 0.0):
         problems.append(f"the nearest neighbour of a stored vector is not that vector: {rows[:1]}")
     evidence = [
-        f"{proxy} port {port}: {VECTORS} vectors of {DIMENSIONS} dimensions, index built in {building:.0f} ms",
+        f"{proxy} port {port}: {VECTOR_ROW_COUNT} vectors of {VECTOR_DIMENSIONS} dimensions, index built in "
+        f"{building:.0f} ms",
         f"EXPLAIN: {' → '.join(plan)}",
         f"{len(rows)} nearest in {took:.1f} ms, distances {', '.join(f'{row[1]:.3f}' for row in rows)}",
     ]
-    return judged(problems, f"HNSW index scan in {took:.1f} ms", evidence, **{"vector search": took})
+    return verdict_from_problems(
+        problems, f"HNSW index scan in {took:.1f} ms", evidence, **{"vector search": took}
+    )
 
 
-def _fill(subject: AcceptanceSubject, connection: psycopg.Connection[Any], index: str) -> float:
+def _insert_and_index_vectors(
+    subject: AcceptanceSubject, connection: psycopg.Connection[Any], index: str
+) -> float:
     """Insert the vectors and build the index; return the build time in milliseconds."""
-    table = subject.trial.table
+    table = subject.trial.qualified_name
     connection.execute(
-        SQL(_VECTORS).format(
+        SQL(_INSERT_VECTORS_SQL).format(
             table=table,
-            vector=subject.trial.of_vectors("vector"),
-            dimensions=Literal(DIMENSIONS),
-            rows=Literal(VECTORS),
+            vector=subject.trial.pgvector_identifier("vector"),
+            dimensions=Literal(VECTOR_DIMENSIONS),
+            rows=Literal(VECTOR_ROW_COUNT),
         )
     )
     started = time.monotonic()
     connection.execute(
         SQL("create index {} on {} using hnsw (embedding {})").format(
-            Identifier(index), table, subject.trial.of_vectors("vector_l2_ops")
+            Identifier(index), table, subject.trial.pgvector_identifier("vector_l2_ops")
         )
     )
     took = time.monotonic() - started
@@ -190,7 +206,7 @@ def _fill(subject: AcceptanceSubject, connection: psycopg.Connection[Any], index
     return 1000 * took
 
 
-def _plan(explained: Any) -> list[str]:
+def _plan_node_names(explained: Any) -> list[str]:
     """Return the node names of a plan, outermost first."""
     document = json.loads(explained) if isinstance(explained, str) else explained
     node, names = (document or [{}])[0].get("Plan"), []
@@ -201,85 +217,97 @@ def _plan(explained: Any) -> list[str]:
     return names
 
 
-def removed(subject: AcceptanceSubject) -> CheckVerdict:
+def drop_test_table(subject: AcceptanceSubject) -> CheckVerdict:
     """Drop the test table and check that it is gone."""
-    if not subject.trial.made:
-        return skipped("no test table was created")
+    if not subject.trial.may_exist:
+        return skipped_verdict("no test table was created")
     name = f"{subject.trial.schema}.{subject.trial.name}"
-    found, reasons = run_concurrently([name], lambda _: subject.trial.remove())
+    found, reasons = run_concurrently([name], lambda _: subject.trial.drop())
     problems = [text for text in (*found.values(), *reasons.values()) if text]
-    return judged(problems, f"{name} was dropped", [f"drop table {name}"])
+    return verdict_from_problems(problems, f"{name} was dropped", [f"drop table {name}"])
 
 
 LIVE_CHECKS = (
-    Acceptance("write-pooled", "write through {ports.pgbouncer}", "Live tests", write_pooled, ("leader",)),
-    Acceptance("write-direct", "write through {ports.primary}", "Live tests", write_direct, ("leader",)),
-    Acceptance("replicated", "writes visible on every replica", "Live tests", replicated, ("leader",)),
-    Acceptance("vector", "vector query with an HNSW index", "Live tests", vector_search, ("leader",)),
+    AcceptanceCheck(
+        "write-pooled", "write through {ports.pgbouncer}", "Live tests", check_pooled_write, ("leader",)
+    ),
+    AcceptanceCheck(
+        "write-direct", "write through {ports.primary}", "Live tests", check_direct_write, ("leader",)
+    ),
+    AcceptanceCheck(
+        "replicated", "writes visible on every replica", "Live tests", check_writes_replicated, ("leader",)
+    ),
+    AcceptanceCheck(
+        "vector", "vector query with an HNSW index", "Live tests", check_vector_search, ("leader",)
+    ),
 )
-LAST = Acceptance("removed", "test table dropped", "Live tests", removed)
+CLEANUP_CHECK = AcceptanceCheck("removed", "test table dropped", "Live tests", drop_test_table)
 
 
 # --- Read-only endpoints ---
 
 
-READ_ONLY = "25006"
+READ_ONLY_SQLSTATE = "25006"
 """SQLSTATE read_only_sql_transaction."""
 
 
-def read_direct(subject: AcceptanceSubject) -> CheckVerdict:
+def check_direct_reads(subject: AcceptanceSubject) -> CheckVerdict:
     """Check reads through HAProxy."""
     port = subject.context.inventory.ports.replicas
-    return read_only(subject, subject.login(port), str(port))
+    return check_read_only_endpoint(subject, subject.login_for_port(port), str(port))
 
 
-def read_pooled(subject: AcceptanceSubject) -> CheckVerdict:
+def check_pooled_reads(subject: AcceptanceSubject) -> CheckVerdict:
     """Check reads through PgBouncer."""
     inventory = subject.context.inventory
-    name = read_name(inventory.cluster.database)
-    return read_only(subject, subject.login(inventory.ports.pgbouncer, database=name), name)
+    name = read_only_database_name(inventory.cluster.database)
+    return check_read_only_endpoint(
+        subject, subject.login_for_port(inventory.ports.pgbouncer, database=name), name
+    )
 
 
-def read_only(subject: AcceptanceSubject, login: Login, way: str) -> CheckVerdict:
+def check_read_only_endpoint(subject: AcceptanceSubject, login: Login, way: str) -> CheckVerdict:
     """Check that on every proxy this login reaches a replica, which refuses a write."""
-    subject.trial.make()
+    subject.trial.ensure_created()
 
-    def attempt(proxy: str) -> str:
+    def try_write_on_replica(proxy: str) -> str:
         with sql.connect(subject.hosts[proxy], login, pooled=True) as connection:
-            replica, address = sql.ask(connection, "select pg_is_in_recovery(), host(inet_server_addr())")[0]
-            host = subject.snapshot.by_address.get(str(address), str(address))
+            replica, address = sql.fetch_rows(
+                connection, "select pg_is_in_recovery(), host(inet_server_addr())"
+            )[0]
+            host = subject.snapshot.host_names_by_address.get(str(address), str(address))
             if not replica:
-                raise NoResult(f"routes to {host}, which is not a replica")
+                raise AttemptFailed(f"routes to {host}, which is not a replica")
             try:
-                connection.execute(insert(subject, "read-only"))
+                connection.execute(build_insert_statement(subject, "read-only"))
             except psycopg.errors.ReadOnlySqlTransaction as error:
                 return (
                     f"reads from {host}; a write is refused ({error.sqlstate}: {error.diag.message_primary})"
                 )
-        raise NoResult(f"{host} accepted a write")
+        raise AttemptFailed(f"{host} accepted a write")
 
     names = subject.context.proxy_names
-    lost = subject.without(names)
-    said, reasons = run_concurrently([name for name in names if name not in lost], attempt)
+    lost = subject.unreachable_among(names)
+    said, reasons = run_concurrently([name for name in names if name not in lost], try_write_on_replica)
     problems = [f"{proxy}: {reason}" for proxy, reason in {**lost, **reasons}.items()]
-    problems += [f"{proxy}: {text}" for proxy, text in said.items() if f"({READ_ONLY}:" not in text]
-    summary = f"{way} reads from a replica and refuses writes ({READ_ONLY})"
-    return judged(problems, summary, [f"{proxy}: {text}" for proxy, text in said.items()])
+    problems += [f"{proxy}: {text}" for proxy, text in said.items() if f"({READ_ONLY_SQLSTATE}:" not in text]
+    summary = f"{way} reads from a replica and refuses writes ({READ_ONLY_SQLSTATE})"
+    return verdict_from_problems(problems, summary, [f"{proxy}: {text}" for proxy, text in said.items()])
 
 
-READING_CHECKS = (
-    Acceptance(
+READ_ONLY_CHECKS = (
+    AcceptanceCheck(
         "read-only",
         "read-only endpoint {ports.replicas} refuses writes",
         "Live tests",
-        read_direct,
+        check_direct_reads,
         ("leader",),
     ),
-    Acceptance(
+    AcceptanceCheck(
         "read-only-pooled",
         "read-only database {reads} on {ports.pgbouncer} refuses writes",
         "Live tests",
-        read_pooled,
+        check_pooled_reads,
         ("leader",),
     ),
 )

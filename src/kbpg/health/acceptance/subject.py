@@ -6,26 +6,28 @@ import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any
+from typing import Any, TypeVar
 
 import psycopg
 
-from kbpg.credentials.file import Found
+from kbpg.credentials.file import ParsedCredentialsFile
 from kbpg.engine.context import Context
 from kbpg.engine.facts import CallFact, Fact, NotKnown, ShellFact
 from kbpg.errors import HostError
-from kbpg.health.acceptance.attempts import NoResult
+from kbpg.health.acceptance.attempts import AttemptFailed
 from kbpg.health.acceptance.trial_table import TrialTable
-from kbpg.health.batch import look
-from kbpg.health.diagnose import judge_with_logs
-from kbpg.health.queries import placed, wanted
+from kbpg.health.batch import query_hosts
+from kbpg.health.diagnose import run_checks_with_logs
+from kbpg.health.queries import build_diagnosis_queries, list_step_resources
 from kbpg.health.snapshot import Snapshot
 from kbpg.hosts import sql
 from kbpg.hosts.host import Output, Reader
 from kbpg.hosts.sql import Login
-from kbpg.inventory.types import read_name
+from kbpg.inventory.types import read_only_database_name
 from kbpg.services import pgbouncer
 from kbpg.services.layout import HAPROXY
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -34,13 +36,13 @@ class PoolerConfigFact(CallFact[Mapping[str, str]]):
 
     login: Login
 
-    def ask(self, reader: Reader) -> Mapping[str, str]:
+    def fetch(self, reader: Reader) -> Mapping[str, str]:
         """Query the admin console. Raises `NotKnown`."""
         try:
             with sql.connect(reader, self.login, pooled=True) as connection:
-                rows = sql.ask(connection, "SHOW CONFIG")
+                rows = sql.fetch_rows(connection, "SHOW CONFIG")
         except (OSError, psycopg.Error) as error:
-            raise NotKnown(f"port {self.login.port}: {sql.short(error)}") from None
+            raise NotKnown(f"port {self.login.port}: {sql.short_error_message(error)}") from None
         return {str(row[0]): str(row[1]) for row in rows}
 
 
@@ -65,7 +67,7 @@ class AcceptanceSubject:
     """The input of every check. `found` is the credentials file; `hosts` are the connected hosts."""
 
     context: Context
-    found: Found | None
+    found: ParsedCredentialsFile | None
     hosts: Mapping[str, Reader]
     snapshot: Snapshot
     trial: TrialTable = field(init=False)
@@ -74,7 +76,7 @@ class AcceptanceSubject:
         self.trial = TrialTable(self.context, self.hosts)
 
     @cached_property
-    def words(self) -> dict[str, Any]:
+    def title_variables(self) -> dict[str, Any]:
         """Return the values that check titles may refer to."""
         inventory = self.context.inventory
         return {
@@ -82,62 +84,64 @@ class AcceptanceSubject:
             "proxies": len(inventory.proxies),
             "ports": inventory.ports,
             "cluster": inventory.cluster,
-            "reads": read_name(inventory.cluster.database),
+            "reads": read_only_database_name(inventory.cluster.database),
             "versions": inventory.versions,
             "app": self.context.credentials.app_user,
             "admin": self.context.credentials.superuser,
         }
 
     @property
-    def pooler_config(self) -> PoolerConfigFact:
-        return pooler_config(self.context)
+    def pgbouncer_config_fact(self) -> PoolerConfigFact:
+        return make_pgbouncer_config_fact(self.context)
 
     @property
-    def proxy(self) -> str:
+    def first_connected_proxy(self) -> str:
         """Return the first connected proxy, for tests that use only one. Raises `NoResult`."""
         for name in self.context.proxy_names:
             if name in self.hosts:
                 return name
-        raise NoResult("no proxy is reachable")
+        raise AttemptFailed("no proxy is reachable")
 
-    def known(self, fact: Fact[Any], host: str) -> tuple[Any, str]:
+    def get_fact_or_error(self, fact: Fact[T], host: str) -> tuple[T | None, str]:
         """Return the fact's value from the snapshot and "", or None and the reason why it is unknown."""
         lost = self.snapshot.unreachable.get(host)
         if lost:
             return None, lost.reason
-        reason = self.snapshot.why_not(fact, host)
+        reason = self.snapshot.query_error(fact, host)
         return (None, reason) if reason else (self.snapshot.facts.get(fact, host), "")
 
-    def login(self, port: int, *, admin: bool = False, database: str | None = None) -> Login:
+    def login_for_port(self, port: int, *, admin: bool = False, database: str | None = None) -> Login:
         """Return the login of the application user, or of the superuser if `admin`, for `port`."""
         own = self.context.credentials
         name = database or self.context.inventory.cluster.database
         if admin:
-            return self.context.login(own.superuser, "superuser_password", name, port)
-        return self.context.login(own.app_user, "app_password", name, port)
+            return self.context.make_login(own.superuser, "superuser_password", name, port)
+        return self.context.make_login(own.app_user, "app_password", name, port)
 
-    def without(self, names: Iterable[str]) -> dict[str, str]:
+    def unreachable_among(self, names: Iterable[str]) -> dict[str, str]:
         """Return those of `names` that are not connected, with the reason."""
         lost = self.snapshot.unreachable
         away = [name for name in names if name not in self.hosts]
         return {name: lost[name].reason if name in lost else "not connected" for name in away}
 
 
-def pooler_config(context: Context) -> PoolerConfigFact:
-    return PoolerConfigFact(pgbouncer.console(context))
+def make_pgbouncer_config_fact(context: Context) -> PoolerConfigFact:
+    return PoolerConfigFact(pgbouncer.console_login(context))
 
 
-def gather(
+def collect_check_inputs(
     context: Context,
-    found: Found | None,
+    found: ParsedCredentialsFile | None,
     hosts: Mapping[str, Reader],
     unreachable: Mapping[str, HostError],
 ) -> AcceptanceSubject:
     """Take a snapshot of all hosts, as `kbpg diagnose` does, and return the input for the checks."""
-    items = placed(context)
-    questions = wanted(context, items)
+    items = list_step_resources(context)
+    questions = build_diagnosis_queries(context, items)
     for name in context.proxy_names:
-        questions[name] += [pooler_config(context), HaproxyVersionFact()]
+        questions[name] += [make_pgbouncer_config_fact(context), HaproxyVersionFact()]
     taken = time.time()
-    snapshot = Snapshot(context, look(hosts, questions), items, unreachable, taken)
-    return AcceptanceSubject(context, found, hosts, judge_with_logs(snapshot, hosts).snapshot or snapshot)
+    snapshot = Snapshot(context, query_hosts(hosts, questions), items, unreachable, taken)
+    return AcceptanceSubject(
+        context, found, hosts, run_checks_with_logs(snapshot, hosts).snapshot or snapshot
+    )

@@ -11,7 +11,7 @@ import psycopg
 from psycopg.sql import SQL, Composed, Identifier, Literal
 
 from kbpg.errors import HostError
-from kbpg.health.acceptance.attempts import NoResult
+from kbpg.health.acceptance.attempts import AttemptFailed
 from kbpg.hosts import sql
 from kbpg.hosts.sql import Login
 
@@ -20,25 +20,25 @@ if TYPE_CHECKING:
     from kbpg.hosts.host import Reader
 
 
-PREFIX = "kbpg_validate_"
-DIMENSIONS = 16
+TABLE_PREFIX = "kbpg_validate_"
+VECTOR_DIMENSIONS = 16
 """Dimensions of the test vectors."""
-ABANDONED = "1 hour"
+ABANDONED_TABLE_AGE = "1 hour"
 """The age at which a table left behind by a killed `kbpg validate` is dropped by the next one."""
 
-_CREATE = """
+_CREATE_TABLE_SQL = """
 create table {table} (
     id bigint generated always as identity primary key,
     through text not null,
     embedding {vector}({dimensions})
 )
 """
-_SCHEMAS = """
+_SCHEMAS_QUERY = """
 select current_schema(), n.nspname
   from pg_catalog.pg_extension e join pg_catalog.pg_namespace n on n.oid = e.extnamespace where e.extname = 'vector'
 """
 """The application's default schema for new tables, and pgvector's schema."""
-_ABANDONED = """
+_ABANDONED_TABLES_QUERY = """
 select c.relname from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace
  where n.nspname = {schema} and c.relkind = 'r' and c.relname ~ {pattern}
    and pg_catalog.obj_description(c.oid, 'pg_class')::timestamptz < now() - {age}::interval
@@ -54,84 +54,86 @@ class TrialTable:
     def __init__(self, context: Context, hosts: Mapping[str, Reader]) -> None:
         self._context, self._hosts = context, hosts
         self.schema = self._vector = ""
-        self.name = f"{PREFIX}{secrets.token_hex(6)}"
+        self.name = f"{TABLE_PREFIX}{secrets.token_hex(6)}"
         self._exists = False
         self._lock = threading.Lock()
 
     @property
-    def table(self) -> Identifier:
+    def qualified_name(self) -> Identifier:
         """Return the table's quoted, schema-qualified name."""
         return Identifier(self.schema, self.name)
 
-    def of_vectors(self, name: str) -> Identifier:
+    def pgvector_identifier(self, name: str) -> Identifier:
         """Return the schema-qualified name of a pgvector object, since its schema may not be in the search path."""
         return Identifier(self._vector, name)
 
     @property
-    def distance(self) -> Composed:
+    def distance_operator(self) -> Composed:
         """Return pgvector's L2 distance operator, in the form that OPERATOR() takes."""
         return SQL("{}.<->").format(Identifier(self._vector))
 
     @property
-    def made(self) -> bool:
+    def may_exist(self) -> bool:
         return self._exists
 
-    def make(self) -> None:
+    def ensure_created(self) -> None:
         """Create the table if it does not exist yet. Raises `NoResult` if no proxy routes to the primary."""
         with self._lock:
             if not self._exists:
-                self._through_any(self._create)
+                self._run_through_any_proxy(self._create)
 
-    def remove(self) -> str:
+    def drop(self) -> str:
         """Drop the table and verify that it is gone; return "" or the error. Never raises."""
         with self._lock:
             if not self._exists:
                 return ""
             try:
-                self._through_any(self._drop)
-            except NoResult as reason:
+                self._run_through_any_proxy(self._drop)
+            except AttemptFailed as reason:
                 return str(reason)
             self._exists = False
             return ""
 
     def _create(self, connection: psycopg.Connection[Any]) -> None:
-        found = connection.execute(_SCHEMAS).fetchone()
+        found = connection.execute(_SCHEMAS_QUERY).fetchone()
         if found is None or found[0] is None:
-            raise NoResult(
+            raise AttemptFailed(
                 "pgvector is not installed in the database"
                 if found is None
                 else "no schema to create the test table in"
             )
         self.schema, self._vector = found
-        pattern = Literal(f"^{PREFIX}[0-9a-f]{{12}}$")
-        abandoned = SQL(_ABANDONED).format(
-            schema=Literal(self.schema), pattern=pattern, age=Literal(ABANDONED)
+        pattern = Literal(f"^{TABLE_PREFIX}[0-9a-f]{{12}}$")
+        abandoned = SQL(_ABANDONED_TABLES_QUERY).format(
+            schema=Literal(self.schema), pattern=pattern, age=Literal(ABANDONED_TABLE_AGE)
         )
         with connection.transaction():
             for (name,) in connection.execute(abandoned).fetchall():
-                connection.execute(self._dropping(name))
+                connection.execute(self._drop_table_sql(name))
         # From here on the table may exist, even if the connection is lost
         self._exists = True
         with connection.transaction():
-            create = SQL(_CREATE).format(
-                table=self.table, vector=self.of_vectors("vector"), dimensions=SQL(str(DIMENSIONS))
+            create = SQL(_CREATE_TABLE_SQL).format(
+                table=self.qualified_name,
+                vector=self.pgvector_identifier("vector"),
+                dimensions=SQL(str(VECTOR_DIMENSIONS)),
             )
             connection.execute(create)
             now = connection.execute("select now()::text").fetchone()
             assert now is not None  # noqa: S101
-            connection.execute(SQL("comment on table {} is {}").format(self.table, Literal(now[0])))
+            connection.execute(SQL("comment on table {} is {}").format(self.qualified_name, Literal(now[0])))
 
     def _drop(self, connection: psycopg.Connection[Any]) -> None:
-        connection.execute(self._dropping(self.name))
+        connection.execute(self._drop_table_sql(self.name))
         query = SQL("select to_regclass({})").format(Literal(f'"{self.schema}"."{self.name}"'))
         row = connection.execute(query).fetchone()
         if row is None or row[0] is not None:
-            raise NoResult(f"{self.schema}.{self.name} still exists")
+            raise AttemptFailed(f"{self.schema}.{self.name} still exists")
 
-    def _dropping(self, name: str) -> Composed:
+    def _drop_table_sql(self, name: str) -> Composed:
         return SQL("drop table if exists {}").format(Identifier(self.schema, name))
 
-    def _through_any(self, work: Callable[[psycopg.Connection[Any]], None]) -> None:
+    def _run_through_any_proxy(self, work: Callable[[psycopg.Connection[Any]], None]) -> None:
         """Run `work` as the application user on the first route that works: each HAProxy, then each PgBouncer."""
         reason = "no proxy is reachable"
         ports = self._context.inventory.ports
@@ -140,19 +142,21 @@ class TrialTable:
                 if proxy not in self._hosts:
                     continue
                 try:
-                    with sql.connect(self._hosts[proxy], self._login(port), pooled=True) as connection:
+                    with sql.connect(
+                        self._hosts[proxy], self._application_login(port), pooled=True
+                    ) as connection:
                         work(connection)
                 except psycopg.errors.DuplicateTable:
                     return
                 except (OSError, psycopg.Error, HostError) as error:
-                    reason = f"{proxy} port {port}: {_why(error)}"
+                    reason = f"{proxy} port {port}: {_describe_error(error)}"
                 else:
                     return
-        raise NoResult(reason)
+        raise AttemptFailed(reason)
 
-    def _login(self, port: int) -> Login:
-        return self._context.application(port)
+    def _application_login(self, port: int) -> Login:
+        return self._context.application_login(port)
 
 
-def _why(error: Exception) -> str:
-    return error.reason if isinstance(error, HostError) else sql.short(error)
+def _describe_error(error: Exception) -> str:
+    return error.reason if isinstance(error, HostError) else sql.short_error_message(error)

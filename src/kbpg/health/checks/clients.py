@@ -6,38 +6,38 @@ import re
 from collections.abc import Iterable
 
 from kbpg.engine.model import CLUSTER
-from kbpg.health.check import LEADERLESS, Check, Observation
+from kbpg.health.check import NO_SINGLE_PRIMARY, Check, Observation
 from kbpg.health.finding import Action, Repair, Severity
 from kbpg.health.queries import UnknownStatementsFact
 from kbpg.health.snapshot import Snapshot
 
-UNUSED = ("idle", "used")
+UNLINKED_SERVER_STATES = ("idle", "used")
 """The SHOW SERVERS states of a server connection that is not linked to a client."""
-SHOWN = 5
+EVIDENCE_LINES = 5
 """How many of the last lines are shown as evidence."""
 
 
-def left_over(snapshot: Snapshot) -> Iterable[Observation]:
+def check_leaked_session_state(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the PgBouncers with an idle connection to the primary that still holds a client's lock or temp table."""
     held: dict[tuple[str, int], list[str]] = {}
     for fact in snapshot.ask.views.held:
-        for pid, user, application, what in snapshot.facts.known(fact, snapshot.leader or "") or ():
+        for pid, user, application, what in snapshot.facts.get_or_none(fact, snapshot.primary or "") or ():
             database = fact.login.database
             line = f"{user} in {database}{f' ({application})' if application else ''}: {what}"
             held.setdefault((str(user), int(pid)), []).append(line)
-    for proxy in snapshot.proxies:
-        pooler = snapshot.pooler(proxy)
+    for proxy in snapshot.connected_proxies:
+        pooler = snapshot.pgbouncer_status(proxy)
         unused = {
             (str(row["user"]), int(row["remote_pid"]))
             for row in (pooler.servers if pooler else ())
-            if row["state"] in UNUSED and int(row["port"]) == snapshot.inventory.ports.primary
+            if row["state"] in UNLINKED_SERVER_STATES and int(row["port"]) == snapshot.inventory.ports.primary
         }
         lines = [line for session, found in held.items() if session in unused for line in found]
         if lines:
             yield Observation(
                 proxy,
                 f"locks or temporary tables that clients left on idle PgBouncer server connections: {len(lines)}",
-                tuple(lines[-SHOWN:]),
+                tuple(lines[-EVIDENCE_LINES:]),
                 repair=Repair(
                     Action.RECONNECT_POOLER,
                     proxy,
@@ -46,24 +46,32 @@ def left_over(snapshot: Snapshot) -> Iterable[Observation]:
             )
 
 
-_MISSING = re.compile(
+_MISSING_STATEMENT_PATTERN = re.compile(
     r'\] (?P<user>[^@]+)@(?P<database>\S+) (?P<application>.*?) ?ERROR:  prepared statement "(?P<name>[^"]+)" '
     r"does not exist"
 )
 """PostgreSQL's log line with kbpg's log_line_prefix (services/postgres.py)."""
-_PHP = "pdo_stmt_"
-_OTHERS = re.compile(r"_pg3_\d+|a\d+")
+_PDO_STATEMENT_PREFIX = "pdo_stmt_"
+_OTHER_DRIVER_STATEMENT_PATTERN = re.compile(r"_pg3_\d+|a\d+")
 """Statement names used by psycopg (before 3.2, or with an older libpq) and by Rails."""
 
 
-def lost_statements(snapshot: Snapshot) -> Iterable[Observation]:
+def check_unknown_prepared_statements(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the applications whose driver sends DEALLOCATE for statements that PgBouncer has renamed."""
     found: dict[tuple[str, str, str, bool], list[str]] = {}
-    for host in snapshot.db:
-        for line in snapshot.facts.known(UnknownStatementsFact(), host) or ():
-            match = _MISSING.search(line)
-            if match and (match["name"].startswith(_PHP) or _OTHERS.fullmatch(match["name"])):
-                who = match["user"], match["database"], match["application"], match["name"].startswith(_PHP)
+    for host in snapshot.connected_db_hosts:
+        for line in snapshot.facts.get_or_none(UnknownStatementsFact(), host) or ():
+            match = _MISSING_STATEMENT_PATTERN.search(line)
+            if match and (
+                match["name"].startswith(_PDO_STATEMENT_PREFIX)
+                or _OTHER_DRIVER_STATEMENT_PATTERN.fullmatch(match["name"])
+            ):
+                who = (
+                    match["user"],
+                    match["database"],
+                    match["application"],
+                    match["name"].startswith(_PDO_STATEMENT_PREFIX),
+                )
                 found.setdefault(who, []).append(line)
     for (user, database, application, php), lines in found.items():
         named = f" ({application})" if application else ""
@@ -71,7 +79,7 @@ def lost_statements(snapshot: Snapshot) -> Iterable[Observation]:
             CLUSTER,
             f"{user}{named} in {database} deallocates prepared statements that do not exist in its session "
             f"(errors in the log: {len(lines)})",
-            tuple(lines[-SHOWN:]),
+            tuple(lines[-EVIDENCE_LINES:]),
             "" if php else "disable prepared statements in the application's driver (docs/applications.md)",
             subject=f"{user}@{database} {application}".strip(),
         )
@@ -84,8 +92,8 @@ CLIENT_CHECKS = (
         Severity.WARNING,
         "other clients wait for the lock or see the table until PgBouncer reuses or closes this connection",
         "{kbpg} reconnect",
-        left_over,
-        explained_by=LEADERLESS,
+        check_leaked_session_state,
+        explained_by=NO_SINGLE_PRIMARY,
     ),
     Check(
         "statement-unknown",
@@ -94,6 +102,6 @@ CLIENT_CHECKS = (
         "PgBouncer renames prepared statements, so DEALLOCATE fails and aborts the enclosing transaction: its "
         "changes are lost, and many applications do not notice",
         "connect with the options that {kbpg} uri --format php prints (docs/applications.md)",
-        lost_statements,
+        check_unknown_prepared_statements,
     ),
 )

@@ -7,39 +7,49 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
-from kbpg.credentials.certificate_store import WARN_BEFORE, certificate_file, too_open
+from kbpg.credentials.certificate_store import WARN_BEFORE, certificate_file_name, describe_insecure_mode
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import CONTROLLER
 from kbpg.errors import AccessDenied, HostKeyError
-from kbpg.health.check import HOST_FAULT, LEADERLESS, Check, Observation
-from kbpg.health.checks.containers import last_lines
-from kbpg.health.checks.remedies import clone, leading, overridden, reset
+from kbpg.health.check import HOST_FAULT, NO_SINGLE_PRIMARY, Check, Observation
+from kbpg.health.checks.containers import last_log_lines
+from kbpg.health.checks.remedies import (
+    acting_primaries,
+    alter_system_settings,
+    reinit_replica_repair,
+    reset_parameter_remedy,
+)
 from kbpg.health.finding import Action, Repair, Severity
 from kbpg.health.queries import SwappedFact
 from kbpg.health.snapshot import Snapshot
-from kbpg.inventory.document import human_size
+from kbpg.inventory.document import format_exact_size
 from kbpg.inventory.model import Host
 from kbpg.inventory.types import CA, CLIENT
 from kbpg.resources import preflight
 from kbpg.resources.files import DataDirectoryOwner, DirectoryFact, File
-from kbpg.resources.identity import adopting
-from kbpg.resources.live_restore import LiveRestore, unreadable
+from kbpg.resources.identity import is_adoption_in_progress
+from kbpg.resources.live_restore import LiveRestore, describe_daemon_json_problem
 from kbpg.resources.preflight import (
     PortsInUse,
     PreflightSubject,
-    collisions,
-    data_fact,
-    record_fact,
-    survivors,
+    check_majority_has_data,
+    cluster_record_fact,
+    data_directory_fact,
+    find_port_conflicts,
 )
-from kbpg.resources.userlist import KnownLogins
-from kbpg.services.data_directory import Ownership, damaged, describe, read_record
+from kbpg.resources.userlist import UserlistVerifiers
+from kbpg.services.data_directory import (
+    Ownership,
+    describe_data_directory,
+    is_own_data_with_bad_pg_control,
+    parse_json_object,
+)
 from kbpg.services.files import FileFact
 from kbpg.services.layout import PATRONI
 from kbpg.services.machine import HardwareFact, SystemFact
-from kbpg.services.patroni import CREATING
-from kbpg.steps.s00_credentials import AUTHORITY_TITLE, CredentialsFact, on_host
-from kbpg.steps.s01_prepare import needs
+from kbpg.services.patroni import CLONING_STATE
+from kbpg.steps.s00_credentials import HOST_CERTIFICATE_FILE, CredentialsFact, host_tls_path
+from kbpg.steps.s01_prepare import host_requirements
 
 if TYPE_CHECKING:
     from cryptography import x509
@@ -48,7 +58,7 @@ if TYPE_CHECKING:
 # --- Certificate expiry ---
 
 
-def expiring(snapshot: Snapshot) -> Iterable[Observation]:
+def check_certificate_expiry(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the certificates that have expired or expire within `WARN_BEFORE`, by the controller's clock.
 
     A certificate that expires together with its CA is reported with the CA, since renewing it would not extend it.
@@ -56,63 +66,65 @@ def expiring(snapshot: Snapshot) -> Iterable[Observation]:
     if snapshot.taken is None:
         return
     now = datetime.fromtimestamp(snapshot.taken, UTC)
-    ends = certificate_ends(snapshot)
+    ends = certificate_expiry_times(snapshot)
     last = ends.get(CA)
     bound = last is not None and last - now < WARN_BEFORE
     if last is not None and bound:
-        yield _of_authority(snapshot, last, now)
+        yield _report_ca_expiry(snapshot, last, now)
     late = {name: end for name, end in ends.items() if name != CA and end - now < WARN_BEFORE}
     for name, end in late.items():
         if bound and end == last:
             continue
         if name == CLIENT:
-            yield _of_client(snapshot, end, now)
+            yield _report_client_certificate_expiry(snapshot, end, now)
         else:
-            yield _of_host(snapshot, snapshot.inventory.host(name), end, now)
+            yield _report_host_certificate_expiry(snapshot, snapshot.inventory.host(name), end, now)
 
 
-def certificate_ends(snapshot: Snapshot) -> dict[str, datetime]:
+def certificate_expiry_times(snapshot: Snapshot) -> dict[str, datetime]:
     """Return the expiry times of the CA certificate (`CA`), kbpg's client certificate (`CLIENT`) and each host's.
 
     Certificates that could not be read, or were only just generated in memory, are omitted.
     """
-    found = {CA: _authority_ends(snapshot), CLIENT: _client_ends(snapshot)}
-    for host in snapshot.hosts:
-        path = on_host(snapshot.context, host, AUTHORITY_TITLE)
-        shown = snapshot.facts.known(FileFact(path), host.name)
-        found[host.name] = _end(shown.text) if shown and shown.text else None
+    found = {CA: _ca_expiry(snapshot), CLIENT: _client_certificate_expiry(snapshot)}
+    for host in snapshot.connected_hosts:
+        path = host_tls_path(snapshot.context, host, HOST_CERTIFICATE_FILE)
+        shown = snapshot.facts.get_or_none(FileFact(path), host.name)
+        found[host.name] = _parse_certificate_expiry(shown.text) if shown and shown.text else None
     return {name: end for name, end in found.items() if end is not None}
 
 
-def _of_host(snapshot: Snapshot, host: Host, ends: datetime, now: datetime) -> Observation:
+def _report_host_certificate_expiry(
+    snapshot: Snapshot, host: Host, ends: datetime, now: datetime
+) -> Observation:
     own = snapshot.inventory.tls.certificates
     return Observation(
         host.name,
-        f"{on_host(snapshot.context, host, AUTHORITY_TITLE)} {_when(ends, now)}",
+        f"{host_tls_path(snapshot.context, host, HOST_CERTIFICATE_FILE)} {_describe_expiry(ends, now)}",
         (f"issued by your own CA: first put a new certificate into {own}",) if own else (),
         "{kbpg} apply-all" if own else "",
-        severity=_severity(snapshot, ends, now),
+        severity=_expiry_severity(snapshot, ends, now),
     )
 
 
-def _of_client(snapshot: Snapshot, ends: datetime, now: datetime) -> Observation:
+def _report_client_certificate_expiry(snapshot: Snapshot, ends: datetime, now: datetime) -> Observation:
     """Report kbpg's client certificate. If the user supplies the certificates, only the user can renew it."""
-    file, directory = certificate_file(CLIENT), _directory(snapshot)
-    own = snapshot.inventory.own_certificates_path is not None
+    file, directory = certificate_file_name(CLIENT), _certificate_directory(snapshot)
+    own = snapshot.inventory.user_certificates_path is not None
     return Observation(
         CONTROLLER,
-        f"{directory}/{file} {_when(ends, now)}",
+        f"{directory}/{file} {_describe_expiry(ends, now)}",
         remedy=f"put a new {file} and its key into {directory}" if own else "",
         why="once it has expired, Patroni rejects kbpg's requests: no switchover, restart, reinit or setting change",
-        severity=_severity(snapshot, ends, now),
+        severity=_expiry_severity(snapshot, ends, now),
         subject=file,
     )
 
 
-def _of_authority(snapshot: Snapshot, ends: datetime, now: datetime) -> Observation:
+def _report_ca_expiry(snapshot: Snapshot, ends: datetime, now: datetime) -> Observation:
     """Report the CA certificate. Clients must receive its replacement before it expires."""
-    file, directory = certificate_file(CA), _directory(snapshot)
-    if snapshot.inventory.own_certificates_path is not None:
+    file, directory = certificate_file_name(CA), _certificate_directory(snapshot)
+    if snapshot.inventory.user_certificates_path is not None:
         remedy = (
             f"put the new CA's {file} and the certificates that it issued into {directory}, then "
             "{kbpg} apply-all, and distribute the new CA certificate to the clients"
@@ -121,70 +133,70 @@ def _of_authority(snapshot: Snapshot, ends: datetime, now: datetime) -> Observat
         remedy = "set tls: off in the inventory, then {kbpg} apply-all; see docs/tls.md for the next steps"
     return Observation(
         CONTROLLER,
-        f"the CA certificate {directory}/{file} {_when(ends, now)}",
+        f"the CA certificate {directory}/{file} {_describe_expiry(ends, now)}",
         ("the certificates that it issued expire with it: credentials renew-tls does not help",),
         remedy,
         "once it has expired, clients and the cluster's services trust none of the cluster's certificates, and "
         "plan and apply-all refuse to run",
-        severity=_severity(snapshot, ends, now),
+        severity=_expiry_severity(snapshot, ends, now),
         subject=file,
     )
 
 
-def _severity(snapshot: Snapshot, ends: datetime, now: datetime) -> Severity:
+def _expiry_severity(snapshot: Snapshot, ends: datetime, now: datetime) -> Severity:
     """Return critical only if the certificate has expired and TLS is in use."""
     late = ends <= now and snapshot.inventory.tls.mode != "off"
     return Severity.CRITICAL if late else Severity.WARNING
 
 
-def _when(ends: datetime, now: datetime) -> str:
+def _describe_expiry(ends: datetime, now: datetime) -> str:
     if ends <= now:
         return f"expired on {ends:%Y-%m-%d}"
     return f"expires on {ends:%Y-%m-%d}, in {(ends - now).days} days"
 
 
-def _directory(snapshot: Snapshot) -> str:
-    return str(snapshot.inventory.own_certificates_path or snapshot.inventory.pki_path)
+def _certificate_directory(snapshot: Snapshot) -> str:
+    return str(snapshot.inventory.user_certificates_path or snapshot.inventory.pki_path)
 
 
-def _client_ends(snapshot: Snapshot) -> datetime | None:
+def _client_certificate_expiry(snapshot: Snapshot) -> datetime | None:
     """Return when the controller's client certificate expires, or None if it was only just generated in memory."""
     pki = snapshot.context.pki
-    made = certificate_file(CLIENT) in pki.fresh
-    return None if made else _end(pki.client.certificate.decode("ascii", "replace"))
+    made = certificate_file_name(CLIENT) in pki.fresh
+    return None if made else _parse_certificate_expiry(pki.client.certificate.decode("ascii", "replace"))
 
 
-def _authority_ends(snapshot: Snapshot) -> datetime | None:
+def _ca_expiry(snapshot: Snapshot) -> datetime | None:
     """Return when the CA expires. In a bundle, take the first expiry among the issuers of certificates in use."""
     pki = snapshot.context.pki
-    if certificate_file(CA) in pki.fresh:
+    if certificate_file_name(CA) in pki.fresh:
         return None
-    found = list(_certificates(pki.ca))
+    found = list(_parse_pem_certificates(pki.ca))
     if len(found) > 1:
-        from kbpg.credentials.certificates import issued_by  # imports cryptography
+        from kbpg.credentials.certificates import is_issued_by  # imports cryptography
 
         leaves = (pki.client, *pki.hosts.values())
-        used = [each for leaf in leaves for each in _certificates(leaf.certificate)]
+        used = [each for leaf in leaves for each in _parse_pem_certificates(leaf.certificate)]
         found = [
-            root for root in found if any(each != root and issued_by(each, root) for each in used)
+            root for root in found if any(each != root and is_issued_by(each, root) for each in used)
         ] or found
     return min((each.not_valid_after_utc for each in found), default=None)
 
 
-def _end(text: str) -> datetime | None:
+def _parse_certificate_expiry(text: str) -> datetime | None:
     """Return when a PEM certificate expires, or None if it cannot be parsed (`drift` reports that)."""
-    return next((each.not_valid_after_utc for each in _certificates(text.encode())), None)
+    return next((each.not_valid_after_utc for each in _parse_pem_certificates(text.encode())), None)
 
 
-def _certificates(pem: bytes) -> Iterator[x509.Certificate]:
+def _parse_pem_certificates(pem: bytes) -> Iterator[x509.Certificate]:
     from kbpg.credentials.certificates import (
-        UnusableError,
+        UnusablePemError,
         parse_certificates,  # imports cryptography
     )
 
     try:
         yield from parse_certificates(pem)
-    except UnusableError:
+    except UnusablePemError:
         return
 
 
@@ -195,7 +207,7 @@ CERTIFICATE_CHECKS = (
         Severity.WARNING,
         "once it has expired, the cluster's services and clients that verify it can no longer connect",
         "{kbpg} credentials renew-tls",
-        expiring,
+        check_certificate_expiry,
     ),
 )
 
@@ -203,15 +215,17 @@ CERTIFICATE_CHECKS = (
 # --- Data directories ---
 
 
-def permissions(snapshot: Snapshot) -> Iterable[Observation]:
+def check_data_directory_permissions(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the data directories with the wrong owner or mode, or that contain files of another owner."""
-    for _, found in snapshot.differing(DataDirectoryOwner):
+    for _, found in snapshot.drifted_resources(DataDirectoryOwner):
         host, change = found.placed.place, found.change
         if change is None or not isinstance(change.have, Mapping):
             continue
-        node = snapshot.node(host)
+        node = snapshot.patroni_status(host)
         works = node is not None and node.state in ("running", "streaming")
-        evidence = tuple(line for line in last_lines(snapshot, host, PATRONI) if "permission" in line.lower())
+        evidence = tuple(
+            line for line in last_log_lines(snapshot, host, PATRONI) if "permission" in line.lower()
+        )
         yield Observation(
             host,
             f"{snapshot.paths.pgdata}: {'; '.join(found.lines)}",
@@ -227,48 +241,59 @@ def permissions(snapshot: Snapshot) -> Iterable[Observation]:
         )
 
 
-def damaged_data(snapshot: Snapshot) -> Iterable[Observation]:
+def check_corrupt_replica_data(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the replicas whose data belongs to this cluster but is unreadable, if the primary can replace it."""
-    for host in snapshot.db:
-        leader, data = replaceable(snapshot, host), snapshot.facts.known(data_fact(snapshot.inventory), host)
+    for host in snapshot.connected_db_hosts:
+        leader, data = (
+            find_reinit_source(snapshot, host),
+            snapshot.facts.get_or_none(data_directory_fact(snapshot.inventory), host),
+        )
         if not leader or data is None:
             continue
-        streams = host in snapshot.streaming
+        streams = host in snapshot.streaming_replicas
         identifier = snapshot.facts.get(snapshot.ask.views.node, leader)[0][2]
-        record = record_fact(snapshot.inventory).path
+        record = cluster_record_fact(snapshot.inventory).path
         yield Observation(
             host,
             f"{data.path}/global/pg_control is corrupt: PostgreSQL "
             + ("is running, but would fail to restart" if streams else "cannot start"),
             (
-                describe(data),
+                describe_data_directory(data),
                 f"{record} shows that the data belongs to this cluster, system identifier {identifier}",
                 f"the primary {leader} has system identifier {identifier}, accepts writes and has a quorum",
-                *last_lines(snapshot, host, PATRONI),
+                *last_log_lines(snapshot, host, PATRONI),
             ),
             severity=Severity.WARNING if streams else None,
             # A streaming replica rewrites the file at its next restartpoint, so its data is not deleted
-            repair=None if streams else clone(host, leader),
+            repair=None if streams else reinit_replica_repair(host, leader),
         )
 
 
-def replaceable(snapshot: Snapshot, host: str) -> str:
+def find_reinit_source(snapshot: Snapshot, host: str) -> str:
     """Return the primary from which this host's unreadable data can be reinitialized, or "" if there is none.
 
     This applies the safety conditions for replacing data as far as a snapshot allows; the repair checks them again.
     """
-    inventory, leader = snapshot.inventory, snapshot.leader
-    data = snapshot.facts.known(data_fact(inventory), host)
-    found = snapshot.facts.known(record_fact(inventory), host)
-    if not leader or host == leader or data is None or found is None or adopting(read_record(found.text)):
+    inventory, leader = snapshot.inventory, snapshot.primary
+    data = snapshot.facts.get_or_none(data_directory_fact(inventory), host)
+    found = snapshot.facts.get_or_none(cluster_record_fact(inventory), host)
+    if (
+        not leader
+        or host == leader
+        or data is None
+        or found is None
+        or is_adoption_in_progress(parse_json_object(found.text))
+    ):
         return ""
-    owner, node = Ownership.of(found.text), snapshot.node(host)
-    if not damaged(data, owner, inventory.cluster.name, inventory.versions.postgresql):
+    owner, node = Ownership.from_record(found.text), snapshot.patroni_status(host)
+    if not is_own_data_with_bad_pg_control(
+        data, owner, inventory.cluster.name, inventory.versions.postgresql
+    ):
         return ""
-    if node is not None and node.state == CREATING:  # a base backup writes pg_control last
+    if node is not None and node.state == CLONING_STATE:  # a base backup writes pg_control last
         return ""
-    rows, raft = snapshot.facts.known(snapshot.ask.views.node, leader), snapshot.raft(leader)
-    if not rows or raft is None or not raft.has_quorum or leading(snapshot) != [leader]:
+    rows, raft = snapshot.facts.get_or_none(snapshot.ask.views.node, leader), snapshot.raft_status(leader)
+    if not rows or raft is None or not raft.has_quorum or acting_primaries(snapshot) != [leader]:
         return ""
     read_only, _, identifier, *_ = rows[0]
     return leader if read_only is False and str(identifier) == owner.system_identifier else ""
@@ -281,7 +306,7 @@ STORAGE_CHECKS = (
         Severity.CRITICAL,
         "PostgreSQL refuses to start if it does not own the data directory or other users can read it",
         "{kbpg} step 01 --limit {host}",
-        permissions,
+        check_data_directory_permissions,
         explained_by=(*HOST_FAULT, "raft-rebuild-unfinished"),
     ),
     Check(
@@ -291,8 +316,8 @@ STORAGE_CHECKS = (
         "PostgreSQL cannot start without pg_control, so the replica must be reinitialized; the host's state file "
         "shows that the data is this cluster's, and a healthy primary with the same system identifier has all of it",
         "{kbpg} reinit {host}",
-        damaged_data,
-        explained_by=(*HOST_FAULT, *LEADERLESS, "cluster-unmanaged", "data-shared"),
+        check_corrupt_replica_data,
+        explained_by=(*HOST_FAULT, *NO_SINGLE_PRIMARY, "cluster-unmanaged", "data-shared"),
     ),
 )
 
@@ -300,48 +325,55 @@ STORAGE_CHECKS = (
 # --- Hosts ---
 
 
-TIGHT, FULL = 0.10, 0.03
+DISK_WARNING_FRACTION, DISK_CRITICAL_FRACTION = 0.10, 0.03
 """Fractions of free disk space: below the first is a warning; below the second PostgreSQL is about to stop."""
 MB = 1 << 20
-SWAPPED = 0.05
+MAX_SWAP_FRACTION = 0.05
 """How much of PostgreSQL's memory, such as that of idle connections, may be in swap, as a fraction of host memory."""
-OF_DOCKER = "without disk space for Docker, containers cannot be replaced and their logs are lost"
-OF_MOUNTS = "WAL that cannot be archived there accumulates on the primary's disk until that is full"
+DOCKER_DISK_FULL_WHY = "without disk space for Docker, containers cannot be replaced and their logs are lost"
+MOUNT_FULL_WHY = "WAL that cannot be archived there accumulates on the primary's disk until that is full"
 
 
-def unreachable(snapshot: Snapshot) -> Iterable[Observation]:
+def check_host_unreachable(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the hosts that are unreachable or unresponsive, except for authentication and host key errors."""
     for name, error in snapshot.unreachable.items():
         if not isinstance(error, AccessDenied | HostKeyError):
             hint = (f"hint: {error.hint}",) if error.hint else ()
-            yield Observation(name, error.reason, (*error.detail, *hint), snapshot.on_host(name, "true"))
-    for host in snapshot.hosts:
-        if silent := snapshot.silent(host.name):
+            yield Observation(
+                name, error.reason, (*error.detail, *hint), snapshot.format_ssh_command(name, "true")
+            )
+    for host in snapshot.connected_hosts:
+        if silent := snapshot.unresponsive_reason(host.name):
             yield Observation(
                 host.name,
                 f"connected, but the host is not responding: {silent}",
-                remedy=snapshot.on_host(host.name, "true"),
+                remedy=snapshot.format_ssh_command(host.name, "true"),
             )
 
 
-def refused(snapshot: Snapshot) -> Iterable[Observation]:
+def check_ssh_login(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the hosts that reject kbpg's login, or whose host key kbpg does not trust."""
     for name, error in snapshot.unreachable.items():
         if isinstance(error, AccessDenied | HostKeyError):
             hint = (f"hint: {error.hint}",) if error.hint else ()
-            yield Observation(name, error.reason, (*error.detail, *hint), snapshot.on_host(name, "true"))
+            yield Observation(
+                name, error.reason, (*error.detail, *hint), snapshot.format_ssh_command(name, "true")
+            )
 
 
-def docker(snapshot: Snapshot) -> Iterable[Observation]:
+def check_docker_daemon(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the hosts on which Docker is not installed or not responding."""
-    for host in snapshot.hosts:
-        why = snapshot.why_not(snapshot.containers_fact(host.name), host.name)
-        system = snapshot.facts.known(SystemFact(), host.name)
-        if not why.startswith(("Docker", "no response within")) or snapshot.silent(host.name):
+    for host in snapshot.connected_hosts:
+        why = snapshot.query_error(snapshot.containers_fact(host.name), host.name)
+        system = snapshot.facts.get_or_none(SystemFact(), host.name)
+        if not why.startswith(("Docker", "no response within")) or snapshot.unresponsive_reason(host.name):
             continue
         if why == "Docker is not installed":
             yield Observation(
-                host.name, why, remedy=f"{{kbpg}} step 01 --limit {host.name}", repair=_apply_01(host)
+                host.name,
+                why,
+                remedy=f"{{kbpg}} step 01 --limit {host.name}",
+                repair=_install_docker_repair(host),
             )
             continue
         said = (system.docker_error,) if system and system.docker_error else ()
@@ -349,7 +381,7 @@ def docker(snapshot: Snapshot) -> Iterable[Observation]:
             host.name,
             why,
             said,
-            snapshot.on_host(host.name, "systemctl restart docker"),
+            snapshot.format_ssh_command(host.name, "systemctl restart docker"),
             repair=Repair(
                 Action.START_DOCKER,
                 host.name,
@@ -358,30 +390,30 @@ def docker(snapshot: Snapshot) -> Iterable[Observation]:
         )
 
 
-def _apply_01(host: Host) -> Repair:
+def _install_docker_repair(host: Host) -> Repair:
     return Repair(Action.APPLY_STEP, host.name, f"install Docker on {host.name}", parameters={"step": "01"})
 
 
-def empty(snapshot: Snapshot) -> Iterable[Observation]:
+def check_cluster_not_installed(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the hosts without the cluster's directory and containers, for example after a reinstallation."""
     base = DirectoryFact(snapshot.inventory.cluster.base_dir)
-    for host in snapshot.hosts:
-        unknown = snapshot.why_not(base, host.name)
+    for host in snapshot.connected_hosts:
+        unknown = snapshot.query_error(base, host.name)
         if (
             unknown
-            or snapshot.facts.known(base, host.name) is not None
+            or snapshot.facts.get_or_none(base, host.name) is not None
             or snapshot.containers(host.name) != {}
         ):
             continue
         seen, db = "it has none of the cluster's directories or containers", host.role == "db"
-        lost = survivors(subject_of(snapshot, host)) if db else None
+        lost = check_majority_has_data(build_preflight_subject(snapshot, host)) if db else None
         away = [name for name in snapshot.context.db_names if name in snapshot.unreachable]
         if lost:
             yield Observation(host.name, seen, (lost.text,), lost.hint)
-        elif db and not snapshot.leader and away:
+        elif db and not snapshot.primary and away:
             remedy = f"bring {', '.join(away)} back online first: the only copy of the data may be there"
             yield Observation(host.name, seen, remedy=remedy)
-        elif db and not snapshot.leader:
+        elif db and not snapshot.primary:
             yield Observation(host.name, seen)
         else:
             will = f"rebuild {host.name} as apply-all does" + (
@@ -390,11 +422,11 @@ def empty(snapshot: Snapshot) -> Iterable[Observation]:
             yield Observation(host.name, seen, repair=Repair(Action.BUILD_HOST, host.name, will))
 
 
-def restarting(snapshot: Snapshot) -> Iterable[Observation]:
+def check_docker_live_restore(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the hosts whose containers stop when the Docker daemon restarts."""
-    for _, found in snapshot.differing(LiveRestore):
+    for _, found in snapshot.drifted_resources(LiveRestore):
         place = found.placed.place
-        system = snapshot.facts.known(SystemFact(), place)
+        system = snapshot.facts.get_or_none(SystemFact(), place)
         if system and system.docker not in ("missing", "silent"):
             will = f"set live-restore in Docker's daemon.json on {place}; the daemon applies it without a restart"
             yield Observation(
@@ -406,101 +438,116 @@ def restarting(snapshot: Snapshot) -> Iterable[Observation]:
             )
 
 
-def unstartable(snapshot: Snapshot) -> Iterable[Observation]:
+def check_docker_config_valid(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the hosts on which Docker is running but would fail to restart with its current configuration."""
-    for host in snapshot.hosts:
-        if why := unreadable(snapshot.facts, host.name):
-            yield Observation(host.name, why, remedy=snapshot.on_host(host.name, "dockerd --validate"))
+    for host in snapshot.connected_hosts:
+        if why := describe_daemon_json_problem(snapshot.facts, host.name):
+            yield Observation(
+                host.name, why, remedy=snapshot.format_ssh_command(host.name, "dockerd --validate")
+            )
 
 
-def subject_of(snapshot: Snapshot, host: Host) -> PreflightSubject:
+def build_preflight_subject(snapshot: Snapshot, host: Host) -> PreflightSubject:
     return PreflightSubject(
-        snapshot.inventory, host, needs(snapshot.context, host), snapshot.facts, snapshot.context
+        snapshot.inventory, host, host_requirements(snapshot.context, host), snapshot.facts, snapshot.context
     )
 
 
-def judged(name: str) -> Callable[[Snapshot], Iterable[Observation]]:
+def wrap_preflight_check(name: str) -> Callable[[Snapshot], Iterable[Observation]]:
     """Return a health check that runs the named preflight check on every host with a matching role."""
     chosen = next(check for check in preflight.CHECKS if check.name == name)
 
-    def examine(snapshot: Snapshot) -> Iterable[Observation]:
-        for host in snapshot.hosts:
+    def run_preflight_check(snapshot: Snapshot) -> Iterable[Observation]:
+        for host in snapshot.connected_hosts:
             if host.role not in chosen.roles:
                 continue
             try:
-                problem = chosen.judge(subject_of(snapshot, host))
+                problem = chosen.judge(build_preflight_subject(snapshot, host))
             except (NotKnown, LookupError):
                 continue
             if problem:
                 # kbpg cannot fix these itself; the hint gives the user the options
-                remedy = snapshot.on_host(host.name, "chronyc makestep") if name == "clock" else problem.hint
+                remedy = (
+                    snapshot.format_ssh_command(host.name, "chronyc makestep")
+                    if name == "clock"
+                    else problem.hint
+                )
                 yield Observation(host.name, problem.text, problem.detail, remedy)
 
-    return examine
+    return run_preflight_check
 
 
-def foreign(snapshot: Snapshot) -> Iterable[Observation]:
+def check_other_cluster_data(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the data directories that may belong to another cluster. `data-unreadable` reports corrupt ones."""
-    return (seen for seen in judged("data")(snapshot) if not replaceable(snapshot, seen.host))
+    return (
+        seen for seen in wrap_preflight_check("data")(snapshot) if not find_reinit_source(snapshot, seen.host)
+    )
 
 
-def ports(snapshot: Snapshot) -> Iterable[Observation]:
+def check_port_conflicts(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield, for each container, the ports that another process is using."""
-    for host in snapshot.hosts:
-        need = needs(snapshot.context, host)
-        listeners = snapshot.facts.known(preflight.ports_fact(need), host.name)
+    for host in snapshot.connected_hosts:
+        need = host_requirements(snapshot.context, host)
+        listeners = snapshot.facts.get_or_none(preflight.ports_fact(need), host.name)
         containers = snapshot.containers(host.name)
         for part in need.containers.names if listeners and containers is not None else ():
             mine = [each for each in need.ports if each.container == part]
-            taken = collisions(mine, listeners or PortsInUse(), containers or {})
+            taken = find_port_conflicts(mine, listeners or PortsInUse(), containers or {})
             if taken:
                 port = taken[0].split(" ", 1)[0]
-                remedy = snapshot.on_host(host.name, f"ss -ltnp sport = :{port}")
+                remedy = snapshot.format_ssh_command(host.name, f"ss -ltnp sport = :{port}")
                 yield Observation(host.name, taken[0], tuple(taken[1:]), remedy, part=part)
 
 
-def disk(snapshot: Snapshot) -> Iterable[Observation]:
+def check_disk_space(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the file systems that are nearly full: those of the data, Docker and `postgresql.mounts`."""
     base, mounts = snapshot.inventory.cluster.base_dir, snapshot.inventory.postgresql.mounts
-    for host in snapshot.hosts:
-        asked = snapshot.ask.usage_of(snapshot.context, host.name)
-        for usage in snapshot.facts.known(asked, host.name) or ():
-            if usage.size <= 0 or usage.free / usage.size >= TIGHT:
+    for host in snapshot.connected_hosts:
+        asked = snapshot.ask.disk_usage_query(snapshot.context, host.name)
+        for usage in snapshot.facts.get_or_none(asked, host.name) or ():
+            if usage.size <= 0 or usage.free / usage.size >= DISK_WARNING_FRACTION:
                 continue
             share, ours = usage.free / usage.size, usage.path == base
             yield Observation(
                 host.name,
                 f"{usage.free // MB} MB of {usage.size // MB} MB free ({share:.0%}) at {usage.path}",
-                remedy=snapshot.on_host(host.name, "du -xhd 3", usage.path),
-                why="" if ours else OF_MOUNTS if usage.path in mounts else OF_DOCKER,
-                severity=Severity.CRITICAL if ours and share < FULL else Severity.WARNING,
+                remedy=snapshot.format_ssh_command(host.name, "du -xhd 3", usage.path),
+                why="" if ours else MOUNT_FULL_WHY if usage.path in mounts else DOCKER_DISK_FULL_WHY,
+                severity=Severity.CRITICAL if ours and share < DISK_CRITICAL_FRACTION else Severity.WARNING,
                 subject="" if ours else usage.path,
             )
 
 
-def memory(snapshot: Snapshot) -> Iterable[Observation]:
+def check_shared_buffers_size(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the db hosts whose shared_buffers is too large for their memory."""
     name = "shared_buffers"
-    for host in snapshot.db:
-        hardware = snapshot.facts.known(HardwareFact(), host)
-        buffers, unit, _ = snapshot.settings(host).get(name, ("", "", False))
+    for host in snapshot.connected_db_hosts:
+        hardware = snapshot.facts.get_or_none(HardwareFact(), host)
+        buffers, unit, _ = snapshot.postgres_settings(host).get(name, ("", "", False))
         if not hardware or not buffers.isdigit() or unit != "8kB":
             continue
         used = int(buffers) * 8192
         if used > hardware.memory * 0.6:
             yield Observation(
                 host,
-                f"shared_buffers is {human_size(used // MB * MB)}, but the host has only "
+                f"shared_buffers is {format_exact_size(used // MB * MB)}, but the host has only "
                 f"{hardware.memory // MB} MB of memory",
-                **(reset(snapshot, host, name) if name in overridden(snapshot, host) else {}),
+                **(
+                    reset_parameter_remedy(snapshot, host, name)
+                    if name in alter_system_settings(snapshot, host)
+                    else {}
+                ),
             )
 
 
-def swapped(snapshot: Snapshot) -> Iterable[Observation]:
+def check_swap_usage(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the db hosts where more than a small part of PostgreSQL's memory is in swap."""
-    for host in snapshot.db:
-        hardware, used = snapshot.facts.known(HardwareFact(), host), snapshot.facts.known(SwappedFact(), host)
-        if hardware and used and used > hardware.memory * SWAPPED:
+    for host in snapshot.connected_db_hosts:
+        hardware, used = (
+            snapshot.facts.get_or_none(HardwareFact(), host),
+            snapshot.facts.get_or_none(SwappedFact(), host),
+        )
+        if hardware and used and used > hardware.memory * MAX_SWAP_FRACTION:
             yield Observation(
                 host,
                 f"{used // MB} MB of PostgreSQL's memory is in swap; the host has {hardware.memory // MB} MB",
@@ -514,7 +561,7 @@ HOST_CHECKS = (
         Severity.CRITICAL,
         "kbpg cannot check or repair anything on this host; if the host is down, so are its cluster services",
         "ping {host}",
-        unreachable,
+        check_host_unreachable,
         explained_by=(),
     ),
     Check(
@@ -523,7 +570,7 @@ HOST_CHECKS = (
         Severity.CRITICAL,
         "the host is up, but kbpg cannot check or repair it",
         "ssh {host}",
-        refused,
+        check_ssh_login,
         explained_by=(),
     ),
     Check(
@@ -532,7 +579,7 @@ HOST_CHECKS = (
         Severity.CRITICAL,
         "the host was reinstalled or replaced under the same name; the cluster runs without it until it is rebuilt",
         "{kbpg} apply-all",
-        empty,
+        check_cluster_not_installed,
         explained_by=("host-unreachable", "ssh-refused"),
     ),
     Check(
@@ -541,7 +588,7 @@ HOST_CHECKS = (
         Severity.CRITICAL,
         "all cluster services on this host run in containers, and nothing restarts them without the daemon",
         "systemctl restart docker",
-        docker,
+        check_docker_daemon,
         explained_by=("host-unreachable", "ssh-refused", "host-empty"),
     ),
     Check(
@@ -551,7 +598,7 @@ HOST_CHECKS = (
         "it is running with the settings from its last start, but cannot read its current configuration file: "
         "after the next reboot or update, no cluster service will run on this host",
         "dockerd --validate",
-        unstartable,
+        check_docker_config_valid,
     ),
     Check(
         "docker-restart",
@@ -559,7 +606,7 @@ HOST_CHECKS = (
         Severity.WARNING,
         "updating Docker restarts its daemon; with unattended upgrades, that can happen on all hosts in one night",
         "{kbpg} step 01 --limit {host}",
-        restarting,
+        check_docker_live_restore,
     ),
     Check(
         "clock-skew",
@@ -567,7 +614,7 @@ HOST_CHECKS = (
         Severity.CRITICAL,
         "each node times Raft leases by its own clock, so the leader lock can expire early or late by the skew",
         "chronyc makestep",
-        judged("clock"),
+        wrap_preflight_check("clock"),
     ),
     Check(
         "disk-full",
@@ -576,7 +623,7 @@ HOST_CHECKS = (
         "PostgreSQL stops when it cannot write WAL, and a replica with a full disk cannot catch up; Docker's disk "
         "and those of postgresql.mounts are checked too",
         "free up disk space; `df -h` shows which file system is full",
-        disk,
+        check_disk_space,
     ),
     Check(
         "port-taken",
@@ -584,7 +631,7 @@ HOST_CHECKS = (
         Severity.CRITICAL,
         "the container that needs the port cannot listen on it",
         "ss -ltnp",
-        ports,
+        check_port_conflicts,
     ),
     Check(
         "nofile-low",
@@ -592,7 +639,7 @@ HOST_CHECKS = (
         Severity.CRITICAL,
         "HAProxy restarts in a loop if it cannot raise its limit, and PgBouncer refuses clients",
         "raise LimitNOFILE in docker.service, or lower the connection limits in the inventory",
-        judged("open files"),
+        wrap_preflight_check("open files"),
     ),
     Check(
         "address-missing",
@@ -600,7 +647,7 @@ HOST_CHECKS = (
         Severity.CRITICAL,
         "the services bind to that address, and the other nodes connect to it",
         "correct the host's address in the inventory",
-        judged("address"),
+        wrap_preflight_check("address"),
     ),
     Check(
         "volume-unmounted",
@@ -608,7 +655,7 @@ HOST_CHECKS = (
         Severity.CRITICAL,
         "the data or backups on it are missing, and new files would go to the disk that holds the mount point",
         "mount it, then restart the containers on {host}",
-        judged("volumes"),
+        wrap_preflight_check("volumes"),
     ),
     Check(
         "memory-promised",
@@ -616,7 +663,7 @@ HOST_CHECKS = (
         Severity.WARNING,
         "PostgreSQL is tuned for more memory than the host has, so the OOM killer may terminate it under load",
         "lower postgresql.memory in the inventory, or remove the key",
-        judged("memory"),
+        wrap_preflight_check("memory"),
     ),
     Check(
         "memory-parameters",
@@ -624,7 +671,7 @@ HOST_CHECKS = (
         Severity.WARNING,
         "PostgreSQL may fail to restart, or the OOM killer may terminate it under load",
         "{kbpg} step 02",
-        memory,
+        check_shared_buffers_size,
     ),
     Check(
         "memory-swapped",
@@ -632,7 +679,7 @@ HOST_CHECKS = (
         Severity.WARNING,
         "queries wait for disk I/O on data that should be in memory; enabled but mostly unused swap is harmless",
         "lower postgresql.memory in the inventory, or give the host more memory",
-        swapped,
+        check_swap_usage,
         explained_by=(*HOST_FAULT, "memory-promised", "memory-parameters"),
     ),
     Check(
@@ -641,7 +688,7 @@ HOST_CHECKS = (
         Severity.CRITICAL,
         "this cluster's data directory contains another cluster's PostgreSQL data; kbpg does not modify it",
         "find out which cluster the data belongs to, and move it elsewhere",
-        foreign,
+        check_other_cluster_data,
         explained_by=(*HOST_FAULT, "cluster-unmanaged"),
     ),
     Check(
@@ -650,7 +697,7 @@ HOST_CHECKS = (
         Severity.CRITICAL,
         "the data directories belong to different clusters: one cannot be a replica of the other",
         "find out which host has the correct data",
-        judged("identity"),
+        wrap_preflight_check("identity"),
         explained_by=("host-unreachable", "docker-down", "data-foreign"),
     ),
 )
@@ -659,13 +706,13 @@ HOST_CHECKS = (
 # --- Permissions of secret files ---
 
 
-def readable(snapshot: Snapshot) -> Iterable[Observation]:
+def check_secret_file_permissions(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the files that should have mode 0600 but are accessible to other users."""
     for step, item in snapshot.placed:
         resource = item.resource
-        if not isinstance(resource, File) or isinstance(resource, KnownLogins) or resource.mode & 0o077:
+        if not isinstance(resource, File) or isinstance(resource, UserlistVerifiers) or resource.mode & 0o077:
             continue
-        found = snapshot.facts.known(FileFact(resource.path, resource.secret), item.place)
+        found = snapshot.facts.get_or_none(FileFact(resource.path, resource.secret), item.place)
         if found is None or not found.mode & 0o077:
             continue
         yield Observation(
@@ -681,7 +728,7 @@ def readable(snapshot: Snapshot) -> Iterable[Observation]:
             subject=resource.path,
         )
     path = snapshot.inventory.credentials_path
-    own = snapshot.facts.known(CredentialsFact.of(snapshot.context), CONTROLLER)
+    own = snapshot.facts.get_or_none(CredentialsFact.from_context(snapshot.context), CONTROLLER)
     if own is not None and own.mode is not None and own.mode & 0o077:
         will = f"set the mode of {path}"
         yield Observation(
@@ -691,10 +738,10 @@ def readable(snapshot: Snapshot) -> Iterable[Observation]:
             repair=Repair(Action.APPLY_STEP, CONTROLLER, will, parameters={"step": "00"}),
             subject=str(path),
         )
-    yield from _keys(snapshot)
+    yield from _check_private_key_permissions(snapshot)
 
 
-def _keys(snapshot: Snapshot) -> Iterable[Observation]:
+def _check_private_key_permissions(snapshot: Snapshot) -> Iterable[Observation]:
     """Report certificate keys on the controller, or their directory, that other users can access.
 
     There is no automatic repair, because every command that makes changes refuses to use such a key.
@@ -702,7 +749,7 @@ def _keys(snapshot: Snapshot) -> Iterable[Observation]:
     exposed = snapshot.context.pki.exposed
     if not exposed:
         return
-    seen = [too_open(path, mode) for path, mode in exposed.items()]
+    seen = [describe_insecure_mode(path, mode) for path, mode in exposed.items()]
     more = f", and {len(seen) - 1} more" if len(seen) > 1 else ""
     yield Observation(
         CONTROLLER,
@@ -721,7 +768,7 @@ SECURITY_CHECKS = (
         Severity.WARNING,
         "other users of the machine can read the cluster's passwords",
         "chmod 600 FILE",
-        readable,
+        check_secret_file_permissions,
         explained_by=HOST_FAULT,
     ),
 )

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from kbpg.health.check import CONTAINER_FAULT, Check, Observation
-from kbpg.health.checks.hosts import subject_of
+from kbpg.health.checks.hosts import build_preflight_subject
 from kbpg.health.finding import Severity
 from kbpg.health.snapshot import Snapshot
 from kbpg.resources import preflight
 
 
-def blocked_ports(snapshot: Snapshot) -> Iterable[Observation]:
+def check_blocked_ports(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the hosts with ports that other hosts cannot reach."""
-    for host in snapshot.hosts:
-        if problem := preflight.blocked_ports(subject_of(snapshot, host)):
+    for host in snapshot.connected_hosts:
+        if problem := preflight.check_blocked_ports(build_preflight_subject(snapshot, host)):
             yield Observation(host.name, problem.text, problem.detail, problem.hint)
 
 
@@ -26,7 +26,7 @@ CHECKS = (
         "replication, Raft, HAProxy and backups need these ports; a failover to a node that no proxy can reach is "
         "an outage",
         "open the ports on {host}; docs/firewall.md lists them",
-        blocked_ports,
+        check_blocked_ports,
         explained_by=CONTAINER_FAULT,
     ),
 )

@@ -5,38 +5,38 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from kbpg.engine.model import CLUSTER
-from kbpg.health.check import CONTAINER_FAULT, HOST_FAULT, LEADERLESS, NODE_FAULT, Check, Observation
-from kbpg.health.checks.containers import last_lines
-from kbpg.health.checks.remedies import leading, overridden, reset
+from kbpg.health.check import CONTAINER_FAULT, HOST_FAULT, NO_SINGLE_PRIMARY, NODE_FAULT, Check, Observation
+from kbpg.health.checks.containers import last_log_lines
+from kbpg.health.checks.remedies import acting_primaries, alter_system_settings, reset_parameter_remedy
 from kbpg.health.finding import Action, Repair, Severity
 from kbpg.health.snapshot import Snapshot
-from kbpg.hosts.sql import REFUSED
+from kbpg.hosts.sql import AUTHENTICATION_FAILED
 from kbpg.resources.patroni import DynamicConfig
 from kbpg.services.data_directory import DataFact
-from kbpg.services.layout import PATRONI, layout
-from kbpg.services.patroni import CREATING, LEADER_ROLES, UNCONFIRMED_PAUSE, Member
+from kbpg.services.layout import PATRONI, host_paths
+from kbpg.services.patroni import CLONING_STATE, LEADER_ROLES, UNCONFIRMED_PAUSE_KEY, Member
 
 
-def silent(snapshot: Snapshot) -> Iterable[Observation]:
+def check_patroni_responding(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the nodes whose container is running but whose REST API is not responding."""
-    for host in snapshot.db:
-        why = snapshot.why_not(snapshot.ask.node, host)
-        if why and snapshot.state(host, PATRONI) == "running":
-            fresh = snapshot.fresh(host, PATRONI)
+    for host in snapshot.connected_db_hosts:
+        why = snapshot.query_error(snapshot.ask.node, host)
+        if why and snapshot.container_state(host, PATRONI) == "running":
+            fresh = snapshot.is_recently_started(host, PATRONI)
             yield Observation(
                 host,
                 f"Patroni is not responding{', but has only just started' if fresh else ''}: {why}",
-                last_lines(snapshot, host, PATRONI),
-                snapshot.on_host(host, f"docker logs --tail 50 {PATRONI}"),
+                last_log_lines(snapshot, host, PATRONI),
+                snapshot.format_ssh_command(host, f"docker logs --tail 50 {PATRONI}"),
                 severity=Severity.WARNING if fresh else None,
             )
 
 
-def no_leader(snapshot: Snapshot) -> Iterable[Observation]:
+def check_no_primary(snapshot: Snapshot) -> Iterable[Observation]:
     """Report that no reachable node is the primary."""
-    if snapshot.leaders or _hidden_leader(snapshot):
+    if snapshot.primaries or _has_unreachable_primary(snapshot):
         return
-    shown = [f"{name}: {_shown(snapshot, name)}" for name in snapshot.context.db_names]
+    shown = [f"{name}: {_describe_node(snapshot, name)}" for name in snapshot.context.db_names]
     everywhere = tuple(snapshot.context.db_names)
     idle = paused_nodes(snapshot)
     yield Observation(
@@ -51,40 +51,48 @@ def no_leader(snapshot: Snapshot) -> Iterable[Observation]:
 
 def paused_nodes(snapshot: Snapshot) -> list[str]:
     """Return the nodes that report that Patroni is in maintenance mode."""
-    return [host for host in snapshot.db if (node := snapshot.node(host)) and node.paused]
+    return [
+        host
+        for host in snapshot.connected_db_hosts
+        if (node := snapshot.patroni_status(host)) and node.paused
+    ]
 
 
-def _hidden_leader(snapshot: Snapshot) -> bool:
+def _has_unreachable_primary(snapshot: Snapshot) -> bool:
     """Return whether a replica is streaming from a primary that kbpg cannot reach."""
-    for host in snapshot.db:
-        node, seen = snapshot.node(host), leader_seen(snapshot.members(host) or ())
+    for host in snapshot.connected_db_hosts:
+        node, seen = snapshot.patroni_status(host), primary_name_in(snapshot.patroni_members(host) or ())
         if node and node.receiving and seen in snapshot.unreachable:
             return True
     return False
 
 
-def _shown(snapshot: Snapshot, host: str) -> str:
-    node = snapshot.node(host)
+def _describe_node(snapshot: Snapshot, host: str) -> str:
+    node = snapshot.patroni_status(host)
     if node:
         return f"{node.role}, {node.state}, timeline {node.timeline or 'unknown'}"
-    return "unreachable" if host in snapshot.unreachable else snapshot.why_not(snapshot.ask.node, host)
+    return "unreachable" if host in snapshot.unreachable else snapshot.query_error(snapshot.ask.node, host)
 
 
-def two_leaders(snapshot: Snapshot) -> Iterable[Observation]:
+def check_split_brain(snapshot: Snapshot) -> Iterable[Observation]:
     """Report that more than one node is a primary or accepts writes."""
-    leaders = leading(snapshot)
+    leaders = acting_primaries(snapshot)
     if len(leaders) < 2:
         return
-    votes = [seen for host in snapshot.db if (seen := leader_seen(snapshot.members(host) or ()))]
+    votes = [
+        seen
+        for host in snapshot.connected_db_hosts
+        if (seen := primary_name_in(snapshot.patroni_members(host) or ()))
+    ]
     right = max(votes, key=votes.count) if votes else ""
     wrong = [host for host in leaders if host != right]
-    lines = [f"{host}: {_shown(snapshot, host)}" for host in leaders]
+    lines = [f"{host}: {_describe_node(snapshot, host)}" for host in leaders]
     if right in leaders and votes.count(right) > len(votes) / 2:
         lines.append(f"most nodes see {right} as the primary")
         lines.append(
             f"writes that exist only on {wrong[0]} are lost as soon as Patroni rewinds it: save them first"
         )
-        remedy = snapshot.on_host(wrong[0], f"docker stop {PATRONI}")
+        remedy = snapshot.format_ssh_command(wrong[0], f"docker stop {PATRONI}")
     else:
         remedy = "{kbpg} status"
     yield Observation(
@@ -92,20 +100,20 @@ def two_leaders(snapshot: Snapshot) -> Iterable[Observation]:
     )
 
 
-def leader_seen(members: Iterable[Member]) -> str:
+def primary_name_in(members: Iterable[Member]) -> str:
     """Return the primary in one node's view of the cluster, or "" if there is none."""
     return next((member.name for member in members if member.role in LEADER_ROLES), "")
 
 
-def disagree(snapshot: Snapshot) -> Iterable[Observation]:
+def check_primary_disagreement(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the nodes whose view of the cluster does not show the actual primary."""
-    leader = snapshot.leader
-    for host in snapshot.db if leader else ():
-        members = snapshot.members(host)
-        seen = leader_seen(members) if members is not None else leader
+    leader = snapshot.primary
+    for host in snapshot.connected_db_hosts if leader else ():
+        members = snapshot.patroni_members(host)
+        seen = primary_name_in(members) if members is not None else leader
         if seen == leader:
             continue
-        raft = snapshot.raft(host)
+        raft = snapshot.raft_status(host)
         lines = [f"{leader} reports itself as the primary, but {host} sees {seen or 'no primary'}"]
         if raft:
             lines.append(
@@ -125,14 +133,14 @@ def disagree(snapshot: Snapshot) -> Iterable[Observation]:
         )
 
 
-def postgres_down(snapshot: Snapshot) -> Iterable[Observation]:
+def check_postgres_running(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the nodes on which Patroni responds but PostgreSQL is not running."""
-    for host in snapshot.db:
-        node = snapshot.node(host)
-        if not node or node.runs or node.state == CREATING:
+    for host in snapshot.connected_db_hosts:
+        node = snapshot.patroni_status(host)
+        if not node or node.is_running or node.state == CLONING_STATE:
             continue
-        data = snapshot.facts.known(DataFact(layout(snapshot.context).data), host)
-        if data and data.held:
+        data = snapshot.facts.get_or_none(DataFact(host_paths(snapshot.context).data_mount), host)
+        if data and data.is_placeholder:
             yield Observation(
                 host,
                 "it keeps the data from before a restore, and lacks the disk space to run a replica as well",
@@ -144,34 +152,38 @@ def postgres_down(snapshot: Snapshot) -> Iterable[Observation]:
             host,
             f"Patroni reports `{node.state}`"
             + (" and is in maintenance mode, so it will not start PostgreSQL" if node.paused else ""),
-            last_lines(snapshot, host, PATRONI),
-            "{kbpg} resume" if node.paused else snapshot.on_host(host, f"docker logs --tail 50 {PATRONI}"),
+            last_log_lines(snapshot, host, PATRONI),
+            "{kbpg} resume"
+            if node.paused
+            else snapshot.format_ssh_command(host, f"docker logs --tail 50 {PATRONI}"),
             severity=Severity.WARNING if "starting" in node.state else None,
         )
 
 
-def postgres_silent(snapshot: Snapshot) -> Iterable[Observation]:
+def check_postgres_responding(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the nodes whose PostgreSQL responds to Patroni but to none of kbpg's superuser queries.
 
     `batch.query_hosts` has already retried them. A rejected password is reported as `role-password`.
     """
-    for host in snapshot.db:
-        node, why = snapshot.node(host), snapshot.why_not(snapshot.ask.views.node, host)
-        if not node or not node.runs or REFUSED in why:
+    for host in snapshot.connected_db_hosts:
+        node, why = snapshot.patroni_status(host), snapshot.query_error(snapshot.ask.views.node, host)
+        if not node or not node.is_running or AUTHENTICATION_FAILED in why:
             continue
-        if all(snapshot.why_not(fact, host) for fact in snapshot.ask.views.on_db()):
+        if all(snapshot.query_error(fact, host) for fact in snapshot.ask.views.db_host_queries()):
             yield Observation(
                 host,
                 f"Patroni reports `{node.state}`, but PostgreSQL is not responding to kbpg: {why}",
-                last_lines(snapshot, host, PATRONI),
-                snapshot.on_host(host, f"docker logs --tail 50 {PATRONI}"),
-                severity=Severity.WARNING if snapshot.fresh(host, PATRONI) else None,
+                last_log_lines(snapshot, host, PATRONI),
+                snapshot.format_ssh_command(host, f"docker logs --tail 50 {PATRONI}"),
+                severity=Severity.WARNING if snapshot.is_recently_started(host, PATRONI) else None,
             )
 
 
-def versions(snapshot: Snapshot) -> Iterable[Observation]:
+def check_patroni_versions(snapshot: Snapshot) -> Iterable[Observation]:
     """Report that the nodes run different Patroni versions."""
-    found = {host: node.version for host in snapshot.db if (node := snapshot.node(host))}
+    found = {
+        host: node.version for host in snapshot.connected_db_hosts if (node := snapshot.patroni_status(host))
+    }
     if len(set(found.values())) > 1:
         yield Observation(CLUSTER, ", ".join(f"{host} {version}" for host, version in found.items()))
 
@@ -183,7 +195,7 @@ PATRONI_CHECKS = (
         Severity.CRITICAL,
         "this node's role is unknown, even to HAProxy, so it receives no clients and cannot take part in a failover",
         "docker logs --tail 50 patroni",
-        silent,
+        check_patroni_responding,
         explained_by=(*CONTAINER_FAULT, "raft-rebuild-unfinished", "data-unreadable"),
     ),
     Check(
@@ -192,7 +204,7 @@ PATRONI_CHECKS = (
         Severity.CRITICAL,
         "the nodes' data is diverging, and the writes to one of them will be lost",
         "docker stop patroni",
-        two_leaders,
+        check_split_brain,
         explained_by=(),
     ),
     Check(
@@ -201,7 +213,7 @@ PATRONI_CHECKS = (
         Severity.CRITICAL,
         "the cluster cannot accept writes",
         "{kbpg} raft status",
-        no_leader,
+        check_no_primary,
         explained_by=(*NODE_FAULT, "raft-rebuild-unfinished", "raft-no-quorum"),
     ),
     Check(
@@ -210,7 +222,7 @@ PATRONI_CHECKS = (
         Severity.CRITICAL,
         "this node serves no clients and does not replicate new writes",
         "docker logs --tail 50 patroni",
-        postgres_down,
+        check_postgres_running,
         explained_by=(
             *CONTAINER_FAULT,
             "raft-rebuild-unfinished",
@@ -231,7 +243,7 @@ PATRONI_CHECKS = (
         "it responds to Patroni on the Unix socket, but not to superuser connections over the network: other "
         "clients may be locked out too, and kbpg cannot check or repair anything in it",
         "docker logs --tail 50 patroni",
-        postgres_silent,
+        check_postgres_responding,
         explained_by=CONTAINER_FAULT,
         part=PATRONI,
     ),
@@ -241,8 +253,8 @@ PATRONI_CHECKS = (
         Severity.WARNING,
         "its view of the cluster is stale after a network partition or restart, and it may act on that view",
         "{kbpg} diagnose --repair --host {host}",
-        disagree,
-        explained_by=(*HOST_FAULT, *LEADERLESS, "raft-password", "raft-silent", "raft-isolated"),
+        check_primary_disagreement,
+        explained_by=(*HOST_FAULT, *NO_SINGLE_PRIMARY, "raft-password", "raft-silent", "raft-isolated"),
     ),
     Check(
         "versions-differ",
@@ -250,7 +262,7 @@ PATRONI_CHECKS = (
         Severity.WARNING,
         "an upgrade was not completed; the nodes may not understand each other's settings",
         "{kbpg} step 02",
-        versions,
+        check_patroni_versions,
         explained_by=("container-old", "container-unmanaged"),
     ),
 )
@@ -259,17 +271,19 @@ PATRONI_CHECKS = (
 # --- Maintenance mode and settings ---
 
 
-PROTECTIVE = {"fsync": "on", "full_page_writes": "on", "password_encryption": "scram-sha-256"}
+SAFE_SETTINGS = {"fsync": "on", "full_page_writes": "on", "password_encryption": "scram-sha-256"}
 
 
-def paused(snapshot: Snapshot) -> Iterable[Observation]:
+def check_maintenance_mode(snapshot: Snapshot) -> Iterable[Observation]:
     """Report that automatic failover is off. With two primaries, no automatic repair is offered."""
     nodes = paused_nodes(snapshot)
     if not nodes:
         return
-    two = len(leading(snapshot)) > 1
-    configs = [snapshot.facts.known(snapshot.ask.config, host) or {} for host in snapshot.db]
-    asked = next((found for each in configs if (found := each.get(UNCONFIRMED_PAUSE))), "")
+    two = len(acting_primaries(snapshot)) > 1
+    configs = [
+        snapshot.facts.get_or_none(snapshot.ask.config, host) or {} for host in snapshot.connected_db_hosts
+    ]
+    asked = next((found for each in configs if (found := each.get(UNCONFIRMED_PAUSE_KEY))), "")
     unconfirmed = (
         f"requested at {asked} by a `kbpg pause` that failed or was interrupted, so it may be unintended"
     )
@@ -289,16 +303,16 @@ def paused(snapshot: Snapshot) -> Iterable[Observation]:
     )
 
 
-def pending_restart(snapshot: Snapshot) -> Iterable[Observation]:
+def check_pending_restart(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the nodes on which a parameter change needs a restart."""
     # A restart would apply manual changes, so `drift` has to revert them first
-    drifted = any(True for _ in snapshot.differing(DynamicConfig))
-    for host in snapshot.db:
-        node = snapshot.node(host)
+    drifted = any(True for _ in snapshot.drifted_resources(DynamicConfig))
+    for host in snapshot.connected_db_hosts:
+        node = snapshot.patroni_status(host)
         if not node or not node.pending_restart:
             continue
-        waiting = [name for name, (_, _, pending) in snapshot.settings(host).items() if pending]
-        leads = host == snapshot.leader
+        waiting = [name for name, (_, _, pending) in snapshot.postgres_settings(host).items() if pending]
+        leads = host == snapshot.primary
         repair = Repair(
             Action.RESTART_POSTGRESQL,
             host,
@@ -315,30 +329,30 @@ def pending_restart(snapshot: Snapshot) -> Iterable[Observation]:
         )
 
 
-def unprotected(snapshot: Snapshot) -> Iterable[Observation]:
+def check_unsafe_settings(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the nodes on which a setting that protects data or passwords has an unsafe value."""
-    for host in snapshot.db:
-        settings, own = snapshot.settings(host), overridden(snapshot, host)
-        for name, wanted in PROTECTIVE.items():
+    for host in snapshot.connected_db_hosts:
+        settings, own = snapshot.postgres_settings(host), alter_system_settings(snapshot, host)
+        for name, wanted in SAFE_SETTINGS.items():
             value = settings.get(name, (wanted, "", False))[0]
             if value != wanted:
-                more = reset(snapshot, host, name) if name in own else {}
+                more = reset_parameter_remedy(snapshot, host, name) if name in own else {}
                 lines = ("set with ALTER SYSTEM, in postgresql.auto.conf",) if more else ()
                 yield Observation(host, f"{name} is {value}, not {wanted}", lines, subject=name, **more)
 
 
-def by_hand(snapshot: Snapshot) -> Iterable[Observation]:
+def check_alter_system_overrides(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the parameters that kbpg sets through Patroni and that ALTER SYSTEM overrides on a node."""
-    for host in snapshot.db:
-        config = snapshot.facts.known(snapshot.ask.config, host) or {}
+    for host in snapshot.connected_db_hosts:
+        config = snapshot.facts.get_or_none(snapshot.ask.config, host) or {}
         ours = config.get("postgresql", {}).get("parameters", {})
-        for name, (value, _) in overridden(snapshot, host).items():
+        for name, (value, _) in alter_system_settings(snapshot, host).items():
             if name in ours and str(ours[name]) != value:
                 yield Observation(
                     host,
                     f"{name} is set to {value} by ALTER SYSTEM, which overrides Patroni's value {ours[name]}",
                     subject=name,
-                    **reset(snapshot, host, name),
+                    **reset_parameter_remedy(snapshot, host, name),
                 )
 
 
@@ -349,7 +363,7 @@ SETTINGS_CHECKS = (
         Severity.CRITICAL,
         "a crash or power failure may corrupt the database, or passwords are stored with a weak hash",
         "{kbpg} step 02",
-        unprotected,
+        check_unsafe_settings,
         explained_by=(),
     ),
     Check(
@@ -358,7 +372,7 @@ SETTINGS_CHECKS = (
         Severity.WARNING,
         "there is no automatic failover: if the primary fails, writes stop until an operator intervenes",
         "{kbpg} resume",
-        paused,
+        check_maintenance_mode,
         explained_by=("restore-unfinished",),
     ),
     Check(
@@ -367,7 +381,7 @@ SETTINGS_CHECKS = (
         Severity.WARNING,
         "postgresql.auto.conf overrides the inventory on this node only, so the value changes after a failover",
         "alter system reset PARAMETER",
-        by_hand,
+        check_alter_system_overrides,
         explained_by=NODE_FAULT,
     ),
     Check(
@@ -376,7 +390,7 @@ SETTINGS_CHECKS = (
         Severity.WARNING,
         "a changed parameter is not in effect yet, and would take effect unexpectedly at the next failover",
         "{kbpg} step 02",
-        pending_restart,
+        check_pending_restart,
         explained_by=NODE_FAULT,
     ),
 )

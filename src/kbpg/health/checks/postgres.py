@@ -10,37 +10,42 @@ from typing import Any
 
 from kbpg.engine.facts import Fact
 from kbpg.engine.model import ABSENT, CLUSTER, Resource
-from kbpg.health.check import LEADERLESS, NODE_FAULT, Check, Observation
-from kbpg.health.checks.remedies import in_shell, overridden, reset
+from kbpg.health.check import NO_SINGLE_PRIMARY, NODE_FAULT, Check, Observation
+from kbpg.health.checks.remedies import alter_system_settings, quote_for_shell, reset_parameter_remedy
 from kbpg.health.finding import Action, Repair, Severity
 from kbpg.health.snapshot import Snapshot
-from kbpg.hosts.sql import REFUSED
+from kbpg.hosts.sql import AUTHENTICATION_FAILED
 from kbpg.inventory.document import version_tuple
 from kbpg.inventory.rules import FIXED_HNSW
-from kbpg.resources.databases import Database, Role, Unmanaged
-from kbpg.resources.roles import ManagedRole, NothingRecorded
-from kbpg.resources.versions import KnownVersions, RunningVersions, known
-from kbpg.services.layout import PATRONI, USER
+from kbpg.resources.databases import Database, Role, UnmanagedObjects
+from kbpg.resources.roles import ManagedRole, NoPasswordsInStatStatements
+from kbpg.resources.versions import RunningVersions, VersionHistory, parse_versions
+from kbpg.services.layout import CONTAINER_UID, PATRONI
 from kbpg.services.templates import sql_identifier
 
-CROWDED = 0.9
+CONNECTION_WARNING_FRACTION = 0.9
 """Fraction of max_connections in use above which a warning is reported."""
 
 
-def by_step(number: str, will: str, risk: str = "none") -> Repair:
+def apply_step_repair(number: str, will: str, risk: str = "none") -> Repair:
     return Repair(Action.APPLY_STEP, CLUSTER, will, risk, {"step": number})
 
 
-def database(snapshot: Snapshot) -> Iterable[Observation]:
-    for step, found in snapshot.differing(Database):
+def check_missing_databases(snapshot: Snapshot) -> Iterable[Observation]:
+    for step, found in snapshot.drifted_resources(Database):
         name = found.placed.resource.id.removeprefix("database:")
         if found.change and found.change.have is ABSENT:
-            others = snapshot.facts.known(_databases(found.placed.resource), snapshot.leader or "") or ()
+            others = (
+                snapshot.facts.get_or_none(
+                    _database_list_query(found.placed.resource), snapshot.primary or ""
+                )
+                or ()
+            )
             yield Observation(
                 CLUSTER,
-                f"database {name} does not exist on {snapshot.leader}",
+                f"database {name} does not exist on {snapshot.primary}",
                 tuple(f"existing database: {row[0]}" for row in others),
-                repair=by_step(
+                repair=apply_step_repair(
                     f"{step.number:02d}",
                     f"create an empty database {name}",
                     "applications will write to the empty database; the old data exists only in a backup, or in a "
@@ -50,14 +55,14 @@ def database(snapshot: Snapshot) -> Iterable[Observation]:
             )
 
 
-def _databases(resource: Resource) -> Fact[Any]:
+def _database_list_query(resource: Resource) -> Fact[Any]:
     assert isinstance(resource, Database)  # noqa: S101 (the caller selects only databases)
     return resource.databases
 
 
-def roles(snapshot: Snapshot, *, absent: bool) -> Iterable[Observation]:
+def report_role_differences(snapshot: Snapshot, *, absent: bool) -> Iterable[Observation]:
     """Yield the roles that are missing (`absent`), or else those whose password differs from the credentials file."""
-    for step, found in snapshot.differing(Role, ManagedRole):
+    for step, found in snapshot.drifted_resources(Role, ManagedRole):
         change, name = found.change, found.placed.resource.id.removeprefix("role:")
         number = f"{step.number:02d}"
         if change is None or (change.have is ABSENT) is not absent:
@@ -75,26 +80,25 @@ def roles(snapshot: Snapshot, *, absent: bool) -> Iterable[Observation]:
             CLUSTER,
             seen,
             remedy=f"{{kbpg}} step {number}",
-            repair=by_step(number, will, risk),
+            repair=apply_step_repair(number, will, risk),
             subject=name,
         )
 
 
-def role_missing(snapshot: Snapshot) -> Iterable[Observation]:
-    return roles(snapshot, absent=True)
+def check_missing_roles(snapshot: Snapshot) -> Iterable[Observation]:
+    return report_role_differences(snapshot, absent=True)
 
 
-def role_password(snapshot: Snapshot) -> Iterable[Observation]:
+def check_role_passwords(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the roles whose password differs, including the superuser if kbpg itself cannot log in."""
-    yield from roles(snapshot, absent=False)
+    yield from report_role_differences(snapshot, absent=False)
     user = snapshot.inventory.cluster.superuser
-    for host in snapshot.db:
-        why = snapshot.why_not(snapshot.ask.roles, host)
-        if REFUSED in why:
-            where = snapshot.leader or host
-            command = (
-                f"docker exec -it --user {USER} {PATRONI} psql -h /var/run/postgresql -U {user} -d postgres"
-            )
+    for host in snapshot.connected_db_hosts:
+        why = snapshot.query_error(snapshot.ask.roles, host)
+        if AUTHENTICATION_FAILED in why:
+            where = snapshot.primary or host
+            psql = f"psql -h /var/run/postgresql -U {user} -d postgres"
+            command = f"docker exec -it --user {CONTAINER_UID} {PATRONI} {psql}"
             yield Observation(
                 CLUSTER,
                 f"kbpg cannot log in as {user}: its password does not match "
@@ -103,38 +107,40 @@ def role_password(snapshot: Snapshot) -> Iterable[Observation]:
                     f"{host}: {why}",
                     r"in psql, run \password and enter the password from the credentials file",
                 ),
-                snapshot.on_host(where, command),
+                snapshot.format_ssh_command(where, command),
                 subject=user,
             )
             return
 
 
-def unmanaged(snapshot: Snapshot) -> Iterable[Observation]:
+def check_unmanaged_databases_and_roles(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the databases and roles that are not in the inventory."""
-    names, roles = Unmanaged(snapshot.context).found(snapshot.facts)
+    names, roles = UnmanagedObjects(snapshot.context).list_databases_and_roles(snapshot.facts)
     for kind, found in (("database", names), ("role", roles)):
         for name in found:
             yield Observation(CLUSTER, f"{kind} {name} is not in the inventory", subject=f"{kind} {name}")
 
 
-def scram(snapshot: Snapshot) -> Iterable[Observation]:
+def check_scram_authentication(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the roles whose password is not stored as SCRAM, and the pg_hba rules that allow logins without SCRAM."""
-    leader = snapshot.leader
-    found = snapshot.facts.known(snapshot.ask.roles, leader) if leader else None
+    leader = snapshot.primary
+    found = snapshot.facts.get_or_none(snapshot.ask.roles, leader) if leader else None
     ours = {
         differing.placed.resource.id.removeprefix("role:"): step.number
-        for step, differing in snapshot.differing(Role, ManagedRole)
+        for step, differing in snapshot.drifted_resources(Role, ManagedRole)
     }
     for name, role in (found or {}).items():
         verifier = str(role["verifier"] or "")
         if role["login"] and verifier and not verifier.startswith("SCRAM-SHA-256$"):
             # For a role that kbpg manages, the step sets a verifier from the password in the credentials file
-            remedy = f"{{kbpg}} step {ours[name]:02d}" if name in ours else _asking_for(name)
+            remedy = (
+                f"{{kbpg}} step {ours[name]:02d}" if name in ours else _format_password_prompt_command(name)
+            )
             yield Observation(
                 CLUSTER, f"the password of {name} is stored as MD5", remedy=remedy, subject=name
             )
-    for host in snapshot.db:
-        rules = snapshot.facts.known(snapshot.ask.views.rules, host) or ()
+    for host in snapshot.connected_db_hosts:
+        rules = snapshot.facts.get_or_none(snapshot.ask.views.rules, host) or ()
         weak = [r for r in rules if r[4] in ("trust", "md5", "password") and r[0] != "local"]
         for kind, databases, users, address, method, _ in weak:
             line = f"{kind} {databases} {users} {address} {method}"
@@ -147,9 +153,9 @@ def scram(snapshot: Snapshot) -> Iterable[Observation]:
             )
 
 
-def recorded(snapshot: Snapshot) -> Iterable[Observation]:
+def check_passwords_in_pg_stat_statements(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the nodes whose pg_stat_statements shows statements that set a password."""
-    for step, found in snapshot.differing(NothingRecorded):
+    for step, found in snapshot.drifted_resources(NoPasswordsInStatStatements):
         host, have = found.placed.place, found.change.have if found.change else None
         count = have["statements with a password"] if isinstance(have, Mapping) else "some"
         number = f"{step.number:02d}"
@@ -162,7 +168,7 @@ def recorded(snapshot: Snapshot) -> Iterable[Observation]:
         )
 
 
-def _asking_for(name: str) -> str:
+def _format_password_prompt_command(name: str) -> str:
     """Return a command that prompts for an unmanaged role's new password, as the superuser, who may change it."""
     # psql executes text in backquotes, and a role name can contain any character
     asked = f"\\password {name}" if name.isidentifier() and name.isascii() else None
@@ -170,12 +176,12 @@ def _asking_for(name: str) -> str:
     return f"{{kbpg}} psql -c {word}"
 
 
-def crowded(snapshot: Snapshot) -> Iterable[Observation]:
+def check_connection_usage(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the nodes that are close to max_connections."""
-    for host in snapshot.db:
-        rows = snapshot.facts.known(snapshot.ask.views.connections, host)
-        most = snapshot.settings(host).get("max_connections", ("", "", False))[0]
-        if rows and most.isdigit() and int(rows[0][0]) > CROWDED * int(most):
+    for host in snapshot.connected_db_hosts:
+        rows = snapshot.facts.get_or_none(snapshot.ask.views.connections, host)
+        most = snapshot.postgres_settings(host).get("max_connections", ("", "", False))[0]
+        if rows and most.isdigit() and int(rows[0][0]) > CONNECTION_WARNING_FRACTION * int(most):
             yield Observation(host, f"{rows[0][0]} of {most} connections are in use")
 
 
@@ -186,8 +192,8 @@ POSTGRES_CHECKS = (
         Severity.CRITICAL,
         "logins as this role fail",
         "{kbpg} apply-all",
-        role_missing,
-        explained_by=LEADERLESS,
+        check_missing_roles,
+        explained_by=NO_SINGLE_PRIMARY,
     ),
     Check(
         "role-password",
@@ -195,8 +201,8 @@ POSTGRES_CHECKS = (
         Severity.CRITICAL,
         "logins with the password from the credentials file fail",
         "{kbpg} apply-all",
-        role_password,
-        explained_by=LEADERLESS,
+        check_role_passwords,
+        explained_by=NO_SINGLE_PRIMARY,
     ),
     Check(
         "database-missing",
@@ -204,8 +210,8 @@ POSTGRES_CHECKS = (
         Severity.CRITICAL,
         "the application cannot connect; if the database was dropped, its data exists only in backups",
         "{kbpg} step 05",
-        database,
-        explained_by=LEADERLESS,
+        check_missing_databases,
+        explained_by=NO_SINGLE_PRIMARY,
     ),
     Check(
         "unmanaged",
@@ -213,8 +219,8 @@ POSTGRES_CHECKS = (
         Severity.NOTICE,
         "it was created manually or removed from the inventory; kbpg does not manage it and never drops it",
         "add it to databases: or roles: in the inventory, or drop it manually",
-        unmanaged,
-        explained_by=LEADERLESS,
+        check_unmanaged_databases_and_roles,
+        explained_by=NO_SINGLE_PRIMARY,
     ),
     Check(
         "password-recorded",
@@ -222,7 +228,7 @@ POSTGRES_CHECKS = (
         Severity.WARNING,
         "any member of pg_monitor can read them, either in plain text or as a verifier that can be cracked",
         "{kbpg} step 05",
-        recorded,
+        check_passwords_in_pg_stat_statements,
         explained_by=NODE_FAULT,
     ),
     Check(
@@ -231,7 +237,7 @@ POSTGRES_CHECKS = (
         Severity.CRITICAL,
         "credentials captured from the network or the system catalog can be used directly to log in",
         "{kbpg} psql -c '\\password NAME'",
-        scram,
+        check_scram_authentication,
         explained_by=(),
     ),
     Check(
@@ -240,7 +246,7 @@ POSTGRES_CHECKS = (
         Severity.WARNING,
         "new connections will soon be refused",
         "{kbpg} status",
-        crowded,
+        check_connection_usage,
     ),
 )
 
@@ -250,19 +256,19 @@ POSTGRES_CHECKS = (
 
 
 POSTGRESQL, PGVECTOR = "PostgreSQL", "pgvector"
-FIXED_VACUUM = "0.8.4"
+HNSW_VACUUM_FIXED_VERSION = "0.8.4"
 """The first pgvector whose vacuum neither corrupts HNSW indexes (before 0.8.3) nor fails on them (0.8.3)."""
-PLUGINS = "output_plugin_libraries"
-PLUGINS_SINCE = "16.15"
+PLUGINS_SETTING = "output_plugin_libraries"
+PLUGINS_SETTING_SINCE = "16.15"
 """The first PostgreSQL that allows only the output plugins listed in that setting."""
-ALLOWED = ("pgoutput", "test_decoding")
+DEFAULT_OUTPUT_PLUGINS = ("pgoutput", "test_decoding")
 """The setting's default."""
-SHOWN = 12
+MAX_LISTED_INDEXES = 12
 """Maximum number of indexes that a finding lists."""
 
 
 @dataclass(frozen=True)
-class IndexFault:
+class IndexBug:
     """A bug in versions of `program` before `fixed` that affects one kind of index.
 
     If `certain`, every such index is affected; otherwise only under the condition in `what`.
@@ -275,102 +281,116 @@ class IndexFault:
     certain: bool = True
 
 
-UPGRADE_FAULTS = {
-    "hnsw": IndexFault(
-        PGVECTOR, FIXED_VACUUM, "HNSW indexes", "vacuum may have corrupted them, so that searches miss rows"
+INDEX_BUGS = {
+    "hnsw": IndexBug(
+        PGVECTOR,
+        HNSW_VACUUM_FIXED_VERSION,
+        "HNSW indexes",
+        "vacuum may have corrupted them, so that searches miss rows",
     ),
-    "bpchar": IndexFault(
+    "bpchar": IndexBug(
         POSTGRESQL,
         "16.16",
         "btree indexes on columns of type bpchar without a length",
         "an index-only scan may return values with incorrect trailing spaces",
     ),
-    "gin": IndexFault(
+    "gin": IndexBug(
         POSTGRESQL,
         "16.16",
         "GIN indexes",
         "vacuum may have left stale entries in them or lost valid ones; rebuild them if searches return wrong rows",
         certain=False,
     ),
-    "float": IndexFault(
+    "float": IndexBug(
         POSTGRESQL,
         "16.15",
         "btree_gist indexes on columns of type real or double precision",
         "searches return wrong results if a column contains, or once contained, NaN",
         certain=False,
     ),
-    "ltree": IndexFault(
+    "ltree": IndexBug(
         POSTGRESQL,
         "16.15",
         "btree indexes on columns of type ltree",
         "they are corrupt if a value has more than 14,653 labels",
         certain=False,
     ),
-    "numeric": IndexFault(
+    "numeric": IndexBug(
         POSTGRESQL,
         "16.10",
         "BRIN indexes with numeric_minmax_multi_ops",
         "they are less efficient than they could be",
     ),
-    "bloom": IndexFault(POSTGRESQL, "16.9", "BRIN indexes with a bloom operator class", "they may miss rows"),
+    "bloom": IndexBug(POSTGRESQL, "16.9", "BRIN indexes with a bloom operator class", "they may miss rows"),
 }
 """Keyed by the index kinds that `_AFFECTED_INDEXES_SQL` in health/queries.py returns."""
 
 
-def indexes(snapshot: Snapshot, kind: str) -> dict[str, list[tuple[str, str, int]]]:
+def list_indexes_by_database(snapshot: Snapshot, kind: str) -> dict[str, list[tuple[str, str, int]]]:
     """Return the primary's indexes of one kind by database: schema, name, and the transaction that built each."""
     found: dict[str, list[tuple[str, str, int]]] = {}
     for fact in snapshot.ask.views.indexes:
-        rows = snapshot.facts.known(fact, snapshot.leader or "") or ()
+        rows = snapshot.facts.get_or_none(fact, snapshot.primary or "") or ()
         if mine := [(str(row[0]), str(row[1]), int(row[3])) for row in rows if row[2] == kind]:
             found[fact.login.database] = mine
     return found
 
 
-def to_rebuild(snapshot: Snapshot) -> Iterable[Observation]:
+def check_indexes_needing_rebuild(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the indexes built by a version with a known bug, which need a rebuild now or after the next update."""
-    rows = snapshot.facts.known(snapshot.ask.views.versions, snapshot.leader or "")
+    rows = snapshot.facts.get_or_none(snapshot.ask.views.versions, snapshot.primary or "")
     if not rows:
         return
-    versions = known(rows)
-    for kind, fault in UPGRADE_FAULTS.items():
-        updated = _older(_version(versions.now, fault), fault.fixed) is False
+    versions = parse_versions(rows)
+    for kind, fault in INDEX_BUGS.items():
+        updated = _is_older_version(_version_of_affected_software(versions.now, fault), fault.fixed) is False
         if not updated and fault.program == PGVECTOR:
             continue  # reported as `pgvector-vulnerable`
-        until = _until(versions, fault) if updated else versions.now.since
-        for database, found in indexes(snapshot, kind).items():
+        until = _first_xid_after_fix(versions, fault) if updated else versions.now.since
+        for database, found in list_indexes_by_database(snapshot, kind).items():
             if old := [each for each in found if each[2] < until]:
-                yield _seen(database, fault, old, updated=updated)
+                yield _report_affected_indexes(database, fault, old, updated=updated)
 
 
-def _version(versions: RunningVersions, fault: IndexFault) -> str:
+def _version_of_affected_software(versions: RunningVersions, fault: IndexBug) -> str:
     return versions.pgvector if fault.program == PGVECTOR else versions.postgresql
 
 
-def _older(version: str, than: str) -> bool | None:
+def _is_older_version(version: str, than: str) -> bool | None:
     """Return whether `version` is older than `than`, or None if it is not installed."""
     return None if version == "none" else version_tuple(version) < version_tuple(than)
 
 
-def _until(versions: KnownVersions, fault: IndexFault) -> int:
+def _first_xid_after_fix(versions: VersionHistory, fault: IndexBug) -> int:
     """Return the first transaction after the last affected version ran, or 0 if none is known to have run."""
-    faulty = [n for n, each in enumerate(versions.noted) if _older(_version(each, fault), fault.fixed)]
+    faulty = [
+        n
+        for n, each in enumerate(versions.noted)
+        if _is_older_version(_version_of_affected_software(each, fault), fault.fixed)
+    ]
     if not faulty:
         return 0
     after = (*versions.noted, versions.now)[faulty[-1] + 1]
     return after.since
 
 
-def _seen(database: str, fault: IndexFault, old: list[tuple[str, str, int]], *, updated: bool) -> Observation:
-    names = [f"{_plain(schema)}.{_plain(name)}" for schema, name, _ in old]
+def _report_affected_indexes(
+    database: str, fault: IndexBug, old: list[tuple[str, str, int]], *, updated: bool
+) -> Observation:
+    names = [
+        f"{_quote_identifier_if_needed(schema)}.{_quote_identifier_if_needed(name)}"
+        for schema, name, _ in old
+    ]
     what = f"{fault.indexes} in {database}, built before {fault.program} {fault.fixed}: {len(old)}"
-    again = " ".join(f"-c {in_shell(f'reindex index concurrently {name}')}" for name in names[:SHOWN])
+    again = " ".join(
+        f"-c {quote_for_shell(f'reindex index concurrently {name}')}" for name in names[:MAX_LISTED_INDEXES]
+    )
     remedy = f"{{kbpg}} psql {again} -- -d {database}"
-    more = (f"… and {len(names) - SHOWN} more",) if len(names) > SHOWN else ()
+    more = (f"… and {len(names) - MAX_LISTED_INDEXES} more",) if len(names) > MAX_LISTED_INDEXES else ()
     return Observation(
         CLUSTER,
         what if updated else f"{what}; rebuild them after updating to {fault.fixed} or newer",
-        (*names[:SHOWN], *more),
+        (*names[:MAX_LISTED_INDEXES], *more),
         remedy if updated else f"update PostgreSQL (docs/operations.md), then {remedy}",
         why=fault.what,
         severity=Severity.WARNING if updated and fault.certain else Severity.NOTICE,
@@ -378,27 +398,28 @@ def _seen(database: str, fault: IndexFault, old: list[tuple[str, str, int]], *, 
     )
 
 
-def _plain(name: str) -> str:
+def _quote_identifier_if_needed(name: str) -> str:
     """Quote an SQL identifier, unless quotes are unnecessary."""
     return name if re.fullmatch(r"[a-z_][a-z0-9_]*", name) else sql_identifier(name)
 
 
-def refused_plugins(snapshot: Snapshot) -> Iterable[Observation]:
+def check_output_plugins_allowed(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the logical slots whose output plugin PostgreSQL does not allow, or will not allow after an update."""
-    leader = snapshot.leader
-    slots = snapshot.facts.known(snapshot.ask.views.plugins, leader) if leader else None
+    leader = snapshot.primary
+    slots = snapshot.facts.get_or_none(snapshot.ask.views.plugins, leader) if leader else None
     plugins = {str(slot): str(plugin) for slot, plugin in slots or ()}
-    setting = snapshot.settings(leader or "").get(PLUGINS)
-    allowed = re.findall(r"[^\s,'\"]+", setting[0]) if setting else list(ALLOWED)
+    setting = snapshot.postgres_settings(leader or "").get(PLUGINS_SETTING)
+    allowed = re.findall(r"[^\s,'\"]+", setting[0]) if setting else list(DEFAULT_OUTPUT_PLUGINS)
     missing = {slot: plugin for slot, plugin in plugins.items() if plugin not in allowed}
     value = ", ".join(dict.fromkeys([*allowed, *missing.values()]))
     for slot, plugin in missing.items():
-        now = f"output plugin {plugin} of replication slot {slot} is not listed in {PLUGINS}"
+        now = f"output plugin {plugin} of replication slot {slot} is not listed in {PLUGINS_SETTING}"
         yield Observation(
             CLUSTER,
-            now if setting else f"{now}, as PostgreSQL {PLUGINS_SINCE} and newer require",
+            now if setting else f"{now}, as PostgreSQL {PLUGINS_SETTING_SINCE} and newer require",
             why="" if setting else "after an update, consumers can no longer read from this slot",
-            remedy=f"set postgresql.parameters.{PLUGINS}: '{value}' in the inventory, then {{kbpg}} apply-all",
+            remedy=f"set postgresql.parameters.{PLUGINS_SETTING}: '{value}' in the inventory, then {{kbpg}} "
+            "apply-all",
             severity=None if setting else Severity.NOTICE,
             subject=slot,
         )
@@ -411,17 +432,17 @@ UPGRADE_CHECKS = (
         Severity.WARNING,
         "an older PostgreSQL or pgvector may have corrupted them, and updating does not repair them",
         "{kbpg} psql -c 'reindex index concurrently INDEX'",
-        to_rebuild,
-        explained_by=LEADERLESS,
+        check_indexes_needing_rebuild,
+        explained_by=NO_SINGLE_PRIMARY,
     ),
     Check(
         "plugin-refused",
         "output plugin not allowed",
         Severity.CRITICAL,
         "consumers cannot read from this slot, and the primary retains WAL for them",
-        f"set postgresql.parameters.{PLUGINS} in the inventory, then {{kbpg}} apply-all",
-        refused_plugins,
-        explained_by=LEADERLESS,
+        f"set postgresql.parameters.{PLUGINS_SETTING} in the inventory, then {{kbpg}} apply-all",
+        check_output_plugins_allowed,
+        explained_by=NO_SINGLE_PRIMARY,
     ),
 )
 
@@ -429,9 +450,9 @@ UPGRADE_CHECKS = (
 # --- pgvector ---
 
 
-WORKERS = "max_parallel_maintenance_workers"
-NEWER_PGVECTOR = "0.8.7"
-FAULTS = (
+PARALLEL_WORKERS_SETTING = "max_parallel_maintenance_workers"
+FIXED_PGVECTOR_VERSION = "0.8.7"
+PGVECTOR_BUGS = (
     ("0.6.0", "0.8.2", "buffer overflow in parallel HNSW index builds (CVE-2026-3172)"),
     ("0.5.0", "0.8.3", "vacuum may corrupt HNSW indexes, so that searches miss rows"),
     ("0.8.3", "0.8.4", "vacuum fails on HNSW indexes: `hnsw graph not repaired`"),
@@ -441,12 +462,12 @@ FAULTS = (
 parallel HNSW builds in 0.6.0."""
 
 
-def extension_missing(snapshot: Snapshot) -> Iterable[Observation]:
+def check_pgvector_installed(snapshot: Snapshot) -> Iterable[Observation]:
     """Report that pgvector is not installed in the database on the primary, or else on a replica."""
-    found, leader = _versions(snapshot), snapshot.leader
+    found, leader = _installed_pgvector_versions(snapshot), snapshot.primary
     name = snapshot.inventory.cluster.database
     if leader and leader in found and found[leader] is None:
-        repair = by_step("05", f"create the extension vector in {name}")
+        repair = apply_step_repair("05", f"create the extension vector in {name}")
         yield Observation(CLUSTER, f"extension vector is not installed in database {name}", repair=repair)
         return
     for host, version in found.items():
@@ -458,21 +479,27 @@ def extension_missing(snapshot: Snapshot) -> Iterable[Observation]:
             )
 
 
-def _versions(snapshot: Snapshot) -> dict[str, str | None]:
+def _installed_pgvector_versions(snapshot: Snapshot) -> dict[str, str | None]:
     """Return the pgvector version in the database for each node that responded."""
-    known = {host: snapshot.facts.known(snapshot.ask.extensions, host) for host in snapshot.db}
+    known = {
+        host: snapshot.facts.get_or_none(snapshot.ask.extensions, host)
+        for host in snapshot.connected_db_hosts
+    }
     return {host: dict(rows).get("vector") for host, rows in known.items() if rows is not None}
 
 
-def _on_disk(snapshot: Snapshot) -> dict[str, set[str]]:
-    known = {host: snapshot.facts.known(snapshot.ask.views.available, host) for host in snapshot.db}
+def _pgvector_versions_on_disk(snapshot: Snapshot) -> dict[str, set[str]]:
+    known = {
+        host: snapshot.facts.get_or_none(snapshot.ask.views.available, host)
+        for host in snapshot.connected_db_hosts
+    }
     return {host: {str(row[1]) for row in rows} for host, rows in known.items() if rows is not None}
 
 
-def extension_version(snapshot: Snapshot) -> Iterable[Observation]:
+def check_pgvector_version(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the nodes whose pgvector version, in the database or on disk, differs from the inventory."""
-    wanted, disk = snapshot.inventory.versions.pgvector, _on_disk(snapshot)
-    for host, version in _versions(snapshot).items():
+    wanted, disk = snapshot.inventory.versions.pgvector, _pgvector_versions_on_disk(snapshot)
+    for host, version in _installed_pgvector_versions(snapshot).items():
         there = disk.get(host, {wanted})
         if wanted not in there:
             shown = ", ".join(sorted(there)) or "none"
@@ -480,14 +507,14 @@ def extension_version(snapshot: Snapshot) -> Iterable[Observation]:
                 host,
                 f"pgvector on disk is {shown}, but the inventory specifies {wanted}",
                 (f"in the database: {version}",),
-                remade(snapshot, host),
+                format_recreate_container_command(snapshot, host),
                 severity=Severity.CRITICAL,
             )
         elif version is not None and version != wanted:
             yield Observation(
                 host,
                 f"pgvector in the database is {version}, but the inventory specifies {wanted}",
-                repair=by_step(
+                repair=apply_step_repair(
                     "05",
                     f"run ALTER EXTENSION vector UPDATE TO '{wanted}'",
                     "pgvector cannot be downgraded",
@@ -495,18 +522,22 @@ def extension_version(snapshot: Snapshot) -> Iterable[Observation]:
             )
 
 
-def remade(snapshot: Snapshot, host: str) -> str:
+def format_recreate_container_command(snapshot: Snapshot, host: str) -> str:
     """Return the commands that recreate a container whose options are correct but whose files were modified.
 
     Changing an option makes the step replace the container. The step keeps its log and switches a primary over first.
     """
-    differs = snapshot.on_host(host, f"docker update --restart=no {PATRONI}")
+    differs = snapshot.format_ssh_command(host, f"docker update --restart=no {PATRONI}")
     return f"{differs} && {{kbpg}} step 02 --limit {host}"
 
 
-def extension_differs(snapshot: Snapshot) -> Iterable[Observation]:
+def check_pgvector_version_mismatch(snapshot: Snapshot) -> Iterable[Observation]:
     """Report that the nodes have different pgvector versions on disk."""
-    disk = {host: max(found, key=version_tuple) for host, found in _on_disk(snapshot).items() if found}
+    disk = {
+        host: max(found, key=version_tuple)
+        for host, found in _pgvector_versions_on_disk(snapshot).items()
+        if found
+    }
     if len(set(disk.values())) > 1:
         versions = list(disk.values())
         usual = max(versions, key=versions.count)
@@ -514,37 +545,49 @@ def extension_differs(snapshot: Snapshot) -> Iterable[Observation]:
         yield Observation(
             CLUSTER,
             "pgvector on disk: " + ", ".join(f"{version} on {host}" for host, version in disk.items()),
-            remedy=remade(snapshot, odd[0]),
+            remedy=format_recreate_container_command(snapshot, odd[0]),
             about=tuple(odd),
         )
 
 
-def vulnerable(snapshot: Snapshot) -> Iterable[Observation]:
+def check_pgvector_known_bugs(snapshot: Snapshot) -> Iterable[Observation]:
     """Report known bugs in the pgvector version: a warning if this cluster is exposed to them, otherwise a notice."""
     version = snapshot.inventory.versions.pgvector
     present = version_tuple(version)
-    faults = [what for since, until, what in FAULTS if version_tuple(since) <= present < version_tuple(until)]
+    faults = [
+        what for since, until, what in PGVECTOR_BUGS if version_tuple(since) <= present < version_tuple(until)
+    ]
     if not faults:
         return
     exposed = [
-        host for host in snapshot.db if snapshot.settings(host).get(WORKERS, ("0", "", False))[0] != "0"
+        host
+        for host in snapshot.connected_db_hosts
+        if snapshot.postgres_settings(host).get(PARALLEL_WORKERS_SETTING, ("0", "", False))[0] != "0"
     ]
     if exposed and (0, 6, 0) <= present < FIXED_HNSW:
-        by_hand = [host for host in exposed if WORKERS in overridden(snapshot, host)]
+        by_hand = [
+            host for host in exposed if PARALLEL_WORKERS_SETTING in alter_system_settings(snapshot, host)
+        ]
         usual = {
             "remedy": "{kbpg} step 02",
-            "repair": by_step(
-                "02", f"set {WORKERS} = 0 and reload the configuration", "index builds take longer"
+            "repair": apply_step_repair(
+                "02",
+                f"set {PARALLEL_WORKERS_SETTING} = 0 and reload the configuration",
+                "index builds take longer",
             ),
         }
         yield Observation(
             CLUSTER,
             f"pgvector {version} is installed and parallel index builds are enabled ({', '.join(exposed)})",
             severity=Severity.WARNING,
-            **(reset(snapshot, by_hand[0], WORKERS) if by_hand else usual),
+            **(reset_parameter_remedy(snapshot, by_hand[0], PARALLEL_WORKERS_SETTING) if by_hand else usual),
         )
         return
-    found = indexes(snapshot, "hnsw") if present < version_tuple(FIXED_VACUUM) else {}
+    found = (
+        list_indexes_by_database(snapshot, "hnsw")
+        if present < version_tuple(HNSW_VACUUM_FIXED_VERSION)
+        else {}
+    )
     if found:
         count = sum(map(len, found.values()))
         yield Observation(
@@ -555,7 +598,7 @@ def vulnerable(snapshot: Snapshot) -> Iterable[Observation]:
         )
     else:
         yield Observation(
-            CLUSTER, f"pgvector {version} has bugs that are fixed in {NEWER_PGVECTOR}", tuple(faults)
+            CLUSTER, f"pgvector {version} has bugs that are fixed in {FIXED_PGVECTOR_VERSION}", tuple(faults)
         )
 
 
@@ -566,7 +609,7 @@ PGVECTOR_CHECKS = (
         Severity.CRITICAL,
         "vectors cannot be stored or searched",
         "{kbpg} step 05",
-        extension_missing,
+        check_pgvector_installed,
         explained_by=(*NODE_FAULT, "database-missing"),
     ),
     Check(
@@ -575,7 +618,7 @@ PGVECTOR_CHECKS = (
         Severity.WARNING,
         "the database does not have the version that the inventory specifies",
         "{kbpg} step 05",
-        extension_version,
+        check_pgvector_version,
         explained_by=(*NODE_FAULT, "container-old", "container-unmanaged"),
     ),
     Check(
@@ -584,7 +627,7 @@ PGVECTOR_CHECKS = (
         Severity.CRITICAL,
         "after a failover, the database would load a library version that does not match its function definitions",
         "{kbpg} step 02",
-        extension_differs,
+        check_pgvector_version_mismatch,
         explained_by=("extension-version", "container-old", "container-unmanaged"),
     ),
     Check(
@@ -594,9 +637,10 @@ PGVECTOR_CHECKS = (
         "before 0.8.2, parallel HNSW index builds overflow a buffer (CVE-2026-3172), so kbpg disables them; "
         "before 0.8.4, vacuum may corrupt HNSW indexes or fail on them; before 0.8.7, IVFFlat index builds "
         "overflow a buffer",
-        f"set versions.pgvector: {NEWER_PGVECTOR} in the inventory, then {{kbpg}} apply-all, then {{kbpg}} diagnose, "
+        f"set versions.pgvector: {FIXED_PGVECTOR_VERSION} in the inventory, then {{kbpg}} apply-all, then "
+        f"{{kbpg}} diagnose, "
         "which lists the indexes to rebuild",
-        vulnerable,
+        check_pgvector_known_bugs,
         explained_by=(),
     ),
 )

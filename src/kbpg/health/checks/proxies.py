@@ -8,23 +8,23 @@ from kbpg.engine.model import ABSENT, CLUSTER
 from kbpg.health.check import (
     CONTAINER_FAULT,
     HOST_FAULT,
-    LEADERLESS,
+    NO_SINGLE_PRIMARY,
     NODE_FAULT,
-    POOLED_FAULT,
+    POOLED_LOGIN_FAULT,
     Check,
     Observation,
 )
-from kbpg.health.checks.containers import last_lines, step_for
+from kbpg.health.checks.containers import apply_step_remedy, last_log_lines
 from kbpg.health.finding import Action, Repair, Severity
 from kbpg.health.queries import OutdatedPgbouncerFact, Row
 from kbpg.health.snapshot import Snapshot
-from kbpg.hosts.sql import REFUSED
-from kbpg.hosts.trust import CA_FILE, DIRECTORY
-from kbpg.inventory.types import read_name
-from kbpg.resources.patroni import PauseEnded
+from kbpg.hosts.sql import AUTHENTICATION_FAILED
+from kbpg.hosts.trust import CA_FILE, TLS_DIRECTORY
+from kbpg.inventory.types import read_only_database_name
+from kbpg.resources.patroni import NoLeftoverPgBouncerPause
 from kbpg.resources.roles import AuthQuery
 from kbpg.services.haproxy import Server
-from kbpg.services.layout import HAPROXY, PGBOUNCER, layout
+from kbpg.services.layout import HAPROXY, PGBOUNCER, host_paths
 from kbpg.services.postgres import UNLISTED_CONNECTIONS
 from kbpg.services.sql_facts import RowsFact
 
@@ -32,110 +32,124 @@ from kbpg.services.sql_facts import RowsFact
 
 
 HAPROXY_DOWN = (*CONTAINER_FAULT, "haproxy-silent")
-HELD = "the server was taken out of service via HAProxy's admin socket; health checks and reloads do not undo that"
-ROUTED = (*HAPROXY_DOWN, *LEADERLESS, "haproxy-route-wrong", "haproxy-no-leader")
+OUT_OF_SERVICE_WHY = "the server was taken out of service via HAProxy's admin socket; health checks and reloads do not undo that"
+ROUTING_FAULT = (*HAPROXY_DOWN, *NO_SINGLE_PRIMARY, "haproxy-route-wrong", "haproxy-no-leader")
 
 
-def _running(snapshot: Snapshot, proxy: str) -> bool:
-    return snapshot.state(proxy, HAPROXY) == "running"
+def _is_haproxy_running(snapshot: Snapshot, proxy: str) -> bool:
+    return snapshot.container_state(proxy, HAPROXY) == "running"
 
 
-def haproxy_silent(snapshot: Snapshot) -> Iterable[Observation]:
+def check_haproxy_responding(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the proxies whose HAProxy is running but not responding."""
-    for proxy in snapshot.proxies:
-        why = snapshot.why_not(snapshot.ask.haproxy, proxy)
-        if why and _running(snapshot, proxy):
+    for proxy in snapshot.connected_proxies:
+        why = snapshot.query_error(snapshot.ask.haproxy, proxy)
+        if why and _is_haproxy_running(snapshot, proxy):
             will = f"reapply the inventory's configuration to HAProxy on {proxy}"
             yield Observation(
                 proxy,
                 f"HAProxy is running, but its stats endpoint is not responding: {why}",
-                last_lines(snapshot, proxy, HAPROXY),
-                **step_for(proxy, HAPROXY, will, "connected clients must reconnect"),
+                last_log_lines(snapshot, proxy, HAPROXY),
+                **apply_step_remedy(proxy, HAPROXY, will, "connected clients must reconnect"),
             )
 
 
-def _lines(servers: Iterable[Server]) -> tuple[str, ...]:
+def _format_server_states(servers: Iterable[Server]) -> tuple[str, ...]:
     return tuple(f"{each.proxy}/{each.name}: {each.status} ({each.check})" for each in servers)
 
 
-def no_leader(snapshot: Snapshot) -> Iterable[Observation]:
+def check_haproxy_has_primary(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the proxies that have no server up for the read-write port."""
-    for proxy in snapshot.proxies:
-        servers = [each for each in snapshot.servers(proxy) or () if each.proxy == "primary"]
-        if snapshot.servers(proxy) is None or any(each.up for each in servers):
+    for proxy in snapshot.connected_proxies:
+        servers = [each for each in snapshot.haproxy_servers(proxy) or () if each.proxy == "primary"]
+        if snapshot.haproxy_servers(proxy) is None or any(each.is_up for each in servers):
             continue
-        if any(each.rising for each in servers):
+        if any(each.is_coming_up for each in servers):
             continue
-        leader = snapshot.leader
+        leader = snapshot.primary
         about = (leader,) if leader else tuple(snapshot.context.db_names)
-        remedy = _reach(snapshot, proxy, leader, "/primary") if leader else "{kbpg} status"
-        held = next((each for each in servers if each.held and each.name == leader), None)
+        remedy = (
+            _format_patroni_probe_command(snapshot, proxy, leader, "/primary") if leader else "{kbpg} status"
+        )
+        held = next((each for each in servers if each.is_manually_disabled and each.name == leader), None)
         yield Observation(
             proxy,
             f"no server is up for port {snapshot.inventory.ports.primary}"
             + (f", although {leader} is the primary" if leader else ""),
-            _lines(servers),
-            _release(snapshot, proxy, held) if held else remedy,
-            why=HELD if held else "",
+            _format_server_states(servers),
+            _format_enable_server_command(snapshot, proxy, held) if held else remedy,
+            why=OUT_OF_SERVICE_WHY if held else "",
             about=about,
         )
 
 
-def _reach(snapshot: Snapshot, proxy: str, host: str, path: str) -> str:
+def _format_patroni_probe_command(snapshot: Snapshot, proxy: str, host: str, path: str) -> str:
     """Return a command that queries Patroni on `host` from the proxy, as HAProxy's health check does.
 
     With TLS it uses HAProxy's copy of the CA certificate; a db host's certificate is valid for its IP address.
     Read-only requests need no client certificate (verify_client in patroni.yml.j2).
     """
     where = f"{snapshot.inventory.host(host).address}:{snapshot.inventory.ports.patroni}{path}"
-    if not snapshot.context.tls.rest:
-        return snapshot.on_host(proxy, "curl -sSI -m 3", f"http://{where}")
-    authority = f"{layout(snapshot.context).haproxy}/{DIRECTORY}/{CA_FILE}"
-    return snapshot.on_host(proxy, "curl -sSI -m 3", "--cacert", authority, f"https://{where}")
+    if not snapshot.context.tls.rest_api_uses_tls:
+        return snapshot.format_ssh_command(proxy, "curl -sSI -m 3", f"http://{where}")
+    authority = f"{host_paths(snapshot.context).haproxy_dir}/{TLS_DIRECTORY}/{CA_FILE}"
+    return snapshot.format_ssh_command(proxy, "curl -sSI -m 3", "--cacert", authority, f"https://{where}")
 
 
-def _release(snapshot: Snapshot, proxy: str, server: Server) -> str:
+def _format_enable_server_command(snapshot: Snapshot, proxy: str, server: Server) -> str:
     """Return a command that returns a server to service, under HAProxy's health checks."""
     ready = f"set server {server.proxy}/{server.name} state ready"
     spoken = f"echo {ready} | socat - UNIX-CONNECT:/run/haproxy/admin.sock"
-    return snapshot.on_host(proxy, f"docker exec {HAPROXY} sh -c", spoken)
+    return snapshot.format_ssh_command(proxy, f"docker exec {HAPROXY} sh -c", spoken)
 
 
-def wrong_route(snapshot: Snapshot) -> Iterable[Observation]:
+def check_read_write_routing(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the proxies whose read-write port routes to a node other than the primary."""
     port = snapshot.inventory.ports.primary
-    for proxy in snapshot.proxies:
-        rows = snapshot.facts.known(snapshot.ask.views.primary, proxy)
-        up = [each for each in snapshot.servers(proxy) or () if each.proxy == "primary" and each.up]
-        where = snapshot.by_address.get(str(rows[0][1]), str(rows[0][1])) if rows else ""
+    for proxy in snapshot.connected_proxies:
+        rows = snapshot.facts.get_or_none(snapshot.ask.views.primary, proxy)
+        up = [
+            each for each in snapshot.haproxy_servers(proxy) or () if each.proxy == "primary" and each.is_up
+        ]
+        where = snapshot.host_names_by_address.get(str(rows[0][1]), str(rows[0][1])) if rows else ""
         if rows and rows[0][0]:
-            yield Observation(proxy, f"port {port} routes to {where}, which is read-only", _lines(up))
-        elif rows and snapshot.leader and where != snapshot.leader:
             yield Observation(
-                proxy, f"port {port} routes to {where}, but {snapshot.leader} is the primary", _lines(up)
+                proxy, f"port {port} routes to {where}, which is read-only", _format_server_states(up)
+            )
+        elif rows and snapshot.primary and where != snapshot.primary:
+            yield Observation(
+                proxy,
+                f"port {port} routes to {where}, but {snapshot.primary} is the primary",
+                _format_server_states(up),
             )
         elif len(up) > 1:
-            yield Observation(proxy, f"{len(up)} servers are up for port {port}", _lines(up))
+            yield Observation(proxy, f"{len(up)} servers are up for port {port}", _format_server_states(up))
 
 
-def haproxy_unusable(snapshot: Snapshot) -> Iterable[Observation]:
+def check_query_through_haproxy(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the proxies on which a query through the read-write port fails."""
     port = snapshot.inventory.ports.primary
-    for proxy in snapshot.proxies:
-        why = snapshot.why_not(snapshot.ask.views.primary, proxy)
-        if why and REFUSED not in why and _running(snapshot, proxy):
-            evidence = _lines(each for each in snapshot.servers(proxy) or () if each.proxy == "primary")
+    for proxy in snapshot.connected_proxies:
+        why = snapshot.query_error(snapshot.ask.views.primary, proxy)
+        if why and AUTHENTICATION_FAILED not in why and _is_haproxy_running(snapshot, proxy):
+            evidence = _format_server_states(
+                each for each in snapshot.haproxy_servers(proxy) or () if each.proxy == "primary"
+            )
             yield Observation(proxy, f"a query through port {port} fails: {why}", evidence)
 
 
-def no_replicas(snapshot: Snapshot) -> Iterable[Observation]:
+def check_replicas_marked_down(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the replicas that each proxy has marked down for the read-only port."""
-    for proxy in snapshot.proxies:
-        servers = {each.name: each for each in snapshot.servers(proxy) or () if each.proxy == "replicas"}
+    for proxy in snapshot.connected_proxies:
+        servers = {
+            each.name: each for each in snapshot.haproxy_servers(proxy) or () if each.proxy == "replicas"
+        }
         if not servers:
             continue
-        replicas = [name for name in snapshot.context.db_names if name != snapshot.leader and name in servers]
-        down = [name for name in replicas if not servers[name].up and not servers[name].rising]
+        replicas = [
+            name for name in snapshot.context.db_names if name != snapshot.primary and name in servers
+        ]
+        down = [name for name in replicas if not servers[name].is_up and not servers[name].is_coming_up]
         port = snapshot.inventory.ports.replicas
         by_leader = snapshot.inventory.haproxy.read_fallback == "primary"
         instead = "the primary serves reads" if by_leader else "no node serves reads"
@@ -144,11 +158,11 @@ def no_replicas(snapshot: Snapshot) -> Iterable[Observation]:
             yield Observation(
                 proxy,
                 f"{name} is down for the read-only port {port}{alone}",
-                _lines([servers[name]]),
-                _release(snapshot, proxy, servers[name])
-                if servers[name].held
-                else _reach(snapshot, proxy, name, "/replica"),
-                why=HELD if servers[name].held else "",
+                _format_server_states([servers[name]]),
+                _format_enable_server_command(snapshot, proxy, servers[name])
+                if servers[name].is_manually_disabled
+                else _format_patroni_probe_command(snapshot, proxy, name, "/replica"),
+                why=OUT_OF_SERVICE_WHY if servers[name].is_manually_disabled else "",
                 about=(name,),
                 subject=name,
             )
@@ -161,7 +175,7 @@ HAPROXY_CHECKS = (
         Severity.CRITICAL,
         "clients of this proxy cannot reach the database, and the state of its servers is unknown",
         "{kbpg} step 03 --limit {host}",
-        haproxy_silent,
+        check_haproxy_responding,
         explained_by=CONTAINER_FAULT,
         part=HAPROXY,
     ),
@@ -171,8 +185,8 @@ HAPROXY_CHECKS = (
         Severity.CRITICAL,
         "read-write connections through this proxy are refused",
         "{kbpg} status",
-        no_leader,
-        explained_by=(*HAPROXY_DOWN, *LEADERLESS, *NODE_FAULT),
+        check_haproxy_has_primary,
+        explained_by=(*HAPROXY_DOWN, *NO_SINGLE_PRIMARY, *NODE_FAULT),
     ),
     Check(
         "haproxy-route-wrong",
@@ -180,7 +194,7 @@ HAPROXY_CHECKS = (
         Severity.CRITICAL,
         "writes are sent to a node that rejects them or will lose them",
         "{kbpg} step 03 --limit {host}",
-        wrong_route,
+        check_read_write_routing,
         explained_by=(*HAPROXY_DOWN, "two-leaders"),
         part=HAPROXY,
     ),
@@ -190,8 +204,8 @@ HAPROXY_CHECKS = (
         Severity.CRITICAL,
         "clients of this proxy cannot use the database",
         "{kbpg} step 03 --limit {host}",
-        haproxy_unusable,
-        explained_by=ROUTED,
+        check_query_through_haproxy,
+        explained_by=ROUTING_FAULT,
         part=HAPROXY,
     ),
     Check(
@@ -200,8 +214,8 @@ HAPROXY_CHECKS = (
         Severity.WARNING,
         "read-only clients of this proxy have fewer nodes available, or none",
         "{kbpg} status",
-        no_replicas,
-        explained_by=(*HAPROXY_DOWN, *LEADERLESS, *NODE_FAULT, "replica-lag", "replica-replay-paused"),
+        check_replicas_marked_down,
+        explained_by=(*HAPROXY_DOWN, *NO_SINGLE_PRIMARY, *NODE_FAULT, "replica-lag", "replica-replay-paused"),
     ),
 )
 
@@ -209,14 +223,18 @@ HAPROXY_CHECKS = (
 # --- Interrupted PgBouncer pauses ---
 
 
-def unfinished(snapshot: Snapshot) -> Iterable[Observation]:
+def check_interrupted_pgbouncer_pause(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the proxies on which the pause guard had to resume PgBouncer, or failed to."""
-    for _, found in snapshot.differing(PauseEnded):
+    for _, found in snapshot.drifted_resources(NoLeftoverPgBouncerPause):
         resource, place = found.placed.resource, found.placed.place
-        left = resource.left(snapshot.facts.at(place)) if isinstance(resource, PauseEnded) else None
-        if left is None or left.lasts(snapshot.taken or 0.0):
+        left = (
+            resource.read_leftover_pause(snapshot.facts.for_place(place))
+            if isinstance(resource, NoLeftoverPgBouncerPause)
+            else None
+        )
+        if left is None or left.may_still_be_active(snapshot.taken or 0.0):
             continue
-        ended = "it has since been resumed" if left.ended else "it may still be paused"
+        ended = "it has since been resumed" if left.was_resumed else "it may still be paused"
         yield Observation(
             place,
             f"a kbpg command paused PgBouncer and did not resume it; {ended}",
@@ -225,7 +243,7 @@ def unfinished(snapshot: Snapshot) -> Iterable[Observation]:
                 Action.APPLY_STEP,
                 place,
                 "remove the pause's state file"
-                if left.ended
+                if left.was_resumed
                 else "resume PgBouncer and remove the pause's state file",
                 parameters={"step": "04"},
             ),
@@ -239,7 +257,7 @@ PAUSE_CHECKS = (
         Severity.WARNING,
         "a switchover or restart was interrupted: check which node is the primary, and run the command again",
         "{kbpg} step 04 --limit {host}",
-        unfinished,
+        check_interrupted_pgbouncer_pause,
         explained_by=CONTAINER_FAULT,
         part=PGBOUNCER,
     ),
@@ -249,39 +267,41 @@ PAUSE_CHECKS = (
 # --- PgBouncer ---
 
 
-PATIENCE = 1
+CLIENT_WAIT_THRESHOLD = 1
 """Seconds that a client must wait for a server connection to be reported; brief saturation lasts milliseconds."""
 PGBOUNCER_DOWN = (*CONTAINER_FAULT, "pgbouncer-silent", "pgbouncer-paused")
 HAPROXY_FAULT = ("haproxy-silent", "haproxy-no-leader", "haproxy-route-wrong", "haproxy-unusable")
 
 
-def pgbouncer_silent(snapshot: Snapshot) -> Iterable[Observation]:
+def check_pgbouncer_responding(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the proxies whose PgBouncer is running but whose admin console is not responding."""
-    for proxy in snapshot.proxies:
-        why = snapshot.why_not(snapshot.ask.pooler, proxy)
-        if why and snapshot.state(proxy, PGBOUNCER) == "running":
+    for proxy in snapshot.connected_proxies:
+        why = snapshot.query_error(snapshot.ask.pooler, proxy)
+        if why and snapshot.container_state(proxy, PGBOUNCER) == "running":
             will = f"reapply the inventory's configuration to PgBouncer on {proxy}"
             yield Observation(
                 proxy,
                 f"PgBouncer is running, but its admin console is not responding: {why}",
-                last_lines(snapshot, proxy, PGBOUNCER),
-                **step_for(proxy, PGBOUNCER, will, "connected clients must reconnect"),
+                last_log_lines(snapshot, proxy, PGBOUNCER),
+                **apply_step_remedy(proxy, PGBOUNCER, will, "connected clients must reconnect"),
             )
 
 
-def _served(snapshot: Snapshot, proxy: str) -> list[Row]:
+def _pgbouncer_databases(snapshot: Snapshot, proxy: str) -> list[Row]:
     """Return the databases that PgBouncer serves, excluding its admin console."""
-    rows = pooler.databases if (pooler := snapshot.pooler(proxy)) else ()
+    rows = pooler.databases if (pooler := snapshot.pgbouncer_status(proxy)) else ()
     return [row for row in rows if row.get("name") != "pgbouncer"]
 
 
-def paused(snapshot: Snapshot) -> Iterable[Observation]:
+def check_pgbouncer_paused(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the PgBouncers that are paused, or have a paused or disabled database."""
-    for proxy in snapshot.proxies:
+    for proxy in snapshot.connected_proxies:
         held = [
-            str(row["name"]) for row in _served(snapshot, proxy) if _on(row, "paused") or _on(row, "disabled")
+            str(row["name"])
+            for row in _pgbouncer_databases(snapshot, proxy)
+            if _is_flag_set(row, "paused") or _is_flag_set(row, "disabled")
         ]
-        pooler = snapshot.pooler(proxy)
+        pooler = snapshot.pgbouncer_status(proxy)
         whole = pooler is not None and pooler.state.get("paused") == "yes"
         if held or whole:
             waiting = sum(int(row.get("cl_waiting") or 0) for row in pooler.pools) if pooler else 0
@@ -297,17 +317,17 @@ def paused(snapshot: Snapshot) -> Iterable[Observation]:
             )
 
 
-def _on(row: Row, name: str) -> bool:
+def _is_flag_set(row: Row, name: str) -> bool:
     return str(row.get(name, 0)) not in ("0", "", "None", "no")
 
 
-def target(snapshot: Snapshot) -> Iterable[Observation]:
+def check_pgbouncer_points_to_haproxy(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the PgBouncers whose databases do not point to HAProxy."""
     inventory = snapshot.inventory
     proxies = {"127.0.0.1", *(str(host.address) for host in inventory.proxies)}
-    reads = {read_name(name) for name in ("postgres", *inventory.database_names)}
-    for proxy in snapshot.proxies:
-        for row in _served(snapshot, proxy):
+    reads = {read_only_database_name(name) for name in ("postgres", *inventory.database_names)}
+    for proxy in snapshot.connected_proxies:
+        for row in _pgbouncer_databases(snapshot, proxy):
             hosts = [host for host in str(row.get("host") or "").split(",") if host]
             strange = [host for host in hosts if host not in proxies]
             port = inventory.ports.replicas if row["name"] in reads else inventory.ports.primary
@@ -316,86 +336,88 @@ def target(snapshot: Snapshot) -> Iterable[Observation]:
                 yield Observation(
                     proxy,
                     f"database {row['name']} points to {','.join(hosts)}:{row.get('port')} instead of HAProxy",
-                    **step_for(proxy, PGBOUNCER, will),
+                    **apply_step_remedy(proxy, PGBOUNCER, will),
                 )
                 break
 
 
-def auth_query(snapshot: Snapshot) -> Iterable[Observation]:
+def check_auth_query(snapshot: Snapshot) -> Iterable[Observation]:
     """Report that auth_query does not work: its function is missing or modified, or the login is rejected."""
-    for _, found in snapshot.differing(AuthQuery):
+    for _, found in snapshot.drifted_resources(AuthQuery):
         missing = found.change is not None and found.change.have is ABSENT
         seen = "function pgbouncer.{} does not exist" if missing else "function pgbouncer.{} was modified"
         evidence = () if missing else found.lines
-        yield Observation(CLUSTER, seen.format("user_lookup"), evidence, repair=_function())
+        yield Observation(
+            CLUSTER, seen.format("user_lookup"), evidence, repair=_recreate_auth_function_repair()
+        )
         return
-    for proxy in snapshot.proxies:
-        why = snapshot.why_not(snapshot.ask.views.pooled, proxy)
-        if not why or snapshot.pooler(proxy) is None or not _about_login(why):
+    for proxy in snapshot.connected_proxies:
+        why = snapshot.query_error(snapshot.ask.views.pooled, proxy)
+        if not why or snapshot.pgbouncer_status(proxy) is None or not _is_authentication_error(why):
             continue
         user = snapshot.context.credentials.app_user
         yield Observation(
             proxy,
             f"could not log in as {user} through port {snapshot.inventory.ports.pgbouncer}: {why}",
-            last_lines(snapshot, proxy, PGBOUNCER),
-            repair=_function(),
+            last_log_lines(snapshot, proxy, PGBOUNCER),
+            repair=_recreate_auth_function_repair(),
         )
 
 
-def _function() -> Repair:
+def _recreate_auth_function_repair() -> Repair:
     will = "recreate pgbouncer.user_lookup with its owner and privileges"
     return Repair(Action.APPLY_STEP, CLUSTER, will, parameters={"step": "04"})
 
 
-def _about_login(why: str) -> bool:
-    texts = (REFUSED, "no such user", "auth_query", "config error")
+def _is_authentication_error(why: str) -> bool:
+    texts = (AUTHENTICATION_FAILED, "no such user", "auth_query", "config error")
     return any(text in why for text in texts)
 
 
-def pgbouncer_unusable(snapshot: Snapshot) -> Iterable[Observation]:
+def check_query_through_pgbouncer(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the PgBouncers that respond but do not connect the application to the primary."""
     views, port = snapshot.ask.views, snapshot.inventory.ports.pgbouncer
-    for proxy in snapshot.proxies:
-        if snapshot.pooler(proxy) is None:
+    for proxy in snapshot.connected_proxies:
+        if snapshot.pgbouncer_status(proxy) is None:
             continue
-        why = snapshot.why_not(views.pooled, proxy)
-        rows = snapshot.facts.known(views.pooled, proxy)
-        if why and not _about_login(why):
+        why = snapshot.query_error(views.pooled, proxy)
+        rows = snapshot.facts.get_or_none(views.pooled, proxy)
+        if why and not _is_authentication_error(why):
             seen = f"a query as the application user through port {port} fails: {why}"
         elif rows and rows[0][0]:
-            where = snapshot.by_address.get(str(rows[0][1]), str(rows[0][1]))
+            where = snapshot.host_names_by_address.get(str(rows[0][1]), str(rows[0][1]))
             seen = f"port {port} routes to {where}, which is read-only"
         else:
             continue
         repair = Repair(
             Action.RECONNECT_POOLER, proxy, f"run RECONNECT on {proxy} to open new connections to HAProxy"
         )
-        yield Observation(proxy, seen, last_lines(snapshot, proxy, PGBOUNCER), repair=repair)
+        yield Observation(proxy, seen, last_log_lines(snapshot, proxy, PGBOUNCER), repair=repair)
 
 
-def vector(snapshot: Snapshot) -> Iterable[Observation]:
+def check_vector_queries(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the PgBouncers through which ordinary queries succeed but vector queries fail."""
-    for proxy in snapshot.proxies:
-        why = snapshot.why_not(snapshot.ask.views.vector, proxy)
-        rows = snapshot.facts.known(snapshot.ask.views.vector, proxy)
-        if snapshot.facts.known(snapshot.ask.views.pooled, proxy) is None:
+    for proxy in snapshot.connected_proxies:
+        why = snapshot.query_error(snapshot.ask.views.vector, proxy)
+        rows = snapshot.facts.get_or_none(snapshot.ask.views.vector, proxy)
+        if snapshot.facts.get_or_none(snapshot.ask.views.pooled, proxy) is None:
             continue
         if why or (rows and rows[0][0] != "1"):
             yield Observation(proxy, f"could not compute the distance between two vectors: {why or rows}")
 
 
-def waiting(snapshot: Snapshot) -> Iterable[Observation]:
+def check_waiting_clients(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the pools whose clients are waiting for a server connection."""
-    for proxy in snapshot.proxies:
-        pooler = snapshot.pooler(proxy)
+    for proxy in snapshot.connected_proxies:
+        pooler = snapshot.pgbouncer_status(proxy)
         for row in pooler.pools if pooler else ():
-            clients, seconds = _number(row, "cl_waiting"), _number(row, "maxwait")
-            if row.get("database") == "pgbouncer" or not clients or seconds < PATIENCE:
+            clients, seconds = _int_column(row, "cl_waiting"), _int_column(row, "maxwait")
+            if row.get("database") == "pgbouncer" or not clients or seconds < CLIENT_WAIT_THRESHOLD:
                 continue
-            busy, database = _number(row, "sv_active"), str(row.get("database"))
+            busy, database = _int_column(row, "sv_active"), str(row.get("database"))
             pool = f"{row.get('user')}@{database}"
             size, remedy = snapshot.inventory.pgbouncer.pool_size, ""
-            if database not in _named(snapshot):
+            if database not in _configured_database_names(snapshot):
                 size = UNLISTED_CONNECTIONS
                 remedy = (
                     "add the database to databases: in the inventory with a pool_size, then {kbpg} apply-all"
@@ -409,22 +431,22 @@ def waiting(snapshot: Snapshot) -> Iterable[Observation]:
             )
 
 
-def _named(snapshot: Snapshot) -> set[str]:
+def _configured_database_names(snapshot: Snapshot) -> set[str]:
     """Return the databases that have their own entry in pgbouncer.ini."""
     inventory = snapshot.inventory
     names = {inventory.cluster.database, "postgres", *(each.name for each in inventory.databases)}
-    return names | {read_name(name) for name in names}
+    return names | {read_only_database_name(name) for name in names}
 
 
-def _number(row: Row, name: str) -> int:
+def _int_column(row: Row, name: str) -> int:
     return int(row.get(name) or 0)
 
 
-def pgbouncer_vulnerable(snapshot: Snapshot) -> Iterable[Observation]:
+def check_pgbouncer_vulnerability(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the proxies whose PgBouncer package may lack the fix for CVE-2026-107350."""
     fact = OutdatedPgbouncerFact()
-    for name in snapshot.proxies:
-        if version := snapshot.facts.known(fact, name):
+    for name in snapshot.connected_proxies:
+        if version := snapshot.facts.get_or_none(fact, name):
             seen = f"the package version is {version}; {fact.fixed} fixes CVE-2026-107350"
             yield Observation(name, seen, remedy="{kbpg} apply-all" if version == "unknown" else "")
 
@@ -436,7 +458,7 @@ PGBOUNCER_CHECKS = (
         Severity.WARNING,
         "older packages allow an authentication bypass",
         "{kbpg} images update",
-        pgbouncer_vulnerable,
+        check_pgbouncer_vulnerability,
         part=PGBOUNCER,
     ),
     Check(
@@ -445,7 +467,7 @@ PGBOUNCER_CHECKS = (
         Severity.CRITICAL,
         "applications cannot connect through this proxy",
         "{kbpg} step 04 --limit {host}",
-        pgbouncer_silent,
+        check_pgbouncer_responding,
         explained_by=CONTAINER_FAULT,
         part=PGBOUNCER,
     ),
@@ -455,7 +477,7 @@ PGBOUNCER_CHECKS = (
         Severity.CRITICAL,
         "all queries wait, and fail after query_wait_timeout; PAUSE was not followed by RESUME",
         "{kbpg} diagnose --repair --host {host}",
-        paused,
+        check_pgbouncer_paused,
         explained_by=CONTAINER_FAULT,
         part=PGBOUNCER,
     ),
@@ -465,7 +487,7 @@ PGBOUNCER_CHECKS = (
         Severity.CRITICAL,
         "it does not follow a failover, so its clients stay connected to the former primary",
         "{kbpg} step 04 --limit {host}",
-        target,
+        check_pgbouncer_points_to_haproxy,
         explained_by=CONTAINER_FAULT,
         part=PGBOUNCER,
     ),
@@ -475,8 +497,8 @@ PGBOUNCER_CHECKS = (
         Severity.CRITICAL,
         "users who are not in PgBouncer's userlist.txt cannot log in through it",
         "{kbpg} step 04",
-        auth_query,
-        explained_by=(*HOST_FAULT, *LEADERLESS, "role-missing", "role-password", "database-missing"),
+        check_auth_query,
+        explained_by=(*HOST_FAULT, *NO_SINGLE_PRIMARY, "role-missing", "role-password", "database-missing"),
     ),
     Check(
         "pgbouncer-unusable",
@@ -484,12 +506,12 @@ PGBOUNCER_CHECKS = (
         Severity.CRITICAL,
         "PgBouncer responds, but cannot reach the primary through any configured HAProxy",
         "{kbpg} diagnose --repair --host {host}",
-        pgbouncer_unusable,
+        check_query_through_pgbouncer,
         explained_by=(
             *PGBOUNCER_DOWN,
-            *LEADERLESS,
+            *NO_SINGLE_PRIMARY,
             *HAPROXY_FAULT,
-            *POOLED_FAULT,
+            *POOLED_LOGIN_FAULT,
         ),
     ),
     Check(
@@ -498,8 +520,8 @@ PGBOUNCER_CHECKS = (
         Severity.CRITICAL,
         "the application connects, but its vector queries fail",
         "{kbpg} step 05",
-        vector,
-        explained_by=("extension-missing", "extension-version", "extension-differs", *LEADERLESS),
+        check_vector_queries,
+        explained_by=("extension-missing", "extension-version", "extension-differs", *NO_SINGLE_PRIMARY),
     ),
     Check(
         "pgbouncer-waiting",
@@ -507,8 +529,14 @@ PGBOUNCER_CHECKS = (
         Severity.WARNING,
         "all server connections in the pool are in use, so queries queue before they run",
         "raise pgbouncer.pool_size in the inventory, then {kbpg} apply-all",
-        waiting,
-        explained_by=(*PGBOUNCER_DOWN, *LEADERLESS, *HAPROXY_FAULT, "pgbouncer-unusable", "pgbouncer-target"),
+        check_waiting_clients,
+        explained_by=(
+            *PGBOUNCER_DOWN,
+            *NO_SINGLE_PRIMARY,
+            *HAPROXY_FAULT,
+            "pgbouncer-unusable",
+            "pgbouncer-target",
+        ),
     ),
 )
 
@@ -516,46 +544,46 @@ PGBOUNCER_CHECKS = (
 # --- Read-only routes ---
 
 
-def _ways(snapshot: Snapshot) -> tuple[tuple[str, RowsFact, str], ...]:
+def _read_only_routes(snapshot: Snapshot) -> tuple[tuple[str, RowsFact, str], ...]:
     """Return the label, test query and required container of the read-only routes through HAProxy and PgBouncer."""
     ports, views = snapshot.inventory.ports, snapshot.ask.views
-    name = read_name(snapshot.inventory.cluster.database)
+    name = read_only_database_name(snapshot.inventory.cluster.database)
     return (
         (f"port {ports.replicas}", views.replicas, HAPROXY),
         (f"{name} on port {ports.pgbouncer}", views.reads, PGBOUNCER),
     )
 
 
-def reads_unusable(snapshot: Snapshot) -> Iterable[Observation]:
+def check_read_only_routes(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the proxies on which a query through a read-only route fails."""
-    for proxy in snapshot.proxies:
-        for way, view, part in _ways(snapshot):
-            why = snapshot.why_not(view, proxy)
-            if not why or REFUSED in why or snapshot.state(proxy, part) != "running":
+    for proxy in snapshot.connected_proxies:
+        for way, view, part in _read_only_routes(snapshot):
+            why = snapshot.query_error(view, proxy)
+            if not why or AUTHENTICATION_FAILED in why or snapshot.container_state(proxy, part) != "running":
                 continue
             # `haproxy-replica-down` reports the case in which no node is available for reads
-            if not _nobody(snapshot, proxy):
+            if not _has_no_server_for_reads(snapshot, proxy):
                 yield Observation(proxy, f"a query through {way} fails: {why}", subject=way, part=part)
 
 
-def _up(snapshot: Snapshot, proxy: str) -> bool | None:
+def _has_replica_up(snapshot: Snapshot, proxy: str) -> bool | None:
     """Return whether HAProxy has a replica up for reads, or None if HAProxy did not respond."""
-    servers = snapshot.servers(proxy)
+    servers = snapshot.haproxy_servers(proxy)
     if servers is None:
         return None
-    return any(each.up or each.rising for each in servers if each.proxy == "replicas")
+    return any(each.is_up or each.is_coming_up for each in servers if each.proxy == "replicas")
 
 
-def _nobody(snapshot: Snapshot, proxy: str) -> bool:
-    return snapshot.inventory.haproxy.read_fallback == "none" and _up(snapshot, proxy) is False
+def _has_no_server_for_reads(snapshot: Snapshot, proxy: str) -> bool:
+    return snapshot.inventory.haproxy.read_fallback == "none" and _has_replica_up(snapshot, proxy) is False
 
 
-def on_leader(snapshot: Snapshot) -> Iterable[Observation]:
+def check_reads_on_primary(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the proxies that route reads to the primary although a replica is up."""
-    for proxy in snapshot.proxies:
-        for way, view, part in _ways(snapshot):
-            rows = snapshot.facts.known(view, proxy)
-            if not rows or rows[0][0] or not _up(snapshot, proxy):
+    for proxy in snapshot.connected_proxies:
+        for way, view, part in _read_only_routes(snapshot):
+            rows = snapshot.facts.get_or_none(view, proxy)
+            if not rows or rows[0][0] or not _has_replica_up(snapshot, proxy):
                 continue
             yield Observation(
                 proxy,
@@ -579,13 +607,13 @@ READ_CHECKS = (
         Severity.CRITICAL,
         "applications cannot read from replicas through this proxy",
         "{kbpg} step 04 --limit {host}",
-        reads_unusable,
+        check_read_only_routes,
         explained_by=(
             *HAPROXY_DOWN,
             *PGBOUNCER_DOWN,
-            *LEADERLESS,
+            *NO_SINGLE_PRIMARY,
             *NODE_FAULT,
-            *POOLED_FAULT,
+            *POOLED_LOGIN_FAULT,
         ),
     ),
     Check(
@@ -595,7 +623,7 @@ READ_CHECKS = (
         "no replica was available earlier, but one is now: PgBouncer connections return to the replicas within a "
         "minute, and direct connections when their clients reconnect",
         "{kbpg} diagnose",
-        on_leader,
-        explained_by=(*HAPROXY_DOWN, *PGBOUNCER_DOWN, *LEADERLESS),
+        check_reads_on_primary,
+        explained_by=(*HAPROXY_DOWN, *PGBOUNCER_DOWN, *NO_SINGLE_PRIMARY),
     ),
 )

@@ -5,29 +5,29 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterable
 
-from kbpg.cluster.replicas import why_not_away
+from kbpg.cluster.replicas import why_not_stop_patroni
 from kbpg.engine.model import CLUSTER
 from kbpg.health.check import CONTAINER_FAULT, HOST_FAULT, Check, Observation
-from kbpg.health.checks.containers import last_lines
-from kbpg.health.checks.remedies import damaged_raft_log
+from kbpg.health.checks.containers import last_log_lines
+from kbpg.health.checks.remedies import find_raft_log_error
 from kbpg.health.finding import Action, Repair, Severity
 from kbpg.health.snapshot import Snapshot
 from kbpg.services.layout import PATRONI
-from kbpg.services.raft import addresses, consensus
+from kbpg.services.raft import raft_addresses, raft_cluster_state
 
-DOWN = (*CONTAINER_FAULT, "raft-rebuild-unfinished", "raft-password", "raft-silent", "patroni-silent")
+MEMBER_FAULT = (*CONTAINER_FAULT, "raft-rebuild-unfinished", "raft-password", "raft-silent", "patroni-silent")
 """Findings that explain why a member is disconnected from its peers."""
 
 
-def members(snapshot: Snapshot) -> dict[str, str]:
+def hosts_by_raft_address(snapshot: Snapshot) -> dict[str, str]:
     """Map each Raft address ("address:port") in the inventory to its host name."""
-    return {address: name for name, address in addresses(snapshot.context).items()}
+    return {address: name for name, address in raft_addresses(snapshot.context).items()}
 
 
-def password(snapshot: Snapshot) -> Iterable[Observation]:
+def check_raft_password(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the members whose Raft password differs from the credentials file."""
-    whys = {host: snapshot.why_not(snapshot.ask.raft, host) for host in snapshot.db}
-    odd = [host for host, why in whys.items() if _another(snapshot, host, why)]
+    whys = {host: snapshot.query_error(snapshot.ask.raft, host) for host in snapshot.connected_db_hosts}
+    odd = [host for host, why in whys.items() if _has_wrong_password(snapshot, host, why)]
     if odd and len(odd) == len(snapshot.context.db_names):
         path = snapshot.inventory.credentials_path
         yield Observation(
@@ -42,7 +42,7 @@ def password(snapshot: Snapshot) -> Iterable[Observation]:
         yield Observation(
             host,
             whys[host],
-            last_lines(snapshot, host, PATRONI),
+            last_log_lines(snapshot, host, PATRONI),
             repair=Repair(
                 Action.RESTART_PATRONI,
                 host,
@@ -53,26 +53,29 @@ def password(snapshot: Snapshot) -> Iterable[Observation]:
         )
 
 
-def _another(snapshot: Snapshot, host: str, why: str) -> bool:
+def _has_wrong_password(snapshot: Snapshot, host: str, why: str) -> bool:
     """Return whether the error indicates a wrong password. A member that is starting or stopping also disconnects."""
-    if "another password" not in why or not _runs(snapshot, host):
+    if "another password" not in why or not _is_patroni_container_running(snapshot, host):
         return False
-    return "closed" not in why or not snapshot.fresh(host, PATRONI)
+    return "closed" not in why or not snapshot.is_recently_started(host, PATRONI)
 
 
-def _runs(snapshot: Snapshot, host: str) -> bool:
-    return snapshot.state(host, PATRONI) == "running"
+def _is_patroni_container_running(snapshot: Snapshot, host: str) -> bool:
+    return snapshot.container_state(host, PATRONI) == "running"
 
 
-def damaged(snapshot: Snapshot) -> Iterable[Observation]:
+def check_corrupt_raft_log(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the nodes whose Patroni exits at every start because it cannot read its Raft log."""
-    path = snapshot.paths.raft
-    for host in snapshot.db:
-        if snapshot.raft(host) or snapshot.state(host, PATRONI) not in ("running", "restarting"):
+    path = snapshot.paths.raft_dir
+    for host in snapshot.connected_db_hosts:
+        if snapshot.raft_status(host) or snapshot.container_state(host, PATRONI) not in (
+            "running",
+            "restarting",
+        ):
             continue
-        if found := damaged_raft_log(snapshot, host):
+        if found := find_raft_log_error(snapshot, host):
             said, evidence = found
-            repair, remedy = _renewed(snapshot, host)
+            repair, remedy = _raft_log_repair_and_remedy(snapshot, host)
             yield Observation(
                 host,
                 f"Patroni exits at startup: could not read the Raft log in {path} ({said})",
@@ -82,12 +85,12 @@ def damaged(snapshot: Snapshot) -> Iterable[Observation]:
             )
 
 
-def _renewed(snapshot: Snapshot, host: str) -> tuple[Repair | None, str]:
+def _raft_log_repair_and_remedy(snapshot: Snapshot, host: str) -> tuple[Repair | None, str]:
     """Return the repair and remedy for a corrupt log. There is no repair unless the other members have a quorum."""
-    seen = consensus(snapshot.facts, snapshot.context)
-    if why_not_away(host, seen.members[host], tuple(snapshot.leaders), seen.answering):
+    seen = raft_cluster_state(snapshot.facts, snapshot.context)
+    if why_not_stop_patroni(host, seen.members[host], tuple(snapshot.primaries), seen.responding_members):
         whole = not snapshot.unreachable.keys() & set(snapshot.context.db_names)
-        return None, "{kbpg} raft rebuild" if whole and not seen.quorate else "{kbpg} raft status"
+        return None, "{kbpg} raft rebuild" if whole and not seen.hosts_with_quorum else "{kbpg} raft status"
     will = (
         f"stop {PATRONI} on {host}, move its Raft log aside, and restart it with an empty log that its peers "
         "refill; the PostgreSQL data is not changed"
@@ -96,24 +99,30 @@ def _renewed(snapshot: Snapshot, host: str) -> tuple[Repair | None, str]:
     return Repair(Action.RENEW_RAFT_LOG, host, will, risk), ""
 
 
-def silent(snapshot: Snapshot) -> Iterable[Observation]:
+def check_raft_responding(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the members that are not responding although their container is running."""
-    for host in snapshot.db:
-        why = snapshot.why_not(snapshot.ask.raft, host)
-        if why and not _another(snapshot, host, why) and _runs(snapshot, host):
-            remedy = snapshot.on_host(host, f"docker logs --tail 50 {PATRONI}")
-            severity = Severity.WARNING if snapshot.fresh(host, PATRONI) else None
-            yield Observation(host, why, last_lines(snapshot, host, PATRONI), remedy, severity=severity)
+    for host in snapshot.connected_db_hosts:
+        why = snapshot.query_error(snapshot.ask.raft, host)
+        if (
+            why
+            and not _has_wrong_password(snapshot, host, why)
+            and _is_patroni_container_running(snapshot, host)
+        ):
+            remedy = snapshot.format_ssh_command(host, f"docker logs --tail 50 {PATRONI}")
+            severity = Severity.WARNING if snapshot.is_recently_started(host, PATRONI) else None
+            yield Observation(host, why, last_log_lines(snapshot, host, PATRONI), remedy, severity=severity)
 
 
-def no_quorum(snapshot: Snapshot) -> Iterable[Observation]:
+def check_quorum(snapshot: Snapshot) -> Iterable[Observation]:
     """Report that no reachable member is connected to a majority."""
-    seen = consensus(snapshot.facts, snapshot.context)
-    found = seen.answering
-    if not found or seen.quorate:
+    seen = raft_cluster_state(snapshot.facts, snapshot.context)
+    found = seen.responding_members
+    if not found or seen.hosts_with_quorum:
         return
-    names = members(snapshot)
-    away = {names.get(partner, partner) for status in found.values() for partner in status.away}
+    names = hosts_by_raft_address(snapshot)
+    away = {
+        names.get(partner, partner) for status in found.values() for partner in status.disconnected_partners
+    }
     lines = [
         f"{host}: term {status.term}, commit {status.commit_index}, connected to "
         + (", ".join(names.get(p, p) for p, there in status.partners.items() if there) or "no peers")
@@ -128,11 +137,11 @@ def no_quorum(snapshot: Snapshot) -> Iterable[Observation]:
     )
 
 
-def isolated(snapshot: Snapshot) -> Iterable[Observation]:
+def check_isolated_members(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the members that have no quorum while other members do."""
-    seen = consensus(snapshot.facts, snapshot.context)
-    others = ", ".join(seen.quorate)
-    for host, status in seen.answering.items():
+    seen = raft_cluster_state(snapshot.facts, snapshot.context)
+    others = ", ".join(seen.hosts_with_quorum)
+    for host, status in seen.responding_members.items():
         if others and not status.has_quorum:
             lines = tuple(
                 f"{p}: {'connected' if there else 'disconnected'}" for p, there in status.partners.items()
@@ -140,18 +149,18 @@ def isolated(snapshot: Snapshot) -> Iterable[Observation]:
             yield Observation(host, f"has no quorum, unlike {others}", lines)
 
 
-def unreachable(snapshot: Snapshot) -> Iterable[Observation]:
+def check_unreachable_members(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the members that a member with a quorum cannot reach.
 
     Two members that cannot reach each other are one fault, reported for the one that comes first in the inventory.
     """
     seers: dict[str, list[str]] = {}
-    for host in snapshot.db:
-        status = snapshot.raft(host)
+    for host in snapshot.connected_db_hosts:
+        status = snapshot.raft_status(host)
         for partner, there in (status.partners if status and status.has_quorum else {}).items():
             if not there:
                 seers.setdefault(partner, []).append(host)
-    names = members(snapshot)
+    names = hosts_by_raft_address(snapshot)
     missed = {names[partner]: hosts for partner, hosts in seers.items() if partner in names}
     addresses = {name: address for address, name in names.items()}
     order = snapshot.context.db_names
@@ -166,17 +175,19 @@ def unreachable(snapshot: Snapshot) -> Iterable[Observation]:
         yield Observation(
             name,
             f"{', '.join(hosts)} cannot reach this Raft member at {partner}{others}",
-            remedy=snapshot.on_host(hosts[0], f"timeout 3 bash -c '</dev/tcp/{partner.replace(':', '/')}'"),
+            remedy=snapshot.format_ssh_command(
+                hosts[0], f"timeout 3 bash -c '</dev/tcp/{partner.replace(':', '/')}'"
+            ),
             about=(name,),
         )
 
 
-def ghosts(snapshot: Snapshot) -> Iterable[Observation]:
+def check_members_not_in_inventory(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the members that are not in the inventory."""
-    names = members(snapshot)
+    names = hosts_by_raft_address(snapshot)
     seers: dict[str, list[str]] = {}
-    for host in snapshot.db:
-        status = snapshot.raft(host)
+    for host in snapshot.connected_db_hosts:
+        status = snapshot.raft_status(host)
         for partner in status.partners if status else ():
             if partner not in names:
                 seers.setdefault(partner, []).append(host)
@@ -201,11 +212,11 @@ def ghosts(snapshot: Snapshot) -> Iterable[Observation]:
         )
 
 
-def missing(snapshot: Snapshot) -> Iterable[Observation]:
+def check_missing_members(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the members whose peer list lacks a db host from the inventory."""
-    names = members(snapshot)
-    for host in snapshot.db:
-        status = snapshot.raft(host)
+    names = hosts_by_raft_address(snapshot)
+    for host in snapshot.connected_db_hosts:
+        status = snapshot.raft_status(host)
         if status is None:
             continue
         lacking = [name for address, name in names.items() if name != host and address not in status.partners]
@@ -213,7 +224,7 @@ def missing(snapshot: Snapshot) -> Iterable[Observation]:
             yield Observation(host, f"its member list lacks {', '.join(lacking)}", tuple(status.partners))
 
 
-def deprecated(snapshot: Snapshot) -> Iterable[Observation]:
+def report_raft_deprecation(snapshot: Snapshot) -> Iterable[Observation]:
     """Report that Patroni's authors have deprecated its Raft support."""
     yield Observation(
         CLUSTER, f"Patroni {snapshot.inventory.versions.patroni} with Raft as its consensus store"
@@ -227,7 +238,7 @@ CHECKS = (
         Severity.CRITICAL,
         "members with different passwords cannot communicate, so this node does not count toward the quorum",
         "{kbpg} diagnose --repair --host {host}",
-        password,
+        check_raft_password,
         explained_by=HOST_FAULT,
     ),
     Check(
@@ -237,7 +248,7 @@ CHECKS = (
         "a power loss can leave the log truncated or zeroed; Patroni then cannot start, and this node does not "
         "count toward the quorum. If the other members have a quorum, they have all of the log's contents",
         "{kbpg} diagnose --repair --host {host}",
-        damaged,
+        check_corrupt_raft_log,
         explained_by=(*HOST_FAULT, "raft-rebuild-unfinished"),
         part=PATRONI,
     ),
@@ -247,7 +258,7 @@ CHECKS = (
         Severity.CRITICAL,
         "this node does not count toward the quorum",
         "docker logs --tail 50 patroni",
-        silent,
+        check_raft_responding,
         explained_by=(*CONTAINER_FAULT, "raft-rebuild-unfinished", "patroni-silent"),
     ),
     Check(
@@ -258,8 +269,8 @@ CHECKS = (
         "of members is connected again",
         "{kbpg} raft status; restart or reconnect the unreachable hosts. As a last resort, if they are permanently "
         "gone and powered off (a primary there would keep running beside the new one): {kbpg} raft rebuild",
-        no_quorum,
-        explained_by=DOWN,
+        check_quorum,
+        explained_by=MEMBER_FAULT,
     ),
     Check(
         "raft-isolated",
@@ -267,8 +278,8 @@ CHECKS = (
         Severity.CRITICAL,
         "this node is isolated from the others: its view of the cluster is stale, and it cannot be promoted",
         "{kbpg} raft status",
-        isolated,
-        explained_by=DOWN,
+        check_isolated_members,
+        explained_by=MEMBER_FAULT,
     ),
     Check(
         "raft-unreachable",
@@ -276,8 +287,8 @@ CHECKS = (
         Severity.WARNING,
         "quorum is lost if another member fails",
         "{kbpg} raft status",
-        unreachable,
-        explained_by=(*DOWN, "raft-isolated", "raft-no-quorum"),
+        check_unreachable_members,
+        explained_by=(*MEMBER_FAULT, "raft-isolated", "raft-no-quorum"),
     ),
     Check(
         "raft-ghost",
@@ -285,7 +296,7 @@ CHECKS = (
         Severity.WARNING,
         "a member that no longer exists still counts toward the majority, so the next node failure may lose quorum",
         "{kbpg} raft remove-member ADDRESS:PORT",
-        ghosts,
+        check_members_not_in_inventory,
         explained_by=(),
     ),
     Check(
@@ -294,8 +305,8 @@ CHECKS = (
         Severity.WARNING,
         "the members disagree about the membership, and therefore about what a quorum is",
         "{kbpg} raft status",
-        missing,
-        explained_by=(*DOWN, "raft-no-quorum"),
+        check_missing_members,
+        explained_by=(*MEMBER_FAULT, "raft-no-quorum"),
     ),
     Check(
         "raft-deprecated",
@@ -303,7 +314,7 @@ CHECKS = (
         Severity.NOTICE,
         "Patroni's authors deprecated it in 3.0 and no longer maintain it; kbpg pins the versions it was tested with",
         "none needed; {kbpg} raft status shows the state of the members",
-        deprecated,
+        report_raft_deprecation,
         explained_by=(),
     ),
 )

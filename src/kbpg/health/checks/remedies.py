@@ -9,14 +9,14 @@ from typing import Any
 
 from kbpg.health.finding import Action, Repair
 from kbpg.health.snapshot import Snapshot
-from kbpg.services.layout import PATRONI, USER
+from kbpg.services.layout import CONTAINER_UID, PATRONI
 from kbpg.services.templates import sql_identifier
 
 EVIDENCE_LINES = 6
 
 
 @dataclass(frozen=True)
-class Cause:
+class LogSignature:
     """A finding id and the log messages that indicate it.
 
     The messages come from PostgreSQL 16 (xlogrecovery.c, walreceiver.c, walsender.c, slot.c, auth.c, miscinit.c) and
@@ -27,20 +27,20 @@ class Cause:
     pattern: re.Pattern[str]
 
 
-def _cause(id_: str, *texts: str) -> Cause:
-    return Cause(id_, re.compile("|".join(texts)))
+def _log_signature(id_: str, *texts: str) -> LogSignature:
+    return LogSignature(id_, re.compile("|".join(texts)))
 
 
-CAUSES = (
-    _cause("replica-no-checkpoint", r"could not locate (a valid|required) checkpoint record"),
-    _cause(
+REPLICA_FAILURE_SIGNATURES = (
+    _log_signature("replica-no-checkpoint", r"could not locate (a valid|required) checkpoint record"),
+    _log_signature(
         "replica-wal-removed",
         r"requested WAL segment \w+ has already been removed",
         r"can no longer get changes from replication slot",
         r"could not (receive data|start).*has been invalidated",
         r"This slot has been invalidated",
     ),
-    _cause(
+    _log_signature(
         "replica-diverged",
         r"requested timeline \d+ is not (a child of|in) this server's history",
         r"new timeline \d+ forked off current database system timeline",
@@ -51,24 +51,24 @@ CAUSES = (
         r"[Uu]nable to run pg_rewind",
         r"source and target cluster are (from different systems|on the same timeline)",
     ),
-    _cause(
+    _log_signature(
         "replica-foreign",
         r"database system identifier differs between the primary and standby",
         r"[Ss]ystem ID mismatch",
         r"belongs to a different cluster",
     ),
-    _cause(
+    _log_signature(
         "replica-password",
         r'password authentication failed for user "\w+"',
         r"no password supplied",
     ),
-    _cause("replica-slot-missing", r'replication slot "[^"]+" does not exist'),
-    _cause("data-permissions", r"has (invalid permissions|wrong ownership)", r"[Pp]ermission denied"),
-    _cause("disk-full", r"No space left on device"),
+    _log_signature("replica-slot-missing", r'replication slot "[^"]+" does not exist'),
+    _log_signature("data-permissions", r"has (invalid permissions|wrong ownership)", r"[Pp]ermission denied"),
+    _log_signature("disk-full", r"No space left on device"),
 )
 
 
-STUCK = re.compile(
+WAL_MISMATCH_PATTERN = re.compile(
     r"(?:record with incorrect prev-link|incorrect resource manager data checksum|invalid resource manager ID"
     r"|invalid magic number|unexpected pageaddr|invalid contrecord length).* at (?:LSN )?([0-9A-F]+/[0-9A-F]+)"
 )
@@ -80,11 +80,11 @@ the standby continues streaming from its position and receives records that do n
 """
 
 
-STREAMED = "started streaming WAL from primary"
+STREAMING_STARTED_MESSAGE = "started streaming WAL from primary"
 """What a standby logs when streaming starts (walreceiver.c). An error about removed WAL comes after this line."""
 
 
-RAFT_LOG_CODE = "pysyncobj/journal.py"
+RAFT_JOURNAL_SOURCE_FILE = "pysyncobj/journal.py"
 RAFT_LOG_DAMAGED = re.compile(
     r"ValueError: cannot mmap an empty file|struct\.error: unpack requires a buffer of \d+ bytes"
 )
@@ -94,11 +94,11 @@ The log is memory-mapped and never synced, so a power loss can leave it empty, t
 """
 TRACE_LINES = 4
 """Maximum distance in a traceback from the line that names a file to the error; source and markers are in between."""
-IN_A_ROUND = re.compile(r"INFO: (Lock owner|no action)")
+HA_LOOP_PATTERN = re.compile(r"INFO: (Lock owner|no action)")
 """What Patroni logs in its HA loop (ha.py), which shows that the preceding startup succeeded."""
 
 
-NO_WAY = "could not connect to the primary server"
+CONNECT_FAILED_MESSAGE = "could not connect to the primary server"
 
 
 @dataclass(frozen=True)
@@ -111,25 +111,25 @@ class BrokenReplica:
     evidence: tuple[str, ...]
 
 
-def replica(snapshot: Snapshot, host: str) -> BrokenReplica | None:
+def diagnose_replica(snapshot: Snapshot, host: str) -> BrokenReplica | None:
     """Return why the node is not streaming, or None if it is streaming, is the primary, or its state is unknown."""
-    leader, node = snapshot.leader, snapshot.node(host)
+    leader, node = snapshot.primary, snapshot.patroni_status(host)
     if leader is None or host == leader or node is None:
         return None
-    if host in snapshot.streaming:
+    if host in snapshot.streaming_replicas:
         return None
-    log = [line for line in snapshot.log(host, PATRONI) if line.strip()]
-    for index in range(len(log) - 1, len(log) - 1 - len(_since_streaming(log)), -1):
-        for cause in CAUSES:
+    log = [line for line in snapshot.container_log(host, PATRONI) if line.strip()]
+    for index in range(len(log) - 1, len(log) - 1 - len(_lines_since_streaming_started(log)), -1):
+        for cause in REPLICA_FAILURE_SIGNATURES:
             if cause.pattern.search(log[index]):
                 lines = log[max(0, index - 1) : index + EVIDENCE_LINES - 1]
-                return BrokenReplica(host, cause.id, message(log[index]), tuple(lines))
-    return _by_facts(snapshot, host, leader, log)
+                return BrokenReplica(host, cause.id, strip_log_prefix(log[index]), tuple(lines))
+    return _infer_replica_failure(snapshot, host, leader, log)
 
 
-def _by_facts(snapshot: Snapshot, host: str, leader: str, log: list[str]) -> BrokenReplica:
+def _infer_replica_failure(snapshot: Snapshot, host: str, leader: str, log: list[str]) -> BrokenReplica:
     slot = slot_name(host)
-    rows = snapshot.facts.known(snapshot.ask.views.slots, leader)
+    rows = snapshot.facts.get_or_none(snapshot.ask.views.slots, leader)
     slots = {str(row[0]): row for row in rows or ()}
     tail = tuple(log[-EVIDENCE_LINES:])
     if rows is not None and slot not in slots:
@@ -138,41 +138,41 @@ def _by_facts(snapshot: Snapshot, host: str, leader: str, log: list[str]) -> Bro
         return BrokenReplica(
             host, "replica-wal-removed", f'the WAL retained by slot "{slot}" has been removed', tail
         )
-    mine, its = snapshot.node(host), snapshot.node(leader)
+    mine, its = snapshot.patroni_status(host), snapshot.patroni_status(leader)
     if mine and its and mine.timeline > its.timeline > 0:
         said = f"it is on timeline {mine.timeline}, but {leader} is on timeline {its.timeline}"
         return BrokenReplica(host, "replica-diverged", said, tail)
-    since = _since_streaming(log)
-    failed = [line for line in since if NO_WAY in line]
+    since = _lines_since_streaming_started(log)
+    failed = [line for line in since if CONNECT_FAILED_MESSAGE in line]
     if failed:  # without a connection, an invalid record at the end of the received WAL is normal
-        return BrokenReplica(host, "", message(failed[-1]), tail)
-    return _stuck(host, since) or BrokenReplica(host, "", "", tail)
+        return BrokenReplica(host, "", strip_log_prefix(failed[-1]), tail)
+    return _detect_diverged_wal(host, since) or BrokenReplica(host, "", "", tail)
 
 
-def _since_streaming(log: list[str]) -> list[str]:
+def _lines_since_streaming_started(log: list[str]) -> list[str]:
     """Return the lines logged since streaming last started; earlier errors no longer apply."""
-    last = max((index for index, line in enumerate(log) if STREAMED in line), default=-1)
+    last = max((index for index, line in enumerate(log) if STREAMING_STARTED_MESSAGE in line), default=-1)
     return log[last + 1 :]
 
 
-def _stuck(host: str, log: list[str]) -> BrokenReplica | None:
+def _detect_diverged_wal(host: str, log: list[str]) -> BrokenReplica | None:
     """Detect a standby that can connect to the primary but whose WAL has diverged from it."""
-    found = [(match[1], line) for line in log if (match := STUCK.search(line))]
+    found = [(match[1], line) for line in log if (match := WAL_MISMATCH_PATTERN.search(line))]
     if len(found) < 2 or len({place for place, _ in found}) > 1:
         return None
-    said = f"its WAL has diverged from the primary's: {message(found[-1][1])}"
+    said = f"its WAL has diverged from the primary's: {strip_log_prefix(found[-1][1])}"
     return BrokenReplica(host, "replica-diverged", said, tuple(line for _, line in found[-EVIDENCE_LINES:]))
 
 
-def damaged_raft_log(snapshot: Snapshot, host: str) -> tuple[str, tuple[str, ...]] | None:
+def find_raft_log_error(snapshot: Snapshot, host: str) -> tuple[str, tuple[str, ...]] | None:
     """Return the error and traceback if Patroni's last start failed on an unreadable Raft log, otherwise None."""
-    log = [line for line in snapshot.log(host, PATRONI) if line.strip()]
+    log = [line for line in snapshot.container_log(host, PATRONI) if line.strip()]
     for index in range(len(log) - 1, -1, -1):
         if RAFT_LOG_DAMAGED.search(log[index]):
             first = max(0, index - TRACE_LINES)
-            named = [at for at in range(first, index) if RAFT_LOG_CODE in log[at]]
-            return (message(log[index]), tuple(log[named[-1] : index + 1])) if named else None
-        if IN_A_ROUND.search(log[index]):
+            named = [at for at in range(first, index) if RAFT_JOURNAL_SOURCE_FILE in log[at]]
+            return (strip_log_prefix(log[index]), tuple(log[named[-1] : index + 1])) if named else None
+        if HA_LOOP_PATTERN.search(log[index]):
             return None
     return None
 
@@ -180,14 +180,14 @@ def damaged_raft_log(snapshot: Snapshot, host: str) -> tuple[str, tuple[str, ...
 def slot_name(member: str) -> str:
     """Return a member's replication slot name (slot_name_from_member_name in patroni/dcs/__init__.py)."""
 
-    def replaced(found: re.Match[str]) -> str:
+    def escape_char(found: re.Match[str]) -> str:
         char = found[0]
         return "_" if char in "-." else f"u{ord(char):04d}"
 
-    return re.sub("[^a-z0-9_]", replaced, member.lower())[:63]
+    return re.sub("[^a-z0-9_]", escape_char, member.lower())[:63]
 
 
-def message(line: str) -> str:
+def strip_log_prefix(line: str) -> str:
     """Return a log line's message without its timestamp, process id and level."""
     found = re.search(r"(?:FATAL|ERROR|PANIC|LOG|WARNING|CRITICAL|INFO|DETAIL|HINT):\s+(.*)", line)
     return (found[1] if found else line).strip()
@@ -196,21 +196,22 @@ def message(line: str) -> str:
 # --- Remedy commands and repairs ---
 
 
-def psql(snapshot: Snapshot, host: str, *queries: str) -> str:
+def format_psql_command(snapshot: Snapshot, host: str, *queries: str) -> str:
     """Return a command that runs the queries on the host's PostgreSQL over the Unix socket, without a password."""
     user = snapshot.inventory.cluster.superuser
-    asked = " ".join(f"-c {in_shell(query)}" for query in queries)
-    return snapshot.on_host(
-        host, f"docker exec --user {USER} {PATRONI} psql -h /var/run/postgresql -U {user} -d postgres {asked}"
+    asked = " ".join(f"-c {quote_for_shell(query)}" for query in queries)
+    return snapshot.format_ssh_command(
+        host,
+        f"docker exec --user {CONTAINER_UID} {PATRONI} psql -h /var/run/postgresql -U {user} -d postgres {asked}",
     )
 
 
-def in_shell(text: str) -> str:
+def quote_for_shell(text: str) -> str:
     """Quote text as one shell word, using double quotes unless it contains characters that are special in them."""
     return shlex.quote(text) if re.search(r'[$`"\\!\n]', text) else f'"{text}"'
 
 
-def clone(host: str, leader: str) -> Repair:
+def reinit_replica_repair(host: str, leader: str) -> Repair:
     return Repair(
         Action.REINITIALIZE,
         host,
@@ -223,7 +224,7 @@ def clone(host: str, leader: str) -> Repair:
 # --- Parameters set with ALTER SYSTEM, which silently override kbpg and Patroni on one node ---
 
 
-COMMAND_LINE = frozenset(
+COMMAND_LINE_PARAMETERS = frozenset(
     {
         "cluster_name",
         "hot_standby",
@@ -244,24 +245,26 @@ COMMAND_LINE = frozenset(
 patroni/postgresql/config.py)."""
 
 
-def overridden(snapshot: Snapshot, host: str) -> dict[str, tuple[str, bool]]:
+def alter_system_settings(snapshot: Snapshot, host: str) -> dict[str, tuple[str, bool]]:
     """Return the effective settings in the node's postgresql.auto.conf: value, and whether it needs a restart."""
-    rows = snapshot.facts.known(snapshot.ask.views.overridden, host) or ()
+    rows = snapshot.facts.get_or_none(snapshot.ask.views.overridden, host) or ()
     return {
         str(name): (str(value), context == "postmaster")
         for name, value, context in rows
-        if name not in COMMAND_LINE
+        if name not in COMMAND_LINE_PARAMETERS
     }
 
 
-def reset(snapshot: Snapshot, host: str, name: str) -> dict[str, Any]:
+def reset_parameter_remedy(snapshot: Snapshot, host: str, name: str) -> dict[str, Any]:
     """Return the remedy and repair that reset an ALTER SYSTEM setting on the node to Patroni's value."""
-    _, restart = overridden(snapshot, host)[name]
+    _, restart = alter_system_settings(snapshot, host)[name]
     again = ", and restart PostgreSQL there through Patroni" if restart else ""
-    leads = "causes a switchover: clients of the primary reconnect" if host == snapshot.leader else ""
+    leads = "causes a switchover: clients of the primary reconnect" if host == snapshot.primary else ""
     return {
-        "remedy": psql(snapshot, host, f"alter system reset {_parameter(name)}", "select pg_reload_conf()")
-        + (f", then {_restart(snapshot, host)}" if restart else ""),
+        "remedy": format_psql_command(
+            snapshot, host, f"alter system reset {_quote_parameter_name(name)}", "select pg_reload_conf()"
+        )
+        + (f", then {_format_restart_command(snapshot, host)}" if restart else ""),
         "repair": Repair(
             Action.RESET_PARAMETER,
             host,
@@ -272,24 +275,30 @@ def reset(snapshot: Snapshot, host: str, name: str) -> dict[str, Any]:
     }
 
 
-def _parameter(name: str) -> str:
+def _quote_parameter_name(name: str) -> str:
     """Quote a parameter name for SQL, unless quotes are unnecessary."""
     return name if re.fullmatch(r"[a-z_][a-z0-9_]*(\.[a-z_][a-z0-9_]*)?", name) else sql_identifier(name)
 
 
-def _restart(snapshot: Snapshot, host: str) -> str:
+def _format_restart_command(snapshot: Snapshot, host: str) -> str:
     name = snapshot.inventory.cluster.name
-    return snapshot.on_host(host, f"docker exec {PATRONI} patronictl restart {name} {host} --force")
+    return snapshot.format_ssh_command(
+        host, f"docker exec {PATRONI} patronictl restart {name} {host} --force"
+    )
 
 
 # --- Primaries ---
 
 
-def leading(snapshot: Snapshot) -> list[str]:
+def acting_primaries(snapshot: Snapshot) -> list[str]:
     """Return the nodes that report themselves as the primary or accept writes."""
-    return [host for host in snapshot.db if host in snapshot.leaders or _writable(snapshot, host)]
+    return [
+        host
+        for host in snapshot.connected_db_hosts
+        if host in snapshot.primaries or _accepts_writes(snapshot, host)
+    ]
 
 
-def _writable(snapshot: Snapshot, host: str) -> bool:
-    rows = snapshot.facts.known(snapshot.ask.views.node, host)
+def _accepts_writes(snapshot: Snapshot, host: str) -> bool:
+    rows = snapshot.facts.get_or_none(snapshot.ask.views.node, host)
     return bool(rows) and rows is not None and rows[0][0] is False

@@ -6,44 +6,50 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from kbpg.engine.model import CLUSTER
-from kbpg.health.check import CONTAINER_FAULT, HOST_FAULT, LEADERLESS, Check, Observation
-from kbpg.health.checks.remedies import BrokenReplica, clone, psql, replica, slot_name
+from kbpg.health.check import CONTAINER_FAULT, HOST_FAULT, NO_SINGLE_PRIMARY, Check, Observation
+from kbpg.health.checks.remedies import (
+    BrokenReplica,
+    diagnose_replica,
+    format_psql_command,
+    reinit_replica_repair,
+    slot_name,
+)
 from kbpg.health.finding import Action, Repair, Severity
 from kbpg.health.snapshot import Snapshot
-from kbpg.inventory.document import human_size
+from kbpg.inventory.document import format_exact_size
 from kbpg.resources.patroni import DynamicConfig
 from kbpg.services.layout import PATRONI
-from kbpg.services.patroni import CREATING, hosts_by_member
+from kbpg.services.patroni import CLONING_STATE, hosts_by_member
 from kbpg.services.templates import sql_literal
 
 # --- Lag, synchronous standbys and slots ---
 
 
-def lagging(snapshot: Snapshot) -> Iterable[Observation]:
+def check_replication_lag(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the replicas whose lag exceeds the limit of the proxies, or the limit for a failover."""
-    leader, limit = snapshot.leader, snapshot.inventory.haproxy.replica_max_lag
+    leader, limit = snapshot.primary, snapshot.inventory.haproxy.replica_max_lag
     if snapshot.inventory.cluster.synchronous == "off":
         limit = min(limit, snapshot.inventory.timers.maximum_lag_on_failover)
-    rows = snapshot.facts.known(snapshot.ask.views.streaming, leader) if leader else None
-    hosts = hosts_by_member(snapshot.facts, snapshot.ask.node, snapshot.db)
+    rows = snapshot.facts.get_or_none(snapshot.ask.views.streaming, leader) if leader else None
+    hosts = hosts_by_member(snapshot.facts, snapshot.ask.node, snapshot.connected_db_hosts)
     for member, state, _, lag in rows or ():
         name = hosts.get(member)
         if state == "streaming" and isinstance(lag, int) and lag > limit and name:
             yield Observation(
                 name,
-                f"{lag:,} bytes behind {leader}, more than {human_size(limit)}",
+                f"{lag:,} bytes behind {leader}, more than {format_exact_size(limit)}",
                 (f"replay lag of {name} as reported by {leader}",),
             )
 
 
-def replay_paused(snapshot: Snapshot) -> Iterable[Observation]:
-    for host in snapshot.db:
-        rows = snapshot.facts.known(snapshot.ask.views.node, host)
+def check_replay_paused(snapshot: Snapshot) -> Iterable[Observation]:
+    for host in snapshot.connected_db_hosts:
+        rows = snapshot.facts.get_or_none(snapshot.ask.views.node, host)
         if rows and rows[0][0] and rows[0][4]:
             yield Observation(
                 host,
                 "WAL replay is paused",
-                remedy=psql(snapshot, host, "select pg_wal_replay_resume()"),
+                remedy=format_psql_command(snapshot, host, "select pg_wal_replay_resume()"),
                 repair=Repair(
                     Action.RESUME_REPLAY,
                     host,
@@ -53,20 +59,20 @@ def replay_paused(snapshot: Snapshot) -> Iterable[Observation]:
             )
 
 
-def dropping(slot: str) -> str:
+def drop_slot_sql(slot: str) -> str:
     return f"select pg_drop_replication_slot({sql_literal(slot).strip()})"
 
 
-def no_synchronous(snapshot: Snapshot) -> Iterable[Observation]:
+def check_synchronous_standby(snapshot: Snapshot) -> Iterable[Observation]:
     """Report that there is no synchronous standby although the inventory requires one."""
-    leader, wanted = snapshot.leader, snapshot.inventory.cluster.synchronous
-    node = snapshot.node(leader) if leader else None
+    leader, wanted = snapshot.primary, snapshot.inventory.cluster.synchronous
+    node = snapshot.patroni_status(leader) if leader else None
     if leader is None or node is None or wanted == "off":
         return
     if any(each.sync_state in ("sync", "quorum") and each.state == "streaming" for each in node.replicas):
         return
-    names, _, _ = snapshot.settings(leader).get("synchronous_standby_names", ("unknown", "", False))
-    changed = any(True for _ in snapshot.differing(DynamicConfig))
+    names, _, _ = snapshot.postgres_settings(leader).get("synchronous_standby_names", ("unknown", "", False))
+    changed = any(True for _ in snapshot.drifted_resources(DynamicConfig))
     stalls = ", so writes are blocked" if wanted == "strict" else ""
     yield Observation(
         CLUSTER,
@@ -80,24 +86,24 @@ def no_synchronous(snapshot: Snapshot) -> Iterable[Observation]:
     )
 
 
-def stale_slots(snapshot: Snapshot) -> Iterable[Observation]:
+def check_unused_slots(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the inactive physical slots that retain WAL and belong to no member.
 
     Permanent slots in Patroni's configuration (`slots`) are skipped. Patroni drops unknown slots itself, except those
     in `ignore_slots` and, for a time, those of members that have left (`_drop_incorrect_slots` in
     patroni/postgresql/slots.py). It would recreate one of the latter immediately if it were dropped.
     """
-    leader = snapshot.leader
+    leader = snapshot.primary
     ours = {slot_name(name) for name in snapshot.context.db_names}
-    rows = snapshot.facts.known(snapshot.ask.views.slots, leader) if leader else None
-    config = (snapshot.facts.known(snapshot.ask.config, leader) if leader else None) or {}
+    rows = snapshot.facts.get_or_none(snapshot.ask.views.slots, leader) if leader else None
+    config = (snapshot.facts.get_or_none(snapshot.ask.config, leader) if leader else None) or {}
     ours |= set(config.get("slots") or ())
     lasts = int(config.get("member_slots_ttl") or 0)
     for name, kind, active, status, kept in rows or ():
         if not leader or active or name in ours or kind != "physical":
             continue
-        keeps = f"retains {human_size(int(kept or 0))} of WAL ({status})"
-        if lasts and not _ignored(str(name), config.get("ignore_slots") or ()):
+        keeps = f"retains {format_exact_size(int(kept or 0))} of WAL ({status})"
+        if lasts and not _matches_ignore_slots(str(name), config.get("ignore_slots") or ()):
             yield Observation(
                 leader,
                 f'slot "{name}" belongs to a member that has left, and {keeps}',
@@ -110,12 +116,12 @@ def stale_slots(snapshot: Snapshot) -> Iterable[Observation]:
         yield Observation(
             leader,
             f'slot "{name}" is unused and {keeps}',
-            remedy=psql(snapshot, leader, dropping(str(name))),
+            remedy=format_psql_command(snapshot, leader, drop_slot_sql(str(name))),
             subject=str(name),
         )
 
 
-def _ignored(slot: str, matchers: Iterable[Mapping[str, Any]]) -> bool:
+def _matches_ignore_slots(slot: str, matchers: Iterable[Mapping[str, Any]]) -> bool:
     """Return whether `ignore_slots` matches this physical slot (`ignore_replication_slot` in Patroni's slots.py)."""
     return any(
         each.get("name") in (None, slot)
@@ -133,7 +139,7 @@ REPLICATION_CHECKS = (
         "the proxies remove it from the read-only port, and after a failover it must replay this much WAL; a query "
         "on the replica can delay replay for up to max_standby_streaming_delay (30 s)",
         "{kbpg} status --watch",
-        lagging,
+        check_replication_lag,
         explained_by=(*HOST_FAULT, "replica-replay-paused"),
     ),
     Check(
@@ -142,7 +148,7 @@ REPLICATION_CHECKS = (
         Severity.WARNING,
         "the replica receives WAL but does not apply it: queries return stale data, and its disk fills up",
         "select pg_wal_replay_resume()",
-        replay_paused,
+        check_replay_paused,
     ),
     Check(
         "synchronous-missing",
@@ -150,7 +156,7 @@ REPLICATION_CHECKS = (
         Severity.CRITICAL,
         "new commits exist only on the primary, and are lost if the primary is lost",
         "{kbpg} status",
-        no_synchronous,
+        check_synchronous_standby,
         explained_by=("raft-rebuild-unfinished",),
     ),
     Check(
@@ -159,7 +165,7 @@ REPLICATION_CHECKS = (
         Severity.WARNING,
         "it prevents the primary from removing WAL, which can fill the disk",
         "select pg_drop_replication_slot('SLOT')",
-        stale_slots,
+        check_unused_slots,
     ),
 )
 
@@ -167,7 +173,7 @@ REPLICATION_CHECKS = (
 # --- Replicas that are not streaming ---
 
 
-NAMED = (
+KNOWN_CAUSES = (
     "replica-no-checkpoint",
     "replica-wal-removed",
     "replica-diverged",
@@ -175,9 +181,9 @@ NAMED = (
     "replica-password",
     "replica-slot-missing",
 )
-CLONED = frozenset({"replica-no-checkpoint", "replica-wal-removed", "replica-diverged"})
+CAUSES_NEEDING_REINIT = frozenset({"replica-no-checkpoint", "replica-wal-removed", "replica-diverged"})
 """Causes that only reinitializing the replica can fix."""
-EXPLAINED = (
+REPLICA_HOST_FAULT = (
     *CONTAINER_FAULT,
     "patroni-silent",
     "data-permissions",
@@ -187,27 +193,27 @@ EXPLAINED = (
 )
 
 
-def because(cause: str) -> Callable[[Snapshot], Iterable[Observation]]:
+def streaming_check_for_cause(cause: str) -> Callable[[Snapshot], Iterable[Observation]]:
     """Return a check for replicas that are not streaming for this cause."""
 
-    def examine(snapshot: Snapshot) -> Iterable[Observation]:
-        for host in snapshot.db:
-            found = replica(snapshot, host)
-            if found and found.cause == cause and not _catching_up(snapshot, host):
-                leader = snapshot.leader or ""
-                full = no_room(snapshot, leader) if cause == "replica-slot-missing" else None
+    def check_replicas(snapshot: Snapshot) -> Iterable[Observation]:
+        for host in snapshot.connected_db_hosts:
+            found = diagnose_replica(snapshot, host)
+            if found and found.cause == cause and not _is_catching_up_from_archive(snapshot, host):
+                leader = snapshot.primary or ""
+                full = diagnose_slot_exhaustion(snapshot, leader) if cause == "replica-slot-missing" else None
                 yield Observation(
                     host,
                     f"is not streaming from {leader}: {found.said}",
                     (*found.evidence, full[0]) if full else found.evidence,
                     full[1] if full else "",
-                    repair=None if full else _repair(snapshot, found, leader),
+                    repair=None if full else _choose_replica_repair(snapshot, found, leader),
                 )
 
-    return examine
+    return check_replicas
 
 
-def _catching_up(snapshot: Snapshot, host: str) -> bool:
+def _is_catching_up_from_archive(snapshot: Snapshot, host: str) -> bool:
     """Return whether the backup agent is fetching archived WAL for this replica.
 
     Its log then looks like that of a broken replica, but a re-clone or restart would only set it back.
@@ -216,12 +222,12 @@ def _catching_up(snapshot: Snapshot, host: str) -> bool:
     return state is not None and state.archive.catching_up
 
 
-def wal_removed(snapshot: Snapshot) -> Iterable[Observation]:
+def check_required_wal_removed(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the replicas that need WAL which the primary has removed."""
-    yield from because("replica-wal-removed")(snapshot)
-    for host in snapshot.db:
-        found = replica(snapshot, host)
-        if found and _catching_up(snapshot, host):
+    yield from streaming_check_for_cause("replica-wal-removed")(snapshot)
+    for host in snapshot.connected_db_hosts:
+        found = diagnose_replica(snapshot, host)
+        if found and _is_catching_up_from_archive(snapshot, host):
             yield Observation(
                 host,
                 "is catching up from the WAL archive",
@@ -232,28 +238,28 @@ def wal_removed(snapshot: Snapshot) -> Iterable[Observation]:
             )
 
 
-def no_room(snapshot: Snapshot, leader: str) -> tuple[str, str] | None:
+def diagnose_slot_exhaustion(snapshot: Snapshot, leader: str) -> tuple[str, str] | None:
     """Return the evidence and remedy if all replication slots are in use, or None if one can be created."""
-    rows = snapshot.facts.known(snapshot.ask.views.slots, leader) or ()
-    most = snapshot.settings(leader).get("max_replication_slots", ("", "", False))[0]
+    rows = snapshot.facts.get_or_none(snapshot.ask.views.slots, leader) or ()
+    most = snapshot.postgres_settings(leader).get("max_replication_slots", ("", "", False))[0]
     if not most.isdigit() or len(rows) < int(most):
         return None
     ours = {slot_name(name) for name in snapshot.context.db_names}
     idle = [str(name) for name, _, active, *_ in rows if not active and name not in ours]
-    drop = [dropping(name) for name in idle[:1]]
+    drop = [drop_slot_sql(name) for name in idle[:1]]
     names = ", ".join(str(row[0]) for row in rows)
     return (
         f"all {most} replication slots on {leader} are in use: {names}",
-        psql(snapshot, leader, *drop)
+        format_psql_command(snapshot, leader, *drop)
         if drop
         else "raise max_replication_slots in the inventory, then {kbpg} apply-all",
     )
 
 
-def _repair(snapshot: Snapshot, found: BrokenReplica, leader: str) -> Repair | None:
+def _choose_replica_repair(snapshot: Snapshot, found: BrokenReplica, leader: str) -> Repair | None:
     host = found.host
-    if found.cause in CLONED and _same_system(snapshot, host, leader):
-        return clone(host, leader)
+    if found.cause in CAUSES_NEEDING_REINIT and _has_same_system_identifier(snapshot, host, leader):
+        return reinit_replica_repair(host, leader)
     if found.cause == "replica-slot-missing":
         slot = slot_name(host)
         will = f'create the replication slot "{slot}" on {leader}'
@@ -265,31 +271,36 @@ def _repair(snapshot: Snapshot, found: BrokenReplica, leader: str) -> Repair | N
     return None
 
 
-def _same_system(snapshot: Snapshot, host: str, leader: str) -> bool:
+def _has_same_system_identifier(snapshot: Snapshot, host: str, leader: str) -> bool:
     """Return whether `leader` is confirmed as the primary and the replica reports no other system identifier."""
-    mine, its = snapshot.node(host), snapshot.node(leader)
-    if mine is None or its is None or not its.leads or not its.system_identifier:
+    mine, its = snapshot.patroni_status(host), snapshot.patroni_status(leader)
+    if mine is None or its is None or not its.is_primary or not its.system_identifier:
         return False
     return mine.system_identifier in ("", its.system_identifier)
 
 
-def not_streaming(snapshot: Snapshot) -> Iterable[Observation]:
+def check_replicas_streaming(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the replicas that are not streaming and whose log shows no known cause."""
-    for host in snapshot.db:
-        found, node = replica(snapshot, host), snapshot.node(host)
-        if found is None or node is None or found.cause in NAMED or _catching_up(snapshot, host):
+    for host in snapshot.connected_db_hosts:
+        found, node = diagnose_replica(snapshot, host), snapshot.patroni_status(host)
+        if (
+            found is None
+            or node is None
+            or found.cause in KNOWN_CAUSES
+            or _is_catching_up_from_archive(snapshot, host)
+        ):
             continue
-        if node.state == CREATING:
+        if node.state == CLONING_STATE:
             seen = "is being cloned from the primary"
             yield Observation(host, seen, found.evidence, "{kbpg} status", severity=Severity.WARNING)
         else:
             yield Observation(
                 host,
-                f"is not streaming from {snapshot.leader} (Patroni reports `{node.state}`)"
+                f"is not streaming from {snapshot.primary} (Patroni reports `{node.state}`)"
                 + (f": {found.said}" if found.said else ""),
                 found.evidence,
-                _reach(snapshot, host) if found.said else "",
-                severity=Severity.WARNING if snapshot.fresh(host, PATRONI) else None,
+                _format_tcp_test_command(snapshot, host) if found.said else "",
+                severity=Severity.WARNING if snapshot.is_recently_started(host, PATRONI) else None,
                 repair=Repair(
                     Action.RESTART_PATRONI,
                     host,
@@ -299,32 +310,32 @@ def not_streaming(snapshot: Snapshot) -> Iterable[Observation]:
             )
 
 
-def _reach(snapshot: Snapshot, host: str) -> str:
+def _format_tcp_test_command(snapshot: Snapshot, host: str) -> str:
     """Return a command that tests the TCP connection from the replica to the primary's PostgreSQL."""
-    address = snapshot.inventory.host(snapshot.leader or host).address
+    address = snapshot.inventory.host(snapshot.primary or host).address
     port = snapshot.inventory.ports.postgresql
-    return snapshot.on_host(host, f"timeout 3 bash -c '</dev/tcp/{address}/{port}'")
+    return snapshot.format_ssh_command(host, f"timeout 3 bash -c '</dev/tcp/{address}/{port}'")
 
 
-REPAIR = "{kbpg} diagnose --repair --host {host}"
+REPAIR_COMMAND = "{kbpg} diagnose --repair --host {host}"
 STREAMING_CHECKS = (
     Check(
         "replica-no-checkpoint",
         "no valid checkpoint record",
         Severity.CRITICAL,
         "this replica's data is corrupt or incompletely copied, so PostgreSQL cannot start; it must be reinitialized",
-        REPAIR,
-        because("replica-no-checkpoint"),
-        explained_by=(*EXPLAINED, *LEADERLESS),
+        REPAIR_COMMAND,
+        streaming_check_for_cause("replica-no-checkpoint"),
+        explained_by=(*REPLICA_HOST_FAULT, *NO_SINGLE_PRIMARY),
     ),
     Check(
         "replica-diverged",
         "replica has diverged from the primary",
         Severity.CRITICAL,
         "this replica has WAL that the primary lacks, so it cannot follow; it must be rewound or reinitialized",
-        REPAIR,
-        because("replica-diverged"),
-        explained_by=(*EXPLAINED, *LEADERLESS),
+        REPAIR_COMMAND,
+        streaming_check_for_cause("replica-diverged"),
+        explained_by=(*REPLICA_HOST_FAULT, *NO_SINGLE_PRIMARY),
     ),
     Check(
         "replica-wal-removed",
@@ -332,9 +343,9 @@ STREAMING_CHECKS = (
         Severity.CRITICAL,
         "with backups configured, the replica catches up from the WAL archive automatically; without them, or if "
         "the archive lacks that WAL too, it must be cloned again",
-        REPAIR,
-        wal_removed,
-        explained_by=(*EXPLAINED, *LEADERLESS),
+        REPAIR_COMMAND,
+        check_required_wal_removed,
+        explained_by=(*REPLICA_HOST_FAULT, *NO_SINGLE_PRIMARY),
     ),
     Check(
         "replica-foreign",
@@ -342,8 +353,8 @@ STREAMING_CHECKS = (
         Severity.CRITICAL,
         "its system identifier differs from the primary's; kbpg does not delete another cluster's data",
         "{kbpg} step 01 --limit {host}",
-        because("replica-foreign"),
-        explained_by=(*EXPLAINED, "identity-differs"),
+        streaming_check_for_cause("replica-foreign"),
+        explained_by=(*REPLICA_HOST_FAULT, "identity-differs"),
     ),
     Check(
         "replica-password",
@@ -351,17 +362,17 @@ STREAMING_CHECKS = (
         Severity.CRITICAL,
         "the replica cannot log in to the primary, so it receives no WAL",
         "{kbpg} step 02",
-        because("replica-password"),
-        explained_by=(*EXPLAINED, "role-password", "role-missing"),
+        streaming_check_for_cause("replica-password"),
+        explained_by=(*REPLICA_HOST_FAULT, "role-password", "role-missing"),
     ),
     Check(
         "replica-slot-missing",
         "replication slot missing",
         Severity.CRITICAL,
         "the replica requests a slot that does not exist on the primary, so it receives no WAL",
-        REPAIR,
-        because("replica-slot-missing"),
-        explained_by=(*EXPLAINED, *LEADERLESS),
+        REPAIR_COMMAND,
+        streaming_check_for_cause("replica-slot-missing"),
+        explained_by=(*REPLICA_HOST_FAULT, *NO_SINGLE_PRIMARY),
     ),
     Check(
         "replica-not-streaming",
@@ -369,10 +380,10 @@ STREAMING_CHECKS = (
         Severity.CRITICAL,
         "this replica is falling behind, and promoting it would lose the commits that it has not received",
         "{kbpg} diagnose --repair --host {host}",
-        not_streaming,
+        check_replicas_streaming,
         explained_by=(
-            *EXPLAINED,
-            *LEADERLESS,
+            *REPLICA_HOST_FAULT,
+            *NO_SINGLE_PRIMARY,
             "postgres-down",
             "disk-full",
             "raft-password",

@@ -11,26 +11,26 @@ from kbpg.resources.container import Container
 from kbpg.services.docker import PROMETHEUS_CONTAINERS
 
 
-def senders(snapshot: Snapshot) -> Iterable[Observation]:
+def check_alerting_containers(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the Prometheus and Alertmanager containers that are missing, stopped, or differ from the inventory."""
-    for _, found in snapshot.differing(Container):
+    for _, found in snapshot.drifted_resources(Container):
         name, host = found.placed.resource.id.removeprefix("container:"), found.placed.place
         if found.change and name in PROMETHEUS_CONTAINERS.names:
             will = f"start the container {name} on {host} as configured in the inventory"
             repair = Repair(Action.APPLY_STEP, host, will, parameters={"step": "08"})
-            lines = tuple(found.change.lines())
+            lines = tuple(found.change.diff_lines())
             text = f"the container {name} is not in the expected state: {lines[0]}"
             yield Observation(host, text, lines, repair=repair, subject=name)
 
 
-ALARM_CHECKS = (
+ALERTING_CHECKS = (
     Check(
         "prometheus-container",
         "Prometheus or Alertmanager is not running as configured",
         Severity.WARNING,
         "no alerts are sent, and no metrics are stored",
         "{kbpg} step 08 --limit {host}",
-        senders,
+        check_alerting_containers,
         explained_by=HOST_FAULT,
     ),
 )

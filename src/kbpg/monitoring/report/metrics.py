@@ -6,12 +6,12 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 
-from kbpg.drills.measurements import Measured
-from kbpg.health.checks.hosts import certificate_ends
+from kbpg.drills.measurements import DrillMeasurement
+from kbpg.health.checks.hosts import certificate_expiry_times
 from kbpg.health.diagnose import Diagnosis
 from kbpg.health.snapshot import Snapshot
 from kbpg.health.status import BackupSummary
-from kbpg.inventory.prediction import recovery_times
+from kbpg.inventory.prediction import predict_recovery_times
 from kbpg.secret import Mask
 
 Labels = Mapping[str, str]
@@ -26,27 +26,29 @@ class Metric:
     samples: tuple[tuple[Labels, float], ...]
 
 
-def text(metrics: Iterable[Metric], mask: Mask) -> str:
+def render_metrics(metrics: Iterable[Metric], mask: Mask) -> str:
     """Render the metrics, omitting those without samples. `mask` hides secrets in label values."""
-    return "".join(line for metric in metrics if metric.samples for line in _lines(metric, mask))
+    return "".join(
+        line for metric in metrics if metric.samples for line in _format_metric_lines(metric, mask)
+    )
 
 
-def _lines(metric: Metric, mask: Mask) -> Iterator[str]:
+def _format_metric_lines(metric: Metric, mask: Mask) -> Iterator[str]:
     yield f"# HELP {metric.name} {metric.about}\n"
     yield f"# TYPE {metric.name} gauge\n"
     # Duplicate label sets would make Prometheus drop a sample, or the whole scrape
     samples = {tuple(labels.items()): value for labels, value in metric.samples}
     for labels, value in samples.items():
-        pairs = ",".join(f'{name}="{_escaped(mask(label))}"' for name, label in labels)
+        pairs = ",".join(f'{name}="{_escape_label_value(mask(label))}"' for name, label in labels)
         yield f"{metric.name}{f'{{{pairs}}}' if pairs else ''} {value:.15g}\n"
 
 
-def _escaped(label: str) -> str:
+def _escape_label_value(label: str) -> str:
     return label.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")
 
 
-def of_diagnosis(
-    diagnosis: Diagnosis, snapshot: Snapshot, measured: Mapping[str, Measured], *, finished: float
+def metrics_from_diagnosis(
+    diagnosis: Diagnosis, snapshot: Snapshot, measured: Mapping[str, DrillMeasurement], *, finished: float
 ) -> list[Metric]:
     """Return the metrics of a diagnosis completed at `finished`; `measured` are the latest drill results by fault.
 
@@ -77,19 +79,22 @@ def of_diagnosis(
             "Seconds between health checks (monitoring.check_every).",
             (({}, monitoring.check_every),) if monitoring else (),
         ),
-        *_of_backups(snapshot),
+        *_backup_metrics(snapshot),
         Metric(
             "kbpg_certificate_expires_seconds",
             "Expiry time of a certificate: the CA's (ca), kbpg's own (kbpg), or a host's.",
-            tuple(({"name": name}, ends.timestamp()) for name, ends in certificate_ends(snapshot).items()),
+            tuple(
+                ({"name": name}, ends.timestamp())
+                for name, ends in certificate_expiry_times(snapshot).items()
+            ),
         ),
         Metric(
             "kbpg_recovery_predicted_seconds",
             "Write downtime after a fault of the primary, predicted from the timers: typical and worst case.",
             tuple(
                 ({"fault": each.fault.value, "case": case}, seconds)
-                for each in recovery_times(snapshot.inventory)
-                for case, seconds in (("usual", each.usual), ("worst", each.high))
+                for each in predict_recovery_times(snapshot.inventory)
+                for case, seconds in (("usual", each.typical_seconds), ("worst", each.worst_case_seconds))
             ),
         ),
         Metric(
@@ -100,11 +105,13 @@ def of_diagnosis(
     ]
 
 
-def _of_backups(snapshot: Snapshot) -> Iterator[Metric]:
-    seen = snapshot.backup_state(snapshot.leader)
-    found = BackupSummary.of(seen) if seen else BackupSummary()
+def _backup_metrics(snapshot: Snapshot) -> Iterator[Metric]:
+    seen = snapshot.backup_state(snapshot.primary)
+    found = BackupSummary.from_backup_state(seen) if seen else BackupSummary()
     newest = (
-        {each.repository: each.ended for each in seen.own.backups if each.usable} if seen and seen.own else {}
+        {each.repository: each.ended for each in seen.own_stanza.backups if each.usable}
+        if seen and seen.own_stanza
+        else {}
     )
     for name, about, moment in (
         (

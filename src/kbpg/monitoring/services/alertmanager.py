@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import yaml
 
 from kbpg.errors import UsageError
-from kbpg.inventory.document import DocumentError, Node, read, shown
+from kbpg.inventory.document import DocumentError, Node, format_value, parse_yaml
 from kbpg.monitoring.services.alerts import INHIBITIONS
 
 if TYPE_CHECKING:
@@ -19,61 +19,64 @@ if TYPE_CHECKING:
 
 CONFIGURATION = "alertmanager.yml"
 
-KEYS = ("receivers", "route", "global", "time_intervals", "inhibit_rules")
+ALLOWED_KEYS = ("receivers", "route", "global", "time_intervals", "inhibit_rules")
 """The keys allowed in the receivers file. `templates` is not, because it refers to files that the proxy lacks."""
-ROUTE: Mapping[str, Any] = {
+DEFAULT_ROUTE: Mapping[str, Any] = {
     "group_by": ["alertname", "cluster"],
     "group_wait": "15s",
     "group_interval": "1m",
     "repeat_interval": "12h",
 }
 """Defaults for the user's route. A single group for all alerts would resend the whole list at each change."""
-NOBODY = "nobody"
+NULL_RECEIVER = "nobody"
 """The receiver if the inventory names none: alerts are displayed, but not sent."""
 
 
-class _Plain(str):
+class _UnquotedScalar(str):
     """An unquoted scalar in the user's file. It stays so, since quotes would change its type in Alertmanager."""
 
     __slots__ = ()
 
 
-def configuration(context: Context) -> bytes:
+def render_alertmanager_config(context: Context) -> bytes:
     """Return Alertmanager's configuration, which holds secrets. Raises `UsageError` for an invalid receivers file."""
     monitoring = context.inventory.monitoring
-    wanted: dict[str, Any] = {"receivers": [{"name": NOBODY}]}
+    wanted: dict[str, Any] = {"receivers": [{"name": NULL_RECEIVER}]}
     if monitoring and monitoring.receivers:
-        wanted = _words(_document(context.inventory.resolve(monitoring.receivers)))
+        wanted = _node_to_python(_load_receivers_file(context.inventory.resolve_path(monitoring.receivers)))
     first = wanted["receivers"][0].get("name", "")
-    wanted["route"] = {"receiver": first, **ROUTE, **(wanted.get("route") or {})}
+    wanted["route"] = {"receiver": first, **DEFAULT_ROUTE, **(wanted.get("route") or {})}
     wanted["inhibit_rules"] = [*INHIBITIONS, *(wanted.get("inhibit_rules") or ())]
     return yaml.dump(wanted, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=1000).encode()
 
 
-def _document(file: Path) -> Node:
+def _load_receivers_file(file: Path) -> Node:
     """Read the receivers file and check its structure. Raises `UsageError`."""
     hint = "correct the file named by monitoring.receivers in the inventory; docs/monitoring.md has examples"
     try:
-        root, problems = read(file.read_bytes())
+        root, problems = parse_yaml(file.read_bytes())
     except OSError as error:
         raise UsageError(f"{file}: {(error.strerror or str(error)).lower()}", hint=hint) from error
     except DocumentError as error:
         raise UsageError(f"{file}:{error.problem.line}: {error.problem.text}", hint=hint) from error
     found = [f"{file}:{problem.line}: {problem.text}" for problem in problems]
-    found += [f"{file}:{line}: {text}" for line, text in _misfits(root)]
+    found += [f"{file}:{line}: {text}" for line, text in _structure_errors(root)]
     if found:
         raise UsageError("\n".join(found), hint=hint)
     return root
 
 
-def _misfits(root: Node) -> Iterator[tuple[int, str]]:
+def _structure_errors(root: Node) -> Iterator[tuple[int, str]]:
     """Yield the line and message of each structural error. Alertmanager validates the rest."""
     if not isinstance(root.value, dict):
         yield root.line, "expected receivers: followed by a list"
         return
     for key, node in root.children.items():
-        if key not in KEYS:
-            yield node.line, f"{shown(key)} is not supported: expected one of {', '.join(KEYS)}"
+        if key not in ALLOWED_KEYS:
+            yield (
+                node.line,
+                f"{format_value(key)} is not supported: expected one of {', '.join(ALLOWED_KEYS)}",
+            )
     receivers = root.children.get("receivers")
     if receivers is None or not isinstance(receivers.value, list) or not receivers.value:
         yield (receivers or root).line, "receivers: expected a list of receivers, each with a name"
@@ -85,13 +88,13 @@ def _misfits(root: Node) -> Iterator[tuple[int, str]]:
             yield given.line, f"{key}: expected {what}"
 
 
-def _words(node: Node) -> Any:
+def _node_to_python(node: Node) -> Any:
     """Convert a node to Python values, keeping unquoted scalars exactly as written."""
     if isinstance(node.value, dict):
-        return {str(key): _words(child) for key, child in node.children.items()}
+        return {str(key): _node_to_python(child) for key, child in node.children.items()}
     if isinstance(node.value, list):
-        return [_words(child) for child in node.children.values()]
-    return node.value if node.raw is None else _Plain(node.raw)
+        return [_node_to_python(child) for child in node.children.values()]
+    return node.value if node.raw is None else _UnquotedScalar(node.raw)
 
 
 class _Dumper(yaml.SafeDumper):
@@ -101,12 +104,12 @@ class _Dumper(yaml.SafeDumper):
         return True
 
 
-def _plain(dumper: yaml.SafeDumper, word: _Plain) -> yaml.ScalarNode:
+def _represent_unquoted(dumper: yaml.SafeDumper, word: _UnquotedScalar) -> yaml.ScalarNode:
     tag = dumper.resolve(yaml.ScalarNode, str(word), (True, False))  # type: ignore[no-untyped-call]
     return yaml.ScalarNode(tag, str(word))
 
 
-_Dumper.add_representer(_Plain, _plain)
+_Dumper.add_representer(_UnquotedScalar, _represent_unquoted)
 
 
 # --- Masking secrets in amtool's errors ---
@@ -116,24 +119,24 @@ _SECRET = re.compile("url|pass|key|token|secret|credential|auth|header|user|chat
 _QUOTED = re.compile(r'"((?:[^"\\]|\\.)*)"|`([^`]*)`')
 
 
-def without_secrets(said: Sequence[str], content: bytes) -> list[str]:
+def mask_secrets(said: Sequence[str], content: bytes) -> list[str]:
     """Mask the configuration's secrets in amtool's output, which quotes them in whole or in part."""
-    secrets = list(_secrets(yaml.load(content, Loader=yaml.BaseLoader)))  # noqa: S506 (constructs only strings)
+    secrets = list(_find_secret_values(yaml.load(content, Loader=yaml.BaseLoader)))  # noqa: S506 (constructs only strings)
 
-    def hide(found: re.Match[str]) -> str:
+    def mask_match(found: re.Match[str]) -> str:
         text = (found[1] or found[2] or "").removesuffix("...")
         return "…" if text and any(text in each or each in text for each in secrets) else found[0]
 
-    return [_QUOTED.sub(hide, line) for line in said]
+    return [_QUOTED.sub(mask_match, line) for line in said]
 
 
-def _secrets(value: Any, within: bool = False) -> Iterator[str]:
+def _find_secret_values(value: Any, within: bool = False) -> Iterator[str]:
     """Yield the values below any key whose name suggests a secret."""
     if isinstance(value, Mapping):
         for key, each in value.items():
-            yield from _secrets(each, within or bool(_SECRET.search(str(key))))
+            yield from _find_secret_values(each, within or bool(_SECRET.search(str(key))))
     elif isinstance(value, list):
         for each in value:
-            yield from _secrets(each, within)
+            yield from _find_secret_values(each, within)
     elif within and value:
         yield str(value)

@@ -18,20 +18,20 @@ CRITICAL = "critical"
 """Clients are affected, or data is at risk."""
 WARNING = "warning"
 """Clients are not affected yet."""
-OF_FINDING = ""
+SEVERITY_FROM_FINDING = ""
 """The severity is that of kbpg's finding."""
 
 MINUTE, HOUR, DAY = 60, 3600, 86400
 SEGMENT = 16 << 20
 """Bytes of a WAL segment."""
-DISKS = 'mountpoint!~"/boot.*"'
+DISK_MATCHER = 'mountpoint!~"/boot.*"'
 """The file systems to watch. A full /boot does not affect the cluster."""
-TOLD = "backup-late|certificate-expires|patroni-paused"
+FINDINGS_WITH_OWN_ALERT = "backup-late|certificate-expires|patroni-paused"
 """Findings that have a dedicated alert here."""
 
 
 @dataclass(frozen=True)
-class Alarm:
+class AlertRule:
     """An alert rule. It fires once the PromQL expression `when` has been true for `seconds`.
 
     In `when`, `$here` is replaced by the cluster's label matcher, `$disks` by `DISK_MATCHER`, and other variables by
@@ -48,8 +48,10 @@ class Alarm:
     runbook: str
     numbers: Mapping[str, int] = field(default_factory=dict)
 
-    def rule(self, cluster: str) -> dict[str, Any]:
-        expression = Template(self.when).substitute(self.numbers, here=f'cluster="{cluster}"', disks=DISKS)
+    def to_prometheus_rule(self, cluster: str) -> dict[str, Any]:
+        expression = Template(self.when).substitute(
+            self.numbers, here=f'cluster="{cluster}"', disks=DISK_MATCHER
+        )
         labels = {"cluster": cluster} | ({"severity": self.severity} if self.severity else {})
         return {
             "alert": self.name,
@@ -60,8 +62,8 @@ class Alarm:
         }
 
 
-ALWAYS = (
-    Alarm(
+COMMON_ALERTS = (
+    AlertRule(
         "NoWrites",
         MINUTE,
         CRITICAL,
@@ -70,7 +72,7 @@ ALWAYS = (
         "the db hosts have no quorum, no node is eligible for promotion, or both proxies are down",
         "kbpg diagnose",
     ),
-    Alarm(
+    AlertRule(
         "TwoLeaders",
         MINUTE,
         CRITICAL,
@@ -79,7 +81,7 @@ ALWAYS = (
         "a former primary has not noticed that another node was promoted",
         "kbpg diagnose",
     ),
-    Alarm(
+    AlertRule(
         "HostDown",
         3 * MINUTE,
         CRITICAL,
@@ -88,7 +90,7 @@ ALWAYS = (
         "the host is down or unreachable; the other hosts have taken over, but another failure may stop the cluster",
         "start {{ $labels.host }} again; if it lost its disk: kbpg apply-all",
     ),
-    Alarm(
+    AlertRule(
         "ProxyDown",
         MINUTE,
         CRITICAL,
@@ -100,7 +102,7 @@ ALWAYS = (
         "its container was stopped or cannot start; clients cannot connect through this proxy",
         "kbpg apply-all --limit {{ $labels.host }}",
     ),
-    Alarm(
+    AlertRule(
         "ProxyWithoutLeader",
         MINUTE,
         WARNING,
@@ -112,7 +114,7 @@ ALWAYS = (
         "a network problem or a firewall between this proxy and the primary",
         "kbpg diagnose",
     ),
-    Alarm(
+    AlertRule(
         "ReplicaMissing",
         2 * MINUTE,
         WARNING,
@@ -125,7 +127,7 @@ ALWAYS = (
         "its container was stopped, PostgreSQL cannot start there, or its data has diverged from the primary's",
         "kbpg diagnose; if it reports that the data is unusable: kbpg reinit {{ $labels.host }}",
     ),
-    Alarm(
+    AlertRule(
         "PoolerQueue",
         MINUTE,
         WARNING,
@@ -135,7 +137,7 @@ ALWAYS = (
         "all connections in the pool are in use, by slow queries or by transactions left open",
         "kbpg top shows who is using them; if the load is legitimate, raise pgbouncer.pool_size in the inventory",
     ),
-    Alarm(
+    AlertRule(
         "ConnectionsNearlyUsedUp",
         2 * MINUTE,
         WARNING,
@@ -147,7 +149,7 @@ ALWAYS = (
         "clients bypass PgBouncer and keep their connections open",
         "kbpg top; make them connect through PgBouncer",
     ),
-    Alarm(
+    AlertRule(
         "IdleTransaction",
         MINUTE,
         WARNING,
@@ -161,7 +163,7 @@ ALWAYS = (
         "holds its locks and prevents vacuum from removing dead rows",
         "kbpg top shows the session",
     ),
-    Alarm(
+    AlertRule(
         "DiskNearlyFull",
         2 * MINUTE,
         WARNING,
@@ -173,7 +175,7 @@ ALWAYS = (
         "data growth, WAL retained for a replica or for archiving, or unrelated files",
         "kbpg diagnose shows what uses the space in kbpg's directories",
     ),
-    Alarm(
+    AlertRule(
         "DiskFullSoon",
         30 * MINUTE,
         CRITICAL,
@@ -186,7 +188,7 @@ ALWAYS = (
         "kbpg diagnose; PostgreSQL stops when the disk is full",
         {"horizon": 4 * HOUR},
     ),
-    Alarm(
+    AlertRule(
         "TransactionIdsWearOut",
         10 * MINUTE,
         WARNING,
@@ -195,7 +197,7 @@ ALWAYS = (
         "vacuum is not keeping up, or an old transaction or slot holds it back; writes stop at 2.1 billion",
         "kbpg top shows old transactions; docs/monitoring.md has the query for slots",
     ),
-    Alarm(
+    AlertRule(
         "Paused",
         15 * MINUTE,
         WARNING,
@@ -204,7 +206,7 @@ ALWAYS = (
         "Patroni is in maintenance mode: if the primary fails, no replica is promoted",
         "kbpg resume",
     ),
-    Alarm(
+    AlertRule(
         "TargetDown",
         5 * MINUTE,
         WARNING,
@@ -217,7 +219,7 @@ ALWAYS = (
         "metrics cannot fire",
         "kbpg apply-all --limit {{ $labels.host }}",
     ),
-    Alarm(
+    AlertRule(
         "ExporterCannotConnect",
         5 * MINUTE,
         WARNING,
@@ -227,7 +229,7 @@ ALWAYS = (
         "transactions cannot fire",
         "kbpg diagnose",
     ),
-    Alarm(
+    AlertRule(
         "CertificateEnds",
         10 * MINUTE,
         WARNING,
@@ -237,7 +239,7 @@ ALWAYS = (
         "kbpg apply-all; if the alert persists: kbpg diagnose",
         {"left": 14 * DAY},
     ),
-    Alarm(
+    AlertRule(
         "KbpgSilent",
         MINUTE,
         WARNING,
@@ -250,16 +252,21 @@ ALWAYS = (
 """The alerts that every cluster has."""
 
 
-def alarms(inventory: Inventory) -> Iterator[Alarm]:
+def alert_rules(inventory: Inventory) -> Iterator[AlertRule]:
     """Yield the alerts for this cluster, critical ones first."""
     yield from sorted(
-        [*ALWAYS, *_of_replication(inventory), *_of_backups(inventory), _finding(inventory)],
+        [
+            *COMMON_ALERTS,
+            *_replication_alerts(inventory),
+            *_backup_alerts(inventory),
+            _finding_alert(inventory),
+        ],
         key=lambda alarm: alarm.severity != CRITICAL,
     )
 
 
-def _of_replication(inventory: Inventory) -> Iterator[Alarm]:
-    yield Alarm(
+def _replication_alerts(inventory: Inventory) -> Iterator[AlertRule]:
+    yield AlertRule(
         "ReplicaLag",
         5 * MINUTE,
         WARNING,
@@ -273,7 +280,7 @@ def _of_replication(inventory: Inventory) -> Iterator[Alarm]:
         {"lag": inventory.haproxy.replica_max_lag},
     )
     if inventory.cluster.synchronous != "off":
-        yield Alarm(
+        yield AlertRule(
             "NoSyncStandby",
             2 * MINUTE,
             CRITICAL,
@@ -285,12 +292,12 @@ def _of_replication(inventory: Inventory) -> Iterator[Alarm]:
         )
 
 
-def _of_backups(inventory: Inventory) -> Iterator[Alarm]:
+def _backup_alerts(inventory: Inventory) -> Iterator[AlertRule]:
     backup = inventory.backup
     if backup or inventory.postgresql.parameters.get("archive_mode") in ("on", "always", True):
         # An idle primary archives nothing, so the alert needs a filled segment or a failed attempt; it then lasts
         # until a segment is archived. The age is NaN before the first one, and only NaN differs from itself.
-        yield Alarm(
+        yield AlertRule(
             "WalNotArchived",
             5 * MINUTE,
             WARNING,
@@ -312,7 +319,7 @@ def _of_backups(inventory: Inventory) -> Iterator[Alarm]:
         return
     # The age at kbpg's last check. If the checks stop, KbpgSilent fires instead
     age = "max(kbpg_check_finished_seconds{$here}) - max(%s{$here}) > $oldest"
-    yield Alarm(
+    yield AlertRule(
         "BackupTooOld",
         10 * MINUTE,
         WARNING,
@@ -323,7 +330,7 @@ def _of_backups(inventory: Inventory) -> Iterator[Alarm]:
         {"oldest": 26 * HOUR},
     )
     if backup.prove_every:
-        yield Alarm(
+        yield AlertRule(
             "ProofTooOld",
             10 * MINUTE,
             WARNING,
@@ -335,20 +342,20 @@ def _of_backups(inventory: Inventory) -> Iterator[Alarm]:
         )
 
 
-def _finding(inventory: Inventory) -> Alarm:
+def _finding_alert(inventory: Inventory) -> AlertRule:
     """Return the alert that forwards the findings of `kbpg diagnose`.
 
     Several hosts export them, and one may have a stale file, so only the newest counts. A single check may coincide
     with a switchover, so a second one must confirm the finding, unless that would take more than an hour.
     """
     every = inventory.monitoring.check_every if inventory.monitoring else 0
-    return Alarm(
+    return AlertRule(
         "KbpgFinding",
         min(max(2 * every, 10 * MINUTE), HOUR),
-        OF_FINDING,
+        SEVERITY_FROM_FINDING,
         f"""
         label_replace(max by (id, severity, on, title, remedy) (
-        kbpg_finding{{$here, severity=~"critical|warning", id!~"{TOLD}"}} and on (host)
+        kbpg_finding{{$here, severity=~"critical|warning", id!~"{FINDINGS_WITH_OWN_ALERT}"}} and on (host)
         kbpg_check_finished_seconds{{$here}} == on () group_left () max(kbpg_check_finished_seconds{{$here}})
         ), "host", "$$1", "on", "(.*)")
         """,

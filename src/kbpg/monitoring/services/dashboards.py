@@ -12,13 +12,13 @@ import yaml
 
 from kbpg.services.templates import templates_directory
 
-HERE = 'cluster="$cluster"'
-HOSTS = f'{HERE}, host=~"$host"'
-POOLS = f'{HOSTS}, database!="pgbouncer"'
-COLUMNS = 24
+CLUSTER_MATCHER = 'cluster="$cluster"'
+HOST_MATCHER = f'{CLUSTER_MATCHER}, host=~"$host"'
+POOL_MATCHER = f'{HOST_MATCHER}, database!="pgbouncer"'
+GRID_COLUMNS = 24
 SCHEMA = 39
 """The schema version of Grafana 10.4; newer versions migrate it."""
-SOURCE = {"type": "prometheus", "uid": "${datasource}"}
+DATASOURCE = {"type": "prometheus", "uid": "${datasource}"}
 KINDS = {
     "curves": "timeseries",
     "number": "stat",
@@ -28,27 +28,27 @@ KINDS = {
     "findings": "table",
 }
 """Grafana's names for the kinds of panels."""
-FINDINGS = ("severity", "on", "title", "remedy")
+FINDING_COLUMNS = ("severity", "on", "title", "remedy")
 """Columns of the findings table."""
 
 Json = dict[str, Any]
 
 
-def directory() -> Path:
+def dashboards_directory() -> Path:
     return templates_directory() / "monitoring" / "dashboards"
 
 
-def dashboards() -> dict[str, str]:
+def render_dashboards() -> dict[str, str]:
     """Return the JSON text of each dashboard, by file name."""
-    found = yaml.safe_load((directory().parent / "panels.yaml").read_text(encoding="utf-8"))
+    found = yaml.safe_load((dashboards_directory().parent / "panels.yaml").read_text(encoding="utf-8"))
     return {
-        f"{name}.json": json.dumps(_dashboard(name, each), indent=1, ensure_ascii=False) + "\n"
+        f"{name}.json": json.dumps(_build_dashboard(name, each), indent=1, ensure_ascii=False) + "\n"
         for name, each in found.items()
     }
 
 
-def _dashboard(name: str, wanted: Mapping[str, Any]) -> Json:
-    panels = list(_placed(wanted["panels"]))
+def _build_dashboard(name: str, wanted: Mapping[str, Any]) -> Json:
+    panels = list(_lay_out_panels(wanted["panels"]))
     return {
         "uid": f"kbpg-{name}",
         "title": f"kbpg: {wanted['title']}",
@@ -59,7 +59,7 @@ def _dashboard(name: str, wanted: Mapping[str, Any]) -> Json:
         "refresh": "30s",
         "time": {"from": "now-6h", "to": "now"},
         "links": [_LINKS],
-        "templating": {"list": list(_variables(wanted.get("job")))},
+        "templating": {"list": list(_dashboard_variables(wanted.get("job")))},
         "panels": panels,
     }
 
@@ -79,42 +79,46 @@ _LINKS = {
 """Links from each dashboard to the others, keeping the cluster and time range."""
 
 
-def _variables(job: str | None) -> Iterable[Json]:
+def _dashboard_variables(job: str | None) -> Iterable[Json]:
     """Yield the dashboard variables: the data source, the cluster and, with `job`, the hosts of that job."""
     yield {"type": "datasource", "name": "datasource", "label": "Prometheus", "query": "prometheus"}
-    yield _labels("cluster", "Cluster", "label_values(up, cluster)")
+    yield _label_variable("cluster", "Cluster", "label_values(up, cluster)")
     if job:
-        query = f'label_values(up{{{HERE}, job="{job}"}}, host)'
-        yield {**_labels("host", "Host", query), "multi": True, "includeAll": True, "current": _ALL}
+        query = f'label_values(up{{{CLUSTER_MATCHER}, job="{job}"}}, host)'
+        yield {**_label_variable("host", "Host", query), "multi": True, "includeAll": True, "current": _ALL}
 
 
 _ALL = {"selected": True, "text": ["All"], "value": ["$__all"]}
 
 
-def _labels(name: str, label: str, query: str) -> Json:
+def _label_variable(name: str, label: str, query: str) -> Json:
     return {
         "type": "query",
         "name": name,
         "label": label,
-        "datasource": SOURCE,
+        "datasource": DATASOURCE,
         "query": {"query": query, "refId": name},
         "refresh": 2,
         "sort": 1,
     }
 
 
-def _placed(panels: Iterable[Mapping[str, Any]]) -> Iterable[Json]:
+def _lay_out_panels(panels: Iterable[Mapping[str, Any]]) -> Iterable[Json]:
     """Yield the panels in rows, from left to right."""
     left = top = 0
     for number, wanted in enumerate(panels, 1):
-        width, height = wanted.get("width", COLUMNS // 2), wanted.get("height", 8)
-        if left + width > COLUMNS:
+        width, height = wanted.get("width", GRID_COLUMNS // 2), wanted.get("height", 8)
+        if left + width > GRID_COLUMNS:
             left, top = 0, top + height
-        yield {"id": number, "gridPos": {"x": left, "y": top, "w": width, "h": height}, **_panel(wanted)}
+        yield {
+            "id": number,
+            "gridPos": {"x": left, "y": top, "w": width, "h": height},
+            **_build_panel(wanted),
+        }
         left += width
 
 
-def _panel(wanted: Mapping[str, Any]) -> Json:
+def _build_panel(wanted: Mapping[str, Any]) -> Json:
     kind = wanted.get("kind", "curves")
     limits = wanted.get("limits") or {0: "blue"}
     # The first colour applies to everything below the next threshold; Grafana writes its value as null
@@ -124,9 +128,9 @@ def _panel(wanted: Mapping[str, Any]) -> Json:
         "type": KINDS[kind],
         "title": wanted["title"],
         "description": wanted.get("about", ""),
-        "datasource": SOURCE,
+        "datasource": DATASOURCE,
         "targets": [
-            _target(
+            _query_target(
                 expression,
                 legend,
                 "ABC"[index],
@@ -142,7 +146,7 @@ def _panel(wanted: Mapping[str, Any]) -> Json:
                 "color": {"mode": "palette-classic" if kind == "curves" else "thresholds"},
                 "thresholds": {"mode": "absolute", "steps": steps},
                 "mappings": _ROLES if kind == "roles" else [],
-                "custom": _custom(kind, limited="limits" in wanted),
+                "custom": _custom_field_config(kind, limited="limits" in wanted),
             },
             "overrides": [],
         },
@@ -151,11 +155,15 @@ def _panel(wanted: Mapping[str, Any]) -> Json:
     }
 
 
-def _target(expression: str, legend: str, name: str, *, table: bool, now: bool) -> Json:
-    text = " ".join(Template(expression).safe_substitute(here=HERE, hosts=HOSTS, pools=POOLS).split())
+def _query_target(expression: str, legend: str, name: str, *, table: bool, now: bool) -> Json:
+    text = " ".join(
+        Template(expression)
+        .safe_substitute(here=CLUSTER_MATCHER, hosts=HOST_MATCHER, pools=POOL_MATCHER)
+        .split()
+    )
     return {
         "refId": name,
-        "datasource": SOURCE,
+        "datasource": DATASOURCE,
         "expr": text,
         "legendFormat": legend,
         "format": "table" if table else "time_series",
@@ -164,7 +172,7 @@ def _target(expression: str, legend: str, name: str, *, table: bool, now: bool) 
     }
 
 
-def _custom(kind: str, *, limited: bool) -> Json:
+def _custom_field_config(kind: str, *, limited: bool) -> Json:
     found: Mapping[str, Json] = {
         "curves": {
             "drawStyle": "line",
@@ -223,12 +231,12 @@ _AS_COLUMNS = {
     "id": "organize",
     "options": {
         "excludeByName": {"Time": True, "Value": True},
-        "indexByName": {name: index for index, name in enumerate(FINDINGS)},
+        "indexByName": {name: index for index, name in enumerate(FINDING_COLUMNS)},
         "renameByName": {"title": "problem", "remedy": "fix"},
     },
 }
 
 
 if __name__ == "__main__":
-    for name, text in dashboards().items():
-        (directory() / name).write_text(text, encoding="utf-8")
+    for name, text in render_dashboards().items():
+        (dashboards_directory() / name).write_text(text, encoding="utf-8")

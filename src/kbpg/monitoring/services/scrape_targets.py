@@ -19,7 +19,7 @@ class Target:
     port: int
 
 
-def targets(inventory: Inventory) -> Iterator[Target]:
+def list_scrape_targets(inventory: Inventory) -> Iterator[Target]:
     """Yield all targets, grouped by job."""
     ports = inventory.ports
     for job, port, hosts in (

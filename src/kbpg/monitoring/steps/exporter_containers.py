@@ -14,48 +14,48 @@ from kbpg.engine.model import (
     Resource,
     Site,
 )
-from kbpg.hosts.trust import CA_FILE, CERTIFICATE, DIRECTORY, KEY
+from kbpg.hosts.trust import CA_FILE, CERTIFICATE, KEY, TLS_DIRECTORY
 from kbpg.inventory.model import Host
 from kbpg.inventory.types import METRICS_ROLE
 from kbpg.monitoring.steps import prometheus
 from kbpg.resources.container import (
-    ALL,
-    FOLLOWS,
-    SMALL,
+    ALL_CAPABILITIES,
+    PROXY_PIDS_LIMIT,
+    RSLAVE_SUFFIX,
     BackgroundContainer,
-    Configuration,
+    ContainerConfiguration,
     ContainerSpec,
-    Loaded,
+    LoadedConfiguration,
     RemovedContainers,
 )
 from kbpg.resources.files import Directory, File
 from kbpg.resources.probe import Probe
 from kbpg.services.docker import DB_EXPORTERS, PROXY_EXPORTERS, ContainersFact
-from kbpg.services.files import combined
-from kbpg.services.layout import HOST_METRICS, PGBOUNCER_METRICS, POSTGRESQL_METRICS, layout
+from kbpg.services.files import combined_digest
+from kbpg.services.layout import HOST_METRICS, PGBOUNCER_METRICS, POSTGRESQL_METRICS, host_paths
 from kbpg.steps.images import exporters_image
-from kbpg.steps.node import certificate_files, certificates
+from kbpg.steps.node import tls_file_contents, tls_file_resources
 
 HOST_USER, LOGIN_USER = "64200:64200", "64201:64201"
 """The users of the node exporter, and of the two exporters that log in to a service. The node exporter sees the
 host's whole file system, so its user must not own any file with a password."""
-INSIDE = "/etc/exporter"
-WEB = "web.yml"
+CONTAINER_CONFIG_DIR = "/etc/exporter"
+WEB_CONFIG = "web.yml"
 PROGRAM = "/usr/bin/prometheus-{}-exporter"
 MEMORY = 128 << 20
 """The memory limit of one exporter, in bytes."""
 STOP_TIMEOUT = 5
 """Seconds for an exporter to stop; it has no state to save."""
-GIVES_WAY = 64
+CPU_SHARES = 64
 """PostgreSQL's container has 1024 CPU shares."""
-ANSWER_DEADLINE = 30.0
+METRICS_DEADLINE = 30.0
 """Seconds for a newly started exporter to reach its service."""
 COLLECTORS = (
     *("cpu", "diskstats", "filefd", "filesystem", "loadavg", "meminfo", "netdev", "pressure", "stat"),
     *("textfile", "timex", "uname", "vmstat"),
 )
 """The enabled collectors of the node exporter."""
-NOT_WATCHED = "^/(dev|proc|run|sys|var/lib/docker/.+)($|/)"
+EXCLUDED_MOUNT_POINTS = "^/(dev|proc|run|sys|var/lib/docker/.+)($|/)"
 """Mount points that are not disks. Debian's default also excludes /mnt and /media, which may hold data."""
 
 
@@ -77,7 +77,7 @@ class Exporter:
     tmpfs: tuple[str, ...] = ()
 
 
-def exporters(context: Context, host: Host) -> tuple[Exporter, Exporter]:
+def host_exporters(context: Context, host: Host) -> tuple[Exporter, Exporter]:
     ports, password = context.inventory.ports, context.credentials.roles[METRICS_ROLE].reveal()
     system = Exporter(
         HOST_METRICS,
@@ -90,16 +90,16 @@ def exporters(context: Context, host: Host) -> tuple[Exporter, Exporter]:
             "--path.sysfs=/host/sys",
             "--collector.disable-defaults",
             *(f"--collector.{name}" for name in COLLECTORS),
-            f"--collector.filesystem.mount-points-exclude={NOT_WATCHED}",
+            f"--collector.filesystem.mount-points-exclude={EXCLUDED_MOUNT_POINTS}",
             "--collector.textfile.directory=/metrics",
         ),
         HOST_USER,
-        mounts=(f"/:/host:ro{FOLLOWS}", f"{layout(context).metrics}:/metrics:ro"),
+        mounts=(f"/:/host:ro{RSLAVE_SUFFIX}", f"{host_paths(context).textfile_metrics_dir}:/metrics:ro"),
         tmpfs=("/host/run:mode=0755,size=1m",),  # hides the sockets of Docker and others
     )
     if host.role == "db":
         # pg_stat_statements is installed in this database, and covers all databases
-        uri = f"{host.address}:{ports.postgresql}/postgres?{_tls(context)}"
+        uri = f"{host.address}:{ports.postgresql}/postgres?{_connection_tls_options(context)}"
         return system, Exporter(
             POSTGRESQL_METRICS,
             "postgres",
@@ -109,7 +109,7 @@ def exporters(context: Context, host: Host) -> tuple[Exporter, Exporter]:
             files={"uri": uri.encode(), "password": password.encode()},
         )
     escaped = password.replace("\\", "\\\\").replace(":", "\\:")
-    console = f"postgres://{METRICS_ROLE}@{host.address}:{ports.pgbouncer}/pgbouncer?{_tls(context)}"
+    console = f"postgres://{METRICS_ROLE}@{host.address}:{ports.pgbouncer}/pgbouncer?{_connection_tls_options(context)}"
     return system, Exporter(
         PGBOUNCER_METRICS,
         "pgbouncer",
@@ -120,30 +120,33 @@ def exporters(context: Context, host: Host) -> tuple[Exporter, Exporter]:
     )
 
 
-def _tls(context: Context) -> str:
+def _connection_tls_options(context: Context) -> str:
     """Return an exporter's TLS options. It does not support `prefer`, but servers accept both during a TLS change."""
     if context.inventory.tls.mode == "off":
         return "sslmode=disable"
-    return f"sslmode=verify-full&sslrootcert={INSIDE}/{DIRECTORY}/{CA_FILE}"
+    return f"sslmode=verify-full&sslrootcert={CONTAINER_CONFIG_DIR}/{TLS_DIRECTORY}/{CA_FILE}"
 
 
 def exporter_directories(context: Context, host: Host) -> list[Placed]:
-    paths = layout(context)
-    found = [Directory(paths.monitoring), Directory(paths.metrics)]
-    for each in exporters(context, host):
-        path = paths.monitoring_of(each.container)
-        found += [Directory(p, owner=each.user, mode=0o700) for p in (path, f"{path}/{DIRECTORY}")]
+    paths = host_paths(context)
+    found = [Directory(paths.monitoring_dir), Directory(paths.textfile_metrics_dir)]
+    for each in host_exporters(context, host):
+        path = paths.monitoring_service_dir(each.container)
+        found += [Directory(p, owner=each.user, mode=0o700) for p in (path, f"{path}/{TLS_DIRECTORY}")]
     return [Placed(host.name, each) for each in found]
 
 
 def exporter_resources(context: Context, host: Host, exporter: Exporter) -> list[Resource]:
     """Return the resources for an exporter: its files, its container, and a restart when the files change."""
-    paths = layout(context)
-    path, marker = paths.monitoring_of(exporter.container), paths.marker(exporter.container)
+    paths = host_paths(context)
+    path, marker = (
+        paths.monitoring_service_dir(exporter.container),
+        paths.loaded_config_marker(exporter.container),
+    )
     encrypted = context.inventory.tls.mode == "require"
-    contents = {**exporter.files, WEB: _web(encrypted=encrypted)}
+    contents = {**exporter.files, WEB_CONFIG: _web_config(encrypted=encrypted)}
     files = [
-        *certificates(context, host, path, marker, owner=exporter.user),
+        *tls_file_resources(context, host, path, marker, owner=exporter.user),
         *(
             File(
                 f"{path}/{name}",
@@ -156,16 +159,16 @@ def exporter_resources(context: Context, host: Host, exporter: Exporter) -> list
             for name, content in contents.items()
         ),
     ]
-    read = combined([*contents.values(), *certificate_files(context, host).values()])
-    config, fact = Configuration(exporter.container, marker, read), containers(host)
+    read = combined_digest([*contents.values(), *tls_file_contents(context, host).values()])
+    config, fact = ContainerConfiguration(exporter.container, marker, read), exporter_containers_fact(host)
     return [
         *files,
-        BackgroundContainer(_container(context, host, exporter), fact, config),
-        Loaded(config, fact, partial(_restart, exporter.container), files),
+        BackgroundContainer(_container_spec(context, host, exporter), fact, config),
+        LoadedConfiguration(config, fact, partial(_restart_exporter, exporter.container), files),
     ]
 
 
-def _container(context: Context, host: Host, exporter: Exporter) -> ContainerSpec:
+def _container_spec(context: Context, host: Host, exporter: Exporter) -> ContainerSpec:
     image = exporters_image(context)
     return ContainerSpec(
         name=exporter.container,
@@ -174,35 +177,39 @@ def _container(context: Context, host: Host, exporter: Exporter) -> ContainerSpe
         command=(
             PROGRAM.format(exporter.program),
             f"--web.listen-address={host.address}:{exporter.port}",
-            f"--web.config.file={INSIDE}/{WEB}",
+            f"--web.config.file={CONTAINER_CONFIG_DIR}/{WEB_CONFIG}",
             "--log.level=warn",  # one exporter logs a line for each scrape
             *exporter.options,
         ),
-        mounts=(f"{layout(context).monitoring_of(exporter.container)}:{INSIDE}:ro", *exporter.mounts),
+        mounts=(
+            f"{host_paths(context).monitoring_service_dir(exporter.container)}:{CONTAINER_CONFIG_DIR}:ro",
+            *exporter.mounts,
+        ),
         stop_timeout=STOP_TIMEOUT,
         tmpfs=exporter.tmpfs,
         user=exporter.user,
         read_only=True,
-        cap_drop=ALL,
-        pids_limit=SMALL,
+        cap_drop=ALL_CAPABILITIES,
+        pids_limit=PROXY_PIDS_LIMIT,
         memory=MEMORY,
-        cpu_shares=GIVES_WAY,
+        cpu_shares=CPU_SHARES,
     )
 
 
-def _web(*, encrypted: bool) -> bytes:
+def _web_config(*, encrypted: bool) -> bytes:
     """Return the exporters' web.yml: HTTPS if the cluster uses TLS, otherwise HTTP."""
     if not encrypted:
         return b"{}\n"
-    return f"tls_server_config:\n  cert_file: {DIRECTORY}/{CERTIFICATE}\n  key_file: {DIRECTORY}/{KEY}\n".encode()
+    files = f"  cert_file: {TLS_DIRECTORY}/{CERTIFICATE}\n  key_file: {TLS_DIRECTORY}/{KEY}\n"
+    return f"tls_server_config:\n{files}".encode()
 
 
-def _restart(container: str, site: Site) -> None:
+def _restart_exporter(container: str, site: Site) -> None:
     """Restart an exporter, which reads most of its files only at startup."""
     site.host.run(["docker", "restart", "--time", str(STOP_TIMEOUT), container], timeout=STOP_TIMEOUT + 30)
 
 
-def containers(host: Host) -> ContainersFact:
+def exporter_containers_fact(host: Host) -> ContainersFact:
     return DB_EXPORTERS if host.role == "db" else PROXY_EXPORTERS
 
 
@@ -224,12 +231,14 @@ class MetricsFact(RestFact[bool]):
 def metrics_probe(host: Host, exporter: Exporter) -> Probe:
     """Return the probe that an exporter serves the metrics of its service."""
     fact, title = MetricsFact(exporter.port, exporter.metric), f"port {exporter.port} has metrics"
-    return prometheus.answers(host, exporter.container, title, exporter.metric.strip(), fact, ANSWER_DEADLINE)
+    return prometheus.container_probe(
+        host, exporter.container, title, exporter.metric.strip(), fact, METRICS_DEADLINE
+    )
 
 
-def removed_exporters(context: Context, host: Host) -> RemovedContainers:
+def exporter_removal(context: Context, host: Host) -> RemovedContainers:
     """Return the resource that removes the exporters and their files, but nothing else in the same directory."""
-    paths, names = layout(context), containers(host).names
-    markers = {name: paths.marker(name) for name in names}
-    directories = (paths.metrics, *map(paths.monitoring_of, names))
-    return RemovedContainers("exporters", markers, directories, parent=paths.monitoring)
+    paths, names = host_paths(context), exporter_containers_fact(host).names
+    markers = {name: paths.loaded_config_marker(name) for name in names}
+    directories = (paths.textfile_metrics_dir, *map(paths.monitoring_service_dir, names))
+    return RemovedContainers("exporters", markers, directories, parent=paths.monitoring_dir)

@@ -28,43 +28,43 @@ from kbpg.inventory.monitoring import DAY
 from kbpg.inventory.types import LOOPBACK
 from kbpg.monitoring.services import alertmanager, prometheus
 from kbpg.resources.container import (
-    ALL,
-    SMALL,
-    THROW_AWAY,
+    ALL_CAPABILITIES,
+    ONE_OFF_OPTIONS,
+    PROXY_PIDS_LIMIT,
     BackgroundContainer,
-    Configuration,
+    ContainerConfiguration,
     ContainerSpec,
-    Loaded,
+    LoadedConfiguration,
     MemoryLimit,
     RemovedContainers,
-    log_lines,
+    read_log_tail,
 )
 from kbpg.resources.files import Directory, File
 from kbpg.resources.image import Images
 from kbpg.resources.probe import Probe
 from kbpg.services.docker import PROMETHEUS_CONTAINERS
-from kbpg.services.files import combined
-from kbpg.services.layout import ALERTMANAGER, OWNER, PROMETHEUS, layout
+from kbpg.services.files import combined_digest
+from kbpg.services.layout import ALERTMANAGER, OWNER, PROMETHEUS, host_paths
 from kbpg.steps.images import prometheus_image
 
 STOP_TIMEOUT = 30
 """Seconds for Prometheus to flush its in-memory data; it replays anything unflushed at its next start."""
-GIVES_WAY = 64
+CPU_SHARES = 64
 """HAProxy's container has 1024 CPU shares."""
-ANSWER_DEADLINE = 120.0
+READY_DEADLINE = 120.0
 """Seconds for both to become ready. Prometheus first replays its WAL, up to three hours of metrics."""
 MB = 1 << 20
-DAILY = 50
+DISK_MB_PER_HOST_DAY = 50
 """MB of disk per host and day. A lab host produces 58 samples per second, which is 10 MB at the two bytes per sample
 that Prometheus's manual estimates."""
-AT_LEAST = 1000
+BASE_DISK_MB = 1000
 """MB of disk regardless of retention: Prometheus's size limit includes its WAL, which covers several hours."""
 HUP = 'kill -HUP "$(docker inspect --format "{{.State.Pid}}" "$1")"'
 """Sent from the host, because the image has no shell. For why not `docker kill`, see services/docker.py."""
 
 
 @dataclass(frozen=True)
-class Program:
+class MonitoringService:
     """Prometheus or Alertmanager: its container, command line and files.
 
     `checks` has, by file name, the command that validates the file from standard input.
@@ -83,31 +83,38 @@ CONFIGURATION, DATA = "/etc/kbpg", "/data"
 """The configuration and data directories in the containers."""
 
 
-def server(context: Context) -> Sequence[Stage]:
+def monitoring_server_stages(context: Context) -> Sequence[Stage]:
     """Return the stages that install the monitoring server, and remove it from the other proxies."""
     host = context.inventory.monitoring_host
     others = [each.name for each in context.inventory.proxies if each != host]
-    former = [Stage("remove unused Prometheus", tuple(Placed(name, Removed(context)) for name in others))]
+    former = [
+        Stage(
+            "remove unused Prometheus",
+            tuple(Placed(name, MonitoringServerRemoved(context)) for name in others),
+        )
+    ]
     if host is None:
         return former
     image = Images("Prometheus", [prometheus_image(context)], [host.name])
-    programs = _prometheus(context), _alertmanager(context)
-    resources: list[Resource] = [Directory(layout(context).monitoring)]
-    resources += [each for program in programs for each in _resources(context, program)]
+    programs = _prometheus_service(context), _alertmanager_service(context)
+    resources: list[Resource] = [Directory(host_paths(context).monitoring_dir)]
+    resources += [each for program in programs for each in _service_resources(context, program)]
     return (
         *(former if others else ()),
         Stage("Prometheus image", (Placed(CONTROLLER, image),)),
         Stage("Prometheus", tuple(Placed(host.name, each) for each in resources)),
-        Stage("wait for Prometheus", tuple(Placed(host.name, _ready(host, each)) for each in programs)),
+        Stage(
+            "wait for Prometheus", tuple(Placed(host.name, _readiness_probe(host, each)) for each in programs)
+        ),
     )
 
 
-def _prometheus(context: Context) -> Program:
+def _prometheus_service(context: Context) -> MonitoringService:
     inventory = context.inventory
     assert inventory.monitoring is not None  # noqa: S101 (there is no server without it)
     port, keep = inventory.ports.prometheus, inventory.monitoring.keep
-    size = AT_LEAST + DAILY * len(inventory.hosts) * keep // DAY
-    return Program(
+    size = BASE_DISK_MB + DISK_MB_PER_HOST_DAY * len(inventory.hosts) * keep // DAY
+    return MonitoringService(
         PROMETHEUS,
         (
             "prometheus",
@@ -120,7 +127,9 @@ def _prometheus(context: Context) -> Program:
         ),
         port,
         1024 * MB,
-        prometheus.files(context, alertmanager=f"{LOOPBACK}:{inventory.ports.alertmanager}"),
+        prometheus.render_prometheus_files(
+            context, alertmanager=f"{LOOPBACK}:{inventory.ports.alertmanager}"
+        ),
         {
             prometheus.RULES: ("promtool", "check", "rules", "/dev/stdin"),
             prometheus.CONFIGURATION: ("promtool", "check", "config", "--syntax-only", "/dev/stdin"),
@@ -128,9 +137,9 @@ def _prometheus(context: Context) -> Program:
     )
 
 
-def _alertmanager(context: Context) -> Program:
+def _alertmanager_service(context: Context) -> MonitoringService:
     port = context.inventory.ports.alertmanager
-    return Program(
+    return MonitoringService(
         ALERTMANAGER,
         (
             "prometheus-alertmanager",
@@ -142,22 +151,25 @@ def _alertmanager(context: Context) -> Program:
         ),
         port,
         256 * MB,
-        {alertmanager.CONFIGURATION: alertmanager.configuration(context)},
+        {alertmanager.CONFIGURATION: alertmanager.render_alertmanager_config(context)},
         {alertmanager.CONFIGURATION: ("amtool", "check-config", "/dev/stdin")},
         secret=True,
     )
 
 
-class _Read(Loaded):
+class _BackgroundReload(LoadedConfiguration):
     """A configuration reload that does not affect the cluster's clients."""
 
     def impact(self, change: Change, facts: Facts) -> Impact:
         return Impact.NONE
 
 
-def _resources(context: Context, program: Program) -> list[Resource]:
-    paths, image = layout(context), prometheus_image(context)
-    directory, marker = paths.monitoring_of(program.container), paths.marker(program.container)
+def _service_resources(context: Context, program: MonitoringService) -> list[Resource]:
+    paths, image = host_paths(context), prometheus_image(context)
+    directory, marker = (
+        paths.monitoring_service_dir(program.container),
+        paths.loaded_config_marker(program.container),
+    )
     files = [
         File(
             f"{directory}/etc/{name}",
@@ -165,12 +177,12 @@ def _resources(context: Context, program: Program) -> list[Resource]:
             owner=OWNER,
             mode=0o600,
             secret=program.secret,
-            check=_check(image.name, program.checks[name]) if name in program.checks else None,
+            check=_config_validator(image.name, program.checks[name]) if name in program.checks else None,
             marker=marker,
         )
         for name, content in program.files.items()
     ]
-    config = Configuration(program.container, marker, combined(program.files.values()))
+    config = ContainerConfiguration(program.container, marker, combined_digest(program.files.values()))
     spec = ContainerSpec(
         name=program.container,
         image=image.name,
@@ -180,10 +192,10 @@ def _resources(context: Context, program: Program) -> list[Resource]:
         stop_timeout=STOP_TIMEOUT,
         user=OWNER,
         read_only=True,
-        cap_drop=ALL,
-        pids_limit=SMALL,
+        cap_drop=ALL_CAPABILITIES,
+        pids_limit=PROXY_PIDS_LIMIT,
         memory=program.memory,
-        cpu_shares=GIVES_WAY,
+        cpu_shares=CPU_SHARES,
     )
     return [
         *(
@@ -193,15 +205,15 @@ def _resources(context: Context, program: Program) -> list[Resource]:
         *files,
         BackgroundContainer(spec, PROMETHEUS_CONTAINERS, config),
         MemoryLimit(spec, PROMETHEUS_CONTAINERS),
-        _Read(config, PROMETHEUS_CONTAINERS, partial(_reload, program.container), files),
+        _BackgroundReload(config, PROMETHEUS_CONTAINERS, partial(_reload_service, program.container), files),
     ]
 
 
-def _check(image: str, command: tuple[str, ...]) -> Callable[[Site, bytes], None]:
+def _config_validator(image: str, command: tuple[str, ...]) -> Callable[[Site, bytes], None]:
     """Return a function that validates a new file with `command` before the service sees it."""
 
-    def check(site: Site, content: bytes) -> None:
-        argv = ["docker", "run", "--interactive", *THROW_AWAY, image, *command]
+    def validate(site: Site, content: bytes) -> None:
+        argv = ["docker", "run", "--interactive", *ONE_OFF_OPTIONS, image, *command]
         output = site.host.run(argv, stdin=content, check=False)
         if output.ok:
             return
@@ -209,17 +221,17 @@ def _check(image: str, command: tuple[str, ...]) -> Callable[[Site, bytes], None
         if command[0] == "amtool":
             raise NotConverged(
                 "Alertmanager rejected the receivers; its previous configuration remains in effect",
-                detail=alertmanager.without_secrets(said, content),
+                detail=alertmanager.mask_secrets(said, content),
                 hint="correct the file named by monitoring.receivers in the inventory",
             )
         raise NotConverged(
             "Prometheus rejected this file; its previous configuration remains in effect", detail=said[-8:]
         )
 
-    return check
+    return validate
 
 
-def _reload(container: str, site: Site) -> None:
+def _reload_service(container: str, site: Site) -> None:
     """Make a service reload its files without a restart."""
     site.host.run(["sh", "-c", HUP, "sh", container])
 
@@ -231,8 +243,8 @@ class ReadyFact(CallFact[bool]):
     port: int
     live = True
 
-    def ask(self, reader: Reader) -> bool:
-        with reader.dial(self.port, address=LOOPBACK) as stream:
+    def fetch(self, reader: Reader) -> bool:
+        with reader.open_tcp(self.port, address=LOOPBACK) as stream:
             stream.sendall(b"GET /-/ready HTTP/1.0\r\n\r\n")
             answer = stream.recv(64).split()
         if answer[1:2] != [b"200"]:
@@ -240,28 +252,32 @@ class ReadyFact(CallFact[bool]):
         return True
 
 
-def _ready(host: Host, program: Program) -> Probe:
+def _readiness_probe(host: Host, program: MonitoringService) -> Probe:
     title, fact = f"{program.container} is ready", ReadyFact(program.port)
-    return answers(host, program.container, title, "ready", fact, ANSWER_DEADLINE)
+    return container_probe(host, program.container, title, "ready", fact, READY_DEADLINE)
 
 
-def answers(host: Host, container: str, title: str, word: str, fact: Fact[bool], deadline: float) -> Probe:
+def container_probe(
+    host: Host, container: str, title: str, word: str, fact: Fact[bool], deadline: float
+) -> Probe:
     """Return the probe that `fact`, shown as `word`, becomes true. On failure it shows the container's log."""
 
-    def see(facts: Facts) -> State:
+    def read_state(facts: Facts) -> State:
         return {word: facts.get(fact, host.name)}
 
-    evidence = partial(log_lines, name=container)
-    return Probe(title, {word: True}, see, [(host.name, fact)], deadline=deadline, evidence_of=evidence)
+    evidence = partial(read_log_tail, name=container)
+    return Probe(
+        title, {word: True}, read_state, [(host.name, fact)], deadline=deadline, evidence_of=evidence
+    )
 
 
-class Removed(RemovedContainers):
+class MonitoringServerRemoved(RemovedContainers):
     """Removes Prometheus, Alertmanager and their data from a host that had them."""
 
     def __init__(self, context: Context) -> None:
-        paths, names = layout(context), PROMETHEUS_CONTAINERS.names
-        markers = {name: paths.marker(name) for name in names}
-        super().__init__(f"container:{PROMETHEUS}", markers, map(paths.monitoring_of, names))
+        paths, names = host_paths(context), PROMETHEUS_CONTAINERS.names
+        markers = {name: paths.loaded_config_marker(name) for name in names}
+        super().__init__(f"container:{PROMETHEUS}", markers, map(paths.monitoring_service_dir, names))
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
         """Mention the metrics, because they cannot be recovered."""
