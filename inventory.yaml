@@ -216,7 +216,7 @@ backup:
   # Retention: how far back point-in-time recovery reaches; at least full_every.
   #keep: 14d
   # Interval between restore tests, which restore the latest backup, verify it and discard the copy; 0: never.
-  #prove_every: 7d
+  #restore_test_every: 7d
   # Seconds after which a partly filled WAL segment is archived, which limits the data loss if all db hosts are lost.
   #archive_timeout: 60
   # Percent of the data disk (256 MB at least) that unarchived WAL may not fill. Beyond that it is discarded, which

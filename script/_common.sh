@@ -124,6 +124,10 @@ need_test_programs() {
         say "installing an SSH client, which the tests of kbpg's ~/.ssh/config parser compare against"
         apt_install openssh-client || say "could not install openssh-client: tests that run ssh will be skipped"
     fi
+    if ! command -v shellcheck > /dev/null 2>&1; then
+        say "installing shellcheck"
+        apt_install shellcheck || say "could not install shellcheck: shell scripts will not be checked"
+    fi
     for browser in chromium chromium-browser google-chrome; do
         ! command -v "$browser" > /dev/null 2>&1 || return 0
     done

@@ -250,6 +250,14 @@ def bundled_file_path(name: str) -> Path:
     return installed if installed.exists() else package.parents[1] / name
 
 
+def load_host_script(name: str) -> str:
+    """Return a script from templates/host without its comment lines, which would only bloat the journal."""
+    lines = (
+        (bundled_file_path("templates") / "host" / name).read_text(encoding="utf-8").splitlines(keepends=True)
+    )
+    return "".join(line for line in lines if not line.lstrip().startswith("#"))
+
+
 # --- Polling ---
 
 

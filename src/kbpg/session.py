@@ -19,7 +19,6 @@ from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import TYPE_CHECKING, Protocol
 
-from kbpg.backup.services import restore_state
 from kbpg.credentials import rotation
 from kbpg.credentials.file import (
     ParsedCredentialsFile,
@@ -30,11 +29,9 @@ from kbpg.credentials.file import (
 from kbpg.credentials.file import load as load_credentials
 from kbpg.credentials.model import ExtraSecrets, all_secrets, generate
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Fact, Facts, FactsByHost, FactStore
-from kbpg.engine.gather import gather
+from kbpg.engine.facts import FactsByHost, FactStore
 from kbpg.engine.journal import Journal, Redactor, run_metadata
 from kbpg.engine.lock import underlying_connection_error
-from kbpg.engine.model import CONTROLLER
 from kbpg.errors import CredentialsError, HostError
 from kbpg.hosts.connect import connect_all, raise_if_unreachable
 from kbpg.hosts.controller import LocalHost
@@ -42,11 +39,16 @@ from kbpg.hosts.host import Writer
 from kbpg.hosts.settings import Recorder
 from kbpg.inventory.load import load
 from kbpg.local import YesNoPrompt, current_username
-from kbpg.unfinished import OpeningSession, UnfinishedWork
+from kbpg.workflow import (
+    OpeningSession,
+    UnfinishedWork,
+    Workflow,
+    find_interrupted_on_hosts,
+    find_unfinished_on_controller,
+    finish_unfinished_work,
+)
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from kbpg.engine.options import Options
     from kbpg.hosts.ssh import SshHost
     from kbpg.secret import Secret
@@ -110,75 +112,6 @@ ROTATE_PASSWORDS = replace(CHANGE_ALL_HOSTS, pauses=True, unfinished_rotation=Un
 
 
 # --- Interrupted operations ---
-
-
-@dataclass(frozen=True)
-class InterruptibleOperation:
-    """An operation that can be interrupted, and how to detect that it was.
-
-    `note` returns the path of its state file on the controller. Without one, its state is on the hosts: every command
-    that takes the lock collects the facts in `asks`, and `is_noted` evaluates them. If there is no such quick check,
-    only commands that pause clients check for it. `module` provides the function `unfinished`, and is imported only
-    if the operation may have been interrupted.
-    """
-
-    module: str
-    note: Callable[[Context, Options], Path] | None = None
-    asks: Callable[[Context], FactsByHost] = lambda context: {}
-    is_noted: Callable[[Context, Facts], bool] | None = None
-
-
-INTERRUPTIBLE_OPERATIONS = (
-    InterruptibleOperation(
-        "kbpg.operations.password_rotation",
-        lambda context, _: rotation.pending_file_path(context.inventory.credentials_path),
-    ),
-    InterruptibleOperation("kbpg.drills.undo", lambda _, options: options.state_directory / "drill.json"),
-    InterruptibleOperation(
-        "kbpg.backup.operations.restore",
-        asks=restore_state.restore_state_facts,
-        is_noted=restore_state.has_restore_state,
-    ),
-    InterruptibleOperation("kbpg.operations.raft"),
-    InterruptibleOperation("kbpg.cluster.pooler_pause"),
-)
-
-
-def unfinished(
-    context: Context, options: Options, needs: SessionRequirements
-) -> dict[InterruptibleOperation, UnfinishedWork]:
-    """Return the interrupted operations that matter to a command with these `needs`.
-
-    This excludes those that are detected on the hosts right after connecting (`find_interrupted_on_hosts`).
-    """
-
-    def may_be_interrupted(operation: InterruptibleOperation) -> bool:
-        if operation.note:
-            return operation.note(context, options).exists()
-        return needs.pauses and not operation.is_noted
-
-    return _load_unfinished_work(filter(may_be_interrupted, INTERRUPTIBLE_OPERATIONS), context, options)
-
-
-def find_interrupted_on_hosts(
-    context: Context, hosts: Mapping[str, Writer], known: FactStore, also: FactsByHost
-) -> list[InterruptibleOperation]:
-    """Return the operations that have a state file on the hosts; the facts in `also` are added to `known` too."""
-    wanted = dict[str, list[Fact[object]]]()
-    for questions in (also, *(operation.asks(context) for operation in INTERRUPTIBLE_OPERATIONS)):
-        for name, facts in questions.items():
-            wanted.setdefault(name, []).extend(facts)
-    gather(hosts, known, wanted)
-    answers = Facts(known, CONTROLLER)
-    return [each for each in INTERRUPTIBLE_OPERATIONS if each.is_noted and each.is_noted(context, answers)]
-
-
-def _load_unfinished_work(
-    operations: Iterable[InterruptibleOperation], context: Context, options: Options
-) -> dict[InterruptibleOperation, UnfinishedWork]:
-    """Import each operation's module and return the unfinished work that it reports."""
-    found = {each: importlib.import_module(each.module).unfinished(context, options) for each in operations}
-    return {operation: work for operation, work in found.items() if work}
 
 
 def _report_or_refuse_unfinished(
@@ -400,8 +333,8 @@ def open_session(
     )
     for note in context.pki.notes:
         talk.tell(note)
-    left = unfinished(context, options, needs)
-    for work in left.values():
+    left = find_unfinished_on_controller(context, options)
+    for work in left:
         _report_or_refuse_unfinished(work, needs, talk.tell)
     if needs.credentials_exist and (found is None or found.has_only_backup_secrets):
         _require_complete_credentials(context, found)
@@ -414,8 +347,8 @@ def open_session(
         options.journals.append(journal)
         recorder = _WatchingRecorder(journal, talk.watcher) if talk.watcher else journal
         opening = OpeningSession(context, options, recorder, talk.tell)
-        for work in left.values() if needs.lock else ():
-            work.prepare_before_connecting(opening)
+        for work in left if needs.lock else ():
+            work.before_connecting(opening)
         getting_ready = _start_preload_thread(functools.partial(ahead, context))
         hosts, unreachable = connect_all(
             context.inventory,
@@ -431,16 +364,13 @@ def open_session(
             getting_ready.join()
             others = functools.partial(besides, context, hosts, LocalHost(recorder))
             raise_if_unreachable(unreachable, options.limit, others)
-        noted, known = list[InterruptibleOperation](), FactStore()
+        opening, interrupted, known = replace(opening, hosts=hosts), list[Workflow](), FactStore()
         if needs.lock:
             stack.enter_context(_acquire_cluster_lock(hosts.values(), doing))
-            noted = find_interrupted_on_hosts(context, hosts, known, first(context))
+            interrupted = find_interrupted_on_hosts(opening, known, first(context), pauses=needs.pauses)
         getting_ready.join()
         if needs.lock:
-            left |= _load_unfinished_work(noted, context, options)
-            for operation in INTERRUPTIBLE_OPERATIONS:
-                if operation in left:
-                    left[operation].finish(replace(opening, hosts=hosts))
+            finish_unfinished_work(opening, left, interrupted)
         unknown = None
         if found and found.missing_names and not found.has_only_backup_secrets:
             context, whole = _read_missing_passwords_from_hosts(

@@ -30,7 +30,8 @@ from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
 from kbpg.secret import mask_json_strings
 from kbpg.services.connection_strings import FORMATS, Endpoint
-from kbpg.session import SessionRequirements, read_context, unfinished
+from kbpg.session import SessionRequirements, read_context
+from kbpg.workflow import find_unfinished_on_controller
 
 app = command_group()
 
@@ -61,7 +62,7 @@ def add_application(options: Options, name: str, form: str) -> int:
     if found is None:
         missing = f"{context.inventory.credentials_path}: no such file"
         raise CredentialsError(missing, hint="build the cluster first: kbpg apply-all")
-    for work in unfinished(context, options, ADD_APP_NEEDS).values():
+    for work in find_unfinished_on_controller(context, options):
         if work.refusal:
             raise work.refusal
     edit = inventory_edit_for_application(options.inventory_path, name)

@@ -78,7 +78,7 @@ def drill(
     clients: Annotated[
         int,
         typer.Option(
-            "--clients", metavar="N", min=2, max=200, help="Number of clients that write through port 6432."
+            "--clients", metavar="N", min=2, max=200, help="Number of clients that write through PgBouncer."
         ),
     ] = ClientMix.pooled,
     events: Annotated[
@@ -258,7 +258,7 @@ def _format_drill_result(found: running.DrillResult) -> list[Line]:
         client_downtime(found, AccessPath.POOLED).seconds,
         client_downtime(found, AccessPath.DIRECT).seconds,
     )
-    text = f"  longest wait {pooled:.2f} s on port 6432, {direct:.2f} s on port 5432"
+    text = f"  longest wait {pooled:.2f} s pooled, {direct:.2f} s direct"
     if found.tally:
         text += f"; {found.tally.acknowledged} rows acknowledged, {found.tally.lost} lost"
     return [
@@ -270,12 +270,12 @@ def _format_drill_result(found: running.DrillResult) -> list[Line]:
 COLUMNS = (
     "drill",
     "runs",
-    "6432",
+    "pooled",
     "worst",
     "predicted",
-    "5432",
+    "direct",
     "reads",
-    "errors 6432/5432",
+    "errors pooled/direct",
     "lost",
     "healthy after",
 )

@@ -174,7 +174,7 @@ def _format_headline(status: ClusterStatus) -> str:
         whole = f"{text}; {'; '.join(titles[:count])}{more}"
         if len(whole) <= WIDTH:
             return whole
-    return truncate(f"{text}; {len(titles)} problems" if titles else text)
+    return truncate(f"{text}; {len(titles)} problem{'s' * (len(titles) > 1)}" if titles else text)
 
 
 def _format_time_and_versions(status: ClusterStatus) -> list[str]:

@@ -18,12 +18,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from kbpg.engine.context import Context
-from kbpg.engine.gather import make_cluster_site
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, KbpgError, NotConverged
-from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.host import BackgroundProcess, Writer
-from kbpg.local import parallel_map
+from kbpg.local import load_host_script, parallel_map
 from kbpg.services import pgbouncer
 from kbpg.services.docker import (
     PROXY_CONTAINERS,
@@ -31,10 +29,10 @@ from kbpg.services.docker import (
     is_container_running,
     signal_container_command,
 )
-from kbpg.services.files import FileFact
-from kbpg.services.layout import HAPROXY, PGBOUNCER, host_paths
+from kbpg.services.layout import HAPROXY, PGBOUNCER
 from kbpg.services.sql_facts import RowsFact
-from kbpg.unfinished import OpeningSession, UnfinishedWork
+from kbpg.services.state_file import PAUSE_STATE
+from kbpg.workflow import OpeningSession, UnfinishedWork
 
 if TYPE_CHECKING:
     import psycopg
@@ -130,61 +128,7 @@ MARKER = "kbpg-guard:"
 RESUMED = "kbpg-guard:resumed"
 FAILED = "kbpg-guard:failed"
 
-# dd reads one byte at a time; head and read may consume more than requested. During a switchover the guard waits
-# until HAProxy routes to the new primary: clients resumed earlier would reach the old one while it shuts down. A
-# stopped container counts as resumed. `LeftoverPause` searches the state file for "the guard " and "the guard let ".
-_GUARD_SCRIPT = r"""
-trap '' HUP PIPE
-umask 077
-note=$1 bound=$2 silence=$3 pooler=$4 proxy=$5 leaving=$6 persistence=$8 patience=$9
-began=$(date +%s)
-in_time() { [ $(($(date +%s) - began)) -lt "$bound" ]; }
-asked() { timeout -k 1 "$patience" docker "$@" 2>/dev/null; }
-tell() { printf '%s %s\n' "$(date -u +%Y-%m-%dT%H:%M:%SZ)" "$1" >>"$note"; }
-leads() {
-  asked exec "$proxy" sh -c 'echo "show stat primary -1 -1" | socat -t 2 - /run/haproxy/admin.sock' |
-    awk -F, -v leaving="$leaving" '
-      $1 == "primary" && $2 !~ /^(FRONTEND|BACKEND)$/ && $2 != leaving && $18 ~ /^UP/ { up = 1 }
-      END { exit !up }'
-}
-resume() {
-  asked exec "$pooler" sh -c 'kill -USR2 1' >/dev/null ||
-    [ "$(asked inspect "$pooler" --format '{{.State.Running}}')" = false ]
-}
-let_go() {
-  failed= ends=$(($(date +%s) + persistence))
-  until resume; do
-    [ -n "$failed" ] || tell "$why: the guard could not resume $pooler yet and is retrying"
-    failed=yes
-    [ "$(date +%s)" -lt "$ends" ] || return 1
-    sleep 1
-  done
-}
-: >"$note" && tell "$7: pausing the clients of $pooler" || exit 1
-echo kbpg-guard:armed
-under_way= asked_to= why="kbpg was killed or lost its connection"
-while :; do
-  in_time || { why="the pause reached its limit of $bound s"; break; }
-  word=$(timeout "$silence" dd bs=1 count=1 2>/dev/null)
-  case $word in
-    .) ;;
-    h) under_way=yes; tell "the switchover was requested" ;;
-    r) asked_to=yes why="RESUME failed on the PgBouncer console"; break ;;
-    d) rm -f "$note"; exit 0 ;;
-    *) break ;;
-  esac
-done
-if [ -n "$under_way" ] && [ -n "$leaving" ] && [ -z "$asked_to" ]; then
-  while in_time && ! leads; do sleep 0.2; done
-fi
-if ! let_go; then
-  tell "$why: the guard could not resume $pooler"
-  echo kbpg-guard:failed
-  exit 1
-fi
-[ -n "$asked_to" ] && rm -f "$note" || tell "$why: the guard let the clients of $pooler resume"
-echo kbpg-guard:resumed
-"""
+_GUARD_SCRIPT = load_host_script("pause-guard.sh")
 
 
 class PauseGuard:
@@ -217,10 +161,6 @@ class PauseGuard:
         self._holding.release()
 
 
-def pause_state_file_path(context: Context) -> str:
-    return f"{host_paths(context).state_dir}/pause"
-
-
 def pause_time_limit(context: Context) -> int:
     """Return the time limit of a pause: `MAX_PAUSE_SECONDS`, or less if query_wait_timeout would expire first."""
     patience = context.inventory.pgbouncer.query_wait_timeout
@@ -234,7 +174,7 @@ def start_pause_guard(context: Context, host: Writer, doing: str, leaving: str =
     """
     seconds = (str(RESUME_RETRY_SECONDS), str(DOCKER_TIMEOUT))
     words = (
-        pause_state_file_path(context),
+        PAUSE_STATE.path(context),
         str(pause_time_limit(context)),
         str(HEARTBEAT_TIMEOUT),
         PGBOUNCER,
@@ -272,10 +212,6 @@ class LeftoverPause:
         except ValueError:
             return False
         return now - began.timestamp() < MAX_PAUSE_SECONDS + GUARD_START_TIMEOUT
-
-
-def pause_state_file_fact(context: Context) -> FileFact:
-    return FileFact(pause_state_file_path(context))
 
 
 def parse_pause_state_file(text: str | None) -> LeftoverPause | None:
@@ -614,9 +550,8 @@ def clear_leftover_pauses(site: Site) -> dict[str, tuple[str, ...]]:
 
     The caller holds kbpg's lock, so no guard is still active. Raises `HostError`.
     """
-    fact = pause_state_file_fact(site.context)
-    names = [name for name in site.context.proxy_names if name in site.hosts]
-    facts = site.refresh_facts(dict.fromkeys(names, (fact,)))
+    fact, facts = PAUSE_STATE.fact(site.context), PAUSE_STATE.read_all(site)
+    names = PAUSE_STATE.hosts_having(site.context, facts)
     texts = {name: (found.text if (found := facts.get_or_none(fact, name)) else None) for name in names}
     left = parse_leftover_pauses(texts)
     why = {name: clear_leftover_pause(site, name, resume=not note.was_resumed) for name, note in left.items()}
@@ -633,22 +568,15 @@ def clear_leftover_pause(site: Site, name: str, *, resume: bool) -> str:
         told = host.run(signal_container_command(PGBOUNCER, "USR2"), check=False)
         if not told.ok and not any(text in told.stderr for text in NOT_RUNNING):
             return f"could not resume PgBouncer: {told.stderr.strip() or f'exit status {told.status}'}"
-    host.run(["rm", "-f", pause_state_file_path(site.context)])
+    PAUSE_STATE.remove(site.context, host)
     return ""
 
 
-class InterruptedPause(UnfinishedWork):
-    """Pauses left by a killed kbpg. They are recorded only on the proxies."""
-
-    def finish(self, opening: OpeningSession) -> None:
-        """End and report every leftover pause on the connected proxies. Raises `HostError`."""
-        site = make_cluster_site(opening.context, opening.hosts, LocalHost(opening.journal))
-        for name, lines in clear_leftover_pauses(site).items():
+def unfinished(context: Context, options: Options) -> UnfinishedWork:
+    def end_leftover_pauses(opening: OpeningSession) -> None:
+        for name, lines in clear_leftover_pauses(opening.make_site()).items():
             opening.say(f"{name}: an earlier kbpg command paused PgBouncer and did not resume it")
             for line in lines:
                 opening.say(f"  {line}")
 
-
-def unfinished(context: Context, options: Options) -> UnfinishedWork:
-    """Return the handler for leftover pauses."""
-    return InterruptedPause()
+    return UnfinishedWork(finish=end_leftover_pauses)

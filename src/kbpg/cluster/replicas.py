@@ -89,8 +89,8 @@ select own.kind, own.event, own.left_over, pg_wal_lsn_diff(pg_last_wal_replay_ls
   from (select coalesce(wait_event_type, '') kind, coalesce(wait_event, '') event, pg_last_wal_replay_lsn() replayed,
                pg_wal_lsn_diff(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn())::bigint left_over
           from pg_stat_activity where backend_type = 'startup' offset 0) own,
-       lateral (select pg_sleep(case when own.left_over > {NEGLIGIBLE_BACKLOG} then {REPLAY_SAMPLE_SECONDS} else 0 end)
-                offset 0) watched
+       lateral (select pg_sleep(case when own.left_over > {NEGLIGIBLE_BACKLOG}
+                                     then {REPLAY_SAMPLE_SECONDS} else 0 end) offset 0) watched
 """  # noqa: S608 (constants of this module)
 """The wait event of a replica's startup process, its replay backlog in bytes, and the bytes replayed during
 `REPLAY_SAMPLE_SECONDS`."""

@@ -165,7 +165,7 @@ RESPONSE_TIMEOUT = 60.0
 CHECKPOINT_TIMEOUT = 600.0
 """Seconds for the preceding checkpoint: a busy node has a lot to write."""
 MIN_SHUTDOWN_SECONDS = 0.3
-"""Seconds before a promotion is possible: Patroni checks every 0.3 s whether PostgreSQL has stopped (ADR 0023)."""
+"""Seconds allowed for the old primary to shut down before the replicas' Patroni is woken."""
 
 
 @dataclass(frozen=True)

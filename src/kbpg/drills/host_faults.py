@@ -11,7 +11,7 @@ from kbpg.hosts.host import Writer
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.lab.docker import PREFIX
-from kbpg.local import parallel_map, poll
+from kbpg.local import load_host_script, parallel_map, poll
 from kbpg.operations.patroni_pause import CRASH, FREEZE
 from kbpg.services.layout import OWNER, PATRONI, PATRONI_STOP_TIMEOUT, host_paths
 from kbpg.services.patroni import ClusterFact
@@ -144,19 +144,7 @@ SMALL_DISK_FREE_MIB = 256
 DISK_TIMEOUT = 300.0
 """Seconds to copy the data directory."""
 
-_MOUNT_SMALL_DISK_SCRIPT = r"""
-set -e
-data=$1 room=$2 patroni=$3 stop=$4
-docker stop --time "$stop" "$patroni" >/dev/null
-mkdir -p "$data.drill"
-size=$(($(du -sm "$data" | cut -f1) + room))
-mount -t tmpfs -o size="${size}m",mode=0700 tmpfs "$data.drill"
-cp -a "$data/." "$data.drill/"
-chown --reference="$data" "$data.drill"
-chmod --reference="$data" "$data.drill"
-mount --bind "$data.drill" "$data"
-docker start "$patroni" >/dev/null
-"""
+_MOUNT_SMALL_DISK_SCRIPT = load_host_script("mount-small-disk.sh")
 # Writes until the disk is full: fallocate is not enough where blocks are allocated late
 _FILL_DISK_SCRIPT = 'dd if=/dev/zero of="$1/filler" bs=1M 2>/dev/null; true'
 _FREE_DISK_SCRIPT = r"""
@@ -164,16 +152,7 @@ data=$1 patroni=$2
 rm -f "$data/filler"
 docker start "$patroni" >/dev/null
 """
-_UNMOUNT_SMALL_DISK_SCRIPT = r"""
-set -e
-data=$1 patroni=$2 stop=$3
-mountpoint -q "$data" || { rmdir "$data.drill" 2>/dev/null || true; exit 0; }
-docker stop --time "$stop" "$patroni" >/dev/null
-umount "$data"
-umount "$data.drill"
-rmdir "$data.drill"
-docker start "$patroni" >/dev/null
-"""
+_UNMOUNT_SMALL_DISK_SCRIPT = load_host_script("unmount-small-disk.sh")
 
 
 def move_data_to_small_disk(context: Context, host: Writer) -> None:
@@ -210,52 +189,9 @@ CHAIN_PREFIX = "KBPG-DRILL"
 BLOCK_EXPIRY = 180
 """Seconds after which the host removes the rules by itself."""
 
-_BLOCK_PEERS_SCRIPT = r"""
-set -e
-chain=$1 longest=$2; shift 2
-iptables -w -N "$chain"
-for port in $(sshd -T 2>/dev/null | awk '$1 == "port" { print $2 }' || true) 22; do
-  iptables -w -A "$chain" -p tcp --dport "$port" -j RETURN
-  iptables -w -A "$chain" -p tcp --sport "$port" -j RETURN
-done
-for peer; do
-  iptables -w -A "$chain" -s "$peer" -j DROP
-  iptables -w -A "$chain" -d "$peer" -j DROP
-done
-setsid sh -c '
-  sleep "$1"
-  for hook in INPUT OUTPUT; do iptables -w -D $hook -j "$0" 2>/dev/null; done
-  iptables -w -F "$0" 2>/dev/null && iptables -w -X "$0"
-' "$chain" "$longest" >/dev/null 2>&1 </dev/null &
-iptables -w -I OUTPUT -j "$chain"
-iptables -w -I INPUT -j "$chain"
-"""
-# Without ip6tables or IPv6 in the kernel, there is no IPv6 traffic to block
-_BLOCK_PORTS_SCRIPT = r"""
-set -e
-chain=$1 longest=$2 user=$3; shift 3
-for program in iptables ip6tables; do
-  if ! "$program" -w -N "$chain"; then [ "$program" = ip6tables ] && continue; exit 1; fi
-  for port; do "$program" -w -A "$chain" -p tcp --dport "$port" -m owner --uid-owner "$user" -j DROP; done
-  setsid sh -c '
-    sleep "$2"
-    "$0" -w -D OUTPUT -j "$1" 2>/dev/null
-    "$0" -w -F "$1" 2>/dev/null && "$0" -w -X "$1"
-  ' "$program" "$chain" "$longest" >/dev/null 2>&1 </dev/null &
-  "$program" -w -I OUTPUT -j "$chain"
-done
-"""
-_UNBLOCK_SCRIPT = r"""
-for program in iptables ip6tables; do
-  "$program" -w -S 2>/dev/null | awk -v prefix="$1" '$1 == "-N" && index($2, prefix) == 1 { print $2 }' |
-  while read -r chain; do
-    for hook in INPUT OUTPUT; do
-      while "$program" -w -D $hook -j "$chain" 2>/dev/null; do :; done
-    done
-    "$program" -w -F "$chain" && "$program" -w -X "$chain" || exit 1
-  done || exit 1
-done
-"""
+_BLOCK_PEERS_SCRIPT = load_host_script("block-peers.sh")
+_BLOCK_PORTS_SCRIPT = load_host_script("block-ports.sh")
+_UNBLOCK_SCRIPT = load_host_script("unblock.sh")
 
 
 def block_peer_traffic(host: Writer, peers: list[str]) -> None:

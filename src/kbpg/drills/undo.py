@@ -10,8 +10,9 @@ import fcntl
 import json
 import os
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import StrEnum
+from functools import partial
 from pathlib import Path
 
 from kbpg.backup.drills.backups import revert_restore_drill
@@ -30,7 +31,7 @@ from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.local import replace_file
 from kbpg.operations.patroni_pause import CONTINUE
 from kbpg.services.layout import HAPROXY, OWNER, PATRONI, PGBACKREST, PGBOUNCER, host_paths
-from kbpg.unfinished import OpeningSession, UnfinishedWork
+from kbpg.workflow import DRILL_STATE_FILE, OpeningSession, UnfinishedWork
 
 
 class UndoKind(StrEnum):
@@ -194,7 +195,6 @@ def _drop_drill_database(context: Context, links: ReconnectingHosts, controller:
 # exits for any reason.
 
 
-STATE_FILE = "drill.json"
 LOCK_FILE = "drill.lock"
 BETWEEN_DRILLS = "between two"
 """Stored in place of a drill's name while no fault is active."""
@@ -224,17 +224,17 @@ def write_state_file(state: Path, note: UndoPlan) -> None:
     state.mkdir(parents=True, exist_ok=True, mode=0o700)
     acts = [{"kind": act.kind.value, "host": act.host} for act in note.undo]
     document = {"drill": note.drill, "target": note.target, "undo": acts}
-    replace_file(state / STATE_FILE, (json.dumps(document, indent=2) + "\n").encode(), mode=0o600)
+    replace_file(state / DRILL_STATE_FILE, (json.dumps(document, indent=2) + "\n").encode(), mode=0o600)
 
 
 def delete_state_file(state: Path) -> None:
-    (state / STATE_FILE).unlink(missing_ok=True)
+    (state / DRILL_STATE_FILE).unlink(missing_ok=True)
 
 
 def read_state_file(state: Path) -> UndoPlan | None:
     """Return the state file's content; None if it is missing, or unreadable and therefore not kbpg's."""
     try:
-        document = json.loads((state / STATE_FILE).read_text())
+        document = json.loads((state / DRILL_STATE_FILE).read_text())
         acts = tuple(UndoStep(UndoKind(act["kind"]), str(act["host"])) for act in document["undo"])
         return UndoPlan(str(document["drill"]), str(document["target"]), acts)
     except (OSError, ValueError, KeyError, TypeError):
@@ -258,7 +258,7 @@ def hold_drill_lock(state: Path) -> Iterator[None]:
 
 def read_interrupted_drill(state: Path) -> UndoPlan | None:
     """Return the undo steps of an interrupted drill; None if there is no state file or the drill is still running."""
-    if not (state / STATE_FILE).exists():
+    if not (state / DRILL_STATE_FILE).exists():
         return None
     try:
         with hold_drill_lock(state):
@@ -270,38 +270,29 @@ def read_interrupted_drill(state: Path) -> UndoPlan | None:
 # --- Cleanup after an interrupted drill ---
 
 
-@dataclass(frozen=True)
-class InterruptedDrill(UnfinishedWork):
-    """A drill that was killed before it had run all its undo steps."""
+def _power_on_hosts(plan: UndoPlan, opening: OpeningSession) -> None:
+    """Power on the hosts that the drill powered off. Raises `KbpgError`."""
+    off = [act for act in plan.undo if act.kind is UndoKind.POWER_ON]
+    for act in off:
+        opening.say(f"{plan.interruption_message}; running undo step: {act.description}")
+    if off:
+        host_faults.power_on_hosts(opening.context, LocalHost(opening.journal), *(act.host for act in off))
 
-    note: UndoPlan = field(kw_only=True)
 
-    def prepare_before_connecting(self, opening: OpeningSession) -> None:
-        """Power on the hosts that the drill powered off. Raises `KbpgError`."""
-        off = [act for act in self.note.undo if act.kind is UndoKind.POWER_ON]
-        for act in off:
-            opening.say(f"{self.note.interruption_message}; running undo step: {act.description}")
-        if off:
-            host_faults.power_on_hosts(
-                opening.context, LocalHost(opening.journal), *(act.host for act in off)
-            )
-
-    def finish(self, opening: OpeningSession) -> None:
-        """Run all undo steps, and delete the state file if they succeed. Failures are reported, not raised."""
-        context, complete, drill = opening.context, True, self.note.interruption_message
-        with reconnecting_host_links(
-            context.inventory, opening.options, opening.journal, opening.hosts
-        ) as links:
-            for act in self.note.undo:
-                try:
-                    run_undo_step(act, context, links, LocalHost(opening.journal))
-                except KbpgError as error:
-                    complete = False
-                    opening.say(f"{drill}; an undo step failed: {error}")
-                else:
-                    opening.say(f"{drill}; undo step done: {act.description}")
-        if complete:
-            delete_state_file(opening.options.state_directory)
+def _run_undo_steps(plan: UndoPlan, opening: OpeningSession) -> None:
+    """Run all undo steps, and delete the state file if they succeed. Failures are reported, not raised."""
+    context, complete, drill = opening.context, True, plan.interruption_message
+    with reconnecting_host_links(context.inventory, opening.options, opening.journal, opening.hosts) as links:
+        for act in plan.undo:
+            try:
+                run_undo_step(act, context, links, LocalHost(opening.journal))
+            except KbpgError as error:
+                complete = False
+                opening.say(f"{drill}; an undo step failed: {error}")
+            else:
+                opening.say(f"{drill}; undo step done: {act.description}")
+    if complete:
+        delete_state_file(opening.options.state_directory)
 
 
 def unfinished(context: Context, options: Options) -> UnfinishedWork | None:
@@ -310,4 +301,6 @@ def unfinished(context: Context, options: Options) -> UnfinishedWork | None:
     if note is None:
         return None
     text = f"{note.interruption_message}; kbpg apply-all will run its undo steps: {note.steps_description}"
-    return InterruptedDrill(text, note=note)
+    return UnfinishedWork(
+        text, before_connecting=partial(_power_on_hosts, note), finish=partial(_run_undo_steps, note)
+    )

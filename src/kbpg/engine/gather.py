@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import http.client
 import json
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -140,7 +141,27 @@ def _prefer_connection_error(reader: Reader, seems: NotKnown) -> NotKnown:
     return NotKnown(lost.reason) if lost else seems
 
 
+CACHED_LOGIN_ERROR = "server login has been failing"
+POOLER_RELOGIN_SECONDS = 0.6
+"""Time for PgBouncer to log in again: `server_login_retry`, its maintenance interval, and the login itself."""
+
+
 def _query_sql_facts(
+    reader: Reader, login: Login, pooled: bool, facts: Sequence[SqlFact[object]]
+) -> FactResults:
+    """Run the queries on one connection.
+
+    After an outage, PgBouncer rejects a pool's first client with the last login error, however old, and only then
+    logs in again. That error says nothing about the present, so the queries are repeated once.
+    """
+    answers = _connect_and_query(reader, login, pooled, facts)
+    if any(isinstance(each, NotKnown) and CACHED_LOGIN_ERROR in each.reason for each in answers.values()):
+        time.sleep(POOLER_RELOGIN_SECONDS)
+        return _connect_and_query(reader, login, pooled, facts)
+    return answers
+
+
+def _connect_and_query(
     reader: Reader, login: Login, pooled: bool, facts: Sequence[SqlFact[object]]
 ) -> FactResults:
     import psycopg  # takes 0.1 s, which commands without SQL should not pay

@@ -9,7 +9,6 @@ from typing import Any
 
 from kbpg.backup.services import pgbackrest
 from kbpg.backup.services.archiver import ArchiverFact
-from kbpg.backup.services.restore_state import restore_state_fact
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown, ShellFact
 from kbpg.engine.model import Placed, Step
@@ -28,8 +27,9 @@ from kbpg.services.layout import PATRONI, PGBACKREST, PGBACKREST_BACKUP, PGBOUNC
 from kbpg.services.machine import ClockFact, HardwareFact, SystemFact
 from kbpg.services.patroni import ClusterFact, ConfigFact, NodeFact
 from kbpg.services.pgbouncer import PoolerFact
-from kbpg.services.raft import RaftFact, raft_status_fact, rebuild_state_fact
+from kbpg.services.raft import RaftFact, raft_status_fact
 from kbpg.services.sql_facts import RolesFact, RowsFact
+from kbpg.services.state_file import RAFT_REBUILD_STATE, RESTORE_STATE
 from kbpg.steps.images import HAPROXY_IMAGE, PATRONI_IMAGE, PGBOUNCER_IMAGE
 from kbpg.steps.s00_credentials import HOST_CERTIFICATE_FILE, host_tls_path
 
@@ -472,7 +472,7 @@ def build_diagnosis_queries(context: Context, items: StepResources) -> QueriesBy
     for host in context.inventory.hosts:
         found.setdefault(host.name, []).append(FileFact(host_tls_path(context, host, HOST_CERTIFICATE_FILE)))
     for name in context.db_names:
-        found[name] += [rebuild_state_fact(context), restore_state_fact(context)]
+        found[name] += [RAFT_REBUILD_STATE.fact(context), RESTORE_STATE.fact(context)]
         found[name] += AdoptionCheck(context, Facts(FactStore(), name)).required_facts()
         found[name] += [ask.node, ask.cluster, ask.config, ask.raft, ask.roles, ask.extensions]
         found[name] += [SwappedFact(), UnknownStatementsFact(), *ask.views.db_host_queries()]

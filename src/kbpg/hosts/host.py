@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from kbpg.errors import KbpgError, LockLost
 from kbpg.hosts.settings import DEFAULT_KEYS, HostSshSettings, Target, resolve_jump_host, resolve_ssh_target
-from kbpg.local import current_username, home_directory
+from kbpg.local import current_username, home_directory, load_host_script
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -31,22 +31,7 @@ if TYPE_CHECKING:
 # --- Atomic file writes ---
 
 
-_WRITE_FILE_SCRIPT = """\
-set -eu
-umask 077
-t=$(mktemp "$1.XXXXXXXX")
-trap 'rm -f "$t"' EXIT
-trap 'exit 1' HUP INT PIPE TERM
-cat >"$t"
-if [ "$(stat -c %s "$t")" != "$2" ]; then echo "file content was truncated in transfer" >&2; exit 1; fi
-chown "$3" "$t"
-chmod "$4" "$t"
-sync "$t"
-mv -fT "$t" "$1"
-sync "${1%/*}/"
-"""
-# The size is checked because a lost connection looks like the end of the input.
-# `sync FILE` is fsync(2) since coreutils 8.24. Syncing the directory makes the rename durable.
+_WRITE_FILE_SCRIPT = load_host_script("write-file.sh")
 
 
 def atomic_write_command(path: str, *, size: int, owner: str, mode: int) -> tuple[str, ...]:

@@ -146,6 +146,10 @@ class Repository(Section):
     )
 
 
+KEY_ALIASES = {"prove_every": "restore_test_every"}
+"""Former names of keys under `backup:`, which remain valid."""
+
+
 class Backup(Section):
     """Backup repositories, schedule and retention."""
 
@@ -170,12 +174,12 @@ class Backup(Section):
         description="seconds of retention, such as 14d: how far back point-in-time recovery reaches; at least "
         "full_every",
     )
-    prove_every: Duration = Field(
+    restore_test_every: Duration = Field(
         7 * DAY,
         ge=0,
         le=MAX_INTERVAL,
         description="seconds between restore tests, which restore the latest backup, verify it and discard the copy; "
-        "at least an hour; 0: never",
+        "at least an hour; 0: never; also accepted as prove_every",
     )
     archive_timeout: Duration = Field(
         60,

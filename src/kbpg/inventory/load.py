@@ -14,6 +14,7 @@ from pydantic import ValidationError
 
 from kbpg.errors import InventoryError
 from kbpg.inventory import document, rules
+from kbpg.inventory.backup import KEY_ALIASES
 from kbpg.inventory.document import (
     DocumentError,
     InventoryProblem,
@@ -240,8 +241,23 @@ def parse_and_validate(data: bytes | str) -> tuple[Inventory | None, list[Invent
             else "expected keys and values such as cluster:, db: and proxies:"
         )
         return None, [InventoryProblem(1, (), what)]
+    problems += _resolve_key_aliases(root)
     inventory, found = _validate(root)
     return inventory, problems + found
+
+
+def _resolve_key_aliases(root: Node) -> list[InventoryProblem]:
+    """Give aliased keys their current names, in place. Return an error for each key that is set under both."""
+    section, problems = root.children.get("backup"), []
+    for alias, key in KEY_ALIASES.items():
+        if section and isinstance(section.value, dict) and alias in section.value:
+            node, value = section.children.pop(alias), section.value.pop(alias)
+            if key in section.value:
+                text = f"is the former name of {key}, which is also set: remove one of them"
+                problems.append(InventoryProblem(node.line, ("backup", alias), text))
+            else:
+                section.children[key], section.value[key] = node, value
+    return problems
 
 
 def _validate(root: Node) -> tuple[Inventory | None, list[InventoryProblem]]:

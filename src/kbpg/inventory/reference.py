@@ -6,6 +6,7 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin
 
+from kbpg.inventory.backup import KEY_ALIASES
 from kbpg.inventory.document import format_exact_size
 from kbpg.inventory.model import DEFAULT_PRESET, PRESETS, Inventory
 from kbpg.inventory.prediction import predict_recovery_times
@@ -24,8 +25,8 @@ PRESET_INTRODUCTION = f"""\
 
 `failover` selects the preset. The inventory that comes with kbpg sets `instant`; without this key, the preset is
 `{DEFAULT_PRESET}`. A preset provides the defaults of the keys below, and a key that you set overrides it.
-Failover from an unresponsive primary takes about `ttl`. Longer timers tolerate longer network interruptions and virtual machine pauses
-without a failover: [measurements](benchmarks.md#unnecessary-failovers).
+Failover from an unresponsive primary takes about `ttl`. Longer timers tolerate longer network interruptions
+and virtual machine pauses without a failover: [measurements](benchmarks.md#unnecessary-failovers).
 """
 PREDICTION = """\
 Predicted recovery times follow from these timers alone; `kbpg status` computes them for your inventory. Each is the
@@ -328,6 +329,8 @@ def json_schema() -> dict[str, Any]:
                         _shorthand_schema(definitions[inner.__name__]["properties"][inner.word])
                     )
                 del properties[name]["default"]
+    backup = definitions["Backup"]["properties"]
+    backup |= {alias: {**backup[key], "deprecated": True} for alias, key in KEY_ALIASES.items()}
     return {"$schema": "https://json-schema.org/draft/2020-12/schema", **schema, "title": "kbpg inventory"}
 
 

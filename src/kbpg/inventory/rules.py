@@ -981,10 +981,10 @@ def check_backup_intervals(inventory: Inventory) -> Iterator[Violation]:
             ("backup", "keep"),
             f"expected full_every ({_format_days(backup.full_every)}) or more, got {_format_days(backup.keep)}",
         )
-    if 0 < backup.prove_every < HOUR:
+    if 0 < backup.restore_test_every < HOUR:
         yield (
-            ("backup", "prove_every"),
-            f"expected an hour or more, or 0 for never, got {backup.prove_every} s: write days as 7d",
+            ("backup", "restore_test_every"),
+            f"expected an hour or more, or 0 for never, got {backup.restore_test_every} s: write days as 7d",
         )
 
 
@@ -1060,7 +1060,7 @@ ALL_RULES: tuple[tuple[tuple[Loc, ...], Rule], ...] = (
     ((("ssh",),), check_jump_host_is_not_target),
     ((("backup",),), check_repositories),
     ((("backup",), ("db",), ("proxies",), ("cluster", "base_dir")), check_repository_locations),
-    (_key_paths("backup", ("keep", "full_every", "prove_every")), check_backup_intervals),
+    (_key_paths("backup", ("keep", "full_every", "restore_test_every")), check_backup_intervals),
     ((("backup",),), check_archive_parameters_unset),
 )
 """Every rule, with the paths that must be valid for it to run."""

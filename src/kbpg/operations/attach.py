@@ -11,6 +11,7 @@ from kbpg.engine.context import Context
 from kbpg.errors import UsageError
 from kbpg.hosts.host import Writer
 from kbpg.hosts.trust import CA_FILE, TLS_DIRECTORY
+from kbpg.local import load_host_script
 from kbpg.secret import Secret
 from kbpg.services.layout import HAPROXY, OWNER, PATRONI, PGBACKREST, PGBACKREST_BACKUP, PGBOUNCER, WAL_STREAM
 from kbpg.services.saved_logs import READ_SAVED_LOGS_SCRIPT
@@ -23,28 +24,7 @@ MAX_LINE_BYTES = 1 << 16
 _SINCE = re.compile(r"(\d+[hms])+|\d{4}-\d\d-\d\d(T\d\d:\d\d(:\d\d(\.\d+)?)?(Z|[+-]\d\d:\d\d)?)?")
 _ENDS_WITH_PASSWORD_KEYWORD = re.compile(r"\bPASSWORD\s*$", re.IGNORECASE)
 _UNITS = {"h": "hour", "m": "min", "s": "sec"}
-# Lines from former containers come first, as many as the current one lacks. A container that logs nothing for hours
-# would not reveal that the reader is gone, so the script exits when standard input is closed.
-_LOGS_SCRIPT = (
-    READ_SAVED_LOGS_SCRIPT
-    + """\
-directory=$1 name=$2 since=$3 lines=$4 follow=$5 from=; shift 5
-exec 3<&0
-(
-  if [ "$since" ]; then
-    from=$(date -d "$since" +@%s.%N) && from=$(date -u -d "$from" +%Y-%m-%dT%H:%M:%S.%N) || lines=0
-  fi
-  [ "${lines:-0}" -eq 0 ] || lines=$((lines - $(docker logs "$@" 2>&1 | wc -l)))
-  [ "${lines:-1}" -le 0 ] || former_lines
-  exec docker logs $follow "$@"
-) 2>&1 & reads=$!
-(cat <&3 >/dev/null; kill "$reads") 2>/dev/null & waits=$!
-exec 3<&-
-wait "$reads"; status=$?
-kill "$waits" 2>/dev/null
-exit "$status"
-"""
-)
+_LOGS_SCRIPT = READ_SAVED_LOGS_SCRIPT + load_host_script("logs.sh")
 
 
 def container_for_component(context: Context, host: str, component: str) -> str:

@@ -247,7 +247,7 @@ def fail_over(site: Site, seen: FailoverState, *, accept_loss: bool) -> int:
     if refusal:
         raise refusal
     site.say(f"promoting {seen.host} at {seen.positions[seen.host]}")
-    _request_failover(site, seen.host)
+    _request_failover(site, seen.host, seen.responding_nodes[seen.host].name or seen.host)
     return _await_promotion(site, seen.host)
 
 
@@ -261,11 +261,11 @@ def _refresh_node_roles(site: Site, seen: FailoverState) -> FailoverState:
     return replace(seen, consensus=consensus, nodes=nodes, writable=writable)
 
 
-def _request_failover(site: Site, host: str) -> None:
+def _request_failover(site: Site, host: str, member: str) -> None:
     """Send the request to Patroni on `host`. An inconclusive response is no error: the caller polls the outcome."""
     try:
         answer = send_patroni_request(
-            site.context, site.hosts[host], "POST", "/failover", {"candidate": host}, RESPONSE_TIMEOUT
+            site.context, site.hosts[host], "POST", "/failover", {"candidate": member}, RESPONSE_TIMEOUT
         )
     except TimeoutError:
         return

@@ -82,7 +82,7 @@ from kbpg.services.raft import (
 from kbpg.services.sql_facts import RolesFact, RowsFact
 from kbpg.services.tls_change import is_plaintext_allowed
 from kbpg.steps import rotation as steps
-from kbpg.unfinished import UnfinishedWork
+from kbpg.workflow import UnfinishedWork
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context

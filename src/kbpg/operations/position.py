@@ -10,6 +10,7 @@ from kbpg.backup.agent.wal import parse_lsn
 from kbpg.engine.context import Context
 from kbpg.errors import KbpgError
 from kbpg.hosts.host import Writer
+from kbpg.local import load_host_script
 from kbpg.resources.container import ONE_OFF_OPTIONS
 from kbpg.services.layout import OWNER, host_paths
 from kbpg.steps.images import patroni_image
@@ -19,25 +20,7 @@ NO_DATA = "holds no data"
 TIMEOUT = 300.0
 """Seconds to read all WAL since the last checkpoint; pg_waldump reads about 100 MB per second."""
 
-# This finds the end of the WAL, not the checkpoint in pg_control: WAL that a replica has acknowledged is on its disk
-# and may be far beyond its last restartpoint. Only the newest timeline's segments count. The segment that contains
-# the timeline switch repeats the earlier records, so reading can start there.
-_SCRIPT = r"""
-set -u
-control=$(pg_controldata /data/pgdata) || exit 3
-printf '%s\n' "$control"
-redo=$(printf '%s\n' "$control" | sed -n 's/.*REDO WAL file: *//p' | cut -c9-)
-cd /data/pgdata/pg_wal || exit 3
-timeline=$(ls | grep -E '^[0-9A-F]{24}$' | cut -c1-8 | sort | tail -n 1)
-first= last=
-for segment in $(ls | grep -E "^${timeline:-none}[0-9A-F]{16}$" | sort); do
-  last=$segment
-  [ -z "$first" ] && ! [ "$(echo "$segment" | cut -c9-)" \< "$redo" ] && first=$segment
-done
-echo "kbpg-segments ${first:-none} ${last:-none}"
-[ -n "$first" ] && pg_waldump --quiet --path . "$first" "$last" 2>&1
-exit 0
-"""
+_SCRIPT = load_host_script("wal-position.sh")
 
 
 @dataclass(frozen=True, order=True)

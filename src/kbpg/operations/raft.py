@@ -20,11 +20,9 @@ from kbpg.cluster.raft_members import read_raft_status
 from kbpg.cluster.replicas import ReplicaInspector, why_not_stop_patroni
 from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown
-from kbpg.engine.gather import make_cluster_site
 from kbpg.engine.model import POLL_INTERVAL, Site
 from kbpg.engine.options import Options
 from kbpg.errors import HostError, NotConverged, Refused
-from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.host import Writer
 from kbpg.hosts.trust import OLD_SUFFIX
 from kbpg.local import parallel_map, poll
@@ -48,16 +46,11 @@ from kbpg.services.files import FileFact, make_directory
 from kbpg.services.haproxy import HaproxyFact
 from kbpg.services.layout import OWNER, PATRONI, PATRONI_STOP_TIMEOUT, host_paths
 from kbpg.services.patroni import NodeFact, NodeStatus, streaming_replicas
-from kbpg.services.raft import (
-    Consensus,
-    raft_addresses,
-    rebuild_start_time,
-    rebuild_state_fact,
-    run_command_on_member,
-)
+from kbpg.services.raft import Consensus, raft_addresses, rebuild_start_time, run_command_on_member
 from kbpg.services.sql_facts import RowsFact
+from kbpg.services.state_file import RAFT_REBUILD_STATE
 from kbpg.steps.node import SECRETS_FILE, render_patroni_config, render_patroni_secrets
-from kbpg.unfinished import OpeningSession, UnfinishedWork
+from kbpg.workflow import OpeningSession, UnfinishedWork
 
 # --- Resetting an unreadable Raft log ---
 
@@ -329,7 +322,6 @@ class Rebuild:
         paths = host_paths(site.context)
         self._raft, self._config = paths.raft_dir, f"{paths.patroni_dir}/patroni.yml"
         self._secrets = f"{paths.patroni_dir}/{SECRETS_FILE}"
-        self._note = rebuild_state_fact(site.context).path
         self._record = FileFact(ownership_record_path(paths.base))
         self._data = DataFact(paths.data_mount)
         self._node = NodeFact(site.context.inventory.ports.patroni)
@@ -345,7 +337,7 @@ class Rebuild:
             consensus = read_raft_status(site)
             if consensus.hosts_with_quorum_and_leader:
                 break
-        note = rebuild_state_fact(site.context)
+        note = RAFT_REBUILD_STATE.fact(site.context)
         facts = site.refresh_facts(dict.fromkeys(self.names, (DB_CONTAINERS, note, self._record)))
         states, recorded, started = {}, {}, ""
         for name in self.names:
@@ -433,7 +425,7 @@ class Rebuild:
         for name in self.names:
             if name != leader and name not in before.excluded_with_unknown_position:
                 self._start_and_join_member(name, leader, started)
-        self._run_on_each_host(lambda name: self.site.hosts[name].run(["rm", "-f", self._note]))
+        self._run_on_each_host(lambda name: RAFT_REBUILD_STATE.remove(self._context, self.site.hosts[name]))
         return leader
 
     def _restart_from_most_advanced_node(self, started: str, before: BeforeRebuild) -> str:
@@ -472,7 +464,7 @@ class Rebuild:
                 if name in again:
                     self.site.hosts[name].run(["docker", "start", PATRONI])
                 if not before.started:
-                    self.site.hosts[name].run(["rm", "-f", self._note])
+                    RAFT_REBUILD_STATE.remove(self._context, self.site.hosts[name])
             except HostError as error:
                 left.append(f"could not return {name} to its previous state: {error.reason}")
         left.append(f"no Raft directory was moved; started again: {', '.join(again) or 'none'}")
@@ -481,7 +473,7 @@ class Rebuild:
 
     def _write_state_file(self, name: str, started: str) -> None:
         text = json.dumps({"id": started, "doing": "kbpg raft rebuild"}) + "\n"
-        self.site.hosts[name].write(self._note, text.encode(), owner="0:0", mode=0o600)
+        RAFT_REBUILD_STATE.write(self._context, self.site.hosts[name], text)
 
     def _stop_patroni(self, name: str) -> None:
         command = ["docker", "stop", "--time", str(PATRONI_STOP_TIMEOUT), PATRONI]
@@ -570,22 +562,14 @@ class Rebuild:
 # --- Interrupted rebuild ---
 
 
-class InterruptedRebuild(UnfinishedWork):
-    """A rebuild whose state file is still on a db host. Only `kbpg raft rebuild` finishes it."""
+def unfinished(context: Context, options: Options) -> UnfinishedWork:
+    """Only warn: `kbpg raft rebuild` resumes it, and operations that are unsafe until then check for themselves."""
 
-    def finish(self, opening: OpeningSession) -> None:
-        """Only report it: operations that are unsafe during a rebuild check for it themselves."""
-        context, note = opening.context, rebuild_state_fact(opening.context)
-        names = [name for name in context.db_names if name in opening.hosts]
-        site = make_cluster_site(context, opening.hosts, LocalHost(opening.journal))
-        facts = site.refresh_facts(dict.fromkeys(names, (note,)))
-        if left := [name for name in names if facts.get_or_none(note, name)]:
+    def warn(opening: OpeningSession) -> None:
+        if left := RAFT_REBUILD_STATE.hosts_having(context, RAFT_REBUILD_STATE.read_all(opening.make_site())):
             where = ", ".join(left)
             opening.say(
                 f"a Raft rebuild was interrupted (state file on {where}); finish it with kbpg raft rebuild"
             )
 
-
-def unfinished(context: Context, options: Options) -> UnfinishedWork:
-    """Return the handler that reports an interrupted rebuild."""
-    return InterruptedRebuild()
+    return UnfinishedWork(finish=warn)

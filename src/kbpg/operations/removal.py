@@ -22,7 +22,7 @@ from kbpg.hosts import sql
 from kbpg.hosts.host import Reader, Writer
 from kbpg.hosts.sql import Login
 from kbpg.inventory.types import METRICS_ROLE, STREAM_ROLE
-from kbpg.local import parallel_map
+from kbpg.local import load_host_script, parallel_map
 from kbpg.resources.firewall import (
     FIREWALL_UNIT,
     FIREWALL_UNIT_PATH,
@@ -314,23 +314,7 @@ def count_connected_clients(site: Site) -> dict[str, int]:
 # --- Firewall ---
 
 
-# Runs whatever the inventory says now: rules from an earlier `managed` would block the ports for the host's next use.
-_REMOVE_FIREWALL_SCRIPT = r"""
-PATH=$PATH:/usr/local/sbin:/usr/sbin:/sbin
-unit=$1 name=$2 guard=$3
-if [ -e "$unit" ]; then
-  [ ! -d /run/systemd/system ] || systemctl disable --now "$name" 2>/dev/null
-  rm -f "$unit" || exit 1
-  [ ! -d /run/systemd/system ] || systemctl daemon-reload
-  echo unit
-fi
-rm -f "$guard".*
-command -v nft >/dev/null || exit 0
-if nft list tables inet 2>/dev/null | grep -qx 'table inet kbpg'; then
-  nft delete table inet kbpg || exit 1
-  echo table
-fi
-"""
+_REMOVE_FIREWALL_SCRIPT = load_host_script("remove-firewall.sh")
 
 
 def remove_firewall(host: Writer, *, unit: str = FIREWALL_UNIT_PATH, guard: str = GUARD_FILE_PREFIX) -> bool:
@@ -350,16 +334,7 @@ def remove_firewall(host: Writer, *, unit: str = FIREWALL_UNIT_PATH, guard: str 
 
 REMOVE_TIMEOUT = 1800.0
 """Seconds to remove the files of a large database."""
-# Files first, so that failing to remove one is an error; then directories, where a mount point may remain. Other file
-# systems are not entered.
-_REMOVE_DIRECTORIES_SCRIPT = """\
-set -e
-for directory; do
-  [ -d "$directory" ] && [ ! -L "$directory" ] || continue
-  find "$directory" -xdev -mindepth 1 ! -type d -delete
-  find "$directory" -xdev -depth -type d -exec rmdir {} + 2>/dev/null || true
-done
-"""
+_REMOVE_DIRECTORIES_SCRIPT = load_host_script("remove-directories.sh")
 # The data directory may be a symlink to a larger disk that also holds unrelated files
 _REMOVE_LINKED_DATA_SCRIPT = (
     '[ -L "$1" ] || exit 0; find "$1/" -xdev -mindepth 1 -maxdepth 1 '

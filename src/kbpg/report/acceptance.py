@@ -22,6 +22,7 @@ from kbpg.secret import mask_json_strings
 from kbpg.services.connection_strings import Endpoint, UriKind, format_libpq_uri
 from kbpg.services.layout import HAPROXY, PGBOUNCER
 from kbpg.services.machine import SystemFact
+from kbpg.services.patroni import hosts_by_member
 from kbpg.services.templates import templates_directory
 
 if TYPE_CHECKING:
@@ -45,7 +46,8 @@ def build_topology(subject: AcceptanceSubject) -> dict[str, Any]:
         if snapshot.primary
         else None
     )
-    replicas = {row[0]: row for row in rows or ()}
+    hosts = hosts_by_member(snapshot.facts, snapshot.ask.node, subject.context.db_names)
+    replicas = {hosts.get(row[0], row[0]): row for row in rows or ()}
     return {
         "leader": snapshot.primary,
         "load_balancer": str(balancer) if balancer else None,

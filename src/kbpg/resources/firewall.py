@@ -24,6 +24,7 @@ from kbpg.engine.model import ABSENT, Absent, Change, Resource, Site, Undo, Want
 from kbpg.errors import CommandFailed, NotConverged
 from kbpg.hosts.host import Output
 from kbpg.inventory.model import Host, Inventory
+from kbpg.local import load_host_script
 from kbpg.services.layout import Layout
 from kbpg.services.templates import render
 
@@ -410,27 +411,7 @@ GUARD_SECONDS = 30
 takes one round trip."""
 
 _SET_PATH = "PATH=$PATH:/usr/local/sbin:/usr/sbin:/sbin\n"
-# The rules are checked first, so that nothing changes if nft rejects them. The guard starts before they are loaded.
-# An earlier guard is cancelled, since its rules are being replaced.
-_LOAD_SCRIPT = (
-    _SET_PATH
-    + r"""
-guard=$1 token=$2 seconds=$3
-rules=$(cat)
-printf '%s\n' "$rules" | nft -c -f - || exit 1
-rm -f "$guard".*
-: >"$guard.$token" || exit 1
-setsid sh -c '
-  sleep "$1"
-  rm "$0" 2>/dev/null || exit 0
-  nft delete table inet kbpg
-' "$guard.$token" "$seconds" >/dev/null 2>&1 </dev/null &
-echo $! >"$guard.$token"
-printf '%s\n' "$rules" | nft -f - && exit
-rm -f "$guard.$token"
-exit 1
-"""
-)
+_LOAD_SCRIPT = load_host_script("load-firewall.sh")
 # Whoever removes the file first wins: either the rules stay, or the guard removes them.
 _CONFIRM_SCRIPT = r"""
 pid=$(cat "$1") && rm "$1" || exit 44

@@ -7,12 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from kbpg.cluster.patroni_change import patch_dynamic_config
-from kbpg.cluster.pooler_pause import (
-    LeftoverPause,
-    clear_leftover_pause,
-    parse_pause_state_file,
-    pause_state_file_fact,
-)
+from kbpg.cluster.pooler_pause import LeftoverPause, clear_leftover_pause, parse_pause_state_file
 from kbpg.cluster.restart import restart_postgresql
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
@@ -25,9 +20,10 @@ from kbpg.services.docker import DB_CONTAINERS, LABEL_SMALLEST_TTL
 from kbpg.services.layout import PATRONI, host_paths
 from kbpg.services.machine import DiskSizeFact, Hardware, HardwareFact, minimum_hardware, smallest_disk_size
 from kbpg.services.patroni import UNCONFIRMED_PAUSE_KEY, ConfigFact, NodeFact, primary_from_facts
-from kbpg.services.raft import rebuild_start_time, rebuild_state_fact
+from kbpg.services.raft import rebuild_start_time
 from kbpg.services.running_config import WrittenSecretsFact
 from kbpg.services.sql_facts import RowsFact
+from kbpg.services.state_file import PAUSE_STATE, RAFT_REBUILD_STATE
 from kbpg.services.templates import sql_literal
 
 # --- Parameters that must be at least as high on a replica as on the primary ---
@@ -123,7 +119,7 @@ class NoUnfinishedRaftRebuild(Resource):
     id = "raft:rebuild"
 
     def __init__(self, context: Context) -> None:
-        self._fact = rebuild_state_fact(context)
+        self._fact = RAFT_REBUILD_STATE.fact(context)
         self.facts = (self._fact,)
 
     def want(self, facts: Facts) -> Want:
@@ -575,7 +571,7 @@ class NoLeftoverPgBouncerPause(Resource):
     id = "pgbouncer:pause"
 
     def __init__(self, context: Context) -> None:
-        self._fact = pause_state_file_fact(context)
+        self._fact = PAUSE_STATE.fact(context)
         self.facts = (self._fact,)
 
     def read_leftover_pause(self, facts: Facts) -> LeftoverPause | None:

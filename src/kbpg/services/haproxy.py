@@ -14,7 +14,10 @@ from kbpg.services.layout import HAPROXY
 
 _RISING = re.compile(r"DOWN [1-9]\d*/\d+")
 _DRAINING = re.compile(r"DRAIN \d+/\d+")
-SHOW_SERVERS_STATE = f"""docker exec {HAPROXY} sh -c 'echo "show servers state primary" | socat -t 2 - /run/haproxy/admin.sock'"""
+SHOW_SERVERS_STATE = (
+    f"docker exec {HAPROXY} sh -c "
+    """'echo "show servers state primary" | socat -t 2 - /run/haproxy/admin.sock'"""
+)
 """Prints the state of the servers in the backend `primary` (management.txt, "show servers state")."""
 _NOT_CHECKED = {"0", "1", "2"}
 """HCHK_STATUS_UNKNOWN, _INI and _START."""

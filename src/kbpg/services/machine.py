@@ -12,6 +12,7 @@ from typing import Any
 from kbpg.engine.facts import CallFact, Facts, NotKnown, ShellFact
 from kbpg.engine.model import Site
 from kbpg.hosts.host import Output, Reader
+from kbpg.local import load_host_script
 from kbpg.services.data_directory import parse_json_object
 
 # --- Distribution, architecture, Docker, time service and limits ---
@@ -119,41 +120,8 @@ class SystemFact(ShellFact[System]):
 
     @property
     def script(self) -> str:
-        """Print `name=value` lines. The scan of /proc is a single pass that forks no process."""
-        services = "|".join(sorted(TIME_SERVICES))
-        return (
-            "if [ -r /etc/os-release ]; then . /etc/os-release; fi; "
-            'echo "id=$ID"; echo "like=$ID_LIKE"; echo "name=$PRETTY_NAME"; echo "machine=$(uname -m)"; '
-            "command -v apt-get >/dev/null && echo apt=yes; "
-            '[ -d /run/systemd/system ] && echo "boot=$(systemctl is-enabled docker.service 2>/dev/null)"; '
-            # Discard stderr, such as warnings about the client's configuration
-            "if command -v docker >/dev/null; then "
-            f"v=$(docker info --format '{_DOCKER_INFO_FORMAT}' 2>/dev/null) && echo \"info=$v\" || "
-            '{ echo docker=silent; echo "client=$(docker --version 2>/dev/null)"; '
-            "said=$(docker version --format '{{.Server.Version}}' 2>&1 >/dev/null); "
-            'echo "docker_error=$(printf %s "$said" | tail -n 1)"; }; fi; '
-            "d= r= t=; for p in /proc/[0-9]*; do { read -r c <$p/comm; } 2>/dev/null || continue; "
-            f'case $c in {services}) echo "time_service=$c";; '
-            'dockerd) [ "$d" ] || d=$p;; rootlesskit) echo rootless=yes;; vmtoolsd) t=1;; '
-            # Containers inherit containerd's limits. Of several, prefer Docker's own, then the system service
-            "containerd) grep -qs '/containerd[.]service$' $p/cgroup && r=$p || r=${r:-$p};; esac; done; "
-            '[ "$t" ] && [ "$(vmware-toolbox-cmd timesync status 2>/dev/null)" = Enabled ] && '
-            "echo time_service=vmtoolsd; "
-            # If there are several daemons, use the one that this host's Docker client talks to
-            "{ read -r pid </run/docker.pid || :; } 2>/dev/null; "
-            '[ "$pid" ] && [ -r /proc/$pid/limits ] && d=/proc/$pid; pid=; '
-            "{ read -r pid </run/docker/containerd/containerd.pid || :; } 2>/dev/null; "
-            '[ "$pid" ] && [ -r /proc/$pid/limits ] && r=/proc/$pid; d=${r:-${d:-/proc/self}}; '
-            'while read -r a b c soft hard _; do [ "$a$b$c" = Maxopenfiles ] && echo "hard=$hard"; done <$d/limits; '
-            f"{CAPABILITIES_SCRIPT}; "
-            # dash's `read` reads one byte at a time, and /proc/sys then returns only the first
-            'echo "nr_open=$(cat /proc/sys/fs/nr_open)"; '
-            # Fields of proc(5): the fifth is the mount point, propagation begins at the seventh
-            r"m=$(sed -n 's|^\([^ ]* \)\{4\}/ [^ ]*||p' /proc/self/mountinfo | tail -n 1); "
-            'case $m in *" shared:"*|*" master:"*) ;; *) echo root=private;; esac; '
-            "{ read -r a </sys/module/apparmor/parameters/enabled; } 2>/dev/null && "
-            '[ "$a" = Y ] && [ ! -x /sbin/apparmor_parser ] && echo apparmor=missing; :'
-        )
+        arguments = shlex.join((f"|{'|'.join(sorted(TIME_SERVICES))}|", _DOCKER_INFO_FORMAT))
+        return f"set -- {arguments}\n{load_host_script('system.sh')}{CAPABILITIES_SCRIPT}; :"
 
     def parse(self, output: Output) -> System:
         said = dict(line.split("=", 1) for line in output.stdout.splitlines() if "=" in line)

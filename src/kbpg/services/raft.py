@@ -33,22 +33,14 @@ from kbpg.hosts.host import Reader, journaled_change
 from kbpg.local import poll
 from kbpg.secret import Secret
 from kbpg.services.data_directory import parse_json_object
-from kbpg.services.files import FileFact, FileState
-from kbpg.services.layout import host_paths
+from kbpg.services.files import FileState
+from kbpg.services.state_file import RAFT_REBUILD_STATE
 
 if TYPE_CHECKING:
     from kbpg.engine.model import Site
 
 
 # --- The state file of a Raft rebuild ---
-
-
-REBUILD_STATE_FILE = "raft-rebuild.json"
-"""Exists on a db host while a rebuild is in progress or interrupted. Its id is the start time, in UTC."""
-
-
-def rebuild_state_fact(context: Context) -> FileFact:
-    return FileFact(f"{host_paths(context).state_dir}/{REBUILD_STATE_FILE}")
 
 
 def rebuild_start_time(note: FileState | None) -> str:
@@ -62,15 +54,14 @@ def require_no_unfinished_rebuild(site: Site, host: str) -> None:
     A state file on any db host counts, since it may be the only one left (`operations/raft.py`). Raises `HostError`
     if `host` itself cannot be checked.
     """
-    note, names = rebuild_state_fact(site.context), site.context.db_names
-    facts = site.refresh_facts(dict.fromkeys(names, (note,)))
-    if left := [name for name in names if facts.get_or_none(note, name)]:
+    facts = site.refresh_facts(RAFT_REBUILD_STATE.facts_by_host(site.context))
+    if left := RAFT_REBUILD_STATE.hosts_having(site.context, facts):
         raise Refused(
             f"cannot start Patroni on {host}: a Raft rebuild is unfinished (state file on {', '.join(left)})",
             hint="kbpg raft rebuild",
         )
     try:
-        facts.get(note, host)
+        facts.get(RAFT_REBUILD_STATE.fact(site.context), host)
     except NotKnown as silence:
         raise HostError(host, silence.reason, hint="kbpg diagnose") from None
 

@@ -13,49 +13,12 @@ import yaml
 
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.hosts.host import Output
+from kbpg.local import load_host_script
 from kbpg.secret import Secret
 from kbpg.services.files import NOT_FOUND_STATUS
 from kbpg.services.layout import PATRONI, PGBOUNCER, POOLER_USER
 
-_READ_CONFIG_SCRIPT = """
-import json, os
-from patroni.config import Config
-
-def arguments(pid):
-    with open("/proc/%s/cmdline" % pid, "rb") as file:
-        return file.read().decode("utf-8", "replace").split("\\0")
-
-def is_patroni(words):
-    return "patroni" in [os.path.basename(word) for word in words[:4]]
-
-path = None
-for pid in sorted((p for p in os.listdir("/proc") if p.isdigit()), key=int):
-    try:
-        words = arguments(pid)
-        if not is_patroni(words):
-            continue
-        with open("/proc/%s/environ" % pid, "rb") as file:
-            pairs = file.read().decode("utf-8", "surrogateescape").split("\\0")
-        os.environ.update(pair.split("=", 1) for pair in pairs if "=" in pair)
-    except OSError:
-        continue
-    at = [os.path.basename(word) for word in words].index("patroni")
-    path = next((word for word in words[at + 1:] if word and not word.startswith("-")), path)
-
-found = Config(path)
-raft, postgresql = found.get("raft") or {}, found.get("postgresql") or {}
-rest = (found.get("restapi") or {}).get("authentication") or found.get("restapi") or {}
-roles = postgresql.get("authentication") or {}
-print(json.dumps({
-    "scope": found.get("scope"),
-    "name": found.get("name"),
-    "raft": raft.get("password"),
-    "rest": [rest.get("username"), rest.get("password")],
-    "roles": {kind: [each.get("username"), each.get("password")] for kind, each in roles.items()},
-}))
-"""
-"""Loads the configuration with Patroni's own code (patroni/config.py, `Config`): files, directories and environment.
-It runs in Patroni's container, with the arguments and environment of the running Patroni."""
+_READ_CONFIG_SCRIPT = load_host_script("patroni_config.py")
 
 
 @dataclass(frozen=True)

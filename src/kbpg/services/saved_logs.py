@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from kbpg.engine.model import Site
 from kbpg.errors import HostError
 from kbpg.hosts.host import Writer
+from kbpg.local import load_host_script
 from kbpg.services.layout import host_paths
 
 MAX_TOTAL_BYTES = 100_000_000
@@ -34,32 +35,7 @@ docker stop --time "$2" "$1" && docker update --restart=no "$1" &&
   docker rename "$1" "{RETIRED_PREFIX}$1-$(date -u +%Y%m%dT%H%M%S.%3NZ)" && exit
 docker rm --force "$1"
 """
-# Runs one at a time per host, at the lowest CPU priority. ulimit counts 512-byte blocks. The log is lost if Docker's
-# logging driver cannot be read or the disk is full. Anonymous volumes are removed too, except those of a container
-# that kbpg did not start, which may hold data.
-_SAVE_LOGS = rf"""
-directory=$1 limit=$2 room=$3 lines=$4
-umask 077
-mkdir -p "$directory" && cd "$directory" && exec 9<. && flock 9 && rm -f ./*.part && there=yes
-ulimit -f $((limit / 512 + 1))
-free() {{ set -- $(stat -f -c '%a %S' .) && [ $(($1 * $2)) -gt "$room" ]; }}
-pack() {{
-  status=$({{ {{ docker logs --timestamps --tail "$lines" "$1" 2>&1; echo $? >&3; }} | gzip >"$2.part"; }} 3>&1) &&
-    [ "$status" = 0 ] && mv "$2.part" "$2"
-}}
-volumes='{{{{if index .Config.Labels "kbpg.spec"}}}}--volumes{{{{end}}}}'
-for former in $(docker ps --all --filter name={RETIRED_PREFIX} --format '{{{{.Names}}}}'); do
-  [ "$there" ] && free && pack "$former" "${{former#{RETIRED_PREFIX}}}.gz"
-  docker rm $(docker inspect --format "$volumes" "$former") "$former"
-done
-[ "$there" ] || exit
-rm -f ./*.part
-sum=0
-for file in $(ls -t); do
-  sum=$((sum + $(stat -c %s "$file")))
-  [ "$sum" -le "$limit" ] || rm -f "$file"
-done
-"""
+_SAVE_LOGS = load_host_script("save-logs.sh")
 _RUN_IN_BACKGROUND = """\
 setsid timeout 900 nice -n 19 sh -c "$@" >/dev/null 2>&1 </dev/null &
 """
@@ -101,35 +77,6 @@ def remove_retired_containers(host: Writer) -> None:
 # --- Reading saved logs ---
 
 
-READ_SAVED_LOGS_SCRIPT = rf"""
-# Print the names of its former containers since the time $from, the newest first. Packed meanwhile, one is in both.
-formers() {{
-  {{
-    docker ps --all --filter "name={RETIRED_PREFIX}$name-" --format '{{{{.Names}}}}' | sed 's/^{RETIRED_PREFIX}//'
-    ls "$directory" | sed -n "s/^\($name-.*\)\.gz\$/\1/p"
-  }} 2>/dev/null | LC_ALL=C sort -ru | LC_ALL=C awk -v from="$name-$(echo "$from" | tr -d :-)" '$0 > from'
-}}
-# Print the log of one, from $from on. Each line begins with its time. In a long one that stands again wherever Docker
-# has cut it, and a password that is cut could not be masked.
-log_of() {{
-  if [ -e "$directory/$1.gz" ]; then gzip -dc "$directory/$1.gz"
-  else docker logs --timestamps "{RETIRED_PREFIX}$1" 2>&1 || gzip -dc "$directory/$1.gz"; fi 2>/dev/null |
-    LC_ALL=C awk -v from="$from" '
-      {{ time = substr($0, 1, 31) }}
-      time < from || time !~ /^[0-9-]+T[0-9:.]+Z $/ {{ next }}
-      {{ line = substr($0, 32); if (length(line) > 16384) gsub(time, "", line); print line }}'
-}}
-# Print the last $lines of all of them; all where it is empty
-former_lines() {{
-  chosen= found=0
-  for former in $(formers); do
-    chosen="$former $chosen"
-    [ "$lines" ] || continue
-    found=$((found + $(log_of "$former" | wc -l)))
-    [ "$found" -lt "$lines" ] || break
-  done
-  for former in $chosen; do log_of "$former"; done | if [ "$lines" ]; then tail -n "$lines"; else cat; fi
-}}
-"""
+READ_SAVED_LOGS_SCRIPT = load_host_script("saved-logs.sh")
 """Shell functions. They use the variables `directory`, `name` (of the container), `from` (a UTC time in Docker's
 format, or "") and `lines` (a count, or "")."""

@@ -22,10 +22,10 @@ from kbpg.cluster.pooler_pause import (
     LeftoverPause,
     parse_leftover_pauses,
     parse_pause_state_file,
-    pause_state_file_path,
     pause_time_limit,
     start_pause_guard,
 )
+from kbpg.services.state_file import PAUSE_STATE
 
 DOCKER = """#!/bin/sh
 echo "$@" >> "$DOCKER_LOG"
@@ -345,7 +345,7 @@ def test_a_pause_ends_before_pgbouncer_gives_its_clients_up(patience: int, wante
 
 
 def test_notes() -> None:
-    assert pause_state_file_path(context()) == "/opt/keybuzz/kbpg/pause"
+    assert PAUSE_STATE.path(context()) == "/opt/keybuzz/kbpg/pause"
     assert parse_leftover_pauses({"px-1": None, "px-2": "\n", "px-3": "2026-11-23T16:00:00Z x\n"}) == {
         "px-3": LeftoverPause(("2026-11-23T16:00:00Z x",))
     }

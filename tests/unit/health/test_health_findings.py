@@ -16,9 +16,8 @@ from tests.worlds.pki_world import DAY, NOW
 
 from kbpg.backup.services.archiver import Archiver
 from kbpg.backup.services.backup_state import BackupStateFact
-from kbpg.backup.services.restore_state import COPYING, CUTTING_OVER, Cutover, restore_state_fact
+from kbpg.backup.services.restore_state import COPYING, CUTTING_OVER, Cutover
 from kbpg.backup.services.wal_stream import DataLossWindow, SafeFact
-from kbpg.cluster.pooler_pause import pause_state_file_fact
 from kbpg.credentials import certificates
 from kbpg.credentials.certificate_store import SubjectAltNames, required_alt_names
 from kbpg.credentials.certificates import CLIENT_USAGE, HOST_USAGES, CertificateRequirements
@@ -47,7 +46,8 @@ from kbpg.services.layout import REPLICATION_USER
 from kbpg.services.machine import ClockFact, ClockOffset, DockerDaemon, Hardware, HardwareFact, SystemFact
 from kbpg.services.patroni import LEADER_ROLES
 from kbpg.services.postgres import UNLISTED_CONNECTIONS
-from kbpg.services.raft import RaftStatus, rebuild_state_fact
+from kbpg.services.raft import RaftStatus
+from kbpg.services.state_file import PAUSE_STATE, RAFT_REBUILD_STATE, RESTORE_STATE
 from kbpg.steps.s00_credentials import CredentialsFact
 
 Break = Callable[[World], None]
@@ -876,7 +876,7 @@ def unfinished_pause(world: World) -> None:
         "2026-11-23T16:00:00Z switchover from db-1 to db-2: clients of pgbouncer are made to wait\n"
         "2026-11-23T16:00:01Z kbpg was heard no more: the guard let the clients of pgbouncer go on\n"
     )
-    world.say("proxy-1", pause_state_file_fact(world.context), FileState("0:0", 0o600, "", text))
+    world.say("proxy-1", PAUSE_STATE.fact(world.context), FileState("0:0", 0o600, "", text))
 
 
 def waiting(world: World) -> None:
@@ -928,7 +928,7 @@ def restore_left(world: World, stage: str = CUTTING_OVER) -> None:
     change = Cutover("db-1", "db-2", "restored", "20261224T083000Z", stage=stage)
     note = FileState("0:0", 0o600, "", change.to_json_text())
     for name in world.context.db_names:
-        world.say(name, restore_state_fact(world.context), note)
+        world.say(name, RESTORE_STATE.fact(world.context), note)
 
 
 # --- not finished, not begun ---------------------------------------------------------------------------
@@ -937,7 +937,7 @@ def restore_left(world: World, stage: str = CUTTING_OVER) -> None:
 def rebuild_left(world: World) -> None:
     note = FileState("0:0", 0o600, "", '{"id": "20261123T154501Z", "doing": "kbpg raft rebuild"}\n')
     for name in ("db-2", "db-3"):
-        world.say(name, rebuild_state_fact(world.context), note)
+        world.say(name, RAFT_REBUILD_STATE.fact(world.context), note)
         world.stop(name, "patroni")
 
 

@@ -32,7 +32,8 @@ from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.files import FileState
 from kbpg.services.layout import host_paths
 from kbpg.services.patroni import NodeStatus, StreamingReplica
-from kbpg.services.raft import RaftStatus, rebuild_state_fact
+from kbpg.services.raft import RaftStatus
+from kbpg.services.state_file import RAFT_REBUILD_STATE
 from kbpg.steps import ALL
 
 CONTEXT = context()
@@ -81,7 +82,7 @@ class Cluster:
             watch._self.key: ((name != self.leader, "7"),) if up else NotKnown("no answer"),
             watch._room.key: (GB, self.free),
             watch._data.key: self.data,
-            rebuild_state_fact(CONTEXT).key: FileState("0:0", 0o600, "", "{}")
+            RAFT_REBUILD_STATE.fact(CONTEXT).key: FileState("0:0", 0o600, "", "{}")
             if name == self.rebuilding
             else None,
             watch._record.key: FileState("0:0", 0o600, "", self.record),

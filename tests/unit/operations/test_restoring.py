@@ -14,7 +14,7 @@ from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import context, looking
 
 from kbpg.backup.operations import restore
-from kbpg.backup.services.restore_state import COPYING, CUTTING_OVER, SERVING, Cutover, restore_state_fact
+from kbpg.backup.services.restore_state import COPYING, CUTTING_OVER, SERVING, Cutover
 from kbpg.engine.gather import make_cluster_site
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Output
@@ -23,6 +23,7 @@ from kbpg.services.data_directory import DataFact
 from kbpg.services.layout import host_paths
 from kbpg.services.patroni import NodeFact, NodeStatus
 from kbpg.services.sql_facts import RolesFact
+from kbpg.services.state_file import RESTORE_STATE
 
 CHANGE = Cutover("db-1", "db-2", restore.COPY, "20261224T000000Z", timeline=1)
 
@@ -119,7 +120,7 @@ def noting(*names: str) -> dict[str, FakeHost]:
 
 def stages(hosts: dict[str, FakeHost]) -> dict[str, str]:
     """Return how far the restore is by the note of each host that has one."""
-    path = restore_state_fact(context()).path
+    path = RESTORE_STATE.path(context())
     return {
         name: Cutover(**json.loads(host.files[path].content)).stage
         for name, host in hosts.items()

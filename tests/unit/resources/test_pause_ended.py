@@ -8,16 +8,17 @@ import pytest
 from tests.worlds.fake_host import FakeFile, FakeHost
 from tests.worlds.small_cluster import PROXIES, context, knowing, site
 
-from kbpg.cluster.pooler_pause import clear_leftover_pauses, pause_state_file_fact, pause_state_file_path
+from kbpg.cluster.pooler_pause import clear_leftover_pauses
 from kbpg.engine.compare import compare
 from kbpg.engine.model import Change, Placed, Site
 from kbpg.errors import NotConverged
 from kbpg.hosts.host import Output
 from kbpg.resources.patroni import NoLeftoverPgBouncerPause
 from kbpg.services.files import FileState
+from kbpg.services.state_file import PAUSE_STATE
 
 CONTEXT = context()
-NOTE = pause_state_file_fact(CONTEXT)
+NOTE = PAUSE_STATE.fact(CONTEXT)
 BEGAN = "2026-11-23T16:00:00Z switchover from db-1 to db-2: clients of pgbouncer are made to wait"
 ENDED = "2026-11-23T16:00:01Z kbpg was heard no more: the guard let the clients of pgbouncer go on"
 FAILED = "2026-11-23T16:00:01Z kbpg was heard no more: the guard could not let the clients of pgbouncer go on"
@@ -36,12 +37,12 @@ def proxies(**notes: str) -> dict[str, FakeHost]:
     """Return proxies, with the notes of some."""
     found = {name: FakeHost(name, programs={"docker": docker, "rm": remove}) for name in PROXIES}
     for name, text in notes.items():
-        found[name.replace("_", "-")].files[pause_state_file_path(CONTEXT)] = FakeFile(text.encode())
+        found[name.replace("_", "-")].files[PAUSE_STATE.path(CONTEXT)] = FakeFile(text.encode())
     return found
 
 
 def there(hosts: dict[str, FakeHost], place: str = "cluster") -> Site:
-    notes = {name: host.files.get(pause_state_file_path(CONTEXT)) for name, host in hosts.items()}
+    notes = {name: host.files.get(PAUSE_STATE.path(CONTEXT)) for name, host in hosts.items()}
     answers = {
         name: {NOTE.key: FileState("0:0", 0o600, "", note.content.decode()) if note else None}
         for name, note in notes.items()
@@ -74,7 +75,7 @@ def test_what_nobody_ended_is_ended_and_forgotten(last: str, resumes: bool) -> N
     hosts = proxies(px_1=f"{BEGAN}\n{last}\n")
     NoLeftoverPgBouncerPause(CONTEXT).fix(there(hosts, "px-1"), Change({}, {}))
     assert resumed(hosts["px-1"]) is resumes
-    assert pause_state_file_path(CONTEXT) not in hosts["px-1"].files
+    assert PAUSE_STATE.path(CONTEXT) not in hosts["px-1"].files
 
 
 def test_the_next_command_tells_of_it_and_forgets_it() -> None:
@@ -97,7 +98,7 @@ def test_a_pause_that_cannot_be_ended_is_not_forgotten(said: str, stays: bool) -
     hosts = proxies(px_1=f"{BEGAN}\n{FAILED}\n")
     hosts["px-1"].programs["docker"] = lambda *_: Output(1, "", said)
     lines = clear_leftover_pauses(there(hosts))["px-1"]
-    assert (pause_state_file_path(CONTEXT) in hosts["px-1"].files) is stays
+    assert (PAUSE_STATE.path(CONTEXT) in hosts["px-1"].files) is stays
     assert any(said in line for line in lines) is stays
     if stays:
         with pytest.raises(NotConverged, match="cannot be told to go on"):

@@ -18,24 +18,16 @@ from tests.worlds.small_cluster import HOSTS
 
 import kbpg.session as session_module
 from kbpg.backup.operations import restore
-from kbpg.backup.services.restore_state import (
-    COPYING,
-    SERVING,
-    Cutover,
-    find_unfinished_restore,
-    restore_state_fact,
-)
-from kbpg.cluster.pooler_pause import pause_state_file_path
+from kbpg.backup.services.restore_state import COPYING, SERVING, Cutover, find_unfinished_restore
 from kbpg.drills import host_faults, undo
 from kbpg.drills.undo import UndoKind, UndoPlan, UndoStep
 from kbpg.engine.options import Options
 from kbpg.errors import HostError, KbpgError
 from kbpg.hosts.host import Output
-from kbpg.services.raft import rebuild_state_fact
+from kbpg.services.state_file import PAUSE_STATE, RAFT_REBUILD_STATE, RESTORE_STATE
 from kbpg.session import (
     CHANGE_ALL_HOSTS,
     CHANGE_WITH_CLIENT_PAUSE,
-    INTERRUPTIBLE_OPERATIONS,
     READ_REACHABLE_HOSTS,
     REPAIR,
     SessionRequirements,
@@ -43,6 +35,7 @@ from kbpg.session import (
     open_session,
     read_context,
 )
+from kbpg.workflow import WORKFLOWS
 
 NAMES = ("db-1", "db-2", "db-3", "px-1", "px-2")
 DRILL = UndoPlan("power", "db-1", (UndoStep(UndoKind.POWER_ON, "db-1"), UndoStep(UndoKind.START, "db-2")))
@@ -128,7 +121,7 @@ def test_a_drill_of_which_something_is_left_is_remembered(
 
 def test_who_makes_clients_wait_ends_an_earlier_pause_first(cluster: Cluster) -> None:
     context, _ = read_context(cluster.options)
-    path = pause_state_file_path(context)
+    path = PAUSE_STATE.path(context)
     cluster.hosts["px-2"].files[path] = FakeFile(f"{BEGAN}\n".encode())
     cluster.hosts["px-2"].programs["docker"] = lambda *_: Output(0, "")
     cluster.open(CHANGE_ALL_HOSTS)
@@ -140,7 +133,7 @@ def test_who_makes_clients_wait_ends_an_earlier_pause_first(cluster: Cluster) ->
 
 def test_who_makes_clients_wait_is_told_of_a_rebuild(cluster: Cluster) -> None:
     context, _ = read_context(cluster.options)
-    cluster.hosts["db-3"].files[rebuild_state_fact(context).path] = FakeFile(b'{"id": "20261123T154501Z"}')
+    cluster.hosts["db-3"].files[RAFT_REBUILD_STATE.path(context)] = FakeFile(b'{"id": "20261123T154501Z"}')
     cluster.open(CHANGE_WITH_CLIENT_PAUSE)
     assert cluster.said == ["a rebuild of the consensus is not finished (noted on db-3): kbpg raft rebuild"]
 
@@ -160,7 +153,7 @@ def note_restore(cluster: Cluster, *names: str, stage: str = "") -> Callable[[],
     }
     text = replace(RESTORE, stage=stage).to_json_text() if stage else json.dumps(old)
     context, _ = read_context(cluster.options)
-    path = restore_state_fact(context).path
+    path = RESTORE_STATE.path(context)
     for name in names:
         cluster.hosts[name].files[path] = FakeFile(text.encode())
     return lambda: [name for name, host in cluster.hosts.items() if path in host.files]
@@ -251,7 +244,7 @@ def test_a_note_that_was_being_written_counts_as_far_as_it_got() -> None:
 
 
 def test_every_operation_of_the_list_can_be_asked() -> None:
-    for operation in INTERRUPTIBLE_OPERATIONS:
+    for operation in WORKFLOWS:
         assert callable(importlib.import_module(operation.module).unfinished)
 
 

@@ -32,7 +32,6 @@ from kbpg.backup.services.restore_state import (
     Cutover,
     cutovers_by_host,
     find_unfinished_restore,
-    restore_state_fact,
 )
 from kbpg.cluster.patroni_change import request_patroni_change
 from kbpg.cluster.pooler_pause import LENIENT_PAUSE, pause_clients, pause_time_limit
@@ -40,21 +39,20 @@ from kbpg.cluster.replicas import find_primary
 from kbpg.cluster.switchover import ProxyWriteProbe, checkpoint, wake_patroni_while_paused
 from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown
-from kbpg.engine.gather import make_cluster_site
 from kbpg.engine.model import Site, Status, Step
 from kbpg.engine.options import Options
 from kbpg.engine.run import Run
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused
-from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.host import BackgroundProcess
-from kbpg.local import parallel_map
+from kbpg.local import load_host_script, parallel_map
 from kbpg.operations import patroni_pause
 from kbpg.operations.reinit import CLONE_BASE_TIMEOUT, await_streaming, directory_timestamp, reinitialize
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, host_paths
 from kbpg.services.patroni import NodeFact, primary_from_facts
 from kbpg.services.sql_facts import RolesFact, RowsFact
+from kbpg.services.state_file import RESTORE_STATE
 from kbpg.steps.restored import LOGINS_STEP, ROLES_STEP
-from kbpg.unfinished import OpeningSession, UnfinishedWork
+from kbpg.workflow import UnfinishedWork
 
 COPY = "restored"
 """The name of the copy; there is only one at a time."""
@@ -140,22 +138,7 @@ class CutoverResult:
 HEARTBEAT_TIMEOUT = 5
 """Seconds without a heartbeat from kbpg before the guard acts."""
 HEARTBEAT_INTERVAL = 1.0
-# Runs on the copy's host. Once the copy has the leader lock, the remaining work can wait for the next kbpg command.
-_GUARD_SCRIPT = r"""
-trap '' HUP PIPE
-echo kbpg-copy:guarded
-while :; do
-  word=$(timeout "$1" dd bs=1 count=1 2>/dev/null)
-  case $word in .) ;; d) exit 0 ;; *) break ;; esac
-done
-program="docker exec pgbackrest python3 /etc/pgbackrest/backup.py"
-sleep "$4"  # Patroni's next round: a leader that was just stopped gives the lock up, and the copy takes it
-[ "$(sh -c "$5")" = led ] && exit 0
-[ "$($program holds-lock)" = true ] && exit 0
-docker exec patroni pg_ctl stop --mode=fast --wait
-$program give-back "$2" "$3"
-$program resume
-"""
+_GUARD_SCRIPT = load_host_script("cutover-guard.sh")
 
 
 def cut_over(site: Site, change: Cutover) -> CutoverResult:
@@ -682,15 +665,14 @@ def _record_serving_stage(site: Site, change: Cutover) -> None:
 
 
 def _write_state_file(site: Site, name: str, change: Cutover) -> None:
-    path = restore_state_fact(site.context).path
-    site.hosts[name].write(path, change.to_json_text().encode(), owner="0:0", mode=0o600)
+    RESTORE_STATE.write(site.context, site.hosts[name], change.to_json_text())
 
 
 def remove_state_files(site: Site, copy_on: str) -> None:
     """Remove the state files. Raises `HostError` only for the copy's host: files left on other hosts are ignored."""
     for name in _db_hosts_with_copy_host_first(site, copy_on):
         with suppress(*(() if name == copy_on else (HostError,))):
-            site.hosts[name].run(["rm", "-f", restore_state_fact(site.context).path])
+            RESTORE_STATE.remove(site.context, site.hosts[name])
 
 
 def _db_hosts_with_copy_host_first(site: Site, copy_on: str) -> list[str]:
@@ -700,25 +682,12 @@ def _db_hosts_with_copy_host_first(site: Site, copy_on: str) -> list[str]:
 
 def _read_state_files(site: Site) -> dict[str, Cutover | None]:
     names = [name for name in site.context.db_names if name in site.hosts]
-    return cutovers_by_host(
-        site.context, site.refresh_facts(dict.fromkeys(names, (restore_state_fact(site.context),))), names
-    )
+    return cutovers_by_host(site.context, RESTORE_STATE.read_all(site), names)
 
 
 def pending_restore(site: Site) -> Cutover | None:
     """Return the restore that has begun and not finished, if any."""
     return find_unfinished_restore(_read_state_files(site))
-
-
-class InterruptedRestore(UnfinishedWork):
-    """A restore that was interrupted when kbpg was killed, as recorded on the db hosts."""
-
-    def finish(self, opening: OpeningSession) -> None:
-        resolve_interrupted_restore(
-            make_cluster_site(
-                opening.context, opening.hosts, LocalHost(opening.journal), lambda _, text: opening.say(text)
-            )
-        )
 
 
 def resolve_interrupted_restore(site: Site) -> None:
@@ -732,7 +701,7 @@ def resolve_interrupted_restore(site: Site) -> None:
     try:
         _finish_or_roll_back(site, change, site.say)
     except KbpgError as error:
-        path = restore_state_fact(site.context).path
+        path = RESTORE_STATE.path(site.context)
         given_up = f"a restore on {change.to} was interrupted; to abandon it, remove {path} on the db hosts"
         error.detail = (*error.detail, given_up)
         raise
@@ -756,5 +725,4 @@ def _finish_or_roll_back(site: Site, change: Cutover, say: Callable[[str], None]
 
 
 def unfinished(context: Context, options: Options) -> UnfinishedWork:
-    """Return the handler for an interrupted restore."""
-    return InterruptedRestore()
+    return UnfinishedWork(finish=lambda opening: resolve_interrupted_restore(opening.make_site()))

@@ -156,7 +156,7 @@ def _agent_settings_json(context: Context, version: str, mounts: Iterable[str]) 
         tls=context.tls.mode == "require",
         at=backup.at,
         full_every=backup.full_every,
-        prove_every=backup.prove_every,
+        prove_every=backup.restore_test_every,
         repositories=len(backup.repositories),
         streamed=next((n for n, each in enumerate(backup.repositories, 1) if each.type == "host"), 0),
         configuration=version,

@@ -8,9 +8,8 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from kbpg.engine.facts import Fact, Facts, NotKnown
-from kbpg.services.files import FileFact
-from kbpg.services.layout import host_paths
+from kbpg.engine.facts import Facts, NotKnown
+from kbpg.services.state_file import RESTORE_STATE
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context
@@ -41,26 +40,12 @@ class Cutover:
         return json.dumps(self.__dict__) + "\n"
 
 
-def restore_state_fact(context: Context) -> FileFact:
-    return FileFact(f"{host_paths(context).state_dir}/restore.json")
-
-
-def restore_state_facts(context: Context) -> dict[str, list[Fact[object]]]:
-    """Return the facts that read the state file, by db host."""
-    return {name: [restore_state_fact(context)] for name in context.db_names}
-
-
-def has_restore_state(context: Context, facts: Facts) -> bool:
-    """Return whether any db host has the state file."""
-    return any(facts.get_or_none(restore_state_fact(context), name) for name in context.db_names)
-
-
 def cutovers_by_host(context: Context, facts: Facts, names: Iterable[str]) -> dict[str, Cutover | None]:
     """Return the recorded cutover, or None, for each of these db hosts that responds."""
     found = dict[str, Cutover | None]()
     for name in names:
         with suppress(NotKnown):
-            note = facts.get(restore_state_fact(context), name)
+            note = facts.get(RESTORE_STATE.fact(context), name)
             found[name] = _parse_cutover(note.text if note else None)
     return found
 

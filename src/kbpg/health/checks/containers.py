@@ -44,7 +44,8 @@ from kbpg.services.docker import LABEL_SPEC, ImagesFact
 from kbpg.services.files import FileFact
 from kbpg.services.layout import HAPROXY, PATRONI, PGBOUNCER
 from kbpg.services.machine import cpu_architecture
-from kbpg.services.raft import rebuild_start_time, rebuild_state_fact
+from kbpg.services.raft import rebuild_start_time
+from kbpg.services.state_file import RAFT_REBUILD_STATE
 from kbpg.steps.images import patroni_image, proxy_images
 from kbpg.steps.s00_credentials import (
     CaKeyNotLost,
@@ -437,7 +438,7 @@ def check_unfinished_raft_rebuild(snapshot: Snapshot) -> Iterable[Observation]:
     found = {
         host: rebuild_start_time(note) or "an unknown time"
         for host in snapshot.connected_db_hosts
-        if (note := snapshot.facts.get_or_none(rebuild_state_fact(snapshot.context), host))
+        if (note := snapshot.facts.get_or_none(RAFT_REBUILD_STATE.fact(snapshot.context), host))
     }
     if found:
         since = ", ".join(dict.fromkeys(found.values()))

@@ -32,7 +32,10 @@ from kbpg.services.sql_facts import RowsFact
 
 
 HAPROXY_DOWN = (*CONTAINER_FAULT, "haproxy-silent")
-OUT_OF_SERVICE_WHY = "the server was taken out of service via HAProxy's admin socket; health checks and reloads do not undo that"
+OUT_OF_SERVICE_WHY = (
+    "the server was taken out of service via HAProxy's admin socket; "
+    "health checks and reloads do not undo that"
+)
 ROUTING_FAULT = (*HAPROXY_DOWN, *NO_SINGLE_PRIMARY, "haproxy-route-wrong", "haproxy-no-leader")
 
 

@@ -173,7 +173,7 @@ COMMON_ALERTS = (
         """,
         "Only {{ $value | humanizePercentage }} of disk {{ $labels.device }} on {{ $labels.host }} is free",
         "data growth, WAL retained for a replica or for archiving, or unrelated files",
-        "kbpg diagnose shows what uses the space in kbpg's directories",
+        "kbpg diagnose names the file system and the command that shows what uses its space",
     ),
     AlertRule(
         "DiskFullSoon",
@@ -329,7 +329,7 @@ def _backup_alerts(inventory: Inventory) -> Iterator[AlertRule]:
         "kbpg backup, which reports why it cannot take one",
         {"oldest": 26 * HOUR},
     )
-    if backup.prove_every:
+    if backup.restore_test_every:
         yield AlertRule(
             "ProofTooOld",
             10 * MINUTE,
@@ -338,7 +338,7 @@ def _backup_alerts(inventory: Inventory) -> Iterator[AlertRule]:
             "No restore test has passed for {{ $value | humanizeDuration }}",
             "the restore test failed, or there is not enough disk space for it; the backups are unverified",
             "kbpg backup list",
-            {"oldest": backup.prove_every + DAY},
+            {"oldest": backup.restore_test_every + DAY},
         )
 
 

@@ -1,0 +1,45 @@
+site_name: kbpg
+site_description: Highly available PostgreSQL on a few plain servers
+use_directory_urls: false
+theme:
+  name: readthedocs
+  highlightjs: false  # would load from a third party
+  navigation_depth: 2
+extra_css: [images/site.css]
+validation:
+  omitted_files: warn
+  unrecognized_links: warn
+  anchors: warn
+not_in_nav: /adr/0*.md
+nav:
+  - Overview: index.md
+  - Tutorial: tutorial.md
+  - How-to guides:
+      - applications.md
+      - connecting.md
+      - operations.md
+      - configuration.md
+      - growing.md
+      - adopting.md
+      - backup.md
+      - restore.md
+      - monitoring.md
+      - drills.md
+      - credentials.md
+      - tls.md
+      - firewall.md
+  - Concepts:
+      - concepts.md
+      - security.md
+      - containers.md
+  - Reference:
+      - commands.md
+      - inventory.md
+      - findings.md
+      - json.md
+      - benchmarks.md
+      - tested.md
+  - Development:
+      - architecture.md
+      - extending.md
+      - adr/README.md

@@ -1,0 +1,55 @@
+"""State files on hosts, in which resumable operations record their progress."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from kbpg.engine.context import Context
+from kbpg.engine.facts import Facts, FactsByHost
+from kbpg.engine.model import Site
+from kbpg.hosts.host import Writer
+from kbpg.services.files import FileFact
+from kbpg.services.layout import host_paths
+
+
+@dataclass(frozen=True)
+class StateFile:
+    """A file in kbpg's directory on the db hosts, or on the proxies. Any controller can resume from it."""
+
+    name: str
+    on_proxies: bool = False
+
+    def path(self, context: Context) -> str:
+        return f"{host_paths(context).state_dir}/{self.name}"
+
+    def fact(self, context: Context) -> FileFact:
+        return FileFact(self.path(context))
+
+    def facts_by_host(self, context: Context) -> FactsByHost:
+        return dict.fromkeys(
+            context.proxy_names if self.on_proxies else context.db_names, (self.fact(context),)
+        )
+
+    def read_all(self, site: Site) -> Facts:
+        """Read the file on every connected host that may have it."""
+        wanted = self.facts_by_host(site.context)
+        return site.refresh_facts({name: wanted[name] for name in wanted if name in site.hosts})
+
+    def hosts_having(self, context: Context, facts: Facts) -> list[str]:
+        """Return the hosts that are known to have the file."""
+        return [name for name in self.facts_by_host(context) if facts.get_or_none(self.fact(context), name)]
+
+    def write(self, context: Context, host: Writer, text: str) -> None:
+        """Replace the file atomically and durably. Raises `HostError`."""
+        host.write(self.path(context), text.encode(), owner="0:0", mode=0o600)
+
+    def remove(self, context: Context, host: Writer) -> None:
+        host.run(["rm", "-f", self.path(context)])
+
+
+RESTORE_STATE = StateFile("restore.json")
+"""JSON: the stage and hosts of a restore (`backup/services/restore_state.py`)."""
+RAFT_REBUILD_STATE = StateFile("raft-rebuild.json")
+"""JSON: `id` is the rebuild's start time, in UTC."""
+PAUSE_STATE = StateFile("pause", on_proxies=True)
+"""Timestamped lines that the pause guard writes (`cluster/pooler_pause.py`)."""

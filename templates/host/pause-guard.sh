@@ -1,0 +1,55 @@
+#!/bin/sh
+# Resumes PgBouncer if kbpg disappears during a pause.
+# dd reads one byte at a time; head and read may consume more than requested. During a switchover the guard waits
+# until HAProxy routes to the new primary: clients resumed earlier would reach the old one while it shuts down. A
+# stopped container counts as resumed. `LeftoverPause` searches the state file for "the guard " and "the guard let ".
+trap '' HUP PIPE
+umask 077
+note=$1 bound=$2 silence=$3 pooler=$4 proxy=$5 leaving=$6 persistence=$8 patience=$9
+began=$(date +%s)
+in_time() { [ $(($(date +%s) - began)) -lt "$bound" ]; }
+asked() { timeout -k 1 "$patience" docker "$@" 2>/dev/null; }
+tell() { printf '%s %s\n' "$(date -u +%Y-%m-%dT%H:%M:%SZ)" "$1" >>"$note"; }
+leads() {
+  asked exec "$proxy" sh -c 'echo "show stat primary -1 -1" | socat -t 2 - /run/haproxy/admin.sock' |
+    awk -F, -v leaving="$leaving" '
+      $1 == "primary" && $2 !~ /^(FRONTEND|BACKEND)$/ && $2 != leaving && $18 ~ /^UP/ { up = 1 }
+      END { exit !up }'
+}
+resume() {
+  asked exec "$pooler" sh -c 'kill -USR2 1' >/dev/null ||
+    [ "$(asked inspect "$pooler" --format '{{.State.Running}}')" = false ]
+}
+let_go() {
+  failed='' ends=$(($(date +%s) + persistence))
+  until resume; do
+    [ -n "$failed" ] || tell "$why: the guard could not resume $pooler yet and is retrying"
+    failed=yes
+    [ "$(date +%s)" -lt "$ends" ] || return 1
+    sleep 1
+  done
+}
+: >"$note" && tell "$7: pausing the clients of $pooler" || exit 1
+echo kbpg-guard:armed
+under_way='' asked_to='' why="kbpg was killed or lost its connection"
+while :; do
+  in_time || { why="the pause reached its limit of $bound s"; break; }
+  word=$(timeout "$silence" dd bs=1 count=1 2>/dev/null)
+  case $word in
+    .) ;;
+    h) under_way=yes; tell "the switchover was requested" ;;
+    r) asked_to=yes why="RESUME failed on the PgBouncer console"; break ;;
+    d) rm -f "$note"; exit 0 ;;
+    *) break ;;
+  esac
+done
+if [ -n "$under_way" ] && [ -n "$leaving" ] && [ -z "$asked_to" ]; then
+  while in_time && ! leads; do sleep 0.2; done
+fi
+if ! let_go; then
+  tell "$why: the guard could not resume $pooler"
+  echo kbpg-guard:failed
+  exit 1
+fi
+[ -n "$asked_to" ] && rm -f "$note" || tell "$why: the guard let the clients of $pooler resume"
+echo kbpg-guard:resumed

@@ -1,0 +1,20 @@
+#!/bin/sh
+# shellcheck disable=SC2010,SC3012 # segment names are hexadecimal; dash supports \<
+# Prints pg_controldata and where the WAL ends. Runs in Patroni's image.
+# This finds the end of the WAL, not the checkpoint in pg_control: WAL that a replica has acknowledged is on its disk
+# and may be far beyond its last restartpoint. Only the newest timeline's segments count. The segment that contains
+# the timeline switch repeats the earlier records, so reading can start there.
+set -u
+control=$(pg_controldata /data/pgdata) || exit 3
+printf '%s\n' "$control"
+redo=$(printf '%s\n' "$control" | sed -n 's/.*REDO WAL file: *//p' | cut -c9-)
+cd /data/pgdata/pg_wal || exit 3
+timeline=$(ls | grep -E '^[0-9A-F]{24}$' | cut -c1-8 | sort | tail -n 1)
+first='' last=''
+for segment in $(ls | grep -E "^${timeline:-none}[0-9A-F]{16}$" | sort); do
+  last=$segment
+  [ -z "$first" ] && ! [ "$(echo "$segment" | cut -c9-)" \< "$redo" ] && first=$segment
+done
+echo "kbpg-segments ${first:-none} ${last:-none}"
+[ -n "$first" ] && pg_waldump --quiet --path . "$first" "$last" 2>&1
+exit 0
