@@ -478,14 +478,14 @@ class World:
                 ("postgres", "UTF8", True, ["public"], "kb_admin", "C.UTF-8"),
                 ("keybuzz", "UTF8", True, ["kb_app"], "kb_app", "C.UTF-8"),
             ),
-            "rights of everybody": ((False, False, True),),
+            "privileges of PUBLIC": ((False, False, True),),
             "schemas": (("public", "pg_database_owner"),),
             "default privileges": tuple(
                 ("kb_admin", "public", kind, "kb_app", right)
                 for kind in ("tables", "sequences")
                 for right in ALL_PRIVILEGES[kind]
             ),
-            "rewind rights": ((True,) * 4,),
+            "pg_rewind privileges": ((True,) * 4,),
             "settings of roles and databases": (
                 ("ROLE", "kb_app", "idle_in_transaction_session_timeout=600s"),
             ),
@@ -495,7 +495,7 @@ class World:
             "answers": ((1,),),
             "vector": (("1",),),
             "extensions": (("plpgsql", "1.0"), ("pg_stat_statements", "1.10")),
-            "who may connect": (("host", ["replication"], ["replicator"], "all", None, "scram-sha-256"),),
+            "pg_hba.conf rules": (("host", ["replication"], ["replicator"], "all", None, "scram-sha-256"),),
             "recorded passwords": (),
             "data directory": (("/var/lib/postgresql/data/pgdata",),),
         }
