@@ -2,8 +2,8 @@
 
     python bench/backup.py .lab/inventory.yaml
 
-The inventory needs `backup:` with `restore_test_every: 0`. To compare with another commit, install the cluster
-with that commit and run this with PYTHONPATH set to its src directory.
+The inventory needs `backup:` with `restore_test_every: 0` (`prove_every` in older commits). To compare with another
+commit, install the cluster with that commit and run its copy of this script with PYTHONPATH set to its src directory.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Each alarm fires on its fault and on nothing else, by Prometheus's own program for testing rules."""
+"""Each alert fires on its fault and on nothing else, checked with `promtool test rules`."""
 
 from __future__ import annotations
 
@@ -288,12 +288,12 @@ def wrong_with(cases: Iterable[Mapping[str, object]]) -> str:
 
 
 @pytest.mark.docker
-def test_each_fault_has_its_alarm_and_no_other() -> None:
+def test_each_fault_fires_exactly_its_alerts() -> None:
     assert wrong_with(case(title, *fault) for title, fault in FAULTS.items()) == ""
 
 
 @pytest.mark.docker
-def test_nobody_is_woken_without_a_fault() -> None:
+def test_no_alert_fires_without_a_fault() -> None:
     assert wrong_with(case(title, differs) for title, differs in PEACE.items()) == ""
 
 
@@ -305,7 +305,7 @@ def test_a_wrong_expectation_would_be_noticed() -> None:
 
 
 @pytest.mark.docker
-def test_what_users_write_is_shown_as_they_wrote_it() -> None:
+def test_label_values_appear_verbatim_in_annotations() -> None:
     odd = '{{ $value }} <b>"no"</b> \\n'
     wanted = {
         "eval_time": "30m",
@@ -323,7 +323,7 @@ def test_what_users_write_is_shown_as_they_wrote_it() -> None:
                 },
                 "exp_annotations": {
                     "summary": f"db-2: {odd}",
-                    "cause": "kbpg diagnose says why it matters, and what was seen",
+                    "cause": "kbpg diagnose shows the details and the impact",
                     "runbook": odd,
                 },
             }
@@ -333,6 +333,6 @@ def test_what_users_write_is_shown_as_they_wrote_it() -> None:
     assert wrong_with([{**given, "alert_rule_test": [wanted]}]) == ""
 
 
-def test_every_alarm_has_a_fault_that_fires_it() -> None:
+def test_every_alert_has_a_fault_that_fires_it() -> None:
     fired = {each.partition(" ")[0] for _, names in FAULTS.values() for each in names}
     assert fired == {alarm.name for alarm in alert_rules(CONTEXT.inventory)}

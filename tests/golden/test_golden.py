@@ -1,6 +1,6 @@
-"""Rendered files, whole, against the ones kept here.
+"""Compare the rendered files with the golden files in this directory.
 
-After a wanted change: KBPG_UPDATE_GOLDEN=1 pytest tests/golden/test_golden.py, and read the diff.
+After an intended change: KBPG_UPDATE_GOLDEN=1 pytest tests/golden/test_golden.py, and read the diff.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def difference(path: Path, rendered: str) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
-def test_rendered_files_are_the_kept_ones(case: Case) -> None:
+def test_rendered_files_match_the_golden_files(case: Case) -> None:
     rendered = case.files()
     if UPDATE:
         for path in kept(case).values():
@@ -63,7 +63,7 @@ def test_passwords_are_in_the_secret_files_only_and_read_back_as_they_are(case: 
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
-def test_what_patroni_reads_agrees_with_the_inventory(case: Case) -> None:
+def test_patroni_configuration_matches_the_inventory(case: Case) -> None:
     files, inventory = case.files(), case.inventory
     first, last = inventory.db[0], inventory.db[-1]
     settings = [yaml.safe_load(files[f"patroni/{host.name}/patroni.yml"]) for host in (first, last)]

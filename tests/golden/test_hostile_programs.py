@@ -1,4 +1,4 @@
-"""The real programs read what is rendered from generated hostile values, and say what they have understood.
+"""The real services parse files rendered from generated hostile values, and report what they parsed.
 
 One container per program, without a network, gets all examples at once. `--hypothesis-seed` makes the same again.
 """
@@ -206,7 +206,7 @@ def console(cases: list[dict[str, str]], questions: list[Question], more: Mappin
     return list(answers)
 
 
-def test_pgbouncer_understands_what_the_inventory_says(examples: list[Example]) -> None:
+def test_pgbouncer_configuration_matches_the_inventory(examples: list[Example]) -> None:
     cases, questions = [], []
     for at, each in enumerate(examples):
         port = FIRST_PORT + at
@@ -340,14 +340,14 @@ def test_postgresql_reads_constants_and_names_as_they_are(postgresql: Postgresql
     assert postgresql.answers["constant"] == wanted * 2
 
 
-def test_postgresql_names_what_a_pasted_statement_names(postgresql: Postgresql) -> None:
+def test_suggested_sql_quotes_slot_and_parameter_names_correctly(postgresql: Postgresql) -> None:
     told = postgresql.answers["refusal"]
     for name, slot, parameter in zip(postgresql.names, told[::2], told[1::2], strict=True):
         assert slot == f'replication slot "{name}" does not exist'
         assert parameter is None or f'"{name}"' in parameter
 
 
-def test_libpq_logs_in_with_the_password_of_which_kbpg_made_the_verifier(postgresql: Postgresql) -> None:
+def test_libpq_authenticates_against_verifiers_made_by_kbpg(postgresql: Postgresql) -> None:
     asked = zip(postgresql.passwords, postgresql.names, postgresql.answers["role"], strict=True)
     for password, name, answer in asked:
         assert (password.reveal(), answer) == (password.reveal(), [name, [True, False]])
@@ -360,7 +360,7 @@ def test_the_auth_query_finds_its_superuser_whatever_the_name(postgresql: Postgr
         assert answer == [body, name, [name], []]
 
 
-def test_patroni_reads_its_files_as_they_are_meant(examples: list[Example], postgresql: Postgresql) -> None:
+def test_patroni_parses_its_files_as_intended(examples: list[Example], postgresql: Postgresql) -> None:
     for example, answer in zip(examples, postgresql.answers["node"], strict=True):
         inventory, config = example.inventory, answer["config"]
         assert [each for each in answer["wrong"] if not UNREACHABLE.fullmatch(each)] == []

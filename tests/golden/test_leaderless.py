@@ -1,4 +1,4 @@
-"""What clients meet while nobody leads: the real HAProxy and PgBouncer, and Patronis that say so."""
+"""What clients see while there is no primary: real HAProxy and PgBouncer, with fake Patroni endpoints."""
 
 from __future__ import annotations
 
@@ -87,21 +87,21 @@ def test_pgbouncer_clients_wait_while_the_primary_shuts_down(proxy: Proxy) -> No
     assert 0 < seen["first"] < 2
 
 
-def test_a_client_of_haproxy_waits_for_the_leader(proxy: Proxy) -> None:
+def test_haproxy_client_waits_for_a_primary(proxy: Proxy) -> None:
     assert proxy.ask("direct") < 2
 
 
-def test_a_proxy_that_no_node_answers_lets_clients_turn_to_another(proxy: Proxy) -> None:
+def test_proxy_that_reaches_no_node_rejects_clients_quickly(proxy: Proxy) -> None:
     assert proxy.ask("cut_off") < 1
 
 
-def test_a_login_that_a_dying_leader_never_answered_ends_once_another_leads(proxy: Proxy) -> None:
+def test_login_stuck_on_a_dying_primary_is_closed_after_failover(proxy: Proxy) -> None:
     """HAProxy forgets no client that it was connecting, nor one that has left since."""
     assert proxy.ask("dying") < 2
     assert "src=127.0.0.1" not in proxy.command("show sess")
 
 
-def test_a_reload_ends_a_login_that_waits(proxy: Proxy) -> None:
+def test_reload_closes_a_waiting_login(proxy: Proxy) -> None:
     """The old worker does not learn who leads; whoever waits comes again, to the new one."""
     with ThreadPoolExecutor() as pool:
         seconds = pool.submit(proxy.ask, "held")

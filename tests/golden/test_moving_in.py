@@ -1,4 +1,4 @@
-"""What a real PostgreSQL makes of step 05: the application's database is its own, and dumps fit into it."""
+"""Step 05 against a real PostgreSQL: the application owns its database, and dumps restore into it."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_a_dump_is_restored_as_the_application(cluster: RealCluster) -> None:
     assert cluster.apply() == {}
 
 
-def test_databases_for_tests_are_created_where_the_inventory_says_so(cluster: RealCluster) -> None:
+def test_create_databases_lets_the_application_create_databases(cluster: RealCluster) -> None:
     cluster.apply()
     assert "permission denied" in cluster.refusal("create database test_keybuzz", "kb_app", "keybuzz")
     cluster.apply("roles: [{name: kb_app, create_databases: true}]\n")
@@ -61,7 +61,7 @@ grant connect on database keybuzz to reporting
 """What the version before made, and a grant by hand."""
 
 
-def test_a_cluster_from_before_goes_on_as_it_was(cluster: RealCluster) -> None:
+def test_older_cluster_keeps_its_schema_and_grants(cluster: RealCluster) -> None:
     cluster.execute(OLDER)
     cluster.execute("create schema kb_app authorization kb_app\ncreate extension vector", database="keybuzz")
     cluster.execute(
@@ -78,7 +78,7 @@ def test_a_cluster_from_before_goes_on_as_it_was(cluster: RealCluster) -> None:
     assert cluster.apply() == {}
 
 
-def test_whom_somebody_made_the_owner_before_may_go_on_making_tables(cluster: RealCluster) -> None:
+def test_previous_owner_can_still_create_tables(cluster: RealCluster) -> None:
     cluster.execute(OLDER + "alter database keybuzz owner to elsewhere")
     cluster.execute("create table theirs (n int)", "elsewhere", "keybuzz")
     assert cluster.apply()["database:keybuzz"] == ("owner: elsewhere → kb_app",)
@@ -87,7 +87,7 @@ def test_whom_somebody_made_the_owner_before_may_go_on_making_tables(cluster: Re
     )
 
 
-def test_the_owner_makes_tables_in_a_public_from_before_postgresql_15(cluster: RealCluster) -> None:
+def test_owner_can_create_tables_in_a_public_schema_from_before_postgresql_15(cluster: RealCluster) -> None:
     cluster.execute(OLDER)
     cluster.execute(
         "alter schema public owner to kb_admin\nrevoke all on schema public from pg_database_owner\n"
@@ -107,7 +107,7 @@ alter database keybuzz set role = kb_app
 """  # noqa: E501
 
 
-def test_what_the_owner_defines_and_sets_in_its_database_is_not_for_kbpg(cluster: RealCluster) -> None:
+def test_kbpg_ignores_the_owners_functions_and_database_settings(cluster: RealCluster) -> None:
     """Else its functions would run as the superuser, and kbpg would be somebody else."""
     listed = "databases: [{name: keybuzz, schemas: [billing]}]\n"
     cluster.apply(listed)
@@ -129,7 +129,9 @@ roles:
 
 
 @pytest.mark.parametrize("maker", ["member", "granted", "by_group", "kb_admin", "kb_app"])
-def test_what_one_role_makes_the_owner_uses_and_others_read_at_once(cluster: RealCluster, maker: str) -> None:
+def test_new_tables_are_writable_by_the_owner_and_readable_by_readers(
+    cluster: RealCluster, maker: str
+) -> None:
     cluster.apply(MIGRATORS)
     cluster.execute("create table public.made (n int generated always as identity)", maker, "keybuzz")
     cluster.execute("insert into made default values\ntruncate made", "kb_app", "keybuzz")
@@ -138,7 +140,7 @@ def test_what_one_role_makes_the_owner_uses_and_others_read_at_once(cluster: Rea
     assert cluster.apply(MIGRATORS) == {}
 
 
-def test_a_member_of_the_owner_makes_a_schema_for_a_tenant(cluster: RealCluster) -> None:
+def test_member_of_the_owner_can_create_a_tenant_schema(cluster: RealCluster) -> None:
     cluster.apply(MIGRATORS)
     cluster.execute("create schema tenant\ncreate table tenant.made (n int)", "member", "keybuzz")
     cluster.execute(
@@ -146,7 +148,7 @@ def test_a_member_of_the_owner_makes_a_schema_for_a_tenant(cluster: RealCluster)
     )
 
 
-def test_the_owner_is_let_into_what_was_there_before_its_maker_was_in_the_inventory(
+def test_owner_gets_access_to_existing_tables_of_a_newly_managed_role(
     cluster: RealCluster,
 ) -> None:
     cluster.apply()
@@ -161,14 +163,14 @@ def test_the_owner_is_let_into_what_was_there_before_its_maker_was_in_the_invent
     assert "permission denied" in cluster.refusal("delete from public.made", "kb_app", "keybuzz")
 
 
-def test_tables_that_the_superuser_kept_for_itself_stay_its_own(cluster: RealCluster) -> None:
+def test_existing_tables_of_the_superuser_stay_private(cluster: RealCluster) -> None:
     cluster.execute(OLDER)
     cluster.execute("create extension vector\ncreate table public.audit (n int)", database="keybuzz")
     cluster.apply()
     assert "permission denied" in cluster.refusal("select from public.audit", "kb_app", "keybuzz")
 
 
-def test_a_database_without_the_schema_public_is_right_too(cluster: RealCluster) -> None:
+def test_missing_public_schema_is_not_drift(cluster: RealCluster) -> None:
     text = "databases: [{name: shop, schemas: [sales]}]\n"
     cluster.apply(text)
     cluster.execute("drop schema public", "kb_app", "shop")
@@ -183,7 +185,7 @@ roles:
 """
 
 
-def test_settings_hold_for_sessions_that_begin_afterwards(cluster: RealCluster) -> None:
+def test_settings_apply_to_new_sessions(cluster: RealCluster) -> None:
     cluster.apply(SETTINGS)
     shown = {
         "hnsw.ef_search": "100",
@@ -205,8 +207,8 @@ def test_settings_hold_for_sessions_that_begin_afterwards(cluster: RealCluster) 
 
 
 @pytest.mark.parametrize("wrong", ["hnsw.ef_serch: 1", "hnsw.ef_search: 100000", "work_men: 1", "port_: 1"])
-def test_a_setting_that_postgresql_does_not_know_or_take_is_refused(cluster: RealCluster, wrong: str) -> None:
-    with pytest.raises(HostError, match=r"a change in PostgreSQL failed: .*parameter"):
+def test_unknown_or_invalid_setting_is_refused(cluster: RealCluster, wrong: str) -> None:
+    with pytest.raises(HostError, match=r"SQL statement failed: .*parameter"):
         cluster.apply(f"roles: [{{name: kb_app, settings: {{{wrong}}}}}]\n")
 
 
@@ -234,7 +236,7 @@ def test_databases_have_the_icu_locale_of_the_inventory(cluster: RealCluster) ->
         cluster.apply("databases: [{name: other, locale: icu:nonsense}]\n")
 
 
-def test_the_image_tells_its_locales() -> None:
+def test_locales_are_read_from_the_image() -> None:
     fact = LocalesFact(PATRONI_IMAGE, ("C.UTF-8", "xx_XX.UTF-8", "a'b; c"))
     done = subprocess.run(["sh", "-c", fact.script], capture_output=True, text=True, check=False, timeout=60)
     found, every = fact.parse(Output(done.returncode, done.stdout, done.stderr))

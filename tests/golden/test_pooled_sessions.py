@@ -1,4 +1,4 @@
-"""Clients of one PgBouncer: what they meet of each other, and who is let in; by the real programs."""
+"""Session isolation and authentication with a real PgBouncer and PostgreSQL."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def cluster() -> Iterator[Cluster]:
 
 
 @pytest.mark.parametrize("isolation", ["idle", "strict"])
-def test_what_a_client_leaves_in_its_session_is_gone_for_the_next(cluster: Cluster, isolation: str) -> None:
+def test_session_state_is_reset_for_the_next_client(cluster: Cluster, isolation: str) -> None:
     with cluster.pooler(isolation) as pooled:
         seen = pooled.ask("left")
         assert {what: in_the_end for what, (_, in_the_end) in seen.items()} == dict.fromkeys(seen, True)
@@ -108,7 +108,9 @@ def test_what_a_client_leaves_in_its_session_is_gone_for_the_next(cluster: Clust
 
 @pytest.mark.parametrize("isolation", ["idle", "strict"])
 @pytest.mark.parametrize("reads", [LEADER, REPLICA], ids=["leader", "replica"])
-def test_a_reader_can_let_nobody_else_write(cluster: Cluster, isolation: str, reads: int) -> None:
+def test_read_only_client_cannot_enable_writes_for_other_clients(
+    cluster: Cluster, isolation: str, reads: int
+) -> None:
     """With `idle`, PgBouncer keeps for each client what it has set: who takes its own guard away may write."""
     with cluster.pooler(isolation, reads) as pooled:
         seen = pooled.ask("guarded")
@@ -121,7 +123,7 @@ def test_a_reader_can_let_nobody_else_write(cluster: Cluster, isolation: str, re
 
 
 @pytest.mark.parametrize("isolation", ["idle", "strict"])
-def test_who_wants_to_read_alone_keeps_nobody_from_writing(cluster: Cluster, isolation: str) -> None:
+def test_read_only_session_does_not_make_other_clients_read_only(cluster: Cluster, isolation: str) -> None:
     """With `strict`, nothing that a client sets outlives its transaction."""
     with cluster.pooler(isolation) as pooled:
         written = "INSERT 0 1"
@@ -129,7 +131,7 @@ def test_who_wants_to_read_alone_keeps_nobody_from_writing(cluster: Cluster, iso
         assert pooled.ask("reads_alone") == [written, own]
 
 
-def test_a_roles_own_settings_are_what_another_client_of_it_has(cluster: Cluster) -> None:
+def test_role_settings_apply_to_the_next_client_of_that_role(cluster: Cluster) -> None:
     with cluster.pooler("idle") as pooled:
         assert pooled.ask("own_settings") == ["on", "INSERT 0 1"]
 
@@ -140,7 +142,7 @@ def test_an_unlisted_database_can_be_dropped_right_after_its_last_use(cluster: C
         assert pooled.ask("dropped") == "DROP DATABASE"
 
 
-def test_settings_without_a_meaning_for_queries_are_ignored_and_others_refused(cluster: Cluster) -> None:
+def test_harmless_startup_parameters_are_ignored_and_others_refused(cluster: Cluster) -> None:
     with cluster.pooler("idle") as pooled:
         refused = "unsupported startup parameter in options: "
         assert pooled.ask("startup") == {
@@ -150,14 +152,14 @@ def test_settings_without_a_meaning_for_queries_are_ignored_and_others_refused(c
         }
 
 
-def test_who_is_in_pgbouncers_file_needs_no_lookup(cluster: Cluster) -> None:
+def test_role_in_the_userlist_needs_no_auth_query(cluster: Cluster) -> None:
     with cluster.pooler("idle") as pooled:
         verifiers = pooled.ask("verifiers")
         assert pooled.know({"kb_app": verifiers["kb_app"]}) == {"kb_app": 1, "kb_reader": 1}
         assert pooled.ask("without_lookup") == {"kb_app": 1, "kb_reader": "bouncer config error"}
 
 
-def test_a_role_that_was_in_pgbouncers_file_has_to_stay_in_it(cluster: Cluster) -> None:
+def test_role_removed_from_the_userlist_cannot_log_in(cluster: Cluster) -> None:
     """Why `resources/userlist.py` takes nobody out, and what it writes instead."""
     with cluster.pooler("idle") as pooled:
         verifiers = pooled.ask("verifiers")

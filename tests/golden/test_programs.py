@@ -1,4 +1,4 @@
-"""The real programs read the rendered files, in containers without a network."""
+"""The real services read the rendered files, in containers without a network."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ UNREACHABLE = re.compile(r"(raft\.partner_addrs .* didn't pass validation: )?\S+
 
 
 @each_case
-def test_patroni_finds_nothing_wrong_but_its_absent_partners(case: Case) -> None:
+def test_patroni_validator_reports_only_unreachable_partners(case: Case) -> None:
     files = case.files()
     for host in (case.inventory.db[0], case.inventory.db[-1]):
         found = {
@@ -33,7 +33,7 @@ def test_patroni_finds_nothing_wrong_but_its_absent_partners(case: Case) -> None
 
 
 @pytest.mark.parametrize("key", ["ttl", "listen", "data_dir"])
-def test_the_validator_would_have_seen_a_mistake(key: str) -> None:
+def test_patroni_validator_detects_a_mistake(key: str) -> None:
     case = CASES[0]
     files, host = case.files(), case.inventory.db[0]
     wrong = {f"/etc/patroni/{n}": files[f"patroni/{host.name}/{n}"] for n in ("patroni.yml", "secrets.yml")}
@@ -121,7 +121,7 @@ def test_postgresql_shows_each_parameter_as_it_is_written(postgres: tuple[Case, 
     assert shown == wanted
 
 
-def test_the_lookup_function_is_the_rendered_one_and_refuses_what_it_must(postgres: tuple[Case, str]) -> None:
+def test_lookup_function_matches_the_template_and_hides_excluded_roles(postgres: tuple[Case, str]) -> None:
     case, _ = postgres
     files = case.files()
     superuser = case.inventory.cluster.superuser

@@ -1,4 +1,4 @@
-"""Which node gets writes: the real HAProxy, and Patronis whose answers are made up."""
+"""Which node receives writes: real HAProxy, with fake Patroni endpoints."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ threading.Event().wait()
 """
 
 
-def test_writes_go_to_a_node_only_when_its_postgresql_takes_them() -> None:
+def test_writes_are_routed_only_to_a_promoted_lock_holder() -> None:
     inventory = context("tls: off\n").inventory
     text = render(
         "haproxy/haproxy.cfg.j2", inventory=inventory, host=inventory.proxies[0], tls=TlsState("off")

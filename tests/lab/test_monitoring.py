@@ -1,4 +1,4 @@
-"""Metrics of everything on lab hosts, read as a Prometheus reads them, and gone when nobody wants them any more."""
+"""Metrics of every service on lab hosts: scraped as Prometheus does, and removed with the `monitoring` section."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def passwords(lab: Lab) -> dict[str, str]:
     return {name: shlex.split(value)[0] for name, value in found.items() if name.endswith("_PASS")}
 
 
-def test_everything_has_metrics_over_tls_and_no_password_in_them(lab: Lab, watched: Path) -> None:
+def test_every_service_exports_metrics_over_tls_without_passwords(lab: Lab, watched: Path) -> None:
     found = [*list_scrape_targets(load(watched))]
     assert {target.job for target in found} == set(TELLS)
     secrets = passwords(lab)
@@ -78,11 +78,11 @@ def test_everything_has_metrics_over_tls_and_no_password_in_them(lab: Lab, watch
     assert not [name for name, secret in secrets.items() for text in shown.values() if secret in text]
 
 
-def test_nothing_is_left_to_do(lab: Lab, watched: Path) -> None:
-    assert "nothing had to be changed" in lab.apply(watched).out
+def test_second_apply_changes_nothing(lab: Lab, watched: Path) -> None:
+    assert "no changes were needed" in lab.apply(watched).out
 
 
-def test_a_file_of_metrics_is_passed_on(lab: Lab, watched: Path) -> None:
+def test_textfile_metrics_are_exported(lab: Lab, watched: Path) -> None:
     file = "/opt/keybuzz/monitoring/metrics/test.prom"
     lab.sh(DB[0], f"echo 'kbpg_test 17' > {file}")
     (target,) = (
@@ -92,7 +92,7 @@ def test_a_file_of_metrics_is_passed_on(lab: Lab, watched: Path) -> None:
     lab.sh(DB[0], f"rm {file}")
 
 
-def test_who_reads_metrics_may_not_stop_pgbouncer(lab: Lab, watched: Path) -> None:
+def test_metrics_role_cannot_pause_pgbouncer(lab: Lab, watched: Path) -> None:
     password = passwords(lab)[f"POSTGRES_ROLE_{METRICS_ROLE.upper()}_PASS"]
     with psycopg.connect(
         host=lab.addresses[PROXIES[0]],
@@ -108,7 +108,7 @@ def test_who_reads_metrics_may_not_stop_pgbouncer(lab: Lab, watched: Path) -> No
             cursor.execute("pause")
 
 
-def test_the_exporters_follow_a_new_password(lab: Lab, watched: Path) -> None:
+def test_exporters_use_the_rotated_password(lab: Lab, watched: Path) -> None:
     before = passwords(lab)
     ran = lab.kbpg("credentials", "rotate", "role", METRICS_ROLE, inventory=watched)
     assert ran.code == 0, ran.everything
@@ -122,7 +122,7 @@ def test_the_exporters_follow_a_new_password(lab: Lab, watched: Path) -> None:
     assert lab.kbpg("plan", inventory=watched).code == 0
 
 
-def test_without_the_section_nothing_is_left(lab: Lab, watched: Path) -> None:
+def test_removing_the_monitoring_section_uninstalls_everything(lab: Lab, watched: Path) -> None:
     began = time.monotonic()
     lab.apply()
     print(f"removed in {time.monotonic() - began:.1f} s")

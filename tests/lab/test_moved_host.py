@@ -1,4 +1,4 @@
-"""A db host with a new address, and back to its old one, as docs/growing.md says it.
+"""Move a db host to a new address and back, following docs/growing.md.
 
 The lab's host keeps the address that Docker gave it for SSH alone (`ssh.host`): everything else that comes to it
 there, or from it, is dropped. The new one is in the lab's network, on the same interface, and what the host sends

@@ -1,4 +1,4 @@
-"""An application moves in: its dump, a schema for each tenant, migrations by another role; and an older cluster."""
+"""Migrating an application: dump restore, per-tenant schemas, a migration role, and upgrading an older cluster."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def test_a_dump_is_restored_as_the_application_and_another_role_migrates_it(
     assert cluster.kbpg("validate", inventory=moved_in).code == 0
 
 
-def test_a_database_for_tests_is_made_used_and_dropped_through_the_pool(cluster: Lab, moved_in: Path) -> None:
+def test_database_is_created_used_and_dropped_through_pgbouncer(cluster: Lab, moved_in: Path) -> None:
     with cluster.connect("haproxy-01", 6432) as application:
         application.execute("create database lab_test")
         with cluster.connect("haproxy-01", 6432, dbname="lab_test") as used:
@@ -89,7 +89,7 @@ def test_a_database_for_tests_is_made_used_and_dropped_through_the_pool(cluster:
 
 
 @pytest.mark.faults
-def test_settings_of_a_role_hold_in_its_pool(cluster: Lab, moved_in: Path) -> None:
+def test_role_settings_apply_to_pooled_connections(cluster: Lab, moved_in: Path) -> None:
     assert cluster.kbpg("reconnect", inventory=moved_in).code == 0
     for port in (5432, 6432):
         assert cluster.one("haproxy-01", port, "show hnsw.ef_search") == "77"
@@ -129,7 +129,7 @@ def older(bare: Lab, tmp_path: Path) -> Iterator[Lab]:
 
 
 @pytest.mark.faults
-def test_an_older_cluster_gives_the_application_its_database_and_goes_on(older: Lab) -> None:
+def test_upgrade_of_an_older_cluster_makes_the_application_own_its_database(older: Lab) -> None:
     with older.connect("haproxy-01", 5432) as application:
         application.execute("create table orders as select 7 as n")
     with older.connect("haproxy-01", 5432, admin=True) as admin:

@@ -79,7 +79,7 @@ def test_everything_works_with_sudo_through_a_jump_host(bare: Lab, inventory: Pa
     lab.everywhere(": >/var/log/sshd.log")
     first = lab.apply(inventory)
     again = lab.apply(inventory)
-    assert "nothing had to be changed" in again.out
+    assert "no changes were needed" in again.out
     lab.await_whole(60)
     print(f"\nfirst {first.seconds:.1f} s, again {again.seconds:.1f} s")
     for command in ("plan", "diagnose", "validate", "status"):

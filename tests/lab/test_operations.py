@@ -1,4 +1,4 @@
-"""What operators do by hand: a look inside, a pause, a failover, a lost credentials file, the end of a cluster."""
+"""Operator commands: psql, logs, pause, failover, credentials recover and destroy."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ class Person:
 # --- psql --------------------------------------------------------------------------------------------------
 
 
-def test_psql_on_the_leader_on_a_replica_and_through_pgbouncer(cluster: Lab) -> None:
+def test_psql_on_the_primary_on_a_replica_and_through_pgbouncer(cluster: Lab) -> None:
     query = "select pg_is_in_recovery(), current_user"
     assert cluster.kbpg("psql", "-c", query, "--", "-At").out == "f|kb_admin\n"
     assert cluster.kbpg("psql", "--host", replica(cluster), "-c", query, "--", "-At").out == "t|kb_admin\n"
@@ -84,7 +84,7 @@ def test_psql_on_the_leader_on_a_replica_and_through_pgbouncer(cluster: Lab) -> 
     assert "Traceback" not in wrong.stderr
 
 
-def test_psql_at_a_terminal_takes_every_key(cluster: Lab) -> None:
+def test_interactive_psql_forwards_input_and_ctrl_c(cluster: Lab) -> None:
     person = Person(cluster, "psql")
     person.sees("keybuzz=#")
     person.types("select 40 + 2 as answer;\n")
@@ -103,7 +103,7 @@ def _sleeps(lab: Lab) -> int:
     return int(psql(lab, lab.leader(), query))
 
 
-def test_no_password_shows_while_psql_runs(cluster: Lab) -> None:
+def test_psql_does_not_expose_the_password(cluster: Lab) -> None:
     password = cluster.credentials["POSTGRES_APP_PASS"]
     person = Person(cluster, "psql", "--pooled")
     person.sees("keybuzz=>")
@@ -127,7 +127,7 @@ def test_no_password_shows_while_psql_runs(cluster: Lab) -> None:
 # --- logs --------------------------------------------------------------------------------------------------
 
 
-def test_logs_mask_what_they_must_not_tell(cluster: Lab, other_credentials: tuple[Path, str]) -> None:
+def test_logs_mask_passwords(cluster: Lab, other_credentials: tuple[Path, str]) -> None:
     """PostgreSQL logs a statement that failed. The password in it is one that nobody uses, so the log may keep it."""
     inventory, password = other_credentials
     leader = cluster.leader()
@@ -174,7 +174,7 @@ def test_logs_are_followed_until_ctrl_c(cluster: Lab) -> None:
     cluster.until(lambda: int(cluster.sh(leader, follows)) == 0, 10, "nobody follows any more")
 
 
-def test_logs_reach_back_to_containers_of_before(cluster: Lab) -> None:
+def test_logs_include_replaced_containers(cluster: Lab) -> None:
     host, since = "haproxy-02", f"{datetime.now(UTC) - timedelta(hours=1):%Y-%m-%dT%H:%M:%SZ}"
 
     def shown(*more: str) -> list[str]:
@@ -195,7 +195,7 @@ def test_logs_reach_back_to_containers_of_before(cluster: Lab) -> None:
     assert after[len(before) :].count(first) == 1
 
 
-def test_logs_of_a_host_without_that_program(cluster: Lab) -> None:
+def test_logs_of_a_service_that_the_host_lacks_is_a_usage_error(cluster: Lab) -> None:
     ran = cluster.kbpg("logs", "haproxy-01", "patroni")
     assert ran.code == 2
     assert "haproxy-01 has no patroni" in ran.err
@@ -218,7 +218,7 @@ def paused(cluster: Lab) -> Iterator[Lab]:
         cluster.await_whole(deadline=60)
 
 
-def test_a_pause_is_seen_everywhere_and_keeps_apply_all_out(paused: Lab) -> None:
+def test_pause_applies_to_all_nodes_and_blocks_apply_all(paused: Lab) -> None:
     assert json.loads(paused.kbpg("pause", "--json").out)["changed"] is False
     ran = paused.kbpg("apply-all")
     assert ran.code == 1
@@ -230,17 +230,17 @@ def test_a_pause_is_seen_everywhere_and_keeps_apply_all_out(paused: Lab) -> None
     assert paused.kbpg("plan").code == 0
 
 
-def test_no_failover_while_a_leader_leads(cluster: Lab) -> None:
+def test_failover_is_refused_while_there_is_a_primary(cluster: Lab) -> None:
     leader = cluster.leader()
     ran = cluster.kbpg("failover", "--to", replica(cluster), "--yes", "--accept-loss")
     assert ran.code == 1
-    assert f"no failover: {leader} leads" in ran.err
+    assert f"cannot fail over: {leader} is the primary" in ran.err
     assert "kbpg switchover --to" in ran.err
     assert cluster.leader() == leader
 
 
 @pytest.mark.faults
-def test_a_leader_is_made_where_nobody_takes_over(paused: Lab) -> None:
+def test_manual_failover_promotes_a_replica_while_paused(paused: Lab) -> None:
     write_row(paused)
     old, target = paused.leader(), replica(paused)
     paused.sh(old, "docker kill patroni")
@@ -248,7 +248,7 @@ def test_a_leader_is_made_where_nobody_takes_over(paused: Lab) -> None:
     ran = paused.kbpg("failover", "--to", target)
     assert ran.code == 1
     assert "the most advanced" in ran.err
-    assert "--yes goes ahead" in ran.err
+    assert "use --yes to proceed" in ran.err
     assert role(paused, target) == "replica"
     ran = paused.kbpg("failover", "--to", target, "--yes")
     assert ran.code == 0, ran.everything
@@ -271,7 +271,7 @@ def _written(lab: Lab) -> bool:
 
 
 @pytest.mark.faults
-def test_a_node_that_is_behind_leads_only_when_the_loss_is_accepted(paused: Lab) -> None:
+def test_failover_to_a_lagging_node_is_refused_without_accept_loss(paused: Lab) -> None:
     old, behind = paused.leader(), replica(paused)
     (ahead,) = {*DB} - {old, behind}
     # Replication alone: Raft goes on. It stays cut, or what the leader's host still has to send would arrive
@@ -294,7 +294,7 @@ def test_a_node_that_is_behind_leads_only_when_the_loss_is_accepted(paused: Lab)
 
 
 @pytest.mark.faults
-def test_without_a_quorum_a_failover_points_to_the_rebuild(paused: Lab) -> None:
+def test_failover_without_a_quorum_suggests_raft_rebuild(paused: Lab) -> None:
     old, target = paused.leader(), replica(paused)
     gone = [host for host in DB if host != target]
     paused.everywhere("docker kill patroni", tuple(gone))
@@ -326,7 +326,7 @@ def values(path: Path) -> set[str]:
     return {line for line in path.read_text().splitlines() if line and not line.startswith("#")}
 
 
-def test_a_lost_credentials_file_comes_back_whole(cluster: Lab, lost: Path) -> None:
+def test_lost_credentials_file_is_recovered(cluster: Lab, lost: Path) -> None:
     kept = lost.with_name("kept-by-the-test.env")
     password = next(
         v.partition("=")[2].strip("'") for v in values(kept) if v.startswith("POSTGRES_APP_PASS=")
@@ -335,7 +335,7 @@ def test_a_lost_credentials_file_comes_back_whole(cluster: Lab, lost: Path) -> N
     assert ran.returncode == 1
     assert not lost.exists()
     ran = piped(cluster, "another-password\n", "credentials", "recover", "--ask-app-password")
-    assert "that is not the password of kb_app" in ran.stderr
+    assert "wrong password for kb_app" in ran.stderr
     assert not lost.exists()
     ran = piped(cluster, f"{password}\n", "credentials", "recover", "--ask-app-password")
     assert ran.returncode == 0, ran.stderr
@@ -357,7 +357,7 @@ def left_on(lab: Lab) -> dict[str, str]:
     return lab.everywhere(f"docker ps -aq; ls -A {BASE} 2>/dev/null || true")
 
 
-def test_destroy_asks_and_is_refused_while_clients_are_connected(cluster: Lab) -> None:
+def test_destroy_needs_confirmation_and_is_refused_while_clients_are_connected(cluster: Lab) -> None:
     before = cluster.started()
     for args in ((), ("--with-data",), ("--with-data", "--yes")):
         ran = piped(cluster, "", "destroy", *args)
@@ -375,7 +375,7 @@ def test_destroy_asks_and_is_refused_while_clients_are_connected(cluster: Lab) -
     assert cluster.started() == before
 
 
-def test_another_clusters_host_is_left_alone(cluster: Lab) -> None:
+def test_destroy_refuses_a_host_of_another_cluster(cluster: Lab) -> None:
     before = cluster.started()
     record = f"{BASE}/kbpg/cluster.json"
     cluster.sh(DB[2], f'sed -i.kept \'s/"cluster": "[^"]*"/"cluster": "other"/\' {record}')
@@ -384,12 +384,12 @@ def test_another_clusters_host_is_left_alone(cluster: Lab) -> None:
     finally:
         cluster.sh(DB[2], f"mv {record}.kept {record}")
     assert ran.code == 1
-    assert f"{DB[2]}: this host's record says that it belongs to the cluster other" in ran.err
+    assert f"{DB[2]}: according to its ownership record, this host belongs to cluster other" in ran.err
     assert cluster.started() == before
 
 
 @pytest.mark.faults
-def test_kept_data_becomes_the_same_cluster_again(cluster: Lab) -> None:
+def test_apply_after_destroy_recreates_the_cluster_from_its_data(cluster: Lab) -> None:
     write_row(cluster)
     identifier = cluster.rest(DB[0])["database_system_identifier"]
     credentials = values(cluster.directory / "credentials" / "postgres.env")
@@ -408,7 +408,7 @@ def test_kept_data_becomes_the_same_cluster_again(cluster: Lab) -> None:
 
 
 @pytest.mark.faults
-def test_a_destroy_that_is_killed_is_finished_by_the_next(cluster: Lab) -> None:
+def test_killed_destroy_is_finished_by_the_next_run(cluster: Lab) -> None:
     def half_way() -> bool:
         there: dict[str, Any] = cluster.everywhere("docker ps -aq")
         return sum(1 for text in there.values() if not text) >= len(PROXIES)

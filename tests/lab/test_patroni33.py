@@ -1,4 +1,4 @@
-"""The older Patroni, by choice."""
+"""A cluster with Patroni 3.3, selected in the inventory."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.lab.conftest import DB, Lab
 pytestmark = [pytest.mark.lab, pytest.mark.faults]
 
 
-def test_patroni_3_3_11_passes_the_same_run(bare: Lab) -> None:
+def test_patroni_3_3_11_installs_and_switches_over(bare: Lab) -> None:
     inventory = bare.edited(
         bare.directory / "patroni33.yaml", lambda s: s.update(versions={"patroni": "3.3.11"})
     )

@@ -1,4 +1,4 @@
-"""Clients of PgBouncer on a real cluster: nobody harms another, and all of them log in while nobody leads."""
+"""PgBouncer clients on a real cluster: sessions are isolated, and logins work while there is no primary."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def test_a_session_that_its_driver_resets_stays_read_only_for_others(
 
 
 @pytest.mark.parametrize("proxy", PROXIES)
-def test_a_client_that_wants_to_read_alone_keeps_nobody_from_writing(converged: Lab, proxy: str) -> None:
+def test_read_only_session_does_not_make_other_clients_read_only(converged: Lab, proxy: str) -> None:
     with converged.connect(proxy, 6432) as one, converged.connect(proxy, 6432) as other:
         for _ in range(5):
             ask(one, "set session characteristics as transaction read only")
@@ -78,7 +78,7 @@ def test_a_client_that_wants_to_read_alone_keeps_nobody_from_writing(converged: 
             assert ask(one, "show transaction_read_only") == "on"
 
 
-def test_everybody_logs_in_while_nobody_leads(converged: Lab) -> None:
+def test_clients_can_log_in_while_there_is_no_primary(converged: Lab) -> None:
     for proxy in PROXIES:
         assert converged.one(proxy, 6432, "select 1") == 1
     leader = converged.leader()
@@ -95,7 +95,7 @@ def test_everybody_logs_in_while_nobody_leads(converged: Lab) -> None:
         converged.await_whole(180)
 
 
-def test_a_lock_that_a_client_left_is_found_and_ended(converged: Lab) -> None:
+def test_leftover_advisory_lock_is_reported_and_released_by_reconnect(converged: Lab) -> None:
     with converged.connect(PROXIES[0], 6432, admin=True) as client:
         ask(client, "select pg_advisory_lock(4711)")
     assert "session-left-over" in findings(converged)
@@ -104,7 +104,7 @@ def test_a_lock_that_a_client_left_is_found_and_ended(converged: Lab) -> None:
     converged.until(lambda: converged.one(PROXIES[0], 5432, held) == 0, CLEANED, "the lock is gone")
 
 
-def test_a_driver_that_ends_its_statements_by_sql_is_found(converged: Lab) -> None:
+def test_driver_that_deallocates_statements_with_sql_is_reported(converged: Lab) -> None:
     with converged.connect(PROXIES[0], 6432, application_name="shop") as client:
         assert ask(client, "deallocate pdo_stmt_00000001") == "26000"
     assert "statement-unknown" in findings(converged)

@@ -1,4 +1,4 @@
-"""Ghosts in the consensus, and a consensus that lost its quorum for good."""
+"""Stale ("ghost") Raft members, and rebuilding Raft after a permanent loss of quorum."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_status_shows_all_members_side_by_side(cluster: Lab) -> None:
     assert len({member["leader"] for member in found["members"]}) == 1
 
 
-def test_a_ghost_is_seen_and_removed(cluster: Lab) -> None:
+def test_ghost_member_is_reported_and_removed(cluster: Lab) -> None:
     write_row(cluster)
     gone = ghost(cluster, 199)
     assert "SUCCESS" in tell(cluster, DB[1], "add", gone)
@@ -81,14 +81,14 @@ def test_diagnose_removes_a_ghost(cluster: Lab) -> None:
     assert verdicts(json.loads(ran.out)) == {"cluster: raft-ghost": "mended"}
 
 
-def test_a_living_member_is_not_removed(cluster: Lab) -> None:
+def test_responding_member_is_not_removed(cluster: Lab) -> None:
     ran = cluster.kbpg("raft", "remove-member", f"{cluster.addresses[DB[2]]}:7000", "--yes")
     assert ran.code == 1
-    assert "a member of the inventory that answers" in ran.err
+    assert "which is in the inventory and is responding" in ran.err
     assert cluster.kbpg("raft", "status").code == 0
 
 
-def test_a_quorum_is_not_rebuilt(cluster: Lab) -> None:
+def test_rebuild_is_refused_while_there_is_a_quorum(cluster: Lab) -> None:
     before = cluster.started()
     ran = cluster.kbpg("raft", "rebuild", "--yes")
     assert ran.code == 1
@@ -96,7 +96,7 @@ def test_a_quorum_is_not_rebuilt(cluster: Lab) -> None:
     assert cluster.started() == before
 
 
-def test_raft_wiped_on_two_of_three_heals_by_itself_while_one_remembers(cluster: Lab) -> None:
+def test_raft_recovers_by_itself_if_one_of_three_members_keeps_its_log(cluster: Lab) -> None:
     """The member that still has the log is elected by the two that have none."""
     write_row(cluster)
     wipe(cluster, DB[0], DB[2])
@@ -117,7 +117,7 @@ def lose_quorum(lab: Lab) -> None:
     lab.until(lambda: not any(role(lab, host) in ("primary", "master") for host in DB), 60, "no leader")
 
 
-def test_a_quorum_lost_for_good_is_rebuilt(cluster: Lab) -> None:
+def test_rebuild_restores_a_permanently_lost_quorum(cluster: Lab) -> None:
     write_row(cluster)
     lose_quorum(cluster)
     ran = cluster.kbpg("raft", "rebuild", "--yes", timeout=400)
@@ -145,7 +145,7 @@ def test_a_quorum_lost_for_good_is_rebuilt(cluster: Lab) -> None:
     ],
     ids=["noted", "moved aside", "alone"],
 )
-def test_a_rebuild_killed_on_its_way_is_finished_by_the_next(cluster: Lab, there: str) -> None:
+def test_killed_rebuild_is_finished_by_the_next_run(cluster: Lab, there: str) -> None:
     write_row(cluster)
     sweep(cluster)
     lose_quorum(cluster)
@@ -172,7 +172,8 @@ def test_a_rebuild_killed_on_its_way_is_finished_by_the_next(cluster: Lab, there
 
 def _rebuilt(lab: Lab) -> bool:
     ran = lab.kbpg("raft", "rebuild", "--yes", timeout=300)
-    assert ran.code == 0 or "still runs there" in ran.err, ran.everything
+    still_running = "is still running, although that kbpg process has exited"
+    assert ran.code == 0 or still_running in ran.err, ran.everything
     return ran.code == 0
 
 
@@ -185,14 +186,14 @@ def test_a_host_that_cannot_be_reached_stops_a_rebuild(cluster: Lab, tmp_path: P
     finally:
         subprocess.run(["docker", "unpause", f"kbpg-{DB[2]}"], check=True, capture_output=True, timeout=30)
     assert ran.code == 1
-    assert f"{DB[2]} cannot be reached, and its data may be the most advanced" in ran.err
+    assert f"{DB[2]} is unreachable, and its data may be the most advanced" in ran.err
     done = cluster.kbpg("raft", "rebuild", "--yes", timeout=400)
     assert done.code == 0, done.everything
     assert_kept(cluster)
     sweep(cluster)
 
 
-def test_a_rebuild_is_refused_while_those_given_up_are_seen_alive(cluster: Lab) -> None:
+def test_rebuild_is_refused_while_excluded_hosts_appear_to_be_running(cluster: Lab) -> None:
     """This machine and one replica on one side of a cut; the others lead on, as a proxy or that replica shows."""
     write_row(cluster)
     alone = replica(cluster)
@@ -209,17 +210,17 @@ def test_a_rebuild_is_refused_while_those_given_up_are_seen_alive(cluster: Lab) 
     finally:
         cluster.everywhere(MENDED_CABLE, HOSTS)
     assert seen.code == 1, seen.everything
-    assert f"HAProxy on {' and '.join(PROXIES)} has {others[0]} up, so it is alive" in seen.err
+    assert f"HAProxy on {' and '.join(PROXIES)} reports {others[0]} as up, so it is running" in seen.err
     assert alike.code == 1, alike.everything
-    assert f"no proxy can be asked whether {', '.join(others)} is up" in alike.err
-    assert f"{alone} streams from a leader that cannot be seen from here" in alike.err
+    assert f"could not ask any proxy whether {', '.join(others)} is up" in alike.err
+    assert f"{alone} is streaming from a primary that kbpg cannot reach" in alike.err
     assert cluster.started() == before
     cluster.await_whole(deadline=60)
     cluster.until(lambda: bool(status(cluster)["healthy"]), 30, "all members agree")
     assert_kept(cluster)
 
 
-def test_a_rebuild_goes_on_without_a_host_that_is_gone(cluster: Lab) -> None:
+def test_rebuild_proceeds_without_a_lost_host(cluster: Lab) -> None:
     """The lost host remembers the ghosts: when it is back, its Raft directory goes first, as kbpg says."""
     write_row(cluster)
     lose_quorum(cluster)
@@ -234,13 +235,13 @@ def test_a_rebuild_goes_on_without_a_host_that_is_gone(cluster: Lab) -> None:
             ran = cluster.kbpg("raft", "rebuild", "--yes", "--without", lost, timeout=400)
             said.append(ran.err)
             # It led, and is a replica now whom others follow: for a minute they take it for one that is there
-            assert ran.code == 0 or "streams from a leader that cannot be seen from here" in ran.err, (
+            assert ran.code == 0 or "is streaming from a primary that kbpg cannot reach" in ran.err, (
                 ran.everything
             )
             return ran.code == 0
 
         cluster.until(rebuilt, 100, "rebuilt")
-        assert f"before {lost} comes back: rm -rf {RAFT} there" in said[-1]
+        assert f"before {lost} rejoins, delete its old Raft state there: rm -rf {RAFT}" in said[-1]
         assert cluster.one("haproxy-01", 6432, "select n from kept") == 42
         diagnosed = json.loads(cluster.kbpg("diagnose", "--json").out)
         assert {each["host"] for each in diagnosed["findings"] if each["severity"] == "critical"} == {lost}

@@ -1,4 +1,4 @@
-"""The read side: 5433 and keybuzz_ro spread reads over replicas, leave a lagging one out, fall back as set."""
+"""Read routing: 5433 and keybuzz_ro balance across replicas, exclude a lagging one, and fall back as configured."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ def test_a_lagging_replica_is_left_out_until_it_has_caught_up(reading: Lab) -> N
     print(f"left out after {took:.1f} s, in again {back:.1f} s after it replays")
 
 
-def test_without_a_replica_the_leader_serves_reads_and_still_refuses_writes(reading: Lab) -> None:
+def test_reads_fall_back_to_the_primary_and_stay_read_only(reading: Lab) -> None:
     leader = reading.leader()
     with behind(reading, *replicas(reading)):
         took = reading.until(lambda: serve(reading, "haproxy-02") == {leader}, NOTICED, "the leader")
@@ -147,7 +147,7 @@ def test_without_a_replica_the_leader_serves_reads_and_still_refuses_writes(read
         found = reading.kbpg("diagnose", "--json", inventory=_path(reading))
         seen = [f["seen"] for f in json.loads(found.out)["findings"] if f["id"] == "haproxy-replica-down"]
         assert found.code == 3 or seen == []  # what makes them lag may be what is told
-        assert "the leader, no replica is fit to" in reading.kbpg("status", inventory=_path(reading)).out
+        assert "the primary (no replica available)" in reading.kbpg("status", inventory=_path(reading)).out
     back = reading.until(
         lambda: serve(reading, "haproxy-02") == set(replicas(reading)), NOTICED, "the replicas again"
     )
@@ -187,7 +187,7 @@ def _path(lab: Lab) -> Path:
 
 
 @pytest.mark.faults
-def test_every_query_on_a_replica_is_cancelled_however_the_driver_asks(reading: Lab) -> None:
+def test_plain_and_encrypted_cancel_requests_reach_the_replica(reading: Lab) -> None:
     """By a request in clear text, and by an encrypted one, which HAProxy cannot tell from other connections."""
     path = reading.directory / "read-side-source.yaml"
     reading.edited(path, lambda s: s.setdefault("haproxy", {}).update(balance="source"))

@@ -40,5 +40,5 @@ def test_nothing_is_rebooted_while_another_node_is_down(converged):
     finally:
         lab.sh(down, "docker start patroni")
     assert ran.code == 1, ran.everything
-    assert f"{down} does not stream" in ran.everything
+    assert f"{down} is not streaming" in ran.everything
     lab.sh(other, "test -e /run/since-boot -a ! -e /run/kbpg-rebooting")

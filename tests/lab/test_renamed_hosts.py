@@ -1,4 +1,4 @@
-"""All db hosts get other names in the inventory, and their old ones again, while twenty clients write."""
+"""Rename all db hosts in the inventory, and rename them back, while twenty clients write."""
 
 from __future__ import annotations
 
@@ -35,9 +35,7 @@ def members(lab: Lab) -> set[str]:
 
 
 @pytest.mark.timeout(600)
-def test_clients_see_no_error_while_every_db_host_gets_another_name(
-    converged: Lab, renamed: Path, load: Load
-) -> None:
+def test_renaming_all_db_hosts_causes_no_client_errors(converged: Lab, renamed: Path, load: Load) -> None:
     lab = converged
     for inventory, names in ((renamed, set(NAMES.values())), (lab.inventory, set(DB))):
         planned = lab.kbpg("plan", "--json", inventory=inventory)
@@ -45,7 +43,7 @@ def test_clients_see_no_error_while_every_db_host_gets_another_name(
         assert "switchover" in {each["impact"] for each in json.loads(planned.out)["changes"]}
         assert lab.kbpg("step", "00", inventory=inventory).code == 0
         part = lab.kbpg("step", "03", inventory=inventory)
-        assert "one step would change a part" in part.err, part.everything
+        assert "a single step would apply only part of the rename" in part.err, part.everything
         load.reset()
         applied = lab.kbpg("apply-all", inventory=inventory)
         load.go_on_for(1)

@@ -1,4 +1,4 @@
-"""What breaks clusters, caused for real: one `diagnose --repair --yes` mends it, and no row is lost."""
+"""Real faults on a lab cluster: one `diagnose --repair --yes` fixes each, and no row is lost."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def verdicts(document: dict[str, Any]) -> dict[str, str]:
 # --- an image, data or the database is gone or damaged ---------------------------------------------------
 
 
-def test_image_and_container_gone(cluster: Lab) -> None:
+def test_missing_image_and_container_are_repaired(cluster: Lab) -> None:
     write_row(cluster)
     host = replica(cluster)
     cluster.sh(host, "docker rm -f patroni && docker rmi -f patroni-pg16-raft:latest")
@@ -164,7 +164,7 @@ def test_damaged_pg_control(cluster: Lab) -> None:
     cluster.sh(host, f"rm -rf {PGDATA}.broken-*")
 
 
-def test_database_dropped(cluster: Lab) -> None:
+def test_dropped_database_is_recreated(cluster: Lab) -> None:
     """The application's database is made anew, empty; what is in other databases is not touched."""
     leader = cluster.leader()
     psql(cluster, leader, "create table if not exists elsewhere (n int primary key)", "postgres")
@@ -217,7 +217,7 @@ def two_at_once(lab: Lab) -> str:
 
 
 @pytest.mark.parametrize("damage", [stopped, pooler_paused, two_at_once])
-def test_mended_in_one_command(cluster: Lab, damage: Callable[[Lab], str]) -> None:
+def test_faults_are_repaired_by_one_command(cluster: Lab, damage: Callable[[Lab], str]) -> None:
     write_row(cluster)
     finding = damage(cluster)
     assert verdicts(repaired(cluster))[finding] == "mended"
@@ -235,13 +235,13 @@ def in_session(lab: Lab, script: str) -> Ran:
     head = (
         "from pathlib import Path\n"
         "from kbpg.errors import KbpgError\n"
-        "from kbpg.engine.gather import site_of\n"
-        "from kbpg.operations.reinit import reinitialize, restart_patroni, set_aside\n"
-        "from kbpg.local import Options\n"
-        "from kbpg.session import OPERATE, open_session\n"
+        "from kbpg.engine.gather import make_cluster_site\n"
+        "from kbpg.operations.reinit import reinitialize, reinitialize_keeping_old_data, restart_patroni\n"
+        "from kbpg.engine.options import Options\n"
+        "from kbpg.session import CHANGE_REACHABLE_HOSTS, open_session\n"
         f"options = Options(chosen=Path({str(lab.inventory)!r}))\n"
-        "with open_session(options, 'test', OPERATE) as s:\n"
-        "    site = site_of(s.context, s.hosts, s.controller, print)\n"
+        "with open_session(options, 'test', CHANGE_REACHABLE_HOSTS) as s:\n"
+        "    site = make_cluster_site(s.context, s.hosts, s.controller, print)\n"
         "    try:\n"
         f"        {script}\n"
         "    except KbpgError as error:\n"
@@ -254,19 +254,19 @@ def in_session(lab: Lab, script: str) -> Ran:
     return Ran(done.returncode, done.stdout, done.stderr, time.monotonic() - started)
 
 
-@pytest.mark.parametrize("operation", ["reinitialize", "set_aside", "restart_patroni"])
-def test_a_leader_is_never_touched(cluster: Lab, operation: str) -> None:
+@pytest.mark.parametrize("operation", ["reinitialize", "reinitialize_keeping_old_data", "restart_patroni"])
+def test_replica_repairs_refuse_the_primary(cluster: Lab, operation: str) -> None:
     write_row(cluster)
     leader, before = cluster.leader(), cluster.started()
     ran = in_session(cluster, f"{operation}(site, {leader!r})")
     assert ran.out.startswith("Refused\n"), ran.everything
-    assert f"{leader} leads" in ran.out
+    assert f"{leader} is the primary" in ran.out
     assert cluster.started() == before
     assert cluster.leader() == leader
     assert_kept(cluster)
 
 
-def test_a_replica_that_streams_is_replaced_when_reinit_says_so(cluster: Lab) -> None:
+def test_reinit_returns_only_after_the_data_is_replaced(cluster: Lab) -> None:
     """Patroni answers before it begins: what streams at the first look is the old data."""
     write_row(cluster)
     host = replica(cluster)
@@ -277,17 +277,17 @@ def test_a_replica_that_streams_is_replaced_when_reinit_says_so(cluster: Lab) ->
     assert_kept(cluster)
 
 
-def test_a_broken_replica_is_left_alone_without_a_leader(cluster: Lab) -> None:
+def test_broken_replica_is_not_reinitialized_without_a_primary(cluster: Lab) -> None:
     """Its data may be the best there is: nothing is removed, and the reason is said."""
     write_row(cluster)
     broken = crash_without_wal(cluster)
     others = [host for host in DB if host != broken]
     for host in others:
         cluster.sh(host, "docker stop -t 30 patroni")
-    for operation in ("reinitialize", "set_aside"):
+    for operation in ("reinitialize", "reinitialize_keeping_old_data"):
         ran = in_session(cluster, f"{operation}(site, {broken!r})")
         assert ran.out.startswith("Refused\n"), ran.everything
-        assert "no healthy leader exists" in ran.out
+        assert "there is no healthy primary" in ran.out
     assert "PG_VERSION" in cluster.sh(broken, f"ls {PGDATA}")
     assert "broken-" not in cluster.sh(broken, "ls /opt/keybuzz/postgres/data")
     # With the others back there is a leader, and one command mends all of it
@@ -298,7 +298,7 @@ def test_a_broken_replica_is_left_alone_without_a_leader(cluster: Lab) -> None:
 def test_data_moved_aside_is_kept_and_the_replica_cloned(cluster: Lab) -> None:
     write_row(cluster)
     host = replica(cluster)
-    ran = in_session(cluster, f"print(set_aside(site, {host!r}))")
+    ran = in_session(cluster, f"print(reinitialize_keeping_old_data(site, {host!r}))")
     assert "rm -rf" in ran.out, ran.everything
     kept = cluster.sh(host, "ls -d /opt/keybuzz/postgres/data/pgdata.broken-*").split()
     assert len(kept) == 1
@@ -307,13 +307,13 @@ def test_data_moved_aside_is_kept_and_the_replica_cloned(cluster: Lab) -> None:
     cluster.sh(host, f"rm -rf {kept[0]}")
 
 
-def test_without_yes_and_without_a_terminal_nothing_is_done(cluster: Lab) -> None:
+def test_repair_does_nothing_without_yes_or_a_terminal(cluster: Lab) -> None:
     host = replica(cluster)
     cluster.sh(host, "docker stop -t 30 patroni")
     ran = cluster.kbpg("diagnose", "--repair")
     assert ran.code == 1
-    assert f"will start patroni on {host} as it is" in ran.err
-    assert "--yes goes ahead without asking" in ran.out
+    assert f"will start patroni on {host} with its current options" in ran.err
+    assert "use --yes to repair without confirmation" in ran.out
     assert cluster.sh(host, "docker inspect --format '{{.State.Status}}' patroni").strip() == "exited"
     repaired_ran = cluster.kbpg("diagnose", "--repair", "--yes")
     assert repaired_ran.code == 0, repaired_ran.everything

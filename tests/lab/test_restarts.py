@@ -1,4 +1,4 @@
-"""Parameters that only a restart changes, up and down: in force on every node, and nothing is left to do."""
+"""Raise and lower a parameter that needs a restart: it takes effect on every node, and the plan is then empty."""
 
 from __future__ import annotations
 
@@ -51,6 +51,6 @@ def test_max_connections_up_and_down(converged: Lab) -> None:
             assert (lab.leader() == before) is stays
             after = lab.kbpg("plan", inventory=inventory)
             assert after.code == 0, after.everything
-            assert "nothing would change" in after.out
+            assert "plan: no changes" in after.out
         finally:
             inventory.unlink()

@@ -1,4 +1,4 @@
-"""Databases and roles of the inventory: made, used through PgBouncer, converged, and never dropped."""
+"""The inventory's databases and roles: created, used through PgBouncer, kept converged, and never dropped."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def refused(connection: psycopg.Connection[Any], statement: str) -> str | None:
     return None
 
 
-def test_roles_do_what_they_may_and_nothing_else(shop: Shop) -> None:
+def test_roles_have_exactly_the_configured_privileges(shop: Shop) -> None:
     with shop.connect("lab_owner") as owner:
         owner.execute(
             "create table if not exists sales.orders (id int generated always as identity, v vector(3))"
@@ -122,7 +122,7 @@ def test_roles_do_what_they_may_and_nothing_else(shop: Shop) -> None:
         shop.lab.connect("haproxy-01", 6432, dbname="lab_shop")
 
 
-def test_each_database_has_a_read_side(shop: Shop) -> None:
+def test_each_database_has_a_read_only_pool(shop: Shop) -> None:
     for proxy in PROXIES:
         address = shop.lab.addresses[proxy]
         text = shop.uri("lab_reporting", "--read-only", "--pooled")
@@ -151,7 +151,7 @@ def test_passwords_are_generated_once_and_a_second_run_changes_nothing(shop: Sho
     assert env.read_text() == text
 
 
-def test_drift_is_seen_and_mended(shop: Shop) -> None:
+def test_drift_is_detected_and_fixed(shop: Shop) -> None:
     with shop.lab.connect("haproxy-01", 5432, admin=True, dbname="lab_shop") as admin:
         admin.execute("alter role lab_reporting createdb connection limit 1")
         admin.execute("revoke lab_readers from lab_reporting")
@@ -174,7 +174,7 @@ def test_drift_is_seen_and_mended(shop: Shop) -> None:
 
 
 @pytest.mark.faults
-def test_what_two_grantors_gave_is_counted_once_and_what_is_too_much_goes(shop: Shop) -> None:
+def test_duplicate_grants_are_not_drift_and_extra_grants_are_revoked(shop: Shop) -> None:
     with shop.lab.connect("haproxy-01", 5432, admin=True, dbname="lab_shop") as admin:
         try:
             for statement in (
@@ -215,7 +215,7 @@ def test_what_two_grantors_gave_is_counted_once_and_what_is_too_much_goes(shop: 
 
 
 @pytest.mark.faults
-def test_a_right_that_was_passed_on_stops_nothing_and_goes_when_told(shop: Shop) -> None:
+def test_regranted_privilege_is_revoked_only_with_cascade(shop: Shop) -> None:
     """PostgreSQL takes none that others have through it, without CASCADE."""
     with shop.lab.connect("haproxy-01", 5432, admin=True, dbname="lab_shop") as admin:
         try:
@@ -239,10 +239,13 @@ def test_a_right_that_was_passed_on_stops_nothing_and_goes_when_told(shop: Shop)
             assert admin.execute(may, ("lab_reporting", "sales.passed")).fetchone() == (True,)
             plan = shop.lab.kbpg("plan", inventory=shop.path)
             assert plan.code == 0
-            assert "lab_writer keeps TRUNCATE on table sales.passed, because lab_reporting has it" in plan.out
+            assert (
+                "lab_writer keeps TRUNCATE on table sales.passed, because it granted that privilege to lab_reporting"
+                in plan.out
+            )
             shop.write(DATABASES, [*ROLES[:3], {**ROLES[3], "cascade": True}])
             plan = shop.lab.kbpg("plan", inventory=shop.path)
-            assert "lab_reporting loses TRUNCATE on table sales.passed too" in plan.out
+            assert "lab_reporting also loses TRUNCATE on table sales.passed" in plan.out
             shop.apply()
             assert admin.execute(may, ("lab_reporting", "sales.passed")).fetchone() == (False,)
             assert shop.apply()["outcomes"] == []
@@ -251,7 +254,7 @@ def test_a_right_that_was_passed_on_stops_nothing_and_goes_when_told(shop: Shop)
             shop.write(DATABASES, ROLES)
 
 
-def test_a_password_that_the_file_has_lost_is_not_replaced(shop: Shop) -> None:
+def test_password_missing_from_the_credentials_file_is_not_regenerated(shop: Shop) -> None:
     env = shop.lab.directory / "credentials" / "postgres.env"
     text = env.read_text()
     uri = shop.uri("lab_writer")
@@ -293,7 +296,7 @@ def _answered(connection: psycopg.pq.abc.PGconn, *, seconds: float) -> bool:
 
 
 @pytest.mark.faults
-def test_a_role_reaches_each_node_from_where_the_inventory_says(shop: Shop) -> None:
+def test_direct_from_allows_one_role_to_connect_to_every_node(shop: Shop) -> None:
     """It alone, from there alone, and with a reload, not a restart; nobody any more once the inventory is silent."""
     lab, started = shop.lab, shop.lab.started()
     with socket.create_connection((lab.addresses[DB[0]], 5432), timeout=5) as here:
@@ -370,7 +373,7 @@ def test_a_role_has_the_timeouts_of_the_inventory(shop: Shop) -> None:
 
 
 @pytest.mark.faults
-def test_the_log_tells_who_came_and_what_was_made_and_no_password_that_kbpg_sets(shop: Shop) -> None:
+def test_log_has_connections_and_ddl_but_no_password_set_by_kbpg(shop: Shop) -> None:
     lab, leader = shop.lab, shop.lab.leader()
     since = lab.sh(leader, "date -u +%Y-%m-%dT%H:%M:%SZ").strip()
 
@@ -411,7 +414,7 @@ def test_the_log_tells_who_came_and_what_was_made_and_no_password_that_kbpg_sets
     typed = f"typed{secrets.token_hex(8)}"
     with lab.connect("haproxy-01", 5432, admin=True, dbname="postgres") as admin:
         admin.execute(f"alter role lab_logged password '{typed}'".encode())
-    assert typed in logged_until_now()[leader]  # as SECURITY.md says
+    assert typed in logged_until_now()[leader]  # as docs/security.md says
     shown = lab.kbpg("logs", leader, "patroni", "--since", since, inventory=shop.path)
     assert shown.code == 0, shown.err
     assert "LOG:  statement: alter role lab_logged password '***'" in shown.out
@@ -426,7 +429,7 @@ def test_the_log_tells_who_came_and_what_was_made_and_no_password_that_kbpg_sets
 
 
 @pytest.mark.faults
-def test_what_leaves_the_inventory_stays_and_is_reported(shop: Shop) -> None:
+def test_databases_and_roles_removed_from_the_inventory_are_kept_and_reported(shop: Shop) -> None:
     shop.write([], [])
     shop.apply()
     plan = shop.lab.kbpg("plan", "--json", inventory=shop.path)

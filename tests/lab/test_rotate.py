@@ -1,6 +1,6 @@
-"""Passwords rotated under load: no error, no lock-out, whenever kbpg is killed.
+"""Password rotation under load: no errors and no lockout, even if kbpg is killed.
 
-Raft's alone takes one db host after another with it, the leader too: `-k raft` runs what is about it.
+Only the Raft password needs a rolling restart of the db hosts, including the primary; `-k raft` selects those tests.
 """
 
 from __future__ import annotations
@@ -92,14 +92,15 @@ def resume(lab: Lab) -> None:
 
     def done() -> bool:
         ran = lab.kbpg("credentials", "rotate", "--resume")
-        assert ran.code == 0 or "still runs there" in ran.err, ran.everything
+        still_running = "is still running, although that kbpg process has exited"
+        assert ran.code == 0 or still_running in ran.err, ran.everything
         return ran.code == 0
 
     lab.until(done, 90, "the end of a command of the killed kbpg")
 
 
 @pytest.mark.parametrize("word", NAMES)
-def test_each_is_rotated_under_load_without_an_error(converged: Lab, load: Load, word: str) -> None:
+def test_each_password_is_rotated_under_load_without_errors(converged: Lab, load: Load, word: str) -> None:
     before = passwords(converged)
     load.reset()
     ran = converged.kbpg("credentials", "rotate", word)
@@ -113,7 +114,7 @@ def test_each_is_rotated_under_load_without_an_error(converged: Lab, load: Load,
     streams_anew(converged)
 
 
-def test_raft_s_costs_one_wait_and_loses_nothing(converged: Lab, load: Load) -> None:
+def test_raft_password_rotation_pauses_clients_once_and_loses_nothing(converged: Lab, load: Load) -> None:
     """As `kbpg credentials rotate` says itself: how long clients waited, and nobody would have taken over."""
     before, timeline = passwords(converged), converged.rest(converged.leader())["timeline"]
     load.go_on_for(3)
@@ -128,7 +129,7 @@ def test_raft_s_costs_one_wait_and_loses_nothing(converged: Lab, load: Load) -> 
     assert load.stop().lost == 0
     assert "clients waited" in ran.out
     assert "automatic failover was off for" in ran.out
-    assert "nobody takes over from a leader that dies" in ran.err
+    assert "automatic failover is unavailable for a minute or two" in ran.err
     assert_rotated(converged, before, ("raft",))
     assert {converged.rest(host)["state"] for host in DB} <= {"running", "streaming"}
     assert converged.rest(converged.leader())["timeline"] <= timeline + 1
@@ -136,7 +137,7 @@ def test_raft_s_costs_one_wait_and_loses_nothing(converged: Lab, load: Load) -> 
     converged.await_whole(30)
 
 
-def test_new_logins_meet_no_error_while_pgbouncer_s_own_password_changes(converged: Lab) -> None:
+def test_new_logins_succeed_while_the_pgbouncer_password_is_rotated(converged: Lab) -> None:
     """Clients that connect for each query, which PgBouncer looks up each time."""
     with killed_at_end(converged.start("credentials", "rotate", "pgbouncer")) as process:
         logins = 0
@@ -149,7 +150,7 @@ def test_new_logins_meet_no_error_while_pgbouncer_s_own_password_changes(converg
     assert logins > 20
 
 
-def test_sessions_of_before_get_new_server_connections(converged: Lab) -> None:
+def test_existing_sessions_get_new_server_connections_after_a_rotation(converged: Lab) -> None:
     """PgBouncer opens them with the keys of the last login: the proof was one."""
     with converged.connect("haproxy-01", 6432) as session:
         assert converged.kbpg("credentials", "rotate", "app").code == 0
@@ -174,7 +175,9 @@ def _answers(session: psycopg.Connection) -> bool:
     [*((TOGETHER, moment) for moment in MOMENTS), *((("raft",), moment) for moment in RAFT_MOMENTS)],
     ids=lambda value: str(value) if isinstance(value, float) else ("raft" if len(value) == 1 else "others"),
 )
-def test_killed_at_any_moment_it_is_resumed(converged: Lab, words: tuple[str, ...], moment: float) -> None:
+def test_rotation_killed_at_any_point_can_be_resumed(
+    converged: Lab, words: tuple[str, ...], moment: float
+) -> None:
     before, old = passwords(converged), path(converged).read_bytes()
     with killed_at_end(converged.start("credentials", "rotate", *words)) as process:
         time.sleep(moment)  # the moment itself is what is tested
@@ -191,7 +194,7 @@ def test_killed_at_any_moment_it_is_resumed(converged: Lab, words: tuple[str, ..
         assert looked.code == 0 or words == ("raft",), (
             looked.everything
         )  # members with two passwords: no whole Raft
-        assert "was broken off" in looked.err
+        assert "a password rotation was interrupted" in looked.err
         resume(converged)
     rotated = path(converged).read_bytes() != old
     assert rotated or not ended
@@ -201,7 +204,7 @@ def test_killed_at_any_moment_it_is_resumed(converged: Lab, words: tuple[str, ..
     assert converged.kbpg("diagnose").code in (0, 3)
 
 
-def test_the_way_back_of_a_rotation_that_is_given_up(converged: Lab) -> None:
+def test_apply_all_restores_the_old_passwords_after_an_abandoned_rotation(converged: Lab) -> None:
     """Without the new file apply-all brings the old passwords back, REST's too."""
     before = passwords(converged)
     with killed_at_end(converged.start("credentials", "rotate", *TOGETHER)) as process:

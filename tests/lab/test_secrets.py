@@ -1,4 +1,4 @@
-"""Passwords: any printable one works, and none is ever seen."""
+"""Passwords may contain any printable character, and are never exposed."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def bare_again(bare: Lab) -> Iterator[Lab]:
         bare.wipe()
 
 
-def test_odd_passwords_work_everywhere(bare_again: Lab) -> None:
+def test_passwords_with_special_characters_work_everywhere(bare_again: Lab) -> None:
     path = bare_again.directory / "credentials" / "postgres.env"
     path.parent.mkdir(mode=0o700)
     quoted = ODD.replace("'", "'\\''")
@@ -49,7 +49,7 @@ def test_odd_passwords_work_everywhere(bare_again: Lab) -> None:
     assert bare_again.kbpg("plan").code == 0
 
 
-def test_no_password_is_seen_while_a_cluster_is_built(bare: Lab) -> None:
+def test_no_password_is_exposed_during_installation(bare: Lab) -> None:
     """Look at every process and container, here and on the hosts, all the time that apply-all runs."""
     seen: list[str] = []
     over = threading.Event()
@@ -119,7 +119,7 @@ ASKED = (
 )
 
 
-def test_no_secret_is_in_anything_that_is_said_or_written(cluster: Lab, tmp_path: Path) -> None:
+def test_no_secret_appears_in_output_reports_or_the_journal(cluster: Lab, tmp_path: Path) -> None:
     """Of a cluster that is well, of one whose passwords, keys and files are not as wanted, and while it is mended."""
     said = [cluster.kbpg(*words).everything for words in ASKED]
     said += [cluster.kbpg("validate", "-v", "--report", str(tmp_path / "well")).everything]
@@ -167,7 +167,7 @@ select count(*) from pg_stat_statements where query ~ 'SCRAM-SHA-256|wonderful' 
 """
 
 
-def test_members_of_pg_monitor_read_no_password_in_the_statistics(cluster: Lab) -> None:
+def test_pg_stat_statements_shows_no_password_to_pg_monitor(cluster: Lab) -> None:
     """What kbpg sets is not recorded; what somebody else has set is forgotten on every node, and nothing besides."""
     leader = cluster.leader()
     psql(cluster, leader, "create extension if not exists pg_stat_statements", "keybuzz")
@@ -214,7 +214,7 @@ def all_passwords(lab: Lab) -> dict[str, str]:
     return found
 
 
-def test_files_with_secrets_are_their_owner_s_alone(cluster: Lab) -> None:
+def test_secret_files_are_readable_only_by_their_owner(cluster: Lab) -> None:
     for host in HOSTS:
         script = "find /opt/keybuzz -maxdepth 2 \\( -name 'secrets.yml' -o -name userlist.txt \\) -printf '%m %U\\n'"
         assert cluster.sh(host, script).split() == ["600", "999"]

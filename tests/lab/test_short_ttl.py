@@ -1,4 +1,4 @@
-"""A `ttl` that only kbpg's image takes, on a cluster in which one node still has an image of before."""
+"""A `ttl` that only kbpg's patched image accepts, on a cluster in which one node still runs an older image."""
 
 from __future__ import annotations
 
@@ -48,14 +48,14 @@ def older(converged: Lab, instant: Path) -> Iterator[str]:
 
 
 @pytest.mark.timeout(600)
-def test_a_node_with_an_image_of_before_leads_and_dies_and_nothing_is_lost(
+def test_power_loss_of_a_primary_with_an_older_image_loses_nothing(
     converged: Lab, instant: Path, older: str, speed_limit: SpeedLimit
 ) -> None:
     lab = converged
     assert "can't be smaller than 20, adjusting" in lab.sh(older, "docker logs patroni 2>&1")
     refused = lab.kbpg("config", "set", "ttl=12", inventory=instant)
     assert refused.code == 1, refused.everything
-    assert "the image that Patroni runs in takes no ttl below 20 s" in refused.err
+    assert "the running Patroni image needs a ttl of at least 20 s" in refused.err
     assert f"{older}" in refused.err
     with writing(lab, clients=4) as load:
         load.go_on_for(1)

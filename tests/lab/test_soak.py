@@ -44,7 +44,7 @@ def test_a_cluster_with_user_data_is_refused(lab, empty):
 
 
 @pytest.mark.parametrize(("stop", "code"), [(signal.SIGINT, 130), (signal.SIGKILL, -signal.SIGKILL)])
-def test_an_outage_ends_with_kbpg(lab, empty, stop, code):
+def test_injected_outage_is_undone_when_kbpg_is_interrupted_or_killed(lab, empty, stop, code):
     start = ("repository-down", "wal-switch", "wal-switch", "wal-switch", "wal-switch")
     seed = next(
         n for n in count() if all(a == b.event.name for a, b in zip(start, schedule(n, EVENTS), strict=False))

@@ -1,4 +1,4 @@
-"""`kbpg status` against the real cluster: what it says is compared with PostgreSQL, Patroni and Docker."""
+"""`kbpg status` on a real cluster, compared with what PostgreSQL, Patroni and Docker report."""
 
 from __future__ import annotations
 
@@ -37,26 +37,26 @@ def sql(lab: Lab, host: str, query: str) -> str:
     return lab.sh(host, f'docker exec -u 999 patroni psql -U kb_admin -d postgres -Atc "{query}"').strip()
 
 
-def test_a_healthy_cluster(cluster: Lab) -> None:
+def test_healthy_status_fits_on_one_screen(cluster: Lab) -> None:
     cluster.await_whole(30)
     runs = [cluster.kbpg("status") for _ in range(2)]
     leader = cluster.leader()
     for ran in runs:
         assert ran.code == 0, ran.everything
         lines = ran.out.splitlines()
-        assert lines[0] == f"healthy: {leader} leads, 2 of 2 replicas stream, RPO 0"
+        assert lines[0] == f"healthy: {leader} is the primary, 2 of 2 replicas streaming, RPO 0"
         assert len(lines) <= 30
         assert max(map(len, lines)) <= 100
 
 
 @pytest.mark.figures
-def test_a_healthy_cluster_in_time(cluster: Lab) -> None:
+def test_healthy_status_meets_its_time_limit(cluster: Lab) -> None:
     cluster.await_whole(30)
     seconds = sorted(cluster.kbpg("status").seconds for _ in range(5))
     assert seconds[2] <= QUICK, seconds
 
 
-def test_what_it_says_is_so(cluster: Lab) -> None:
+def test_status_matches_patroni_and_postgresql(cluster: Lab) -> None:
     cluster.await_whole(30)
     found, leader = status(cluster), cluster.leader()
     version = sql(cluster, leader, "show server_version")
@@ -74,7 +74,7 @@ def test_what_it_says_is_so(cluster: Lab) -> None:
 
 
 @pytest.mark.faults
-def test_lag_is_seen_while_replay_hangs(cluster: Lab) -> None:
+def test_lag_is_reported_while_replay_hangs(cluster: Lab) -> None:
     cluster.await_whole(30)
     leader = cluster.leader()
     replica = next(name for name in DB if name != leader)
@@ -84,7 +84,9 @@ def test_lag_is_seen_while_replay_hangs(cluster: Lab) -> None:
         return (member["lag_bytes"] or 0) >= 100_000 and (member["lag_seconds"] or 0) > 10
 
     def lags(found: dict[str, Any]) -> bool:
-        return behind(found) and f"{replica} lags" in [problem["title"] for problem in found["problems"]]
+        return behind(found) and f"{replica} is lagging" in [
+            problem["title"] for problem in found["problems"]
+        ]
 
     # A replay that was only paused is resumed by Patroni in its next round
     with undone(
@@ -96,7 +98,7 @@ def test_lag_is_seen_while_replay_hangs(cluster: Lab) -> None:
     awaited(cluster, lambda found: found["status"] == "healthy", 20, "healthy again")
 
 
-def test_clients_of_a_pool_are_counted_and_a_pause_is_seen(cluster: Lab) -> None:
+def test_pool_clients_are_counted_and_a_pause_is_reported(cluster: Lab) -> None:
     proxy = PROXIES[0]
     with cluster.connect(proxy, 6432) as connection, connection.transaction():
         connection.execute("select 1")
@@ -117,7 +119,7 @@ def test_clients_of_a_pool_are_counted_and_a_pause_is_seen(cluster: Lab) -> None
     awaited(cluster, lambda found: found["status"] == "healthy", 10, "healthy after the resume")
 
 
-def test_a_stopped_haproxy(cluster: Lab) -> None:
+def test_stopped_haproxy_is_named_in_the_headline(cluster: Lab) -> None:
     proxy = PROXIES[1]
     with undone(cluster, proxy, "docker stop -t 2 haproxy", "docker start haproxy"):
         ran = cluster.kbpg("status")
@@ -126,7 +128,7 @@ def test_a_stopped_haproxy(cluster: Lab) -> None:
     awaited(cluster, lambda found: found["status"] == "healthy", 20, "healthy after the start")
 
 
-def test_programs_that_hang_hold_up_nobody(cluster: Lab, speed_limit: SpeedLimit) -> None:
+def test_hung_services_do_not_block_status(cluster: Lab, speed_limit: SpeedLimit) -> None:
     cluster.await_whole(30)
     replica = next(name for name in DB if name != cluster.leader())
     frozen = [(replica, "patroni"), (PROXIES[0], "haproxy"), (PROXIES[0], "pgbouncer")]
@@ -139,12 +141,12 @@ def test_programs_that_hang_hold_up_nobody(cluster: Lab, speed_limit: SpeedLimit
             cluster.sh(host, f"docker unpause {name}")
     assert ran.code == 0, ran.everything
     speed_limit(ran.seconds, BOUNDED)
-    for said in (f"{replica} did not answer", f"HAProxy on {PROXIES[0]}", f"PgBouncer on {PROXIES[0]}"):
+    for said in (f"{replica} is not responding", f"HAProxy on {PROXIES[0]}", f"PgBouncer on {PROXIES[0]}"):
         assert said in ran.out
     cluster.await_whole(60)
 
 
-def test_a_host_behind_a_cut_cable(cluster: Lab, speed_limit: SpeedLimit) -> None:
+def test_partitioned_host_is_reported_as_unreachable(cluster: Lab, speed_limit: SpeedLimit) -> None:
     cluster.await_whole(30)
     replica = next(name for name in DB if name != cluster.leader())
     drop = "iptables -I INPUT -i eth0 -j DROP; iptables -I OUTPUT -o eth0 -j DROP"
@@ -157,14 +159,14 @@ def test_a_host_behind_a_cut_cable(cluster: Lab, speed_limit: SpeedLimit) -> Non
     cluster.await_whole(60)
 
 
-def test_without_a_leader(cluster: Lab, speed_limit: SpeedLimit) -> None:
+def test_cluster_without_a_primary_is_reported_as_down(cluster: Lab, speed_limit: SpeedLimit) -> None:
     try:
         cluster.everywhere("docker stop -t 30 patroni", DB)
         ran = cluster.kbpg("status")
     finally:
         cluster.everywhere("docker start patroni", DB)
     assert ran.code == 1, ran.everything
-    assert ran.out.startswith("down: no leader, Patroni answered on no host")
+    assert ran.out.startswith("down: no primary, Patroni is not responding on any host")
     speed_limit(ran.seconds, BOUNDED)
     cluster.await_whole(90)
 
@@ -195,7 +197,7 @@ class Watch:
 
 
 @pytest.mark.faults
-def test_a_watch_outlives_the_reboot_of_a_host(cluster: Lab) -> None:
+def test_watch_survives_the_reboot_of_a_host(cluster: Lab) -> None:
     cluster.await_whole(30)
     replica = next(name for name in DB if name != cluster.leader())
 

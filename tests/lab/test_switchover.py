@@ -1,4 +1,4 @@
-"""The leadership moves while twenty clients write through both PgBouncers: a short wait, no error, no lost row."""
+"""Switchovers and restarts while twenty clients write through PgBouncer: a short wait, no error, no lost row."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_a_switchover_there_and_back(converged: Lab, load: Load) -> None:
     for to in (second, first):
         ran, seen = moved(converged, load, "switchover", "--to", to)
         assert converged.leader() == to
-        assert f"{to} leads" in ran.out
+        assert f"{to} is now the primary" in ran.out
         assert not seen.errors, seen
     assert load.stop().lost == 0
     assert all("RESUME" in line for line in paused(converged).values())
@@ -56,7 +56,7 @@ def test_a_switchover_there_and_back(converged: Lab, load: Load) -> None:
 
 
 @pytest.mark.faults
-def test_back_at_once_to_the_host_that_gave_way(converged: Lab, load: Load) -> None:
+def test_immediate_switchover_back_to_the_former_primary(converged: Lab, load: Load) -> None:
     """It comes back, streams, and is synchronous some rounds later: kbpg waits for that, and clients do not."""
     converged.await_whole(60)
     first = converged.leader()
@@ -72,7 +72,7 @@ def test_back_at_once_to_the_host_that_gave_way(converged: Lab, load: Load) -> N
     assert load.stop().lost == 0
 
 
-def test_json_says_how_long_clients_waited(converged: Lab) -> None:
+def test_json_reports_how_long_clients_waited(converged: Lab) -> None:
     converged.await_whole(60)
     ran = converged.kbpg("switchover", "--json")
     document = json.loads(ran.out)
@@ -88,16 +88,16 @@ def test_json_says_how_long_clients_waited(converged: Lab) -> None:
 # --- refusals ------------------------------------------------------------------------------------------
 
 
-def test_what_is_refused_and_why(converged: Lab) -> None:
+def test_invalid_targets_are_refused_with_a_reason(converged: Lab) -> None:
     lab = converged
     lab.await_whole(60)
     leader = lab.leader()
     for args, code, why in (
-        (("switchover", "--to", leader), 2, f"{leader} leads already"),
-        (("switchover", "--to", "haproxy-01"), 2, "haproxy-01 is no db host"),
-        (("switchover", "--without", "db-9"), 2, "db-9 is no proxy"),
-        (("reinit", leader, "--yes"), 1, f"{leader} leads, and the leader's data is never replaced"),
-        (("restart", "--host", "db-9"), 2, "db-9 is no db host"),
+        (("switchover", "--to", leader), 2, f"{leader} is already the primary"),
+        (("switchover", "--to", "haproxy-01"), 2, "haproxy-01 is not a db host"),
+        (("switchover", "--without", "db-9"), 2, "db-9 is not a proxy"),
+        (("reinit", leader, "--yes"), 1, f"cannot reinitialize {leader}: it is the primary"),
+        (("restart", "--host", "db-9"), 2, "db-9 is not a db host"),
     ):
         ran = lab.kbpg(*args)
         assert ran.code == code, ran.everything
@@ -117,7 +117,7 @@ def test_a_lagging_replica_is_refused(converged: Lab) -> None:
         )
         ran = lab.kbpg("switchover", "--to", slow)
         assert ran.code == 1, ran.everything
-        assert f"{slow} cannot take over from {leader}: it lags by" in ran.err
+        assert f"{slow} cannot take over from {leader}: its replication lag of" in ran.err
     finally:
         lab.sh(slow, "iptables -F INPUT")
         psql(lab, leader, "drop table if exists lag")
@@ -135,7 +135,7 @@ def test_a_long_transaction_is_waited_for_and_named(converged: Lab, speed_limit:
         client.execute("select pg_current_xact_id()")
         load.go_on_for(1.5)
         ran, seen = moved(lab, load, "switchover", code=1)
-        assert f"transactions on {leader} did not end within 30 s, so nothing was done" in ran.err
+        assert f"timed out after 30 s waiting for transactions on {leader}; nothing was changed" in ran.err
         assert "kb_admin on keybuzz through haproxy-01, idle in transaction" in ran.err
         assert seen.worst < 30, "clients were paused while kbpg waited for the transaction"
         speed_limit(seen.worst, 10)
@@ -144,7 +144,7 @@ def test_a_long_transaction_is_waited_for_and_named(converged: Lab, speed_limit:
     assert lab.leader() == leader
 
 
-def test_no_restart_without_a_quorum_that_could_miss_the_node(converged: Lab) -> None:
+def test_restart_is_refused_while_another_node_is_down(converged: Lab) -> None:
     lab = converged
     lab.await_whole(60)
     leader = lab.leader()
@@ -153,7 +153,7 @@ def test_no_restart_without_a_quorum_that_could_miss_the_node(converged: Lab) ->
     try:
         ran = lab.kbpg("restart", "--yes")
         assert ran.code == 1, ran.everything
-        assert "not restarted" in ran.err
+        assert "cannot restart: Patroni on" in ran.err
         assert away in ran.err
     finally:
         lab.sh(away, "docker start patroni")
@@ -174,7 +174,7 @@ def await_handover(lab: Lab) -> None:
 
     That lasts for a second: the host itself looks, so that it is not missed.
     """
-    look = f"until grep -qs 'was asked for' {NOTE}; do sleep 0.02; done"
+    look = f"until grep -qs 'the switchover was requested' {NOTE}; do sleep 0.02; done"
     lab.sh(PROXIES[0], f'timeout 30 sh -c "{look}"', timeout=60)
 
 
@@ -192,11 +192,11 @@ def test_kbpg_is_killed_between_pause_and_resume(converged: Lab, load: Load, spe
     lab.await_whole(60)
     diagnosis = lab.kbpg("diagnose")
     assert diagnosis.code == 3, diagnosis.everything
-    assert "the guard let the clients of pgbouncer go on" in diagnosis.out
+    assert "the guard let the clients of pgbouncer resume" in diagnosis.out
     told = lab.kbpg("switchover")
     assert told.code == 0, told.everything
-    assert "an earlier kbpg did not end a pause of PgBouncer" in told.err
-    assert "killed or cut off" in told.err
+    assert "an earlier kbpg command paused PgBouncer and did not resume it" in told.err
+    assert "killed or lost its connection" in told.err
     lab.until(lambda: lab.kbpg("diagnose").code == 0, 30, "the old leader follows, and all is well")
 
 
@@ -254,7 +254,7 @@ def test_the_candidate_dies_between_pause_and_resume(converged: Lab, load: Load)
     assert load.stop().lost == 0
 
 
-def test_a_forgotten_pause_is_found_and_ended(converged: Lab) -> None:
+def test_leftover_pgbouncer_pause_is_reported_and_repaired(converged: Lab) -> None:
     lab = converged
     lab.sh(PROXIES[0], "docker exec pgbouncer sh -c 'kill -USR1 1'")
     found = lab.kbpg("diagnose")
@@ -266,7 +266,7 @@ def test_a_forgotten_pause_is_found_and_ended(converged: Lab) -> None:
 
 
 @pytest.mark.faults
-def test_a_forgotten_pause_stops_a_switchover_and_not_a_restart(converged: Lab) -> None:
+def test_leftover_pgbouncer_pause_blocks_a_switchover_but_not_a_restart(converged: Lab) -> None:
     """Who restarts may be about to mend it; neither ends what somebody else began."""
     lab, held = converged, PROXIES[0]
     lab.await_whole(60)
@@ -275,7 +275,7 @@ def test_a_forgotten_pause_stops_a_switchover_and_not_a_restart(converged: Lab) 
     try:
         stopped = lab.kbpg("switchover")
         assert stopped.code == 1, stopped.everything
-        assert f"{held}: PgBouncer did not take PAUSE" in stopped.err
+        assert f"{held}: could not pause PgBouncer" in stopped.err
         assert lab.leader() == leader
         ran = lab.kbpg("restart", "--host", leader, "--json")
         assert ran.code == 1, ran.everything
@@ -325,7 +325,7 @@ def test_the_restart_of_one_node(converged: Lab, load: Load) -> None:
 
 
 @pytest.mark.faults
-def test_what_waits_for_a_restart_gets_it(converged: Lab, load: Load) -> None:
+def test_restart_pending_applies_a_changed_parameter(converged: Lab, load: Load) -> None:
     """A parameter that somebody changed past kbpg, on all nodes."""
     lab = converged
     lab.await_whole(60)
@@ -362,7 +362,7 @@ def test_what_waits_for_a_restart_gets_it(converged: Lab, load: Load) -> None:
     assert not waiting()
 
 
-def test_a_replica_that_streams_is_cloned_anew(converged: Lab, load: Load) -> None:
+def test_reinit_of_a_streaming_replica_under_load(converged: Lab, load: Load) -> None:
     lab = converged
     lab.await_whole(60)
     one, made = (
@@ -381,11 +381,11 @@ def test_a_replica_that_streams_is_cloned_anew(converged: Lab, load: Load) -> No
     lab.await_whole(30)
 
 
-def test_nothing_waits_for_a_restart(converged: Lab) -> None:
+def test_restart_pending_reports_when_no_restart_is_pending(converged: Lab) -> None:
     converged.await_whole(60)
     ran = converged.kbpg("restart", "--pending")
     assert ran.code == 0, ran.everything
-    assert "nothing waits for a restart" in ran.out
+    assert "no restart is pending" in ran.out
 
 
 # --- the figures -----------------------------------------------------------------------------------------
@@ -410,7 +410,9 @@ def course(ran: Ran) -> str:
 
 @pytest.mark.faults
 @pytest.mark.parametrize("named", [False, True])
-def test_figures_of_switchovers(converged: Lab, load: Load, named: bool, speed_limit: SpeedLimit) -> None:
+def test_client_wait_during_switchovers(
+    converged: Lab, load: Load, named: bool, speed_limit: SpeedLimit
+) -> None:
     runs = []
     for _ in range(RUNS):
         converged.await_whole(60)
@@ -424,7 +426,7 @@ def test_figures_of_switchovers(converged: Lab, load: Load, named: bool, speed_l
 
 
 @pytest.mark.faults
-def test_figures_of_rolling_restarts(converged: Lab, load: Load, speed_limit: SpeedLimit) -> None:
+def test_client_wait_during_rolling_restarts(converged: Lab, load: Load, speed_limit: SpeedLimit) -> None:
     runs = [moved(converged, load, "restart")[1] for _ in range(RUNS)]
     report("rolling restart", runs)
     assert load.stop().lost == 0
@@ -433,7 +435,7 @@ def test_figures_of_rolling_restarts(converged: Lab, load: Load, speed_limit: Sp
 
 @pytest.mark.faults
 @pytest.mark.timeout(900)
-def test_figures_of_changed_connections(converged: Lab, load: Load) -> None:
+def test_client_wait_during_max_connections_changes(converged: Lab, load: Load) -> None:
     lab, runs = converged, []
     for number, wanted in enumerate((800, 790) * 2):
         path = lab.directory / f"switchover-{number % 2}.yaml"

@@ -1,4 +1,4 @@
-"""TLS on every hop: required, verified, changed to and from under load, renewed under load and after a kill."""
+"""TLS on every hop: required, verified, turned on and off under load, and renewed under load and after a kill."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def verdicts(lab: Lab, inventory: Path) -> dict[str, tuple[str, str]]:
     return {c["id"]: (c["outcome"], c["summary"]) for c in json.loads(ran.out)["checks"]}
 
 
-def test_each_hop_as_validate_sees_it(secure: Lab, modes: dict[str, Path]) -> None:
+def test_validate_passes_with_tls_on_every_hop(secure: Lab, modes: dict[str, Path]) -> None:
     found = verdicts(secure, modes["require"])
     print(json.dumps({key: value for key, value in found.items() if key.startswith("tls")}, indent=2))
     assert {outcome for outcome, _ in found.values()} == {"passed"}, found
@@ -83,7 +83,7 @@ def test_plaintext_is_refused_and_the_certificate_is_verified(secure: Lab) -> No
 
 
 @pytest.mark.timeout(900)
-def test_off_require_off_under_load(lab: Lab, modes: dict[str, Path]) -> None:
+def test_tls_is_turned_on_and_off_under_load(lab: Lab, modes: dict[str, Path]) -> None:
     lab.apply(modes["off"])
     with writing(lab) as load:
         load.go_on_for(1)
@@ -100,7 +100,9 @@ def test_off_require_off_under_load(lab: Lab, modes: dict[str, Path]) -> None:
 
 
 @pytest.mark.parametrize("moment", [2.0, 5.0, 9.0, 14.0])
-def test_a_change_that_was_killed_goes_on(lab: Lab, modes: dict[str, Path], moment: float) -> None:
+def test_killed_tls_change_is_finished_by_the_next_run(
+    lab: Lab, modes: dict[str, Path], moment: float
+) -> None:
     lab.apply(modes["off"])
     with writing(lab) as load:
         load.go_on_for(1)
@@ -172,8 +174,8 @@ def test_a_renewal_that_was_killed_is_finished_by_the_next_run(
 
 
 @pytest.mark.timeout(900)
-def test_the_cluster_gets_a_new_authority_under_load(secure: Lab, modes: dict[str, Path]) -> None:
-    """The four steps of docs/tls.md, "What to back up", for an authority whose key has leaked."""
+def test_ca_is_replaced_under_load(secure: Lab, modes: dict[str, Path]) -> None:
+    """The four steps of docs/tls.md, "Replace the CA", for a CA whose key has leaked."""
     pki = secure.directory / "credentials" / "pki"
     aside, before = pki.with_name("pki.leaked"), serials(secure)
     former = secure.ca.read_bytes()
@@ -228,7 +230,7 @@ RELOAD = (
 )
 
 
-def test_another_authoritys_certificate_is_refused(secure: Lab, modes: dict[str, Path]) -> None:
+def test_node_certificate_from_another_ca_is_rejected(secure: Lab, modes: dict[str, Path]) -> None:
     leader = secure.leader()
     replica = next(name for name in DB if name != leader)
     with foreign(secure, replica, "patroni", RELOAD):
@@ -244,7 +246,7 @@ def test_another_authoritys_certificate_is_refused(secure: Lab, modes: dict[str,
     secure.until(lambda: secure.kbpg("diagnose", inventory=modes["require"]).code == 0, 60, "healthy again")
 
 
-def test_patronis_api_changes_nothing_for_who_has_no_certificate_of_the_cluster(secure: Lab) -> None:
+def test_patroni_api_rejects_changes_without_a_cluster_certificate(secure: Lab) -> None:
     """With the right password, from a host that may ask: only a member's certificate, or kbpg's, will do."""
     host, there = secure.leader(), "/opt/keybuzz/patroni/tls"
     make = (
@@ -271,7 +273,7 @@ def test_patronis_api_changes_nothing_for_who_has_no_certificate_of_the_cluster(
     secure.sh(host, "rm /root/foreign.*")
 
 
-def test_a_proxy_of_another_authority_is_refused(secure: Lab, modes: dict[str, Path]) -> None:
+def test_proxy_certificate_from_another_ca_is_rejected(secure: Lab, modes: dict[str, Path]) -> None:
     """By clients that verify, on PgBouncer's port and on HAProxy's statistics; kbpg says so and mends it."""
     proxy = PROXIES[0]
     with foreign(secure, proxy, "pgbouncer", "docker exec pgbouncer sh -c 'kill -HUP 1'"):

@@ -1,4 +1,4 @@
-"""A newer pgvector and PostgreSQL: images rolled out, the extension updated, indexes from before built anew."""
+"""Upgrade pgvector and PostgreSQL: roll out the images, update the extension, and rebuild older indexes."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def found(lab: Lab, inventory: Path, check: str) -> list[dict[str, Any]]:
     return [each for each in json.loads(ran.out)["findings"] if each["id"] == check]
 
 
-def test_an_index_from_before_the_update_is_named_until_it_is_built_anew(bare: Lab, old: Path) -> None:
+def test_index_from_before_the_upgrade_is_reported_until_it_is_rebuilt(bare: Lab, old: Path) -> None:
     leader = bare.leader()
     make = f"""
 create table items (n int primary key, v vector(3));
@@ -64,7 +64,7 @@ create index items_v on items using hnsw (v vector_l2_ops);
     psql(bare, leader, make, "keybuzz")
     (before,) = found(bare, old, "pgvector-vulnerable")
     assert before["severity"] == "warning"
-    assert "1 HNSW indexes that vacuum may damage, in keybuzz" in before["seen"]
+    assert f"vacuum in pgvector {PG16_11.pgvector} may corrupt 1 HNSW indexes in keybuzz" in before["seen"]
 
     new = versioned(bare, PG16_14, "new.yaml", output_plugin_libraries=PLUGINS, wal_keep_size=0)
     try:
@@ -77,7 +77,10 @@ create index items_v on items using hnsw (v vector_l2_ops);
         assert {host: psql(bare, host, "show wal_keep_size") for host in DB} == dict.fromkeys(DB, "16MB")
         plan = bare.kbpg("plan", inventory=new)
         assert plan.code == 0, plan.everything
-        assert "wal_keep_size: 0 becomes 16MB: Patroni takes no less" in plan.out
+        assert (
+            "wal_keep_size: 0 is changed to 16MB: Patroni would replace a smaller value with 128MB"
+            in plan.out
+        )
 
         (after,) = found(bare, new, "index-rebuild")
         assert (after["severity"], after["evidence"]) == ("warning", ["public.items_v"])

@@ -1,4 +1,4 @@
-"""`kbpg validate` on the real cluster: everything passes, nothing is left, and faults are named."""
+"""`kbpg validate` on a real cluster: every check passes, nothing is left behind, and faults are reported."""
 
 from __future__ import annotations
 
@@ -27,7 +27,9 @@ def tables(lab: Lab) -> int:
     return int(lab.one("haproxy-01", 5432, query, admin=True))
 
 
-def test_everything_passes_and_nothing_is_left(cluster: Lab, tmp_path: Path, speed_limit: SpeedLimit) -> None:
+def test_all_checks_pass_and_nothing_is_left_behind(
+    cluster: Lab, tmp_path: Path, speed_limit: SpeedLimit
+) -> None:
     cluster.await_whole(deadline=30)
     before = cluster.started()
     ran = cluster.kbpg("validate", "--json", "--report", str(tmp_path))
@@ -59,7 +61,7 @@ def test_everything_passes_and_nothing_is_left(cluster: Lab, tmp_path: Path, spe
 
 
 @pytest.mark.faults
-def test_many_runs_find_nothing_wrong(cluster: Lab) -> None:
+def test_repeated_runs_pass(cluster: Lab) -> None:
     cluster.await_whole(deadline=30)
     for _ in range(3):
         ran = cluster.kbpg("validate")
@@ -67,7 +69,7 @@ def test_many_runs_find_nothing_wrong(cluster: Lab) -> None:
 
 
 @pytest.mark.figures
-def test_it_takes_seconds(cluster: Lab) -> None:
+def test_validate_meets_its_time_limit(cluster: Lab) -> None:
     cluster.await_whole(deadline=30)
     seconds = sorted(cluster.kbpg("validate").seconds for _ in range(5))
     assert seconds[2] < 15, seconds
@@ -105,11 +107,11 @@ def test_a_replica_and_a_proxy_that_are_down_are_named(cluster: Lab, tmp_path: P
     assert tables(cluster) == 0
     findings = {(f["host"], f["id"]) for f in json.loads(ran.out)["findings"]}
     assert {(replica, "container-stopped"), ("haproxy-02", "container-stopped")} <= findings
-    assert "What is wrong, and what mends it" in (tmp_path / "report.html").read_text()
+    assert "Problems and fixes" in (tmp_path / "report.html").read_text()
 
 
 @pytest.mark.faults
-def test_a_weak_method_is_found(cluster: Lab) -> None:
+def test_md5_authentication_is_reported(cluster: Lab) -> None:
     """A rule for MD5 that somebody adds on a replica, and a role with an MD5 password."""
     replica = next(name for name in DB if name != cluster.leader())
     hba = "/var/lib/postgresql/data/pgdata/pg_hba.conf"
@@ -127,7 +129,7 @@ def test_a_weak_method_is_found(cluster: Lab) -> None:
         cluster.sh(replica, f"docker exec -u 999 patroni sed -i '/somebody/d' {hba}")
     assert check["outcome"] == "failed"
     said = "\n".join(check["evidence"])
-    assert f"{replica}: pg_hba.conf lets somebody in by md5 from 192.0.2.9" in said
+    assert f"{replica}: pg_hba.conf allows md5 authentication for somebody from 192.0.2.9" in said
     assert "role somebody has no SCRAM password" in said
 
 

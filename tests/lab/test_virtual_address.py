@@ -1,4 +1,4 @@
-"""A virtual address moves between the proxies: by `proxy_listen: any` they take clients there, docs/connecting.md."""
+"""A virtual IP address that moves between the proxies, with `proxy_listen: any` (docs/connecting.md)."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def virtual(converged: Lab) -> Iterator[Virtual]:
 
 
 @pytest.mark.timeout(600)
-def test_clients_come_by_a_virtual_address_wherever_it_is(virtual: Virtual) -> None:
+def test_clients_connect_through_the_virtual_address_on_either_proxy(virtual: Virtual) -> None:
     lab = virtual.lab
     assert not any(virtual.open_at(port) for port in PORTS)  # the reason for the option
     planned = lab.kbpg("plan")
@@ -113,7 +113,7 @@ def test_clients_come_by_a_virtual_address_wherever_it_is(virtual: Virtual) -> N
 
 
 @pytest.mark.timeout(600)
-def test_it_is_taken_back(virtual: Virtual) -> None:
+def test_reverting_proxy_listen_closes_the_virtual_address(virtual: Virtual) -> None:
     virtual.lab.apply()
     assert virtual.asked(6432) == 1
     virtual.before.apply()

@@ -1,4 +1,4 @@
-"""Nobody healthy is ended, and a leader whose Patroni stands still is: templates/patroni/watchdog.py on lab hosts."""
+"""templates/patroni/watchdog.py on lab hosts: it kills a primary whose Patroni hangs, and never a healthy node."""
 
 from __future__ import annotations
 
@@ -65,16 +65,16 @@ def nobody_is_harmed(lab: Lab, kinds: tuple[str, ...], counts: tuple[int, ...], 
     assert lab.started() == started
 
 
-def test_silent_connections_harm_nobody(converged: Lab) -> None:
+def test_idle_rest_connections_cause_no_failover(converged: Lab) -> None:
     nobody_is_harmed(converged, KINDS, (100,), A_WHILE)
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_silent_connections_harm_nobody_for_five_minutes(converged: Lab, kind: str) -> None:
+def test_idle_rest_connections_cause_no_failover_in_five_minutes(converged: Lab, kind: str) -> None:
     nobody_is_harmed(converged, (kind,), (5, 50, 500), FIVE_MINUTES / 3)
 
 
-def test_a_loop_that_stands_still_is_ended_while_rest_answers(
+def test_patroni_with_a_hung_main_loop_is_killed_although_rest_responds(
     converged: Lab, speed_limit: SpeedLimit
 ) -> None:
     """With `kbpg status --watch`, which asks every Patroni for the cluster, and so has it look into the consensus."""

@@ -1,4 +1,4 @@
-"""Changes of Patroni's configuration while Raft loses its quorum: what a command says is what the cluster does."""
+"""Patroni configuration changes while Raft loses its quorum: a command's result matches the cluster's state."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def test_nothing_is_sent_without_a_quorum(converged: Lab, raft_leader: str, inve
 @pytest.mark.parametrize(
     "words", [("pause",), ("config", "set", "work_mem=18MB"), ("apply-all",)], ids=" ".join
 )
-def test_what_a_command_says_is_so_when_the_quorum_is_back(
+def test_exit_code_matches_the_configuration_once_the_quorum_is_back(
     converged: Lab, raft_leader: str, inventory: Path, words: tuple[str, ...]
 ) -> None:
     """The members do not know yet that they are cut off from each other when the change is sent."""
