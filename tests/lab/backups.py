@@ -33,6 +33,7 @@ Change = Callable[[dict[str, Any]], None]
 def write_inventory(lab: Lab, *changes: Change) -> Path:
     def edit(settings):
         repository = {"type": "host", "host": REPOSITORY_HOST}
+        # Not restore_test_every: test_backup_upgrade.py gives this inventory to an older kbpg
         settings["backup"] = {"repositories": [repository], "prove_every": 0}
         settings["postgresql"]["parameters"] = {
             "wal_level": "logical",

@@ -1,4 +1,4 @@
-"""A cluster as somebody builds it by hand, with `docker run` and configuration of their own; kbpg never saw it."""
+"""A cluster built without kbpg, with `docker run` and its own configuration, for the adoption tests."""
 
 from __future__ import annotations
 

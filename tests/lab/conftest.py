@@ -1,4 +1,4 @@
-"""The real thing: five lab hosts, asked with docker, psycopg and HTTP, never with kbpg's own readers."""
+"""Fixtures for the five lab hosts. Checks use docker, psycopg and HTTP, never kbpg's own readers."""
 
 from __future__ import annotations
 
@@ -268,7 +268,7 @@ def converged(lab: Lab) -> Iterator[Lab]:
 
 
 def backing_up(settings: dict[str, Any]) -> None:
-    settings["backup"] = {"repositories": [{"type": "host"}], "prove_every": 0}
+    settings["backup"] = {"repositories": [{"type": "host"}], "restore_test_every": 0}
 
 
 def listed(lab: Lab, path: Path) -> dict[str, Any]:

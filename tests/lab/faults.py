@@ -1,6 +1,6 @@
-"""Faults made for real on lab hosts, and how each is undone: by hand, or by `kbpg diagnose --repair --yes`.
+"""Faults injected on lab hosts, and how each is undone: manually, or by `kbpg diagnose --repair --yes`.
 
-Every fault is a function that takes the lab, does the damage and returns the place that the finding is about.
+Each fault is a function that takes the lab, causes the damage and returns the place that the finding should name.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Faults of Patroni and of replication, made for real on lab hosts."""
+"""Patroni and replication faults injected on lab hosts."""
 
 from __future__ import annotations
 

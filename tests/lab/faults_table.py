@@ -1,7 +1,7 @@
-"""tests/lab/faults.md: what diagnose said of each fault when it was last made for real.
+"""Generate tests/lab/faults.md: what diagnose reported for each fault when it was last injected.
 
-A passed lab test puts its line into tests/lab/faults.json where KBPG_RECORD is set;
-`python -m tests.lab.faults_table > tests/lab/faults.md` makes the table.
+If KBPG_RECORD is set, a passing lab test records its result in tests/lab/faults.json.
+`python -m tests.lab.faults_table > tests/lab/faults.md` generates the table from that.
 """
 
 from __future__ import annotations

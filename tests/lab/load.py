@@ -1,7 +1,7 @@
-"""Clients that write numbered rows through 6432 of both proxies, and what they saw.
+"""Clients that write numbered rows through PgBouncer on both proxies, and record errors and waits.
 
-Each client writes one row a transaction and knows which of its rows were acknowledged. On an error it notes it,
-connects again and goes on. `Load.stop` compares what was acknowledged with what is there.
+Each client writes one row per transaction and counts its acknowledged rows. After an error it reconnects and
+continues. `Load.stop` compares the acknowledged rows with the table.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Connections that say nothing, or half of what they should, to any port: as a port scanner or a monitor keeps them.
+"""Idle or half-finished connections to any port, like those of a port scanner or a monitoring probe.
 
-By itself: `python tests/lab/silent.py KIND COUNT SECONDS HOST:PORT...`, with COUNT for each address.
+Standalone: `python tests/lab/silent.py KIND COUNT SECONDS HOST:PORT...`, with COUNT connections per address.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Clusters that kbpg did not make, and credentials files that it did not write: taken over without losing a row."""
+"""Adoption of clusters and credentials files that kbpg did not create, without losing a row."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def assert_managed(lab: Lab) -> None:
 # --- the four names ----------------------------------------------------------------------------------------
 
 
-def test_a_file_with_four_names_is_completed_from_the_hosts(cluster: Lab) -> None:
+def test_missing_credentials_are_recovered_from_the_hosts(cluster: Lab) -> None:
     path = cluster.directory / "credentials" / "postgres.env"
     before, whole = values(cluster), path.read_text()
     kept = [line for line in whole.splitlines() if line.split("=")[0] in FOUR]
@@ -83,7 +83,7 @@ def switchover_by_hand(lab: Lab) -> None:
     lab.await_whole(deadline=90, synchronous=False)
 
 
-def test_a_cluster_started_by_hand_is_adopted(
+def test_manually_built_cluster_is_adopted(
     hand_made: Lab, capsys: pytest.CaptureFixture[str], speed_limit: SpeedLimit
 ) -> None:
     lab = hand_made
@@ -134,7 +134,7 @@ def test_a_cluster_started_by_hand_is_adopted(
     assert set(lab.everywhere("true")) == set(HOSTS)
 
 
-def test_an_adoption_that_was_killed_is_finished_by_the_next(hand_made: Lab) -> None:
+def test_killed_adoption_is_finished_by_the_next_run(hand_made: Lab) -> None:
     lab = hand_made
     client = by_hand.Writer(lab)
     with client.writing():
@@ -151,10 +151,10 @@ def test_an_adoption_that_was_killed_is_finished_by_the_next(hand_made: Lab) -> 
             lab.until(one, 120, "the first node is replaced")
             os.kill(process.pid, signal.SIGKILL)
         lab.await_whole(deadline=90, synchronous=False)
-        assert "taken over in part" in finding_ids(lab)["cluster-unmanaged"]["seen"]
+        assert "the cluster is only partly adopted" in finding_ids(lab)["cluster-unmanaged"]["seen"]
         refused = lab.kbpg("apply-all")
         assert refused.code == 1
-        assert "apply-all --adopt finishes it" in refused.err
+        assert "apply-all --adopt to finish the adoption" in refused.err
         ran = lab.kbpg("apply-all", "--adopt", timeout=400)
         assert ran.code == 0, ran.everything
     assert client.lost() == set()
@@ -162,7 +162,7 @@ def test_an_adoption_that_was_killed_is_finished_by_the_next(hand_made: Lab) -> 
     assert_managed(lab)
 
 
-def test_data_of_another_system_stops_an_adoption(hand_made: Lab) -> None:
+def test_foreign_system_identifier_stops_adoption(hand_made: Lab) -> None:
     lab = hand_made
     odd = next(host for host in DB if host != lab.leader())
     # the replica's container runs elsewhere, and in the place of its data lies a cluster of its own
@@ -176,8 +176,8 @@ def test_data_of_another_system_stops_an_adoption(hand_made: Lab) -> None:
     started = lab.started()
     ran = lab.kbpg("apply-all", "--adopt")
     assert ran.code == 1
-    assert "the data here is of" in ran.err
-    assert f"{odd} does not stream" in ran.err
+    assert "but the data directory here does not match" in ran.err
+    assert f"{odd} is not streaming" in ran.err
     assert lab.started() == started
     assert "PG_VERSION" in lab.sh(odd, "ls /opt/keybuzz/postgres/data/pgdata")
     records = lab.everywhere("ls /opt/keybuzz/kbpg 2>/dev/null; true", DB)

@@ -1,4 +1,4 @@
-"""Alarms on lab hosts: from a program that stops to the message that somebody gets, and none without a fault."""
+"""Alerts on lab hosts: a fault sends a notification, and nothing fires without a fault."""
 
 from __future__ import annotations
 
@@ -112,13 +112,13 @@ def watched(lab: Lab, receiver: Receiver) -> Iterator[Watched]:
     assert not [host for host, found in left.items() if "kbpg-" in found or "monitoring" in found]
 
 
-def test_a_second_run_changes_nothing_and_no_page_is_open_to_others(watched: Watched) -> None:
+def test_second_run_changes_nothing_and_web_interfaces_listen_only_on_localhost(watched: Watched) -> None:
     assert watched.lab.kbpg("plan", inventory=watched.inventory).code == 0
     listening = watched.lab.sh(SERVER, "ss -Hltn '( sport = :9090 or sport = :9093 or sport = :9094 )'")
     assert sorted(line.split()[3] for line in listening.splitlines()) == ["127.0.0.1:9090", "127.0.0.1:9093"]
 
 
-def test_diagnose_says_that_nobody_would_be_told_of_a_fault(watched: Watched) -> None:
+def test_diagnose_reports_and_repairs_a_stopped_alertmanager(watched: Watched) -> None:
     watched.lab.sh(SERVER, "docker stop kbpg-alertmanager")
     found = json.loads(watched.lab.kbpg("diagnose", "--json", inventory=watched.inventory).out)["findings"]
     assert [(each["id"], each["host"]) for each in found if each["severity"] != "notice"] == [
@@ -128,7 +128,7 @@ def test_diagnose_says_that_nobody_would_be_told_of_a_fault(watched: Watched) ->
     assert ran.code == 0, ran.everything
 
 
-def test_who_is_to_be_told_of_a_stopped_replica_is_and_that_it_is_back(watched: Watched) -> None:
+def test_stopped_replica_sends_firing_and_resolved_notifications(watched: Watched) -> None:
     lab = watched.lab
     replica = next(host for host in DB if host != lab.leader())
     alarm = f"ReplicaMissing {replica}"
@@ -210,7 +210,7 @@ def firing(watched: Watched) -> set[str]:
     return {f"{labels['alertname']} {labels.get('host', '')}".strip() for labels in found}
 
 
-def test_each_fault_has_its_own_alarm_and_both_end(watched: Watched) -> None:
+def test_each_fault_fires_its_own_alert_until_it_is_fixed(watched: Watched) -> None:
     """All at once, as they wait for minutes: what fires is what was broken, and nothing else."""
     lab = watched.lab
     lab.await_whole(120)
@@ -240,7 +240,7 @@ def test_each_fault_has_its_own_alarm_and_both_end(watched: Watched) -> None:
     lab.until(lambda: not firing(watched), 300, "the end of all alarms")
 
 
-def test_hosts_without_power_are_named_and_that_nobody_can_write(watched: Watched) -> None:
+def test_powered_off_hosts_fire_host_down_and_no_writes(watched: Watched) -> None:
     lab = watched.lab
     lab.await_whole(120)
     gone = [host for host in DB if host != lab.leader()]
@@ -250,7 +250,7 @@ def test_hosts_without_power_are_named_and_that_nobody_can_write(watched: Watche
     lab.until(lambda: not firing(watched), 300, "the end of all alarms")
 
 
-def test_a_switchover_wakes_nobody(watched: Watched) -> None:
+def test_switchover_fires_no_alert(watched: Watched) -> None:
     lab = watched.lab
     lab.await_whole(60)
     before, told = time.monotonic(), len(watched.receiver.messages)

@@ -1,4 +1,4 @@
-"""WAL archived and data backed up by a program that the inventory puts into the image; docs/backup.md, run."""
+"""A user's own archive_command and backups, with a package added to the image, as in docs/backup.md."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def archived(converged: Lab) -> Iterator[Path]:
     try:
         missing = lab.kbpg("apply-all", inventory=path)
         assert missing.code != 0
-        assert f"mounts: {DIRECTORY} is not there" in missing.everything
+        assert f"mounts: missing directory for postgresql.mounts or backup: {DIRECTORY}" in missing.everything
         assert lab.kbpg("plan").code == 0, "nothing was changed"
 
         lab.everywhere(f"install -d -o 999 -g 999 -m 0700 {DIRECTORY}", DB)
@@ -122,7 +122,7 @@ def test_point_in_time_recovery(converged: Lab, archived: Path) -> None:
     assert psql(converged, leader, "select to_regclass('public.pitr') is null") == "t"
 
 
-def test_an_archive_that_takes_nothing_is_named(converged: Lab, archived: Path) -> None:
+def test_diagnose_reports_a_failing_archive_command(converged: Lab, archived: Path) -> None:
     """What waits is archived once it takes WAL again."""
     lab, leader = converged, converged.leader()
     lab.sh(leader, f"chmod 0000 {DIRECTORY}/repo")
@@ -137,9 +137,7 @@ def test_an_archive_that_takes_nothing_is_named(converged: Lab, archived: Path) 
     lab.until(lambda: lab.kbpg("diagnose", inventory=archived).code == 0, 120, "an archive that works again")
 
 
-def test_backup_takes_over_and_the_old_repository_can_still_be_restored(
-    converged: Lab, archived: Path
-) -> None:
+def test_old_repository_is_restorable_after_migrating_to_kbpg_backups(converged: Lab, archived: Path) -> None:
     lab, led = converged, converged.leader()
     moment = last_moment(lab, led, "former")
 

@@ -1,4 +1,4 @@
-"""Backups, and what they are for: a table, a moment, everything back, on lab hosts and with clients that write."""
+"""Backups, table restores, point-in-time recovery and disaster recovery on lab hosts, while clients write."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def moment(lab: Lab) -> str:
     return found
 
 
-def test_a_backup_is_made_listed_and_encrypted(lab: Lab, backed: Path) -> None:
+def test_backup_is_taken_listed_and_encrypted(lab: Lab, backed: Path) -> None:
     made = json.loads(done(lab, backed, "backup", "--json").out)
     found = listed(lab, backed)
     assert found["backups"][-1]["backup"] == made["backup"]
@@ -62,7 +62,7 @@ def test_a_backup_is_made_listed_and_encrypted(lab: Lab, backed: Path) -> None:
     assert lab.kbpg("diagnose", inventory=backed).code == 0
 
 
-def test_a_lost_credentials_file_comes_back_with_the_key_of_backups(lab: Lab, backed: Path) -> None:
+def test_recovered_credentials_file_has_the_backup_key(lab: Lab, backed: Path) -> None:
     path = lab.directory / "credentials" / "postgres.env"
     kept = path.rename(path.with_name("kept-by-the-test.env"))
     try:
@@ -77,7 +77,7 @@ def key_in(path: Path) -> str:
     return line
 
 
-def test_backups_that_another_key_encrypts_are_named_before_anything_changes(lab: Lab, backed: Path) -> None:
+def test_backups_encrypted_with_another_key_are_reported_before_any_change(lab: Lab, backed: Path) -> None:
     """Those of a cluster of this name that was built before; its number is in the name."""
     former = "/opt/keybuzz/backup/repository/backup/keybuzz-7722589778547270376"
     begins = (
@@ -87,15 +87,15 @@ def test_backups_that_another_key_encrypts_are_named_before_anything_changes(lab
     try:
         ran = lab.kbpg("plan", inventory=backed)
         print(ran.everything)
-        assert f"{former}: the backups of a cluster that was built before" in ran.everything
-        assert "kbpg removes no backups" in ran.everything
+        assert f"{former}: the backups of an earlier cluster" in ran.everything
+        assert "kbpg does not delete these backups" in ran.everything
         assert lab.kbpg("apply-all", inventory=backed).code == 1
     finally:
         lab.sh("haproxy-02", f"rm -r {former}")
     assert lab.kbpg("plan", inventory=backed).code == 0
 
 
-def test_a_dropped_table_comes_back_beside(lab: Lab, backed: Path) -> None:
+def test_dropped_table_is_restored_into_a_new_schema(lab: Lab, backed: Path) -> None:
     """The application, whose table it was, can read it there and put it back."""
     with lab.connect("haproxy-01", 6432) as application:
         application.execute("create table public.lost as select generate_series(1, 1000) as id")
@@ -120,7 +120,7 @@ def test_a_dropped_table_comes_back_beside(lab: Lab, backed: Path) -> None:
     assert not any(lab.everywhere("ls /opt/keybuzz/postgres/data | grep copy- || true", DB).values())
 
 
-def test_a_database_comes_back_under_another_name_with_its_owner(lab: Lab, backed: Path) -> None:
+def test_database_is_restored_under_another_name_with_its_owner(lab: Lab, backed: Path) -> None:
     found = json.loads(done(lab, backed, "restore", "--to", "latest", "--database", "keybuzz", "--json").out)
     try:
         with lab.connect("haproxy-01", 6432, dbname=found["database"]) as application:
@@ -129,7 +129,7 @@ def test_a_database_comes_back_under_another_name_with_its_owner(lab: Lab, backe
         tell(lab, f"drop database {found['database']} with (force)")
 
 
-def test_there_and_back_while_clients_write(lab: Lab, backed: Path, speed_limit) -> None:
+def test_restore_and_undo_while_clients_write(lab: Lab, backed: Path, speed_limit) -> None:
     """To a moment, then to one before it, then back to what the second restore took away."""
     tell(lab, "create table steps (name text); insert into steps values ('first')")
     first = moment(lab)
@@ -181,7 +181,7 @@ def names(lab: Lab) -> set[str]:
 
 @contextmanager
 def changing_over(
-    lab: Lab, backed: Path, *words: str, said: str = "takes the place"
+    lab: Lab, backed: Path, *words: str, said: str = "replacing its data directory"
 ) -> Iterator[subprocess.Popen[str]]:
     """Restore to when the table `steps` had the row `old` and not yet `new`, until the copy takes its place.
 
@@ -214,14 +214,14 @@ def take_over(lab: Lab) -> None:
 
 
 @pytest.mark.faults
-def test_a_failover_while_the_copy_is_asked_ends_the_restore(lab: Lab, backed: Path) -> None:
+def test_failover_while_the_copy_is_queried_aborts_the_restore(lab: Lab, backed: Path) -> None:
     """The copy and the new leader have begun the same timeline."""
     asking = ("--show", "select pg_sleep(60)")
     with changing_over(lab, backed, *asking, said="is ready on") as process:
         take_over(lab)
         _, error = process.communicate(timeout=180)
     assert process.returncode == 1
-    assert "the leader has changed since the copy was made" in error
+    assert "the primary has changed since the copy was made" in error
     assert names(lab) == {"old", "new"}
     lab.await_whole(60)
     left = lab.everywhere("ls /opt/keybuzz/postgres/data", DB)
@@ -229,17 +229,17 @@ def test_a_failover_while_the_copy_is_asked_ends_the_restore(lab: Lab, backed: P
 
 
 @pytest.mark.faults
-def test_a_failover_after_a_kbpg_that_was_killed_takes_no_restored_data_back(lab: Lab, backed: Path) -> None:
+def test_failover_after_a_killed_cutover_keeps_the_restored_data(lab: Lab, backed: Path) -> None:
     with changing_over(lab, backed) as process:
         assert process.stderr
-        assert any("leads; clients of" in line for line in process.stderr), "it never got there"
+        assert any("is the primary; clients of" in line for line in process.stderr), "it never got there"
         lab.until(lambda: not lab.rest(lab.leader()).get("pause"), 60, "Patroni is resumed")
         lab.until(lambda: "quorum_standby" in roles(lab), 120, "a replica that may take over")
         os.kill(process.pid, signal.SIGKILL)
     take_over(lab)
     said = lab.kbpg("apply-all", inventory=backed, timeout=300)
     assert said.code == 0, said.everything
-    assert "the data of before serves" not in said.err
+    assert "the original data is live" not in said.err
     assert names(lab) == {"old"}
     lab.await_whole(90)
     left = lab.everywhere("ls /opt/keybuzz/postgres/data", DB)
@@ -249,7 +249,7 @@ def test_a_failover_after_a_kbpg_that_was_killed_takes_no_restored_data_back(lab
 
 @pytest.mark.faults
 @pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGKILL])
-def test_a_copy_whose_kbpg_was_ended_stays_until_discarded(lab: Lab, backed: Path, how: int) -> None:
+def test_copy_of_an_interrupted_restore_stays_until_discarded(lab: Lab, backed: Path, how: int) -> None:
     asking = ("--show", "select pg_sleep(5)")
     with changing_over(lab, backed, *asking, said="is ready on") as process:
         os.kill(process.pid, how)
@@ -263,7 +263,9 @@ def test_a_copy_whose_kbpg_was_ended_stays_until_discarded(lab: Lab, backed: Pat
 
 @pytest.mark.faults
 @pytest.mark.parametrize("tenths", range(0, 50, 5))
-def test_a_kbpg_that_is_killed_leaves_one_of_the_two(lab: Lab, backed: Path, tenths: int) -> None:
+def test_killed_cutover_serves_either_the_original_or_the_restored_data(
+    lab: Lab, backed: Path, tenths: int
+) -> None:
     """At any moment from when the copy takes its place: writes go on by themselves, and the next kbpg says where."""
     with changing_over(lab, backed) as process:
         time.sleep(tenths / 10)
@@ -276,7 +278,7 @@ def test_a_kbpg_that_is_killed_leaves_one_of_the_two(lab: Lab, backed: Path, ten
     said = lab.kbpg("apply-all", inventory=backed, timeout=300)
     assert said.code == 0, said.everything
     assert names(lab) == served
-    assert ("the restored data serves" in said.err) == (served == {"old"}), said.err
+    assert ("the restored data is live" in said.err) == (served == {"old"}), said.err
     lab.await_whole(60)
     if served == {"old"}:
         done(lab, backed, "restore", "--undo", "--yes")
@@ -286,7 +288,7 @@ def test_a_kbpg_that_is_killed_leaves_one_of_the_two(lab: Lab, backed: Path, ten
 
 @pytest.mark.faults
 @pytest.mark.parametrize("tenths", range(0, 50, 5))
-def test_a_leader_that_loses_its_power_meanwhile(lab: Lab, backed: Path, tenths: int) -> None:
+def test_primary_loses_power_during_the_cutover(lab: Lab, backed: Path, tenths: int) -> None:
     """Whichever data serves then, the other is there once the host is back."""
     leader = lab.leader()
     with changing_over(lab, backed) as process:
@@ -401,7 +403,7 @@ def test_there_and_back_where_no_disk_has_room_for_the_data_twice(
     undone = done(lab, small_disks, "restore", "--undo", "--yes")
     assert names(lab) == {"old", "new"}
     # The restored data has little WAL, so a clone fits next to it if the disk was sized for much more
-    assert streaming(lab) == ["streaming"] * (1 if "no room for a clone" in undone.everything else 2)
+    assert streaming(lab) == ["streaming"] * (1 if "no disk space for a clone" in undone.everything else 2)
     done(lab, small_disks, "restore", "--discard", "--yes")
     lab.await_whole(60)
     assert {text.strip() for text in lab.everywhere(f"ls {DATA}", DB).values()} == {"pgdata"}
@@ -409,8 +411,10 @@ def test_there_and_back_where_no_disk_has_room_for_the_data_twice(
 
 
 @pytest.mark.faults
-@pytest.mark.parametrize("said", ["data is removed", "is ready on", "takes the place"])
-def test_a_kbpg_that_is_killed_while_there_is_a_replica_less(lab: Lab, small_disks: Path, said: str) -> None:
+@pytest.mark.parametrize(
+    "said", ["removing the replica's data", "is ready on", "replacing its data directory"]
+)
+def test_killed_restore_with_make_room_gets_its_replica_back(lab: Lab, small_disks: Path, said: str) -> None:
     """--discard makes a replica again of the host whose data was removed."""
     tell(lab, "drop table if exists steps; create table steps (name text); insert into steps values ('old')")
     before = moment(lab)
@@ -441,7 +445,7 @@ def writes(lab: Lab) -> bool:
 
 
 @pytest.mark.faults
-def test_everything_is_lost_but_the_repository(lab: Lab, backed: Path) -> None:
+def test_disaster_recovery_from_the_repository_alone(lab: Lab, backed: Path) -> None:
     """The newest backup is of a past that a restore has left."""
     tell(lab, "create table kept as select generate_series(1, 100) as id")
     before = moment(lab)
@@ -459,7 +463,7 @@ def test_everything_is_lost_but_the_repository(lab: Lab, backed: Path) -> None:
     assert lab.kbpg("plan", inventory=backed).code == 0
     again = lab.kbpg("restore", "--from-nothing", inventory=backed)
     assert again.code == 1
-    assert "has a cluster already" in again.err
+    assert "already has a cluster" in again.err
 
 
 def with_stream(settings: dict[str, Any]) -> None:
@@ -479,7 +483,7 @@ def streamed(lab: Lab, backed: Path) -> Iterator[Path]:
 
 
 @pytest.mark.faults
-def test_all_db_hosts_lose_their_power_at_one_moment(lab: Lab, streamed: Path) -> None:
+def test_streamed_wal_survives_the_simultaneous_loss_of_all_db_hosts(lab: Lab, streamed: Path) -> None:
     """Their disks too. What was acknowledged comes back, but for the last moments."""
     tell(lab, "drop table if exists moments; create table moments (n int)")
     acknowledged: list[float] = []
@@ -523,7 +527,7 @@ def come_back_empty(lab: Lab, host: str) -> None:
 
 
 @pytest.mark.faults
-def test_a_receiver_that_is_away_is_told_of(lab: Lab, streamed: Path) -> None:
+def test_stopped_wal_receiver_is_reported_and_resumes(lab: Lab, streamed: Path) -> None:
     """And the next one begins where it can, whatever the leader has removed."""
     lab.sh("haproxy-02", "docker stop kbpg-wal-stream")
     try:
@@ -536,7 +540,7 @@ def test_a_receiver_that_is_away_is_told_of(lab: Lab, streamed: Path) -> None:
 
 
 @pytest.mark.faults
-def test_a_damaged_backup_is_named_and_not_used(lab: Lab, backed: Path) -> None:
+def test_damaged_backup_is_reported_and_not_used(lab: Lab, backed: Path) -> None:
     done(lab, backed, "backup", "--full")
     tell(lab, "drop table if exists intact; create table intact as select generate_series(1, 100) as id")
     label = json.loads(done(lab, backed, "backup", "--full", "--json").out)["backup"]
@@ -567,7 +571,9 @@ def test_a_damaged_backup_is_named_and_not_used(lab: Lab, backed: Path) -> None:
 
 
 @pytest.mark.faults
-def test_a_repository_that_is_away_for_two_minutes(lab: Lab, backed: Path, speed_limit) -> None:
+def test_two_minute_repository_outage_is_reported_and_loses_no_wal(
+    lab: Lab, backed: Path, speed_limit
+) -> None:
     """Clients notice nothing, kbpg says it, and all WAL is archived afterwards."""
     with writing(lab) as load:
         load.go_on_for(1)

@@ -1,4 +1,4 @@
-"""A change that the inventory's checks let pass, and that takes writes away: apply-all takes it back."""
+"""apply-all rolls back a change that passes inventory validation but breaks writes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def written(lab: Lab) -> Any:
 
 
 @pytest.mark.timeout(300)
-def test_a_change_that_takes_writes_away_is_taken_back(converged: Lab, misspelt: Path) -> None:
+def test_change_that_breaks_writes_is_rolled_back(converged: Lab, misspelt: Path) -> None:
     lab, started = converged, converged.started()
     assert lab.kbpg("plan", inventory=misspelt).code == 3
     ran = lab.kbpg("apply-all", "--json", inventory=misspelt)

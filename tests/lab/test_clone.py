@@ -22,7 +22,7 @@ def clone(lab, tmp_path):
 
     def edit(settings):
         settings["proxies"] = [each for each in settings["proxies"] if each["name"] == PROXY]
-        settings["backup"] = {"repositories": [{"type": "host", "host": PROXY}], "prove_every": 0}
+        settings["backup"] = {"repositories": [{"type": "host", "host": PROXY}], "restore_test_every": 0}
         for key in ("key", "known_hosts"):
             settings["ssh"][key] = str(lab.directory / settings["ssh"][key])
 

@@ -1,4 +1,4 @@
-"""Settings changed on the live cluster: refused, in force, or brought back; the inventory's text stays somebody's."""
+"""`kbpg config set` on a live cluster: settings are rejected, applied or rolled back, with minimal file edits."""
 
 from __future__ import annotations
 
@@ -60,15 +60,20 @@ def settled(lab: Lab, inventory: Path) -> None:
             ["work_memm=4MB"],
             "work_memm: neither PostgreSQL nor Patroni has a setting of this name, did you mean work_mem?",
         ),
-        (["wal_segment_size=1MB"], "wal_segment_size: it is fixed when PostgreSQL is built"),
+        (
+            ["wal_segment_size=1MB"],
+            "wal_segment_size: cannot be changed: it is set when PostgreSQL is compiled",
+        ),
         (["auto_explain.log_min_duration=1s"], "load its library first"),
         (["shared_preload_libraries=pg_stat_statements,nope"], "there is no library nope in "),
-        (["shared_buffers=900GB"], "shared_buffers: 921600 MB is more than the "),
+        (["shared_buffers=900GB"], "shared_buffers: 921600 MB exceeds the "),
         (["work_mem=1MB", "fsync=off"], "fsync: cannot be set here"),
-        (["ttl=20", "loop_wait=13"], "timers.ttl: Patroni wants loop_wait + 2 * retry_timeout <= ttl"),
+        (["ttl=20", "loop_wait=13"], "timers.ttl: Patroni requires loop_wait + 2 * retry_timeout <= ttl"),
     ],
 )
-def test_a_mistake_touches_nothing(converged: Lab, inventory: Path, arguments: list[str], why: str) -> None:
+def test_invalid_setting_changes_nothing(
+    converged: Lab, inventory: Path, arguments: list[str], why: str
+) -> None:
     before = configuration(converged)
     ran = converged.kbpg("config", "set", *arguments, inventory=inventory)
     assert ran.code == 2, ran.everything
@@ -78,12 +83,12 @@ def test_a_mistake_touches_nothing(converged: Lab, inventory: Path, arguments: l
     assert configuration(converged) == before
 
 
-def test_settings_that_need_a_reload_and_the_way_back(converged: Lab, inventory: Path) -> None:
+def test_reloadable_settings_are_set_and_unset_without_a_restart(converged: Lab, inventory: Path) -> None:
     lab = converged
     started, before = lab.started(), configuration(lab)["ttl"]
     ran = lab.kbpg("config", "set", "work_mem=16MB", "ttl=25", inventory=inventory)
     assert ran.code == 0, ran.everything
-    assert "inventory and cluster agree: apply-all would change nothing" in ran.out
+    assert "the cluster matches the inventory: apply-all would change nothing" in ran.out
     assert everywhere(lab, "work_mem") == {"16MB"}
     assert configuration(lab)["ttl"] == 25
     assert set(lines_changed(lab, inventory)) == {
@@ -127,7 +132,7 @@ def test_a_preset_reaches_patroni_and_the_proxies(converged: Lab, inventory: Pat
     assert lab.started() == started
 
 
-def test_what_was_changed_by_hand_is_shown_and_brought_back(converged: Lab, inventory: Path) -> None:
+def test_manual_change_is_shown_and_reverted(converged: Lab, inventory: Path) -> None:
     lab = converged
     edit = """docker exec patroni patronictl -c /etc/patroni edit-config --force -p work_mem=9MB"""
     lab.sh(lab.leader(), edit)
@@ -144,21 +149,21 @@ def test_what_was_changed_by_hand_is_shown_and_brought_back(converged: Lab, inve
     settled(lab, inventory)
 
 
-def test_an_override_past_patroni_is_said(converged: Lab, inventory: Path) -> None:
+def test_alter_system_override_is_reported(converged: Lab, inventory: Path) -> None:
     lab = converged
     host = next(host for host in DB if host != lab.leader())
     psql(lab, host, "alter system set jit = 'off'; select pg_reload_conf()")
     try:
         ran = lab.kbpg("config", "set", "jit=on", inventory=inventory)
         assert ran.code == 1, ran.everything
-        assert f"not in force on {host}: jit is off: ALTER SYSTEM has set it" in ran.out
+        assert f"not in effect on {host}: jit is off: it was set with ALTER SYSTEM" in ran.out
     finally:
         psql(lab, host, "alter system reset jit; select pg_reload_conf()")
     assert lab.kbpg("config", "set", "jit=on", inventory=inventory).code == 0
 
 
 @pytest.mark.faults
-def test_a_setting_that_no_node_starts_with_is_brought_back(converged: Lab, inventory: Path) -> None:
+def test_setting_that_prevents_startup_is_rolled_back(converged: Lab, inventory: Path) -> None:
     """No huge pages are set aside here, so PostgreSQL refuses to start; no reading of pg_settings could tell.
 
     The leader may change on the way back: PostgreSQL goes on saying that a restart is pending after a parameter that
@@ -168,14 +173,14 @@ def test_a_setting_that_no_node_starts_with_is_brought_back(converged: Lab, inve
     lab.await_whole(30)
     ran = lab.kbpg("config", "set", "huge_pages=on", inventory=inventory, timeout=500)
     assert ran.code == 1, ran.everything
-    assert "is as it was, and the cluster was brought back to it" in ran.err
+    assert f"{inventory.name} and the cluster were rolled back" in ran.err
     assert inventory.read_bytes() == lab.inventory.read_bytes()
     assert "huge_pages" not in configuration(lab)["postgresql"]["parameters"]
     assert everywhere(lab, "huge_pages") == {"try"}
     settled(lab, inventory)
 
 
-def test_a_paused_cluster_is_left_alone(converged: Lab, inventory: Path) -> None:
+def test_config_set_refuses_a_paused_cluster(converged: Lab, inventory: Path) -> None:
     lab = converged
     lab.sh(lab.leader(), "docker exec patroni patronictl -c /etc/patroni pause --wait")
     try:
@@ -202,7 +207,9 @@ def test_a_command_that_is_killed_is_finished_by_apply_all(converged: Lab, inven
 
 
 @pytest.mark.faults
-def test_a_replica_alone_cannot_shrink_and_says_why(converged: Lab, inventory: Path) -> None:
+def test_lowering_max_connections_on_a_replica_alone_fails_with_a_hint(
+    converged: Lab, inventory: Path
+) -> None:
     """Comes after the test above, whose larger max_connections is still in force."""
     lab = converged
     assert everywhere(lab, "max_connections") == {"400"}
@@ -212,9 +219,7 @@ def test_a_replica_alone_cannot_shrink_and_says_why(converged: Lab, inventory: P
     )
     ran = lab.kbpg("apply-all", "--limit", replica, inventory=inventory)
     assert ran.code == 1, ran.everything
-    assert (
-        "hint: max_connections shrinks, and a replica keeps the leader's until that was restarted" in ran.err
-    )
+    assert "hint: a replica cannot lower max_connections until the primary has been restarted" in ran.err
     lab.apply(inventory)
     assert everywhere(lab, "max_connections") == {"360"}
     settled(lab, inventory)

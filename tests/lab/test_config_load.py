@@ -1,4 +1,4 @@
-"""Settings that only a restart changes, set while twenty clients write through both PgBouncers: they only wait."""
+"""Settings that need a restart, changed while twenty clients write through PgBouncer: they see no errors."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_clients_wait_and_see_no_error(converged: Lab, inventory: Path, load: Lo
     seen = load.stop()
     print(f"{setting}: {ran.seconds:.1f} s, {seen}")
     assert ran.code == 0, ran.everything
-    assert "inventory and cluster agree: apply-all would change nothing" in ran.out
+    assert "the cluster matches the inventory: apply-all would change nothing" in ran.out
     name, _, value = setting.partition("=")
     assert {psql(lab, host, f"show {name}") for host in DB} == {value}
     assert not [host for host in DB if lab.rest(host).get("pending_restart")]

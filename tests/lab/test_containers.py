@@ -1,4 +1,4 @@
-"""What the containers may not do, tried from inside them, and their health as Docker sees it."""
+"""Container restrictions, tested from inside the containers, and Docker health checks."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ HEALTHY = 120.0
 
 
 @pytest.mark.parametrize(("host", "name"), EACH)
-def test_docker_shows_what_was_asked_for(host: str, name: str, converged: Lab) -> None:
+def test_containers_have_the_expected_restrictions(host: str, name: str, converged: Lab) -> None:
     (shown,) = json.loads(converged.sh(host, f"docker inspect {name}"))
     options = shown["HostConfig"]
     assert shown["Config"]["User"] == "999:999"
@@ -71,7 +71,7 @@ def test_no_process_has_a_capability_or_can_get_one(host: str, name: str, conver
 
 
 @pytest.mark.parametrize("host", DB)
-def test_memory_that_runs_out_ends_a_session_and_not_the_node(host: str, converged: Lab) -> None:
+def test_oom_killer_prefers_sessions_to_patroni_and_the_postmaster(host: str, converged: Lab) -> None:
     """By the kernel's measure Patroni, its watchdog and the postmaster come last, what serves a client does not."""
     assert int(psql(converged, host, "select pg_read_file('/proc/self/oom_score_adj')")) == 500
     script = 'for each in 1 "$(head -n 1 $PGDATA/postmaster.pid)"; do cat /proc/$each/oom_score_adj; done'
@@ -88,7 +88,7 @@ def kept(lab: Lab, host: str, name: str) -> int:
 
 
 @pytest.mark.parametrize(("host", "name"), EACH)
-def test_the_kernel_keeps_the_limit_of_memory_and_gives_no_swap(host: str, name: str, converged: Lab) -> None:
+def test_kernel_enforces_the_memory_limit_without_swap(host: str, name: str, converged: Lab) -> None:
     if name == "patroni":
         assert kept(converged, host, name) >= 1 << 60
         return
@@ -99,7 +99,7 @@ def test_the_kernel_keeps_the_limit_of_memory_and_gives_no_swap(host: str, name:
 
 
 @pytest.mark.parametrize(("host", "name"), PROGRAMS)
-def test_who_takes_all_the_memory_is_ended_and_the_program_goes_on(
+def test_process_over_the_memory_limit_is_killed_and_the_service_survives(
     host: str, name: str, converged: Lab
 ) -> None:
     """`tail` keeps a line without an end: 1.5 GB, of which the kernel gives it less than 1."""
@@ -111,7 +111,7 @@ def test_who_takes_all_the_memory_is_ended_and_the_program_goes_on(
 
 
 @pytest.mark.parametrize(("host", "name"), EACH)
-def test_nothing_but_its_own_places_can_be_written(host: str, name: str, converged: Lab) -> None:
+def test_root_file_system_is_read_only_except_for_tmpfs_mounts(host: str, name: str, converged: Lab) -> None:
     for place in ("/usr/local/bin", "/etc", f"/etc/{name}", "/var/tmp", "/"):
         user = 999 if place == f"/etc/{name}" else 0  # root without capabilities may not even enter it
         script = f"docker exec -u {user} {name} sh -c 'touch {place}/x' 2>&1; true"
@@ -129,7 +129,7 @@ def test_each_container_becomes_healthy(host: str, name: str, converged: Lab) ->
 
 
 @pytest.mark.faults
-def test_a_frozen_pgbouncer_becomes_unhealthy_and_well_again(converged: Lab) -> None:
+def test_frozen_pgbouncer_becomes_unhealthy_and_recovers(converged: Lab) -> None:
     host = PROXIES[1]
     show = "docker inspect -f '{{.State.Health.Status}}' pgbouncer"
     signal = "kill -{} $(docker inspect -f '{{{{.State.Pid}}}}' pgbouncer)"
@@ -143,7 +143,7 @@ def test_a_frozen_pgbouncer_becomes_unhealthy_and_well_again(converged: Lab) -> 
 
 
 @pytest.mark.faults
-def test_the_questions_leave_nothing_in_the_logs(converged: Lab) -> None:
+def test_health_checks_log_no_errors(converged: Lab) -> None:
     began = {host: converged.sh(host, "date -u +%FT%T").strip() for host in HOSTS}
 
     def asked(host: str, name: str) -> bool:

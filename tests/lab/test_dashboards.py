@@ -1,4 +1,4 @@
-"""Every panel's query against the cluster's own Prometheus, with the files that kbpg writes for it."""
+"""Every dashboard panel's query returns data from the cluster's own Prometheus."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A host's own daemon.json: kbpg installs with whatever ordinary settings are there, and restarts of Docker pass."""
+"""kbpg works with a host's existing daemon.json, and containers survive a Docker restart."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def settled(converged: Lab) -> Iterator[Lab]:
     converged.await_whole(60)
 
 
-def test_a_host_with_settings_of_its_own_is_installed_and_then_left_alone(settled: Lab) -> None:
+def test_installation_keeps_custom_docker_settings(settled: Lab) -> None:
     lab = settled
     replica = next(host for host in DB if host != lab.leader())
     wanted = {replica: SETTINGS, PROXIES[1]: {**SETTINGS, "userns-remap": "default"}}
@@ -84,7 +84,7 @@ def test_a_host_with_settings_of_its_own_is_installed_and_then_left_alone(settle
     lab.await_whole(60)
     started = lab.started()
     ran = lab.apply()
-    assert "nothing had to be changed" in ran.everything
+    assert "no changes were needed" in ran.everything
     assert lab.kbpg("plan").code == 0
     assert lab.started() == started
     assert {host: read(lab, host) for host in texts} == texts
@@ -95,9 +95,7 @@ def test_a_host_with_settings_of_its_own_is_installed_and_then_left_alone(settle
     assert lab.kbpg("diagnose").code == 0
 
 
-def test_all_dockers_restart_at_one_moment_and_nobody_notices(
-    converged: Lab, speed_limit: SpeedLimit
-) -> None:
+def test_simultaneous_docker_restarts_do_not_affect_clients(converged: Lab, speed_limit: SpeedLimit) -> None:
     lab = converged
     assert set(lab.everywhere(LIVE).values()) == {"true\n"}
     started = lab.started()
@@ -114,7 +112,7 @@ def test_all_dockers_restart_at_one_moment_and_nobody_notices(
     assert lab.kbpg("diagnose").code == 0
 
 
-def test_a_cluster_of_before_gets_the_setting_without_a_restart(settled: Lab) -> None:
+def test_existing_cluster_gets_live_restore_without_a_restart(settled: Lab) -> None:
     lab, host = settled, PROXIES[0]
     mine = '{\r\n  "log-driver": "journald",\r\n  "live-restore": false\r\n}'
     write(lab, host, mine)
@@ -136,10 +134,10 @@ def test_a_cluster_of_before_gets_the_setting_without_a_restart(settled: Lab) ->
     found = json.loads(lab.kbpg("diagnose", "--json").out)["findings"]
     (broken,) = [f for f in found if f["severity"] != "notice"]
     assert (broken["id"], broken["host"]) == ("docker-settings", host)
-    assert "line 1: a comment" in broken["seen"]
+    assert "line 1: JSON does not allow comments" in broken["seen"]
     planned = lab.kbpg("plan")
     assert planned.code == 0, planned.everything
-    assert "Docker will not start again" in planned.out
+    assert "Docker will fail at its next start" in planned.out
     lab.apply()
     write(lab, host, mine.replace("false", "true"))
 
@@ -150,7 +148,7 @@ def test_a_healthy_cluster_is_healthy_every_time(converged: Lab) -> None:
     assert [ran.everything for ran in seen if ran.code != 0] == []
 
 
-def test_a_proxy_that_came_back_bare_is_one_finding(converged: Lab) -> None:
+def test_wiped_proxy_is_one_finding_and_is_repaired(converged: Lab) -> None:
     lab, host = converged, PROXIES[1]
     lab.sh(
         host,
@@ -164,7 +162,7 @@ def test_a_proxy_that_came_back_bare_is_one_finding(converged: Lab) -> None:
     assert lab.kbpg("plan").code == 0
 
 
-def test_destroy_leaves_the_settings_as_they_were(lab: Lab) -> None:
+def test_destroy_restores_the_original_docker_settings(lab: Lab) -> None:
     mine = '{"mtu": 1400}\n'
     lab.apply()
     for host in HOSTS:

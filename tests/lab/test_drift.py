@@ -1,4 +1,4 @@
-"""What was changed by hand is seen, named by plan, mended by apply-all, and nothing else moves."""
+"""plan reports manual changes, and apply-all reverts them without changing anything else."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def foreign_mode(lab: Lab) -> None:
         pytest.param(foreign_mode, "file:/opt/keybuzz/pgbouncer/userlist.txt", 0, marks=pytest.mark.faults),
     ],
 )
-def test_drift_is_named_and_mended(
+def test_drift_is_reported_and_fixed(
     cluster: Lab, drift: Callable[[Lab], None], resources: str, restarts: int
 ) -> None:
     before = cluster.started()
@@ -130,7 +130,7 @@ def test_a_stopped_pgbouncer_is_started_though_haproxy_is_reloaded_before_it(clu
 
 
 @pytest.mark.faults
-def test_a_superuser_whose_password_has_expired_is_let_in_again(cluster: Lab) -> None:
+def test_expired_superuser_password_is_made_valid_again(cluster: Lab) -> None:
     with cluster.connect("haproxy-01", 5432, admin=True, dbname="postgres") as connection:
         connection.execute("alter role kb_admin valid until '2020-01-01'")
     done = cluster.kbpg("apply-all", "--json")

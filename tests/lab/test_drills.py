@@ -1,4 +1,4 @@
-"""Fault drills on real hosts; what they say is compared with what a second set of clients, the test's own, saw."""
+"""Fault drills on lab hosts. Their measurements are compared with those of the test's own clients."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def test_no_acknowledged_row_is_lost(converged: Lab, name: str, speed_limit: Spe
 
 
 @pytest.mark.faults
-def test_a_drill_that_is_killed_is_taken_back_by_the_next_command(converged: Lab) -> None:
+def test_killed_drill_is_undone_by_the_next_locking_command(converged: Lab) -> None:
     lab = converged
     lab.await_whole(60)
     leader = lab.leader()
@@ -89,17 +89,21 @@ def test_a_drill_that_is_killed_is_taken_back_by_the_next_command(converged: Lab
         os.kill(process.pid, signal.SIGKILL)
         process.wait(10)
     told = lab.kbpg("status")
-    assert "a drill (leader-partition) was broken off" in told.err
+    assert "drill leader-partition was interrupted" in told.err
     assert "KBPG-DRILL" in lab.sh(leader, "iptables -S")
     # What ran then ends by itself, and holds the lock until it does
-    lab.until(lambda: "was broken off" in lab.kbpg("step", "06").err, 60, "it is said and taken back")
+    lab.until(
+        lambda: "drill leader-partition was interrupted" in lab.kbpg("step", "06").err,
+        60,
+        "the drill is undone",
+    )
     assert "KBPG-DRILL" not in lab.sh(leader, "iptables -S")
     whole_again(lab)
     in_order(lab)
 
 
 @pytest.mark.faults
-def test_a_host_that_a_killed_drill_switched_off_is_switched_on(converged: Lab) -> None:
+def test_host_powered_off_by_a_killed_drill_is_powered_on(converged: Lab) -> None:
     lab = converged
     lab.await_whole(60)
     leader = lab.leader()
@@ -108,7 +112,7 @@ def test_a_host_that_a_killed_drill_switched_off_is_switched_on(converged: Lab) 
         os.kill(process.pid, signal.SIGKILL)
         process.wait(10)
     ran = lab.kbpg("apply-all")
-    assert f"{leader} is switched on" in ran.err
+    assert f"power on {leader}" in ran.err
     assert running(leader)
     whole_again(lab)
     in_order(lab)
@@ -126,7 +130,7 @@ def running(host: str) -> bool:
     return subprocess.run(argv, capture_output=True, text=True, check=True).stdout.strip() == "true"
 
 
-def test_a_cluster_that_is_no_lab_is_left_alone(lab: Lab, tmp_path: Path) -> None:
+def test_drill_refuses_a_cluster_that_is_not_a_lab(lab: Lab, tmp_path: Path) -> None:
     """The same hosts, by an inventory elsewhere: nobody says that this is a lab, and no host is asked."""
     inventory = tmp_path / "inventory.yaml"
     inventory.write_bytes(lab.inventory.read_bytes())
@@ -135,7 +139,7 @@ def test_a_cluster_that_is_no_lab_is_left_alone(lab: Lab, tmp_path: Path) -> Non
     argv = [*KBPG, "-i", str(inventory), "drill", "leader-poweroff"]
     done = subprocess.run(argv, capture_output=True, text=True, timeout=30, check=False)
     assert done.returncode == 2
-    assert "is not a lab's, and a drill breaks the cluster" in done.stderr
+    assert f"a drill disrupts the cluster, and {inventory} is not a lab inventory" in done.stderr
     assert "--i-mean-it keybuzz" in done.stderr
     assert not (tmp_path / ".kbpg").exists()
     assert journals() == before
@@ -144,7 +148,7 @@ def test_a_cluster_that_is_no_lab_is_left_alone(lab: Lab, tmp_path: Path) -> Non
 
 @pytest.mark.drills
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_a_random_order(converged: Lab, seed: int) -> None:
+def test_drills_in_random_order_lose_no_rows(converged: Lab, seed: int) -> None:
     lab = converged
     lab.await_whole(60)
     minutes = os.environ.get("KBPG_DRILL_MINUTES", "10")
@@ -175,19 +179,19 @@ def data(lab: Lab) -> set[str]:
 
 
 @pytest.mark.drills
-def test_a_repository_that_is_away(lab: Lab, backed: Path) -> None:
+def test_repository_outage_drill(lab: Lab, backed: Path) -> None:
     """For as long as a diagnosis may take to name it."""
     document = drilled(lab, "repository-away", "--minutes", "2", inventory=backed)
     (drill,) = document["drills"]
     events = happened(drill)
     assert "kbpg diagnose" in events["named"]
-    assert "all WAL is archived" in events["archived"]
+    assert "all WAL was archived" in events["archived"]
     assert drill["figures"]["pooled"]["errors"] == 0
     in_order(lab, backed)
 
 
 @pytest.mark.drills
-def test_a_restore_there_and_back(lab: Lab, backed: Path) -> None:
+def test_restore_drill_restores_and_undoes(lab: Lab, backed: Path) -> None:
     (drill,) = drilled(lab, "restore", inventory=backed)["drills"]
     events = happened(drill)
     assert {"restored", "returned"} <= set(events)
@@ -196,20 +200,20 @@ def test_a_restore_there_and_back(lab: Lab, backed: Path) -> None:
 
 
 @pytest.mark.drills
-def test_a_restore_that_is_killed_while_the_restored_data_serves(lab: Lab, backed: Path) -> None:
+def test_restore_drill_killed_after_the_cutover_is_undone(lab: Lab, backed: Path) -> None:
     """The next command lets the data of before serve again: it has what was written after the moment."""
     with lab.connect("haproxy-01", 5432, admin=True) as connection:
         connection.execute("drop table if exists kept; create table kept (n int)")
     with killed_at_end(lab.start("drill", "restore", inventory=backed)) as process:
         assert process.stderr
-        assert any("the moment to go back to" in line for line in process.stderr), "it never got there"
+        assert any("recovery target: " in line for line in process.stderr), "it never got there"
         with lab.connect("haproxy-01", 5432, admin=True) as connection:
             connection.execute("insert into kept values (1)")
-        assert any("later ones are not" in line for line in process.stderr), "nothing was restored"
+        assert any("later ones are absent" in line for line in process.stderr), "nothing was restored"
         os.kill(process.pid, signal.SIGKILL)
     assert lab.one("haproxy-01", 5432, "select count(*) from kept", admin=True) == 0
     ran = lab.apply(backed)
-    assert "a drill (restore) was broken off" in ran.err
+    assert "drill restore was interrupted" in ran.err
     assert lab.one("haproxy-01", 5432, "select count(*) from kept", admin=True) == 1
     lab.await_whole(60)
     assert data(lab) == {"pgdata"}

@@ -1,6 +1,6 @@
-"""What `kbpg app` and `kbpg uri` print, taken by the drivers themselves through all ports, as the leadership moves.
+"""Real drivers connect with the output of `kbpg app` and `kbpg uri`, on every port, across a switchover.
 
-The programs are in `drivers`; what they need is installed. A driver that cannot be is skipped by its name.
+The programs are in `drivers`; this module installs their dependencies, and skips a driver if that fails.
 """
 
 from __future__ import annotations
@@ -251,7 +251,7 @@ def seen(
 
 
 @pytest.mark.parametrize("name", DRIVERS)
-def test_a_driver_goes_on_through_a_switchover(
+def test_driver_survives_a_switchover(
     seen: tuple[str, dict[str, dict[str, Any]]],
     lab: Lab,
     programs: tuple[dict[str, Ready], dict[str, str]],

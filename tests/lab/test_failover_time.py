@@ -1,4 +1,4 @@
-"""A dead leader is replaced in 12 seconds with the preset of new inventories, and kbpg says so beforehand."""
+"""With the preset of new inventories, a failed primary is replaced in 12 seconds, as kbpg predicts."""
 
 from __future__ import annotations
 
@@ -20,7 +20,9 @@ NEAR = 1.0
 
 
 @pytest.mark.parametrize("name", ["leader-poweroff", "leader-partition"])
-def test_a_silent_leader_is_replaced_as_soon_as_predicted(converged: Lab, instant: Path, name: str) -> None:
+def test_unreachable_primary_is_replaced_in_the_predicted_time(
+    converged: Lab, instant: Path, name: str
+) -> None:
     drills = drilled(converged, instant, name)
     waits = [drill["figures"]["pooled"]["rto"] for drill in drills]
     usual = drills[0]["predicted"]["usual"]
@@ -29,7 +31,7 @@ def test_a_silent_leader_is_replaced_as_soon_as_predicted(converged: Lab, instan
     assert median(waits) == pytest.approx(usual, abs=NEAR)
 
 
-def test_a_leader_that_dies_in_a_bulk_load_is_replaced_as_soon_as_predicted(
+def test_primary_lost_during_a_bulk_load_is_replaced_in_the_predicted_time(
     converged: Lab, instant: Path
 ) -> None:
     drills = drilled(converged, instant, "load-poweroff")

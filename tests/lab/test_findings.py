@@ -1,4 +1,4 @@
-"""Findings made to happen for real: diagnose names it first, with the right exit code, and it can be undone."""
+"""For each injected fault, diagnose reports the finding first, with the right exit code, and it can be fixed."""
 
 from __future__ import annotations
 
@@ -165,7 +165,7 @@ FAULTS = (
         "Raft's packets of a replica dropped, then a switchover between the others",
         p.stale_view,
         back(f.MENDED_CABLE),
-        explains="a node sees another leader",
+        explains="a node disagrees about which node is the primary",
     ),
     Fault(
         "raft-unreachable",
@@ -530,7 +530,7 @@ def assert_kept(lab: Lab, row: str) -> None:
 
 
 @pytest.mark.parametrize("fault", FAULTS, ids=str)
-def test_a_fault_is_named_first_and_undone(healthy: Lab, row: str, fault: Fault) -> None:
+def test_fault_is_reported_first_and_undone(healthy: Lab, row: str, fault: Fault) -> None:
     lab = healthy
     host = ""
     try:
@@ -576,7 +576,9 @@ def assert_named(lab: Lab, fault: Fault, host: str) -> tuple[dict[str, Any], flo
     except AssertionError as late:
         raise AssertionError(f"{late}: {last}") from None
     first = last[2][0]
-    print(f"\n{fault.id}: after {seconds:.1f} s: {first['host']}: {first['seen']}\n  mend: {first['remedy']}")
+    print(
+        f"\n{fault.id}: after {seconds:.1f} s: {first['host']}: {first['seen']}\n  remedy: {first['remedy']}"
+    )
     print(f"  all: {last[1]}")
     if first["repair"]:
         print(f"  kbpg will {first['repair']['will']}; risk: {first['repair']['risk']}")
@@ -587,7 +589,7 @@ def assert_named(lab: Lab, fault: Fault, host: str) -> tuple[dict[str, Any], flo
 
 
 @pytest.mark.parametrize("damage", [f.EMPTY, f.ZEROS], ids=["empty", "zeros"])
-def test_a_damaged_raft_log_is_replaced_by_its_partners(healthy: Lab, row: str, damage: str) -> None:
+def test_damaged_raft_log_is_replaced_from_the_other_members(healthy: Lab, row: str, damage: str) -> None:
     lab = healthy
     fault = Fault("raft-log-damaged", "critical", "a replica's Raft log damaged", f.raft_log(damage))
     host = fault.make(lab)
@@ -614,7 +616,7 @@ def test_a_damaged_raft_log_is_replaced_by_its_partners(healthy: Lab, row: str, 
     lab.sh(host, f"rm -rf {kept[0]}")
 
 
-def test_two_damaged_raft_logs_are_left_to_the_rebuild(healthy: Lab, row: str) -> None:
+def test_two_damaged_raft_logs_require_raft_rebuild(healthy: Lab, row: str) -> None:
     """Who had the quorum's log is not for a repair to guess; the leader's data is what the rebuild goes by."""
     lab, leader = healthy, healthy.leader()
     both = [host for host in DB if host != leader]
@@ -639,7 +641,7 @@ def test_two_damaged_raft_logs_are_left_to_the_rebuild(healthy: Lab, row: str) -
     lab.everywhere(f"rm -rf {f.RAFT_LOG.rpartition('/')[0]}.before-*", DB)
 
 
-def test_an_inventory_that_asks_for_more_than_hosts_have(healthy: Lab) -> None:
+def test_inventory_that_exceeds_host_resources_is_reported(healthy: Lab) -> None:
     """Too few open files for the wanted connections, less memory than promised: seen before it is applied."""
 
     def more(settings: dict[str, Any]) -> None:
@@ -657,10 +659,10 @@ def test_an_inventory_that_asks_for_more_than_hosts_have(healthy: Lab) -> None:
     assert ("memory-promised", "db-master-01", "warning") in found
 
 
-def test_a_docker_that_hangs_is_left_to_a_person(healthy: Lab) -> None:
+def test_repair_refuses_to_restart_a_hung_docker(healthy: Lab) -> None:
     """A restart would end its containers; where there is no systemd, kbpg does not know how to start it either."""
     host = "haproxy-02"
-    for systemd, reason in ((False, "not run by systemd"), (True, "runs and does not answer")):
+    for systemd, reason in ((False, "does not use systemd"), (True, "is running but not responding")):
         if systemd:
             p.with_systemctl(healthy, host)
         healthy.sh(host, "kill -STOP $(pidof dockerd)")
@@ -677,7 +679,7 @@ def test_a_docker_that_hangs_is_left_to_a_person(healthy: Lab) -> None:
     await_healthy(healthy)
 
 
-def test_two_primaries_are_left_to_a_person(healthy: Lab, row: str) -> None:
+def test_repair_does_not_act_on_two_primaries(healthy: Lab, row: str) -> None:
     """The end of the pause would let Patroni rewind one of them, and what only that has written would be lost."""
     second = f.replica(healthy)
     p.second_primary(healthy)
@@ -719,7 +721,7 @@ def power(host: str, what: str) -> None:
 
 
 @pytest.mark.parametrize("off", ["haproxy-02", "db-slave-02"])
-def test_a_host_without_power_does_not_hide_the_others(
+def test_powered_off_host_does_not_hide_other_findings(
     healthy: Lab, row: str, off: str, speed_limit: SpeedLimit
 ) -> None:
     healthy.sh("haproxy-01", "docker stop -t 1 pgbouncer")

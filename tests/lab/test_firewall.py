@@ -1,6 +1,6 @@
-"""`firewall: managed` on real kernels: who reaches which port, drift seen and mended, a reboot, and off again.
+"""`firewall: managed` on real kernels: who reaches which port, drift and its repair, reboots, and turning it off.
 
-A sixth container on the lab's network, which is no host of the inventory, tries every port of every host.
+A sixth container on the lab's network, which is not in the inventory, tries every port of every host.
 """
 
 from __future__ import annotations
@@ -109,7 +109,7 @@ def expected(*, proxies: str) -> Reached:
     return found | {(host, port): proxies for host in PROXIES for port in PROXY_PORTS}
 
 
-def test_the_documented_table(cluster: Lab, stranger: Stranger) -> None:
+def test_reachable_ports_match_the_documentation(cluster: Lab, stranger: Stranger) -> None:
     everything = {(host, port): "open" for host in HOSTS for port in (SSH, *PORTS[host])}
     assert stranger.reaches() == everything
     nobody = managed(cluster, [])
@@ -137,9 +137,7 @@ def test_the_documented_table(cluster: Lab, stranger: Stranger) -> None:
     assert cluster.kbpg("plan").code == 0
 
 
-def test_a_prometheus_of_the_users_own_reads_the_metrics_and_reaches_nothing_else(
-    cluster: Lab, stranger: Stranger
-) -> None:
+def test_external_prometheus_reaches_only_the_metrics_ports(cluster: Lab, stranger: Stranger) -> None:
     def change(settings: dict[str, Any]) -> None:
         settings.setdefault("prepare", {}).update(firewall="managed", allowed_clients=[])
         settings["monitoring"] = {"scrape_from": [stranger.address]}
@@ -152,7 +150,7 @@ def test_a_prometheus_of_the_users_own_reads_the_metrics_and_reaches_nothing_els
     }
 
 
-def test_rules_changed_by_hand_are_named_and_mended(cluster: Lab, stranger: Stranger) -> None:
+def test_manually_changed_rules_are_reported_and_fixed(cluster: Lab, stranger: Stranger) -> None:
     inventory = managed(cluster, [])
     cluster.apply(inventory)
     one_rule = (
@@ -180,7 +178,7 @@ def test_rules_changed_by_hand_are_named_and_mended(cluster: Lab, stranger: Stra
     assert stranger.reaches() == expected(proxies="dropped")
 
 
-def test_the_rules_are_there_again_after_a_reboot(cluster: Lab, stranger: Stranger) -> None:
+def test_rules_survive_a_reboot(cluster: Lab, stranger: Stranger) -> None:
     inventory, leader = managed(cluster, []), cluster.leader()
     cluster.apply(inventory)  # from here on Patroni does not answer this machine any more
     host = next(host for host in DB if host != leader)
@@ -203,7 +201,7 @@ def test_other_tables_are_left_alone(cluster: Lab) -> None:
         cluster.sh(host, "nft delete table inet somebody")
 
 
-def test_rules_that_are_not_confirmed_go_by_themselves(cluster: Lab) -> None:
+def test_guard_removes_unconfirmed_rules(cluster: Lab) -> None:
     """The guard alone, as kbpg arms it, with nobody to confirm."""
     from kbpg.resources.firewall import _LOAD_SCRIPT, GUARD_FILE_PREFIX
 

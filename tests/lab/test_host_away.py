@@ -1,4 +1,4 @@
-"""A db host is away for days: what can be changed without it, and what stays refused (docs/operations.md)."""
+"""While a db host is down for days: which changes are possible, and which are refused (docs/operations.md)."""
 
 from __future__ import annotations
 
@@ -64,14 +64,16 @@ def away(converged: Lab) -> Iterator[Away]:
         lab.apply()
 
 
-def test_all_others_are_changed_while_a_db_host_is_away(away: Away) -> None:
+def test_limit_changes_the_other_hosts_while_a_db_host_is_down(away: Away) -> None:
     lab = away.lab
     without = lab.kbpg("apply-all")
     assert without.code == 1
-    assert f"with the others alone: --limit {','.join(away.others)}" in without.err, without.everything
+    assert f"to continue with only the reachable hosts: --limit {','.join(away.others)}" in without.err, (
+        without.everything
+    )
     ran = away.kbpg("apply-all", haproxy={"drain_timeout": 1800})
     assert ran.code == 0, ran.everything
-    assert f"note: 1 of 2 replicas streaming; {away.host} is left out by --limit" in ran.out, ran.everything
+    assert f"note: 1 of 2 replicas streaming; {away.host} is excluded by --limit" in ran.out, ran.everything
     for proxy in ("haproxy-01", "haproxy-02"):
         assert "hard-stop-after 1800s" in lab.sh(proxy, f"cat {HAPROXY_CFG}")
         assert lab.one(proxy, 6432, "select 1") == 1
@@ -80,7 +82,7 @@ def test_all_others_are_changed_while_a_db_host_is_away(away: Away) -> None:
     assert again.code == 0, again.everything
 
 
-def test_certificates_are_renewed_while_a_db_host_is_away(away: Away) -> None:
+def test_certificates_are_renewed_while_a_db_host_is_down(away: Away) -> None:
     before, started = away.certificates(), away.started()
     ran = away.kbpg("credentials", "renew-tls")
     assert ran.code == 0, ran.everything
@@ -90,12 +92,12 @@ def test_certificates_are_renewed_while_a_db_host_is_away(away: Away) -> None:
     assert away.lab.one("haproxy-01", 6432, "select 1") == 1
 
 
-def test_a_node_is_not_restarted_while_another_one_is_away(away: Away) -> None:
+def test_node_is_not_restarted_while_another_is_down(away: Away) -> None:
     """With two of three gone nothing could be written: the gate stays as it is."""
     started = away.started()
     ran = away.kbpg("apply-all", postgresql={"parameters": {"max_files_per_process": 1500}})
     assert ran.code == 1, ran.everything
-    assert f"not restarted: {away.host} does not stream" in ran.everything, ran.everything
+    assert f"cannot restart this node safely: {away.host} is not streaming" in ran.everything, ran.everything
     (other,) = (name for name in away.others if name in DB and not leads(away.lab, name))
     restart = away.lab.kbpg("restart", "--host", other)
     assert restart.code == 1, restart.everything
@@ -107,10 +109,10 @@ def test_a_node_is_not_restarted_while_another_one_is_away(away: Away) -> None:
 
 
 @pytest.mark.parametrize("command", [("config", "set", "work_mem=16MB"), ("credentials", "rotate", "app")])
-def test_what_needs_every_host_says_so(away: Away, command: tuple[str, ...]) -> None:
+def test_commands_that_need_every_host_explain_why_they_fail(away: Away, command: tuple[str, ...]) -> None:
     ran = away.lab.kbpg(*command)
     assert ran.code == 1, ran.everything
-    words = {"config": "while one is away for long", "credentials": "every host has to be there"}
+    words = {"config": "if a host will be down for long", "credentials": "all hosts must be reachable"}
     assert words[command[0]] in ran.err, ran.everything
 
 

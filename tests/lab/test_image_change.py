@@ -1,9 +1,8 @@
-"""Another Patroni image, rolled out while twenty clients write through both PgBouncers, and back again.
+"""Roll out another Patroni image and roll it back, while twenty clients write through both PgBouncers.
 
-What changes is the name of the pgvector image, not what is in it: all layers come from Docker's cache, and only
-Patroni's image is another one. A build takes seconds then; what takes time is the image's way to three hosts. A
-changed `build.revision` would be no use here: its label stands before the packages on purpose, so that it fetches
-them anew, in all three images, and a PgBouncer that is replaced cuts off its clients.
+Only the name of the pgvector image changes, so all layers come from Docker's cache and only Patroni's image differs.
+The build takes seconds; most of the time goes into sending the image to three hosts. Changing `build.revision` would
+not work here: it fetches the packages again in all three images, and replacing PgBouncer disconnects its clients.
 """
 
 from __future__ import annotations
@@ -84,7 +83,7 @@ def roll(lab: Lab, load: Load, inventory: Path) -> tuple[Watch, Seen, float]:
 
 
 @pytest.mark.timeout(900)
-def test_another_image_comes_node_by_node_and_goes_again(
+def test_image_is_rolled_out_and_back_one_node_at_a_time(
     converged: Lab, inventory: Path, load: Load, speed_limit: SpeedLimit
 ) -> None:
     lab, original, beside = converged, images(converged), others(converged)

@@ -65,7 +65,7 @@ def test_plan_warns_if_the_builder_cannot_get_a_base_image(lab, registry):
         path = lab.edited(
             lab.directory / "images.yaml", lambda s: s["build"].update(images={"debian": image})
         )
-        return set(re.findall(r"cannot get (\S+):", Cluster(lab, path).run("plan", "--json").out))
+        return set(re.findall(r"cannot fetch (\S+):", Cluster(lab, path).run("plan", "--json").out))
 
     assert warnings(present) == set()
     assert warnings(absent) == {absent}

@@ -1,4 +1,4 @@
-"""From bare hosts to a cluster, and again without a change."""
+"""Installation on bare hosts, and a second run that changes nothing."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_plan_on_bare_hosts_lists_everything_and_touches_nothing(bare: Lab) -> N
     assert not (bare.directory / "credentials").exists()
 
 
-def test_apply_builds_a_cluster_that_answers(bare: Lab) -> None:
+def test_apply_builds_a_working_cluster(bare: Lab) -> None:
     bare.apply(timeout=900)
     assert bare.leader() == "db-master-01"  # the only one with a bootstrap section
     bare.await_whole(deadline=5)
@@ -45,7 +45,7 @@ def test_apply_builds_a_cluster_that_answers(bare: Lab) -> None:
     assert (bare.directory / "credentials" / "postgres.env").stat().st_mode & 0o777 == 0o600
 
 
-def test_again_changes_nothing_and_restarts_nothing(cluster: Lab) -> None:
+def test_second_apply_changes_and_restarts_nothing(cluster: Lab) -> None:
     before = cluster.started()
     ran = cluster.kbpg("apply-all", "--json")
     assert ran.code == 0, ran.everything
@@ -54,7 +54,7 @@ def test_again_changes_nothing_and_restarts_nothing(cluster: Lab) -> None:
     assert cluster.started() == before
     plan = cluster.kbpg("plan")
     assert plan.code == 0
-    assert "nothing would change" in plan.out
+    assert "plan: no changes" in plan.out
 
 
 def test_psql_takes_the_uri_as_printed(cluster: Lab) -> None:
@@ -80,7 +80,7 @@ def test_a_vector_written_through_the_pool_is_on_every_replica(cluster: Lab) -> 
         )
 
 
-def test_a_removed_haproxy_comes_back_by_its_step_alone(cluster: Lab) -> None:
+def test_step_03_alone_recreates_a_removed_haproxy(cluster: Lab) -> None:
     before = cluster.started()
     cluster.sh("haproxy-02", "docker rm -f haproxy")
     ran = cluster.kbpg("step", "03", "--json")
@@ -92,7 +92,7 @@ def test_a_removed_haproxy_comes_back_by_its_step_alone(cluster: Lab) -> None:
     assert cluster.one("haproxy-02", 5432, "select 1") == 1
 
 
-def test_status_names_all_members(cluster: Lab) -> None:
+def test_status_lists_all_members(cluster: Lab) -> None:
     ran = cluster.kbpg("status", "--json")
     assert ran.code == 0, ran.everything
     document = json.loads(ran.out)

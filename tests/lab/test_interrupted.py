@@ -1,4 +1,4 @@
-"""Killed, cut off, rebooted: the next run, or the hosts by themselves, finish the work."""
+"""After a kill, a lost connection or a reboot, the next run or the hosts themselves finish the work."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ MORE = [
 
 
 @pytest.mark.parametrize("moment", [6.5, *MORE])
-def test_killed_at_any_moment_the_next_run_converges(bare: Lab, moment: float) -> None:
+def test_next_run_converges_after_a_kill_at_any_point(bare: Lab, moment: float) -> None:
     with killed_at_end(bare.start("apply-all")) as process:
         time.sleep(moment)  # the moment itself is what is tested
         assert process.poll() is None, "it had ended"
@@ -134,7 +134,7 @@ def test_reboots_one_by_one_and_all_at_once(cluster: Lab) -> None:
 
 
 @pytest.mark.faults
-def test_a_replica_on_another_timeline_of_the_same_number_is_named_and_cloned_anew(cluster: Lab) -> None:
+def test_replica_on_a_diverged_timeline_with_the_same_number_is_reported_and_recloned(cluster: Lab) -> None:
     """What hosts that restart one right after the other can leave behind, made on purpose.
 
     A replica is promoted; nobody follows it, and another node takes over on a timeline of the same number.

@@ -39,7 +39,7 @@ def cluster(lab: Lab) -> Iterator[Lab]:
         "failover": "balanced",
         "haproxy": {"check_interval": 2000},
         "timers": {"loop_wait": 2},
-        "backup": {"repositories": [{"type": "host"}], "prove_every": 0},
+        "backup": {"repositories": [{"type": "host"}], "restore_test_every": 0},
         "monitoring": {"server": PROXIES[0]},
     }
     lab.wipe()

@@ -1,4 +1,4 @@
-"""Host keys: an unknown one is asked about, a changed one stops the run."""
+"""SSH host keys: an unknown key needs confirmation, and a changed key stops the run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A proxy leaves the cluster, and what kbpg made there is removed by hand, as docs/operations.md says it."""
+"""Remove a proxy from the cluster, and clean its host with the commands in docs/operations.md."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def commands(title: str) -> list[str]:
     return str(block).splitlines()
 
 
-def test_a_proxy_leaves_and_comes_back(converged: Lab) -> None:
+def test_proxy_is_removed_cleaned_and_added_again(converged: Lab) -> None:
     staying, leaving = PROXIES
     managed = converged.edited(converged.directory / "managed.yaml", guarded)
     smaller = converged.edited(converged.directory / "smaller.yaml", lambda settings: left(settings, leaving))

@@ -1,4 +1,4 @@
-"""Which db hosts serve while something else goes on: Patroni's REST API, asked all the time."""
+"""Poll Patroni's REST API in the background, to record when each db host was down."""
 
 from __future__ import annotations
 
