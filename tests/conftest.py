@@ -1,4 +1,4 @@
-"""For all tests: no test reaches the network, but for this machine and, where marked, the running lab."""
+"""Setup for all tests: network access is limited to loopback and, for tests marked `lab`, the lab hosts."""
 
 from __future__ import annotations
 
@@ -68,5 +68,5 @@ def surroundings(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def lab_inventory() -> Path:
     """The inventory of the running lab."""
     if len(lab_addresses()) < 5:
-        pytest.fail("the lab does not run: kbpg lab up", pytrace=False)
+        pytest.fail("the lab is not running; start it with kbpg lab up", pytrace=False)
     return LAB / "inventory.yaml"

@@ -1,4 +1,4 @@
-"""`kbpg app`: the inventory, the cluster and the lines for the application, together or not at all."""
+"""`kbpg app`: updating the inventory and the cluster, and printing the application's connection settings."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def variables(text: str) -> dict[str, str]:
     return dict(line.split("=", 1) for line in text.splitlines() if not line.startswith("#"))
 
 
-def test_an_application_gets_a_database_a_role_and_its_lines(
+def test_app_creates_database_and_role_and_prints_connection_settings(
     cluster: World, capsys: pytest.CaptureFixture[str]
 ) -> None:
     capsys.readouterr()
@@ -70,19 +70,19 @@ def test_an_application_gets_a_database_a_role_and_its_lines(
     assert "changed" not in err
 
 
-def test_nothing_is_done_where_nobody_agrees(cluster: World, capsys: pytest.CaptureFixture[str]) -> None:
+def test_nothing_changes_without_confirmation(cluster: World, capsys: pytest.CaptureFixture[str]) -> None:
     before = INVENTORY.read_text()
     capsys.readouterr()
     cluster.opened.clear()
     assert run_command_line(["app", "shop"]) == 1
     out, err = capsys.readouterr()
     assert out == ""
-    assert err.endswith("error: nothing was changed\nhint: --yes goes ahead without asking\n")
+    assert err.endswith("error: nothing was changed\nhint: use --yes to proceed without confirmation\n")
     assert INVENTORY.read_text() == before
     assert not cluster.opened
 
 
-def test_a_failure_says_what_stands_and_how_to_go_on(
+def test_failure_reports_current_state_and_how_to_continue(
     cluster: World, capsys: pytest.CaptureFixture[str]
 ) -> None:
     cluster.fails(CLUSTER, "pgvector")
@@ -90,20 +90,20 @@ def test_a_failure_says_what_stands_and_how_to_go_on(
     assert run_command_line(["app", "shop", "--yes"]) == 1
     out, err = capsys.readouterr()
     assert out == ""
-    assert "inventory.yaml has the database and the role shop; the cluster may not have them yet\n" in err
-    assert err.endswith("hint: when the cause is mended: kbpg app shop\n")
+    assert "database and role shop are in inventory.yaml, but may not exist in the cluster yet\n" in err
+    assert err.endswith("hint: fix the cause, then run kbpg app shop\n")
     cluster.broken.clear()
     assert run_command_line(["app", "shop", "--format", "libpq"]) == 0
     assert capsys.readouterr().out.startswith("postgresql://shop:")
 
 
-def test_other_changes_that_wait_are_named(cluster: World, capsys: pytest.CaptureFixture[str]) -> None:
+def test_other_pending_changes_are_reported(cluster: World, capsys: pytest.CaptureFixture[str]) -> None:
     cluster.states["db-1", "container:patroni"] = {"state": "exited"}
     assert run_command_line(["app", "shop", "--yes"]) == 0
-    assert "apply-all would change 1 other thing (impact: restart): kbpg plan" in capsys.readouterr().err
+    assert "apply-all would change 1 other resource (impact: restart): kbpg plan" in capsys.readouterr().err
 
 
-def test_a_restart_that_waits_is_not_made_along_the_way(
+def test_pending_restart_is_not_applied_as_a_side_effect(
     cluster: World, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """As where kbpg is newer than the cluster: PgBouncer's image would change, and cut everybody's connections."""
@@ -116,8 +116,8 @@ def test_a_restart_that_waits_is_not_made_along_the_way(
     assert run_command_line(["app", "shop", "--yes"]) == 1
     out, err = capsys.readouterr()
     assert out == ""
-    assert "other changes wait that would cut clients' connections: container:pgbouncer\n" in err
-    assert err.endswith("hint: make them first, when it suits: kbpg apply-all\n")
+    assert "other pending changes would disconnect clients: container:pgbouncer\n" in err
+    assert err.endswith("hint: apply them first, at a suitable time: kbpg apply-all\n")
     assert cluster.states == before
 
 
@@ -134,15 +134,19 @@ def test_json(cluster: World, capsys: pytest.CaptureFixture[str]) -> None:
 @pytest.mark.parametrize(
     ("name", "more", "problem"),
     [
-        ("Shop", "", "wanted lower-case letters, digits and _, no digit first (such names mean the same"),
-        ("keybuzz", "", "keybuzz is there from the first install"),
-        ("kb_app", "", "kb_app is there from the first install"),
-        ("shop", "databases: [{name: shop}]", "the database shop belongs to kb_app"),
-        ("shop", "roles: [{name: shop, login: false}]", "the role shop does not log in: it is a group"),
+        (
+            "Shop",
+            "",
+            "expected lower-case letters, digits and _, not starting with a digit (such names mean the same",
+        ),
+        ("keybuzz", "", "keybuzz already exists: it was created with the cluster"),
+        ("kb_app", "", "kb_app already exists: it was created with the cluster"),
+        ("shop", "databases: [{name: shop}]", "database shop is already owned by kb_app"),
+        ("shop", "roles: [{name: shop, login: false}]", "role shop is a group role and cannot log in"),
         ("postgres", "", "reserved"),
     ],
 )
-def test_names_that_cannot_be_used(
+def test_unusable_names_are_rejected(
     world: World, capsys: pytest.CaptureFixture[str], name: str, more: str, problem: str
 ) -> None:
     before = f"{INVENTORY.read_text()}{more}\n"
@@ -153,7 +157,7 @@ def test_names_that_cannot_be_used(
     assert not world.opened
 
 
-def test_no_application_before_there_is_a_cluster(world: World, capsys: pytest.CaptureFixture[str]) -> None:
+def test_app_requires_an_existing_cluster(world: World, capsys: pytest.CaptureFixture[str]) -> None:
     CREDENTIALS.unlink()
     assert run_command_line(["app", "shop", "--yes"]) == 2
     assert "build the cluster first: kbpg apply-all" in capsys.readouterr().err
@@ -167,13 +171,17 @@ def test_the_help_names_every_format(world: World, capsys: pytest.CaptureFixture
     assert set(FORMATS) <= set(words)
 
 
-def test_an_unknown_format(world: World, capsys: pytest.CaptureFixture[str]) -> None:
+def test_unknown_format_is_rejected_with_a_suggestion(
+    world: World, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert run_command_line(["uri", "--format", "jbdc"]) == 2
-    assert "no format jbdc, did you mean jdbc?" in capsys.readouterr().err
+    assert "unknown format jbdc, did you mean jdbc?" in capsys.readouterr().err
 
 
-def test_a_uri_for_a_driver_with_one_address(world: World, capsys: pytest.CaptureFixture[str]) -> None:
+def test_uri_for_single_address_driver_prints_a_note(
+    world: World, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert run_command_line(["uri", "--format", "node", "--json"]) == 0
     out, err = capsys.readouterr()
     assert json.loads(out)["format"] == "node"
-    assert err.startswith("note: the URL names 192.0.2.11 alone")
+    assert err.startswith("note: the URL contains only 192.0.2.11")

@@ -1,4 +1,4 @@
-"""apply-all and step: what is done, what is said, and the exit code."""
+"""`apply-all`, `step` and `plan`: their changes, output and exit codes."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def said(capsys: Capture) -> str:
     return re.sub(r"\d+\.\d+(?= s\b|  )", "N.N", text)
 
 
-def test_a_first_apply_makes_everything(world: Any, capsys: Capture, snapshot: SnapshotAssertion) -> None:
+def test_first_apply_creates_everything(world: Any, capsys: Capture, snapshot: SnapshotAssertion) -> None:
     assert run_command_line(["apply-all"]) == 0
     assert said(capsys) == snapshot
     assert world.states["db-3", "container:patroni"] == {"state": "running"}
@@ -58,7 +58,7 @@ def test_a_changed_option_is_shown_as_a_difference(whole: Any, capsys: Capture) 
     ) in capsys.readouterr().err
 
 
-def test_a_failed_command_ends_the_run(whole: Any, capsys: Capture, snapshot: SnapshotAssertion) -> None:
+def test_failed_command_stops_the_run(whole: Any, capsys: Capture, snapshot: SnapshotAssertion) -> None:
     for database in ("db-1", "db-2"):
         del whole.states[database, "container:patroni"]
     whole.fails("db-2", "container:patroni")
@@ -68,7 +68,7 @@ def test_a_failed_command_ends_the_run(whole: Any, capsys: Capture, snapshot: Sn
     assert whole.states["db-1", "container:patroni"] == {"state": "running"}
 
 
-def test_a_fix_without_effect_shows_what_it_ran_and_the_log(
+def test_ineffective_fix_shows_its_command_and_the_log(
     whole: Any, capsys: Capture, snapshot: SnapshotAssertion
 ) -> None:
     whole.states["db-2", "container:patroni"] = {"state": "restarting"}
@@ -89,7 +89,7 @@ def test_an_unmet_requirement_stops_before_any_change(
     assert world.states == before
 
 
-def test_what_a_later_step_raises_comes_before_any_change_also_while_tls_changes(
+def test_error_in_a_later_step_is_raised_before_any_change_even_during_a_tls_change(
     world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     *steps, last = catalogue.ALL
@@ -104,7 +104,7 @@ def test_what_a_later_step_raises_comes_before_any_change_also_while_tls_changes
 
 
 @pytest.mark.parametrize("command", [["apply-all"], ["step", "prepare"], ["step", "haproxy"], ["plan"]])
-def test_a_host_that_is_away_does_not_hide_what_others_lack(
+def test_unreachable_host_does_not_hide_unmet_requirements_on_others(
     world: Any, command: list[str], capsys: Capture
 ) -> None:
     for place in ("db-1", "db-3", "proxy-1"):
@@ -115,7 +115,7 @@ def test_a_host_that_is_away_does_not_hide_what_others_lack(
     err = capsys.readouterr().err.splitlines()
     assert err[-5:] == [
         "error: db-3: sudo wants a password",
-        "  besides, on the hosts that are connected:",
+        "  also, on the reachable hosts:",
         "    db-1, proxy-1 · 01 prepare · require:disk",
         "      fit: False → True",
         "hint: NOPASSWD",
@@ -123,27 +123,27 @@ def test_a_host_that_is_away_does_not_hide_what_others_lack(
     assert world.states == before
 
 
-def test_several_hosts_that_are_away_and_what_others_lack_are_one_error(world: Any, capsys: Capture) -> None:
+def test_unreachable_hosts_and_unmet_requirements_are_one_error(world: Any, capsys: Capture) -> None:
     world.states["db-1", "require:disk"] = {"fit": False}
     for away in ("db-2", "db-3"):
         world.unreachable[away] = Unreachable(away, "no answer")
     assert run_command_line(["apply-all"]) == 1
     err = capsys.readouterr().err.splitlines()
-    assert [line for line in err if line.startswith("error:")] == ["error: 2 hosts cannot be used"]
+    assert [line for line in err if line.startswith("error:")] == ["error: could not connect to 2 hosts"]
     at = err.index("  db-3: no answer")
     assert err[at + 1 : at + 3] == [
-        "  besides, on the hosts that are connected:",
+        "  also, on the reachable hosts:",
         "    db-1 · 01 prepare · require:disk",
     ]
 
 
-def test_a_host_that_is_away_alone_is_told_alone(world: Any, capsys: Capture) -> None:
+def test_unreachable_host_is_the_only_error_if_requirements_are_met(world: Any, capsys: Capture) -> None:
     world.unreachable["db-3"] = Unreachable("db-3", "no answer")
     assert run_command_line(["apply-all"]) == 1
-    assert "besides" not in capsys.readouterr().err
+    assert "also" not in capsys.readouterr().err
 
 
-def test_a_step_alone_touches_nothing_else(whole: Any, capsys: Capture) -> None:
+def test_single_step_changes_only_its_own_resources(whole: Any, capsys: Capture) -> None:
     del whole.states["proxy-1", CONFIGURATION]
     del whole.states["db-1", "container:patroni"]
     assert run_command_line(["step", "03"]) == 0
@@ -153,7 +153,7 @@ def test_a_step_alone_touches_nothing_else(whole: Any, capsys: Capture) -> None:
 
 
 @pytest.mark.parametrize("which", ["3", "03", "haproxy"])
-def test_a_step_has_three_names(whole: Any, which: str) -> None:
+def test_step_is_selected_by_number_or_name(whole: Any, which: str) -> None:
     assert run_command_line(["step", which]) == 0
     assert whole.opened[0][0] == "step 03 haproxy"
 
@@ -207,16 +207,16 @@ def test_plan_lists_everything_and_touches_nothing(
     assert world.opened == [("plan", PLAN)]
 
 
-def test_plan_of_a_whole_cluster(whole: Any, capsys: Capture) -> None:
+def test_plan_of_an_up_to_date_cluster_has_no_changes(whole: Any, capsys: Capture) -> None:
     capsys.readouterr()
     assert run_command_line(["plan"]) == 0
-    assert capsys.readouterr().out == "plan: nothing would change, 18 ok\n"
+    assert capsys.readouterr().out == "plan: no changes, 18 ok\n"
 
 
-def test_plan_says_what_is_not_known_and_what_is_not_met(
+def test_plan_reports_unknown_states_and_unmet_requirements(
     whole: Any, capsys: Capture, snapshot: SnapshotAssertion
 ) -> None:
-    whole.states["cluster", "probe:1 leader, 2 streaming"] = NotKnown("waits for a leader")
+    whole.states["cluster", "probe:1 leader, 2 streaming"] = NotKnown("there is no primary")
     whole.states["proxy-1", CONFIGURATION] = {"max": 5000}
     whole.states["proxy-2", CONFIGURATION] = {"max": 4000}
     capsys.readouterr()
@@ -227,8 +227,8 @@ def test_plan_says_what_is_not_known_and_what_is_not_met(
     assert capsys.readouterr().out == snapshot
 
 
-def test_not_known_yet_counts_as_a_change(whole: Any) -> None:
-    whole.states["cluster", "probe:1 leader, 2 streaming"] = NotKnown("waits for a leader")
+def test_unknown_state_counts_as_a_change(whole: Any) -> None:
+    whole.states["cluster", "probe:1 leader, 2 streaming"] = NotKnown("there is no primary")
     assert run_command_line(["plan"]) == 3
 
 
@@ -250,7 +250,7 @@ def test_a_password_in_the_log_of_a_container_that_fails_is_masked(
     def evidence(self: Thing, site: Site) -> list[str]:
         return [f"ERROR: ALTER ROLE kb_app PASSWORD '{PASSWORD}-b'"]
 
-    monkeypatch.setattr(Thing, "evidence", evidence)
+    monkeypatch.setattr(Thing, "failure_details", evidence)
     whole.states["db-2", "container:patroni"] = {"state": "restarting"}
     whole.does_nothing("db-2", "container:patroni")
     capsys.readouterr()

@@ -1,4 +1,4 @@
-"""`kbpg config set` with mistakes: exit code 2, one clear message, no host contacted, the inventory as it was."""
+"""`kbpg config set` with invalid input: exit code 2, one error, no host contacted, inventory unchanged."""
 
 from __future__ import annotations
 
@@ -34,31 +34,32 @@ def untouched(world: World, monkeypatch: pytest.MonkeyPatch) -> Path:
     ("arguments", "message"),
     [
         ([], "error: nothing to set\nhint: kbpg config set KEY=VALUE …, or --unset KEY\n"),
-        (["work_mem"], "error: wanted KEY=VALUE, got work_mem\n"),
+        (["work_mem"], "error: expected KEY=VALUE, got work_mem\n"),
         (["port=5433"], "error: port: cannot be set here: set ports.postgresql\n"),
         (
             ["max_connections=5"],
-            "error: postgresql.max_connections: wanted 25 or more, got 5 (connections PostgreSQL accepts, 25 or "
-            "more)\nhint: docs/inventory.md has the bounds of every key\n",
+            "error: postgresql.max_connections: expected 25 or more, got 5 (connections PostgreSQL accepts, 25 or "
+            "more)\nhint: see docs/inventory.md for the allowed values of each key\n",
         ),
         (
             ["ttl=20", "loop_wait=11"],
-            "error: timers.ttl: Patroni wants loop_wait + 2 * retry_timeout <= ttl, got 11 + 2 * 5 = 21 > 20\n"
-            "hint: docs/inventory.md has the bounds of every key\n",
+            "error: timers.ttl: Patroni requires loop_wait + 2 * retry_timeout <= ttl, got 11 + 2 * 5 = 21 > 20\n"
+            "hint: see docs/inventory.md for the allowed values of each key\n",
         ),
         (
             ["fsync=off", "jit"],
-            "error: 2 settings cannot be set\n  wanted KEY=VALUE, got jit\n  fsync: cannot be set here: it stays on: "
-            "without it a power cut destroys the data\n",
+            "error: 2 settings cannot be set\n  expected KEY=VALUE, got jit\n"
+            "  fsync: cannot be set here: it must stay on, or a power failure can corrupt the data\n",
         ),
         (
             ["work_mem=1MB", "--limit", "db-1"],
-            "error: the configuration is that of all nodes: config set takes no --limit\n"
-            "hint: while one is away for long: change the inventory, then kbpg apply-all --limit with the others\n",
+            "error: config set does not accept --limit: all nodes share the configuration\n"
+            "hint: if a host will be down for long, edit the inventory and run kbpg apply-all --limit with the "
+            "other hosts\n",
         ),
     ],
 )
-def test_a_mistake_touches_nothing(
+def test_invalid_setting_changes_nothing(
     arguments: list[str], message: str, untouched: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     before = untouched.read_bytes()
@@ -69,15 +70,17 @@ def test_a_mistake_touches_nothing(
     assert untouched.read_bytes() == before
 
 
-def test_an_inventory_that_was_wrong_before_is_named_with_its_line(
+def test_existing_inventory_error_is_reported_with_its_line(
     untouched: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     untouched.write_text(untouched.read_text() + "failover: quick\n")
     assert run_command_line(["config", "set", "work_mem=1MB"]) == 2
-    assert "inventory.yaml:9: failover: wanted instant, fast, balanced or tolerant" in capsys.readouterr().err
+    assert (
+        "inventory.yaml:9: failover: expected instant, fast, balanced or tolerant" in capsys.readouterr().err
+    )
 
 
-def test_what_the_command_line_hides_is_masked_before_the_first_question(
+def test_secret_arguments_are_masked_before_the_first_query(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     learned: list[Secret] = []

@@ -1,4 +1,4 @@
-"""The console: what reaches which stream, with and without colour, and who waits for whom."""
+"""The console: output streams, colour, masking, spinners and prompts."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_a_pipe_gets_plain_text() -> None:
 
 
 @pytest.mark.parametrize("terminal", [False, True])
-def test_whatever_is_printed_is_masked(terminal: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_output_is_masked(terminal: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """A log that is quoted in a failure may say a password."""
     monkeypatch.setattr("sys.stdin", io.StringIO("y"))
     console, out, err = consoles(terminal=terminal)
@@ -83,7 +83,7 @@ def test_a_terminal_gets_the_same_text_in_colour() -> None:
 
 
 @pytest.mark.parametrize("way", ["option", "NO_COLOR", "dumb"])
-def test_no_colour_where_none_is_wanted(way: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_colour_can_be_disabled(way: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if way == "NO_COLOR":
         monkeypatch.setenv("NO_COLOR", "1")
     if way == "dumb":
@@ -95,14 +95,14 @@ def test_no_colour_where_none_is_wanted(way: str, monkeypatch: pytest.MonkeyPatc
     assert (out.getvalue(), err.getvalue()) == (TEXT, TEXT)
 
 
-def test_long_lines_are_left_whole() -> None:
+def test_long_lines_are_not_wrapped() -> None:
     console, out, _ = consoles()
     with console:
         console.print_result([Line("x" * 500, Style.GOOD)])
     assert "x" * 500 in out.getvalue()
 
 
-def test_a_spinner_says_what_goes_on_and_leaves_nothing() -> None:
+def test_spinner_shows_progress_and_is_cleared() -> None:
     console, out, err = consoles()
     with console:
         console.show_spinner("02 patroni · containers")
@@ -125,7 +125,7 @@ def test_a_spinner_without_colour() -> None:
         assert line in err.getvalue()
 
 
-def test_many_threads_speak_in_whole_lines() -> None:
+def test_concurrent_output_is_not_interleaved() -> None:
     console, _, err = consoles(terminal=False)
 
     def speak(name: str) -> None:
@@ -145,7 +145,7 @@ def test_many_threads_speak_in_whole_lines() -> None:
     )
 
 
-def test_a_document_is_the_whole_of_standard_output() -> None:
+def test_json_document_is_the_only_standard_output() -> None:
     console, out, _ = consoles()
     with console:
         console.show_spinner("reading")
@@ -156,7 +156,7 @@ def test_a_document_is_the_whole_of_standard_output() -> None:
 
 
 @pytest.mark.parametrize(("answer", "accepted"), [("yes\n", True), ("Y\n", True), ("\n", False), ("", False)])
-def test_only_yes_is_yes(answer: str, accepted: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_confirm_accepts_only_yes(answer: str, accepted: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     console, out, err = consoles()
     monkeypatch.setattr("sys.stdin", io.StringIO(answer))
     with console:
@@ -167,7 +167,7 @@ def test_only_yes_is_yes(answer: str, accepted: bool, monkeypatch: pytest.Monkey
 
 
 @pytest.mark.parametrize(("typed", "told"), [("a word", Secret("a word")), ("", None), (EOFError(), None)])
-def test_a_secret_is_asked_for_and_not_shown(
+def test_secret_prompt_does_not_echo(
     typed: str | Exception, told: Secret | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked = []
@@ -187,13 +187,13 @@ def test_a_secret_is_asked_for_and_not_shown(
     assert "a word" not in out.getvalue() + err.getvalue()
 
 
-def test_only_a_terminal_is_asked(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_prompting_requires_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     console, _, _ = consoles()
     monkeypatch.setattr("sys.stdin", io.StringIO("y"))
     assert console.prompter is None
     monkeypatch.setattr("sys.stdin", Terminal("y\n"))
     assert console.prompter is not None
-    assert console.asking("trust it?")
+    assert console.prompter("trust it?")
 
 
 @pytest.mark.parametrize(
@@ -205,7 +205,7 @@ def test_only_a_terminal_is_asked(monkeypatch: pytest.MonkeyPatch) -> None:
         (False, io.StringIO("y\n"), False, False),
     ],
 )
-def test_consent_is_yes_or_an_answer_at_a_terminal(
+def test_confirmation_needs_the_yes_option_or_an_answer_at_a_terminal(
     yes: bool, stdin: io.StringIO, agreed: bool, asked: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("sys.stdin", stdin)

@@ -1,4 +1,4 @@
-"""How kbpg ends when something is wrong: one clear line, an exit code, and no traceback."""
+"""How kbpg exits on errors: a clear message, an exit code, and no traceback."""
 
 from __future__ import annotations
 
@@ -51,9 +51,9 @@ def raising(monkeypatch: pytest.MonkeyPatch, error: BaseException) -> None:
         (
             CommandFailed("db-1", "psql", 2, f"no pg_hba.conf entry\npassword {SECRET}"),
             1,
-            "error: db-1: `psql` ended with exit code 2\n  no pg_hba.conf entry\n  password ***\n",
+            "error: db-1: `psql` failed with exit code 2\n  no pg_hba.conf entry\n  password ***\n",
         ),
-        (NotKnown("waits for a leader"), 1, "error: waits for a leader\nhint: kbpg diagnose\n"),
+        (NotKnown("there is no primary"), 1, "error: there is no primary\nhint: kbpg diagnose\n"),
     ],
 )
 def test_an_error_is_shown_as_lines(
@@ -66,7 +66,7 @@ def test_an_error_is_shown_as_lines(
     assert not Path(".kbpg").exists()
 
 
-def test_a_defect_leaves_its_traceback_in_a_file(
+def test_internal_error_saves_its_traceback_to_a_file(
     world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     raising(monkeypatch, ValueError(f"bad value {SECRET}\nmore"))
@@ -78,7 +78,7 @@ def test_a_defect_leaves_its_traceback_in_a_file(
     (path,) = Path(".kbpg").glob("crash-*.log")
     captured = capsys.readouterr()
     assert captured.err == (
-        f"internal error: ValueError: bad value ***\nhint: please report it with {path.absolute()}\n"
+        f"internal error: ValueError: bad value ***\nhint: please report this bug and attach {path.absolute()}\n"
     )
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert stat.S_IMODE(path.parent.stat().st_mode) == 0o700
@@ -88,7 +88,7 @@ def test_a_defect_leaves_its_traceback_in_a_file(
     assert SECRET not in text
 
 
-def test_a_defect_where_nothing_can_be_written(
+def test_internal_error_reports_that_the_traceback_could_not_be_saved(
     world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     Path(".kbpg").write_text("in the way")
@@ -96,21 +96,21 @@ def test_a_defect_where_nothing_can_be_written(
     assert run_command_line(["plan"]) == 1
     lines = capsys.readouterr().err.splitlines()
     assert lines[0] == "internal error: ZeroDivisionError: division by zero"
-    assert lines[1].startswith("hint: its traceback could not be kept: ")
+    assert lines[1].startswith("hint: could not save the traceback to ")
     assert len(lines) == 2
 
 
-def test_an_interrupted_run_says_how_to_go_on(
+def test_interrupted_run_explains_how_to_continue(
     world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     raising(monkeypatch, KeyboardInterrupt())
     assert run_command_line(["plan"]) == 130
     assert capsys.readouterr().err == (
-        "interrupted; what was done stays done, run the same command again to continue\n"
+        "interrupted; completed changes are kept, run the same command again to continue\n"
     )
 
 
-def test_a_reader_that_leaves_is_no_error(tmp_path: Path) -> None:
+def test_closed_pipe_is_not_an_error(tmp_path: Path) -> None:
     reading, writing = os.pipe()
     os.close(reading)
     with os.fdopen(writing, "wb") as closed:
@@ -125,7 +125,7 @@ def test_a_reader_that_leaves_is_no_error(tmp_path: Path) -> None:
     assert ended.stderr == b""
 
 
-def test_wrong_credentials_and_inventories_open_no_connection(
+def test_invalid_credentials_or_inventory_open_no_connection(
     world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     from kbpg.session import open_session
@@ -138,7 +138,10 @@ def test_wrong_credentials_and_inventories_open_no_connection(
     good = Path("credentials/postgres.env").read_text()
     Path("credentials/postgres.env").write_text(good + "POSTGRES_APP_PASS='again'\n")
     assert run_command_line(["apply-all"]) == 2
-    assert "credentials/postgres.env:10: POSTGRES_APP_PASS: given again" in capsys.readouterr().err
+    assert (
+        "credentials/postgres.env:10: POSTGRES_APP_PASS: duplicate variable, first set in line 4"
+        in capsys.readouterr().err
+    )
     Path("credentials/postgres.env").write_text(good)
     Path("inventory.yaml").write_text(Path("inventory.yaml").read_text() + "nonsense: 1\n")
     assert run_command_line(["apply-all"]) == 2

@@ -1,4 +1,4 @@
-"""`kbpg init` as somebody uses it who has no inventory: options, answers at a terminal, files that are there."""
+"""`kbpg init`: options, interactive prompts, and existing files."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def _sleeps(pid: int) -> bool:
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "S"
 
 
-def test_options_say_everything(capsys: Capture) -> None:
+def test_inventory_is_written_from_options(capsys: Capture) -> None:
     more = ["--name", "shop", "--user", "ops", "--load-balancer", "db.example.org"]
     assert run_command_line(["init", *HOSTS, *more]) == 0
     captured = capsys.readouterr()
@@ -73,8 +73,8 @@ def test_options_say_everything(capsys: Capture) -> None:
     assert captured.out.splitlines() == [
         "inventory.yaml: written, cluster shop: 3 db hosts, 2 proxies",
         "",
-        "next",
-        "  kbpg plan       says what will be done on the hosts, and changes nothing",
+        "next steps",
+        "  kbpg plan       shows what would be done on the hosts, and changes nothing",
         "  kbpg apply-all  builds the cluster",
     ]
     inventory = load("inventory.yaml")
@@ -91,20 +91,22 @@ def test_options_say_everything(capsys: Capture) -> None:
     assert run_command_line(["inventory", "check"]) == 0
 
 
-def test_what_is_not_said_is_the_default() -> None:
+def test_omitted_options_use_defaults() -> None:
     assert run_command_line(["init", *HOSTS]) == 0
     inventory = load("inventory.yaml")
     assert (inventory.cluster.name, inventory.ssh.user) == ("keybuzz", None)
     assert inventory.cluster.load_balancer is None
 
 
-def test_another_path_is_in_the_next_commands(capsys: Capture) -> None:
+def test_custom_inventory_path_appears_in_next_steps(capsys: Capture) -> None:
     assert run_command_line(["-i", "my shop.yaml", "init", *HOSTS]) == 0
     assert "  kbpg -i 'my shop.yaml' apply-all  " in capsys.readouterr().out
     assert len(addresses("my shop.yaml")) == 5
 
 
-def test_the_environment_names_the_file(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
+def test_environment_variable_sets_the_inventory_path(
+    monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
     monkeypatch.setenv("KBPG_INVENTORY", "shop.yaml")
     assert run_command_line(["init", *HOSTS]) == 0
     assert "kbpg -i shop.yaml plan" in capsys.readouterr().out
@@ -118,7 +120,7 @@ def test_json_is_the_document_of_inventory_check(capsys: Capture) -> None:
     assert written == json.loads(capsys.readouterr().out)
 
 
-def test_the_umask_holds() -> None:
+def test_umask_is_respected() -> None:
     before = os.umask(0o027)
     try:
         assert run_command_line(["init", *HOSTS]) == 0
@@ -131,7 +133,7 @@ def test_without_a_terminal_missing_hosts_are_named_by_their_options(capsys: Cap
     for given, missing in (([], "--db and --proxy"), (DB, "--proxy"), (HOSTS[-2:], "--db")):
         assert run_command_line(["init", *given]) == 2
         first, hint = capsys.readouterr().err.splitlines()
-        assert first == f"error: no hosts given: {missing} missing, and there is no terminal to ask at"
+        assert first == f"error: missing {missing}, and there is no terminal to prompt for hosts"
         assert "--db NAME=ADDRESS" in hint
     assert list(Path().iterdir()) == []
 
@@ -140,14 +142,14 @@ def test_without_a_terminal_missing_hosts_are_named_by_their_options(capsys: Cap
     ("given", "said"),
     [
         ([*HOSTS, "--proxy", "px3=192.0.2.11"], '"192.0.2.11" is also the address of db1=192.0.2.11'),
-        ([*HOSTS[2:]], "wanted at least three hosts, got 2"),
+        ([*HOSTS[2:]], "expected at least three hosts, got 2"),
         ([*HOSTS, "--proxy", "Px#3=192.0.2.23"], 'got "Px#3"'),
         ([*HOSTS, "--proxy", "px3"], "px3 has no address: write px3=ADDRESS"),
         ([*HOSTS, "--name", "x: #"], 'got "x: #"'),
         ([*HOSTS, "--load-balancer", "192.0.2.21"], '"192.0.2.21" is the address of px1'),
     ],
 )
-def test_options_that_make_no_inventory_are_refused(given: list[str], said: str, capsys: Capture) -> None:
+def test_options_for_an_invalid_inventory_are_rejected(given: list[str], said: str, capsys: Capture) -> None:
     assert run_command_line(["init", *given]) == 2
     captured = capsys.readouterr()
     assert said in captured.err
@@ -155,21 +157,21 @@ def test_options_that_make_no_inventory_are_refused(given: list[str], said: str,
     assert list(Path().iterdir()) == []
 
 
-def test_a_file_that_is_there_stays(capsys: Capture) -> None:
+def test_existing_file_is_not_overwritten(capsys: Capture) -> None:
     Path("inventory.yaml").write_text("mine")
     Path("link.yaml").symlink_to("nowhere")
     for path in ("inventory.yaml", "link.yaml"):
         assert run_command_line(["-i", path, "init", *HOSTS]) == 2
         said = capsys.readouterr().err
         assert said.startswith(
-            f"error: {path}: is there already, and is not overwritten\nhint: edit it, then: kbpg"
+            f"error: {path} already exists and will not be overwritten\nhint: edit it, then: kbpg"
         )
     assert Path("inventory.yaml").read_text() == "mine"
     assert Path("link.yaml").is_symlink()
     assert not Path("nowhere").exists()
 
 
-def test_a_file_that_came_while_questions_were_answered_stays(
+def test_file_created_during_prompts_is_not_overwritten(
     monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     monkeypatch.setattr(
@@ -177,11 +179,11 @@ def test_a_file_that_came_while_questions_were_answered_stays(
     )
     monkeypatch.setattr("kbpg.cli.init.parse", lambda text, path: None)
     assert run_command_line(["init", *HOSTS]) == 2
-    assert "is there already" in capsys.readouterr().err
+    assert "already exists" in capsys.readouterr().err
     assert [path.read_text() for path in Path().iterdir()] == ["mine"]
 
 
-def test_a_file_system_without_hard_links_serves_too(
+def test_file_system_without_hard_links_is_supported(
     monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     def link(*paths: Path) -> None:
@@ -192,31 +194,31 @@ def test_a_file_system_without_hard_links_serves_too(
     assert [path.name for path in Path().iterdir()] == ["inventory.yaml"]
 
 
-def test_a_directory_that_takes_no_file_is_named(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
+def test_write_error_is_reported(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
     def full(*paths: Path) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr("os.link", full)
     assert run_command_line(["init", *HOSTS]) == 2
-    assert capsys.readouterr().err == "error: inventory.yaml: cannot be written: no space left on device\n"
+    assert capsys.readouterr().err == "error: could not write inventory.yaml: no space left on device\n"
     assert list(Path().iterdir()) == []
 
 
-def test_no_directory_is_made(capsys: Capture) -> None:
+def test_missing_directory_is_not_created(capsys: Capture) -> None:
     assert run_command_line(["-i", "prodution/inventory.yaml", "init", *HOSTS]) == 2
-    assert capsys.readouterr().err.startswith("error: prodution: no such directory\nhint: make it first")
+    assert capsys.readouterr().err.startswith("error: prodution: no such directory\nhint: create it first")
     assert run_command_line(["-i", ".", "init", *HOSTS]) == 2
     assert capsys.readouterr().err.startswith("error: .: is a directory\n")
     assert list(Path().iterdir()) == []
 
 
-def test_who_has_no_inventory_is_told_of_init(capsys: Capture) -> None:
+def test_missing_inventory_suggests_init(capsys: Capture) -> None:
     assert run_command_line(["inventory", "check"]) == 2
-    hint = "hint: kbpg init writes one, -i PATH names another"
+    hint = "hint: create one with kbpg init, or specify another with -i PATH"
     assert capsys.readouterr().err == f"inventory.yaml: no such file\n{hint}\n"
 
 
-def test_questions_are_asked_until_the_answers_fit() -> None:
+def test_prompts_repeat_until_the_answers_are_valid() -> None:
     answers = [
         "Shop: #",
         "sh\udcffp",  # not UTF-8
@@ -233,11 +235,11 @@ def test_questions_are_asked_until_the_answers_fit() -> None:
     code, seen = at_a_terminal(answers)
     assert code == 0, seen
     for said in (
-        "  the cluster's name: wanted 1 to 40 lower-case letters, digits, _ and -",
-        "  db hosts: wanted at least three hosts, got 2",
+        "  cluster name: expected 1 to 40 lower-case letters, digits, _ and -",
+        "  db hosts: expected at least three hosts, got 2",
         '  db3=192.0.2.12: "192.0.2.12" is also the address of db2=192.0.2.12',
         '  proxy-1=192.0.2.13: "192.0.2.13" is also the address of db3=192.0.2.13',
-        "  proxies: wanted at least one host",
+        "  proxies: expected at least one host",
         "inventory.yaml: written, cluster shop: 3 db hosts, 2 proxies",
     ):
         assert f"\n{said}" in seen
@@ -246,23 +248,23 @@ def test_questions_are_asked_until_the_answers_fit() -> None:
     assert list(addresses()) == ["db1", "db2", "db3", "proxy-1", "proxy-2"]
 
 
-def test_only_what_the_options_leave_open_is_asked() -> None:
+def test_only_missing_values_are_prompted_for() -> None:
     code, seen = at_a_terminal(["", "192.0.2.21 192.0.2.22"], *DB, "--user", "ops", "--load-balancer", "none")
     assert code == 0, seen
-    assert "cluster's name [keybuzz]: " in seen
+    assert "cluster name [keybuzz]: " in seen
     assert "db hosts: " not in seen
     assert "SSH user" not in seen
     assert load("inventory.yaml").ssh.user == "ops"
 
 
-def test_options_that_name_all_hosts_leave_no_question() -> None:
+def test_no_prompts_if_options_give_all_hosts() -> None:
     code, seen = at_a_terminal([], *HOSTS)
     assert code == 0, seen
     assert seen.startswith("inventory.yaml: written, cluster keybuzz")
 
 
 @pytest.mark.parametrize(("key", "code", "said"), [(b"\x04", 1, "aborted"), (b"\x03", 130, "interrupted")])
-def test_no_answer_writes_nothing(key: bytes, code: int, said: str) -> None:
+def test_aborted_prompt_writes_nothing(key: bytes, code: int, said: str) -> None:
     ended, seen = at_a_terminal([""], end=key)
     assert (ended, said in seen) == (code, True)
     assert list(Path().iterdir()) == []

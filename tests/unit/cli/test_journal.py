@@ -1,4 +1,4 @@
-"""`kbpg journal`: the runs that left a journal beside the inventory, and the commands of one of them."""
+"""`kbpg journal`: listing recorded runs, and showing the commands of one run."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         + lock
         + ran("06:10:04.5", "db-1", "sh", "-c", 'set -eu\ncat >"$1"\n' + "x" * 200, "write", "/etc/a b")
         + ran("06:10:05", "db-1", "SQL", "postgres", "ALTER ROLE \"kb_app\" PASSWORD 'SCRAM-SHA-256$***'")
-        + end(1, "db-2: `docker restart patroni` did not end within 60 s"),
+        + end(1, "db-2: `docker restart patroni` timed out after 60 s"),
         "20261128T070000Z-status-1": begin("07:00:00", "status", "--watch")
         + "".join(ran("07:00:01", f"db-{n}", "read", "date") for n in range(1, 5))
         + "{cut of",
@@ -113,11 +113,11 @@ def test_output(case: str, capsys: Capture, snapshot: SnapshotAssertion) -> None
 @pytest.mark.parametrize(
     ("words", "code", "said"),
     [
-        (["show", "yesterday"], 2, "error: no run yesterday in "),
-        (["show", "2026-11-28T07"], 2, "error: 2026-11-28T07 is 2 runs\n  20261128T070000Z-status-1\n"),
+        (["show", "yesterday"], 2, "error: run yesterday not found in "),
+        (["show", "2026-11-28T07"], 2, "error: 2026-11-28T07 matches 2 runs\n  20261128T070000Z-status-1\n"),
         (["show", "2026-11-28T09"], 1, "plan-9.jsonl: is a directory"),
         (["--last", "0"], 2, "error: invalid value for '--last'"),
-        (["--host", "db-1", "show", "last"], 2, "error: options of show stand behind it"),
+        (["--host", "db-1", "show", "last"], 2, "error: options must come after show"),
         (
             ["-i", "elsewhere/inventory.yaml"],
             2,
@@ -126,14 +126,14 @@ def test_output(case: str, capsys: Capture, snapshot: SnapshotAssertion) -> None
         (["--last", "1", "--verbos"], 2, "error: no such option"),
     ],
 )
-def test_what_cannot_be_shown(words: list[str], code: int, said: str, capsys: Capture) -> None:
+def test_invalid_requests_are_reported(words: list[str], code: int, said: str, capsys: Capture) -> None:
     assert run_command_line(["journal", *words]) == code
     captured = capsys.readouterr()
     assert captured.out == ""
     assert said in captured.err
 
 
-def test_nothing_has_run_yet(capsys: Capture, tmp_path: Path) -> None:
+def test_missing_journal_directory_lists_no_runs(capsys: Capture, tmp_path: Path) -> None:
     (tmp_path / "new").mkdir()
     Path("new/inventory.yaml").touch()
     assert run_command_line(["journal", "-i", "new/inventory.yaml"]) == 0
@@ -145,7 +145,7 @@ def test_nothing_has_run_yet(capsys: Capture, tmp_path: Path) -> None:
     assert sorted(path.name for path in Path("new").iterdir()) == ["inventory.yaml"]
 
 
-def test_a_directory_that_cannot_be_listed(capsys: Capture) -> None:
+def test_unreadable_journal_directory_is_an_error(capsys: Capture) -> None:
     Path("other").mkdir()
     Path("other/.kbpg").mkdir()
     Path("other/.kbpg/journal").write_text("a file")
@@ -162,12 +162,12 @@ def test_a_directory_that_cannot_be_listed(capsys: Capture) -> None:
         (ZeroDivisionError("by hunter22"), 1, "internal error: ZeroDivisionError: by ***"),
     ],
 )
-def test_how_a_command_ends_is_written_down(
+def test_exit_code_and_reason_are_recorded(
     error: BaseException | None, code: int, ending: str, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     def plan(options: Any, steps: Any) -> int:
-        about = run_metadata(options.words, options.inventory)
-        with Journal(options.journal, "plan", Redactor([Secret("hunter22")]), about) as journal:
+        about = run_metadata(options.words, options.inventory_path)
+        with Journal(options.journal_directory, "plan", Redactor([Secret("hunter22")]), about) as journal:
             options.mask = journal.mask
             options.journals.append(journal)
             journal.record("db-1", ["read"], status=0, seconds=0)
@@ -187,11 +187,11 @@ def test_how_a_command_ends_is_written_down(
     assert (shown["exit"], shown["ending"], shown["arguments"]) == (code, ending, ["plan", "--limit", "***"])
 
 
-def test_a_journal_that_cannot_be_ended_changes_no_exit_code(
+def test_failure_to_record_the_exit_does_not_change_the_exit_code(
     monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     def plan(options: Any, steps: Any) -> int:
-        with Journal(options.journal, "plan", Redactor()) as journal:
+        with Journal(options.journal_directory, "plan", Redactor()) as journal:
             options.journals.append(journal)
             journal.record("db-1", ["read"], status=0, seconds=0)
         assert journal.path
@@ -201,4 +201,4 @@ def test_a_journal_that_cannot_be_ended_changes_no_exit_code(
 
     monkeypatch.setattr("kbpg.cli.install.show_plan", plan)
     assert run_command_line(["plan"]) == 3
-    assert "cannot be written: Is a directory" in capsys.readouterr().err
+    assert re.search(r"could not write journal \S+\.jsonl: Is a directory", capsys.readouterr().err)

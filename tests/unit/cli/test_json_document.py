@@ -1,4 +1,4 @@
-"""docs/json.md names every key that `--json` prints, no others, and every command that reports."""
+"""docs/json.md lists exactly the keys that `--json` prints, for every command that supports it."""
 
 from __future__ import annotations
 
@@ -120,7 +120,7 @@ def test_the_keys_of_all_drills_are_documented(world: World) -> None:
         ("credentials show", 0, "kbpg credentials show --json"),
     ],
 )
-def test_what_is_printed_has_the_documented_keys(
+def test_command_output_has_the_documented_keys(
     world: World, capsys: pytest.CaptureFixture[str], words: str, code: int, title: str
 ) -> None:
     assert run_command_line([*words.split(), "--json"]) == code
@@ -130,7 +130,7 @@ def test_what_is_printed_has_the_documented_keys(
 @pytest.mark.parametrize(
     ("words", "keys"), [("credentials path", {"path", "exists"}), ("uri", {"kind", "uri", "format"})]
 )
-def test_what_has_no_table_is_documented_in_a_line(
+def test_commands_without_a_table_document_their_keys_in_prose(
     world: World, capsys: pytest.CaptureFixture[str], words: str, keys: set[str]
 ) -> None:
     assert run_command_line([*words.split(), "--json"]) == 0

@@ -1,4 +1,4 @@
-"""`kbpg monitoring`: what a look leaves on the proxies, what does not end a watch, and whose files are replaced."""
+"""`kbpg monitoring`: metrics written to the proxies, the watch loop, and generated configuration files."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.unit.cli.test_json_document import tables
+from tests.unit.cli.test_json_document import sections
 from tests.unit.health.test_health_findings import wrong_mode
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.health_world import INVENTORY, World
@@ -33,6 +33,11 @@ METRICS = "/opt/keybuzz/monitoring/metrics"
 FILE = f"{METRICS}/kbpg.prom"
 PROXIES = ("proxy-1", "proxy-2")
 WATCHED = f"{INVENTORY}monitoring: {{check_every: 2m}}\n"
+
+
+def documented_keys(title: str) -> set[str]:
+    """Return the keys that a section of docs/json.md names in prose: all backquoted words except severities."""
+    return set(re.findall(r"`(.+?)`", sections()[title])) - {"ok", "notice", "warning", "critical"}
 
 
 class Cluster:
@@ -78,7 +83,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Cluster:
     return found
 
 
-def test_a_look_gives_both_proxies_the_same_metrics(cluster: Cluster, capsys: Capture) -> None:
+def test_check_writes_the_same_metrics_to_both_proxies(cluster: Cluster, capsys: Capture) -> None:
     wrong_mode(cluster.world)
     assert run_command_line(["monitoring", "watch", "--once"]) == 0
     file = cluster.hosts["proxy-1"].files[FILE]
@@ -90,17 +95,17 @@ def test_a_look_gives_both_proxies_the_same_metrics(cluster: Cluster, capsys: Ca
     assert "not healthy: 1 critical" in capsys.readouterr().out
 
 
-def test_a_proxy_that_is_away_keeps_nobody_from_looking(cluster: Cluster, capsys: Capture) -> None:
+def test_unreachable_proxy_does_not_prevent_the_check(cluster: Cluster, capsys: Capture) -> None:
     cluster.world.off("proxy-1")
     assert run_command_line(["monitoring", "watch", "--once", "--json"]) == 0
     said = json.loads(capsys.readouterr().out)
-    assert set(said) == tables("kbpg monitoring watch --json")[0]
+    assert set(said) == documented_keys("kbpg monitoring watch --json")
     assert said["written"] == ["proxy-2"]
     assert "no answer" in said["not_written"]["proxy-1"]
     assert 'on="proxy-1"' in cluster.page("proxy-2")
 
 
-def test_where_no_proxy_takes_them_it_says_what_is_missing(cluster: Cluster, capsys: Capture) -> None:
+def test_missing_metrics_directory_suggests_apply_all(cluster: Cluster, capsys: Capture) -> None:
     for host in cluster.hosts.values():
         del host.directories[METRICS]
     assert run_command_line(["monitoring", "watch", "--once"]) == 1
@@ -108,12 +113,12 @@ def test_where_no_proxy_takes_them_it_says_what_is_missing(cluster: Cluster, cap
 
 
 @pytest.mark.parametrize("words", [["watch"], ["watch", "--once"], ["config", "there"]])
-def test_without_monitoring_it_says_what_to_write(
+def test_disabled_monitoring_explains_how_to_enable_it(
     words: list[str], cluster: Cluster, capsys: Capture
 ) -> None:
     Path("inventory.yaml").write_text(INVENTORY)
     assert run_command_line(["monitoring", *words]) == 2
-    assert "write `monitoring: {}` into it, then: kbpg apply-all" in capsys.readouterr().err
+    assert "add `monitoring: {}`, then run kbpg apply-all" in capsys.readouterr().err
 
 
 @pytest.fixture
@@ -142,7 +147,7 @@ def pauses(monkeypatch: pytest.MonkeyPatch, *each: Callable[[], object]) -> list
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_watch_outlives_what_goes_wrong_until_it_is_ended(
+def test_watch_survives_failures_until_it_is_signalled(
     number: signal.Signals,
     cluster: Cluster,
     looks: list[str],
@@ -163,7 +168,7 @@ def test_a_watch_outlives_what_goes_wrong_until_it_is_ended(
     assert capfd.readouterr().out == "looked\nlooked\n"
 
 
-def test_a_look_that_never_ends_is_ended(
+def test_hanging_check_is_killed_after_the_timeout(
     cluster: Cluster, looks: list[str], monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     looks.append("import time; time.sleep(300); open('finished', 'w')")
@@ -171,10 +176,10 @@ def test_a_look_that_never_ends_is_ended(
     pauses(monkeypatch, lambda: signal.raise_signal(signal.SIGTERM))
     assert run_command_line(["monitoring", "watch", "--no-color"]) == 0
     assert not Path("finished").exists()
-    assert "a look did not end within 0.5 s" in capsys.readouterr().err
+    assert "health checks timed out after 0.5 s" in capsys.readouterr().err
 
 
-def test_a_watch_that_is_ended_ends_its_look(cluster: Cluster, looks: list[str]) -> None:
+def test_terminating_the_watch_kills_its_running_check(cluster: Cluster, looks: list[str]) -> None:
     looks.append(
         "import os, signal, time; os.kill(os.getppid(), signal.SIGTERM); time.sleep(300); open('finished', 'w')"
     )
@@ -192,13 +197,13 @@ def built(cluster: Cluster) -> None:
     write(pki_for_inventory(inventory), StoredCertificates(inventory.pki_path))
 
 
-def test_before_there_is_a_cluster_nobody_has_its_certificate(cluster: Cluster, capsys: Capture) -> None:
+def test_config_requires_an_existing_cluster(cluster: Cluster, capsys: Capture) -> None:
     assert run_command_line(["monitoring", "config", "there"]) == 2
     assert "hint: build the cluster first: kbpg apply-all" in capsys.readouterr().err
 
 
 @pytest.mark.usefixtures("built")
-def test_files_for_a_prometheus_of_ones_own(capsys: Capture) -> None:
+def test_config_writes_files_for_an_external_prometheus(capsys: Capture) -> None:
     Path("inventory.yaml").write_text(WATCHED.replace("clock: report", "clock: report, firewall: managed"))
     assert run_command_line(["monitoring", "config", "new/there"]) == 0
     assert "monitoring.scrape_from" in capsys.readouterr().out
@@ -207,18 +212,18 @@ def test_files_for_a_prometheus_of_ones_own(capsys: Capture) -> None:
     before = {each: each.stat().st_ino for each in there.rglob("*.*")}
     assert run_command_line(["monitoring", "config", "new/there", "--json"]) == 0
     said = json.loads(capsys.readouterr().out)
-    assert set(said) == tables("kbpg monitoring config DIRECTORY --json")[0]
+    assert set(said) == documented_keys("kbpg monitoring config DIRECTORY --json")
     assert said["written"] == []
     assert {each: each.stat().st_ino for each in there.rglob("*.*")} == before
 
 
 @pytest.mark.usefixtures("built")
-def test_what_somebody_has_changed_is_only_replaced_when_told_to(capsys: Capture) -> None:
+def test_modified_files_are_overwritten_only_with_yes(capsys: Capture) -> None:
     Path("there").mkdir()
     mine = Path("there/prometheus.yml")
     mine.write_text("mine")
     assert run_command_line(["monitoring", "config", "there"]) == 1
-    assert "prometheus.yml is there with another content" in capsys.readouterr().err
+    assert "existing files differ: prometheus.yml" in capsys.readouterr().err
     assert [each.name for each in Path("there").iterdir()] == ["prometheus.yml"]
     assert mine.read_text() == "mine"
     assert run_command_line(["monitoring", "config", "there", "--yes"]) == 0
@@ -227,13 +232,13 @@ def test_what_somebody_has_changed_is_only_replaced_when_told_to(capsys: Capture
 
 @pytest.mark.usefixtures("built")
 @pytest.mark.parametrize("place", ["inventory.yaml", "there"])
-def test_a_place_where_nothing_can_be_written(place: str, capsys: Capture) -> None:
+def test_unwritable_destination_is_rejected(place: str, capsys: Capture) -> None:
     Path("there/rules.yml").mkdir(parents=True)
     assert run_command_line(["monitoring", "config", place]) == 2
     assert capsys.readouterr().err.startswith(f"error: {place}")
 
 
-def test_the_help_names_both(capsys: Capture) -> None:
+def test_help_lists_both_subcommands(capsys: Capture) -> None:
     assert run_command_line(["monitoring", "--help"]) == 0
     out: Any = capsys.readouterr().out
     assert "watch" in out

@@ -1,4 +1,4 @@
-"""The commands of those who run a cluster: what they refuse before any host is asked, and their help."""
+"""Operational commands: input rejected before any host is contacted, host selection, and help."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def unconnected(world: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     [
         (
             ["failover", "--to", "proxy-1"],
-            ["error: proxy-1 runs no PostgreSQL", "hint: one of db-1, db-2, db-3"],
+            ["error: proxy-1 is not a db host", "hint: db hosts: db-1, db-2, db-3"],
         ),
         (
             ["failover", "--to", "db-4"],
@@ -41,7 +41,7 @@ def unconnected(world: Any, monkeypatch: pytest.MonkeyPatch) -> None:
         ),
         (
             ["psql", "--host", "proxy-2"],
-            ["error: proxy-2 runs no PostgreSQL", "hint: --host one of db-1, db-2, db-3"],
+            ["error: proxy-2 is not a db host", "hint: db hosts: db-1, db-2, db-3"],
         ),
         (
             ["logs", "db-1", "haproxy"],
@@ -60,64 +60,67 @@ def unconnected(world: Any, monkeypatch: pytest.MonkeyPatch) -> None:
         ),
         (
             ["destroy", "--yes", "--limit", "db-1"],
-            ["error: destroy takes the whole cluster, not --limit"],
+            ["error: destroy does not accept --limit: it removes the whole cluster"],
         ),
         (
             ["switchover", "--limit", "db-1"],
             [
-                "error: the cluster has one leader: switchover takes no --limit",
-                "hint: --to HOST says who is to lead",
+                "error: switchover does not accept --limit",
+                "hint: use --to HOST to choose the new primary",
             ],
         ),
         (
             ["switchover", "--without", "proxy-3"],
-            ["error: proxy-3 is no proxy", "hint: proxies: proxy-1, proxy-2"],
+            ["error: proxy-3 is not a proxy", "hint: proxies: proxy-1, proxy-2"],
         ),
         (
             ["restart", "--limit", "proxy-1"],
-            ["error: proxy-1 is no db host", "hint: db hosts: db-1, db-2, db-3"],
+            ["error: proxy-1 is not a db host", "hint: db hosts: db-1, db-2, db-3"],
         ),
         (
             ["restart", "--host", "db-4"],
-            ["error: db-4 is no db host", "hint: db hosts: db-1, db-2, db-3"],
+            ["error: db-4 is not a db host", "hint: db hosts: db-1, db-2, db-3"],
         ),
         (
             ["restart", "--host", "db-1", "--limit", "db-2"],
             [
                 "error: --host and --limit have no host in common",
-                "hint: one of them is enough, for restart they mean the same",
+                "hint: use only one of them; for restart they mean the same",
             ],
         ),
         (
             ["restart", "--without", "db-1"],
-            ["error: db-1 is no proxy", "hint: proxies: proxy-1, proxy-2"],
+            ["error: db-1 is not a proxy", "hint: proxies: proxy-1, proxy-2"],
         ),
         (
             ["reinit", "proxy-1"],
-            ["error: proxy-1 is no db host", "hint: db hosts: db-1, db-2, db-3"],
+            ["error: proxy-1 is not a db host", "hint: db hosts: db-1, db-2, db-3"],
         ),
         (
             ["reinit", "db-1", "--limit", "db-1"],
-            ["error: reinit clones the one replica that it is given, and takes no --limit"],
+            ["error: reinit does not accept --limit: it affects only the replica that you name"],
         ),
         (
             ["failover", "--to", "db-1", "--limit", "db-1"],
             [
-                "error: the cluster has one leader: failover takes no --limit",
-                "hint: --to HOST says who is to lead",
+                "error: failover does not accept --limit",
+                "hint: use --to HOST to choose the new primary",
             ],
         ),
         (
             ["pause", "--limit", "db-1"],
-            ["error: Patroni is paused on all nodes: pause takes no --limit"],
+            ["error: pause does not accept --limit: maintenance mode applies to all nodes"],
         ),
         (
             ["psql", "--limit", "db-1"],
-            ["error: psql is on one node and takes no --limit", "hint: --host HOST says on which"],
+            [
+                "error: psql does not accept --limit: it connects to one node",
+                "hint: use --host HOST to choose the node",
+            ],
         ),
         (
             ["raft", "status", "--limit", "db-1"],
-            ["error: the consensus is that of all db hosts: raft status takes no --limit"],
+            ["error: raft status does not accept --limit: Raft spans all db hosts"],
         ),
         (
             ["raft", "rebuild", "--without", "db-4"],
@@ -128,88 +131,90 @@ def unconnected(world: Any, monkeypatch: pytest.MonkeyPatch) -> None:
         ),
         (
             ["raft", "rebuild", "--without", "proxy-1"],
-            ["error: proxy-1 is no member of the consensus", "hint: members: db-1, db-2, db-3"],
+            ["error: proxy-1 is not a Raft member", "hint: members: db-1, db-2, db-3"],
         ),
         (
             ["credentials", "recover"],
             [
-                "{here}/credentials/postgres.env: is there already",
-                "hint: move it away first, if it is the wrong one",
+                "{here}/credentials/postgres.env: already exists",
+                "hint: if it is the wrong file, move it away first",
             ],
         ),
         (
             ["credentials", "recover", "--ask-app-password", "--new-app-password"],
-            ["error: --ask-app-password and --new-app-password exclude each other"],
+            ["error: --ask-app-password and --new-app-password cannot be combined"],
         ),
         (
             ["credentials", "rotate"],
             [
-                "error: which passwords are to be rotated?",
+                "error: specify which passwords to rotate",
                 "hint: one or more of app, superuser, replication, rewind, pgbouncer, rest, raft, role NAME, all",
             ],
         ),
         (
             ["credentials", "rotate", "role", "reporting"],
             [
-                "error: role reporting: no role of the inventory that logs in",
-                "hint: one of: there is none",
+                "error: role reporting: not a login role in the inventory",
+                "hint: login roles: none",
             ],
         ),
         (
             ["credentials", "rotate", "app", "--resume"],
-            ["error: --resume ends what was begun, and takes nothing else"],
+            ["error: --resume finishes the interrupted rotation and takes no arguments"],
         ),
         (
             ["credentials", "rotate", "app", "--limit", "db-1"],
             [
-                "error: a password is that of the whole cluster: credentials rotate takes no --limit",
-                "hint: every host has to be there: a new password is proven on each",
+                "error: credentials rotate does not accept --limit: passwords apply to the whole cluster",
+                "hint: all hosts must be reachable, because a new password is verified on each",
             ],
         ),
     ],
 )
-def test_what_makes_no_sense_touches_nothing(arguments: list[str], lines: list[str], capsys: Capture) -> None:
+def test_invalid_arguments_are_rejected_before_connecting(
+    arguments: list[str], lines: list[str], capsys: Capture
+) -> None:
     assert run_command_line(arguments) == 2
     captured = capsys.readouterr()
     assert captured.out == ""
     assert captured.err.splitlines() == [line.replace("{here}", str(Path.cwd())) for line in lines]
 
 
-def test_a_rotation_that_was_broken_off_is_said(capsys: Capture) -> None:
+def test_interrupted_rotation_is_reported(capsys: Capture) -> None:
     old = Path("credentials/postgres.env")
     new = Path("credentials/postgres.env.new")
     new.write_text(old.read_text().replace("-b'", "-new'"))
     assert run_command_line(["credentials", "rotate", "rest"]) == 2
     assert capsys.readouterr().err.splitlines() == [
-        "error: a rotation of app was broken off, and rest is not part of it",
-        "hint: first: kbpg credentials rotate --resume",
+        "error: a rotation of app was interrupted, and rest is not part of it",
+        "hint: finish it first: kbpg credentials rotate --resume",
     ]
     assert run_command_line(["credentials", "show"]) == 0
     shown = capsys.readouterr()
     assert "-new" not in shown.out + shown.err
-    assert "a rotation is not ended, the new passwords are in" in shown.err
+    assert "a rotation is unfinished; the new passwords are in" in shown.err
     assert run_command_line(["uri", "--show-password"]) == 0
     shown = capsys.readouterr()
     assert "-new@" in shown.out
-    assert shown.err == "a rotation of passwords is not ended: this password is its new one\n"
+    assert shown.err == "a password rotation is unfinished: this is the new password\n"
 
 
 def test_nothing_to_resume_is_no_error(capsys: Capture) -> None:
     assert run_command_line(["credentials", "rotate", "--resume"]) == 0
-    assert capsys.readouterr().out == "no rotation was broken off: nothing to do\n"
+    assert capsys.readouterr().out == "there is no interrupted rotation: nothing to do\n"
 
 
 @pytest.mark.parametrize(
     "command", [["pause"], ["resume"], ["psql"], ["failover", "--to", "db-1"], ["destroy"]]
 )
-def test_a_lost_credentials_file_stops_what_needs_it(command: list[str], capsys: Capture) -> None:
+def test_missing_credentials_file_stops_commands_that_need_it(command: list[str], capsys: Capture) -> None:
     Path("credentials/postgres.env").unlink()
     assert run_command_line(command) == 2
     assert "credentials/postgres.env: no such file" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("command", ["failover", "pause", "resume", "psql", "logs", "destroy"])
-def test_help_says_what_a_command_does(command: str, capsys: Capture) -> None:
+def test_help_shows_usage_and_global_options(command: str, capsys: Capture) -> None:
     assert run_command_line([command, "--help"]) == 0
     shown = capsys.readouterr().out
     assert f"Usage: kbpg {command} " in shown
@@ -225,7 +230,7 @@ def test_help_says_what_a_command_does(command: str, capsys: Capture) -> None:
         (["--limit", "db-3,db-2", "--host", "db-3", "--host", "db-1"], ["db-3"]),
     ],
 )
-def test_restart_takes_a_limit_as_it_takes_hosts(
+def test_restart_treats_limit_like_host(
     words: list[str], chosen: list[str], world: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen: list[Any] = []
@@ -239,7 +244,7 @@ def test_restart_takes_a_limit_as_it_takes_hosts(
     assert seen == [(chosen, {"pending": False, "without": ()})]
 
 
-def test_restart_goes_on_without_a_proxy_as_its_hint_says(
+def test_restart_continues_without_a_proxy_as_its_hint_suggests(
     world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     seen: list[Any] = []
@@ -252,7 +257,7 @@ def test_restart_goes_on_without_a_proxy_as_its_hint_says(
     world.unreachable["proxy-2"] = HostError("proxy-2", "no route to host")
     assert run_command_line(["restart"]) == 1
     *_, hint = capsys.readouterr().err.splitlines()
-    assert hint == "hint: bring it back, or go on: --without proxy-2"
+    assert hint == "hint: bring it back, or continue with --without proxy-2"
     assert seen == []
     assert run_command_line(["restart", "--without", "proxy-2"]) == 0
     assert seen == [("proxy-2",)]
@@ -262,7 +267,7 @@ def test_restart_goes_on_without_a_proxy_as_its_hint_says(
 
 
 @pytest.mark.parametrize("away", [[], ["proxy-2"]])
-def test_every_pooler_gets_new_connections_and_one_that_does_not_is_named(
+def test_reconnect_runs_on_every_pgbouncer_and_reports_failures(
     world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture, away: list[str]
 ) -> None:
     asked = []
@@ -270,14 +275,17 @@ def test_every_pooler_gets_new_connections_and_one_that_does_not_is_named(
     def reconnect(context: object, host: Any) -> None:
         asked.append(host.name)
         if host.name in away:
-            raise HostError(host.name, "PgBouncer did not take RECONNECT")
+            raise HostError(host.name, "could not run RECONNECT on PgBouncer")
 
     monkeypatch.setattr("kbpg.services.pgbouncer.reconnect_servers", reconnect)
     assert run_command_line(["reconnect"]) == (1 if away else 0)
     assert asked == ["proxy-1", "proxy-2"]
     told = capsys.readouterr().out.splitlines()
     assert told == (
-        ["new server connections on proxy-1", "proxy-2: PgBouncer did not take RECONNECT"]
+        [
+            "replacing PgBouncer's server connections on proxy-1",
+            "proxy-2: could not run RECONNECT on PgBouncer",
+        ]
         if away
-        else ["new server connections on proxy-1, proxy-2"]
+        else ["replacing PgBouncer's server connections on proxy-1, proxy-2"]
     )

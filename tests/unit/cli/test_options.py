@@ -1,4 +1,4 @@
-"""The global options, before the command's name and after it, and what is wrong with a command line."""
+"""Global options before and after the command name, help, usage errors, and `kbpg uri`."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ def seen(monkeypatch: pytest.MonkeyPatch) -> list[Options]:
 @pytest.mark.parametrize(
     ("given", "attribute", "value"),
     [
-        (["-i", "other.yaml"], "inventory", Path("other.yaml")),
-        (["--inventory=other.yaml"], "inventory", Path("other.yaml")),
+        (["-i", "other.yaml"], "inventory_path", Path("other.yaml")),
+        (["--inventory=other.yaml"], "inventory_path", Path("other.yaml")),
         (["--limit", "a,b", "--limit", "c"], "limit", frozenset("abc")),
         (["--limit", " a , b,"], "limit", frozenset("ab")),
         (["--json"], "json", True),
@@ -48,7 +48,7 @@ def seen(monkeypatch: pytest.MonkeyPatch) -> list[Options]:
         (["--no-color"], "color", False),
     ],
 )
-def test_an_option_stands_before_and_after(
+def test_global_option_works_before_and_after_the_command(
     seen: list[Options], given: list[str], attribute: str, value: object
 ) -> None:
     assert run_command_line([*given, "plan"]) == 0
@@ -105,7 +105,7 @@ WHOLE = [
 
 
 @pytest.mark.parametrize(("path", "below"), WHOLE, ids=[" ".join(path) for path, _ in WHOLE])
-def test_what_takes_no_limit_says_so_and_its_help_is_silent(
+def test_command_without_limit_rejects_it_and_omits_it_from_help(
     path: tuple[str, ...], below: Any, capsys: Capture
 ) -> None:
     words = [param.name for param in below.params if param.param_type_name == "argument" and param.required]
@@ -113,12 +113,12 @@ def test_what_takes_no_limit_says_so_and_its_help_is_silent(
         to = ["--to", "db-1"] if path == ("failover",) else []
         assert run_command_line([*line, *to]) == 2
         first = capsys.readouterr().err.splitlines()[0]
-        assert re.fullmatch(f"error: .*{path[-1]}.* --limit", first)
+        assert re.fullmatch(f"error: {' '.join(path)} does not accept --limit(: .+)?", first)
     assert run_command_line([*path, "--help"]) == 0
     assert "--limit" not in capsys.readouterr().out
 
 
-def test_the_commands_that_take_a_limit_are_there_and_say_so(capsys: Capture) -> None:
+def test_commands_with_limit_exist_and_list_it_in_help(capsys: Capture) -> None:
     assert {" ".join(path) for path in COMMANDS} >= COMMANDS_WITH_LIMIT
     for name in sorted(COMMANDS_WITH_LIMIT):
         assert run_command_line([*name.split(), "--help"]) == 0
@@ -142,7 +142,7 @@ def test_the_commands_that_take_a_limit_are_there_and_say_so(capsys: Capture) ->
     ],
     ids=" ".join,
 )
-def test_a_wrong_command_line(
+def test_invalid_command_line(
     arguments: list[str], world: Any, capsys: Capture, snapshot: SnapshotAssertion
 ) -> None:
     assert run_command_line(arguments) == 2
@@ -151,7 +151,7 @@ def test_a_wrong_command_line(
     assert captured.out == ""
 
 
-def test_nothing_given_is_a_question(capsys: Capture) -> None:
+def test_no_arguments_prints_usage(capsys: Capture) -> None:
     assert run_command_line([]) == 2
     assert capsys.readouterr().err.startswith("Usage: kbpg")
 
@@ -195,14 +195,17 @@ def test_uri_of_a_database_and_a_role(world: Any, capsys: Capture) -> None:
     assert run_command_line(["uri", "--role", "clerk", "--show-password"]) == 2
     assert "POSTGRES_ROLE_CLERK_PASS missing" in capsys.readouterr().err
     for words, said in (
-        (["--database", "shopp"], "no database shopp, did you mean shop?\nhint: databases: keybuzz, shop"),
-        (["--role", "team"], "no role team\nhint: roles: kb_app, kb_admin, clerk"),
+        (
+            ["--database", "shopp"],
+            "unknown database shopp, did you mean shop?\nhint: databases: keybuzz, shop",
+        ),
+        (["--role", "team"], "unknown role team\nhint: roles: kb_app, kb_admin, clerk"),
     ):
         assert run_command_line(["uri", *words]) == 2
         assert said in capsys.readouterr().err
 
 
-def test_uri_never_makes_up_a_password(world: Any, capsys: Capture) -> None:
+def test_uri_never_generates_a_password(world: Any, capsys: Capture) -> None:
     Path("credentials/postgres.env").unlink()
     assert run_command_line(["uri"]) == 0
     capsys.readouterr()

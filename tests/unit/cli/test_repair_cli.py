@@ -1,4 +1,4 @@
-"""What `diagnose --repair` says before and after each repair, and to whom it listens."""
+"""`diagnose --repair`: its confirmation prompt, and its output before and after each repair."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def guide(err: io.StringIO, *, terminal: bool = True, **how: Any) -> ConsoleRepa
 
 
 @pytest.mark.parametrize(("answer", "agreed"), [("y\n", True), ("yes\n", True), ("n\n", False), ("", False)])
-def test_what_will_be_done_and_its_risk_are_said_before_the_question(
+def test_action_and_risk_are_shown_before_the_prompt(
     monkeypatch: pytest.MonkeyPatch, answer: str, agreed: bool
 ) -> None:
     err = io.StringIO()
@@ -45,28 +45,28 @@ def test_what_will_be_done_and_its_risk_are_said_before_the_question(
         "db-2: no valid checkpoint record: does not stream\n"
         "  will clone db-2 anew from db-1\n"
         "  risk: its data is removed first\n"
-        "  go ahead? [y/N] "
+        "  proceed? [y/N] "
     )
 
 
-def test_yes_is_not_asked_again() -> None:
+def test_yes_skips_the_prompt() -> None:
     err = io.StringIO()
     assert guide(err, yes=True, terminal=False).confirm_repair(FINDING, REPAIR)
-    assert "go ahead" not in err.getvalue()
+    assert "proceed" not in err.getvalue()
 
 
-def test_where_nobody_can_answer_nothing_is_done() -> None:
+def test_repair_is_declined_without_a_terminal() -> None:
     err = io.StringIO()
     assert not guide(err, terminal=False).confirm_repair(FINDING, REPAIR)
     assert "risk: its data is removed first" in err.getvalue()
 
 
-def test_a_refusal_is_shown_with_its_reason_and_the_way_by_hand() -> None:
+def test_refusal_is_shown_with_its_reason_and_hint() -> None:
     err = io.StringIO()
-    refusal = Refused("the data on db-2 is left alone: no healthy leader exists", hint="look")
+    refusal = Refused("the data on db-2 is left alone: there is no healthy primary", hint="look")
     guide(err).report_attempt(RepairAttempt(FINDING, RepairVerdict.REFUSED, error=refusal, seconds=1.2))
     assert err.getvalue() == (
-        "  refused (1 s)\n    the data on db-2 is left alone: no healthy leader exists\n    hint: look\n"
+        "  refused (1 s)\n    the data on db-2 is left alone: there is no healthy primary\n    hint: look\n"
     )
 
 
@@ -85,13 +85,13 @@ def test_a_password_in_an_error_is_masked() -> None:
     assert document["repair"]["host"] == "db-2"
 
 
-def test_the_end_counts_what_became_of_the_repairs() -> None:
+def test_summary_counts_repairs_by_outcome() -> None:
     attempts = [
         RepairAttempt(FINDING, verdict)
         for verdict in (RepairVerdict.MENDED, RepairVerdict.MENDED, RepairVerdict.REFUSED)
     ]
-    assert to_plain_text(format_repair_summary(attempts, True)) == "3 repairs: 2 mended, 1 refused\n"
-    assert "--yes goes ahead" in to_plain_text(
+    assert to_plain_text(format_repair_summary(attempts, True)) == "3 repairs: 2 fixed, 1 refused\n"
+    assert "use --yes to repair without confirmation" in to_plain_text(
         format_repair_summary([RepairAttempt(FINDING, RepairVerdict.DECLINED)], False)
     )
-    assert to_plain_text(format_repair_summary([], True)) == "nothing that kbpg can mend\n"
+    assert to_plain_text(format_repair_summary([], True)) == "nothing that kbpg can repair automatically\n"

@@ -28,7 +28,7 @@ def no_inventory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     "ground", [CopyPlacement("db-2", vacated=True, full="db-1"), CopyPlacement("db-2", full="db-1")]
 )
-def test_yes_alone_costs_no_replica(ground: CopyPlacement) -> None:
+def test_yes_alone_does_not_give_up_a_replica(ground: CopyPlacement) -> None:
     options = Options(yes=True)
     with Console(mask=str) as console, pytest.raises(Refused) as caught:
         _confirm_fewer_replicas(options, console, ground)

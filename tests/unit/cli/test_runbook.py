@@ -1,4 +1,4 @@
-"""The commands in the runbook exist, with the options that it gives them. That they work is seen on the lab."""
+"""The commands and options in the runbook exist. The lab tests verify that they work."""
 
 from __future__ import annotations
 
@@ -34,11 +34,11 @@ def test_a_command_of_the_runbook_can_be_parsed(line: str) -> None:
         context = current.make_context(name, rest, parent=context)
 
 
-def test_there_are_commands() -> None:
+def test_runbook_contains_commands() -> None:
     assert len(commands()) > 40
 
 
-def test_every_reference_leads_somewhere() -> None:
+def test_every_internal_link_has_a_target() -> None:
     text = DOCUMENT.read_text()
     titles = re.findall(r"^## (.+)$", text, re.MULTILINE)
     anchors = {re.sub(r"[^a-z0-9 -]", "", title.lower()).replace(" ", "-") for title in titles}

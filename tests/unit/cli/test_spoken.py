@@ -1,4 +1,4 @@
-"""The command line as the journal has it."""
+"""Redaction of the command line for the journal."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from kbpg.secret import mask_secret_settings
         ("", ""),
     ],
 )
-def test_what_may_be_a_secret_is_left_out(line: str, kept: str) -> None:
+def test_possible_secrets_are_redacted(line: str, kept: str) -> None:
     assert " ".join(redact_arguments(line.split())) == kept
 
 
@@ -45,7 +45,7 @@ def test_what_may_be_a_secret_is_left_out(line: str, kept: str) -> None:
         ("pg_stat_statements.track=top", None),
     ],
 )
-def test_what_is_left_out_is_masked_elsewhere_unless_it_is_a_word_like_any_other(
+def test_redacted_values_are_masked_elsewhere_unless_they_are_common_words(
     word: str, masked: str | None
 ) -> None:
     assert [secret.reveal() for secret in secrets_in_assignments([word])] == (
@@ -53,7 +53,7 @@ def test_what_is_left_out_is_masked_elsewhere_unless_it_is_a_word_like_any_other
     )
 
 
-def test_a_document_is_told_without_values_that_may_be_secrets() -> None:
+def test_possible_secrets_in_a_document_are_masked() -> None:
     parameters = {
         "archive_command": "push --token=x",
         "work_mem": "4MB",

@@ -23,13 +23,13 @@ def test_help_works_as_a_module() -> None:
     assert ended.stdout.startswith("Usage: kbpg")
 
 
-def test_what_is_set_for_psql_is_no_part_of_kbpg_s_connections() -> None:
+def test_libpq_environment_variables_are_ignored() -> None:
     """libpq itself is asked for its defaults, which the variables are, before and after the start."""
     script = (
-        "from psycopg.pq import Conninfo; from kbpg.__main__ import run\n"
+        "from psycopg.pq import Conninfo; from kbpg.__main__ import run_command_line\n"
         "def changed(): return sorted(o.envvar.decode() for o in Conninfo.get_defaults()\n"
         "                             if o.envvar and b'odd' in (o.val or b''))\n"
-        "before = changed(); code = run(['--version']); print(len(before) > 20, changed(), code)"
+        "before = changed(); code = run_command_line(['--version']); print(len(before) > 20, changed(), code)"
     )
     names = [option.envvar.decode() for option in Conninfo.get_defaults() if option.envvar]
     ended = subprocess.run(
@@ -45,7 +45,7 @@ def test_what_is_set_for_psql_is_no_part_of_kbpg_s_connections() -> None:
 
 def test_help_imports_only_what_it_needs() -> None:
     script = (
-        "import sys; from kbpg.__main__ import run; code = run(['--help'])\n"
+        "import sys; from kbpg.__main__ import run_command_line; code = run_command_line(['--help'])\n"
         f"print('imported:', [name for name in {HEAVY!r} if name in sys.modules], code)"
     )
     ended = subprocess.run(

@@ -1,6 +1,6 @@
-"""`kbpg status` against Patronis and HAProxies that answer over real HTTP on this machine.
+"""`kbpg status` against fake Patroni and HAProxy HTTP servers on loopback.
 
-There are no passwords here, so PostgreSQL, Raft and PgBouncer's console are not asked: tests/lab does that.
+Without passwords, PostgreSQL, Raft and the PgBouncer console are not queried; tests/lab covers those.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class Near(LocalHost):
         if port in WEB and self._web:
             return socket.create_connection(("127.0.0.1", self._web), timeout)
         if port in WEB or not self._opened:
-            raise ConnectionRefusedError(f"nothing answers on {self.name}:{port}")
+            raise ConnectionRefusedError(f"could not connect to {self.name}:{port}")
         ours, theirs = socket.socketpair()
         theirs.close()
         return ours
@@ -137,7 +137,9 @@ def cluster(
         ports = {name: stack.enter_context(web(paths)) for name, paths in answers.items()}
         names = [n for n in ("db-1", "db-2", "db-3", "proxy-1", "proxy-2") if n not in lost]
         hosts = {name: Near(name, ports.get(name), opened=name not in closed) for name in names}
-        unreachable = {name: Unreachable(name, "no answer from 192.0.2.9:22 within 10 s") for name in lost}
+        unreachable = {
+            name: Unreachable(name, "connection to 192.0.2.9:22 timed out after 10 s") for name in lost
+        }
 
         @contextlib.contextmanager
         def opened(options: Any, doing: str, needs: SessionRequirements, talk: object) -> Iterator[Session]:
@@ -154,15 +156,13 @@ def timeless(text: str) -> str:
     return re.sub(r"at \d\d:\d\d:\d\d", "at HH:MM:SS", text)
 
 
-def test_keys_that_others_may_read_are_told_and_no_reason_to_stop(
-    world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
-) -> None:
+def test_insecure_key_mode_is_a_warning(world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
     with cluster(monkeypatch, WHOLE, exposed={Path("credentials/pki/ca.key"): 0o640}):
         assert run_command_line(["status", "--json"]) == 0
     said = capsys.readouterr()
     assert json.loads(said.out)["leader"] == "db-1"
     assert said.err.strip() == (
-        "credentials/pki/ca.key: mode 0640: wanted 0600; kbpg diagnose says what mends it"
+        "credentials/pki/ca.key: has mode 0640, expected 0600; kbpg diagnose shows the fix"
     )
 
 
@@ -188,7 +188,7 @@ def test_a_healthy_cluster(
     assert [proxy["haproxy"] for proxy in document["proxies"]] == [True, True]
 
 
-def test_a_cluster_in_trouble(
+def test_degraded_cluster(
     world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture, snapshot: SnapshotAssertion
 ) -> None:
     answers = {"db-1": WHOLE["db-1"], "proxy-1": routes("db-2")}
@@ -197,23 +197,23 @@ def test_a_cluster_in_trouble(
     assert timeless(capsys.readouterr().out) == snapshot
 
 
-def test_two_that_say_they_lead_are_no_leader(
+def test_two_primaries_are_reported_as_no_leader(
     world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     answers = {**WHOLE, "db-2": WHOLE["db-1"]}
     with cluster(monkeypatch, answers):
         assert run_command_line(["status", "--json"]) == 1
     document = json.loads(capsys.readouterr().out)
-    assert (document["leader"], document["problem"]) == (None, "db-1 and db-2 say that they lead")
+    assert (document["leader"], document["problem"]) == (None, "db-1 and db-2 each claim to be the primary")
 
 
-def test_no_leader(world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
+def test_no_primary(world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
     with cluster(monkeypatch, {"db-2": WHOLE["db-2"]}):
         assert run_command_line(["status"]) == 1
-    assert capsys.readouterr().out.startswith("down: no leader; db-1 did not answer")
+    assert capsys.readouterr().out.startswith("down: there is no primary; db-1 is not responding")
 
 
-def test_a_leader_that_is_slow_is_not_down(
+def test_slow_primary_is_not_reported_as_down(
     clock: Clock, world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     with cluster(monkeypatch, WHOLE) as hosts:
@@ -222,11 +222,11 @@ def test_a_leader_that_is_slow_is_not_down(
             clock.block()
             raise TimeoutError
 
-        monkeypatch.setattr(hosts["db-1"], "dial", slow)
+        monkeypatch.setattr(hosts["db-1"], "open_tcp", slow)
         assert run_command_line(["status"]) == 0
     first = capsys.readouterr().out.splitlines()[0]
     assert first.startswith(
-        "degraded: others say that db-1 leads, 2 of 2 replicas stream; db-1 did not answer"
+        "degraded: db-1 is reported as the primary, 2 of 2 replicas streaming; db-1 is not responding"
     )
 
 
@@ -253,19 +253,19 @@ def interrupt_after(count: int, monkeypatch: pytest.MonkeyPatch) -> list[float]:
         (["--no-color", "--watch"], 2),
     ],
 )
-def test_a_watch_prints_a_block_each_time_until_it_is_interrupted(
+def test_watch_prints_each_refresh_until_interrupted(
     words: list[str], seconds: float, world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     pauses = interrupt_after(2, monkeypatch)
     with cluster(monkeypatch, WHOLE):
         assert run_command_line(["status", *words]) == 0
     out = capsys.readouterr()
-    assert out.out.count("healthy: db-1 leads") == 2
+    assert out.out.count("healthy: db-1 is the primary") == 2
     assert (len(pauses), out.err) == (2, "")
     assert all(0 <= pause <= seconds for pause in pauses)
 
 
-def test_a_watch_in_json_is_a_document_a_line(
+def test_json_watch_prints_one_document_per_line(
     world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     interrupt_after(3, monkeypatch)
@@ -275,7 +275,9 @@ def test_a_watch_in_json_is_a_document_a_line(
     assert [document["status"] for document in documents] == ["healthy"] * 3
 
 
-def test_a_watch_outlives_a_host(world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
+def test_watch_reconnects_to_a_lost_host(
+    world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
     back = threading.Event()
     with cluster(monkeypatch, WHOLE) as hosts:
         new = Near("db-3", hosts["db-3"]._web)
@@ -300,8 +302,10 @@ def test_a_watch_outlives_a_host(world: Any, monkeypatch: pytest.MonkeyPatch, ca
     assert not new.alive  # closed when the watch ended
 
 
-@pytest.mark.parametrize(("watch", "said"), [([], "</time>, once"), (["--watch"], 'data-limit="16"')])
-def test_a_page_in_a_file_is_old_some_time_after_the_last_refresh_of_a_watch(
+@pytest.mark.parametrize(
+    ("watch", "said"), [([], "</time>, not refreshed"), (["--watch"], 'data-limit="16"')]
+)
+def test_html_page_expires_only_with_watch(
     watch: list[str], said: str, world: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     interrupt_after(1, monkeypatch)
@@ -312,7 +316,7 @@ def test_a_page_in_a_file_is_old_some_time_after_the_last_refresh_of_a_watch(
     assert ("<script>" in page) is bool(watch)
 
 
-def test_a_served_page_is_that_of_now_until_ctrl_c(
+def test_served_page_is_cached_for_the_refresh_interval(
     world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     pages = list[str]()
@@ -326,19 +330,19 @@ def test_a_served_page_is_that_of_now_until_ctrl_c(
     with cluster(monkeypatch, WHOLE):
         assert run_command_line(["status", "--serve", "--watch", "60"]) == 0
     assert "http://127.0.0.1:8480/" in capsys.readouterr().out
-    assert "Healthy: db-1 leads" in pages[0]
+    assert "Healthy: db-1 is the primary" in pages[0]
     assert '<meta http-equiv="refresh" content="60">' in pages[0]
     assert pages[1] is pages[0]  # nobody is asked more often than that
 
 
 @pytest.mark.parametrize("more", [["--json"], ["--html", "x.html"]])
-def test_a_served_page_is_all_there_is(more: list[str], world: Any, capsys: Capture) -> None:
+def test_serve_rejects_json_and_html(more: list[str], world: Any, capsys: Capture) -> None:
     assert run_command_line(["status", "--serve", *more]) == 2
-    assert f"--serve goes without {more[0]}" in capsys.readouterr().err
+    assert f"--serve cannot be combined with {more[0]}" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("words", [["--watch", "0"], ["--watch=often"], ["--serve", "99999"]])
-def test_a_watch_without_sense(words: list[str], world: Any, capsys: Capture) -> None:
+def test_invalid_watch_or_serve_value_is_rejected(words: list[str], world: Any, capsys: Capture) -> None:
     assert run_command_line(["status", *words]) == 2
     assert words[0].partition("=")[0] in capsys.readouterr().err
 
@@ -351,7 +355,7 @@ def test_a_watch_without_sense(words: list[str], world: Any, capsys: Capture) ->
         ("nonsense\n", "credentials/postgres.env:1: "),
     ],
 )
-def test_credentials_that_cannot_be_used_are_refused_before_any_connection(
+def test_unusable_credentials_are_rejected_before_connecting(
     words: list[str],
     text: str | None,
     said: str,

@@ -1,4 +1,4 @@
-"""The status screen: whole screens of standings that clusters really get into, and what is said of them."""
+"""The status screen and its headline, for realistic cluster states."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from kbpg.health.status import (
 
 # Noon wherever the test runs
 NOON = datetime(2026, 11, 23, 12, 0, 0).astimezone()
-LOST = "no answer from 10.0.0.122:22 within 2.5 s"
+LOST = "connection to 10.0.0.122:22 timed out after 2.5 s"
 
 
 def leader(name: str = "db-master-01", address: str = "10.0.0.120", **more: Any) -> MemberStatus:
@@ -81,10 +81,10 @@ HEALTHY = ClusterStatus(
     paused=False,
     endpoints=Endpoints(("10.0.0.11", "10.0.0.12"), 6432, 5432, 5433),
     predicted=(
-        DowntimePrediction("postgresql-crash", "PostgreSQL crashes on the leader", 0.55, 5.25, 1.75),
-        DowntimePrediction("leader-power-cut", "the leader's host loses power", 18.55, 25.75, 21.9),
+        DowntimePrediction("postgresql-crash", "PostgreSQL crashes on the primary", 0.55, 5.25, 1.75),
+        DowntimePrediction("leader-power-cut", "the primary's host loses power", 18.55, 25.75, 21.9),
         DowntimePrediction(
-            "leader-network-cut", "the leader's host is cut off the network", 18.55, 25.75, 21.9
+            "leader-network-cut", "the primary's host is cut off from the network", 18.55, 25.75, 21.9
         ),
         DowntimePrediction("switchover", "planned switchover", 1.55, 10.25, 1.85),
     ),
@@ -92,7 +92,7 @@ HEALTHY = ClusterStatus(
 GONE = replace(
     HEALTHY,
     leader=None,
-    problem="no node says that it leads",
+    problem="no node claims to be the primary",
     members=(
         unreachable(leader()),
         replica(1, lag_bytes=None, lag_seconds=None, sync=None),
@@ -119,7 +119,7 @@ POOL_PAUSED = replace(HEALTHY, proxies=(proxy(1, paused=True), proxy(2)))
 TWO = replace(
     HEALTHY,
     leader=None,
-    problem="db-master-01 and db-slave-01 say that they lead",
+    problem="db-master-01 and db-slave-01 each claim to be the primary",
     members=(leader(), leader("db-slave-01", "10.0.0.121", timeline=4), replica(2)),
     proxies=(proxy(1), proxy(2, routes_to=("db-master-01", "db-slave-01"))),
     rpo_zero=None,
@@ -140,7 +140,7 @@ BARE = ClusterStatus(
     "keybuzz",
     NOON,
     None,
-    "Patroni answered on no host",
+    "Patroni is not responding on any host",
     tuple(unreachable(member) for member in HEALTHY.members),
     tuple(ProxyStatus(each.name, each.address, None, None, problem=LOST) for each in HEALTHY.proxies),
 )
@@ -189,18 +189,25 @@ def test_long_names_and_addresses_fit_too() -> None:
     assert any("streaming" in line.text for line in shown)
 
 
-def test_the_first_line_says_how_it_stands_in_words() -> None:
+def test_headline_summarizes_the_cluster_state() -> None:
     first = {name: format_status_screen(status)[0].text for name, (status, _) in ALL.items()}
-    assert first["healthy"] == "healthy: db-master-01 leads, 2 of 2 replicas stream, RPO 0"
-    assert first["leader-gone"] == "down: no leader; db-master-01 unreachable"
-    assert first["two-leaders"].startswith("down: two leaders, db-master-01 and db-slave-01 say")
+    assert first["healthy"] == "healthy: db-master-01 is the primary, 2 of 2 replicas streaming, RPO 0"
+    assert first["leader-gone"] == "down: there is no primary; db-master-01 unreachable"
+    assert first["two-leaders"].startswith("down: two primaries, db-master-01 and db-slave-01 each claim")
     assert first["pgbouncer-paused"].endswith("; PgBouncer on haproxy-01 is paused")
 
 
-def test_more_problems_than_there_is_room_for_are_counted() -> None:
+@pytest.mark.parametrize(("count", "ending"), [(1, "; 1 problem"), (2, "; 2 problems")])
+def test_headline_counts_problems_whose_titles_do_not_fit(count: int, ending: str) -> None:
+    paused = tuple(replace(proxy(n, paused=True), name=f"haproxy-{n}-{'x' * 40}") for n in range(count))
+    status = replace(HEALTHY, proxies=paused)
+    assert format_status_screen(status)[0].text == f"degraded: {status.summary}{ending}"
+
+
+def test_problems_that_do_not_fit_on_the_screen_are_counted() -> None:
     members = tuple(unreachable(replace(replica(1), name=f"db-{n:02d}")) for n in range(40))
     shown = [line.text for line in format_status_screen(replace(HEALTHY, members=(leader(), *members)))]
-    assert sum("unreachable: no answer" in text for text in shown) == 1
+    assert sum("unreachable: connection to" in text for text in shown) == 1
     assert "and 40 more" in shown  # commits wait, too: nobody streams
     assert shown[-1].startswith("hint: kbpg diagnose")
 
@@ -216,9 +223,9 @@ def test_more_problems_than_there_is_room_for_are_counted() -> None:
         (replica(2, lag_bytes=None, lag_seconds=None), False),
     ],
 )
-def test_when_a_replica_lags(member: MemberStatus, lags: bool) -> None:
+def test_replica_lag_thresholds(member: MemberStatus, lags: bool) -> None:
     status = replace(HEALTHY, members=(leader(), replica(1), member))
-    assert [problem.title for problem in status.problems] == (["db-slave-02 lags"] if lags else [])
+    assert [problem.title for problem in status.problems] == (["db-slave-02 is lagging"] if lags else [])
 
 
 @pytest.mark.parametrize(
@@ -232,44 +239,48 @@ def test_when_a_replica_lags(member: MemberStatus, lags: bool) -> None:
         (3 * 1024**4, 60.0, "3.0 TB, 1 min"),
     ],
 )
-def test_how_far_behind(lag_bytes: int | None, lag_seconds: float | None, text: str) -> None:
+def test_replication_lag_format(lag_bytes: int | None, lag_seconds: float | None, text: str) -> None:
     assert format_replication_lag(replica(1, lag_bytes=lag_bytes, lag_seconds=lag_seconds)) == text
 
 
-def test_an_asynchronous_cluster_is_healthy_and_says_what_it_may_lose() -> None:
+def test_asynchronous_cluster_is_healthy_and_reports_nonzero_rpo() -> None:
     status = replace(HEALTHY, synchronous=False, rpo_zero=False)
     assert status.verdict is ClusterVerdict.HEALTHY
-    assert status.summary == "db-master-01 leads, 2 of 2 replicas stream, RPO not 0"
+    assert status.summary == "db-master-01 is the primary, 2 of 2 replicas streaming, RPO not 0"
 
 
-def test_commits_that_wait_for_nobody_and_for_somebody_who_is_not_there() -> None:
+def test_missing_synchronous_standby_blocks_commits_or_raises_rpo() -> None:
     alone = replace(HEALTHY, members=(leader(), replica(1, sync=False), replica(2, sync=False)))
-    assert [problem.title for problem in alone.problems] == ["commits wait"]
+    assert [problem.title for problem in alone.problems] == ["commits are blocked"]
     unsafe = replace(alone, rpo_zero=False)
     assert [problem.title for problem in unsafe.problems] == ["RPO is not 0"]
 
 
-def test_a_leader_that_lets_kbpg_ask_nothing_still_serves() -> None:
+def test_primary_that_rejects_kbpg_login_still_accepts_writes() -> None:
     refusing = leader(read_only=None, postgresql=None, refused="password authentication failed")
     status = replace(HEALTHY, members=(refusing, *HEALTHY.members[1:]))
     assert status.accepts_writes
-    assert [problem.title for problem in status.problems] == ["PostgreSQL on db-master-01 refuses kbpg"]
+    assert [problem.title for problem in status.problems] == [
+        "PostgreSQL on db-master-01 rejects kbpg's login"
+    ]
 
 
-def test_a_leader_whose_postgresql_is_silent_does_not_serve() -> None:
+def test_primary_with_unresponsive_postgresql_is_down() -> None:
     status = replace(HEALTHY, members=(leader(answers=False), *HEALTHY.members[1:]))
     assert status.verdict is ClusterVerdict.DOWN
-    assert "leads but does not serve, its PostgreSQL does not answer" in format_status_screen(status)[0].text
+    headline = format_status_screen(status)[0].text
+    assert "is the primary but does not accept writes, PostgreSQL is not responding" in headline
+    assert not headline.endswith("…")
 
 
-def test_who_is_late_may_lead_unless_haproxy_knows_better() -> None:
-    late = MemberStatus("db-master-01", "10.0.0.120", "unknown", "late", problem="no answer within 2 s")
-    silent = tuple(proxy(n, routes_to=None, haproxy_problem="no answer within 2 s") for n in (1, 2))
+def test_slow_node_may_be_the_primary_unless_haproxy_rules_it_out() -> None:
+    late = MemberStatus("db-master-01", "10.0.0.120", "unknown", "late", problem="no response within 2 s")
+    silent = tuple(proxy(n, routes_to=None, haproxy_problem="no response within 2 s") for n in (1, 2))
     status = replace(GONE, members=(late, *GONE.members[1:]), proxies=silent)
     assert status.verdict is ClusterVerdict.UNKNOWN
     assert not status.accepts_writes
     assert format_status_screen(status)[0].text.startswith(
-        "unknown: nobody who answered leads; db-master-01 did not answer"
+        "unknown: none of the responding nodes is the primary; db-master-01 is not responding"
     )
     assert replace(status, proxies=GONE.proxies).verdict is ClusterVerdict.DOWN
     refuses = replace(late, state="no answer")
@@ -282,7 +293,7 @@ def test_the_document_is_plain_json_with_the_documented_keys() -> None:
     assert found["problems"] == [
         {
             "title": "PgBouncer on haproxy-01 is paused",
-            "detail": "clients wait until RESUME on its console",
+            "detail": "clients wait until RESUME is run on its admin console",
         }
     ]
     assert found["members"][1]["lag_seconds"] == 0.0
@@ -299,12 +310,12 @@ def test_the_document_is_plain_json_with_the_documented_keys() -> None:
             "primary",
             "db-slave-01, db-slave-02; haproxy-02: db-slave-01",
         ),
-        (((), ()), "primary", "the leader, no replica is fit to"),
-        (((), ()), "none", "nobody"),
+        (((), ()), "primary", "the primary (no replica available)"),
+        (((), ()), "none", "no replica available"),
         ((("db-slave-01",), None), "none", "db-slave-01"),
     ],
 )
-def test_the_screen_says_who_serves_reads(
+def test_screen_shows_which_nodes_serve_reads(
     reads: tuple[tuple[str, ...] | None, ...], fallback: str, line: str
 ) -> None:
     proxies = tuple(proxy(number, reads_from=nodes) for number, nodes in enumerate(reads, 1))

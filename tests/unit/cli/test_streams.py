@@ -1,4 +1,4 @@
-"""Standard streams that are closed, full, or speak another encoding than UTF-8."""
+"""Standard streams that are closed, full, or use an encoding other than UTF-8."""
 
 from __future__ import annotations
 
@@ -49,16 +49,14 @@ def test_an_error_with_all_streams_closed_keeps_its_exit_code(kbpg: Kbpg) -> Non
 
 @pytest.mark.parametrize("unbuffered", ["", "1"])
 @pytest.mark.parametrize("words", ["--help", "inventory check", "inventory schema", "uri", "plan --help"])
-def test_a_full_disk_behind_standard_output_is_said_in_one_line(
-    kbpg: Kbpg, words: str, unbuffered: str
-) -> None:
+def test_full_disk_on_standard_output_is_a_one_line_error(kbpg: Kbpg, words: str, unbuffered: str) -> None:
     ended = kbpg(f"{{}} {words} >/dev/full", PYTHONUNBUFFERED=unbuffered)
-    assert ended.stderr == b"error: cannot write standard output: no space left on device\n"
+    assert ended.stderr == b"error: could not write to standard output: no space left on device\n"
     assert ended.returncode == 1
     assert not Path(".kbpg").exists()
 
 
-def test_other_errors_of_the_system_are_still_defects(
+def test_other_os_errors_are_still_internal_errors(
     world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     def plan(options: Any, steps: Any) -> int:
@@ -79,7 +77,7 @@ def test_text_is_printed_in_any_encoding(kbpg: Kbpg) -> None:
 @pytest.mark.parametrize(
     "words", ["credentials show --show-passwords", "--json credentials show --show-passwords"]
 )
-def test_a_password_is_printed_as_it_is_or_not_at_all(kbpg: Kbpg, words: str) -> None:
+def test_password_is_printed_exactly_or_not_at_all(kbpg: Kbpg, words: str) -> None:
     file = Path("credentials/postgres.env")
     file.write_text(file.read_text().replace(f"{PASSWORD}-b", f"{PASSWORD}-ż"))
     ended = kbpg(f"{{}} {words}", PYTHONIOENCODING="utf-8", LC_ALL="C.UTF-8")
@@ -87,7 +85,7 @@ def test_a_password_is_printed_as_it_is_or_not_at_all(kbpg: Kbpg, words: str) ->
     ended = kbpg(f"{{}} {words}", PYTHONIOENCODING="latin-1", LC_ALL="C.UTF-8")
     assert ended.returncode == 1
     assert ended.stderr.decode().splitlines() == [
-        "error: it has a character that iso8859-1 cannot write",
+        "error: the output contains a character that cannot be encoded as iso8859-1",
         "hint: run it again with PYTHONIOENCODING=utf-8",
     ]
     assert f"{PASSWORD}-?".encode() not in ended.stdout

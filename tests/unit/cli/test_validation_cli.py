@@ -59,13 +59,13 @@ def away(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[Any]:
     return opened
 
 
-def test_a_cluster_that_is_away_fails_with_a_report(away: list[Any], capsys: Capture) -> None:
+def test_unreachable_cluster_fails_with_a_report(away: list[Any], capsys: Capture) -> None:
     assert run_command_line(["validate", "--report", "out/today"]) == 1
     captured = capsys.readouterr()
-    assert "✗ leader elected and active" in captured.out
+    assert "✗ primary elected and active" in captured.out
     assert "– write through 6432" in captured.out
     assert "✓ credentials file complete, 0600" in captured.out
-    assert captured.out.splitlines()[-1] == "hint: kbpg diagnose names the cause and what mends it"
+    assert captured.out.splitlines()[-1] == "hint: kbpg diagnose shows the cause and the fix"
     written = ["junit.xml", "report.html", "report.json", "report.md"]
     assert sorted(path.name for path in Path("out/today").iterdir()) == written
     for path in Path("out/today").iterdir():
@@ -75,7 +75,7 @@ def test_a_cluster_that_is_away_fails_with_a_report(away: list[Any], capsys: Cap
     assert away == [("validate", READ_FOR_DIAGNOSIS, None)]
 
 
-def test_json_is_the_whole_of_standard_output(away: list[Any], capsys: Capture) -> None:
+def test_json_document_is_the_only_standard_output(away: list[Any], capsys: Capture) -> None:
     assert run_command_line(["validate", "--json", "--report", "out"]) == 1
     found = json.loads(capsys.readouterr().out)
     assert found["passed"] is False
@@ -95,7 +95,7 @@ def reported(monkeypatch: pytest.MonkeyPatch, seen: World) -> dict[str, float]:
 
 
 @pytest.mark.usefixtures("away")
-def test_what_drills_of_this_cluster_measured_is_in_the_report(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_drill_measurements_of_this_cluster_are_in_the_report(monkeypatch: pytest.MonkeyPatch) -> None:
     save_measurements(Path(".kbpg"), load("inventory.yaml"), SYSTEM_ID, [SWITCHED])
     assert reported(monkeypatch, world()) == {"switchover": 2.4}
 
@@ -125,7 +125,7 @@ def leader_says_nothing_of_it(cluster: World) -> None:
 @pytest.mark.parametrize(
     "changed", [built_anew, without_leader, two_leaders, leader_away, leader_says_nothing_of_it]
 )
-def test_what_may_be_another_cluster_s_is_not_in_it(
+def test_measurements_that_may_belong_to_another_cluster_are_omitted(
     monkeypatch: pytest.MonkeyPatch, changed: Callable[[World], None]
 ) -> None:
     save_measurements(Path(".kbpg"), load("inventory.yaml"), SYSTEM_ID, [SWITCHED])
@@ -137,11 +137,11 @@ def test_what_may_be_another_cluster_s_is_not_in_it(
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        (["--limit", "db-1"], "validate is about the whole cluster"),
+        (["--limit", "db-1"], "validate does not accept --limit: it applies to the whole cluster"),
         (["--report", "inventory.yaml"], "inventory.yaml: file exists"),
     ],
 )
-def test_what_makes_no_sense_is_refused_before_anything_is_opened(
+def test_invalid_arguments_are_rejected_before_connecting(
     away: list[Any], capsys: Capture, arguments: list[str], words: str
 ) -> None:
     assert run_command_line(["validate", *arguments]) == 2
@@ -149,13 +149,13 @@ def test_what_makes_no_sense_is_refused_before_anything_is_opened(
     assert away == []
 
 
-def test_without_credentials_nothing_is_tried(away: list[Any], capsys: Capture) -> None:
+def test_missing_credentials_are_rejected(away: list[Any], capsys: Capture) -> None:
     Path("credentials/postgres.env").unlink()
     assert run_command_line(["validate"]) == 2
     assert "no such file" in capsys.readouterr().err
 
 
-def test_a_healthy_cluster_reads_in_groups() -> None:
+def test_results_are_printed_in_groups() -> None:
     lines = format_results(document(), [Path("out/report.md")])
     text = to_plain_text(lines)
     groups = ["Cluster", "Database", "HAProxy", "PgBouncer", "Access", "Encryption", "Live tests"]
@@ -166,7 +166,7 @@ def test_a_healthy_cluster_reads_in_groups() -> None:
     assert not [line for line in lines if line.style is Style.BAD]
 
 
-def test_what_failed_comes_with_its_evidence() -> None:
+def test_failed_check_shows_its_evidence() -> None:
     broken = world()
     broken.stop("db-3", "patroni")
     lines = to_plain_text(format_results(document(broken), [])).splitlines()

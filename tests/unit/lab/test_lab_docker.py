@@ -1,4 +1,4 @@
-"""What the lab asks Docker for, and what it reads from its answers."""
+"""The lab's Docker commands, and how their output is parsed."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_a_host_is_run_with_its_name_address_and_labels() -> None:
     ]  # fmt: skip
 
 
-def test_without_privileges_a_host_cannot_set_the_machine_s_clock() -> None:
+def test_unprivileged_host_cannot_set_the_system_clock() -> None:
     arguments = capability_arguments("2")
     assert "--cap-add=SYS_ADMIN" in arguments
     assert "--security-opt=systempaths=unconfined" in arguments
@@ -50,18 +50,18 @@ def test_without_privileges_a_host_cannot_set_the_machine_s_clock() -> None:
 
 
 @pytest.mark.parametrize(("version", "mounted"), [("1", True), ("2", False)])
-def test_control_groups_are_mounted_where_they_are_v1(version: str, mounted: bool) -> None:
+def test_cgroups_are_mounted_only_for_v1(version: str, mounted: bool) -> None:
     assert ("--volume=/sys/fs/cgroup:/sys/fs/cgroup:rw" in capability_arguments(version)) is mounted
 
 
-def test_a_build_leaves_no_container_behind_and_passes_what_it_is_given() -> None:
+def test_build_removes_containers_and_passes_its_arguments() -> None:
     assert build_arguments(Path("c"), Path("c/D"), "tag", {"A": "1"}, {"l": "x"}, "host") == [
         "build", "--quiet", "--force-rm", "--tag", "tag", "--file", "c/D",
         "--network", "host", "--build-arg", "A=1", "--label", "l=x", "c",
     ]  # fmt: skip
 
 
-def test_a_network_says_whose_it_is_and_who_runs_on_it() -> None:
+def test_network_has_its_lab_subnet_and_running_hosts() -> None:
     network = parse_network(SAID)
     assert (network.lab, network.directory) == ("abc", "/home/me/.lab")
     assert network.subnet == IPv4Network("172.29.77.0/24")
@@ -74,16 +74,14 @@ def test_a_network_without_running_hosts(containers: Any) -> None:
 
 
 @pytest.mark.parametrize("labels", [{}, None, {"other": "x"}])
-def test_a_network_of_that_name_from_somebody_else_is_left_alone(labels: Any) -> None:
-    with pytest.raises(Refused, match=r"kbpg-lab was not made by `kbpg lab up`"):
+def test_foreign_network_with_the_same_name_is_refused(labels: Any) -> None:
+    with pytest.raises(Refused, match=r"kbpg-lab was not created by `kbpg lab up`"):
         parse_network({**SAID, "Labels": labels})
 
 
-def test_without_a_docker_command_the_error_says_what_to_do(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_missing_docker_command_has_a_hint(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(DockerError, match="no docker command") as caught:
+    with pytest.raises(DockerError, match="the docker command was not found") as caught:
         inspect("network", "kbpg-lab")
     assert caught.value.hint is not None
 
@@ -95,9 +93,7 @@ def _docker_that(directory: Path, says: str, exit_code: int, monkeypatch: pytest
     monkeypatch.setenv("PATH", f"{directory}:/bin:/usr/bin")
 
 
-def test_what_docker_answers_about_missing_objects_is_no_error(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_inspect_ignores_missing_objects(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     says = """echo '[{"Name": "a"}]'; echo 'Error response from daemon: network b not found' >&2"""
     _docker_that(tmp_path, says, 1, monkeypatch)
     assert inspect("network", "a", "b") == [{"Name": "a"}]
@@ -110,17 +106,17 @@ def test_what_docker_answers_about_missing_objects_is_no_error(
         "permission denied while trying to connect to the Docker daemon socket",
     ],
 )
-def test_a_daemon_that_does_not_answer_is_named(
+def test_unreachable_daemon_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, message: str
 ) -> None:
     _docker_that(tmp_path, f"echo '{message}' >&2", 1, monkeypatch)
-    with pytest.raises(DockerError, match="no Docker daemon answers") as caught:
+    with pytest.raises(DockerError, match="could not connect to the Docker daemon") as caught:
         docker("ps")
     assert caught.value.detail == (message,)
     assert caught.value.hint is not None
 
 
-def test_a_docker_that_hangs_runs_into_its_deadline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hanging_docker_command_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     _docker_that(tmp_path, "exec sleep 30", 0, monkeypatch)
-    with pytest.raises(DockerError, match=r"`docker ps` took longer than 0.3 s"):
+    with pytest.raises(DockerError, match=r"`docker ps` timed out after 0.3 s"):
         docker("ps", timeout=0.3)

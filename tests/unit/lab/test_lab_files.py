@@ -27,7 +27,7 @@ FULL = BuildSettings(
 )
 
 
-def test_the_inventory_has_the_five_hosts_and_what_sharing_a_machine_asks_for() -> None:
+def test_inventory_has_five_hosts_and_settings_for_a_shared_machine() -> None:
     assert yaml.safe_load(render_inventory(HOSTS, PLAIN)) == {
         "cluster": {"name": "keybuzz", "database": "keybuzz"},
         "credentials": "credentials/postgres.env",
@@ -49,7 +49,7 @@ def test_the_inventory_has_the_five_hosts_and_what_sharing_a_machine_asks_for() 
     }
 
 
-def test_build_settings_survive_the_way_through_yaml() -> None:
+def test_build_settings_round_trip_through_yaml() -> None:
     assert yaml.safe_load(render_inventory(HOSTS, FULL))["build"] == {
         "network": "host",
         "ca_bundle": "/etc/ssl/own: #1.pem",
@@ -71,7 +71,7 @@ def test_known_hosts_name_addresses_and_drop_comments() -> None:
     )
 
 
-def test_a_key_is_made_once_and_is_private(tmp_path: Path) -> None:
+def test_ssh_key_is_created_once_and_is_private(tmp_path: Path) -> None:
     line = ensure_ssh_key(tmp_path)
     private = tmp_path / "id_ed25519"
     key = paramiko.Ed25519Key.from_private_key_file(str(private))
@@ -82,7 +82,7 @@ def test_a_key_is_made_once_and_is_private(tmp_path: Path) -> None:
     assert private.read_bytes() == before
 
 
-def test_a_file_is_replaced_whole_with_its_mode(tmp_path: Path) -> None:
+def test_file_is_replaced_atomically_with_its_mode(tmp_path: Path) -> None:
     target = tmp_path / "known_hosts"
     target.write_text("old")
     target.chmod(0o644)
@@ -92,7 +92,7 @@ def test_a_file_is_replaced_whole_with_its_mode(tmp_path: Path) -> None:
     assert [file.name for file in tmp_path.iterdir()] == ["known_hosts"]
 
 
-def test_down_keeps_the_key_and_removes_what_is_untrue(tmp_path: Path) -> None:
+def test_down_keeps_the_key_and_removes_stale_files(tmp_path: Path) -> None:
     ensure_ssh_key(tmp_path)
     (tmp_path / "credentials").mkdir()
     for name in ("inventory.yaml", "known_hosts", "credentials/postgres.env"):
@@ -102,7 +102,7 @@ def test_down_keeps_the_key_and_removes_what_is_untrue(tmp_path: Path) -> None:
     remove_inventory_and_credentials(tmp_path)
 
 
-def test_ssh_uses_the_lab_s_key_and_host_keys_alone() -> None:
+def test_ssh_uses_only_the_lab_key_and_known_hosts() -> None:
     assert ssh_arguments(Path(".lab"), "172.29.77.11", ["docker", "ps"]) == [
         "ssh", "-i", ".lab/id_ed25519", "-o", "IdentitiesOnly=yes",
         "-o", "UserKnownHostsFile=.lab/known_hosts", "-o", "StrictHostKeyChecking=yes",

@@ -38,7 +38,7 @@ def test_only_certificates_that_debian_does_not_trust_are_added(
     assert [file.read_text() for file in (tmp_path / "added").iterdir()] == [TWO]
 
 
-def test_a_stand_in_says_what_it_is_and_what_is_in_it() -> None:
+def test_stand_in_labels_mark_the_image_and_list_its_versions() -> None:
     assert stand_in_labels({"postgresql": "16.11"}) == {
         "kbpg.stand-in": "1",
         "kbpg.stand-in.postgresql": "16.11",
@@ -82,14 +82,14 @@ def test_templates_are_found() -> None:
     }
 
 
-def test_a_failing_program_is_named_with_its_last_words() -> None:
+def test_failed_command_is_reported_with_its_standard_error() -> None:
     with pytest.raises(
-        KbpgError, match="`sh -c echo out; echo why >&2; exit 3` ended with exit code 3"
+        KbpgError, match="`sh -c echo out; echo why >&2; exit 3` failed with exit code 3"
     ) as caught:
         run_command(["sh", "-c", "echo out; echo why >&2; exit 3"])
     assert caught.value.detail == ("why",)
 
 
-def test_a_missing_program_is_named() -> None:
-    with pytest.raises(KbpgError, match="`kbpg-no-such-program` did not run"):
+def test_missing_command_is_reported() -> None:
+    with pytest.raises(KbpgError, match="could not run `kbpg-no-such-program`"):
         run_command(["kbpg-no-such-program"])
