@@ -102,7 +102,7 @@ postgresql:
   # Connections PostgreSQL accepts, such as 200, 25 or more; null: computed from PgBouncer's pools.
   #max_connections: null
   # Settings that override what kbpg computes, such as {work_mem: 32MB, jit: off}. Settings that Patroni or kbpg
-  # manage are rejected, with the reason. To log neither connections nor DDL (SECURITY.md), use
+  # manage are rejected, with the reason. To log neither connections nor DDL (docs/security.md), use
   # {log_connections: off, log_disconnections: off, log_statement: none}.
   #parameters: {}
   # Directories on the db hosts to mount into PostgreSQL's container at the same path, such as [/srv/backup]: for
