@@ -1,4 +1,4 @@
-"""Which clusters that kbpg did not start are taken over: each doubt keeps the run from changing anything."""
+"""Checks that must pass before kbpg adopts a cluster that it did not create."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ MOUNT = "/opt/keybuzz/postgres/data"
 def doubts(world: World, host: str = "db-2", rules: Any = ()) -> list[str]:
     facts: Facts = world.snapshot().facts
     proof = AdoptionCheck(world.context, facts)
-    hba = next(f for f in proof.required_facts() if isinstance(f, RowsFact) and f.name == "who may connect")
+    hba = next(f for f in proof.required_facts() if isinstance(f, RowsFact) and f.name == "pg_hba.conf rules")
     if rules:
         for name in world.context.db_names:
             world.answers[name][hba.key] = rules
@@ -50,7 +50,7 @@ def unowned() -> World:
     return world
 
 
-def test_a_cluster_that_is_the_inventorys_leaves_no_doubt() -> None:
+def test_matching_cluster_has_no_obstacles() -> None:
     world = unowned()
     assert [doubts(world, host) for host in world.context.db_names] == [[], [], []]
 
@@ -106,7 +106,7 @@ def away(world: World) -> None:
 
 
 def other_raft_password(world: World) -> None:
-    world.silence("db-3", world.ask.raft, "Raft on port 7000 speaks with another password")
+    world.silence("db-3", world.ask.raft, "Raft on port 7000 uses another password")
 
 
 def other_member(world: World) -> None:
@@ -133,25 +133,25 @@ def leaderless(world: World) -> None:
 @pytest.mark.parametrize(
     ("damage", "said"),
     [
-        (other_system, "and the data here is of 999"),
-        (other_owner, "the data belongs to 70:70: wanted 999:999"),
-        (other_name, "Patroni calls this node pg2, and the inventory db-2"),
-        (other_scope, "Patroni's scope is batman, and cluster.name is test"),
-        (other_container, "no container is called patroni; `docker rename NAME patroni` restarts nothing"),
-        (other_mount, f"its container patroni does not mount {MOUNT}"),
-        (old_copy, f"its PostgreSQL runs on {MOUNT}/main: wanted {MOUNT}/pgdata"),
-        (old_log, "there are files in /opt/keybuzz/postgres/raft, and its container does not use them"),
-        (bridged, "its container patroni has the network `bridge`: wanted the host's"),
-        (away, "db-3 does not stream from db-1, which leads"),
-        (other_raft_password, "db-3: Raft on port 7000 speaks with another password (the credentials"),
-        (other_member, "db-1: the members of Raft are "),
-        (other_superuser_password, "db-1 does not let kb_admin in with the credentials file's password"),
-        (other_app_password, "POSTGRES_APP_PASS of the credentials file is not kb_app's password"),
-        (md5, "replicator: their passwords are stored as MD5"),
-        (leaderless, "no node that can be asked leads it"),
+        (other_system, "but the data directory here does not match: 999"),
+        (other_owner, "the data directory is owned by 70:70; kbpg's image needs all its files owned by 999:999"),
+        (other_name, "Patroni's node name is pg2, but the inventory has db-2"),
+        (other_scope, "Patroni's scope is batman, but cluster.name is test"),
+        (other_container, "no container is named patroni; `docker rename NAME patroni` needs no restart"),
+        (other_mount, f"container patroni does not mount {MOUNT}"),
+        (old_copy, f"PostgreSQL must use the data directory {MOUNT}/pgdata; found: {MOUNT}/main"),
+        (old_log, "/opt/keybuzz/postgres/raft contains files that the container does not use"),
+        (bridged, "container patroni uses network mode `bridge`, expected `host`"),
+        (away, "db-3 is not streaming from the primary db-1"),
+        (other_raft_password, "db-3: Raft on port 7000 uses another password (RAFT_PASS in the credentials"),
+        (other_member, "db-1: the Raft members are "),
+        (other_superuser_password, "could not log in to db-1 as kb_admin with the credentials file"),
+        (other_app_password, "POSTGRES_APP_PASS in the credentials file is not kb_app's password"),
+        (md5, "replicator: passwords are stored as MD5"),
+        (leaderless, "could not find its primary"),
     ],
 )  # fmt: skip
-def test_a_doubt_is_told(damage: Break, said: str) -> None:
+def test_each_obstacle_is_reported(damage: Break, said: str) -> None:
     world = unowned()
     damage(world)
     found = doubts(world)
@@ -159,7 +159,7 @@ def test_a_doubt_is_told(damage: Break, said: str) -> None:
     assert said in found[0]
 
 
-def test_what_cannot_be_read_is_a_doubt() -> None:
+def test_unreadable_data_directory_is_an_obstacle() -> None:
     world = unowned()
     world.answers["db-2"][DataFact(MOUNT).key] = NotKnown("cannot be read")
     assert "cannot be read" in doubts(world)[0]
@@ -184,17 +184,17 @@ REPLICATION = ("host", ["replication"], ["replicator"], "192.0.2.0", "255.255.25
         ([("local", ["replication"], ["all"], None, None, "trust")], False),
     ],
 )
-def test_who_is_let_in(rules: list[Any], allowed: bool) -> None:
+def test_hba_rules_that_allow_a_replication_login(rules: list[Any], allowed: bool) -> None:
     assert hba_allows_password_login(rules, "replication", "replicator", "192.0.2.2") is allowed
 
 
-def test_another_replication_user_needs_a_line_for_kbpgs() -> None:
+def test_other_replication_user_requires_an_hba_line_for_kbpg() -> None:
     world = unowned()
     leader = world.get("db-1", world.ask.node)
     others = tuple(dataclasses.replace(each, user="repl") for each in leader.replicas)
     world.change("db-1", world.ask.node, replicas=others)
     assert (
-        "pg_hba.conf of db-1 has no line such as `host replication replicator"
+        "pg_hba.conf on db-1 needs a line such as `host replication replicator"
         in doubts(world, rules=[WIDE])[0]
     )
     assert doubts(world, rules=[REPLICATION]) == []
@@ -203,7 +203,7 @@ def test_another_replication_user_needs_a_line_for_kbpgs() -> None:
 # --- mounts --------------------------------------------------------------------------------------------
 
 
-def test_mounts_by_either_option() -> None:
+def test_mounts_are_read_from_binds_and_mounts() -> None:
     container = {"Mounts": [{"Source": "/srv/a"}], "HostConfig": {"Binds": ["/srv/a:/a", "/srv/b:/b:ro"]}}
     mounted = {
         "Mounts": [{"Source": "/srv", "Destination": "/var/lib"}],

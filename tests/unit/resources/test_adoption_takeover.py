@@ -1,4 +1,4 @@
-"""Taking a proven cluster over: what is written when, and what is refused at the last moment."""
+"""Adopting a verified cluster: the order of changes, and the last checks before each."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def adopt(known: dict[str, dict[str, object]]) -> FakeHost:
 
 
 @pytest.mark.parametrize("record", [None, {"cluster": "kb", "system_identifier": ""}])
-def test_the_record_has_the_leaders_identifier_at_once(record: object) -> None:
+def test_record_gets_the_primarys_system_identifier_immediately(record: object) -> None:
     host = adopt(answers(record))
     written = json.loads(host.files[RECORD].content)
     assert (written["system_identifier"], written["adopting"]) == (MINE, True)
@@ -76,7 +76,7 @@ def test_the_record_has_the_leaders_identifier_at_once(record: object) -> None:
     assert json.loads(host.files[RECORD].content) == {k: v for k, v in written.items() if k != "adopting"}
 
 
-def test_a_host_that_is_recorded_is_left_alone() -> None:
+def test_recorded_host_is_unchanged() -> None:
     known = answers({"cluster": "kb", "system_identifier": MINE})
     assert compare(Placed("db-2", AdoptedClusterRecord(CONTEXT)), knowing(known, "db-2")).status is Status.OK
 
@@ -84,17 +84,20 @@ def test_a_host_that_is_recorded_is_left_alone() -> None:
 @pytest.mark.parametrize(
     ("known", "said"),
     [
-        (answers(data=OTHER), f"the data here is of the system {OTHER}, and not of {MINE}"),
+        (answers(data=OTHER), f"the data directory has system identifier {OTHER}, expected {MINE}"),
         (answers({"cluster": "shop", "system_identifier": MINE}), "this host belongs to another cluster"),
-        (answers({"cluster": "kb", "system_identifier": OTHER}), "this host belongs to another system"),
+        (
+            answers({"cluster": "kb", "system_identifier": OTHER}),
+            "this host is recorded with another system identifier",
+        ),
     ],
 )
-def test_what_is_not_this_systems_is_refused(known: dict[str, dict[str, object]], said: str) -> None:
+def test_host_of_another_cluster_is_refused(known: dict[str, dict[str, object]], said: str) -> None:
     with pytest.raises(Refused, match=said):
         adopt(known)
 
 
-def test_without_a_leader_nothing_is_known() -> None:
+def test_record_is_unknown_without_a_primary() -> None:
     known = answers()
     known["db-1"][NODE.key] = known["db-3"][NODE.key]
     assert compare(Placed("db-2", AdoptedClusterRecord(CONTEXT)), knowing(known, "db-2")).is_unknown
@@ -105,26 +108,26 @@ def test_without_a_leader_nothing_is_known() -> None:
 INVENTORY = load(Path(__file__).parents[3] / "inventory.yaml")
 
 
-def test_roles_then_records_then_one_node_after_another_with_its_files() -> None:
+def test_stage_order_is_roles_then_records_then_nodes() -> None:
     adopting = dataclasses.replace(CONTEXT, inventory=INVENTORY, adopting=True, pki=placeholders(INVENTORY))
     stages = [stage for stage in s02_patroni.stages(adopting) if not stage.requirement]
     titles = [stage.title for stage in stages]
-    assert titles[1:6] == ["roles in use", "rewind in use", "handover", "adopt", "nodes"]
-    assert titles[6] == "adopted"
+    assert titles[1:6] == ["existing roles", "pg_rewind privileges", "switchover", "adopt", "nodes"]
+    assert titles[6] == "finish adoption"
     assert "files" not in titles
-    assert "claim" not in titles
+    assert "ownership record" not in titles
     roles = {item.resource.id for item in stages[1].items if isinstance(item.resource, Role)}
     assert roles == {"role:kb_admin", "role:replicator", "role:rewind_user", "role:kb_app"}
     nodes = stages[5]
     assert isinstance(nodes.rollout, AdoptionOrder)
     mine = [item.resource for item in nodes.items if item.place == "db-slave-01"]
     assert [type(resource).__name__ for resource in mine] == [
-        "KeptAside",
+        "SavedOriginalConfiguration",
         *["CertificateFile"] * 3,
         *["File"] * 3,
         "NodeContainer",
         "MemoryLimit",
-        "Loaded",
+        "LoadedConfiguration",
     ]
     # nothing initialises a cluster where one is taken over
     assert not any(
@@ -148,7 +151,7 @@ def kept(labels: dict[str, str], there: set[str], files: set[str]) -> list[str]:
     return found.diff_lines() if found else []
 
 
-def test_what_is_left_to_be_kept() -> None:
+def test_original_configuration_is_saved_until_the_copy_is_complete() -> None:
     own = {LABEL_SPEC: "0123"}
     assert kept({}, {"patroni.json"}, {"patroni.yml", "secrets.yml", "notes.txt"}) == []
     assert kept(own, set(), {"patroni.yml", "old.yml"}) == []
@@ -158,7 +161,7 @@ def test_what_is_left_to_be_kept() -> None:
     assert "db1.yaml, old.yml" in line
 
 
-def test_a_copy_that_was_cut_off_is_made_again_before_anything_is_taken_away() -> None:
+def test_interrupted_copy_is_repeated_before_files_are_removed() -> None:
     host, cut = with_docker(FakeHost("db-2"), "/opt/keybuzz/kbpg"), [True]
 
     def copy(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
@@ -187,7 +190,7 @@ def test_a_copy_that_was_cut_off_is_made_again_before_anything_is_taken_away() -
     assert fix({"patroni", "patroni.json"}) == ["rm"]
 
 
-def test_a_directory_that_is_not_there_is_empty() -> None:
+def test_missing_directory_is_listed_as_empty() -> None:
     assert FILES.parse(Output(0, "")) == frozenset()
     assert FILES.parse(Output(0, "a.yml\n.hidden\n")) == {"a.yml", ".hidden"}
 
@@ -211,14 +214,14 @@ TIMERS = {"loop_wait": 2, "retry_timeout": 5, "ttl": 20}
         ({**TIMERS, "ttl": 30, "synchronous_mode": "quorum"}, {"ttl"}),
     ],
 )
-def test_what_a_handover_needs(config: dict[str, object], wrong: set[str]) -> None:
+def test_switchover_prerequisites(config: dict[str, object], wrong: set[str]) -> None:
     known = answers()
     known["db-1"][ConfigFact(8008).key] = config
     change = compare(Placed(CLUSTER, SwitchoverPrerequisites(CONTEXT)), knowing(known, CLUSTER)).change
     assert (set(change.changed_keys()) if change else set()) == wrong
 
 
-def test_a_node_in_an_image_of_its_own_gets_no_ttl_that_it_does_not_take() -> None:
+def test_foreign_image_gets_no_unsupported_ttl() -> None:
     wanted = SwitchoverPrerequisites(context("failover: instant\n")).want(knowing({}, CLUSTER))
     assert wanted == {"ttl": 20, "loop_wait": 1, "retry_timeout": 4, "synchronous": True}
 

@@ -1,4 +1,4 @@
-"""The end of a log as evidence: lines about connections are not counted, and all others stay."""
+"""Log tails: connection messages are filtered out, and all other lines are kept."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def noisy() -> list[str]:
     return [line for other in OTHERS for line in (*CONNECTIONS, other, *CONNECTIONS)] + [*CONNECTIONS] * 50
 
 
-def test_the_last_lines_are_of_what_is_no_connection() -> None:
+def test_tail_omits_connection_messages() -> None:
     text = "\n".join(noisy())
     assert filter_log_tail(text, 3) == list(OTHERS[-3:])
     assert filter_log_tail(text, 100) == list(OTHERS)
@@ -45,12 +45,12 @@ def test_the_last_lines_are_of_what_is_no_connection() -> None:
 
 
 @pytest.mark.parametrize("line", CONNECTIONS)
-def test_each_line_of_a_connection_is_left_out(line: str) -> None:
+def test_each_connection_message_is_omitted(line: str) -> None:
     assert filter_log_tail(line, 8) == []
 
 
 @pytest.mark.parametrize("end", ["", "\n"])
-def test_the_host_gives_the_same(tmp_path: Path, end: str) -> None:
+def test_shell_filter_matches_python_filter(tmp_path: Path, end: str) -> None:
     """With the real grep and tail; the log comes from both streams, in Latin-1."""
     (tmp_path / "said").write_bytes(("\n".join(noisy()) + end).encode("latin-1"))
     docker = tmp_path / "docker"
@@ -69,5 +69,5 @@ def test_the_host_gives_the_same(tmp_path: Path, end: str) -> None:
     assert found == {"patroni": OTHERS, "none": OTHERS}
 
 
-def test_enough_is_read() -> None:
+def test_docker_logs_command_reads_2000_lines() -> None:
     assert docker_logs_command("patroni") == ["docker", "logs", "--tail", "2000", "patroni"]

@@ -1,4 +1,4 @@
-"""docs/containers.md says which items of the CIS Docker Benchmark are met: each such item is tried here.
+"""Verifies the CIS Docker Benchmark table in docs/containers.md.
 
 On what kbpg makes: the command lines of the three containers, as a fake Docker would show them, the Dockerfiles, and
 its own source.
@@ -150,7 +150,7 @@ def table() -> dict[str, str]:
     return found
 
 
-def test_every_item_of_both_sections_is_in_the_document_and_each_that_is_met_is_tried() -> None:
+def test_document_lists_every_item_and_each_met_item_has_a_check() -> None:
     found = table()
     assert list(found) == ITEMS
     assert {item for item, state in found.items() if state == "met"} == set(MET)
@@ -159,32 +159,32 @@ def test_every_item_of_both_sections_is_in_the_document_and_each_that_is_met_is_
 
 @pytest.mark.parametrize("name", SPECS)
 @pytest.mark.parametrize("item", MET)
-def test_an_item_that_is_said_to_be_met_is(item: str, name: str) -> None:
+def test_item_documented_as_met_is_met(item: str, name: str) -> None:
     assert MET[item](made(name))
 
 
 @pytest.mark.parametrize("name", SPECS)
 @pytest.mark.parametrize("item", NOT_MET)
-def test_an_item_that_is_said_not_to_be_met_is_not(item: str, name: str) -> None:
+def test_item_documented_as_not_met_is_not_met(item: str, name: str) -> None:
     """The document is right in both directions: what becomes better is to be said there."""
     assert not NOT_MET[item](made(name))
 
 
 @pytest.mark.parametrize("name", SPECS)
-def test_none_of_these_has_directories_of_the_system(name: str) -> None:
+def test_main_containers_mount_no_system_directories(name: str) -> None:
     """Item 5.6 is not met for an exporter alone, and says so."""
     assert all(bind.startswith("/opt/keybuzz/") for bind in made(name).host["Binds"])
     assert table()["5.6"] == "not met"
 
 
-def test_memory_is_limited_where_that_does_no_harm() -> None:
+def test_only_proxy_containers_have_memory_limits() -> None:
     """Item 5.11 is met by the proxies' containers alone, and says so."""
     limits = {name: (made(name).host["Memory"], made(name).host["MemorySwap"]) for name in SPECS}
     assert limits == {"patroni": (0, 0), "haproxy": (1 << 30, 1 << 30), "pgbouncer": (1 << 30, 1 << 30)}
     assert table()["5.11"] == "not met"
 
 
-def test_the_figures_in_the_document_are_those_in_use() -> None:
+def test_documented_limits_and_intervals_match_the_specs() -> None:
     text = DOCUMENT.read_text(encoding="utf-8")
     assert "`PidsLimit` is 1024 for the proxies; for Patroni 4096, from 3073 `max_connections` 8192" in text
     assert {SPECS[name].pids_limit for name in ("haproxy", "pgbouncer")} == {1024}
@@ -201,7 +201,7 @@ def test_the_figures_in_the_document_are_those_in_use() -> None:
     assert text.count("| 30 s |") == 3
 
 
-def test_the_connections_that_the_usual_limit_is_enough_for_are_as_documented() -> None:
+def test_documented_connection_counts_fit_the_default_memory_limit() -> None:
     text = " ".join(DOCUMENT.read_text(encoding="utf-8").split())
     assert "1 GB is enough for 8750 `max_connections`, and, with the default pools, for 14,740" in text
     for more, usual in ((0, True), (1, False)):
@@ -220,18 +220,18 @@ def test_no_secret_is_in_the_command_line_of_a_container() -> None:
     assert [secret for secret in SECRETS if secret.reveal() in words] == []
 
 
-def test_a_throw_away_container_is_held_as_tightly() -> None:
+def test_one_off_containers_are_equally_restricted() -> None:
     words = " ".join(ONE_OFF_OPTIONS)
     for option in ("--network none", "--read-only", "--cap-drop ALL", "no-new-privileges", "--pids-limit"):
         assert option in words
     runs = [m for text in SOURCES.values() for m in re.findall(r'"docker", "run",[^\n\]]*', text)]
     # `docker run --detach` is a container that stays: ContainerSpec
-    assert [line for line in runs if "THROW_AWAY" not in line and "--detach" not in line] == []
+    assert [line for line in runs if "ONE_OFF_OPTIONS" not in line and "--detach" not in line] == []
     assert len(runs) == 6
     assert set(ONE_OFF_OPTIONS) - set(ONE_OFF_OPTIONS_WITH_NETWORK) == {"none"}
 
 
-def test_a_changed_limit_of_connections_leaves_the_container_alone() -> None:
+def test_changed_connection_limit_does_not_recreate_the_container() -> None:
     def spec(settings: str) -> ContainerSpec:
         wanted = context(settings)
         return node._container_spec(wanted, wanted.inventory.db[0])
@@ -287,14 +287,14 @@ def test_pgbouncer_is_sent_a_gssenc_request(answer: str, healthy: bool, tmp_path
 
 
 @pytest.mark.parametrize(("answer", "healthy"), [("Name: HAProxy\nVersion: 3.0.11\n", True), ("", False)])
-def test_haproxy_is_asked_on_its_socket(answer: str, healthy: bool, tmp_path: Path) -> None:
+def test_haproxy_health_check_uses_the_admin_socket(answer: str, healthy: bool, tmp_path: Path) -> None:
     status, arguments, sent = asked("haproxy", tmp_path, answer)
     assert (status == 0) is healthy
     assert (arguments, sent) == ("socat -t 2 - UNIX-CONNECT:/run/haproxy/admin.sock", b"show info\n")
 
 
 @pytest.mark.parametrize("status", [0, 1, 2])
-def test_postgresql_is_asked_on_the_port_it_runs_with(status: int, tmp_path: Path) -> None:
+def test_postgresql_health_check_uses_the_running_port(status: int, tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     lines = ["17", "/var/lib/postgresql/data/pgdata", "1764000000", "5433", "/run/postgresql", "192.0.2.1"]
     (tmp_path / "data" / "postmaster.pid").write_text("\n".join(lines) + "\n", encoding="utf-8")
@@ -303,7 +303,7 @@ def test_postgresql_is_asked_on_the_port_it_runs_with(status: int, tmp_path: Pat
     assert arguments == "pg_isready -t 3 -h 192.0.2.1 -p 5433 -d postgres -U kb_admin"
 
 
-def test_a_server_that_is_not_there_is_not_healthy(tmp_path: Path) -> None:
+def test_health_check_fails_without_postmaster_pid(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     status, arguments, _ = asked("patroni", tmp_path, "accepting connections")
     assert status != 0

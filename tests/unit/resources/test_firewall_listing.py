@@ -1,4 +1,4 @@
-"""The kernel's rules read back: listings of several versions of nft, and every way in which rules may differ.
+"""Parsing the loaded rules: listings of several nft versions, and each kind of drift.
 
 The listings are written by hand from libnftables-json(5) and from the JSON that nft's own tests expect.
 """
@@ -99,11 +99,11 @@ def read(document: Any) -> tuple[str, ...]:
 
 
 @pytest.mark.parametrize("mask", [IN_0_9_8, IN_1_0_6, IN_1_1_3, NUMERIC])
-def test_what_was_loaded_is_what_is_wanted_whatever_the_version(mask: Any) -> None:
+def test_listing_of_each_nft_version_matches_the_expected_rules(mask: Any) -> None:
     assert read(listed(mask)) == firewall.expected_rule_lines(GUARDED)
 
 
-def test_who_reaches_a_port_is_readable() -> None:
+def test_allowed_sources_are_listed_by_port() -> None:
     assert firewall.allowed_sources_by_port(read(listed())) == {
         7000: "10.0.0.120, 10.0.0.121, 10.0.0.122",
         6432: "10.9.0.0/16, 2001:db8::/32",
@@ -145,7 +145,7 @@ def rules_before_the_chain(d: Any) -> None:
 @pytest.mark.parametrize(
     "change", [as_a_range, in_another_order, single_element, implied_spelt_out, rules_before_the_chain]
 )
-def test_other_words_for_the_same_rules_are_no_difference(change: Callable[[Any], None]) -> None:
+def test_equivalent_notation_is_not_drift(change: Callable[[Any], None]) -> None:
     document = listed()
     change(document)
     assert read(document) == firewall.expected_rule_lines(GUARDED)
@@ -224,13 +224,13 @@ def another_chain(d: Any) -> None:
         *(limited, named_set, accepted_instead, one_rule_more, another_chain),
     ],
 )
-def test_every_difference_is_seen(change: Callable[[Any], None]) -> None:
+def test_every_kind_of_drift_is_detected(change: Callable[[Any], None]) -> None:
     document = listed()
     change(document)
     assert read(document) != firewall.expected_rule_lines(GUARDED)
 
 
-def test_a_port_without_its_drop_is_open_and_rules_behind_a_drop_do_not_count() -> None:
+def test_port_without_drop_is_open_and_rules_after_a_drop_are_ignored() -> None:
     document = listed()
     without(6)(document)
     assert 7000 not in firewall.allowed_sources_by_port(read(document))
@@ -243,7 +243,7 @@ def test_a_port_without_its_drop_is_open_and_rules_behind_a_drop_do_not_count() 
 
 
 @pytest.mark.parametrize("text", ["", "{", "null", "[]", "{}", '{"nftables": 7}', '{"nftables": [7]}'])
-def test_what_is_no_listing_is_not_known(text: str) -> None:
+def test_invalid_listing_is_unknown(text: str) -> None:
     with pytest.raises(ValueError, match=r"."):
         firewall.parse_nft_listing(text)
     with pytest.raises(NotKnown):
@@ -259,9 +259,7 @@ json_values = st.recursive(
 
 @settings(max_examples=200)
 @given(json_values, st.integers(2, 9), st.sampled_from(["expr", "chain", "name", "policy", "right", "left"]))
-def test_hostile_listings_are_a_difference_or_not_known_and_print_on_one_line(
-    value: Any, index: int, key: str
-) -> None:
+def test_malformed_listing_is_rejected_or_yields_printable_lines(value: Any, index: int, key: str) -> None:
     document: Any = copy.deepcopy(listed())
     body = next(iter(document["nftables"][index].values()))
     if key in ("right", "left") and "expr" in body:
@@ -285,7 +283,9 @@ def test_hostile_listings_are_a_difference_or_not_known_and_print_on_one_line(
         (Output(45, ""), LoadedRules(nft=False)),
         (
             Output(46, "", "Operation not permitted (you must be root)\nmore"),
-            LoadedRules(error="nft does not tell its rules: Operation not permitted (you must be root)"),
+            LoadedRules(
+                error="could not list the nftables rules: Operation not permitted (you must be root)"
+            ),
         ),
         (Output(1, "confirmed\nawake\n", "Error: JSON support not compiled-in"), None),
         (
@@ -298,7 +298,7 @@ def test_hostile_listings_are_a_difference_or_not_known_and_print_on_one_line(
         ),
     ],
 )
-def test_answers(output: Output, rules: LoadedRules | None) -> None:
+def test_rules_fact_parses_each_exit_status(output: Output, rules: LoadedRules | None) -> None:
     found = RulesFact().parse(output)
     if rules is None:
         assert "JSON support" in found.error

@@ -1,4 +1,4 @@
-"""Rules loaded, confirmed, taken back and removed, by real shells; `nft` and `systemctl` are stand-ins.
+"""Loading, confirming, rolling back and removing rules, with real shells and fake `nft` and `systemctl`.
 
 The stand-in of nft keeps what was loaded in a file, which is the table; its listing is a file as well.
 """
@@ -100,18 +100,17 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> World:
     found = World(tmp_path, str(tmp_path / "guard"))
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.setattr(firewall, "GUARD_FILE_PREFIX", found.guard)
-    monkeypatch.setattr(firewall, "GUARD_FILE_PREFIX", found.guard)
     return found
 
 
-def test_rules_are_tried_loaded_and_confirmed_and_no_guard_is_left(world: World) -> None:
+def test_rules_are_checked_loaded_and_confirmed_and_no_guard_is_left(world: World) -> None:
     load_rules(world.site(), b"the rules\n")
     assert world.table == "the rules\n"
     assert world.calls == ["-c -f -", "-f -"]
     assert world.guards == []
 
 
-def test_rules_that_nft_refuses_are_not_loaded_and_its_words_are_told(world: World) -> None:
+def test_invalid_rules_are_not_loaded_and_the_nft_error_is_reported(world: World) -> None:
     (world.directory / "table").write_text("before")
     with pytest.raises(CommandFailed) as caught:
         load_rules(world.site(), b"nonsense\n")
@@ -119,7 +118,7 @@ def test_rules_that_nft_refuses_are_not_loaded_and_its_words_are_told(world: Wor
     assert (world.table, world.guards, world.calls) == ("before", [], ["-c -f -"])
 
 
-def test_where_the_kernel_refuses_them_the_guard_does_not_remove_those_of_before(world: World) -> None:
+def test_previous_rules_stay_if_the_kernel_rejects_the_new_ones(world: World) -> None:
     (world.directory / "table").write_text("before")
     (world.directory / "broken").touch()
     with pytest.raises(CommandFailed) as caught:
@@ -128,9 +127,7 @@ def test_where_the_kernel_refuses_them_the_guard_does_not_remove_those_of_before
     assert (world.table, world.guards) == ("before", [])
 
 
-def test_rules_that_are_not_confirmed_are_taken_away_by_the_host(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unconfirmed_rules_are_removed_by_the_guard(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     os.mkfifo(world.directory / "taken")
     os.mkfifo(world.directory / "time-is-up")
     site = world.site()
@@ -144,13 +141,13 @@ def test_rules_that_are_not_confirmed_are_taken_away_by_the_host(
         return original(self, argv, **more)  # type: ignore[arg-type]
 
     monkeypatch.setattr(LocalHost, "run", cut_off)
-    with pytest.raises(NotConverged, match="the host removed the firewall's rules"):
+    with pytest.raises(NotConverged, match="the host removed the new firewall rules"):
         load_rules(site, b"the rules\n")
     assert (world.table, world.guards) == (None, [])
 
 
 @pytest.mark.parametrize("shell", [each for each in ("dash", "bash", "sh") if shutil.which(each)])
-def test_a_guard_that_is_not_needed_ends_with_all_its_processes(world: World, shell: str) -> None:
+def test_confirmation_terminates_all_guard_processes(world: World, shell: str) -> None:
     argv = ["sh", "-c", "sleep 60; true"]
     with subprocess.Popen(argv, start_new_session=True, stdout=subprocess.PIPE) as guard:
         (world.directory / "guard.1").write_text(f"{guard.pid}\n")
@@ -160,7 +157,7 @@ def test_a_guard_that_is_not_needed_ends_with_all_its_processes(world: World, sh
     assert world.guards == []
 
 
-def test_a_guard_that_an_earlier_run_left_has_no_say_any_more(world: World) -> None:
+def test_guard_of_an_earlier_run_is_cancelled(world: World) -> None:
     (world.directory / "guard.dead").write_text("1\n")
     (world.directory / "table").write_text("before")
     (world.directory / "listing").write_text(json.dumps(listed()))
@@ -171,7 +168,7 @@ def test_a_guard_that_an_earlier_run_left_has_no_say_any_more(world: World) -> N
 
 
 @pytest.mark.parametrize("before", [None, "table inet kbpg {\n}\n"])
-def test_rules_that_take_writes_away_give_way_to_those_of_before(world: World, before: str | None) -> None:
+def test_undo_restores_the_previous_rules(world: World, before: str | None) -> None:
     if before:
         (world.directory / "table").write_text(before)
     rules, site = FirewallRules(GUARDED, b"the rules\n"), world.site()
@@ -187,7 +184,7 @@ def test_rules_that_take_writes_away_give_way_to_those_of_before(world: World, b
 # --- what is asked -----------------------------------------------------------------------------------
 
 
-def test_the_question_reads_only_and_knows_all_answers(world: World) -> None:
+def test_rules_fact_reports_each_host_state(world: World) -> None:
     assert world.asked() == LoadedRules()
     (world.directory / "table").touch()
     (world.directory / "listing").write_text(json.dumps(listed()))
@@ -217,7 +214,7 @@ def difference(resource: FirewallRules, rules: LoadedRules) -> list[str]:
     return resource.diff(change, facts) if change.have != change.want else []
 
 
-def test_the_plan_of_new_rules_says_who_reaches_what() -> None:
+def test_plan_of_new_rules_lists_sources_by_port() -> None:
     assert difference(FirewallRules(GUARDED), LoadedRules()) == [
         "7000 Raft: 10.0.0.120, 10.0.0.121, 10.0.0.122",
         "6432 PgBouncer: 10.9.0.0/16, 2001:db8::/32",
@@ -225,7 +222,7 @@ def test_the_plan_of_new_rules_says_who_reaches_what() -> None:
     ]
 
 
-def test_the_plan_of_changed_rules_says_which_port_is_open_to_others() -> None:
+def test_plan_of_changed_rules_shows_the_changed_ports() -> None:
     resource = FirewallRules(GUARDED)
     assert difference(resource, LoadedRules(WANTED)) == []
     fewer = tuple(line for line in WANTED if line != "tcp dport 7000 drop")
@@ -238,38 +235,38 @@ def test_the_plan_of_changed_rules_says_which_port_is_open_to_others() -> None:
     assert difference(resource, LoadedRules(foreign)) == ["9999: nobody → none"]
 
 
-def test_a_difference_that_is_in_no_port_is_shown_as_rules() -> None:
+def test_drift_unrelated_to_a_port_is_shown_as_rules() -> None:
     without_loopback = tuple(line for line in WANTED if line != firewall.ACCEPT_LOOPBACK)
     assert difference(FirewallRules(GUARDED), LoadedRules(without_loopback)) == [
         f"+{firewall.ACCEPT_LOOPBACK}"
     ]
 
 
-def test_rules_that_the_host_would_remove_are_to_be_loaded_again() -> None:
+def test_unconfirmed_rules_are_reloaded() -> None:
     assert difference(FirewallRules(GUARDED), LoadedRules(WANTED, unconfirmed=True)) == [
         "unconfirmed: True → none"
     ]
 
 
-def test_a_host_that_does_not_tell_is_not_known_and_without_a_firewall_none_of_its_business() -> None:
-    silent = LoadedRules(error="nft does not tell its rules: Operation not permitted")
+def test_unreadable_rules_are_unknown_unless_the_firewall_is_off() -> None:
+    silent = LoadedRules(error="could not list the nftables rules: Operation not permitted")
     with pytest.raises(NotKnown, match="Operation not permitted"):
         FirewallRules(GUARDED).have(knowing(rules=silent))
     for rules in (silent, LoadedRules(), LoadedRules(nft=False)):
         assert difference(FirewallRules(), rules) == []
     assert difference(FirewallRules(), LoadedRules(WANTED)) == [
-        "remove: every port is open again to whoever reaches the host"
+        "remove: every port will be open to anyone who can reach the host"
     ]
 
 
-def test_rules_that_must_go_are_removed_with_what_guards_them(world: World) -> None:
+def test_removal_deletes_rules_and_guards(world: World) -> None:
     (world.directory / "table").touch()
     (world.directory / "guard.dead").touch()
     FirewallRules().fix(world.site(), Change({"rules": "1"}, ABSENT))
     assert (world.table, world.guards) == (None, [])
 
 
-def test_a_cluster_that_is_destroyed_leaves_no_rule_and_no_unit(world: World) -> None:
+def test_destroy_removes_rules_and_unit(world: World) -> None:
     unit = world.directory / "kbpg-firewall.service"
     unit.touch()
     (world.directory / "table").touch()
@@ -293,7 +290,7 @@ def test_a_cluster_that_is_destroyed_leaves_no_rule_and_no_unit(world: World) ->
         (Output(0, "\n\n"), UnitState(True, "", "unknown", "unknown")),
     ],
 )
-def test_how_the_unit_is(output: Output, found: UnitState) -> None:
+def test_unit_fact_parses_the_unit_state(output: Output, found: UnitState) -> None:
     assert UnitFact().parse(output) == found
 
 
@@ -320,7 +317,7 @@ def test_drift_of_the_unit(found: UnitState, lines: list[str]) -> None:
     assert (gone.have(facts) is ABSENT) == (found.text is None)
 
 
-def test_the_unit_is_removed_where_no_systemd_runs_either(world: World) -> None:
+def test_unit_is_removed_without_systemd(world: World) -> None:
     path = world.directory / "unit"
     path.touch()
     script = firewall.REMOVE_UNIT_SCRIPT.replace("/run/systemd/system", str(world.directory / "nothing"))
@@ -338,7 +335,7 @@ def stages(settings: str) -> dict[str, list[str]]:
     }
 
 
-def test_the_step_loads_before_it_keeps_and_removes_the_unit_first() -> None:
+def test_step_loads_rules_before_saving_them_and_removes_the_unit_first() -> None:
     file, unit = "file:/opt/keybuzz/kbpg/firewall.nft", f"unit:{firewall.FIREWALL_UNIT}"
     managed = stages("prepare: {firewall: managed}\n")
     assert managed["nftables"] == ["package:nftables"]
@@ -358,7 +355,9 @@ def test_the_step_loads_before_it_keeps_and_removes_the_unit_first() -> None:
         ("prepare: {firewall: managed}\n", LoadedRules(error="nft fails"), True, "nft fails"),
     ],
 )
-def test_the_preflight(settings: str, rules: LoadedRules, debian: bool, says: str | None) -> None:
+def test_preflight_requires_nftables_for_a_managed_firewall(
+    settings: str, rules: LoadedRules, debian: bool, says: str | None
+) -> None:
     inventory = context(settings).inventory
     name = "debian" if debian else "rocky"
     system = System(name, "", name.title(), "x86_64", debian, "26.1.5", "", "chronyd", 1_048_576)

@@ -1,4 +1,4 @@
-"""Who may connect to which port: the policy, the file that nft reads, the unit, what an inventory may say."""
+"""Firewall policy: allowed sources per port, the rules file, the systemd unit and inventory validation."""
 
 from __future__ import annotations
 
@@ -47,13 +47,13 @@ def refused(prepare: str, more: str = "") -> str:
     return "\n".join(caught.value.lines())
 
 
-def test_off_is_the_default_and_a_word_of_its_own() -> None:
+def test_firewall_defaults_to_off_and_accepts_only_managed_or_off() -> None:
     assert parse(f"cluster: {{name: kb}}{HOSTS}", "i.yaml").prepare.firewall == "off"
     assert inventory("firewall: off").prepare.firewall == "off"
-    assert "wanted managed or off" in refused("firewall: report")
+    assert "expected managed or off" in refused("firewall: report")
 
 
-def test_db_hosts_let_in_each_other_and_the_proxies_but_not_to_raft() -> None:
+def test_db_hosts_allow_all_hosts_but_raft_allows_only_db_hosts() -> None:
     assert table(inventory("firewall: managed, allowed_clients: [10.9.0.0/16]"), "db-2") == {
         7000: DATABASES,
         8008: EVERYWHERE,
@@ -61,11 +61,11 @@ def test_db_hosts_let_in_each_other_and_the_proxies_but_not_to_raft() -> None:
     }
 
 
-def test_proxies_let_in_everyone_where_nobody_is_named() -> None:
+def test_proxies_allow_everyone_without_allowed_clients() -> None:
     assert table(inventory(), "px-1") == dict.fromkeys((5432, 5433, 6432, 8404))
 
 
-def test_proxies_let_in_the_hosts_the_clients_and_the_load_balancer() -> None:
+def test_proxies_allow_hosts_clients_and_load_balancer() -> None:
     inv = inventory(
         'firewall: managed, allowed_clients: [10.9.0.0/16, "2001:db8::/32"]', ", load_balancer: 10.0.0.10"
     )
@@ -74,7 +74,7 @@ def test_proxies_let_in_the_hosts_the_clients_and_the_load_balancer() -> None:
     assert table(inv, "px-2") == {5432: clients, 5433: clients, 6432: clients, 8404: scrapers}
 
 
-def test_who_scrapes_reads_metrics_and_is_no_client() -> None:
+def test_scrapers_reach_only_metrics_ports() -> None:
     """Of Patroni's port too, where changes want more than the way there."""
     watched = "monitoring: {scrape_from: [10.20.0.5]}\n"
     inv = inventory("firewall: managed, allowed_clients: [10.9.0.0/16]", hosts=watched + HOSTS)
@@ -92,12 +92,12 @@ def test_who_scrapes_reads_metrics_and_is_no_client() -> None:
     }
 
 
-def test_an_empty_list_of_clients_is_the_hosts_alone() -> None:
+def test_empty_allowed_clients_allows_only_the_hosts() -> None:
     inv = inventory("firewall: managed, allowed_clients: []", ", load_balancer: db.example.org")
     assert set(table(inv, "px-1").values()) == {EVERYWHERE}
 
 
-def test_a_host_more_is_let_in_everywhere_and_one_less_nowhere() -> None:
+def test_only_inventory_hosts_are_allowed_on_db_ports() -> None:
     more = HOSTS.replace(
         "proxies:", "  - {name: db-4, address: 10.0.0.123}\n  - {name: db-5, address: 10.0.1.5}\nproxies:"
     )
@@ -140,7 +140,7 @@ def statements(text: str) -> list[str]:
     return [line.strip() for line in text.splitlines() if line.strip() and not line.strip().startswith("#")]
 
 
-def test_the_file_replaces_the_own_table_and_touches_nothing_else() -> None:
+def test_rules_file_replaces_only_kbpgs_table() -> None:
     inv = inventory('firewall: managed, allowed_clients: [10.9.0.0/16, "2001:db8::/32"]')
     for host in inv.hosts:
         found = statements(render_rules_file(inv, host).decode())
@@ -157,7 +157,7 @@ def test_the_file_replaces_the_own_table_and_touches_nothing_else() -> None:
         assert all(re.fullmatch(r"tcp dport \d+ counter drop", line) for line in found if "drop" in line)
 
 
-def test_each_drop_comes_after_the_ways_in_and_only_attempts_to_connect_get_there() -> None:
+def test_drops_follow_accepts_and_apply_only_to_new_connections() -> None:
     inv = inventory('firewall: managed, allowed_clients: ["2001:db8::/32"]')
     found = statements(render_rules_file(inv, inv.host("px-1")).decode())
     at = found.index('tcp flags & (fin | syn | rst | ack) != syn accept comment "no attempt to connect"')
@@ -166,7 +166,7 @@ def test_each_drop_comes_after_the_ways_in_and_only_attempts_to_connect_get_ther
     assert [line.split()[0] for line in mine] == ["ip", "ip6", "tcp"]
 
 
-def test_a_role_that_may_connect_to_the_nodes_opens_postgresql_s_port_and_no_other() -> None:
+def test_direct_from_opens_only_the_postgresql_port() -> None:
     roles = "roles: [{name: watcher, direct_from: [10.9.0.7, 10.8.0.0/16]}, {name: other}]\n"
     without, with_it = (table(inventory(hosts=more + HOSTS), "db-2") for more in ("\n", f"\n{roles}"))
     assert {port for port in with_it if with_it[port] != without[port]} == {5432}
@@ -174,14 +174,14 @@ def test_a_role_that_may_connect_to_the_nodes_opens_postgresql_s_port_and_no_oth
     assert table(inventory(hosts=f"\n{roles}{HOSTS}"), "px-1") == table(inventory(), "px-1")
 
 
-def test_a_port_for_everyone_has_no_rule() -> None:
+def test_unrestricted_port_has_no_rule() -> None:
     inv = inventory()
     assert "dport" not in "\n".join(statements(render_rules_file(inv, inv.host("px-1")).decode()))
 
 
 @given(st.lists(networks, max_size=5))
 @settings(max_examples=100)
-def test_what_stands_in_the_file_are_addresses_of_their_family(given: list[firewall.Network]) -> None:
+def test_rules_file_lists_networks_under_their_address_family(given: list[firewall.Network]) -> None:
     text = firewall.render(
         "firewall/firewall.nft.j2", guarded=[PortRule(6432, "PgBouncer", merge_networks(given))]
     )
@@ -199,7 +199,7 @@ def test_what_stands_in_the_file_are_addresses_of_their_family(given: list[firew
     subprocess.run(["sh", "-c", "command -v systemd-analyze"], capture_output=True).returncode != 0,
     reason="needs systemd-analyze (systemd)",
 )
-def test_systemd_takes_the_unit(tmp_path: Path) -> None:
+def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
     inv = inventory()
     (tmp_path / "firewall.nft").write_bytes(render_rules_file(inv, inv.host("db-1")))
     unit = tmp_path / firewall.FIREWALL_UNIT
@@ -222,48 +222,51 @@ def test_systemd_takes_the_unit(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("network", "says"),
     [
-        ("10.9.0.1/16", "has host bits set: wanted the network 10.9.0.0/16"),
-        ("0.0.0.0/0", "is everyone"),
-        ('"::/0"', "is everyone"),
-        ("clients.example.org", "wanted addresses, not a name"),
-        ("10.9.0.0/33", "wanted a network such as 10.20.0.0/16"),
-        ("10.9.0.0-10.9.0.9", "wanted a network such as"),
-        ('"10.9.0.0/16 }; flush ruleset"', "wanted addresses, not a name"),
+        ("10.9.0.1/16", "has host bits set: write the network 10.9.0.0/16"),
+        ("0.0.0.0/0", "matches every address"),
+        ('"::/0"', "matches every address"),
+        ("clients.example.org", "expected an address or network (firewall rules cannot use host names)"),
+        ("10.9.0.0/33", "expected a network such as 10.20.0.0/16"),
+        ("10.9.0.0-10.9.0.9", "expected a network such as"),
+        (
+            '"10.9.0.0/16 }; flush ruleset"',
+            "expected an address or network (firewall rules cannot use host names)",
+        ),
         ('"10.9.0.0/16\\n"', "a line break"),
-        ('"::ffff:10.9.0.0/112"', "wanted them written as IPv4"),
-        ('"fe80::1%eth0"', "wanted a network such as"),
-        ('"fe80::1%} accept; flush ruleset #"', "wanted a network such as"),
-        ("127.0.0.0/8", "is loopback"),
-        ("224.0.0.0/4", "is multicast"),
+        ('"::ffff:10.9.0.0/112"', "is an IPv4-mapped address: write it as IPv4"),
+        ('"fe80::1%eth0"', "expected a network such as"),
+        ('"fe80::1%} accept; flush ruleset #"', "expected a network such as"),
+        ("127.0.0.0/8", "is a loopback address"),
+        ("224.0.0.0/4", "is a multicast address"),
         ('""', "must not be empty"),
-        ("7", "wanted text"),
+        ("7", "expected text"),
     ],
 )
-def test_networks_that_are_refused(network: str, says: str) -> None:
+def test_invalid_networks_are_refused(network: str, says: str) -> None:
     assert says in refused(f"firewall: managed, allowed_clients: [{network}]")
 
 
-def test_networks_that_are_everyone_together_are_refused() -> None:
+def test_networks_that_together_cover_every_address_are_refused() -> None:
     said = refused("firewall: managed, allowed_clients: [0.0.0.0/1, 128.0.0.0/1]")
-    assert "prepare.allowed_clients: these networks together are every IPv4 address" in said
+    assert "prepare.allowed_clients: these networks together cover every IPv4 address" in said
 
 
-def test_a_list_that_nothing_enforces_is_refused() -> None:
-    assert "nothing enforces it while prepare.firewall is off" in refused("allowed_clients: [10.9.0.0/16]")
+def test_allowed_clients_without_a_firewall_is_refused() -> None:
+    assert "is not enforced while prepare.firewall is off" in refused("allowed_clients: [10.9.0.0/16]")
 
 
-def test_a_mistake_in_the_list_is_one_problem() -> None:
+def test_invalid_list_entry_is_reported_once() -> None:
     assert refused("firewall: managed, allowed_clients: [nonsense, 10.9.0.0/16]").count("i.yaml:") == 1
 
 
 @pytest.mark.parametrize(
     "ssh", ["ssh: {port: 7000}\n", "ssh: {port: 8008, jump: boss@jump:22}\n", "ssh: {port: 6432}\n"]
 )
-def test_the_port_of_ssh_is_none_of_the_guarded_ones(ssh: str) -> None:
+def test_ssh_port_must_not_be_a_filtered_port(ssh: str) -> None:
     assert "is also the SSH port of" in refused("firewall: managed", ssh)
 
 
-def test_also_where_ssh_goes_another_way_than_the_host_s_own_address() -> None:
+def test_ssh_port_conflict_is_refused_with_a_separate_ssh_address() -> None:
     hosts = HOSTS.replace("10.0.0.11}", "10.0.0.11, ssh: {host: 192.0.2.1, port: 6432}}")
     parse(f"cluster: {{name: kb}}{hosts}", "i.yaml")
     with pytest.raises(InventoryError) as caught:
@@ -272,7 +275,7 @@ def test_also_where_ssh_goes_another_way_than_the_host_s_own_address() -> None:
     assert len([line for line in lines if "ports.pgbouncer: 6432 is also the SSH port of px-1" in line]) == 1
 
 
-def test_the_own_address_of_every_host_is_let_in_where_kbpg_s_tunnels_end() -> None:
+def test_each_host_allows_its_own_address_for_ssh_tunnels() -> None:
     inv = inventory("firewall: managed, allowed_clients: []")
     for host in inv.hosts:
         for each in port_rules(inv, host):

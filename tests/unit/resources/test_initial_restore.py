@@ -76,7 +76,7 @@ def test_one_of_several_clusters_must_be_named(first):
         first.restore()
     assert [line[:2] for line in caught.value.detail] == ["7:", "8:"]
     assert caught.value.hint.endswith("--cluster 8")
-    with pytest.raises(Refused, match="a cluster kb with the system identifier 9"):
+    with pytest.raises(Refused, match="a backup of cluster kb with the system identifier 9"):
         first.restore("9")
     assert first.restore("7") == "7"
     assert first.restore() == "7", "it was named when this restore began"
@@ -86,7 +86,7 @@ def test_one_of_several_clusters_must_be_named(first):
 
 def test_another_clusters_host_is_refused(first):
     first.host.files[PATH] = FakeFile(b'{"cluster": "shop"}')
-    with pytest.raises(Refused, match="belongs to the cluster shop"):
+    with pytest.raises(Refused, match="belongs to cluster shop"):
         first.restore()
     assert first.commands == []
 

@@ -1,4 +1,4 @@
-"""`live-restore` in a host's daemon.json: set beside what is there, loaded without a restart, and taken back."""
+"""`live-restore` in daemon.json: merged with existing settings, applied without a restart, and reverted."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ class World:
 
 
 @pytest.mark.parametrize("content", [None, b"", OURS, b'{"live-restore": false, "mtu": 1400}', b"{}"])
-def test_it_is_set_beside_what_is_there_and_taken_back(content: bytes | None) -> None:
+def test_setting_is_merged_into_daemon_json_and_reverted(content: bytes | None) -> None:
     world = World(content)
     status, impact, lines = world.run(plan=True)
     assert (status, impact) == (Status.DIFFERS, Impact.NONE)
@@ -104,7 +104,7 @@ def test_it_is_set_beside_what_is_there_and_taken_back(content: bytes | None) ->
     assert not revert_live_restore(world.site, NOTE)
 
 
-def test_what_others_wrote_meanwhile_stays() -> None:
+def test_revert_keeps_settings_added_by_others() -> None:
     world = World(None)
     world.run()
     world.host.files[PATH].content = b'{"live-restore": true, "mtu": 1400}'
@@ -112,7 +112,7 @@ def test_what_others_wrote_meanwhile_stays() -> None:
     assert world.host.files[PATH].content == b'{"mtu": 1400}'
 
 
-def test_a_setting_that_was_there_is_nobody_elses_to_take_back() -> None:
+def test_revert_keeps_a_preexisting_setting() -> None:
     world = World(b'{"live-restore": true}')
     assert world.run()[0] is Status.CHANGED, "the file has it, the daemon has not read it"
     assert revert_live_restore(world.site, NOTE)
@@ -120,7 +120,7 @@ def test_a_setting_that_was_there_is_nobody_elses_to_take_back() -> None:
     assert world.host.files[PATH].content == b'{"live-restore": true}'
 
 
-def test_a_host_that_has_it_already_is_left_alone() -> None:
+def test_host_with_live_restore_is_unchanged() -> None:
     for world in (World(b'{"live-restore": true}'), World(None, "--live-restore")):
         world.live = True
         assert world.run()[0] is Status.OK
@@ -131,13 +131,13 @@ def test_a_host_that_has_it_already_is_left_alone() -> None:
 @pytest.mark.parametrize(
     ("world", "note"),
     [
-        (World(OURS, swarm=True), "Docker is in a swarm"),
+        (World(OURS, swarm=True), "Docker is in swarm mode"),
         (World(OURS, "--live-restore=false"), "Docker's command line has --live-restore=false"),
-        (World(b'{\n  # ours\n  "icc": true\n}'), f"{PATH}, line 2: a comment, which JSON does not have"),
+        (World(b'{\n  # ours\n  "icc": true\n}'), f"{PATH}, line 2: JSON does not allow comments"),
         (World(b"\xef\xbb\xbf{}", version="20.10.24"), f"{PATH} begins with a byte order mark"),
     ],
 )
-def test_where_it_cannot_be_a_note_says_why_and_nothing_is_changed(world: World, note: str) -> None:
+def test_unsupported_daemon_gets_a_note_and_no_change(world: World, note: str) -> None:
     status, _, lines = world.run()
     assert status is Status.OK
     assert lines[0].startswith(note)
@@ -145,15 +145,15 @@ def test_where_it_cannot_be_a_note_says_why_and_nothing_is_changed(world: World,
 
 
 @pytest.mark.parametrize("content", [None, OURS])
-def test_a_daemon_that_does_not_take_it_gets_its_file_back(content: bytes | None) -> None:
+def test_file_is_restored_if_the_daemon_does_not_load_it(content: bytes | None) -> None:
     world = World(content)
     world.obeys = False
-    with pytest.raises(NotConverged, match="as it was"):
+    with pytest.raises(NotConverged, match="the file was restored"):
         LiveRestore(NOTE).fix(world.site, None)  # type: ignore[arg-type]
     assert (world.host.files[PATH].content if PATH in world.host.files else None) == content
 
 
-def test_another_file_and_options_are_read_from_the_command_line() -> None:
+def test_config_file_and_options_are_read_from_the_command_line() -> None:
     said = (
         "pid=7\nword=/usr/bin/dockerd\nword=-H\nword=fd://\nword=--config-file=/srv/d.json\nword=--live-restore\n"
         "path=/srv/d.json\nowner=0:0\nmode=600\ncontent=e30=\n"
@@ -166,7 +166,7 @@ def test_another_file_and_options_are_read_from_the_command_line() -> None:
 
 
 @pytest.mark.parametrize("shell", [shell for shell in ("dash", "bash") if shutil.which(shell)])
-def test_the_file_is_read_as_a_shell_does_it_where_its_link_leads(tmp_path: Path, shell: str) -> None:
+def test_daemon_json_is_read_through_a_symlink(tmp_path: Path, shell: str) -> None:
     pid, real, link = tmp_path / "pid", tmp_path / "managed.json", tmp_path / "daemon.json"
     pid.write_text(str(os.getpid()))
     link.symlink_to(real)
@@ -192,13 +192,13 @@ def test_the_file_is_read_as_a_shell_does_it_where_its_link_leads(tmp_path: Path
 
 
 @pytest.mark.parametrize("shell", [shell for shell in ("dash", "bash") if shutil.which(shell)])
-def test_the_script_for_a_shutdown_is_one_for_any_shell(shell: str) -> None:
+def test_shutdown_script_parses_in_each_shell(shell: str) -> None:
     script = templates_directory() / "docker/end-containers.sh"
     assert subprocess.run([shell, "-n", str(script)], capture_output=True).stderr == b""
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze (systemd)")
-def test_systemd_takes_the_unit_that_ends_containers_at_a_shutdown(tmp_path: Path) -> None:
+def test_systemd_accepts_the_shutdown_unit(tmp_path: Path) -> None:
     paths = host_paths(context())
     unit = tmp_path / SHUTDOWN_UNIT
     unit.write_text(

@@ -1,4 +1,4 @@
-"""The locales of an image: which of the inventory's it lacks, and what is said about it."""
+"""Checking that the image has the locales that the inventory needs."""
 
 from __future__ import annotations
 
@@ -29,17 +29,17 @@ def compared(printed: str, inputs: str = "digest") -> Comparison:
     return compare(Placed("db-1", RESOURCE), knowing(known(printed, inputs), "db-1"))
 
 
-def test_locales_that_are_there_are_right() -> None:
+def test_available_locales_need_no_change() -> None:
     assert compared(f"UTF-8\nUTF-8\n{LISTED}").change is None
 
 
-def test_what_is_missing_is_named_with_what_there_is() -> None:
+def test_missing_locale_is_reported_with_the_available_ones() -> None:
     printed = f"ANSI_X3.4-1968\nISO-8859-1\n{LISTED}"
     found = compared(printed)
     assert found.lines == (
         "the image has no locale de_DE.UTF-8",
-        "de_DE is a locale in ISO-8859-1: databases are in UTF-8",
-        "it has C.utf8, en_US.utf8",
+        "locale de_DE uses encoding ISO-8859-1, but databases must use UTF-8",
+        "available locales: C.utf8, en_US.utf8",
     )
     assert found.change
     with pytest.raises(NotConverged, match=r"no locale de_DE\.UTF-8") as caught:
@@ -47,8 +47,8 @@ def test_what_is_missing_is_named_with_what_there_is() -> None:
     assert "locales-all" in str(caught.value.hint)
 
 
-def test_of_an_image_that_is_to_be_built_nothing_is_known() -> None:
-    assert compared(f"\n\n{LISTED}", "another").lines == ("not known yet: waits for the image image",)
+def test_locales_of_an_unbuilt_image_are_unknown() -> None:
+    assert compared(f"\n\n{LISTED}", "another").lines == ("not known yet: waiting for image image",)
     with pytest.raises(NotKnown, match="no such image"):
         LocalesFact("image", NAMES).parse(Output(125, "", "no such image"))
 
@@ -65,16 +65,16 @@ def test_of_an_image_that_is_to_be_built_nothing_is_known() -> None:
         ("postgresql: {locale: fr_FR.UTF-8}\ndatabases: [{name: a}]", ["fr_FR.UTF-8"]),
     ],
 )
-def test_an_image_is_asked_only_for_locales_that_not_every_one_has(text: str, names: list[str]) -> None:
+def test_only_locales_that_an_image_may_lack_are_checked(text: str, names: list[str]) -> None:
     found = context(f"{text}\n")
     assert required_locales(found.inventory) == names
     titles = [stage.title for stage in s02_patroni.stages(found)]
     assert ("locales" in titles) is bool(names)
     if names:
-        assert titles.index("image") < titles.index("locales") < titles.index("claim")
+        assert titles.index("image") < titles.index("locales") < titles.index("ownership record")
 
 
-def test_two_spellings_of_a_locale() -> None:
+def test_locale_spellings_are_equivalent() -> None:
     assert is_same_locale("de_DE.UTF-8", "de_DE.utf8")
     assert is_same_locale("icu:de_DE", "icu:de-DE")
     assert not is_same_locale("de_DE.UTF-8", "de_AT.UTF-8")

@@ -1,4 +1,4 @@
-"""What is left of a pause is told of once, ended where nobody did, and forgotten."""
+"""A leftover PgBouncer pause is reported once, resumed if necessary, and its state file removed."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from kbpg.services.state_file import PAUSE_STATE
 
 CONTEXT = context()
 NOTE = PAUSE_STATE.fact(CONTEXT)
-BEGAN = "2026-11-23T16:00:00Z switchover from db-1 to db-2: clients of pgbouncer are made to wait"
-ENDED = "2026-11-23T16:00:01Z kbpg was heard no more: the guard let the clients of pgbouncer go on"
-FAILED = "2026-11-23T16:00:01Z kbpg was heard no more: the guard could not let the clients of pgbouncer go on"
+BEGAN = "2026-11-23T16:00:00Z switchover from db-1 to db-2: pausing the clients of pgbouncer"
+ENDED = "2026-11-23T16:00:01Z kbpg was killed or lost its connection: the guard let the clients of pgbouncer resume"
+FAILED = "2026-11-23T16:00:01Z kbpg was killed or lost its connection: the guard could not resume pgbouncer"
 
 
 def docker(host: FakeHost, words: Sequence[str], _: bytes) -> Output:
@@ -54,31 +54,31 @@ def resumed(host: FakeHost) -> bool:
     return ["docker", "exec", "pgbouncer", "sh", "-c", "kill -USR2 1"] in host.journal
 
 
-def test_nothing_was_left() -> None:
+def test_no_state_file_means_no_change() -> None:
     found = compare(
         Placed("px-1", NoLeftoverPgBouncerPause(CONTEXT)), knowing({"px-1": {NOTE.key: None}}, "px-1")
     )
     assert found.change is None
 
 
-def test_a_note_is_a_difference_that_says_what_happened() -> None:
+def test_state_file_is_shown_in_the_plan() -> None:
     state = FileState("0:0", 0o600, "", f"{BEGAN}\n{ENDED}\n")
     found = compare(
         Placed("px-1", NoLeftoverPgBouncerPause(CONTEXT)), knowing({"px-1": {NOTE.key: state}}, "px-1")
     )
     assert found.change is not None
-    assert found.lines == ("an earlier kbpg did not end a pause of PgBouncer:", BEGAN, ENDED)
+    assert found.lines == ("an earlier kbpg run paused PgBouncer and did not resume it:", BEGAN, ENDED)
 
 
 @pytest.mark.parametrize(("last", "resumes"), [(ENDED, False), (FAILED, True), ("", True)])
-def test_what_nobody_ended_is_ended_and_forgotten(last: str, resumes: bool) -> None:
+def test_leftover_pause_is_resumed_and_its_state_file_removed(last: str, resumes: bool) -> None:
     hosts = proxies(px_1=f"{BEGAN}\n{last}\n")
     NoLeftoverPgBouncerPause(CONTEXT).fix(there(hosts, "px-1"), Change({}, {}))
     assert resumed(hosts["px-1"]) is resumes
     assert PAUSE_STATE.path(CONTEXT) not in hosts["px-1"].files
 
 
-def test_the_next_command_tells_of_it_and_forgets_it() -> None:
+def test_next_command_reports_and_clears_a_leftover_pause() -> None:
     hosts = proxies(px_2=f"{BEGAN}\n{FAILED}\n")
     assert clear_leftover_pauses(there(hosts)) == {"px-2": (BEGAN, FAILED)}
     assert resumed(hosts["px-2"])
@@ -94,12 +94,12 @@ def test_the_next_command_tells_of_it_and_forgets_it() -> None:
         ("Error response from daemon: No such container: pgbouncer", False),
     ],
 )
-def test_a_pause_that_cannot_be_ended_is_not_forgotten(said: str, stays: bool) -> None:
+def test_state_file_is_kept_if_resume_fails(said: str, stays: bool) -> None:
     hosts = proxies(px_1=f"{BEGAN}\n{FAILED}\n")
     hosts["px-1"].programs["docker"] = lambda *_: Output(1, "", said)
     lines = clear_leftover_pauses(there(hosts))["px-1"]
     assert (PAUSE_STATE.path(CONTEXT) in hosts["px-1"].files) is stays
     assert any(said in line for line in lines) is stays
     if stays:
-        with pytest.raises(NotConverged, match="cannot be told to go on"):
+        with pytest.raises(NotConverged, match="could not resume PgBouncer"):
             NoLeftoverPgBouncerPause(CONTEXT).fix(there(hosts, "px-1"), Change({}, {}))

@@ -1,4 +1,4 @@
-"""A cluster that is born: a majority of its data is there, and what cannot change has not changed."""
+"""Preflight of an existing cluster: enough hosts have its data, and immutable settings are unchanged."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def all_at(host: str, settings: str = "", **changed: dict[str, Any]) -> list[str
     ],
     ids=["whole", "one-empty", "one-clone", "led", "left-out", "claimed"],
 )
-def test_enough_data_is_there(rest: dict[str, Any]) -> None:
+def test_enough_hosts_have_data(rest: dict[str, Any]) -> None:
     assert one("db-2", **rest) == ""
 
 
@@ -44,25 +44,25 @@ def test_enough_data_is_there(rest: dict[str, Any]) -> None:
     [NotKnown("no answer"), replace(LEADER, role="replica"), replace(LEADER, system_identifier="222")],
     ids=["silent", "replica", "other-cluster"],
 )
-def test_two_empty_hosts_of_three_are_no_cluster(node: object) -> None:
+def test_two_empty_hosts_of_three_without_a_primary_are_refused(node: object) -> None:
     for host in ("db-1", "db-2", "db-3"):
         assert all_at(host, db_3=BORN, db_1={NODE: node}) == [
-            "survivors: no node leads, and of the cluster that is recorded (system identifier 111) db-1, db-2 hold "
-            "no data: wanted it on a majority of the db hosts",
-            "hint: bring the hosts with its data back, or `kbpg raft rebuild --without db-1 --without db-2` and then "
-            "kbpg again: they clone",
+            "survivors: there is no primary, and db-1, db-2 have no data of the recorded cluster "
+            "(system identifier 111): a majority of the db hosts must have it",
+            "hint: bring back the hosts with the data, or run `kbpg raft rebuild --without db-1 --without db-2` "
+            "and then kbpg again to clone the empty hosts",
         ]
 
 
-def test_records_alone_are_no_data() -> None:
+def test_records_without_data_are_refused() -> None:
     said = all_at("db-1", **{host: {RECORD: record()} for host in ("db_1", "db_2", "db_3")})
     assert said[-1] == (
-        "hint: bring the hosts with its data back; to begin a new, empty cluster remove "
+        "hint: bring back the hosts with the data; to create a new, empty cluster, remove "
         f"{BASE}/kbpg/cluster.json on every db host"
     )
 
 
-def test_a_proxy_is_not_asked() -> None:
+def test_proxies_skip_the_data_majority_check() -> None:
     assert lines("px-1", db_3=BORN) == []
 
 
@@ -83,7 +83,7 @@ PORTS = {"postgresql": 5432, "patroni": 8008, "raft": 7000}
 
 
 @pytest.mark.parametrize("kept", [record(), with_ports(**PORTS), with_ports(raft=7000)])
-def test_a_cluster_that_is_as_it_was_born(kept: FileState) -> None:
+def test_unchanged_immutable_settings_pass(kept: FileState) -> None:
     assert one("db-1", db_1=BORN | {"containers:patroni": container(), RECORD: kept}, db_2=BORN) == ""
 
 
@@ -92,32 +92,35 @@ def test_a_cluster_that_is_as_it_was_born(kept: FileState) -> None:
     [
         (
             {RECORD: with_ports(**PORTS | {"raft": 7001})},
-            "fixed settings: ports.raft: recorded 7001, wanted 7000: is fixed once the cluster is born",
+            "fixed settings: ports.raft: recorded 7001, inventory has 7000: "
+            "cannot be changed after the cluster is created",
         ),
         (
             {RECORD: with_ports(**PORTS | {"postgresql": 5433, "patroni": 8009})},
-            "fixed settings: ports.postgresql: recorded 5433, wanted 5432; ports.patroni: recorded 8009, wanted "
-            "8008: are fixed once the cluster is born",
+            "fixed settings: ports.postgresql: recorded 5433, inventory has 5432; ports.patroni: recorded 8009, "
+            "inventory has 8008: cannot be changed after the cluster is created",
         ),
         (
             {"containers:patroni": container("/srv/old/postgres/data")},
-            f"fixed settings: cluster.base_dir: recorded /srv/old, wanted {BASE}: is fixed once the cluster is born",
+            f"fixed settings: cluster.base_dir: recorded /srv/old, inventory has {BASE}: "
+            "cannot be changed after the cluster is created",
         ),
         (
             {"containers:patroni": {"patroni": {"HostConfig": {"Binds": None}}}},
-            f"fixed settings: cluster.base_dir: recorded unknown, wanted {BASE}: is fixed once the cluster is born",
+            f"fixed settings: cluster.base_dir: recorded unknown, inventory has {BASE}: "
+            "cannot be changed after the cluster is created",
         ),
     ],
     ids=["raft", "two-ports", "base-dir", "no-mount"],
 )
-def test_what_is_fixed_is_refused(changed: dict[str, Any], said: str) -> None:
+def test_changed_immutable_setting_is_refused(changed: dict[str, Any], said: str) -> None:
     assert all_at("db-1", db_1=BORN | changed, db_2=BORN) == [
         said,
-        "hint: put the recorded value back into the inventory",
+        "hint: restore the recorded value in the inventory",
     ]
 
 
-def test_another_base_dir_finds_nothing_there_but_the_container() -> None:
+def test_changed_base_dir_is_detected_from_the_container() -> None:
     """As on a live cluster: at the new place there is neither record nor data."""
     moved = container("/srv/old/postgres/data")
     assert one("db-1", db_1={"containers:patroni": moved}).startswith("fixed settings: cluster.base_dir")

@@ -1,4 +1,4 @@
-"""Every check of the preflight: what was read, and what is said about it."""
+"""Every preflight check, and the message that it reports."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ def test_healthy_hosts_have_no_problems(host: str) -> None:
     assert lines(host) == []
 
 
-def test_all_problems_are_told_at_once() -> None:
+def test_all_problems_are_reported_together() -> None:
     said = lines(
         "db-1",
         db_1={
@@ -120,9 +120,7 @@ def test_all_problems_are_told_at_once() -> None:
 @pytest.mark.parametrize(
     ("kind", "what"), [("podman", "podman-docker"), ("snap", "snap remove docker"), ("rootless", "uninstall")]
 )
-def test_a_docker_that_cannot_carry_the_cluster_is_named_before_anything_is_built(
-    kind: str, what: str
-) -> None:
+def test_unsupported_docker_variant_is_reported(kind: str, what: str) -> None:
     said = lines("px-1", px_1={"system": replace(DEBIAN, daemon=DockerDaemon(kind))})
     assert said[0].lower().startswith("docker: ")
     assert kind in said[0].lower()
@@ -130,7 +128,7 @@ def test_a_docker_that_cannot_carry_the_cluster_is_named_before_anything_is_buil
     assert what in said[1]
 
 
-def test_users_that_are_not_the_hosts_are_no_problem() -> None:
+def test_user_namespace_remapping_is_accepted() -> None:
     """Every container is started with the host's (`--userns=host`)."""
     assert (
         lines("px-1", px_1={"system": replace(DEBIAN, daemon=DockerDaemon(security=frozenset({"userns"})))})
@@ -138,19 +136,19 @@ def test_users_that_are_not_the_hosts_are_no_problem() -> None:
     )
 
 
-def test_a_host_that_tells_nothing_is_one_line() -> None:
+def test_unreachable_host_is_reported_once() -> None:
     gone = NotKnown("db-1 is not connected")
     said = lines("db-1", db_1=dict.fromkeys(healthy(context().inventory.db[0]), gone))
-    assert said[0] == "host: cannot be looked at: db-1 is not connected"
+    assert said[0] == "host: could not be checked: db-1 is not connected"
     assert len(said) == 2
 
 
-def test_what_could_not_be_read_is_a_problem_and_not_fine() -> None:
-    assert lines("db-1", db_1={"clock": NotKnown("no date")})[0] == "clock: cannot be judged: no date"
+def test_unreadable_fact_is_a_problem() -> None:
+    assert lines("db-1", db_1={"clock": NotKnown("no date")})[0] == "clock: could not be checked: no date"
 
 
 @pytest.mark.parametrize("other", [{"system": NotKnown("-"), "clock": NotKnown("-"), DATA: NotKnown("-")}])
-def test_hosts_that_were_left_out_are_not_held_against_the_others(other: dict[str, Any]) -> None:
+def test_unreachable_host_does_not_fail_the_others(other: dict[str, Any]) -> None:
     assert lines("db-2", db_1=other) == []
 
 
@@ -168,30 +166,38 @@ def one(host: str, settings: str = "", **changed: dict[str, Any]) -> str:
         ("", replace(DEBIAN, docker="missing"), ""),
         ("", replace(ROCKY), ""),
         ("", replace(DEBIAN, docker="20.10.5+dfsg1"), ""),
-        ("", replace(DEBIAN, docker="19.03.8"), "docker: version 19.03.8: wanted 20.10 or newer"),
+        (
+            "",
+            replace(DEBIAN, docker="19.03.8"),
+            "docker: Docker 19.03.8 is too old, 20.10 or newer is required",
+        ),
         (
             "",
             replace(ROCKY, docker="missing"),
-            "system: Rocky Linux 9, without Docker: wanted Debian or Ubuntu, or Docker installed",
+            "system: Rocky Linux 9 has no Docker, and kbpg can install it only on Debian and Ubuntu",
         ),
         (
             "prepare: {install_docker: false}\n",
             replace(DEBIAN, docker="missing"),
-            "docker: not installed: wanted Docker, and prepare.install_docker is false",
+            "docker: Docker is not installed, and prepare.install_docker is false",
         ),
         (
             "",
             replace(ROCKY, time_service=""),
-            "time service: none runs, and kbpg cannot install one on Rocky Linux 9: wanted chrony, ntpd or "
-            "systemd-timesyncd",
+            "time service: none of chrony, ntpd and systemd-timesyncd is running, "
+            "and kbpg cannot install one on Rocky Linux 9",
         ),
         ("prepare: {clock: report}\n", replace(ROCKY, time_service=""), ""),
         ("", replace(DEBIAN, time_service=""), ""),
-        ("", replace(DEBIAN, machine="armv7l"), "architecture: armv7l: wanted x86_64 or aarch64"),
+        (
+            "",
+            replace(DEBIAN, machine="armv7l"),
+            "architecture: armv7l is not supported, expected x86_64 or aarch64",
+        ),
         (
             "",
             replace(DEBIAN, machine="aarch64"),
-            "architecture: aarch64, but db-1 is x86_64: wanted one architecture everywhere",
+            "architecture: this host is aarch64, but db-1 is x86_64: all hosts must have the same architecture",
         ),
     ],
 )
@@ -210,9 +216,13 @@ def test_versions_of_docker(text: str, parts: tuple[int, int]) -> None:
     ("settings", "memory", "said"),
     [
         ("", 470 << 20, ""),
-        ("", 400 << 20, "memory: 400MB: wanted at least 512 MB"),
+        ("", 400 << 20, "memory: the host has 400MB of memory, at least 512 MB is required"),
         ("postgresql: {memory: 8GB}\n", int(7.7 * GB), ""),
-        ("postgresql: {memory: 8GB}\n", 7 * GB, "memory: 7GB: wanted 8GB, as postgresql.memory says"),
+        (
+            "postgresql: {memory: 8GB}\n",
+            7 * GB,
+            "memory: the host has 7GB of memory, but postgresql.memory is 8GB",
+        ),
     ],
 )
 def test_memory(settings: str, memory: int, said: str) -> None:
@@ -228,17 +238,17 @@ def test_proxies_need_no_memory_for_postgresql() -> None:
     [
         (replace(ROOM, free=5 * GB), ""),
         (replace(ROOM, inodes=None), ""),
-        (replace(ROOM, free=5 * GB - 1), "disk: 5.0 GB free at /opt: wanted 5GB"),
-        (replace(ROOM, free=0), "disk: 0 bytes free at /opt: wanted 5GB"),
-        (replace(ROOM, inodes=10), "disk: 10 inodes free at /opt: wanted 20000"),
+        (replace(ROOM, free=5 * GB - 1), "disk: 5.0 GB free at /opt, 5GB required"),
+        (replace(ROOM, free=0), "disk: 0 bytes free at /opt, 5GB required"),
+        (replace(ROOM, inodes=10), "disk: 10 inodes free at /opt, 20000 required"),
         (replace(ROOM, read_only=True), "disk: /opt is mounted read-only"),
         (
             replace(ROOM, kind="tmpfs"),
-            "disk: /opt is a tmpfs: wanted a file system that is still there after a reboot",
+            "disk: /opt is a tmpfs, so its data would not survive a reboot",
         ),
         (
             Disk("/opt", broken="/opt"),
-            f"disk: /opt is no directory, nor a link to one: wanted a directory for {BASE}/postgres/data",
+            f"disk: /opt is neither a directory nor a link to one, but is needed for {BASE}/postgres/data",
         ),
     ],
 )
@@ -246,33 +256,33 @@ def test_disk(disk: Disk, said: str) -> None:
     assert one("db-1", db_1={DISK: disk}) == said
 
 
-def test_directories_to_mount_must_be_there() -> None:
+def test_mounted_directories_must_exist() -> None:
     """Docker would make them: root's, on the host's own disk, where a file server's was meant."""
     settings = "postgresql: {mounts: [/srv/wal, /srv/backup]}\n"
     wal, backup = "directory:/srv/wal", "directory:/srv/backup"
     there = ("999:999", 0o700)
     assert one("db-1", settings, db_1={wal: there, backup: there}) == ""
     assert one("db-1", settings, db_1={wal: there, backup: None}) == (
-        "mounts: /srv/backup is not there: wanted it, for postgresql.mounts or backup"
+        "mounts: missing directory for postgresql.mounts or backup: /srv/backup"
     )
     assert one("px-1", settings) == ""
 
 
-def test_the_inventorys_own_minimum_counts() -> None:
-    assert one("px-1", "prepare: {minimum_disk: 100GB}\n") == "disk: 50GB free at /opt: wanted 100GB"
+def test_minimum_disk_from_the_inventory_applies() -> None:
+    assert one("px-1", "prepare: {minimum_disk: 100GB}\n") == "disk: 50GB free at /opt, 100GB required"
 
 
 @pytest.mark.parametrize(
     ("host", "disk", "free", "born", "said"),
     [
         ("db-1", DISK, 300 << 20, ("db_1", "db_2"), ""),
-        ("db-1", DISK, 255 << 20, ("db_1", "db_2"), "disk: 255MB free at /opt: wanted 256MB"),
+        ("db-1", DISK, 255 << 20, ("db_1", "db_2"), "disk: 255MB free at /opt, 256MB required"),
         ("px-1", f"disk:{BASE}", 300 << 20, ("db_2", "db_3"), ""),
         # new in a cluster that is born
-        ("db-1", DISK, 300 << 20, ("db_2", "db_3"), "disk: 300MB free at /opt: wanted 5GB"),
+        ("db-1", DISK, 300 << 20, ("db_2", "db_3"), "disk: 300MB free at /opt, 5GB required"),
     ],
 )
-def test_the_disk_of_a_cluster_that_is_born_may_be_full(
+def test_existing_cluster_needs_less_free_disk_space(
     host: str, disk: str, free: int, born: tuple[str, ...], said: str
 ) -> None:
     changed: dict[str, dict[str, Any]] = {name: {RECORD: record(), DATA: MINE} for name in born}
@@ -280,12 +290,12 @@ def test_the_disk_of_a_cluster_that_is_born_may_be_full(
     assert one(host, **changed) == said
 
 
-def test_a_claim_is_no_birth() -> None:
+def test_claimed_host_needs_the_full_disk_minimum() -> None:
     claimed = {RECORD: record(identifier=""), DISK: replace(ROOM, free=GB)}
-    assert one("db-1", db_1=claimed) == "disk: 1GB free at /opt: wanted 5GB"
+    assert one("db-1", db_1=claimed) == "disk: 1GB free at /opt, 5GB required"
 
 
-def test_a_proxy_and_data_that_are_there_may_be_in_memory() -> None:
+def test_tmpfs_is_accepted_for_proxies_and_existing_data() -> None:
     tmpfs = replace(ROOM, kind="tmpfs")
     assert one("px-1", px_1={f"disk:{BASE}": tmpfs}) == ""
     mine = {DATA: MINE, RECORD: record()}
@@ -294,7 +304,10 @@ def test_a_proxy_and_data_that_are_there_may_be_in_memory() -> None:
 
 def test_open_files() -> None:
     few = {"system": replace(DEBIAN, open_files=10_000)}
-    assert one("px-1", px_1=few) == "open files: a container gets 10000 at most: wanted 10200 for HAProxy"
+    assert (
+        one("px-1", px_1=few)
+        == "open files: containers can open at most 10000 files; required: 10200 for HAProxy"
+    )
     assert one("px-1", "haproxy: {max_connections: 1000}\n", px_1=few) == ""
     assert one("db-1", db_1=few) == ""
 
@@ -302,7 +315,7 @@ def test_open_files() -> None:
 def test_an_address_that_the_host_does_not_have() -> None:
     said = one("db-1", db_1={PG_PORTS: PortsInUse((), frozenset({"127.0.0.1", "192.168.1.5"}))})
     assert said == (
-        "address: 10.0.0.120 is not on any interface: wanted one of the host's own addresses (192.168.1.5)"
+        "address: 10.0.0.120 is not assigned to any interface; the host's addresses are: 192.168.1.5"
     )
 
 
@@ -328,19 +341,19 @@ def taken(listener: ListeningSocket, containers: dict[str, Any] | None = None) -
         ("127.0.0.53", False),
     ],
 )
-def test_only_our_addresses_collide(address: str, collides: bool) -> None:
+def test_only_listeners_on_required_addresses_conflict(address: str, collides: bool) -> None:
     assert bool(taken(ListeningSocket(address, 5432, "postgres", 5))) is collides
 
 
-def test_who_holds_a_port_is_named() -> None:
+def test_port_conflict_names_the_process() -> None:
     assert taken(ListeningSocket("*", 5432, "postgres", 814)) == [
-        "5432 (PostgreSQL) is held on * by postgres (pid 814)"
+        "5432 (PostgreSQL) is in use on * by postgres (pid 814)"
     ]
     inside = ListeningSocket("*", 5432, "postgres", 814, ("cd" * 32,))
     assert taken(inside)[0].endswith("by postgres (pid 814) in container cdcdcdcdcdcd")
 
 
-def test_our_own_container_may_hold_it_and_nobody_else() -> None:
+def test_only_kbpgs_container_may_use_the_port() -> None:
     own = {"patroni": {"Id": ID, "State": {"Status": "running"}}}
     listener = ListeningSocket("10.0.0.120", 5432, "postgres", 814, (ID,))
     assert taken(listener, own) == []
@@ -349,12 +362,12 @@ def test_our_own_container_may_hold_it_and_nobody_else() -> None:
     assert taken(replace(listener, containers=()), own) != []
 
 
-def test_without_a_process_name_our_running_container_gets_the_benefit_of_the_doubt() -> None:
+def test_unknown_listener_is_accepted_while_kbpgs_container_runs() -> None:
     nobody = ListeningSocket("10.0.0.120", 5432)
     own = {"patroni": {"Id": ID, "State": {"Status": "running"}}}
     assert taken(nobody, own) == []
     own["patroni"]["State"] = {"Status": "exited"}
-    assert taken(nobody, own) == ["5432 (PostgreSQL) is held on 10.0.0.120 by a process that cannot be named"]
+    assert taken(nobody, own) == ["5432 (PostgreSQL) is in use on 10.0.0.120 by an unknown process"]
 
 
 def test_several_ports_are_all_listed() -> None:
@@ -363,9 +376,9 @@ def test_several_ports_are_all_listed() -> None:
         frozenset({"10.0.0.11"}),
     )
     assert lines("px-1", px_1={PROXY_PORTS: found})[:3] == [
-        "ports: 2 are taken: wanted them free",
-        "  5432 (HAProxy to the leader) is held on * by postgres (pid 5)",
-        "  6432 (PgBouncer) is held on * by pgbouncer (pid 6)",
+        "ports: 2 required ports are in use",
+        "  5432 (HAProxy to the primary) is in use on * by postgres (pid 5)",
+        "  6432 (PgBouncer) is in use on * by pgbouncer (pid 6)",
     ]
 
 
@@ -385,7 +398,7 @@ def test_several_ports_are_all_listed() -> None:
         ([0.0], 0.5, {}),
     ],
 )
-def test_skew_is_told_where_the_clock_is_away_from_the_others(
+def test_skew_is_reported_for_the_outlying_clock(
     offsets: list[float], limit: float, away: dict[int, float]
 ) -> None:
     hosts = {str(i): ClockOffset(seconds, 0.01) for i, seconds in enumerate(offsets)}
@@ -393,14 +406,14 @@ def test_skew_is_told_where_the_clock_is_away_from_the_others(
     assert {i: pytest.approx(each) for i, each in found.items() if each is not None} == away
 
 
-def test_an_uncertain_reading_accuses_nobody() -> None:
+def test_uncertain_clock_reading_reports_no_skew() -> None:
     hosts = {"a": ClockOffset(0.0, 0.01), "b": ClockOffset(0.0, 0.01), "c": ClockOffset(0.9, 0.5)}
     assert excessive_clock_skew("c", hosts, 0.5) is None
 
 
-def test_the_message_about_a_clock() -> None:
+def test_clock_skew_message() -> None:
     said = one("db-2", db_2={"clock": ClockOffset(-1.5, 0.01)})
-    assert said == "clock: 1.501 s behind the other hosts: wanted at most 0.5 s"
+    assert said == "clock: 1.501 s behind the other hosts, at most 0.5 s is allowed"
     assert one("px-1", db_2={"clock": ClockOffset(-1.5, 0.01)}) == ""
 
 
@@ -417,17 +430,17 @@ KB = Ownership("kb", "111")
         (MINE, KB, None),
         (MINE, Ownership("kb", ""), None),  # claimed, then born
         (replace(MINE, system_identifier=""), KB, None),  # a clone in progress
-        (MINE, Ownership(), "no record of kbpg's explains it"),
-        (MINE, Ownership("kb", "222"), "this host's record names the identifier 222"),
-        (MINE, Ownership("shop", "111"), "belongs to the cluster shop, not to kb"),
-        (DataState(PGDATA, False), Ownership("shop", ""), "belongs to the cluster shop, not to kb"),
+        (MINE, Ownership(), "kbpg has no record of it"),
+        (MINE, Ownership("kb", "222"), "this host's ownership record has system identifier 222"),
+        (MINE, Ownership("shop", "111"), "belongs to cluster shop, not kb"),
+        (DataState(PGDATA, False), Ownership("shop", ""), "belongs to cluster shop, not kb"),
         (replace(MINE, system_identifier="", readable=False), KB, "global/pg_control cannot be read"),
-        (replace(MINE, version="15"), KB, "the inventory wants PostgreSQL 16"),
-        (replace(MINE, path=f"{BASE}/postgres/data"), KB, "where kbpg never puts any"),
+        (replace(MINE, version="15"), KB, "the inventory specifies PostgreSQL 16"),
+        (replace(MINE, path=f"{BASE}/postgres/data"), KB, "where kbpg never stores data"),
         (DataState(PGDATA, True), Ownership(), "files without a PG_VERSION"),
     ],
 )
-def test_whose_data_it_is(data: DataState, owner: Ownership, why: str | None) -> None:
+def test_data_ownership(data: DataState, owner: Ownership, why: str | None) -> None:
     found = check_data_ownership(data, owner, "kb", 16)
     assert (found is None) == (why is None)
     assert (why or "") in (found or "")
@@ -450,26 +463,26 @@ BROKEN = replace(MINE, system_identifier="", readable=False)
         (replace(BROKEN, path=f"{BASE}/postgres/data"), KB, False),
     ],
 )
-def test_data_is_damaged_where_the_record_alone_explains_it(
+def test_bad_pg_control_counts_as_own_data_only_with_a_matching_record(
     data: DataState, owner: Ownership, is_damaged: bool
 ) -> None:
     assert is_own_data_with_bad_pg_control(data, owner, "kb", 16) is is_damaged
 
 
-def test_foreign_data_is_described_with_the_commands_to_look_at_it() -> None:
+def test_foreign_data_is_reported_with_inspection_commands() -> None:
     assert lines("db-1", db_1={DATA: MINE}) == [
-        f"data: PostgreSQL 16 data in {PGDATA} (system identifier 111, last written 2026-11-23 13:08 UTC), "
-        "and no record of kbpg's explains it",
-        "  look at it on the host, nothing is changed by:",
+        f"data: PostgreSQL 16 data in {PGDATA} (system identifier 111, last modified 2026-11-23 13:08 UTC), "
+        "and kbpg has no record of it",
+        "  to inspect it without changing it, run on the host:",
         f"    sudo ls -la {PGDATA}",
         f"    sudo docker run --rm --network none --user 0 -v {PGDATA}:/data:ro --entrypoint pg_controldata "
         "pgvector/pgvector:0.8.1-pg16-trixie /data",
-        "  hint: kbpg does not touch it: move it away, or choose another cluster.base_dir",
+        "  hint: kbpg will not touch this data: move it elsewhere, or choose another cluster.base_dir",
     ]
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", "null", '{"cluster": null}'])
-def test_a_record_that_says_nothing_explains_nothing(text: str) -> None:
+def test_invalid_record_gives_no_ownership(text: str) -> None:
     assert Ownership.from_record(text) == Ownership()
 
 
@@ -494,13 +507,14 @@ def test_all_db_hosts_hold_one_cluster(identifiers: dict[str, frozenset[str]], o
     assert [name for name in identifiers if describe_identifier_mismatch(name, identifiers)] == odd
 
 
-def test_the_odd_one_out_is_told_what_the_others_have() -> None:
+def test_identifier_mismatch_lists_the_other_hosts() -> None:
     mine: dict[str, Any] = {DATA: MINE, RECORD: record()}
     other = replace(MINE, system_identifier="222")
     odd: dict[str, Any] = {DATA: other, RECORD: record(identifier="222")}
     said = one("db-3", db_1=mine, db_2=mine, db_3=odd)
     assert said == (
-        "identity: system identifier 222 here, 111 on db-1, 111 on db-2: wanted one cluster's data everywhere"
+        "identity: system identifier 222 here, 111 on db-1, 111 on db-2: "
+        "all db hosts must have the same cluster's data"
     )
     assert one("db-1", db_1=mine, db_2=mine, db_3=odd) == ""
 

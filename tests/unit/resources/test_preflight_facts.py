@@ -1,4 +1,4 @@
-"""The preflight's questions, asked of a real shell; and their parsers, fed with what hosts printed."""
+"""Preflight facts: their scripts in real shells, and their parsers on sample output."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def ask(fact: ShellFact[T], shell: str = "sh", path: str | None = None) -> T:
 
 @pytest.mark.parametrize("shell", SHELLS)
 @pytest.mark.parametrize("empty", [True, False])
-def test_no_data_where_nothing_is_or_the_directory_is_empty(tmp_path: Path, shell: str, empty: bool) -> None:
+def test_missing_or_empty_directory_has_no_data(tmp_path: Path, shell: str, empty: bool) -> None:
     if empty:
         (tmp_path / "pgdata").mkdir()
     assert ask(DataFact(str(tmp_path)), shell) == DataState(f"{tmp_path}/pgdata", present=False)
@@ -98,14 +98,14 @@ def test_a_clone_in_progress_has_no_control_file_yet(tmp_path: Path) -> None:
     assert (found.version, found.system_identifier, found.readable) == ("16", "", True)
 
 
-def test_data_right_in_the_mount_is_found_before_pgdata(tmp_path: Path) -> None:
+def test_data_at_the_mount_root_is_found_before_pgdata(tmp_path: Path) -> None:
     (tmp_path / "PG_VERSION").write_text("16\n")
     (tmp_path / "pgdata").mkdir()
     (tmp_path / "pgdata" / "PG_VERSION").write_text("16\n")
     assert ask(DataFact(str(tmp_path))).path == str(tmp_path)
 
 
-def test_owner_mode_and_strangers_of_the_data_directory(tmp_path: Path) -> None:
+def test_data_directory_owner_mode_and_foreign_files(tmp_path: Path) -> None:
     me, group = os.getuid(), os.getgid()
     directory = tmp_path / "pgdata"
     (directory / "base").mkdir(parents=True)
@@ -123,7 +123,7 @@ def test_owner_mode_and_strangers_of_the_data_directory(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("shell", SHELLS)
-def test_the_nearest_parent_there_is_tells_the_room(tmp_path: Path, shell: str) -> None:
+def test_disk_space_is_read_from_the_nearest_existing_parent(tmp_path: Path, shell: str) -> None:
     found = ask(DiskFact(f"{tmp_path}/a/b/c"), shell)
     real = os.statvfs(tmp_path)
     assert found.at == str(tmp_path)
@@ -132,18 +132,18 @@ def test_the_nearest_parent_there_is_tells_the_room(tmp_path: Path, shell: str) 
     assert (found.read_only, found.broken) == (False, "")
 
 
-def test_a_link_to_nowhere_and_a_file_on_the_way_are_named(tmp_path: Path) -> None:
+def test_dangling_link_or_file_in_the_path_is_reported(tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to(tmp_path / "nowhere")
     (tmp_path / "file").touch()
     assert ask(DiskFact(f"{tmp_path}/link/data")).broken == f"{tmp_path}/link"
     assert ask(DiskFact(f"{tmp_path}/file/data")).broken == f"{tmp_path}/file"
 
 
-def test_memory_file_systems_are_told() -> None:
+def test_tmpfs_is_detected() -> None:
     assert ask(DiskFact("/dev/shm/kbpg-never-there")).kind == "tmpfs"
 
 
-def test_the_mount_options_tell_read_only() -> None:
+def test_read_only_mount_is_detected() -> None:
     lines = "/srv\n100 4096 5 10 ext2/ext3\nro,relatime\n"
     assert DiskFact("/srv").parse(Output(0, lines)).read_only
     assert not DiskFact("/srv").parse(Output(0, lines.replace("ro,", "rw,"))).read_only
@@ -170,7 +170,7 @@ def test_ss_names_the_process_that_listens(listening: int, shell: str) -> None:
 
 
 @pytest.mark.parametrize("shell", SHELLS)
-def test_without_ss_the_kernel_tells_the_port_alone(listening: int, shell: str, tmp_path: Path) -> None:
+def test_without_ss_only_address_and_port_are_known(listening: int, shell: str, tmp_path: Path) -> None:
     found = ask(PortsFact((listening,)), shell, path=str(tmp_path))
     assert found.listeners == (ListeningSocket("127.0.0.1", listening),)
 
@@ -194,7 +194,7 @@ def test_the_container_of_a_listener_is_in_its_control_group(group: str) -> None
     assert found.addresses == {"127.0.0.1", "10.0.0.120"}
 
 
-def test_every_way_that_ss_writes_a_listener() -> None:
+def test_all_ss_listener_formats_are_parsed() -> None:
     said = """\
 LISTEN 0      128          *:5432        *:*    users:(("x y",pid=7,fd=3),("x y",pid=8,fd=3))
 LISTEN 0      128       [::]:5432     [::]:*    users:(("six",pid=9,fd=7))
@@ -225,7 +225,7 @@ def test_addresses_from_proc() -> None:
     assert [each.address for each in found] == ["0.0.0.0", "10.0.0.120", "::", "127.0.0.1", "IPv6"]
 
 
-def test_an_ss_that_fails_is_not_an_empty_answer() -> None:
+def test_failed_ss_is_unknown() -> None:
     with pytest.raises(NotKnown, match="not permitted"):
         PortsFact((5432,)).parse(Output(1, "", "netlink: Operation not permitted"))
 
@@ -234,7 +234,7 @@ def test_an_ss_that_fails_is_not_an_empty_answer() -> None:
 
 
 @pytest.mark.parametrize("shell", SHELLS)
-def test_this_machine_tells_what_it_is(shell: str) -> None:
+def test_system_fact_describes_this_machine(shell: str) -> None:
     found = ask(SystemFact(), shell)
     assert found.machine == os.uname().machine
     assert found.name
@@ -251,7 +251,7 @@ def test_this_machine_tells_what_it_is(shell: str) -> None:
         ("9999999", NO_SYS_RESOURCE, 1_048_576),
     ],
 )
-def test_open_files_depend_on_the_right_to_raise_the_limit(hard: str, capabilities: str, limit: int) -> None:
+def test_open_files_limit_depends_on_cap_sys_resource(hard: str, capabilities: str, limit: int) -> None:
     assert SystemFact().parse(Output(0, SYSTEM.format(hard, capabilities))).open_files == limit
 
 
@@ -267,7 +267,7 @@ while True:
 
 
 @pytest.mark.parametrize("shell", SHELLS)
-def test_what_a_busy_daemon_may_do_is_read_every_time(shell: str) -> None:
+def test_capabilities_of_a_busy_process_are_read_reliably(shell: str) -> None:
     """Its state is told in a word that changes its length, and stands before."""
     with subprocess.Popen([sys.executable, "-c", BUSY], stdout=subprocess.PIPE) as busy:
         try:
@@ -281,8 +281,8 @@ def test_what_a_busy_daemon_may_do_is_read_every_time(shell: str) -> None:
     assert len(set(said.splitlines())) == 1
 
 
-def test_a_daemon_that_ends_meanwhile_is_asked_again() -> None:
-    with pytest.raises(NotKnown, match="ended while it was looked at"):
+def test_daemon_that_exits_during_inspection_is_unknown() -> None:
+    with pytest.raises(NotKnown, match="exited while it was being inspected"):
         SystemFact().parse(Output(0, "id=debian\nmachine=x86_64\nnr_open=1048576\n"))
 
 
@@ -322,7 +322,7 @@ def fake_docker(directory: Path, **changed: Any) -> str:
         ({"DockerRootDir": "/var/lib/containers/storage", "ServerVersion": "4.9.3"}, "podman", None),
     ],
 )
-def test_docker_is_what_it_says_and_a_warning_is_not_its_version(
+def test_docker_variant_and_version_are_parsed_despite_warnings(
     tmp_path: Path, shell: str, changed: dict[str, Any], kind: str, security: set[str] | None
 ) -> None:
     found = ask(SystemFact(), shell, fake_docker(tmp_path, **changed))
@@ -332,9 +332,7 @@ def test_docker_is_what_it_says_and_a_warning_is_not_its_version(
 
 
 @pytest.mark.parametrize("shell", SHELLS)
-def test_podmans_docker_is_known_though_it_does_not_understand_the_question(
-    tmp_path: Path, shell: str
-) -> None:
+def test_podman_is_detected_although_docker_info_fails(tmp_path: Path, shell: str) -> None:
     program = tmp_path / "docker"
     program.write_text(
         "#!/bin/sh\necho 'Emulate Docker CLI using podman. Create /etc/containers/nodocker to quiet msg.' >&2\n"
@@ -347,7 +345,7 @@ def test_podmans_docker_is_known_though_it_does_not_understand_the_question(
 
 
 @pytest.mark.parametrize("shell", SHELLS)
-def test_a_daemon_that_is_away_says_why(tmp_path: Path, shell: str) -> None:
+def test_unresponsive_daemon_reports_its_error(tmp_path: Path, shell: str) -> None:
     said = "Cannot connect to the Docker daemon at unix:///var/run/docker.sock. Is the docker daemon running?"
     program = tmp_path / "docker"
     program.write_text(
@@ -358,7 +356,7 @@ def test_a_daemon_that_is_away_says_why(tmp_path: Path, shell: str) -> None:
     assert (found.docker, found.docker_error, found.daemon.kind) == ("silent", said, "docker")
 
 
-def test_rootless_docker_of_a_user_is_named_where_the_machines_own_is_silent() -> None:
+def test_rootless_docker_is_detected_if_the_system_daemon_is_down() -> None:
     said = (
         SYSTEM.format("20000", ALL_CAPABILITIES)
         + "docker=silent\nclient=Docker version 28.3.2\nrootless=yes\n"
@@ -368,7 +366,7 @@ def test_rootless_docker_of_a_user_is_named_where_the_machines_own_is_silent() -
 
 @pytest.mark.parametrize("shell", SHELLS)
 @pytest.mark.parametrize("name", ["ntp-daemon", "systemd-timesyncd", "chronyd", "ntpd"])
-def test_each_time_service_is_known_by_its_process(tmp_path: Path, shell: str, name: str) -> None:
+def test_each_time_service_is_detected_by_its_process(tmp_path: Path, shell: str, name: str) -> None:
     program = tmp_path / name
     shutil.copy(str(shutil.which("sleep")), program)
     with subprocess.Popen([program, "60"]) as process:
@@ -388,9 +386,7 @@ def test_each_time_service_is_known_by_its_process(tmp_path: Path, shell: str, n
         (NO_SYS_TIME, "", CONTAINER_HOST_CLOCK),
     ],
 )
-def test_who_may_not_set_the_clock_needs_no_service_for_it(
-    capabilities: str, said: str, service: str
-) -> None:
+def test_host_without_cap_sys_time_needs_no_time_service(capabilities: str, said: str, service: str) -> None:
     answer = Output(0, SYSTEM.format("20000", capabilities) + said)
     assert SystemFact().parse(answer).time_service == service
 
@@ -404,7 +400,7 @@ def test_who_may_not_set_the_clock_needs_no_service_for_it(
         ("apparmor=missing\n", False),
     ],
 )
-def test_old_docker_needs_apparmors_program_where_the_kernel_has_it(text: str, unconfinable: bool) -> None:
+def test_old_docker_needs_apparmor_parser_if_the_kernel_has_apparmor(text: str, unconfinable: bool) -> None:
     answer = Output(0, SYSTEM.format("20000", ALL_CAPABILITIES) + text)
     assert SystemFact().parse(answer).lacks_required_apparmor_parser is unconfinable
 
@@ -420,13 +416,13 @@ def test_old_docker_needs_apparmors_program_where_the_kernel_has_it(text: str, u
         ("id=\nlike=", False),
     ],
 )
-def test_where_packages_can_be_installed(text: str, debian: bool) -> None:
+def test_debian_based_systems_are_detected(text: str, debian: bool) -> None:
     said = f"{text}\nmachine=x86_64\nhard=1\nnr_open=1\ncapabilities=0\n"
     assert SystemFact().parse(Output(0, said)).is_debian_based is debian
 
 
 @pytest.mark.parametrize("shell", SHELLS)
-def test_kernel_settings_are_read_whole(shell: str) -> None:
+def test_kernel_settings_are_read_in_full(shell: str) -> None:
     name = "net.ipv4.tcp_keepalive_time"
     real = int(Path("/proc/sys/net/ipv4/tcp_keepalive_time").read_text())
     assert ask(SysctlFact((name, "vm.never_heard_of")), shell) == {name: real}
@@ -471,25 +467,25 @@ def fake_date(directory: Path, text: str) -> str:
     return str(directory)
 
 
-def test_the_clock_of_this_machine_is_its_own() -> None:
+def test_local_clock_has_no_offset() -> None:
     found = ClockFact().fetch(Shell("/usr/bin"))
     assert abs(found.seconds) <= found.uncertainty + 0.001
 
 
-def test_the_hosts_own_date_is_asked_by_its_name(tmp_path: Path) -> None:
+def test_clock_is_read_with_date_from_the_path(tmp_path: Path) -> None:
     path = fake_date(tmp_path, 'exec /bin/date -d "1 hour" "$@"')
     found = ClockFact().fetch(Shell(path))
     assert found.seconds == pytest.approx(3600, abs=found.uncertainty + 0.001)
 
 
-def test_a_vague_reading_is_repeated_and_the_best_one_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_imprecise_reading_is_repeated_and_the_best_is_used(monkeypatch: pytest.MonkeyPatch) -> None:
     host = Distant(monkeypatch, [0.4, 0, 0])
     found = ClockFact().fetch(host)
     assert host.asked == 2
     assert found.uncertainty == 0
 
 
-def test_three_vague_readings_are_enough(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_clock_is_read_at_most_three_times(monkeypatch: pytest.MonkeyPatch) -> None:
     host = Distant(monkeypatch, [0.3, 0.22, 0.25])
     found = ClockFact().fetch(host)
     assert host.asked == MAX_CLOCK_READINGS
@@ -497,7 +493,7 @@ def test_three_vague_readings_are_enough(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.parametrize(("ahead", "asked"), [(0, 1), (3600, 2)])
-def test_a_vague_reading_of_a_clock_that_is_certainly_near_is_enough(
+def test_imprecise_reading_within_the_limit_is_not_repeated(
     monkeypatch: pytest.MonkeyPatch, ahead: float, asked: int
 ) -> None:
     host = Distant(monkeypatch, [0.24, 0, 0], ahead)
@@ -516,10 +512,10 @@ def test_a_vague_reading_of_a_clock_that_is_certainly_near_is_enough(
         (ClockOffset(0.15, 0.21), False),  # near, but a third clock could not be told apart
     ],
 )
-def test_what_is_known_of_a_near_clock(reading: ClockOffset, enough: bool) -> None:
+def test_is_certainly_within_accounts_for_uncertainty(reading: ClockOffset, enough: bool) -> None:
     assert reading.is_certainly_within(0.5) is enough
 
 
-def test_a_date_that_tells_no_time_is_said(tmp_path: Path) -> None:
-    with pytest.raises(NotKnown, match="does not tell the time: what time is it"):
+def test_invalid_date_output_is_reported(tmp_path: Path) -> None:
+    with pytest.raises(NotKnown, match=r"could not read the time with `date \+%s\.%N`: what time is it"):
         ClockFact().fetch(Shell(fake_date(tmp_path, "echo what time is it")))

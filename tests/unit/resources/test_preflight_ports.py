@@ -1,4 +1,4 @@
-"""Who holds a port, where processes come and go while they are looked at."""
+"""Port conflicts: processes that exit during the check, and the addresses that proxies listen on."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from kbpg.steps import s03_haproxy, s04_pgbouncer
 from kbpg.steps.s01_prepare import host_requirements
 
 
-def test_a_child_that_is_gone_does_not_make_the_port_somebody_else_s() -> None:
+def test_exited_child_does_not_hide_the_owner_of_a_port() -> None:
     """PostgreSQL forks: a backend holds the listening socket for a moment, and ends before its groups are read."""
     ours = "a" * 64
     line = 'LISTEN 0 200 10.1.0.1:5432 0.0.0.0:* users:(("postgres",pid=77,fd=6),("postgres",pid=42,fd=6))'
@@ -24,7 +24,7 @@ def test_a_child_that_is_gone_does_not_make_the_port_somebody_else_s() -> None:
     assert (found.pid, found.containers) == (42, (ours,))
 
 
-def test_a_socket_whose_holders_are_all_gone_names_nobody() -> None:
+def test_socket_whose_processes_have_exited_has_no_owner() -> None:
     line = 'LISTEN 0 200 10.1.0.1:5432 0.0.0.0:* users:(("postgres",pid=77,fd=6))'
     (found,) = PortsFact((5432,)).parse(Output(0, f"{line}\ncgroup 0 5:devices:/\n")).listeners
     assert (found.pid, found.process, found.containers) == (0, "", ())
@@ -37,7 +37,7 @@ def listening(where: str) -> Context:
     return replace(plain, inventory=plain.inventory.model_copy(update={"cluster": cluster}))
 
 
-def test_a_proxy_needs_its_ports_where_it_takes_clients() -> None:
+def test_proxy_ports_are_required_on_the_listen_addresses() -> None:
     """The statistics stay where they were."""
     for listen, at in (("host", ("192.0.2.11", "127.0.0.1")), ("any", ("0.0.0.0",))):
         given = listening(listen)
@@ -58,14 +58,14 @@ def test_a_proxy_needs_its_ports_where_it_takes_clients() -> None:
         ("IPv6", False, False),
     ],
 )
-def test_who_takes_all_addresses_collides_with_whoever_has_one(address: str, host: bool, any_: bool) -> None:
+def test_wildcard_address_conflicts_with_any_ipv4_listener(address: str, host: bool, any_: bool) -> None:
     ports = PortsInUse((ListeningSocket(address, 6432, "other", 7),))
     for at, collides in ((("192.0.2.11", "127.0.0.1"), host), (("0.0.0.0",), any_)):
         found = find_port_conflicts([RequiredPort(6432, "PgBouncer", "pgbouncer", at)], ports, {})
         assert bool(found) is collides, (address, at)
 
 
-def test_pgbouncer_begins_anew_for_another_address_and_haproxy_need_not() -> None:
+def test_changed_listen_address_recreates_pgbouncer_but_not_haproxy() -> None:
     """PgBouncer opens its port when it starts; HAProxy's new worker opens its own."""
     wanted = {}
     for listen in ("host", "any"):

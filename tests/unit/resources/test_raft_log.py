@@ -1,4 +1,4 @@
-"""A damaged Raft log is replaced by an empty one: only where the others do without it, and the data stays."""
+"""Resetting a damaged Raft log: only if the other members keep their quorum, and without touching the data."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ def test_the_log_is_moved_aside_between_stop_and_start_and_kept(cluster: Cluster
     directories = cluster.hosts["db-2"].directories
     assert aside in directories
     assert (directories[PATHS.raft_dir].owner, directories[PATHS.raft_dir].mode) == ("999:999", 0o700)
-    assert said.startswith("db-2 is a member of Raft again")
+    assert said.startswith("db-2 has rejoined Raft")
     assert f"rm -rf {aside}" in said
     assert not cluster.hosts["db-1"].journal + cluster.hosts["db-3"].journal
 
@@ -116,12 +116,12 @@ def test_the_log_is_moved_aside_between_stop_and_start_and_kept(cluster: Cluster
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
-        ({"answers": True}, "its member answers"),
-        ({"leader": "nobody"}, "no node leads"),
-        ({"away": "db-3"}, "without db-2 Raft would lose its quorum"),
+        ({"answers": True}, "the member is responding"),
+        ({"leader": "nobody"}, "there is no primary"),
+        ({"away": "db-3"}, "Raft would lose its quorum without db-2"),
     ],
 )
-def test_a_log_that_may_be_needed_is_left_alone(
+def test_reset_is_refused_if_the_log_may_be_needed(
     cluster: Cluster, change: dict[str, Any], reason: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(MEMBERS, "nobody", "192.0.2.9:7000")
@@ -131,21 +131,21 @@ def test_a_log_that_may_be_needed_is_left_alone(
     assert changed.done() == []
 
 
-def test_a_leader_lost_meanwhile_leaves_the_log_and_starts_patroni_again(cluster: Cluster) -> None:
+def test_losing_the_primary_keeps_the_log_and_restarts_patroni(cluster: Cluster) -> None:
     cluster.lost_at_stop = True
-    with pytest.raises(Refused, match="no node leads"):
+    with pytest.raises(Refused, match="there is no primary"):
         reset_raft_log(cluster.site(), "db-2")
     assert cluster.done() == [STOP, START]
 
 
-def test_a_member_that_does_not_come_back_is_said(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_member_that_does_not_rejoin_times_out(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(raft, "MEMBER_REJOIN_TIMEOUT", 0)
     cluster.joins = False
-    with pytest.raises(NotConverged, match="db-2 is no member of Raft again within 0 s"):
+    with pytest.raises(NotConverged, match="timed out after 0 s waiting for db-2 to rejoin Raft"):
         reset_raft_log(cluster.site(), "db-2")
 
 
-def test_what_was_moved_stays_moved_where_patroni_cannot_be_started(cluster: Cluster) -> None:
+def test_log_stays_moved_if_patroni_cannot_start(cluster: Cluster) -> None:
     docker = cluster.hosts["db-2"].programs["docker"]
 
     def fails(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
@@ -159,10 +159,10 @@ def test_what_was_moved_stays_moved_where_patroni_cannot_be_started(cluster: Clu
     assert f"{PATHS.raft_dir}.before-20261129T221500Z" in cluster.hosts["db-2"].directories
 
 
-def test_the_repair_does_it(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repair_resets_the_raft_log(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     awaited: list[str] = []
     monkeypatch.setattr(repair, "wait_until_streaming_or_primary", lambda _, host: awaited.append(host))
     bench = repair.RepairContext(cluster.site(), None, ())
     said = repair.perform_repair(bench, Repair(Action.RENEW_RAFT_LOG, "db-2", "begin anew"))
-    assert said.startswith("db-2 is a member of Raft again")
+    assert said.startswith("db-2 has rejoined Raft")
     assert awaited == ["db-2"]

@@ -1,4 +1,4 @@
-"""Backups of a former cluster in a repository: whether they can be read is known before anything changes."""
+"""Backups of an earlier cluster in a repository are checked for readability before anything changes."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ FORMER = "kb-7722589778547270376"
         (ENCRYPTED[:20], KEY, False),
     ],
 )
-def test_a_list_of_backups_is_read_with_its_own_key(head: bytes, key: Secret | None, wanted: bool) -> None:
+def test_backup_info_is_readable_only_with_its_key(head: bytes, key: Secret | None, wanted: bool) -> None:
     assert is_readable_with_key(head, key) is wanted
 
 
@@ -83,7 +83,7 @@ def test_only_clusters_of_this_name_count(tmp_path: Path) -> None:
         ("false", "", PLAINTEXT_HEADER, ""),
     ],
 )
-def test_what_cannot_be_read_is_named_with_what_to_do(encrypt: str, key: str, head: bytes, said: str) -> None:
+def test_unreadable_backups_are_reported_with_a_hint(encrypt: str, key: str, head: bytes, said: str) -> None:
     plain = context(f"backup: {{repositories: [{{type: host, path: /b}}], encrypt: {encrypt}}}\n")
     secrets = {"BACKUP_KEY": Secret(key)} if key else {}
     wanted = replace(plain, credentials=replace(plain.credentials, backup=secrets))
@@ -100,24 +100,24 @@ def test_what_cannot_be_read_is_named_with_what_to_do(encrypt: str, key: str, he
         text = "\n".join(placed.resource.diff(Change(have, want), facts))
         assert f"/b/backup/{FORMER}" in text
         assert said in text
-        assert "kbpg removes no backups" in text
+        assert "kbpg does not delete these backups" in text
 
 
 @pytest.mark.parametrize(
     ("first", "last", "said"),
     [
-        ({FORMER: ENCRYPTED}, {}, "write `host: px-1`"),  # px-2 was added
+        ({FORMER: ENCRYPTED}, {}, "add `host: px-1`"),  # px-2 was added
         ({FORMER: ENCRYPTED}, {FORMER: ENCRYPTED}, ""),  # they moved long ago
         ({}, {}, ""),
         ({FORMER: ENCRYPTED}, NotKnown("away"), ""),
         (NotKnown("away"), {}, ""),
     ],
 )
-def test_a_proxy_that_is_added_does_not_take_the_backups_over(first: object, last: object, said: str) -> None:
+def test_added_proxy_does_not_take_over_the_repository(first: object, last: object, said: str) -> None:
     named = context("backup: {repositories: [{type: host, host: px-2}], encrypt: false}\n")
-    assert "backups elsewhere" not in [each.title for each in stages(named)]
+    assert "backups on other proxies" not in [each.title for each in stages(named)]
     found = context("backup: {repositories: [{type: host, path: /b}], encrypt: false}\n")
-    (placed,) = next(each for each in stages(found) if each.title == "backups elsewhere").items
+    (placed,) = next(each for each in stages(found) if each.title == "backups on other proxies").items
     fact, knowledge = StanzasFact("/b", "kb"), FactStore()
     assert [*placed.resource.required_facts(placed.place, found)] == [("px-1", fact), ("px-2", fact)]
     for name, there in (("px-1", first), ("px-2", last)):
@@ -134,12 +134,12 @@ def test_a_proxy_that_is_added_does_not_take_the_backups_over(first: object, las
     [
         ("keyB", "", True),
         ("keyA", "", False),
-        ("keyA", "no answer within 30 s", False),
+        ("keyA", "no response within 30 s", False),
         # It opens nothing that is there, so no backup is lost with it
         ("keyA", f"the backups of {FORMER} in this repository {OTHER_KEY}: give their BACKUP_KEY", True),
     ],
 )
-def test_a_key_in_use_is_replaced_only_if_it_opens_nothing(used: str, error: str, wanted: bool) -> None:
+def test_key_in_use_is_replaced_only_if_it_decrypts_no_backups(used: str, error: str, wanted: bool) -> None:
     plain = context("backup: {repositories: [{type: host}]}\n")
     given = replace(plain, credentials=replace(plain.credentials, backup={"BACKUP_KEY": Secret("keyB")}))
     same, base = SameBackupKey(given), host_paths(given).base

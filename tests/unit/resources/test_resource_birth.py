@@ -1,4 +1,4 @@
-"""What lets Patroni initialise a cluster is there only while no db host knows of one."""
+"""Patroni's bootstrap file exists only while no db host has data or a record of a cluster."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def known(**changed: dict[str, Any]) -> Facts:
     return Facts(knowledge, "db-1")
 
 
-def test_all_db_hosts_are_asked_for_record_and_data() -> None:
+def test_record_and_data_are_read_on_all_db_hosts() -> None:
     assert [(name, fact.key) for name, fact in initialization_facts(CONTEXT)] == [
         (name, key)
         for name in DATABASES
@@ -58,7 +58,7 @@ def test_all_db_hosts_are_asked_for_record_and_data() -> None:
     ],
     ids=["bare", "claimed", "no-control", "recorded", "data", "unreadable", "no-record-told", "no-data-told"],
 )
-def test_one_host_that_knows_or_may_know_is_enough(third: dict[str, Any], is_born: bool) -> None:
+def test_one_host_that_has_or_may_have_data_means_initialized(third: dict[str, Any], is_born: bool) -> None:
     assert is_cluster_initialized(CONTEXT, known(db_3=third)) is is_born
 
 
@@ -74,21 +74,21 @@ def apply(on: FakeHost, *, absent: bool) -> tuple[Status, tuple[str, ...]]:
     return outcome.status, outcome.lines
 
 
-def test_a_file_that_must_not_be_is_removed_and_nothing_reloads() -> None:
+def test_absent_file_is_removed_without_a_reload() -> None:
     on = host(PATH, MARKER)
     assert apply(on, absent=True) == (Status.CHANGED, ("remove",))
     assert on.journal == [["rm", "-f", PATH]]
     assert apply(on, absent=True) == (Status.OK, ())
 
 
-def test_a_file_that_must_be_is_written_and_loaded_anew() -> None:
+def test_present_file_is_written_and_needs_a_reload() -> None:
     on = host(MARKER)
     assert apply(on, absent=False) == (Status.CHANGED, ("create",))
     assert PATH in on.files
     assert MARKER not in on.files
 
 
-def test_what_has_served_its_purpose_is_removed_once() -> None:
+def test_removed_file_is_removed_once() -> None:
     on = host(PATH)
     steps = [step(stage(("db-1", RemovedFile(PATH))))]
     (outcome,) = Run(CONTEXT, {"db-1": on}, FakeHost("c")).apply(steps).outcomes

@@ -1,4 +1,4 @@
-"""Containers and what they have loaded: every option's drift is seen, and mended in the right order."""
+"""Containers and their loaded configuration: drift of every option is detected and fixed in order."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ def world() -> World:
 # --- containers --------------------------------------------------------------------------------------
 
 
-def test_a_container_that_was_just_started_is_what_was_wanted() -> None:
+def test_new_container_matches_its_spec() -> None:
     world = World()
     assert world.apply() == [Status.CHANGED, Status.CHANGED, Status.OK]
     assert world.host.journal == [
@@ -144,7 +144,7 @@ def test_a_container_that_was_just_started_is_what_was_wanted() -> None:
     assert world.host.journal == []
 
 
-def test_a_container_is_started_as_one_before_it_was(world: World) -> None:
+def test_container_is_recreated_from_its_inspect_output(world: World) -> None:
     before = world.inspected
     world.host.containers.clear()
     world.host.run(run_command_from_inspect(before))
@@ -174,12 +174,12 @@ DRIFTS: dict[str, Callable[[dict[str, Any]], object]] = {
 }
 
 
-def test_every_option_that_is_looked_at_is_tried_here() -> None:
+def test_every_compared_option_has_a_drift_case() -> None:
     assert {"status", *DRIFTS} == set(SPEC.expected_state())
 
 
 @pytest.mark.parametrize("option", DRIFTS)
-def test_each_options_drift_is_seen_and_recreates_the_container(option: str, world: World) -> None:
+def test_drift_of_each_option_recreates_the_container(option: str, world: World) -> None:
     before = world.inspected["Id"]
     DRIFTS[option](world.inspected)
     impact, lines = world.plan()["container:app"]
@@ -192,7 +192,7 @@ def test_each_options_drift_is_seen_and_recreates_the_container(option: str, wor
     assert world.apply() == [Status.OK] * 3
 
 
-def test_what_a_daemon_json_adds_to_every_container_is_no_difference(world: World) -> None:
+def test_daemon_json_defaults_are_not_drift(world: World) -> None:
     # As Docker 26.1 shows it: `default-ulimits`, `log-opts`, `default-ipc-mode`, `default-runtime` …
     world.inspected["HostConfig"].update(
         Ulimits=[{"Name": "nofile", "Soft": 1024, "Hard": 64_000}, {"Name": "core", "Soft": 0, "Hard": 0}],
@@ -208,13 +208,13 @@ def test_what_a_daemon_json_adds_to_every_container_is_no_difference(world: Worl
     assert world.host.journal == []
 
 
-def test_users_of_the_host_where_the_daemon_has_others() -> None:
+def test_host_user_namespace_is_used_with_userns_remap() -> None:
     assert "--userns=host" not in SPEC.docker_run_command(SERVER)
     remapped = DockerDaemon(security=frozenset({"seccomp", "userns"}))
     assert "--userns=host" in SPEC.docker_run_command(dataclasses.replace(SERVER, daemon=remapped))
 
 
-def test_a_default_limit_of_open_files_that_is_too_low_is_overruled(world: World) -> None:
+def test_low_default_open_files_limit_is_overridden(world: World) -> None:
     assert "--ulimit=nofile=1048576:1048576" in SPEC.docker_run_command(SERVER)
     assert "--ulimit=nofile=30000:30000" in SPEC.docker_run_command(
         dataclasses.replace(SERVER, open_files=30_000)
@@ -235,7 +235,7 @@ def test_a_default_limit_of_open_files_that_is_too_low_is_overruled(world: World
 
 
 @pytest.mark.parametrize(("inherited", "enough"), [(1 << 20, True), (4096, False)])
-def test_a_container_without_a_limit_of_its_own_has_the_one_that_it_inherited(
+def test_container_without_an_open_files_limit_inherits_one(
     inherited: int, enough: bool, world: World
 ) -> None:
     world.inspected["HostConfig"]["Ulimits"] = None
@@ -280,7 +280,7 @@ def test_each_field_of_a_spec_is_in_its_digest_or_its_state(name: str, value: An
 PLAIN = ContainerSpec("app", IMAGE, INPUTS, ("app",), (), 30)
 
 
-def test_a_spec_without_the_later_options_has_the_command_line_it_always_had() -> None:
+def test_spec_without_newer_options_keeps_its_command_line_and_digest() -> None:
     """So its digest is the one it had: a kbpg that knows more options restarts nothing that does not use them."""
     assert PLAIN._docker_run_options() == [
         *("--restart", "unless-stopped", "--network", "host", "--security-opt", "no-new-privileges"),
@@ -290,7 +290,7 @@ def test_a_spec_without_the_later_options_has_the_command_line_it_always_had() -
     assert PLAIN.digest() == "25975c7d0dce"
 
 
-def test_a_container_of_an_older_docker_or_a_spec_without_limits_shows_none() -> None:
+def test_options_missing_from_inspect_output_get_defaults() -> None:
     shown = {
         "State": {"Status": "running"},
         "Config": {},
@@ -303,27 +303,25 @@ def test_a_container_of_an_older_docker_or_a_spec_without_limits_shows_none() ->
     }
     found = parse_container_state(shown)
     names = ("user", "read_only", "cap_drop", "cap_add", "security_opt", "pids_limit", "health")
-    assert [found[name] for name in names] == ["", False, "", "", "", 0, "not looked at"]
+    assert [found[name] for name in names] == ["", False, "", "", "", 0, "disabled"]
 
 
 @pytest.mark.parametrize("shown", [None, 0, -1])
-def test_a_limit_of_processes_that_the_kernel_cannot_keep_restarts_nothing(
-    shown: int | None, world: World
-) -> None:
+def test_unsupported_pids_limit_restarts_nothing(shown: int | None, world: World) -> None:
     """Docker drops it with a warning, and would again."""
     world.inspected["HostConfig"]["PidsLimit"] = shown
     assert world.apply() == [Status.OK] * 3
     assert world.host.journal == []
 
 
-def test_a_container_that_somebody_started_without_a_limit_of_processes_differs(world: World) -> None:
+def test_manually_started_container_without_a_pids_limit_differs(world: World) -> None:
     world.inspected["HostConfig"]["PidsLimit"] = None
     world.inspected["Config"]["Labels"]["kbpg.spec"] = "0" * 12
     assert [line.split(":")[0] for line in world.plan()["container:app"][1]] == ["spec", "pids_limit"]
 
 
 @pytest.mark.parametrize("health", ["starting", "unhealthy", "healthy"])
-def test_what_docker_says_of_the_health_is_no_difference(health: str, world: World) -> None:
+def test_health_status_is_not_drift(health: str, world: World) -> None:
     world.inspected["State"]["Health"] = {"Status": health, "FailingStreak": 3}
     assert world.apply() == [Status.OK] * 3
 
@@ -337,7 +335,7 @@ def test_what_docker_says_of_the_health_is_no_difference(health: str, world: Wor
         ["no-new-privileges", "label:disable"],
     ],
 )
-def test_other_spellings_of_the_security_options_and_selinux_labels_are_no_difference(
+def test_equivalent_security_options_and_selinux_labels_are_not_drift(
     options: list[str], world: World
 ) -> None:
     world.inspected["HostConfig"]["SecurityOpt"] = options
@@ -362,7 +360,7 @@ def test_the_image_is_compared_by_its_inputs_alone() -> None:
         ("paused", "unpause", False),
     ],
 )
-def test_a_container_that_does_not_run_is_started_as_it_is(
+def test_stopped_container_is_started_without_being_recreated(
     status: str, verb: str, marked: bool, world: World
 ) -> None:
     before = world.inspected["Id"]
@@ -374,7 +372,7 @@ def test_a_container_that_does_not_run_is_started_as_it_is(
     assert world.inspected["Id"] == before
 
 
-def test_a_stopped_container_with_other_options_is_replaced_without_a_restart_for_anybody(
+def test_replacing_a_stopped_container_has_no_impact(
     world: World,
 ) -> None:
     world.inspected["State"]["Status"] = "exited"
@@ -384,7 +382,7 @@ def test_a_stopped_container_with_other_options_is_replaced_without_a_restart_fo
     assert world.did == [TAKE_AWAY, SPEC.docker_run_command(SERVER), PACK_LOG, WRITE_MARKER]
 
 
-def test_a_replacement_that_is_taken_back_keeps_the_log_of_the_failed_container(world: World) -> None:
+def test_rollback_keeps_the_log_of_the_failed_container(world: World) -> None:
     before = parse_container_state(world.inspected)
     place = make_cluster_site(context(), {"px-1": world.host}, FakeHost("controller")).for_place("px-1")
     place.refresh_facts({"px-1": (CONTAINERS,)})
@@ -399,7 +397,7 @@ def test_a_replacement_that_is_taken_back_keeps_the_log_of_the_failed_container(
     assert parse_container_state(world.inspected) == before
 
 
-def test_a_container_that_does_not_stay_up_ends_with_its_log(world: World) -> None:
+def test_crashing_container_fails_with_its_log_tail(world: World) -> None:
     world.inspected["State"]["Status"] = "exited"
     programs = dict(world.host.programs)
 
@@ -410,7 +408,7 @@ def test_a_container_that_does_not_stay_up_ends_with_its_log(world: World) -> No
     assert Status.FAILED in world.apply()
     (failed,) = world.report.outcomes_with_status(Status.FAILED)
     assert failed.error is not None
-    assert failed.error.message == "did not converge: status: exited → running"
+    assert failed.error.message == "did not reach the desired state: status: exited → running"
     assert failed.error.detail == (
         "ran `docker start app`, exit 0",
         f"ran write {MARKER}",
@@ -420,21 +418,21 @@ def test_a_container_that_does_not_stay_up_ends_with_its_log(world: World) -> No
     )
 
 
-def test_log_lines_of_a_host_that_is_not_connected_are_none() -> None:
+def test_log_tail_of_a_disconnected_host_is_empty() -> None:
     assert read_log_tail(site("px-1", {}), "app", "px-2") == []
 
 
 # --- loaded ------------------------------------------------------------------------------------------
 
 
-def test_a_file_changed_by_hand_is_written_back_and_loaded_again(world: World) -> None:
+def test_manually_changed_file_is_rewritten_and_reloaded(world: World) -> None:
     world.host.files[PATH].content = b"by hand\n"
     assert world.apply() == [Status.CHANGED, Status.OK, Status.CHANGED]
     assert world.host.journal == [["rm", "-f", MARKER], ["write", PATH, "0:0", "0644"], WRITE_MARKER]
     assert world.reloads == ["px-1"]
 
 
-def test_a_run_that_died_before_the_reload_is_finished_by_the_next(world: World) -> None:
+def test_run_interrupted_before_the_reload_is_finished_by_the_next(world: World) -> None:
     world.host.files[PATH].content = b"old\n"
     world.refuses = HostError("px-1", "does not answer")
     assert world.apply() == [Status.CHANGED, Status.OK, Status.FAILED]
@@ -451,7 +449,7 @@ def test_a_run_that_died_before_the_reload_is_finished_by_the_next(world: World)
     [b"", b"config=other container=x\n", b"nonsense", None],
     ids=["empty", "other", "nonsense", "none"],
 )
-def test_a_marker_that_says_something_else_means_a_reload(marker: bytes | None, world: World) -> None:
+def test_mismatched_marker_causes_a_reload(marker: bytes | None, world: World) -> None:
     world.host.files.pop(MARKER)
     if marker is not None:
         world.host.files[MARKER] = FakeFile(marker)
@@ -459,14 +457,14 @@ def test_a_marker_that_says_something_else_means_a_reload(marker: bytes | None, 
     assert world.reloads == ["px-1"]
 
 
-def test_a_container_that_somebody_recreated_has_not_loaded_what_kbpg_knows(world: World) -> None:
+def test_manually_recreated_container_is_reloaded(world: World) -> None:
     world.inspected["Id"] = "f" * 64
     assert world.apply() == [Status.OK, Status.OK, Status.CHANGED]
     assert world.reloads == ["px-1"]
 
 
 @pytest.mark.parametrize("drift", ["user", "status"])
-def test_a_container_that_is_started_anyway_is_not_reloaded_on_top(drift: str, world: World) -> None:
+def test_started_container_is_not_also_reloaded(drift: str, world: World) -> None:
     """A run died between "file written" and "reloaded", and the container is down or has to be recreated, too."""
     world.host.files.pop(MARKER)
     if drift == "status":
@@ -513,11 +511,11 @@ FOUND = json.dumps([APP])
         ("[ $1 = version ] || { echo []; exit 1; }", {}),  # nothing of that name
         (f"echo '{FOUND}'", {"app": APP}),
         (f"echo '{FOUND}'; exit 1", {"app": APP}),  # some of the names are missing
-        ("exit 1", "Docker does not answer"),
+        ("exit 1", "Docker is not responding"),
     ],
     ids=["no docker", "none", "one", "one of two", "no daemon"],
 )
-def test_containers_as_a_real_shell_finds_them(script: str | None, answer: object, tmp_path: Path) -> None:
+def test_containers_fact_in_a_real_shell(script: str | None, answer: object, tmp_path: Path) -> None:
     try:
         found = asked(CONTAINERS, tmp_path / "bin", script)
     except NotKnown as silence:
@@ -548,7 +546,7 @@ esac
     [(DOCKER, {"app:latest": "abc"}), (FOUND_APART, {}), ("exit 1", None)],
     ids=["all", "one is missing", "no daemon"],
 )
-def test_containers_and_images_are_asked_in_one_call(
+def test_containers_and_images_are_inspected_in_one_call(
     docker: str, label: dict[str, str] | None, tmp_path: Path
 ) -> None:
     images = ImagesFact(("app:latest", "b:1"))
@@ -599,20 +597,20 @@ def applied_ahead(world: World, spec: ContainerSpec) -> Status:
     return outcome.status
 
 
-def test_a_container_that_will_be_replaced_loads_its_files_before(world: World) -> None:
+def test_container_to_be_replaced_is_reloaded_first(world: World) -> None:
     del world.host.files[MARKER]
     assert applied_ahead(world, dataclasses.replace(SPEC, restart_for="192.0.2.9:7000")) is Status.CHANGED
     assert world.reloads == ["px-1"]
     assert applied_ahead(world, dataclasses.replace(SPEC, restart_for="192.0.2.9:7000")) is Status.OK
 
 
-def test_a_container_that_stays_is_not_reloaded_ahead(world: World) -> None:
+def test_unchanged_container_is_not_reloaded_first(world: World) -> None:
     del world.host.files[MARKER]
     assert applied_ahead(world, SPEC) is Status.OK
     assert world.reloads == []
 
 
-def test_a_program_that_does_not_answer_is_not_reloaded_ahead(world: World) -> None:
+def test_unresponsive_service_is_not_reloaded_first(world: World) -> None:
     del world.host.files[MARKER]
     facts = knowing({"px-1": {CONTAINERS.key: world.host.containers, FileFact(MARKER).key: None}}, "px-1")
     resource = ahead(world, dataclasses.replace(SPEC, restart_for="192.0.2.9:7000"))

@@ -1,4 +1,4 @@
-"""Files and directories: what a plan shows, what a fix does and in which order, and what the shell really says."""
+"""Files and directories: plan output, the order of changes, and their facts in a real shell."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def test_the_marker_stays_while_only_owner_or_mode_change() -> None:
     assert MARKER in on.files
 
 
-def test_the_check_comes_before_everything_and_stops_it() -> None:
+def test_failed_check_prevents_all_changes() -> None:
     on = host(app_conf=FakeFile(b"old\n"), loaded=FakeFile(b"config=old"))
 
     def check(site: object, content: bytes) -> None:
@@ -111,7 +111,7 @@ def test_a_plan_shows_the_lines_of_a_file() -> None:
     assert on.journal == []
 
 
-def test_a_long_difference_is_cut() -> None:
+def test_long_diff_is_truncated() -> None:
     on = host(app_conf=FakeFile(b""))
     lines = plan(on, File(PATH, b"".join(b"line %d\n" % number for number in range(100))))
     assert len(lines) == 41
@@ -135,14 +135,14 @@ def test_nothing_of_a_secret_file_is_shown_even_if_it_was_read() -> None:
     assert compare(Placed("db-1", file), Facts(knowledge, "db-1")).lines == ("content: differs → matches",)
 
 
-def test_the_digest_of_a_secret_is_keyed_and_that_of_others_is_not() -> None:
+def test_only_digests_of_secrets_are_keyed() -> None:
     assert content_digest(b"abc") == "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"
     assert content_digest(b"abc", secret=True) != content_digest(b"abc")
     assert content_digest(b"abc", secret=True) == content_digest(SECRET_DIGEST_KEY.encode() + b"abc")
     assert len(SECRET_DIGEST_KEY) == 32
 
 
-def test_a_content_made_of_facts_waits_for_them() -> None:
+def test_content_derived_from_facts_is_unknown_until_they_are_read() -> None:
     fact = ValueFact("memory")
     other = FakeHost("db-2", answers={ValueFact: answer_value})
     file = File(PATH, lambda facts: f"memory={facts.get(fact, 'db-2')}".encode(), sources=[("db-2", fact)])
@@ -156,7 +156,7 @@ def test_a_content_made_of_facts_waits_for_them() -> None:
     assert on.files[PATH].content == b"memory=8GB"
 
 
-def test_the_impact_is_the_readers_and_none_for_a_file_that_nobody_has_read() -> None:
+def test_impact_applies_to_a_changed_file_but_not_a_new_one() -> None:
     file = File(PATH, b"new\n", impact=Impact.RELOAD)
     for on, impact in ((host(), Impact.NONE), (host(app_conf=FakeFile(b"old\n")), Impact.RELOAD)):
         run = Run(context(), {"db-1": on}, FakeHost("controller"))
@@ -184,7 +184,7 @@ CONTENTS = [
 
 @pytest.mark.parametrize("secret", [False, True])
 @pytest.mark.parametrize("content", CONTENTS)
-def test_a_real_file_is_read_whole(tmp_path: Path, content: bytes, secret: bool) -> None:
+def test_real_file_is_read_in_full(tmp_path: Path, content: bytes, secret: bool) -> None:
     path = tmp_path / "a 'file' with $odd name"
     path.write_bytes(content)
     path.chmod(0o640)
@@ -196,14 +196,14 @@ def test_a_real_file_is_read_whole(tmp_path: Path, content: bytes, secret: bool)
     assert found.text == (None if secret else content.decode())
 
 
-def test_nothing_there(tmp_path: Path) -> None:
+def test_missing_path_is_none(tmp_path: Path) -> None:
     for fact in (FileFact(str(tmp_path / "none")), DirectoryFact(str(tmp_path / "none"))):
         assert fact.parse(asked(fact)) is None
 
 
-def test_a_directory_where_a_file_belongs_is_unknown(tmp_path: Path) -> None:
+def test_directory_in_place_of_a_file_is_unknown(tmp_path: Path) -> None:
     fact = FileFact(str(tmp_path))
-    with pytest.raises(NotKnown, match=r"cannot be read: .*Is a directory"):
+    with pytest.raises(NotKnown, match=r"could not read .*: .*Is a directory"):
         fact.parse(asked(fact))
 
 
@@ -222,7 +222,7 @@ def test_a_real_directory(tmp_path: Path) -> None:
 # --- many at once ------------------------------------------------------------------------------------
 
 
-def test_many_paths_are_each_answered_as_alone(tmp_path: Path) -> None:
+def test_batched_reads_match_single_reads(tmp_path: Path) -> None:
     for name, content in (("a", b"one\ntwo"), ("it's; $b\n", b""), ("c", b"\n\n7 7\n"), ("*", b"\0\xff")):
         (tmp_path / name).write_bytes(content)
         (tmp_path / name).chmod(0o640)
@@ -242,7 +242,7 @@ def test_many_paths_are_each_answered_as_alone(tmp_path: Path) -> None:
     assert {found.status for found in together.values()} == {0, 1, 44}
 
 
-def test_none_of_many_is_there(tmp_path: Path) -> None:
+def test_batched_read_of_missing_files(tmp_path: Path) -> None:
     facts = [FileFact(str(tmp_path / name)) for name in "abc"]
     answers = LocalHost().read(facts)
     assert [fact.parse(answers[fact.key]) for fact in facts] == [None, None, None]
@@ -255,7 +255,7 @@ def test_none_of_many_is_there(tmp_path: Path) -> None:
         '[ $# -lt 5 ] || { echo 0:0 644; exit 0; }; case "$*" in *broken*) exit 1;; esac',  # a line too few
     ],
 )
-def test_a_path_that_stat_refuses_does_not_hide_the_others(fault: str, tmp_path: Path) -> None:
+def test_failed_stat_of_one_path_does_not_affect_the_others(fault: str, tmp_path: Path) -> None:
     program = tmp_path / "bin" / "stat"
     program.parent.mkdir()
     program.write_text(f'#!/bin/sh\n{fault}\nexec /usr/bin/stat "$@"\n')
@@ -267,7 +267,7 @@ def test_a_path_that_stat_refuses_does_not_hide_the_others(fault: str, tmp_path:
     found = facts[0].parse(answers[facts[0].key])
     assert found is not None
     assert found.text == "a"
-    with pytest.raises(NotKnown, match="broken cannot be read"):
+    with pytest.raises(NotKnown, match=r"could not read \S*/broken: "):
         facts[1].parse(answers[facts[1].key])
 
 
@@ -295,7 +295,7 @@ def test_a_directory_gets_owner_and_mode(there: FakeDirectory | None, changes: b
     assert on.directories["/opt/data"] == FakeDirectory("999:999", 0o700)
 
 
-def test_absent_is_said_as_absent() -> None:
+def test_missing_file_or_directory_is_absent() -> None:
     knowledge = FactStore()
     resources: Sequence[tuple[Resource, Fact[object]]] = [
         (File(PATH, b""), FileFact(PATH)),

@@ -1,4 +1,4 @@
-"""Whose data it is: claims, identifiers, and what is refused."""
+"""Data ownership: host claims, system identifiers, and mismatches that are refused."""
 
 from __future__ import annotations
 
@@ -68,13 +68,13 @@ def test_a_host_of_another_cluster_is_refused_and_not_touched() -> None:
     status, error = claim(on)
     assert status is Status.FAILED
     assert isinstance(error, Refused)
-    assert error.message == "this host belongs to the cluster shop"
+    assert error.message == "this host belongs to cluster shop"
     assert PATH in str(error.hint)
     assert on.journal == []
 
 
 @pytest.mark.parametrize("text", [None, "", "{", "[]", "42", "null"])
-def test_a_record_that_cannot_be_read_is_empty(text: str | None) -> None:
+def test_invalid_record_is_empty(text: str | None) -> None:
     assert parse_json_object(text) == {}
 
 
@@ -109,7 +109,7 @@ def fix(facts: Facts, on: FakeHost) -> None:
 
 
 @pytest.mark.parametrize("record", [{"cluster": "kb", "system_identifier": ""}, {"cluster": "kb"}, None])
-def test_the_identifier_is_filled_in_when_the_cluster_is_born(record: object) -> None:
+def test_identifier_is_recorded_after_initialization(record: object) -> None:
     facts, on = identified(record)
     fix(facts, on)
     assert kept(on) == {"cluster": "kb", "system_identifier": MINE, "ports": PORTS}
@@ -127,13 +127,13 @@ def test_other_ports_are_refused_and_not_touched() -> None:
     record = {"cluster": "kb", "system_identifier": MINE, "ports": PORTS | {"raft": 7001}}
     facts, on = identified(record)
     with pytest.raises(
-        Refused, match=r"ports are fixed once the cluster is born: ports: .*raft 7001 → .*7000"
+        Refused, match=r"ports cannot be changed after the cluster is created: ports: .*raft 7001 → .*7000"
     ):
         fix(facts, on)
     assert on.journal == []
 
 
-def test_the_identifier_that_is_there_is_right() -> None:
+def test_matching_identifier_needs_no_change() -> None:
     facts, _ = identified({"cluster": "kb", "system_identifier": MINE, "ports": PORTS})
     resource = RecordedSystemIdentifier(CONTEXT, NODE)
     shown = {"system_identifier": MINE, "ports": "postgresql 5432, patroni 8008, raft 7000"}
@@ -149,15 +149,17 @@ def test_another_identifier_is_refused_and_not_touched() -> None:
 
 @pytest.mark.parametrize(
     ("leader", "identifier", "why"),
-    [(None, MINE, "waits for a leader"), ("db-1", "", "db-1 does not tell its system identifier yet")],
+    [(None, MINE, "there is no primary"), ("db-1", "", "db-1 does not report its system identifier yet")],
 )
-def test_nothing_is_written_down_before_a_leader_tells(leader: str | None, identifier: str, why: str) -> None:
+def test_identifier_is_unknown_until_a_primary_reports_it(
+    leader: str | None, identifier: str, why: str
+) -> None:
     facts, _ = identified(None, leader=leader, identifier=identifier)
     with pytest.raises(NotKnown, match=why):
         RecordedSystemIdentifier(CONTEXT, NODE).want(facts)
 
 
-def test_every_node_is_asked_who_leads_and_this_one_for_its_record() -> None:
+def test_required_facts_are_the_local_record_and_every_node() -> None:
     asked = list(RecordedSystemIdentifier(CONTEXT, NODE).required_facts("db-2", CONTEXT))
     assert [(place, fact.key) for place, fact in asked] == [
         ("db-2", f"file:{PATH}"),
@@ -175,7 +177,7 @@ def test_every_node_is_asked_who_leads_and_this_one_for_its_record() -> None:
         ({"system_identifier": "7"}, DataState("/d", False), False),
     ],
 )
-def test_what_a_restore_from_nothing_left_half_done_is_in_no_ones_way(
+def test_partial_data_of_an_interrupted_restore_counts_as_empty(
     record: dict[str, str], data: DataState, empty: bool
 ) -> None:
     text = FileState("0:0", 0o600, "", json.dumps(record))

@@ -1,4 +1,4 @@
-"""Images: who has one, who builds one, and how it travels."""
+"""Images: where they are built, and how they are transferred to the hosts."""
 
 from __future__ import annotations
 
@@ -136,14 +136,14 @@ class World:
         return all({name: host.images.get(name) for name in specs} == specs for host in self.hosts.values())
 
 
-def test_nothing_is_done_where_all_have_all() -> None:
+def test_nothing_is_done_if_all_hosts_have_all_images() -> None:
     world = World()
     world.has(*DATABASES)
     assert world.apply() is Status.OK
     assert all(host.journal == [] for host in (world.controller, *world.hosts.values()))
 
 
-def test_what_nobody_has_is_built_once_on_the_controller_and_sent_to_all() -> None:
+def test_missing_images_are_built_once_on_the_controller_and_sent_to_all() -> None:
     world = World()
     assert world.apply() is Status.CHANGED
     assert world.built() == [CONTROLLER, CONTROLLER]
@@ -152,7 +152,7 @@ def test_what_nobody_has_is_built_once_on_the_controller_and_sent_to_all() -> No
     assert world.whole()
 
 
-def test_what_the_controller_has_is_sent_from_there() -> None:
+def test_images_on_the_controller_are_sent_from_there() -> None:
     world = World()
     world.has(CONTROLLER)
     assert world.apply() is Status.CHANGED
@@ -160,7 +160,7 @@ def test_what_the_controller_has_is_sent_from_there() -> None:
 
 
 @pytest.mark.parametrize("builder", [CONTROLLER, "db-1"])
-def test_a_former_image_that_got_its_tag_back_is_sent_and_not_built(builder: str) -> None:
+def test_retagged_previous_image_is_sent_and_not_built(builder: str) -> None:
     """All other hosts have another label under the same tags."""
     world = World()
     newer = [dataclasses.replace(spec, inputs="9" * 64) for spec in (ONE, TWO)]
@@ -172,7 +172,7 @@ def test_a_former_image_that_got_its_tag_back_is_sent_and_not_built(builder: str
     assert world.whole()
 
 
-def test_what_a_host_has_is_sent_to_those_that_lack_it() -> None:
+def test_images_on_one_host_are_sent_to_the_others() -> None:
     world = World()
     world.has("db-2")
     world.has("db-1", specs=[ONE])
@@ -181,7 +181,7 @@ def test_what_a_host_has_is_sent_to_those_that_lack_it() -> None:
     assert world.whole()
 
 
-def test_an_image_of_other_inputs_or_without_a_label_is_none() -> None:
+def test_image_with_other_inputs_or_no_label_is_replaced() -> None:
     world = World()
     world.has(*DATABASES)
     world.hosts["db-1"].images[ONE.name] = image("9" * 64, ONE.name)
@@ -190,7 +190,7 @@ def test_an_image_of_other_inputs_or_without_a_label_is_none() -> None:
     (outcome,) = run.plan([step(stage((CONTROLLER, Images("all", (ONE, TWO), DATABASES))))]).outcomes
     assert outcome.lines == (
         "db-1 one:latest: 999999999999 → 111111111111",
-        "db-3 two:latest: not kbpg's → 222222222222",
+        "db-3 two:latest: not built by kbpg → 222222222222",
     )
     assert world.apply() is Status.CHANGED
     assert (world.packed(), world.loaded()) == (["db-2"], ["db-1", "db-3"])
@@ -219,7 +219,7 @@ def test_zstd_is_used_where_both_ends_have_it(without: str | None, form: str) ->
         ("first_db", False, "db-1"),
     ],
 )
-def test_where_it_is_built(on: str, usable: bool, built: str) -> None:
+def test_build_on_selects_the_builder(on: str, usable: bool, built: str) -> None:
     world = World(f"build: {{on: {on}}}\n")
     world.controller.usable = usable
     assert world.apply() is Status.CHANGED
@@ -240,7 +240,7 @@ def test_a_controller_of_another_architecture_neither_builds_nor_sends():
     assert world.whole()
 
 
-def test_a_controller_of_another_architecture_that_must_build_says_so():
+def test_build_on_a_controller_of_another_architecture_fails():
     world = World("build: {on: controller}\n")
     world.controller.architecture = "arm64"
     assert world.apply() is Status.FAILED
@@ -266,16 +266,16 @@ def test_replaced_images_are_kept_and_come_back_without_a_build_or_a_transfer():
     )
 
 
-def test_a_controller_without_docker_that_must_build_says_so() -> None:
+def test_build_on_a_controller_without_docker_fails() -> None:
     world = World("build: {on: controller}\n")
     world.controller.usable = False
     assert world.apply() is Status.FAILED
     assert isinstance(world.error, KbpgError)
-    assert "no usable Docker" in world.error.message
+    assert "cannot build images on the controller: Docker is not available" in world.error.message
     assert world.error.hint is not None
 
 
-def test_a_host_that_cannot_take_it_fails_and_the_others_have_it() -> None:
+def test_failed_load_on_one_host_does_not_affect_the_others() -> None:
     world = World()
     world.has(CONTROLLER)
     world.hosts["db-1"].full = True
@@ -286,7 +286,7 @@ def test_a_host_that_cannot_take_it_fails_and_the_others_have_it() -> None:
 
 
 @pytest.mark.parametrize("away", DATABASES)
-def test_a_host_that_is_not_connected_does_not_keep_the_others(away: str) -> None:
+def test_disconnected_host_does_not_block_the_others(away: str) -> None:
     world = World("build: {on: controller}\n")
     del world.hosts[away]
     assert world.apply() is Status.CHANGED
@@ -295,16 +295,16 @@ def test_a_host_that_is_not_connected_does_not_keep_the_others(away: str) -> Non
     assert world.apply() is Status.OK
 
 
-def test_a_connected_host_whose_docker_does_not_answer_is_no_host_that_is_away() -> None:
+def test_unresponsive_docker_on_a_connected_host_fails() -> None:
     world = World()
     world.has(*DATABASES)
     world.hosts["db-2"].answers[ImagesFact] = lambda host, question: Output(46, "")
     assert world.apply() is Status.FAILED
     assert world.error is not None
-    assert "could not be read" in world.error.message
+    assert "could not read the current state" in world.error.message
 
 
-def test_an_image_cannot_be_built_on_a_host_that_is_away() -> None:
+def test_build_on_a_disconnected_host_fails() -> None:
     world = World("build: {on: first_db}\n")
     del world.hosts["db-1"]
     assert world.apply() is Status.FAILED
@@ -313,7 +313,7 @@ def test_an_image_cannot_be_built_on_a_host_that_is_away() -> None:
     assert "not connected" in world.error.reason
 
 
-def test_the_context_of_a_build_is_the_same_bytes_for_the_same_files() -> None:
+def test_build_context_is_reproducible() -> None:
     assert ONE.build_context_tar() == ONE.build_context_tar()
     with tarfile.open(fileobj=io.BytesIO(ONE.build_context_tar())) as tar:
         members = {member.name: (member.mode, member.mtime, member.uid) for member in tar}
@@ -323,14 +323,14 @@ def test_the_context_of_a_build_is_the_same_bytes_for_the_same_files() -> None:
         assert content.read() == b"two"
 
 
-def test_the_command_of_a_build() -> None:
+def test_build_command() -> None:
     assert ONE.build_command() == [
         *("env", "DOCKER_BUILDKIT=0", "docker", "build", "--force-rm", "--tag", "one:latest"),
         *("--cpu-shares", "64", "--label", f"kbpg.inputs={'1' * 64}", "--network", "host", "-"),
     ]
 
 
-def test_what_is_missing_is_said_for_each_host_and_image() -> None:
+def test_missing_images_are_reported_per_host() -> None:
     fact = ImagesFact(tuple(NAMES))
     images = Images("all", (ONE, TWO), DATABASES)
     knowledge = FactStore()
@@ -358,9 +358,9 @@ def planned(world, monkeypatch):
 
 
 @pytest.mark.parametrize(("on", "name"), [("auto", CONTROLLER), ("first_db", DATABASES[0])])
-def test_plan_warns_about_what_the_builder_cannot_get(monkeypatch, on, name):
+def test_plan_warns_about_sources_the_builder_cannot_fetch(monkeypatch, on, name):
     warnings = planned(World(f"build: {{'on': {on}}}\n"), monkeypatch)
-    assert warnings == [f"warning: the build on {name} cannot get debian: no such host"]
+    assert warnings == [f"warning: the build on {name} cannot fetch debian: no such host"]
 
 
 @pytest.mark.parametrize("holder", [CONTROLLER, DATABASES[1]])

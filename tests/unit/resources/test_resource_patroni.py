@@ -1,4 +1,4 @@
-"""Patroni's configuration: the patch is right by Patroni's own rules, and what a fix asks for and waits for."""
+"""Patroni's dynamic configuration and restarts: patches, REST requests, and what a change waits for."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def patched(config: dict[str, Any], data: Mapping[str, Any]) -> dict[str, Any]:
 
 
 @given(have=trees, want=trees)
-def test_a_patch_turns_what_is_into_what_must_be(have: dict[str, Any], want: dict[str, Any]) -> None:
+def test_patch_turns_actual_into_desired_configuration(have: dict[str, Any], want: dict[str, Any]) -> None:
     after = patched(copy.deepcopy(have), build_config_patch(have, want))
     assert flatten_config(after) == flatten_config(want)
     assert build_config_patch(after, want) == {}
@@ -94,12 +94,12 @@ def test_a_patch_holds_only_what_differs(have: dict[str, Any], want: dict[str, A
 
 
 @given(have=trees, want=trees)
-def test_no_patch_is_needed_exactly_where_nothing_differs(have: dict[str, Any], want: dict[str, Any]) -> None:
+def test_empty_patch_means_equal_configurations(have: dict[str, Any], want: dict[str, Any]) -> None:
     if not build_config_patch(have, want):
         assert flatten_config(have) == flatten_config(want)
 
 
-def test_a_patch_as_it_is_sent() -> None:
+def test_patch_format() -> None:
     have = {
         "ttl": 30,
         "pause": True,
@@ -113,7 +113,7 @@ def test_a_patch_as_it_is_sent() -> None:
     }
 
 
-def test_a_value_of_the_same_text_is_the_same() -> None:
+def test_values_are_compared_as_text() -> None:
     """Patroni would leave it alone, so that it can neither be patched nor must be."""
     assert flatten_config({"a": {"b": "200", "c": "True"}}) == flatten_config({"a": {"b": 200, "c": True}})
     assert build_config_patch({"a": {"b": "200"}}, {"a": {"b": 200}}) == {}
@@ -127,7 +127,7 @@ def hardware(*memory: int) -> dict[str, dict[str, object]]:
     return {name: {key: Hardware(m, 4)} for name, m in zip(DATABASES, memory, strict=False)}
 
 
-def test_the_smallest_host_decides() -> None:
+def test_settings_are_sized_for_the_smallest_host() -> None:
     facts = knowing(hardware(64 * GB, 8 * GB, 16 * GB), CLUSTER)
     assert minimum_hardware(facts, DATABASES) == Hardware(8 * GB, 4)
     small = desired_configuration(CONTEXT, facts)
@@ -159,7 +159,7 @@ def test_a_file_system_without_a_size_limits_nothing(answer: str) -> None:
         DiskSizeFact("/opt").parse(Output(0, answer))
 
 
-def test_the_inventorys_memory_is_a_limit_and_no_promise() -> None:
+def test_postgresql_memory_is_only_an_upper_limit() -> None:
     facts = knowing(hardware(8 * GB, 8 * GB, 8 * GB), CLUSTER)
     for memory, buffers in (("4GB", "1GB"), ("64GB", "2GB")):
         limited = context(f"postgresql: {{memory: {memory}}}\n")
@@ -182,7 +182,7 @@ def right() -> dict[str, Any]:
     return desired_configuration(CONTEXT, knowing(hardware(8 * GB, 8 * GB, 8 * GB), CLUSTER))
 
 
-def test_connections_that_are_enough_stay() -> None:
+def test_sufficient_max_connections_is_unchanged() -> None:
     """The cluster is from before there was room for more databases: a restart would be for nothing."""
     name, enough = "postgresql.parameters.max_connections", postgres.connections_needed(CONTEXT.inventory)
     config = right()
@@ -206,16 +206,16 @@ def without_db_1(config: dict[str, Any], limited: Context = LIMITED) -> Comparis
     return compare(Placed(CLUSTER, DynamicConfig(limited)), knowing(found, CLUSTER))
 
 
-def test_what_follows_from_the_hardware_stays_while_a_host_is_away() -> None:
+def test_hardware_derived_settings_are_unchanged_while_a_host_is_down() -> None:
     found = without_db_1(right())
     assert found.change is None
     assert found.lines == (
-        "what PostgreSQL's settings owe to the smallest host's memory, cores and disk stays as it is: "
-        "db-1 cannot be asked",
+        "settings derived from the smallest host's memory, cores and disk are left unchanged: "
+        "could not reach db-1",
     )
 
 
-def test_what_does_not_follow_from_it_is_changed_all_the_same() -> None:
+def test_other_settings_are_changed_while_a_host_is_down() -> None:
     config = right()
     config["ttl"] = 30
     config["postgresql"]["parameters"] |= {"jit": "on", "max_parallel_maintenance_workers": 2}
@@ -226,50 +226,48 @@ def test_what_does_not_follow_from_it_is_changed_all_the_same() -> None:
     }
 
 
-def test_what_the_inventory_gives_itself_is_no_matter_of_hardware() -> None:
+def test_explicit_parameter_is_applied_while_a_host_is_down() -> None:
     own = replace(context("postgresql: {parameters: {work_mem: 32MB}}\n"), limit=LIMITED.limit)
     (line,) = without_db_1(right(), own).lines
     assert line.startswith("postgresql.parameters.work_mem: ")
     assert line.endswith("→ 32MB")
 
 
-def test_a_host_that_the_limit_names_has_to_tell() -> None:
+def test_configuration_is_unknown_if_a_host_in_the_limit_is_down() -> None:
     found = without_db_1(right(), replace(CONTEXT, limit=frozenset({"db-1", "db-2"})))
     assert found.is_unknown
 
 
-def test_a_wish_that_cannot_be_had_is_told_with_the_reason() -> None:
+def test_adjusted_parameter_is_reported_with_the_reason() -> None:
     wishes = context("postgresql: {parameters: {wal_keep_size: 0, maintenance_work_mem: 16GB}}\n")
     known = knowing(answers(right()), CLUSTER)
     notes = DynamicConfig(wishes).plan_notes(known)
-    assert notes[0].startswith("wal_keep_size: 0 becomes 16MB: Patroni takes no less")
-    assert notes[1].startswith("maintenance_work_mem: 16GB becomes ")
+    assert notes[0].startswith("wal_keep_size: 0 is changed to 16MB: Patroni would replace a smaller value")
+    assert notes[1].startswith("maintenance_work_mem: 16GB is changed to ")
     found = compare(Placed(CLUSTER, DynamicConfig(wishes)), known)
     assert found.lines[-2:] == tuple(notes)
     assert DynamicConfig(CONTEXT).plan_notes(known) == []
 
 
-def test_a_setting_that_postgresql_does_not_have_is_told() -> None:
+def test_unknown_parameter_is_reported() -> None:
     """Patroni takes it out of its configuration with a line in its log."""
     wishes = DynamicConfig(context("postgresql: {parameters: {work_memm: 8MB, jit: off, my.own: 1}}\n"))
     found = answers(right())
     found["db-2"][wishes.present.key] = (("jit",),)
-    told = "work_memm: this PostgreSQL has no such setting, and Patroni leaves it out"
+    told = "work_memm: unknown to this PostgreSQL version, so Patroni ignores it"
     assert wishes.plan_notes(knowing(found, CLUSTER)) == [told]
     del found["db-2"][wishes.present.key]
     assert wishes.plan_notes(knowing(found, CLUSTER)) == []
 
 
 @pytest.mark.parametrize(("before", "changes"), [(20, False), (30, False), (10, False), (15, True)])
-def test_a_ttl_that_an_older_image_does_not_take_waits_for_a_run_on_all_hosts(
-    before: int, changes: bool
-) -> None:
+def test_short_ttl_waits_for_a_run_without_limit(before: int, changes: bool) -> None:
     """db-1 may have such an image: nothing says that it was replaced."""
     instant = context("failover: instant\n")
     config = right() | {"ttl": before, "loop_wait": 1, "retry_timeout": 4}
     limited = without_db_1(config, replace(instant, limit=LIMITED.limit))
     assert (limited.change is not None) is changes
-    told = "Patroni's timers stay as they are until a run without --limit"
+    told = "Patroni's timers are left unchanged until a run without --limit"
     assert any(line.startswith(told) for line in limited.lines) is (before >= 20)
     everywhere = compare(Placed(CLUSTER, DynamicConfig(instant)), knowing(answers(config), CLUSTER))
     assert everywhere.lines == (() if before == 10 else (f"ttl: {before} → 10",))
@@ -278,16 +276,14 @@ def test_a_ttl_that_an_older_image_does_not_take_waits_for_a_run_on_all_hosts(
 @pytest.mark.parametrize(
     ("labels", "taken"), [({LABEL_SMALLEST_TTL: "10"}, True), ({}, False), (None, False)]
 )
-def test_whether_a_node_takes_a_short_ttl_is_said_by_its_image(
-    labels: dict[str, str] | None, taken: bool
-) -> None:
+def test_short_ttl_support_is_read_from_the_image_label(labels: dict[str, str] | None, taken: bool) -> None:
     found = {"db-1": {DB_CONTAINERS.key: {"patroni": {"Config": {"Labels": labels}}}}}
     short = compare(Placed("db-1", ShortTtlSupported(context("failover: instant\n"))), knowing(found, "db-1"))
     assert (short.change is None) is taken
-    assert taken or "kbpg apply-all replaces the image first" in short.lines[-1]
+    assert taken or "run kbpg apply-all to replace the image, then" in short.lines[-1]
 
 
-def test_the_image_says_what_its_patroni_takes() -> None:
+def test_image_label_and_patch_match_the_minimum_ttl() -> None:
     smallest = next(each.ge for each in Timers.model_fields["ttl"].metadata if hasattr(each, "ge"))
     lines = render("patroni/Dockerfile.j2", inventory=CONTEXT.inventory).splitlines()
     assert f"LABEL {LABEL_SMALLEST_TTL}={smallest}" in lines
@@ -302,14 +298,12 @@ def test_the_image_says_what_its_patroni_takes() -> None:
 
 @pytest.mark.parametrize("mode", ["quorum", "strict"])
 @pytest.mark.parametrize("given", ["", "timers: {maximum_lag_on_failover: 5MB}\n"])
-def test_a_replica_that_is_behind_may_lead_where_votes_guard_what_was_acknowledged(
-    mode: str, given: str
-) -> None:
+def test_lagging_replica_may_be_promoted_in_synchronous_modes(mode: str, given: str) -> None:
     """Patroni compares the lag in every mode: after a bulk load no replica would take over."""
     assert lag_of(mode, given) > 1 << 45
 
 
-def test_without_synchronous_commit_the_inventory_says_how_far() -> None:
+def test_asynchronous_mode_uses_the_inventorys_maximum_lag() -> None:
     assert lag_of("off") == 1 << 20
     assert lag_of("off", "timers: {maximum_lag_on_failover: 5MB}\n") == 5 << 20
 
@@ -340,20 +334,22 @@ def drift(change: Callable[[dict[str, Any]], object]) -> Comparison:
         (lambda c: c["postgresql"].pop("use_slots"), "postgresql.use_slots: none → True"),
     ],
 )
-def test_every_setting_is_seen_when_it_drifts(change: Callable[[dict[str, Any]], object], line: str) -> None:
+def test_drift_of_each_setting_is_detected(change: Callable[[dict[str, Any]], object], line: str) -> None:
     found = drift(change)
     assert found.lines == (line,)
     assert found.impact is Impact.RELOAD
 
 
-def test_a_change_is_taken_back_once_somebody_leads(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_undo_waits_for_a_primary(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its undo sends what was there before, also where Raft has not made the change yet."""
     config = right() | {"ttl": 60}
     known = knowing(answers(config), CLUSTER)
     change = compare(Placed(CLUSTER, DynamicConfig(CONTEXT)), known).change
     assert change
     looks = iter([knowing({}, CLUSTER), knowing({}, CLUSTER), known])
-    site = Mock(facts=known, look=lambda wanted: next(looks), poll=lambda seconds, some: iter([None] * 9))
+    site = Mock(
+        facts=known, refresh_facts=lambda wanted: next(looks), poll=lambda seconds, some: iter([None] * 9)
+    )
     sent = []
     monkeypatch.setattr(
         "kbpg.resources.patroni.patch_dynamic_config", lambda site, *asked: sent.append(asked)
@@ -364,7 +360,7 @@ def test_a_change_is_taken_back_once_somebody_leads(monkeypatch: pytest.MonkeyPa
     assert sent == [("db-2", {"ttl": 60})]
 
 
-def test_what_operators_set_by_hand_is_theirs() -> None:
+def test_pause_and_permanent_slots_are_not_drift() -> None:
     """A pause, and permanent slots, which a consumer's position hangs on, are neither wanted nor removed."""
     assert drift(lambda c: c.update(pause=True, slots={"cdc": {"type": "logical"}})).change is None
 
@@ -380,7 +376,7 @@ def test_what_operators_set_by_hand_is_theirs() -> None:
         ({"max_locks_per_transaction": 9999}, Impact.RESTART),  # not ours: Patroni's default comes back
     ],
 )
-def test_a_change_that_needs_restarts_says_so(parameters: dict[str, Any], impact: Impact) -> None:
+def test_impact_of_a_parameter_change(parameters: dict[str, Any], impact: Impact) -> None:
     config = right()
     config["postgresql"]["parameters"].update(parameters)
     found = answers(config)
@@ -392,7 +388,7 @@ def test_a_change_that_needs_restarts_says_so(parameters: dict[str, Any], impact
     assert compare(Placed(CLUSTER, DynamicConfig(CONTEXT)), knowing(found, CLUSTER)).impact is impact
 
 
-def test_another_level_of_wal_is_a_restart_of_every_node() -> None:
+def test_changed_wal_level_restarts_every_node() -> None:
     """All that decides is that pg_settings calls it a parameter of the postmaster, as PostgreSQL 16 does."""
     wanted = context("postgresql: {parameters: {wal_level: logical}}\n")
     found = answers(right())
@@ -402,7 +398,7 @@ def test_another_level_of_wal_is_a_restart_of_every_node() -> None:
     assert compared.impact is Impact.SWITCHOVER
 
 
-def test_a_configuration_that_is_right_is_left_alone() -> None:
+def test_matching_configuration_is_unchanged() -> None:
     assert drift(lambda config: None).change is None
     wanted = right()["postgresql"]["parameters"]["max_connections"]
     as_text = drift(lambda c: c["postgresql"]["parameters"].update(max_connections=str(wanted)))
@@ -462,7 +458,7 @@ def world(patroni: Patroni) -> dict[str, FakeHost]:
 LOGIN = f"kbpg:{CREDENTIALS.rest_password.reveal()}"
 
 
-def test_a_change_is_asked_for_with_the_password(patroni: Patroni) -> None:
+def test_change_request_is_authenticated(patroni: Patroni) -> None:
     request_patroni_change(CONTEXT, world(patroni)["db-1"], "PATCH", "/config", {"ttl": 20})
     assert patroni.asked == [("PATCH", "/config", {"ttl": 20}, LOGIN)]
 
@@ -475,36 +471,36 @@ PAGE = """<!DOCTYPE HTML>
 @pytest.mark.parametrize(
     ("answer", "raw", "why"),
     [
-        ((412, "no leader"), None, "db-1: Patroni refused PATCH /config with 412: no leader"),
-        ((400, PAGE), None, "db-1: Patroni refused PATCH /config with 400"),
+        ((412, "no leader"), None, "db-1: Patroni rejected PATCH /config with HTTP 412: no leader"),
+        ((400, PAGE), None, "db-1: Patroni rejected PATCH /config with HTTP 400"),
         (
             (409, PAGE),
             None,
-            "db-1: Patroni has not done PATCH /config yet, and may do it later: Raft did not",
+            "db-1: Patroni has not completed PATCH /config, which may take effect later: Raft did not",
         ),
         (
             (503, PAGE),
             None,
-            "db-1: Patroni has not done PATCH /config yet, and may do it later: Raft did not",
+            "db-1: Patroni has not completed PATCH /config, which may take effect later: Raft did not",
         ),
-        ((200, ""), b"SSH-2.0-OpenSSH\r\n\r\n", "db-1: Patroni did not answer PATCH /config: "),
-        ((200, ""), b"", "db-1: Patroni did not answer PATCH /config: "),
+        ((200, ""), b"SSH-2.0-OpenSSH\r\n\r\n", "db-1: Patroni did not respond to PATCH /config: "),
+        ((200, ""), b"", "db-1: Patroni did not respond to PATCH /config: "),
     ],
 )
-def test_a_change_that_is_not_made_is_the_hosts_error(
+def test_failed_change_raises_host_error(
     answer: tuple[int, str], raw: bytes | None, why: str, patroni: Patroni
 ) -> None:
     patroni.answer, patroni.raw = answer, raw
     with pytest.raises(HostError) as caught:
         request_patroni_change(CONTEXT, world(patroni)["db-1"], "PATCH", "/config", {})
     assert caught.value.message.startswith(why)
-    assert isinstance(caught.value, PatroniRefused) is ("refused" in why)
+    assert isinstance(caught.value, PatroniRefused) is ("rejected" in why)
     assert "<" not in caught.value.message
     assert CREDENTIALS.rest_password.reveal() not in "".join(caught.value.lines())
 
 
-def test_a_patroni_that_is_down_is_the_hosts_error() -> None:
-    with pytest.raises(HostError, match="db-1: Patroni did not answer POST /reload: "):
+def test_unreachable_patroni_raises_host_error() -> None:
+    with pytest.raises(HostError, match="db-1: could not send POST /reload to Patroni: "):
         request_patroni_change(CONTEXT, FakeHost("db-1"), "POST", "/reload", {})
 
 
@@ -556,7 +552,7 @@ def everywhere(when: str, pending: bool = False) -> dict[str, object]:
     return dict.fromkeys(DATABASES, ((when, pending),))
 
 
-def test_a_setting_of_patronis_is_sent_and_not_waited_for(patroni: Patroni) -> None:
+def test_patroni_setting_is_sent_without_waiting(patroni: Patroni) -> None:
     looking = fixed(patroni, {**right(), "ttl": 60}, [everywhere("12:00")])
     assert patroni.asked == [("PATCH", "/config", {"ttl": 20}, LOGIN)]
     assert looking.looked == 1
@@ -592,7 +588,7 @@ def test_a_parameter_is_waited_for_until_every_node_has_read_it(
     ]
 
 
-def test_the_end_of_the_wait_is_no_error(patroni: Patroni, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reload_timeout_is_not_an_error(patroni: Patroni, monkeypatch: pytest.MonkeyPatch) -> None:
     """A value that only reads differently causes no reload: the comparison that follows decides."""
     monkeypatch.setattr("kbpg.cluster.restart.POLL_INTERVAL", 0.0)
     monkeypatch.setattr(
@@ -611,17 +607,17 @@ def test_the_end_of_the_wait_is_no_error(patroni: Patroni, monkeypatch: pytest.M
     ("role", "pending", "impact"),
     [("replica", False, None), ("replica", True, Impact.RESTART), ("primary", True, Impact.SWITCHOVER)],
 )
-def test_a_pending_restart_and_what_it_means(role: str, pending: bool, impact: Impact | None) -> None:
+def test_impact_of_a_pending_restart(role: str, pending: bool, impact: Impact | None) -> None:
     facts = knowing({"db-1": {NODE.key: status(role, pending)}}, "db-1")
     found = compare(Placed("db-1", PendingRestart(CONTEXT)), facts)
     assert (found.impact if found.change else None) is impact
 
 
-def test_a_node_that_does_not_answer_is_unknown() -> None:
+def test_pending_restart_of_an_unresponsive_node_is_unknown() -> None:
     assert compare(Placed("db-1", PendingRestart(CONTEXT)), knowing({}, "db-1")).is_unknown
 
 
-def test_a_restart_is_asked_of_the_node_itself(patroni: Patroni) -> None:
+def test_restart_is_requested_on_the_node_itself(patroni: Patroni) -> None:
     there = site("db-3", world(patroni))
     PendingRestart(CONTEXT).fix(there, Change({"pending restart": True}, {"pending restart": False}))
     assert patroni.asked == [("POST", "/restart", {"timeout": 90}, LOGIN)]
@@ -645,16 +641,18 @@ def leading(setting: str, pending: bool = True) -> dict[str, dict[str, object]]:
         ("db-1", "250", Impact.RESTART),
     ],
 )
-def test_a_leader_whose_bounds_shrink_is_restarted_in_place(place: str, setting: str, impact: Impact) -> None:
+def test_lowering_max_connections_restarts_the_primary_in_place(
+    place: str, setting: str, impact: Impact
+) -> None:
     found = compare(Placed(place, PendingRestart(CONTEXT)), knowing(leading(setting), place))
     assert found.impact is impact
     said = (
-        "the leader is restarted in place, and clients of PgBouncer wait meanwhile: max_connections shrinks"
+        "lowering max_connections restarts the primary without a switchover; PgBouncer clients wait meanwhile"
     )
     assert (said in found.lines) is (place == "db-2" and setting == "250")
 
 
-def test_a_leader_has_time_to_start_before_it_is_failed_over(
+def test_primary_restart_has_a_checkpoint_and_a_failover_timeout(
     patroni: Patroni, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     written: list[str] = []
@@ -671,7 +669,7 @@ def test_a_node_that_a_switchover_has_restarted_is_left_alone(patroni: Patroni) 
     assert patroni.asked == []
 
 
-def test_a_patroni_that_is_busy_is_asked_again(patroni: Patroni, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_restart_is_retried_while_patroni_is_busy(patroni: Patroni, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kbpg.cluster.restart.POLL_INTERVAL", 0.0)
     patroni.answers = iter(
         [(503, "demote already in progress"), (503, "follow already in progress"), (200, "")]
@@ -681,11 +679,13 @@ def test_a_patroni_that_is_busy_is_asked_again(patroni: Patroni, monkeypatch: py
 
 
 @pytest.mark.usefixtures("clock")
-def test_a_restart_that_is_refused_is_said(patroni: Patroni, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rejected_restart_is_reported(patroni: Patroni, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kbpg.cluster.restart.POLL_INTERVAL", 0.1)
     monkeypatch.setattr("kbpg.cluster.restart.REJOIN_TIMEOUT", 0.5)
     patroni.answers = itertools.repeat((503, "demote already in progress"))
-    with pytest.raises(HostError, match="Patroni refused POST /restart with 503: demote already in progress"):
+    with pytest.raises(
+        HostError, match="Patroni rejected POST /restart with HTTP 503: demote already in progress"
+    ):
         PendingRestart(CONTEXT).fix(site("db-3", world(patroni)), Change({"pending restart": True}, {}))
 
 
@@ -716,7 +716,7 @@ def test_a_replica_that_still_replays_is_waited_for(
     assert len(patroni.asked) == 1
 
 
-def test_a_replica_that_does_not_start_is_the_hosts_error(
+def test_replica_that_fails_to_start_raises_host_error(
     patroni: Patroni, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0.0)
@@ -725,7 +725,7 @@ def test_a_replica_that_does_not_start_is_the_hosts_error(
     assert caught.value.hint == "kbpg logs db-3 patroni"
 
 
-def test_a_replica_has_time_for_what_it_has_to_replay(patroni: Patroni) -> None:
+def test_restart_timeout_grows_with_the_wal_to_replay(patroni: Patroni) -> None:
     to_replay = RowsFact(CONTEXT.superuser_login(), "to replay", restart._TO_REPLAY, live=True)
     there = site("db-3", world(patroni), {"db-3": {to_replay.key: ((5 * GB,),)}})
     restart.restart_postgresql(there)
@@ -735,7 +735,9 @@ def test_a_replica_has_time_for_what_it_has_to_replay(patroni: Patroni) -> None:
 @pytest.mark.parametrize(
     ("place", "setting", "advised"), [("db-1", "250", True), ("db-2", "250", False), ("db-1", "100", False)]
 )
-def test_a_replica_that_waits_for_its_leader_says_so(place: str, setting: str, advised: bool) -> None:
+def test_hint_for_a_replica_that_needs_the_primary_restarted_first(
+    place: str, setting: str, advised: bool
+) -> None:
     said = PendingRestart(CONTEXT).failure_hint(knowing(leading(setting), place))
-    why = "max_connections shrinks, and a replica keeps the leader's until that was restarted"
-    assert said == (f"{why}: run it without --limit" if advised else None)
+    why = "a replica cannot lower max_connections until the primary has been restarted"
+    assert said == (f"{why}: run again without --limit" if advised else None)

@@ -1,4 +1,4 @@
-"""Waiting: a condition that comes true, one that does not, and one that cannot be seen."""
+"""Probes: a condition that becomes true, one that times out, and one that cannot be read."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0.001)
 
 
-def test_what_is_so_is_not_waited_for() -> None:
+def test_satisfied_condition_is_not_polled() -> None:
     world = hosts()
     put(world["db-1"], a="1")
     put(world["db-2"], b="2")
@@ -50,7 +50,7 @@ def test_what_is_so_is_not_waited_for() -> None:
 
 
 @pytest.mark.parametrize("first", [None, "?", "0"], ids=["absent", "unknown", "different"])
-def test_what_becomes_so_is_waited_for(first: str | None) -> None:
+def test_condition_is_polled_until_satisfied(first: str | None) -> None:
     """Also where it cannot be seen at all in the beginning."""
     world = hosts()
     put(world["db-2"], b="2")
@@ -73,18 +73,18 @@ def test_what_becomes_so_is_waited_for(first: str | None) -> None:
     ("first", "seen"),
     [("0", "a: 0 → 1"), ("?", "not known yet: waits for something")],
 )
-def test_what_does_not_become_so_is_said_with_the_evidence(first: str, seen: str) -> None:
+def test_timeout_is_reported_with_evidence(first: str, seen: str) -> None:
     world = hosts()
     put(world["db-1"], a=first)
     put(world["db-2"], b="2")
     (outcome,) = run(world, waiting(0.05, ["last lines of the container's log:", "  FATAL"])).report.outcomes
     assert outcome.status is Status.FAILED
     assert isinstance(outcome.error, NotConverged)
-    assert outcome.error.message == f"not so within 0.05 s: {seen}"
+    assert outcome.error.message == f"timed out after 0.05 s: {seen}"
     assert outcome.error.detail == ("last lines of the container's log:", "  FATAL")
 
 
-def test_a_deadline_of_nothing_looks_once_more() -> None:
+def test_zero_deadline_polls_once_more() -> None:
     world = hosts()
     put(world["db-2"], b="2")
     (outcome,) = run(world, waiting(0)).report.outcomes
@@ -92,7 +92,7 @@ def test_a_deadline_of_nothing_looks_once_more() -> None:
     assert world["db-1"].asked(A.key) == 2
 
 
-def test_only_the_sources_are_looked_at() -> None:
+def test_only_source_hosts_are_polled() -> None:
     world = hosts()
     run(world, waiting(0))
     assert {name: len(host.reads) for name, host in world.items()} == {
@@ -104,7 +104,7 @@ def test_only_the_sources_are_looked_at() -> None:
     }
 
 
-def test_a_host_whose_connection_has_ended_is_not_waited_for() -> None:
+def test_lost_connection_ends_the_wait() -> None:
     world = hosts()
     put(world["db-1"], a="1")
     world["db-2"].ended = ConnectionLost("db-2", "the SSH connection was lost")

@@ -1,4 +1,4 @@
-"""What everybody may do, and the timeouts of roles: seen on the leader, mended by statements."""
+"""Privileges of PUBLIC, and session settings of roles and databases."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ OWNER = "GRANT USAGE, CREATE ON SCHEMA public TO pg_database_owner"
         ((False, False, False), [OWNER]),
     ],
 )
-def test_what_everybody_may_do_too_much_is_revoked_and_the_owner_has_its_own_right(
+def test_public_privileges_are_revoked_and_the_owner_is_granted_its_own(
     answer: tuple[bool, bool, bool], wanted: list[str], statements: Statements
 ) -> None:
     fix(PublicPrivileges(CONTEXT, "keybuzz"), (answer,))
@@ -37,11 +37,11 @@ def test_what_everybody_may_do_too_much_is_revoked_and_the_owner_has_its_own_rig
     assert statements.where == {(LEADER, "kb_admin", "keybuzz")}
 
 
-def test_where_only_the_owner_makes_tables_nothing_is_done() -> None:
+def test_nothing_changes_if_only_the_owner_can_create_tables() -> None:
     assert compared(PublicPrivileges(CONTEXT, "keybuzz"), ((False, False, True),)).change is None
 
 
-def test_each_database_of_the_inventory_and_postgres_is_looked_at() -> None:
+def test_public_privileges_are_checked_in_each_database_and_postgres() -> None:
     wanted = context("databases: [{name: shop}]\n")
     ids = {p.resource.id for stage in s05_pgvector.stages(wanted) for p in stage.items}
     assert {i for i in ids if i.startswith("grants:everybody")} == {
@@ -82,19 +82,19 @@ def test_a_timeout_is_compared_in_any_unit(entries: list[str], line: str | None)
     assert compared(settings(), (*rows, *others)).lines == ((line,) if line else ())
 
 
-def test_a_timeout_is_set_and_nothing_else(statements: Statements) -> None:
+def test_only_the_differing_timeout_is_set(statements: Statements) -> None:
     fix(settings("postgresql: {app_statement_timeout: 30s}\n"), (row(f"{IDLE}=600s"),))
     assert statements.seen == ['ALTER ROLE "kb_app" SET "statement_timeout" TO \'30s\'']
     assert statements.where == {(LEADER, "kb_admin", "postgres")}
 
 
-def test_no_timeout_is_wanted_as_such(statements: Statements) -> None:
+def test_zero_timeout_is_set_explicitly(statements: Statements) -> None:
     fix(settings("postgresql: {app_idle_in_transaction_timeout: 0}\n"), ())
     assert statements.seen == [f'ALTER ROLE "kb_app" SET "{IDLE}" TO \'0s\'']
 
 
 @pytest.mark.parametrize(("text", "seconds"), [("90", 90), ("10min", 600), ("1h", 3600), ("null", None)])
-def test_timeouts_are_durations_of_the_inventory(text: str, seconds: int | None) -> None:
+def test_timeouts_are_parsed_as_durations(text: str, seconds: int | None) -> None:
     found = parse(f"cluster: {{name: kb}}\npostgresql: {{app_statement_timeout: {text}}}\n{HOSTS}", "i.yaml")
     assert found.postgresql.app_statement_timeout == seconds
 
@@ -112,15 +112,15 @@ databases:
 """
 
 
-def test_settings_are_of_whom_the_inventory_gives_some() -> None:
+def test_settings_are_managed_only_where_the_inventory_has_some() -> None:
     found = {
         stage.title: [p.resource.id for p in stage.items] for stage in s05_pgvector.stages(context(ROLES))
     }
-    assert found["settings of roles"] == ["settings:reporting", "settings:batch"]
-    assert found["settings of databases"] == ["settings:database keybuzz"]
+    assert found["role settings"] == ["settings:reporting", "settings:batch"]
+    assert found["database settings"] == ["settings:database keybuzz"]
     titles = list(found)
-    assert titles.index("roles") < titles.index("settings of roles")
-    assert titles.index("databases") < titles.index("settings of databases")
+    assert titles.index("roles") < titles.index("role settings")
+    assert titles.index("databases") < titles.index("database settings")
 
 
 def test_a_setting_that_the_inventory_does_not_name_is_left_alone() -> None:
@@ -129,10 +129,10 @@ def test_a_setting_that_the_inventory_does_not_name_is_left_alone() -> None:
 
 
 @pytest.mark.parametrize("key", ["statement_timeout", "idle_in_transaction_timeout"])
-def test_a_role_that_does_not_log_in_has_no_timeout(key: str) -> None:
+def test_timeout_for_a_nologin_role_is_refused(key: str) -> None:
     with pytest.raises(InventoryError) as caught:
         parse(f"cluster: {{name: kb}}\nroles: [{{name: group, login: false, {key}: 5}}]\n{HOSTS}", "i.yaml")
-    assert f'roles[0].{key}: "group" does not log in: wanted login: true, or no timeout' in "\n".join(
+    assert f'roles[0].{key}: "group" cannot log in: set login: true, or remove this timeout' in "\n".join(
         caught.value.lines()
     )
 
@@ -156,7 +156,7 @@ def test_a_role_that_does_not_log_in_has_no_timeout(key: str) -> None:
         ("work_mem: null", None, 'RESET "work_mem"'),
     ],
 )
-def test_a_setting_is_written_as_it_is_meant_and_found_again(
+def test_setting_is_quoted_correctly_and_matches_its_stored_form(
     written: str, stored: str | None, statement: str, statements: Statements
 ) -> None:
     none = "postgresql: {app_idle_in_transaction_timeout: null}\n"

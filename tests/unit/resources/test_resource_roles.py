@@ -1,4 +1,4 @@
-"""The inventory's own roles and databases: what is seen on the leader, and the statements that mend it."""
+"""The inventory's roles, databases and grants: drift on the primary, and the statements that fix it."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ def rows(
     return ((name, limit, *rights, True, list(groups)),)
 
 
-def test_a_role_as_the_inventory_says_is_right() -> None:
+def test_matching_role_needs_no_change() -> None:
     role = ManagedRole(CONTEXT, ROLES["shop_owner"])
     assert compared(role, roles=has("shop_owner"), role_attributes=rows("shop_owner", 40)).change is None
     group = ManagedRole(CONTEXT, ROLES["readers"])
@@ -128,15 +128,15 @@ def test_a_role_as_the_inventory_says_is_right() -> None:
     ("role", "attributes", "line"),
     [
         ({"login": False}, {}, "login: False → True"),
-        ({"superuser": True}, {}, "more rights: superuser → none"),
+        ({"superuser": True}, {}, "attributes: superuser → none"),
         ({"valid": False}, {}, "valid: False → True"),
         ({"verifier": "md5" + "0" * 32}, {}, "password: differs → matches"),
         ({"verifier": None}, {}, "password: differs → matches"),
         ({}, {"limit": -1}, "connection limit: none → 40"),
-        ({}, {"limit": 40, "rights": (True, True, False)}, "more rights: createdb, createrole → none"),
+        ({}, {"limit": 40, "rights": (True, True, False)}, "attributes: createdb, createrole → none"),
     ],
 )
-def test_what_differs_is_named_and_the_password_never(
+def test_role_drift_is_shown_without_the_password(
     role: dict[str, object], attributes: dict[str, Any], line: str
 ) -> None:
     resource = ManagedRole(CONTEXT, ROLES["shop_owner"])
@@ -166,12 +166,12 @@ def test_a_changed_limit_does_not_touch_the_password(statements: list[str]) -> N
     assert "PASSWORD" not in statement
 
 
-def test_a_password_that_nobody_told_is_not_replaced(statements: list[str]) -> None:
+def test_password_missing_from_the_credentials_file_is_not_replaced(statements: list[str]) -> None:
     new = context(written=False)
     role = ManagedRole(new, ROLES["reporting"])
     answers: dict[str, Any] = {"roles": has("reporting"), "role_attributes": rows("reporting")}
     assert compared(role, **answers).lines == ("password: not in the credentials file → matches",)
-    with pytest.raises(NotConverged, match="a password that the credentials file does not have") as caught:
+    with pytest.raises(NotConverged, match="a password that is not in the credentials file") as caught:
         fix(role, **answers)
     assert "POSTGRES_ROLE_REPORTING_PASS" in str(caught.value.hint)
     assert statements == []
@@ -188,14 +188,14 @@ def test_a_password_that_nobody_told_is_not_replaced(statements: list[str]) -> N
         fix(requirement, roles=has("reporting"))
 
 
-def test_a_password_is_made_up_for_a_role_that_has_none() -> None:
+def test_password_is_generated_for_a_role_that_has_none() -> None:
     new = context(written=False)
     assert compared(PasswordKnown(new, "reporting"), roles={}).change is None
     assert compared(PasswordKnown(new, "reporting"), roles=has("reporting", verifier=None)).change is None
     assert compared(PasswordKnown(CONTEXT, "reporting"), roles=has("reporting")).change is None
 
 
-def test_without_a_leader_a_password_is_made_up_only_where_no_cluster_is() -> None:
+def test_without_a_primary_a_password_is_generated_only_for_a_new_cluster() -> None:
     new = context(written=False)
     resource = PasswordKnown(new, "reporting")
     bare = {
@@ -213,13 +213,13 @@ def test_without_a_leader_a_password_is_made_up_only_where_no_cluster_is() -> No
     (data,) = (fact for fact in bare if isinstance(fact, DataFact))
     there = found({**bare, data: DataState("/x", present=True, system_identifier="77")})
     assert there.change
-    assert "nobody tells" in there.lines[0]
+    assert "kbpg cannot check whether" in there.lines[0]
     assert "POSTGRES_ROLE_REPORTING_PASS" in there.lines[1]
     assert found({}).change, "hosts that do not tell may hold a cluster"
     assert compare(Placed(CLUSTER, PasswordKnown(CONTEXT, "reporting")), knowing({}, CLUSTER)).change is None
 
 
-def test_memberships_are_those_of_the_inventory(statements: list[str]) -> None:
+def test_memberships_follow_the_inventory(statements: list[str]) -> None:
     member = Membership(CONTEXT, ROLES["reporting"])
     right = rows("reporting", groups=("pg_monitor", "readers"))
     assert compared(member, role_attributes=right).change is None
@@ -235,7 +235,7 @@ def test_memberships_are_those_of_the_inventory(statements: list[str]) -> None:
     assert compared(member, role_attributes=()).is_unknown
 
 
-def test_a_membership_goes_whoever_granted_it(statements: list[str]) -> None:
+def test_membership_is_revoked_for_every_grantor(statements: list[str]) -> None:
     others = (
         ("reporting", "kb_app", "kb_owner"),
         ("reporting", "readers", "kb_owner"),
@@ -299,7 +299,7 @@ def grant(access: str) -> SchemaGrant:
     return SchemaGrant(CONTEXT, "readers", "shop", "sales", access, ["shop_owner", "readers"])
 
 
-def test_a_grant_in_a_schema_is_about_what_is_there_and_what_will_be() -> None:
+def test_schema_grant_covers_existing_and_future_objects() -> None:
     assert compared(grant("read"), grants_in_schemas=READ).change is None
     some = tuple(row if row[0] != "tables" else (*row[:4], 2) for row in READ)
     assert compared(grant("read"), grants_in_schemas=some).lines == ("tables: SELECT on 2 of 3 → SELECT",)
@@ -310,7 +310,7 @@ def test_a_grant_in_a_schema_is_about_what_is_there_and_what_will_be() -> None:
     )
 
 
-def test_less_access_revokes_what_is_too_much_and_nothing_else(statements: list[str]) -> None:
+def test_reduced_access_revokes_only_excess_privileges(statements: list[str]) -> None:
     more = (*READ, ("tables", "sales", "readers", "INSERT", 1), ("schema", "sales", "readers", "CREATE", 1))
     fix(grant("read"), grants_in_schemas=more)
     assert statements == [
@@ -321,7 +321,7 @@ def test_less_access_revokes_what_is_too_much_and_nothing_else(statements: list[
     ]
 
 
-def test_a_right_goes_whoever_granted_it(statements: list[str]) -> None:
+def test_privilege_is_revoked_for_every_grantor(statements: list[str]) -> None:
     """The owner's REVOKE leaves what others granted, so they revoke it, object by object."""
     more = (*READ, ("tables", "sales", "readers", "INSERT", 1), ("tables", "sales", "readers", "DELETE", 1))
     given = (
@@ -369,22 +369,22 @@ GIVEN_ON = (
 TOO_MUCH = (*READ, ("tables", "sales", "readers", "INSERT", 2), ("schema", "sales", "readers", "CREATE", 1))
 
 
-def test_a_right_that_was_passed_on_is_kept_and_everything_else_is_done(statements: list[str]) -> None:
+def test_regranted_privilege_is_kept_and_the_rest_is_revoked(statements: list[str]) -> None:
     """PostgreSQL refuses to take it without CASCADE, and others would lose theirs."""
     only = tuple(row if row[3:] != ("INSERT", 2) else (*row[:4], 1) for row in TOO_MUCH)
     found = compared(grant("read"), grants_in_schemas=only, grants_in_schemas_by_others=GIVEN_ON)
     assert found.change is None
-    assert [line.split(" and would")[0] for line in found.lines] == [
-        "readers keeps INSERT on table sales.orders, because everybody has it from readers",
-        "readers keeps CREATE on schema sales, because reporting has it from readers",
-        "readers keeps INSERT on table sales.orders, because reporting has it from readers",
+    assert [line.split(", who would")[0] for line in found.lines] == [
+        "readers keeps INSERT on table sales.orders, because it granted that privilege to everybody",
+        "readers keeps CREATE on schema sales, because it granted that privilege to reporting",
+        "readers keeps INSERT on table sales.orders, because it granted that privilege to reporting",
     ]
     assert all("set cascade: true for readers in the inventory" in line for line in found.lines)
     held = tuple(("tables", "sales", name, "readers", "INSERT") for name in ("orders", "returns"))
     answers = {
         "grants_in_schemas": TOO_MUCH,
         "grants_in_schemas_by_others": GIVEN_ON,
-        "rights_on_objects": (*held, ("tables", "sales", "returns", "reporting", "INSERT")),
+        "privileges_on_objects": (*held, ("tables", "sales", "returns", "reporting", "INSERT")),
     }
     assert compared(grant("read"), **answers).lines[0] == "tables: SELECT, INSERT on 1 of 3 → SELECT"
     fix(grant("read"), **answers)
@@ -393,12 +393,12 @@ def test_a_right_that_was_passed_on_is_kept_and_everything_else_is_done(statemen
     ]
 
 
-def test_a_right_that_was_passed_on_goes_with_those_of_others_when_told(statements: list[str]) -> None:
+def test_regranted_privilege_is_revoked_with_cascade(statements: list[str]) -> None:
     told = SchemaGrant(CASCADE, "readers", "shop", "sales", "read", ["shop_owner"])
     answers = {"grants_in_schemas": TOO_MUCH, "grants_in_schemas_by_others": GIVEN_ON}
     lines = compared(told, **answers).lines
     assert lines[:2] == ("schema: USAGE, CREATE → USAGE", "tables: SELECT, INSERT on 2 of 3 → SELECT")
-    assert "reporting loses INSERT on table sales.orders too, which it has from readers (cascade)" in lines
+    assert "reporting also loses INSERT on table sales.orders, which readers granted to it (cascade)" in lines
     fix(told, **answers)
     assert [s for s in statements if "REVOKE" in s] == [
         'shop: REVOKE CREATE ON SCHEMA "sales" FROM "readers" CASCADE',
@@ -406,7 +406,7 @@ def test_a_right_that_was_passed_on_goes_with_those_of_others_when_told(statemen
     ]
 
 
-def test_a_right_on_a_database_that_was_passed_on(statements: list[str]) -> None:
+def test_regranted_database_privilege_needs_cascade(statements: list[str]) -> None:
     answers = {
         "database_grants": tuple(("shop", "readers", right) for right in ("CONNECT", "TEMPORARY", "CREATE")),
         "database_grants_by_others": (("database", "", "shop", "reporting", "CREATE", "readers"),),
@@ -414,20 +414,22 @@ def test_a_right_on_a_database_that_was_passed_on(statements: list[str]) -> None
     found = compared(DatabaseGrant(CONTEXT, "readers", "shop", "connect"), **answers)
     assert found.change is None
     assert found.lines[0].startswith(
-        "readers keeps CREATE on database shop, because reporting has it from readers"
+        "readers keeps CREATE on database shop, because it granted that privilege to reporting"
     )
     fix(DatabaseGrant(CASCADE, "readers", "shop", "connect"), **answers)
     assert statements == ['postgres: REVOKE CREATE ON DATABASE "shop" FROM "readers" CASCADE']
 
 
-def test_a_membership_that_was_passed_on(statements: list[str]) -> None:
+def test_regranted_membership_needs_cascade(statements: list[str]) -> None:
     answers = {
         "role_attributes": rows("reporting", groups=["pg_monitor", "readers", "writers"]),
         "grantors_of_memberships": (("other", "writers", "reporting"), ("other", "readers", "reporting")),
     }
     found = compared(Membership(CONTEXT, ROLES["reporting"]), **answers)
     assert found.change is None
-    assert found.lines[0].startswith("reporting stays a member of writers, because it made other a member")
+    assert found.lines[0].startswith(
+        "reporting remains a member of writers, because it granted that role to other"
+    )
     told = ROLES["reporting"].model_copy(update={"cascade": True})
     fix(Membership(CONTEXT, told), **answers)
     assert statements == ['postgres: REVOKE "writers" FROM "reporting" CASCADE']
@@ -443,7 +445,7 @@ def test_a_grantee_of_two_grantors_is_counted_once() -> None:
     assert "select distinct g.rolname" in fact.query
 
 
-def test_none_takes_everything_away(statements: list[str]) -> None:
+def test_access_none_revokes_everything(statements: list[str]) -> None:
     fix(grant("none"), grants_in_schemas=READ)
     assert all(" REVOKE " in statement for statement in statements)
     assert 'shop: REVOKE USAGE ON SCHEMA "sales" FROM "readers"' in statements
@@ -467,7 +469,7 @@ roles:
 """
 
 
-def test_who_may_make_tables_in_a_schema() -> None:
+def test_table_creator_roles_of_a_schema() -> None:
     inventory = context(MAKERS).inventory
     shop = inventory.databases[0]
     always = ["shop_owner", "kb_admin", "deployers", "migrator"]
@@ -475,7 +477,7 @@ def test_who_may_make_tables_in_a_schema() -> None:
     assert table_creator_roles(inventory, shop, "sales") == [*always, "importer", "nightly"]
 
 
-def test_the_owner_is_let_into_what_others_make(statements: list[str]) -> None:
+def test_owner_is_granted_access_to_objects_that_others_create(statements: list[str]) -> None:
     wanted = context(MAKERS)
     access = OwnerAccess(wanted, wanted.inventory.databases[0])
     makers = [("deployers", ""), ("migrator", ""), ("kb_admin", "public"), ("kb_admin", "sales")]
@@ -528,7 +530,7 @@ def test_the_owner_is_let_into_what_others_make(statements: list[str]) -> None:
 # --- together ----------------------------------------------------------------------------------------
 
 
-def test_the_stages_are_in_the_order_in_which_things_need_each_other() -> None:
+def test_stages_are_in_dependency_order() -> None:
     stages = (
         *s05_pgvector.role_password_requirements(CONTEXT),
         *s05_pgvector.role_stages(CONTEXT),
@@ -569,7 +571,7 @@ def resources(text: str) -> list[str]:
     return [item.resource.id for stage in s05_pgvector.stages(wanted) for item in stage.items]
 
 
-def test_entries_for_what_is_the_applications_add_to_it() -> None:
+def test_entries_for_the_application_role_and_database_extend_the_defaults() -> None:
     plain = resources("")
     more = resources("""
 databases: [{name: keybuzz, schemas: [billing], extensions: [vector, pg_trgm]}]
@@ -585,16 +587,14 @@ roles: [{name: kb_app, member_of: [pg_monitor], statement_timeout: 5}]
     assert resources("roles: [{name: kb_app, create_databases: true}]\n") == plain
 
 
-def test_a_grant_in_the_schema_that_older_clusters_have_makes_it_in_a_new_one() -> None:
+def test_grant_on_the_legacy_application_schema_creates_it() -> None:
     assert "schema:keybuzz.kb_app" not in resources("")
     text = "roles: [{name: readers, login: false, grants: [{on: keybuzz.kb_app, access: read}]}]\n"
     assert "schema:keybuzz.kb_app" in resources(text)
 
 
 @pytest.mark.parametrize(("said", "word"), [("true", "CREATEDB"), ("false", "NOCREATEDB")])
-def test_a_role_creates_databases_where_its_entry_says_so(
-    said: str, word: str, statements: list[str]
-) -> None:
+def test_create_databases_sets_createdb(said: str, word: str, statements: list[str]) -> None:
     wanted = context(f"cluster: {{name: kb}}\nroles: [{{name: kb_app, create_databases: {said}}}]\n")
     role = ManagedRole(wanted, wanted.inventory.roles[0])
     other = said == "false"
@@ -607,7 +607,7 @@ def test_a_role_creates_databases_where_its_entry_says_so(
     assert compared(role, roles=there, role_attributes=right).change is None
 
 
-def test_what_left_the_inventory_is_remarked_on_and_stays() -> None:
+def test_objects_removed_from_the_inventory_are_reported_and_kept() -> None:
     there = tuple((name, "UTF8", True, []) for name in ("postgres", "template1", "keybuzz", "shop", "old"))
     roles = {name: {} for name in ("kb_admin", "kb_app", "replicator", "readers", "pg_monitor", "gone")}
     found = compared(UnmanagedObjects(CONTEXT), databases=there, roles=roles)
@@ -622,11 +622,11 @@ def test_a_missing_role_is_absent() -> None:
     assert found.change.have is ABSENT
 
 
-def test_a_plan_that_changes_nothing_still_shows_remarks() -> None:
+def test_plan_without_changes_still_shows_notes() -> None:
     there = (("old", "UTF8", True, []),)
     found = compared(UnmanagedObjects(CONTEXT), databases=there, roles={})
     report = Report([ResourceOutcome.from_comparison(ALL[5], found, Status.OK)])
     shown = [line.text for line in output.format_plan(report)]
-    assert shown[0] == "note: database old is not in the inventory: it stays, and kbpg does nothing about it"
-    assert shown[-1] == "plan: nothing would change, 1 ok"
+    assert shown[0] == "note: database old is not in the inventory; kbpg neither manages nor drops it"
+    assert shown[-1] == "plan: no changes, 1 ok"
     assert plan_to_json(report, [])["notes"] == [shown[0].removeprefix("note: ")]

@@ -1,4 +1,4 @@
-"""One db host at a time: the order, and what must hold before and after each."""
+"""Rolling changes, one db host at a time: their order, and the checks before and after each."""
 
 from __future__ import annotations
 
@@ -85,18 +85,18 @@ def waves(impacts: Mapping[str, Impact], cluster: Cluster | None = None, setting
 
 
 @pytest.mark.parametrize("leader", DATABASES)
-def test_replicas_first_the_leader_last(leader: str) -> None:
+def test_replicas_first_and_the_primary_last(leader: str) -> None:
     order = waves(dict.fromkeys(DATABASES, Impact.RESTART), Cluster(leader=leader))
     assert order == [*(name for name in DATABASES if name != leader), leader]
 
 
-def test_what_restarts_nothing_goes_before_what_does() -> None:
+def test_changes_without_a_restart_come_first() -> None:
     impacts = {"db-1": Impact.NONE, "db-2": Impact.RESTART, "db-3": Impact.RELOAD}
     assert waves(impacts, Cluster(leader="db-3")) == ["db-1", "db-3", "db-2"]
     assert waves({"db-1": Impact.SWITCHOVER, "db-2": Impact.RESTART}) == ["db-2", "db-1"]
 
 
-def test_a_first_start_follows_the_addresses_as_text() -> None:
+def test_first_start_is_ordered_by_address_as_text() -> None:
     """A Raft member dials those whose address and port sort before its own: ".100:" before ".10:" before ".9:"."""
     hosts = "db:\n" + "".join(
         f"  - {{name: n{number}, address: 192.0.2.{number}}}\n" for number in (9, 10, 100)
@@ -177,17 +177,17 @@ def before(cluster: Cluster, place: str, impact: Impact = Impact.RESTART) -> Wat
     return watched
 
 
-def test_a_replica_of_a_cluster_that_is_well_may_go(switched: list[str]) -> None:
+def test_replica_of_a_healthy_cluster_may_restart(switched: list[str]) -> None:
     assert before(Cluster(), "db-2").looked == 1
     assert switched == []
 
 
-def test_the_leader_goes_after_a_switchover(switched: list[str]) -> None:
+def test_primary_restarts_after_a_switchover(switched: list[str]) -> None:
     before(Cluster(leader="db-3"), "db-3", Impact.SWITCHOVER)
     assert switched == ["db-3"]
 
 
-def test_the_proxies_that_a_restart_goes_on_without_are_left_out_of_its_switchover(
+def test_proxies_excluded_from_a_restart_are_excluded_from_its_switchover(
     switched: list[str],
 ) -> None:
     watched = Restarting(iter([Cluster()] * 2))
@@ -197,34 +197,34 @@ def test_the_proxies_that_a_restart_goes_on_without_are_left_out_of_its_switchov
 
 
 @pytest.mark.parametrize("impact", [Impact.NONE, Impact.RELOAD])
-def test_what_restarts_nothing_needs_nothing(impact: Impact, switched: list[str]) -> None:
+def test_change_without_a_restart_skips_the_checks(impact: Impact, switched: list[str]) -> None:
     assert before(Cluster(leader=None, no_quorum=set(DATABASES)), "db-1", impact).looked == 0
     assert switched == []
 
 
 REFUSED = [
-    (Cluster(leader=None), "db-2", "waits for a leader"),
-    (Cluster(lagging={"db-3"}), "db-2", "db-3 does not stream"),
-    (Cluster(silent={"db-3"}), "db-2", "db-3 does not stream"),
-    (Cluster(lagging={"db-3"}), "db-1", "db-3 does not stream"),
-    (Cluster(no_quorum={"db-3"}), "db-2", "db-3 sees no Raft quorum"),
-    (Cluster(no_quorum={"db-1"}), "db-2", "db-1 sees no Raft quorum"),
+    (Cluster(leader=None), "db-2", "there is no primary"),
+    (Cluster(lagging={"db-3"}), "db-2", "db-3 is not streaming"),
+    (Cluster(silent={"db-3"}), "db-2", "db-3 is not streaming"),
+    (Cluster(lagging={"db-3"}), "db-1", "db-3 is not streaming"),
+    (Cluster(no_quorum={"db-3"}), "db-2", "db-3 has no Raft quorum"),
+    (Cluster(no_quorum={"db-1"}), "db-2", "db-1 has no Raft quorum"),
     (Cluster(no_raft={"db-3"}), "db-2", "db-3: does not answer"),
-    (Cluster(cut={("db-1", "db-3")}), "db-2", "db-1 does not reach 192.0.2.3:7000"),
+    (Cluster(cut={("db-1", "db-3")}), "db-2", "db-1 cannot reach Raft member 192.0.2.3:7000"),
 ]
 
 
 @pytest.mark.parametrize(("cluster", "place", "why"), REFUSED, ids=lambda value: str(value)[:40])
-def test_a_node_stays_while_another_is_not_well(
+def test_restart_is_refused_while_another_node_is_unhealthy(
     cluster: Cluster, place: str, why: str, switched: list[str]
 ) -> None:
-    with pytest.raises(NotConverged, match=f"not restarted: .*{why}") as caught:
+    with pytest.raises(NotConverged, match=f"cannot restart this node safely: .*{why}") as caught:
         before(cluster, place)
-    assert caught.value.hint == "mend the other nodes first: kbpg diagnose"
+    assert caught.value.hint == "repair the other nodes first: kbpg diagnose"
     assert switched == []
 
 
-def test_nodes_that_were_just_started_are_waited_for_before_one_that_serves_goes(switched: list[str]) -> None:
+def test_new_nodes_must_stream_before_a_running_node_restarts(switched: list[str]) -> None:
     """Three hosts become five: the new ones have to clone first."""
     new = Cluster(silent={"db-3"}, no_raft={"db-3"})
     impacts = {"db-1": Impact.RESTART, "db-2": Impact.RESTART, "db-3": Impact.NONE}
@@ -234,36 +234,36 @@ def test_nodes_that_were_just_started_are_waited_for_before_one_that_serves_goes
     rollout.before_change(watched.site("db-2"), Impact.RESTART)
     assert watched.looked == 3
     # The next one is not waited for again: whatever ails it now is no clone
-    with pytest.raises(NotConverged, match="db-3 does not stream"):
+    with pytest.raises(NotConverged, match="db-3 is not streaming"):
         rollout.before_change(Watched(iter([new])).site("db-1"), Impact.RESTART)
 
 
-def test_the_wait_for_new_nodes_ends(switched: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wait_for_new_nodes_times_out(switched: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rolling, "JOIN_DEADLINE", 0.05)
     new = Cluster(lagging={"db-3"})
     rollout = OneNodeAtATime(CONTEXT)
     silent = Cluster(silent={"db-3"}).knowledge()
     rollout.plan_batches({"db-2": Impact.RESTART, "db-3": Impact.NONE}, Facts(silent, "cluster"))
     watched = Watched(iter([new] * 10_000))
-    with pytest.raises(NotConverged, match="not restarted: db-3 does not stream"):
+    with pytest.raises(NotConverged, match="cannot restart this node safely: db-3 is not streaming"):
         rollout.before_change(watched.site("db-2"), Impact.RESTART)
     assert watched.looked > 1
 
 
-def test_a_replica_that_does_not_stream_goes_before_those_that_do() -> None:
+def test_replica_that_is_not_streaming_restarts_first() -> None:
     """Its address has changed, say: until it is back, nobody else could be restarted."""
     moved = Cluster(silent={"db-3"})
     assert waves(dict.fromkeys(DATABASES, Impact.RESTART), moved) == ["db-3", "db-2", "db-1"]
 
 
-def test_a_member_that_is_no_host_any_more_is_said_with_what_to_do(
+def test_raft_member_outside_the_inventory_is_reported_with_a_hint(
     switched: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ghostly = {**MEMBERS, "gone": "192.0.2.9:7000"}
     monkeypatch.setattr(f"{__name__}.MEMBERS", ghostly)
     cut = Cluster(cut={(name, "gone") for name in DATABASES})
     with pytest.raises(
-        NotConverged, match=r"192\.0\.2\.9:7000, which is no host .*kbpg raft remove-member 192"
+        NotConverged, match=r"192\.0\.2\.9:7000, which is not in the inventory .*kbpg raft remove-member 192"
     ):
         before(cut, "db-2")
 
@@ -271,16 +271,12 @@ def test_a_member_that_is_no_host_any_more_is_said_with_what_to_do(
 SICK = Cluster(silent={"db-2"}, no_quorum={"db-2"}, cut={("db-1", "db-2"), ("db-3", "db-2")})
 
 
-def test_the_node_that_is_not_well_itself_may_go(
-    switched: list[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unhealthy_node_itself_may_restart(switched: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kbpg.cluster.restart.REWIND_IDLE_SECONDS", 0.0)
     assert before(SICK, "db-2").looked == 2
 
 
-def test_a_replica_whose_data_patroni_rewinds_is_waited_for(
-    switched: list[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_restart_waits_for_pg_rewind(switched: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     """A pg_rewind that is broken off leaves data on which PostgreSQL does not start again."""
     monkeypatch.setattr("kbpg.cluster.restart.REWIND_IDLE_SECONDS", 0.0)
     watched = Watched(iter([SICK]), mending=iter([True, True, False]))
@@ -288,17 +284,17 @@ def test_a_replica_whose_data_patroni_rewinds_is_waited_for(
     assert watched.looked == 4
     monkeypatch.setattr("kbpg.cluster.restart.REWIND_TIMEOUT", 0.0)
     watched = Watched(iter([SICK]), mending=iter([True] * 2))
-    with pytest.raises(NotConverged, match="db-2 is not restarted: Patroni still rewinds its data"):
+    with pytest.raises(NotConverged, match="cannot restart db-2: Patroni is still running pg_rewind"):
         OneNodeAtATime(CONTEXT).before_change(watched.site("db-2"), Impact.RESTART)
 
 
-def test_nobody_waits_any_more_for_a_replica_that_streams(switched: list[str]) -> None:
+def test_wait_for_pg_rewind_ends_once_the_replica_streams(switched: list[str]) -> None:
     watched = Watched(iter([SICK]), mending=iter([True]), streams=True)
     OneNodeAtATime(CONTEXT).before_change(watched.site("db-2"), Impact.RESTART)
     assert watched.looked == 2
 
 
-def test_a_program_that_mends_data_is_seen_and_the_look_does_not_see_itself() -> None:
+def test_rewind_check_finds_pg_rewind_but_not_itself() -> None:
     with subprocess.Popen(["sh", "-c", "read -r line", "pg_rewind"], stdin=subprocess.PIPE) as program:
         with subprocess.Popen(["sh", "-c", MENDING.script], stdout=subprocess.PIPE, text=True) as look:
             seen, _ = look.communicate()
@@ -309,7 +305,7 @@ def test_a_program_that_mends_data_is_seen_and_the_look_does_not_see_itself() ->
     assert not MENDING.parse(Output(0, ""))
 
 
-def test_a_replica_that_is_counted_in_a_moment_is_waited_for(switched: list[str]) -> None:
+def test_restart_waits_for_a_synchronous_standby(switched: list[str]) -> None:
     watched = Watched(iter([Cluster(uncounted={"db-3"}), Cluster(uncounted={"db-3"}), Cluster()]))
     OneNodeAtATime(CONTEXT).before_change(watched.site("db-2"), Impact.RESTART)
     assert watched.looked == 3
@@ -319,15 +315,15 @@ def test_a_replica_that_is_counted_in_a_moment_is_waited_for(switched: list[str]
     ("uncounted", "why"),
     [({"db-3"}, "db-3 is not synchronous yet"), ({"db-2", "db-3"}, "no replica is synchronous yet")],
 )
-def test_a_node_stays_while_commits_would_wait_for_nobody_else(
+def test_restart_is_refused_without_another_synchronous_standby(
     uncounted: set[str], why: str, switched: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rolling, "SYNCHRONOUS_DEADLINE", 0.0)
-    with pytest.raises(NotConverged, match=f"not restarted: {why}"):
+    with pytest.raises(NotConverged, match=f"cannot restart this node safely: {why}"):
         before(Cluster(uncounted=uncounted), "db-2")
 
 
-def test_the_replica_that_goes_need_not_be_counted(switched: list[str]) -> None:
+def test_restarted_replica_need_not_be_synchronous(switched: list[str]) -> None:
     assert before(Cluster(uncounted={"db-2"}), "db-2").looked == 1
 
 
@@ -345,12 +341,12 @@ def test_after_a_restart_the_cluster_is_waited_for(switched: list[str]) -> None:
     assert watched.looked == 4
 
 
-def test_a_cluster_that_does_not_come_back_is_said(
-    switched: list[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_cluster_that_stays_unhealthy_times_out(switched: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rolling, "REJOIN_TIMEOUT", 0.0)
     watched = Watched(iter([Cluster(lagging={"db-2"})] * 1000))
-    with pytest.raises(NotConverged, match="not whole again within 0 s: db-2 does not stream"):
+    with pytest.raises(
+        NotConverged, match="timed out after 0 s waiting for the cluster to be healthy: db-2 is not streaming"
+    ):
         OneNodeAtATime(CONTEXT).after_change(watched.site("db-2"), Impact.RESTART)
 
 
@@ -407,13 +403,15 @@ def bounded(cluster: Cluster, *settings: tuple[str, str]) -> FactStore:
         ((SHRINKS, GROWS), ["db-1", "db-3", "db-2", "db-1", "db-3"]),
     ],
 )
-def test_who_is_restarted_first_for_a_bound(settings: tuple[tuple[str, str], ...], order: list[str]) -> None:
+def test_restart_order_depends_on_whether_limits_are_raised_or_lowered(
+    settings: tuple[tuple[str, str], ...], order: list[str]
+) -> None:
     facts = Facts(bounded(Cluster(leader="db-2"), *settings), "cluster")
     found = RestartOrder(CONTEXT).plan_batches(dict.fromkeys(DATABASES, Impact.RESTART), facts)
     assert [wave[0] for wave in found] == order
 
 
-def test_a_leader_that_waits_for_nothing_is_not_restarted() -> None:
+def test_primary_without_a_pending_restart_is_not_restarted() -> None:
     facts = Facts(bounded(Cluster(leader="db-2"), SHRINKS), "cluster")
     found = RestartOrder(CONTEXT).plan_batches(dict.fromkeys(("db-1", "db-3"), Impact.RESTART), facts)
     assert found == [["db-1"], ["db-3"]]
@@ -433,26 +431,28 @@ class Restarting(Watched):
             self.knowledge.put(name, answers)
 
 
-def test_a_leader_that_shrinks_stays_the_leader(switched: list[str]) -> None:
+def test_lowering_a_limit_needs_no_switchover(switched: list[str]) -> None:
     watched = Restarting(iter([Cluster()]), settings=(SHRINKS,))
     RestartOrder(CONTEXT).before_change(watched.site("db-1"), Impact.RESTART)
     assert switched == []
 
 
-def test_after_a_switchover_the_old_leader_streams_before_it_is_restarted(switched: list[str]) -> None:
+def test_old_primary_must_stream_before_it_is_restarted(switched: list[str]) -> None:
     after = [Cluster(leader="db-2", silent={"db-1"}), Cluster(leader="db-2", lagging={"db-1"})]
     watched = Restarting(iter([Cluster(), *after, Cluster(leader="db-2")]), settings=(GROWS,))
     RestartOrder(CONTEXT).before_change(watched.site("db-1"), Impact.SWITCHOVER)
     assert (switched, watched.looked) == (["db-1"], 4)
 
 
-def test_an_old_leader_that_does_not_come_back_is_not_restarted(
+def test_old_primary_that_does_not_rejoin_is_not_restarted(
     switched: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rolling, "REJOIN_TIMEOUT", 0.0)
     away = [Cluster(leader="db-2", silent={"db-1"})] * 1000
     watched = Restarting(iter([Cluster(), *away]), settings=(GROWS,))
-    with pytest.raises(NotConverged, match="not whole again within 0 s: db-1 does not stream"):
+    with pytest.raises(
+        NotConverged, match="timed out after 0 s waiting for the cluster to be healthy: db-1 is not streaming"
+    ):
         RestartOrder(CONTEXT).before_change(watched.site("db-1"), Impact.SWITCHOVER)
 
 
@@ -468,7 +468,7 @@ def test_a_host_that_is_lost_is_not_waited_for() -> None:
         OneNodeAtATime(CONTEXT).after_change(watched.site("db-2"), Impact.NONE)
 
 
-def test_that_a_connection_has_ended_is_said_and_not_what_it_looks_like(switched: list[str]) -> None:
+def test_lost_connection_is_reported_instead_of_its_symptom(switched: list[str]) -> None:
     """The run goes on with another host: a node that cannot be asked any more seems not to stream."""
     watched = Watched(iter([Cluster(silent={"db-3"})]))
     watched.hosts["db-3"].ended = ConnectionLost("db-3", "the SSH connection was lost")
@@ -477,7 +477,7 @@ def test_that_a_connection_has_ended_is_said_and_not_what_it_looks_like(switched
     assert watched.looked == 1
 
 
-def test_a_cluster_is_not_waited_for_through_a_connection_that_has_ended(switched: list[str]) -> None:
+def test_lost_connection_ends_the_wait_for_the_cluster(switched: list[str]) -> None:
     watched = Watched(iter([Cluster(silent={"db-3"})] * 2))
     watched.hosts["db-3"].ended = ConnectionLost("db-3", "the SSH connection was lost")
     with pytest.raises(ConnectionLost):

@@ -1,4 +1,4 @@
-"""Roles, databases, schemas, extensions: what is seen on the leader, and the statements that mend it."""
+"""Roles, databases, schemas and extensions: drift on the primary, and the statements that fix it."""
 
 from __future__ import annotations
 
@@ -95,13 +95,13 @@ RESOURCES: list[PrimaryResource] = [
 
 
 @pytest.mark.parametrize("resource", RESOURCES, ids=lambda resource: resource.id)
-def test_it_is_asked_on_every_db_host_and_waits_for_a_leader(resource: PrimaryResource) -> None:
+def test_resource_is_read_on_every_db_host_and_unknown_without_a_primary(resource: PrimaryResource) -> None:
     asked = list(resource.required_facts(CLUSTER, CONTEXT))
     assert {place for place, _ in asked} == set(DATABASES)
     assert {fact.key for _, fact in asked} == {NODE.key, resource.facts[0].key}
     found = compared(resource, {}, leader=None)
     assert found.is_unknown
-    assert found.lines == ("not known yet: waits for a leader",)
+    assert found.lines == ("not known yet: there is no primary",)
     assert not found.is_fixable
 
 
@@ -132,16 +132,16 @@ def role(**changes: object) -> dict[str, dict[str, object]]:
         ({"verifier": scram.make_verifier(Secret("other"))}, "password: differs → matches"),
     ],
 )
-def test_a_role_and_each_way_it_may_drift(change: dict[str, object], line: str | None) -> None:
+def test_role_drift(change: dict[str, object], line: str | None) -> None:
     found = compared(Role(CONTEXT, "kb_app", PASSWORD), role(**change))
     assert found.lines == ((line,) if line else ())
 
 
-def test_a_role_that_is_not_there() -> None:
+def test_missing_role_is_created() -> None:
     assert compared(Role(CONTEXT, "kb_app", PASSWORD), {}).lines == ("create",)
 
 
-def test_the_roles_of_a_row() -> None:
+def test_roles_fact_parses_a_row() -> None:
     fact = RolesFact(CONTEXT.superuser_login())
     assert fact.parse([("a", True, False, True, "SCRAM", False)]) == {
         "a": {"login": True, "superuser": False, "replication": True, "verifier": "SCRAM", "valid": False}
@@ -160,7 +160,7 @@ def test_the_roles_of_a_row() -> None:
     ],
     ids=["create", "alter", "expired"],
 )
-def test_a_role_is_made_or_altered_with_a_verifier_and_no_password(
+def test_role_is_created_or_altered_with_a_verifier_and_no_password(
     there: Mapping[str, Any] | None, begins: str, statements: Statements
 ) -> None:
     fix(Role(CONTEXT, "kb_app", PASSWORD, replication=True), there or {})
@@ -201,17 +201,17 @@ def database(
         (database(connect=["reporting", "kb_app"]), None),
         ((), "create"),
         (database(allowed=False), "allows connections: False → True"),
-        (database(connect=["kb_app", "public"]), "everybody may connect: True → False"),
+        (database(connect=["kb_app", "public"]), "PUBLIC may connect: True → False"),
         (database(connect=[]), "kb_app may connect: False → True"),
         (database("LATIN1"), "encoding: LATIN1 → UTF8"),
         (database(owner="kb_admin"), "owner: kb_admin → kb_app"),
     ],
 )
-def test_a_database_and_each_way_it_may_drift(answer: object, line: str | None) -> None:
+def test_database_drift(answer: object, line: str | None) -> None:
     assert compared(Database(CONTEXT, KEYBUZZ), answer).lines == ((line,) if line else ())
 
 
-def test_a_database_is_made_for_its_owner_alone(statements: Statements) -> None:
+def test_new_database_admits_only_its_owner(statements: Statements) -> None:
     fix(Database(CONTEXT, KEYBUZZ), ())
     assert statements.seen == [
         "SET icu_validation_level = error",
@@ -231,7 +231,7 @@ def test_a_database_is_made_for_its_owner_alone(statements: Statements) -> None:
         ("", ", locale: icu:de_AT", "icu:de-AT", "LOCALE_PROVIDER icu ICU_LOCALE 'de_AT' LOCALE 'C.UTF-8'"),
     ],
 )
-def test_a_database_is_made_with_its_locale_and_keeps_the_one_it_has(
+def test_database_is_created_with_its_locale_and_keeps_an_existing_one(
     text: str, own: str, there: str, created: str, statements: Statements
 ) -> None:
     wanted = context(f"{text}\ndatabases: [{{name: keybuzz{own}}}]\n")
@@ -241,12 +241,12 @@ def test_a_database_is_made_with_its_locale_and_keeps_the_one_it_has(
     assert compared(resource, database(locale=there)).lines == ()
     found = compared(resource, database(locale="fr_FR.UTF-8"))
     assert found.change is None
-    assert ["has the locale fr_FR.UTF-8 and keeps it" in line for line in found.lines] == [True] * bool(
+    assert ["keeps its locale fr_FR.UTF-8, although" in line for line in found.lines] == [True] * bool(
         text or own
     )
 
 
-def test_what_others_were_granted_on_a_database_stays(statements: Statements) -> None:
+def test_database_grants_to_other_roles_are_kept(statements: Statements) -> None:
     resource = Database(CONTEXT, KEYBUZZ)
     fix(resource, database(connect=["reporting", "kb_app", "public"]))
     assert statements.seen == [
@@ -256,7 +256,7 @@ def test_what_others_were_granted_on_a_database_stays(statements: Statements) ->
     ]
 
 
-def test_the_applications_database_becomes_its_own(statements: Statements) -> None:
+def test_application_role_becomes_the_owner_of_its_database(statements: Statements) -> None:
     """It was the superuser's in older clusters; another role that has it keeps what it does there."""
     fix(Database(CONTEXT, KEYBUZZ), database(owner="kb_admin"))
     assert statements.seen == ['ALTER DATABASE "keybuzz" OWNER TO "kb_app"']
@@ -269,8 +269,8 @@ def test_the_applications_database_becomes_its_own(statements: Statements) -> No
     ]
 
 
-def test_another_encoding_is_not_mended(statements: Statements) -> None:
-    with pytest.raises(NotConverged, match="another encoding: encoding: LATIN1 → UTF8"):
+def test_wrong_encoding_is_an_error(statements: Statements) -> None:
+    with pytest.raises(NotConverged, match="the wrong encoding: encoding: LATIN1 → UTF8"):
         fix(Database(CONTEXT, KEYBUZZ), database("LATIN1"))
     assert statements.seen == []
 
@@ -331,17 +331,15 @@ def auth_query(statements: Statements) -> list[object]:
 @pytest.mark.parametrize(
     ("column", "value", "name"),
     [
-        (0, "select 1", "text"),
+        (0, "select 1", "definition"),
         (1, False, "security definer"),
         (2, "", "settings"),
         (3, "kb_app", "owner"),
-        (4, "pgbouncer_auth, public", "may call it"),
-        (5, "public", "may use its schema"),
+        (4, "pgbouncer_auth, public", "EXECUTE granted to"),
+        (5, "public", "schema USAGE granted to"),
     ],
 )
-def test_each_way_the_auth_query_may_drift(
-    column: int, value: object, name: str, statements: Statements
-) -> None:
+def test_auth_query_drift(column: int, value: object, name: str, statements: Statements) -> None:
     row = auth_query(statements)
     assert compared(AuthQuery(CONTEXT), (tuple(row),)).change is None
     row[column] = value
@@ -350,7 +348,7 @@ def test_each_way_the_auth_query_may_drift(
 
 
 @pytest.mark.parametrize("rows", [0, 2])
-def test_no_auth_query_or_two_of_that_name_means_anew(rows: int, statements: Statements) -> None:
+def test_missing_or_duplicate_auth_function_is_recreated(rows: int, statements: Statements) -> None:
     answer = (tuple(auth_query(statements)),) * rows
     change = compared(AuthQuery(CONTEXT), answer).change
     assert change is not None
@@ -369,7 +367,7 @@ def ran(postgresql: str, noted: str | None) -> tuple[tuple[object, ...]]:
     return ((postgresql, "0.8.7", "900", "77", noted),)
 
 
-def test_versions_are_noted_with_the_transaction_from_which_on_they_run(statements: Statements) -> None:
+def test_versions_are_recorded_with_their_first_transaction_id(statements: Statements) -> None:
     resource = RecordedVersions(CONTEXT)
     assert compared(resource, ran("16.11", "77 16.11/0.8.7@700")).change is None
     assert compared(resource, ran("16.11", None)).lines == ("create",)
@@ -381,12 +379,12 @@ def test_versions_are_noted_with_the_transaction_from_which_on_they_run(statemen
     ]
 
 
-def test_nodes_are_replaced_also_where_the_versions_before_cannot_be_noted(
+def test_failure_to_record_previous_versions_does_not_block_the_update(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """With an update at once, the versions of before are known only before the nodes are replaced."""
     titles = [stage.title for stage in s02_patroni.stages(CONTEXT)]
-    assert titles.index("versions before") < titles.index(s02_patroni.NODES) < titles.index("versions")
+    assert titles.index("previous versions") < titles.index(s02_patroni.NODES) < titles.index("versions")
     assert compared(VersionsRecordedBeforeUpdate(CONTEXT), (), leader=None).change is None
 
     def full(*_: object) -> None:
@@ -401,7 +399,7 @@ def test_nodes_are_replaced_also_where_the_versions_before_cannot_be_noted(
 # --- what pg_stat_statements has recorded --------------------------------------------------------------
 
 
-def test_statements_with_a_password_are_forgotten_where_the_extension_is(statements: Statements) -> None:
+def test_statements_with_a_password_are_reset_in_pg_stat_statements(statements: Statements) -> None:
     """Each node has statistics of its own: a replica that has led shows what was set there."""
     resource = NoPasswordsInStatStatements(CONTEXT)
     in_postgres, in_keybuzz = resource.facts
@@ -427,7 +425,7 @@ def test_statements_with_a_password_are_forgotten_where_the_extension_is(stateme
 # --- questions ---------------------------------------------------------------------------------------
 
 
-def test_questions_of_different_logins_are_different_questions() -> None:
+def test_facts_of_different_logins_have_different_keys() -> None:
     logins = [
         Login("a", PASSWORD, "one", 5432),
         Login("b", PASSWORD, "one", 5432),

@@ -1,4 +1,4 @@
-"""The superuser's password and pg_rewind's rights, from what PostgreSQL says."""
+"""The superuser's password, pg_rewind's privileges, and the check for a paused Patroni."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ def seen(resource: SuperuserAccess | RewindPrivileges, answer: object) -> object
         (NotKnown("port 5432: no answer"), ("not known yet: port 5432: no answer",)),
     ],
 )
-def test_a_refused_superuser_is_a_difference_and_silence_is_not(
+def test_refused_superuser_login_is_drift_and_no_response_is_unknown(
     answer: object, lines: tuple[str, ...]
 ) -> None:
     assert seen(SuperuserAccess(CONTEXT), answer).lines == lines  # type: ignore[attr-defined]
 
 
-def test_the_verifier_goes_in_by_standard_input_and_matches() -> None:
+def test_verifier_is_passed_on_stdin_and_matches() -> None:
     ran: list[tuple[list[str], bytes]] = []
 
     class Host:
@@ -65,12 +65,12 @@ def test_the_verifier_goes_in_by_standard_input_and_matches() -> None:
     assert not [word for word in argv if "SCRAM" in word or CREDENTIALS.superuser_password.reveal() in word]
 
 
-def test_a_right_that_is_missing_is_seen() -> None:
+def test_missing_rewind_privilege_is_detected() -> None:
     everything = (tuple(True for _ in REWIND_FUNCTIONS),)
     assert seen(RewindPrivileges(CONTEXT, "rewind_user"), everything).change is None  # type: ignore[attr-defined]
     one_less = ((True, True, None, True),)
     found = seen(RewindPrivileges(CONTEXT, "rewind_user"), one_less)
-    assert found.lines == ("may execute: 3 → 4",)  # type: ignore[attr-defined]
+    assert found.lines == ("pg_rewind functions granted: 3 → 4",)  # type: ignore[attr-defined]
 
 
 def test_a_paused_patroni_stops_the_step_before_it_begins() -> None:

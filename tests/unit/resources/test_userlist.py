@@ -1,4 +1,4 @@
-"""PgBouncer's userlist.txt: who is in it, with what, as PostgreSQL's roles and the inventory change."""
+"""PgBouncer's userlist.txt, as PostgreSQL's roles and the inventory change."""
 
 from __future__ import annotations
 
@@ -71,19 +71,19 @@ def written(wanted: Context, roles: dict[str, Any], before: bytes | None = None)
     return {line.split('"')[1]: line.split('"')[3] for line in lines}
 
 
-def test_roles_whose_password_kbpg_has_are_in_it_with_what_postgresql_has() -> None:
+def test_managed_login_roles_are_listed_with_postgresqls_verifier() -> None:
     wanted = context("roles: [{name: shop}, {name: group, login: false}]\n")
     assert written(wanted, ROLES) == {
         name: ROLES[name]["verifier"] for name in ("kb_admin", "kb_app", "shop")
     }
 
 
-def test_before_the_roles_are_made_there_are_none() -> None:
+def test_userlist_has_only_the_auth_user_before_roles_exist() -> None:
     assert written(context(), {}) == {}
     assert AuthUserEntry(context()).desired_content(known(context())) == OWN
 
 
-def test_the_superuser_is_not_in_it_where_it_may_not_come_through_pgbouncer() -> None:
+def test_superuser_is_omitted_without_superuser_access() -> None:
     assert written(context("pgbouncer: {superuser_access: false}\n"), ROLES).keys() == {"kb_app"}
 
 
@@ -99,14 +99,14 @@ def test_the_superuser_is_not_in_it_where_it_may_not_come_through_pgbouncer() ->
     ],
     ids=str,
 )
-def test_whom_postgresql_refuses_no_password_lets_in(change: dict[str, Any]) -> None:
+def test_ineligible_role_is_omitted_or_gets_an_unmatchable_verifier(change: dict[str, Any]) -> None:
     roles = {**ROLES, "kb_app": role("kb_app", **change)}
     assert "kb_app" not in written(context(), roles)
     before = OWN + b'"kb_app" "SCRAM-SHA-256$before"\n'
     assert written(context(), roles, before)["kb_app"] == UNMATCHABLE_VERIFIER
 
 
-def test_a_role_that_leaves_the_inventory_stays_with_what_postgresql_has() -> None:
+def test_role_removed_from_the_inventory_keeps_postgresqls_verifier() -> None:
     """PgBouncer would refuse it until it restarts."""
     before = OWN + b'"gone" "SCRAM-SHA-256$1"\n"shop" "SCRAM-SHA-256$2"\n'
     found = written(context(), ROLES, before)
@@ -132,22 +132,22 @@ def test_each_step_compares_its_own_part() -> None:
     assert AuthUserEntry(wanted).have(known(wanted, ROLES)) is ABSENT
 
 
-def test_without_a_leader_nobody_is_taken_out() -> None:
+def test_no_entry_is_removed_without_a_primary() -> None:
     wanted = context()
     facts = known(wanted, None, OWN + b'"kb_app" "SCRAM-SHA-256$1"\n')
     assert AuthUserEntry(wanted).have(facts) == AuthUserEntry(wanted).want(facts)
-    with pytest.raises(NotKnown, match="waits for a leader"):
+    with pytest.raises(NotKnown, match="there is no primary"):
         UserlistVerifiers(wanted).have(facts)
 
     class Site:
         def __init__(self) -> None:
             self.facts = facts
 
-    with pytest.raises(NotConverged, match="waits for a leader"):
+    with pytest.raises(NotConverged, match="there is no primary"):
         AuthUserEntry(wanted).fix(Site(), Change(ABSENT, {}))  # type: ignore[arg-type]
 
 
-def test_the_host_tells_names_and_digests_alone(tmp_path: Path) -> None:
+def test_userlist_fact_returns_only_names_and_digests(tmp_path: Path) -> None:
     path = tmp_path / "user list.txt"
     fact = UserlistFact(str(path))
 

@@ -64,7 +64,7 @@ def ids(stage: Stage, host: str) -> list[str]:
 # --- stages ------------------------------------------------------------------------------------------
 
 
-def test_the_preflight_is_a_requirement_and_nothing_else_is() -> None:
+def test_only_the_preflight_is_a_requirement() -> None:
     found = stages(context())
     assert [(stage.title, stage.requirement) for stage in found] == [
         ("preflight", True),
@@ -78,7 +78,7 @@ def test_the_preflight_is_a_requirement_and_nothing_else_is() -> None:
     assert [item.place for item in found[0].items] == ["db-1", "db-2", "db-3", "px-1"]
 
 
-def test_report_leaves_the_hosts_alone() -> None:
+def test_report_mode_omits_the_stages_that_change_hosts() -> None:
     settings = "prepare: {sysctls: report, clock: report, install_docker: false}\n"
     assert [stage.title for stage in stages(context(settings))] == [
         "preflight",
@@ -110,7 +110,7 @@ def test_directories_of_each_role() -> None:
     ]
 
 
-def test_the_preflight_asks_each_host_for_what_has_to_agree() -> None:
+def test_preflight_reads_cross_host_facts_from_every_host() -> None:
     ctx = context()
     host = ctx.inventory.host("db-2")
     asked = {
@@ -126,7 +126,7 @@ def test_the_preflight_never_fixes() -> None:
     ctx = context()
     host = ctx.inventory.host("db-1")
     resource = Preflight(ctx, host, host_requirements(ctx, host))
-    with pytest.raises(PreflightFailed, match="db-1 is not fit"):
+    with pytest.raises(PreflightFailed, match="db-1 failed the preflight checks"):
         resource.fix(site(), Change({}, {}))
 
 
@@ -147,8 +147,8 @@ def test_no_data_directory_is_fine() -> None:
     [
         (DataDirectory("999:999", 0o700, ""), []),
         (DataDirectory("999:999", 0o755, ""), ["mode: 0755 → 0700"]),
-        (DataDirectory("999:999", 0o700, "/d/base/1"), ["files of others: base/1 → none"]),
-        (DataDirectory("0:0", 0o700, "/d/"), ["owner: 0:0 → 999:999", "files of others: . → none"]),
+        (DataDirectory("999:999", 0o700, "/d/base/1"), ["file with wrong owner: base/1 → none"]),
+        (DataDirectory("0:0", 0o700, "/d/"), ["owner: 0:0 → 999:999", "file with wrong owner: . → none"]),
     ],
 )
 def test_drift_of_the_data_directory(found: DataDirectory, differs: list[str]) -> None:
@@ -157,7 +157,7 @@ def test_drift_of_the_data_directory(found: DataDirectory, differs: list[str]) -
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="needs root")
-def test_drift_of_a_real_data_directory_is_mended_and_its_content_is_not_touched(tmp_path: Path) -> None:
+def test_real_data_directory_drift_is_fixed_without_changing_its_content(tmp_path: Path) -> None:
     data, elsewhere = tmp_path / "pgdata", tmp_path / "tablespace"
     (data / "base").mkdir(parents=True)
     (data / "base" / "1").write_text("rows")
@@ -207,7 +207,7 @@ def test_kernel_settings(have: dict[str, int], differs: list[str]) -> None:
     assert Change(resource.have(facts), resource.want(facts)).diff_lines() == differs
 
 
-def test_the_file_for_the_next_boot_keeps_larger_values_and_is_stable() -> None:
+def test_sysctl_file_keeps_larger_values_and_is_stable() -> None:
     text = system.render_sysctl_file(SETTINGS, {"vm.swappiness": 60, "net.core.somaxconn": 65535})
     assert text.decode().splitlines()[1:] == ["vm.swappiness = 1", "net.core.somaxconn = 65535"]
     assert system.render_sysctl_file(SETTINGS, {"vm.swappiness": 1, "net.core.somaxconn": 65535}) == text
@@ -234,7 +234,7 @@ def test_overcommit_is_left_alone() -> None:
         ),
     ],
 )
-def test_what_is_installed(system: System, docker: list[str], clock: list[str]) -> None:
+def test_missing_packages_are_planned(system: System, docker: list[str], clock: list[str]) -> None:
     facts = knowing("system", system)
     for resource, expected in ((Docker(), docker), (TimeService(), clock)):
         change = Change(resource.have(facts), resource.want(facts))
@@ -244,9 +244,7 @@ def test_what_is_installed(system: System, docker: list[str], clock: list[str]) 
 @pytest.mark.parametrize(
     ("missing", "packages"), [("", ["docker.io"]), ("apparmor=missing\n", ["docker.io", "apparmor"])]
 )
-def test_docker_comes_with_apparmors_program_where_the_kernel_has_it(
-    missing: str, packages: list[str]
-) -> None:
+def test_apparmor_is_installed_with_docker_if_the_kernel_has_it(missing: str, packages: list[str]) -> None:
     host = FakeHost("db-1")
     known = "docker.io - Linux container runtime\napparmor - user-space parser utility\n"
     host.programs |= {
@@ -270,7 +268,7 @@ def test_docker_comes_with_apparmors_program_where_the_kernel_has_it(
         ("E: Unable to locate package docker.io", False),
     ],
 )
-def test_another_apt_is_waited_for(said: str, waits: bool) -> None:
+def test_apt_lock_errors_are_recognized(said: str, waits: bool) -> None:
     assert is_apt_lock_error(Output(100, "", said)) is waits
 
 
@@ -284,7 +282,7 @@ def site() -> Site:
     ("systemd", "started"),
     [(True, ["systemctl", "enable", "--now", "docker"]), (False, ["service", "docker", "start"])],
 )
-def test_a_daemon_that_answers_is_started(systemd: bool, started: list[str]) -> None:
+def test_service_is_started_with_or_without_systemd(systemd: bool, started: list[str]) -> None:
     host = FakeHost("db-1")
     host.programs |= dict.fromkeys(("systemctl", "service", "sh"), lambda host, argv, stdin: Output(0, ""))
     host.programs["test"] = lambda host, argv, stdin: Output(0 if systemd else 1, "")
@@ -296,7 +294,7 @@ def test_a_daemon_that_answers_is_started(systemd: bool, started: list[str]) -> 
     assert "until said=$(docker version 2>&1)" in waiting[2]
 
 
-def test_a_daemon_is_waited_for_until_it_answers(tmp_path: Path) -> None:
+def test_service_is_polled_until_it_responds(tmp_path: Path) -> None:
     """By a real shell, which asks every half second."""
     there = tmp_path / "there"
     threading.Timer(0.3, there.touch).start()
@@ -304,8 +302,8 @@ def test_a_daemon_is_waited_for_until_it_answers(tmp_path: Path) -> None:
     assert there.exists()
 
 
-def test_a_daemon_that_never_answers_is_told_with_its_last_words() -> None:
-    with pytest.raises(NotConverged, match="does not answer within 1 s") as caught:
+def test_unresponsive_service_is_reported_with_its_last_output() -> None:
+    with pytest.raises(NotConverged, match="did not respond within 1 s") as caught:
         start_service(site(), "kbpg-no-such-service", "echo nobody is there; false", deadline=1)
     assert "nobody is there" in caught.value.detail
     assert "kbpg-no-such-service" in str(caught.value.hint)

@@ -1,4 +1,4 @@
-"""A db host gets another name: who it is to Patroni and to HAProxy until both have learnt it."""
+"""Renaming a db host: how Patroni and HAProxy identify it until both have the new name."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def configuration(of: Context) -> str:
     return render("haproxy/haproxy.cfg.j2", inventory=of.inventory, host=proxy, tls=of.tls)
 
 
-def test_replicas_are_found_by_what_patroni_on_them_calls_itself() -> None:
+def test_replicas_are_matched_by_their_patroni_member_name() -> None:
     knowledge = FactStore()
     for host, member in {"a": "old-a", "b": "old-b"}.items():
         rows = [
@@ -65,7 +65,7 @@ def test_replicas_are_found_by_what_patroni_on_them_calls_itself() -> None:
     }
 
 
-def test_former_names_are_those_that_haproxy_checks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_old_names_are_read_from_the_haproxy_configuration(monkeypatch: pytest.MonkeyPatch) -> None:
     wanted, old = context(), configuration(before(monkeypatch))
     assert find_old_host_names(wanted.inventory, old) == FORMER
     assert find_old_host_names(wanted.inventory, configuration(wanted)) == {}
@@ -88,7 +88,7 @@ def test_without_tls_the_servers_are_renamed(monkeypatch: pytest.MonkeyPatch) ->
     assert replace_old_host_names(wanted.inventory, old) == configuration(wanted)
 
 
-def test_a_name_that_stays_is_checked_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unchanged_name_is_still_verified(monkeypatch: pytest.MonkeyPatch) -> None:
     wanted = context()
     one = configuration(wanted).replace("verifyhost 'db-2'", "verifyhost 'old'")
     assert find_old_host_names(wanted.inventory, one) == {"db-2": "old"}
@@ -124,7 +124,7 @@ class World:
         return [each.status for each in self.report.outcomes]
 
 
-def test_haproxy_forgets_the_former_names_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_old_names_are_removed_from_haproxy_once(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World(configuration(before(monkeypatch)))
     assert world.apply() == [Status.CHANGED], world.report.outcomes
     assert world.apply() == [Status.OK]
@@ -132,7 +132,7 @@ def test_haproxy_forgets_the_former_names_once(monkeypatch: pytest.MonkeyPatch) 
     assert b"verifyhost" not in world.host.files[CONFIG].content
 
 
-def test_a_run_that_ended_before_the_reload_is_gone_on_with(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_interrupted_before_the_reload_is_resumed(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World(configuration(before(monkeypatch)))
     world.broken = True
     assert world.apply() == [Status.FAILED]
@@ -141,15 +141,15 @@ def test_a_run_that_ended_before_the_reload_is_gone_on_with(monkeypatch: pytest.
     assert world.reloads == 1
 
 
-def test_a_part_of_a_run_is_refused_while_names_change(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_partial_run_is_refused_during_a_rename(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World(configuration(before(monkeypatch)))
-    with pytest.raises(Refused, match=r"db-1 \(old-1\), .*: one step would change a part"):
+    with pytest.raises(Refused, match=r"db-1 \(old-1\), .*; one step would apply only part of the rename"):
         refuse_partial_run_during_rename(world.context, {"px-1": world.host}, "one step")
     world.host.files[CONFIG] = FakeFile(configuration(world.context).encode())
     refuse_partial_run_during_rename(world.context, {"px-1": world.host}, "one step")
 
 
-def test_the_new_worker_finds_what_is_known_of_renamed_servers(tmp_path: Path) -> None:
+def test_server_state_file_gets_the_new_names(tmp_path: Path) -> None:
     """As `show servers state` writes it: columns 4 and 5 are the server's name and address."""
     head = "1\n# be_id be_name srv_id srv_name srv_addr srv_op_state\n"
     known = (

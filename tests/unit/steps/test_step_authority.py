@@ -1,4 +1,4 @@
-"""Step 00's part about certificates, on hosts made of dictionaries."""
+"""Step 00: creating and renewing the CA and certificates, on fake hosts."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def world(tmp_path: Path) -> World:
     return World(tmp_path)
 
 
-def test_they_are_written_once(world: World) -> None:
+def test_certificates_are_written_once(world: World) -> None:
     planned = world.apply(plan=True)
     assert planned[f"{CONTROLLER} files"] is Status.DIFFERS
     assert not world.directory.exists()
@@ -71,7 +71,7 @@ def test_they_are_written_once(world: World) -> None:
     assert world.files() == before
 
 
-def test_what_expires_is_renewed_by_name(world: World) -> None:
+def test_expiring_certificates_are_listed_and_renewed(world: World) -> None:
     world.apply()
     before = world.files()
     later = pki_for_inventory(world.inventory, now=NOW + 380 * DAY)
@@ -95,7 +95,7 @@ def test_nothing_secret_is_shown(world: World) -> None:
 
 @pytest.mark.parametrize("host", TRUSTED)
 @pytest.mark.parametrize("limit", ["", "db-1"])
-def test_no_authority_is_made_for_hosts_that_trust_one(world: World, host: str, limit: str) -> None:
+def test_no_ca_is_created_while_hosts_trust_one(world: World, host: str, limit: str) -> None:
     world.trusted_by(host)
     assert world.apply(limit=limit)[f"{host} lost"] is Status.FAILED
     text = "\n".join(world.lines)
@@ -106,7 +106,7 @@ def test_no_authority_is_made_for_hosts_that_trust_one(world: World, host: str, 
     assert not world.inventory.credentials_path.exists()
 
 
-def test_with_the_authority_hosts_that_trust_it_are_fine(world: World) -> None:
+def test_hosts_that_trust_the_existing_ca_pass(world: World) -> None:
     world.apply()
     for host in TRUSTED:
         world.trusted_by(host)
@@ -115,7 +115,7 @@ def test_with_the_authority_hosts_that_trust_it_are_fine(world: World) -> None:
     assert world.apply(pki_for_inventory(world.inventory, now=NOW))[f"{CONTROLLER} files"] is Status.CHANGED
 
 
-def test_a_host_that_cannot_be_asked_matters_only_without_the_authority(world: World) -> None:
+def test_unreachable_host_fails_only_without_a_ca(world: World) -> None:
     away = world.hosts.pop("px-2")
     assert world.apply(limit="db-1")["px-2 lost"] is Status.FAILED
     assert not world.directory.exists()
@@ -125,7 +125,7 @@ def test_a_host_that_cannot_be_asked_matters_only_without_the_authority(world: W
     assert set(world.apply(limit="db-1").values()) == {Status.OK}
 
 
-def test_two_first_runs_at_once_make_one_authority(world: World) -> None:
+def test_concurrent_first_runs_create_one_ca(world: World) -> None:
     other = pki_for_inventory(world.inventory, now=NOW)
     world.apply()
     before = world.files()
@@ -134,7 +134,7 @@ def test_two_first_runs_at_once_make_one_authority(world: World) -> None:
     assert world.files() == before
 
 
-def test_a_renewal_meanwhile_is_not_undone(world: World) -> None:
+def test_concurrent_renewal_is_not_undone(world: World) -> None:
     world.apply()
     read = pki_for_inventory(world.inventory, now=NOW)
     world.apply(pki_for_inventory(world.inventory, now=NOW, renew=True))
@@ -143,7 +143,7 @@ def test_a_renewal_meanwhile_is_not_undone(world: World) -> None:
     assert world.files() == before
 
 
-def test_two_renewals_at_once_are_both_good(world: World) -> None:
+def test_two_concurrent_renewals_both_succeed(world: World) -> None:
     world.apply()
     one, two = (pki_for_inventory(world.inventory, now=NOW, renew=True) for _ in range(2))
     world.apply(one)
@@ -151,7 +151,7 @@ def test_two_renewals_at_once_are_both_good(world: World) -> None:
     assert pki_for_inventory(world.inventory, now=NOW) == dataclasses.replace(two, fresh=frozenset())
 
 
-def test_the_users_own_are_none_of_kbpgs_business(tmp_path: Path) -> None:
+def test_user_supplied_certificates_are_not_managed(tmp_path: Path) -> None:
     world = World(tmp_path)
     world.trusted_by("db-2")
     own = dataclasses.replace(world.pki, ca_key=None, fresh=frozenset())
@@ -159,7 +159,7 @@ def test_the_users_own_are_none_of_kbpgs_business(tmp_path: Path) -> None:
     assert not world.directory.exists()
 
 
-def test_what_is_only_in_memory_must_not_reach_a_host(world: World) -> None:
+def test_unsaved_certificates_must_not_reach_a_host(world: World) -> None:
     with pytest.raises(CredentialsError, match=r"ca\.crt, ca\.key, db-1\.crt") as caught:
         require_saved_to_disk(world.pki, world.directory)
     assert caught.value.hint == "run kbpg step 00 first"

@@ -1,4 +1,4 @@
-"""Step 00: passwords are made once, completed, and never made up for a cluster that exists."""
+"""Step 00: passwords are generated once, completed, and never generated for an existing cluster."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ MISSIONS = (
 )
 
 
-def test_the_missions_four_names_are_completed_and_left_as_they_are(world: World) -> None:
+def test_file_with_four_basic_entries_is_completed_and_keeps_them(world: World) -> None:
     world.write(MISSIONS)
     assert world.apply()[CONTROLLER] is Status.CHANGED
     assert world.file.read_text().startswith(MISSIONS)
@@ -88,14 +88,14 @@ def test_the_missions_four_names_are_completed_and_left_as_they_are(world: World
     assert world.apply()[CONTROLLER] is Status.OK
 
 
-def test_a_file_that_others_can_read_is_closed(world: World) -> None:
+def test_world_readable_file_gets_mode_0600(world: World) -> None:
     world.apply()
     world.file.chmod(0o644)
     assert world.apply()[CONTROLLER] is Status.CHANGED
     assert world.file.stat().st_mode & 0o777 == 0o600
 
 
-def test_a_file_as_windows_saves_it_is_written_as_shells_read_it(world: World) -> None:
+def test_crlf_and_bom_are_removed_from_the_file(world: World) -> None:
     world.apply()
     clean = world.file.read_text()
     world.file.write_bytes(clean.replace("\n", "\r\n").encode("utf-8-sig"))
@@ -119,13 +119,13 @@ def container(host: FakeHost, name: str = "patroni", **labels: str) -> None:
 @pytest.mark.parametrize(
     ("trace", "said"),
     [
-        (born, f"a record in {RECORD}"),
+        (born, f"an ownership record in {RECORD}"),
         (data, f"data in {PGDATA}"),
         (container, "container patroni"),
     ],
 )
 @pytest.mark.parametrize("limit", [None, "db-1"])
-def test_no_passwords_are_made_up_for_a_cluster_that_exists(
+def test_no_passwords_are_generated_for_an_existing_cluster(
     trace: object, said: str, limit: str | None, world: World
 ) -> None:
     """Also when the run is limited to another host."""
@@ -139,28 +139,30 @@ def test_no_passwords_are_made_up_for_a_cluster_that_exists(
         CONTROLLER: Status.NOT_ATTEMPTED,
     }
     (failed,) = world.report.outcomes_with_status(Status.FAILED)
-    assert failed.lines[0] == f"{world.file} is missing, but this host holds {said}"
+    assert failed.lines[0] == f"{world.file} is missing, but this host has {said}"
     assert failed.lines[1].startswith("hint: restore the file from a backup")
     assert not world.file.exists()
 
 
 @pytest.mark.parametrize("name", ["haproxy", "pgbouncer"])
 @pytest.mark.parametrize("limit", [None, "db-1"])
-def test_a_proxy_that_serves_a_cluster_is_a_trace_of_it(name: str, limit: str | None, world: World) -> None:
+def test_kbpg_proxy_container_indicates_an_existing_cluster(
+    name: str, limit: str | None, world: World
+) -> None:
     container(world.hosts[PROXIES[1]], name, **{LABEL_SPEC: "1f"})
     found = world.apply(limit)
     assert {place for place, status in found.items() if status is Status.FAILED} == {PROXIES[1]}
     (failed,) = world.report.outcomes_with_status(Status.FAILED)
-    assert failed.lines[0] == f"{world.file} is missing, but this host holds container {name}"
+    assert failed.lines[0] == f"{world.file} is missing, but this host has container {name}"
     assert not world.file.exists()
 
 
-def test_a_proxy_s_container_that_kbpg_did_not_start_is_none(world: World) -> None:
+def test_foreign_proxy_container_is_ignored(world: World) -> None:
     container(world.hosts[PROXIES[0]], "haproxy")
     assert world.apply()[CONTROLLER] is Status.CHANGED
 
 
-def test_with_the_file_a_cluster_that_exists_is_fine(world: World) -> None:
+def test_existing_cluster_passes_with_its_credentials_file(world: World) -> None:
     world.apply()
     container(world.hosts[PROXIES[0]], "haproxy", **{LABEL_SPEC: "1f"})
     for trace in (born, data, container):
@@ -168,20 +170,20 @@ def test_with_the_file_a_cluster_that_exists_is_fine(world: World) -> None:
     assert set(world.apply().values()) == {Status.OK}
 
 
-def test_a_mere_claim_is_no_cluster(world: World) -> None:
+def test_claim_without_an_identifier_is_not_a_cluster(world: World) -> None:
     world.hosts["db-2"].files[RECORD] = FakeFile(b'{"cluster": "kb", "system_identifier": ""}\n')
     assert world.apply()[CONTROLLER] is Status.CHANGED
 
 
 @pytest.mark.parametrize("record", [b"", b"not json", b'{"cluster": "kb"}'])
-def test_a_record_that_tells_nothing_might_be_one(record: bytes, world: World) -> None:
+def test_invalid_record_counts_as_a_cluster(record: bytes, world: World) -> None:
     world.hosts["db-2"].files[RECORD] = FakeFile(record)
     assert world.apply()["db-2"] is Status.FAILED
     assert not world.file.exists()
 
 
 @pytest.mark.parametrize("away", ["db-2", PROXIES[0]])
-def test_a_host_that_might_hold_a_cluster_and_cannot_be_asked(away: str, world: World) -> None:
+def test_unreachable_host_blocks_password_generation(away: str, world: World) -> None:
     del world.hosts[away]
     assert world.apply()[away] is Status.FAILED
     assert not world.file.exists()
@@ -198,7 +200,7 @@ def test_nothing_of_a_password_is_shown(world: World) -> None:
             assert getattr(CREDENTIALS, field.name).reveal() not in shown
 
 
-def test_a_role_that_the_inventory_gains_gets_its_password(world: World) -> None:
+def test_added_role_gets_a_password(world: World) -> None:
     for host in world.hosts.values():
         host.answers[DataFact] = lambda _host, _question: Output(0, "")
     world.apply()
@@ -233,7 +235,7 @@ def with_backups(world: World) -> None:
     world.context = Context(inventory, file.complete_credentials(found), pki=pki_for_inventory(inventory))
 
 
-def test_a_cluster_that_gains_backups_gets_their_key(world: World) -> None:
+def test_enabling_backups_generates_a_backup_key(world: World) -> None:
     world.apply()
     before = world.file.read_text()
     with_backups(world)
@@ -243,14 +245,14 @@ def test_a_cluster_that_gains_backups_gets_their_key(world: World) -> None:
 
 
 @pytest.mark.parametrize("limit", [None, "db-1"])
-def test_no_key_is_made_up_for_backups_that_exist(limit: str | None, world: World) -> None:
+def test_no_backup_key_is_generated_for_existing_backups(limit: str | None, world: World) -> None:
     world.apply()
     before = world.file.read_text()
     with_backups(world)
     world.hosts["db-2"].files["/opt/keybuzz/backup/pgbackrest.conf"] = FakeFile(b"repo1-cipher-pass=x")
     assert world.apply(limit)["db-2"] is Status.FAILED
     (failed,) = world.report.outcomes_with_status(Status.FAILED)
-    assert "has no BACKUP_KEY, but this host makes backups already" in failed.lines[0]
+    assert "has no BACKUP_KEY, but this host already takes backups" in failed.lines[0]
     assert failed.lines[1].startswith("hint: restore the line BACKUP_KEY=… from your copy")
     assert world.file.read_text() == before
     world.write(f"{before}BACKUP_KEY=x\n")
@@ -258,7 +260,7 @@ def test_no_key_is_made_up_for_backups_that_exist(limit: str | None, world: Worl
     assert Status.FAILED not in world.apply().values()
 
 
-def test_the_key_that_backups_are_encrypted_with_is_not_replaced(world: World) -> None:
+def test_backup_key_in_use_is_not_replaced(world: World) -> None:
     world.apply()
     world.write(f"{world.file.read_text()}BACKUP_KEY=mistyped\n")
     with_backups(world)
@@ -266,10 +268,10 @@ def test_the_key_that_backups_are_encrypted_with_is_not_replaced(world: World) -
     world.hosts["db-2"].files["/opt/keybuzz/backup/pgbackrest.conf"] = FakeFile(b"repo1-cipher-pass=x\n")
     assert world.apply("db-1")["db-2"] is Status.FAILED
     (failed,) = world.report.outcomes_with_status(Status.FAILED)
-    assert "is not the key with which this host encrypts backups" in failed.lines[0]
+    assert "differs from the key that this host encrypts backups with" in failed.lines[0]
 
 
-def test_a_file_that_was_only_begun_is_none_of_a_cluster_that_exists(world: World) -> None:
+def test_file_without_passwords_is_refused_for_an_existing_cluster(world: World) -> None:
     path = world.context.inventory.path
     path.write_text(f"cluster: {{name: kb}}\nbackup: {{repositories: [{{type: host}}]}}\n{HOSTS}")
     inventory = load(path)
@@ -281,9 +283,7 @@ def test_a_file_that_was_only_begun_is_none_of_a_cluster_that_exists(world: Worl
     data(world.hosts["db-3"])
     assert world.apply()["db-3"] is Status.FAILED
     (failed,) = world.report.outcomes_with_status(Status.FAILED)
-    assert failed.lines[0].startswith(
-        f"{world.file} has no passwords of the cluster, but this host holds data"
-    )
+    assert failed.lines[0].startswith(f"{world.file} has no cluster passwords, but this host has data")
     assert world.file.read_text() == "BACKUP_KEY=x\n"
     world.hosts["db-3"].directories.clear()
     assert world.apply()[CONTROLLER] is Status.CHANGED

@@ -1,4 +1,4 @@
-"""Step 06, and the probes of 02 to 05: what each check says of a cluster that is well, and of one that is not."""
+"""Step 06 and the probes of steps 02 to 05, on healthy and unhealthy clusters."""
 
 from __future__ import annotations
 
@@ -109,18 +109,18 @@ def check(probe: Placed, answers: Answers) -> Comparison:
 
 
 @pytest.mark.parametrize("which", PROBES, ids=str)
-def test_a_cluster_that_is_well_passes_every_check(which: tuple[int, str, str]) -> None:
+def test_healthy_cluster_passes_every_check(which: tuple[int, str, str]) -> None:
     assert check(PROBES[which], well()).change is None
 
 
 @pytest.mark.parametrize("which", PROBES, ids=str)
-def test_where_nothing_answers_no_check_passes(which: tuple[int, str, str]) -> None:
+def test_every_check_is_unknown_if_no_host_responds(which: tuple[int, str, str]) -> None:
     found = check(PROBES[which], {})
     assert found.is_unknown
     assert "unexpected" not in found.lines[0]
 
 
-def test_a_renamed_host_is_judged_by_the_name_that_its_patroni_has() -> None:
+def test_renamed_host_is_checked_by_its_patroni_member_name() -> None:
     answers, leader = well(), node(LEADER)
     replicas = (replace(leader.replicas[0], name="old-2"), *leader.replicas[1:])
     become(LEADER, name="old-1", replicas=replicas)(answers)
@@ -186,15 +186,15 @@ WRONG: list[tuple[int, str, Callable[[Answers], object], str]] = [
         2,
         "1 leader, 2 streaming",
         become("db-2", role="primary"),
-        "not known yet: db-1 and db-2 both say that they lead",
+        "not known yet: db-1 and db-2 both claim to be the primary",
     ),
     (
         6,
         "every node sees",
         member("db-3", "db-1", role="replica"),
-        "leader: db-3 thinks it is nobody → agreed",
+        "primary: db-3 reports no primary → agreed",
     ),
-    (6, "every replica", become("db-1", replicas=only_one), "replicas: db-3 does not stream → streaming"),
+    (6, "every replica", become("db-1", replicas=only_one), "replicas: db-3 is not streaming → streaming"),
     (6, "every replica", become("db-2", timeline=2), "replicas: db-2 is on timeline 2, not 3 → streaming"),
     (
         6,
@@ -203,7 +203,7 @@ WRONG: list[tuple[int, str, Callable[[Answers], object], str]] = [
         "replicas: db-3 is 1073741824 bytes behind → streaming",
     ),
     (6, "Raft quorum", raft(has_quorum=False), "quorum: False → True"),
-    (6, "Raft quorum", raft(partners={"a:1": True, "b:1": False}), "away: b:1 → none"),
+    (6, "Raft quorum", raft(partners={"a:1": True, "b:1": False}), "unreachable: b:1 → none"),
     (6, "Raft quorum", raft(partners={"a:1": True, "b:1": True, "ghost:1": True}), "partners: 3 → 2"),
     (6, "roles use SCRAM", lambda a: roles(a).pop("kb_app"), "roles: kb_app is missing → SCRAM-SHA-256"),
     (
@@ -218,21 +218,21 @@ WRONG: list[tuple[int, str, Callable[[Answers], object], str]] = [
         rows("protective settings", (("fsync", "off"), *ROWS["protective settings"][1:])),
         "fsync: off → on",
     ),
-    (6, "protective", rows("protective settings", ()), "not known yet: the leader shows no settings"),
+    (6, "protective", rows("protective settings", ()), "not known yet: the primary returned no settings"),
     (6, "port 5432", rows("route", ((False,),)), "writable: False → True"),
     (6, "a vector query", rows("vector", (("2",),)), "distance: 2 → 1"),
-    (6, "keybuzz_ro on port", rows("reads", ((2,),)), "answers: False → True"),
+    (6, "keybuzz_ro on port", rows("reads", ((2,),)), "responding: False → True"),
     (6, "vector 0.8.1 here", rows("extensions", (("vector", "0.7.0"),)), "vector: 0.7.0 → 0.8.1"),
-    (6, "vector 0.8.1 here", rows("extensions", ()), "not known yet: vector is not there"),
+    (6, "vector 0.8.1 here", rows("extensions", ()), 'not known yet: extension "vector" is not installed'),
     (5, "vector 0.8.1 here", rows("extensions", (("vector", "0.7.0"),)), "vector: 0.7.0 → 0.8.1"),
-    (5, "vector 0.8.1 here", rows("extensions", ()), "not known yet: vector is not there"),
-    (4, "port 6432 answers", rows("answers", ((2,),)), "answers: False → True"),
+    (5, "vector 0.8.1 here", rows("extensions", ()), 'not known yet: extension "vector" is not installed'),
+    (4, "port 6432 answers", rows("answers", ((2,),)), "responding: False → True"),
     (3, "port 5432", rows("route", ((False,),)), "writable: False → True"),
 ]
 
 
 @pytest.mark.parametrize(("step", "name", "change", "line"), WRONG, ids=[line for *_, line in WRONG])
-def test_what_is_wrong_is_said(step: int, name: str, change: Callable[[Answers], object], line: str) -> None:
+def test_each_fault_is_reported(step: int, name: str, change: Callable[[Answers], object], line: str) -> None:
     answers = well()
     change(answers)
     probes = [p for (number, _, id), p in PROBES.items() if number == step and id.startswith(f"probe:{name}")]
@@ -283,29 +283,29 @@ def limited(answers: Answers, given: Context = LIMITED) -> dict[tuple[int, str, 
     return {which: check(probe, answers) for which, probe in probes(given).items() if which[1] in chosen}
 
 
-def test_all_but_the_host_that_is_away_are_well() -> None:
+def test_host_excluded_by_limit_may_be_down() -> None:
     found = limited(away())
     assert [which for which, seen in found.items() if seen.change] == []
     said = {line for seen in found.values() for line in seen.lines}
-    assert said == {"1 of 2 replicas streaming; db-3 is left out by --limit"}
+    assert said == {"1 of 2 replicas streaming; db-3 is excluded by --limit"}
 
 
-def test_without_the_limit_the_host_that_is_away_is_missed() -> None:
+def test_down_host_is_reported_without_a_limit() -> None:
     lines = {line for probe in PROBES.values() for line in check(probe, away()).lines}
-    assert {"streaming: 1 → 2", "away: 192.0.2.3:7000 → none"} <= lines
+    assert {"streaming: 1 → 2", "unreachable: 192.0.2.3:7000 → none"} <= lines
 
 
-def test_what_the_limit_names_has_to_be_well_all_the_same() -> None:
+def test_hosts_in_the_limit_must_be_healthy() -> None:
     answers = away()
     become("db-1", replicas=(StreamingReplica("db-2", "catchup", "async"),))(answers)
     lines = {line for seen in limited(answers).values() for line in seen.lines}
-    assert {"not streaming: db-2 → none", "replicas: db-2 does not stream → streaming"} <= lines
-    assert not any("left out" in line for line in lines)
+    assert {"not streaming: db-2 → none", "replicas: db-2 is not streaming → streaming"} <= lines
+    assert not any("excluded" in line for line in lines)
     raft(has_quorum=False)(answers)
     assert "quorum: False → True" in {line for seen in limited(answers).values() for line in seen.lines}
 
 
-def test_a_leader_that_is_left_out_leads_all_the_same() -> None:
+def test_replication_is_checked_on_a_primary_excluded_by_limit() -> None:
     """It need not be asked about itself, but who streams streams from it."""
     given = replace(CONTEXT, limit=frozenset({"db-2", "db-3", "px-1", "px-2"}))
     assert not any(seen.change for seen in limited(well(), given).values())
@@ -315,14 +315,14 @@ def test_a_leader_that_is_left_out_leads_all_the_same() -> None:
     assert "not streaming: db-3 → none" in lines
 
 
-def test_where_nobody_leads_a_limit_helps_nothing() -> None:
+def test_primary_is_required_despite_a_limit() -> None:
     answers = away()
     del answers["db-1"]
     (formed,) = (seen for which, seen in limited(answers).items() if which[0] == 2)
-    assert formed.lines == ("not known yet: waits for a leader",)
+    assert formed.lines == ("not known yet: there is no primary",)
 
 
-def test_a_replica_that_is_being_cloned_puts_the_deadline_of_the_cluster_off(
+def test_running_clone_extends_the_deadline(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     class Hour(CloneAwareTimeout):
@@ -336,5 +336,5 @@ def test_a_replica_that_is_being_cloned_puts_the_deadline_of_the_cluster_off(
     formed = next(p.resource for (step, _, _), p in PROBES.items() if step == 2)
     answers = well()
     become("db-1", replicas=only_one)(answers)
-    with pytest.raises(NotConverged, match="not so within 3600 s: streaming: 1 → 2"):
+    with pytest.raises(NotConverged, match="timed out after 3600 s: streaming: 1 → 2"):
         formed.fix(site("cluster", {}, answers), Change(ABSENT, {}))

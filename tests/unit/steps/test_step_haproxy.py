@@ -1,4 +1,4 @@
-"""Step 03: the program reads a configuration before it is put in place, and is reloaded without losing anybody."""
+"""Step 03: HAProxy validates a configuration before it is written, and reloads without dropping clients."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def test_a_configuration_that_haproxy_refuses_never_reaches_the_disk(world: Worl
     assert world.apply()[6] is Status.FAILED
     (failed,) = world.report.outcomes_with_status(Status.FAILED)
     assert isinstance(failed.error, NotConverged)
-    assert failed.error.message == "HAProxy would not load the new configuration"
+    assert failed.error.message == "HAProxy rejected the new configuration"
     assert failed.error.detail[0] == world.refuses
     assert world.host.files[CONFIG].content == before
     assert MARKER in world.host.files
@@ -112,7 +112,7 @@ def test_a_changed_configuration_is_checked_written_and_reloaded(world: World) -
 
 
 @pytest.mark.parametrize("balance", ["roundrobin", "source"])
-def test_another_way_to_spread_reads_is_a_reload(world: World, balance: str) -> None:
+def test_changed_balance_algorithm_is_a_reload(world: World, balance: str) -> None:
     assert b"    balance leastconn\n" in world.host.files[CONFIG].content
     world.set(context(f"haproxy: {{balance: {balance}}}\n"))
     world.answers = ["Success=1\n"]
@@ -121,7 +121,7 @@ def test_another_way_to_spread_reads_is_a_reload(world: World, balance: str) -> 
     assert f"    balance {how}\n".encode() in world.host.files[CONFIG].content
 
 
-def test_more_connections_and_memory_for_them_are_a_reload_and_nothing_is_replaced(world: World) -> None:
+def test_higher_connection_and_memory_limits_need_only_a_reload(world: World) -> None:
     before = world.host.containers["haproxy"]["Id"]
     world.set(context("haproxy: {max_connections: 20000}\n"))
     world.answers = ["Success=1\n"]
@@ -137,7 +137,7 @@ def test_more_connections_and_memory_for_them_are_a_reload_and_nothing_is_replac
     assert world.host.containers["haproxy"]["Id"] == before
 
 
-def test_the_check_is_made_apart_where_the_running_haproxy_is_another(world: World) -> None:
+def test_check_uses_a_one_off_container_if_the_image_differs(world: World) -> None:
     world.host.containers["haproxy"]["Config"]["Labels"]["kbpg.inputs"] = "0" * 64
     world.set(context("haproxy: {max_connections: 777}\n"))
     world.answers = ["Success=1\n"]
@@ -186,9 +186,7 @@ READS = "5 replicas 1 db-1 192.0.2.1 2 0 1 1 20\n"
     ],
     ids=["up the old way alone", "up both ways", "one way, and down", "nothing is known"],
 )
-def test_a_reload_waits_until_a_node_is_up_by_the_check_that_stays(
-    tmp_path: Path, known: str, early: bool
-) -> None:
+def test_reload_waits_until_the_new_check_reports_a_primary(tmp_path: Path, known: str, early: bool) -> None:
     """Run by a real shell and awk. Lines as in management.txt, "show servers state"."""
     (tmp_path / "servers.state").write_text(
         "1\n# be_id be_name srv_id srv_name srv_addr srv_op_state\n" + known
@@ -199,7 +197,7 @@ def test_a_reload_waits_until_a_node_is_up_by_the_check_that_stays(
     assert (tmp_path / "servers.state").exists() != early
 
 
-def test_a_haproxy_that_is_not_ready_yet_is_asked_again(world: World) -> None:
+def test_reload_is_retried_until_haproxy_is_ready(world: World) -> None:
     world.answers = ["", "socat: refused", "Success=1\n--\n"]
     reload(world)
     assert len(world.answers) == 1
@@ -230,21 +228,19 @@ def refusing(monkeypatch: pytest.MonkeyPatch, error: HostError) -> None:
     monkeypatch.setattr("kbpg.services.pgbouncer.reconnect_servers", reconnect)
 
 
-def test_another_proxys_pgbouncer_that_does_not_reconnect_is_said(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failed_reconnect_on_another_proxy_is_a_note(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     world.answers, said = ["Success=1\n"], list[str]()
     world.host.containers["pgbouncer"] = PGBOUNCER
-    refusing(monkeypatch, HostError("px-2", "PgBouncer did not take RECONNECT: refused"))
+    refusing(monkeypatch, HostError("px-2", "could not run RECONNECT on PgBouncer: refused"))
     reload(world, there(world, said, px_2={"pgbouncer": PGBOUNCER}))
     (note,) = said
-    assert note.startswith("px-2: PgBouncer did not take RECONNECT: refused; ")
+    assert note.startswith("px-2: could not run RECONNECT on PgBouncer: refused; ")
 
 
 @pytest.mark.parametrize(
-    "error", [HostError("px-1", "PgBouncer did not take RECONNECT"), LockLost("px-2", "the lock is lost")]
+    "error", [HostError("px-1", "could not run RECONNECT on PgBouncer"), LockLost("px-2", "the lock is lost")]
 )
-def test_a_pgbouncer_that_must_reconnect_is_a_failure(
+def test_failed_local_reconnect_or_lost_lock_is_an_error(
     world: World, monkeypatch: pytest.MonkeyPatch, error: HostError
 ) -> None:
     """Its own, or nothing would move its connections later; and a kbpg that lost a lock goes no further."""
@@ -255,11 +251,11 @@ def test_a_pgbouncer_that_must_reconnect_is_a_failure(
         reload(world, there(world, px_2={"pgbouncer": PGBOUNCER}))
 
 
-def test_a_haproxy_that_keeps_the_old_worker_says_why(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_reload_reports_haproxys_output(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(s03_haproxy, "RELOAD_DEADLINE", 0.0)
     world.answers = ["Success=0\n--\n[ALERT] cannot bind socket\n"]
     world.host.containers["pgbouncer"] = PGBOUNCER
-    with pytest.raises(HostError, match="px-1: HAProxy did not reload") as caught:
+    with pytest.raises(HostError, match="px-1: could not reload HAProxy") as caught:
         reload(world)
     assert "[ALERT] cannot bind socket" in caught.value.detail
     assert "last lines of the container's log:" in caught.value.detail

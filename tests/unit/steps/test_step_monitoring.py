@@ -1,4 +1,4 @@
-"""Step 08: what the exporters may see and do, that they follow what they read, and that nothing is left of them."""
+"""Step 08: the exporters' privileges, their restart after a change, and their removal."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def world(request: pytest.FixtureRequest) -> World:
     return world
 
 
-def test_an_exporter_may_do_nothing_but_read_what_is_its_own(world: World) -> None:
+def test_exporters_are_read_only_and_own_their_files(world: World) -> None:
     assert len(world.host.containers) == 2
     for name, shown in world.host.containers.items():
         host = shown["HostConfig"]
@@ -108,7 +108,7 @@ def test_an_exporter_may_do_nothing_but_read_what_is_its_own(world: World) -> No
         assert {(file.owner, file.mode) for file in mine.values()} == {(shown["Config"]["User"], 0o600)}
 
 
-def test_who_sees_the_whole_host_owns_no_password_on_it(world: World) -> None:
+def test_host_exporter_owns_no_password_file(world: World) -> None:
     sees = [name for name, shown in world.host.containers.items() if "/:/host" in str(shown)]
     assert sees == ["kbpg-host-metrics"]
     with_password = {
@@ -118,7 +118,7 @@ def test_who_sees_the_whole_host_owns_no_password_on_it(world: World) -> None:
     assert world.shown(sees[0])["Config"]["User"] not in with_password
 
 
-def test_disks_that_are_mounted_later_are_seen_where_the_host_lets_them_be(world: World) -> None:
+def test_root_mount_uses_rslave_unless_it_is_private(world: World) -> None:
     """Docker refuses to start it with `rslave` where `/` is private."""
     binds = world.shown("kbpg-host-metrics")["HostConfig"]["Binds"]
     assert "/:/host:ro,rslave" in binds
@@ -138,7 +138,7 @@ def test_no_password_is_in_a_command(world: World) -> None:
     assert PASSWORD not in said
 
 
-def test_a_new_password_restarts_whom_it_is_for(world: World) -> None:
+def test_new_password_restarts_only_the_exporter_that_uses_it(world: World) -> None:
     world.set(context(password="another"))
     assert Status.CHANGED in world.apply()
     (name,) = world.host.containers.keys() - {"kbpg-host-metrics"}
@@ -147,7 +147,7 @@ def test_a_new_password_restarts_whom_it_is_for(world: World) -> None:
     assert world.apply() == {Status.OK}
 
 
-def test_a_password_is_written_as_its_reader_wants_it() -> None:
+def test_password_is_written_in_each_exporters_format() -> None:
     (_, postgresql), (_, pgbouncer) = (
         exporter_containers.host_exporters(context(), context().inventory.host(name))
         for name in ("db-1", "px-1")
@@ -157,7 +157,7 @@ def test_a_password_is_written_as_its_reader_wants_it() -> None:
 
 
 @pytest.mark.parametrize("mode", ["off", "require"])
-def test_pages_and_logins_are_encrypted_as_the_cluster_is(mode: str) -> None:
+def test_metrics_and_logins_follow_the_clusters_tls_mode(mode: str) -> None:
     world = World("px-1")
     world.set(context(f"tls: {mode}\n"))
     world.apply()
@@ -171,14 +171,14 @@ def test_pages_and_logins_are_encrypted_as_the_cluster_is(mode: str) -> None:
         assert web == {"tls_server_config": {"cert_file": "tls/server.crt", "key_file": "tls/server.key"}}
 
 
-def test_without_the_section_there_is_nothing_and_nothing_is_done() -> None:
+def test_nothing_is_done_without_a_monitoring_section() -> None:
     world = World("db-1")
     world.set(plain())
     assert world.apply() == {Status.OK}
     assert world.host.journal == []
 
 
-def test_what_an_earlier_inventory_had_is_removed_and_what_others_have_there_stays(world: World) -> None:
+def test_disabling_monitoring_removes_only_the_exporters(world: World) -> None:
     other = f"{BASE}/prometheus/data"
     world.host.directories[other] = world.host.directories[BASE]
     world.set(plain())
@@ -190,7 +190,7 @@ def test_what_an_earlier_inventory_had_is_removed_and_what_others_have_there_sta
     assert world.apply() == {Status.OK}
 
 
-def test_a_removal_that_was_killed_goes_on(world: World) -> None:
+def test_interrupted_removal_is_resumed(world: World) -> None:
     def dies(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
         raise KeyboardInterrupt
 
@@ -206,7 +206,7 @@ def test_a_removal_that_was_killed_goes_on(world: World) -> None:
 # --- the role ----------------------------------------------------------------------------------------
 
 
-def test_the_role_reads_statistics_and_comes_from_the_db_hosts_alone() -> None:
+def test_metrics_role_has_pg_monitor_and_connects_only_from_db_hosts() -> None:
     (role,) = context().inventory.roles
     assert (role.name, role.member_of, role.create_databases) == (METRICS_ROLE, ("pg_monitor",), False)
     assert role.direct_from == ("192.0.2.1/32", "192.0.2.2/32", "192.0.2.3/32")
@@ -214,13 +214,13 @@ def test_the_role_reads_statistics_and_comes_from_the_db_hosts_alone() -> None:
     assert plain().inventory.roles == ()
 
 
-def test_monitoring_takes_no_restart_of_postgresql() -> None:
+def test_monitoring_needs_no_postgresql_restart() -> None:
     """max_connections has room for it, and what a node's container is started with stays."""
     before, after = plain(), context()
     assert max_connections(before.inventory) == max_connections(after.inventory)
 
 
-def test_pgbouncer_shows_the_role_its_figures_and_no_more() -> None:
+def test_metrics_role_is_a_pgbouncer_stats_user_but_not_an_admin() -> None:
     for given, there in ((plain(), False), (context(), True)):
         host = given.inventory.host("px-1")
         ini = render("pgbouncer/pgbouncer.ini.j2", inventory=given.inventory, host=host, tls=given.tls)
@@ -228,7 +228,7 @@ def test_pgbouncer_shows_the_role_its_figures_and_no_more() -> None:
         assert "\nadmin_users = pgbouncer_auth\n" in ini
 
 
-def test_a_rotation_takes_the_exporters_where_there_are_some() -> None:
+def test_rotation_includes_exporters_only_with_monitoring() -> None:
     assert [stage.title for stage in OTHER_SERVICES_STEP.stages(context())] == ["exporters"]
     assert [*OTHER_SERVICES_STEP.stages(plain())] == []
 
@@ -236,7 +236,7 @@ def test_a_rotation_takes_the_exporters_where_there_are_some() -> None:
 # --- what else knows of them -------------------------------------------------------------------------
 
 
-def test_the_preflight_wants_their_ports_free_or_theirs() -> None:
+def test_preflight_checks_the_exporter_ports() -> None:
     for name, ports in (("db-1", {9100, 9187}), ("px-1", {9100, 9127})):
         found = {}
         for given in (plain(), context()):
@@ -248,7 +248,7 @@ def test_the_preflight_wants_their_ports_free_or_theirs() -> None:
         assert set(more.values()) <= known
 
 
-def test_the_image_is_built_as_the_others_are() -> None:
+def test_exporters_image_uses_the_build_settings() -> None:
     text = "build: {args: {HTTP_PROXY: 'http://proxy:3128'}, ca_bundle: own.pem, revision: two}\n"
     inventory = parse(f"cluster: {{name: kb}}\n{text}{HOSTS}", "i.yaml")
     dockerfile = render("monitoring/exporters.Dockerfile.j2", inventory=inventory)
@@ -258,9 +258,9 @@ def test_the_image_is_built_as_the_others_are() -> None:
     assert "ca-bundle" not in render("monitoring/exporters.Dockerfile.j2", inventory=plain().inventory)
 
 
-def test_a_page_tells_of_its_program_or_it_does_not() -> None:
+def test_metrics_fact_checks_for_the_expected_line() -> None:
     fact = MetricsFact(9187, "pg_up 1")
     assert fact.parse(200, "# TYPE pg_up gauge\npg_up 1\n")
     assert not fact.parse(200, "# TYPE pg_up gauge\npg_up 0\n")
-    with pytest.raises(NotKnown, match="port 9187 answers 500"):
+    with pytest.raises(NotKnown, match="port 9187 returned HTTP 500"):
         fact.parse(500, "")

@@ -1,4 +1,4 @@
-"""Prometheus and Alertmanager on a proxy: what they refuse never replaces what works, and they go as they came."""
+"""Prometheus and Alertmanager on a proxy: configuration checks, reloads and removal."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ def world(ready: tuple[str, int], tmp_path: Path) -> World:
     return found
 
 
-def test_the_webhook_is_in_a_file_for_alertmanager_alone(world: World) -> None:
+def test_webhook_token_is_only_in_alertmanagers_private_file(world: World) -> None:
     host = world.hosts["px-1"]
     file = host.files[ALERTMANAGER]
     assert TOKEN.encode() in file.content
@@ -124,7 +124,7 @@ def test_the_webhook_is_in_a_file_for_alertmanager_alone(world: World) -> None:
     assert TOKEN not in json.dumps([host.journal, host.containers])
 
 
-def test_pages_without_a_password_are_for_the_host_alone(world: World) -> None:
+def test_unauthenticated_web_interfaces_listen_only_on_loopback(world: World) -> None:
     commands = [container["Config"]["Cmd"] for container in world.hosts["px-1"].containers.values()]
     listens = [word for command in commands for word in command if "listen-address" in word]
     assert sorted(listens) == [
@@ -134,7 +134,7 @@ def test_pages_without_a_password_are_for_the_host_alone(world: World) -> None:
     ]
 
 
-def test_other_receivers_are_loaded_without_a_restart_and_not_shown(world: World) -> None:
+def test_changed_receivers_are_reloaded_and_not_shown(world: World) -> None:
     host = world.hosts["px-1"]
     before = {name: each["Id"] for name, each in host.containers.items()}
     world.receivers.write_text("receivers: [{name: other, webhook_configs: [{url: http://h/NEW}]}]\n")
@@ -149,7 +149,7 @@ def test_other_receivers_are_loaded_without_a_restart_and_not_shown(world: World
 
 
 @pytest.mark.parametrize("path", [ALERTMANAGER, RULES])
-def test_what_a_program_refuses_never_replaces_what_works(world: World, path: str) -> None:
+def test_rejected_configuration_does_not_replace_the_current_one(world: World, path: str) -> None:
     host = world.hosts["px-1"]
     before = host.files[path].content
     world.receivers.write_text(
@@ -165,12 +165,12 @@ def test_what_a_program_refuses_never_replaces_what_works(world: World, path: st
     assert host.files[path].content == before
     (failed,) = world.report.outcomes_with_status(Status.FAILED)
     assert isinstance(failed.error, NotConverged)
-    assert "what it had before stays" in failed.error.message
+    assert "its previous configuration remains in effect" in failed.error.message
     if path == ALERTMANAGER:
         assert failed.error.detail[-1] == "parse …: invalid port … after host"
 
 
-def test_on_a_proxy_that_is_no_longer_the_server_nothing_is_left(world: World) -> None:
+def test_moving_the_server_cleans_up_the_old_proxy(world: World) -> None:
     world.context = world.wanted("px-2")
     world.apply()
     assert set(world.apply()) == {Status.OK}
@@ -182,14 +182,14 @@ def test_on_a_proxy_that_is_no_longer_the_server_nothing_is_left(world: World) -
     assert not [path for path in (*left.files, *left.directories) if path.startswith(f"{BASE}/")]
 
 
-def test_without_a_server_there_is_none(world: World) -> None:
+def test_containers_are_removed_without_a_server(world: World) -> None:
     world.context = world.wanted(None)
     assert Status.CHANGED in world.apply()
     assert not any(host.containers for host in world.hosts.values())
     assert set(world.apply()) == {Status.OK}
 
 
-def test_the_program_that_reloads_is_found_by_its_container() -> None:
+def test_reload_signals_the_containers_process() -> None:
     """The image has no shell, so the signal comes from outside: this is the command, with a docker that names us."""
     script = f'docker() {{ [ "$4" = kbpg-prometheus ] && echo $$; }}; trap "echo heard; exit" HUP; {prometheus.HUP}'
     done = subprocess.run(

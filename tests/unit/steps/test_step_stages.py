@@ -1,4 +1,4 @@
-"""The steps as pure functions: three inventories, no host, and what must hold of all that they want."""
+"""The steps as pure functions: invariants of their stages for three inventories, without real hosts."""
 
 from __future__ import annotations
 
@@ -177,7 +177,7 @@ def test_a_step_is_a_function_of_the_context_alone(cluster: Context) -> None:
     assert len(shape()) > 50
 
 
-def test_every_stage_has_a_title_of_its_own_within_its_step(cluster: Context) -> None:
+def test_stage_titles_are_unique_within_a_step(cluster: Context) -> None:
     titles = Counter((step.number, stage.title) for step, stage in stages(cluster))
     assert set(titles.values()) == {1}
 
@@ -194,7 +194,7 @@ def test_every_place_is_a_host_the_cluster_or_the_controller(cluster: Context) -
     assert {item.place for item in items(cluster)} == known
 
 
-def test_every_question_goes_to_a_host_that_there_is(cluster: Context) -> None:
+def test_every_fact_is_read_from_a_known_host(cluster: Context) -> None:
     known = {*(host.name for host in cluster.inventory.hosts), CONTROLLER}
     for item in items(cluster):
         for place, fact in item.resource.required_facts(item.place, cluster):
@@ -203,7 +203,7 @@ def test_every_question_goes_to_a_host_that_there_is(cluster: Context) -> None:
             assert isinstance(fact, ShellFact | RestFact | SqlFact | CallFact | LocalFact)
 
 
-def test_one_key_is_one_question(cluster: Context) -> None:
+def test_facts_with_the_same_key_are_identical(cluster: Context) -> None:
     """A fact is asked once for all who name it, so what shares a key on a host must be the same question."""
     seen: dict[tuple[str, str], tuple[type, dict[str, object]]] = {}
     for item in items(cluster):
@@ -212,7 +212,7 @@ def test_one_key_is_one_question(cluster: Context) -> None:
             assert seen.setdefault((place, fact.key), question) == question
 
 
-def test_credentials_the_preflight_and_a_pause_stop_a_run_beforehand(cluster: Context) -> None:
+def test_requirement_stages_of_each_step(cluster: Context) -> None:
     required = [(step.number, stage.unlimited) for step, stage in stages(cluster) if stage.requirement]
     # The second one is about the key of backups, the third about passwords of the inventory's own roles
     key = [(0, True)] if cluster.inventory.backup else []
@@ -244,7 +244,7 @@ def revealed(text: str) -> list[str]:
     return [field for field, password in {**PASSWORDS, "metrics": METRICS}.items() if password in text]
 
 
-def test_a_file_that_holds_a_password_is_secret_and_its_owners_alone(cluster: Context) -> None:
+def test_files_with_passwords_are_secret_and_mode_0600(cluster: Context) -> None:
     found = {(host, file.path): (file, revealed(text)) for host, file, text in files(cluster)}
     with_passwords = {where: file for where, (file, shown) in found.items() if shown}
     base = cluster.inventory.cluster.base_dir
@@ -273,7 +273,7 @@ def test_a_file_that_holds_a_password_is_secret_and_its_owners_alone(cluster: Co
     )
 
 
-def test_each_file_holds_only_the_passwords_its_program_needs(cluster: Context) -> None:
+def test_each_file_has_only_the_passwords_its_service_needs(cluster: Context) -> None:
     for _, file, text in files(cluster):
         if file.path.endswith("/secrets.yml"):
             unneeded = {"app_password", "pgbouncer_password"}
@@ -313,7 +313,7 @@ def test_no_image_holds_a_password(cluster: Context) -> None:
             assert revealed(spec.build_context_tar().decode()) == []
 
 
-def test_no_name_and_no_question_shows_a_password(cluster: Context) -> None:
+def test_no_resource_id_or_fact_contains_a_password(cluster: Context) -> None:
     for item in items(cluster):
         asked = [fact for _, fact in item.resource.required_facts(item.place, cluster)]
         scripts = [fact.script for fact in asked if isinstance(fact, ShellFact)]
@@ -325,7 +325,7 @@ def test_no_name_and_no_question_shows_a_password(cluster: Context) -> None:
 # --- containers and what they read -------------------------------------------------------------------
 
 
-def test_a_container_mounts_directories_that_kbpg_makes(cluster: Context) -> None:
+def test_containers_mount_only_directories_that_kbpg_creates(cluster: Context) -> None:
     made = {(item.place, item.resource.id.removeprefix("directory:")) for item in items(cluster)}
     for item in items(cluster):
         if isinstance(item.resource, Container):
@@ -336,7 +336,7 @@ def test_a_container_mounts_directories_that_kbpg_makes(cluster: Context) -> Non
             assert {(item.place, source) for source in sources} <= made
 
 
-def test_the_inventorys_mounts_are_patronis_alone_and_kbpg_makes_none() -> None:
+def test_inventory_mounts_apply_only_to_patroni_and_are_not_created() -> None:
     wanted = changed("postgresql", mounts=("/srv/backup",))
     for item in items(wanted):
         if isinstance(item.resource, Container):
@@ -362,7 +362,7 @@ def test_the_inventorys_packages_are_in_patronis_image_alone() -> None:
     assert b"jq" not in patroni_image(plain).build_context_tar()
 
 
-def test_what_a_container_reads_is_written_before_it_starts(cluster: Context) -> None:
+def test_files_are_written_before_their_container_starts(cluster: Context) -> None:
     """File, then container, then loaded: a new container has read the new files."""
     placed = items(cluster)
     order = {(item.place, item.resource.id): number for number, item in enumerate(placed)}
@@ -379,10 +379,10 @@ def test_what_a_container_reads_is_written_before_it_starts(cluster: Context) ->
             assert max(files) < container < order[item.place, item.resource.id]
 
 
-def test_a_patroni_that_will_be_replaced_reloads_before_any_is(cluster: Context) -> None:
+def test_patroni_reloads_before_any_node_is_replaced(cluster: Context) -> None:
     """Its pg_hba must know new hosts before they want to clone it, which is before it is itself replaced."""
     titles = [each.title for step, each in stages(cluster) if step.number == 2]
-    assert titles.index("files") < titles.index("ahead") < titles.index("nodes")
+    assert titles.index("files") < titles.index("reload before restart") < titles.index("nodes")
     ahead = [item.place for item in items(cluster) if isinstance(item.resource, LoadedBeforeReplacement)]
     assert ahead == list(cluster.db_names)
 
@@ -417,21 +417,21 @@ def test_only_new_code_restarts_the_backup_agent(monkeypatch: pytest.MonkeyPatch
     assert agents(CONTEXTS["default"]) != before
 
 
-def test_only_the_first_db_host_can_give_birth_to_a_cluster(cluster: Context) -> None:
+def test_only_the_first_db_host_can_bootstrap(cluster: Context) -> None:
     able = [host for host, file, text in files(cluster) if "\nbootstrap:" in f"\n{text}"]
     assert able == [cluster.inventory.db[0].name]
 
 
-def test_what_gives_birth_is_removed_after_the_cluster_is_recorded(cluster: Context) -> None:
+def test_bootstrap_file_is_removed_after_the_cluster_is_recorded(cluster: Context) -> None:
     titles = [stage.title for step, stage in stages(cluster) if step.number == 2]
-    assert titles.index("files") < titles.index("identity") < titles.index("born")
+    assert titles.index("files") < titles.index("identity") < titles.index("finish bootstrap")
     removed = [(i.place, i.resource.id) for i in items(cluster) if isinstance(i.resource, RemovedFile)]
     path = f"{cluster.inventory.cluster.base_dir}/patroni/bootstrap.yml"
     assert removed == [(cluster.inventory.db[0].name, f"removed:{path}")]
     assert f"file:{path}" in {item.resource.id for item in items(cluster)}
 
 
-def test_the_addresses_of_raft_are_a_reason_to_start_anew(cluster: Context) -> None:
+def test_raft_addresses_are_part_of_each_container_spec(cluster: Context) -> None:
     """Patroni reads them once: each node's container is told apart, and knows all members."""
     specs = {
         item.place: item.resource.spec
@@ -495,7 +495,7 @@ def test_a_plan_of_bare_hosts_raises_nothing_and_shows_no_password(cluster: Cont
     first = cluster.db_names[0]
     assert found[first, "container:patroni"].status is Status.DIFFERS
     assert found[first, "container:patroni"].lines == ("create",)
-    assert found[CLUSTER, "patroni:config"].lines == ("not known yet: waits for a leader",)
+    assert found[CLUSTER, "patroni:config"].lines == ("not known yet: there is no primary",)
     assert found[CONTROLLER, "image:patroni"].status is Status.DIFFERS
     lines = [(outcome.resource, line) for outcome in outcomes for line in outcome.lines]
     assert revealed("\n".join(line for _, line in lines)) == []
@@ -511,7 +511,7 @@ def test_a_bare_hosts_files_are_created_without_any_impact(cluster: Context) -> 
     assert {(o.status, o.lines, int(o.impact)) for o in created} == {(Status.DIFFERS, ("create",), 0)}
 
 
-def test_a_plan_of_silent_hosts_is_all_unknown(cluster: Context) -> None:
+def test_plan_of_unreachable_hosts_is_all_unknown(cluster: Context) -> None:
     run = Run(cluster, {}, FakeHost(CONTROLLER))
     report = run.plan(ALL)
     # a node that is silent does not say that it is paused
@@ -528,7 +528,7 @@ texts = st.text(max_size=20) | st.sampled_from(
 
 @settings(max_examples=25, deadline=None)
 @given(st.sampled_from([0, 1, 44, 45, 46, 127]), texts, st.sampled_from(["five", "old"]))
-def test_no_answer_of_a_host_breaks_a_plan(status: int, text: str, name: str) -> None:
+def test_no_host_output_crashes_a_plan(status: int, text: str, name: str) -> None:
     """Every parser gets everything: what it cannot read is unknown, with a reason."""
     run = plan(CONTEXTS[name], lambda host, question: Output(status, text, "trouble"))
     outcomes = run.report.outcomes
@@ -539,7 +539,7 @@ def test_no_answer_of_a_host_breaks_a_plan(status: int, text: str, name: str) ->
 @pytest.mark.parametrize(
     ("role", "impact"), [("primary", Impact.SWITCHOVER), ("replica", Impact.RESTART), ("", Impact.RESTART)]
 )
-def test_a_node_that_leads_is_replaced_after_a_switchover(role: str, impact: Impact) -> None:
+def test_primary_is_replaced_after_a_switchover(role: str, impact: Impact) -> None:
     cluster = CONTEXTS["default"]
     place, container = next(
         (i.place, i.resource) for i in items(cluster) if i.resource.id == "container:patroni"
