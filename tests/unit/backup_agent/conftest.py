@@ -48,7 +48,7 @@ def archive(disk, tmp_path, monkeypatch):
         }
 
     (root := tmp_path / "archive").mkdir()
-    monkeypatch.setattr(Repo, "files", files)
+    monkeypatch.setattr(Repo, "list_files", files)
     monkeypatch.setattr(Repo, "backups", lambda repo: [])
     monkeypatch.setattr(Repo, "read", lambda repo, file, raw=False: (root / file.path).read_bytes())
     monkeypatch.setattr(Repo, "remove", lambda repo, file: (root / file.path).unlink())

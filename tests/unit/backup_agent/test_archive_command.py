@@ -74,7 +74,7 @@ def test_the_primary_pushes_to_every_repository(spool):
     assert spool.files() == []
 
 
-def test_a_failing_repository_keeps_the_segment_but_not_from_the_other():
+def test_a_failing_repository_keeps_the_segment_and_does_not_block_the_other():
     (host.CONFIG / "repo1.conf").write_text("exit 49")
     assert run() == (1, [2])
     (host.CONFIG / "repo1.conf").write_text("")

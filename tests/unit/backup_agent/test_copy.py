@@ -58,10 +58,10 @@ def test_an_undo_knows_the_archives_timelines_and_replays_none_of_its_wal(
 
 def recover(monkeypatch, reached, **target):
     """Run a recovery after which PostgreSQL forks at the LSN `reached`."""
-    for name in ("_restore_files", "_replay"):
+    for name in ("_restore_files", "_replay_wal"):
         monkeypatch.setattr(recovery, name, lambda *_: None)
     monkeypatch.setattr(recovery, "_correct_timeline_history", lambda copy: history(2, (1, reached)))
-    copy = SimpleNamespace(column=lambda query: [] if "pg_database" in query else [None])
+    copy = SimpleNamespace(query_column=lambda query: [] if "pg_database" in query else [None])
     sources = SimpleNamespace(catalog=Catalog([backup(0)]), stanza=STANZA)
     return recovery.recover(copy, sources, RecoveryPlan("b0", 1, 1, 1, **target), print)
 

@@ -12,6 +12,7 @@ from kbpg.backup import agent
 from kbpg.backup.agent import host
 from kbpg.backup.agent.commands import COMMANDS
 from kbpg.backup.services import pgbackrest
+from kbpg.services.templates import templates_directory
 
 PACKAGE = Path(agent.__file__).parent
 
@@ -53,5 +54,6 @@ def test_it_has_every_command_that_kbpg_calls():
         for path in PACKAGE.parent.rglob("*.py")
         if re.search(r"services.*\bagent\b", text := path.read_text())
     ]
-    called = set(re.findall(r'(?:\bcall\(\s*[^,\n]+, "|\$program )([a-z-]+)', "".join(sources)))
+    sources.append((templates_directory() / "host/cutover-guard.sh").read_text())
+    called = set(re.findall(r'(?:\bcall_agent\(\s*[^,\n]+,\s+"|\$program )([a-z-]+)', "".join(sources)))
     assert {"plan", "resume"} <= called <= set(COMMANDS)

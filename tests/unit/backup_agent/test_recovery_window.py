@@ -52,7 +52,7 @@ def test_every_time_in_the_window_is_restored(primary, where):
     for seed in SEEDS:
         cluster = simulate(seed, primary=primary)
         now = cluster.position() if primary else None
-        window = cluster.planner.window(cluster.live.history.timeline, now)
+        window = cluster.planner.recovery_window(cluster.live.history.timeline, now)
         # The instant of a cutover belongs to the next period
         ends = {end for _, end in window} - {each.time for each in cluster.catalog.cutovers.values()}
         for time, served in times(cluster):
@@ -68,9 +68,9 @@ def test_without_gaps_the_window_reaches_from_the_first_backup_to_now():
     for seed in SEEDS:
         cluster = simulate(seed, gaps=False)
         now = cluster.position()
-        assert cluster.planner.window(now.timeline, now) == [(cluster.catalog.backups[0].earliest, None)], (
-            seed
-        )
+        assert cluster.planner.recovery_window(now.timeline, now) == [
+            (cluster.catalog.backups[0].earliest_recovery_target, None)
+        ], seed
         assert list(cluster.planner.describe_gaps(now.timeline)) == []
 
 
@@ -96,9 +96,12 @@ def test_a_gap_ends_the_window_until_the_next_backup():
         with pytest.raises(AgentError, match=r"missing segment 0+10+4: .* ends at 2026-12-24 12:01:00"):
             cluster.planner.plan(Target(), 1, now)
     first, second = cluster.run("backup", "commit", "switch").catalog.backups
-    assert cluster.planner.window(1, cluster.position()) == [(first.earliest, at(1)), (second.earliest, None)]
+    assert cluster.planner.recovery_window(1, cluster.position()) == [
+        (first.earliest_recovery_target, at(1)),
+        (second.earliest_recovery_target, None),
+    ]
     (gap,) = cluster.planner.describe_gaps(1)
-    assert (gap["from"], gap["to"]) == (at(1).isoformat(), second.earliest.isoformat())
+    assert (gap["from"], gap["to"]) == (at(1).isoformat(), second.earliest_recovery_target.isoformat())
 
 
 def test_latest_reports_a_gap_that_only_the_history_file_reveals():

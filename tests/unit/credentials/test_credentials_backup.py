@@ -1,4 +1,4 @@
-"""What backups need of the credentials file: a key that is made once, and secrets that only the user has."""
+"""Backup secrets in the credentials file: the generated backup key, and the user's storage credentials."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ def wanted(*repositories: str, more: str = "") -> ExtraSecrets:
     return ExtraSecrets.from_inventory(inventory_of(text(*repositories, more=more), "inventory.yaml"))
 
 
-def test_an_inventory_wants_what_its_repositories_need() -> None:
+def test_required_secrets_follow_from_the_repositories() -> None:
     assert wanted().backup == ()
     assert wanted("{type: host}").backup == (BACKUP_KEY,)
     assert wanted("{type: host}", more=", encrypt: false").backup == ()
     assert wanted(AZURE, "{type: host}", S3).backup == BACKUP_SECRET_NAMES
 
 
-def test_a_key_that_is_missing_is_made_once_and_masked() -> None:
+def test_a_missing_backup_key_is_generated_once_and_masked() -> None:
     found = parse(PLAIN, path="f", wanted=ExtraSecrets((), (BACKUP_KEY,)))
     assert found.missing_names == (BACKUP_KEY,)
     new = complete_credentials(found)
@@ -51,7 +51,7 @@ def test_a_key_that_is_missing_is_made_once_and_masked() -> None:
     assert complete_credentials(again).backup == new.backup
 
 
-def test_without_backups_nothing_is_wanted_read_or_written() -> None:
+def test_without_backups_no_backup_secret_is_required_read_or_written() -> None:
     """The file may have such names for another program."""
     theirs = f"{PLAIN}BACKUP_KEY=\nBACKUP_KEY=x\nBACKUP_S3_KEY=y\nBACKUP_DIR=/srv\n"
     found = parse(theirs, path="f")
@@ -60,7 +60,7 @@ def test_without_backups_nothing_is_wanted_read_or_written() -> None:
     assert render(complete_credentials(found), found).reveal() == theirs
 
 
-def test_secrets_of_a_store_have_no_rules_of_passwords() -> None:
+def test_password_rules_do_not_apply_to_storage_secrets() -> None:
     found = parse(PLAIN + STORE, path="f", wanted=wanted(S3, more=", encrypt: false"))
     assert {name: value.reveal() for name, value in complete_credentials(found).backup.items()} == {
         "BACKUP_S3_KEY": "AKIA",
@@ -71,14 +71,14 @@ def test_secrets_of_a_store_have_no_rules_of_passwords() -> None:
 @pytest.mark.parametrize(
     ("line", "said"),
     [
-        ("", "BACKUP_AZURE_KEY: missing: write the line BACKUP_AZURE_KEY='…'"),
+        ("", "BACKUP_AZURE_KEY: missing: add the line BACKUP_AZURE_KEY='…'"),
         ("BACKUP_AZURE_KEY=", "BACKUP_AZURE_KEY: is empty"),
-        ("BACKUP_AZURE_KEY=' x'", "BACKUP_AZURE_KEY: has a space at an end"),
-        ("BACKUP_AZURE_KEY='a\tb'", "BACKUP_AZURE_KEY: has a character that cannot be printed"),
-        ("BACKUP_AZUREKEY=abc", "BACKUP_AZUREKEY: unknown name: did you mean BACKUP_AZURE_KEY?"),
+        ("BACKUP_AZURE_KEY=' x'", "BACKUP_AZURE_KEY: has a leading or trailing space"),
+        ("BACKUP_AZURE_KEY='a\tb'", "BACKUP_AZURE_KEY: contains an unprintable character"),
+        ("BACKUP_AZUREKEY=abc", "BACKUP_AZUREKEY: unknown variable: did you mean BACKUP_AZURE_KEY?"),
     ],
 )
-def test_a_secret_of_a_store_that_is_missing_or_unfit_is_named(line: str, said: str) -> None:
+def test_a_missing_or_invalid_storage_secret_is_reported(line: str, said: str) -> None:
     with pytest.raises(CredentialsError) as caught:
         parse(f"{PLAIN}{line}\n", path="f", wanted=wanted(AZURE))
     assert said in str(caught.value)
@@ -93,11 +93,11 @@ def options(directory: Path, inventory: str, credentials: str | None) -> Options
     return Options(chosen=path)
 
 
-def test_a_new_cluster_begins_with_a_file_of_the_stores_secrets(tmp_path: Path) -> None:
+def test_a_new_cluster_starts_from_a_file_with_only_the_storage_secrets(tmp_path: Path) -> None:
     with pytest.raises(CredentialsError) as caught:
         read_context(options(tmp_path, text(S3), None))
-    assert "BACKUP_S3_KEY: missing: write the line" in str(caught.value)
-    assert "BACKUP_S3_SECRET: missing: write the line" in str(caught.value)
+    assert "BACKUP_S3_KEY: missing: add the line" in str(caught.value)
+    assert "BACKUP_S3_SECRET: missing: add the line" in str(caught.value)
     context, found = read_context(options(tmp_path, text(S3), STORE))
     assert found
     assert found.has_only_backup_secrets
@@ -109,20 +109,20 @@ def test_a_new_cluster_begins_with_a_file_of_the_stores_secrets(tmp_path: Path) 
     assert complete_credentials(again) == context.credentials
 
 
-def test_a_lost_file_can_be_looked_for_without_the_stores_secrets(tmp_path: Path) -> None:
+def test_recovering_a_lost_file_needs_no_storage_secrets(tmp_path: Path) -> None:
     context, found = read_context(options(tmp_path, text(S3), None), salvaging=True)
     assert found is None
     assert context.credentials.backup == {}
 
 
-def test_the_key_of_backups_is_never_rotated() -> None:
+def test_the_backup_key_is_never_rotated() -> None:
     assert not set(rotation.variables_for_arguments(["all"], ())) & {*BACKUP_SECRET_NAMES}
     for word in ("BACKUP_KEY", "backup", "backup-key"):
-        with pytest.raises(UsageError, match="no backup of before could be read"):
+        with pytest.raises(UsageError, match="existing backups would become unreadable"):
             rotation.variables_for_arguments([word], ())
 
 
-def test_a_rotation_keeps_the_secrets_of_backups(tmp_path: Path) -> None:
+def test_a_rotation_keeps_the_backup_secrets(tmp_path: Path) -> None:
     path = tmp_path / "postgres.env"
     whole = f"{PLAIN}BACKUP_KEY=short\n{STORE}"
     path.write_text(whole)

@@ -1,4 +1,4 @@
-"""`kbpg credentials` on its own, with what the main command would hand over."""
+"""`kbpg credentials`, run on its own with the options that the main command would pass."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ PASSWORD = "hunter2'hunter2"
 
 @dataclass
 class Options:
-    inventory: Path
+    inventory_path: Path
     json: bool
 
 
@@ -84,7 +84,7 @@ def test_show_json(directory: Path) -> None:
     assert shown["credentials"]["POSTGRES_APP_PASS"] == PASSWORD
 
 
-def test_show_says_what_step_00_would_change(directory: Path) -> None:
+def test_show_reports_what_step_00_would_change(directory: Path) -> None:
     file = directory / "credentials" / "postgres.env"
     file.write_text("".join(file.read_text().splitlines(keepends=True)[:-1]))
     file.chmod(0o640)
@@ -93,7 +93,7 @@ def test_show_says_what_step_00_would_change(directory: Path) -> None:
     assert "PATRONI_REST_PASS" not in result.stdout
     assert result.stderr.splitlines() == [
         f"{file}: kbpg step 00 will add PATRONI_REST_PASS",
-        f"{file}: mode 0640 lets others at it, kbpg step 00 makes it 0600",
+        f"{file}: mode 0640 gives other users access; kbpg step 00 sets it to 0600",
     ]
 
 

@@ -1,4 +1,4 @@
-"""The edges of what a password may be; what is beyond them is in `credentials/*.env`."""
+"""Limits on passwords and user names. The error messages are tested with `broken/*.env`."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ from kbpg.secret import Secret
         "SCRAM-SHA-256",
     ],
 )
-def test_a_password_that_every_part_carries(password: str) -> None:
+def test_a_password_that_every_service_supports_is_accepted(password: str) -> None:
     """All of the printable kinds logged in through PgBouncer 1.24.1 and directly, with libpq 15 and 18."""
     assert list(password_problems("POSTGRES_APP_PASS", Secret(password))) == []
 
 
 @pytest.mark.parametrize("password", ["1234567", "x" * 1024, "ü" * 512, "md5" + "0" * 32, "tab\there"])
-def test_a_password_beyond(password: str) -> None:
+def test_an_invalid_password_has_exactly_one_problem(password: str) -> None:
     assert len(list(password_problems("POSTGRES_APP_PASS", Secret(password)))) == 1
 
 

@@ -92,7 +92,7 @@ def test_export_blank_lines_comments_and_foreign_names() -> None:
     assert set(found.missing_names).isdisjoint(found.lines)
 
 
-def test_nothing_found_shows_a_password() -> None:
+def test_the_repr_of_a_parsed_file_has_no_password() -> None:
     found = parse(f"{OTHERS}POSTGRES_APP_PASS=hunter2hunter2\n", path="f")
     assert "hunter2" not in repr(found)
     assert "superpass" not in repr(found)
@@ -155,7 +155,7 @@ WRITTEN = st.one_of(
 @example("'a'#b", False)
 @example("~", True)
 @example("a=~", True)
-def test_whatever_is_accepted_is_what_the_shells_see(
+def test_every_accepted_value_matches_what_the_shells_read(
     empty_directory: Path, written: str, exported: bool
 ) -> None:
     line = f"{'export ' if exported else ''}POSTGRES_APP_PASS={written}"
@@ -189,7 +189,7 @@ def test_any_text_is_read_or_refused(text: str) -> None:
     assert all(re.match(r"f:[0-9]+: [^\n]+", line) for line in lines)
 
 
-def test_users_are_those_of_the_inventory() -> None:
+def test_user_names_must_match_the_inventory() -> None:
     found = parse(f"{OTHERS}POSTGRES_APP_PASS=app-password\n", path="f")
     check_users_match_inventory(found, superuser="kb_admin", app_user="kb_app")
     with pytest.raises(CredentialsError) as caught:
@@ -207,13 +207,13 @@ def refusal(path: Path) -> str:
     return caught.value.message
 
 
-def test_what_is_no_file(tmp_path: Path) -> None:
+def test_a_path_that_is_not_a_usable_file_is_refused(tmp_path: Path) -> None:
     assert load(tmp_path / "absent.env") is None
-    assert refusal(tmp_path) == f"{tmp_path}: a directory: wanted a file"
+    assert refusal(tmp_path) == f"{tmp_path}: expected a file, found a directory"
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
-    assert refusal(pipe) == f"{pipe}: a named pipe: wanted a file"
-    assert refusal(Path("/dev/zero")) == "/dev/zero: a device: wanted a file"
+    assert refusal(pipe) == f"{pipe}: expected a file, found a named pipe"
+    assert refusal(Path("/dev/zero")) == "/dev/zero: expected a file, found a device"
     circle = tmp_path / "circle"
     circle.symlink_to(circle)
     assert refusal(circle) == f"{circle}: cannot be read: too many levels of symbolic links"
@@ -221,14 +221,14 @@ def test_what_is_no_file(tmp_path: Path) -> None:
     assert refusal(below_a_file) == f"{below_a_file}: cannot be read: not a directory"
     large = tmp_path / "large.env"
     large.write_text("#" * 65_537)
-    assert refusal(large) == f"{large}: more than 65536 bytes: not a credentials file"
+    assert refusal(large) == f"{large}: too large for a credentials file (more than 65536 bytes)"
 
 
-def test_symbolic_links_are_followed_and_a_dangling_one_is_no_missing_file(tmp_path: Path) -> None:
+def test_symbolic_links_are_followed_and_a_dangling_one_is_an_error(tmp_path: Path) -> None:
     target = tmp_path / "elsewhere.env"
     link = tmp_path / "postgres.env"
     link.symlink_to(target)
-    assert refusal(link) == f"{link}: a symbolic link to {target}, where there is no file"
+    assert refusal(link) == f"{link}: is a symbolic link to {target}, which does not exist"
     target.write_text(f"{OTHERS}POSTGRES_APP_PASS=app-password\n")
     target.chmod(0o644)
     found = load(link)
@@ -237,7 +237,7 @@ def test_symbolic_links_are_followed_and_a_dangling_one_is_no_missing_file(tmp_p
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="needs a user other than root")
-def test_a_file_that_may_not_be_read(tmp_path: Path) -> None:
+def test_a_file_without_read_permission_is_reported(tmp_path: Path) -> None:
     file = tmp_path / "postgres.env"
     file.write_text("")
     file.chmod(0)

@@ -12,7 +12,7 @@ from kbpg.errors import CredentialsError
 from kbpg.secret import Secret
 
 
-def test_a_new_file_has_them(tmp_path: Path) -> None:
+def test_a_new_file_has_the_role_passwords(tmp_path: Path) -> None:
     new = generate("kb_admin", "kb_app", ExtraSecrets(("reporting", "_a1")))
     path = tmp_path / "postgres.env"
     write(path, render(new))
@@ -26,7 +26,7 @@ def test_a_new_file_has_them(tmp_path: Path) -> None:
     assert f"POSTGRES_ROLE_REPORTING_PASS='{new.roles['reporting'].reveal()}'\n" in path.read_text()
 
 
-def test_a_role_that_is_added_gets_one_and_the_others_keep_theirs() -> None:
+def test_an_added_role_gets_a_password_and_the_others_keep_theirs() -> None:
     before = generate("kb_admin", "kb_app", ExtraSecrets(("a",)))
     found = parse(render(before).reveal(), path="f", wanted=ExtraSecrets(("a", "b")))
     assert found.missing_names == ("POSTGRES_ROLE_B_PASS",)
@@ -38,7 +38,7 @@ def test_a_role_that_is_added_gets_one_and_the_others_keep_theirs() -> None:
     assert text.endswith(f"# added by kbpg\nPOSTGRES_ROLE_B_PASS='{after.roles['b'].reveal()}'\n")
 
 
-def test_a_role_that_left_keeps_its_password_in_the_file() -> None:
+def test_a_removed_role_keeps_its_password_in_the_file() -> None:
     before = generate("kb_admin", "kb_app", ExtraSecrets(("a", "b")))
     found = parse(render(before).reveal(), path="f", wanted=ExtraSecrets(("a",)))
     after = complete_credentials(found)
@@ -50,12 +50,12 @@ def test_a_role_that_left_keeps_its_password_in_the_file() -> None:
     ("line", "said"),
     [
         ("POSTGRES_ROLE_A_PASS=short", "POSTGRES_ROLE_A_PASS: is 5 characters long"),
-        ("POSTGRES_ROLE_a_PASS='long enough'", "POSTGRES_ROLE_a_PASS: unknown name"),
-        ("POSTGRES_ROLE__PASS='long enough'", "POSTGRES_ROLE__PASS: unknown name"),
-        ("POSTGRES_ROLE_A_PASS='long enough'\nPOSTGRES_ROLE_A_PASS='long enough'", "given again"),
+        ("POSTGRES_ROLE_a_PASS='long enough'", "POSTGRES_ROLE_a_PASS: unknown variable"),
+        ("POSTGRES_ROLE__PASS='long enough'", "POSTGRES_ROLE__PASS: unknown variable"),
+        ("POSTGRES_ROLE_A_PASS='long enough'\nPOSTGRES_ROLE_A_PASS='long enough'", "duplicate variable"),
     ],
 )
-def test_a_wrong_line_is_named(line: str, said: str) -> None:
+def test_an_invalid_line_is_reported(line: str, said: str) -> None:
     text = render(generate("kb_admin", "kb_app")).reveal() + line + "\n"
     with pytest.raises(CredentialsError) as caught:
         parse(text, path="f")
@@ -63,7 +63,7 @@ def test_a_wrong_line_is_named(line: str, said: str) -> None:
     assert "long enough" not in str(caught.value)
 
 
-def test_names_of_roles_give_different_names_in_the_file() -> None:
+def test_a_role_name_maps_to_its_password_variable() -> None:
     assert role_password_name("a_b1") == "POSTGRES_ROLE_A_B1_PASS"
     found = parse(
         render(generate("kb_admin", "kb_app", ExtraSecrets(("a",)))).reveal(),

@@ -61,7 +61,7 @@ def test_generated_passwords_are_strong_plain_and_different() -> None:
     assert generate("kb_admin", "kb_app") != credentials
 
 
-def test_credentials_and_the_file_have_the_same_parts() -> None:
+def test_credentials_and_the_file_have_the_same_fields() -> None:
     credentials = generate("kb_admin", "kb_app")
     secret_fields = {field.name for field in fields(Credentials) if field.type == "Secret"}
     assert secret_fields == set(PASSWORDS.values())
@@ -142,7 +142,7 @@ def test_the_shell_sources_what_was_rendered(
     assert complete_credentials(found) == credentials
 
 
-def test_written_for_the_owner_alone(tmp_path: Path) -> None:
+def test_the_file_and_new_directories_are_private_to_the_owner(tmp_path: Path) -> None:
     file = tmp_path / "new" / "credentials" / "postgres.env"
     previous = os.umask(0)
     try:
@@ -192,13 +192,13 @@ def test_a_file_that_cannot_be_written_is_one_error(tmp_path: Path) -> None:
     assert names(tmp_path) == ["file"]
 
 
-def test_two_writers_do_not_meet(tmp_path: Path) -> None:
+def test_a_concurrent_writer_is_refused(tmp_path: Path) -> None:
     file = tmp_path / "postgres.env"
     write(file, Secret("first"))
     descriptor = os.open(tmp_path, os.O_RDONLY)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)
-        with pytest.raises(CredentialsError, match="another kbpg is writing it"):
+        with pytest.raises(CredentialsError, match="another kbpg process is writing to it"):
             write(file, Secret("second"))
     finally:
         os.close(descriptor)
@@ -219,7 +219,7 @@ while True:
 
 
 @pytest.mark.parametrize("milliseconds", [1, 3, 7, 15, 40])
-def test_killed_while_writing_leaves_a_whole_file(tmp_path: Path, milliseconds: int) -> None:
+def test_a_kill_during_a_write_leaves_a_complete_file(tmp_path: Path, milliseconds: int) -> None:
     file = tmp_path / "postgres.env"
     write(file, Secret("a" * 200_000))
     with subprocess.Popen([sys.executable, "-c", WRITER, str(file)], stdout=subprocess.PIPE) as writer:

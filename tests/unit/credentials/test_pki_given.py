@@ -1,4 +1,4 @@
-"""Certificates of the user's own authority."""
+"""Certificates issued by the user's own CA."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def own(tmp_path: Path) -> Own:
     return Own(tmp_path / "own")
 
 
-def test_good_ones_are_taken_as_they_are(own: Own) -> None:
+def test_valid_certificates_are_used_unchanged(own: Own) -> None:
     before = {path.name: path.read_bytes() for path in own.directory.iterdir()}
     pki = own.read()
     assert pki.ca_key is None
@@ -124,13 +124,13 @@ def test_the_inventory_names_the_directory(own: Own, tmp_path: Path) -> None:
     assert not (tmp_path / "credentials").exists()
 
 
-def test_links_are_followed_where_somebody_else_puts_the_files(own: Own, tmp_path: Path) -> None:
+def test_symbolic_links_to_user_certificates_are_followed(own: Own, tmp_path: Path) -> None:
     (own.directory / "db-1.key").rename(tmp_path / "secret")
     (own.directory / "db-1.key").symlink_to(tmp_path / "secret")
     assert own.read()
 
 
-def test_every_problem_is_said_at_once(own: Own) -> None:
+def test_all_problems_are_reported_at_once(own: Own) -> None:
     names = NAMES["db-1"]
     own.leaf("db-1", SubjectAltNames(names.dns[1:], names.addresses[1:]))
     own.leaf("db-2", NAMES["db-2"], age=826 * DAY)
@@ -139,42 +139,44 @@ def test_every_problem_is_said_at_once(own: Own) -> None:
     own.put("px-2.key", key_pem(new_key()).reveal().encode())
     (own.directory / "kbpg.key").chmod(0o644)
     assert own.problems() == [
-        "kbpg.key: mode 0644: wanted 0600",
-        "db-1.crt: is not good for db-1, 192.0.2.1 (subject alternative names)",
+        "kbpg.key: has mode 0644, expected 0600",
+        "db-1.crt: is not valid for db-1, 192.0.2.1 (subject alternative names)",
         f"db-2.crt: expired on {NOW - DAY - timedelta(hours=1):%Y-%m-%d}",
-        "db-3.crt: is not for clientAuth (extended key usage)",
+        "db-3.crt: does not allow clientAuth (extended key usage)",
         "px-1.crt: no such file",
-        "px-2.crt: does not belong to the key in px-2.key",
+        "px-2.crt: does not match the key in px-2.key",
     ]
 
 
-def test_an_expired_one_does_not_stop_who_only_looks(own: Own) -> None:
+def test_an_expired_certificate_does_not_block_read_only_commands(own: Own) -> None:
     own.leaf("db-2", NAMES["db-2"], age=826 * DAY)
     assert own.problems()
     assert own.read(dates=False)
 
 
-def test_the_chain_must_lead_to_the_authority(own: Own) -> None:
+def test_the_chain_must_lead_to_the_ca(own: Own) -> None:
     first = (own.directory / "db-1.crt").read_bytes()
     own.put("db-1.crt", certificate_pem(parsed(first)))
-    assert own.problems() == ["db-1.crt: was not issued by ca.crt, nor through certificates in this file"]
+    assert own.problems() == [
+        "db-1.crt: was not issued by ca.crt, directly or through an intermediate CA in this file"
+    ]
     own.put("ca.crt", certificate_pem(own.root) + certificate_pem(own.issuer))
     assert own.read().ca.count(b"BEGIN CERTIFICATE") == 2
 
 
-def test_another_authority_is_refused(own: Own) -> None:
+def test_another_ca_is_refused(own: Own) -> None:
     own.put("ca.crt", certificate_pem(create_ca_certificate(new_key(), "root", NOW)))
     assert len(own.problems()) == len(NAMES) + 1
     own.put("ca.crt", (own.directory / "db-1.crt").read_bytes())
-    assert "ca.crt: CN=db-1 is no authority (CA)" in own.problems()
+    assert "ca.crt: CN=db-1 is not a CA certificate" in own.problems()
 
 
-def test_an_authority_that_has_expired_is_refused(own: Own) -> None:
+def test_an_expired_ca_is_refused(own: Own) -> None:
     with pytest.raises(CredentialsError, match="CN=root expired on"):
         load_user_certificates(own.directory, NAMES, now=NOW + 3653 * DAY)
 
 
-def test_a_wildcard_stands_for_one_label(own: Own) -> None:
+def test_a_wildcard_matches_one_label(own: Own) -> None:
     cluster = inventory("", path="i.yaml").model_copy(
         update={"cluster": CLUSTER.cluster.model_copy(update={"load_balancer": "pg.example.org"})}
     )
@@ -185,11 +187,11 @@ def test_a_wildcard_stands_for_one_label(own: Own) -> None:
     assert load_user_certificates(own.directory, names, now=NOW)
     for name, wanted in names.items():
         own.leaf(name, SubjectAltNames(("*.org", *wanted.dns[:-1]), wanted.addresses))
-    with pytest.raises(CredentialsError, match=r"is not good for pg\.example\.org"):
+    with pytest.raises(CredentialsError, match=r"is not valid for pg\.example\.org"):
         load_user_certificates(own.directory, names, now=NOW)
 
 
-def test_a_directory_that_is_missing_is_one_message(tmp_path: Path) -> None:
+def test_a_missing_directory_is_reported_and_not_created(tmp_path: Path) -> None:
     with pytest.raises(CredentialsError) as caught:
         load_user_certificates(tmp_path / "none", NAMES, now=NOW)
     assert f"{tmp_path}/none/ca.crt: no such file" in caught.value.message

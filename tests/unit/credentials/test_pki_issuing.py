@@ -1,4 +1,4 @@
-"""What is issued, parsed back; and whether TLS accepts it."""
+"""The contents of issued certificates, and TLS handshakes with them."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def common_name(name: x509.Name) -> str:
     return str(name.get_attributes_for_oid(NameOID.COMMON_NAME)[0].value)
 
 
-def test_a_db_host_goes_by_every_name_that_a_client_may_use() -> None:
+def test_a_db_host_has_every_name_that_a_client_may_use() -> None:
     found = required_alt_names(inventory())
     assert list(found) == ["db-1", "db-2", "db-3", "px-1", "px-2"]
     assert found["db-2"].as_strings() == (
@@ -48,7 +48,7 @@ def test_a_db_host_goes_by_every_name_that_a_client_may_use() -> None:
         ("PG.Example.org.", ("pg.example.org",), ()),
     ],
 )
-def test_the_load_balancer_is_a_name_of_all(
+def test_the_load_balancer_is_an_alt_name_of_every_host(
     balancer: str, dns: tuple[str, ...], addresses: tuple[str, ...]
 ) -> None:
     text = f'cluster: {{name: kb, load_balancer: "{balancer}"}}\n{HOSTS}'
@@ -57,7 +57,7 @@ def test_the_load_balancer_is_a_name_of_all(
         assert set(map(ipaddress.ip_address, addresses)) <= set(names.addresses)
 
 
-def test_a_name_is_not_taken_twice() -> None:
+def test_alt_names_are_deduplicated() -> None:
     found = SubjectAltNames.from_strings(
         ["a", "A.", "127.0.0.1", "127.0.0.1", "::1", "0:0:0:0:0:0:0:1", "a.b"]
     )
@@ -65,7 +65,7 @@ def test_a_name_is_not_taken_twice() -> None:
     assert [str(address) for address in found.addresses] == ["127.0.0.1", "::1"]
 
 
-def test_the_authority(pki: Pki) -> None:
+def test_fields_of_the_ca_certificate(pki: Pki) -> None:
     found = parsed(pki.ca)
     assert common_name(found.subject) == common_name(found.issuer) == "kbpg kb"
     assert found.not_valid_before_utc == NOW - timedelta(hours=1)
@@ -80,7 +80,7 @@ def test_the_authority(pki: Pki) -> None:
     found.verify_directly_issued_by(found)
 
 
-def test_a_host(pki: Pki) -> None:
+def test_fields_of_a_host_certificate(pki: Pki) -> None:
     found, authority = parsed(pki.hosts["db-1"].certificate), parsed(pki.ca)
     assert common_name(found.subject) == "db-1"
     assert found.not_valid_before_utc == NOW - timedelta(hours=1)
@@ -105,7 +105,7 @@ def test_a_host(pki: Pki) -> None:
     found.verify_directly_issued_by(authority)
 
 
-def test_kbpg_itself_is_a_client_and_nothing_else(pki: Pki) -> None:
+def test_kbpgs_certificate_is_for_client_authentication_only(pki: Pki) -> None:
     found = parsed(pki.client.certificate)
     assert common_name(found.subject) == "kbpg"
     usage = found.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
@@ -128,7 +128,7 @@ def fresh(directory: Path) -> Pki:
     return Store(directory / "pki").complete(datetime.now(UTC))
 
 
-def test_a_handshake_with_every_name_goes_well(tmp_path: Path) -> None:
+def test_a_handshake_succeeds_with_every_name(tmp_path: Path) -> None:
     pki = fresh(tmp_path)
     for host, names in required_alt_names(inventory()).items():
         for name in names.as_strings():
@@ -149,7 +149,7 @@ def test_a_handshake_with_a_wrong_name_is_refused(host: str, name: str, tmp_path
     assert "mismatch" in refusal
 
 
-def test_a_handshake_with_another_authority_is_refused(tmp_path: Path) -> None:
+def test_a_handshake_with_another_ca_is_refused(tmp_path: Path) -> None:
     pki, other = fresh(tmp_path), fresh(tmp_path)
     refusal = handshake(pki.hosts["db-1"], other.ca, "db-1", tmp_path)
     assert refusal is not None

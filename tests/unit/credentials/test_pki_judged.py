@@ -1,4 +1,4 @@
-"""Certificates that users make and save in their own ways: one judgement, that of the cluster's programs."""
+"""User-supplied certificates in many forms: kbpg accepts exactly those that the cluster's services accept."""
 
 from __future__ import annotations
 
@@ -54,26 +54,26 @@ def informal(own: Own) -> Own:
     return own
 
 
-def test_an_authority_that_only_strict_programs_refuse_is_told_of(informal: Own) -> None:
-    assert informal.read().notes == (f"{informal.directory}/{NO_USAGE}: Python 3.13 and newer refuse it",)
+def test_a_ca_that_only_strict_clients_reject_gives_a_warning(informal: Own) -> None:
+    assert informal.read().notes == (f"{informal.directory}/{NO_USAGE}: Python 3.13 and newer reject it",)
     assert informal.read(dates=False).notes == ()
 
 
-def test_it_is_refused_where_patroni_would_refuse_it(informal: Own, tmp_path: Path) -> None:
+def test_a_ca_that_patronis_python_rejects_is_refused(informal: Own, tmp_path: Path) -> None:
     path = str(tmp_path / "inventory.yaml")
     strict = 'versions: {python: "3.13"}\ntls: {certificates: own}'
     with pytest.raises(CredentialsError) as caught:
         pki_for_inventory(inventory(strict, path=path), now=NOW)
     assert caught.value.message == (
-        f"{informal.directory}/{NO_USAGE}: Python 3.13, which Patroni runs on (versions.python), refuses it"
+        f"{informal.directory}/{NO_USAGE}: Python 3.13, which Patroni runs on (versions.python), rejects it"
     )
     assert pki_for_inventory(inventory(strict, path=path), now=NOW, early=False), (
         "a cluster that runs can be operated"
     )
 
 
-@pytest.mark.parametrize("shows", ["client", "anyone"])
-def test_kbpg_reaches_such_a_cluster_with_every_python(
+@pytest.mark.parametrize("shows", ["ssl_context_with_client_cert", "ssl_context_without_client_cert"])
+def test_kbpg_accepts_a_ca_without_key_usage_on_every_python(
     shows: str, informal: Own, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     make = ssl.create_default_context
@@ -98,7 +98,7 @@ def _strictly(server: ssl.SSLContext, client: ssl.SSLContext) -> None:
     handshake_in_memory(server, client)
 
 
-def test_what_kbpg_issues_passes_the_strictest(tmp_path: Path) -> None:
+def test_issued_certificates_pass_strict_verification(tmp_path: Path) -> None:
     pki = pki_for_inventory(inventory(path=str(tmp_path / "inventory.yaml")))
     for made in pki.hosts.values():
         assert verify_by_handshake(made, pki.client, pki.ca.decode()) == HandshakeResult()
@@ -119,12 +119,12 @@ def test_a_chain_that_openssl_refuses_is_refused(own: Own) -> None:
         .sign(own.root_key, SHA256())
     )
     own.put("ca.crt", certificate_pem(too_short))
-    assert "db-1.crt: programs refuse it: path length constraint exceeded" in own.problems()
+    assert "db-1.crt: rejected by OpenSSL: path length constraint exceeded" in own.problems()
 
 
-def test_an_authority_without_its_root_is_refused(own: Own) -> None:
+def test_an_intermediate_ca_without_its_root_is_refused(own: Own) -> None:
     own.put("ca.crt", certificate_pem(own.issuer))
-    assert own.problems()[0].startswith("db-1.crt: programs refuse it: unable to get issuer certificate")
+    assert own.problems()[0].startswith("db-1.crt: rejected by OpenSSL: unable to get issuer certificate")
 
 
 def signed(own: Own, key: rsa.RSAPrivateKey, issuer_key: ed25519.Ed25519PrivateKey | None = None) -> None:
@@ -149,21 +149,19 @@ def signed(own: Own, key: rsa.RSAPrivateKey, issuer_key: ed25519.Ed25519PrivateK
 
 def test_a_key_that_is_too_short_is_refused(own: Own) -> None:
     signed(own, rsa.generate_private_key(65537, 1024))  # noqa: S505 (that is the point)
-    assert own.problems() == ["db-1.crt: programs refuse it: ee key too small"]
+    assert own.problems() == ["db-1.crt: rejected by OpenSSL: ee key too small"]
 
 
 def test_a_signature_that_scram_cannot_bind_to_is_refused(own: Own) -> None:
     signed(own, rsa.generate_private_key(65537, 2048), ed25519.Ed25519PrivateKey.generate())
     assert (
-        "db-1.crt: is signed with a key of a kind that a login with SCRAM has no hash for"
+        "db-1.crt: is signed with an algorithm that SCRAM channel binding does not support"
         in own.problems()[0]
     )
 
 
 @pytest.mark.parametrize("missing", [x509.KeyUsage, x509.SubjectKeyIdentifier, x509.BasicConstraints, None])
-def test_what_strict_programs_miss_is_what_openssl_misses(
-    missing: type[x509.ExtensionType] | None, own: Own
-) -> None:
+def test_strictness_warnings_agree_with_openssl(missing: type[x509.ExtensionType] | None, own: Own) -> None:
     builder = x509.CertificateBuilder(
         own.root.issuer,
         own.root.subject,
@@ -195,7 +193,9 @@ PEM |= {
 
 
 @pytest.mark.parametrize("save", PEM.values(), ids=PEM)
-def test_certificates_and_keys_are_read_as_the_clean_files(save: Callable[[str], bytes], own: Own) -> None:
+def test_encoding_and_surrounding_text_do_not_change_what_is_read(
+    save: Callable[[str], bytes], own: Own
+) -> None:
     clean = own.read()
     for file in own.directory.iterdir():
         own.put(file.name, save(file.read_text()))
@@ -214,7 +214,7 @@ def usable(own: Own) -> Path:
     return found
 
 
-def test_a_clean_authority_is_used_where_it_is(own: Own) -> None:
+def test_a_clean_ca_file_is_used_in_place(own: Own) -> None:
     assert usable(own) == own.directory / "ca.crt"
     own.put("ca.crt", SAVED["windows"]((own.directory / "ca.crt").read_text()))
     assert usable(own) == own.directory / "ca.crt"
@@ -235,7 +235,7 @@ def first(own: Own, name: str) -> bytes:
     return certificate_pem(x509.load_pem_x509_certificate((own.directory / name).read_bytes()))
 
 
-def test_a_key_in_a_certificates_file_goes_nowhere(own: Own) -> None:
+def test_a_key_in_a_certificate_file_is_dropped(own: Own) -> None:
     clean = own.read()
     for name in ("ca", "db-1"):
         own.put(
@@ -259,12 +259,12 @@ def test_older_forms_of_keys_are_read(kind: str, own: Own) -> None:
 
 
 @pytest.mark.parametrize("form", [PrivateFormat.PKCS8, PrivateFormat.TraditionalOpenSSL])
-def test_an_encrypted_key_and_a_request_are_told_for_what_they_are(form: PrivateFormat, own: Own) -> None:
+def test_an_encrypted_key_and_a_signing_request_have_specific_errors(form: PrivateFormat, own: Own) -> None:
     key = load_pem_private_key((own.directory / "db-1.key").read_bytes(), None)
     own.put("db-1.key", key.private_bytes(Encoding.PEM, form, BestAvailableEncryption(b"secret")))
     request = x509.CertificateSigningRequestBuilder(own.root.subject).sign(new_key(), SHA256())
     own.put("db-2.crt", request.public_bytes(Encoding.PEM))
     assert own.problems() == [
-        "db-1.key: the key is encrypted, and there is nobody to ask: wanted one without a passphrase",
-        "db-2.crt: holds a request, which the authority has to sign first",
+        "db-1.key: the key is encrypted, and the services cannot prompt for a passphrase: use an unencrypted key",
+        "db-2.crt: contains a certificate signing request, which the CA must sign first",
     ]

@@ -1,4 +1,4 @@
-"""What stands on the disk: what is kept, what is issued anew, what is refused."""
+"""The certificate directory: which files are kept, reissued or refused."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def refused(place: Store, now: datetime = NOW, *, early: bool = True) -> str:
     return "\n".join(caught.value.lines())
 
 
-def test_nothing_is_there_at_first(tmp_path: Path) -> None:
+def test_a_missing_directory_needs_every_file_and_is_not_created_yet(tmp_path: Path) -> None:
     place = Store(tmp_path / "pki")
     pki = place.complete()
     assert pki.fresh == ALL
@@ -47,7 +47,7 @@ def test_nothing_is_there_at_first(tmp_path: Path) -> None:
     assert load(place.directory).missing_or_outdated_files(pki) == dict.fromkeys(ALL, "missing")
 
 
-def test_everything_is_its_owners_alone(kept: Store) -> None:
+def test_all_files_are_private_to_the_owner(kept: Store) -> None:
     assert stat.S_IMODE(kept.directory.stat().st_mode) == 0o700
     assert stat.S_IMODE(kept.directory.parent.stat().st_mode) == 0o700
     assert set(kept.files()) == ALL
@@ -55,7 +55,7 @@ def test_everything_is_its_owners_alone(kept: Store) -> None:
 
 
 @pytest.mark.parametrize("days", [0, 1, 365])
-def test_what_is_good_is_kept_byte_for_byte(kept: Store, days: int) -> None:
+def test_valid_files_are_kept_byte_for_byte(kept: Store, days: int) -> None:
     before = kept.files()
     pki = kept.run(NOW + days * DAY)
     assert pki.fresh == frozenset()
@@ -64,7 +64,7 @@ def test_what_is_good_is_kept_byte_for_byte(kept: Store, days: int) -> None:
 
 
 @pytest.mark.parametrize("later", [370 * DAY, 830 * DAY])
-def test_what_expires_soon_is_issued_anew_for_the_same_key(kept: Store, later: timedelta) -> None:
+def test_an_expiring_certificate_is_reissued_for_the_same_key(kept: Store, later: timedelta) -> None:
     before = kept.files()
     pki = kept.run(NOW + later)
     assert pki.fresh == LEAVES
@@ -73,33 +73,33 @@ def test_what_expires_soon_is_issued_anew_for_the_same_key(kept: Store, later: t
     assert kept.run(NOW + later).fresh == frozenset()
 
 
-def test_a_command_that_writes_nothing_down_issues_nothing_because_of_the_date(kept: Store) -> None:
+def test_a_command_that_saves_nothing_does_not_renew_expiring_certificates(kept: Store) -> None:
     for days in (367, 1000, 4000):
         assert kept.complete(NOW + days * DAY, early=False).fresh == frozenset()
 
 
-def test_renewal_makes_new_keys_and_keeps_the_authority(kept: Store) -> None:
+def test_renewal_generates_new_keys_and_keeps_the_ca(kept: Store) -> None:
     before = kept.files()
     pki = kept.run(renew=True)
     assert pki.fresh == LEAVES | KEYS == kept.changed(before)
     assert pki.ca == before["ca.crt"]
 
 
-def test_a_new_proxy_is_a_new_name_of_the_db_hosts(kept: Store) -> None:
+def test_a_new_proxy_reissues_the_certificates_of_the_db_hosts(kept: Store) -> None:
     before = kept.files()
     more = inventory(hosts=HOSTS + "  - {name: px-3, address: 192.0.2.13}\n")
     pki = kept.run(cluster=more)
     assert pki.fresh == {"db-1.crt", "db-2.crt", "db-3.crt", "px-3.crt", "px-3.key"} == kept.changed(before)
 
 
-def test_what_has_left_the_inventory_stays(kept: Store) -> None:
+def test_files_of_removed_hosts_are_kept(kept: Store) -> None:
     (kept.directory / "old.crt").write_text("whatever\n")
     before = kept.files()
     assert kept.run().fresh == frozenset()
     assert kept.files() == before
 
 
-def test_a_certificate_of_another_authority_is_replaced(kept: Store, tmp_path: Path) -> None:
+def test_a_certificate_from_another_ca_is_replaced(kept: Store, tmp_path: Path) -> None:
     other = Store(tmp_path / "other")
     other.run()
     for name in ("px-1.crt", "px-1.key"):
@@ -116,7 +116,7 @@ def test_a_certificate_of_another_authority_is_replaced(kept: Store, tmp_path: P
         (["ca.crt"], {"ca.crt"}),
     ],
 )
-def test_what_is_missing_is_issued(kept: Store, removed: list[str], fresh: set[str]) -> None:
+def test_missing_files_are_issued(kept: Store, removed: list[str], fresh: set[str]) -> None:
     for name in removed:
         (kept.directory / name).unlink()
     before = kept.files()
@@ -124,10 +124,10 @@ def test_what_is_missing_is_issued(kept: Store, removed: list[str], fresh: set[s
     assert kept.run().fresh == frozenset()
 
 
-def test_without_its_key_an_authority_is_lost(kept: Store) -> None:
+def test_a_ca_without_its_key_is_refused(kept: Store) -> None:
     (kept.directory / "ca.key").unlink()
     text = refused(kept)
-    assert f"{kept.directory}/ca.key: missing, though ca.crt is there" in text
+    assert f"{kept.directory}/ca.key: missing, although ca.crt exists" in text
     assert "backup" in text
 
 
@@ -135,61 +135,63 @@ def test_without_its_key_an_authority_is_lost(kept: Store) -> None:
 @pytest.mark.parametrize(
     "content", ["", "no PEM\n", "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"]
 )
-def test_what_is_no_pem_is_refused(kept: Store, name: str, content: str) -> None:
+def test_invalid_pem_is_refused(kept: Store, name: str, content: str) -> None:
     (kept.directory / name).write_text(content)
-    assert f"{kept.directory}/{name}: no " in refused(kept)
+    assert f"{kept.directory}/{name}: could not read a " in refused(kept)
 
 
 @pytest.mark.parametrize("name", ["ca", "db-1", "kbpg"])
-def test_a_key_of_somebody_else_is_refused(kept: Store, name: str) -> None:
+def test_a_mismatched_key_is_refused(kept: Store, name: str) -> None:
     (kept.directory / f"{name}.key").write_bytes((kept.directory / "px-1.key").read_bytes())
-    assert f"{kept.directory}/{name}.crt: does not belong to the key in {name}.key" in refused(kept)
+    assert f"{kept.directory}/{name}.crt: does not match the key in {name}.key" in refused(kept)
 
 
-def test_a_leaf_is_no_authority(kept: Store) -> None:
+def test_a_leaf_certificate_is_refused_as_the_ca(kept: Store) -> None:
     for suffix in ("crt", "key"):
         (kept.directory / f"ca.{suffix}").write_bytes((kept.directory / f"px-1.{suffix}").read_bytes())
-    assert f"{kept.directory}/ca.crt: is not the certificate of an authority" in refused(kept)
+    assert f"{kept.directory}/ca.crt: is not a self-signed CA certificate" in refused(kept)
 
 
-def test_an_authority_that_has_expired_is_refused(kept: Store) -> None:
+def test_an_expired_or_not_yet_valid_ca_is_refused(kept: Store) -> None:
     text = refused(kept, NOW + CA_LIFETIME)
     assert f"{kept.directory}/ca.crt: expired on 2036-" in text
     assert "docs/tls.md" in text
-    assert refused(kept, NOW - DAY).startswith(f"{kept.directory}/ca.crt: is valid from 2026-06-01 11:00 UTC")
+    assert refused(kept, NOW - DAY).startswith(
+        f"{kept.directory}/ca.crt: is not valid until 2026-06-01 11:00 UTC"
+    )
     (kept.directory / "db-1.crt").unlink()
     assert "expired" in refused(kept, NOW + CA_LIFETIME, early=False)
 
 
-def test_a_certificate_does_not_outlive_its_authority(kept: Store) -> None:
+def test_a_certificate_does_not_outlive_its_ca(kept: Store) -> None:
     later = NOW + CA_LIFETIME - 10 * DAY
     pki = kept.run(later)
     assert parsed(pki.hosts["db-1"].certificate).not_valid_after_utc == parsed(pki.ca).not_valid_after_utc
     assert kept.complete(later + DAY).fresh == frozenset()
 
 
-def test_all_problems_are_said_at_once(kept: Store) -> None:
+def test_all_problems_are_reported_at_once(kept: Store) -> None:
     (kept.directory / "db-1.crt").write_text("nonsense\n")
     (kept.directory / "px-2.key").write_text("nonsense\n")
     text = refused(kept)
-    assert f"{kept.directory}/db-1.crt: no certificate can be read" in text
-    assert f"{kept.directory}/px-2.key: no private key can be read" in text
+    assert f"{kept.directory}/db-1.crt: could not read a certificate" in text
+    assert f"{kept.directory}/px-2.key: could not read a private key" in text
 
 
 @pytest.mark.parametrize("name", ["db-1.key", "ca.key"])
 def test_a_key_that_others_may_read_is_refused(kept: Store, name: str) -> None:
     (kept.directory / name).chmod(0o640)
     text = refused(kept)
-    assert f"{kept.directory}/{name}: mode 0640: wanted 0600" in text
+    assert f"{kept.directory}/{name}: has mode 0640, expected 0600" in text
     assert "chmod" in text
 
 
 def test_a_directory_that_others_may_enter_is_refused(kept: Store) -> None:
     kept.directory.chmod(0o755)
-    assert f"{kept.directory}: mode 0755: wanted 0700" in refused(kept)
+    assert f"{kept.directory}: has mode 0755, expected 0700" in refused(kept)
 
 
-def test_who_only_looks_is_told_of_what_others_may_read(kept: Store) -> None:
+def test_lenient_loading_reports_exposed_keys(kept: Store) -> None:
     (kept.directory / "ca.key").chmod(0o640)
     (kept.directory / "ca.crt").chmod(0o644)
     kept.directory.chmod(0o755)
@@ -199,8 +201,8 @@ def test_who_only_looks_is_told_of_what_others_may_read(kept: Store) -> None:
     whole = complete_pki(stored, required_alt_names(inventory()), "kb", now=NOW)
     assert (whole.exposed, whole.fresh) == (stored.exposed, frozenset())
     assert load_all_refused(kept) == [
-        f"{kept.directory}: mode 0755: wanted 0700",
-        f"{kept.directory}/ca.key: mode 0640: wanted 0600",
+        f"{kept.directory}: has mode 0755, expected 0700",
+        f"{kept.directory}/ca.key: has mode 0640, expected 0600",
     ]
 
 
@@ -210,38 +212,38 @@ def load_all_refused(place: Store) -> list[str]:
     return caught.value.message.splitlines()
 
 
-def test_who_only_looks_is_refused_what_is_no_key(kept: Store) -> None:
+def test_lenient_loading_still_refuses_a_symbolic_link(kept: Store) -> None:
     (kept.directory / "ca.key").chmod(0o640)
     (kept.directory / "db-1.key").unlink()
     (kept.directory / "db-1.key").symlink_to(kept.directory / "ca.key")
     with pytest.raises(CredentialsError) as caught:
         load(kept.directory, lenient=True)
-    assert caught.value.message == f"{kept.directory}/db-1.key: a symbolic link: wanted a file"
+    assert caught.value.message == f"{kept.directory}/db-1.key: expected a file, found a symbolic link"
 
 
 def test_a_link_is_refused(kept: Store, tmp_path: Path) -> None:
     elsewhere = tmp_path / "elsewhere"
     (kept.directory / "db-1.key").rename(elsewhere)
     (kept.directory / "db-1.key").symlink_to(elsewhere)
-    assert f"{kept.directory}/db-1.key: a symbolic link: wanted a file" in refused(kept)
+    assert f"{kept.directory}/db-1.key: expected a file, found a symbolic link" in refused(kept)
     linked = Store(tmp_path / "linked")
     linked.directory.symlink_to(kept.directory)
-    assert f"{linked.directory}: a symbolic link: wanted a directory" in refused(linked)
+    assert f"{linked.directory}: expected a directory, found a symbolic link" in refused(linked)
 
 
-def test_what_is_no_file_is_refused(kept: Store) -> None:
+def test_a_directory_a_binary_file_and_an_oversized_file_are_refused(kept: Store) -> None:
     (kept.directory / "db-1.key").unlink()
     (kept.directory / "db-1.key").mkdir()
     (kept.directory / "db-2.crt").write_bytes(b"\x80\x81")
     (kept.directory / "db-3.crt").write_bytes(b"x" * (certificate_store.MAX_BYTES + 1))
     text = refused(kept)
-    assert f"{kept.directory}/db-1.key: not a file" in text
-    assert f"{kept.directory}/db-2.crt: not text" in text
-    assert f"{kept.directory}/db-3.crt: more than" in text
+    assert f"{kept.directory}/db-1.key: not a regular file" in text
+    assert f"{kept.directory}/db-2.crt: not a text file" in text
+    assert f"{kept.directory}/db-3.crt: too large for a PEM file (more than" in text
 
 
 @pytest.mark.parametrize("renew", [False, True])
-def test_whenever_it_is_killed_the_next_run_goes_on(
+def test_the_next_run_completes_after_a_kill_at_any_write(
     tmp_path: Path, renew: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real = certificate_store.replace_file
@@ -273,12 +275,12 @@ def test_whenever_it_is_killed_the_next_run_goes_on(
         assert set(place.files()) == ALL
 
 
-def test_another_kbpg_that_writes_is_told(kept: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_concurrent_writer_is_refused(kept: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     def busy(descriptor: int, operation: int) -> None:
         raise BlockingIOError
 
     monkeypatch.setattr("kbpg.local.fcntl.flock", busy)
-    with pytest.raises(CredentialsError, match="another kbpg is writing"):
+    with pytest.raises(CredentialsError, match="another kbpg process is writing"):
         write(kept.complete(renew=True), load(kept.directory))
 
 
@@ -293,7 +295,7 @@ def test_an_encrypted_key_is_refused(kept: Store) -> None:
     assert f"{kept.directory}/db-1.key: the key is encrypted" in refused(kept)
 
 
-def test_nothing_secret_is_shown(kept: Store) -> None:
+def test_the_repr_of_stored_files_has_no_secret(kept: Store) -> None:
     stored = load(kept.directory)
     assert "BEGIN" not in repr(stored)
     assert all(isinstance(text, Secret) for text in stored.files.values())

@@ -24,7 +24,7 @@ PASSWORD = Secret(BY_CASE["ascii"]["password"])
 
 
 @pytest.mark.parametrize("vector", VECTORS, ids=lambda vector: vector["case"])
-def test_postgresql_stored_the_same(vector: dict[str, str]) -> None:
+def test_verifier_equals_the_one_postgresql_stored(vector: dict[str, str]) -> None:
     password, stored = Secret(vector["password"]), vector["stored"]
     salt = base64.b64decode(stored.split("$")[1].partition(":")[2])
     assert make_verifier(password, salt=salt) == stored
@@ -58,7 +58,7 @@ def test_saslprep(password: str, prepared: str | None) -> None:
     assert saslprep(password) == prepared
 
 
-def test_equivalent_passwords_match_and_prohibited_ones_are_taken_as_they_are() -> None:
+def test_equivalent_passwords_match_and_prohibited_ones_are_not_normalized() -> None:
     assert verifier_matches(BY_CASE["full-width"]["stored"], Secret("fullwidth"))
     assert verifier_matches(BY_CASE["soft hyphen"]["stored"], Secret("softhyphen"))
     assert verifier_matches(BY_CASE["decomposed"]["stored"], Secret("überlänge"))
@@ -88,11 +88,11 @@ def test_equivalent_passwords_match_and_prohibited_ones_are_taken_as_they_are() 
         "SCRAM-SHA-256$4096:c2FsdA==$c2hvcnQ=:c2hvcnQ=",
     ],
 )
-def test_what_is_no_verifier_of_the_password_does_not_match(stored: str | None) -> None:
+def test_a_malformed_or_altered_verifier_does_not_match(stored: str | None) -> None:
     assert not verifier_matches(stored, PASSWORD)
 
 
-def test_both_keys_count() -> None:
+def test_stored_key_and_server_key_must_both_match() -> None:
     head, _, server_key = STORED.rpartition(":")
     before, _, _ = head.rpartition("$")
     other = make_verifier(Secret("another one"), salt=b"0123456789abcdef")
@@ -127,6 +127,6 @@ def test_bytes_that_are_not_utf8_are_hashed_as_they_are() -> None:
 
 
 @pytest.mark.parametrize(("salt", "iterations"), [(b"", 4096), (b"salt", 0), (b"salt", 10_000_001)])
-def test_senseless_parameters_are_refused(salt: bytes, iterations: int) -> None:
+def test_invalid_parameters_are_refused(salt: bytes, iterations: int) -> None:
     with pytest.raises(ValueError, match=r"salt is empty|iterations must be"):
         make_verifier(PASSWORD, salt=salt, iterations=iterations)

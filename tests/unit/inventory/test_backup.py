@@ -1,4 +1,4 @@
-"""The section `backup:`: what may stand in it, and what follows from it."""
+"""The `backup:` section: its valid keys and values, and what is derived from them."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_an_inventory_without_the_section_has_no_backups() -> None:
         assert inventory.repository_host is None
 
 
-def test_the_last_proxy_keeps_them_unless_another_is_named() -> None:
+def test_the_repository_host_defaults_to_the_last_proxy() -> None:
     for repository, name in (("type: host", "e"), ("type: host, host: d", "d")):
         host = made(repository).repository_host
         assert host
@@ -42,7 +42,7 @@ def test_the_last_proxy_keeps_them_unless_another_is_named() -> None:
     assert made("type: directory, path: /srv/backup").repository_host is None
 
 
-def test_each_type_is_taken_with_the_keys_it_needs() -> None:
+def test_each_repository_type_is_accepted_with_its_required_keys() -> None:
     needed = {
         "directory": "path: /srv/backup",
         "sftp": f"address: nas, path: /home/keeper/pg, user: keeper, key: id, fingerprint: '{FINGERPRINT}'",
@@ -56,9 +56,11 @@ def test_each_type_is_taken_with_the_keys_it_needs() -> None:
         assert backup.repositories[0].type == kind
 
 
-def test_one_key_of_a_server_with_ssh_is_looked_at() -> None:
+def test_an_sftp_repository_takes_only_one_fingerprint() -> None:
     keys = f"address: nas, path: /pg, user: keeper, key: id, fingerprint: ['{FINGERPRINT}', '{FINGERPRINT}']"
-    with pytest.raises(InventoryError, match="fingerprint: wanted one: that of the server's ECDSA key"):
+    with pytest.raises(
+        InventoryError, match="fingerprint: expected only one: that of the server's ECDSA key"
+    ):
         made(f"type: sftp, {keys}")
 
 
@@ -72,19 +74,19 @@ def test_one_key_of_a_server_with_ssh_is_looked_at() -> None:
         ("[14:00, 02:00, 2:00]", ("02:00", "14:00")),
     ],
 )
-def test_times_of_the_day_are_read_with_and_without_quotes(written: str, read: tuple[str, ...]) -> None:
+def test_times_of_day_are_read_with_and_without_quotes(written: str, read: tuple[str, ...]) -> None:
     assert at(written) == read
 
 
 @pytest.mark.parametrize(
     "written", ["24:00", "2", "750", "02:60", "2am", "02:00+01", "[]", "{a: 1}", "[[02:00]]"]
 )
-def test_what_is_no_time_of_the_day_is_refused(written: str) -> None:
-    with pytest.raises(InventoryError, match=r"backup\.at: wanted a time of the day in UTC"):
+def test_an_invalid_time_of_day_is_refused(written: str) -> None:
+    with pytest.raises(InventoryError, match=r"backup\.at: expected a time of day in UTC"):
         at(written)
 
 
-def test_spans_are_days_or_seconds() -> None:
-    backup = made("type: host", more="full_every: 1d\n  keep: 2592000\n  prove_every: 0").backup
+def test_intervals_are_days_or_seconds() -> None:
+    backup = made("type: host", more="full_every: 1d\n  keep: 2592000\n  restore_test_every: 0").backup
     assert backup
-    assert (backup.full_every, backup.keep, backup.prove_every) == (86400, 30 * 86400, 0)
+    assert (backup.full_every, backup.keep, backup.restore_test_every) == (86400, 30 * 86400, 0)

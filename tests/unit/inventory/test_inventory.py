@@ -1,4 +1,4 @@
-"""The inventory as others use it: values, defaults, merged SSH settings, paths."""
+"""The loaded inventory: values, defaults, merged SSH settings and paths."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_an_unknown_host_is_a_usage_error_with_a_suggestion() -> None:
     ]
 
 
-def test_nothing_of_it_can_be_changed() -> None:
+def test_the_inventory_is_immutable() -> None:
     inv = inventory()
     with pytest.raises(ValidationError):
         inv.cluster.name = "other"  # type: ignore[misc]
@@ -100,7 +100,7 @@ def test_check_intervals_are_milliseconds(written: str) -> None:
 
 
 @pytest.mark.parametrize("word", ["quorum", "strict", "off", '"off"'])
-def test_a_choice_may_be_a_word_that_others_read_as_a_boolean(word: str) -> None:
+def test_a_choice_may_be_a_yaml_1_1_boolean_word(word: str) -> None:
     inv = inventory(f"cluster: {{name: keybuzz, synchronous: {word}}}")
     assert inv.cluster.synchronous == word.strip('"')
 
@@ -123,7 +123,7 @@ def test_parameters_keep_their_type() -> None:
     assert type(given.postgresql.parameters["jit"]) is str
 
 
-def test_a_section_with_nothing_in_it_is_all_defaults() -> None:
+def test_an_empty_section_is_all_defaults() -> None:
     assert inventory("timers:\nssh:\nbuild: {images: }").model_dump() == inventory().model_dump()
 
 
@@ -145,7 +145,7 @@ def test_a_base_image_may_be_pinned_by_its_digest(tag: str) -> None:
     assert inventory(f'build: {{images: {{debian: "{pinned}"}}}}').images.debian == pinned
 
 
-def test_what_ssh_is_not_told_stays_open() -> None:
+def test_unset_ssh_settings_are_none() -> None:
     inv = inventory()
     ssh = inv.ssh_settings_for(inv.first_db)
     assert (ssh.host, ssh.port, ssh.user, ssh.key, ssh.jump, ssh.known_hosts) == (None,) * 6
@@ -204,7 +204,7 @@ proxies:
     }
 
 
-def test_paths_start_at_the_inventory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_paths_are_relative_to_the_inventory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "sub").mkdir()
     file = tmp_path / "sub" / "inv.yaml"
     file.write_text(f"cluster: {{name: keybuzz}}\nbuild: {{ca_bundle: ca.pem, wheels: /wheels}}\n{HOSTS}")
@@ -222,8 +222,12 @@ def test_paths_start_at_the_inventory(tmp_path: Path, monkeypatch: pytest.Monkey
 def test_a_missing_file_and_a_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     for given, said, hint in (
-        ("nowhere.yaml", "nowhere.yaml: no such file", "kbpg init writes one, -i PATH names another"),
-        (".", ".: is a directory", "name the inventory with -i PATH"),
+        (
+            "nowhere.yaml",
+            "nowhere.yaml: no such file",
+            "create one with kbpg init, or specify another with -i PATH",
+        ),
+        (".", ".: is a directory", "specify the inventory file with -i PATH"),
     ):
         with pytest.raises(InventoryError) as caught:
             load(given)
@@ -259,7 +263,7 @@ def test_an_unreadable_file(tmp_path: Path) -> None:
     assert done.stdout == f"{file}: cannot be read: permission denied"
 
 
-def test_a_file_without_end_is_not_read_to_its_end() -> None:
+def test_an_endless_file_is_refused_as_too_large() -> None:
     with pytest.raises(InventoryError, match="too large for an inventory"):
         load("/dev/zero")
 
@@ -320,59 +324,59 @@ def test_timers_at_their_bounds(timers: str, fine: bool) -> None:
         ),
     ],
 )
-def test_what_a_rule_must_not_refuse(text: str) -> None:
+def test_valid_settings_are_accepted(text: str) -> None:
     assert inventory(text).hosts
 
 
 @pytest.mark.parametrize(
     ("value", "why"),
     [
-        ("minimal", 'got "minimal": replicas could not follow'),
+        ("minimal", 'got "minimal": replication would not work'),
         ("hot_standby", 'got "hot_standby"'),  # an old word for replica, which PostgreSQL shows as replica
         ("LOGICAL", 'got "LOGICAL"'),  # so that it is written as PostgreSQL shows it
         ("2", "got 2"),
     ],
 )
-def test_replicas_and_patroni_need_a_level_of_wal(value: str, why: str) -> None:
+def test_wal_level_must_be_replica_or_logical(value: str, why: str) -> None:
     where = "inventory.yaml:2: postgresql.parameters.wal_level"
     found = problems(f"postgresql: {{parameters: {{wal_level: {value}}}}}")
-    assert found == [f"{where}: wanted replica or logical, {why}"]
+    assert found == [f"{where}: expected replica or logical, {why}"]
 
 
 @pytest.mark.parametrize(
     ("text", "found"),
     [
-        ("haproxy: {memory_limit: 639MB}", "wanted 640MB or more for max_connections (5000), got 639MB"),
+        ("haproxy: {memory_limit: 639MB}", "expected 640MB or more for max_connections (5000), got 639MB"),
         (
             "haproxy: {max_connections: 10, memory_limit: 1MB}",
-            "wanted 130MB or more for max_connections (10), got 1MB",
+            "expected 130MB or more for max_connections (10), got 1MB",
         ),
         (
             "pgbouncer: {memory_limit: 227MB}",
-            "wanted 228MB or more for max_client_connections (2000) and pools, got 227MB",
+            "expected 228MB or more for max_client_connections (2000) and pools, got 227MB",
         ),
         (
             "pgbouncer: {memory_limit: 228MB}\ndatabases: [{name: shop, pool_size: 100}]",
-            "wanted 241MB or more for max_client_connections (2000) and pools, got 228MB",
+            "expected 241MB or more for max_client_connections (2000) and pools, got 228MB",
         ),
     ],
 )
-def test_a_limit_of_memory_has_room_for_all_connections(text: str, found: str) -> None:
+def test_a_memory_limit_must_cover_all_connections(text: str, found: str) -> None:
     """64 MB for the program and 52 kB a connection, both twice, of HAProxy; 64 MB and 64 kB of PgBouncer."""
     where = f"inventory.yaml:2: {text.split(':')[0]}.memory_limit"
-    hint = "give more memory, accept fewer connections, or leave it out, which is enough; 0 is no limit"
+    hint = "raise the limit, allow fewer connections, or omit the key to have it computed; 0 means no limit"
     assert problems(text) == [f"{where}: {found}: {hint}"]
 
 
-def test_two_mistakes_in_one_section_are_both_named() -> None:
+def test_two_errors_in_one_section_are_both_reported() -> None:
     assert problems("ports: {stats: 80, replicas: 5432}") == [
-        "inventory.yaml:2: ports.replicas: 5432 is also ports.primary, both are on the proxies",
-        "inventory.yaml:2: ports.stats: wanted 1024 or more, got 80 "
+        "inventory.yaml:2: ports.replicas: 5432 is already used by ports.primary on the proxies",
+        "inventory.yaml:2: ports.stats: expected 1024 or more, got 80 "
         "(HAProxy's statistics and metrics, on the proxies)",
     ]
 
 
-def test_small_readers() -> None:
+def test_jump_host_version_and_size_helpers() -> None:
     assert split_jump_host("root@bastion:2222") == ("root", "bastion", 2222)
     assert split_jump_host("bastion") == (None, "bastion", None)
     assert split_jump_host("u@[2001:db8::1]:22") == ("u", "2001:db8::1", 22)

@@ -1,6 +1,6 @@
 """Every broken inventory under `broken/` gives exactly the text next to it, as a user would see it.
 
-Run it as a script to write the texts anew, and read the difference before committing it.
+Run it as a script to regenerate the expected texts, and review the diff before committing it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Edits of an inventory's text: the change, and nothing else; what cannot be edited is refused, not guessed."""
+"""Editing an inventory's text changes only the requested key; unsupported formatting is refused."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def changed(before: str, after: str) -> list[str]:
         (WORK_MEM, "64MB", ["-   #parameters: {}\n", "+   parameters:\n", "+     work_mem: 64MB\n"]),
     ],
 )
-def test_a_line_of_the_shipped_inventory_becomes_what_is_given(
+def test_setting_a_key_changes_only_its_line_in_the_shipped_inventory(
     path: tuple[str, ...], value: str, diff: list[str]
 ) -> None:
     text = SHIPPED.read_text(encoding="utf-8")
@@ -117,7 +117,7 @@ def test_a_block_keeps_its_indentation_its_comments_and_its_order(
         ),
     ],
 )
-def test_sections_that_are_missing_empty_or_in_brackets(text: str, edited: str) -> None:
+def test_a_key_is_set_in_a_missing_empty_or_flow_style_section(text: str, edited: str) -> None:
     assert set_value(text, WORK_MEM, "64MB") == edited
 
 
@@ -145,7 +145,7 @@ def test_sections_that_are_missing_empty_or_in_brackets(text: str, edited: str) 
         ("a\\b", '"a\\\\b"', "a\\b"),
     ],
 )
-def test_a_value_means_what_was_typed(value: str, scalar: str, meant: object) -> None:
+def test_a_value_is_read_back_as_typed(value: str, scalar: str, meant: object) -> None:
     assert to_yaml_scalar(value) == scalar
     root, _ = document.parse_yaml(set_value("a: {}\n", ("a", "b"), value).encode())
     node = root.find(("a", "b"))[1]
@@ -169,7 +169,7 @@ def test_a_value_means_what_was_typed(value: str, scalar: str, meant: object) ->
         ("x: 1\n", "x: 1\n"),
     ],
 )
-def test_a_key_is_taken_out(text: str, edited: str) -> None:
+def test_a_key_is_removed(text: str, edited: str) -> None:
     assert remove_key(text, WORK_MEM) == edited
 
 
@@ -182,20 +182,20 @@ def test_a_key_is_taken_out(text: str, edited: str) -> None:
         "postgresql:\n  parameters: {work_mem: {a: 1}}\n",
     ],
 )
-def test_what_cannot_be_edited_is_refused_with_what_to_do(text: str) -> None:
+def test_unsupported_formatting_is_refused_with_a_hint(text: str) -> None:
     with pytest.raises(UsageError) as caught:
         set_value(text, WORK_MEM, "64MB")
     assert "postgresql.parameters.work_mem" in caught.value.message
-    assert caught.value.hint == "give it the value 64MB by hand, then: kbpg apply-all"
+    assert caught.value.hint == "set it to 64MB by hand, then: kbpg apply-all"
 
 
-def test_a_value_over_several_lines_is_not_cut_in_two() -> None:
+def test_a_multiline_value_is_replaced_or_removed_entirely() -> None:
     text = "postgresql:\n  parameters:\n    work_mem: a\n      b\n    jit: off\n"
     assert remove_key(text, WORK_MEM) == "postgresql:\n  parameters:\n    jit: off\n"
     assert set_value(text, WORK_MEM, "1MB") == "postgresql:\n  parameters:\n    work_mem: 1MB\n    jit: off\n"
 
 
-def test_in_and_out_again_leaves_every_other_line() -> None:
+def test_setting_and_removing_a_key_keeps_every_other_line() -> None:
     text = SHIPPED.read_text(encoding="utf-8")
     again = remove_key(set_value(set_value(text, WORK_MEM, "64MB"), WORK_MEM, "1MB"), WORK_MEM)
     assert changed(text, again) == ["-   #parameters: {}\n"]
@@ -241,15 +241,17 @@ def test_a_list_of_the_shipped_inventory_gets_its_first_entries() -> None:
         ("{a: 1}", "{a: 1, roles: [{name: x}]}"),
     ],
 )
-def test_an_entry_comes_behind_the_others(before: str, after: str) -> None:
+def test_an_entry_is_appended_after_the_others(before: str, after: str) -> None:
     assert append_list_entry(before, "roles", {"name": "x"}) == after
 
 
-def test_words_that_mean_something_else_are_quoted() -> None:
+def test_yaml_boolean_words_are_quoted() -> None:
     assert append_list_entry("a: 1\n", "roles", {"name": "on"}).endswith('- {name: "on"}\n')
 
 
 @pytest.mark.parametrize("text", ["roles: 5\n", "roles: {a: 1}\n", "roles: [{name: y}  # comment\n  ]\n"])
-def test_what_is_no_list_that_can_be_edited_is_left_alone(text: str) -> None:
-    with pytest.raises(UsageError, match="not written in a way that kbpg can edit"):
+def test_appending_to_a_value_that_is_not_an_editable_list_is_refused(text: str) -> None:
+    with pytest.raises(
+        UsageError, match="kbpg cannot edit this key because of how the inventory is formatted"
+    ):
         append_list_entry(text, "roles", {"name": "x"})

@@ -1,4 +1,4 @@
-"""Whatever stands in the file: an inventory or an InventoryError, in bounded time, never a traceback."""
+"""Any file content gives an inventory or an InventoryError in bounded time, never a traceback."""
 
 from __future__ import annotations
 

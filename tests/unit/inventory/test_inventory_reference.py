@@ -1,4 +1,4 @@
-"""The shipped inventory, the reference and the schema say what the models say."""
+"""The shipped inventory, the reference and the JSON Schema match the models."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_the_shipped_inventory_is_the_topology_of_the_design() -> None:
     assert inv.credentials_path == ROOT / "credentials/postgres.env"
 
 
-def test_a_new_inventory_has_a_pgvector_without_known_faults_and_an_old_one_keeps_its_own() -> None:
+def test_a_new_inventory_has_a_pgvector_without_known_bugs_and_an_old_one_keeps_its_version() -> None:
     """An inventory that names no version belongs to a cluster that was made with 0.8.1."""
     shipped = load(SHIPPED).versions.pgvector
     assert not [what for _, fixed, what in PGVECTOR_BUGS if version_tuple(shipped) < version_tuple(fixed)]
@@ -125,7 +125,7 @@ def test_the_schema_shows_bounds_units_and_empty_sections() -> None:
 class Options:
     """What the global options leave in the context: here the inventory alone."""
 
-    inventory = SHIPPED
+    inventory_path = SHIPPED
     json = False
 
 

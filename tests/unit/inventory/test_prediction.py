@@ -1,4 +1,4 @@
-"""Predicted recovery times against what was measured by hand, and the promise about acknowledged commits."""
+"""Predicted recovery times, compared with measurements, and predicted data loss."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ DEFAULTS = {Fault.CRASH: (7.6,), Fault.POWER: (29.0,), Fault.NETWORK: (27.8,), F
 
 
 @pytest.mark.parametrize(("timers", "measured"), [("", QUICK), (SLOW, DEFAULTS)], ids=["20/2/5", "30/10/10"])
-def test_what_was_measured_lies_within_the_prediction(
+def test_measurements_lie_within_the_prediction(
     tmp_path: Path, timers: str, measured: dict[Fault, tuple[float, ...]]
 ) -> None:
     found = {recovery.fault: recovery for recovery in predict_recovery_times(inventory(tmp_path, timers))}
@@ -58,23 +58,23 @@ def test_what_was_measured_lies_within_the_prediction(
             )
 
 
-def test_a_power_cut_costs_the_ttl_and_what_follows(tmp_path: Path) -> None:
+def test_a_power_loss_costs_the_ttl_plus_election_promotion_and_routing(tmp_path: Path) -> None:
     power = predict_recovery_time(inventory(tmp_path), Fault.POWER)
     # ttl 20, loop_wait 2; election 1.3 to 1.7; promotion 0.2 to 1; HAProxy 500 ms + 250 ms, PgBouncer 0.6 s
     assert power.best_case_seconds == pytest.approx(18 + 1.3 + 0.2 + 0.25)
     assert power.worst_case_seconds == pytest.approx(20 + 1.7 + 1 + 0.5 + 0.25 + 0.6)
     assert power.best_case_seconds < power.typical_seconds < power.worst_case_seconds
     assert power.summary == f"{power.typical_seconds:.1f} s (19–25)"
-    assert power.formula.startswith("the lock expires 18–20 s + ")
+    assert power.formula.startswith("leader lock expiry 18–20 s + ")
 
 
-def test_the_shipped_inventory_has_a_dead_leader_replaced_in_twelve_seconds() -> None:
+def test_the_shipped_inventory_replaces_a_dead_primary_in_twelve_seconds() -> None:
     shipped = load(Path(__file__).parents[3] / "inventory.yaml")
     assert predict_recovery_time(shipped, Fault.POWER).typical_seconds <= 12.5
     assert predict_recovery_time(shipped, Fault.NETWORK).typical_seconds <= 12.5
 
 
-def test_a_lost_replica_stalls_commits_where_patroni_names_who_acknowledges_them(tmp_path: Path) -> None:
+def test_a_lost_replica_stalls_commits_only_with_a_named_synchronous_standby(tmp_path: Path) -> None:
     old = inventory(tmp_path, "versions: {patroni: '3.3.11'}\n")
     assert predict_recovery_time(old, Fault.REPLICA).worst_case_seconds == 20 + 2
     assert predict_recovery_time(inventory(tmp_path), Fault.REPLICA).worst_case_seconds < 2
@@ -90,7 +90,7 @@ def test_slower_health_checks_are_counted(tmp_path: Path) -> None:
         assert b.worst_case_seconds - a.worst_case_seconds == pytest.approx(3.0 + 2 * 1.0 - 0.75)
 
 
-def test_a_crashed_leader_may_first_start_again(tmp_path: Path) -> None:
+def test_a_crashed_primary_may_be_restarted_before_a_failover(tmp_path: Path) -> None:
     patient = inventory(tmp_path, "timers: {primary_start_timeout: 300}\n")
     crash = next(r for r in predict_recovery_times(patient) if r.fault is Fault.CRASH)
     assert crash.worst_case_seconds > 300
@@ -100,14 +100,14 @@ def test_a_crashed_leader_may_first_start_again(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("mode", "replicas", "lost", "words"),
     [
-        ("quorum", None, 0, "no acknowledged commit"),
-        ("quorum", 2, 0, "no acknowledged commit"),
-        ("quorum", 0, None, "not 0 now"),
+        ("quorum", None, 0, "no acknowledged commits"),
+        ("quorum", 2, 0, "no acknowledged commits"),
+        ("quorum", 0, None, "currently has no synchronous standby"),
         ("strict", 0, 0, "writes stop"),
-        ("off", 0, None, "up to 1048576 bytes of WAL and what is written in 20 s"),
+        ("off", 0, None, "up to 1048576 bytes of WAL plus 20 s of writes"),
     ],
 )
-def test_what_a_failover_may_lose(
+def test_predicted_data_loss_of_a_failover(
     tmp_path: Path, mode: str, replicas: int | None, lost: int | None, words: str
 ) -> None:
     loss = predict_data_loss(inventory(tmp_path, cluster=f"name: test, synchronous: '{mode}'"), replicas)
@@ -115,7 +115,7 @@ def test_what_a_failover_may_lose(
     assert words in loss.text
 
 
-def test_the_document_says_what_is_not_measured(tmp_path: Path) -> None:
+def test_json_has_null_for_an_unmeasured_time(tmp_path: Path) -> None:
     first = predict_recovery_times(inventory(tmp_path))[0]
     assert first.to_json()["measured_seconds"] is None
     assert first.to_json(2.2)["measured_seconds"] == 2.2

@@ -1,4 +1,4 @@
-"""Failover presets: they give defaults, keys that are given win, and the timers of each belong together."""
+"""Failover presets: they supply consistent defaults, which explicit keys override."""
 
 from __future__ import annotations
 
@@ -47,13 +47,13 @@ def test_clients_may_wait_longer_than_any_failover_takes(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", PRESETS)
-def test_the_old_leader_is_out_before_its_lock_expires(name: str) -> None:
+def test_the_old_primary_is_marked_down_before_its_lock_expires(name: str) -> None:
     h = inventory(f"failover: {name}").haproxy
     out = (h.check_interval + (h.check_fall - 1) * h.check_fast_interval) / 1000 + 2  # `timeout check 2s`
     assert out < inventory(f"failover: {name}").timers.ttl / 2
 
 
-def test_the_default_is_fast_and_fast_is_what_the_models_say() -> None:
+def test_the_default_preset_is_fast_and_matches_the_model_defaults() -> None:
     assert inventory() == inventory("failover: fast")
     for section, keys in PRESETS["fast"].items():
         model = section_model_of(Inventory.model_fields[section].annotation)
@@ -75,7 +75,7 @@ def test_a_preset_reaches_patroni_haproxy_and_pgbouncer() -> None:
 
 
 @pytest.mark.parametrize("name", PRESETS)
-def test_with_tls_a_node_that_says_no_is_out_as_soon_and_one_that_is_busy_later(name: str) -> None:
+def test_with_tls_a_failing_node_is_marked_down_as_fast_and_a_busy_one_later(name: str) -> None:
     found = inventory(f"failover: {name}")
     times = {}
     for mode in ("off", "require"):
@@ -88,7 +88,7 @@ def test_with_tls_a_node_that_says_no_is_out_as_soon_and_one_that_is_busy_later(
     assert times["require"][1] >= 2000
 
 
-def test_a_key_that_is_given_wins() -> None:
+def test_an_explicit_key_overrides_the_preset() -> None:
     found = inventory("failover: balanced\ntimers: {ttl: 40}\nhaproxy:\npgbouncer: {pool_size: 9}")
     assert (found.timers.ttl, found.timers.loop_wait) == (40, 5)
     assert found.haproxy.check_interval == 1000
@@ -98,24 +98,24 @@ def test_a_key_that_is_given_wins() -> None:
 @pytest.mark.parametrize(
     ("more", "words"),
     [
-        ("failover: quick", "inventory.yaml:1: failover: wanted instant, fast, balanced or tolerant"),
-        ("failover: [fast]", "inventory.yaml:1: failover: wanted instant, fast, balanced or tolerant"),
-        ("failover: balanced\ntimers: {ttl: 20}", "timers.ttl: Patroni wants"),
-        ("failover: tolerant\nhaproxy: {check_interval: 500}", "wanted no more than check_interval"),
-        ("failover: tolerant\ntimers: 5", "timers: wanted keys and values"),
+        ("failover: quick", "inventory.yaml:1: failover: expected instant, fast, balanced or tolerant"),
+        ("failover: [fast]", "inventory.yaml:1: failover: expected instant, fast, balanced or tolerant"),
+        ("failover: balanced\ntimers: {ttl: 20}", "timers.ttl: Patroni requires"),
+        ("failover: tolerant\nhaproxy: {check_interval: 500}", "expected no more than check_interval"),
+        ("failover: tolerant\ntimers: 5", "timers: expected keys and values"),
         (
             "failover: instant\nprepare: {max_clock_skew: 5}",
-            "max_clock_skew: wanted 4 or less with a ttl of 10 s",
+            "max_clock_skew: expected 4 or less with a ttl of 10 s",
         ),
     ],
 )
-def test_what_does_not_go_together_is_refused(more: str, words: str) -> None:
+def test_invalid_presets_and_conflicting_keys_are_refused(more: str, words: str) -> None:
     with pytest.raises(InventoryError) as caught:
         inventory(more)
     assert [problem for problem in caught.value.problems if words in problem], caught.value.problems
 
 
-def test_clocks_may_differ_as_before_where_patroni_takes_the_ttl_by_itself() -> None:
+def test_clock_skew_is_limited_only_with_a_short_ttl() -> None:
     assert inventory("failover: instant\nprepare: {max_clock_skew: 4}").timers.ttl == 10
     assert inventory("prepare: {max_clock_skew: 60}").prepare.max_clock_skew == 60
 

@@ -1,4 +1,4 @@
-"""A new inventory: hosts as people write them, judged by the inventory's rules, in the shipped file."""
+"""Creating an inventory: parsing host lists, validating the answers, and filling in the shipped template."""
 
 from __future__ import annotations
 
@@ -41,23 +41,23 @@ PROXIES = (NamedAddress("px1", "192.0.2.21"),)
         "db1 192.0.2.11, db2=192.0.2.12; db3: 192.0.2.13",
     ],
 )
-def test_hosts_are_understood_as_people_write_them(line: str) -> None:
+def test_host_lists_are_parsed_with_any_separator(line: str) -> None:
     assert parse_hosts(line, "db") == NAMED
 
 
-def test_addresses_alone_are_numbered_by_their_place() -> None:
+def test_addresses_without_names_are_numbered_by_position() -> None:
     found = parse_hosts("192.0.2.1, first=192.0.2.2 192.0.2.3", "db")
     assert [str(host) for host in found] == ["db-1=192.0.2.1", "first=192.0.2.2", "db-3=192.0.2.3"]
     assert parse_hosts("", "db") == ()
 
 
 @pytest.mark.parametrize("line", ["db1", "db1 db2=192.0.2.12", "db1=192.0.2.11 db1", "192.0.2.11 db1"])
-def test_a_name_without_an_address_is_named(line: str) -> None:
+def test_a_name_without_an_address_is_reported(line: str) -> None:
     with pytest.raises(UsageError, match="db1 has no address: write db1=ADDRESS"):
         parse_hosts(line, "db")
 
 
-def test_what_was_not_said_yet_is_no_problem() -> None:
+def test_incomplete_answers_are_valid() -> None:
     assert validate_answers(Answers()) == []
     assert validate_answers(Answers(db=NAMED)) == []
     assert validate_answers(Answers(proxies=PROXIES)) == []
@@ -67,9 +67,9 @@ def test_what_was_not_said_yet_is_no_problem() -> None:
 @pytest.mark.parametrize(
     ("answers", "said"),
     [
-        (Answers(db=NAMED[:2]), "db hosts: wanted at least three hosts, got 2"),
-        (Answers(db=(*NAMED, *PROXIES)), "db hosts: wanted an odd number of hosts, got 4"),
-        (Answers(db=NAMED, proxies=()), "proxies: wanted at least one host"),
+        (Answers(db=NAMED[:2]), "db hosts: expected at least three hosts, got 2"),
+        (Answers(db=(*NAMED, *PROXIES)), "db hosts: expected an odd number of hosts, got 4"),
+        (Answers(db=NAMED, proxies=()), "proxies: expected at least one host"),
         (
             Answers(db=NAMED, proxies=(NamedAddress("px1", "192.0.2.12"),)),
             'px1=192.0.2.12: "192.0.2.12" is also the address of db2=192.0.2.12',
@@ -80,24 +80,30 @@ def test_what_was_not_said_yet_is_no_problem() -> None:
         ),
         (
             Answers(proxies=(NamedAddress("px_1", "192.0.2.21"),)),
-            "px_1=192.0.2.21: wanted 1 to 63 lower-case",
+            "px_1=192.0.2.21: expected 1 to 63 lower-case",
         ),
         (Answers(proxies=(NamedAddress("ca", "192.0.2.21"),)), 'ca=192.0.2.21: "ca" is reserved'),
-        (Answers(proxies=(NamedAddress("px", "px.example.org"),)), "px=px.example.org: wanted an IP address"),
-        (Answers(proxies=(NamedAddress("px", "2001:db8::1"),)), "px=2001:db8::1: wanted an IPv4 address"),
-        (Answers(name="x: #"), "the cluster's name: wanted 1 to 40 lower-case letters"),
+        (
+            Answers(proxies=(NamedAddress("px", "px.example.org"),)),
+            "px=px.example.org: expected an IP address",
+        ),
+        (Answers(proxies=(NamedAddress("px", "2001:db8::1"),)), "px=2001:db8::1: expected an IPv4 address"),
+        (Answers(name="x: #"), "cluster name: expected 1 to 40 lower-case letters"),
         (
             Answers(name='"}, \\ \udcff😀'),
-            "the cluster's name: wanted 1 to 40 lower-case letters",
+            "cluster name: expected 1 to 40 lower-case letters",
         ),
-        (Answers(name="\x1b[31m"), "the cluster's name: wanted one line of printable text"),
-        (Answers(name=""), "the cluster's name: "),
-        (Answers(user="a b"), 'SSH user: wanted a login name, got "a b"'),
+        (Answers(name="\x1b[31m"), "cluster name: expected one line of printable text"),
+        (Answers(name=""), "cluster name: "),
+        (Answers(user="a b"), 'SSH user: expected a login name, got "a b"'),
         (Answers(db=NAMED, load_balancer="192.0.2.11"), 'load balancer: "192.0.2.11" is the address of db1'),
-        (Answers(load_balancer="localhost"), 'load balancer: "localhost" is each client itself'),
+        (
+            Answers(load_balancer="localhost"),
+            'load balancer: "localhost" cannot be used: give an address or name that clients can reach',
+        ),
     ],
 )
-def test_the_rules_of_the_inventory_judge(answers: Answers, said: str) -> None:
+def test_answers_are_validated_by_the_inventory_rules(answers: Answers, said: str) -> None:
     (problem,) = validate_answers(answers)
     assert problem.startswith(said)
     assert problem.isprintable()
@@ -138,9 +144,7 @@ def test_words_that_yaml_reads_as_something_else_stay_names() -> None:
         "proxies: [{name: c, address: 10.0.0.3}]  # c\ndb:\n- address: 10.0.0.1\n  name: a\n  ssh:\n    port: 2222\n",
     ],
 )
-def test_a_template_that_somebody_has_edited_serves_too(
-    hosts: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_edited_template_still_works(hosts: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """In a checkout the template is the inventory that people are used to edit in place."""
     file = tmp_path / "inventory.yaml"
     file.write_text(

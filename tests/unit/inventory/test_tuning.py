@@ -111,7 +111,7 @@ def megabytes(value: object) -> int:
         (1, ("256MB", "64MB", "256MB", "256MB")),
     ],
 )
-def test_wal_leaves_room_on_the_disk(disk: int | None, sizes: tuple[str, ...]) -> None:
+def test_wal_sizes_scale_with_the_disk(disk: int | None, sizes: tuple[str, ...]) -> None:
     found = postgres.compute_parameters(64 * GB, 4, DEFAULT, disk)
     names = ("max_wal_size", "min_wal_size", "wal_keep_size", "max_slot_wal_keep_size")
     assert tuple(found[name] for name in names) == sizes
@@ -154,7 +154,7 @@ def promised(inventory: Inventory) -> list[dict[str, dict[str, str]]]:
 @pytest.mark.parametrize("pool_size", [1, 50, 500])
 @pytest.mark.parametrize("superuser_access", [True, False])
 @pytest.mark.parametrize("more", [{}, {"databases": (OwnDatabase(name="shop", pool_size=7),)}])
-def test_all_pools_of_all_pgbouncers_fit_with_room_to_spare(
+def test_all_pgbouncer_pools_fit_into_max_connections_with_headroom(
     pool_size: int, superuser_access: bool, more: dict[str, Any]
 ) -> None:
     pools = {"pool_size": pool_size, "superuser_access": superuser_access}
@@ -171,7 +171,7 @@ def with_databases(count: int) -> Inventory:
     return DEFAULT.model_copy(update={"databases": tuple(OwnDatabase(name=f"shop{n}") for n in range(count))})
 
 
-def test_a_new_cluster_has_room_for_three_more_databases() -> None:
+def test_a_new_cluster_has_connections_for_three_more_databases() -> None:
     """Only a restart of PostgreSQL changes the value."""
     first = postgres.max_connections(DEFAULT)
     found = [
@@ -185,12 +185,12 @@ def test_a_new_cluster_has_room_for_three_more_databases() -> None:
     assert postgres.max_connections(with_databases(3), then) == then
 
 
-def test_a_cluster_from_before_there_was_room_keeps_what_it_has() -> None:
+def test_a_cluster_created_without_headroom_keeps_its_max_connections() -> None:
     found = postgres.compute_parameters(64 * GB, 4, DEFAULT, connections=330)
     assert found == postgres.compute_parameters(64 * GB, 4, DEFAULT) | {"max_connections": 330}
 
 
-def test_a_value_that_is_enough_stays() -> None:
+def test_a_sufficient_max_connections_is_kept() -> None:
     for count in (0, 5):
         inventory = with_databases(count)
         before = math.ceil(postgres.connections_needed(inventory) / 10) * 10
@@ -198,13 +198,13 @@ def test_a_value_that_is_enough_stays() -> None:
         assert postgres.max_connections(inventory, before - 10) == postgres.max_connections(inventory)
 
 
-def test_a_value_without_reason_does_not_stay() -> None:
+def test_an_excessive_or_overridden_max_connections_is_replaced() -> None:
     assert postgres.max_connections(DEFAULT, 5000) == postgres.max_connections(DEFAULT)
     assert postgres.max_connections(changed(postgresql={"max_connections": 77}), 330) == 77
 
 
 @pytest.mark.parametrize("superuser_access", [True, False])
-def test_the_limit_of_a_database_keeps_no_pool_of_it_from_being_full(superuser_access: bool) -> None:
+def test_max_db_connections_lets_every_pool_of_a_database_fill(superuser_access: bool) -> None:
     inventory = changed(pgbouncer={"superuser_access": superuser_access})
     superuser = postgres.SUPERUSER_CONNECTIONS if superuser_access else 0
     for databases in promised(inventory):
@@ -223,7 +223,7 @@ def test_the_clients_of_a_drill_have_a_server_connection_each() -> None:
     assert min(map(int, limits)) >= ClientMix().pooled
 
 
-def test_the_inventory_has_the_last_word() -> None:
+def test_the_inventory_overrides_computed_parameters() -> None:
     inventory = changed(
         postgresql={
             "max_connections": 77,
@@ -251,7 +251,7 @@ def test_the_inventory_has_the_last_word() -> None:
         ({"maintenance_work_mem": "1GB", "shared_buffers": "64GB"}, {"maintenance_work_mem": "64MB"}),
     ],
 )
-def test_what_cannot_be_had_becomes_the_nearest_that_can(
+def test_an_infeasible_value_is_adjusted_to_the_nearest_feasible_one(
     own: dict[str, Any], becomes: dict[str, str]
 ) -> None:
     """On a host with 8 GB."""
@@ -274,7 +274,7 @@ def test_what_cannot_be_had_becomes_the_nearest_that_can(
         ({"work_mem": "1GB", "hash_mem_multiplier": 8.0}, 64),
     ],
 )
-def test_shared_memory_has_room_for_what_the_settings_allow(own: dict[str, Any], size: int) -> None:
+def test_shared_memory_size_covers_the_memory_settings(own: dict[str, Any], size: int) -> None:
     """As much as before with the settings that kbpg computes: a change of it replaces the containers."""
     assert postgres.container_shm_size(changed(postgresql={"parameters": own})) == size * GB
 
@@ -282,7 +282,7 @@ def test_shared_memory_has_room_for_what_the_settings_allow(own: dict[str, Any],
 LOGGED = {"log_connections": "on", "log_disconnections": "on", "log_statement": "ddl"}
 
 
-def test_connections_and_changes_of_the_schema_are_logged_unless_the_inventory_says_no() -> None:
+def test_connections_and_ddl_are_logged_unless_disabled() -> None:
     found = postgres.compute_parameters(GB, 1, DEFAULT)
     assert {name: found[name] for name in LOGGED} == LOGGED
     off = {"log_connections": False, "log_disconnections": "off", "log_statement": "none"}
@@ -290,7 +290,7 @@ def test_connections_and_changes_of_the_schema_are_logged_unless_the_inventory_s
     assert {name: found[name] for name in LOGGED} == {**off, "log_connections": "off"}
 
 
-def test_the_log_holds_what_replicas_need_and_more_where_the_inventory_says_so() -> None:
+def test_wal_level_is_replica_unless_overridden() -> None:
     assert postgres.compute_parameters(GB, 1, DEFAULT)["wal_level"] == "replica"
     inventory = changed(postgresql={"parameters": {"wal_level": "logical"}})
     assert postgres.compute_parameters(GB, 1, inventory)["wal_level"] == "logical"
@@ -314,7 +314,7 @@ def test_parallel_index_builds_are_off_while_pgvector_overflows(pgvector: str, w
         ("3.3.11", "off", (False, False)),
     ],
 )
-def test_synchronous_mode_is_what_this_patroni_knows(
+def test_synchronous_mode_depends_on_the_patroni_version(
     patroni: str, synchronous: str, expected: tuple[str | bool, bool]
 ) -> None:
     inventory = changed(versions={"patroni": patroni}, cluster={"synchronous": synchronous})
@@ -323,19 +323,19 @@ def test_synchronous_mode_is_what_this_patroni_knows(
 
 
 @pytest.mark.parametrize(("nodes", "replicas"), [(3, 1), (5, 2), (7, 3)])
-def test_as_many_replicas_acknowledge_as_may_be_lost(nodes: int, replicas: int) -> None:
+def test_synchronous_node_count_equals_the_number_of_tolerated_failures(nodes: int, replicas: int) -> None:
     assert dynamic.synchronous_node_count(nodes) == replicas
 
 
-def test_the_dynamic_configuration_survives_the_way_through_json() -> None:
+def test_the_dynamic_configuration_survives_a_json_round_trip() -> None:
     found = dynamic.build_dynamic_config(DEFAULT, postgres.compute_parameters(8 * GB, 4, DEFAULT))
     assert json.loads(json.dumps(found)) == found
     assert found["failsafe_mode"] is False
     assert found["postgresql"]["use_pg_rewind"] is True
 
 
-def test_what_follows_from_the_hardware_is_known_by_name() -> None:
-    """While a host cannot be asked these stay as they are (`wanted_configuration`)."""
+def test_hardware_parameters_lists_all_that_depend_on_the_hardware() -> None:
+    """While a host cannot be asked these stay as they are (`desired_configuration`)."""
     safe = changed(versions={"pgvector": "0.8.2"})
     small = postgres.compute_parameters(GB, 1, safe, 5 * GB)
     large = postgres.compute_parameters(256 * GB, 64, safe, 5000 * GB)

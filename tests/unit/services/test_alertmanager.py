@@ -1,4 +1,4 @@
-"""alertmanager.yml: the user's words reach Alertmanager as they are, whatever the editor, and nobody else."""
+"""alertmanager.yml: the user's receivers are passed on unchanged in any encoding, and their secrets are masked."""
 
 from __future__ import annotations
 
@@ -45,13 +45,13 @@ def words(text: str) -> Any:
     return yaml.load(text, Loader=yaml.BaseLoader)  # noqa: S506 (makes nothing but text)
 
 
-def test_without_a_file_nobody_is_told(tmp_path: Path) -> None:
+def test_without_a_file_alerts_go_to_the_null_receiver(tmp_path: Path) -> None:
     found = words(made(tmp_path, None))
     assert found["receivers"] == [{"name": "nobody"}]
     assert found["route"]["receiver"] == "nobody"
 
 
-def test_each_word_is_as_it_was_written(tmp_path: Path) -> None:
+def test_scalars_are_passed_on_as_written(tmp_path: Path) -> None:
     text = made(tmp_path, FILE)
     given, found = words(FILE), words(text)
     assert {key: found[key] for key in ("receivers", "time_intervals")} == {
@@ -66,7 +66,7 @@ def test_each_word_is_as_it_was_written(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-32"])
-def test_it_is_read_as_editors_save_it(tmp_path: Path, encoding: str) -> None:
+def test_the_file_is_read_in_any_unicode_encoding(tmp_path: Path, encoding: str) -> None:
     assert made(tmp_path, FILE.replace("\n", "\r\n").encode(encoding)) == made(tmp_path, FILE)
 
 
@@ -75,7 +75,7 @@ def test_a_route_may_leave_out_its_receiver(tmp_path: Path) -> None:
     assert (found["route"]["receiver"], found["route"]["repeat_interval"]) == ("a", "1h")
 
 
-def test_own_inhibitions_stand_beside_kbpgs(tmp_path: Path) -> None:
+def test_user_inhibit_rules_are_appended_to_kbpgs(tmp_path: Path) -> None:
     own = "inhibit_rules: [{source_matchers: [a=b], target_matchers: [c=d]}]\n"
     before = words(made(tmp_path, None))["inhibit_rules"]
     after = words(made(tmp_path, f"receivers: [{{name: a}}]\n{own}"))["inhibit_rules"]
@@ -86,19 +86,22 @@ def test_own_inhibitions_stand_beside_kbpgs(tmp_path: Path) -> None:
     ("text", "said"),
     [
         ("", ":1: the file is empty"),
-        ("- name: a\n", ":1: wanted receivers:, with a list below it"),
-        ("route: {}\n", "receivers: wanted a list of them, each with a name"),
-        ("receivers: []\n", ":1: receivers: wanted a list of them, each with a name"),
-        ("receivers:\n  - webhook_configs: []\n", ":1: receivers: each wants a name"),
-        ("receivers: [{name: a}]\ntemplates: [x]\n", ':2: "templates" is not taken: wanted receivers, route'),
-        ("receivers: [{name: a}]\nroute: a\n", ":2: route: wanted keys and values"),
+        ("- name: a\n", ":1: expected receivers: followed by a list"),
+        ("route: {}\n", "receivers: expected a list of receivers, each with a name"),
+        ("receivers: []\n", ":1: receivers: expected a list of receivers, each with a name"),
+        ("receivers:\n  - webhook_configs: []\n", ":1: receivers: every receiver needs a name"),
+        (
+            "receivers: [{name: a}]\ntemplates: [x]\n",
+            ':2: "templates" is not supported: expected one of receivers, route',
+        ),
+        ("receivers: [{name: a}]\nroute: a\n", ":2: route: expected a mapping"),
         ("receivers: [{name: a}]\nreceivers: [{name: b}]\n", ":2: duplicate key, first given in line 1"),
-        ("receivers:\n\t- name: a\n", ":2: begins with a tab"),
-        (b"receivers: [{name: \xff}]\n", ":1: not UTF-8"),
-        (codecs.BOM_UTF16_LE + b"a", "begins as UTF-16 and goes on as something else"),
+        ("receivers:\n\t- name: a\n", ":2: line is indented with a tab"),
+        (b"receivers: [{name: \xff}]\n", ":1: invalid UTF-8"),
+        (codecs.BOM_UTF16_LE + b"a", "starts as UTF-16 but is not valid UTF-16"),
     ],
 )
-def test_what_is_no_file_of_receivers_is_refused_with_its_line(
+def test_an_invalid_receivers_file_is_refused_with_its_line(
     tmp_path: Path, text: str | bytes, said: str
 ) -> None:
     with pytest.raises(UsageError) as refused:
@@ -108,14 +111,14 @@ def test_what_is_no_file_of_receivers_is_refused_with_its_line(
     assert "monitoring.receivers" in str(refused.value.hint)
 
 
-def test_a_file_that_is_not_there_is_named(tmp_path: Path) -> None:
+def test_a_missing_receivers_file_is_reported(tmp_path: Path) -> None:
     inventory = f"monitoring: {{server: px-1, receivers: {tmp_path / 'none.yaml'}}}\n"
     with pytest.raises(UsageError, match=r"none\.yaml: no such file or directory"):
         render_alertmanager_config(context(inventory))
     assert parse(f"cluster: {{name: kb}}\n{inventory}{HOSTS}", "i.yaml").monitoring
 
 
-def test_a_refusal_is_shown_without_what_is_secret() -> None:
+def test_secrets_are_masked_in_alertmanagers_errors() -> None:
     content = b"""\
 receivers:
 - name: night

@@ -1,4 +1,4 @@
-"""What each driver is given, read back by its language, a shell or libpq. With the drivers: tests/lab/drivers."""
+"""Connection formats, read back by their language, a shell or libpq. tests/lab/drivers uses the real drivers."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def assert_libpq_reads(read: dict[str, str | int | None], to: Endpoint = BOTH) -
 
 
 @pytest.mark.parametrize("name", FORMATS)
-def test_a_password_is_three_stars_unless_it_is_shown(name: str) -> None:
+def test_a_password_is_masked_unless_requested(name: str) -> None:
     hidden = Endpoint(("192.0.2.11",), 6432, "shop", "shop", None, CA, pooled=True)
     text = written(name, hidden)
     assert "***" in text
@@ -61,7 +61,7 @@ def test_every_server_is_verified_unless_tls_is_off(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["node", "pq", "asyncpg", "go"])
-def test_urls_have_only_what_their_drivers_know(name: str) -> None:
+def test_urls_have_only_options_that_their_drivers_support(name: str) -> None:
     own = {"go": {"connect_timeout"}, "pq": {"binary_parameters"} if BOTH.pooled else set()}
     known = {"sslmode", "sslrootcert"} | own.get(name, set())
     user, password, database, options = url(written(name))
@@ -74,7 +74,7 @@ def test_urls_have_only_what_their_drivers_know(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", FORMATS)
-def test_where_one_address_is_named_it_is_said_that_the_other_is_not(name: str) -> None:
+def test_single_address_formats_have_a_warning(name: str) -> None:
     said, text = FORMATS[name].single_address_warning(BOTH), written(name)
     assert bool(said) == (name in ("node", "pq", "env", "docker"))
     assert said or "192.0.2.12" in text
@@ -132,7 +132,7 @@ def without_semicolon(name: str) -> tuple[str, list[str]]:
 
 
 @pytest.mark.parametrize("name", ["perl", "php"])
-def test_perl_and_php_read_what_was_meant(name: str) -> None:
+def test_perl_and_php_read_back_the_values(name: str) -> None:
     program, argv = without_semicolon(name)
     if not shutil.which(argv[0]):
         pytest.skip(f"needs {name}")
@@ -143,13 +143,13 @@ def test_perl_and_php_read_what_was_meant(name: str) -> None:
 
 
 @pytest.mark.parametrize(("name", "option"), [("php", "DISABLE_PREPARES => true"), ("perl", "prepare => 0")])
-def test_no_statement_is_ended_by_sql_behind_pgbouncer(name: str, option: str) -> None:
+def test_server_side_prepares_are_disabled_behind_pgbouncer(name: str, option: str) -> None:
     assert option in written(name)
     assert option not in written(name, LEADER)
 
 
 @pytest.mark.parametrize("name", ["perl", "php"])
-def test_a_semicolon_cannot_be_written_for_them(name: str) -> None:
+def test_a_semicolon_is_refused_for_perl_and_php(name: str) -> None:
     with pytest.raises(UsageError, match="end of an option"):
         written(name, Endpoint(("192.0.2.11",), 6432, "shop", "shop", ca_file="/a;b/ca.crt"))
 
@@ -174,13 +174,13 @@ def test_shells_read_the_env_file(shell: str, password: str) -> None:
     assert ("PGPASSWORD" in found) == (password not in (AWKWARD, "a\\b", "${HOME}"))
 
 
-def test_the_file_for_docker_has_values_as_they_are() -> None:
+def test_the_docker_env_file_has_unquoted_values() -> None:
     lines = dict(line.split("=", 1) for line in written("docker").splitlines())
     assert lines["PGPASSWORD"] == AWKWARD
     assert url(lines["DATABASE_URL"])[1] == AWKWARD
     assert lines["PGSSLROOTCERT"] == CA
 
 
-def test_the_variables_for_reads() -> None:
+def test_environment_variables_of_read_only_and_read_write_endpoints() -> None:
     assert "PGOPTIONS='-c default_transaction_read_only=on'" in written("env", READERS).splitlines()
     assert "PGTARGETSESSIONATTRS=read-write" in written("env", LEADER).splitlines()

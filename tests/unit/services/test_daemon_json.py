@@ -1,4 +1,4 @@
-"""Docker's daemon.json as people save it: one setting comes and goes, all else stays byte for byte."""
+"""Editing Docker's daemon.json: one setting is added or removed, and everything else is kept byte for byte."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def without(found: dict[str, object]) -> dict[str, object]:
 
 
 @pytest.mark.parametrize("content", TEXTS.values(), ids=TEXTS)
-def test_a_setting_comes_and_goes_and_all_else_stays(content: bytes) -> None:
+def test_adding_and_removing_a_setting_preserves_the_rest(content: bytes) -> None:
     on = update_setting(content, NAME, True)
     assert parse_settings(on) == {**parse_settings(content), NAME: True}
     assert update_setting(on, NAME, True) == on
@@ -48,7 +48,7 @@ def test_a_setting_comes_and_goes_and_all_else_stays(content: bytes) -> None:
         b'{\n"live-restore" : false\n}',
     ],
 )
-def test_a_setting_that_is_there_changes_its_value_alone(content: bytes) -> None:
+def test_an_existing_setting_changes_only_its_value(content: bytes) -> None:
     assert update_setting(content, NAME, True) == content.replace(b"false", b"true")
     gone = update_setting(content, NAME, None)
     assert json.loads(gone) == without(parse_settings(content))
@@ -57,20 +57,20 @@ def test_a_setting_that_is_there_changes_its_value_alone(content: bytes) -> None
 @pytest.mark.parametrize(
     ("content", "said"),
     [
-        (b'{\n  // keep containers\n  "icc": false\n}', "line 2: a comment, which JSON does not have"),
-        (b'# ours\n{"icc": false}', "line 1: a comment"),
-        (b'{\n  "icc": false, /* no */\n  "mtu": 1\n}', "line 2: a comment"),
+        (b'{\n  // keep containers\n  "icc": false\n}', "line 2: JSON does not allow comments"),
+        (b'# ours\n{"icc": false}', "line 1: JSON does not allow comments"),
+        (b'{\n  "icc": false, /* no */\n  "mtu": 1\n}', "line 2: JSON does not allow comments"),
         (
             b'{\n  "icc": false,\n}',
             "line 2, column 15" if sys.version_info >= (3, 13) else "line 3, column 1",
         ),
         (b'{"icc": false', "line 1, column 14"),
-        (b"[]", "it is no object"),
+        (b"[]", "not a JSON object"),
         (b"live-restore: true\n", "line 1, column 1"),
-        (b'{"labels": ["K\xf6ln"]}', "byte 15: it is no text in UTF-8"),
+        (b'{"labels": ["K\xf6ln"]}', "byte 15: invalid UTF-8"),
     ],
 )
-def test_what_docker_cannot_read_is_named(content: bytes, said: str) -> None:
+def test_an_invalid_file_is_reported(content: bytes, said: str) -> None:
     for read in (parse_settings, lambda text: update_setting(text, NAME, True)):
         with pytest.raises(UnreadableDaemonJson) as error:
             read(content)

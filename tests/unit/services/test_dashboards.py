@@ -1,4 +1,4 @@
-"""Grafana's dashboards are those of the panels."""
+"""The Grafana dashboard files match their definitions."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ def test_the_files_are_current() -> None:
     assert made == render_dashboards(), "python -m kbpg.monitoring.services.dashboards"
 
 
-def test_panels_stand_side_by_side_and_none_is_outside() -> None:
+def test_panels_do_not_overlap_or_leave_the_grid() -> None:
     for text in render_dashboards().values():
         taken = set[tuple[int, int]]()
         for panel in json.loads(text)["panels"]:
@@ -23,7 +23,7 @@ def test_panels_stand_side_by_side_and_none_is_outside() -> None:
             taken |= cells
 
 
-def test_only_variables_that_there_are_stand_in_expressions() -> None:
+def test_expressions_use_exactly_the_defined_variables() -> None:
     for text in render_dashboards().values():
         found = json.loads(text)
         names = {each["name"] for each in found["templating"]["list"]}

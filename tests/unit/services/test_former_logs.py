@@ -1,4 +1,4 @@
-"""Logs of containers that kbpg took away, kept and read by real shells; Docker is a script with files."""
+"""Saving and reading the logs of removed containers, with real shells and a fake Docker."""
 
 from __future__ import annotations
 
@@ -133,7 +133,7 @@ def thrice(world: World) -> World:
     return world
 
 
-def test_the_log_of_a_container_that_was_replaced_is_kept_for_root_alone(world: World) -> None:
+def test_the_log_of_a_replaced_container_is_saved_for_root_only(world: World) -> None:
     world.replace("patroni", "12:00 three")
     (file,) = world.logs.iterdir()
     assert file.stat().st_mode & 0o777 == 0o600
@@ -149,7 +149,7 @@ def test_lines_of_all_containers_come_once_and_in_order(thrice: World) -> None:
 
 
 @pytest.mark.parametrize("lines", range(8))
-def test_the_last_lines_reach_back_as_far_as_they_have_to(lines: int, thrice: World) -> None:
+def test_the_last_lines_span_as_many_containers_as_needed(lines: int, thrice: World) -> None:
     everything = ["one", "two", "three", "four", "five", "six"]
     assert thrice.shown(lines=lines) == everything[max(0, 6 - lines) :]
     assert thrice.shown(lines=lines, follow=True) == everything[max(0, 6 - lines) :]
@@ -160,7 +160,7 @@ def test_since_a_duration(thrice: World) -> None:
     assert thrice.shown(since=f"{minutes // 60}h{minutes % 60}m") == ["three", "four", "five", "six"]
 
 
-def test_a_long_line_is_whole_again(world: World) -> None:
+def test_a_long_line_is_reassembled(world: World) -> None:
     """Docker cuts it, and puts the time before each piece: a password would stand in two of them."""
     stamp = "2020-11-23T12:00:00.000000000Z "
     line = "x" * 16380 + "password" + "y" * 20000
@@ -170,7 +170,7 @@ def test_a_long_line_is_whole_again(world: World) -> None:
     assert world.shown(lines=2) == [line, "next"]
 
 
-def test_a_log_that_cannot_be_read_holds_up_nothing(world: World) -> None:
+def test_an_unreadable_log_does_not_block_the_replacement(world: World) -> None:
     (world.containers / "patroni/unreadable").touch()
     world.replace("patroni", "12:00 three")
     assert list(world.logs.iterdir()) == []
@@ -183,15 +183,13 @@ def test_a_container_that_cannot_be_renamed_is_removed(world: World) -> None:
     assert world.shown(lines=5) == ["three"]
 
 
-def test_where_the_disk_is_nearly_full_a_log_goes_with_its_container(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_no_log_is_saved_on_a_nearly_full_disk(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(saved_logs, "MIN_FREE_BYTES", 1 << 60)
     world.replace("patroni", "12:00 three")
     assert list(world.logs.iterdir()) == []
 
 
-def test_the_oldest_logs_go_first(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_oldest_logs_are_deleted_first(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     for hour in (12, 13, 14):
         world.replace("patroni", f"{hour}:00 more")
     size = max(file.stat().st_size for file in world.logs.iterdir())
@@ -202,7 +200,7 @@ def test_the_oldest_logs_go_first(world: World, monkeypatch: pytest.MonkeyPatch)
     assert world.shown(lines=9) == ["more", "more", "last"]
 
 
-def test_containers_whose_logs_are_not_packed_yet_are_removed_with_the_cluster(thrice: World) -> None:
+def test_containers_with_unsaved_logs_are_removed_with_the_cluster(thrice: World) -> None:
     remove_retired_containers(thrice.host)
     assert sorted(path.name for path in thrice.containers.iterdir()) == ["patroni", "patroni-exporter"]
     remove_retired_containers(thrice.host)

@@ -230,11 +230,11 @@ def read_dockerfiles(inventory: Inventory, found: dict[str, str]) -> None:
         assert {word for word, _ in lines} <= others
 
 
-def test_the_states_of_tls_are_these() -> None:
+def test_every_tls_state_is_covered() -> None:
     assert set(SPOKEN) == set(TRANSPORTS)
 
 
-@pytest.mark.parametrize("tls", TRANSPORTS, ids=lambda tls: tls.tag)
+@pytest.mark.parametrize("tls", TRANSPORTS, ids=lambda tls: tls.config_comment)
 def test_the_readers_read_the_files_of_an_ordinary_inventory(tls: TlsState) -> None:
     read_back(ordinary_inventory(), ordinary(tls), tls)
 
@@ -328,8 +328,8 @@ def read_passwords(made: Credentials, values: dict[str, str], tls: TlsState) -> 
     assert hostile.userlist(users) == {"pgbouncer_auth": values["PGBOUNCER_AUTH_PASS"]}
 
 
-@pytest.mark.parametrize("tls", TRANSPORTS, ids=lambda tls: tls.tag)
-def test_passwords_are_in_secret_files_alone(tls: TlsState) -> None:
+@pytest.mark.parametrize("tls", TRANSPORTS, ids=lambda tls: tls.config_comment)
+def test_passwords_are_only_in_secret_files(tls: TlsState) -> None:
     odd = {name: f"a'b\"c$d\\e%f{at}" for at, name in enumerate(PASSWORDS)}
     made = credentials(odd)
     assert made is not None
@@ -340,7 +340,7 @@ def test_passwords_are_in_secret_files_alone(tls: TlsState) -> None:
 
 @settings(max_examples=100)
 @given(hostile.anything)
-def test_a_name_in_sql_is_read_back_whatever_checks_it_before(name: str) -> None:
+def test_a_name_in_sql_is_read_back_without_prior_validation(name: str) -> None:
     cluster, pooler = SimpleNamespace(superuser=name), SimpleNamespace(superuser_access=True)
     inventory = SimpleNamespace(cluster=cluster, pgbouncer=pooler)
     text = render("sql/pgbouncer_auth.sql.j2", inventory=inventory)

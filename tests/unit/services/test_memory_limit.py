@@ -1,4 +1,4 @@
-"""Limits of memory: seen in what Docker shows, changed in a running container, and never by replacing it."""
+"""Memory limits are read from Docker and changed in the running container, without replacing it."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ def test_a_container_is_started_with_its_limit_and_without_swap(world: World) ->
     ]
 
 
-def test_a_container_of_before_gets_its_limit_while_it_runs() -> None:
+def test_a_container_without_a_limit_gets_one_while_running() -> None:
     world = World(PLAIN)
     before = world.found["Id"]
     assert world.plan(SPEC) == {"memory:app": (Impact.NONE, ("limit: none → 1GB",))}
@@ -131,7 +131,7 @@ def test_a_changed_limit_replaces_nothing(memory: int, asked: list[list[str]], w
     assert (world.shown, world.found["Id"]) == ((memory, memory), before)
 
 
-def test_a_limit_is_taken_away_while_it_runs(world: World) -> None:
+def test_a_limit_is_removed_while_running(world: World) -> None:
     """Docker has no word for that: a limit that no host reaches is shown as none."""
     assert world.plan(PLAIN) == {"memory:app": (Impact.NONE, ("limit: 1GB → none",))}
     assert world.apply(PLAIN) == [Status.OK, Status.CHANGED]
@@ -149,7 +149,7 @@ def test_a_limit_is_taken_away_while_it_runs(world: World) -> None:
         (0, 0, "limit: none → 1GB"),
     ],
 )
-def test_a_limit_that_was_changed_by_hand_is_seen_and_mended(
+def test_a_manually_changed_limit_is_detected_and_repaired(
     memory: int, swap: int, lines: str, world: World
 ) -> None:
     world.found["HostConfig"].update(Memory=memory, MemorySwap=swap)
@@ -158,13 +158,13 @@ def test_a_limit_that_was_changed_by_hand_is_seen_and_mended(
     assert world.shown == (GB, GB)
 
 
-def test_a_kernel_that_does_not_count_swap_makes_no_difference(world: World) -> None:
+def test_a_kernel_without_swap_accounting_causes_no_change(world: World) -> None:
     world.found["HostConfig"]["MemorySwap"] = -1
     assert world.plan(SPEC) == {}
 
 
 @pytest.mark.parametrize("memory", [0, 2 * GB])
-def test_a_kernel_that_keeps_no_limits_makes_a_remark_and_no_difference(memory: int, world: World) -> None:
+def test_a_kernel_without_memory_cgroup_gives_a_note_and_no_change(memory: int, world: World) -> None:
     """Docker drops the limit with a warning, and would again."""
     world.host.answers[MemoryCgroupFact] = lambda host, question: Output(0, "")
     world.found["HostConfig"].update(Memory=memory, MemorySwap=memory)
@@ -176,12 +176,12 @@ def test_a_kernel_that_keeps_no_limits_makes_a_remark_and_no_difference(memory: 
 
 
 @pytest.mark.parametrize("used", ["1.001GiB / 23.5GiB", "2TiB / 4TiB", "1025MiB / 2GiB"])
-def test_a_limit_below_what_is_used_is_refused_before_the_kernel_ends_the_program(used: str) -> None:
+def test_a_limit_below_current_usage_is_refused(used: str) -> None:
     world = World(PLAIN)
     world.used = used
     assert world.apply(SPEC) == [Status.OK, Status.FAILED]
     assert world.host.journal == [STATS]
-    assert "of memory, more than the limit it would get, 1GB" in world.error().message
+    assert "of memory, more than the new limit of 1GB" in world.error().message
     assert "app.memory_limit" in (world.error().hint or "")
     assert world.shown == (0, 0)
 
@@ -194,15 +194,15 @@ def test_a_limit_that_is_enough_is_not_refused(used: str) -> None:
 
 
 @pytest.mark.parametrize("said", ["-- / --", "", "much"])
-def test_without_a_word_of_what_is_used_nothing_is_changed(said: str) -> None:
+def test_nothing_is_changed_if_usage_is_unknown(said: str) -> None:
     world = World(PLAIN)
     world.used = said
     assert world.apply(SPEC) == [Status.OK, Status.FAILED]
-    assert world.error().message == f"px-1: Docker does not say how much memory app uses: {said}"
+    assert world.error().message == f"px-1: could not read the memory usage of app from Docker: {said}"
     assert world.shown == (0, 0)
 
 
-def test_a_container_that_does_not_stay_up_uses_nothing() -> None:
+def test_the_limit_of_an_exited_container_is_changed_without_a_usage_check() -> None:
     """And it may be the limit that it does not stay up with."""
     world = World(PLAIN)
     world.found["State"]["Status"] = "exited"
@@ -213,7 +213,7 @@ def test_a_container_that_does_not_stay_up_uses_nothing() -> None:
 
 
 @pytest.mark.parametrize("label", ["0" * 12, None], ids=["an older spec", "not kbpg's"])
-def test_of_a_container_that_will_be_replaced_nothing_is_said(label: str | None) -> None:
+def test_no_limit_change_is_planned_for_a_container_that_will_be_replaced(label: str | None) -> None:
     world = World(PLAIN)
     world.found["Config"]["Labels"].update({"kbpg.spec": label})
     assert list(world.plan(SPEC)) == ["container:app"]
@@ -259,7 +259,7 @@ def test_limits_as_text(memory: int, swap: int, text: str) -> None:
     ],
     ids=["v2", "v2 alone", "v2 without", "v2 with nothing", "v1", "v1 without", "empty", "no cgroups"],
 )
-def test_whether_the_kernel_keeps_limits_by_a_real_shell(
+def test_memory_cgroup_detection_in_a_real_shell(
     files: dict[str, str] | None, kept: bool, tmp_path: Path
 ) -> None:
     groups = tmp_path / "cgroup"

@@ -1,4 +1,4 @@
-"""Whatever a panel or an alarm asks for is there: recorded/metrics.txt has the names that a lab's programs gave."""
+"""Every metric that a panel or an alert uses exists. recorded/metrics.txt has the names exported in a lab."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_names_are_found_in_an_expression() -> None:
     assert names(text) == {"a_total", "e1", "f"}
 
 
-def test_every_metric_is_there() -> None:
+def test_every_queried_metric_exists() -> None:
     snapshot = World().snapshot()
     own = {metric.name for metric in metrics_from_diagnosis(run_checks(snapshot), snapshot, {}, finished=0)}
     known = {*RECORDED.read_text().split(), *own, "ALERTS"}  # the last one is Prometheus's own

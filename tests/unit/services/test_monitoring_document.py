@@ -1,4 +1,4 @@
-"""docs/monitoring.md says which alarms there are, and its examples are as good as they look."""
+"""docs/monitoring.md lists every alert, and its examples are valid."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ def example(first: str) -> str:
     return found[1]
 
 
-def test_every_alarm_is_in_the_table_with_its_severity() -> None:
+def test_every_alert_is_in_the_table_with_its_severity() -> None:
     told = re.findall(r"^\| `([A-Z]\w+)`(, critical)?", TEXT, re.MULTILINE)
     wanted = alert_rules(context("monitoring: {}\nbackup: {repositories: [{type: host}]}\n").inventory)
     assert sorted(told) == sorted((a.name, ", critical" * (a.severity == CRITICAL)) for a in wanted)
 
 
-def test_an_alertmanager_of_the_users_own_gets_the_same_inhibitions() -> None:
+def test_the_example_for_an_external_alertmanager_has_the_same_inhibit_rules() -> None:
     assert yaml.safe_load(example("inhibit_rules:"))["inhibit_rules"] == [dict(each) for each in INHIBITIONS]
 
 
-def test_the_example_of_receivers_is_taken(tmp_path: Path) -> None:
+def test_the_receivers_example_is_accepted(tmp_path: Path) -> None:
     (tmp_path / "receivers.yaml").write_text(example("receivers:"), encoding="utf-8")
     made = render_alertmanager_config(
         context(f"monitoring: {{server: px-1, receivers: {tmp_path / 'receivers.yaml'}}}\n")

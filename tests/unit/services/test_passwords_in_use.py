@@ -1,4 +1,4 @@
-"""A credentials file with the mission's four names is completed from what the hosts use."""
+"""A credentials file with only the four required variables is completed with the passwords that the hosts use."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def hosts(*answers: Output) -> dict[str, Any]:
     }
 
 
-def test_what_a_patroni_runs_with() -> None:
+def test_a_running_patronis_configuration_is_parsed() -> None:
     found = running()
     assert (found.scope, found.name) == ("keybuzz", "db-1")
     assert found.raft == Secret("raft-secret")
@@ -97,12 +97,12 @@ def test_what_a_patroni_runs_with() -> None:
     assert "secret" not in repr(found)
 
 
-def test_without_passwords() -> None:
+def test_a_configuration_without_passwords_is_parsed() -> None:
     found = running(raft=None, rest=[None, None], roles={"superuser": ["postgres", None]})
     assert (found.raft, found.rest, found.roles) == (None, None, {})
 
 
-def test_kbpgs_own_file() -> None:
+def test_kbpgs_secrets_file_is_parsed() -> None:
     text = (
         "file\n# Written by kbpg\nrestapi:\n  authentication: {username: kbpg, password: a-secret}\n"
         "raft: {password: b-secret}\npostgresql:\n  authentication:\n"
@@ -117,13 +117,15 @@ def test_kbpgs_own_file() -> None:
     }
 
 
-def test_nothing_there_and_nothing_to_read() -> None:
+def test_an_absent_patroni_is_none_and_an_unreadable_one_is_unknown() -> None:
     assert FACT.parse(Output(NOT_FOUND_STATUS, "")) is None
-    with pytest.raises(NotKnown, match="cannot be read: its container is exited"):
+    with pytest.raises(
+        NotKnown, match="could not read the running Patroni's configuration: its container is exited"
+    ):
         FACT.parse(Output(1, "", "its container is exited\n"))
 
 
-def test_passwords_of_other_users_are_not_taken() -> None:
+def test_passwords_of_other_users_are_not_adopted() -> None:
     roles = PROGRAM["roles"] | {"replication": ["repl", "x-secret"]}
     assert extract_patroni_passwords(running(roles=roles)) == {
         "RAFT_PASS": Secret("raft-secret"),
@@ -141,11 +143,11 @@ def test_passwords_of_other_users_are_not_taken() -> None:
         ("", None),
     ],
 )
-def test_poolers_password(text: str, password: str | None) -> None:
+def test_pgbouncers_password_is_read_only_if_plaintext(text: str, password: str | None) -> None:
     assert POOLER.parse(Output(0, text)) == (Secret(password) if password else None)
 
 
-def test_what_all_hosts_agree_on() -> None:
+def test_passwords_are_compared_across_hosts() -> None:
     a, b = Secret("a-secret"), Secret("b-secret")
     agreed, differing = compare_across_hosts(
         {"db-1": {"X": a, "Y": a}, "db-2": {"X": a, "Y": b}, "db-3": {"X": a}}
@@ -168,7 +170,7 @@ def test_the_file_is_completed_and_nothing_in_it_changes() -> None:
     assert Secret("rest-secret") in taken.seen
 
 
-def test_a_password_in_use_is_never_made_up() -> None:
+def test_a_password_in_use_is_never_regenerated() -> None:
     program = Output(0, json.dumps(PROGRAM))
     other = Output(0, json.dumps(PROGRAM | {"raft": "other-secret"}))
     silent = Output(1, "", "its container is exited")
@@ -178,10 +180,10 @@ def test_a_password_in_use_is_never_made_up() -> None:
             four(), read_passwords_from_hosts(inventory, hosts(program, other, silent, silent)), strict=True
         )
     assert raised.value.lines() == [
-        "credentials/postgres.env: RAFT_PASS: missing, and the hosts use different ones: db-1, db-2\n"
-        "credentials/postgres.env: RAFT_PASS: missing, and db-3 has one that cannot be read: what Patroni runs with "
-        "cannot be read: its container is exited",
-        "hint: put the passwords that are in use into the file by hand",
+        "credentials/postgres.env: RAFT_PASS: missing, and it differs between the hosts: db-1, db-2\n"
+        "credentials/postgres.env: RAFT_PASS: missing, and could not read the one in use on db-3: "
+        "could not read the running Patroni's configuration: its container is exited",
+        "hint: add the passwords that are in use to the file manually",
     ]
     # One that is told by the others is enough
     assert (
@@ -192,7 +194,7 @@ def test_a_password_in_use_is_never_made_up() -> None:
     )
 
 
-def test_the_key_of_backups_is_taken_from_the_hosts() -> None:
+def test_the_backup_key_is_adopted_from_the_hosts() -> None:
     """One that was made up would make all backups unreadable."""
     program = Output(0, json.dumps(PROGRAM))
     found = hosts(program, program, program, Output(0, ""))
@@ -203,6 +205,6 @@ def test_the_key_of_backups_is_taken_from_the_hosts() -> None:
     assert Secret("the-key") in taken.seen
 
 
-def test_a_look_does_without() -> None:
+def test_non_strict_adoption_tolerates_an_unreadable_host() -> None:
     taken = HostPasswords(unread={"db-1": "no answer"})
     assert "RAFT_PASS" in with_adopted_passwords(four(), taken, strict=False).missing_names

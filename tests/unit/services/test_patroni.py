@@ -1,4 +1,4 @@
-"""What Patroni says, parsed: bodies recorded from 3.3.11 and 4.1.5, and those it sends in trouble."""
+"""Parsing Patroni's responses: recordings from 3.3.11 and 4.1.5, and error responses."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def recorded(version: str) -> dict[str, Any]:
         ("4.1.5", "primary", "7711360892777254943", 3, {"db-slave-01": "quorum", "db-slave-02": "quorum"}),
     ],
 )
-def test_the_leader_of_both_versions(
+def test_the_primary_of_both_versions(
     version: str, role: str, identifier: str, timeline: int, sync: dict[str, str]
 ) -> None:
     status = NODE.parse(200, recorded(version)["leader"])
@@ -77,7 +77,7 @@ def test_the_configuration_of_both_versions(version: str, mode: object) -> None:
     assert found["postgresql"]["parameters"]["wal_level"] == "replica"
 
 
-def test_a_node_that_starts_answers_503_with_a_status() -> None:
+def test_a_starting_node_returns_503_with_a_status() -> None:
     """`get_postgresql_status` of patroni/api.py while PostgreSQL does not answer."""
     body = {"state": "starting", "role": "replica", "patroni": {"version": "4.1.5", "scope": "kb"}}
     assert NODE.parse(503, body) == NodeStatus(
@@ -87,7 +87,7 @@ def test_a_node_that_starts_answers_503_with_a_status() -> None:
 
 @pytest.mark.parametrize("role", ["primary", "master"])
 @pytest.mark.parametrize("state", ["starting", "stopped", "stopping", "crashed", "restarting"])
-def test_a_node_that_does_not_run_does_not_lead(role: str, state: str) -> None:
+def test_a_node_that_is_not_running_is_not_the_primary(role: str, state: str) -> None:
     assert not NODE.parse(503, {"state": state, "role": role}).is_primary
 
 
@@ -97,21 +97,21 @@ def test_pending_restart_and_pause() -> None:
     assert (status.pending_restart, status.paused) == (True, True)
 
 
-def test_a_lag_that_is_not_known() -> None:
+def test_an_unknown_lag_is_none() -> None:
     body = {"members": [{"name": "a", "role": "replica", "state": "stopped", "lag": "unknown"}]}
     assert CLUSTER.parse(200, body) == (Member("a", "replica", "stopped", "", 0, None, False),)
 
 
 @pytest.mark.parametrize("body", ["404 page not found", None, [], {}, {"members": []}])
-def test_what_is_no_status_is_unknown(body: object) -> None:
-    with pytest.raises(NotKnown, match="Patroni answered 404 without a status"):
+def test_a_response_without_a_node_status_is_unknown(body: object) -> None:
+    with pytest.raises(NotKnown, match="Patroni returned HTTP 404 without a node status"):
         NODE.parse(404, body)
 
 
 @pytest.mark.parametrize("fact", [CLUSTER, CONFIG])
 @pytest.mark.parametrize(("status", "body"), [(503, {}), (502, {"members": []}), (200, "text"), (200, [])])
-def test_what_is_no_answer_is_unknown(fact: Any, status: int, body: object) -> None:
-    with pytest.raises(NotKnown, match=f"Patroni answered {status} to {fact.path}"):
+def test_an_invalid_cluster_or_config_response_is_unknown(fact: Any, status: int, body: object) -> None:
+    with pytest.raises(NotKnown, match=f"Patroni returned HTTP {status} for {fact.path}"):
         fact.parse(status, body)
 
 
@@ -124,8 +124,8 @@ NAMES = ["state", "role", "timeline", "patroni", "replication", "pause", "member
 
 
 @given(body=st.dictionaries(st.sampled_from(NAMES), values, max_size=6), status=st.sampled_from([200, 503]))
-def test_no_shape_of_an_answer_is_more_than_unknown(body: dict[str, Any], status: int) -> None:
-    """Whatever a parser raises must be what gathering turns into "unexpected answer"."""
+def test_any_response_is_parsed_or_raises_an_expected_exception(body: dict[str, Any], status: int) -> None:
+    """Whatever a parser raises must be what gathering turns into "unexpected response"."""
     expected = (NotKnown, ArithmeticError, AttributeError, LookupError, TypeError, ValueError)
     for fact, kind in ((NODE, NodeStatus), (CLUSTER, tuple), (CONFIG, dict)):
         try:
@@ -145,21 +145,21 @@ def seen(**roles: tuple[str, str]) -> Facts:
     return Facts(knowledge, "a")
 
 
-def test_the_leader_is_who_says_so_of_itself() -> None:
+def test_the_primary_is_the_running_node_that_reports_that_role() -> None:
     facts = seen(a=("replica", "running"), b=("primary", "running"), c=("primary", "starting"))
     assert primary_from_facts(facts, NODE, ["a", "b", "c", "silent"]) == "b"
     assert primary_from_facts(seen(a=("master", "running")), NODE, ["a"]) == "a"
 
 
-def test_nobody_leads() -> None:
-    with pytest.raises(NotKnown, match="waits for a leader"):
+def test_no_primary_is_unknown() -> None:
+    with pytest.raises(NotKnown, match="there is no primary"):
         primary_from_facts(
             seen(a=("replica", "running"), b=("primary", "stopped")), NODE, ["a", "b", "silent"]
         )
 
 
-def test_two_leaders_are_no_leader() -> None:
-    with pytest.raises(NotKnown, match="a and b both say that they lead"):
+def test_two_primaries_are_unknown() -> None:
+    with pytest.raises(NotKnown, match="a and b both claim to be the primary"):
         primary_from_facts(seen(a=("primary", "running"), b=("master", "running")), NODE, ["a", "b"])
 
 

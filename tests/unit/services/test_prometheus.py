@@ -1,4 +1,4 @@
-"""prometheus.yml: everything that has metrics is scraped, the way the cluster speaks."""
+"""prometheus.yml: every exporter is scraped, with TLS if the cluster uses it."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_certificates_are_verified_where_there_is_tls() -> None:
         assert not {"scheme", "tls_config"} & set(job)
 
 
-def test_a_prometheus_of_the_users_own_keeps_its_own_alertmanager() -> None:
+def test_an_external_prometheus_keeps_its_own_alertmanager() -> None:
     assert "alerting" not in configuration()
     (alertmanager,) = configuration(alertmanager="127.0.0.1:9093")["alerting"]["alertmanagers"]
     assert alertmanager["static_configs"] == [{"targets": ["127.0.0.1:9093"]}]
@@ -69,18 +69,20 @@ def kept(job: str, metric: str) -> bool:
         ("patroni", "patroni_primary", True),
     ],
 )
-def test_metrics_that_nobody_needs_are_dropped(job: str, metric: str, stays: bool) -> None:
+def test_unused_metrics_are_dropped(job: str, metric: str, stays: bool) -> None:
     assert kept(job, metric) == stays
 
 
-def test_there_is_no_alarm_for_what_the_cluster_does_not_have() -> None:
+def test_disabled_features_have_no_alerts() -> None:
     of_backups = {"WalNotArchived", "BackupTooOld", "ProofTooOld"}
     everything = rules("backup: {repositories: [{type: host}]}\n")
     assert rules("") == everything - of_backups
-    assert rules("backup: {repositories: [{type: host}], prove_every: 0}\n") == everything - {"ProofTooOld"}
+    assert rules("backup: {repositories: [{type: host}], restore_test_every: 0}\n") == everything - {
+        "ProofTooOld"
+    }
 
 
-def test_where_no_commit_waits_for_a_replica_its_absence_is_no_alarm() -> None:
+def test_asynchronous_replication_has_no_sync_standby_alert() -> None:
     inventory = context().inventory
     cluster = inventory.cluster.model_copy(update={"synchronous": "off"})
     alone = inventory.model_copy(update={"cluster": cluster})

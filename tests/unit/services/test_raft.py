@@ -1,4 +1,4 @@
-"""Asking a Raft member: against recorded bytes of the real thing, and a member of our own that may be hostile.
+"""Querying a Raft member: recorded responses of real members, and a fake member that may be hostile.
 
 `recorded/raft-pysyncobj-0.3.17.json` holds what two real members sent, of three whose third was down, to a
 client whose key was 32 times "k".
@@ -157,7 +157,7 @@ def figures(status: RaftStatus) -> tuple[object, ...]:
 
 
 @pytest.mark.parametrize("who", ["leader", "follower"])
-def test_a_real_member_is_understood(who: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_recorded_response_is_parsed(who: str, monkeypatch: pytest.MonkeyPatch) -> None:
     recorded = RECORDED["members"][who]
     monkeypatch.setattr(raft, "os", SimpleNamespace(urandom=lambda count: b"k" * count))
     keys, status = [base64.b64decode(frame) for frame in recorded["frames"]]
@@ -177,14 +177,14 @@ def test_a_real_member_is_understood(who: str, monkeypatch: pytest.MonkeyPatch) 
     assert heard == [b"k" * 32, ["status"]]
 
 
-def test_a_status_is_read_whole() -> None:
+def test_every_status_field_is_parsed() -> None:
     status = ask(answering(STATUS))
     assert figures(status) == ("192.0.2.1:7000", True, 7, 1234, 99)
     assert status.partners == {"192.0.2.2:7000": True, "192.0.2.3:7000": False}
 
 
 @pytest.mark.usefixtures("clock")
-def test_a_partner_that_is_away_for_a_moment_is_not_away(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_briefly_disconnected_partner_counts_as_connected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(raft, "RECONNECT_GRACE", HANG_TIMEOUT)
     back = {**STATUS, "raft_term": 8, "partner_node_status_server_192.0.2.3:7000": 2}
     status = ask(answering(STATUS), answering(STATUS), answering(back))
@@ -192,14 +192,14 @@ def test_a_partner_that_is_away_for_a_moment_is_not_away(monkeypatch: pytest.Mon
 
 
 @pytest.mark.usefixtures("clock")
-def test_a_partner_that_stays_away_is_away(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_partner_that_stays_disconnected_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(raft, "RECONNECT_GRACE", 0.15)
     monkeypatch.setattr(raft, "POLL_INTERVAL", 0.2)
     assert ask(answering(STATUS), answering(STATUS)).partners["192.0.2.3:7000"] is False
 
 
 @pytest.mark.usefixtures("clock")
-def test_who_only_shows_what_is_says_how_long_that_takes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_caller_can_shorten_the_reconnect_grace(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(raft, "RECONNECT_GRACE", HANG_TIMEOUT)
     monkeypatch.setattr(raft, "POLL_INTERVAL", 0.2)
     assert ask(answering(STATUS), answering(STATUS), settling=0.15).partners["192.0.2.3:7000"] is False
@@ -210,7 +210,7 @@ def test_a_member_may_know_no_leader() -> None:
     assert (status.leader, status.has_quorum) == (None, False)
 
 
-def test_an_answer_may_come_in_pieces() -> None:
+def test_a_fragmented_response_is_read() -> None:
     def dribbling(line: Line) -> None:
         line.greet()
         line.receive()
@@ -221,7 +221,7 @@ def test_an_answer_may_come_in_pieces() -> None:
     assert ask(dribbling).term == 7
 
 
-def test_every_conversation_has_a_key_of_its_own() -> None:
+def test_every_connection_has_its_own_key() -> None:
     keys: list[bytes] = []
 
     def behaviour(line: Line) -> None:
@@ -245,18 +245,18 @@ def test_a_member_with_another_password_closes_the_connection() -> None:
 
     said = refusal(closing, "wrong")
     assert said in (
-        "Raft on port 7000: closed the connection: another password?",
+        "Raft on port 7000 closed the connection; it may use another password",
         "Raft on port 7000: [Errno 104] Connection reset by peer",
     )
 
 
-def test_an_answer_with_another_password_is_told() -> None:
+def test_a_response_with_another_password_is_reported() -> None:
     def other(line: Line) -> None:
         line.receive()
         line.password = "another"
         line.send((b"", line.key))
 
-    assert refusal(other) == "Raft on port 7000 speaks with another password"
+    assert refusal(other) == "Raft on port 7000 uses another password"
 
 
 def test_a_port_where_nothing_listens() -> None:
@@ -276,11 +276,11 @@ class Impatient(socket.socket):
 @dataclass
 class ImpatientHost(FakeHost):
     def open_tcp(self, port: int, *, address: str | None = None, timeout: float = 5.0) -> socket.socket:
-        stream = super().dial(port, address=address, timeout=timeout)
+        stream = super().open_tcp(port, address=address, timeout=timeout)
         return Impatient(fileno=stream.detach())
 
 
-def test_silence_ends() -> None:
+def test_an_unresponsive_member_times_out() -> None:
     done = threading.Event()
 
     def silent(line: Line) -> None:
@@ -294,26 +294,26 @@ def test_silence_ends() -> None:
 
 
 @pytest.mark.parametrize("after", [0, 3, 4, 40])
-def test_a_connection_that_ends_early(after: int) -> None:
+def test_a_connection_closed_early_is_reported(after: int) -> None:
     def cut(line: Line) -> None:
         line.receive()
         data = CIPHERS[PASSWORD].encrypt(zlib.compress(pickle.dumps((b"", line.key), 2)))
         line.stream.sendall((struct.pack("i", len(data)) + data)[:after])
 
-    assert refusal(cut) == "Raft on port 7000: closed the connection: another password?"
+    assert refusal(cut) == "Raft on port 7000 closed the connection; it may use another password"
 
 
 # --- hostile answers ---------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("length", [raft.MAX_MESSAGE + 1, 2**31 - 1, 0, -1, -(2**31)])
-def test_a_message_of_no_sensible_length_is_not_waited_for(length: int) -> None:
+def test_an_invalid_message_length_is_refused_immediately(length: int) -> None:
     def oversized(line: Line) -> None:
         line.receive()
         line.stream.sendall(struct.pack("i", length))
         assert line.stream.recv(1) == b""  # the asker has hung up
 
-    assert refusal(oversized) == "Raft on port 7000 speaks with another password"
+    assert refusal(oversized) == "Raft on port 7000 uses another password"
 
 
 class Running:
@@ -338,7 +338,7 @@ def test_a_pickle_that_would_run_a_command_does_not(where: str, tmp_path: Path) 
             return
         answering(evil if where == "status" else {**STATUS, "leader": evil})(line)
 
-    assert refusal(hostile) == "Raft on port 7000 speaks with another password"
+    assert refusal(hostile) == "Raft on port 7000 uses another password"
     assert not proof.exists()
     # The same bytes do run for a reader that is less careful: the test would notice
     pickle.loads(pickle.dumps(evil))  # noqa: S301
@@ -356,42 +356,42 @@ GLOBALS = [
 
 
 @pytest.mark.parametrize("opcodes", GLOBALS)
-def test_no_name_but_the_two_is_looked_up(opcodes: bytes) -> None:
+def test_unpickling_allows_only_the_two_known_globals(opcodes: bytes) -> None:
     def hostile(line: Line) -> None:
         line.receive()
         line.send_packed(zlib.compress(opcodes))
 
-    assert refusal(hostile) == "Raft on port 7000 speaks with another password"
+    assert refusal(hostile) == "Raft on port 7000 uses another password"
 
 
-def test_an_answer_to_somebody_else_is_refused() -> None:
+def test_a_response_for_another_connection_is_refused() -> None:
     def other(line: Line) -> None:
         line.receive()
         line.send((b"x" * 32, line.key))
 
-    assert refusal(other) == "Raft on port 7000 speaks with another password"
+    assert refusal(other) == "Raft on port 7000 uses another password"
 
 
-def test_a_message_that_grows_beyond_all_measure_is_refused() -> None:
+def test_a_decompression_bomb_is_refused() -> None:
     def bomb(line: Line) -> None:
         line.receive()
         line.send_packed(zlib.compress(b"\0" * (64 * raft.MAX_MESSAGE), 9))
 
-    assert refusal(bomb) == "Raft on port 7000 speaks with another password"
+    assert refusal(bomb) == "Raft on port 7000 uses another password"
 
 
 @pytest.mark.parametrize(
     ("answer", "why"),
     [
-        ("FAIL status", "Raft answered str where its status was asked"),
-        (None, "Raft answered NoneType where its status was asked"),
-        ({}, "unexpected answer (KeyError: 'has_quorum')"),
-        ({**STATUS, "raft_term": "x"}, "unexpected answer (ValueError: "),
-        ({**STATUS, "raft_term": None}, "unexpected answer (TypeError: "),
-        (dict([(1, 2), *STATUS.items()]), "unexpected answer (AttributeError: "),
+        ("FAIL status", "Raft returned str instead of its status"),
+        (None, "Raft returned NoneType instead of its status"),
+        ({}, "unexpected response (KeyError: 'has_quorum')"),
+        ({**STATUS, "raft_term": "x"}, "unexpected response (ValueError: "),
+        ({**STATUS, "raft_term": None}, "unexpected response (TypeError: "),
+        (dict([(1, 2), *STATUS.items()]), "unexpected response (AttributeError: "),
     ],
 )
-def test_an_answer_that_is_no_status_is_unknown(answer: object, why: str) -> None:
+def test_a_response_that_is_not_a_status_is_unknown(answer: object, why: str) -> None:
     assert refusal(answering(answer)).startswith(why)
 
 
@@ -399,9 +399,9 @@ def test_an_answer_that_is_no_status_is_unknown(answer: object, why: str) -> Non
     "answer",
     [{}, {**STATUS, "raft_term": "x"}, {**STATUS, "raft_term": None}, dict([(1, 2), *STATUS.items()])],
 )
-def test_who_asks_a_member_alone_is_told_the_same(answer: object) -> None:
+def test_a_direct_query_also_reports_an_unexpected_response(answer: object) -> None:
     """Not all who ask do so through `gather`, which takes whatever an answer raises for an unknown one."""
-    with member(answering(answer)) as host, pytest.raises(NotKnown, match="unexpected answer"):
+    with member(answering(answer)) as host, pytest.raises(NotKnown, match="unexpected response"):
         raft.fetch_raft_status(host, PORT, Secret(PASSWORD))
 
 
@@ -416,19 +416,19 @@ UNREADABLE = {
 
 
 @pytest.mark.parametrize("error", UNREADABLE)
-def test_a_message_that_cannot_be_read_is_no_other_password(error: str) -> None:
+def test_an_undecodable_message_is_not_a_password_mismatch(error: str) -> None:
     def odd(line: Line) -> None:
         line.receive()
         line.send_packed(zlib.compress(UNREADABLE[error]))
 
-    with member(odd) as host, pytest.raises(NotKnown, match="unexpected answer") as caught:
+    with member(odd) as host, pytest.raises(NotKnown, match="unexpected response") as caught:
         raft.fetch_raft_status(host, PORT, Secret(PASSWORD))
     assert not isinstance(caught.value, raft.RaftPasswordMismatch)
     assert error.split()[0].rstrip(":") in caught.value.reason
 
 
 @pytest.mark.parametrize("packed", [b"", b"not compressed", zlib.compress(b""), zlib.compress(b"\x80")])
-def test_bytes_that_are_no_message_are_unknown(packed: bytes) -> None:
+def test_garbled_bytes_are_unknown(packed: bytes) -> None:
     def garbled(line: Line) -> None:
         line.receive()
         line.send_packed(packed)
@@ -436,7 +436,7 @@ def test_bytes_that_are_no_message_are_unknown(packed: bytes) -> None:
     assert refusal(garbled).startswith("Raft on port 7000")
 
 
-def test_the_password_is_in_no_reason_and_no_representation() -> None:
+def test_the_password_is_in_no_error_or_repr() -> None:
     fact = RaftFact(PORT, Secret(PASSWORD))
     assert PASSWORD not in repr(fact) + fact.key
     assert PASSWORD not in refusal(lambda line: line.receive())

@@ -1,4 +1,4 @@
-"""Filters give back what went in; secrets go where they may, and nowhere else."""
+"""Template filters preserve their input, and secrets are rendered only into secret files."""
 
 from __future__ import annotations
 
@@ -86,14 +86,14 @@ def test_dockerfile_words_keep_variables_and_quotes_literal() -> None:
 @pytest.mark.parametrize("quote", [render.pgbouncer_ini, render.userlist, render.haproxy, render.dockerfile])
 @pytest.mark.parametrize("bad", ["a\nb", "a\rb", "a\0b"])
 def test_a_line_break_is_refused_where_it_would_start_a_setting(quote: object, bad: str) -> None:
-    with pytest.raises(ValueError, match="cannot hold") as caught:
+    with pytest.raises(ValueError, match="contains a character that is not allowed in") as caught:
         quote(bad)  # type: ignore[operator]
     assert bad not in str(caught.value)
 
 
 def test_a_nul_is_refused_in_sql() -> None:
     for quote in (render.sql_literal, render.sql_identifier):
-        with pytest.raises(ValueError, match="SQL cannot hold"):
+        with pytest.raises(ValueError, match="contains a character that is not allowed in SQL"):
             quote("a\0b")
 
 
@@ -109,7 +109,7 @@ def test_a_nul_is_refused_in_sql() -> None:
         render.dockerfile,
     ],
 )
-def test_a_secret_never_becomes_stars_in_a_file(quote: object) -> None:
+def test_a_secret_is_never_rendered_as_its_mask(quote: object) -> None:
     with pytest.raises(TypeError, match="reveal"):
         quote(Secret("hush"))  # type: ignore[operator]
 
@@ -126,11 +126,11 @@ def test_reveal_works_in_the_templates_of_secret_files_only() -> None:
     rendered = render.render("pgbouncer/userlist.txt.j2", credentials=credentials)
     assert rendered == '"pgbouncer_auth" "a""b"\n'
     outside = SimpleNamespace(name="patroni/patroni.yml.j2")
-    with pytest.raises(TypeError, match=r"patroni\.yml\.j2 is no template of a secret file"):
+    with pytest.raises(TypeError, match=r"patroni\.yml\.j2 is not allowed to reveal secrets"):
         render.reveal(outside, Secret("hush"))  # type: ignore[arg-type]
 
 
-def test_only_templates_of_secret_files_ask_for_secrets() -> None:
+def test_only_templates_of_secret_files_use_secrets() -> None:
     templates = render.templates_directory()
     asking = {
         str(path.relative_to(templates))

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import re
 import shutil
+import socket
 import subprocess
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
@@ -116,7 +119,7 @@ def test_without_tls_nothing_is_verified(credentials: Credentials) -> None:
 
 
 @pytest.mark.parametrize("address", ["2001:db8::1", "2001:db8:1:2:3:4:5:6"])
-def test_an_ipv6_address_stands_in_brackets(address: str, credentials: Credentials) -> None:
+def test_an_ipv6_address_is_bracketed(address: str, credentials: Credentials) -> None:
     text = uri(inventory(f', load_balancer: "{address}"'), credentials, UriKind.POOLED)
     assert text == f"postgresql://kb_app:***@[{address}]:6432/keybuzz?{VERIFIED}&{PATIENT}"
     assert conninfo_to_dict(text)["host"] == address
@@ -140,7 +143,7 @@ def test_superuser(credentials: Credentials) -> None:
     st.text(st.characters(codec="utf-8", exclude_characters="\0"), min_size=1, max_size=30),
     st.sampled_from(UriKind),
 )
-def test_libpq_reads_back_what_was_meant(password: str, kind: UriKind) -> None:
+def test_libpq_reads_back_the_values(password: str, kind: UriKind) -> None:
     secrets = replace(generate("kb_admin", "kb_app"), app_password=Secret(password))
     text = uri(inventory(), secrets, kind, show_password=True)
     assert text.isascii()
@@ -152,7 +155,7 @@ def test_libpq_reads_back_what_was_meant(password: str, kind: UriKind) -> None:
     assert read["host"] == "192.0.2.11,192.0.2.12"
 
 
-def test_a_single_proxy_is_given_up_as_soon_as_two_are(credentials: Credentials) -> None:
+def test_a_single_proxy_has_the_same_timeouts_as_two(credentials: Credentials) -> None:
     both = inventory()
     one = both.model_copy(update={"proxies": both.proxies[:1]})
     read = conninfo_to_dict(uri(one, credentials, UriKind.POOLED))
@@ -165,15 +168,24 @@ def test_names_are_encoded_too(user: str) -> None:
     assert conninfo_to_dict(text)["user"] == user
 
 
+@pytest.fixture
+def closed_port() -> Iterator[int]:
+    """A loopback port that refuses connections: it is bound, so no other process has it, but not listening."""
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        yield reserved.getsockname()[1]
+
+
 @pytest.mark.skipif(not shutil.which("psql"), reason="needs PostgreSQL (postgresql)")
 @pytest.mark.parametrize("kind", UriKind)
-def test_the_machines_own_psql_accepts_the_options(kind: UriKind) -> None:
-    """Nothing listens on these ports of the loopback: libpq has parsed the URI when it says so."""
+def test_the_machines_own_psql_accepts_the_options(kind: UriKind, closed_port: int) -> None:
+    """A refused connection shows that libpq has parsed the URI."""
     secrets = replace(generate("kb_admin", "kb_app"), app_password=Secret(TRICKY))
     text = uri(
         inventory(ports="primary: 1025, replicas: 1026, pgbouncer: 1027"), secrets, kind, show_password=True
     )
-    local = text.replace("192.0.2.11", "127.0.0.1").replace("192.0.2.12", "127.0.0.1")
+    local = re.sub(r"192\.0\.2\.1[12]:102[567]", f"127.0.0.1:{closed_port}", text)
+    assert "192.0.2." not in local
     done = subprocess.run(
         ["psql", local, "-c", "select 1"], capture_output=True, text=True, timeout=HANG_TIMEOUT
     )

@@ -1,6 +1,6 @@
-"""The program that receives WAL (templates/backup/stream.py).
+"""The WAL receiver (templates/backup/stream.py).
 
-That it receives, and that a restore has what it received, is shown on lab hosts: tests/lab/test_backup.py.
+tests/lab/test_backup.py tests streaming, and restoring streamed WAL, on lab hosts.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ def left(directory: Path) -> list[str]:
     return sorted(each.name for each in directory.rglob("*") if each.is_file())
 
 
-def test_what_is_archived_goes_and_the_newest_stays(
+def test_archived_segments_are_removed_except_the_newest(
     stream: ModuleType, received: Path, tmp_path: Path
 ) -> None:
     for name in (segment(1), segment(2), segment(3)):
@@ -75,7 +75,7 @@ def test_what_is_archived_goes_and_the_newest_stays(
     assert left(received) == [segment(2), segment(3)]
 
 
-def test_what_a_failover_left_goes_with_the_archive_or_with_time(
+def test_failover_leftovers_are_removed_when_archived_or_old(
     stream: ModuleType, received: Path, tmp_path: Path
 ) -> None:
     """The new leader archives the segment in which the timeline ended as .partial; what came after it, nobody."""
@@ -90,7 +90,7 @@ def test_what_a_failover_left_goes_with_the_archive_or_with_time(
     assert left(received) == [f"{segment(6)}.partial", f"{segment(4, 2)}.partial"]
 
 
-def test_there_is_room_until_the_archive_lacks_too_much(
+def test_unarchived_wal_counts_against_the_space_limit(
     stream: ModuleType, received: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(stream, "MOST", 1000)
@@ -110,13 +110,11 @@ def test_there_is_room_until_the_archive_lacks_too_much(
         ("terminating connection due to administrator command", False),
     ],
 )
-def test_the_receiver_begins_anew_only_where_it_cannot_go_on(
-    stream: ModuleType, said: str, anew: bool
-) -> None:
+def test_the_receiver_starts_over_only_if_it_cannot_resume(stream: ModuleType, said: str, anew: bool) -> None:
     assert bool(stream.LOST.search(said)) is anew
 
 
-def test_the_newest_moment_that_survives() -> None:
+def test_the_latest_recoverable_time() -> None:
     assert DataLossWindow(40.0, 0.5).recoverable_until(NOON) == NOON - timedelta(seconds=0.5)
     assert DataLossWindow(40.0, None).recoverable_until(NOON) == NOON - timedelta(seconds=40)
     assert DataLossWindow(None, None).recoverable_until(NOON) is None

@@ -1,6 +1,6 @@
-"""The watchdog beside Patroni (templates/patroni/watchdog.py): a process that writes as Patroni does; simulated time.
+"""Patroni's watchdog (templates/patroni/watchdog.py), with a process that imitates Patroni and simulated time.
 
-That it ends a leader that stands still, and nobody else, is shown on lab hosts: tests/lab/test_watchdog.py.
+tests/lab/test_watchdog.py shows on lab hosts that it kills a hung primary and nothing else.
 """
 
 from __future__ import annotations
@@ -121,7 +121,7 @@ def device(tmp_path: Path, patroni: Writer, monkeypatch: pytest.MonkeyPatch) -> 
     return watchdog.Device(patroni.process.pid, tmp_path / "device")
 
 
-def test_a_patroni_that_does_not_lead_has_the_file_not_open(device: Any, patroni: Writer) -> None:
+def test_only_a_primarys_patroni_has_the_device_open(device: Any, patroni: Writer) -> None:
     assert device.written() is None
     patroni("open", "Ctimeout=20")
     assert device.written() == 11
@@ -141,13 +141,13 @@ def test_every_renewal_is_seen_and_the_file_stays_small(device: Any, patroni: Wr
         assert (tmp_path / "device").stat().st_size == 0
 
 
-def test_who_else_writes_to_the_file_is_not_patroni(device: Any, tmp_path: Path) -> None:
+def test_writes_by_other_processes_are_ignored(device: Any, tmp_path: Path) -> None:
     with (tmp_path / "device").open("w") as other:
         print("1", file=other, flush=True)
         assert device.written() is None
 
 
-def test_patroni_is_told_of_the_file_that_is_watched() -> None:
+def test_patroni_is_configured_with_the_watched_device() -> None:
     """And its driver must exist: the image's build imports it (templates/patroni/Dockerfile.j2)."""
     text = (Path(__file__).parents[2] / "golden/default/patroni/db-master-01/patroni.yml").read_text()
     settings = yaml.safe_load(text)["watchdog"]
@@ -217,7 +217,7 @@ def accepted() -> Iterator[tuple[int, int, int]]:
 
 
 @pytest.mark.parametrize("timers", sorted(set(accepted())))
-def test_a_leader_that_is_well_is_never_killed_and_a_silent_one_before_its_lock_expires(
+def test_a_healthy_primary_is_never_killed_and_a_hung_one_is_before_its_lock_expires(
     timers: tuple[int, int, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ttl, loop_wait, retry = timers
@@ -230,7 +230,7 @@ def test_a_leader_that_is_well_is_never_killed_and_a_silent_one_before_its_lock_
 
 
 @pytest.mark.parametrize("preset", PRESETS)
-def test_a_renewal_that_took_long_is_allowed_for(preset: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_timeout_allows_for_a_slow_renewal(preset: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The lock expires `ttl` after the renewal began, and that took up to `retry_timeout`."""
     timers = PRESETS[preset]["timers"]
     leader = Leader(monkeypatch, timers["ttl"], timers["loop_wait"], timers["retry_timeout"])
@@ -240,7 +240,7 @@ def test_a_renewal_that_took_long_is_allowed_for(preset: str, monkeypatch: pytes
 
 @pytest.mark.parametrize("seconds", [2, 4, 6, 8, 45])
 @pytest.mark.parametrize("timers", [(10, 1, 3), (10, 1, 4), (20, 2, 5)])
-def test_a_host_that_stood_still_is_no_silence_of_patroni(
+def test_a_frozen_host_does_not_count_as_a_hung_patroni(
     timers: tuple[int, int, int], seconds: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It has until Patroni would have given up by itself; then a Patroni that really hangs is killed."""
@@ -254,7 +254,7 @@ def test_a_host_that_stood_still_is_no_silence_of_patroni(
     assert leader.wait(timers[0])
 
 
-def test_a_host_that_stutters_does_not_keep_a_dead_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repeated_host_freezes_do_not_keep_a_hung_primary_alive(monkeypatch: pytest.MonkeyPatch) -> None:
     leader = Leader(monkeypatch, 20, 2, 5)
     began = leader.now
     while not (leader.freeze(1.5) or leader.wait(0.5)):
@@ -262,7 +262,7 @@ def test_a_host_that_stutters_does_not_keep_a_dead_leader(monkeypatch: pytest.Mo
     assert leader.now - began >= 14
 
 
-def test_a_patroni_that_has_given_its_lock_up_or_is_paused_is_left_alone(
+def test_a_patroni_that_released_its_lock_or_is_paused_is_not_killed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     leader = Leader(monkeypatch, 20, 2, 5)
@@ -274,7 +274,7 @@ def test_a_patroni_that_has_given_its_lock_up_or_is_paused_is_left_alone(
     assert leader.wait(2)
 
 
-def test_changed_timers_hold_from_the_next_renewal(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_changed_timers_apply_from_the_next_renewal(monkeypatch: pytest.MonkeyPatch) -> None:
     leader = Leader(monkeypatch, 20, 2, 5)
     leader.timers_now = watchdog.Timers(60, 10, 20)
     leader.renew()
@@ -285,7 +285,7 @@ def test_changed_timers_hold_from_the_next_renewal(monkeypatch: pytest.MonkeyPat
     assert leader.wait(15)
 
 
-def test_the_timers_are_read_from_what_patroni_keeps(tmp_path: Path) -> None:
+def test_timers_are_read_from_patronis_cached_configuration(tmp_path: Path) -> None:
     cache, file = watchdog.Cache(tmp_path), tmp_path / "patroni.dynamic.json"
     assert cache.timers() == watchdog.Timers(30, 10, 10)
     file.write_text('{"ttl": 20, "retry_timeout": 5, "loop_wait": 2, "postgresql": {}}')
@@ -315,7 +315,7 @@ def test_the_process_is_killed(tmp_path: Path, patroni: Writer, monkeypatch: pyt
             patroni("1")
 
     monkeypatch.setattr(watchdog, "time", SimpleNamespace(monotonic=lambda: now, sleep=sleep))
-    watchdog.enable_keepalive(patroni.process.pid, str(tmp_path))
+    watchdog.watch(patroni.process.pid, str(tmp_path))
     assert now == pytest.approx(1.5, abs=watchdog.GLANCE)
     assert patroni.process.wait(HANG_TIMEOUT) == -9
 
@@ -347,20 +347,20 @@ def attended(tmp_path: Path) -> Iterator[tuple[subprocess.Popen[bytes], int, sub
         reaping.join()
 
 
-def test_postgresql_is_gone_before_the_container_of_a_patroni_that_was_killed(attended: Any) -> None:
+def test_postgresql_exits_before_the_container_when_patroni_is_killed(attended: Any) -> None:
     process, patroni, postmaster = attended
     os.kill(patroni, signal.SIGKILL)
     assert process.wait(HANG_TIMEOUT) == 128 + signal.SIGKILL
     assert not Path(f"/proc/{postmaster.pid}").exists()
 
 
-def test_patroni_is_told_to_stop(attended: Any) -> None:
+def test_sigterm_is_forwarded_to_patroni(attended: Any) -> None:
     process, _, _ = attended
     process.terminate()
     assert process.wait(HANG_TIMEOUT) == 5
 
 
-def test_a_number_that_a_power_cut_left_is_not_taken_for_postgresql(tmp_path: Path, attended: Any) -> None:
+def test_a_stale_pid_after_a_power_loss_is_not_taken_for_postgresql(tmp_path: Path, attended: Any) -> None:
     _, patroni, postmaster = attended
     found = watchdog.Postmaster(tmp_path)
     (tmp_path / "postmaster.pid").write_text(f"{patroni}\n")
@@ -439,7 +439,7 @@ class Node:
 
 @pytest.mark.parametrize("speaks", [True, False])
 @pytest.mark.parametrize("says", [True, False])
-def test_patroni_is_woken_whichever_way_it_speaks(speaks: bool, says: bool, tmp_path: Path) -> None:
+def test_patroni_is_woken_with_or_without_tls(speaks: bool, says: bool, tmp_path: Path) -> None:
     """Its files may be of the other mode of `tls` already, or still."""
     node = Node(tmp_path, secure=speaks)
     node.configure(secure=says)
@@ -449,6 +449,6 @@ def test_patroni_is_woken_whichever_way_it_speaks(speaks: bool, says: bool, tmp_
     assert node.woken == [("Basic a2JwZzpzZWNyZXQ=", b'{"kbpg_wakes_patroni": null}')]
 
 
-def test_one_that_cannot_be_woken_is_named(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_failure_to_wake_patroni_is_logged(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     watchdog.wake(str(tmp_path))
     assert capsys.readouterr().err == "kbpg watchdog: Patroni was not woken: KeyError\n"
