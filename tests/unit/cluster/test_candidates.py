@@ -1,4 +1,4 @@
-"""Who may take over from a leader, and the reasons for those who may not."""
+"""Which replicas are eligible for a switchover, and why the others are not."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def _hasty(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0.0)
 
 
-def test_the_closest_replica_takes_over() -> None:
+def test_replica_with_the_least_lag_is_chosen() -> None:
     world = there(well("db-2", 900), well("db-3", 30))
     assert [each.name for each in list_switchover_candidates(world, "db-1")] == ["db-3", "db-2"]
     assert choose_switchover_candidate(world, "db-1").name == "db-3"
@@ -75,17 +75,17 @@ def test_the_closest_replica_takes_over() -> None:
 @pytest.mark.parametrize(
     ("row", "why"),
     [
-        (well("db-2", state="catchup"), "it does not stream from the leader"),
-        (well("db-2", sync="async"), "it is not synchronous, so it may lack commits that were acknowledged"),
-        (well("db-2", None), "how far it lags is not known"),
+        (well("db-2", state="catchup"), "it is not streaming from the primary"),
+        (well("db-2", sync="async"), "it is not a synchronous standby, so it may lack acknowledged commits"),
+        (well("db-2", None), "its replication lag is unknown"),
         (
             well("db-2", LIMIT + 1),
-            f"it lags by {LIMIT + 1} bytes, and {LIMIT} are allowed (haproxy.replica_max_lag)",
+            f"its replication lag of {LIMIT + 1} bytes exceeds the limit of {LIMIT} (haproxy.replica_max_lag)",
         ),
-        (None, "it does not stream from the leader"),
+        (None, "it is not streaming from the primary"),
     ],
 )
-def test_one_that_lacks_something_is_refused_with_the_reason(row: Row | None, why: str) -> None:
+def test_ineligible_replica_is_refused_with_the_reason(row: Row | None, why: str) -> None:
     world = there(*((row,) if row else ()), well("db-3"))
     with pytest.raises(Refused) as caught:
         choose_switchover_candidate(world, "db-1", "db-2")
@@ -102,17 +102,23 @@ IDLE, MB = ("Activity", "RecoveryWalStream"), 1 << 20
         ((*IDLE, 0, 0), ""),
         (("IO", "DataFileRead", MB, 0), ""),
         ((*IDLE, 50 * MB, MB), ""),
-        ((*IDLE, 500 * MB, MB), f"it has yet to replay {500 * MB} bytes: clients would wait too long"),
-        (("IPC", "RecoveryPause", 9 * MB, 0), f"it has yet to replay {9 * MB} bytes: its replay is paused"),
+        (
+            (*IDLE, 500 * MB, MB),
+            f"it still has {500 * MB} bytes of WAL to replay: clients would wait too long",
+        ),
+        (
+            ("IPC", "RecoveryPause", 9 * MB, 0),
+            f"it still has {9 * MB} bytes of WAL to replay: WAL replay is paused",
+        ),
         (
             ("Timeout", "RecoveryApplyDelay", 9 * MB, 0),
-            f"it has yet to replay {9 * MB} bytes: recovery_min_apply_delay holds its replay back",
+            f"it still has {9 * MB} bytes of WAL to replay: recovery_min_apply_delay delays its replay",
         ),
-        (("IPC", "RecoveryConflictSnapshot", 99, 0), "a query on it holds its replay back"),
-        (("Lock", "relation", 99, 0), "a query on it holds its replay back"),
+        (("IPC", "RecoveryConflictSnapshot", 99, 0), "a query on it is blocking WAL replay"),
+        (("Lock", "relation", 99, 0), "a query on it is blocking WAL replay"),
     ],
 )
-def test_one_that_has_received_all_replays_it_first(replay: tuple[str, str, int, int], why: str) -> None:
+def test_replica_with_delayed_replay_is_ineligible(replay: tuple[str, str, int, int], why: str) -> None:
     """Patroni would let it lead: clients wait until it has replayed."""
     world = there(well("db-2"), well("db-3"), replay=replay)
     if not why:
@@ -123,22 +129,22 @@ def test_one_that_has_received_all_replays_it_first(replay: tuple[str, str, int,
     assert choose_switchover_candidate(world, "db-1").name == "db-3"
 
 
-def test_one_whose_patroni_is_silent_is_refused() -> None:
-    with pytest.raises(Refused, match="db-2 cannot take over from db-1: its Patroni does not answer"):
+def test_replica_with_unresponsive_patroni_is_refused() -> None:
+    with pytest.raises(Refused, match="db-2 cannot take over from db-1: its Patroni is not responding"):
         choose_switchover_candidate(there(well("db-2"), well("db-3"), silent="db-2"), "db-1", "db-2")
 
 
-def test_nobody_is_refused_with_every_reason() -> None:
-    with pytest.raises(Refused, match="nobody can take over from db-1") as caught:
+def test_error_lists_every_reason_if_no_replica_is_eligible() -> None:
+    with pytest.raises(Refused, match="no replica can take over from db-1") as caught:
         choose_switchover_candidate(there(well("db-3", LIMIT * 2)), "db-1")
     assert caught.value.detail == (
-        f"db-3: streaming, quorum, lag {LIMIT * 2} bytes: it lags by {LIMIT * 2} bytes, "
-        f"and {LIMIT} are allowed (haproxy.replica_max_lag)",
-        "db-2: no connection: it does not stream from the leader",
+        f"db-3: streaming, quorum, lag {LIMIT * 2} bytes: its replication lag of {LIMIT * 2} bytes "
+        f"exceeds the limit of {LIMIT} (haproxy.replica_max_lag)",
+        "db-2: no connection: it is not streaming from the primary",
     )
 
 
-def test_without_synchronous_replication_one_that_streams_will_do_unless_it_lags() -> None:
+def test_asynchronous_replica_is_eligible_within_the_lag_limit() -> None:
     off = CONTEXT.inventory.cluster.model_copy(update={"synchronous": "off"})
     inventory = CONTEXT.inventory.model_copy(update={"cluster": off})
 
@@ -149,13 +155,14 @@ def test_without_synchronous_replication_one_that_streams_will_do_unless_it_lags
     assert choose_switchover_candidate(asynchronous(limit), "db-1").name == "db-2"
     with pytest.raises(Refused) as caught:
         choose_switchover_candidate(asynchronous(limit + 1), "db-1")
-    assert f"{limit} are allowed (timers.maximum_lag_on_failover)" in caught.value.detail[0]
+    assert f"exceeds the limit of {limit} (timers.maximum_lag_on_failover)" in caught.value.detail[0]
 
 
 @pytest.mark.parametrize(
-    ("to", "why"), [("db-1", "db-1 leads already"), ("px-1", "px-1 is no db host"), ("x", "x is no db host")]
+    ("to", "why"),
+    [("db-1", "db-1 is already the primary"), ("px-1", "px-1 is not a db host"), ("x", "x is not a db host")],
 )
-def test_what_makes_no_sense_is_the_users_error(to: str, why: str) -> None:
+def test_invalid_switchover_target_is_a_usage_error(to: str, why: str) -> None:
     with pytest.raises(UsageError, match=why):
         choose_switchover_candidate(there(well("db-2"), well("db-3")), "db-1", to)
 
@@ -175,7 +182,7 @@ def test_what_makes_no_sense_is_the_users_error(to: str, why: str) -> None:
     ids=["lags", "comes back"],
 )
 @pytest.mark.parametrize("to", ["db-2", ""])
-def test_one_that_may_take_over_in_a_moment_is_waited_for(
+def test_temporarily_ineligible_candidate_is_waited_for(
     course: list[Row | None], to: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     views = [(row,) if row else () for row in course]
@@ -185,7 +192,7 @@ def test_one_that_may_take_over_in_a_moment_is_waited_for(
     assert len(looked) == len(course) + 1
 
 
-def test_a_wait_is_said_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wait_for_a_candidate_is_logged_once(monkeypatch: pytest.MonkeyPatch) -> None:
     late = well("db-2", sync="async")
     world, _ = looks(monkeypatch, (late,), (late,), (well("db-2"),))
     said: list[str] = []
@@ -194,7 +201,9 @@ def test_a_wait_is_said_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("lasting", ["silent", "3.3.11"])
-def test_one_that_will_not_be_fit_is_refused_at_once(lasting: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_permanently_ineligible_candidate_is_refused_at_once(
+    lasting: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Nobody answers for it, or another is the one by name that is synchronous, as with Patroni before 4.0."""
     world, looked = looks(monkeypatch, (well("db-2", sync="async"), well("db-3", sync="sync")))
     if lasting == "silent":
@@ -206,7 +215,7 @@ def test_one_that_will_not_be_fit_is_refused_at_once(lasting: str, monkeypatch: 
     assert len(looked) == 1
 
 
-def test_patience_goes_by_patronis_rounds() -> None:
+def test_candidate_timeout_depends_on_loop_wait() -> None:
     assert candidate_timeout(context()) == module.REJOIN_SECONDS + module.CYCLES_UNTIL_SYNCHRONOUS * 2
     assert candidate_timeout(context("failover: tolerant\n")) > 30
 
@@ -220,11 +229,11 @@ ALL = frozenset(f"192.0.2.{number}" for number in (1, 2, 3))
     ("px_1", "px_2", "who"),
     [
         (ALL, ALL - {"192.0.2.2"}, "px-2"),
-        (ALL - {"192.0.2.2"}, NotKnown("HAProxy does not tell its servers"), "px-1"),
+        (ALL - {"192.0.2.2"}, NotKnown("could not read HAProxy's server states"), "px-1"),
         (ALL - {"192.0.2.2"}, ALL - {"192.0.2.2"}, "px-1 and px-2"),
     ],
 )
-def test_one_that_a_proxy_does_not_have_does_not_take_over(px_1: object, px_2: object, who: str) -> None:
+def test_replica_unknown_to_a_proxy_is_ineligible(px_1: object, px_2: object, who: str) -> None:
     """It was just added, or has moved to another address: HAProxy gets to know it in step 03."""
     world = there(well("db-2"), well("db-3", 900), servers={"px-1": px_1, "px-2": px_2})
     assert choose_switchover_candidate(world, "db-1").name == "db-3"
@@ -233,8 +242,8 @@ def test_one_that_a_proxy_does_not_have_does_not_take_over(px_1: object, px_2: o
         choose_switchover_candidate(world, "db-1", "db-2")
 
 
-def test_proxies_that_have_all_or_do_not_tell_stand_in_nobodys_way() -> None:
-    servers: dict[str, object] = {"px-1": ALL, "px-2": NotKnown("HAProxy does not tell its servers")}
+def test_up_to_date_or_unresponsive_proxies_exclude_no_replica() -> None:
+    servers: dict[str, object] = {"px-1": ALL, "px-2": NotKnown("could not read HAProxy's server states")}
     world = there(well("db-2"), well("db-3"), servers=servers)
     assert can_leave_choice_to_patroni(world, "db-1")
 
@@ -245,7 +254,7 @@ STATE = (
 )
 
 
-def test_what_haproxy_says_of_its_servers() -> None:
+def test_haproxy_server_addresses_are_parsed() -> None:
     assert SERVERS.parse(Output(0, STATE)) == {"192.0.2.1", "192.0.2.2"}
 
 
@@ -259,7 +268,7 @@ def test_what_haproxy_says_of_its_servers() -> None:
         Output(1, STATE),
     ],
 )
-def test_a_haproxy_that_does_not_tell(output: Output) -> None:
+def test_invalid_haproxy_output_raises_not_known(output: Output) -> None:
     with pytest.raises(NotKnown, match="HAProxy"):
         SERVERS.parse(output)
 
@@ -280,7 +289,7 @@ def looks(monkeypatch: pytest.MonkeyPatch, *views: tuple[Row, ...]) -> tuple[Sit
     return replace(world, refresh=look), looked
 
 
-def test_a_replica_that_is_synchronous_in_a_moment_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replica_that_is_not_synchronous_yet_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     early, late = well("db-3", sync="async"), well("db-3")
     world, looked = looks(monkeypatch, (well("db-2"), early), (well("db-2"), early), (well("db-2"), late))
     await_replicas_eligible(world, "db-1")
@@ -288,7 +297,7 @@ def test_a_replica_that_is_synchronous_in_a_moment_is_waited_for(monkeypatch: py
     assert can_leave_choice_to_patroni(world, "db-1")
 
 
-def test_one_that_lags_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lagging_replica_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     world, looked = looks(monkeypatch, (well("db-2"), well("db-3", 2 * LIMIT)), (well("db-2"), well("db-3")))
     await_replicas_eligible(world, "db-1")
     assert len(looked) == 2
@@ -303,7 +312,7 @@ def test_one_that_lags_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
     ids=["all fit", "away", "not streaming"],
 )
-def test_what_does_not_pass_by_itself_is_not_waited_for(
+def test_no_wait_without_a_temporarily_ineligible_replica(
     rows: tuple[Row, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world, looked = looks(monkeypatch, rows)
@@ -311,14 +320,14 @@ def test_what_does_not_pass_by_itself_is_not_waited_for(
     assert len(looked) == 1
 
 
-def test_one_that_is_never_synchronous_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_potential_standby_is_not_waited_for_before_patroni_4(monkeypatch: pytest.MonkeyPatch) -> None:
     """Patroni before 4.0 has one synchronous standby by name."""
     world, looked = looks(monkeypatch, (well("db-2", sync="sync"), well("db-3", sync="potential")))
     await_replicas_eligible(replace(world, context=context('versions: {patroni: "3.3.11"}\n')), "db-1")
     assert len(looked) == 1
 
 
-def test_the_wait_for_one_that_is_never_synchronous_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wait_for_a_synchronous_standby_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     world, looked = looks(monkeypatch, (well("db-2"), well("db-3", sync="async")))
     monkeypatch.setattr(module, "candidate_timeout", lambda _: 0.05)
     await_replicas_eligible(world, "db-1")
@@ -326,7 +335,7 @@ def test_the_wait_for_one_that_is_never_synchronous_ends(monkeypatch: pytest.Mon
     assert not can_leave_choice_to_patroni(world, "db-1")
 
 
-def test_a_cluster_without_a_leader_has_nobody_to_take_over_from() -> None:
+def test_find_primary_fails_without_a_primary() -> None:
     world = site("cluster", {n: FakeHost(n) for n in DATABASES}, {n: {NODE.key: REPLICA} for n in DATABASES})
-    with pytest.raises(Refused, match="no leader: waits for a leader"):
+    with pytest.raises(Refused, match="could not find the primary: there is no primary"):
         find_primary(world)

@@ -1,4 +1,4 @@
-"""What a switchover makes of what it meets: a refusal, nobody who takes over, another than was asked for.
+"""Switchover outcomes: success, a rejected request, a timeout, and an unexpected new primary.
 
 Patroni and the proxies are stand-ins here; tests/lab/test_switchover.py does it for real.
 """
@@ -36,10 +36,10 @@ class Waiting:
         self.problems: dict[str, str] = {}
 
     @property
-    def waiting(self) -> bool:
+    def has_paused_clients(self) -> bool:
         return len(self.gone) < len(PROXIES)
 
-    def go_on(self, name: str) -> None:
+    def resume_clients(self, name: str) -> None:
         self.gone.append(name)
 
 
@@ -62,21 +62,23 @@ class World:
         self.said: list[str] = []
         self.fit = True
         replaced: dict[str, object] = {
-            "choose": lambda *_: Candidate("db-2", "streaming", "quorum", 0),
-            "any_will_do": lambda *_: self.fit,
-            "await_fitness": lambda *_: self.asked.append("fitness"),
+            "choose_switchover_candidate": lambda *_: Candidate("db-2", "streaming", "quorum", 0),
+            "can_leave_choice_to_patroni": lambda *_: self.fit,
+            "await_replicas_eligible": lambda *_: self.asked.append("fitness"),
             "checkpoint": lambda *_: self.asked.append("checkpoint"),
             "await_rewinds": lambda *_: self.asked.append("rewinds"),
             "pause_clients": self.wait,
-            "change_by_rest": self.ask,
-            "first_to_lead": self.lead,
-            "wake": lambda *_: None,
-            "_settle": lambda *_: None,
-            "SHUTDOWN": 0.0,
+            "request_patroni_change": self.ask,
+            "await_first_promoted": self.lead,
+            "wake_patroni": lambda *_: None,
+            "_await_patroni_confirmation": lambda *_: None,
+            "MIN_SHUTDOWN_SECONDS": 0.0,
         }
         for name, stand_in in replaced.items():
             monkeypatch.setattr(module, name, stand_in)
-        monkeypatch.setattr(ProxyWriteProbe, "run", lambda search, proxies, _: self.search(search, proxies))
+        monkeypatch.setattr(
+            ProxyWriteProbe, "wait_for_writes", lambda search, proxies, _: self.search(search, proxies)
+        )
 
     @contextmanager
     def wait(self, *_: object, **__: object) -> Iterator[Waiting]:
@@ -111,7 +113,7 @@ class World:
         return switchover(site("cluster", hosts, said=self.said), leaving="db-1", to=to)
 
 
-def test_patroni_is_asked_when_everybody_waits(world: World) -> None:
+def test_switchover_is_requested_after_clients_are_paused(world: World) -> None:
     done = world.run()
     assert world.asked == [
         "fitness",
@@ -124,14 +126,14 @@ def test_patroni_is_asked_when_everybody_waits(world: World) -> None:
 
 
 @pytest.mark.parametrize(("to", "fit"), [("db-2", True), ("", False)])
-def test_a_candidate_is_named_where_it_must_be_that_one(to: str, fit: bool, world: World) -> None:
+def test_candidate_is_named_if_requested_or_the_only_eligible_one(to: str, fit: bool, world: World) -> None:
     world.fit = fit
     world.run(to)
     assert world.asked[-1] == ("POST", "/switchover", {"leader": "db-1", "candidate": "db-2"})
     assert world.said[0] == "switchover from db-1 to db-2"
 
 
-def test_without_a_quorum_nobody_is_made_to_wait(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_clients_are_not_paused_without_a_quorum(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """Raft would keep the request, and the leader would give way later, unannounced."""
     monkeypatch.setattr("kbpg.cluster.patroni_change.ELECTION_TIMEOUT", 0.0, raising=False)
     alone = {raft_status_fact(context()).key: RaftStatus(None, False, 1, 9, 9, {})}
@@ -141,20 +143,23 @@ def test_without_a_quorum_nobody_is_made_to_wait(world: World, monkeypatch: pyte
     assert world.asked == []
 
 
-def test_what_patroni_refuses_is_said(world: World) -> None:
-    world.answer, world.leader = PatroniRefused("db-1", "Patroni refused POST /switchover with 412: no"), None
-    with pytest.raises(HostError, match="Patroni refused POST /switchover with 412") as caught:
+def test_rejected_switchover_is_reported_and_clients_resume(world: World) -> None:
+    world.answer, world.leader = (
+        PatroniRefused("db-1", "Patroni rejected POST /switchover with HTTP 412: no"),
+        None,
+    )
+    with pytest.raises(HostError, match="Patroni rejected POST /switchover with HTTP 412") as caught:
         world.run()
     assert caught.value.lines()[1:] == [
-        "  clients go on, with db-1 or whoever leads now",
+        "  clients resume on the current primary, db-1 or another node",
         "hint: kbpg status",
     ]
-    assert not world.clients.waiting
+    assert not world.clients.has_paused_clients
 
 
 def no_answer(cause: Exception) -> HostError:
-    """Return what `change_by_rest` makes of a request that was sent and not answered."""
-    error = HostError("db-1", f"Patroni did not answer POST /switchover: {cause}")
+    """Return what `request_patroni_change` makes of a request that was sent and not answered."""
+    error = HostError("db-1", f"Patroni did not respond to POST /switchover: {cause}")
     error.__cause__ = cause
     return error
 
@@ -167,35 +172,42 @@ SILENCES = [
 
 
 @pytest.mark.parametrize("silence", SILENCES, ids=["too late", "half an answer", "connection lost"])
-def test_without_an_answer_it_may_go_on_and_clients_wait(silence: HostError, world: World) -> None:
+def test_clients_stay_paused_for_an_unanswered_request_that_succeeds(
+    silence: HostError, world: World
+) -> None:
     world.answer, world.ends = silence, False
     assert world.run().leader == "db-2"
 
 
 @pytest.mark.parametrize("silence", SILENCES, ids=["too late", "half an answer", "connection lost"])
-def test_without_an_answer_and_a_leader_both_are_said(silence: HostError, world: World) -> None:
+def test_timeout_error_includes_the_unanswered_request(silence: HostError, world: World) -> None:
     world.answer, world.ends, world.leader = silence, False, None
-    with pytest.raises(NotConverged, match="nobody took over from db-1") as caught:
+    with pytest.raises(
+        NotConverged, match="timed out after 20 s waiting for a replica to take over from db-1"
+    ) as caught:
         world.run()
     assert caught.value.detail == (silence.message,)
-    assert not world.clients.waiting
+    assert not world.clients.has_paused_clients
 
 
-def test_what_was_not_asked_for_does_not_come(world: World) -> None:
+def test_lost_lock_aborts_the_switchover_and_resumes_clients(world: World) -> None:
     world.answer, world.leader = LockLost("db-1", "POST /switchover"), None
     with pytest.raises(LockLost, match="was not run"):
         world.run()
-    assert not world.clients.waiting
+    assert not world.clients.has_paused_clients
 
 
-def test_nobody_who_takes_over_is_said(world: World) -> None:
+def test_promotion_timeout_is_reported_and_clients_resume(world: World) -> None:
     world.leader = None
-    with pytest.raises(NotConverged, match="nobody took over from db-1 within 20 s; clients go on"):
+    with pytest.raises(
+        NotConverged,
+        match="timed out after 20 s waiting for a replica to take over from db-1; clients resume",
+    ):
         world.run()
-    assert not world.clients.waiting
+    assert not world.clients.has_paused_clients
 
 
-def test_when_each_phase_ended_is_told(world: World) -> None:
+def test_phase_timings_are_reported(world: World) -> None:
     world.clients.since -= 1.5
     done = world.run(to="db-2")
     assert done.candidate == "db-2"
@@ -204,18 +216,18 @@ def test_when_each_phase_ended_is_told(world: World) -> None:
         assert done.led <= done.written[name] <= done.waited[name] < 3
     (told,) = (line for line in world.said if line.startswith("seconds after PAUSE"))
     assert told.startswith(
-        f"seconds after PAUSE: everybody waited {done.asked:.1f}, db-2 led {done.led:.1f}, "
+        f"seconds after PAUSE: clients paused {done.asked:.1f}, db-2 promoted {done.led:.1f}, "
     )
-    assert f"a write came through px-2 {done.written['px-2']:.1f}" in told
+    assert f"first write through px-2 {done.written['px-2']:.1f}" in told
 
 
-def test_another_may_take_over(world: World) -> None:
+def test_another_replica_may_be_promoted(world: World) -> None:
     world.leader = "db-3"
     assert world.run().leader == "db-3"
 
 
-def test_a_proxy_through_which_nothing_comes_is_named(world: World) -> None:
+def test_proxy_that_passes_no_write_is_reported(world: World) -> None:
     world.reach = PROXIES[:1]
     done = world.run()
     assert list(done.problems) == ["px-2"]
-    assert done.problems["px-2"].startswith("no write reached db-2 through it")
+    assert done.problems["px-2"].startswith("could not write to db-2 through this proxy")

@@ -1,4 +1,4 @@
-"""How long a wait lasts: a replica that is being cloned puts the deadline off, by the size of the clone."""
+"""Wait timeouts: a running clone extends the deadline according to the size of the data."""
 
 from __future__ import annotations
 
@@ -58,48 +58,48 @@ def world(monkeypatch: pytest.MonkeyPatch) -> World:
     return World(monkeypatch)
 
 
-def test_a_plain_wait_ends_at_its_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_plain_timeout_expires_at_its_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = iter([0.0, 4.9, 5.0])
     monkeypatch.setattr(restart.time, "monotonic", lambda: next(clock))
     wait = WaitTimeout(5)
     assert [wait.has_expired(), wait.has_expired()] == [False, True]
 
 
-def test_without_a_clone_it_is_the_same(world: World) -> None:
+def test_deadline_is_unchanged_without_a_clone(world: World) -> None:
     assert not world.over_at(179, "starting")
     assert world.over_at(180, "starting")
     assert (world.said, world.looks) == ([], [])
 
 
-def test_a_clone_is_waited_for_and_what_comes_after_it_too(world: World) -> None:
+def test_clone_and_the_following_startup_extend_the_deadline(world: World) -> None:
     assert not any(world.over_at(seconds, CLONING_STATE) for seconds in range(0, 3000, 60))
     assert not world.over_at(3100, "starting")
     assert world.over_at(3000 + 180, "starting")
     assert world.looks == [ROOM.key]  # a size is measured once: `du` reads a whole directory
 
 
-def test_a_clone_that_is_slower_than_the_rule_is_not(world: World) -> None:
+def test_clone_below_the_minimum_rate_times_out(world: World) -> None:
     most = round(DEADLINE + SIZE / MIN_CLONE_RATE)
     assert not any(world.over_at(seconds, CLONING_STATE) for seconds in range(0, most, 60))
     assert world.over_at(most, CLONING_STATE)
     assert world.wait.seconds == most
 
 
-def test_what_is_waited_for_is_said_from_time_to_time(world: World) -> None:
+def test_clone_progress_is_logged_periodically(world: World) -> None:
     for seconds in range(0, 130, 10):
         world.over_at(seconds, CLONING_STATE)
     assert world.said == [
-        f"db-3 clones the data of db-1, {SIZE >> 20} MB: waiting, {minutes} minutes more at most"
+        f"db-3 is cloning db-1, {SIZE >> 20} MB: waiting up to {minutes} more minutes"
         for minutes in (63, 62, 61)
     ]
 
 
-def test_a_clone_without_a_leader_is_not_waited_for(world: World) -> None:
+def test_clone_without_a_primary_does_not_extend_the_deadline(world: World) -> None:
     world.become("db-1", "running")
     assert world.over_at(180, CLONING_STATE)
 
 
-def test_a_leader_that_does_not_tell_its_size_has_none(world: World) -> None:
+def test_unknown_data_size_does_not_extend_the_deadline(world: World) -> None:
     del world.answers["db-1"][ROOM.key]
     assert not world.over_at(179, CLONING_STATE)
     assert world.over_at(180, CLONING_STATE)

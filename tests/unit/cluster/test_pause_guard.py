@@ -1,4 +1,4 @@
-"""The guard of a pause, run by a real shell beside a `docker` that writes down what it is told."""
+"""The PgBouncer pause guard, run by a real shell with a fake `docker` that logs its arguments."""
 
 from __future__ import annotations
 
@@ -157,7 +157,7 @@ def left(shell: Shell) -> LeftoverPause:
     return found
 
 
-def test_a_pause_that_ends_well_leaves_nothing(shell: Shell) -> None:
+def test_completed_pause_leaves_no_state_file(shell: Shell) -> None:
     shell.start()
     shell.say(b"..h.d")
     assert shell.end() == 0
@@ -165,7 +165,7 @@ def test_a_pause_that_ends_well_leaves_nothing(shell: Shell) -> None:
     assert not shell.resumed
 
 
-def test_a_guard_that_is_told_to_resumes_and_forgets(shell: Shell) -> None:
+def test_guard_resumes_on_request_and_removes_the_state_file(shell: Shell) -> None:
     shell.start()
     shell.say(b".r")
     assert shell.end() == 0
@@ -174,15 +174,14 @@ def test_a_guard_that_is_told_to_resumes_and_forgets(shell: Shell) -> None:
     assert shell.printed() == f"{RESUMED}\n"
 
 
-def test_a_resume_that_fails_is_tried_again_until_it_is_taken(shell: Shell) -> None:
+def test_failed_resume_is_retried_until_it_succeeds(shell: Shell) -> None:
     shell.broken.touch()
     shell.start()
     shell.say(b".hr")
     until(lambda: shell.tries >= 3)
     lines = left(shell).lines
     assert lines[-1].endswith(
-        "PgBouncer's console did not take RESUME: the guard cannot let the clients of pgbouncer go on yet, and tries "
-        "again"
+        "RESUME failed on the PgBouncer console: the guard could not resume pgbouncer yet and is retrying"
     )
     assert len(lines) == 3
     assert not left(shell).was_resumed
@@ -193,17 +192,17 @@ def test_a_resume_that_fails_is_tried_again_until_it_is_taken(shell: Shell) -> N
     assert shell.printed() == f"{RESUMED}\n"
 
 
-def test_a_resume_that_is_never_taken_leaves_the_note_and_is_said(shell: Shell) -> None:
+def test_resume_that_keeps_failing_is_reported_and_keeps_the_state_file(shell: Shell) -> None:
     shell.broken.touch()
     shell.start(persistence="5", TICK="1")
     shell.say(b"r")
     assert shell.end() == 1
     assert (shell.tries, shell.now) == (6, 5)
-    assert left(shell).lines[-1].endswith("the guard could not let the clients of pgbouncer go on")
+    assert left(shell).lines[-1].endswith("the guard could not resume pgbouncer")
     assert shell.printed() == f"{FAILED}\n"
 
 
-def test_a_docker_that_hangs_is_asked_again(shell: Shell) -> None:
+def test_hanging_docker_command_is_retried(shell: Shell) -> None:
     shell.hangs.touch()
     shell.start(patience="0.3")
     shell.hang_up()
@@ -213,7 +212,7 @@ def test_a_docker_that_hangs_is_asked_again(shell: Shell) -> None:
     assert left(shell).was_resumed
 
 
-def test_in_a_pgbouncer_that_does_not_run_nobody_waits(shell: Shell) -> None:
+def test_stopped_pgbouncer_counts_as_resumed(shell: Shell) -> None:
     shell.broken.touch()
     shell.start(RUNS="false")
     shell.say(b"r")
@@ -222,19 +221,19 @@ def test_in_a_pgbouncer_that_does_not_run_nobody_waits(shell: Shell) -> None:
     assert shell.printed() == f"{RESUMED}\n"
 
 
-def test_a_controller_that_dies_before_the_handover(shell: Shell) -> None:
+def test_guard_resumes_if_kbpg_dies_before_the_switchover(shell: Shell) -> None:
     shell.start()
     shell.say(b".")
     shell.hang_up()
     assert shell.end() == 0
     assert shell.resumed
     first, last = left(shell).lines
-    assert first.endswith("switchover from a to b: clients of pgbouncer are made to wait")
-    assert last.endswith("killed or cut off: the guard let the clients of pgbouncer go on")
+    assert first.endswith("switchover from a to b: pausing the clients of pgbouncer")
+    assert last.endswith("killed or lost its connection: the guard let the clients of pgbouncer resume")
     assert left(shell).was_resumed
 
 
-def test_a_controller_that_dies_meanwhile_the_new_leader_is_waited_for(shell: Shell) -> None:
+def test_guard_waits_for_the_new_primary_if_kbpg_dies_during_the_switchover(shell: Shell) -> None:
     shell.start()
     shell.say(b".h")
     shell.hang_up()
@@ -247,7 +246,7 @@ def test_a_controller_that_dies_meanwhile_the_new_leader_is_waited_for(shell: Sh
     assert len(left(shell).lines) == 3
 
 
-def test_a_handover_that_does_not_succeed_ends_at_the_bound(shell: Shell) -> None:
+def test_guard_resumes_at_the_time_limit_if_the_switchover_fails(shell: Shell) -> None:
     shell.start(limit=2, TICK="1")
     shell.say(b".h")
     shell.hang_up()
@@ -256,14 +255,14 @@ def test_a_handover_that_does_not_succeed_ends_at_the_bound(shell: Shell) -> Non
     assert shell.now == 2
 
 
-def test_a_cable_that_is_cut_says_nothing(shell: Shell) -> None:
+def test_guard_resumes_when_heartbeats_stop(shell: Shell) -> None:
     shell.start(silence="0.5")
     assert shell.end() == 0
     assert shell.resumed
-    assert "was heard no more" in left(shell).lines[-1]
+    assert "kbpg was killed or lost its connection" in left(shell).lines[-1]
 
 
-def test_no_pause_outlasts_its_bound_however_long_kbpg_lives(shell: Shell) -> None:
+def test_time_limit_applies_while_kbpg_is_still_connected(shell: Shell) -> None:
     shell.start(limit=1)
     shell.say(b".h")
     until(lambda: len(left(shell).lines) == 2)
@@ -273,10 +272,10 @@ def test_no_pause_outlasts_its_bound_however_long_kbpg_lives(shell: Shell) -> No
         shell.say(b".")
     assert shell.end() == 0
     assert shell.resumed
-    assert "the pause had lasted 1 s" in left(shell).lines[-1]
+    assert "the pause reached its limit of 1 s" in left(shell).lines[-1]
 
 
-def test_a_session_that_is_hung_up_on_does_not_take_the_guard_along(shell: Shell) -> None:
+def test_guard_survives_sighup(shell: Shell) -> None:
     """Neither where its session's leader goes, nor where it is told itself; nor does it end the pause for that."""
     shell.start()
     leader = shell.process.pid
@@ -290,16 +289,16 @@ def test_a_session_that_is_hung_up_on_does_not_take_the_guard_along(shell: Shell
     until(lambda: shell.resumed)
 
 
-def test_a_pgbouncer_that_cannot_be_told_is_said(shell: Shell) -> None:
+def test_failed_resume_after_a_disconnect_is_recorded(shell: Shell) -> None:
     shell.broken.touch()
     shell.start(persistence="1", TICK="1")
     shell.hang_up()
     assert shell.end() == 1
     assert not left(shell).was_resumed
-    assert "could not let the clients" in left(shell).lines[-1]
+    assert left(shell).lines[-1].endswith("the guard could not resume pgbouncer")
 
 
-def test_a_note_that_cannot_be_written_means_no_guard(shell: Shell, tmp_path: Path) -> None:
+def test_guard_does_not_start_if_the_state_file_cannot_be_written(shell: Shell, tmp_path: Path) -> None:
     shell.note = tmp_path / "nowhere" / "pause"
     with pytest.raises(AssertionError):
         shell.start()
@@ -309,7 +308,7 @@ def test_a_note_that_cannot_be_written_means_no_guard(shell: Shell, tmp_path: Pa
 # --- around the script ---------------------------------------------------------------------------------
 
 
-def test_what_kbpg_tells_the_guard() -> None:
+def test_commands_sent_to_the_guard() -> None:
     host = FakeHost("px-1")
     guard = start_pause_guard(context(), host, "switchover", "db-2")
     guard.send_heartbeat()
@@ -328,23 +327,23 @@ def test_what_kbpg_tells_the_guard() -> None:
         (False, "kbpg-guard:resumed\n", ""),
     ],
 )
-def test_what_the_guard_says_of_a_resume(alive: bool, printed: str, wanted: str) -> None:
+def test_resume_result_is_read_from_the_guard_output(alive: bool, printed: str, wanted: str) -> None:
     host = FakeHost("px-1")
     guard = start_pause_guard(context(), host, "switchover", "db-2")
     host.watches[0].last, host.watches[0].alive = printed, alive
     assert guard.resume_pgbouncer() == wanted
 
 
-def test_the_guard_tries_for_a_minute_at_least() -> None:
+def test_guard_retries_for_at_least_a_minute() -> None:
     assert pooler_pause.RESUME_RETRY_SECONDS >= 60
 
 
 @pytest.mark.parametrize(("patience", "wanted"), [(60, 20), (0, 20), (12, 8), (1, 2)])
-def test_a_pause_ends_before_pgbouncer_gives_its_clients_up(patience: int, wanted: int) -> None:
+def test_pause_limit_is_below_query_wait_timeout(patience: int, wanted: int) -> None:
     assert pause_time_limit(context(f"pgbouncer: {{query_wait_timeout: {patience}}}\n")) == wanted
 
 
-def test_notes() -> None:
+def test_state_file_path_and_parsing() -> None:
     assert PAUSE_STATE.path(context()) == "/opt/keybuzz/kbpg/pause"
     assert parse_leftover_pauses({"px-1": None, "px-2": "\n", "px-3": "2026-11-23T16:00:00Z x\n"}) == {
         "px-3": LeftoverPause(("2026-11-23T16:00:00Z x",))
@@ -363,6 +362,6 @@ def test_notes() -> None:
         (("something else",), False),
     ],
 )
-def test_whether_a_pause_may_still_be_under_way(lines: tuple[str, ...], lasts: bool) -> None:
+def test_whether_a_leftover_pause_may_still_be_active(lines: tuple[str, ...], lasts: bool) -> None:
     now = 1795449602.0  # 2026-11-23 16:00:02 UTC
     assert LeftoverPause(lines).may_still_be_active(now) is lasts

@@ -1,4 +1,4 @@
-"""RECONNECT, which drops what is being opened: one at a time, and when nothing is."""
+"""RECONNECT drops connections that are logging in, so it runs one at a time and waits for logins to finish."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def console(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> Console:
     return console
 
 
-def test_of_two_the_second_waits_for_what_the_first_has_opened_anew(console: Console) -> None:
+def test_second_reconnect_waits_for_the_logins_of_the_first(console: Console) -> None:
     """As where both proxies' HAProxies are reloaded, and one PgBouncer has connections through either."""
     host = FakeHost("px-1")
     with ThreadPoolExecutor(2) as pool:

@@ -1,4 +1,4 @@
-"""A leader that is restarted in place: through which proxies writes come afterwards, and what is said if none does.
+"""In-place restart of the primary: checking writes through each proxy, and reporting failures.
 
 Patroni and the proxies are stand-ins here.
 """
@@ -26,7 +26,7 @@ from kbpg.operations.restart import RestartResult, restart_nodes
 from kbpg.resources import rolling
 from kbpg.services.patroni import NodeFact, NodeStatus
 
-LATE = {"px-2": "no write reached db-1 through it: no route to host"}
+LATE = {"px-2": "could not write to db-1 through this proxy: no route to host"}
 
 
 class Waiting:
@@ -37,7 +37,7 @@ class Waiting:
         self.since = time.monotonic()
         self.problems: dict[str, str] = {}
 
-    def go_on(self, name: str) -> None:
+    def resume_clients(self, name: str) -> None:
         """Let the clients of a proxy go on."""
 
 
@@ -68,35 +68,35 @@ def clients(monkeypatch: pytest.MonkeyPatch) -> Waiting:
     monkeypatch.setattr(module, "pause_clients", wait)
     monkeypatch.setattr(module, "checkpoint", lambda *_: None)
     monkeypatch.setattr(module, "request_patroni_change", lambda *_: None)
-    monkeypatch.setattr(ProxyWriteProbe, "run", search)
+    monkeypatch.setattr(ProxyWriteProbe, "wait_for_writes", search)
     return found
 
 
-def test_a_proxy_through_which_no_write_came_is_told_with_what_was_seen(clients: Waiting) -> None:
+def test_proxy_that_passes_no_write_is_reported_with_the_error(clients: Waiting) -> None:
     said: list[str] = []
     assert restart_postgresql(cluster(said).for_place("db-1")) == LATE
-    assert said[-1] == "px-2: no write reached db-1 through it: no route to host"
+    assert said[-1] == "px-2: could not write to db-1 through this proxy: no route to host"
 
 
-def test_what_keeps_clients_waiting_is_told_before_that(clients: Waiting) -> None:
-    clients.problems["px-2"] = "cannot be reached any more"
-    assert restart_postgresql(cluster([]).for_place("db-1")) == {"px-2": "cannot be reached any more"}
+def test_pause_problem_takes_precedence_over_a_failed_write(clients: Waiting) -> None:
+    clients.problems["px-2"] = "became unreachable"
+    assert restart_postgresql(cluster([]).for_place("db-1")) == {"px-2": "became unreachable"}
 
 
-def test_clients_do_not_wait_for_a_replica(clients: Waiting) -> None:
+def test_replica_restart_does_not_pause_clients(clients: Waiting) -> None:
     said: list[str] = []
     assert restart_postgresql(cluster(said).for_place("db-2")) == {}
     assert said == []
 
 
-def test_the_problems_of_all_restarts_and_switchovers_are_one_result(
+def test_problems_of_all_restarts_and_switchovers_are_merged(
     clients: Waiting, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     handed_over = SwitchoverResult(
-        "db-1", "db-2", problems={"px-1": "no write reached db-2 through it: refused"}
+        "db-1", "db-2", problems={"px-1": "could not write to db-2 through this proxy: refused"}
     )
     monkeypatch.setattr(rolling, "switchover", lambda site, leaving, pause_options: handed_over)
-    monkeypatch.setattr(rolling.OneNodeAtATime, "_problems", lambda *_, **__: [])
+    monkeypatch.setattr(rolling.OneNodeAtATime, "_cluster_problems", lambda *_, **__: [])
     monkeypatch.setattr(
         rolling.PrimarySettings, "pending_limit_changes", lambda *_: SimpleNamespace(shrinks=[], grows=[])
     )
@@ -107,7 +107,7 @@ def test_the_problems_of_all_restarts_and_switchovers_are_one_result(
 
 
 @pytest.mark.parametrize(("problems", "code"), [({}, 0), (LATE, 1)])
-def test_the_command_fails_where_writes_do_not_come_through(
+def test_command_fails_if_a_proxy_passes_no_write(
     problems: dict[str, str],
     code: int,
     monkeypatch: pytest.MonkeyPatch,
@@ -124,4 +124,4 @@ def test_the_command_fails_where_writes_do_not_come_through(
     assert operate.restart_postgresql(Options(), (), (), pending=False) == code
     printed = capsys.readouterr().out
     assert "restarted: db-2, db-1" in printed
-    assert ("px-2: no write reached db-1 through it" in printed) is bool(problems)
+    assert ("px-2: could not write to db-1 through this proxy" in printed) is bool(problems)

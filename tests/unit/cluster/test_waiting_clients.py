@@ -1,4 +1,4 @@
-"""Clients go on, on every way out of a pause: what the consoles and the guards were told, in which order.
+"""PgBouncer clients are resumed however a pause ends: the commands sent to consoles and guards, in order.
 
 The consoles are stand-ins here; tests/lab/test_switchover.py pauses real ones.
 """
@@ -123,7 +123,7 @@ def ends_with(world: Site, proxy: str, word: str) -> None:
     host.watches[-1].last = f"{word}\n"
 
 
-def test_clients_wait_and_go_on(consoles: Consoles) -> None:
+def test_clients_are_paused_and_resumed(consoles: Consoles) -> None:
     world = there()
     with PoolerPause(world, PROXIES, "switchover", "db-2") as clients:
         assert clients.pause()
@@ -136,7 +136,7 @@ def test_clients_wait_and_go_on(consoles: Consoles) -> None:
     assert clients.problems == {}
 
 
-def test_clients_go_on_though_the_lock_is_lost_meanwhile(consoles: Consoles) -> None:
+def test_clients_resume_after_the_lock_is_lost(consoles: Consoles) -> None:
     world = there()
     with PoolerPause(world, PROXIES, "x") as clients:
         assert clients.pause()
@@ -146,7 +146,7 @@ def test_clients_go_on_though_the_lock_is_lost_meanwhile(consoles: Consoles) -> 
     assert consoles.said == {name: ["PAUSE", "RESUME"] for name in PROXIES}
 
 
-def test_an_error_in_between_lets_everybody_go_on(consoles: Consoles) -> None:
+def test_exception_during_the_pause_resumes_all_clients(consoles: Consoles) -> None:
     world = there()
     with pytest.raises(KeyboardInterrupt), PoolerPause(world, PROXIES, "x") as clients:  # noqa: PT012
         clients.pause()
@@ -154,7 +154,7 @@ def test_an_error_in_between_lets_everybody_go_on(consoles: Consoles) -> None:
     assert consoles.said == {name: ["PAUSE", "RESUME"] for name in PROXIES}
 
 
-def test_the_guard_resumes_where_the_console_does_not(consoles: Consoles) -> None:
+def test_guard_resumes_if_the_console_fails(consoles: Consoles) -> None:
     consoles.broken["px-1", "RESUME"] = "server closed the connection"
     world = there()
     with PoolerPause(world, PROXIES, "x") as clients:
@@ -164,21 +164,19 @@ def test_the_guard_resumes_where_the_console_does_not(consoles: Consoles) -> Non
     assert clients.problems == {}
 
 
-def test_a_guard_that_cannot_resume_either_is_a_problem(consoles: Consoles) -> None:
+def test_failure_of_console_and_guard_is_reported(consoles: Consoles) -> None:
     consoles.broken["px-1", "RESUME"] = "server closed the connection"
     world = there()
     with PoolerPause(world, PROXIES, "x") as clients:
         clients.pause()
         ends_with(world, "px-1", FAILED)
     assert clients.problems == {
-        "px-1": "its clients still wait: neither PgBouncer's console nor its signal ended the pause, for 60 s; once "
-        "Docker answers there: kbpg step 04 --limit px-1"
+        "px-1": "clients are still paused: could not resume PgBouncer by console or signal within 60 s; once "
+        "Docker responds there, run kbpg step 04 --limit px-1"
     }
 
 
-def test_a_release_that_takes_its_time_is_waited_for(
-    consoles: Consoles, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_slow_resume_is_waited_for(consoles: Consoles, monkeypatch: pytest.MonkeyPatch) -> None:
     consoles.broken["px-1", "RESUME"] = "server closed the connection"
     begun, ends = threading.Event(), threading.Event()
 
@@ -196,7 +194,7 @@ def test_a_release_that_takes_its_time_is_waited_for(
     assert list(clients.problems) == ["px-1"]
 
 
-def test_a_journal_that_cannot_be_written_keeps_nobody_waiting(
+def test_journal_write_failure_does_not_block_the_resume(
     consoles: Consoles, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: object, **__: object) -> None:
@@ -205,7 +203,7 @@ def test_a_journal_that_cannot_be_written_keeps_nobody_waiting(
     world = there()
     with PoolerPause(world, PROXIES, "x") as clients:
         clients.pause()
-        monkeypatch.setattr(FakeHost, "note", full)
+        monkeypatch.setattr(FakeHost, "record_in_journal", full)
         for name in PROXIES:
             ends_with(world, name, RESUMED)
     assert consoles.said == {name: ["PAUSE", "RESUME"] for name in PROXIES}
@@ -213,17 +211,17 @@ def test_a_journal_that_cannot_be_written_keeps_nobody_waiting(
     assert clients.problems == {}
 
 
-def test_a_proxy_that_is_lost_is_named(consoles: Consoles) -> None:
+def test_unreachable_proxy_is_reported(consoles: Consoles) -> None:
     consoles.broken["px-1", "RESUME"] = "server closed the connection"
     world = there()
     with PoolerPause(world, PROXIES, "x") as clients:
         clients.pause()
         world.hosts["px-1"].watches[0].alive = False  # type: ignore[attr-defined]
     assert list(clients.problems) == ["px-1"]
-    assert "a guard there lets its clients go on within 20 s" in clients.problems["px-1"]
+    assert "a guard script on the host resumes PgBouncer at most 20 s after" in clients.problems["px-1"]
 
 
-def test_who_is_not_paused_any_more_has_nothing_to_end(consoles: Consoles) -> None:
+def test_pgbouncer_that_is_already_resumed_is_not_an_error(consoles: Consoles) -> None:
     consoles.broken["px-1", "RESUME"] = "pooler is not paused/suspended"
     world = there()
     with PoolerPause(world, PROXIES, "x") as clients:
@@ -232,7 +230,7 @@ def test_who_is_not_paused_any_more_has_nothing_to_end(consoles: Consoles) -> No
 
 
 @pytest.mark.usefixtures("impatient")
-def test_a_transaction_that_does_not_end_lets_everybody_go_on(consoles: Consoles) -> None:
+def test_long_transaction_aborts_the_pause_and_resumes_all_clients(consoles: Consoles) -> None:
     consoles.busy.add("px-2")
     world = there()
     with PoolerPause(world, PROXIES, "x") as clients:
@@ -244,18 +242,18 @@ def test_a_transaction_that_does_not_end_lets_everybody_go_on(consoles: Consoles
 
 
 @pytest.mark.usefixtures("impatient")
-def test_a_transaction_may_be_cut(consoles: Consoles) -> None:
+def test_cut_pauses_despite_a_long_transaction(consoles: Consoles) -> None:
     consoles.busy.add("px-2")
     with PoolerPause(there(), PROXIES, "x") as clients:
         assert clients.pause(cut=True)
         assert clients.has_paused_clients
 
 
-def test_a_pause_that_is_refused_is_the_proxys_error(consoles: Consoles) -> None:
+def test_rejected_pause_is_an_error_of_the_proxy(consoles: Consoles) -> None:
     consoles.broken["px-2", "PAUSE"] = "already suspended/paused"
     world = there()
     with (
-        pytest.raises(HostError, match="px-2: PgBouncer did not take PAUSE: already suspended"),
+        pytest.raises(HostError, match="px-2: could not pause PgBouncer: already suspended"),
         PoolerPause(world, PROXIES, "x") as clients,
     ):
         clients.pause()
@@ -263,7 +261,7 @@ def test_a_pause_that_is_refused_is_the_proxys_error(consoles: Consoles) -> None
     assert told(world, "px-2") == b"d"
 
 
-def test_a_pause_that_is_refused_does_not_stop_a_rollout(consoles: Consoles) -> None:
+def test_rejected_pause_does_not_stop_a_rollout(consoles: Consoles) -> None:
     consoles.broken["px-2", "PAUSE"] = "already suspended/paused"
     said: list[str] = []
     world = there(said)
@@ -272,14 +270,14 @@ def test_a_pause_that_is_refused_does_not_stop_a_rollout(consoles: Consoles) -> 
         assert list(clients.each) == ["px-1"]
     assert consoles.said == {"px-1": ["PAUSE", "RESUME"], "px-2": ["PAUSE"]}
     assert [told(world, name) for name in PROXIES] == [b"hd", b"d"]
-    why = "PgBouncer did not take PAUSE: already suspended/paused"
-    assert said == [f"clients of px-2 cannot be made to wait: {why}"]
+    why = "could not pause PgBouncer: already suspended/paused"
+    assert said == [f"could not pause the clients of px-2: {why}"]
     assert clients.problems == {
-        "px-2": f"{why}; kbpg diagnose says whether somebody paused it; --repair ends that"
+        "px-2": f"{why}; kbpg diagnose shows whether it is already paused; --repair resumes it"
     }
 
 
-def test_a_pause_whose_answer_is_lost_is_ended(consoles: Consoles) -> None:
+def test_pause_without_a_response_is_resumed(consoles: Consoles) -> None:
     consoles.broken["px-2", "PAUSE"] = "server closed the connection"
     with PoolerPause(there(), PROXIES, "x", lenient=True) as clients:
         assert clients.pause()
@@ -287,7 +285,7 @@ def test_a_pause_whose_answer_is_lost_is_ended(consoles: Consoles) -> None:
     assert list(clients.problems) == ["px-2"]
 
 
-def test_nothing_is_paused_where_a_guard_is_gone(consoles: Consoles) -> None:
+def test_pause_is_aborted_if_a_guard_is_lost(consoles: Consoles) -> None:
     world = there()
     with pytest.raises(HostError, match="guard"), PoolerPause(world, PROXIES, "x") as clients:  # noqa: PT012
         world.hosts["px-2"].watches[0].alive = False  # type: ignore[attr-defined]
@@ -295,11 +293,11 @@ def test_nothing_is_paused_where_a_guard_is_gone(consoles: Consoles) -> None:
     assert consoles.said == {name: ["PAUSE", "RESUME"] for name in PROXIES}
 
 
-def test_a_console_that_does_not_answer_stops_a_switchover_and_not_a_rollout(consoles: Consoles) -> None:
+def test_unreachable_console_stops_a_switchover_but_not_a_rollout(consoles: Consoles) -> None:
     consoles.deaf.add("px-2")
     world = there()
     with (
-        pytest.raises(HostError, match="px-2: PgBouncer's console does not answer"),
+        pytest.raises(HostError, match="px-2: could not connect to the PgBouncer console"),
         PoolerPause(world, PROXIES, "x"),
     ):
         pass
@@ -309,30 +307,35 @@ def test_a_console_that_does_not_answer_stops_a_switchover_and_not_a_rollout(con
     with PoolerPause(there(said), PROXIES, "x", lenient=True) as clients:
         assert clients.pause()
     assert consoles.said == {"px-1": ["PAUSE", "RESUME"], "px-2": []}
-    assert said[0].startswith("clients of px-2 cannot be made to wait: PgBouncer's console does not answer")
+    assert said[0].startswith(
+        "could not pause the clients of px-2: could not connect to the PgBouncer console"
+    )
 
 
 # --- the moment ----------------------------------------------------------------------------------------
 
 
-def test_only_proxies_whose_pgbouncer_runs_have_clients() -> None:
+def test_only_proxies_with_a_running_pgbouncer_are_paused() -> None:
     world = there(**{"2": STOPPED})
     assert proxies_with_running_pgbouncer(world) == ["px-1"]
     assert proxies_with_running_pgbouncer(there(), without=["px-1"]) == ["px-2"]
 
 
 @pytest.mark.usefixtures("impatient")
-def test_pause_is_given_a_few_times(consoles: Consoles) -> None:
+def test_pause_is_attempted_three_times(consoles: Consoles) -> None:
     consoles.busy.add("px-2")
     with (
-        pytest.raises(NotConverged, match=r"did not end within .* 3 times, so nothing was done"),
+        pytest.raises(
+            NotConverged,
+            match=r"did not finish within .* in 3 attempts to pause PgBouncer; nothing was changed",
+        ),
         pause_clients(there(), "db-1", "x", PauseOptions()),
     ):
         pytest.fail("nobody was made to wait")
     assert consoles.said["px-1"] == ["PAUSE", "RESUME"] * 3
 
 
-def test_a_quiet_moment_is_waited_for_unless_transactions_are_cut(
+def test_long_transactions_are_waited_for_unless_cut(
     consoles: Consoles, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     looked: list[object] = []

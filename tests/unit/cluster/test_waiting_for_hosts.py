@@ -1,4 +1,4 @@
-"""Every wait ends where the connection has ended of a host that it needs, and goes on where others are away."""
+"""Every wait fails when the connection to a host that it needs is lost, and ignores other lost hosts."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def looked(there: Site, seconds: float, each: Collection[str] = (), some: Collec
     return sum(1 for _ in there.poll(seconds, each=each, some=some))
 
 
-def test_it_is_looked_at_once_and_after_the_deadline() -> None:
+def test_poll_runs_at_least_once_and_repeats_until_the_deadline() -> None:
     assert looked(there("db-1"), 0.0) == 1
     assert looked(there("db-1"), -1.0) == 1
     assert looked(there("db-1"), 0.02) > 1
@@ -72,7 +72,9 @@ def test_it_is_looked_at_once_and_after_the_deadline() -> None:
         (["not connected"], ["not connected"], ["db-1"], ""),
     ],
 )
-def test_who_is_needed_and_gone_ends_it(each: list[str], some: list[str], gone: list[str], ends: str) -> None:
+def test_poll_fails_only_if_a_required_host_is_lost(
+    each: list[str], some: list[str], gone: list[str], ends: str
+) -> None:
     waits = there("", *gone)
     if not ends:
         assert looked(waits, 0.02, each, some) > 1
@@ -81,7 +83,7 @@ def test_who_is_needed_and_gone_ends_it(each: list[str], some: list[str], gone: 
         looked(waits, LONG, each, some)
 
 
-def test_what_was_seen_at_the_last_look_counts_whoever_is_gone() -> None:
+def test_poll_yields_once_before_reporting_a_lost_host() -> None:
     for _ in there("", "db-1").poll(LONG, each=["db-1"]):
         break
 
@@ -121,13 +123,13 @@ WAITS: dict[str, tuple[Callable[[Site], object], str, tuple[str, ...]]] = {
 
 
 @pytest.mark.parametrize("wait", WAITS)
-def test_it_ends_with_the_connection(wait: str) -> None:
+def test_wait_fails_when_the_connection_is_lost(wait: str) -> None:
     waits, leader, gone = WAITS[wait]
     with pytest.raises(ConnectionLost, match=f"{gone[0]}: the connection has ended"):
         waits(there(leader, *gone))
 
 
-def test_a_clone_is_not_waited_for_whose_leader_is_out_of_sight() -> None:
+def test_clone_wait_fails_when_the_primary_is_unreachable() -> None:
     """It may well go on: but nobody who is asked would tell."""
     waits = there("db-1")
 
@@ -139,7 +141,7 @@ def test_a_clone_is_not_waited_for_whose_leader_is_out_of_sight() -> None:
         clone(waits)
 
 
-def test_a_clone_goes_on_while_a_bystander_is_away() -> None:
+def test_clone_wait_continues_while_an_unrelated_host_is_down() -> None:
     waits = there("db-1", "db-3")
     looks = iter(range(3))
 
@@ -151,7 +153,7 @@ def test_a_clone_goes_on_while_a_bystander_is_away() -> None:
     clone(waits)
 
 
-def test_a_switchover_goes_on_while_who_left_is_away() -> None:
+def test_switchover_wait_continues_while_the_old_primary_is_down() -> None:
     waits = there("", "db-1")
     looks = iter(range(3))
 
@@ -164,7 +166,7 @@ def test_a_switchover_goes_on_while_who_left_is_away() -> None:
 
 
 @pytest.mark.parametrize("gone", [("db-1",), DATABASES], ids=["one", "all"])
-def test_the_way_back_is_tried_whoever_is_away(
+def test_wait_before_a_rollback_tolerates_lost_hosts(
     gone: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whoever is left may lead; where nobody is, the way back itself says so, and at once."""
@@ -174,7 +176,7 @@ def test_the_way_back_is_tried_whoever_is_away(
     assert (len(looks) <= 2) is (gone == DATABASES)  # one for the quorum, one for the leader
 
 
-def test_nobody_hands_over_whose_connection_has_ended(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_candidate_wait_fails_when_the_connection_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replicas, "candidate_timeout", lambda _: LONG)
     passing = replicas.Candidate("db-2", "streaming", "async", 0, "not synchronous", passing=True)
     monkeypatch.setattr(replicas, "list_switchover_candidates", lambda *_: [passing])
@@ -187,7 +189,7 @@ def test_nobody_hands_over_whose_connection_has_ended(monkeypatch: pytest.Monkey
             wait(there("db-1", gone))
 
 
-def test_a_handover_of_an_adopted_cluster_waits_for_its_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_adoption_wait_fails_only_if_the_primary_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kbpg.resources.adoption.patch_dynamic_config", lambda *_: None)
     monkeypatch.setattr("kbpg.resources.adoption.SYNCHRONOUS_DEADLINE", 0.05)
     first = SwitchoverPrerequisites(context())

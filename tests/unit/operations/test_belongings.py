@@ -1,4 +1,4 @@
-"""What is on the hosts is taken for this cluster's own only where something says so."""
+"""Ownership checks before `destroy`: what on the hosts belongs to this cluster."""
 
 from __future__ import annotations
 
@@ -39,11 +39,11 @@ def found(name: str, **change: Any) -> list[str]:
     return find_ownership_problems(CONTEXT, {**stock(), name: replace(stock()[name], **change)})
 
 
-def test_what_kbpg_made_for_this_cluster_is_its_own() -> None:
+def test_own_installation_has_no_ownership_problems() -> None:
     assert find_ownership_problems(CONTEXT, stock()) == []
 
 
-def test_what_a_killed_run_has_left_is_still_its_own() -> None:
+def test_leftovers_of_a_killed_run_have_no_ownership_problems() -> None:
     nothing = DataState(DATA.path, present=False)
     assert found("db-1", containers={}, data=nothing, owner=Ownership()) == []
     half = DataState(DATA.path, True, "", "")
@@ -54,33 +54,33 @@ def test_what_a_killed_run_has_left_is_still_its_own() -> None:
 @pytest.mark.parametrize(
     ("name", "change", "reason"),
     [
-        ("db-1", {"owner": Ownership("other", "7")}, "belongs to the cluster other, not to kb"),
-        ("db-1", {"owner": Ownership()}, "no record of kbpg's explains it"),
-        ("db-2", {"data": replace(DATA, system_identifier="8")}, "record names the identifier 7"),
+        ("db-1", {"owner": Ownership("other", "7")}, "belongs to cluster other, not kb"),
+        ("db-1", {"owner": Ownership()}, "kbpg has no record of it"),
+        ("db-2", {"data": replace(DATA, system_identifier="8")}, "ownership record has system identifier 7"),
         ("db-3", {"data": replace(DATA, readable=False, system_identifier="")}, "pg_control cannot be read"),
         ("db-1", {"containers": {"patroni": container("patroni", label=False)}}, "was not started by kbpg"),
         (
             "db-1",
             {"containers": {"patroni": container("patroni", "/opt/keybuzz2/data:/data:rw")}},
-            "works on /opt/keybuzz2/data:/data:rw, not below /opt/keybuzz/",
+            "mounts /opt/keybuzz2/data:/data:rw, outside /opt/keybuzz/",
         ),
         ("px-1", {"routes": frozenset({"192.0.2.71"})}, "serves another cluster: 192.0.2.71"),
-        ("px-1", {"problem": "Docker does not answer"}, "Docker does not answer"),
+        ("px-1", {"problem": "Docker is not responding"}, "Docker is not responding"),
     ],
 )
-def test_what_is_not(name: str, change: dict[str, Any], reason: str) -> None:
+def test_ownership_problem_is_reported_with_its_host(name: str, change: dict[str, Any], reason: str) -> None:
     (line,) = [line for line in found(name, **change) if reason in line]
     assert line.startswith(f"{name}: ")
 
 
-def test_a_host_of_another_cluster_with_the_same_name_is_the_odd_one_out() -> None:
+def test_host_of_another_cluster_with_the_same_name_is_detected() -> None:
     """Its data and its record agree with each other, and not with the other hosts."""
     stranger = replace(DATA, system_identifier="8")
     lines = found("db-3", data=stranger, owner=Ownership("kb", "8"))
     assert lines == ["db-3: system identifier 8 here, 7 on db-1, 7 on db-2"]
 
 
-def test_a_proxy_that_knows_one_of_our_nodes_is_ours() -> None:
+def test_proxy_that_routes_to_one_of_our_nodes_is_ours() -> None:
     assert found("px-1", routes=frozenset({"192.0.2.3", "192.0.2.9"})) == []
 
 

@@ -1,4 +1,4 @@
-"""`config set` below the command line: what KEY=VALUE means, what is refused, the file, the way back."""
+"""`config set` below the CLI: parsing KEY=VALUE, validation, editing the inventory, and rollback."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ GB = 1 << 30
         ("pg_stat_statements.max=9", ("postgresql", "parameters", "pg_stat_statements.max"), "9"),
     ],
 )
-def test_every_name_has_its_key_in_the_inventory(word: str, path: tuple[str, ...], value: str) -> None:
+def test_setting_name_maps_to_its_inventory_key(word: str, path: tuple[str, ...], value: str) -> None:
     (found,) = parse_assignments([word])
     assert (found.path, found.value) == (path, value)
     assert found.is_postgresql_setting is (path[0] == "postgresql")
@@ -79,24 +79,28 @@ def test_every_name_has_its_key_in_the_inventory(word: str, path: tuple[str, ...
 @pytest.mark.parametrize(
     ("words", "unset", "message"),
     [
-        (["work_mem"], [], "wanted KEY=VALUE, got work_mem"),
-        (["=3"], [], "wanted KEY=VALUE, got =3"),
-        (["work_mem="], [], "work_mem: has no value; --unset work_mem takes it out of the inventory"),
+        (["work_mem"], [], "expected KEY=VALUE, got work_mem"),
+        (["=3"], [], "expected KEY=VALUE, got =3"),
+        (["work_mem="], [], "work_mem: has no value; use --unset work_mem to remove it from the inventory"),
         (["work_mem=1MB", "work_mem=2MB"], [], "work_mem: given twice"),
         (["work_mem=1MB"], ["work_mem"], "work_mem: given twice"),
         (["port=1"], [], "port: cannot be set here: set ports.postgresql"),
-        ([], ["fsync"], "fsync: cannot be set here: it stays on: without it a power cut destroys the data"),
+        (
+            [],
+            ["fsync"],
+            "fsync: cannot be set here: it must stay on, or a power failure can corrupt the data",
+        ),
         (["Work_Mem=1MB"], [], "Work_Mem: write it in lower case: work_mem"),
         ([], [], "nothing to set"),
     ],
 )
-def test_what_cannot_be_meant_is_said(words: list[str], unset: list[str], message: str) -> None:
+def test_invalid_assignment_is_a_usage_error(words: list[str], unset: list[str], message: str) -> None:
     with pytest.raises(UsageError) as caught:
         parse_assignments(words, unset)
     assert caught.value.message == message
 
 
-def test_all_mistakes_are_said_at_once() -> None:
+def test_all_invalid_assignments_are_reported_together() -> None:
     with pytest.raises(UsageError) as caught:
         parse_assignments(["port=1", "fsync=off", "x"])
     assert caught.value.message == "3 settings cannot be set"
@@ -114,7 +118,7 @@ def file(tmp_path: Path) -> Path:
     return path
 
 
-def test_an_edit_writes_only_when_told_and_can_be_taken_back(file: Path) -> None:
+def test_edit_is_written_only_on_request_and_can_be_rolled_back(file: Path) -> None:
     before = file.read_bytes()
     found = prepare_settings_edit(file, parse_assignments(["work_mem=64MB", "ttl=25"]))
     assert file.read_bytes() == before
@@ -128,15 +132,15 @@ def test_an_edit_writes_only_when_told_and_can_be_taken_back(file: Path) -> None
     assert [each.name for each in file.parent.iterdir()] == ["inventory.yaml"]
 
 
-def test_a_file_that_somebody_changed_meanwhile_is_not_overwritten(file: Path) -> None:
+def test_concurrently_modified_file_is_not_overwritten(file: Path) -> None:
     found = prepare_settings_edit(file, parse_assignments(["ttl=25"]))
     file.write_text("somebody else's")
-    with pytest.raises(UsageError, match="was changed by somebody else"):
+    with pytest.raises(UsageError, match="was modified by another process"):
         found.write()
     assert file.read_text() == "somebody else's"
 
 
-def test_a_symbolic_link_stays_one(file: Path, tmp_path: Path) -> None:
+def test_symbolic_link_is_preserved(file: Path, tmp_path: Path) -> None:
     link = tmp_path / "link.yaml"
     link.symlink_to(file)
     prepare_settings_edit(link, parse_assignments(["ttl=25"])).write()
@@ -144,7 +148,7 @@ def test_a_symbolic_link_stays_one(file: Path, tmp_path: Path) -> None:
     assert "ttl: 25" in file.read_text()
 
 
-def test_a_write_that_fails_leaves_the_file_and_nothing_beside_it(
+def test_failed_write_keeps_the_file_and_leaves_no_temporary_file(
     file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before = file.read_bytes()
@@ -164,20 +168,20 @@ def test_a_write_that_fails_leaves_the_file_and_nothing_beside_it(
     [
         (
             ["max_connections=5"],
-            "postgresql.max_connections: wanted 25 or more, got 5 (connections PostgreSQL accepts",
+            "postgresql.max_connections: expected 25 or more, got 5 (connections PostgreSQL accepts",
         ),
-        (["ttl=soon"], "timers.ttl: wanted seconds or a duration such as 90s, 30m or 1h, got"),
-        (["ttl=21", "loop_wait=12"], "timers.ttl: Patroni wants loop_wait + 2 * retry_timeout <= ttl"),
-        (["failover=quick"], "failover: wanted instant, fast, balanced or tolerant, got"),
+        (["ttl=soon"], "timers.ttl: expected seconds or a duration such as 90s, 30m or 1h, got"),
+        (["ttl=21", "loop_wait=12"], "timers.ttl: Patroni requires loop_wait + 2 * retry_timeout <= ttl"),
+        (["failover=quick"], "failover: expected instant, fast, balanced or tolerant, got"),
         (
             ["max_parallel_maintenance_workers=4"],
             "postgresql.parameters.max_parallel_maintenance_workers: must stay 0",
         ),
         (["synchronous_commit=off"], "postgresql.parameters.synchronous_commit:"),
-        (["wal_level=minimal"], "postgresql.parameters.wal_level: wanted replica or logical"),
+        (["wal_level=minimal"], "postgresql.parameters.wal_level: expected replica or logical"),
     ],
 )
-def test_the_rules_of_the_inventory_hold(file: Path, words: list[str], message: str) -> None:
+def test_inventory_validation_applies_to_new_values(file: Path, words: list[str], message: str) -> None:
     before = file.read_bytes()
     with pytest.raises(UsageError) as caught:
         prepare_settings_edit(file, parse_assignments(words))
@@ -185,7 +189,7 @@ def test_the_rules_of_the_inventory_hold(file: Path, words: list[str], message: 
     assert file.read_bytes() == before
 
 
-def test_a_file_that_was_wrong_before_says_so_with_its_line(file: Path) -> None:
+def test_existing_inventory_error_is_reported_with_its_line(file: Path) -> None:
     file.write_text(file.read_text() + "nonsense: 1\n")
     with pytest.raises(InventoryError, match=r"inventory\.yaml:\d+: nonsense"):
         prepare_settings_edit(file, parse_assignments(["ttl=25"]))
@@ -212,22 +216,22 @@ def test_a_file_that_was_wrong_before_says_so_with_its_line(file: Path) -> None:
         ),
     ],
 )
-def test_what_the_program_answers(output: Output, trial: ValueValidation) -> None:
+def test_validation_output_is_parsed(output: Output, trial: ValueValidation) -> None:
     assert TrialFact("work_mem", "64QB", 16).parse(output) == trial
 
 
 @pytest.mark.parametrize("output", [Output(1, "Error: No such container: patroni"), Output(137, "")])
-def test_a_program_that_did_not_run_has_said_nothing(output: Output) -> None:
-    with pytest.raises(NotKnown, match="could not be asked about work_mem"):
+def test_validation_that_did_not_run_raises_not_known(output: Output) -> None:
+    with pytest.raises(NotKnown, match="could not validate work_mem with PostgreSQL"):
         TrialFact("work_mem", "1MB", 16).parse(output)
 
 
-def test_a_value_does_not_get_out_of_its_quotes() -> None:
+def test_value_is_shell_quoted() -> None:
     script = TrialFact("search_path", "a'; touch /tmp/x; '", 16).script
     assert "'search_path=a'\"'\"'; touch /tmp/x; '\"'\"''" in script
 
 
-def test_the_name_of_the_question_tells_values_apart_and_no_value() -> None:
+def test_fact_key_depends_on_the_value_without_revealing_it() -> None:
     """The journal has the names of all questions."""
     first, second = (TrialFact("archive_command", f"push --token={each}", 16).key for each in "ab")
     assert first != second
@@ -235,12 +239,12 @@ def test_the_name_of_the_question_tells_values_apart_and_no_value() -> None:
     assert first == TrialFact("archive_command", "push --token=a", 16).key
 
 
-def test_libraries_are_looked_for_where_postgresql_does() -> None:
+def test_library_check_uses_postgresql_lookup_paths() -> None:
     fact = LibrariesFact("pg_stat_statements, '$libdir/plugins/x',/opt/y.so", "/usr/lib/16")
     for path in ("/usr/lib/16/pg_stat_statements.so", "/opt/y.so"):
         assert f"test -e {path} || printf" in fact.script
     assert fact.parse(Output(0, "nope\n")) == ("nope",)
-    with pytest.raises(NotKnown, match="could not be looked for: no docker"):
+    with pytest.raises(NotKnown, match="could not check whether the libraries exist: no docker"):
         fact.parse(Output(1, "", "no docker"))
 
 
@@ -281,7 +285,7 @@ def asked(
     return config.validate_settings(site("cluster", hosts(), answers), wanted)
 
 
-def test_the_leader_is_asked_and_timers_are_not_postgresqls() -> None:
+def test_postgresql_settings_are_validated_on_the_primary_but_timers_are_not() -> None:
     assert asked(["work_mem=8MB", "ttl=25"], {"work_mem": ValueValidation(text="8192")}) == {
         "work_mem": ValueValidation(text="8192")
     }
@@ -300,27 +304,35 @@ def test_the_leader_is_asked_and_timers_are_not_postgresqls() -> None:
             {},
             "loop_wai: neither PostgreSQL nor Patroni has a setting of this name, did you mean loop",
         ),
-        (["foo.bar=1"], {}, "foo.bar: the running PostgreSQL does not know it, so it cannot be checked"),
-        (["wal_segment_size=1MB"], {}, "wal_segment_size: it is fixed when PostgreSQL is built"),
+        (
+            ["foo.bar=1"],
+            {},
+            "foo.bar: the running PostgreSQL does not recognize it, so it cannot be validated",
+        ),
+        (
+            ["wal_segment_size=1MB"],
+            {},
+            "wal_segment_size: cannot be changed: it is set when PostgreSQL is compiled",
+        ),
         (["work_mem=a"], {"work_mem": ValueValidation(refused="invalid")}, "work_mem: invalid"),
         (
             ["shared_buffers=2GB"],
             {"shared_buffers": ValueValidation(text="262144")},
-            "shared_buffers: 2048 MB is more than the 1024 MB of a db host",
+            "shared_buffers: 2048 MB exceeds the 1024 MB of memory of the smallest db host",
         ),
         (
             ["maintenance_work_mem=2GB"],
             {"maintenance_work_mem": ValueValidation(text="2097152")},
-            "maintenance_work_mem: 2048 MB is more than the 1024 MB of a db host",
+            "maintenance_work_mem: 2048 MB exceeds the 1024 MB of memory of the smallest db host",
         ),
         (
             ["wal_keep_size=0"],
             {"wal_keep_size": ValueValidation(text="0")},
-            "wal_keep_size: wanted 16MB or more: Patroni",
+            "wal_keep_size: must be at least 16MB; Patroni",
         ),
     ],
 )
-def test_what_postgresql_would_not_take_is_refused(
+def test_invalid_postgresql_setting_is_refused(
     words: list[str], trials: dict[str, ValueValidation], message: str
 ) -> None:
     with pytest.raises(UsageError) as caught:
@@ -328,8 +340,8 @@ def test_what_postgresql_would_not_take_is_refused(
     assert caught.value.message.startswith(message), caught.value.message
 
 
-def test_without_a_leader_nobody_can_be_asked() -> None:
-    with pytest.raises(NotConverged, match="nothing was changed: waits for a leader"):
+def test_validation_fails_without_a_primary() -> None:
+    with pytest.raises(NotConverged, match="nothing was changed: there is no primary"):
         asked(["work_mem=8MB"], {}, leader=None)
 
 
@@ -351,12 +363,12 @@ def outcome(resource: str, status: Status) -> ResourceOutcome:
         ("probe:1 leader, 2 streaming", Status.DIFFERS, False),
     ],
 )
-def test_only_a_whole_cluster_is_changed(resource: str, status: Status, fits: bool) -> None:
+def test_only_a_healthy_cluster_is_changed(resource: str, status: Status, fits: bool) -> None:
     report = Report([outcome(resource, status)])
     assert config.blocking_outcomes(report) == ([] if fits else report.outcomes)
 
 
-def test_settings_need_only_some_stages_and_a_preset_the_proxies_too() -> None:
+def test_settings_apply_a_subset_of_stages_and_presets_also_the_proxy_steps() -> None:
     stages = [each.title for each in settings.SETTINGS_STEP.stages(CONTEXT)]
     assert stages == ["not paused", "configuration", "cluster", "restarts"]
     assert [each.number for each in config.steps_for_settings(parse_assignments(["ttl=25"]))] == [2]
@@ -398,14 +410,14 @@ def applied(
     return config.apply_with_rollback(site("cluster", there, leader), edited, steps, made, made)
 
 
-def test_what_goes_well_stays_written(file: Path) -> None:
+def test_successful_change_stays_in_the_inventory(file: Path) -> None:
     found = applied(file, breaks=0)
     assert not found.report.has_failures
     assert found.back is None
     assert "ttl: 25" in file.read_text()
 
 
-def test_a_refusal_brings_the_file_and_the_cluster_back(file: Path) -> None:
+def test_failed_change_rolls_back_the_inventory_and_the_cluster(file: Path) -> None:
     before = file.read_bytes()
     written: list[bytes] = []
     found = applied(file, lambda edited: written.append(file.read_bytes()))
@@ -420,14 +432,14 @@ def vandalise(path: Path) -> None:
     path.write_text("somebody else's")
 
 
-def test_a_file_that_changed_meanwhile_stays_and_is_said(file: Path) -> None:
+def test_concurrently_modified_file_is_not_rolled_back(file: Path) -> None:
     found = applied(file, lambda edited: vandalise(edited.path))
     assert found.not_restored is not None
     assert found.back is None
     assert file.read_text() == "somebody else's"
 
 
-def test_settings_that_stood_there_already_are_applied_and_never_taken_back(file: Path) -> None:
+def test_settings_already_in_the_inventory_are_never_rolled_back(file: Path) -> None:
     prepare_settings_edit(file, parse_assignments(["ttl=25"])).write()
     found = applied(file)
     assert found.report.has_failures
@@ -451,7 +463,7 @@ def verified(changes: dict[str, ServerSetting], errors: tuple[str, ...] = ()) ->
     )
 
 
-def test_what_is_in_force_everywhere_is_shown() -> None:
+def test_effective_values_are_reported_for_every_node() -> None:
     found = verified({})
     assert found.in_force == {name: {"work_mem": "4096 shown"} for name in DATABASES}
     assert found.problems == []
@@ -464,30 +476,30 @@ def test_what_is_in_force_everywhere_is_shown() -> None:
         (
             setting("work_mem", "1", file="/data/postgresql.auto.conf"),
             (),
-            "db-3: work_mem is 1 shown: ALTER SYSTEM has set it, ALTER SYSTEM RESET work_mem ends that",
+            "db-3: work_mem is 1 shown: it was set with ALTER SYSTEM; undo that with ALTER SYSTEM RESET work_mem",
         ),
         (
             setting("work_mem", "1", file="/data/postgresql.conf"),
             (),
             "db-3: work_mem is 1 shown: it comes from /data/postgresql.conf",
         ),
-        (setting("shared_buffers", "1", pending=True), (), "db-3: shared_buffers waits for a restart"),
+        (setting("shared_buffers", "1", pending=True), (), "db-3: shared_buffers is pending a restart"),
         (setting("work_mem", "4096"), ("jit: bad",), "db-3: jit: bad"),
     ],
 )
-def test_what_is_not_in_force_is_a_problem(
+def test_setting_that_is_not_in_effect_is_a_problem(
     changed: ServerSetting, errors: tuple[str, ...], problem: str
 ) -> None:
     assert verified({changed.name: changed}, errors).problems == [problem]
 
 
-def test_the_password_is_in_no_key() -> None:
+def test_fact_key_contains_no_password() -> None:
     assert CREDENTIALS.superuser_password.reveal() not in SERVER.key
 
 
-def test_a_name_is_shown_with_its_value() -> None:
+def test_setting_change_is_shown_with_its_value() -> None:
     assert str(SettingChange("ttl", ("timers", "ttl"), "25")) == "ttl=25"
-    assert str(SettingChange("ttl", ("timers", "ttl"), None)) == "ttl taken out"
+    assert str(SettingChange("ttl", ("timers", "ttl"), None)) == "ttl unset"
 
 
 @pytest.mark.parametrize(
@@ -498,8 +510,6 @@ def test_a_name_is_shown_with_its_value() -> None:
         (["ttl=25"], "quorum", False),
     ],
 )
-def test_a_lag_that_counts_without_synchronous_commit_alone_is_said(
-    words: list[str], mode: str, told: bool
-) -> None:
+def test_maximum_lag_warns_only_with_synchronous_replication(words: list[str], mode: str, told: bool) -> None:
     inventory = parse(f"cluster: {{name: kb, synchronous: '{mode}'}}\n{HOSTS}", "i.yaml")
     assert bool(ineffective_setting_warnings(inventory, parse_assignments(words))) is told

@@ -1,4 +1,4 @@
-"""`config show`: what differs, what is left alone, what waits for a restart, and how that reads."""
+"""`config show`: differences from the inventory, unmanaged settings, pending restarts, and their output."""
 
 from __future__ import annotations
 
@@ -51,17 +51,17 @@ def seen(found: dict[str, dict[str, object]]) -> ConfigComparison:
     return compare_config_with_inventory(site("cluster", hosts(), found))
 
 
-def test_a_cluster_as_the_inventory_wants_it() -> None:
+def test_cluster_that_matches_the_inventory() -> None:
     found = seen(answers())
     assert found.leader == "db-2"
     assert found.matches_inventory
     assert found.to_json()["agrees"] is True
     assert to_plain_text(format_settings_comparison(found)).endswith(
-        "cluster and inventory agree, nothing waits for a restart\n"
+        "the cluster matches the inventory, no restart pending\n"
     )
 
 
-def test_what_differs_stands_beside_what_the_inventory_wants() -> None:
+def test_differing_settings_are_shown_next_to_the_inventory_values() -> None:
     found = seen(answers({"ttl": 45, "nofailover_hint": "x", "pause": True}))
     assert not found.matches_inventory
     assert [row for row in found.rows if row.differs] == [
@@ -70,12 +70,12 @@ def test_what_differs_stands_beside_what_the_inventory_wants() -> None:
     ]
     lines = to_plain_text(format_settings_comparison(found)).splitlines()
     assert any(line.split() == ["ttl", "45", "20"] for line in lines)
-    assert any(line.split() == ["pause", "True", "left", "alone"] for line in lines)
-    assert "2 settings differ: apply-all makes them as the inventory" in lines
+    assert any(line.split() == ["pause", "True", "not", "managed"] for line in lines)
+    assert "2 settings differ: apply-all sets the inventory's values" in lines
     assert {s["key"] for s in found.to_json()["settings"] if s["left_alone"]} == {"pause"}
 
 
-def test_what_waits_for_a_restart_and_who_does_not_answer() -> None:
+def test_pending_restarts_and_unresponsive_nodes_are_shown() -> None:
     world = answers()
     waiting = ServerSetting("shared_buffers", "1", "8kB", "postmaster", True, "file", "")
     world["db-1"][SERVER.key] = {"shared_buffers": waiting}
@@ -85,36 +85,36 @@ def test_what_waits_for_a_restart_and_who_does_not_answer() -> None:
     assert found.pending == {"db-1": ["shared_buffers"], "db-2": []}
     assert found.silent == {"db-3": "connection refused"}
     text = to_plain_text(format_settings_comparison(found))
-    assert "db-1: waits for a restart: shared_buffers\n" in text
+    assert "db-1: pending restart: shared_buffers\n" in text
     assert "db-3: connection refused\n" in text
 
 
-def test_a_restart_that_patroni_alone_knows_of_is_shown() -> None:
+def test_pending_restart_reported_only_by_patroni_is_shown() -> None:
     """A replica that keeps its leader's larger value: PostgreSQL has nothing pending there, Patroni has."""
     world = answers()
     body = {"state": "running", "role": "replica", "pending_restart": True}
     world["db-1"][NODE.key] = NODE.parse(200, body)
-    assert seen(world).pending["db-1"] == ["Patroni says so"]
+    assert seen(world).pending["db-1"] == ["reported by Patroni"]
 
 
-def test_a_host_whose_memory_is_not_known_leaves_the_rest_to_be_seen() -> None:
+def test_unknown_host_memory_still_shows_the_cluster_settings() -> None:
     world = answers({"ttl": 45})
     world["db-3"][HardwareFact().key] = NotKnown("db-3 is away")
     found = seen(world)
     assert found.unknown == "db-3 is away"
     assert not [row for row in found.rows if row.differs]
     assert not found.matches_inventory
-    assert "what the inventory wants is not known: db-3 is away\n" in to_plain_text(
+    assert "could not compute the inventory's settings: db-3 is away\n" in to_plain_text(
         format_settings_comparison(found)
     )
 
 
-def test_without_a_leader_nothing_can_be_said() -> None:
-    with pytest.raises(NotConverged, match="the configuration cannot be read: waits for a leader"):
+def test_config_show_fails_without_a_primary() -> None:
+    with pytest.raises(NotConverged, match="could not read the configuration: there is no primary"):
         seen(answers(leader="nobody"))
 
 
-def test_postgresqls_parameters_come_last_and_by_name() -> None:
+def test_postgresql_parameters_are_sorted_last_by_name() -> None:
     wanted = {"ttl": 20, "postgresql": {"parameters": {"b": 1, "a": True}, "use_slots": True}}
     names = [row.key for row in build_setting_rows(wanted, wanted)]
     assert names == ["ttl", "postgresql.use_slots", "postgresql.parameters.a", "postgresql.parameters.b"]

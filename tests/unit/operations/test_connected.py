@@ -1,4 +1,4 @@
-"""Who is connected: a client of HAProxy is told from a PgBouncer's session by the process that serves it."""
+"""Counting clients: direct HAProxy clients are distinguished from PgBouncer connections by backend PID."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a destroy removes, in which order, and when it does not: real shells on real directories, no hosts."""
+"""What `destroy` removes, in which order, and when it refuses. Real shells run on temporary directories."""
 
 from __future__ import annotations
 
@@ -133,7 +133,7 @@ KEPT = {
 }
 
 
-def test_the_data_and_whose_it_is_stay(world: World) -> None:
+def test_data_and_ownership_record_are_kept_by_default(world: World) -> None:
     removed = destroy(world.site(), before(), RemovalOptions())
     assert all(world.files(name) == KEPT for name in DATABASES)
     assert not any(world.base(name).exists() for name in PROXIES)
@@ -146,20 +146,20 @@ def test_with_data_nothing_is_left(world: World) -> None:
     assert removed.items["db-3"] == ["container patroni", "data", "configuration"]
 
 
-def test_former_containers_whose_logs_are_not_packed_yet_go_too(world: World) -> None:
+def test_former_containers_with_unarchived_logs_are_removed(world: World) -> None:
     destroy(world.site(), before(), RemovalOptions())
     asked = {host for host, did in world.did if did == "ps name=kbpg-former-"}
     assert asked == {*DATABASES, *PROXIES}
 
 
-def test_rules_of_the_firewall_go_whatever_the_inventory_says(world: World) -> None:
+def test_firewall_rules_are_removed_regardless_of_the_inventory(world: World) -> None:
     world.firewalled = ("db-1",)
     removed = destroy(world.site(), before(), RemovalOptions())
     assert removed.items["db-1"] == ["container patroni", "configuration", "firewall rules"]
     assert "firewall rules" not in removed.items["db-2"]
 
 
-def test_what_else_is_in_the_base_directory_is_not_kbpg_s(world: World) -> None:
+def test_foreign_files_in_the_base_directory_are_kept(world: World) -> None:
     for name in ("db-1", "px-1"):
         (world.base(name) / "notes").write_text("mine")
     destroy(world.site(), before(), RemovalOptions(with_data=True))
@@ -179,7 +179,7 @@ def test_a_link_out_of_the_data_directory_is_removed_and_not_followed(world: Wor
     assert (elsewhere / "precious").exists()
 
 
-def test_data_on_a_disk_that_is_linked_goes_and_nothing_else_there(world: World, tmp_path: Path) -> None:
+def test_only_the_data_is_removed_from_a_symlinked_disk(world: World, tmp_path: Path) -> None:
     disk, data = tmp_path / "disk", world.base("db-1") / "postgres/data"
     data.rename(disk)
     data.symlink_to(disk)
@@ -205,7 +205,7 @@ def test_spooled_wal_and_restored_copies_are_data(world: World, linked: bool, wi
     assert (mount / "other/file").exists()
 
 
-def test_passwords_of_a_container_of_before_do_not_stay(world: World) -> None:
+def test_passwords_saved_before_adoption_are_removed(world: World) -> None:
     old = world.base("db-1") / "kbpg/before-adoption"
     old.mkdir()
     (old / "patroni.json").write_text('{"Env": ["PASSWORD=secret"]}')
@@ -213,7 +213,7 @@ def test_passwords_of_a_container_of_before_do_not_stay(world: World) -> None:
     assert world.files("db-1") == KEPT
 
 
-def test_proxies_first_then_replicas_then_the_leader(world: World) -> None:
+def test_stop_order_is_proxies_then_replicas_then_primary(world: World) -> None:
     destroy(world.site(), before(), RemovalOptions())
     stopped = [host for host, did in world.did if did.startswith("stop")]
     assert set(stopped[:4]) == set(PROXIES)
@@ -221,7 +221,7 @@ def test_proxies_first_then_replicas_then_the_leader(world: World) -> None:
     assert stopped[6] == "db-2"
 
 
-def test_images_of_kbpg_go_and_others_stay(world: World) -> None:
+def test_only_kbpg_images_are_removed(world: World) -> None:
     destroy(world.site(), before(), RemovalOptions())
     removed = {did for host, did in world.did if host == "px-1" and did.startswith("rmi")}
     assert removed == {"rmi kbpg-haproxy:latest", "rmi abc"}
@@ -242,7 +242,7 @@ def test_a_run_that_was_killed_is_finished_by_the_next(world: World) -> None:
     assert not any(world.base(name).exists() for name in (*DATABASES, *PROXIES))
 
 
-def test_a_host_that_fails_does_not_keep_the_others_and_is_named(world: World) -> None:
+def test_failing_host_is_reported_and_does_not_block_the_others(world: World) -> None:
     world.fails = "db-1"
     with pytest.raises(CommandFailed, match="db-1: "):
         destroy(world.site(), before(), RemovalOptions(with_data=True))
@@ -250,7 +250,7 @@ def test_a_host_that_fails_does_not_keep_the_others_and_is_named(world: World) -
     assert world.files("db-1") >= KEPT
 
 
-def test_several_that_fail_are_one_error(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_several_host_failures_are_one_error(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(site: Site, belongings: HostFootprint, removed: object, **more: bool) -> None:
         raise CommandFailed(belongings.host, "docker rm", 1, "busy")
 
@@ -270,18 +270,16 @@ def ordered(world: World, monkeypatch: pytest.MonkeyPatch, *seen: BeforeRemoval)
         command._confirm_and_destroy(session, console, Options(yes=True), RemovalOptions(), None)
 
 
-def test_who_leads_when_the_answer_comes_is_stopped_last(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_primary_at_confirmation_time_is_stopped_last(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     ordered(world, monkeypatch, before(), before(leaders=("db-3",)))
     stopped = [host for host, did in world.did if did.startswith("stop")]
     assert stopped[-1] == "db-3"
 
 
-def test_clients_that_came_before_the_answer_are_not_cut_off(
+def test_clients_that_connect_before_confirmation_block_the_destroy(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with pytest.raises(KbpgError, match="the cluster serves clients"):
+    with pytest.raises(KbpgError, match="clients are connected"):
         ordered(world, monkeypatch, before(), before(clients={"through PgBouncer": 3}))
     assert world.did == []
 
@@ -291,22 +289,24 @@ def refused(world: World, found: BeforeRemoval, **wanted: bool) -> str:
     return refusal.message if refusal else ""
 
 
-def test_clients_hosts_that_are_away_and_a_pause_are_refused_unless_forced(world: World) -> None:
+def test_clients_unreachable_hosts_and_pause_refuse_unless_forced(world: World) -> None:
     clients = before(clients={"through PgBouncer": 3})
-    assert refused(world, clients) == "not destroyed: the cluster serves clients"
+    assert refused(world, clients) == "refusing to destroy: clients are connected"
     away = before(away=("db-3",))
-    assert refused(world, away, with_data=True) == "not destroyed: db-3 cannot be reached"
+    assert refused(world, away, with_data=True) == "refusing to destroy: db-3 is unreachable"
     paused = before(paused=True)
-    assert refused(world, paused).startswith("not destroyed: Patroni is paused")
+    assert refused(world, paused).startswith("refusing to destroy: Patroni is paused")
     assert refused(world, paused, with_data=True) == ""
     assert [refused(world, each, force=True) for each in (clients, away, paused)] == ["", "", ""]
 
 
-def test_what_is_not_ours_cannot_be_forced(world: World) -> None:
+def test_force_does_not_override_ownership_problems(world: World) -> None:
     stock = before().stock
     stranger = replace(stock["db-1"], owner=Ownership("other", "7"))
     found = before(stock={**stock, "db-1": stranger})
-    assert "not everything here is this cluster's own" in refused(world, found, force=True, with_data=True)
+    assert "not everything on these hosts belongs to this cluster" in refused(
+        world, found, force=True, with_data=True
+    )
     with pytest.raises(KbpgError):
         destroy(world.site(), found, RemovalOptions(with_data=True, force=True))
     assert not world.did

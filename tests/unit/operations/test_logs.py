@@ -1,4 +1,4 @@
-"""A log on its way to the user: which one, from when, masked, and ended with whoever reads it."""
+"""`kbpg logs`: selecting the container and time range, masking secrets, and stopping the remote reader."""
 
 from __future__ import annotations
 
@@ -32,18 +32,25 @@ def test_a_component_is_the_container_of_that_name(host: str, component: str) ->
     [
         ("db-1", "haproxy", "db-1 has no haproxy", "haproxy runs on px-1, px-2; db-1 has patroni"),
         ("px-1", "patroni", "px-1 has no patroni", "runs on db-1, db-2, db-3"),
-        ("db-1", "postgresql", "unknown component postgresql", "PostgreSQL writes into patroni's log"),
+        (
+            "db-1",
+            "postgresql",
+            "unknown component postgresql",
+            "PostgreSQL's messages are in the patroni log",
+        ),
         ("db-9", "patroni", "no host db-9", "hosts: db-1"),
         ("db-1", "pgbackrest", "db-1 has no pgbackrest", "the inventory has no `backup:`"),
     ],
 )
-def test_what_a_host_does_not_have(host: str, component: str, message: str, hint: str) -> None:
+def test_unknown_host_or_component_is_a_usage_error(
+    host: str, component: str, message: str, hint: str
+) -> None:
     with pytest.raises(UsageError, match=message) as caught:
         container_for_component(context(), host, component)
     assert hint in (caught.value.hint or "")
 
 
-def test_backups_have_a_log_where_there_are_some() -> None:
+def test_pgbackrest_log_exists_on_backup_hosts() -> None:
     found = context("backup: {repositories: [{type: host}]}\n")
     assert [container_for_component(found, host, "pgbackrest") for host in ("db-1", "px-2")] == [
         "pgbackrest"
@@ -57,7 +64,7 @@ def words(**how: Any) -> str:
     return " ".join(LogRequest("patroni", **how).command_for_journal())
 
 
-def test_what_docker_is_asked() -> None:
+def test_docker_logs_arguments() -> None:
     assert words() == "docker logs --tail 100 patroni"
     assert words(follow=True, lines=0) == "docker logs --follow --tail 0 patroni"
     assert words(since="1h30m") == "docker logs --since 1h30m patroni"
@@ -66,7 +73,7 @@ def test_what_docker_is_asked() -> None:
 
 
 @pytest.mark.parametrize("since", ["yesterday", "10", "-5m", "10m; reboot", "--help", ""])
-def test_a_time_that_is_none(since: str) -> None:
+def test_invalid_since_is_a_usage_error(since: str) -> None:
     with pytest.raises(UsageError, match="not a duration or time"):
         words(since=since)
 
@@ -75,7 +82,7 @@ SECRET = "a-long-pass'word:1"
 
 
 @given(st.lists(st.integers(0, 60), max_size=6))
-def test_a_secret_is_masked_wherever_the_pieces_end(cuts: list[int]) -> None:
+def test_secret_is_masked_across_chunk_boundaries(cuts: list[int]) -> None:
     text = f"start {SECRET} middle\nnext {SECRET}\n{SECRET}".encode()
     edges = sorted({0, *cuts, len(text)})
     pieces = (text[a:b] for a, b in pairwise(edges))
@@ -83,7 +90,7 @@ def test_a_secret_is_masked_wherever_the_pieces_end(cuts: list[int]) -> None:
     assert lines == ["start *** middle", "next ***", "***"]
 
 
-def test_a_password_on_the_line_after_its_word_is_masked() -> None:
+def test_password_on_the_line_after_the_keyword_is_masked() -> None:
     text = b"LOG:  statement: alter role a password\n\t'hunter2';\nLOG:  password\nit's the next\n"
     lines = list(masked_lines(iter([text[:50], text[50:]]), Redactor().mask))
     assert lines == ["LOG:  statement: alter role a password", "\t'***';", "LOG:  password", "it's the next"]
@@ -91,12 +98,12 @@ def test_a_password_on_the_line_after_its_word_is_masked() -> None:
 
 @pytest.mark.parametrize("size", [1 << 10, 1 << 15, 1 << 20])
 @pytest.mark.parametrize("ends", [b"\nnext\n", b"\nnext", b""])
-def test_a_line_that_is_too_long_shows_no_half_of_a_secret(size: int, ends: bytes) -> None:
+def test_overlong_line_reveals_no_part_of_a_secret(size: int, ends: bytes) -> None:
     line = b"x" * (MAX_LINE_BYTES - 5) + SECRET.encode() + b"y" * MAX_LINE_BYTES
     text = b"first\n" + line + ends
     pieces = (text[at : at + size] for at in range(0, len(text), size))
     shown = list(masked_lines(pieces, Redactor([Secret(SECRET)]).mask))
-    assert shown == ["first", f"… {len(line)} bytes not shown: one line", *(["next"] if ends else [])]
+    assert shown == ["first", f"… one line of {len(line)} bytes not shown", *(["next"] if ends else [])]
 
 
 def test_the_longest_line_that_is_shown() -> None:
@@ -122,7 +129,7 @@ def started(argv: list[str], surroundings: dict[str, str]) -> subprocess.Popen[b
     return subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=surroundings)
 
 
-def test_the_reader_on_the_host_ends_when_nobody_listens(tmp_path: Path) -> None:
+def test_remote_reader_exits_when_stdin_closes(tmp_path: Path) -> None:
     """A program that writes nothing would never notice a closed pipe."""
     argv = LogRequest("patroni", follow=True, lines=0).command(str(tmp_path))
     running = started(argv, program(tmp_path, f"echo $$ >{tmp_path}/pid; echo ready; exec sleep 300"))
@@ -136,7 +143,7 @@ def test_the_reader_on_the_host_ends_when_nobody_listens(tmp_path: Path) -> None
         os.kill(int((tmp_path / "pid").read_text()), 0)
 
 
-def test_the_reader_ends_with_docker_and_as_docker_does(tmp_path: Path) -> None:
+def test_remote_reader_passes_on_docker_output_and_exit_code(tmp_path: Path) -> None:
     argv = LogRequest("gone", lines=0).command(str(tmp_path))
     running = started(argv, program(tmp_path, 'echo "$@"; echo no such container >&2; exit 1'))
     assert running.stdout

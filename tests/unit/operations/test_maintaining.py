@@ -1,4 +1,4 @@
-"""What is shown before a failover, and after a pause."""
+"""The output before a failover, and after `pause` and `resume`."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from kbpg.operations import patroni_pause
 from kbpg.operations.position import WalPosition
 
 
-def test_all_that_reach_farthest_are_marked() -> None:
+def test_all_most_advanced_nodes_are_marked() -> None:
     assert to_plain_text(format_wal_positions(SEEN)) == (
-        "how far the data reaches\n"
+        "WAL positions\n"
         f"  db-1  timeline 4, 0/1F4, the most advanced; {GONE}\n"
         "  db-2  timeline 4, 0/1F4, the most advanced; replica, running\n"
         "  db-3  timeline 4, 0/190; replica, running\n"
@@ -22,36 +22,36 @@ def test_all_that_reach_farthest_are_marked() -> None:
 
 
 def test_without_any_position_none_is_marked() -> None:
-    unread = replace(SEEN, positions=dict.fromkeys(SEEN.positions, "cannot be reached"))
+    unread = replace(SEEN, positions=dict.fromkeys(SEEN.positions, "host is unreachable"))
     assert "most advanced" not in to_plain_text(format_wal_positions(unread))
 
 
-def test_what_is_lost_comes_first() -> None:
+def test_certain_data_loss_is_listed_before_possible_data_loss() -> None:
     away = replace(
-        SEEN, positions={**SEEN.positions, "db-1": "cannot be reached", "db-2": WalPosition(4, 300, "7")}
+        SEEN, positions={**SEEN.positions, "db-1": "host is unreachable", "db-2": WalPosition(4, 300, "7")}
     )
     assert to_plain_text(format_data_loss(away, "off")) == (
-        "lost: db-3 has 100 bytes of WAL that db-2 does not have\n"
-        "not known: db-1: cannot be reached: what only it has is lost\n"
+        "data loss: db-3 has 100 bytes of WAL that db-2 does not have\n"
+        "possible data loss: db-1: host is unreachable: data that exists only there is lost\n"
     )
 
 
-def test_nothing_lost_is_said_and_so_is_the_easier_way() -> None:
+def test_no_data_loss_is_reported_and_resume_is_suggested() -> None:
     paused = replace(SEEN, nodes={**SEEN.nodes, "db-3": replace(REPLICA, paused=True)})
     assert to_plain_text(format_data_loss(paused, "quorum")) == (
-        "nothing is lost: no node's data reaches farther than that of db-2\n"
-        "Patroni is paused: after kbpg resume a replica takes over by itself\n"
+        "no data loss: no node has more WAL than db-2\n"
+        "Patroni is in maintenance mode: after kbpg resume, a replica is promoted automatically\n"
     )
 
 
-def test_a_pause_names_who_said_so_and_who_did_not() -> None:
+def test_maintenance_mode_lists_confirming_and_unconfirmed_nodes() -> None:
     seen = patroni_pause.PauseObservation(True, False, ("db-1", "db-2"), {"db-3": "db-3: no answer"})
     assert to_plain_text(_format_maintenance_mode(seen)) == (
-        "already paused, on db-1, db-2\n"
-        "not seen on db-3: no answer\n"
-        "nobody takes over when the leader fails, until: kbpg resume\n"
+        "maintenance mode is already on, confirmed by db-1, db-2\n"
+        "not confirmed by db-3: no answer\n"
+        "automatic failover is disabled until you run kbpg resume\n"
     )
     assert (
         to_plain_text(_format_maintenance_mode(patroni_pause.PauseObservation(False, True, ("db-1",), {})))
-        == "not paused, on db-1\n"
+        == "maintenance mode is off, confirmed by db-1\n"
     )

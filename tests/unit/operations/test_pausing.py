@@ -1,4 +1,4 @@
-"""Patroni's maintenance mode: asked of one node, seen on all."""
+"""Patroni's maintenance mode: requested on one node, and confirmed by all."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def site(hosts: dict[str, FakeHost]) -> Any:
     return make_cluster_site(context(), hosts, FakeHost("controller"))
 
 
-def test_paused_and_not_paused_again() -> None:
+def test_pause_and_resume() -> None:
     world = Served({name: replica() for name in DATABASES})
     obeying(world)
     with served(world) as hosts:
@@ -57,7 +57,7 @@ def test_paused_and_not_paused_again() -> None:
     ]
 
 
-def test_a_node_that_is_away_is_named_and_one_that_is_not_connected_too() -> None:
+def test_unresponsive_and_unconnected_nodes_are_reported() -> None:
     world = Served({"db-2": replica()})
     obeying(world)
     with served(world) as hosts:
@@ -65,26 +65,26 @@ def test_a_node_that_is_away_is_named_and_one_that_is_not_connected_too() -> Non
         seen = patroni_pause.pause(site(hosts))
     assert seen.confirmed == ("db-2",)
     assert seen.silent == {
-        "db-1": "db-1: Patroni answered 503 without a status",
+        "db-1": "db-1: Patroni returned HTTP 503 without a node status",
         "db-3": "db-3: db-3 is not connected",
     }
 
 
-def test_a_node_that_does_not_follow_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pause_is_rolled_back_if_a_node_does_not_apply_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(patroni_pause, "RELOAD_MARGIN", -3.5)
     world = Served({name: replica() for name in DATABASES})
     obeying(world, deaf="db-3")
     with (
         served(world) as hosts,
-        pytest.raises(NotConverged, match="and the pause was taken back") as caught,
+        pytest.raises(NotConverged, match="confirmed the pause, so it was rolled back") as caught,
     ):
         patroni_pause.pause(site(hosts))
-    assert caught.value.detail == ("db-3 does not say that Patroni is paused",)
+    assert caught.value.detail == ("db-3 did not confirm that Patroni is paused",)
     assert not any("pause" in node or UNCONFIRMED_PAUSE_KEY in node for node in world.nodes.values())
 
 
 @pytest.mark.parametrize("set_", [patroni_pause.pause, patroni_pause.resume])
-def test_a_node_that_falls_silent_has_not_confirmed_it(
+def test_node_that_stops_responding_is_unconfirmed(
     monkeypatch: pytest.MonkeyPatch, set_: Callable[[Any], patroni_pause.PauseObservation]
 ) -> None:
     """It answered before the change: whether it will follow is not known."""
@@ -106,7 +106,7 @@ def test_a_node_that_falls_silent_has_not_confirmed_it(
     assert list(seen.silent) == ["db-3"]
 
 
-def test_a_node_that_falls_silent_for_a_moment_is_waited_for(clock: Clock) -> None:
+def test_briefly_unresponsive_node_is_waited_for(clock: Clock) -> None:
     world = Served({name: replica() for name in DATABASES})
     obeying(world)
     follow = world.act
@@ -122,7 +122,7 @@ def test_a_node_that_falls_silent_for_a_moment_is_waited_for(clock: Clock) -> No
         assert patroni_pause.pause(site(hosts)) == patroni_pause.PauseObservation(True, True, DATABASES, {})
 
 
-def test_nobody_that_says_it_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pause_is_rolled_back_if_no_node_confirms(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(patroni_pause, "RELOAD_MARGIN", -3.5)
     world = Served({name: replica() for name in DATABASES})
 
@@ -131,33 +131,44 @@ def test_nobody_that_says_it_is_an_error(monkeypatch: pytest.MonkeyPatch) -> Non
         return 200
 
     world.act = act
-    with served(world) as hosts, pytest.raises(NotConverged, match="and the pause was taken back") as caught:
+    with (
+        served(world) as hosts,
+        pytest.raises(NotConverged, match="confirmed the pause, so it was rolled back") as caught,
+    ):
         patroni_pause.pause(site(hosts))
-    assert caught.value.detail[0] == "no node says that Patroni is paused"
+    assert caught.value.detail[0] == "no node confirmed that Patroni is paused"
 
 
-def test_a_rotation_goes_on_only_where_somebody_says_that_there_is_no_pause() -> None:
+def test_rotation_requires_a_node_to_confirm_that_patroni_is_not_paused() -> None:
     """A node that is away does not keep it from going on; a paused one does, and silence everywhere."""
     world = Served({"db-2": replica()})
     with served(world) as hosts:
         password_rotation._require_unpaused(site(hosts))
         world.nodes["db-3"] = replica(pause=True)
-        with pytest.raises(Refused, match="Patroni is paused"):
+        with pytest.raises(Refused, match="cannot restart nodes while Patroni is paused"):
             password_rotation._require_unpaused(site(hosts))
         world.nodes.clear()
-        with pytest.raises(NotConverged, match="no node says whether Patroni is paused"):
+        with pytest.raises(
+            NotConverged, match="could not determine whether Patroni is paused: no node responded"
+        ):
             password_rotation._require_unpaused(site(hosts))
 
 
-def test_no_patroni_at_all() -> None:
-    with served(Served({})) as hosts, pytest.raises(NotConverged, match="answers on no host") as caught:
+def test_pause_fails_if_no_patroni_responds() -> None:
+    with (
+        served(Served({})) as hosts,
+        pytest.raises(NotConverged, match="not responding on any host") as caught,
+    ):
         patroni_pause.pause(site(hosts))
     assert len(caught.value.detail) == 3
 
 
-def test_a_refusal_points_to_the_consensus() -> None:
+def test_rejected_pause_suggests_raft_status() -> None:
     world = Served({name: replica() for name in DATABASES}, act=lambda *asked: 502)
-    with served(world) as hosts, pytest.raises(HostError, match="refused PATCH /config with 502") as caught:
+    with (
+        served(world) as hosts,
+        pytest.raises(HostError, match="rejected PATCH /config with HTTP 502") as caught,
+    ):
         patroni_pause.pause(site(hosts))
     assert caught.value.hint == "kbpg raft status"
 
@@ -173,7 +184,7 @@ class Consensus:
         self.world = Served({name: replica() for name in DATABASES}, act=self.take)
         self.quorum, self.seen, self.log = quorum, seen, list[dict[str, Any]]()
         monkeypatch.setattr(patroni_change, "ELECTION_TIMEOUT", 0.0, raising=False)
-        monkeypatch.setattr(RaftFact, "ask", lambda *_: self.status())
+        monkeypatch.setattr(RaftFact, "fetch", lambda *_: self.status())
 
     def status(self) -> RaftStatus:
         return RaftStatus("192.0.2.3:7000" if self.seen else None, self.seen, 1, 9, 9, {})
@@ -199,7 +210,7 @@ class Consensus:
 
 
 @pytest.mark.parametrize("set_", [patroni_pause.pause, patroni_pause.resume])
-def test_nothing_is_asked_for_without_a_quorum(
+def test_no_request_is_sent_without_a_quorum(
     monkeypatch: pytest.MonkeyPatch, set_: Callable[[Any], patroni_pause.PauseObservation]
 ) -> None:
     """Raft would do it when the hosts come back, long after the command has failed."""
@@ -225,22 +236,20 @@ def test_an_election_is_waited_for(clock: Clock, monkeypatch: pytest.MonkeyPatch
     assert raft.world.asked[0][2:] == ("/config", {"pause": True, UNCONFIRMED_PAUSE_KEY: ANY})
 
 
-def test_a_pause_that_raft_did_not_confirm_is_taken_back(
+def test_pause_that_raft_did_not_confirm_is_rolled_back(
     clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The leader has stepped down meanwhile, and in a paused cluster nobody would take over."""
     raft = Consensus(monkeypatch, quorum=False, seen=True)
     with served(raft.world) as hosts:
         clock.after(0.5, raft.comes_back)
-        with pytest.raises(NotConverged, match="and the pause was taken back"):
+        with pytest.raises(NotConverged, match="confirmed the pause, so it was rolled back"):
             patroni_pause.pause(site(hosts))
     assert not raft.paused
     assert UNCONFIRMED_PAUSE_KEY not in raft.world.nodes["db-3"]
 
 
-def test_the_end_of_a_pause_is_asked_for_until_raft_confirms_it(
-    clock: Clock, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_resume_is_retried_until_raft_confirms_it(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
     raft = Consensus(monkeypatch, quorum=False, seen=True)
     raft.world.nodes = {name: replica(pause=True) for name in DATABASES}
     with served(raft.world) as hosts:
@@ -250,15 +259,19 @@ def test_the_end_of_a_pause_is_asked_for_until_raft_confirms_it(
 
 
 @pytest.mark.usefixtures("clock")
-def test_a_pause_that_comes_after_its_command_has_failed_is_marked(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pause_applied_after_its_command_failed_is_marked_unconfirmed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(patroni_pause, "UNKNOWN_OUTCOME_TIMEOUT", 0.1)
     raft = Consensus(monkeypatch, quorum=False, seen=True)
     with served(raft.world) as hosts:
-        with pytest.raises(HostError, match="may do it later") as caught:
+        with pytest.raises(HostError, match="may take effect later") as caught:
             patroni_pause.pause(site(hosts))
         assert "<" not in "".join(caught.value.lines())
-        assert caught.value.detail == ("it could not be taken back: nothing was changed: Raft has no quorum",)
-        assert caught.value.hint == "once Raft has a quorum again: kbpg resume"
+        assert caught.value.detail == (
+            "could not roll the pause back: nothing was changed: Raft has no quorum",
+        )
+        assert caught.value.hint == "once Raft has a quorum again, run kbpg resume"
         raft.comes_back()
         assert UNCONFIRMED_PAUSE_KEY in raft.world.nodes["db-3"]
         # Somebody who wants it now confirms it
@@ -267,11 +280,11 @@ def test_a_pause_that_comes_after_its_command_has_failed_is_marked(monkeypatch: 
     assert UNCONFIRMED_PAUSE_KEY not in raft.world.nodes["db-3"]
 
 
-def test_a_member_without_the_others_is_not_asked(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_request_is_not_sent_to_an_isolated_member(monkeypatch: pytest.MonkeyPatch) -> None:
     """db-1 is cut off, and the others have a quorum."""
     raft = Consensus(monkeypatch, quorum=True, seen=True)
     alone = RaftStatus(None, False, 1, 9, 9, {})
-    monkeypatch.setattr(RaftFact, "ask", lambda _, host: alone if host.name == "db-1" else raft.status())
+    monkeypatch.setattr(RaftFact, "fetch", lambda _, host: alone if host.name == "db-1" else raft.status())
     with served(raft.world) as hosts:
         patroni_pause.pause(site(hosts))
     assert {host for host, *_ in raft.world.asked} == {"db-2"}

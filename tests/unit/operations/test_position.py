@@ -1,4 +1,4 @@
-"""How far data reaches, from what pg_controldata and pg_waldump print, and which node is ahead."""
+"""WAL positions parsed from pg_controldata and pg_waldump output, and choosing the most advanced node."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def test_segments_without_a_record_count_from_their_start() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "no such directory\n", "kbpg-segments none none\n", CONTROL])
-def test_half_an_answer_is_none(text: str) -> None:
+def test_incomplete_output_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="pg_controldata"):
         parse_wal_position(text)
 
@@ -97,5 +97,5 @@ def test_the_most_advanced_node(positions: dict[str, WalPosition | str], chosen:
     assert most_advanced_host(positions) == chosen
 
 
-def test_a_position_reads_as_postgresql_writes_it() -> None:
+def test_position_is_formatted_as_an_lsn() -> None:
     assert str(WalPosition(3, 0x1_0700_51C0)) == "timeline 3, 1/70051C0"

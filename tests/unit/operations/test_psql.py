@@ -1,4 +1,4 @@
-"""How psql is started: as whom, where, and without a password in any argument or variable."""
+"""How psql is started: the user, the server, and no password in any argument or environment variable."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ CONTEXT = context()
 PASSWORD = CREDENTIALS.app_password.reveal()
 
 
-def test_the_superuser_comes_over_the_socket_without_a_password() -> None:
+def test_superuser_connects_over_the_socket_without_a_password() -> None:
     argv = attach.superuser_psql_command(CONTEXT, ["-c", "select 1"], terminal=None)
     assert argv[-4:] == ["patroni", "psql", "-c", "select 1"]
     assert "PGUSER=kb_admin" in argv
@@ -27,7 +27,7 @@ def test_the_superuser_comes_over_the_socket_without_a_password() -> None:
     assert not any(word.startswith(("PGHOST", "PGPASS")) for word in argv)
 
 
-def test_what_the_superuser_types_is_not_recorded_unless_psql_may_be_led_elsewhere() -> None:
+def test_utility_tracking_is_off_unless_psql_may_connect_elsewhere() -> None:
     """PgBouncer refuses an option that it does not know, and PostgreSQL one that is the superuser's alone."""
     options = f"PGOPTIONS={attach.NO_UTILITY_TRACKING}"
     assert options in attach.superuser_psql_command(CONTEXT, [], terminal="xterm")
@@ -40,14 +40,14 @@ def test_what_the_superuser_types_is_not_recorded_unless_psql_may_be_led_elsewhe
     assert options not in attach.pooled_psql_command(CONTEXT, [], terminal=None, password_file="/run/x")
 
 
-def test_a_terminal_is_one_on_the_host_too_and_keeps_no_history() -> None:
+def test_terminal_allocates_a_tty_and_disables_history() -> None:
     argv = attach.superuser_psql_command(CONTEXT, [], terminal="xterm")
     assert "--tty" in argv
     assert "TERM=xterm" in argv
     assert "PSQL_HISTORY=/dev/null" in argv
 
 
-def test_the_application_comes_through_both_proxies() -> None:
+def test_application_connects_through_both_proxies() -> None:
     argv = attach.pooled_psql_command(
         CONTEXT, ["-At"], terminal=None, password_file="/run/postgresql/kbpg-pass.x"
     )
@@ -58,7 +58,7 @@ def test_the_application_comes_through_both_proxies() -> None:
     assert argv[-3:] == ["/run/postgresql/kbpg-pass.x", "15", "-At"]
 
 
-def test_the_password_travels_through_standard_input_alone() -> None:
+def test_password_is_passed_only_on_standard_input() -> None:
     got: list[bytes] = []
 
     def docker(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
@@ -71,7 +71,7 @@ def test_the_password_travels_through_standard_input_alone() -> None:
     assert not any(PASSWORD in word for argv in host.journal for word in argv)
 
 
-def test_the_password_file_is_for_its_owner_and_goes_away(tmp_path: Path) -> None:
+def test_password_file_is_private_and_removed(tmp_path: Path) -> None:
     """The two scripts as a shell runs them, with a psql that shows what it was given."""
     leave = attach._WRITE_PASSWORD_FILE_SCRIPT.replace("/run/postgresql", str(tmp_path))
     made = subprocess.run(

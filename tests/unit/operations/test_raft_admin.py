@@ -1,4 +1,4 @@
-"""All members side by side: who agrees, who is a ghost, and who may be removed; and when a rebuild is refused."""
+"""Raft status across all members, stale members and their removal, and when a rebuild is refused."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def consensus(**how: Any) -> Consensus:
     return Consensus(MEMBERS, {name: member(name, **how) for name in DATABASES})
 
 
-def test_three_that_agree() -> None:
+def test_three_agreeing_members_are_healthy() -> None:
     found = consensus()
     assert found.is_healthy
     assert found.hosts_with_quorum_and_leader == list(DATABASES)
@@ -50,7 +50,7 @@ def test_three_that_agree() -> None:
     assert [each["host"] for each in document["members"]] == list(DATABASES)
 
 
-def test_a_silent_member_is_shown_with_its_reason() -> None:
+def test_unresponsive_member_is_shown_with_the_error() -> None:
     found = Consensus(MEMBERS, {**consensus().seen, "db-2": "no answer"})
     assert not found.is_healthy
     assert found.to_json()["members"][1] == {
@@ -60,7 +60,7 @@ def test_a_silent_member_is_shown_with_its_reason() -> None:
     }
 
 
-def test_ghosts_are_named_with_those_who_count_them() -> None:
+def test_stale_members_are_listed_with_the_hosts_that_know_them() -> None:
     assert consensus(ghosts=(GHOST,)).members_not_in_inventory == {GHOST: list(DATABASES)}
     assert not consensus(ghosts=(GHOST,)).is_healthy
 
@@ -69,28 +69,32 @@ def test_ghosts_are_named_with_those_who_count_them() -> None:
     ("found", "address", "reason"),
     [
         (consensus(ghosts=(GHOST,)), GHOST, None),
-        (consensus(), MEMBERS["db-2"], "a member of the inventory that answers"),
-        (consensus(), GHOST, "no member counts"),
-        (consensus(ghosts=(GHOST,), quorum=False), GHOST, "only a quorum can change the members"),
+        (consensus(), MEMBERS["db-2"], "which is in the inventory and is responding"),
+        (consensus(), GHOST, "is not a Raft member"),
+        (
+            consensus(ghosts=(GHOST,), quorum=False),
+            GHOST,
+            "no quorum, which is required to change its members",
+        ),
     ],
 )
-def test_who_may_be_removed(found: Consensus, address: str, reason: str | None) -> None:
+def test_which_members_may_be_removed(found: Consensus, address: str, reason: str | None) -> None:
     why = removal_refusal_reason(found, address)
     assert why is None if reason is None else reason in str(why)
 
 
-def test_a_member_of_the_inventory_that_is_gone_may_be_removed() -> None:
+def test_unresponsive_inventory_member_may_be_removed() -> None:
     found = Consensus(MEMBERS, {**consensus(away="db-3").seen, "db-3": "no answer"})
     assert removal_refusal_reason(found, MEMBERS["db-3"]) is None
 
 
-def test_ghosts_count_for_the_quorum() -> None:
+def test_stale_members_count_toward_the_quorum() -> None:
     assert keeps_quorum_without(member("db-1"), MEMBERS["db-2"])
     assert not keeps_quorum_without(member("db-1", away="db-3"), MEMBERS["db-2"])
     assert not keeps_quorum_without(member("db-1", ghosts=(GHOST, "192.0.2.98:7000")), MEMBERS["db-2"])
 
 
-def test_a_quorum_that_the_leader_does_not_see_is_none() -> None:
+def test_no_quorum_if_the_raft_leader_has_none() -> None:
     """What members that lost their log make of the three they know, while their leader counts ghosts."""
     others = {name: member(name) for name in ("db-2", "db-3")}
     leader = replace(member("db-1", quorum=False, ghosts=(GHOST,)), leader=MEMBERS["db-1"], state="leader")
@@ -124,25 +128,25 @@ def test_a_lost_quorum_may_be_rebuilt() -> None:
     ("change", "reason"),
     [
         ({"consensus": consensus()}, "there is nothing to rebuild"),
-        ({"leaders": ("db-1",)}, "db-1 leads"),
-        ({"lost": ("db-3",)}, "db-3 cannot be reached, and its data may be the most advanced"),
-        ({"states": {**LOST.states, "db-2": "exited"}}, "does not run on db-2: start it first"),
-        ({"states": {**LOST.states, "db-2": "missing"}}, "does not run on db-2: start it first"),
-        ({"positions": dict.fromkeys(DATABASES, "cannot be read")}, "no node's data can be read"),
-        ({"positions": {**LOST.positions, "db-2": WalPosition(2, 9, "8")}}, "data of different systems"),
-        ({"recorded": {**LOST.recorded, "db-2": "8"}}, "data of different systems"),
+        ({"leaders": ("db-1",)}, "db-1 is running as the primary"),
+        ({"lost": ("db-3",)}, "db-3 is unreachable, and its data may be the most advanced"),
+        ({"states": {**LOST.states, "db-2": "exited"}}, "is not running on db-2: start it first"),
+        ({"states": {**LOST.states, "db-2": "missing"}}, "is not running on db-2: start it first"),
+        ({"positions": dict.fromkeys(DATABASES, "cannot be read")}, "could not read the data of any node"),
+        ({"positions": {**LOST.positions, "db-2": WalPosition(2, 9, "8")}}, "different system identifiers"),
+        ({"recorded": {**LOST.recorded, "db-2": "8"}}, "different system identifiers"),
         (
             {"positions": {**LOST.positions, "db-2": "no pg_control"}},
             "db-2: no pg_control; that data may be the most",
         ),
-        ({"started": "20261123T135809Z", "leaders": ("db-1", "db-2")}, "db-1 and db-2 lead both"),
+        ({"started": "20261123T135809Z", "leaders": ("db-1", "db-2")}, "db-1 and db-2 are both primaries"),
     ],
 )
 def test_a_rebuild_is_refused(change: dict[str, Any], reason: str) -> None:
     assert reason in (why_not_rebuild(replace(LOST, **change)) or "")
 
 
-def test_who_goes_on_without_a_host_says_so() -> None:
+def test_unreachable_host_can_be_excluded_with_without() -> None:
     assert why_not_rebuild(replace(LOST, lost=("db-3",), without=("db-3",))) is None
 
 
@@ -156,31 +160,31 @@ GONE = replace(
 """db-3 alone is on this side; the others may lead on the other."""
 
 
-def test_a_host_that_a_proxy_has_up_is_not_gone() -> None:
+def test_excluded_host_that_haproxy_reports_up_blocks_the_rebuild() -> None:
     dead = replace(GONE, has_up={"p-1": frozenset(), "p-2": frozenset({"db-3"})})
     assert why_not_rebuild(dead) is None
     alive = (
         why_not_rebuild(replace(GONE, has_up={"p-1": frozenset(), "p-2": frozenset({"db-1", "db-3"})})) or ""
     )
-    assert alive.startswith("HAProxy on p-2 has db-1 up, so it is alive and may lead")
-    assert "switch the host off" in alive
+    assert alive.startswith("HAProxy on p-2 reports db-1 as up, so it is running and may be the primary")
+    assert "power the host off" in alive
 
 
 @pytest.mark.parametrize("sender", ["db-1", "db-2", ""])
-def test_a_node_that_streams_from_a_leader_out_of_sight_is_no_cluster_without_one(sender: str) -> None:
+def test_streaming_from_an_unreachable_primary_blocks_the_rebuild(sender: str) -> None:
     why = why_not_rebuild(replace(GONE, streams_from={"db-3": sender})) or ""
-    assert why.startswith("db-3 streams from a leader that cannot be seen from here")
+    assert why.startswith("db-3 is streaming from a primary that kbpg cannot reach")
     assert "wal_receiver_timeout" in why
 
 
-def test_a_leader_that_can_be_stopped_is_no_reason_to_refuse() -> None:
+def test_primary_that_can_be_stopped_does_not_block_the_rebuild() -> None:
     """Its Patroni is silent, so nobody says that it leads; it is stopped like all others."""
     two = replace(LOST, lost=("db-1",), without=("db-1",), states={"db-2": "running", "db-3": "running"})
     assert why_not_rebuild(replace(two, streams_from={"db-3": "db-2"})) is None
     assert why_not_rebuild(replace(LOST, streams_from={"db-3": ""})) is None
 
 
-def test_a_host_whose_docker_is_silent_and_that_a_proxy_has_up_is_alive() -> None:
+def test_host_with_unresponsive_docker_blocks_the_rebuild_if_haproxy_reports_it_up() -> None:
     seen = replace(
         LOST,
         consensus=Consensus(MEMBERS, {**LOST.consensus.seen, "db-2": "no answer"}),
@@ -189,17 +193,17 @@ def test_a_host_whose_docker_is_silent_and_that_a_proxy_has_up_is_alive() -> Non
         without=("db-2",),
         has_up={"p-1": frozenset({"db-2"})},
     )
-    assert "has db-2 up" in (why_not_rebuild(seen) or "")
+    assert "reports db-2 as up" in (why_not_rebuild(seen) or "")
     assert why_not_rebuild(replace(seen, has_up={"p-1": frozenset({"db-1"})})) is None
 
 
-def test_what_was_built_anew_already_is_finished_whoever_is_up() -> None:
+def test_rebuild_with_a_new_primary_finishes_although_an_excluded_host_is_up() -> None:
     left = replace(GONE, started="20261123T135809Z", has_up={"p-1": frozenset({"db-1"})})
-    assert "has db-1 up" in (why_not_rebuild(left) or "")
+    assert "reports db-1 as up" in (why_not_rebuild(left) or "")
     assert why_not_rebuild(replace(left, leaders=("db-3",), consensus=consensus())) is None
 
 
-def test_a_node_whose_data_cannot_be_read_is_left_out_by_name_alone() -> None:
+def test_node_with_unreadable_data_must_be_excluded_explicitly() -> None:
     seen = replace(LOST, positions={**LOST.positions, "db-2": "no pg_control"}, without=("db-2",))
     assert why_not_rebuild(seen) is None
     assert seen.excluded_with_unknown_position == ("db-2",)
@@ -210,36 +214,38 @@ def test_a_node_without_data_is_not_more_advanced() -> None:
     assert why_not_rebuild(replace(LOST, positions={**LOST.positions, "db-2": NO_DATA})) is None
 
 
-def test_an_empty_host_that_is_named_needs_no_container() -> None:
+def test_excluded_empty_host_needs_no_container() -> None:
     seen = replace(
         LOST, positions={**LOST.positions, "db-2": NO_DATA}, states={**LOST.states, "db-2": "missing"}
     )
-    assert "does not run on db-2" in (why_not_rebuild(seen) or "")
+    assert "is not running on db-2" in (why_not_rebuild(seen) or "")
     assert why_not_rebuild(replace(seen, without=("db-2",))) is None
     assert replace(seen, without=("db-2",)).excluded_without_container == ("db-2",)
 
 
-def test_a_host_whose_docker_is_silent_is_left_out_by_name_and_only_where_raft_is_silent_too() -> None:
+def test_host_with_unresponsive_docker_can_be_excluded_only_if_its_raft_is_down() -> None:
     seen = replace(
         LOST,
         consensus=Consensus(MEMBERS, {**LOST.consensus.seen, "db-2": "no answer"}),
         positions={**LOST.positions, "db-2": "cannot be read"},
         states={**LOST.states, "db-2": "unknown"},
     )
-    assert "Docker on db-2 does not answer, so patroni there" in (why_not_rebuild(seen) or "")
+    assert "Docker on db-2 is not responding, so patroni cannot be stopped there" in (
+        why_not_rebuild(seen) or ""
+    )
     left_out = replace(seen, without=("db-2",))
     assert why_not_rebuild(left_out) is None
     assert left_out.excluded_without_container == ("db-2",)
     alive = why_not_rebuild(replace(left_out, consensus=LOST.consensus)) or ""
-    assert alive.startswith("Raft on db-2 still answers")
+    assert alive.startswith("Raft on db-2 is still running")
 
 
-def test_two_leaders_are_no_rebuild_that_goes_on() -> None:
+def test_two_primaries_do_not_count_as_a_nearly_finished_rebuild() -> None:
     left = replace(LOST, started="20261123T135809Z", leaders=("db-1", "db-2"), consensus=consensus())
     assert not left.only_joins_remain
 
 
-def test_a_rebuild_that_was_left_half_way_goes_on() -> None:
+def test_interrupted_rebuild_can_resume() -> None:
     """Its containers are stopped, or its first node leads already: neither is a reason to refuse then."""
     left = replace(LOST, started="20261123T135809Z", states=dict.fromkeys(DATABASES, "exited"))
     assert why_not_rebuild(left) is None
@@ -249,11 +255,11 @@ def test_a_rebuild_that_was_left_half_way_goes_on() -> None:
     assert leading.only_joins_remain
 
 
-def test_a_restarted_container_is_no_reason_to_refuse() -> None:
+def test_restarting_container_does_not_block_the_rebuild() -> None:
     assert why_not_rebuild(replace(LOST, states={**LOST.states, "db-1": "restarting"})) is None
 
 
-def test_alone_differs_in_its_partners_only() -> None:
+def test_seed_configuration_differs_only_in_its_partners() -> None:
     text = render_full_patroni_config(CONTEXT, "db-1")
     before, after = yaml.safe_load(text), yaml.safe_load(config_without_partners(text))
     assert before["raft"].pop("partner_addrs") == [MEMBERS["db-2"], MEMBERS["db-3"]]

@@ -1,4 +1,4 @@
-"""The order of a rebuild, and that a run takes up what an earlier one left; data directories are never touched."""
+"""The order of a Raft rebuild, and resuming an interrupted one. Data directories are never changed."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ POSITIONS = {
 
 
 HAPROXY = HaproxyFact(CONTEXT.inventory.ports.stats)
-SENDER = RowsFact(CONTEXT.superuser_login(), "from whom it streams", "", live=True).key
+SENDER = RowsFact(CONTEXT.superuser_login(), "WAL sender host", "", live=True).key
 
 
 def _server(name: str, *, up: bool) -> Server:
@@ -166,7 +166,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     return Cluster()
 
 
-def test_the_most_advanced_starts_alone_and_the_others_join_it(cluster: Cluster) -> None:
+def test_most_advanced_node_starts_alone_and_the_others_join_it(cluster: Cluster) -> None:
     assert Rebuild(cluster.site()).run(LOST) == "db-2"
     assert cluster.joined == ["db-1", "db-3"]
     words = [what for _, what in cluster.journal]
@@ -176,7 +176,7 @@ def test_the_most_advanced_starts_alone_and_the_others_join_it(cluster: Cluster)
     assert "docker stop" not in words[words.index("mv") :]
 
 
-def test_afterwards_every_node_has_its_whole_configuration_and_no_note(cluster: Cluster) -> None:
+def test_rebuild_restores_the_full_configuration_and_removes_the_state_file(cluster: Cluster) -> None:
     Rebuild(cluster.site()).run(LOST)
     for name, host in cluster.hosts.items():
         assert host.files[CONFIG].content.decode() == render_full_patroni_config(CONTEXT, name)
@@ -199,7 +199,9 @@ def test_raft_is_moved_aside_and_data_is_not_touched(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("what", ["docker stop", "mv", "install", "docker start", "rm"])
 @pytest.mark.parametrize("where", DATABASES)
-def test_killed_anywhere_the_next_run_finishes(cluster: Cluster, what: str, where: str) -> None:
+def test_rebuild_killed_at_any_step_is_finished_by_the_next_run(
+    cluster: Cluster, what: str, where: str
+) -> None:
     cluster.dies_after = (where, what)
     with pytest.raises(HostError, match="killed here"):
         Rebuild(cluster.site()).run(LOST)
@@ -219,16 +221,16 @@ def test_killed_anywhere_the_next_run_finishes(cluster: Cluster, what: str, wher
 
 
 def unreadable(monkeypatch: pytest.MonkeyPatch, *names: str) -> None:
-    found = POSITIONS | dict.fromkeys(names, "the position of its data cannot be read: no pg_control")
+    found = POSITIONS | dict.fromkeys(names, "could not read its WAL position: no pg_control")
     monkeypatch.setattr(raft, "read_wal_position", lambda _, host: found[host.name])
 
 
-def test_data_that_cannot_be_read_after_the_stop_ends_it_and_everything_runs_again(
+def test_unreadable_data_after_the_stop_aborts_and_restarts_the_containers(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     unreadable(monkeypatch, "db-2")
     monkeypatch.setattr(cluster, "_start", lambda host: None)  # with the partners that they had
-    with pytest.raises(Refused, match="not rebuilt: db-2: the position of its data cannot be read") as caught:
+    with pytest.raises(Refused, match="cannot rebuild Raft: db-2: could not read its WAL position") as caught:
         Rebuild(cluster.site()).run(LOST)
     assert "no Raft directory was moved; started again: db-1, db-2, db-3" in caught.value.detail
     words = [what for _, what in cluster.journal]
@@ -236,7 +238,7 @@ def test_data_that_cannot_be_read_after_the_stop_ends_it_and_everything_runs_aga
     assert not any(NOTE in host.files for host in cluster.hosts.values())
 
 
-def test_what_did_not_run_is_not_started_and_an_earlier_note_stays(
+def test_abort_keeps_stopped_containers_and_an_earlier_state_file(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     unreadable(monkeypatch, "db-2")
@@ -247,7 +249,7 @@ def test_what_did_not_run_is_not_started_and_an_earlier_note_stays(
     assert all(NOTE in host.files for host in cluster.hosts.values())
 
 
-def test_a_node_that_is_named_stays_stopped_and_the_best_of_the_others_leads(
+def test_excluded_node_stays_stopped_and_the_next_best_becomes_primary(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     unreadable(monkeypatch, "db-2")
@@ -257,7 +259,7 @@ def test_a_node_that_is_named_stays_stopped_and_the_best_of_the_others_leads(
     assert ("db-2", "docker stop") in cluster.journal
 
 
-def test_a_node_that_certainly_holds_nothing_is_no_obstacle(
+def test_node_without_data_does_not_block_the_rebuild(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     unreadable(monkeypatch, "db-1")
@@ -267,11 +269,11 @@ def test_a_node_that_certainly_holds_nothing_is_no_obstacle(
     assert cluster.joined == ["db-1", "db-3"]
 
 
-def test_a_host_whose_docker_is_silent_is_told_and_can_be_left_out(cluster: Cluster) -> None:
+def test_host_with_unresponsive_docker_is_reported_and_can_be_excluded(cluster: Cluster) -> None:
     cluster.mute = "db-3"
     seen = Rebuild(cluster.site()).read_state()
     assert seen.states == {"db-1": "running", "db-2": "running", "db-3": "unknown"}
-    assert seen.positions["db-3"] == "the position of its data cannot be read: Docker does not answer"
+    assert seen.positions["db-3"] == "could not read its WAL position: Docker is not responding"
     assert "--without db-3" in (why_not_rebuild(seen) or "")
     work = Rebuild(cluster.site(), ("db-3",))
     before = work.read_state()
@@ -284,11 +286,11 @@ def test_a_host_whose_docker_is_silent_is_told_and_can_be_left_out(cluster: Clus
     assert cluster.hosts["db-3"].journal == []
 
 
-def test_docker_that_falls_silent_amid_a_rebuild_is_an_error_of_its_host(cluster: Cluster) -> None:
+def test_docker_failure_during_the_rebuild_is_a_host_error(cluster: Cluster) -> None:
     before, cluster.mute = Rebuild(cluster.site()).read_state(), "db-3"
-    with pytest.raises(HostError, match="db-3: Docker does not answer") as caught:
+    with pytest.raises(HostError, match="db-3: Docker is not responding") as caught:
         Rebuild(cluster.site()).run(before)
-    assert caught.value.hint == "run the same command again to go on"
+    assert caught.value.hint == "run the same command again to resume"
 
 
 def ordered(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, meanwhile: Callable[[], None]) -> None:
@@ -308,18 +310,18 @@ def ordered(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, meanwhile: Callab
     raft_commands.rebuild_raft_cluster(Options(), ())
 
 
-def test_a_quorum_that_came_back_before_the_answer_is_left_alone(
+def test_quorum_restored_before_confirmation_refuses_the_rebuild(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def back() -> None:
         cluster.leader, cluster.joined = "db-1", ["db-2", "db-3"]
 
-    with pytest.raises(Refused, match="sees a quorum: there is nothing to rebuild"):
+    with pytest.raises(Refused, match=r"Raft has a quorum on .*: there is nothing to rebuild"):
         ordered(cluster, monkeypatch, back)
     assert cluster.journal == []
 
 
-def test_a_leader_that_was_to_be_joined_and_died_before_the_answer(
+def test_primary_lost_before_confirmation_refuses_the_rebuild(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.dies_after = ("db-2", "docker start")
@@ -330,7 +332,7 @@ def test_a_leader_that_was_to_be_joined_and_died_before_the_answer(
     def dies() -> None:
         cluster.leader = ""
 
-    with pytest.raises(Refused, match="db-2 led when this was asked, and does not now"):
+    with pytest.raises(Refused, match="db-2 is no longer the primary"):
         ordered(cluster, monkeypatch, dies)
     assert cluster.journal == []
 
@@ -343,36 +345,39 @@ def cut_off(cluster: Cluster, **seen: Any) -> BeforeRebuild:
     return Rebuild(cluster.site(), cluster.gone).read_state()
 
 
-def test_proxies_are_asked_whether_those_given_up_are_alive(cluster: Cluster) -> None:
+def test_proxies_are_asked_whether_excluded_hosts_are_up(cluster: Cluster) -> None:
     proxy, other = CONTEXT.proxy_names
     before = cut_off(cluster, proxies={proxy: frozenset({"db-1", "db-2"}), other: None})
     assert before.has_up == {proxy: frozenset({"db-1", "db-2"})}
-    assert f"HAProxy on {proxy} has db-1 up" in (why_not_rebuild(before) or "")
+    assert f"HAProxy on {proxy} reports db-1 as up" in (why_not_rebuild(before) or "")
     before = cut_off(cluster, proxies={proxy: frozenset(), other: frozenset()})
     assert why_not_rebuild(before) is None
     shown = to_plain_text(raft_commands.format_rebuild_plan(before))
     assert (
-        f"HAProxy on {proxy}, {other} was asked whether db-1, db-2 is up; nobody else here can tell" in shown
+        f"HAProxy on {proxy}, {other} was asked whether db-1, db-2 is up; kbpg has no other way to check"
+        in shown
     )
-    assert "db-1, db-2 must be switched off: a leader there" in shown
+    assert "db-1, db-2 must be powered off: a primary still running there" in shown
 
 
 @pytest.mark.parametrize("proxies", [{}, dict.fromkeys(CONTEXT.proxy_names)])
-def test_that_no_proxy_can_be_asked_is_said(cluster: Cluster, proxies: dict[str, None]) -> None:
+def test_plan_warns_if_no_proxy_responds(cluster: Cluster, proxies: dict[str, None]) -> None:
     before = cut_off(cluster, proxies=proxies)
     assert why_not_rebuild(before) is None
-    assert "no proxy can be asked whether db-1, db-2 is up" in to_plain_text(
+    assert "could not ask any proxy whether db-1, db-2 is up" in to_plain_text(
         raft_commands.format_rebuild_plan(before)
     )
 
 
 @pytest.mark.parametrize(("address", "sender"), [("192.0.2.1", "db-1"), ("198.51.100.1", "")])
-def test_a_replica_that_still_streams_is_seen(cluster: Cluster, address: str, sender: str) -> None:
+def test_replica_that_is_still_streaming_blocks_the_rebuild(
+    cluster: Cluster, address: str, sender: str
+) -> None:
     before = cut_off(cluster, senders={"db-3": address})
     assert before.streams_from == {"db-3": sender}
-    assert "db-3 streams from a leader that cannot be seen" in (why_not_rebuild(before) or "")
+    assert "db-3 is streaming from a primary that kbpg cannot reach" in (why_not_rebuild(before) or "")
 
 
-def test_where_all_can_be_stopped_nobody_has_to_be_switched_off(cluster: Cluster) -> None:
+def test_plan_requires_no_power_off_if_all_hosts_are_reachable(cluster: Cluster) -> None:
     before = Rebuild(cluster.site()).read_state()
-    assert "switched off" not in to_plain_text(raft_commands.format_rebuild_plan(before))
+    assert "powered off" not in to_plain_text(raft_commands.format_rebuild_plan(before))

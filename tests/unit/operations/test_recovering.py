@@ -1,4 +1,4 @@
-"""A lost credentials file from what the hosts use: whole, checked, and never with a guess in it."""
+"""Recovering a lost credentials file from the hosts: complete, verified, and with no guessed values."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ def refused(seen: RecoveredSecrets) -> Refused:
     return refusal
 
 
-def test_all_but_the_applications_password_comes_back() -> None:
+def test_all_passwords_except_the_application_password_are_recovered() -> None:
     seen = remains()
     assert why_not_recover(CONTEXT, seen) is None
     assert set(match_passwords_to_verifiers(CONTEXT, seen).values()) == {True}
@@ -120,42 +120,42 @@ def test_the_applications_password_is_checked_against_the_server() -> None:
     seen = remains()
     assert is_application_password(CONTEXT, seen, CREDENTIALS.app_password)
     assert not is_application_password(CONTEXT, seen, Secret("another-password"))
-    with pytest.raises(Refused, match="no PostgreSQL tells"):
+    with pytest.raises(Refused, match="no PostgreSQL server returned its verifier"):
         is_application_password(CONTEXT, remains(server=""), CREDENTIALS.app_password)
 
 
-def test_without_a_server_nothing_is_checked_and_the_rest_is_recovered() -> None:
+def test_passwords_are_recovered_unverified_without_a_server() -> None:
     seen = remains(server="")
     assert why_not_recover(CONTEXT, seen) is None
     assert set(match_passwords_to_verifiers(CONTEXT, seen).values()) == {None}
 
 
-def test_a_kind_of_host_that_is_missing() -> None:
+def test_recovery_is_refused_without_a_db_host_or_a_proxy() -> None:
     assert refused(remains(only=DATABASES)).message == "no host has PGBOUNCER_AUTH_PASS"
     refusal = refused(remains(only=PROXIES))
     assert "POSTGRES_SUPERPASS" in refusal.message
     assert refusal.detail == tuple(f"{name}: {name} is not connected" for name in DATABASES)
 
 
-def test_hosts_that_do_not_agree() -> None:
+def test_differing_passwords_are_refused() -> None:
     odd = {**IN_USE, "raft": "another-raft-password"}
     refusal = refused(remains(odd=odd))
     assert refusal.detail == ("RAFT_PASS: differs between db-1, db-2, db-3",)
     assert "another-raft-password" not in "\n".join(refusal.lines())
 
 
-def test_another_superuser_than_the_inventorys() -> None:
+def test_superuser_that_differs_from_the_inventory_is_refused() -> None:
     roles = {**LOGINS, "superuser": ["postgres", "some-password"]}
     assert "the cluster's superuser is postgres" in refused(remains({**IN_USE, "roles": roles})).message
 
 
-def test_passwords_that_the_server_does_not_take() -> None:
+def test_passwords_that_do_not_match_the_verifiers_are_refused() -> None:
     stale = rows({**VERIFIERS, "replicator": Secret("changed-by-hand")})
     refusal = refused(remains(server=stale))
     assert refusal.detail == ("POSTGRES_REPLICATION_PASS",)
 
 
-def test_a_host_that_is_lost_meanwhile_is_no_end() -> None:
+def test_lost_connection_does_not_abort_the_recovery() -> None:
     def lost(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
         raise HostError(host.name, "the SSH connection was lost")
 
@@ -172,24 +172,24 @@ def test_a_host_that_is_lost_meanwhile_is_no_end() -> None:
     assert not seen.verifiers
 
 
-def test_nothing_of_it_shows_itself() -> None:
+def test_repr_reveals_no_secret() -> None:
     shown = repr(remains())
     assert not any(password.reveal() in shown for password in VERIFIERS.values())
     assert "SCRAM-SHA-256" not in shown
 
 
-def test_own_roles_that_have_a_password_are_named() -> None:
+def test_unrecoverable_role_passwords_are_listed() -> None:
     from kbpg.cli.console import to_plain_text
     from kbpg.cli.credentials import _format_recovery_result
 
     with_roles = context("roles:\n  - {name: reports}\n  - {name: later}\n")
     seen = remains(server=rows({**VERIFIERS, "reports": Secret("one-more-password")}))
     shown = to_plain_text(_format_recovery_result(with_roles, seen, CREDENTIALS.app_password))
-    assert "POSTGRES_ROLE_REPORTS_PASS: on no host" in shown
+    assert "POSTGRES_ROLE_REPORTS_PASS: not found on any host" in shown
     assert "LATER" not in shown
 
 
-def test_secrets_of_backups_are_those_the_user_wrote_and_none_is_made_up() -> None:
+def test_backup_secrets_in_the_file_are_kept_and_none_is_generated() -> None:
     wanted = ExtraSecrets((), (BACKUP_KEY, "BACKUP_AZURE_KEY"))
     begun = parse("BACKUP_AZURE_KEY=abc\n", path="f", wanted=wanted)
     credentials = generate("kb_admin", "kb_app", wanted, begun.values)
@@ -215,7 +215,7 @@ OF_BACKUPS = {
 }
 
 
-def test_secrets_of_backups_come_from_the_configuration_that_kbpg_wrote() -> None:
+def test_backup_secrets_are_recovered_from_the_pgbackrest_configuration() -> None:
     backed = replace(context(REPOSITORIES), credentials=replace(CREDENTIALS, backup=OF_BACKUPS))
     written = render_backup_files(backed, backed.inventory.db[0])["pgbackrest.conf"].decode()
     lost = replace(backed, credentials=CREDENTIALS)
@@ -227,17 +227,20 @@ def test_secrets_of_backups_come_from_the_configuration_that_kbpg_wrote() -> Non
     assert missing_backup_keys(lost, remains()) == list(OF_BACKUPS)
 
 
-def test_the_key_of_backups_comes_back_though_the_inventory_has_none_now() -> None:
+def test_backup_key_is_recovered_without_backups_in_the_inventory() -> None:
     found = build_credentials(CONTEXT, remains(backups="repo1-cipher-pass=the-key\n"), None)
     assert "BACKUP_KEY='the-key'" in render(found).reveal()
 
 
-def test_another_key_of_backups_in_a_begun_file_is_refused() -> None:
+def test_different_backup_key_in_a_partial_file_is_refused() -> None:
     wanted = ExtraSecrets((), (BACKUP_KEY,))
     begun = parse("BACKUP_KEY=one\n", path="f", wanted=wanted)
     mine = replace(CONTEXT, credentials=generate("kb_admin", "kb_app", wanted, begun.values))
     refusal = why_not_recover(mine, remains(backups="repo1-cipher-pass=another\n"))
     assert refusal is not None
-    assert "has another BACKUP_KEY than the hosts" in refusal.message
+    assert (
+        f"BACKUP_KEY in {mine.inventory.credentials_path} differs from the key that the hosts"
+        in refusal.message
+    )
     assert why_not_recover(mine, remains(backups="repo1-cipher-pass=one\n")) is None
     assert why_not_recover(mine, remains()) is None

@@ -1,4 +1,4 @@
-"""A replica's data is moved aside in the right order, looked at again right before, and never without a leader."""
+"""Reinitializing a replica: the order of steps, the recheck before its data is moved, and the need for a primary."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ class Cluster:
             if name == self.rebuilding
             else None,
             watch._record.key: FileState("0:0", 0o600, "", self.record),
-            DB_CONTAINERS.key: NotKnown("Docker does not answer") if self.silent else dict(host.containers),
+            DB_CONTAINERS.key: NotKnown("Docker is not responding") if self.silent else dict(host.containers),
         }
 
     def _streams(self, name: str) -> bool:
@@ -128,18 +128,18 @@ def test_data_is_moved_between_stop_and_start_and_kept(cluster: Cluster) -> None
     assert cluster.hosts["db-1"].journal == cluster.hosts["db-3"].journal == []
 
 
-def test_data_with_a_damaged_pg_control_is_the_records(cluster: Cluster) -> None:
+def test_data_with_a_damaged_pg_control_is_identified_by_the_ownership_record(cluster: Cluster) -> None:
     cluster.data = DataState(PATHS.pgdata, True, "16", "", readable=False)
     reinitialize_keeping_old_data(cluster.site(), "db-2")
     assert cluster.did() == ["docker stop", "mv -T", "docker start"]
 
 
 @pytest.mark.parametrize("record", ["", '{"cluster": "kb"}', '{"cluster": "kb", "system_identifier": "8"}'])
-def test_data_with_a_damaged_pg_control_stays_without_a_record_of_this_system(
+def test_data_with_a_damaged_pg_control_is_kept_without_a_matching_record(
     cluster: Cluster, record: str
 ) -> None:
     cluster.data, cluster.record = DataState(PATHS.pgdata, True, "16", "", readable=False), record
-    with pytest.raises(Refused, match="the data on db-2 is left alone"):
+    with pytest.raises(Refused, match="refusing to replace the data on db-2"):
         reinitialize_keeping_old_data(cluster.site(), "db-2")
     assert cluster.did() == []
 
@@ -170,45 +170,43 @@ def asked(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> list[object]:
         (["", ""], ["", "", NEW]),  # it had not started, or did not answer
     ],
 )
-def test_a_replica_that_streams_is_cloned_before_its_reinit_has_succeeded(
+def test_reinit_of_a_streaming_replica_waits_for_the_new_postmaster(
     cluster: Cluster, asked: list[object], before: list[str], after: list[str]
 ) -> None:
     cluster.started = [*before, *after, "a look too many"]
-    assert reinitialize(cluster.site(), "db-2") == "db-2 was cloned anew from db-1 and streams"
+    assert reinitialize(cluster.site(), "db-2") == "db-2 was reinitialized from db-1 and is streaming"
     assert asked == [("POST", "/reinitialize", {"force": True})]
     assert cluster.started == ["a look too many"]
 
 
-def test_a_replica_that_goes_on_with_its_old_data_was_not_cloned(
-    cluster: Cluster, asked: list[object]
-) -> None:
+def test_replica_still_running_on_its_old_data_is_an_error(cluster: Cluster, asked: list[object]) -> None:
     cluster.started = [OLD]
     with pytest.raises(NotConverged) as failed:
         reinit.await_streaming(cluster.site(), "db-2", seconds=0, former=OLD)
     assert failed.value.message == (
-        "db-2 does not stream yet: Patroni says `running`, and PostgreSQL still runs on the old data"
+        "db-2 is not streaming yet: Patroni reports `running`, and PostgreSQL is still running on the old data"
     )
 
 
 @pytest.mark.parametrize("leader", [None, "db-2"])
-def test_nothing_is_done_without_another_leader(cluster: Cluster, leader: str | None) -> None:
+def test_reinit_is_refused_unless_another_node_is_primary(cluster: Cluster, leader: str | None) -> None:
     cluster.leader, cluster.answers = leader, True
     for act in (reinitialize, reinitialize_keeping_old_data):
         with pytest.raises(Refused) as refused:
             act(cluster.site(), "db-2")
         assert "docker stop" in (refused.value.hint or "")
-        assert "the risk" in (refused.value.hint or "")
+        assert "data that exists only there becomes unavailable" in (refused.value.hint or "")
     assert cluster.did() == []
 
 
-def test_too_little_room_is_refused_before_anything_stops(cluster: Cluster) -> None:
+def test_insufficient_disk_space_is_refused_before_anything_stops(cluster: Cluster) -> None:
     cluster.free = GB
     with pytest.raises(Refused, match="free"):
         reinitialize_keeping_old_data(cluster.site(), "db-2")
     assert cluster.did() == []
 
 
-def test_a_leader_lost_meanwhile_leaves_the_data_and_starts_the_node_again(cluster: Cluster) -> None:
+def test_primary_lost_meanwhile_keeps_the_data_and_restarts_the_node(cluster: Cluster) -> None:
     docker = cluster.hosts["db-2"].programs["docker"]
 
     def losing(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Any:
@@ -217,7 +215,7 @@ def test_a_leader_lost_meanwhile_leaves_the_data_and_starts_the_node_again(clust
         return docker(host, argv, stdin)
 
     cluster.hosts["db-2"].programs["docker"] = losing
-    with pytest.raises(Refused, match="no healthy leader"):
+    with pytest.raises(Refused, match="no healthy primary"):
         reinitialize_keeping_old_data(cluster.site(), "db-2")
     assert cluster.did() == ["docker stop", "docker start"]
     assert PATHS.pgdata in cluster.hosts["db-2"].directories
@@ -229,13 +227,13 @@ def failing(cluster: Cluster, *broken: str) -> None:
 
     def run(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Any:
         if argv[0] in broken:
-            raise CommandTimeout(host.name, f"`docker {argv[0]}` did not end within 150 s")
+            raise CommandTimeout(host.name, f"`docker {argv[0]}` timed out after 150 s")
         return docker(host, argv, stdin)
 
     cluster.hosts["db-2"].programs["docker"] = run
 
 
-def test_a_stop_that_does_not_end_in_time_does_not_leave_the_node_stopped(cluster: Cluster) -> None:
+def test_stop_timeout_does_not_leave_the_node_stopped(cluster: Cluster) -> None:
     failing(cluster, "stop")
     with pytest.raises(CommandTimeout, match="docker stop"):
         reinitialize_keeping_old_data(cluster.site(), "db-2")
@@ -243,17 +241,17 @@ def test_a_stop_that_does_not_end_in_time_does_not_leave_the_node_stopped(cluste
     assert PATHS.pgdata in cluster.hosts["db-2"].directories
 
 
-def test_a_node_that_cannot_be_started_again_is_said_beside_what_went_wrong(cluster: Cluster) -> None:
+def test_failed_start_is_reported_with_the_original_error(cluster: Cluster) -> None:
     failing(cluster, "start")
     cluster.hosts["db-2"].programs["mv"] = lambda host, argv, stdin: Output(1, "", "read-only file system")
     with pytest.raises(CommandFailed, match="mv") as caught:
         reinitialize_keeping_old_data(cluster.site(), "db-2")
     assert caught.value.detail[0] == "read-only file system"
-    assert caught.value.detail[1].startswith("Patroni was not started again: `docker start` did not end")
+    assert caught.value.detail[1].startswith("could not start Patroni again: `docker start` timed out")
     assert "docker start patroni" in caught.value.detail[1]
 
 
-def test_docker_that_falls_silent_meanwhile_does_not_hide_what_went_wrong(cluster: Cluster) -> None:
+def test_unresponsive_docker_does_not_hide_the_original_error(cluster: Cluster) -> None:
     def mv(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
         cluster.silent = True
         return Output(1, "", "read-only file system")
@@ -265,11 +263,9 @@ def test_docker_that_falls_silent_meanwhile_does_not_hide_what_went_wrong(cluste
 
 
 @pytest.mark.parametrize("act", [reinitialize_keeping_old_data, partial(start_container, name="patroni")])
-def test_docker_that_does_not_answer_is_an_error_of_its_host(
-    cluster: Cluster, act: Callable[[Site, str], str]
-) -> None:
+def test_unresponsive_docker_is_a_host_error(cluster: Cluster, act: Callable[[Site, str], str]) -> None:
     cluster.silent = True
-    with pytest.raises(HostError, match="db-2: Docker does not answer"):
+    with pytest.raises(HostError, match="db-2: Docker is not responding"):
         act(cluster.site(), "db-2")
     assert cluster.did() == []
 
@@ -288,40 +284,38 @@ def by_repair(site: Site, host: str) -> str:
 
 @pytest.mark.parametrize("noted", DATABASES)
 @pytest.mark.parametrize("act", [reinitialize_keeping_old_data, restart_patroni, by_repair, own_data])
-def test_nothing_starts_patroni_while_a_rebuild_of_the_consensus_is_not_finished(
+def test_patroni_is_not_started_during_an_unfinished_raft_rebuild(
     cluster: Cluster, act: Callable[[Site, str], str], noted: str
 ) -> None:
     """It may remember the old consensus, and make a second cluster with others that do."""
     cluster.rebuilding = noted
     cluster.hosts["db-2"].containers["patroni"] = {"State": {"Status": "exited"}}
-    with pytest.raises(
-        Refused, match=f"rebuild of the consensus is not finished .noted on {noted}"
-    ) as refused:
+    with pytest.raises(Refused, match=f"a Raft rebuild is unfinished .state file on {noted}") as refused:
         act(cluster.site(), "db-2")
     assert refused.value.hint == "kbpg raft rebuild"
     assert cluster.did() == []
 
 
-def test_another_container_is_started_all_the_same(cluster: Cluster) -> None:
+def test_other_containers_start_during_an_unfinished_raft_rebuild(cluster: Cluster) -> None:
     cluster.rebuilding = "db-2"
     cluster.hosts["db-2"].containers["haproxy"] = {"State": {"Status": "exited"}}
     start_container(cluster.site(), "db-2", "haproxy")
     assert cluster.did() == ["docker start"]
 
 
-def test_a_replica_that_does_not_come_back_is_said_with_its_log(
+def test_replica_that_does_not_start_streaming_is_reported_with_its_log(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reinit, "MIN_CLONE_RATE", 1 << 60)
     cluster.recovers = False
-    with pytest.raises(NotConverged, match="db-2 does not stream yet") as failed:
+    with pytest.raises(NotConverged, match="db-2 is not streaming yet") as failed:
         reinit.await_streaming(cluster.site(), "db-2", clone=GB, seconds=0)
     assert any("FATAL" in line for line in failed.value.detail)
 
 
-def test_the_leader_is_not_restarted(cluster: Cluster) -> None:
+def test_primary_is_not_restarted(cluster: Cluster) -> None:
     cluster.leader, cluster.answers = "db-2", True
-    with pytest.raises(Refused, match="hand over first"):
+    with pytest.raises(Refused, match="switch over first"):
         restart_patroni(cluster.site(), "db-2")
     assert cluster.did() == []
 

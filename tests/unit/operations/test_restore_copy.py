@@ -93,18 +93,22 @@ def cluster(monkeypatch):
         found.pending = change
 
     for module, name, replacement in (
-        (agent, "call", call),
-        (restore, "call", call),
-        (restore, "write", write),
-        (restore, "pending", lambda site: found.pending),
-        (restore, "forget", lambda *_: setattr(found, "pending", None)),
-        (restore, "holds", lambda *_: False),
+        (agent, "call_agent", call),
+        (restore, "call_agent", call),
+        (restore, "write_state_files", write),
+        (restore, "pending_restore", lambda site: found.pending),
+        (restore, "remove_state_files", lambda *_: setattr(found, "pending", None)),
+        (restore, "has_placeholder", lambda *_: False),
         (restore_copy, "_await_primary", lambda *_, **__: ("db-1", found.timeline)),
-        (restore_copy, "replica_rooms", lambda *_: dict.fromkeys(DATABASES, DiskSpace(9 * GB, found.free))),
-        (restore_copy, "mark_wal", lambda *_: {"switched": 0, "segment": ""}),
-        (restore_copy, "_await_wal", lambda *_: None),
+        (
+            restore_copy,
+            "read_primary_and_replica_disk_space",
+            lambda *_: dict.fromkeys(DATABASES, DiskSpace(9 * GB, found.free)),
+        ),
+        (restore_copy, "commit_and_switch_wal", lambda *_: {"switched": 0, "segment": ""}),
+        (restore_copy, "_await_wal_received", lambda *_: None),
         (restore_copy, "await_archived", lambda *_: found.events.append("archived")),
-        (restore_copy, "vacate", lambda *_: found.events.append("vacate")),
+        (restore_copy, "replace_data_with_placeholder", lambda *_: found.events.append("vacate")),
     ):
         monkeypatch.setattr(module, name, replacement)
     return found
@@ -134,7 +138,7 @@ def test_a_copy_is_recorded_before_anything_changes(cluster, free, events):
         (agent.AgentFailed("db-3", "recovery stopped before its target"), False),
     ],
 )
-def test_only_a_failed_job_costs_the_copy(cluster, error, kept):
+def test_only_a_failed_job_discards_the_copy(cluster, error, kept):
     cluster.replies["start-job"] = error
     with pytest.raises(type(error)):
         make_copy(cluster)

@@ -1,4 +1,4 @@
-"""Where a copy lies: beside a replica's data where there is room, in its place where another replica streams."""
+"""Placing a restored copy: next to a replica's data if it fits, otherwise in its place if another replica streams."""
 
 from __future__ import annotations
 
@@ -35,26 +35,26 @@ WIDE, TIGHT, FULL = DiskSpace(5 * GB, 9 * GB), DiskSpace(5 * GB, 3 * GB), DiskSp
         (WIDE, WIDE, None, CopyPlacement("db-2")),
     ],
 )
-def test_where_a_copy_lies(
+def test_copy_placement_depends_on_disk_space(
     leading: DiskSpace, second: DiskSpace, third: DiskSpace | None, found: CopyPlacement | None
 ) -> None:
     rooms = {"db-1": leading, "db-2": second, **({"db-3": third} if third else {})}
     assert find_copy_placement(rooms, "db-1", 6 * GB, clients=True) == found
 
 
-def test_a_copy_that_gives_a_table_needs_nothing_on_the_leader() -> None:
+def test_table_restore_needs_no_disk_space_on_the_primary() -> None:
     assert find_copy_placement({"db-1": FULL, "db-2": WIDE}, "db-1", 6 * GB, clients=False) == CopyPlacement(
         "db-2"
     )
 
 
-def test_what_costs_a_replica_is_asked_for() -> None:
+def test_which_placements_cost_a_replica() -> None:
     assert not CopyPlacement("db-2").costs_a_replica
     assert CopyPlacement("db-2", full="db-1").costs_a_replica
     assert CopyPlacement("db-2", vacated=True).costs_a_replica
 
 
-def test_whose_place_is_held_is_asked_of_all_and_a_host_that_does_not_say_is_an_error() -> None:
+def test_placeholder_check_queries_every_host_and_fails_if_one_is_unreachable() -> None:
     paths = host_paths(context())
     whole, place = (DataState(paths.pgdata, True, version, "7") for version in ("16", ""))
     answers: dict[str, object] = {"db-1": whole, "db-2": place, "db-3": whole}

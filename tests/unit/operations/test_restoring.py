@@ -1,4 +1,4 @@
-"""What a restore leaves behind where its clients did not change over, and when they do not."""
+"""Restore cutover: when it is refused, rolled back or finished, and what it leaves behind."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from kbpg.services.state_file import RESTORE_STATE
 CHANGE = Cutover("db-1", "db-2", restore.COPY, "20261224T000000Z", timeline=1)
 
 
-def test_a_copy_is_removed_once_somebody_leads_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_copy_is_removed_once_there_is_a_primary_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """Left beside the data it takes room, and this host would prove no backup any more."""
     asked: list[str] = []
 
@@ -39,7 +39,7 @@ def test_a_copy_is_removed_once_somebody_leads_again(monkeypatch: pytest.MonkeyP
         return False
 
     monkeypatch.setattr(restore, "call_agent", ask)
-    monkeypatch.setattr(restore.patroni_pause, "resume_pgbouncer", lambda site: None)
+    monkeypatch.setattr(restore.patroni_pause, "resume", lambda site: None)
     host = FakeHost("db-2")
     host.programs["docker"] = lambda host, words, stdin: Output(0, "", "")
     host.programs["rm"] = host.programs["sh"] = host.programs["docker"]
@@ -59,9 +59,7 @@ def test_a_copy_is_removed_once_somebody_leads_again(monkeypatch: pytest.MonkeyP
         ("FATAL:  the database system is starting up", 0),
     ],
 )
-def test_a_replica_that_waits_for_what_nobody_has_is_told_from_one_that_replays(
-    log: str, in_vain: int
-) -> None:
+def test_replica_that_requests_unavailable_wal_is_detected(log: str, in_vain: int) -> None:
     host = FakeHost("db-2")
     host.programs["docker"] = lambda host, words, stdin: Output(0, "", f"{log}\n")
     site = make_cluster_site(context(), {"db-2": host}, FakeHost("here"))
@@ -72,11 +70,11 @@ def test_a_replica_that_waits_for_what_nobody_has_is_told_from_one_that_replays(
     ("container", "moved", "error"),
     [
         ("echo stopped", True, ""),  # though a power cut has left postmaster.pid
-        ("echo runs", False, "PostgreSQL still runs\n"),
+        ("echo runs", False, "PostgreSQL is still running\n"),
         ("echo 'it is gone' >&2; exit 1", False, "it is gone\n"),
     ],
 )
-def test_data_that_runs_is_not_set_aside(
+def test_data_of_a_running_server_is_not_moved_aside(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, container: str, moved: bool, error: str
 ) -> None:
     data, stamp, docker = tmp_path / "data/pgdata", "20261224T120000Z", tmp_path / "docker"
@@ -94,14 +92,14 @@ def test_data_that_runs_is_not_set_aside(
         assert there == [f"pgdata.before-{stamp}" if moved else "pgdata"]
 
 
-def test_only_a_postgresql_is_stopped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_a_postgresql_process_is_stopped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """After a power cut the number in postmaster.pid may be somebody else's, whom a signal would end."""
     (tmp_path / "postgres").symlink_to(shutil.which("sleep") or "")
     (tmp_path / "pg_ctl").write_text("#!/bin/sh\necho stops\n")
     (tmp_path / "pg_ctl").chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
     monkeypatch.setenv("PGDATA", str(tmp_path))
-    for program, code, said in (("sleep", 1, "PostgreSQL does not run\n"), ("postgres", 0, "stops\n")):
+    for program, code, said in (("sleep", 1, "PostgreSQL is not running\n"), ("postgres", 0, "stops\n")):
         with subprocess.Popen([program, "60"]) as process:
             (tmp_path / "postmaster.pid").write_text(f"{process.pid}\n")
             words = restore.STOP_POSTGRES_COMMAND[restore.STOP_POSTGRES_COMMAND.index("sh") :]
@@ -141,7 +139,7 @@ def stages(hosts: dict[str, FakeHost]) -> dict[str, str]:
     ],
 )
 @pytest.mark.parametrize("name", [restore.COPY, "before-20261223T000000Z"])
-def test_clients_do_not_change_over_where_another_leads_than_before_the_copy(
+def test_cutover_is_refused_if_the_primary_changed_since_the_copy(
     monkeypatch: pytest.MonkeyPatch, seen: list[tuple[str, int]], name: str
 ) -> None:
     """Copy and cluster may both be on timeline 2 then."""
@@ -155,19 +153,19 @@ def test_clients_do_not_change_over_where_another_leads_than_before_the_copy(
         return PauseObservation(paused=True, changed=True, confirmed=(), silent={})
 
     monkeypatch.setattr(restore.patroni_pause, "pause", pause)
-    monkeypatch.setattr(restore.patroni_pause, "resume_pgbouncer", lambda site: done.append("resume"))
+    monkeypatch.setattr(restore.patroni_pause, "resume", lambda site: done.append("resume"))
     monkeypatch.setattr(restore, "discard_copy", lambda site, host: done.append(f"remove the copy on {host}"))
     monkeypatch.setattr(restore, "remove_state_files", lambda site, host: done.append("forget"))
     hosts = noting("db-1", "db-2", "db-3")
     site = make_cluster_site(context(), hosts, FakeHost("here"), lambda place, text: None)
-    with pytest.raises(Refused, match="the leader has changed since the copy was made") as caught:
+    with pytest.raises(Refused, match="the primary has changed since the copy was made") as caught:
         restore.cut_over(site, replace(CHANGE, name=name))
     assert caught.value.hint == "run the same command again"
     end = "remove the copy on db-2" if name == restore.COPY else "forget"
     assert done == [*(["pause", "resume"] if len(seen) > 1 else []), end]
 
 
-def test_the_way_back_remembers_who_led_before_it_was_made_ready(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_undo_records_the_primary_from_before_its_preparation(monkeypatch: pytest.MonkeyPatch) -> None:
     leading = [("db-1", 4)]
     monkeypatch.setattr(restore, "current_primary", lambda site: leading[-1])
     monkeypatch.setattr(restore, "list_pre_restore_data", lambda site: {"db-2": ["20261223T000000Z"]})
@@ -191,7 +189,7 @@ def test_the_way_back_remembers_who_led_before_it_was_made_ready(monkeypatch: py
         (["pgdata/PG_VERSION"], ""),
     ],
 )
-def test_the_host_of_the_copy_knows_whether_it_has_led(tmp_path: Path, there: list[str], said: str) -> None:
+def test_copy_location_shows_whether_it_has_been_primary(tmp_path: Path, there: list[str], said: str) -> None:
     for each in there:
         (tmp_path / each).mkdir(parents=True)
     site = make_cluster_site(context(), {}, FakeHost("here"), lambda place, text: None)
@@ -202,7 +200,7 @@ def test_the_host_of_the_copy_knows_whether_it_has_led(tmp_path: Path, there: li
 
 
 @pytest.mark.parametrize(("place", "acts"), [("led", False), ("", True)])
-def test_the_guard_leaves_a_copy_alone_that_has_led(
+def test_guard_does_not_roll_back_a_copy_that_has_been_primary(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str, acts: bool
 ) -> None:
     """Nobody may have the lock at that moment, and the copy has commits all the same."""
@@ -216,7 +214,7 @@ def test_the_guard_leaves_a_copy_alone_that_has_led(
 
 
 @pytest.mark.parametrize(("stage", "place"), [(SERVING, ""), (CUTTING_OVER, "led")])
-def test_data_that_has_led_is_not_taken_back(stage: str, place: str) -> None:
+def test_data_that_has_been_primary_is_not_rolled_back(stage: str, place: str) -> None:
     """Though it has not the lock now: another host took over, or nobody did."""
     host = FakeHost("db-2")
     host.programs["sh"] = lambda host, words, stdin: Output(0, f"{place}\n")
@@ -226,7 +224,7 @@ def test_data_that_has_led_is_not_taken_back(stage: str, place: str) -> None:
 
 
 @pytest.mark.parametrize(("waited", "stage"), [({"px-1": 1.9}, SERVING), ({}, CUTTING_OVER)])
-def test_nothing_is_taken_back_once_clients_have_gone_on(
+def test_cutover_is_not_rolled_back_after_clients_resume(
     monkeypatch: pytest.MonkeyPatch, waited: dict[str, float], stage: str
 ) -> None:
     def take_lead(site: Any, change: Cutover, done: restore.CutoverResult) -> None:
@@ -234,7 +232,7 @@ def test_nothing_is_taken_back_once_clients_have_gone_on(
         raise HostError("db-2", "the SSH connection was lost")
 
     seen: list[str] = []
-    for name in ("_pause", "_start_copy", "checkpoint"):
+    for name in ("_pause_patroni_for_cutover", "_start_copy", "checkpoint"):
         monkeypatch.setattr(restore, name, lambda site, _: None)
     monkeypatch.setattr(restore, "_prepare_copy_for_cutover", lambda site, change: change)
     monkeypatch.setattr(restore, "_apply_step_collecting_failures", lambda *_: {})
@@ -271,7 +269,7 @@ def test_a_copy_whose_host_failed_as_it_took_the_lock_may_have_commits(
     assert restore._copy_may_have_been_primary(site, CHANGE) == found
 
 
-def test_restored_data_that_nobody_leads_is_started_before_patroni_is_resumed(
+def test_restored_data_is_started_before_patroni_is_resumed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A paused Patroni starts nothing after a power cut, and resumed it might choose the data of before."""
@@ -288,7 +286,7 @@ def test_restored_data_that_nobody_leads_is_started_before_patroni_is_resumed(
 
 
 @pytest.mark.parametrize("cloned", [True, False])
-def test_what_is_left_is_done_after_all_know_that_the_restored_data_serves(
+def test_every_host_records_the_serving_stage_before_patroni_is_resumed(
     monkeypatch: pytest.MonkeyPatch, cloned: bool
 ) -> None:
     """Patroni is resumed later. A host that follows the restored data by then, or leads, is not stopped."""
@@ -300,7 +298,7 @@ def test_what_is_left_is_done_after_all_know_that_the_restored_data_serves(
     hosts["db-1"].programs["docker"] = lambda host, words, stdin: Output(0, "")
     monkeypatch.setattr(restore, "call_agent", lambda host, *words, timeout=0: None)
     monkeypatch.setattr(restore, "add_placeholder_if_disk_full", lambda site, host, like: False)
-    monkeypatch.setattr(restore.patroni_pause, "resume_pgbouncer", lambda site: known.append(stages(hosts)))
+    monkeypatch.setattr(restore.patroni_pause, "resume", lambda site: known.append(stages(hosts)))
     monkeypatch.setattr(restore, "_await_replicas", lambda site: None)
     restore.finish_cutover(
         make_cluster_site(context(), hosts, FakeHost("here"), lambda place, text: None), CHANGE

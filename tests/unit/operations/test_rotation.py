@@ -1,4 +1,4 @@
-"""Passwords rotated on a cluster in memory: the order, what clients meet, and a kill at every moment."""
+"""Password rotation on an in-memory cluster: the order, the effect on clients, and a kill at every step."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ ACTS = 34
 EVERY = (*TOGETHER[:-2], "POSTGRES_ROLE_REPORTING_PASS")
 
 
-def test_a_rotation_takes_its_stages_by_titles_that_there_are() -> None:
+def test_rotation_selects_existing_stages_by_title() -> None:
     """The gates are requirements; only the inventory's own roles may be missing, where it has none."""
     (plain, own) = context(), context("roles: [{name: reporting}]\n")
     gates = [stage.title for stage in DB_HOST_PASSWORDS_STEP.stages(plain) if stage.requirement]
@@ -97,7 +97,7 @@ def test_a_rotation_takes_its_stages_by_titles_that_there_are() -> None:
         select_stages(s02_patroni.stages(plain), ("not paused at all",))
 
 
-def test_everything_at_once_in_an_order(world: World, capsys: pytest.CaptureFixture[str]) -> None:
+def test_all_passwords_are_rotated_in_order(world: World, capsys: pytest.CaptureFixture[str]) -> None:
     before = world.path.read_text()
     assert rotate(world, "all") == 0
     assert_in_force(world, before, *EVERY, "raft")
@@ -123,7 +123,7 @@ def test_everything_at_once_in_an_order(world: World, capsys: pytest.CaptureFixt
 
 
 @pytest.mark.parametrize("word", rotation.ROTATABLE_PASSWORDS)
-def test_one_alone_leaves_the_others(world: World, word: str) -> None:
+def test_rotating_one_password_keeps_the_others(world: World, word: str) -> None:
     before = world.path.read_text()
     assert rotate(world, word) == 0
     assert_in_force(world, before, word)
@@ -132,7 +132,7 @@ def test_one_alone_leaves_the_others(world: World, word: str) -> None:
     )
 
 
-def test_nobody_who_logs_in_meets_a_pgbouncer_that_is_refused(
+def test_client_logins_never_fail_during_a_pgbouncer_password_rotation(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     met: list[str] = []
@@ -147,7 +147,7 @@ def test_nobody_who_logs_in_meets_a_pgbouncer_that_is_refused(
     assert met == []
 
 
-def test_pgbouncer_is_never_without_a_password_of_a_role_that_it_knows(
+def test_pgbouncer_always_has_the_old_or_new_password_of_each_role(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It lets the old one in until it has read the new one; who is not in its file would be refused with both."""
@@ -178,18 +178,18 @@ def moments() -> list[tuple[int, str]]:
 
 
 @pytest.mark.parametrize("moment", moments(), ids=lambda m: f"{m[1]}-{m[0]}")
-def test_killed_at_any_moment_it_is_resumed(world: World, moment: tuple[int, str]) -> None:
+def test_rotation_killed_at_any_step_is_resumed(world: World, moment: tuple[int, str]) -> None:
     before = killed_at(world, moment, *TOGETHER)
     assert rotate(world, resume=True) == 0
     assert_in_force(world, before, *EVERY)
 
 
-def test_the_moments_are_all_of_them(world: World) -> None:
+def test_kill_points_cover_every_step(world: World) -> None:
     rotate(world, *TOGETHER)
     assert len(world.acts) == ACTS
 
 
-def test_killed_twice_and_asked_for_by_name_it_goes_on(world: World) -> None:
+def test_rotation_killed_twice_is_resumed_by_naming_a_password(world: World) -> None:
     before, world.kill = world.path.read_text(), (2, "before")
     with pytest.raises(Killed):
         rotate(world, "app", "pgbouncer", "rest")
@@ -203,7 +203,7 @@ def test_killed_twice_and_asked_for_by_name_it_goes_on(world: World) -> None:
     assert world.path.read_text() == new
 
 
-def test_a_cluster_that_differs_is_refused_before_anything(world: World) -> None:
+def test_cluster_that_differs_from_the_inventory_is_refused_before_any_change(world: World) -> None:
     world.roles["replicator"] = scram.make_verifier(complete_credentials(_found(world)).app_password)
     before = world.path.read_bytes()
     with pytest.raises(Refused) as caught:
@@ -220,7 +220,7 @@ def _found(world: World) -> ParsedCredentialsFile:
     return found
 
 
-def test_an_old_password_that_is_still_let_in_keeps_the_old_file(
+def test_old_password_that_is_still_accepted_keeps_the_old_file(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before = world.path.read_bytes()
@@ -228,7 +228,7 @@ def test_an_old_password_that_is_still_let_in_keeps_the_old_file(
     with pytest.raises(NotConverged) as caught:
         rotate(world, "rewind")
     assert caught.value.detail[0] == (
-        "db-1: rewind_user in postgres, port 5432: the old password is still let in"
+        "db-1: rewind_user in postgres, port 5432: the old password is still accepted"
     )
     assert "--resume" in caught.value.detail[-1]
     assert world.path.read_bytes() == before
@@ -244,12 +244,12 @@ def test_a_file_edited_meanwhile_is_not_replaced(world: World, monkeypatch: pyte
         return []
 
     monkeypatch.setattr(password_rotation, "verify_passwords", edited)
-    with pytest.raises(CredentialsError, match="was changed while the passwords were rotated"):
+    with pytest.raises(CredentialsError, match="was modified during the password rotation"):
         rotate(world, "rest")
     assert world.path.read_text().endswith("# mine\n")
 
 
-def test_the_reload_of_a_patroni_that_lets_nobody_in_is_a_signal(world: World) -> None:
+def test_patroni_is_reloaded_by_signal_if_its_rest_password_is_unknown(world: World) -> None:
     """Somebody edited PATRONI_REST_PASS: no password that kbpg knows is the one in force."""
     world.patronis = dict.fromkeys(DATABASES, "of long ago")
     text = world.path.read_text().splitlines()
@@ -264,7 +264,7 @@ def test_the_reload_of_a_patroni_that_lets_nobody_in_is_a_signal(world: World) -
     assert set(world.patronis.values()) == {"brand-new"}
 
 
-def test_no_write_is_tried_while_clients_are_made_to_wait(
+def test_write_canary_does_not_run_while_clients_are_paused(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tried: list[set[str]] = []
@@ -272,14 +272,14 @@ def test_no_write_is_tried_while_clients_are_made_to_wait(
     def begin(canary: WriteCanary) -> None:
         tried.append(set(world.paused) if canary._proxies else set())
 
-    monkeypatch.setattr(WriteCanary, "begin", begin)
+    monkeypatch.setattr(WriteCanary, "start", begin)
     assert rotate(world, "pgbouncer") == 0
     assert rotate(world, "raft") == 0
     assert tried
     assert not any(tried)
 
 
-def test_an_older_file_does_not_overwrite_the_password_of_raft(world: World) -> None:
+def test_outdated_file_does_not_overwrite_the_raft_password(world: World) -> None:
     used = dict(world.rafts)
     text = world.path.read_text()
     world.path.write_text(
@@ -288,7 +288,7 @@ def test_an_older_file_does_not_overwrite_the_password_of_raft(world: World) -> 
     context, _ = read_context(world.options, credentials_exist=True)
     unmet = world.run(context).unmet_requirements([ALL[2]])
     assert [(each.place, each.resource) for each in unmet] == [(name, "raft:password") for name in DATABASES]
-    assert "remove the line RAFT_PASS=" in unmet[0].lines[1]
+    assert "remove the RAFT_PASS=… line" in unmet[0].lines[1]
     world.path.write_text(text)
     context, _ = read_context(world.options, credentials_exist=True)
     assert not world.run(context).unmet_requirements([ALL[2]])

@@ -1,4 +1,4 @@
-"""The two files of a rotation: what is written, what is kept, who is told, and what is refused meanwhile."""
+"""The old and new credentials files of a rotation: writing, locking, and the effect on other commands."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def _load(path: Path) -> ParsedCredentialsFile:
         ),
     ],
 )
-def test_words_are_names(words: Sequence[str], names: Sequence[str]) -> None:
+def test_arguments_map_to_variable_names(words: Sequence[str], names: Sequence[str]) -> None:
     assert rotation.variables_for_arguments(words, ROLES) == tuple(names)
     assert rotation.variables_for_arguments(
         " ".join(rotation.arguments_for_variables(names)).split(), ROLES
@@ -71,17 +71,17 @@ def test_words_are_names(words: Sequence[str], names: Sequence[str]) -> None:
 @pytest.mark.parametrize(
     ("words", "text"),
     [
-        (["apps"], "apps: nothing that can be rotated"),
-        (["role"], "role: which one"),
-        (["role", "kb_app"], "role kb_app: no role of the inventory"),
+        (["apps"], "apps: not a password that can be rotated"),
+        (["role"], "role: missing role name"),
+        (["role", "kb_app"], "role kb_app: not a login role in the inventory"),
     ],
 )
-def test_words_that_mean_nothing(words: Sequence[str], text: str) -> None:
+def test_invalid_arguments_are_usage_errors(words: Sequence[str], text: str) -> None:
     with pytest.raises(UsageError, match=text):
         rotation.variables_for_arguments(words, ROLES)
 
 
-def test_the_new_file_is_the_old_one_but_for_the_passwords(found: ParsedCredentialsFile) -> None:
+def test_new_file_differs_only_in_the_rotated_passwords(found: ParsedCredentialsFile) -> None:
     before = found.path.read_bytes()
     new = rotation.start_rotation(found, ["POSTGRES_APP_PASS", "POSTGRES_ROLE_A_B_PASS"])
     assert found.path.read_bytes() == before
@@ -98,25 +98,27 @@ def test_the_new_file_is_the_old_one_but_for_the_passwords(found: ParsedCredenti
     assert stat.S_IMODE(found.path.stat().st_mode) == 0o600
 
 
-def test_what_is_not_what_was_written_is_no_rotation(found: ParsedCredentialsFile) -> None:
-    with pytest.raises(CredentialsError, match="not what was written there"):
+def test_new_file_with_unexpected_content_aborts_the_rotation(found: ParsedCredentialsFile) -> None:
+    with pytest.raises(CredentialsError, match="content differs from what kbpg just wrote"):
         rotation.start_rotation(found, ["PATRONI_REST_PASS"], lambda: found.values["PATRONI_REST_PASS"])
     assert not rotation.pending_file_path(found.path).exists()
     assert rotation.load_unfinished_rotation(found.path, ExtraSecrets(ROLES)) is None
 
 
-def test_a_role_that_is_new_since_a_rotation_was_broken_off_waits(found: ParsedCredentialsFile) -> None:
+def test_interrupted_rotation_with_missing_secrets_is_refused(found: ParsedCredentialsFile) -> None:
     new = rotation.start_rotation(found, ["POSTGRES_APP_PASS"])
-    with pytest.raises(CredentialsError, match="come to want more: POSTGRES_ROLE_LATER_PASS") as caught:
+    with pytest.raises(
+        CredentialsError, match="now needs additional secrets: POSTGRES_ROLE_LATER_PASS"
+    ) as caught:
         rotation.load_unfinished_rotation(found.path, ExtraSecrets((*ROLES, "later")))
     assert "--resume" in str(caught.value.hint)
     lines = new.path.read_text().splitlines()
     new.path.write_text("\n".join(line for line in lines if "PATRONI_REST_PASS" not in line))
-    with pytest.raises(CredentialsError, match="not a file that kbpg wrote"):
+    with pytest.raises(CredentialsError, match="was not written by a kbpg password rotation"):
         rotation.load_unfinished_rotation(found.path, ExtraSecrets(ROLES))
 
 
-def test_what_cannot_be_read_back_is_no_rotation(
+def test_unreadable_new_file_aborts_the_rotation(
     found: ParsedCredentialsFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def unreadable(path: Path, roles: Sequence[str]) -> ParsedCredentialsFile:
@@ -128,7 +130,7 @@ def test_what_cannot_be_read_back_is_no_rotation(
     assert not rotation.pending_file_path(found.path).exists()
 
 
-def test_a_link_stays_a_link(found: ParsedCredentialsFile, tmp_path: Path) -> None:
+def test_symbolic_link_is_preserved(found: ParsedCredentialsFile, tmp_path: Path) -> None:
     link = tmp_path / "elsewhere" / "postgres.env"
     link.parent.mkdir()
     link.symlink_to(found.path)
@@ -147,12 +149,12 @@ def test_a_file_that_was_edited_meanwhile_is_not_thrown_away(
     new = rotation.start_rotation(found, ["PATRONI_REST_PASS"])
     edited = found.path.with_name(which)
     edited.write_text(edited.read_text() + "# mine\n")
-    with pytest.raises(CredentialsError, match=f"{which}: was changed while"):
+    with pytest.raises(CredentialsError, match=f"{which}: was modified during"):
         rotation.finish_rotation(found, new)
     assert new.path.exists()
 
 
-def test_who_holds_it_is_seen(found: ParsedCredentialsFile) -> None:
+def test_held_lock_means_a_rotation_is_in_progress(found: ParsedCredentialsFile) -> None:
     assert not rotation.is_in_progress(found.path)
     held = rotation.acquire_rotation_lock(rotation.start_rotation(found, ["PATRONI_REST_PASS"]))
     assert rotation.is_in_progress(found.path)
@@ -160,19 +162,23 @@ def test_who_holds_it_is_seen(found: ParsedCredentialsFile) -> None:
     assert not rotation.is_in_progress(found.path)
 
 
-def test_who_holds_it_is_not_waited_for(found: ParsedCredentialsFile, clock: Clock) -> None:
+def test_second_rotation_fails_without_waiting_for_the_lock(
+    found: ParsedCredentialsFile, clock: Clock
+) -> None:
     new = rotation.start_rotation(found, ["PATRONI_REST_PASS"])
     held = rotation.acquire_rotation_lock(new)
     # One that waited would wait for this, and get it
     clock.after(5.0, lambda: os.close(held))
-    with pytest.raises(LockHeld, match="passwords are being rotated by another kbpg") as caught:
+    with pytest.raises(LockHeld, match="another kbpg process is rotating passwords") as caught:
         rotation.acquire_rotation_lock(new)
-    assert caught.value.hint == "wait for its end; what it leaves: kbpg credentials rotate --resume"
+    assert (
+        caught.value.hint == "wait for it to finish; if it is interrupted: kbpg credentials rotate --resume"
+    )
     os.close(held)
     os.close(rotation.acquire_rotation_lock(new))
 
 
-def test_a_look_whether_it_is_held_is_in_nobodys_way(clock: Clock, found: ParsedCredentialsFile) -> None:
+def test_progress_check_does_not_block_a_rotation(clock: Clock, found: ParsedCredentialsFile) -> None:
     new = rotation.start_rotation(found, ["PATRONI_REST_PASS"])
     looking = os.open(new.path, os.O_RDONLY)
     fcntl.flock(looking, fcntl.LOCK_SH)
@@ -192,7 +198,7 @@ def broken_off(tmp_path: Path) -> tuple[Options, ParsedCredentialsFile]:
     return options, rotation.start_rotation(old, ["POSTGRES_APP_PASS"])
 
 
-def test_a_command_that_changes_something_names_the_way(
+def test_changing_command_is_refused_and_suggests_resume(
     broken_off: tuple[Options, ParsedCredentialsFile],
 ) -> None:
     options, new = broken_off
@@ -202,22 +208,27 @@ def test_a_command_that_changes_something_names_the_way(
     ):
         pytest.fail("it opened")
     assert caught.value.lines() == [
-        f"{new.path}: a rotation of passwords was broken off",
+        f"{new.path}: a password rotation was interrupted",
         "hint: kbpg credentials rotate --resume",
     ]
 
 
-def test_amid_a_rotation_that_runs_it_waits(broken_off: tuple[Options, ParsedCredentialsFile]) -> None:
+def test_changing_command_is_refused_during_a_running_rotation(
+    broken_off: tuple[Options, ParsedCredentialsFile],
+) -> None:
     options, new = broken_off
     held = rotation.acquire_rotation_lock(new)
     try:
-        with pytest.raises(LockHeld, match="being rotated"), open_session(options, "x", CHANGE_ALL_HOSTS):
+        with (
+            pytest.raises(LockHeld, match="being rotated"),
+            open_session(options, "x", CHANGE_ALL_HOSTS),
+        ):
             pytest.fail("it opened")
     finally:
         os.close(held)
 
 
-def test_a_look_has_both_and_says_so(tmp_path: Path) -> None:
+def test_read_only_command_uses_both_passwords_and_warns(tmp_path: Path) -> None:
     with closed_ports() as ports:
         options = write_inventory(tmp_path, ports)
         path = tmp_path / "credentials" / "postgres.env"
@@ -234,28 +245,32 @@ def test_a_look_has_both_and_says_so(tmp_path: Path) -> None:
                 assert session.journal.mask(password.reveal()) == "***"  # type: ignore[union-attr]
             assert session.context.superuser_login().former is None
         assert said == [
-            "a rotation of passwords was broken off: each password in force is that of postgres.env or of "
-            "postgres.env.new; kbpg credentials rotate --resume ends it"
+            "a password rotation was interrupted: each password in effect is in either postgres.env or "
+            "postgres.env.new; finish it with kbpg credentials rotate --resume"
         ]
         with (  # hosts are dialled: what mends a cluster is not held up
-            pytest.raises(KbpgError, match="4 hosts cannot be used"),
+            pytest.raises(KbpgError, match="could not connect to 4 hosts"),
             open_session(options, "failover", replace(REPAIR, partial=False)),
         ):
             pytest.fail("it opened")
 
 
-def test_the_new_file_alone_is_no_credentials_file(broken_off: tuple[Options, ParsedCredentialsFile]) -> None:
+def test_new_file_without_the_old_one_is_an_error(broken_off: tuple[Options, ParsedCredentialsFile]) -> None:
     options, new = broken_off
     (new.path.parent / "postgres.env").unlink()
-    with pytest.raises(CredentialsError, match=r"no such file, but postgres\.env\.new"):
+    with pytest.raises(
+        CredentialsError, match=r"no such file, but an interrupted rotation left postgres\.env\.new"
+    ):
         read_context(options)
 
 
-def test_raft_s_password_among_others_is_none_of_ours(
+def test_raft_password_changed_together_with_others_is_refused(
     broken_off: tuple[Options, ParsedCredentialsFile],
 ) -> None:
     options, new = broken_off
     raft = new.values["RAFT_PASS"].reveal()
     new.path.write_text(new.path.read_text().replace(raft, "brand-new-of-raft"))
-    with pytest.raises(CredentialsError, match=r"RAFT_PASS is not that of postgres\.env, and neither"):
+    with pytest.raises(
+        CredentialsError, match=r"RAFT_PASS and other passwords differ from postgres\.env, but"
+    ):
         read_context(options)

@@ -1,4 +1,4 @@
-"""Raft's password rotated on a cluster in memory: the order, the majority, and a kill at every moment."""
+"""Raft password rotation on an in-memory cluster: the order, the majority, and a kill at every step."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def sides(new: Sequence[str] = (), old: Sequence[str] = (), silent: Sequence[str
         (5, "n1", ["n2", "n3", "n1", "n4", "n5"]),
     ],
 )
-def test_the_majority_goes_over_with_the_leader(count: int, leader: str, order: list[str]) -> None:
+def test_majority_switches_together_with_the_primary(count: int, leader: str, order: list[str]) -> None:
     """Before and after each there is a majority, and the leader is in it."""
     names, done = list(FIVE)[:count], list[str]()
     while old := [name for name in names if name not in done]:
@@ -67,16 +67,16 @@ def test_the_majority_goes_over_with_the_leader(count: int, leader: str, order: 
     assert done == order
 
 
-def test_where_nobody_leads_whoever_is_left_comes_next() -> None:
+def test_remaining_node_is_next_if_there_is_no_primary() -> None:
     assert next_host_to_restart(sides(["n1"], ["n3"], ["n2"]), "", FIVE) == "n3"
     assert not sides(["n1"], ["n3"], ["n2"]).has_side_with_majority
     assert sides(["n1"], ["n2", "n3"]).has_side_with_majority
 
 
-def test_the_leader_stays_where_it_would_have_no_majority() -> None:
+def test_primary_is_not_restarted_into_a_minority() -> None:
     assert password_rotation.why_not_restart_primary(sides(["n1"], ["n2", "n3"])) is None
     assert password_rotation.why_not_restart_primary(sides([], ["n2"], ["n1", "n3"])) == (
-        "0 of 3 members have the new password: with the leader no majority"
+        "only 0 of 3 members have the new password, too few for a majority with it"
     )
 
 
@@ -90,11 +90,11 @@ def test_the_leader_stays_where_it_would_have_no_majority() -> None:
         ([], False, True),
     ],
 )
-def test_commits_do_not_wait_for_the_one_that_goes(counted: list[str], any_of: bool, unsafe: bool) -> None:
+def test_restart_must_leave_a_synchronous_standby(counted: list[str], any_of: bool, unsafe: bool) -> None:
     assert password_rotation.would_lack_synchronous_standby(counted, "n2", any_of=any_of) is unsafe
 
 
-def test_the_leader_always_has_a_majority(world: World, capsys: pytest.CaptureFixture[str]) -> None:
+def test_primary_always_has_a_majority(world: World, capsys: pytest.CaptureFixture[str]) -> None:
     before = world.path.read_text()
     assert rotate(world, "raft") == 0
     assert_in_force(world, before, "raft")
@@ -104,8 +104,8 @@ def test_the_leader_always_has_a_majority(world: World, capsys: pytest.CaptureFi
         ("db-3", frozenset(DATABASES)),
     ]
     shown = "".join(capsys.readouterr())
-    assert "raft: the new password is let in, the old one refused (3 ways in)" in shown
-    assert "db-1 leads; clients waited " in shown
+    assert "raft: the new password is accepted, the old one rejected (3 endpoints)" in shown
+    assert "db-1 is the primary; clients waited " in shown
     assert "automatic failover was off for " in shown
 
 
@@ -127,7 +127,7 @@ def test_each_node_gets_its_file_just_before_its_restart(world: World) -> None:
     [(number, when) for number in range(ACTS) if number not in IN_THREADS for when in ("before", "after")],
     ids=lambda m: f"{m[1]}-{m[0]}",
 )
-def test_killed_at_any_moment_it_is_resumed(world: World, moment: tuple[int, str]) -> None:
+def test_rotation_killed_at_any_step_is_resumed(world: World, moment: tuple[int, str]) -> None:
     before = killed_at(world, moment, "raft")
     assert len(world.side(world.leader)) >= 2
     assert rotate(world, resume=True) == 0
@@ -136,12 +136,12 @@ def test_killed_at_any_moment_it_is_resumed(world: World, moment: tuple[int, str
     assert all(len(side) >= 2 for _, side in world.restarts)
 
 
-def test_the_moments_are_all_of_them(world: World) -> None:
+def test_kill_points_cover_every_step(world: World) -> None:
     rotate(world, "raft")
     assert len(world.acts) == ACTS, world.acts
 
 
-def test_a_leader_that_moved_meanwhile_is_taken_as_it_is(world: World) -> None:
+def test_resume_follows_a_changed_primary(world: World) -> None:
     before = world.path.read_text()
     world.kill = (2, "after")
     with pytest.raises(Killed):
@@ -152,7 +152,7 @@ def test_a_leader_that_moved_meanwhile_is_taken_as_it_is(world: World) -> None:
     assert [name for name, _ in world.restarts] == ["db-2", "db-3", "db-1"]
 
 
-def test_two_sides_without_a_majority_are_mended_by_the_next_one(world: World) -> None:
+def test_split_without_a_majority_is_repaired_by_the_next_restart(world: World) -> None:
     """The leader's host is lost for a while, and with it the old majority."""
     before = world.path.read_text()
     world.kill = (2, "after")
@@ -181,7 +181,7 @@ def test_two_sides_without_a_majority_are_mended_by_the_next_one(world: World) -
     assert_in_force(world, before, "raft")
 
 
-def test_a_raft_that_is_not_whole_is_refused_before_anything(world: World) -> None:
+def test_degraded_raft_is_refused_before_any_change(world: World) -> None:
     world.rafts["db-3"] = "another"
     with pytest.raises(Refused) as caught:
         rotate(world, "raft")
@@ -190,7 +190,7 @@ def test_a_raft_that_is_not_whole_is_refused_before_anything(world: World) -> No
     assert not rotation.pending_file_path(world.path).exists()
 
 
-def test_others_that_were_broken_off_come_first(world: World) -> None:
+def test_interrupted_rotation_of_other_passwords_finishes_first(world: World) -> None:
     before, world.kill = world.path.read_text(), (2, "before")
     with pytest.raises(Killed):
         rotate(world, "app", "rest", "raft")
@@ -199,7 +199,7 @@ def test_others_that_were_broken_off_come_first(world: World) -> None:
     assert_in_force(world, before, "app", "rest", "raft")
 
 
-def test_amid_it_members_are_asked_with_both_passwords(world: World) -> None:
+def test_members_are_queried_with_both_passwords_during_a_rotation(world: World) -> None:
     world.kill = (2, "after")
     with pytest.raises(Killed):
         rotate(world, "raft")
@@ -229,16 +229,16 @@ def lost(world: World, monkeypatch: pytest.MonkeyPatch) -> Site:
     return make_cluster_site(context, world.hosts, LocalHost())
 
 
-def test_a_member_whose_host_is_lost_is_silent(lost: Site) -> None:
+def test_member_on_a_lost_host_is_unresponsive(lost: Site) -> None:
     seen = password_rotation.read_raft_password_state(lost)
     assert (set(seen.new), seen.silent) == ({"db-1", "db-3"}, {"db-2": "the SSH connection was lost"})
 
 
-def test_a_host_that_is_lost_ends_no_proof_of_the_others(lost: Site, world: World) -> None:
+def test_lost_host_does_not_stop_the_verification_of_the_others(lost: Site, world: World) -> None:
     world.rafts["db-3"] = "another"
-    with pytest.raises(NotConverged, match="not proven") as caught:
+    with pytest.raises(NotConverged, match="could not verify the new passwords") as caught:
         verify_passwords(lost, ["RAFT_PASS"])
     assert caught.value.detail == (
-        "db-2: Raft: the new password could not be tried: the SSH connection was lost",
-        "db-3: Raft: the new password is refused",
+        "db-2: Raft: could not test the new password: the SSH connection was lost",
+        "db-3: Raft: the new password is rejected",
     )

@@ -1,4 +1,4 @@
-"""Opening a session: what is checked first, who answers, and what is said of those who do not."""
+"""Opening a session: the local checks that run first, and how unreachable hosts are reported."""
 
 from __future__ import annotations
 
@@ -82,21 +82,21 @@ def closed_ports() -> Iterator[dict[str, int]]:
         yield ports
 
 
-def test_every_host_that_does_not_answer_is_named(tmp_path: Path) -> None:
+def test_every_unreachable_host_is_listed(tmp_path: Path) -> None:
     with closed_ports() as ports:
         options = write_inventory(tmp_path, ports)
         with (
-            pytest.raises(KbpgError, match="4 hosts cannot be used") as caught,
+            pytest.raises(KbpgError, match="could not connect to 4 hosts") as caught,
             open_session(options, "plan", READ_ALL_HOSTS),
         ):
             pytest.fail("it opened")
     lines = caught.value.lines()
     for name in NAMES:
         assert f"  {name}: 127.0.0.1:{ports[name]} refused the connection" in lines
-    assert lines[-1] == "hint: is sshd running there, on that port?"
+    assert lines[-1] == "hint: check that sshd is running on that port"
 
 
-def test_one_host_that_does_not_answer_is_its_own_error(tmp_path: Path) -> None:
+def test_single_unreachable_host_raises_its_own_error(tmp_path: Path) -> None:
     with closed_ports() as ports:
         options = write_inventory(tmp_path, ports)
         options.limit = frozenset({"db-2"})
@@ -107,7 +107,7 @@ def test_one_host_that_does_not_answer_is_its_own_error(tmp_path: Path) -> None:
             pytest.fail("it opened")
 
 
-def test_a_partial_session_goes_on_without_them(tmp_path: Path) -> None:
+def test_partial_session_opens_without_unreachable_hosts(tmp_path: Path) -> None:
     with closed_ports() as ports:
         options = write_inventory(tmp_path, ports)
         with open_session(options, "status", RECOVER_CREDENTIALS) as session:
@@ -115,7 +115,7 @@ def test_a_partial_session_goes_on_without_them(tmp_path: Path) -> None:
             assert sorted(session.unreachable) == sorted(NAMES)
 
 
-def test_what_is_done_ahead_has_ended_when_the_session_begins(tmp_path: Path) -> None:
+def test_background_preparation_finishes_before_the_session_opens(tmp_path: Path) -> None:
     done: list[Context] = []
 
     def ahead(context: Context) -> None:
@@ -130,7 +130,7 @@ def test_what_is_done_ahead_has_ended_when_the_session_begins(tmp_path: Path) ->
         assert done == [session.context]
 
 
-def test_hosts_are_tried_side_by_side(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hosts_are_connected_in_parallel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """No connection attempt finishes until all four have started."""
     together = threading.Barrier(len(NAMES), timeout=HANG_TIMEOUT)
 
@@ -144,21 +144,21 @@ def test_hosts_are_tried_side_by_side(tmp_path: Path, monkeypatch: pytest.Monkey
     assert not together.broken
 
 
-def test_a_known_hosts_file_that_is_none_is_noticed_before_dialling(tmp_path: Path) -> None:
+def test_unreadable_known_hosts_file_is_detected_before_connecting(tmp_path: Path) -> None:
     with closed_ports() as ports:
         options = write_inventory(tmp_path, ports)
         options.limit = frozenset({"db-1"})
         (tmp_path / "known_hosts").mkdir()
         with (
             pytest.raises(
-                HostKeyError, match=r"db-1: .* cannot be looked up in .*/known_hosts: is a directory"
+                HostKeyError, match=r"db-1: could not look up the host key in .*/known_hosts: is a directory"
             ),
             open_session(options, "plan", READ_ALL_HOSTS),
         ):
             pytest.fail("it opened")
 
 
-def test_nothing_is_dialled_while_the_files_are_wrong(
+def test_invalid_local_files_fail_before_any_connection(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def connect(*args: object, **more: object) -> None:
@@ -189,7 +189,7 @@ def test_new_credentials_stay_in_memory(tmp_path: Path) -> None:
         read_context(options, credentials_exist=True)
 
 
-def test_the_session_knows_the_secrets_before_the_first_connection(tmp_path: Path) -> None:
+def test_secrets_are_masked_before_the_first_connection(tmp_path: Path) -> None:
     with closed_ports() as ports:
         options = write_inventory(tmp_path, ports)
         with open_session(options, "plan", RECOVER_CREDENTIALS) as session:
@@ -197,13 +197,13 @@ def test_the_session_knows_the_secrets_before_the_first_connection(tmp_path: Pat
             assert options.mask(f"a {secret} b") == session.journal.mask(f"a {secret} b") == "a *** b"
 
 
-def test_what_fails_because_its_connection_has_ended_is_told_as_that(
+def test_error_caused_by_a_lost_connection_is_reported_as_connection_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     host = FakeHost("db-1")
     monkeypatch.setattr(session_module, "connect_all", lambda *args: ({"db-1": host}, {}))
     for host.ended in (None, ConnectionLost("db-1", "the SSH connection was lost")):
-        error = HostError("db-1", "PgBouncer did not take PAUSE")
+        error = HostError("db-1", "could not pause PgBouncer")
         with (
             pytest.raises(HostError) as told,
             open_session(write_inventory(tmp_path, UNUSED), "switchover", RECOVER_CREDENTIALS),
@@ -251,7 +251,7 @@ class Connected:
         self.closed.set()
 
 
-def test_where_a_host_is_missing_the_others_are_asked_what_they_lack(
+def test_reachable_hosts_are_still_checked_when_another_host_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They are connected then, and not locked: `Connected` has nothing to lock."""
@@ -298,25 +298,25 @@ def with_certificates(directory: Path, *, days_ago: int = 0) -> Options:
     return options
 
 
-def test_certificates_are_made_in_memory_and_not_written(tmp_path: Path) -> None:
+def test_new_certificates_stay_in_memory(tmp_path: Path) -> None:
     context, _ = read_context(write_inventory(tmp_path, UNUSED))
     assert set(context.pki.hosts) == set(NAMES)
     assert context.pki.fresh
     assert not (tmp_path / "credentials").exists()
 
 
-def test_stored_certificates_are_used_also_when_they_have_expired(tmp_path: Path) -> None:
+def test_stored_certificates_are_used_even_if_expired(tmp_path: Path) -> None:
     context, _ = read_context(with_certificates(tmp_path, days_ago=900))
     assert context.pki.fresh == frozenset()
     stored = certificate_store.load(context.inventory.pki_path)
     assert stored.missing_or_outdated_files(context.pki) == {}
 
 
-def test_broken_certificates_are_said_before_a_connection_is_opened(tmp_path: Path) -> None:
+def test_invalid_private_key_is_reported_before_connecting(tmp_path: Path) -> None:
     options = with_certificates(tmp_path)
     (tmp_path / "credentials" / "pki" / "db-1.key").write_text("nonsense\n")
     with (
-        pytest.raises(CredentialsError, match=r"pki/db-1\.key: no private key can be read"),
+        pytest.raises(CredentialsError, match=r"pki/db-1\.key: could not read a private key"),
         open_session(options, "plan", READ_ALL_HOSTS),
     ):
         pytest.fail("it opened")
@@ -324,7 +324,7 @@ def test_broken_certificates_are_said_before_a_connection_is_opened(tmp_path: Pa
 
 
 @pytest.mark.parametrize("own", [False, True])
-def test_keys_that_others_may_read_stop_all_but_who_only_looks(tmp_path: Path, own: bool) -> None:
+def test_exposed_private_key_blocks_all_but_lenient_sessions(tmp_path: Path, own: bool) -> None:
     options = with_certificates(tmp_path)
     if own:
         options.inventory_path.write_text(
@@ -334,7 +334,7 @@ def test_keys_that_others_may_read_stop_all_but_who_only_looks(tmp_path: Path, o
     key.chmod(0o644)
     for lock in (True, False):
         with (
-            pytest.raises(CredentialsError, match=r"pki/db-1\.key: mode 0644: wanted 0600"),
+            pytest.raises(CredentialsError, match=r"pki/db-1\.key: has mode 0644, expected 0600"),
             open_session(options, "x", SessionRequirements(lock=lock, partial=True)),
         ):
             pytest.fail("it opened")
@@ -347,7 +347,7 @@ def test_keys_that_others_may_read_stop_all_but_who_only_looks(tmp_path: Path, o
 
 
 @pytest.mark.parametrize("renewing", [False, True])
-def test_the_users_own_that_have_expired_stop_only_who_writes(tmp_path: Path, renewing: bool) -> None:
+def test_expired_user_certificates_block_only_renewing_commands(tmp_path: Path, renewing: bool) -> None:
     options = with_certificates(tmp_path, days_ago=900)
     path = options.inventory_path
     path.write_text(f"{path.read_text()}tls: {{certificates: credentials/pki}}\n")
@@ -359,7 +359,7 @@ def test_the_users_own_that_have_expired_stop_only_who_writes(tmp_path: Path, re
     assert ("expired on" in str(caught.value)) is renewing
 
 
-def test_the_journal_knows_the_keys(tmp_path: Path) -> None:
+def test_private_keys_are_masked(tmp_path: Path) -> None:
     options = with_certificates(tmp_path)
     line = (tmp_path / "credentials" / "pki" / "db-1.key").read_text().splitlines()[1]
     with pytest.raises(KbpgError), open_session(options, "plan", READ_ALL_HOSTS):
@@ -387,7 +387,7 @@ def without_key_usage(certificate: bytes, key: bytes) -> bytes:
     )
 
 
-def test_what_strict_programs_refuse_is_told_by_who_judges_certificates(tmp_path: Path) -> None:
+def test_missing_key_usage_is_reported_only_by_renewing_commands(tmp_path: Path) -> None:
     with closed_ports() as ports:
         options = write_inventory(tmp_path, ports)
         files = pki_for_inventory(load(options.inventory_path)).file_contents()

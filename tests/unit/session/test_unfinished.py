@@ -1,4 +1,4 @@
-"""What an operation left half-done is ended, refused or told by the next command that opens the cluster."""
+"""The next command that opens the cluster finishes, undoes or reports an interrupted operation."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from kbpg.workflow import WORKFLOWS
 
 NAMES = ("db-1", "db-2", "db-3", "px-1", "px-2")
 DRILL = UndoPlan("power", "db-1", (UndoStep(UndoKind.POWER_ON, "db-1"), UndoStep(UndoKind.START, "db-2")))
-BEGAN = "2026-11-23T16:00:00Z switchover from db-1 to db-2: clients of pgbouncer are made to wait"
+BEGAN = "2026-11-23T16:00:00Z switchover from db-1 to db-2: pausing the clients of pgbouncer"
 
 
 @dataclass
@@ -75,23 +75,23 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     monkeypatch.setattr(
         host_faults, "power_on_hosts", lambda context, controller, *names: found.order.append(f"on {names}")
     )
-    monkeypatch.setattr(undo, "run_undo_step", lambda act, *_: found.order.append(act.text))
+    monkeypatch.setattr(undo, "run_undo_step", lambda act, *_: found.order.append(act.description))
     return found
 
 
-def test_nothing_is_said_of_a_cluster_without_notes(cluster: Cluster) -> None:
+def test_nothing_is_reported_without_state_files(cluster: Cluster) -> None:
     for needs in (READ_REACHABLE_HOSTS, CHANGE_ALL_HOSTS, REPAIR, CHANGE_WITH_CLIENT_PAUSE):
         cluster.open(needs)
     assert cluster.said == []
 
 
-def test_a_drill_is_taken_back_by_who_holds_the_lock(cluster: Cluster) -> None:
+def test_interrupted_drill_is_undone_by_the_next_locking_command(cluster: Cluster) -> None:
     undo.write_state_file(cluster.options.state_directory, DRILL)
     cluster.open(READ_REACHABLE_HOSTS)
     assert cluster.order == ["connect", "open"]
     assert cluster.said == [
-        "a drill (power) was broken off, kbpg apply-all takes back what it left: db-1 is switched on, the containers "
-        "of db-2 are started"
+        "drill power was interrupted; kbpg apply-all will run its undo steps: power on db-1, "
+        "start the containers on db-2"
     ]
     cluster.order.clear()
     cluster.open(CHANGE_ALL_HOSTS)
@@ -99,14 +99,14 @@ def test_a_drill_is_taken_back_by_who_holds_the_lock(cluster: Cluster) -> None:
     assert cluster.order == [
         on,
         "connect",
-        "db-1 is switched on",
-        "the containers of db-2 are started",
+        "power on db-1",
+        "start the containers on db-2",
         "open",
     ]
     assert undo.read_interrupted_drill(cluster.options.state_directory) is None
 
 
-def test_a_drill_of_which_something_is_left_is_remembered(
+def test_drill_state_file_is_kept_if_an_undo_step_fails(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*_: object) -> None:
@@ -115,11 +115,11 @@ def test_a_drill_of_which_something_is_left_is_remembered(
     undo.write_state_file(cluster.options.state_directory, DRILL)
     monkeypatch.setattr(undo, "run_undo_step", fail)
     cluster.open(CHANGE_ALL_HOSTS)
-    assert cluster.said[-1].endswith("not all of it is taken back: the disk is full")
+    assert cluster.said[-1].endswith("an undo step failed: the disk is full")
     assert undo.read_interrupted_drill(cluster.options.state_directory) == DRILL
 
 
-def test_who_makes_clients_wait_ends_an_earlier_pause_first(cluster: Cluster) -> None:
+def test_pausing_command_clears_a_leftover_pause_first(cluster: Cluster) -> None:
     context, _ = read_context(cluster.options)
     path = PAUSE_STATE.path(context)
     cluster.hosts["px-2"].files[path] = FakeFile(f"{BEGAN}\n".encode())
@@ -128,14 +128,19 @@ def test_who_makes_clients_wait_ends_an_earlier_pause_first(cluster: Cluster) ->
     assert path in cluster.hosts["px-2"].files
     cluster.open(CHANGE_WITH_CLIENT_PAUSE)
     assert path not in cluster.hosts["px-2"].files
-    assert cluster.said == ["px-2: an earlier kbpg did not end a pause of PgBouncer", f"  {BEGAN}"]
+    assert cluster.said == [
+        "px-2: an earlier kbpg command paused PgBouncer and did not resume it",
+        f"  {BEGAN}",
+    ]
 
 
-def test_who_makes_clients_wait_is_told_of_a_rebuild(cluster: Cluster) -> None:
+def test_pausing_command_reports_an_interrupted_raft_rebuild(cluster: Cluster) -> None:
     context, _ = read_context(cluster.options)
     cluster.hosts["db-3"].files[RAFT_REBUILD_STATE.path(context)] = FakeFile(b'{"id": "20261123T154501Z"}')
     cluster.open(CHANGE_WITH_CLIENT_PAUSE)
-    assert cluster.said == ["a rebuild of the consensus is not finished (noted on db-3): kbpg raft rebuild"]
+    assert cluster.said == [
+        "a Raft rebuild was interrupted (state file on db-3); finish it with kbpg raft rebuild"
+    ]
 
 
 RESTORE = Cutover("db-1", "db-2", "restored", "20261224T083000Z")
@@ -160,7 +165,7 @@ def note_restore(cluster: Cluster, *names: str, stage: str = "") -> Callable[[],
 
 
 @pytest.mark.parametrize("leads", [True, False])
-def test_a_restore_is_ended_from_any_machine_by_who_changes_something(
+def test_interrupted_restore_is_finished_or_rolled_back_by_a_changing_command(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, leads: bool
 ) -> None:
     ended = []
@@ -169,9 +174,7 @@ def test_a_restore_is_ended_from_any_machine_by_who_changes_something(
         "call_agent",
         lambda host, *words, timeout=0: (host.name, *words) == ("db-2", "holds-lock") and leads,
     )
-    monkeypatch.setattr(
-        restore.patroni_pause, "resume_pgbouncer", lambda site: ended.append(("taken back", RESTORE))
-    )
+    monkeypatch.setattr(restore.patroni_pause, "resume", lambda site: ended.append(("taken back", RESTORE)))
     monkeypatch.setattr(restore, "discard_copy", lambda site, host: None)
     monkeypatch.setattr(restore, "finish_cutover", lambda site, change: ended.append(("finished", change)))
     monkeypatch.setattr(restore, "_await_replicas", lambda site: None)
@@ -183,22 +186,24 @@ def test_a_restore_is_ended_from_any_machine_by_who_changes_something(
     assert ended == []
     cluster.open(CHANGE_ALL_HOSTS)
     assert ended == [("finished" if leads else "taken back", RESTORE)]
-    assert ("the restored data serves, on db-2" in cluster.said[-1]) == leads
-    assert ("the data of before serves" in cluster.said[-1]) != leads
+    assert ("the restored data is live on db-2" in cluster.said[-1]) == leads
+    assert ("the original data is live" in cluster.said[-1]) != leads
     assert leads or left() == []
 
 
-def test_a_note_that_a_host_kept_while_it_was_away_does_not_count(cluster: Cluster) -> None:
+def test_stale_restore_state_file_is_removed(cluster: Cluster) -> None:
     left = note_restore(cluster, "db-1", "db-3")
     cluster.open(CHANGE_ALL_HOSTS)
     assert cluster.said == []
     assert left() == []
 
 
-def test_without_the_host_of_the_copy_the_others_have_to_agree(cluster: Cluster) -> None:
+def test_unreachable_copy_host_blocks_only_if_all_other_hosts_have_the_state_file(cluster: Cluster) -> None:
     left = note_restore(cluster, "db-1", "db-3")
     del cluster.hosts["db-2"]
-    with pytest.raises(HostError, match="a restore was broken off there") as caught:
+    with pytest.raises(
+        HostError, match="db-2: is unreachable, and a restore on it was interrupted"
+    ) as caught:
         cluster.open(CHANGE_ALL_HOSTS)
     assert "remove /opt/keybuzz/kbpg/restore.json on the db hosts" in "\n".join(caught.value.lines())
     assert left() == ["db-1", "db-3"]
@@ -207,7 +212,7 @@ def test_without_the_host_of_the_copy_the_others_have_to_agree(cluster: Cluster)
     assert left() == []
 
 
-def test_after_a_failover_what_was_left_of_a_restore_is_done_all_the_same(
+def test_interrupted_restore_is_finished_after_a_failover(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It is enough that one host knows that the restored data has led."""
@@ -220,7 +225,7 @@ def test_after_a_failover_what_was_left_of_a_restore_is_done_all_the_same(
     note_restore(cluster, "db-3", stage=SERVING)
     cluster.open(CHANGE_ALL_HOSTS)
     assert ended == [SERVING]
-    assert "the restored data serves, on db-3" in cluster.said[-1]
+    assert "the restored data is live on db-3" in cluster.said[-1]
 
 
 def test_the_copy_of_an_interrupted_restore_stays_and_blocks_nothing(cluster: Cluster) -> None:
@@ -235,7 +240,7 @@ def test_the_copy_of_an_interrupted_restore_stays_and_blocks_nothing(cluster: Cl
     assert left() == ["db-1", "db-3"]
 
 
-def test_a_note_that_was_being_written_counts_as_far_as_it_got() -> None:
+def test_most_advanced_restore_stage_wins() -> None:
     copying, serving = replace(RESTORE, stage=COPYING), replace(RESTORE, stage=SERVING)
     assert find_unfinished_restore({"db-1": RESTORE, "db-2": copying, "db-3": RESTORE}) == RESTORE
     assert find_unfinished_restore({"db-1": RESTORE, "db-2": serving, "db-3": RESTORE}) == serving
@@ -243,12 +248,12 @@ def test_a_note_that_was_being_written_counts_as_far_as_it_got() -> None:
     assert find_unfinished_restore({"db-1": None, "db-3": serving}) is None
 
 
-def test_every_operation_of_the_list_can_be_asked() -> None:
+def test_every_workflow_module_defines_unfinished() -> None:
     for operation in WORKFLOWS:
         assert callable(importlib.import_module(operation.module).unfinished)
 
 
-def test_no_operation_is_imported_to_open_a_session() -> None:
+def test_session_module_imports_no_operation() -> None:
     above = "('kbpg.drills', 'kbpg.operations.')"
     script = f"import sys, kbpg.session; print([m for m in sys.modules if m.startswith({above})])"
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
