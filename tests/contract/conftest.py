@@ -1,4 +1,4 @@
-"""Real SSH servers on this machine: sshd as a plain process, with keys made for the occasion."""
+"""Real SSH servers on this machine: sshd runs as an ordinary process, with temporary keys."""
 
 from __future__ import annotations
 

@@ -47,7 +47,7 @@ def standby():
             run("pg_ctl", "-w", "-m", "immediate", "stop")
 
 
-def test_hanging_failing_and_working_after_a_promotion(standby):
+def test_archiver_fact_reports_hanging_failing_and_working_archiving_after_promotion(standby):
     connection, data = standby
     login = context().superuser_login()
 

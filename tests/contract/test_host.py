@@ -1,4 +1,4 @@
-"""What every host must do: the same tests for the fake, for a real sshd on this machine, and for the lab."""
+"""The host contract: the same tests run against the fake host, a local sshd and a lab host."""
 
 from __future__ import annotations
 
@@ -120,7 +120,7 @@ def look(host: Any, path: str) -> Output:
     return host.read([Look(path)])[f"look:{path}"]  # type: ignore[no-any-return]
 
 
-def test_read_answers_every_question_by_its_key(host: Writer) -> None:
+def test_read_returns_each_result_under_its_key(host: Writer) -> None:
     text = "a 'quote', a \"double\", $HOME, a \\ and no newline"
     answers = host.read([Echo("one", text), Echo("two", "zwei\n", status=3), Look("/nowhere")])
 
@@ -130,24 +130,24 @@ def test_read_answers_every_question_by_its_key(host: Writer) -> None:
     assert (answers["look:/nowhere"].status, answers["look:/nowhere"].stdout) == (44, "")
 
 
-def test_read_refuses_two_questions_with_one_key(host: Writer) -> None:
-    with pytest.raises(ValueError, match="one key"):
+def test_read_rejects_duplicate_keys(host: Writer) -> None:
+    with pytest.raises(ValueError, match="duplicate query keys"):
         host.read([Echo("same"), Echo("same")])
 
 
-def test_read_of_nothing_is_nothing(host: Writer) -> None:
+def test_read_without_queries_returns_no_results(host: Writer) -> None:
     assert host.read([]) == {}
 
 
 @pytest.mark.parametrize("content", [b"", b"one line\n", b"no newline", "ümläut 'n' $more\n".encode() * 5000])
-def test_write_puts_the_content_with_owner_and_mode(host: Writer, place: str, content: bytes) -> None:
+def test_write_sets_content_owner_and_mode(host: Writer, place: str, content: bytes) -> None:
     host.write(f"{place}/a file", content, owner="999:998", mode=0o640)
 
     kind = "regular file" if content else "regular empty file"
     assert look(host, f"{place}/a file").stdout == f"999:998 640 {kind}\n{content.decode()}"
 
 
-def test_write_replaces_what_was_there(host: Writer, place: str) -> None:
+def test_write_replaces_an_existing_file(host: Writer, place: str) -> None:
     host.write(f"{place}/file", b"old, and longer than the new\n", owner="0:0", mode=0o644)
     host.write(f"{place}/file", b"new\n", owner="999:999", mode=0o600)
 
@@ -155,11 +155,11 @@ def test_write_replaces_what_was_there(host: Writer, place: str) -> None:
 
 
 @pytest.mark.parametrize("path", ["nowhere/file", "."])
-def test_write_where_no_file_can_be_fails(host: Writer, place: str, path: str) -> None:
+def test_write_to_an_invalid_path_fails(host: Writer, place: str, path: str) -> None:
     target = place if path == "." else f"{place}/{path}"
     with pytest.raises(CommandFailed) as caught:
         host.write(target, b"x", owner="0:0", mode=0o600)
-    assert str(caught.value) == f"{host.name}: `write {target} 0:0 0600` ended with exit code 1"
+    assert str(caught.value) == f"{host.name}: `write {target} 0:0 0600` failed with exit code 1"
 
 
 def test_run_passes_input_and_returns_output(host: Writer) -> None:
@@ -167,12 +167,12 @@ def test_run_passes_input_and_returns_output(host: Writer) -> None:
     assert (output.status, output.stdout, output.ok) == (0, "as it is: ü '\"\n", True)
 
 
-def test_run_takes_its_input_piece_by_piece(host: Writer) -> None:
+def test_run_accepts_input_in_chunks(host: Writer) -> None:
     output = host.run(["cat"], stdin=(f"{number}\n".encode() for number in range(3000)))
     assert output.stdout == "".join(f"{number}\n" for number in range(3000))
 
 
-def test_run_raises_what_the_source_of_its_input_raises(host: Writer) -> None:
+def test_run_propagates_an_error_from_its_input_source(host: Writer) -> None:
     def source() -> Iterator[bytes]:
         yield b"half"
         raise RuntimeError("the source broke")
@@ -181,7 +181,7 @@ def test_run_raises_what_the_source_of_its_input_raises(host: Writer) -> None:
         host.run(["cat"], stdin=source())
 
 
-def test_run_raises_on_failure_unless_told_otherwise(host: Writer) -> None:
+def test_run_raises_on_failure_unless_check_is_false(host: Writer) -> None:
     with pytest.raises(CommandFailed) as caught:
         host.run(["false"])
     assert caught.value.host == host.name
@@ -189,7 +189,7 @@ def test_run_raises_on_failure_unless_told_otherwise(host: Writer) -> None:
     assert host.run(["false"], check=False).status == 1
 
 
-def test_the_programs_of_the_fake_do_what_the_real_ones_do(host: Writer, place: str) -> None:
+def test_fake_commands_behave_like_the_real_ones(host: Writer, place: str) -> None:
     host.run(["install", "-d", "-o", "999", "-g", "998", "-m", "0700", f"{place}/data"])
     assert look(host, f"{place}/data").stdout == "999:998 700 directory\n"
     host.run(["mkdir", "-p", f"{place}/a/b"])
@@ -215,21 +215,19 @@ def test_the_programs_of_the_fake_do_what_the_real_ones_do(host: Writer, place: 
     ],
     ids=lambda argv: argv[0],
 )
-def test_the_programs_of_the_fake_fail_where_the_real_ones_do(
-    host: Writer, place: str, argv: list[str]
-) -> None:
+def test_fake_commands_fail_like_the_real_ones(host: Writer, place: str, argv: list[str]) -> None:
     host.write(f"{place}/file", b"x", owner="0:0", mode=0o600)
     assert host.run([word.replace("PLACE", place) for word in argv], check=False).status == 1
 
 
-def test_stream_yields_what_a_command_prints(host: Any, place: str, kind: str) -> None:
+def test_stream_yields_command_output(host: Any, place: str, kind: str) -> None:
     if kind == "fake":
         host.programs["seq"] = lambda host, argv, stdin: Output(0, "1\n2\n3\n")
     assert b"".join(host.stream(["seq", "3"])) == b"1\n2\n3\n"
 
 
-def test_stream_raises_at_the_end(host: Writer) -> None:
-    with pytest.raises(CommandFailed, match="`false` ended with exit code 1"):
+def test_stream_raises_when_the_command_fails(host: Writer) -> None:
+    with pytest.raises(CommandFailed, match="`false` failed with exit code 1"):
         list(host.stream(["false"]))
 
 
@@ -260,19 +258,19 @@ def _shout(server: socket.socket) -> None:
                 connection.sendall(data.upper())
 
 
-def test_dial_opens_a_stream_to_a_port_of_the_host(host: Writer, service: int) -> None:
+def test_open_tcp_connects_to_a_port_on_the_host(host: Writer, service: int) -> None:
     with host.open_tcp(service) as stream:
         stream.sendall(b"hello")
         stream.shutdown(socket.SHUT_WR)
         assert stream.makefile("rb").read() == b"HELLO"
 
 
-def test_dial_where_nobody_listens_is_refused(host: Writer) -> None:
+def test_open_tcp_to_a_closed_port_is_refused(host: Writer) -> None:
     with pytest.raises(ConnectionRefusedError):
         host.open_tcp(1)
 
 
-def test_forward_passes_connections_on(host: Writer, service: int) -> None:
+def test_forward_port_relays_connections(host: Writer, service: int) -> None:
     with host.forward_port(service) as port:
         for word in (b"one", b"two"):
             with socket.create_connection(("127.0.0.1", port), timeout=HANG_TIMEOUT) as stream:
@@ -282,7 +280,7 @@ def test_forward_passes_connections_on(host: Writer, service: int) -> None:
         socket.create_connection(("127.0.0.1", port), timeout=HANG_TIMEOUT)
 
 
-def test_forward_to_where_nobody_listens_closes_the_connection(host: Writer) -> None:
+def test_forward_port_to_a_closed_port_resets_the_connection(host: Writer) -> None:
     # Around both: the reset may come before the connection is made
     with (
         host.forward_port(1) as port,
@@ -292,7 +290,7 @@ def test_forward_to_where_nobody_listens_closes_the_connection(host: Writer) -> 
         stream.recv(100)
 
 
-def test_the_lock_is_had_by_one_at_a_time(hosts: tuple[Any, Any], place: str) -> None:
+def test_lock_is_exclusive(hosts: tuple[Any, Any], place: str) -> None:
     first, second = hosts
     with HostLocks.acquire([first], who="root@one", doing="apply-all", directory=place):
         assert not first.has_lost_lock()

@@ -1,6 +1,6 @@
-"""A part of a restored copy comes back beside the living data, on two real PostgreSQLs of this machine.
+"""Partial restore of a table, schema or database next to the live data, using two local PostgreSQL servers.
 
-What the backup agent does here is all that it does on a db host, but for the restore itself.
+The backup agent does everything that it does on a db host, except for the physical restore.
 """
 
 from __future__ import annotations
@@ -146,7 +146,7 @@ def test_a_mistyped_name_leaves_the_copy_usable(
 @pytest.mark.parametrize(
     ("end", "said"), [("echo 'pg_dump: error: no memory' >&2; exit 1", "no memory"), ("kill -9 $$", "killed")]
 )
-def test_nothing_stays_of_a_dump_that_breaks_off(
+def test_interrupted_dump_leaves_no_schema_or_database(
     app: Servers,
     bring: Callable[..., dict[str, Any]],
     tmp_path: Path,
@@ -181,7 +181,7 @@ insert into towns values ('Nice', 340000);
 
 @pytest.mark.parametrize("table", ["events_1", "events_2", "towns"])
 @pytest.mark.parametrize("dropped", [False, True])
-def test_a_child_of_a_living_table_comes_back_by_itself(
+def test_child_table_is_restored_without_affecting_its_live_parent(
     app: Servers, bring: Callable[..., dict[str, Any]], table: str, dropped: bool
 ) -> None:
     app.both(PARTITIONED)
@@ -193,13 +193,15 @@ def test_a_child_of_a_living_table_comes_back_by_itself(
     assert app.rows(f"{TARGET}.{table}") == 1
 
 
-def test_a_partitioned_table_comes_back_whole(app: Servers, bring: Callable[..., dict[str, Any]]) -> None:
+def test_partitioned_table_is_restored_with_all_partitions(
+    app: Servers, bring: Callable[..., dict[str, Any]]
+) -> None:
     app.both(PARTITIONED)
     assert bring("public.events") == {"tables": 2, "rows": 2}
     assert app.rows(f"{TARGET}.events") == 2
 
 
-def test_a_schema_comes_back_without_the_extensions_in_it(
+def test_schema_is_restored_without_its_extensions(
     app: Servers, bring: Callable[..., dict[str, Any]]
 ) -> None:
     """kbpg puts pgvector into `public`; xml2 says of itself that it cannot move."""
@@ -215,7 +217,9 @@ insert into items values ('colour => red', '<a>b</a>');
     assert app.living_data() == before
 
 
-def test_nothing_is_sent_to_subscribers(app: Servers, bring: Callable[..., dict[str, Any]]) -> None:
+def test_table_restore_is_refused_if_a_publication_covers_all_tables(
+    app: Servers, bring: Callable[..., dict[str, Any]]
+) -> None:
     app.both("create table orders (n int); create publication everything for all tables")
     app.ask(app.living, "select pg_create_logical_replication_slot('subscriber', 'pgoutput')")
     try:
@@ -237,7 +241,7 @@ from pg_database where datname = '%s'
 @pytest.mark.parametrize(
     "how", ["encoding 'LATIN1' locale 'C'", "locale_provider icu icu_locale 'fr-FR' locale 'C'"]
 )
-def test_a_database_comes_back_as_it_was(
+def test_database_is_restored_with_its_properties_and_privileges(
     app: Servers, bring: Callable[..., dict[str, Any]], how: str
 ) -> None:
     if "icu" in how and not app.ask(app.copy, "select 1 from pg_collation where collname = 'und-x-icu'"):
@@ -270,9 +274,7 @@ grant select on "données" to reader;
     assert app.ask(app.living, seen, TARGET) == "été"
 
 
-def test_a_database_whose_roles_are_gone_names_them(
-    app: Servers, bring: Callable[..., dict[str, Any]]
-) -> None:
+def test_database_restore_reports_missing_roles(app: Servers, bring: Callable[..., dict[str, Any]]) -> None:
     """Not after hours, when the last of its rights are to be granted."""
     app.ask(app.copy, "create role gone; create table orders (n int); grant select on orders to gone")
     with pytest.raises(Exception, match='role "gone" does not exist'):
@@ -304,7 +306,7 @@ create event trigger refuse on sql_drop execute function refused();
 
 
 @pytest.mark.parametrize("part", ["shop.orders", "shop"])
-def test_what_comes_back_does_not_reach_living_data(
+def test_restored_objects_do_not_modify_live_data(
     app: Servers, bring: Callable[..., dict[str, Any]], part: str
 ) -> None:
     app.both(REACHING)

@@ -1,4 +1,4 @@
-"""Running commands over a real SSH connection: deadlines, lost connections, much data, many threads."""
+"""Commands over a real SSH connection: timeouts, lost connections, large transfers and concurrency."""
 
 from __future__ import annotations
 
@@ -110,7 +110,9 @@ def runs(marker: str) -> bool:
         ("", 0, ""),
     ],
 )
-def test_whatever_a_fragment_does_stays_in_it(host: SshHost, script: str, status: int, stdout: str) -> None:
+def test_query_scripts_are_isolated_from_each_other(
+    host: SshHost, script: str, status: int, stdout: str
+) -> None:
     answers = host.read([Ask("before", "x=1; echo before"), Ask("it", script), Ask("after", "echo after$x")])
 
     assert (answers["before"].status, answers["before"].stdout) == (0, "before\n")
@@ -118,12 +120,12 @@ def test_whatever_a_fragment_does_stays_in_it(host: SshHost, script: str, status
     assert (answers["after"].status, answers["after"].stdout) == (0, "after\n")
 
 
-def test_standard_error_is_kept_apart_by_question(host: SshHost) -> None:
+def test_stderr_is_captured_per_query(host: SshHost) -> None:
     answers = host.read([Ask("a", "echo one >&2"), Ask("b", "echo two"), Ask("c", "printf three >&2")])
     assert [answers[key].stderr for key in "abc"] == ["one\n", "", "three"]
 
 
-def test_much_output_of_many_questions(host: SshHost) -> None:
+def test_many_queries_with_large_output(host: SshHost) -> None:
     asks = [Ask(f"q{number}", f"seq {number * 1000}; seq {number * 1000} >&2") for number in range(30)]
     answers = host.read(asks)
     for number in range(30):
@@ -131,28 +133,28 @@ def test_much_output_of_many_questions(host: SshHost) -> None:
         assert answers[f"q{number}"].stdout == answers[f"q{number}"].stderr == lines
 
 
-def test_the_question_that_hangs_is_named(host: SshHost, blocker: Blocker, clock: Clock) -> None:
+def test_timeout_error_names_the_hanging_query(host: SshHost, blocker: Blocker, clock: Clock) -> None:
     marker = f"300.{os.getpid()}"
     # The script's parent is timeout(1), for which SIGALRM means that the time is up
     slow = f"sleep {marker} & {blocker.command}; grep -qzx 90 /proc/$PPID/cmdline && kill -ALRM $PPID && wait"
     blocker.once_started(lambda: (clock.sleep(90), blocker.release()))
     with pytest.raises(CommandTimeout) as caught:
         host.read([Ask("quick", "true"), Ask("slow", slow), Ask("x", "true")], timeout=90)
-    assert str(caught.value) == "db-1: `slow` did not end within 90 s"
+    assert str(caught.value) == "db-1: `slow` timed out after 90 s"
     until(lambda: not runs(marker), "the question's process to exit")
 
 
-def test_what_a_question_leaves_running_does_not_hold_up_the_answers(blocker: Blocker, host: SshHost) -> None:
+def test_background_process_of_a_query_does_not_delay_results(blocker: Blocker, host: SshHost) -> None:
     assert host.read([Ask("a", f"{blocker.command} & echo started")])["a"].stdout == "started\n"
     assert not blocker.finished.exists()
 
 
-def test_a_script_that_is_killed_says_where(host: SshHost) -> None:
-    with pytest.raises(HostError, match="db-1: the script ended at `b`"):
+def test_killed_script_reports_the_current_query(host: SshHost) -> None:
+    with pytest.raises(HostError, match="db-1: the fact-gathering script exited early at `b`"):
         host.read([Ask("a", "true"), Ask("b", "kill -9 $$"), Ask("c", "true")])
 
 
-def test_questions_are_not_seen_in_the_list_of_processes(host: SshHost) -> None:
+def test_queries_do_not_appear_in_the_process_list(host: SshHost) -> None:
     hidden = "a-key-that-nobody-may-see"
     seen = host.read([Ask("a", f": {hidden}; cat /proc/[0-9]*/cmdline | tr '\\0' ' '")])["a"].stdout
     assert "sh -s" in seen
@@ -165,19 +167,19 @@ def test_questions_are_not_seen_in_the_list_of_processes(host: SshHost) -> None:
 NASTY = ["", " ", "a b", "'", '"', "\\", "$HOME", "`id`", "*", "~", "!x", "ü€", "a\nb", "-n", ";", "#", "a=b"]
 
 
-def test_arguments_arrive_as_they_are(host: SshHost) -> None:
+def test_arguments_are_passed_verbatim(host: SshHost) -> None:
     output = host.run(["printf", r"<%s>\n", *NASTY])
     assert output.stdout == "".join(f"<{word}>\n" for word in NASTY)
 
 
-def test_much_data_in_and_out_at_once(host: SshHost) -> None:
+def test_large_input_and_output_at_the_same_time(host: SshHost) -> None:
     piece = os.urandom(1 << 20)
     output = host.run(["sh", "-c", "tee /dev/stderr | sha256sum; cat"], stdin=(piece for _ in range(24)))
     assert output.stdout.split()[0] == hashlib.sha256(piece * 24).hexdigest()
     assert len(output.stderr) > 8 << 20
 
 
-def test_output_that_nobody_expects_does_not_block_the_input(host: SshHost) -> None:
+def test_pending_output_does_not_block_input(host: SshHost) -> None:
     output = host.run(["cat"], stdin=b"0123456789abcdef" * (1 << 19))
     assert output.stdout == "0123456789abcdef" * (1 << 19)
 
@@ -191,7 +193,7 @@ def test_a_command_may_leave_its_input_unread(host: SshHost) -> None:
     assert host.run(["true"], stdin=b"x" * (8 << 20)).ok
 
 
-def test_input_whose_source_breaks_has_no_end(host: SshHost, tmp_path: Path) -> None:
+def test_failing_input_source_raises_and_leaves_the_connection_usable(host: SshHost, tmp_path: Path) -> None:
     def source() -> Iterator[bytes]:
         yield b"half"
         raise OSError("the source broke")
@@ -201,45 +203,43 @@ def test_input_whose_source_breaks_has_no_end(host: SshHost, tmp_path: Path) -> 
     assert host.run(["true"]).ok
 
 
-def test_a_command_that_is_killed_has_the_status_a_shell_gives(host: SshHost) -> None:
+def test_killed_command_has_the_shell_exit_status(host: SshHost) -> None:
     assert host.run(["sh", "-c", "kill -TERM $$"], check=False).status == 143
 
 
-def test_a_command_is_ended_at_its_deadline_on_the_host_too(host: SshHost) -> None:
+def test_timed_out_command_is_terminated_on_the_host(host: SshHost) -> None:
     marker = f"62.{os.getpid()}"
     with pytest.raises(CommandTimeout) as caught:
         host.run(["sleep", marker], timeout=0.3)
-    assert str(caught.value) == f"db-1: `sleep {marker}` did not end within 0.3 s"
+    assert str(caught.value) == f"db-1: `sleep {marker}` timed out after 0.3 s"
     assert not runs(marker)
 
 
-def test_a_status_of_124_in_time_is_no_timeout(host: SshHost) -> None:
+def test_exit_status_124_before_the_deadline_is_not_a_timeout(host: SshHost) -> None:
     assert host.run(["sh", "-c", "exit 124"], check=False).status == 124
 
 
-def test_a_failure_shows_the_last_of_what_was_said(host: SshHost) -> None:
+def test_command_failure_shows_stderr(host: SshHost) -> None:
     with pytest.raises(CommandFailed) as caught:
         host.run(["sh", "-c", "echo out; echo why >&2; exit 7"])
     assert caught.value.lines() == [
-        "db-1: `sh -c 'echo out; echo why >&2; exit 7'` ended with exit code 7",
+        "db-1: `sh -c 'echo out; echo why >&2; exit 7'` failed with exit code 7",
         "  why",
     ]
 
 
-def test_a_daemon_that_a_command_starts_does_not_hold_it_up(blocker: Blocker, host: SshHost) -> None:
+def test_daemon_started_by_a_command_does_not_block_it(blocker: Blocker, host: SshHost) -> None:
     assert host.run(["sh", "-c", f"{blocker.command} & echo started"]).stdout == "started\n"
     assert not blocker.finished.exists()
 
 
-def test_more_commands_at_once_than_sshd_has_sessions(host: SshHost) -> None:
+def test_more_concurrent_commands_than_sshd_allows_sessions(host: SshHost) -> None:
     with ThreadPoolExecutor(24) as pool:
         outputs = pool.map(lambda number: host.run(["sh", "-c", f"sleep 0.1; echo {number}"]), range(24))
         assert [output.stdout for output in outputs] == [f"{number}\n" for number in range(24)]
 
 
-def test_a_refusal_whose_reason_another_thread_took_is_one(
-    host: SshHost, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_channel_refusal_without_a_reason_is_retried(host: SshHost, monkeypatch: pytest.MonkeyPatch) -> None:
     """paramiko keeps one exception per connection, whichever thread it is for."""
     transport: Any = host._link.transport
     opened, refusals = transport.open_session, [paramiko.SSHException("Unable to open channel.")]
@@ -253,7 +253,7 @@ def test_a_refusal_whose_reason_another_thread_took_is_one(
     assert host.run(["echo", "there"]).stdout == "there\n"
 
 
-def test_a_stream_may_be_left_early(host: SshHost) -> None:
+def test_stream_can_be_closed_early(host: SshHost) -> None:
     marker = f"63.{os.getpid()}"
     chunks = host.stream(["sh", "-c", f"yes & sleep {marker}"])
     assert next(chunks).startswith(b"y\n")
@@ -264,23 +264,23 @@ def test_a_stream_may_be_left_early(host: SshHost) -> None:
 # --- files
 
 
-def test_a_file_that_does_not_arrive_whole_changes_nothing(host: SshHost, tmp_path: Path) -> None:
+def test_truncated_upload_leaves_the_file_unchanged(host: SshHost, tmp_path: Path) -> None:
     target = tmp_path / "file"
     target.write_text("old")
     argv = atomic.atomic_write_command(str(target), size=10, owner="0:0", mode=0o600)
     output = host.run(argv, stdin=b"half", check=False)
-    assert (output.status, output.stderr) == (1, "the content did not arrive whole\n")
+    assert (output.status, output.stderr) == (1, "file content was truncated in transfer\n")
     assert target.read_text() == "old"
     assert {path.name for path in tmp_path.iterdir()} == {"home", "file"}
 
 
-def test_a_file_that_cannot_be_owned_leaves_nothing(host: SshHost, tmp_path: Path) -> None:
+def test_invalid_owner_leaves_no_file(host: SshHost, tmp_path: Path) -> None:
     with pytest.raises(CommandFailed):
         host.write(str(tmp_path / "file"), b"secret", owner="no:body", mode=0o600)
     assert [path.name for path in tmp_path.iterdir()] == ["home"]
 
 
-def test_content_is_in_no_command_line_and_no_journal(sshd: Sshd, tmp_path: Path) -> None:
+def test_file_content_and_input_are_not_journaled(sshd: Sshd, tmp_path: Path) -> None:
     with (
         Journal(tmp_path / "journal", "test", Redactor()) as journal,
         connect("db-1", "127.0.0.1", sshd.settings, journal=journal) as host,
@@ -304,7 +304,7 @@ def test_content_is_in_no_command_line_and_no_journal(sshd: Sshd, tmp_path: Path
     assert "the input" not in text
 
 
-def test_errors_are_masked(sshd: Sshd, tmp_path: Path) -> None:
+def test_secrets_are_masked_in_errors(sshd: Sshd, tmp_path: Path) -> None:
     with (
         Journal(tmp_path, "test", Redactor([Secret("pa'ss word")])) as journal,
         connect("db-1", "127.0.0.1", sshd.settings, journal=journal) as host,
@@ -319,7 +319,7 @@ def test_errors_are_masked(sshd: Sshd, tmp_path: Path) -> None:
 # --- streams
 
 
-def test_http_through_a_stream(host: SshHost) -> None:
+def test_http_over_a_tcp_stream(host: SshHost) -> None:
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             body = self.path.encode() * 10_000
@@ -344,7 +344,7 @@ def test_http_through_a_stream(host: SshHost) -> None:
         thread.join(HANG_TIMEOUT)
 
 
-def test_a_stream_times_out(host: SshHost, sshd: Sshd) -> None:
+def test_tcp_stream_times_out(host: SshHost, sshd: Sshd) -> None:
     with (
         socket.create_server(("127.0.0.1", 0)) as silent,
         host.open_tcp(silent.getsockname()[1], timeout=0.2) as stream,
@@ -353,7 +353,7 @@ def test_a_stream_times_out(host: SshHost, sshd: Sshd) -> None:
         stream.recv(1)
 
 
-def test_a_host_that_forbids_forwarding_is_named(tmp_path: Path, sshd: Sshd) -> None:
+def test_disabled_tcp_forwarding_is_reported(tmp_path: Path, sshd: Sshd) -> None:
     strict = start_sshd(tmp_path, "AllowTcpForwarding no")
     try:
         with (
@@ -362,7 +362,7 @@ def test_a_host_that_forbids_forwarding_is_named(tmp_path: Path, sshd: Sshd) -> 
         ):
             host.open_tcp(strict.port)
         assert caught.value.lines() == [
-            "db-1: sshd forbids forwarded connections",
+            "db-1: sshd does not allow TCP forwarding",
             "hint: set `AllowTcpForwarding yes` in its sshd_config",
         ]
     finally:
@@ -391,7 +391,7 @@ class Gate:
 
 @pytest.mark.parametrize("next_number", [True, False], ids=["number in use again", "number free"])
 @pytest.mark.parametrize("late", ["the end of input", "input"])
-def test_nothing_follows_the_end_of_a_channel(host: SshHost, late: str, *, next_number: bool) -> None:
+def test_no_message_is_sent_on_a_closed_channel(host: SshHost, late: str, *, next_number: bool) -> None:
     transport: Any = host._link.transport
     gate = transport.clear_to_send = Gate(transport.clear_to_send)
     with socket.create_server(("127.0.0.1", 0)) as server:
@@ -424,14 +424,14 @@ def test_nothing_follows_the_end_of_a_channel(host: SshHost, late: str, *, next_
 # --- lost connections
 
 
-def test_a_killed_session_is_noticed_at_once(blocker: Blocker, new_sshd: Sshd) -> None:
+def test_killed_session_is_detected_immediately(blocker: Blocker, new_sshd: Sshd) -> None:
     with connect("db-1", "127.0.0.1", new_sshd.settings, accept_new=True) as host:
         session = new_sshd.session()
         blocker.once_started(lambda: os.kill(session, signal.SIGKILL))
         with pytest.raises(ConnectionLost) as caught:
             host.run([blocker.command])
         assert not blocker.finished.exists()
-        assert str(caught.value) == f"db-1: the SSH connection was lost while `{blocker.command}` ran"
+        assert str(caught.value) == f"db-1: the SSH connection was lost while running `{blocker.command}`"
         assert not host.alive
         for attempt in (
             lambda: host.run(["true"]),
@@ -448,7 +448,7 @@ def test_a_killed_session_is_noticed_at_once(blocker: Blocker, new_sshd: Sshd) -
         (lambda host, command: host.run([command]), "/.*/block"),
         (lambda host, command: host.read([Ask("a", "true"), Ask("b", command)]), "b"),
         (
-            lambda host, command: host.hold(
+            lambda host, command: host.start_background(
                 [command], shown="the guard", marker="never", timeout=HANG_TIMEOUT
             ),
             "the guard",
@@ -456,7 +456,7 @@ def test_a_killed_session_is_noticed_at_once(blocker: Blocker, new_sshd: Sshd) -
     ],
     ids=["run", "read", "hold"],
 )
-def test_whatever_was_asked_when_the_session_was_killed_the_loss_is_told(
+def test_connection_loss_names_the_running_command(
     blocker: Blocker, new_sshd: Sshd, doing: Callable[[SshHost, str], object], shown: str
 ) -> None:
     with connect("db-1", "127.0.0.1", new_sshd.settings, accept_new=True) as host:
@@ -467,11 +467,11 @@ def test_whatever_was_asked_when_the_session_was_killed_the_loss_is_told(
             os.kill(session, signal.SIGKILL)
 
         blocker.once_started(kill)
-        with pytest.raises(ConnectionLost, match=f"the SSH connection was lost while `{shown}` ran"):
+        with pytest.raises(ConnectionLost, match=f"the SSH connection was lost while running `{shown}`"):
             doing(host, blocker.command)
 
 
-def test_a_stream_that_ends_with_its_connection_is_not_taken_for_its_service(
+def test_stream_eof_from_a_lost_connection_is_reported_as_connection_loss(
     new_sshd: Sshd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Who reads the end asks at once whether the connection is gone, and paramiko's thread may still be slow."""
@@ -497,7 +497,7 @@ def test_a_stream_that_ends_with_its_connection_is_not_taken_for_its_service(
     assert lost.reason == "the SSH connection was lost"
 
 
-def test_a_connection_that_dies_under_a_message_is_no_traceback(new_sshd: Sshd) -> None:
+def test_connection_loss_during_send_does_not_raise(new_sshd: Sshd) -> None:
     with connect("db-1", "127.0.0.1", new_sshd.settings, accept_new=True) as host:
         transport: Any = host._link.transport
         with socket.create_server(("127.0.0.1", 0)) as server:
@@ -516,7 +516,9 @@ def test_a_connection_that_dies_under_a_message_is_no_traceback(new_sshd: Sshd) 
             stream.close()
 
 
-def test_a_dead_host_is_noticed(new_sshd: Sshd, clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_keepalive_detects_an_unresponsive_host(
+    new_sshd: Sshd, clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
     ping, stopped = connection.SshTransport._send_keepalive_or_disconnect, threading.Event()
 
     def ping_every_second(transport: connection.SshTransport) -> None:
@@ -534,14 +536,16 @@ def test_a_dead_host_is_noticed(new_sshd: Sshd, clock: Clock, monkeypatch: pytes
         since = clock.now
         stopped.set()
         try:
-            with pytest.raises(ConnectionLost, match=r"was lost while `true` ran \(no answer for 3 s\)"):
+            with pytest.raises(
+                ConnectionLost, match=r"was lost while running `true` \(no response for 3 s\)"
+            ):
                 host.run(["true"])
             assert clock.now - since == pytest.approx(3)
         finally:
             os.kill(session, signal.SIGKILL)
 
 
-def test_a_silent_command_is_not_a_dead_host(
+def test_command_without_output_does_not_trigger_the_keepalive_timeout(
     sshd: Sshd, blocker: Blocker, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ping, silence = connection.SshTransport._send_keepalive_or_disconnect, 3 * connection.DEAD_PEER_TIMEOUT
@@ -560,14 +564,14 @@ def test_a_silent_command_is_not_a_dead_host(
     assert clock.now == silence
 
 
-def test_closing_ends_what_waits(blocker: Blocker, sshd: Sshd) -> None:
+def test_closing_the_connection_aborts_running_commands(blocker: Blocker, sshd: Sshd) -> None:
     host = connect("db-1", "127.0.0.1", sshd.settings)
     blocker.once_started(host.close)
     with pytest.raises(ConnectionLost):
         host.run([blocker.command])
 
 
-def test_nothing_is_left_behind(sshd: Sshd) -> None:
+def test_no_threads_or_descriptors_leak(sshd: Sshd) -> None:
     def descriptors() -> int:
         return len(list(Path("/proc/self/fd").iterdir()))
 
@@ -584,7 +588,7 @@ def test_nothing_is_left_behind(sshd: Sshd) -> None:
     assert descriptors() == before
 
 
-def test_what_is_held_may_say_a_last_word(host: SshHost) -> None:
+def test_releasing_a_background_command_returns_its_remaining_output(host: SshHost) -> None:
     script = "echo mark:first; dd bs=1 count=1 2>/dev/null; cat; echo; echo last; echo aside >&2"
     held = host.start_background(["sh", "-c", script], shown="hold", marker="mark:", timeout=HANG_TIMEOUT)
     assert held.answer == "first"
@@ -593,7 +597,7 @@ def test_what_is_held_may_say_a_last_word(host: SshHost) -> None:
     assert not held.alive
 
 
-def test_what_is_held_is_waited_for_as_long_as_was_said(
+def test_releasing_a_background_command_waits_until_the_timeout(
     host: SshHost, blocker: Blocker, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     held: Any = host.start_background(

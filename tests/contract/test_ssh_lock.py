@@ -1,4 +1,4 @@
-"""The lock on a real host: what others are told, and that it frees itself however its holder ends."""
+"""The lock on a real host: how its holder is reported, and its release however the holder exits."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ HOLDER = """
 import json, sys
 from pathlib import Path
 from types import SimpleNamespace
-from kbpg.engine.lock import Locks
+from kbpg.engine.lock import HostLocks
 from kbpg.hosts.ssh import connect
 
 settings = json.loads(sys.argv[1])
 settings |= {"key": Path(settings["key"]), "known_hosts": Path(settings["known_hosts"])}
 host = connect("db-1", "127.0.0.1", SimpleNamespace(**settings))
-with Locks.acquire([host], who="root@first", doing="apply-all", directory=sys.argv[2]):
+with HostLocks.acquire([host], who="root@first", doing="apply-all", directory=sys.argv[2]):
     print("held", flush=True)
     if sys.argv[3:]:
         host.run(sys.argv[3:])
@@ -86,30 +86,34 @@ def refusal(host: SshHost, directory: Path) -> LockHeld | None:
         return error
 
 
-def test_who_has_it_since_when_and_doing_what_is_told(hosts: tuple[SshHost, SshHost], tmp_path: Path) -> None:
+def test_lock_error_reports_holder_command_and_start_time(
+    hosts: tuple[SshHost, SshHost], tmp_path: Path
+) -> None:
     with HostLocks.acquire([hosts[0]], who="root@install-01", doing="apply-all", directory=str(tmp_path)):
         error = refusal(hosts[1], tmp_path)
     holder = dict(line.split(" ", 1) for line in (tmp_path / "kbpg.holder").read_text().splitlines())
     assert error is not None
     assert error.lines() == [
-        f"db-1: root@install-01 is changing it, since {holder['since']}: apply-all",
-        f"hint: wait until it is done; if that kbpg is gone for good: ssh db-1 kill {holder['pid']}",
+        f"db-1: locked by root@install-01 (apply-all) since {holder['since']}",
+        f"hint: wait for it to finish; if that kbpg process no longer exists: ssh db-1 kill {holder['pid']}",
     ]
 
 
-def test_the_lock_files_cannot_be_locked_by_others(hosts: tuple[SshHost, SshHost], tmp_path: Path) -> None:
+def test_lock_files_are_accessible_only_to_their_owner(
+    hosts: tuple[SshHost, SshHost], tmp_path: Path
+) -> None:
     with HostLocks.acquire([hosts[0]], who="a", doing="b", directory=str(tmp_path)):
         modes = {path.name: path.stat().st_mode & 0o777 for path in tmp_path.glob("kbpg.*")}
     assert modes == {"kbpg.lock": 0o600, "kbpg.commands.lock": 0o600, "kbpg.holder": 0o644}
 
 
-def test_a_directory_that_is_not_there_is_an_error(hosts: tuple[SshHost, SshHost], tmp_path: Path) -> None:
+def test_missing_lock_directory_is_an_error(hosts: tuple[SshHost, SshHost], tmp_path: Path) -> None:
     with pytest.raises(HostError, match="db-1: `take the lock` failed") as caught:
         refusal(hosts[0], tmp_path / "none")
     assert "kbpg.lock" in caught.value.detail[0]
 
 
-def test_one_host_that_is_held_lets_go_of_the_others(
+def test_one_locked_host_releases_the_other_locks(
     hosts: tuple[SshHost, SshHost], new_sshd: Sshd, tmp_path: Path
 ) -> None:
     first, second = hosts
@@ -124,7 +128,9 @@ def test_one_host_that_is_held_lets_go_of_the_others(
         assert refusal(second, tmp_path) is None
 
 
-def test_a_controller_that_ends_frees_it(sshd: Sshd, hosts: tuple[SshHost, SshHost], tmp_path: Path) -> None:
+def test_lock_is_released_when_the_controller_exits(
+    sshd: Sshd, hosts: tuple[SshHost, SshHost], tmp_path: Path
+) -> None:
     process = controller(sshd, tmp_path)
     assert refusal(hosts[0], tmp_path)
     with process:
@@ -134,7 +140,7 @@ def test_a_controller_that_ends_frees_it(sshd: Sshd, hosts: tuple[SshHost, SshHo
     assert refusal(hosts[0], tmp_path) is None
 
 
-def test_a_controller_that_is_killed_frees_it(
+def test_lock_is_released_when_the_controller_is_killed(
     sshd: Sshd, hosts: tuple[SshHost, SshHost], tmp_path: Path
 ) -> None:
     process = controller(sshd, tmp_path)
@@ -143,7 +149,7 @@ def test_a_controller_that_is_killed_frees_it(
     until(lambda: refusal(hosts[0], tmp_path) is None, "the lock to be released")
 
 
-def test_the_last_command_of_a_killed_controller_is_waited_for(
+def test_lock_is_held_until_the_last_command_of_a_killed_controller_exits(
     sshd: Sshd, hosts: tuple[SshHost, SshHost], tmp_path: Path
 ) -> None:
     gate = tmp_path / "gate"
@@ -157,15 +163,16 @@ def test_the_last_command_of_a_killed_controller_is_waited_for(
 
     with gate.open("w"):  # the command runs for as long as this is open
         end(process)
-        until(lambda: "is changing it" not in reason(), "the controller's session to end")
+        until(lambda: "locked by" not in reason(), "the controller's session to end")
         assert (
-            reason() == "db-1: a command of root@first's apply-all still runs there, though that kbpg is gone"
+            reason() == "db-1: a command started by root@first (apply-all) is still running, "
+            "although that kbpg process has exited"
         )
     until(lambda: refusal(hosts[0], tmp_path) is None, "the lock to be released")
     assert (tmp_path / "done").exists()
 
 
-def test_a_daemon_that_a_command_started_does_not_keep_it(
+def test_daemon_started_by_a_command_does_not_hold_the_lock(
     hosts: tuple[SshHost, SshHost], tmp_path: Path
 ) -> None:
     with HostLocks.acquire([hosts[0]], who="a", doing="b", directory=str(tmp_path)):
@@ -173,7 +180,7 @@ def test_a_daemon_that_a_command_started_does_not_keep_it(
     assert refusal(hosts[1], tmp_path) is None
 
 
-def test_every_command_keeps_the_second_file_locked(hosts: tuple[SshHost, SshHost], tmp_path: Path) -> None:
+def test_every_command_holds_the_commands_lock(hosts: tuple[SshHost, SshHost], tmp_path: Path) -> None:
     free = ["flock", "--nonblock", "--exclusive", str(tmp_path / "kbpg.commands.lock"), "true"]
     with HostLocks.acquire([hosts[0]], who="a", doing="b", directory=str(tmp_path)):
         assert hosts[0].run(free, check=False).status == 1
@@ -188,7 +195,7 @@ def test_a_lost_lock_stops_the_next_command(hosts: tuple[SshHost, SshHost], tmp_
         holder = dict(line.split(" ", 1) for line in (tmp_path / "kbpg.holder").read_text().splitlines())
         os.kill(int(holder["pid"]), signal.SIGTERM)
         until(hosts[0].has_lost_lock, "the loss of the lock")
-        with pytest.raises(LockLost, match="db-1: the lock was lost, so `true` was not run"):
+        with pytest.raises(LockLost, match="db-1: kbpg lost its lock on this host, so `true` was not run"):
             hosts[0].run(["true"])
         with (
             pytest.raises(LockLost, match="so `POST /switchover` was not run"),

@@ -1,4 +1,4 @@
-"""Connecting to real sshd processes: host keys, keys, agents, jump hosts, and every way it can fail."""
+"""Connecting to real sshd processes: host keys, client keys, agents, jump hosts and connection errors."""
 
 from __future__ import annotations
 
@@ -52,22 +52,22 @@ def fingerprint(sshd: Sshd) -> str:
 # --- host keys
 
 
-def test_a_known_key_passes_without_a_question(sshd: Sshd) -> None:
+def test_known_host_key_is_accepted_without_a_prompt(sshd: Sshd) -> None:
     assert works(reach(sshd.settings, ask=lambda question: pytest.fail("asked")))
 
 
-def test_an_unknown_key_without_anybody_to_ask_stops(new_sshd: Sshd) -> None:
+def test_unknown_host_key_fails_without_a_terminal(new_sshd: Sshd) -> None:
     with pytest.raises(HostKeyError) as caught:
         reach(new_sshd.settings)
     assert caught.value.lines() == [
         f"db-1: the host key of 127.0.0.1:{new_sshd.port} is unknown",
-        f"  it shows a ssh-ed25519 key with fingerprint {fingerprint(new_sshd)}",
-        "hint: compare it with the host's own (`ssh-keygen -lf` there), then add --accept-new-host-keys",
+        f"  the host presented an ssh-ed25519 key with fingerprint {fingerprint(new_sshd)}",
+        "hint: compare it with the output of `ssh-keygen -lf` on the host, then add --accept-new-host-keys",
     ]
     assert not new_sshd.settings.known_hosts.exists()
 
 
-def test_an_unknown_key_is_asked_about_once_and_remembered(new_sshd: Sshd) -> None:
+def test_unknown_host_key_prompts_once_and_is_saved(new_sshd: Sshd) -> None:
     asked: list[str] = []
     assert works(reach(new_sshd.settings, ask=lambda question: not asked.append(question)))
     assert works(reach(new_sshd.settings))
@@ -80,24 +80,24 @@ def test_an_unknown_key_is_asked_about_once_and_remembered(new_sshd: Sshd) -> No
     assert stat.S_IMODE(known_hosts.stat().st_mode) == 0o600
 
 
-def test_an_unknown_key_that_is_not_accepted_stops(new_sshd: Sshd) -> None:
+def test_declined_host_key_fails(new_sshd: Sshd) -> None:
     with pytest.raises(HostKeyError, match="was not accepted"):
         reach(new_sshd.settings, ask=lambda question: False)
     assert not new_sshd.settings.known_hosts.exists()
 
 
-def test_new_keys_can_be_accepted_without_asking(new_sshd: Sshd) -> None:
+def test_accept_new_saves_host_keys_without_a_prompt(new_sshd: Sshd) -> None:
     assert works(reach(new_sshd.settings, accept_new=True))
     assert works(reach(new_sshd.settings))
 
 
-def test_an_accepted_key_starts_on_a_line_of_its_own(new_sshd: Sshd) -> None:
+def test_saved_host_key_starts_on_a_new_line(new_sshd: Sshd) -> None:
     new_sshd.settings.known_hosts.write_text("other ssh-ed25519 AAAA")
     assert works(reach(new_sshd.settings, accept_new=True))
     assert new_sshd.settings.known_hosts.read_text().splitlines()[0] == "other ssh-ed25519 AAAA"
 
 
-def test_a_key_accepted_by_kbpg_is_known_to_ssh_too(new_sshd: Sshd) -> None:
+def test_host_key_saved_by_kbpg_is_accepted_by_openssh(new_sshd: Sshd) -> None:
     reach(new_sshd.settings, accept_new=True).close()
     known, key = new_sshd.settings.known_hosts, new_sshd.settings.key
     options = ["-o", "StrictHostKeyChecking=yes", "-o", f"UserKnownHostsFile={known}", "-o", "BatchMode=yes"]
@@ -110,7 +110,7 @@ def test_a_key_accepted_by_kbpg_is_known_to_ssh_too(new_sshd: Sshd) -> None:
 
 
 @pytest.mark.parametrize("accept_new", [False, True])
-def test_a_changed_key_always_stops(new_sshd: Sshd, accept_new: bool) -> None:
+def test_changed_host_key_always_fails(new_sshd: Sshd, accept_new: bool) -> None:
     other = make_key(new_sshd.directory / "other").with_suffix(".pub").read_text()
     known_hosts = new_sshd.settings.known_hosts
     content = f"# a comment\n\n[127.0.0.1]:{new_sshd.port} {other}"
@@ -119,14 +119,14 @@ def test_a_changed_key_always_stops(new_sshd: Sshd, accept_new: bool) -> None:
         reach(new_sshd.settings, accept_new=accept_new, ask=lambda question: pytest.fail("asked"))
     assert caught.value.lines() == [
         f"db-1: the host key of 127.0.0.1:{new_sshd.port} has changed",
-        f"  it shows a ssh-ed25519 key with fingerprint {fingerprint(new_sshd)}",
-        f"  {known_hosts}, line 3, has another ssh-ed25519 key",
+        f"  the host presented an ssh-ed25519 key with fingerprint {fingerprint(new_sshd)}",
+        f"  {known_hosts}, line 3, has a different ssh-ed25519 key",
         f"hint: only if the host was reinstalled: remove line 3 of {known_hosts}",
     ]
     assert known_hosts.read_text() == content
 
 
-def test_a_key_of_another_type_than_the_known_one_is_a_changed_key(new_sshd: Sshd) -> None:
+def test_host_key_of_a_different_type_counts_as_changed(new_sshd: Sshd) -> None:
     make_key(new_sshd.directory / "ecdsa", "-t", "ecdsa")
     other = (new_sshd.directory / "ecdsa.pub").read_text()
     new_sshd.settings.known_hosts.write_text(f"[127.0.0.1]:{new_sshd.port} {other}")
@@ -134,7 +134,7 @@ def test_a_key_of_another_type_than_the_known_one_is_a_changed_key(new_sshd: Ssh
         reach(new_sshd.settings, accept_new=True)
 
 
-def test_of_two_host_keys_the_known_one_is_asked_for(tmp_path: Path, sshd: Sshd) -> None:
+def test_known_host_key_type_is_preferred(tmp_path: Path, sshd: Sshd) -> None:
     make_key(tmp_path / "rsa", "-t", "rsa", "-b", "2048")
     both = start_sshd(tmp_path, f"HostKey {tmp_path / 'rsa'}")
     try:
@@ -145,7 +145,7 @@ def test_of_two_host_keys_the_known_one_is_asked_for(tmp_path: Path, sshd: Sshd)
         stop(both.process)
 
 
-def test_hashed_names_are_understood(new_sshd: Sshd) -> None:
+def test_hashed_known_hosts_entries_are_supported(new_sshd: Sshd) -> None:
     known_hosts = new_sshd.settings.known_hosts
     known_hosts.write_text(f"[127.0.0.1]:{new_sshd.port} {new_sshd.host_key}\n")
     subprocess.run(["ssh-keygen", "-H", "-f", str(known_hosts)], check=True, capture_output=True)
@@ -153,13 +153,13 @@ def test_hashed_names_are_understood(new_sshd: Sshd) -> None:
     assert works(reach(new_sshd.settings))
 
 
-def test_a_revoked_key_stops(new_sshd: Sshd) -> None:
+def test_revoked_host_key_fails(new_sshd: Sshd) -> None:
     new_sshd.settings.known_hosts.write_text(f"@revoked * {new_sshd.host_key}\n")
     with pytest.raises(HostKeyError, match=r"is revoked in .*, line 1"):
         reach(new_sshd.settings, accept_new=True)
 
 
-def test_parallel_connections_ask_one_question_after_the_other(new_sshd: Sshd, tmp_path: Path) -> None:
+def test_parallel_connections_prompt_one_at_a_time(new_sshd: Sshd, tmp_path: Path) -> None:
     (tmp_path / "second").mkdir()
     second = start_sshd(tmp_path / "second")
     asked: list[str] = []
@@ -194,7 +194,7 @@ OTHER = f"SHA256:{'A' * 43}"
 """The fingerprint of no key here."""
 
 
-def test_a_pinned_key_passes_without_a_question_and_without_known_hosts(new_sshd: Sshd) -> None:
+def test_pinned_host_key_needs_no_prompt_or_known_hosts_entry(new_sshd: Sshd) -> None:
     pinned = new_sshd.settings.but(fingerprints=(OTHER, fingerprint(new_sshd)))
     assert works(reach(pinned, ask=never))
     assert not new_sshd.settings.known_hosts.exists()
@@ -202,17 +202,17 @@ def test_a_pinned_key_passes_without_a_question_and_without_known_hosts(new_sshd
 
 @pytest.mark.parametrize("accept_new", [False, True])
 @pytest.mark.parametrize("known", [False, True])
-def test_a_key_that_is_not_pinned_stops(new_sshd: Sshd, known: bool, accept_new: bool) -> None:
+def test_host_key_that_matches_no_fingerprint_fails(new_sshd: Sshd, known: bool, accept_new: bool) -> None:
     if known:
         new_sshd.settings.known_hosts.write_text(f"[127.0.0.1]:{new_sshd.port} {new_sshd.host_key}\n")
     with pytest.raises(HostKeyError) as caught:
         reach(new_sshd.settings.but(fingerprints=(OTHER,)), accept_new=accept_new, ask=never)
     error = caught.value
     assert str(error) == (
-        f"db-1: the host key of 127.0.0.1:{new_sshd.port} is none of those that the inventory pins"
+        f"db-1: the host key of 127.0.0.1:{new_sshd.port} does not match any fingerprint in the inventory"
     )
     assert error.detail == (
-        f"it shows a ssh-ed25519 key with fingerprint {fingerprint(new_sshd)}",
+        f"the host presented an ssh-ed25519 key with fingerprint {fingerprint(new_sshd)}",
         f"the inventory has {OTHER}",
     )
     assert error.hint is not None
@@ -221,7 +221,7 @@ def test_a_key_that_is_not_pinned_stops(new_sshd: Sshd, known: bool, accept_new:
     assert new_sshd.settings.known_hosts.exists() == known
 
 
-def test_a_pinned_key_that_known_hosts_contradicts_stops(new_sshd: Sshd) -> None:
+def test_pinned_host_key_that_conflicts_with_known_hosts_fails(new_sshd: Sshd) -> None:
     other = make_key(new_sshd.directory / "other").with_suffix(".pub").read_text()
     pinned = new_sshd.settings.but(fingerprints=(fingerprint(new_sshd),))
     pinned.known_hosts.write_text(f"[127.0.0.1]:{new_sshd.port} {other}")
@@ -232,7 +232,7 @@ def test_a_pinned_key_that_known_hosts_contradicts_stops(new_sshd: Sshd) -> None
         reach(pinned, accept_new=True)
 
 
-def test_a_known_key_of_another_type_than_the_pinned_one_is_not_asked_for(tmp_path: Path) -> None:
+def test_pinned_host_key_type_is_preferred_over_the_known_type(tmp_path: Path) -> None:
     make_key(tmp_path / "rsa", "-t", "rsa", "-b", "2048")
     both = start_sshd(tmp_path, f"HostKey {tmp_path / 'rsa'}")
     try:
@@ -251,7 +251,7 @@ def test_a_jump_host_has_fingerprints_of_its_own(sshd: Sshd, new_sshd: Sshd) -> 
         jump_fingerprints=(fingerprint(new_sshd),),
     )
     assert works(reach(through, ask=never))
-    with pytest.raises(HostKeyError, match=r"jump host 127\.0\.0\.1: .* none of those"):
+    with pytest.raises(HostKeyError, match=r"jump host 127\.0\.0\.1: .* does not match any fingerprint"):
         reach(through.but(jump_fingerprints=(OTHER,)), accept_new=True)
 
 
@@ -269,13 +269,13 @@ def public(key: Path) -> str:
     return " ".join(key.with_suffix(".pub").read_text().split()[:2])
 
 
-def test_a_host_key_that_a_known_authority_signed_passes(signed_sshd: tuple[Sshd, Path]) -> None:
+def test_host_key_signed_by_a_known_ca_is_accepted(signed_sshd: tuple[Sshd, Path]) -> None:
     sshd, authority = signed_sshd
     sshd.settings.known_hosts.write_text(f"@cert-authority *.0.0.1 {public(authority)}\n")
     assert works(reach(sshd.settings, ask=never))
 
 
-def test_a_certificate_of_no_use_leaves_the_host_key_to_be_known(
+def test_untrusted_host_certificate_falls_back_to_the_plain_key(
     signed_sshd: tuple[Sshd, Path], tmp_path: Path
 ) -> None:
     sshd, authority = signed_sshd
@@ -294,7 +294,7 @@ def test_a_certificate_of_no_use_leaves_the_host_key_to_be_known(
         reach(sshd.settings)
 
 
-def test_a_key_that_is_known_without_a_port_is_known(sshd: Sshd, tmp_path: Path) -> None:
+def test_known_hosts_entry_without_a_port_is_accepted(sshd: Sshd, tmp_path: Path) -> None:
     known = sshd.settings.known_hosts
     known.write_text(f"127.0.0.1 {sshd.host_key}\n")
     assert works(reach(sshd.settings, ask=never))
@@ -303,7 +303,7 @@ def test_a_key_that_is_known_without_a_port_is_known(sshd: Sshd, tmp_path: Path)
         reach(sshd.settings)
 
 
-def test_an_alias_stands_in_known_hosts_without_a_port(sshd: Sshd, own_home: Path) -> None:
+def test_host_key_alias_matches_with_or_without_a_port(sshd: Sshd, own_home: Path) -> None:
     (own_home / ".ssh" / "config").write_text("Host *\n HostKeyAlias The-Db\n")
     for name in ("the-db", f"[the-db]:{sshd.port}"):  # the second was written by kbpg
         sshd.settings.known_hosts.write_text(f"{name} {sshd.host_key}\n")
@@ -313,13 +313,13 @@ def test_an_alias_stands_in_known_hosts_without_a_port(sshd: Sshd, own_home: Pat
 # --- keys and agents
 
 
-def test_a_refused_key_is_named(sshd: Sshd, tmp_path: Path) -> None:
+def test_rejected_key_is_reported(sshd: Sshd, tmp_path: Path) -> None:
     wrong = make_key(tmp_path / "wrong")
     with pytest.raises(AccessDenied) as caught:
         reach(sshd.settings.but(key=wrong))
     assert caught.value.lines() == [
-        f"db-1: 127.0.0.1:{sshd.port} refused the login as root",
-        f"  refused: {wrong}",
+        f"db-1: SSH authentication failed for user root at 127.0.0.1:{sshd.port}",
+        f"  key rejected: {wrong}",
         f"hint: ssh-copy-id -p {sshd.port} root@127.0.0.1, or set `ssh.user` and `ssh.key`",
     ]
 
@@ -328,16 +328,15 @@ def test_an_encrypted_key_needs_an_agent(sshd: Sshd, tmp_path: Path) -> None:
     locked = make_key(tmp_path / "locked", "-N", "a passphrase")
     with pytest.raises(AccessDenied) as caught:
         reach(sshd.settings.but(key=locked))
-    assert caught.value.detail == (f"{locked} is encrypted and no agent offered it",)
+    assert caught.value.detail == (f"{locked} is encrypted, and no agent offered it",)
     assert caught.value.hint == f"ssh-add {locked}"
 
 
 @pytest.mark.parametrize(
-    ("content", "said"), [(None, "cannot be read: No such file"), ("nonsense", "is not a private key")]
+    ("content", "said"),
+    [(None, "could not be read: No such file"), ("nonsense", "is not a valid private key")],
 )
-def test_a_key_file_that_cannot_be_used_is_named(
-    sshd: Sshd, tmp_path: Path, content: str | None, said: str
-) -> None:
+def test_unusable_key_file_is_reported(sshd: Sshd, tmp_path: Path, content: str | None, said: str) -> None:
     path = tmp_path / "key"
     if content is not None:
         path.write_text(content)
@@ -361,9 +360,7 @@ def fido_key() -> bytes:
     return f"-----BEGIN OPENSSH PRIVATE KEY-----\n{content}\n-----END OPENSSH PRIVATE KEY-----\n".encode()
 
 
-def test_of_several_keys_those_that_cannot_be_used_are_passed_over(
-    sshd: Sshd, tmp_path: Path, own_home: Path
-) -> None:
+def test_unusable_keys_are_skipped(sshd: Sshd, tmp_path: Path, own_home: Path) -> None:
     (tmp_path / "fido").write_bytes(fido_key())
     (tmp_path / "directory").mkdir()
     (tmp_path / "public").write_text((sshd.directory / "id.pub").read_text())
@@ -377,11 +374,11 @@ def test_of_several_keys_those_that_cannot_be_used_are_passed_over(
         reach(settings)
     assert caught.value.detail == (
         f"{tmp_path}/fido is a FIDO key, which only an agent can use",
-        f"{tmp_path}/directory cannot be read: Is a directory",
+        f"{tmp_path}/directory could not be read: Is a directory",
         f"{tmp_path}/public is a public key, and no agent offered its private key",
-        f"{tmp_path}/locked is encrypted and no agent offered it",
-        f"{tmp_path}/old is encrypted and no agent offered it",
-        f"{tmp_path}/missing cannot be read: No such file or directory",
+        f"{tmp_path}/locked is encrypted, and no agent offered it",
+        f"{tmp_path}/old is encrypted, and no agent offered it",
+        f"{tmp_path}/missing could not be read: No such file or directory",
     )
     assert caught.value.hint == f"ssh-add {tmp_path}/fido"
     (own_home / ".ssh" / "config").write_text(f"{config}IdentityFile {sshd.directory / 'id'}\n")
@@ -398,7 +395,7 @@ def test_a_key_file_of_any_format_logs_in(
     assert works(reach(new_sshd.settings.but(key=key), accept_new=True))
 
 
-def test_without_any_key_the_hint_says_how_to_give_one(sshd: Sshd) -> None:
+def test_missing_key_hint_explains_how_to_set_one(sshd: Sshd) -> None:
     with pytest.raises(AccessDenied) as caught:
         reach(sshd.settings.but(key=None))
     assert caught.value.hint == "set `ssh.key` in the inventory, or start an agent and `ssh-add` a key"
@@ -425,7 +422,7 @@ def certified(tmp_path: Path) -> Iterator[tuple[Sshd, Path]]:
 
 
 @pytest.mark.parametrize("kind", [("ed25519",), ("ecdsa",), ("rsa", "-b", "2048")], ids=lambda kind: kind[0])
-def test_a_key_with_a_certificate_beside_it_logs_in(
+def test_certificate_next_to_the_key_is_used(
     certified: tuple[Sshd, Path], tmp_path: Path, kind: tuple[str, ...]
 ) -> None:
     sshd, authority = certified
@@ -437,7 +434,7 @@ def test_a_key_with_a_certificate_beside_it_logs_in(
     assert works(reach(settings))
 
 
-def test_the_configuration_may_name_a_certificate(
+def test_certificate_file_option_is_used(
     certified: tuple[Sshd, Path], tmp_path: Path, own_home: Path
 ) -> None:
     sshd, authority = certified
@@ -456,22 +453,20 @@ def test_the_configuration_may_name_a_certificate(
     assert works(reach(sshd.settings.but(key=None)))
 
 
-def test_a_certificate_of_another_authority_or_of_the_past_is_refused(
-    certified: tuple[Sshd, Path], tmp_path: Path
-) -> None:
+def test_untrusted_or_expired_certificate_is_rejected(certified: tuple[Sshd, Path], tmp_path: Path) -> None:
     sshd, authority = certified
     key = make_key(tmp_path / "certified-key")
     settings = sshd.settings.but(key=key)
     sign(make_key(tmp_path / "stranger"), key)
-    with pytest.raises(AccessDenied, match="refused the login as root"):
+    with pytest.raises(AccessDenied, match="SSH authentication failed for user root"):
         reach(settings)
     sign(authority, key, "-V", "20200101:20200102")
     with pytest.raises(AccessDenied) as caught:
         reach(settings)
-    assert caught.value.detail == (f"refused: {key} with its certificate", f"refused: {key}")
+    assert caught.value.detail == (f"key rejected: {key} with its certificate", f"key rejected: {key}")
 
 
-def test_a_key_whose_certificate_is_of_no_use_may_itself_be_authorized(sshd: Sshd, tmp_path: Path) -> None:
+def test_rejected_certificate_falls_back_to_the_plain_key(sshd: Sshd, tmp_path: Path) -> None:
     key = tmp_path / "id"
     key.write_bytes((sshd.directory / "id").read_bytes())
     key.chmod(0o600)
@@ -513,9 +508,7 @@ def test_the_agent_is_used_when_the_key_is_encrypted(sshd: Sshd, tmp_path: Path)
 
 
 @pytest.mark.usefixtures("agent")
-def test_the_agent_is_asked_first_for_the_keys_that_are_named(
-    sshd: Sshd, tmp_path: Path, own_home: Path
-) -> None:
+def test_configured_agent_keys_are_tried_first(sshd: Sshd, tmp_path: Path, own_home: Path) -> None:
     """A host takes few attempts, and the agent may hold many keys."""
     subprocess.run(["ssh-add", "-q", "-D"], check=True, capture_output=True)
     for number in range(6):
@@ -536,7 +529,7 @@ def test_the_agent_is_asked_first_for_the_keys_that_are_named(
     assert len(caught.value.detail) == 2  # the agent's, and the file's
 
 
-def test_the_configuration_may_name_another_agent_or_none(
+def test_identity_agent_option_selects_or_disables_the_agent(
     sshd: Sshd, agent: Path, own_home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings, config = sshd.settings.but(key=None), own_home / ".ssh" / "config"
@@ -600,21 +593,28 @@ def with_one_key(sshd: Sshd, then: bytes | None) -> Answer:
     return answer
 
 
+NO_KEYS = "could not get keys from the SSH agent at {path}"
 BAD_AGENTS: dict[str, tuple[Callable[[Sshd], Answer | None], str]] = {
-    "hangs up": (lambda sshd: None, "gives no keys: "),
-    "refuses": (lambda sshd: lambda kind, body: bytes([FAILURE]), "gives no keys: could not get keys"),
+    "hangs up": (lambda sshd: None, f"{NO_KEYS}: "),
+    "refuses": (lambda sshd: lambda kind, body: bytes([FAILURE]), f"{NO_KEYS}: could not get keys"),
     "garbage": (
         lambda sshd: lambda kind, body: bytes([IDENTITIES_ANSWER, 0, 0, 0, 1, *[0] * 7, 2, 255, 254]),
-        "gives no keys: ",
+        f"{NO_KEYS}: ",
     ),
-    "silent": (lambda sshd: lambda kind, body: None, "gives no keys: timed out"),
-    "does not sign": (lambda sshd: with_one_key(sshd, bytes([FAILURE])), "one: the agent did not sign (key"),
-    "hangs when it is to sign": (lambda sshd: with_one_key(sshd, None), "the agent did not sign (timed out)"),
+    "silent": (lambda sshd: lambda kind, body: None, f"{NO_KEYS}: timed out"),
+    "does not sign": (
+        lambda sshd: with_one_key(sshd, bytes([FAILURE])),
+        "one: the agent could not sign with it (key",
+    ),
+    "hangs when it is to sign": (
+        lambda sshd: with_one_key(sshd, None),
+        "the agent could not sign with it (timed out)",
+    ),
 }
 
 
 @pytest.mark.parametrize("bad", BAD_AGENTS)
-def test_an_agent_that_is_broken_is_told_of_and_keeps_nobody_from_the_key_files(
+def test_broken_agent_is_reported_and_key_files_still_work(
     bad: str, sshd: Sshd, tmp_path: Path, own_home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made, said = BAD_AGENTS[bad]
@@ -634,21 +634,23 @@ def test_an_agent_that_is_broken_is_told_of_and_keeps_nobody_from_the_key_files(
     with bad_agent(tmp_path / "agent", made(sshd)):
         with pytest.raises(AccessDenied) as caught:
             reach(settings)
-        assert said in "\n".join(caught.value.detail)
+        assert said.format(path=tmp_path / "agent") in "\n".join(caught.value.detail)
         shutil.copy(sshd.directory / "id", own_home / ".ssh" / "id_ed25519")
         assert works(reach(settings))
 
 
-def test_an_agent_that_is_gone_is_told_of(
+def test_missing_agent_socket_is_reported(
     sshd: Sshd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SSH_AUTH_SOCK", str(tmp_path / "agent"))
     with pytest.raises(AccessDenied) as caught:
         reach(sshd.settings.but(key=None))
-    assert caught.value.detail == (f"the agent at {tmp_path}/agent gives no keys: No such file or directory",)
+    assert caught.value.detail == (
+        f"could not get keys from the SSH agent at {tmp_path}/agent: No such file or directory",
+    )
 
 
-def test_ssh_config_says_what_the_inventory_does_not(sshd: Sshd, own_home: Path) -> None:
+def test_ssh_config_supplies_settings_missing_from_the_inventory(sshd: Sshd, own_home: Path) -> None:
     (own_home / ".ssh" / "config").write_text(
         f"Host db-1\n HostName 127.0.0.1\n Port {sshd.port}\n User root\n IdentityFile {sshd.settings.key}\n"
         f" UserKnownHostsFile {sshd.settings.known_hosts}\n"
@@ -657,7 +659,7 @@ def test_ssh_config_says_what_the_inventory_does_not(sshd: Sshd, own_home: Path)
     assert works(reach(bare))
 
 
-def test_the_inventory_wins_over_ssh_config(sshd: Sshd, own_home: Path) -> None:
+def test_inventory_overrides_ssh_config(sshd: Sshd, own_home: Path) -> None:
     (own_home / ".ssh" / "config").write_text("Host *\n Port 1\n User nobody\n IdentityFile /nonsense\n")
     assert works(reach(sshd.settings))
 
@@ -665,7 +667,7 @@ def test_the_inventory_wins_over_ssh_config(sshd: Sshd, own_home: Path) -> None:
 # --- jump hosts
 
 
-def test_a_jump_host_is_verified_and_passed_through(sshd: Sshd, new_sshd: Sshd) -> None:
+def test_jump_host_is_verified_and_used(sshd: Sshd, new_sshd: Sshd) -> None:
     settings = sshd.settings.but(jump=f"root@127.0.0.1:{new_sshd.port}")
     (new_sshd.directory / "authorized_keys").write_text((sshd.directory / "id.pub").read_text())
     with pytest.raises(HostKeyError, match=r"jump host 127\.0\.0\.1: the host key .* is unknown"):
@@ -675,44 +677,44 @@ def test_a_jump_host_is_verified_and_passed_through(sshd: Sshd, new_sshd: Sshd) 
     assert works(host)
 
 
-def test_a_host_that_the_jump_host_cannot_reach_is_named(sshd: Sshd) -> None:
+def test_host_unreachable_from_the_jump_host_is_reported(sshd: Sshd) -> None:
     port = reserved_port()
-    with pytest.raises(Unreachable, match=f"db-1: the jump host cannot reach 127.0.0.1:{port}"):
+    with pytest.raises(Unreachable, match=f"db-1: the jump host could not connect to 127.0.0.1:{port}"):
         reach(sshd.settings.but(port=port, jump=f"root@127.0.0.1:{sshd.port}"))
 
 
 # --- no connection
 
 
-def test_a_refused_connection_is_one_clear_line(sshd: Sshd) -> None:
+def test_refused_connection_is_reported(sshd: Sshd) -> None:
     port = reserved_port()
     with pytest.raises(Unreachable) as caught:
         reach(sshd.settings.but(port=port))
     assert caught.value.lines() == [
         f"db-1: 127.0.0.1:{port} refused the connection",
-        "hint: is sshd running there, on that port?",
+        "hint: check that sshd is running on that port",
     ]
 
 
-def test_no_answer_is_one_clear_line(sshd: Sshd) -> None:
+def test_connection_timeout_is_reported(sshd: Sshd) -> None:
     # A listener whose queue is full drops what else comes, like a host that is off.
     with socket.create_server(("127.0.0.1", 0), backlog=0) as server:
         port = server.getsockname()[1]
         with socket.create_connection(("127.0.0.1", port)), pytest.raises(Unreachable) as caught:
             reach(sshd.settings.but(port=port, connect_timeout=1.0))
-    assert str(caught.value) == f"db-1: no answer from 127.0.0.1:{port} within 1 s"
+    assert str(caught.value) == f"db-1: connection to 127.0.0.1:{port} timed out after 1 s"
 
 
 @pytest.mark.parametrize(
     ("greeting", "said"),
     [
-        (None, "accepts connections but does not speak SSH within 1 s"),
-        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "closed the connection before the login"),
-        (b"SSH-2.0-x\r\n", "closed the connection before the login"),
+        (None, "SSH handshake with {address} timed out after 1 s"),
+        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "{address} closed the connection before authentication"),
+        (b"SSH-2.0-x\r\n", "{address} closed the connection before authentication"),
     ],
     ids=["silence", "http", "hangs up"],
 )
-def test_something_that_is_no_sshd_is_one_clear_line(sshd: Sshd, greeting: bytes | None, said: str) -> None:
+def test_non_ssh_server_is_reported(sshd: Sshd, greeting: bytes | None, said: str) -> None:
     done = threading.Event()
 
     def serve(server: socket.socket) -> None:
@@ -727,18 +729,18 @@ def test_something_that_is_no_sshd_is_one_clear_line(sshd: Sshd, greeting: bytes
         port = server.getsockname()[1]
         thread = threading.Thread(target=serve, args=(server,))
         thread.start()
-        with pytest.raises(Unreachable, match=f"db-1: 127.0.0.1:{port} {said}"):
+        with pytest.raises(Unreachable, match="db-1: " + said.format(address=f"127.0.0.1:{port}")):
             reach(sshd.settings.but(port=port, connect_timeout=HANG_TIMEOUT if greeting else 1.0))
         done.set()
         thread.join(HANG_TIMEOUT)
 
 
-def test_a_name_that_cannot_be_resolved_is_one_clear_line(sshd: Sshd) -> None:
-    with pytest.raises(Unreachable, match=r"db-1: the name no\.\.name cannot be resolved"):
+def test_unresolvable_host_name_is_reported(sshd: Sshd) -> None:
+    with pytest.raises(Unreachable, match=r"db-1: could not resolve host name no\.\.name"):
         reach(sshd.settings.but(host="no..name"))
 
 
-def test_failed_logins_leave_nothing_behind(sshd: Sshd, tmp_path: Path) -> None:
+def test_failed_logins_leak_no_threads_or_descriptors(sshd: Sshd, tmp_path: Path) -> None:
     wrong = make_key(tmp_path / "wrong")
     before, threads = descriptors(), set(threading.enumerate())
     for _ in range(3):

@@ -1,4 +1,4 @@
-"""Login shells as people have them: any shell, and startup files that print."""
+"""Commands under various login shells, with startup files that print output."""
 
 from __future__ import annotations
 
@@ -45,12 +45,12 @@ def shell(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
     stop(sshd.process)
 
 
-def test_an_answer_is_what_was_asked_for(shell: SshHost) -> None:
+def test_query_output_excludes_shell_banners(shell: SshHost) -> None:
     answer = shell.read([Ask()])["it"]
     assert (answer.stdout, answer.stderr) == ("answer\n", "error\n")
 
 
-def test_a_command_s_words_output_and_status_are_its_own(shell: SshHost) -> None:
+def test_arguments_output_and_status_are_preserved(shell: SshHost) -> None:
     output = shell.run(
         ["sh", "-c", r'printf "<%s>\n" "$@"; cat; printf x >&2; exit 3', "sh", *NASTY],
         stdin=b"in",
@@ -60,19 +60,19 @@ def test_a_command_s_words_output_and_status_are_its_own(shell: SshHost) -> None
     assert (output.stderr, output.status) == ("x", 3)
 
 
-def test_words_that_all_shells_read_alike_arrive_too(shell: SshHost) -> None:
+def test_shell_neutral_arguments_are_preserved(shell: SshHost) -> None:
     words = [word for word in NASTY if word.isascii() and not set(word) & set("'\\!\n")]
     assert len(words) > 8
     assert shell.run(["printf", "<%s>", *words]).stdout == "".join(f"<{word}>" for word in words)
 
 
-def test_bytes_pass_as_they_are(shell: SshHost, tmp_path: Path) -> None:
+def test_binary_output_is_preserved(shell: SshHost, tmp_path: Path) -> None:
     content = bytes(range(256)) * 1000 + b"\x01"
     (tmp_path / "file").write_bytes(content)
     assert b"".join(shell.stream(["cat", str(tmp_path / "file")])) == content
 
 
-def test_what_is_held_and_who_is_attached_see_no_greeting(shell: SshHost, tmp_path: Path) -> None:
+def test_background_and_attached_commands_see_no_banner(shell: SshHost, tmp_path: Path) -> None:
     with HostLocks.acquire([shell], who="root@here", doing="apply-all", directory=str(tmp_path)):
         assert shell.run(["cat", str(tmp_path / "kbpg.holder")]).stdout.startswith("who root@here\n")
     with run_attached(shell, ["cat"], shown=("psql",), stdin=b"select 1\n") as running:
@@ -80,18 +80,18 @@ def test_what_is_held_and_who_is_attached_see_no_greeting(shell: SshHost, tmp_pa
     assert running.status == 0
 
 
-def test_a_person_has_a_terminal(shell: SshHost) -> None:
+def test_interactive_command_has_a_terminal(shell: SshHost) -> None:
     screen = Screen()
     script = 'echo ready; read -r line; echo "<$line>"; exit 3'
     assert run_in_terminal(shell, ["sh", "-c", script], shown=("psql",), terminal=screen) == 3
     assert b"<typed>" in screen.shown
 
 
-def test_a_command_that_a_signal_ends_has_said_nothing(shell: SshHost) -> None:
+def test_command_killed_by_a_signal_has_no_output(shell: SshHost) -> None:
     output = shell.run(["sh", "-c", "kill -KILL $$"], check=False)
     assert (output.status, output.stdout, output.stderr) == (137, "", "")
 
 
-def test_a_long_command_is_no_problem(shell: SshHost) -> None:
+def test_long_command_line_works(shell: SshHost) -> None:
     word = shlex.quote("é" * 5000)
     assert shell.run(["sh", "-c", f"printf %s {word}"]).stdout == "é" * 5000

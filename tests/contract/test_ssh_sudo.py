@@ -1,4 +1,4 @@
-"""A login that is not root: sudo without a password, or a clear error. On a server of its own, in a container."""
+"""Non-root login with passwordless sudo, and the error without it. The SSH server runs in a container."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def ops(server: Settings) -> Iterator[SshHost]:
         yield host
 
 
-def test_everything_is_done_as_root(ops: SshHost) -> None:
+def test_all_operations_run_as_root(ops: SshHost) -> None:
     assert ops.run(["id", "-u"]).stdout == "0\n"
     assert b"".join(ops.stream(["id", "-u"])) == b"0\n"
     answer = ops.read([Ask()])["who"]
@@ -95,29 +95,32 @@ def test_input_goes_through_sudo(ops: SshHost) -> None:
     assert ops.run(["wc", "-c"], stdin=(b"x" * 100_000 for _ in range(50))).stdout == "5000000\n"
 
 
-def test_the_lock_is_root_s_too(ops: SshHost) -> None:
+def test_lock_is_owned_by_root(ops: SshHost) -> None:
     with HostLocks.acquire([ops], who="root@here", doing="apply-all"):
         assert ops.run(["stat", "-c", "%u", "/run/kbpg.lock"]).stdout == "0\n"
         assert ops.run(["flock", "--nonblock", "/run/kbpg.lock", "true"], check=False).status == 1
     assert ops.run(["flock", "--nonblock", "/run/kbpg.lock", "true"]).ok
 
 
-def test_a_deadline_ends_what_sudo_started(ops: SshHost) -> None:
+def test_timeout_terminates_the_command_under_sudo(ops: SshHost) -> None:
     with pytest.raises(CommandTimeout):
         ops.run(["sleep", "64.5"], timeout=0.5)
     assert ops.run(["pgrep", "-f", "^sleep 64.5$"], check=False).status == 1
 
 
-def test_a_user_who_may_not_become_root_is_told_what_to_do(server: Settings) -> None:
+def test_user_without_sudo_gets_an_error_with_a_hint(server: Settings) -> None:
     with pytest.raises(AccessDenied) as caught:
         connect("db-1", "127.0.0.1", server.but(user="plain"))
-    assert str(caught.value) == "db-1: plain may not become root without a password"
+    assert (
+        str(caught.value)
+        == "db-1: user plain is not allowed to run commands as root with sudo without a password"
+    )
     assert "password" in caught.value.detail[0]
     assert (caught.value.hint or "").startswith(
-        "with visudo add `plain ALL=(ALL) NOPASSWD: ALL`, or set `ssh.user: root`; "
+        "add `plain ALL=(ALL) NOPASSWD: ALL` with visudo, or set `ssh.user: root`; "
     )
 
 
-def test_sudo_may_be_turned_off(server: Settings) -> None:
+def test_sudo_can_be_disabled(server: Settings) -> None:
     with connect("db-1", "127.0.0.1", server.but(user="plain", sudo=False)) as host:
         assert host.run(["id", "-un"]).stdout == "plain\n"

@@ -1,4 +1,4 @@
-"""A login that is not root where sudo wants a password. The server has users, and an /etc, of its own."""
+"""Non-root login where sudo requires a password. The SSH server has its own users and a private /etc."""
 
 from __future__ import annotations
 
@@ -183,7 +183,7 @@ def ops(server: Settings, known: SudoPasswords) -> Iterator[SshHost]:
         yield host
 
 
-def test_everything_is_done_as_root(ops: SshHost) -> None:
+def test_all_operations_run_as_root(ops: SshHost) -> None:
     assert ops.run(["id", "-u"]).stdout == "0\n"
     assert b"".join(ops.stream(["id", "-u"])) == b"0\n"
     answer = ops.read([Ask()])["who"]
@@ -193,7 +193,7 @@ def test_everything_is_done_as_root(ops: SshHost) -> None:
 
 
 @pytest.mark.parametrize("given", [b"", b"\n", b"one\ntwo", b"\0\xff"])
-def test_a_command_reads_what_it_is_given_and_not_the_password(ops: SshHost, given: bytes) -> None:
+def test_command_input_excludes_the_password(ops: SshHost, given: bytes) -> None:
     assert ops.run(["od", "-An", "-tx1"], stdin=given).stdout.split() == [f"{byte:02x}" for byte in given]
     assert ops.run(["sh", "-c", 'printf %s "$*" "$0"', "a b", "", "'c'"]).stdout == " 'c'a b"
 
@@ -202,7 +202,7 @@ def test_input_goes_through_sudo(ops: SshHost) -> None:
     assert ops.run(["wc", "-c"], stdin=(b"x" * 100_000 for _ in range(50))).stdout == "5000000\n"
 
 
-def test_failures_and_deadlines_are_those_of_the_command(ops: SshHost) -> None:
+def test_failures_and_timeouts_pass_through_sudo(ops: SshHost) -> None:
     with pytest.raises(CommandFailed, match="exit code 3") as caught:
         ops.run(["sh", "-c", "echo no >&2; exit 3"])
     assert caught.value.detail == ("no",)
@@ -211,14 +211,14 @@ def test_failures_and_deadlines_are_those_of_the_command(ops: SshHost) -> None:
     assert ops.run(["pgrep", "-f", "^sleep 64.7$"], check=False).status == 1
 
 
-def test_the_lock_is_root_s_too(ops: SshHost) -> None:
+def test_lock_is_owned_by_root(ops: SshHost) -> None:
     with HostLocks.acquire([ops], who="root@here", doing="apply-all"):
         assert ops.run(["stat", "-c", "%u", "/run/kbpg.lock"]).stdout == "0\n"
         assert ops.run(["flock", "--nonblock", "/run/kbpg.lock", "true"], check=False).status == 1
     assert ops.run(["flock", "--nonblock", "/run/kbpg.lock", "true"]).ok
 
 
-def test_what_is_held_reads_its_input_as_it_comes(ops: SshHost) -> None:
+def test_background_command_reads_input_incrementally(ops: SshHost) -> None:
     command = ["sh", "-c", "echo ready $(id -u); read -r line; echo $line >/home/said"]
     held = ops.start_background(command, shown="a test", marker="ready", timeout=HANG_TIMEOUT)
     assert held.answer.strip() == "0"
@@ -227,7 +227,7 @@ def test_what_is_held_reads_its_input_as_it_comes(ops: SshHost) -> None:
     assert ops.run(["cat", "/home/said"]).stdout == "said\n"
 
 
-def test_a_person_may_be_attached(ops: SshHost) -> None:
+def test_attached_command_runs_as_root(ops: SshHost) -> None:
     with run_attached(ops, ["sh", "-c", "id -u; cat"], shown=("psql",), stdin=b"select 1\n") as running:
         assert b"".join(data for _, data in running.output) == b"0\nselect 1\n"
     assert running.status == 0
@@ -250,7 +250,7 @@ class Screen(Terminal):
 
 
 @pytest.mark.parametrize("user", ["ops", "twin"])
-def test_a_terminal_shows_what_is_typed_and_not_the_password(server: Settings, user: str) -> None:
+def test_terminal_echoes_input_but_not_the_password(server: Settings, user: str) -> None:
     """`twin` has the defaults of newer versions of sudo: a terminal behind the terminal."""
     screen = Screen()
     script = 'echo ready; read -r line; echo "<$line>"; stty -a | grep -ow echo; tty; exit 3'
@@ -277,7 +277,7 @@ def test_the_password_is_in_no_argument_environment_or_journal(
     assert notes.sent == [0, 4]
 
 
-def test_a_sudo_that_swallows_more_than_the_password_is_no_problem(server: Settings) -> None:
+def test_sudo_that_discards_input_after_the_password_works(server: Settings) -> None:
     with reach(server, Person([OTHER]), user="rust") as host:
         assert host.run(["cat"], stdin=b"mine").stdout == "mine"
         assert host.run(["wc", "-c"], stdin=(b"x" * 100_000 for _ in range(50))).stdout == "5000000\n"
@@ -287,7 +287,7 @@ def test_a_sudo_that_swallows_more_than_the_password_is_no_problem(server: Setti
 # --- who is asked, and how often
 
 
-def test_one_answer_does_for_all_hosts_and_for_the_run(server: Settings) -> None:
+def test_password_is_prompted_once_for_all_hosts(server: Settings) -> None:
     person, passwords, learnt = Person([PASSWORD]), SudoPasswords(), []
     passwords.set_mask_callback(lambda secrets: learnt.extend(secret.reveal() for secret in secrets))
 
@@ -298,60 +298,63 @@ def test_one_answer_does_for_all_hosts_and_for_the_run(server: Settings) -> None
     with ThreadPoolExecutor(4) as pool:
         assert list(pool.map(attempt, range(4))) == ["0\n"] * 4
     assert len(person.asked) == 1
-    assert "password of ops" in person.asked[0]
+    assert "password for ops" in person.asked[0]
     with reach(server, None, passwords) as host:
         assert host.run(["id", "-u"]).stdout == "0\n"
     assert learnt == [PASSWORD]
 
 
-def test_a_mistyped_password_is_asked_for_again(server: Settings) -> None:
+def test_mistyped_password_is_prompted_again(server: Settings) -> None:
     person = Person(["wrong", PASSWORD])
     with reach(server, person, None) as host:
         assert host.run(["id", "-u"]).stdout == "0\n"
     assert len(person.asked) == 2
-    assert "did not take that" in person.asked[1]
+    assert "rejected that password" in person.asked[1]
 
 
 @pytest.mark.parametrize(("types", "asked"), [(["a", "b", "c", PASSWORD], 3), (["wrong", ""], 2), ([], 1)])
-def test_nobody_is_asked_for_ever(server: Settings, types: list[str], asked: int) -> None:
+def test_password_prompts_are_limited(server: Settings, types: list[str], asked: int) -> None:
     person, passwords = Person(types), SudoPasswords()
-    with pytest.raises(AccessDenied, match="db-1: ops may not become root without a password") as caught:
+    with pytest.raises(
+        AccessDenied,
+        match="db-1: user ops is not allowed to run commands as root with sudo without a password",
+    ) as caught:
         reach(server, person, passwords)
-    assert caught.value.detail == ("sudo was given no password that it takes",)
+    assert caught.value.detail == ("no valid sudo password was entered",)
     with pytest.raises(AccessDenied):
         reach(server, person, passwords, name="db-2")
     assert len(person.asked) == asked
 
 
-def test_where_nobody_is_there_the_error_says_what_can_be_done(server: Settings) -> None:
+def test_error_without_a_terminal_lists_the_alternatives(server: Settings) -> None:
     with pytest.raises(AccessDenied) as caught:
         reach(server)
     assert caught.value.lines() == [
-        "db-1: ops may not become root without a password",
+        "db-1: user ops is not allowed to run commands as root with sudo without a password",
         "  sudo: a password is required",
-        "hint: with visudo add `ops ALL=(ALL) NOPASSWD: ALL`, or set `ssh.user: root`; at a terminal kbpg asks for "
-        "the password, elsewhere KBPG_SUDO_PASSWORD may hold it",
+        "hint: add `ops ALL=(ALL) NOPASSWD: ALL` with visudo, or set `ssh.user: root`; in a terminal kbpg "
+        "prompts for the password, otherwise set KBPG_SUDO_PASSWORD",
     ]
 
 
-def test_another_user_has_another_password_and_a_lecture_is_no_output(server: Settings) -> None:
+def test_each_user_has_a_password_and_the_sudo_lecture_is_not_output(server: Settings) -> None:
     person, passwords = Person([PASSWORD, OTHER]), SudoPasswords()
     reach(server, person, passwords).close()
     with reach(server, person, passwords, user="twin") as host:
         assert host.run(["id", "-u"]).stdout == "0\n"
         assert host.read([Ask()])["who"].stdout == "0\n"
         assert host.run(["cat"], stdin=b"x" * 3_000_000).stdout == "x" * 3_000_000
-    assert "password of twin" in person.asked[1]
+    assert "password for twin" in person.asked[1]
 
 
-def test_a_host_with_another_password_of_the_same_user_is_asked_about(server: Settings) -> None:
+def test_host_with_a_different_password_prompts_again(server: Settings) -> None:
     person, passwords = Person([PASSWORD]), SudoPasswords()
     passwords.remember_accepted("ops", Secret("that of another host"))
     reach(server, person, passwords).close()
-    assert "another password of ops" in person.asked[0]
+    assert "a different password for ops" in person.asked[0]
 
 
-def test_the_environment_may_hold_the_password(server: Settings) -> None:
+def test_password_is_read_from_the_environment(server: Settings) -> None:
     environment = {"KBPG_SUDO_PASSWORD": PASSWORD}
     passwords = SudoPasswords.from_environment(environment)
     assert environment == {}
@@ -359,10 +362,10 @@ def test_the_environment_may_hold_the_password(server: Settings) -> None:
         assert host.run(["id", "-u"]).stdout == "0\n"
 
 
-def test_a_wrong_one_of_the_environment_is_tried_once(server: Settings) -> None:
+def test_wrong_password_from_the_environment_is_tried_once(server: Settings) -> None:
     passwords = SudoPasswords.from_environment({"KBPG_SUDO_PASSWORD": "wrong"})
     for name, said in (
-        ("db-1", "sudo does not take the password in KBPG_SUDO_PASSWORD"),
+        ("db-1", "sudo rejected the password in KBPG_SUDO_PASSWORD"),
         ("db-2", "sudo: a password is required"),
     ):
         with pytest.raises(AccessDenied) as caught:
@@ -370,17 +373,21 @@ def test_a_wrong_one_of_the_environment_is_tried_once(server: Settings) -> None:
         assert caught.value.detail == (said,)
 
 
-def test_a_right_password_of_a_user_who_may_not_is_told_as_that(server: Settings) -> None:
+def test_user_not_in_sudoers_is_reported_despite_a_correct_password(server: Settings) -> None:
     person = Person([PASSWORD])
     with pytest.raises(AccessDenied) as caught:
         reach(server, person, None, user="plain")
-    assert str(caught.value) == "db-1: plain may not become root, even with the right password"
+    assert str(caught.value) == (
+        "db-1: user plain is not allowed to run commands as root with sudo, although the password is correct"
+    )
     assert "not in the sudoers file" in "".join(caught.value.detail)
-    assert caught.value.hint == "with visudo add `plain ALL=(ALL) ALL`, or set `ssh.user: root`"
+    assert caught.value.hint == "add `plain ALL=(ALL) ALL` with visudo, or set `ssh.user: root`"
     assert len(person.asked) == 1
 
 
-def test_a_password_that_is_no_longer_wanted_reaches_no_command(server: Settings, ops: SshHost) -> None:
+def test_password_does_not_reach_the_command_once_sudo_stops_requiring_it(
+    server: Settings, ops: SshHost
+) -> None:
     ops.run(["sh", "-c", "echo 'ops ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/zz"])
     try:
         assert ops.run(["cat"], stdin=b"mine").stdout == "mine"
@@ -394,7 +401,7 @@ def test_a_password_that_is_no_longer_wanted_reaches_no_command(server: Settings
     assert ops.run(["cat"], stdin=b"mine").stdout == "mine"
 
 
-def test_a_password_that_changed_meanwhile_is_an_error(server: Settings, ops: SshHost) -> None:
+def test_password_changed_during_a_session_is_an_error(server: Settings, ops: SshHost) -> None:
     with reach(server, None, SudoPasswords(Secret(PASSWORD))) as host:
         ops.run(["chpasswd"], stdin=b"ops:new\n")
         try:
@@ -408,7 +415,7 @@ def test_a_password_that_changed_meanwhile_is_an_error(server: Settings, ops: Ss
 # --- the whole program, with somebody at a terminal
 
 
-def test_the_program_asks_once_for_all_hosts(server: Settings, tmp_path: Path) -> None:
+def test_cli_prompts_once_for_all_hosts(server: Settings, tmp_path: Path) -> None:
     lines = [
         "cluster: {name: test}",
         f"ssh: {{user: ops, port: {server.port}, key: {server.key}, known_hosts: known_hosts}}",
@@ -435,8 +442,8 @@ def test_the_program_asks_once_for_all_hosts(server: Settings, tmp_path: Path) -
     os.write(ours, f"{PASSWORD}\n".encode())
     said, _ = process.communicate(timeout=60)
     os.close(ours)
-    assert prompt.count(b"password of ops") == 1
-    assert b"may not become root" not in said
+    assert prompt.count(b"password for ops") == 1
+    assert b"is not allowed to run commands as root" not in said
     assert PASSWORD.encode() not in said
     (journal,) = (tmp_path / ".kbpg/journal").iterdir()
     written = journal.read_text()

@@ -1,4 +1,4 @@
-"""The alarms of the drills: when Prometheus's samples say that one fired, and which result is wrong."""
+"""The alert benchmark: deriving firing periods from Prometheus samples, and flagging wrong results."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def samples(*moments: float) -> list[list[Any]]:
         ((), []),
     ],
 )
-def test_an_alarm_lasts_until_prometheus_looks_and_does_not_find_it(
+def test_alert_lasts_until_the_first_evaluation_without_it(
     moments: tuple[float, ...], found: list[tuple[float, float | None]]
 ) -> None:
     assert list(spells(samples(*moments), 1000, 1300)) == found
@@ -39,7 +39,7 @@ HOST = {"alarm": "HostDown", "on": "db-1", "after": 195, "until": 240}
 WRITES = {"alarm": "NoWrites", "on": "", "after": 75, "until": None}
 
 
-def test_the_table_has_each_alarm_with_its_seconds_and_what_failed_below() -> None:
+def test_table_lists_alert_periods_and_problems() -> None:
     results = [
         result("all-hosts-reboot", WRITES, HOST),
         result("leader-poweroff", problems=("1 row lost",)),
@@ -54,17 +54,17 @@ def test_the_table_has_each_alarm_with_its_seconds_and_what_failed_below() -> No
 
 
 @pytest.mark.parametrize("drill", ["switchover", "rolling-restart", "quiet, 5 min"])
-def test_an_alarm_is_wrong_where_nothing_is_broken(drill: str) -> None:
+def test_alert_during_a_planned_operation_is_wrong(drill: str) -> None:
     assert wrong(result(drill, HOST))
     assert not wrong(result(drill))
     assert not wrong(result("replica-poweroff", HOST))
 
 
-def test_a_fault_is_counted_from_the_beginning_of_its_drill() -> None:
+def test_fault_time_is_relative_to_the_drill_start() -> None:
     assert fault({"started": "1970-01-01T00:16:40Z", "fault_at": 4.5}) == 1004.5
 
 
-def test_a_drill_that_fails_is_written_down_and_what_it_left_is_mended(
+def test_failed_drill_is_recorded_and_the_cluster_is_repaired(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     said: list[str] = []

@@ -1,4 +1,4 @@
-"""The benchmark of the data path: what pgbench 16.11 printed, and what is made of it."""
+"""The data path benchmark: parsing pgbench 16.11 output, and summarizing the results."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def cell(number: int, workload: str, clients: int, way: str, tps: float, errors:
     return Cell(number, workload, clients, way, Figures(1000, 0, 1.0, 10.0, tps), errors)
 
 
-def test_figures_of_a_run() -> None:
+def test_pgbench_output_is_parsed() -> None:
     figures = parse(SELECT_ONLY)
     assert figures == Figures(
         transactions=18590, failed=0, latency_ms=0.212, connect_ms=34.363, tps=9441.513405
@@ -64,7 +64,7 @@ def test_figures_of_a_run() -> None:
     assert figures.seconds == pytest.approx(1.969, abs=0.001)
 
 
-def test_figures_of_a_run_that_reconnects() -> None:
+def test_pgbench_output_with_reconnects_is_parsed() -> None:
     figures = parse(RECONNECT)
     assert (figures.tps, figures.connect_ms, figures.latency_ms) == (37.010145, 41.207, 1080.785)
 
@@ -78,7 +78,7 @@ def test_failed_transactions_are_counted_and_pgbench_14_prints_none() -> None:
 
 
 @pytest.mark.parametrize("name", ["number of transactions", "latency", "initial", "tps"])
-def test_a_missing_figure_is_an_error(name: str) -> None:
+def test_missing_measurement_is_an_error(name: str) -> None:
     text = "\n".join(line for line in SELECT_ONLY.splitlines() if not line.startswith(name))
     with pytest.raises(ValueError, match="pgbench printed no"):
         parse(text)
@@ -92,17 +92,17 @@ def test_a_good_run_has_no_errors() -> None:
 @pytest.mark.parametrize(
     ("out", "err"), [("pgbench (16.11)\n", NO_SLOT_AT_ONCE), (RECONNECT, NO_SLOT_RECONNECT)]
 )
-def test_past_the_pools_a_full_postgresql_is_no_error(way: str, out: str, err: str) -> None:
+def test_exhausted_connections_without_pgbouncer_are_not_an_error(way: str, out: str, err: str) -> None:
     assert judge(way, 2, out, err) == (None, 0, "not possible: PostgreSQL had no connection left")
 
 
-def test_through_pgbouncer_it_is_one() -> None:
+def test_exhausted_connections_through_pgbouncer_are_an_error() -> None:
     figures, errors, why = judge("pgbouncer", 1, "pgbench (16.11)\n", NO_SLOT_AT_ONCE)
     assert (figures, errors) == (None, 1)
     assert why == NO_SLOT.strip().removeprefix("pgbench: error: ")
 
 
-def test_clients_that_gave_up_are_counted() -> None:
+def test_aborted_clients_are_counted() -> None:
     assert judge("pgbouncer", 2, RECONNECT, NO_SLOT_RECONNECT)[:2] == (parse(RECONNECT), 2)
 
 
@@ -118,7 +118,7 @@ def test_spread() -> None:
     assert (found.min, found.median, found.max, found.text(1)) == (1, 2, 3, "1.0 / 2.0 / 3.0")
 
 
-def test_ratios_are_of_the_same_round_and_of_clean_runs() -> None:
+def test_ratios_compare_error_free_runs_of_the_same_round() -> None:
     cells = [
         cell(1, "reconnect", 8, "direct", 100),
         cell(1, "reconnect", 8, "pgbouncer", 150),
@@ -130,7 +130,7 @@ def test_ratios_are_of_the_same_round_and_of_clean_runs() -> None:
     assert ratios(cells, ("reconnect", 8, "pgbouncer"), ("reconnect", 8, "direct")) == [1.5, 2.0]
 
 
-def test_summary_keeps_the_order_of_the_ways_and_says_why() -> None:
+def test_summary_orders_access_paths_and_explains_missing_results() -> None:
     cells = [
         cell(1, "select-only", 8, "pgbouncer", 50, errors=2),
         cell(1, "select-only", 8, "direct", 100),

@@ -1,4 +1,4 @@
-"""The table of disturbances: what is counted, and that every disturbance can be taken back."""
+"""The disturbance benchmark: its result table, and the undo steps of each disturbance."""
 
 from __future__ import annotations
 
@@ -29,6 +29,6 @@ def test_runs_with_a_failover_are_counted_and_waits_have_a_median() -> None:
     ]
 
 
-def test_every_disturbance_has_a_name_of_its_own_and_can_be_taken_back() -> None:
+def test_every_disturbance_has_a_unique_name_and_undo_steps() -> None:
     assert len({each.name for each in DISTURBANCES}) == len(DISTURBANCES)
     assert all(each.undo(context(), "db-1") for each in DISTURBANCES)

@@ -13,10 +13,10 @@ STRICT = f"{OTHERS}server_reset_query = RESET ALL\nserver_reset_query_always = 1
 
 
 @pytest.mark.parametrize("own", [IDLE, STRICT], ids=["idle", "strict"])
-def test_each_kind_of_cleaning_is_made_from_whichever_the_proxy_has(own: str) -> None:
+def test_each_isolation_mode_is_derived_from_the_proxy_config(own: str) -> None:
     assert ways(own) == {"none": f"{OTHERS}server_check_delay = 10\n", "idle": IDLE, "strict": STRICT}
 
 
-def test_a_pgbouncer_beside_the_proxys_own_has_another_port_and_no_peers() -> None:
+def test_second_pgbouncer_has_another_port_and_no_peers() -> None:
     own = "listen_port = 6432\npeer_id = 1\npool_mode = transaction\n\n[peers]\n1 = host=a port=6432\n"
     assert beside(own, 16432) == "listen_port = 16432\npool_mode = transaction\n\n"

@@ -1,4 +1,4 @@
-"""What monitoring costs: runs are compared in pairs, and memory is read as Docker writes it."""
+"""The monitoring overhead benchmark: comparing paired runs, and parsing Docker's memory sizes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ def figures(tps: float) -> Figures:
     return Figures(transactions=100, failed=0, latency_ms=8000 / tps, connect_ms=1.0, tps=tps)
 
 
-def test_each_run_is_compared_with_the_one_beside_it() -> None:
+def test_runs_are_compared_in_pairs() -> None:
     pairs = [
         Pair("w", figures(tps), figures(alone)) for tps, alone in ((990, 1000), (490, 500), (2020, 2000))
     ]
@@ -22,5 +22,5 @@ def test_each_run_is_compared_with_the_one_beside_it() -> None:
 
 
 @pytest.mark.parametrize(("text", "size"), [("19.5MiB", 19.5), ("1GiB", 1024), ("512KiB", 0.5), ("0B", 0)])
-def test_memory_is_read_as_docker_writes_it(text: str, size: float) -> None:
+def test_docker_memory_sizes_are_parsed(text: str, size: float) -> None:
     assert megabytes(text) == size

@@ -1,4 +1,4 @@
-"""The drills of backups: which rows a restore to a moment has to bring, and the way back where one was killed."""
+"""Backup drills: the rows that point-in-time recovery must restore, and cleanup after an interrupted drill."""
 
 from __future__ import annotations
 
@@ -38,12 +38,18 @@ WRITTEN = [row(1, 9.0, 9.1), row(2, 9.95, 10.05), row(3, 11.0, 11.1), row(4, 30.
     [
         (WRITTEN, {1, 4}, []),
         (WRITTEN, {1, 2, 4}, []),
-        (WRITTEN, {2, 4}, ["1 rows from before the moment are not in the restored data"]),
-        (WRITTEN, {1, 3}, ["1 rows from after the moment are in the restored data"]),
-        (WRITTEN[:1], {1}, ["no rows were written before the moment, or none after it"]),
+        (WRITTEN, {2, 4}, ["1 rows from before the recovery target are missing from the restored data"]),
+        (WRITTEN, {1, 3}, ["1 rows from after the recovery target are in the restored data"]),
+        (
+            WRITTEN[:1],
+            {1},
+            ["cannot verify the restore: no rows were written before the recovery target, or none after it"],
+        ),
     ],
 )
-def test_the_moment_divides_the_rows(attempts: Sequence[Attempt], there: set[int], said: list[str]) -> None:
+def test_recovery_target_decides_which_rows_are_restored(
+    attempts: Sequence[Attempt], there: set[int], said: list[str]
+) -> None:
     events: list[str] = []
     scene = RunningDrill(
         cast("DrillCluster", None),
@@ -62,11 +68,21 @@ def test_the_moment_divides_the_rows(attempts: Sequence[Attempt], there: set[int
     ("seen", "lasts", "event", "problems"),
     [
         ("pgBackRest says: no answer", 0.02, "kbpg diagnose: pgBackRest says: no answer", []),
-        ("", 0.02, "kbpg diagnose has not named it: the leader's host looks once a minute", []),
-        ("", 0.05, "kbpg diagnose has not named it", ["kbpg diagnose did not name it within 0.05 s"]),
+        (
+            "",
+            0.02,
+            "kbpg diagnose did not detect the outage: the primary's host checks only once a minute",
+            [],
+        ),
+        (
+            "",
+            0.05,
+            "kbpg diagnose did not detect the outage",
+            ["kbpg diagnose did not detect the repository outage within 0.05 s"],
+        ),
     ],
 )
-def test_whether_a_diagnosis_names_it(
+def test_repository_outage_detection_is_reported(
     monkeypatch: pytest.MonkeyPatch, seen: str, lasts: float, event: str, problems: list[str]
 ) -> None:
     cut: dict[str, tuple[list[int], float]] = {}
@@ -74,10 +90,10 @@ def test_whether_a_diagnosis_names_it(
     monkeypatch.setattr(backups, "_diagnose_repository_problem", lambda ground: seen)
     monkeypatch.setattr(
         backups.host_faults,
-        "cut_ports",
+        "block_outgoing_ports",
         lambda host, ports, seconds: cut.update({host.name: (ports, seconds)}),
     )
-    links = SimpleNamespace(ask=lambda name, question: question(FakeHost(name)))
+    links = SimpleNamespace(call_on_host=lambda name, question: question(FakeHost(name)))
     ground = DrillCluster(
         context("backup: {repositories: [{type: host}]}\n"), cast("Any", links), FakeHost("here"), print
     )
@@ -124,7 +140,7 @@ def site(*names: str) -> Site:
         ("db-2", {"db-2": ["20261224T000000Z"]}, ["db-2 hands over", "go back"]),
     ],
 )
-def test_the_data_of_before_serves_in_the_end(
+def test_revert_returns_to_the_pre_restore_data(
     order: list[str],
     monkeypatch: pytest.MonkeyPatch,
     target: str,
@@ -136,16 +152,16 @@ def test_the_data_of_before_serves_in_the_end(
     assert order == ["end what was begun", *done, "discard"]
 
 
-def test_nothing_is_discarded_while_a_host_that_may_have_the_data_is_away(order: list[str]) -> None:
-    with pytest.raises(KbpgError, match="db-1 cannot be reached"):
+def test_nothing_is_discarded_while_a_db_host_is_unreachable(order: list[str]) -> None:
+    with pytest.raises(KbpgError, match="could not connect to db-1"):
         revert_restore_drill(site("db-2", "db-3"), "db-1")
     assert order == []
 
 
-def test_data_that_a_person_keeps_is_not_mixed_with_the_drills(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_drill_is_refused_while_earlier_pre_restore_data_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(restore, "list_pre_restore_data", lambda site: {"db-3": ["20261224T000000Z"]})
     ground = DrillCluster(
-        context(), cast("Any", type("Links", (), {"connected": {}})), FakeHost("here"), print
+        context(), cast("Any", type("Links", (), {"connected_hosts": {}})), FakeHost("here"), print
     )
-    with pytest.raises(Refused, match="is kept on db-3"):
+    with pytest.raises(Refused, match="is still kept on db-3"):
         primary_if_no_restore_leftovers(ground)

@@ -1,4 +1,4 @@
-"""What a client of a drill takes for acknowledged, refused and unknown."""
+"""How a drill client classifies writes as acknowledged, refused or unknown."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def cancelled(server: Server) -> None:
         handler(SimpleNamespace(message_primary=f"{SYNC_WAIT_CANCELLED_WARNING} due to user request"))
 
 
-def test_a_row_that_was_answered_is_acknowledged_with_the_servers_time_and_timeline() -> None:
+def test_acknowledged_write_has_the_server_time_and_timeline() -> None:
     attempt, said = tried(nothing)
     assert (attempt.outcome, attempt.at, attempt.timeline) == (AttemptOutcome.ACKNOWLEDGED, 1.5, 7)
     assert said[0] == "insert"
@@ -97,10 +97,12 @@ def test_a_row_that_was_answered_is_acknowledged_with_the_servers_time_and_timel
         (at("commit", cancelled), True, AttemptOutcome.UNKNOWN),
     ],
 )
-def test_what_a_client_knows(answer: Answer, pairs: bool, outcome: AttemptOutcome) -> None:
+def test_failed_write_is_classified_as_refused_or_unknown(
+    answer: Answer, pairs: bool, outcome: AttemptOutcome
+) -> None:
     attempt, _ = tried(answer, pairs=pairs)
     assert attempt.outcome is outcome
-    assert list(attempt.numbers) == ([1, 2] if pairs else [1])
+    assert list(attempt.row_numbers) == ([1, 2] if pairs else [1])
 
 
 def test_no_write_is_tried_twice() -> None:
@@ -119,7 +121,7 @@ def test_no_write_is_tried_twice() -> None:
     assert len(set(numbers)) == len(numbers)
 
 
-def test_a_client_without_a_connection_turns_to_the_next_address() -> None:
+def test_client_tries_the_next_address_after_a_connection_failure() -> None:
     asked: list[int] = []
 
     def connect(failed: int) -> Any:
@@ -136,7 +138,7 @@ def test_a_client_without_a_connection_turns_to_the_next_address() -> None:
     assert all(attempt.rows == 0 for attempt in client.attempts)
 
 
-def test_a_workload_has_clients_for_every_way(small_context: Any) -> None:
+def test_workload_has_clients_for_every_access_path(small_context: Any) -> None:
     from kbpg.drills.workload import ClientMix
 
     workload = Workload(small_context, ClientMix(3, 2, 1), time.monotonic)

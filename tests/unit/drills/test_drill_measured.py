@@ -1,4 +1,4 @@
-"""What drills measured, kept for the report of the next validation."""
+"""Drill measurements, saved for the next validation report."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def drilled(
     )
 
 
-def test_the_worst_of_a_drill_s_runs_and_all_rows_that_were_lost() -> None:
+def test_summary_has_the_worst_downtime_and_total_lost_rows() -> None:
     done = [
         drilled("leader-poweroff", 20.0, day=2),
         drilled("switchover", 2.4),
@@ -88,7 +88,7 @@ def test_the_worst_of_a_drill_s_runs_and_all_rows_that_were_lost() -> None:
     ]
 
 
-def test_a_drill_that_left_the_cluster_broken_measured_nothing() -> None:
+def test_failed_or_incomplete_drills_are_not_measured() -> None:
     broken = drilled("leader-poweroff", 60.0, whole=False)
     uncounted = drilled("switchover", 2.0, counted=False)
     unpredicted = drilled("all-hosts-reboot", 30.0)
@@ -99,7 +99,7 @@ SWITCHED = DrillMeasurement("switchover", 2.4, 0, "2026-11-01T10:00:00Z", 1)
 POWER = DrillMeasurement("leader-poweroff", 22.5, 0, "2026-11-03T10:00:00Z", 2)
 
 
-def test_what_was_measured_last_is_recalled_by_fault(tmp_path: Path) -> None:
+def test_latest_measurement_is_loaded_per_fault(tmp_path: Path) -> None:
     state = tmp_path / ".kbpg"
     save_measurements(state, inventory(), MINE, [SWITCHED, POWER])
     again = DrillMeasurement("switchover", 1.9, 0, "2026-11-05T10:00:00Z", 1)
@@ -113,13 +113,13 @@ def test_what_was_measured_last_is_recalled_by_fault(tmp_path: Path) -> None:
     assert [path.name for path in state.iterdir()] == [MEASUREMENTS_FILE]
 
 
-def test_of_two_drills_with_the_same_fault_the_catalogue_s_first_is_shown(tmp_path: Path) -> None:
+def test_first_drill_in_the_catalogue_wins_for_a_shared_fault(tmp_path: Path) -> None:
     rolling = DrillMeasurement("rolling-restart", 3.0, 0, "2026-11-09T10:00:00Z", 1)
     save_measurements(tmp_path, inventory(), MINE, [rolling, SWITCHED])
     assert load_measurements_by_fault(tmp_path, inventory(), MINE) == {"switchover": SWITCHED}
 
 
-def test_another_cluster_s_drills_are_not_this_one_s(tmp_path: Path) -> None:
+def test_measurements_are_kept_per_cluster(tmp_path: Path) -> None:
     save_measurements(tmp_path, inventory(), MINE, [SWITCHED])
     assert load_measurements_by_fault(tmp_path, inventory("other"), MINE) == {}
     assert load_measurements_by_fault(tmp_path, inventory(path="second.yaml"), MINE) == {}
@@ -130,7 +130,7 @@ def test_another_cluster_s_drills_are_not_this_one_s(tmp_path: Path) -> None:
     assert load_measurements_by_fault(tmp_path, inventory("other"), OTHER) == {"leader-power-cut": POWER}
 
 
-def test_a_cluster_that_was_built_anew_under_the_same_name_is_another_one(tmp_path: Path) -> None:
+def test_rebuilt_cluster_with_the_same_name_has_no_measurements(tmp_path: Path) -> None:
     save_measurements(tmp_path, inventory(), MINE, [SWITCHED, POWER])
     assert load_measurements_by_fault(tmp_path, inventory(), OTHER) == {}
     again = DrillMeasurement("switchover", 1.9, 0, "2026-11-05T10:00:00Z", 1)
@@ -140,12 +140,12 @@ def test_a_cluster_that_was_built_anew_under_the_same_name_is_another_one(tmp_pa
 
 
 @pytest.mark.parametrize("kept", [MINE, ""])
-def test_where_nobody_tells_which_cluster_it_is_nothing_is_shown(kept: str, tmp_path: Path) -> None:
+def test_nothing_is_loaded_without_a_system_identifier(kept: str, tmp_path: Path) -> None:
     save_measurements(tmp_path, inventory(), kept, [SWITCHED])
     assert load_measurements_by_fault(tmp_path, inventory(), "") == {}
 
 
-def test_what_was_kept_without_an_identifier_does_not_count(tmp_path: Path) -> None:
+def test_measurements_saved_without_a_system_identifier_are_ignored(tmp_path: Path) -> None:
     save_measurements(tmp_path, inventory(), MINE, [SWITCHED])
     document = json.loads((tmp_path / MEASUREMENTS_FILE).read_text())
     assert document["i.yaml"].pop("system_identifier") == MINE
@@ -165,14 +165,12 @@ def test_what_was_kept_without_an_identifier_does_not_count(tmp_path: Path) -> N
         ((look(1.0, "primary", MINE), look(2.0, "primary", None)), MINE),
     ],
 )
-def test_which_cluster_was_drilled_is_its_leader_s_word(
-    looks: tuple[NodeSample, ...], identifier: str
-) -> None:
+def test_system_identifier_comes_from_the_primary(looks: tuple[NodeSample, ...], identifier: str) -> None:
     assert drilled("switchover", 2.4, looks=looks).system_identifier == identifier
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", "\xff", '{"i.yaml": []}', '{"i.yaml": {"cluster": "kb"}}'])
-def test_a_file_that_is_none_is_no_measurement_and_written_anew(text: str, tmp_path: Path) -> None:
+def test_invalid_file_is_ignored_and_overwritten(text: str, tmp_path: Path) -> None:
     (tmp_path / MEASUREMENTS_FILE).write_bytes(text.encode("latin-1"))
     assert load_measurements_by_fault(tmp_path, inventory(), MINE) == {}
     save_measurements(tmp_path, inventory(), MINE, [SWITCHED])
@@ -195,7 +193,7 @@ def test_a_file_that_is_none_is_no_measurement_and_written_anew(text: str, tmp_p
         ("drill", "unheard-of"),
     ],
 )
-def test_a_measurement_that_is_none_is_left_out(key: str, value: object, tmp_path: Path) -> None:
+def test_invalid_measurement_is_skipped(key: str, value: object, tmp_path: Path) -> None:
     save_measurements(tmp_path, inventory(), MINE, [SWITCHED, POWER])
     document = json.loads((tmp_path / MEASUREMENTS_FILE).read_text())
     document["i.yaml"]["drills"][0][key] = value
@@ -203,7 +201,7 @@ def test_a_measurement_that_is_none_is_left_out(key: str, value: object, tmp_pat
     assert load_measurements_by_fault(tmp_path, inventory(), MINE) == {"leader-power-cut": POWER}
 
 
-def test_what_a_command_measured_is_kept_with_the_cluster_it_drilled(tmp_path: Path) -> None:
+def test_measurements_are_saved_under_the_drilled_cluster(tmp_path: Path) -> None:
     with Console(color=False, mask=str) as console:
         _save_measurements(
             console, tmp_path, inventory(), [drilled("switchover", 2.4), drilled("disk-full", 9.0, looks=())]
@@ -214,8 +212,9 @@ def test_what_a_command_measured_is_kept_with_the_cluster_it_drilled(tmp_path: P
     assert (tmp_path / MEASUREMENTS_FILE).read_bytes() == kept
 
 
-def test_what_cannot_be_kept_is_told(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_save_failure_is_reported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "file").write_text("")
     with Console(color=False, mask=str) as console:
         _save_measurements(console, tmp_path / "file", inventory(), [drilled("switchover", 2.4)])
-    assert "measured.json: not kept for kbpg validate" in capsys.readouterr().err
+    path = tmp_path / "file" / "measured.json"
+    assert f"could not save the measurements for kbpg validate to {path}: " in capsys.readouterr().err

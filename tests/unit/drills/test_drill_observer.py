@@ -1,4 +1,4 @@
-"""What a drill waits for before it breaks the next thing: one leader, and every other node streaming from it."""
+"""The condition that a drill waits for between faults: one primary, with every other node streaming from it."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Links:
     def __init__(self, *nodes: NodeStatus | None) -> None:
         self._nodes = dict(zip(("db-1", "db-2", "db-3"), nodes, strict=True))
 
-    def ask(self, name: str, question: object) -> NodeSample:
+    def call_on_host(self, name: str, question: object) -> NodeSample:
         return NodeSample(0.0, name, self._nodes[name])
 
 
@@ -35,14 +35,17 @@ class Links:
         ((node("primary", "db-1", "old", "db-3"), node("replica", "old"), node("replica", "db-3")), ""),
         (
             (node("primary", "db-1", "db-3"), node("replica", "db-2"), node("replica", "db-3")),
-            "db-2 does not stream from db-1",
+            "db-2 is not streaming from db-1",
         ),
         ((node("primary", "db-1"), node("primary", "db-2"), node("replica", "db-3")), "more than one"),
-        ((node("replica", "db-1"), node("replica", "db-2"), node("replica", "db-3")), "there is no leader"),
-        ((node("primary", "db-1", "db-3"), None, node("replica", "db-3")), "Patroni on db-2 does not answer"),
+        ((node("replica", "db-1"), node("replica", "db-2"), node("replica", "db-3")), "there is no primary"),
+        (
+            (node("primary", "db-1", "db-3"), None, node("replica", "db-3")),
+            "Patroni on db-2 is not responding",
+        ),
     ],
 )
-def test_what_a_cluster_lacks(nodes: Any, missing: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replication_problem_is_described(nodes: Any, missing: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(observer, "NODE_POLL_INTERVAL", 0.001)
     links: Any = Links(*nodes)
     with Observer(context(), links, lambda: 0.0) as watching:

@@ -1,4 +1,4 @@
-"""Which drills may be run on which hosts, in which order, and the note of what they break."""
+"""Drill selection and order, and the state file that records how to undo a drill."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from kbpg.drills.undo import UNDO_STEP_DESCRIPTIONS, UndoKind, UndoStep
 from kbpg.errors import LockHeld, UsageError
 from kbpg.inventory.model import Inventory
 from kbpg.operations import patroni_pause
+from kbpg.workflow import DRILL_STATE_FILE
 
 POWER = 'drills: {power_off: [virsh, destroy, "{host}"], power_on: [virsh, start, "{host}-{address}"]}\n'
 
@@ -46,15 +47,15 @@ def lab(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("no_lab")
 @pytest.mark.parametrize("said", ["", "other", "KB"])
-def test_hosts_that_are_no_labs_are_left_alone_without_the_clusters_name(said: str) -> None:
-    with pytest.raises(UsageError, match="is not a lab's") as caught:
+def test_non_lab_inventory_requires_the_cluster_name(said: str) -> None:
+    with pytest.raises(UsageError, match="is not a lab inventory") as caught:
         select_runnable_drills(DrillRequest(("switchover",)), inventory(), said)
     assert "--i-mean-it kb" in str(caught.value.hint)
 
 
 @pytest.mark.usefixtures("no_lab")
-def test_a_drill_that_needs_power_needs_commands_for_it() -> None:
-    with pytest.raises(UsageError, match="leader-poweroff: it switches hosts off"):
+def test_power_drill_requires_power_commands() -> None:
+    with pytest.raises(UsageError, match="leader-poweroff: it powers hosts off"):
         select_runnable_drills(DrillRequest(("leader-poweroff",)), inventory(), "kb")
     (drill,) = select_runnable_drills(DrillRequest(("leader-poweroff",)), inventory(POWER), "kb")
     assert drill.name == "leader-poweroff"
@@ -64,8 +65,8 @@ def test_a_drill_that_needs_power_needs_commands_for_it() -> None:
 
 
 @pytest.mark.usefixtures("no_lab")
-def test_what_is_for_a_lab_only_is_refused_elsewhere_and_left_out_of_all() -> None:
-    with pytest.raises(UsageError, match="disk-full: only on the hosts of a lab"):
+def test_lab_only_drill_is_refused_elsewhere_and_skipped_by_all() -> None:
+    with pytest.raises(UsageError, match="disk-full: it runs only on lab hosts"):
         select_runnable_drills(DrillRequest(("disk-full",)), inventory(POWER), "kb")
     names = [drill.name for drill in select_runnable_drills(DrillRequest(("all",)), inventory(), "kb")]
     assert "disk-full" not in names
@@ -74,37 +75,37 @@ def test_what_is_for_a_lab_only_is_refused_elsewhere_and_left_out_of_all() -> No
 
 
 @pytest.mark.usefixtures("lab")
-def test_a_lab_may_be_broken_in_every_way() -> None:
+def test_lab_can_run_every_drill() -> None:
     assert select_runnable_drills(DrillRequest(("all",)), inventory(BACKUP), "") == catalogue.ALL_DRILLS
-    with pytest.raises(UsageError, match="no drill earthquake"):
+    with pytest.raises(UsageError, match="unknown drill: earthquake"):
         select_runnable_drills(DrillRequest(("earthquake",)), inventory(), "")
 
 
 @pytest.mark.usefixtures("lab")
 @pytest.mark.parametrize("name", ["repository-away", "restore"])
-def test_drills_of_backups_need_some(name: str) -> None:
+def test_backup_drills_require_a_backup_configuration(name: str) -> None:
     with pytest.raises(UsageError, match=f"{name}: the inventory has no `backup:`"):
         select_runnable_drills(DrillRequest((name,)), inventory(), "")
     everything = DrillRequest(("all",))
     drills = select_runnable_drills(everything, inventory(), "")
     assert name not in [drill.name for drill in drills]
-    assert f"{name} is left out: the inventory has no `backup:`" in describe_skipped_drills(
+    assert f"skipping {name}: the inventory has no `backup:`" in describe_skipped_drills(
         everything, inventory(), drills
     )
     assert describe_skipped_drills(DrillRequest(("switchover",)), inventory(), drills) == []
 
 
 @pytest.mark.usefixtures("lab")
-def test_a_repository_is_cut_off_at_the_ports_of_its_servers() -> None:
+def test_repository_outage_blocks_the_repository_server_ports() -> None:
     assert repository_ports(inventory(BACKUP)) == [8432]
     assert repository_ports(inventory(SFTP)) == [2222, 8432]
-    with pytest.raises(UsageError, match="there is no connection to cut"):
+    with pytest.raises(UsageError, match="there is no connection to block"):
         select_runnable_drills(DrillRequest(("repository-away",)), inventory(DIRECTORY), "")
     assert select_runnable_drills(DrillRequest(("restore",)), inventory(DIRECTORY), "")
 
 
 @pytest.mark.usefixtures("lab")
-def test_the_minutes_of_a_drill_and_of_a_random_order() -> None:
+def test_minutes_set_the_drill_duration_except_in_random_runs() -> None:
     def lasts(names: str, minutes: float | None) -> float:
         drills = select_runnable_drills(DrillRequest((names,), minutes=minutes), inventory(BACKUP), "")
         return next(drill.hold for drill in drills if drill.name == "repository-away")
@@ -114,7 +115,7 @@ def test_the_minutes_of_a_drill_and_of_a_random_order() -> None:
     assert lasts("random", 10) == 60
 
 
-def test_a_seed_is_an_order() -> None:
+def test_seed_determines_the_order() -> None:
     def first(seed: int) -> list[str]:
         return [
             drill.name
@@ -127,12 +128,12 @@ def test_a_seed_is_an_order() -> None:
     assert first(7) != first(8)
 
 
-def test_each_so_often() -> None:
+def test_times_repeats_the_drills() -> None:
     drills = catalogue.ALL_DRILLS[:2]
     assert list(drills_in_run_order(DrillRequest(("all",), times=3), drills)) == [*drills] * 3
 
 
-def test_all_drills_have_names_of_their_own_and_can_be_taken_back() -> None:
+def test_all_drills_have_unique_names_and_undo_steps() -> None:
     names = [drill.name for drill in catalogue.ALL_DRILLS]
     assert len(set(names)) == len(names)
     assert not {run.ALL_KEYWORD, catalogue.RANDOM} & set(names)
@@ -149,20 +150,20 @@ BROKEN = undo.UndoPlan(
 )
 
 
-def test_a_note_is_read_back_once_its_drill_is_gone(tmp_path: Path) -> None:
+def test_state_file_counts_as_interrupted_once_the_drill_lock_is_released(tmp_path: Path) -> None:
     assert undo.read_interrupted_drill(tmp_path) is None
     with undo.hold_drill_lock(tmp_path):
         undo.write_state_file(tmp_path, BROKEN)
         assert undo.read_interrupted_drill(tmp_path) is None
-        with pytest.raises(LockHeld, match="under way"), undo.hold_drill_lock(tmp_path):
+        with pytest.raises(LockHeld, match="another drill is running"), undo.hold_drill_lock(tmp_path):
             pytest.fail("two at once")
     assert undo.read_interrupted_drill(tmp_path) == BROKEN
-    assert (tmp_path / undo.STATE_FILE).stat().st_mode & 0o777 == 0o600
+    assert (tmp_path / DRILL_STATE_FILE).stat().st_mode & 0o777 == 0o600
     undo.delete_state_file(tmp_path)
     assert undo.read_interrupted_drill(tmp_path) is None
 
 
-def test_the_lock_ends_with_the_process_that_held_it(tmp_path: Path) -> None:
+def test_drill_lock_is_released_when_its_process_exits(tmp_path: Path) -> None:
     undo.write_state_file(tmp_path, BROKEN)
     child = os.fork()
     if child == 0:
@@ -176,8 +177,8 @@ def test_the_lock_ends_with_the_process_that_held_it(tmp_path: Path) -> None:
     "text",
     ["", "{}", "[]", '{"drill": 1}', json.dumps({"drill": "a", "target": "b", "undo": [{"kind": "x"}]})],
 )
-def test_a_note_that_is_none_is_no_drill(tmp_path: Path, text: str) -> None:
-    (tmp_path / undo.STATE_FILE).write_text(text)
+def test_invalid_state_file_is_ignored(tmp_path: Path, text: str) -> None:
+    (tmp_path / DRILL_STATE_FILE).write_text(text)
     assert undo.read_interrupted_drill(tmp_path) is None
 
 
@@ -197,6 +198,6 @@ def test_a_note_that_is_none_is_no_drill(tmp_path: Path, text: str) -> None:
         host_faults._KILL_POSTMASTER_SCRIPT,
     ],
 )
-def test_the_scripts_are_shell(script: str) -> None:
+def test_fault_scripts_are_valid_shell(script: str) -> None:
     done = subprocess.run(["sh", "-n"], input=script, text=True, capture_output=True, check=False)
     assert done.returncode == 0, done.stderr

@@ -1,4 +1,4 @@
-"""What clients were told against the rows that are there, and the figures made of it."""
+"""Comparing the outcomes that clients saw with the stored rows, and the statistics derived from them."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def there(*numbers: int, copies: int = 1) -> list[StoredRow]:
     return [StoredRow(1, n, copies) for n in numbers]
 
 
-def test_rows_that_are_there_as_told_are_no_problem() -> None:
+def test_rows_that_match_the_outcomes_are_not_a_problem() -> None:
     tried = [
         attempt(1),
         attempt(2, rows=2),
@@ -42,57 +42,63 @@ def test_rows_that_are_there_as_told_are_no_problem() -> None:
 @pytest.mark.parametrize(
     ("tried", "rows", "said"),
     [
-        ([attempt(1), attempt(2)], there(1), "1 acknowledged rows are not there"),
-        ([attempt(1)], there(1, copies=2), "1 rows are there more than once"),
-        ([attempt(1, AttemptOutcome.REFUSED)], there(1), "1 rows are there although they were refused"),
+        ([attempt(1), attempt(2)], there(1), "1 acknowledged rows were lost"),
+        ([attempt(1)], there(1, copies=2), "1 rows are duplicated"),
+        (
+            [attempt(1, AttemptOutcome.REFUSED)],
+            there(1),
+            "1 rows exist although their transactions were reported as failed",
+        ),
         # Half of a transaction is as bad as none
-        ([attempt(1, rows=2)], there(1), "1 acknowledged rows are not there"),
+        ([attempt(1, rows=2)], there(1), "1 acknowledged rows were lost"),
     ],
 )
-def test_what_must_not_be_is_said(tried: Sequence[Attempt], rows: Sequence[StoredRow], said: str) -> None:
+def test_lost_duplicated_and_refused_rows_are_reported(
+    tried: Sequence[Attempt], rows: Sequence[StoredRow], said: str
+) -> None:
     assert compare_attempts_with_rows(tried, rows).problems == [said]
 
 
-def test_what_was_written_to_restored_data_is_gone_with_it() -> None:
+def test_rows_written_to_restored_data_must_be_gone_after_the_undo() -> None:
     tried = [attempt(n, ended=float(n), timeline=4 + n) for n in (1, 2, 3)]
     tally = compare_attempts_with_rows(tried, there(1, 3), {6})
     assert tally.problems == []
     assert tally.acknowledged == 2
     (said,) = compare_attempts_with_rows(tried, there(1, 2, 3), {6}).problems
-    assert said == "1 rows are there although they were written to restored data"
+    assert said == "1 rows written to the restored data still exist after the undo"
 
 
-def test_what_is_unknown_may_be_there_or_not() -> None:
+def test_rows_with_an_unknown_outcome_are_optional() -> None:
     tried = [attempt(1, AttemptOutcome.UNKNOWN), attempt(2, AttemptOutcome.UNKNOWN)]
     tally = compare_attempts_with_rows(tried, there(2))
     assert tally.problems == []
     assert tally.unknown_there == 1
 
 
-def test_an_old_leader_that_writes_after_the_new_one_began_is_a_problem() -> None:
+def test_old_primary_accepting_writes_after_promotion_is_a_problem() -> None:
     old, new = attempt(1, ended=5.0, timeline=3), attempt(2, ended=4.5, timeline=4)
     (said,) = compare_attempts_with_rows([old, new], there(1, 2)).problems
-    assert said == "timeline 3 still took writes 0.500 s after timeline 4 had begun"
+    assert said == "timeline 3 still accepted writes 0.500 s after timeline 4 had begun"
     apart = compare_attempts_with_rows([attempt(1, ended=4.0, timeline=3), new], there(1, 2))
     assert apart.problems == []
     assert (apart.terms[3].last, apart.terms[4].first) == (104.0, 104.5)
 
 
-def test_the_gap_is_that_of_the_client_who_waited_longest() -> None:
+def test_downtime_is_the_longest_wait_of_any_client() -> None:
     quick = [attempt(n, ended=n * 0.1) for n in range(1, 100)]
     stuck = [attempt(n, ended=t, client=2) for n, t in enumerate((1.0, 2.0, 6.5, 7.0, 8.0, 9.0, 9.9), 1)]
     seconds, begin = longest_time_without_success([*quick, *stuck], 0.0, 10.0)
     assert (seconds, begin) == (4.5, 2.0)
 
 
-def test_a_client_that_never_succeeds_waits_all_the_time() -> None:
+def test_client_without_a_success_waits_for_the_whole_run() -> None:
     assert longest_time_without_success([attempt(1, AttemptOutcome.NO_CONNECTION, ended=3.0)], 1.0, 11.0) == (
         10.0,
         1.0,
     )
 
 
-def test_failures_are_no_successes() -> None:
+def test_failed_attempts_do_not_end_downtime() -> None:
     tried = [attempt(1, ended=1.0), attempt(2, AttemptOutcome.UNKNOWN, ended=2.0), attempt(3, ended=4.0)]
     assert longest_time_without_success(tried, 0.0, 4.0) == (3.0, 1.0)
 
@@ -119,7 +125,7 @@ def test_counts_and_errors() -> None:
     }
 
 
-def test_every_attempt_is_on_the_curve() -> None:
+def test_chart_series_include_every_attempt() -> None:
     tried = [attempt(n, ended=n * 0.1) for n in range(100)] + [
         attempt(200, AttemptOutcome.REFUSED, ended=99.0)
     ]

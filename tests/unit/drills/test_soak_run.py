@@ -75,7 +75,7 @@ class Cluster:
         assert site.context.credentials == self.context.credentials
         assert site.context.former.app_password != self.context.credentials.app_password
         if self.defect == "password":
-            raise NotConverged("", detail=["the old password is still let in"])
+            raise NotConverged("", detail=["the old password is still accepted"])
 
     def power_off(self, context, controller, *names):
         self.off.update(names)
@@ -84,7 +84,7 @@ class Cluster:
         if self.defect == "gap" and self.outage:
             self.gaps = [{"first": "A", "last": "B"}]
 
-    def hold(self, argv, **more):
+    def start_background(self, argv, **more):
         self.outage = True
         return Mock()
 
@@ -157,7 +157,7 @@ def test_a_correct_cluster_passes_and_is_cleaned_up(cluster, capsys, tmp_path):
         ("short", "lost rows: 1,"),
         ("undo", "extra rows"),
         ("gap", "lacks WAL segments A to B"),
-        ("password", "the old password is still let in"),
+        ("password", "the old password is still accepted"),
         ("refusal", "exited with code 1\n  error: not now"),
     ],
 )

@@ -1,8 +1,9 @@
-"""Writes go away while a run changes a cluster: it stops, and its last change is taken back."""
+"""If writes fail while a run changes the cluster, the run stops and rolls back its last change."""
 
 from __future__ import annotations
 
 import base64
+import re
 import threading
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
@@ -59,7 +60,7 @@ class Cluster:
 
 
 def shell(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
-    """Answer what `taking_back` reads files with."""
+    """Answer the script that saves files for a rollback."""
     lines = []
     for name in argv[3:]:
         found = host.files.get(name)
@@ -94,7 +95,7 @@ def cluster(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> Cluster:
 
     # The writers run in step with the clock
     monkeypatch.setattr(canary, "threading", SimpleNamespace(Thread=Thread, Event=Event, Lock=threading.Lock))
-    monkeypatch.setattr(Route, "write", write)
+    monkeypatch.setattr(Route, "try_test_write", write)
     monkeypatch.setattr(canary, "MAX_WRITE_GAP", LONGEST_GAP)
     monkeypatch.setattr(canary, "WRITE_INTERVAL", 0.05)
     monkeypatch.setattr(canary.WriteCanary, "_haproxy_detection_seconds", 0.05)
@@ -115,9 +116,7 @@ def waits(site: Site) -> None:
         site.refresh_facts({})
 
 
-def test_the_change_that_takes_writes_away_is_taken_back_and_the_run_stops(
-    clock: Clock, cluster: Cluster
-) -> None:
+def test_change_that_breaks_writes_is_rolled_back_and_the_run_stops(clock: Clock, cluster: Cluster) -> None:
     put(cluster.hosts["db-1"], early="old", bad="old")
     slow = Value("slow", fix=lambda site, change: waits(site))
     report = cluster.apply(
@@ -125,8 +124,8 @@ def test_the_change_that_takes_writes_away_is_taken_back_and_the_run_stops(
     )
     error = only_failure(report)
     assert clock.now < 5, "the ten-second wait was not interrupted"
-    assert "taken back: db-1 · value:bad" in error.detail
-    assert any(line.startswith("writes come through again") for line in error.detail)
+    assert "rolled back: db-1 · value:bad" in error.detail
+    assert any(re.fullmatch(r"writes resumed [\d.]+ s after the rollback", line) for line in error.detail)
     assert cluster.has("db-1", "bad") == "old"
     assert cluster.has("db-3", "later") is None
     assert {o.resource: o.status for o in report.outcomes if o.place != CLUSTER} == {
@@ -136,7 +135,7 @@ def test_the_change_that_takes_writes_away_is_taken_back_and_the_run_stops(
     }
 
 
-def test_quick_changes_that_follow_do_not_hide_it(clock: Clock, cluster: Cluster) -> None:
+def test_later_quick_changes_do_not_hide_an_outage(clock: Clock, cluster: Cluster) -> None:
     def slow(site: Site, change: Change) -> None:
         clock.sleep(LONGEST_GAP / 5)
         put(cluster.hosts["db-2"], **{names[len(done)]: "new"})
@@ -149,14 +148,14 @@ def test_quick_changes_that_follow_do_not_hide_it(clock: Clock, cluster: Cluster
     assert 0 < len(done) < 15
 
 
-def test_the_last_change_of_a_run_is_waited_for(cluster: Cluster) -> None:
+def test_writes_are_verified_after_the_last_change(cluster: Cluster) -> None:
     """Nothing comes after it that would take the time in which it is noticed."""
     error = only_failure(cluster.apply(stage(("db-1", Kept("bad")))))
-    assert "taken back: db-1 · value:bad" in error.detail
+    assert "rolled back: db-1 · value:bad" in error.detail
     assert cluster.has("db-1", "bad") is None
 
 
-def test_what_was_changed_before_and_did_no_harm_stays(clock: Clock, cluster: Cluster) -> None:
+def test_earlier_harmless_changes_are_kept(clock: Clock, cluster: Cluster) -> None:
     pause = Value(
         "pause", fix=lambda site, change: (clock.sleep(0.3), put(cluster.hosts["db-1"], pause="new"))[0]
     )
@@ -169,9 +168,7 @@ def test_what_was_changed_before_and_did_no_harm_stays(clock: Clock, cluster: Cl
     assert {o.resource for o in report.outcomes_with_status(Status.CHANGED)} == {"value:good", "value:pause"}
 
 
-def test_files_that_a_program_has_just_loaded_come_back_and_are_loaded_again(
-    clock: Clock, cluster: Cluster
-) -> None:
+def test_reloaded_files_are_restored_and_reloaded_again(clock: Clock, cluster: Cluster) -> None:
     """They were written long before: what breaks is the reload."""
     put(cluster.hosts["db-1"], file="old", marker="was loaded")
     file = Kept("file", marker="marker")
@@ -191,9 +188,7 @@ class Started(Value):
     marker, loads = path("marker"), True
 
 
-def test_files_with_which_a_program_was_started_stay_once_writes_went_on(
-    clock: Clock, cluster: Cluster
-) -> None:
+def test_files_of_a_restarted_service_are_kept_once_writes_succeeded(clock: Clock, cluster: Cluster) -> None:
     pause = Value(
         "pause", fix=lambda site, change: (clock.sleep(0.3), put(cluster.hosts["db-1"], pause="new"))[0]
     )
@@ -201,24 +196,24 @@ def test_files_with_which_a_program_was_started_stay_once_writes_went_on(
     first = stage(("db-1", file), ("db-1", Started("started")))
     error = only_failure(cluster.apply(first, stage(("db-1", pause)), stage(("db-2", Kept("bad")))))
     assert cluster.has("db-1", "file") == "new"
-    assert "taken back: db-2 · value:bad" in error.detail
+    assert "rolled back: db-2 · value:bad" in error.detail
     assert not [line for line in error.detail if "value:file" in line or "value:started" in line]
 
 
-def test_a_change_that_cannot_be_taken_back_is_named(cluster: Cluster) -> None:
+def test_irreversible_change_is_reported(cluster: Cluster) -> None:
     error = only_failure(cluster.apply(stage(("db-1", Value("bad")))))
-    assert "not taken back: db-1 · value:bad: nothing takes it back" in error.detail
-    assert [line for line in error.detail if line.startswith("still no write comes through px-1:6432")]
+    assert "not rolled back: db-1 · value:bad: this change cannot be undone" in error.detail
+    assert [line for line in error.detail if line.startswith("writes through px-1:6432 still fail")]
     assert error.hint == "kbpg diagnose"
 
 
-def test_a_cluster_without_writes_is_mended(cluster: Cluster) -> None:
+def test_cluster_that_already_rejects_writes_can_be_changed(cluster: Cluster) -> None:
     put(cluster.hosts["db-1"], bad="new")
     report = cluster.apply(stage(("db-1", Value("a"))), stage(("db-2", Value("b"))))
     assert {o.status for o in report.outcomes} == {Status.CHANGED}
 
 
-def test_nobody_writes_where_nothing_differs_or_only_the_controller(cluster: Cluster) -> None:
+def test_no_test_writes_without_host_changes(cluster: Cluster) -> None:
     put(cluster.hosts["db-1"], a="new")
     report = cluster.apply(stage(("db-1", Value("a"))), stage((CONTROLLER, Value("b", fix=lambda *_: None))))
     assert report.outcomes[0].status is Status.OK
@@ -241,27 +236,23 @@ class Waits(ParallelRollout):
 
 
 @pytest.mark.parametrize(("impact", "failed"), [(Impact.SWITCHOVER, False), (Impact.RELOAD, True)])
-def test_writes_may_be_away_for_as_long_as_announced(
-    clock: Clock, cluster: Cluster, impact: Impact, failed: bool
-) -> None:
+def test_expected_downtime_is_tolerated(clock: Clock, cluster: Cluster, impact: Impact, failed: bool) -> None:
     report = cluster.apply(replace(stage(("db-2", Value("a", impact=impact))), rollout=Waits(cluster, clock)))
     assert report.has_failures is failed
     put(cluster.hosts["db-1"], bad="old")
 
 
-def test_nothing_is_restarted_before_it_is_sure_that_writes_go_on(cluster: Cluster) -> None:
+def test_restart_waits_until_writes_are_verified(cluster: Cluster) -> None:
     restart = Value("a", impact=Impact.RESTART)
     report = cluster.apply(stage(("db-1", Kept("bad"))), stage(("db-2", restart)))
     only_failure(report)
     assert restart.places == []
 
 
-def test_a_proxy_with_one_closed_port_is_not_watched(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_proxy_with_a_closed_port_is_not_monitored(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """As while the primary port becomes another one: nothing listens there yet."""
     write = Route.try_test_write
-    monkeypatch.setattr(Route, "write", lambda way: way.name != "px-1:5432" and write(way))
+    monkeypatch.setattr(Route, "try_test_write", lambda way: way.name != "px-1:5432" and write(way))
     found = WriteCanary(context(), cluster.hosts)
     found.start()
     found.stop()

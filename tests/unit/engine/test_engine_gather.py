@@ -1,4 +1,4 @@
-"""Gathering: how often a host is asked, over what, and what becomes of answers that cannot be used."""
+"""Gathering facts: batching and caching of queries, each transport, and the handling of unusable results."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from typing import Any
 import psycopg
 import pytest
 from psycopg import errors
+from tests.worlds.clock import Clock
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import CountingHost, ValueFact, answer_value, context, hosts, put, run
 
@@ -45,7 +46,7 @@ def gathered(on: dict[str, CountingHost], wanted: dict[str, Sequence[Fact[Any]]]
 # --- shell -------------------------------------------------------------------------------------------
 
 
-def test_all_questions_of_a_host_go_into_one_execution() -> None:
+def test_shell_facts_of_a_host_share_one_execution() -> None:
     world = hosts(["db-1", "db-2"])
     put(world["db-1"], a="1", b="2")
     a, b = ValueFact("a"), ValueFact("b")
@@ -55,7 +56,7 @@ def test_all_questions_of_a_host_go_into_one_execution() -> None:
     assert (knowledge.get("db-1", a.key), knowledge.get("db-2", b.key)) == ("1", None)
 
 
-def test_what_is_known_is_not_asked_again() -> None:
+def test_cached_facts_are_not_queried_again() -> None:
     world = hosts(["db-1"])
     a, b = ValueFact("a"), ValueFact("b")
     knowledge = gathered(world, {"db-1": [a]})
@@ -82,23 +83,23 @@ class Odd(ValueFact):
     ],
     ids=lambda error: type(error).__name__,
 )
-def test_an_answer_that_cannot_be_parsed_is_unknown_and_the_others_are_kept(error: Exception) -> None:
+def test_parse_error_makes_only_that_fact_unknown(error: Exception) -> None:
     world = hosts(["db-1"])
     odd, good = Odd("odd"), ValueFact("good")
     object.__setattr__(odd, "error", error)
     knowledge = gathered(world, {"db-1": [odd, good]})
-    assert reason(knowledge, "db-1", odd).startswith(f"unexpected answer ({type(error).__name__}: ")
+    assert reason(knowledge, "db-1", odd).startswith(f"unexpected response ({type(error).__name__}: ")
     assert knowledge.get("db-1", good.key) is None
 
 
-def test_a_reason_is_kept_as_the_answer() -> None:
+def test_not_known_reason_is_stored() -> None:
     world = hosts(["db-1"])
     put(world["db-1"], a="?")
     knowledge = gathered(world, {"db-1": [ValueFact("a")]})
     assert reason(knowledge, "db-1", ValueFact("a")) == "waits for something"
 
 
-def test_a_host_that_is_lost_knows_nothing_and_the_others_do() -> None:
+def test_lost_host_makes_only_its_own_facts_unknown() -> None:
     world = hosts(["db-1", "db-2"])
 
     def lost(host: FakeHost, question: Any) -> Output:
@@ -125,7 +126,7 @@ def _of_operation(on: dict[str, CountingHost]) -> Site:
 
 
 @pytest.mark.parametrize("place", [_of_run, _of_operation])
-def test_while_a_question_is_asked_again_its_answer_of_before_is_there(place: Places) -> None:
+def test_previous_result_stays_available_during_a_refresh(place: Places) -> None:
     """Fixes of other hosts look at the same time: to them it was asked."""
     world, a, b = hosts(["db-1"]), ValueFact("a"), ValueFact("b")
     site = place(world)
@@ -164,7 +165,7 @@ class Here(LocalFact[str]):
         return self.answer
 
 
-def test_the_controller_is_asked_directly() -> None:
+def test_controller_facts_are_read_locally() -> None:
     assert gathered({}, {CONTROLLER: [Here("yes")]}).get(CONTROLLER, "here") == "yes"
     assert reason(gathered({}, {CONTROLLER: [Here(None)]}), CONTROLLER, Here(None)) == "not yet"
 
@@ -190,10 +191,10 @@ class Call(CallFact[str]):
         (TimeoutError(), "TimeoutError"),
         (ConnectionLost("db-1", "lost"), "lost"),
         (NotKnown("another password"), "another password"),
-        (KeyError("raft_term"), "unexpected answer (KeyError: 'raft_term')"),
+        (KeyError("raft_term"), "unexpected response (KeyError: 'raft_term')"),
     ],
 )
-def test_a_call_that_fails_says_why(error: Exception, why: str) -> None:
+def test_failed_call_reports_its_reason(error: Exception, why: str) -> None:
     good, bad = Call(None), Call(error)
     knowledge = gathered(hosts(["db-1"]), {"db-1": [good, bad]})
     assert knowledge.get("db-1", good.key) == "db-1"
@@ -241,7 +242,7 @@ def web() -> Iterator[tuple[str, int]]:
         thread.join()
 
 
-def test_rest_is_asked_through_the_host(web: tuple[str, int]) -> None:
+def test_rest_facts_are_queried_through_the_host(web: tuple[str, int]) -> None:
     world = hosts(["db-1"])
     world["db-1"].services = {("127.0.0.1", 8008): web}
     pages = {path: Page(8008, path) for path in PAGES}
@@ -249,15 +250,15 @@ def test_rest_is_asked_through_the_host(web: tuple[str, int]) -> None:
     knowledge = gathered(world, {"db-1": [*pages.values(), elsewhere]})
     assert knowledge.get("db-1", pages["/good"].key) == (200, 1)
     assert knowledge.get("db-1", pages["/down"].key) == (503, 2)
-    assert reason(knowledge, "db-1", pages["/text"]).startswith("unexpected answer (TypeError")
-    assert reason(knowledge, "db-1", elsewhere).startswith("no answer from port 8009 (")
+    assert reason(knowledge, "db-1", pages["/text"]).startswith("unexpected response (TypeError")
+    assert reason(knowledge, "db-1", elsewhere).startswith("no response from port 8009 (")
 
 
-def test_something_that_speaks_no_http_is_no_answer(raw: tuple[str, int]) -> None:
+def test_non_http_response_is_unknown(raw: tuple[str, int]) -> None:
     world = hosts(["db-1"])
     world["db-1"].services = {("127.0.0.1", 8008): raw}
     page = Page(8008, "/good")
-    assert reason(gathered(world, {"db-1": [page]}), "db-1", page).startswith("no answer from port 8008 (")
+    assert reason(gathered(world, {"db-1": [page]}), "db-1", page).startswith("no response from port 8008 (")
 
 
 @pytest.fixture
@@ -307,11 +308,15 @@ class Database:
         self.refuses: Exception | None = None
         self.rows: dict[str, list[tuple[Any, ...]] | Exception] = {}
         self.closed = False
+        self.refuses_once: Exception | None = None
 
     @contextmanager
     def connect(self, reader: Reader, login: Login, *, pooled: bool, catalog: bool) -> Iterator[Database]:
         assert catalog is not pooled
         self.connections.append((reader.name, login.user, pooled))
+        if error := self.refuses_once:
+            self.refuses_once = None
+            raise error
         if self.refuses:
             raise self.refuses
         yield self
@@ -335,7 +340,7 @@ def database(monkeypatch: pytest.MonkeyPatch) -> Database:
     return database
 
 
-def test_each_login_is_one_connection(database: Database) -> None:
+def test_each_login_uses_one_connection(database: Database) -> None:
     database.rows = {"select 1": [(1,)], "select 2": [(2,)]}
     facts = [
         Rows(SUPERUSER, "select 1"),
@@ -362,17 +367,17 @@ def test_each_login_is_one_connection(database: Database) -> None:
     ],
     ids=lambda error: type(error).__name__,
 )
-def test_a_query_that_is_refused_leaves_the_others(database: Database, error: psycopg.Error) -> None:
+def test_failed_query_does_not_affect_the_others(database: Database, error: psycopg.Error) -> None:
     """The last three are psycopg's OperationalError, as the loss of a connection is, which goes on here."""
     database.rows = {"bad": error, "none": [], "good": [(1,)]}
     facts = {name: Rows(SUPERUSER, name) for name in database.rows}
     knowledge = gathered(hosts(["db-1"]), {"db-1": list(facts.values())})
     assert reason(knowledge, "db-1", facts["bad"]) == str(error)
-    assert reason(knowledge, "db-1", facts["none"]).startswith("unexpected answer (IndexError")
+    assert reason(knowledge, "db-1", facts["none"]).startswith("unexpected response (IndexError")
     assert knowledge.get("db-1", facts["good"].key) == 1
 
 
-def test_a_connection_that_breaks_keeps_the_answers_before_it(database: Database) -> None:
+def test_broken_connection_keeps_earlier_results(database: Database) -> None:
     database.rows = {
         "good": [(1,)],
         "lost": psycopg.OperationalError("the connection is lost"),
@@ -393,7 +398,7 @@ def test_a_connection_that_breaks_keeps_the_answers_before_it(database: Database
         (OSError("no more ports"), "port 5432: no more ports"),
     ],
 )
-def test_a_login_that_fails_says_why_without_the_password(
+def test_failed_login_reports_its_reason_without_the_password(
     database: Database, error: Exception, why: str
 ) -> None:
     database.refuses = error
@@ -403,7 +408,65 @@ def test_a_login_that_fails_says_why_without_the_password(
     assert PASSWORD.reveal() not in said
 
 
-def test_a_service_behind_a_connection_that_has_ended_is_not_blamed() -> None:
+CACHED_LOGIN_ERROR = "server login has been failing, cached error: connect failed (server_login_retry)"
+"""PgBouncer's error for a pool whose last server login failed."""
+
+
+@pytest.mark.usefixtures("clock")
+def test_cached_pgbouncer_login_error_repeats_the_queries_of_that_login(database: Database) -> None:
+    database.rows = {"select 1": [(1,)], "select 2": [(2,)]}
+    database.refuses_once = psycopg.OperationalError(f"FATAL:  {CACHED_LOGIN_ERROR}")
+    facts = [Rows(APPLICATION, query, pooled=True) for query in database.rows]
+    knowledge = gathered(hosts(["px-1"]), {"px-1": facts})
+    assert [knowledge.get("px-1", fact.key) for fact in facts] == [1, 2]
+    assert database.connections == [("px-1", "kb_app", True)] * 2
+
+
+@pytest.mark.parametrize("kind", [psycopg.OperationalError, errors.ProtocolViolation])
+def test_cached_pgbouncer_login_error_from_a_query_is_retried_after_a_pause(
+    database: Database, clock: Clock, kind: type[psycopg.Error]
+) -> None:
+    """PgBouncer can accept the client and fail its query. Here the pool recovers only while kbpg sleeps."""
+    database.rows = {"select 1": [(1,)], "select 2": kind(CACHED_LOGIN_ERROR)}
+    clock.after(0, lambda: database.rows.update({"select 2": [(2,)]}))
+    facts = [Rows(APPLICATION, query, pooled=True) for query in database.rows]
+    knowledge = gathered(hosts(["px-1"]), {"px-1": facts})
+    assert [knowledge.get("px-1", fact.key) for fact in facts] == [1, 2]
+    assert database.connections == [("px-1", "kb_app", True)] * 2
+
+
+@pytest.mark.usefixtures("clock")
+@pytest.mark.parametrize("second_error", [CACHED_LOGIN_ERROR, "no more connections allowed"])
+def test_cached_pgbouncer_login_error_is_retried_only_once(database: Database, second_error: str) -> None:
+    database.refuses_once = psycopg.OperationalError(f"FATAL:  {CACHED_LOGIN_ERROR}")
+    database.refuses = psycopg.OperationalError(f"FATAL:  {second_error}")
+    fact = Rows(APPLICATION, "select 1", pooled=True)
+    assert reason(gathered(hosts(["px-1"]), {"px-1": [fact]}), "px-1", fact) == f"port 6432: {second_error}"
+    assert database.connections == [("px-1", "kb_app", True)] * 2
+
+
+@pytest.mark.usefixtures("clock")
+@pytest.mark.parametrize(
+    ("at_login", "error", "why"),
+    [
+        (True, psycopg.OperationalError("FATAL:  not admitted"), "port 6432: not admitted"),
+        (True, ConnectionRefusedError("connection refused"), "port 6432: connection refused"),
+        (True, ConnectionLost("px-1", "the SSH connection was lost"), "the SSH connection was lost"),
+        (False, psycopg.OperationalError("query_wait_timeout"), "port 6432: query_wait_timeout"),
+        (False, errors.UndefinedTable('relation "x" does not exist'), 'relation "x" does not exist'),
+    ],
+)
+def test_other_sql_errors_are_not_retried(
+    database: Database, at_login: bool, error: Exception, why: str
+) -> None:
+    database.refuses = error if at_login else None
+    database.rows = {"select 1": error}
+    fact = Rows(APPLICATION, "select 1", pooled=True)
+    assert reason(gathered(hosts(["px-1"]), {"px-1": [fact]}), "px-1", fact) == why
+    assert database.connections == [("px-1", "kb_app", True)]
+
+
+def test_lost_ssh_connection_is_reported_instead_of_the_service_error() -> None:
     """Its answer only seems to break off."""
     world = hosts(["db-1"])
     world["db-1"].ended = ConnectionLost("db-1", "the SSH connection was lost")
@@ -418,7 +481,7 @@ def test_a_service_behind_a_connection_that_has_ended_is_not_blamed() -> None:
         assert reason(knowledge, "db-1", fact) == "the SSH connection was lost"
 
 
-def test_all_kinds_of_questions_go_side_by_side(database: Database, web: tuple[str, int]) -> None:
+def test_all_fact_kinds_are_gathered_together(database: Database, web: tuple[str, int]) -> None:
     database.rows = {"select 1": [(1,)]}
     host = CountingHost("db-1", answers={ValueFact: answer_value}, services={("127.0.0.1", 8008): web})
     facts: list[Fact[Any]] = [ValueFact("a"), Page(8008, "/good"), Rows(SUPERUSER, "select 1"), Call(None)]

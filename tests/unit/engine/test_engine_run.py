@@ -1,4 +1,4 @@
-"""The engine: state, resource → change → state after; what a failure stops; where and in which order."""
+"""The engine: comparing and fixing resources, failure handling, limits, fact caching and rollout order."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def raising(error: Exception) -> Callable[[Site], object]:
     ("before", "status", "fixes"),
     [("new", Status.OK, 0), ("old", Status.CHANGED, 1), (None, Status.CHANGED, 1)],
 )
-def test_what_differs_is_fixed_once_and_seen_again(before: str | None, status: Status, fixes: int) -> None:
+def test_difference_is_fixed_once_and_verified(before: str | None, status: Status, fixes: int) -> None:
     world = hosts(["db-1"])
     if before is not None:
         put(world["db-1"], a=before)
@@ -102,7 +102,7 @@ def test_what_differs_is_fixed_once_and_seen_again(before: str | None, status: S
     assert world["db-1"].asked("value:a") == 1 + fixes
 
 
-def test_an_outcome_tells_the_difference_and_the_commands() -> None:
+def test_outcome_reports_the_diff_and_the_commands() -> None:
     world = hosts(["db-1"])
     put(world["db-1"], a="old")
     value = Value(
@@ -115,7 +115,7 @@ def test_an_outcome_tells_the_difference_and_the_commands() -> None:
     assert changed.title == "db-1 · 01 one · value:a"
 
 
-def test_a_resource_that_stays_different_is_not_converged_with_its_commands_and_evidence() -> None:
+def test_unconverged_resource_reports_its_commands_and_details() -> None:
     world = hosts(["db-1"])
     value = Value(
         "a", fix=doing(lambda s: s.host.run(["rm", "-f", "/x"])), evidence=["last lines of the log:"]
@@ -123,12 +123,12 @@ def test_a_resource_that_stays_different_is_not_converged_with_its_commands_and_
     report = run(world).apply([step(stage(("db-1", value)))])
     failed = only(report, Status.FAILED)
     assert isinstance(failed.error, NotConverged)
-    assert failed.error.message == "did not converge: create"
+    assert failed.error.message == "did not reach the desired state: create"
     assert failed.error.detail == ("ran `rm -f /x`, exit 0", "last lines of the log:")
     assert value.places == ["db-1"]
 
 
-def test_what_a_fix_makes_differ_is_fixed_in_the_same_stage() -> None:
+def test_difference_caused_by_a_fix_is_fixed_in_the_same_stage() -> None:
     """Without handlers: the file changes, and its marker is found to be old."""
     world = hosts(["db-1"])
     put(world["db-1"], file="old", marker="loaded")
@@ -159,12 +159,12 @@ def test_a_state_that_stays_unknown_fails_without_a_fix() -> None:
     value = Value("a")
     failed = only(run(world).apply([step(stage(("db-1", value)))]), Status.FAILED)
     assert failed.error is not None
-    assert failed.error.message == "could not be read: not known yet: waits for something"
+    assert failed.error.message == "could not read the current state: not known yet: waits for something"
     assert value.places == []
     assert world["db-1"].journal == []
 
 
-def test_a_state_that_another_fix_makes_known_is_then_fixed() -> None:
+def test_unknown_state_resolved_by_another_fix_is_then_fixed() -> None:
     world = hosts(["db-1"])
     put(world["db-1"], late=UNREADABLE.decode())
     late = Value("late")
@@ -185,7 +185,7 @@ def test_a_host_that_is_not_connected_is_unknown() -> None:
     report = run(hosts(["db-1"])).apply([step(stage(("db-2", Value("a"))))])
     error = only(report, Status.FAILED).error
     assert error is not None
-    assert error.message == "could not be read: not known yet: db-2 is not connected"
+    assert error.message == "could not read the current state: not known yet: db-2 is not connected"
 
 
 # --- failures ----------------------------------------------------------------------------------------
@@ -213,11 +213,11 @@ def test_a_failure_on_one_host_lets_the_others_finish_the_stage_then_stops() -> 
         (CLUSTER, "x"): Status.NOT_ATTEMPTED,
     }
     why = {o.resource: o.lines for o in report.outcomes_with_status(Status.NOT_ATTEMPTED)}
-    assert why["value:c"] == ("value:bad failed before it",)
-    assert why["value:later"] == why["value:x"] == ("01 one failed at db-2",)
+    assert why["value:c"] == ("value:bad failed earlier",)
+    assert why["value:later"] == why["value:x"] == ("01 one failed on db-2",)
 
 
-def test_what_waits_for_a_failed_fix_is_not_attempted() -> None:
+def test_resource_that_depends_on_a_failed_fix_is_not_attempted() -> None:
     world = hosts(["db-1", "db-2"])
     put(world["db-1"], late=UNREADABLE.decode(), fine="new")
     late, fine = Value("late"), Value("fine")
@@ -230,7 +230,7 @@ def test_what_waits_for_a_failed_fix_is_not_attempted() -> None:
     }
 
 
-def test_what_a_fix_made_differ_is_told_when_another_host_stops_the_run() -> None:
+def test_difference_caused_by_a_fix_is_reported_when_another_host_fails() -> None:
     """The file of db-2 is new, and its reload was never attempted: it is not said to be fine."""
     world = hosts(["db-1", "db-2"])
     put(world["db-2"], file="old", marker="loaded")
@@ -247,7 +247,7 @@ def test_what_a_fix_made_differ_is_told_when_another_host_stops_the_run() -> Non
     assert only(report, Status.NOT_ATTEMPTED).lines == ("value: void → loaded",)
 
 
-def test_what_was_never_attempted_does_not_count_as_not_converged() -> None:
+def test_unattempted_resources_are_not_reported_as_unconverged() -> None:
     """One stays different after its fix; what differs or is unknown only since then had no chance."""
     world = hosts(["db-1"])
     put(world["db-1"], late=UNREADABLE.decode(), marker="loaded")
@@ -261,7 +261,7 @@ def test_what_was_never_attempted_does_not_count_as_not_converged() -> None:
     }
 
 
-def test_evidence_goes_with_a_failed_fix_but_not_when_the_host_is_lost() -> None:
+def test_failure_details_are_collected_unless_the_host_is_lost() -> None:
     for error, detail in [
         (KbpgError("broke", detail=["why"]), ("why", "its log")),
         (Unreachable("db-1", "timed out"), ()),
@@ -273,7 +273,7 @@ def test_evidence_goes_with_a_failed_fix_but_not_when_the_host_is_lost() -> None
 
 
 @pytest.mark.parametrize("place", ["db-1", "db-2"])
-def test_what_fails_because_its_connection_has_ended_is_told_as_that(place: str) -> None:
+def test_lost_connection_is_reported_as_the_cause_of_a_failure(place: str) -> None:
     """A service that is asked through the connection seems to close in the middle of its answer."""
     world = hosts(["db-1", "db-2"])
     world["db-1"].ended = ConnectionLost("db-1", "the SSH connection was lost")
@@ -293,13 +293,13 @@ class Mute(Value):
 @pytest.mark.parametrize(
     "fix", [doing(raising(KbpgError("broke"))), doing()], ids=["fails", "changes nothing"]
 )
-def test_evidence_that_cannot_be_had_does_not_hide_the_failure(fix: Callable[[Site, Change], None]) -> None:
+def test_error_collecting_details_does_not_hide_the_failure(fix: Callable[[Site, Change], None]) -> None:
     world = hosts(["db-1", "db-2"])
     report = run(world).apply([step(stage(("db-1", Mute("bad", fix=fix)), ("db-2", Value("good"))))])
     error = only(report, Status.FAILED).error
     assert error is not None
-    assert error.message in ("broke", "did not converge: create")
-    assert error.detail[-1] == "nothing more can be told: db-1: the connection is lost"
+    assert error.message in ("broke", "did not reach the desired state: create")
+    assert error.detail[-1] == "could not collect further details: db-1: the connection is lost"
     assert statuses(report)["db-2", "good"] is Status.CHANGED
 
 
@@ -313,7 +313,7 @@ UNEXPECTED = [
 
 
 @pytest.mark.parametrize("error", UNEXPECTED, ids=lambda error: type(error).__name__)
-def test_an_unexpected_exception_in_a_fix_costs_no_other_outcome(error: Exception) -> None:
+def test_unexpected_exception_in_a_fix_keeps_the_other_outcomes(error: Exception) -> None:
     world = hosts()
     bad = Value("bad", fix=doing(raising(error)))
     first = stage(("db-1", Value("early")))
@@ -364,7 +364,7 @@ class Broken(Value):
 
 
 @pytest.mark.parametrize("where", ["want", "have", "impact", "diff"])
-def test_a_resource_with_a_defect_is_unknown_and_the_others_are_told(where: str) -> None:
+def test_resource_with_a_bug_is_unknown_and_the_others_are_reported(where: str) -> None:
     def steps() -> list[Step]:
         return [step(stage(("db-1", Value("good"))), stage(("db-1", Broken(where)), ("db-2", Value("good"))))]
 
@@ -379,7 +379,9 @@ def test_a_resource_with_a_defect_is_unknown_and_the_others_are_told(where: str)
     }
     error = only(report, Status.FAILED).error
     assert error is not None
-    assert error.message.startswith(f"could not be read: not known yet: unexpected KeyError: '{where}'; ")
+    assert error.message.startswith(
+        f"could not read the current state: not known yet: unexpected KeyError: '{where}'; "
+    )
     assert f"in {where}" in error.message
 
 
@@ -414,7 +416,7 @@ def test_a_requirement_that_cannot_be_read_is_not_met() -> None:
     assert statuses(planned) == {("db-1", "fit"): Status.FAILED}
 
 
-def test_requirements_that_connected_hosts_do_not_meet_are_told_without_the_others() -> None:
+def test_unmet_requirements_are_reported_for_connected_hosts_only() -> None:
     world = hosts(DATABASES[:2])
     put(world["db-1"], fit="no")
     put(world["db-2"], fit="yes", far="yes")
@@ -430,7 +432,7 @@ def test_requirements_that_connected_hosts_do_not_meet_are_told_without_the_othe
     assert run(world, limit=["db-2"]).unmet_requirements([step(required)]) == []
 
 
-def test_the_requirements_of_the_steps_before_hold_too_and_nothing_else_of_them() -> None:
+def test_only_the_requirements_of_earlier_steps_are_checked() -> None:
     world = hosts()
     before = step(
         stage(("db-1", Value("fit", "yes")), requirement=True),
@@ -445,7 +447,7 @@ def test_the_requirements_of_the_steps_before_hold_too_and_nothing_else_of_them(
     assert statuses(report) == {("db-1", "fit"): Status.OK, ("db-1", "a"): Status.CHANGED}
 
 
-def test_limit_leaves_out_other_hosts_but_never_the_cluster_or_the_controller() -> None:
+def test_limit_excludes_other_hosts_but_not_the_cluster_or_the_controller() -> None:
     world = hosts(DATABASES)
     cluster = Value("c", fix=doing(*(write("c", "new", name) for name in DATABASES)))
     cluster.have = lambda facts: {"value": facts.get(cluster.fact, "db-1") or ""}  # type: ignore[method-assign]
@@ -522,7 +524,7 @@ class OnFirst(Value):
         write(self.name, self.wanted, "db-1")(site)
 
 
-def test_the_cluster_is_asked_on_every_db_host_and_on_no_proxy() -> None:
+def test_cluster_facts_are_queried_on_db_hosts_only() -> None:
     world = hosts()
     resource = OnFirst("c")
     report = run(world).apply([step(stage((CLUSTER, resource)))])
@@ -538,7 +540,7 @@ def test_the_cluster_is_asked_on_every_db_host_and_on_no_proxy() -> None:
 # --- what is asked again -----------------------------------------------------------------------------
 
 
-def test_a_converged_cluster_is_asked_once_for_all_steps() -> None:
+def test_converged_cluster_is_queried_once_for_all_steps() -> None:
     world = hosts()
     for host in world.values():
         put(host, a="new", b="new")
@@ -552,7 +554,7 @@ def test_a_converged_cluster_is_asked_once_for_all_steps() -> None:
     assert all(len(host.reads) == 1 for host in world.values())
 
 
-def test_a_fix_makes_its_host_stale_and_no_other() -> None:
+def test_fix_invalidates_only_the_facts_of_its_host() -> None:
     world = hosts(["db-1", "db-2"])
     for host in world.values():
         put(host, a="new", b="new")
@@ -564,7 +566,7 @@ def test_a_fix_makes_its_host_stale_and_no_other() -> None:
     assert world["db-2"].reads == [("value:a", "value:b")]
 
 
-def test_a_live_fact_is_asked_again_after_any_change_anywhere() -> None:
+def test_live_fact_is_queried_again_after_any_change() -> None:
     world = hosts(["db-1", "px-1"])
     put(world["px-1"], live="new", still="new")
     live, still = Value("live", live=True), Value("still")
@@ -573,7 +575,7 @@ def test_a_live_fact_is_asked_again_after_any_change_anywhere() -> None:
     assert world["px-1"].asked("value:still") == 1
 
 
-def test_what_a_change_made_stale_is_asked_in_one_pass_for_all_stages_without_a_difference() -> None:
+def test_stale_facts_of_unchanged_stages_are_queried_in_one_pass() -> None:
     world = hosts(["db-1"])
     put(world["db-1"], a="old", b="new", c="new", d="old", e="new")
     stages = [stage(("db-1", Value(name))) for name in "abcde"]
@@ -602,7 +604,7 @@ class Elsewhere(Value):
         return {"value": facts.get(self.fact, self._host) or "none"}
 
 
-def test_what_a_fix_looked_at_elsewhere_is_stale_too() -> None:
+def test_fix_invalidates_its_facts_on_other_hosts() -> None:
     world = hosts(["db-1", "db-2"])
     put(world["db-2"], other="new")
     report = run(world).apply([step(stage((CONTROLLER, Elsewhere("e", "db-2")), ("db-2", Value("other"))))])
@@ -611,7 +613,7 @@ def test_what_a_fix_looked_at_elsewhere_is_stale_too() -> None:
     assert world["db-2"].asked("value:other") == 1
 
 
-def test_a_look_during_a_fix_asks_again_what_it_names_and_nothing_else() -> None:
+def test_refresh_during_a_fix_queries_only_the_named_facts() -> None:
     world = hosts(["db-1", "db-2"])
     put(world["db-2"], seen="1", unseen="1")
     seen, unseen = ValueFact("seen"), ValueFact("unseen")
@@ -631,7 +633,7 @@ def test_a_look_during_a_fix_asks_again_what_it_names_and_nothing_else() -> None
 # --- plan --------------------------------------------------------------------------------------------
 
 
-def test_plan_tells_every_difference_and_changes_nothing() -> None:
+def test_plan_reports_every_difference_and_changes_nothing() -> None:
     world = hosts(["db-1", "db-2"])
     put(world["db-1"], a="old", b="new")
     put(world["db-2"], a=UNREADABLE.decode())
@@ -691,7 +693,7 @@ def rolled(rollout: Ordered, world: dict[str, CountingHost]) -> Report:
     return run(world).apply([step(Stage("nodes", items, rollout))])
 
 
-def test_a_rollout_goes_wave_by_wave_with_the_worst_impact_of_each_place() -> None:
+def test_rollout_runs_in_batches_with_the_worst_impact_of_each_host() -> None:
     world = hosts()
     put(world["db-2"], a="new")
     rollout = Ordered([["db-3"], ["db-1"], ["db-2"]])
@@ -712,7 +714,7 @@ def test_a_rollout_goes_wave_by_wave_with_the_worst_impact_of_each_place() -> No
         ("after db-3", {"a": Status.CHANGED, "b": Status.FAILED}),
     ],
 )
-def test_a_gate_that_fails_stops_the_waves_after_it(
+def test_failed_rollout_hook_stops_later_batches(
     where: str, first: dict[str, Status], error: Exception
 ) -> None:
     rollout = Ordered([["db-3"], ["db-1", "db-2"]], fails={where: error})
@@ -723,10 +725,10 @@ def test_a_gate_that_fails_stops_the_waves_after_it(
     }
     assert not any("db-1" in event or "db-2" in event for event in rollout.events)
     waiting = {o.lines for o in report.outcomes_with_status(Status.NOT_ATTEMPTED) if o.place != "db-3"}
-    assert waiting == {("another host failed before",)}
+    assert waiting == {("another host failed first",)}
 
 
-def test_what_a_rollout_looks_at_is_asked_on_every_db_host_first() -> None:
+def test_rollout_facts_are_queried_on_every_db_host() -> None:
     world = hosts()
     rollout = Ordered([DATABASES], facts=(ValueFact("seen"),))
     rolled(rollout, world)
@@ -737,7 +739,7 @@ def test_what_a_rollout_looks_at_is_asked_on_every_db_host_first() -> None:
     }
 
 
-def test_all_at_once_is_one_wave() -> None:
+def test_parallel_rollout_is_one_batch() -> None:
     impacts = {"a": Impact.NONE, "b": Impact.RESTART}
     report = run(hosts()).report
     assert ParallelRollout().plan_batches(impacts, Facts(run(hosts()).reading.knowledge, "a")) == [["a", "b"]]
@@ -770,7 +772,7 @@ class Watching(NullListener):
         self.seen.append(f"{place}: {text}")
 
 
-def test_a_listener_is_told_in_order() -> None:
+def test_listener_is_notified_in_order() -> None:
     watching = Watching()
     world = hosts(["db-1"])
     value = Value("a", fix=doing(lambda site: site.say("sending"), write("a", "new")))
@@ -795,7 +797,7 @@ def test_a_listener_is_told_in_order() -> None:
     assert set(report.seconds) == {"01 one", "02 two"}
 
 
-def test_a_recorded_host_is_still_the_host() -> None:
+def test_recording_writer_delegates_to_the_host_and_records_only_changes() -> None:
     """What a fix gets reads, writes and streams as the host does, and remembers only what changes something."""
     world = hosts(["db-1"])
     world["db-1"].programs["cat"] = lambda host, argv, stdin: Output(0, "text")

@@ -1,4 +1,4 @@
-"""One stream to several consumers: every byte in order, whoever is slow or fails."""
+"""Copying one stream to several consumers, including slow and failing ones."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_every_consumer_gets_every_byte_in_order() -> None:
     assert taken == [sent, sent, sent]
 
 
-def test_the_pace_is_the_slowest_consumers() -> None:
+def test_slowest_consumer_sets_the_pace() -> None:
     """The source is never more than a queue ahead of a consumer that has not begun."""
     begin, ahead = threading.Event(), []  # type: tuple[threading.Event, list[int]]
     fast: list[bytes] = []
@@ -82,7 +82,7 @@ def test_a_consumer_that_fails_does_not_stop_the_others_and_its_error_is_raised(
     assert taken == sent
 
 
-def test_a_consumer_may_leave_early() -> None:
+def test_consumer_can_stop_early() -> None:
     sent = chunks(5 * QUEUE_DEPTH)
     taken: list[bytes] = []
     assert within_deadline(lambda: tee(sent, [lambda stream: next(stream), keeping(taken)])) is None
@@ -96,7 +96,7 @@ def test_when_all_consumers_fail_the_stream_still_ends() -> None:
     assert isinstance(within_deadline(lambda: tee(chunks(5 * QUEUE_DEPTH), [failing, failing])), ValueError)
 
 
-def test_a_source_that_fails_ends_the_streams_and_its_error_is_the_one_raised() -> None:
+def test_source_failure_ends_the_streams_and_is_raised() -> None:
     taken: list[bytes] = []
 
     def source() -> Iterator[bytes]:
@@ -119,11 +119,11 @@ def test_short_streams(sent: list[bytes]) -> None:
     assert taken == sent
 
 
-def test_no_consumer_is_no_error() -> None:
+def test_no_consumers_is_not_an_error() -> None:
     assert within_deadline(lambda: tee([b"x"], [])) is None
 
 
-def test_a_stream_that_nobody_reads_any_more_is_not_drained() -> None:
+def test_source_is_not_drained_after_all_consumers_stop() -> None:
     sent: list[int] = []
 
     def endless() -> Iterator[bytes]:

@@ -1,4 +1,4 @@
-"""The names of all questions that kbpg asks: no two have one name, and none tells a secret."""
+"""Fact keys are unique and contain no secrets."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ VALUES: dict[str, tuple[Any, ...]] = {
     "tuple[str, ...]": (*((text,) for text in TEXTS), *itertools.permutations(TEXTS, 2)),
     "tuple[int, ...]": ((1,), (2,), (12,), (1, 2)),
     "tuple[Endpoint, ...]": ((("127.0.0.1", 1),),),
-    "Wanted": (ExtraSecrets(), ExtraSecrets(("a",))),
+    "ExtraSecrets": (ExtraSecrets(), ExtraSecrets(("a",))),
     "Secret": (SECRET,),
     "Secret | None": (None, SECRET),
     "Login": tuple(
@@ -88,7 +88,7 @@ def asked() -> list[Any]:
     return [question for fact in classes() for question in questions(fact)]
 
 
-def test_no_two_questions_have_one_name(asked: list[Any]) -> None:
+def test_fact_keys_are_unique(asked: list[Any]) -> None:
     named: dict[str, Any] = {}
     alike = [
         (question, other)
@@ -99,7 +99,7 @@ def test_no_two_questions_have_one_name(asked: list[Any]) -> None:
     assert alike == []
 
 
-def test_no_two_queries_have_one_name() -> None:
+def test_rows_fact_names_are_unique() -> None:
     """`RowsFact` takes its name from the caller: each stands for one query, in one module."""
     queries: dict[str, set[tuple[str, str]]] = {}
     for module in Path(kbpg.__path__[0]).rglob("*.py"):
@@ -111,11 +111,11 @@ def test_no_two_queries_have_one_name() -> None:
     assert {name: found for name, found in queries.items() if len(found) > 1} == {}
 
 
-def test_no_name_tells_a_secret(asked: list[Any]) -> None:
+def test_no_key_contains_a_secret(asked: list[Any]) -> None:
     assert [question for question in asked if HIDDEN in question.key] == []
 
 
-def test_a_value_that_is_tried_for_a_setting_may_be_a_secret() -> None:
+def test_trial_fact_key_excludes_the_setting_value() -> None:
     from kbpg.operations.config import TrialFact
 
     assert HIDDEN not in TrialFact("primary_conninfo", f"password={HIDDEN}", 17).key

@@ -1,4 +1,4 @@
-"""Journals read back: what kbpg wrote, what older ones wrote, and what is damaged, foreign or hostile."""
+"""Reading journals: current and older formats, and damaged, unrelated or malicious files."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def written(directory: Path, *, code: int | None = 0, ending: str = "") -> RunRe
     return journals.read_journal(directory, name)
 
 
-def test_who_ran_what_and_how_it_ended_is_read_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_metadata_and_exit_status_are_read_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SUDO_USER", "alice")
     record = written(tmp_path, code=1, ending="db-2: no answer with hunter22")
     assert record.who is not None
@@ -55,13 +55,13 @@ def test_who_ran_what_and_how_it_ended_is_read_back(tmp_path: Path, monkeypatch:
     assert [entry.status for entry in record.entries] == ["timeout", 0]
 
 
-def test_a_kbpg_that_was_killed_has_no_end(tmp_path: Path) -> None:
+def test_killed_run_has_no_exit_record(tmp_path: Path) -> None:
     record = written(tmp_path, code=None)
     assert (record.code, record.ending, record.running) == (None, None, False)
     assert record.who is not None
 
 
-def test_a_kbpg_that_still_runs_is_seen_to(tmp_path: Path) -> None:
+def test_running_process_is_detected(tmp_path: Path) -> None:
     with Journal(tmp_path, "apply-all", Redactor(), run_metadata([], Path("i"))) as journal:
         journal.record("db-1", ["true"], status=0, seconds=0)
         (name,) = journals.list_journal_files(tmp_path)
@@ -69,14 +69,14 @@ def test_a_kbpg_that_still_runs_is_seen_to(tmp_path: Path) -> None:
     assert not journals.read_journal(tmp_path, name).running
 
 
-def test_what_has_run_no_command_writes_no_end_either(tmp_path: Path) -> None:
+def test_run_without_commands_writes_no_exit_record(tmp_path: Path) -> None:
     with Journal(tmp_path / "journal", "plan", Redactor()) as journal:
         pass
     journal.record_exit(0, "")
     assert not (tmp_path / "journal").exists()
 
 
-def test_a_lock_that_cannot_be_had_does_not_matter(tmp_path: Path) -> None:
+def test_journal_is_written_even_if_its_file_is_locked(tmp_path: Path) -> None:
     with Journal(tmp_path, "apply-all", Redactor(), run_metadata([], Path("i"))) as journal:
         assert journal.path is not None
         journal.path.touch()
@@ -86,7 +86,7 @@ def test_a_lock_that_cannot_be_had_does_not_matter(tmp_path: Path) -> None:
     assert len(journals.read_journal(tmp_path, journal.path.name).entries) == 1
 
 
-def test_an_old_journal_says_what_it_has() -> None:
+def test_old_journal_format_is_read() -> None:
     record = parse_journal(NAME, OLD)
     assert (record.id, record.command) == ("20261128T061003Z-apply-all-12345", "apply-all")
     assert (record.who, record.arguments, record.code, record.seconds) == (None, None, None, None)
@@ -112,13 +112,13 @@ def test_an_old_journal_says_what_it_has() -> None:
         ([], False),
     ],
 )
-def test_only_what_surely_looks_is_a_look(command: list[str], looks: bool) -> None:
+def test_only_known_commands_count_as_read_only(command: list[str], looks: bool) -> None:
     line = {"time": "2026-11-28T06:10:04Z", "host": "a", "command": command, "status": 0, "seconds": 0}
     (entry,) = parse_journal(NAME, json.dumps(line)).entries
     assert entry.is_read_only is looks
 
 
-def test_hosts_and_acts_can_be_picked() -> None:
+def test_entries_can_be_filtered_by_host_and_modification() -> None:
     record = parse_journal(NAME, OLD)
     assert [entry.host for entry in record.filter_entries(["db-1"]).entries] == ["db-1"]
     assert [entry.command for entry in record.filter_entries(acts=True).entries] == [("rm", "-f", "/x")]
@@ -151,7 +151,7 @@ def test_a_damaged_line_is_counted(line: str) -> None:
     assert (record.damaged, len(record.entries)) == (1, 2)
 
 
-def test_no_text_reaches_a_terminal_with_control_characters() -> None:
+def test_control_characters_are_escaped() -> None:
     line = {
         "time": "2026-11-28T06:10:04Z",
         "host": "a\x1b[31m",
@@ -181,14 +181,14 @@ lines = st.recursive(
 
 @settings(max_examples=300)
 @given(st.lists(lines.map(json.dumps) | st.text(max_size=40), max_size=4), st.integers(0, 60))
-def test_any_content_is_a_record(content: list[str], cut: int) -> None:
+def test_any_content_can_be_parsed(content: list[str], cut: int) -> None:
     record = parse_journal(NAME, "\n".join(content) + OLD[:cut])
     assert record.duration_seconds >= 0
     assert record.modifying_command_count >= 0
     assert all(text.isprintable() for text in record.hosts)
 
 
-def test_what_is_no_journal_is_left_alone(tmp_path: Path) -> None:
+def test_non_journal_files_are_skipped_or_reported(tmp_path: Path) -> None:
     (tmp_path / "notes.txt").write_text("x")
     (tmp_path / NAME).write_text(OLD)
     (tmp_path / "20261128T061004Z-plan-1.jsonl").mkdir()
@@ -200,14 +200,14 @@ def test_what_is_no_journal_is_left_alone(tmp_path: Path) -> None:
     found = list(journals.read_records(tmp_path, names))
     assert [each.id for each in found if isinstance(each, RunRecord)] == [NAME.removesuffix(".jsonl")]
     assert sorted(str(each).rpartition(": ")[2] for each in found if not isinstance(each, RunRecord)) == [
+        "file name has no valid timestamp",
         "is a directory",
-        "its name has no time",
-        "not a file",
+        "not a regular file",
         "too many levels of symbolic links",
     ]
 
 
-def test_no_directory_is_no_journals(tmp_path: Path) -> None:
+def test_missing_directory_has_no_journals(tmp_path: Path) -> None:
     assert journals.list_journal_files(tmp_path / "none") == []
     (tmp_path / "file").touch()
     with pytest.raises(journals.UnreadableJournal, match="not a directory"):
@@ -230,5 +230,5 @@ IDS = ["20261128T061003Z-plan-12", "20261128T061003Z-plan-1", "20261127T000000Z-
         ("", []),
     ],
 )
-def test_a_run_is_found_by_what_the_list_shows(name: str, meant: list[str]) -> None:
+def test_run_is_found_by_id_or_timestamp(name: str, meant: list[str]) -> None:
     assert matching_runs(name, IDS) == meant

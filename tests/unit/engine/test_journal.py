@@ -1,4 +1,4 @@
-"""The journal, and the masking of secrets in whatever spelling they turn up."""
+"""The journal, and the masking of secrets in every encoding."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_a_command_is_one_line(tmp_path: Path) -> None:
     assert (second["host"], second["status"]) == ("db-2", "timeout")
 
 
-def test_file_and_directory_are_their_owner_s_alone(tmp_path: Path) -> None:
+def test_file_and_directory_are_private(tmp_path: Path) -> None:
     mask = os.umask(0)
     try:
         with Journal(tmp_path / "a" / "journal", "step 03 --limit x/y", Redactor()) as journal:
@@ -60,13 +60,13 @@ def test_file_and_directory_are_their_owner_s_alone(tmp_path: Path) -> None:
     assert journal.path.name.endswith(f"-step-03-limit-x-y-{os.getpid()}.jsonl")
 
 
-def test_what_runs_no_command_leaves_no_file(tmp_path: Path) -> None:
+def test_run_without_commands_creates_no_file(tmp_path: Path) -> None:
     with Journal(tmp_path / "journal", "plan", Redactor()):
         pass
     assert not (tmp_path / "journal").exists()
 
 
-def test_a_watch_does_not_push_out_what_people_did(tmp_path: Path) -> None:
+def test_watch_journals_do_not_evict_other_journals(tmp_path: Path) -> None:
     watches = [
         tmp_path / f"20260102T{n // 60:02}{n % 60:02}00Z-monitoring-watch-7.jsonl"
         for n in range(MAX_JOURNALS)
@@ -95,7 +95,7 @@ def test_only_the_newest_journals_are_kept_and_nothing_else_is_touched(tmp_path:
     }
 
 
-def test_a_clock_that_was_set_back_does_not_cost_the_new_journal(tmp_path: Path) -> None:
+def test_new_journal_is_kept_after_the_clock_was_set_back(tmp_path: Path) -> None:
     for n in range(MAX_JOURNALS):
         (tmp_path / f"20990101T{n // 60:02}{n % 60:02}00Z-plan-{n}.jsonl").write_text("")
     with Journal(tmp_path, "plan", Redactor()) as journal:
@@ -103,13 +103,13 @@ def test_a_clock_that_was_set_back_does_not_cost_the_new_journal(tmp_path: Path)
     assert len(lines(journal)) == 1
 
 
-def test_a_journal_masks_and_writes_nothing_for_that(tmp_path: Path) -> None:
+def test_masking_creates_no_file(tmp_path: Path) -> None:
     journal = Journal(tmp_path, "x", Redactor([Secret("hunter22")]))
     assert journal.mask("is hunter22") == "is ***"
     assert list(tmp_path.iterdir()) == []
 
 
-def test_commands_are_masked_and_cut(tmp_path: Path) -> None:
+def test_commands_are_masked_and_truncated(tmp_path: Path) -> None:
     with Journal(tmp_path, "x", Redactor([Secret(NASTY)])) as journal:
         journal.record(
             "db-1", ["psql", f"password={NASTY}", "y" * (MAX_ARGUMENT_LENGTH + 7)], status=0, seconds=0
@@ -138,7 +138,7 @@ def test_many_threads_write_whole_lines(tmp_path: Path) -> None:
 def test_a_journal_that_cannot_be_written_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     journal = Journal(tmp_path / "file" / "journal", "x", Redactor())
-    with pytest.raises(KbpgError, match=r"the journal .* cannot be written: Not a directory"):
+    with pytest.raises(KbpgError, match=r"could not write journal .*: Not a directory"):
         journal.record("db-1", ["true"], status=0, seconds=0)
 
 
@@ -171,7 +171,7 @@ SPELLINGS: dict[str, Callable[[str], str]] = {
 @pytest.mark.parametrize(
     "value", [NASTY, "Xk3nV9-plain_0nly.letters", "''''''''", "\\\\n\\t\\x00", "tab\there"]
 )
-def test_a_secret_is_masked_in_every_spelling(spelling: str, value: str) -> None:
+def test_secret_is_masked_in_every_encoding(spelling: str, value: str) -> None:
     spelled = SPELLINGS[spelling](value)
     masked = Redactor([Secret(value)]).mask(f"before {spelled} after")
     assert "***" in masked
@@ -182,13 +182,13 @@ def test_a_secret_is_masked_in_every_spelling(spelling: str, value: str) -> None
 
 
 @given(st.text(min_size=4, max_size=30), st.text(max_size=10), st.text(max_size=10))
-def test_a_secret_never_passes_as_it_is(value: str, before: str, after: str) -> None:
+def test_any_secret_is_masked_in_plain_text(value: str, before: str, after: str) -> None:
     masked = Redactor([Secret(value)]).mask(before + value + after)
     assert value not in masked or value in "***"
 
 
 @given(st.text(min_size=12, max_size=30), st.text(max_size=10), st.text(max_size=10))
-def test_a_secret_never_passes_in_base64(value: str, before: str, after: str) -> None:
+def test_any_secret_is_masked_in_base64(value: str, before: str, after: str) -> None:
     encoded = base64.b64encode((before + value + after).encode("utf-8", "surrogatepass")).decode()
     assert "***" in Redactor([Secret(value)]).mask(encoded)
 
@@ -198,7 +198,7 @@ def test_the_longest_secret_is_masked_first() -> None:
     assert redactor.mask("correct horse, correct") == "***, ***"
 
 
-def test_short_values_are_not_looked_for() -> None:
+def test_short_values_are_not_masked() -> None:
     assert Redactor([Secret("a"), Secret("")]).mask("a banana") == "a banana"
 
 

@@ -1,4 +1,4 @@
-"""Taking locks on several hosts: all or none. That a lock frees itself is tested with real servers."""
+"""Locking several hosts, all or none. Automatic release is tested against real servers in tests/contract."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_all_hosts_are_guarded_while_the_lock_is_held() -> None:
     assert [host.held.alive for host in hosts if host.held] == [False, False]
 
 
-def test_a_lock_whose_process_was_ended_is_lost_on_that_host_alone() -> None:
+def test_terminated_lock_process_loses_only_that_host_lock() -> None:
     hosts = [FakeHost("a"), FakeHost("b")]
     with HostLocks.acquire(hosts, who="root@here", doing="apply-all"):
         assert hosts[0].held is not None
@@ -68,14 +68,14 @@ def test_a_lock_whose_process_was_ended_is_lost_on_that_host_alone() -> None:
 @pytest.mark.parametrize(
     ("connected", "held", "lost"), [(True, False, True), (True, True, False), (False, False, False)]
 )
-def test_a_broken_connection_is_no_lost_lock(connected: bool, held: bool, lost: bool) -> None:
+def test_broken_connection_is_not_a_lost_lock(connected: bool, held: bool, lost: bool) -> None:
     host = SshHost("a", "192.0.2.1", cast(SshConnection, SimpleNamespace(alive=connected)))
     assert not host.has_lost_lock()
     host.guard = SimpleNamespace(path="", alive=held)
     assert host.has_lost_lock() is lost
 
 
-def test_an_error_inside_lets_go_too() -> None:
+def test_exception_releases_the_lock() -> None:
     host = FakeHost("a")
     with pytest.raises(RuntimeError), HostLocks.acquire([host], who="root@here", doing="apply-all"):
         raise RuntimeError
@@ -84,13 +84,13 @@ def test_an_error_inside_lets_go_too() -> None:
     assert not host.held.alive
 
 
-def test_no_hosts_are_no_locks() -> None:
+def test_locking_no_hosts_succeeds() -> None:
     with HostLocks.acquire([], who="root@here", doing="apply-all"):
         pass
 
 
 @pytest.mark.parametrize("other", [Busy, Gone])
-def test_one_that_cannot_be_had_lets_go_of_the_others(other: type[FakeHost]) -> None:
+def test_one_failed_lock_releases_the_others(other: type[FakeHost]) -> None:
     free = FakeHost("free")
     with pytest.raises((LockHeld, HostError)):
         acquire(free, other("other"))
@@ -99,29 +99,30 @@ def test_one_that_cannot_be_had_lets_go_of_the_others(other: type[FakeHost]) -> 
     assert not free.held.alive
 
 
-def test_every_host_that_is_held_is_named() -> None:
+def test_every_locked_host_is_reported() -> None:
     first, second = Busy("first"), Busy("second")
     first.told = "held\twho root@there\tsince 2026-11-23T10:00:00+00:00\tdoing step 03\tpid 77\t"
     second.told = "running\twho root@there\tsince 2026-11-23T10:00:00+00:00\tdoing step 03\tpid 78\t"
     with pytest.raises(LockHeld) as caught:
         acquire(first, FakeHost("free"), second)
     assert caught.value.lines() == [
-        "first: root@there is changing it, since 2026-11-23T10:00:00+00:00: step 03",
-        "  also second: a command of root@there's step 03 still runs there, though that kbpg is gone",
-        "hint: wait until it is done; if that kbpg is gone for good: ssh first kill 77",
+        "first: locked by root@there (step 03) since 2026-11-23T10:00:00+00:00",
+        "  also second: a command started by root@there (step 03) is still running, "
+        "although that kbpg process has exited",
+        "hint: wait for it to finish; if that kbpg process no longer exists: ssh first kill 77",
     ]
 
 
-def test_a_held_lock_matters_more_than_an_unreachable_host() -> None:
+def test_held_lock_takes_precedence_over_an_unreachable_host() -> None:
     with pytest.raises(LockHeld):
         acquire(Gone("gone"), Busy("busy"))
 
 
-def test_a_holder_that_has_not_written_its_name_yet_is_somebody() -> None:
+def test_unidentified_holder_is_reported_as_another_user() -> None:
     with pytest.raises(LockHeld) as caught:
         acquire(Busy("busy"))
-    assert caught.value.message == "busy: somebody is changing it, since just now: something"
-    assert caught.value.hint == "wait until it is done"
+    assert caught.value.message == "busy: locked by another user (unknown command) since just now"
+    assert caught.value.hint == "wait for it to finish"
 
 
 @pytest.mark.parametrize(("patience", "told"), [(0, "running"), (HANG_TIMEOUT, "ok")])
@@ -143,7 +144,7 @@ def test_the_last_command_of_a_killed_kbpg_is_waited_for(patience: int, told: st
 FORMER = "who root@former\nsince then\ndoing step 03\npid 111\n"
 
 
-def test_who_waits_for_the_last_command_of_another_is_who_has_the_lock(tmp_path: Path) -> None:
+def test_process_waiting_for_a_previous_command_is_reported_as_the_holder(tmp_path: Path) -> None:
     """A third is told whom to end: not the one before, whose pid may be anybody's by now."""
     holder = tmp_path / "kbpg.holder"
     holder.write_text(FORMER)
@@ -168,7 +169,7 @@ def test_who_waits_for_the_last_command_of_another_is_who_has_the_lock(tmp_path:
     assert holder.read_text() == FORMER
 
 
-def test_what_others_are_told_is_on_one_line() -> None:
+def test_holder_description_is_one_line() -> None:
     class Curious(FakeHost):
         words: tuple[str, ...] = ()
 

@@ -1,4 +1,4 @@
-"""Private keys in what is shown or written down."""
+"""Masking private keys in output and journals."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_no_line_of_a_known_key_is_shown(spelled: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["", "EC ", "RSA ", "ENCRYPTED "])
-def test_a_key_that_nobody_knows_is_masked_too(kind: str) -> None:
+def test_unregistered_private_key_is_masked_too(kind: str) -> None:
     text = f"-----BEGIN {kind}PRIVATE KEY-----\nAAAA\n-----END {kind}PRIVATE KEY-----\n"
     assert Redactor().mask(f"a {text}b") == f"a {MASK}\nb"
     assert Redactor().mask(f"a {text[:40]}") == f"a {MASK}"

@@ -1,4 +1,4 @@
-"""Connecting to the hosts of an inventory: by which way, and how it ends when somebody has waited enough."""
+"""Connecting to the hosts of an inventory: SSH configuration, timeouts and Ctrl-C."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def options(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Options:
     return Options(chosen=path)
 
 
-def test_the_ssh_configuration_says_what_the_inventory_does_not(options: Options, tmp_path: Path) -> None:
+def test_ssh_config_supplies_settings_missing_from_the_inventory(options: Options, tmp_path: Path) -> None:
     with socket.socket() as closed, ExitStack() as stack:
         closed.bind(("127.0.0.1", 0))
         port = closed.getsockname()[1]
@@ -48,16 +48,21 @@ def test_the_ssh_configuration_says_what_the_inventory_does_not(options: Options
 
 @pytest.mark.parametrize(("ssh", "seconds"), [("{}", "0.3"), ("{connect_timeout: 1}", "1")])
 def test_a_quick_command_waits_less_unless_the_inventory_sets_the_timeout(options, tmp_path, ssh, seconds):
-    options.inventory.write_text(options.inventory.read_text().replace("{connect_timeout: 20}", ssh))
+    options.inventory_path.write_text(
+        options.inventory_path.read_text().replace("{connect_timeout: 20}", ssh)
+    )
     options.patience = 0.3
     with socket.create_server(("127.0.0.1", 0)) as silent, ExitStack() as stack:
         port = silent.getsockname()[1]
         (tmp_path / "home/.ssh/config").write_text(f"Host alias-*\n HostName 127.0.0.1\n Port {port}\n")
-        _, errors = connect_all(load(options.inventory), options, NullRecorder(), None, stack)
-    assert all(f"does not speak SSH within {seconds} s" in errors[name].reason for name in NAMES)
+        _, errors = connect_all(load(options.inventory_path), options, NullRecorder(), None, stack)
+    assert all(
+        f"SSH handshake with 127.0.0.1:{port} timed out after {seconds} s" in errors[name].reason
+        for name in NAMES
+    )
 
 
-def test_ctrl_c_ends_the_program_while_hosts_are_silent(tmp_path: Path) -> None:
+def test_ctrl_c_exits_while_hosts_are_unresponsive(tmp_path: Path) -> None:
     with ExitStack() as stack:
         silent = {name: stack.enter_context(socket.create_server(("127.0.0.1", 0))) for name in NAMES}
         options = write_inventory(
@@ -78,7 +83,7 @@ def test_ctrl_c_ends_the_program_while_hosts_are_silent(tmp_path: Path) -> None:
     assert len(said.splitlines()) == 1
 
 
-def test_a_host_that_cannot_be_asked_is_not_left_connected(
+def test_connections_are_closed_if_the_connected_callback_fails(
     options: Options, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     closed: list[str] = []

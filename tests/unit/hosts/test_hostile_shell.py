@@ -1,7 +1,7 @@
-"""Every script and command line that kbpg composes, run by real shells with hostile values: what comes out is what
-went in, and nothing else has run.
+"""Shell quoting: real shells run kbpg's scripts and command lines with hostile values, which must arrive unchanged
+and execute nothing.
 
-`docker`, `psql`, `ssh` and `kbpg` are stand-ins that print their arguments.
+`docker`, `psql`, `ssh` and `kbpg` are stubs that log their arguments.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ def calls(line: str, where: Path) -> list[list[str]]:
 @settings(max_examples=100)
 @given(st.lists(hostile.one_line, min_size=1, max_size=5))
 @pytest.mark.parametrize("name", SHELLS)
-def test_the_credentials_file_is_what_a_shell_sources(place: Path, name: str, values: list[str]) -> None:
+def test_credentials_file_can_be_sourced_by_a_shell(place: Path, name: str, values: list[str]) -> None:
     text = "".join(f"A{at}={file.quote(value)}\n" for at, value in enumerate(values))
     shown = "".join(f"printf '%s\\0' \"$A{at}\"\n" for at in range(len(values)))
     assert sh(text + shown, place, name).decode().split("\0")[:-1] == values
@@ -115,7 +115,7 @@ def test_the_credentials_file_is_what_a_shell_sources(place: Path, name: str, va
 
 @settings(max_examples=100)
 @given(st.lists(hostile.anything, max_size=4), st.booleans(), hostile.one_line)
-def test_a_command_on_a_host_gets_its_words(
+def test_remote_command_receives_its_arguments(
     place: Path, words: list[str], sudo: bool, lock_file: str
 ) -> None:
     way = Sudo(("env",) if sudo else ())
@@ -129,7 +129,7 @@ def test_a_command_on_a_host_gets_its_words(
 
 @settings(max_examples=100)
 @given(names, hostile.anything)
-def test_a_file_is_written_and_read_whatever_its_name(place: Path, name: str, content: str) -> None:
+def test_file_with_any_name_is_written_and_read(place: Path, name: str, content: str) -> None:
     with tempfile.TemporaryDirectory(dir=place) as directory:
         path, host = f"{directory}/{name}", LocalHost()
         owner = f"{os.getuid()}:{os.getgid()}"
@@ -159,7 +159,7 @@ def facts(path: str) -> list[ShellFact[Any]]:
 @settings(max_examples=60)
 @given(names.filter(str.isprintable))
 @example("\\n")
-def test_every_question_about_a_path_is_about_that_path(place: Path, name: str) -> None:
+def test_path_facts_quote_their_path(place: Path, name: str) -> None:
     with tempfile.TemporaryDirectory(dir=place) as directory:
         path = f"{directory}/{name}"
         os.mkdir(path, 0o700)  # noqa: PTH102 (the name as it is)
@@ -184,7 +184,7 @@ def test_every_question_about_a_path_is_about_that_path(place: Path, name: str) 
 
 @settings(max_examples=60)
 @given(st.lists(hostile.anything, min_size=1, max_size=3, unique=True), hostile.anything, hostile.anything)
-def test_questions_to_docker_are_about_what_they_name(
+def test_docker_facts_quote_their_arguments(
     place: Path, words: list[str], value: str, directory: str
 ) -> None:
     for script in (ContainersFact(tuple(words)).script, ImagesFact(tuple(words)).script):
@@ -201,7 +201,7 @@ def test_questions_to_docker_are_about_what_they_name(
 
 @settings(max_examples=60)
 @given(st.lists(hostile.one_line, min_size=1, max_size=3))
-def test_a_library_that_is_missing_is_named(place: Path, words: list[str]) -> None:
+def test_missing_library_is_reported_by_name(place: Path, words: list[str]) -> None:
     """The stand-in fails here, as `test -e` would."""
     wanted = " ".join(words).translate({ord(quote): None for quote in "'\""}).replace(",", " ").split()
     fact = LibrariesFact(",".join(words), "/lib")
@@ -212,7 +212,7 @@ def test_a_library_that_is_missing_is_named(place: Path, words: list[str]) -> No
 
 @settings(max_examples=60)
 @given(st.lists(hostile.anything, min_size=1, max_size=3))
-def test_words_of_psql_and_of_logs_reach_the_program(place: Path, words: list[str]) -> None:
+def test_psql_and_logs_arguments_are_passed_verbatim(place: Path, words: list[str]) -> None:
     file = "/nowhere/kbpg-pass.x"
     line = shlex.join(["sh", "-c", attach._PSQL_WITH_PASSWORD_FILE_SCRIPT, "psql", file, "0", *words])
     assert calls(line, place) == [["psql", *words]]
@@ -222,7 +222,7 @@ def test_words_of_psql_and_of_logs_reach_the_program(place: Path, words: list[st
 
 @settings(max_examples=60)
 @given(names, names)
-def test_what_destroy_empties_is_what_it_was_given(place: Path, name: str, other: str) -> None:
+def test_destroy_removes_only_the_given_directory(place: Path, name: str, other: str) -> None:
     assume(name != other)
     with tempfile.TemporaryDirectory(dir=place) as directory:
         for each in (name, other):
@@ -235,7 +235,7 @@ def test_what_destroy_empties_is_what_it_was_given(place: Path, name: str, other
 
 @settings(max_examples=60)
 @given(hostile.anything, hostile.anything)
-def test_the_holder_of_the_lock_is_told_as_it_is(place: Path, who: str, doing: str) -> None:
+def test_lock_holder_is_recorded_verbatim(place: Path, who: str, doing: str) -> None:
     with tempfile.TemporaryDirectory(dir=place) as directory:
         words = [" ".join(word.split()) for word in (directory, who, "now", doing)]
         script = lock._LOCK_SCRIPT.replace("exec cat >/dev/null", "")
@@ -246,7 +246,7 @@ def test_the_holder_of_the_lock_is_told_as_it_is(place: Path, who: str, doing: s
 
 
 @given(st.lists(st.from_regex(r"[a-z]+(\.[a-z_]+){1,3}", fullmatch=True), min_size=1, max_size=3))
-def test_sysctls_are_paths(settings_: list[str]) -> None:
+def test_sysctl_names_are_converted_to_paths(settings_: list[str]) -> None:
     words = shlex.split(SysctlFact(tuple(settings_)).script)
     assert all(name.replace(".", "/") in words for name in settings_)
 
@@ -264,11 +264,11 @@ def snapshot(known: Mapping[int, object] | None = None) -> Snapshot:
     answers = dict(known or {})
     found = SimpleNamespace(
         inventory=INVENTORY,
-        leader="db-1",
-        db=[],
-        on_host=ssh,
-        differing=lambda *kinds: (),
-        facts=SimpleNamespace(known=lambda fact, host: answers.get(id(fact))),
+        primary="db-1",
+        connected_db_hosts=[],
+        format_ssh_command=ssh,
+        drifted_resources=lambda *kinds: (),
+        facts=SimpleNamespace(get_or_none=lambda fact, host: answers.get(id(fact))),
         ask=SimpleNamespace(roles=object(), views=SimpleNamespace(rules=object())),
     )
     return cast(Snapshot, found)
@@ -312,11 +312,13 @@ def test_a_parameter_with_any_name_is_reset_by_that_name(place: Path, name: str)
 
 @settings(max_examples=100)
 @given(hostile.anything)
-def test_a_password_is_asked_for_the_role_it_names(place: Path, name: str) -> None:
+def test_password_remedy_quotes_the_role_name(place: Path, name: str) -> None:
     seen = snapshot()
     known = {id(seen.ask.roles): {name: {"verifier": "md5x", "login": True}}}
     seen = snapshot(known)
-    object.__setattr__(seen, "facts", SimpleNamespace(known=lambda fact, host: next(iter(known.values()))))
+    object.__setattr__(
+        seen, "facts", SimpleNamespace(get_or_none=lambda fact, host: next(iter(known.values())))
+    )
     (found,) = postgres.check_scram_authentication(seen)
     assert found.host == CLUSTER
     (call,) = calls(found.remedy.replace("{kbpg}", "kbpg"), place)
@@ -337,7 +339,7 @@ def test_a_container_with_any_name_is_stopped_by_that_name(place: Path, name: st
     seen = SimpleNamespace(
         inventory=SimpleNamespace(
             host=lambda each: SimpleNamespace(address="db-1"),
-            ssh_for=lambda host: SimpleNamespace(
+            ssh_settings_for=lambda host: SimpleNamespace(
                 host=None,
                 port=22,
                 user="root",
@@ -361,7 +363,7 @@ def test_a_container_with_any_name_is_stopped_by_that_name(place: Path, name: st
 @given(
     st.lists(st.sampled_from([*" \"'\\#%,=", "%h", "%%", "a", "b", "ü"]), min_size=1, max_size=6).map("".join)
 )
-def test_ssh_takes_a_path_for_one_file(name: str) -> None:
+def test_ssh_option_path_is_parsed_as_one_file(name: str) -> None:
     """`ssh -G` prints what it has understood, without connecting; 33 files would be too many for it."""
     path = f"/k/{name}"
     argv = [
@@ -387,7 +389,7 @@ def test_ssh_takes_a_path_for_one_file(name: str) -> None:
 
 @settings(max_examples=100)
 @given(hostile.one_line.filter(lambda value: len(value.encode()) <= 1023))
-def test_libpq_finds_the_password_in_its_file(password: str) -> None:
+def test_libpq_reads_the_password_from_the_pgpass_file(password: str) -> None:
     with tempfile.TemporaryDirectory() as directory:
         file = Path(directory, "pgpass")
         file.write_text(attach._format_pgpass_line(Secret(password)), encoding="utf-8")

@@ -1,4 +1,4 @@
-"""Commands to paste go where kbpg's own connection goes."""
+"""Suggested ssh commands use the same connection settings as kbpg itself."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ __all__ = ["home"]
         ({}, "Host db-1\n ProxyCommand nc gate 22\n", "ssh db-1 true"),
     ],
 )
-def test_what_the_inventory_leaves_open_comes_from_the_configuration(
+def test_ssh_config_supplies_settings_missing_from_the_inventory(
     home: Path,
     settings: dict[str, Any],
     text: str,
@@ -42,11 +42,11 @@ def test_what_the_inventory_leaves_open_comes_from_the_configuration(
     assert format_ssh_command("db-1", "127.0.0.5", Settings(**settings), "true") == expected
 
 
-def test_the_keys_that_ssh_tries_by_itself_are_left_to_it(home: Path) -> None:
+def test_default_identity_files_are_omitted(home: Path) -> None:
     (home / ".ssh" / "id_rsa").touch()
     assert format_ssh_command("db-1", "127.0.0.5", Settings(), "true") == "ssh root@127.0.0.5 true"
 
 
-def test_sudo_runs_all_of_a_command(home: Path) -> None:
+def test_sudo_covers_the_whole_command(home: Path) -> None:
     line = format_ssh_command("db-1", "127.0.0.5", Settings(user="ops"), "cd /x && rm 'a b'")
     assert shlex.split(shlex.split(line)[-1]) == ["sudo", "sh", "-c", "cd /x && rm 'a b'"]

@@ -1,4 +1,4 @@
-"""Where SSH goes: the inventory's settings, completed from ~/.ssh/config."""
+"""Resolving SSH targets from the inventory's settings and ~/.ssh/config."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_a_jump_host_has_its_own_fingerprints(home: Path) -> None:
     assert resolve_jump_host(target, "gate", Settings(fingerprints=("SHA256:host",))).pinned == ()
 
 
-def test_without_a_configuration_the_defaults_hold(home: Path) -> None:
+def test_defaults_apply_without_ssh_config(home: Path) -> None:
     (home / ".ssh" / "id_rsa").touch()
     target = resolve_ssh_target("db-1", "127.0.0.5", Settings())
     assert (target.host_and_port, target.user, target.key, target.jumps) == ("127.0.0.5:22", "root", None, ())
@@ -102,7 +102,7 @@ def test_without_a_configuration_the_defaults_hold(home: Path) -> None:
         ({}, "Match exec false\n Port 99\n", {"port": 22}),
     ],
 )
-def test_what_the_inventory_leaves_open_is_looked_up(
+def test_ssh_config_supplies_settings_missing_from_the_inventory(
     home: Path, settings: dict[str, Any], text: str, expected: dict[str, Any]
 ) -> None:
     config(home, text)
@@ -110,7 +110,7 @@ def test_what_the_inventory_leaves_open_is_looked_up(
     assert {name: getattr(target, name) for name in expected} == expected
 
 
-def test_what_is_said_of_all_hosts_but_this_one_is_not_said_of_its_address(home: Path) -> None:
+def test_negated_host_pattern_also_excludes_the_address(home: Path) -> None:
     config(home, "Host * !db-1\n HostName 127.0.0.99\n User other\n Port 99\n")
     assert resolve_ssh_target("db-1", "127.0.0.5", Settings()).host_and_port == "127.0.0.5:22"
     config(home, "Host 127.0.0.5\n Port 7\nHost * !db-1\n HostName 127.0.0.99\n User other\n Port 99\n")
@@ -118,23 +118,23 @@ def test_what_is_said_of_all_hosts_but_this_one_is_not_said_of_its_address(home:
     assert (target.host_and_port, target.user) == ("127.0.0.5:7", "root")
 
 
-def test_a_host_whose_user_nobody_states_is_root_s(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_user_defaults_to_root(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ssh_config, "find_ssh_executable", lambda: None)
     for module in ("settings", "ssh_config"):
-        monkeypatch.setattr(f"kbpg.hosts.{module}.user", lambda: "ann")
+        monkeypatch.setattr(f"kbpg.hosts.{module}.current_username", lambda: "ann")
     config(home, "Host db-1\n User ann\nHost db-2\n ProxyJump gate\n")
     assert resolve_ssh_target("db-1", "127.0.0.5", Settings()).user == "ann"
     target = resolve_ssh_target("db-2", "127.0.0.6", Settings())
     assert (target.user, resolve_jump_host(target, "gate", Settings()).user) == ("root", "ann")
 
 
-def test_no_command_of_the_configuration_is_run_for_a_host_that_is_not_there(home: Path) -> None:
+def test_match_exec_runs_only_for_the_host_name_and_address(home: Path) -> None:
     config(home, f'Match exec "echo %h >>{home}/ran; true"\n Port 7\n')
     assert resolve_ssh_target("db-1", "127.0.0.5", Settings()).port == 7
     assert set((home / "ran").read_text().split()) == {"db-1", "127.0.0.5"}
 
 
-def test_known_hosts_files_of_the_configuration_come_before_the_system_s(home: Path) -> None:
+def test_user_known_hosts_files_precede_the_global_file(home: Path) -> None:
     config(home, "Host *\n UserKnownHostsFile ~/one /two\n")
     known = resolve_ssh_target("db-1", "127.0.0.5", Settings()).known_hosts
     assert known == (home / "one", Path("/two"), Path("/etc/ssh/ssh_known_hosts"))
@@ -147,10 +147,10 @@ def test_known_hosts_files_of_the_configuration_come_before_the_system_s(home: P
         ("Host *\n ProxyCommand ssh -W other:22 gate\n", "ProxyCommand"),
         ("Host *\n ProxyCommand ssh -o Port=23 -W %h:%p gate\n", "ProxyCommand"),
         ("Host *\n Port many\n", "(?i)port.*many"),
-        ("nonsense\n", "cannot be used"),
+        ("nonsense\n", "could not use the SSH client configuration"),
     ],
 )
-def test_a_configuration_that_cannot_be_honoured_is_an_error(home: Path, text: str, said: str) -> None:
+def test_unsupported_ssh_config_is_an_error(home: Path, text: str, said: str) -> None:
     config(home, text)
     with pytest.raises(Unreachable, match=said) as caught:
         resolve_ssh_target("db-1", "127.0.0.5", Settings())
@@ -167,7 +167,7 @@ def test_a_configuration_that_cannot_be_honoured_is_an_error(home: Path, text: s
         ("::1", "[::1]:22", current_username()),
     ],
 )
-def test_a_jump_host_has_its_own_place_and_the_target_s_key(
+def test_jump_host_has_its_own_address_and_uses_the_target_key(
     home: Path, jump: str, where: str, user: str
 ) -> None:
     settings = Settings(key=Path("/key"), known_hosts=Path("/kh"), user="deploy", port=99)
@@ -181,34 +181,32 @@ def test_a_jump_host_has_its_own_place_and_the_target_s_key(
     assert hop.name.startswith("db-1: jump host ")
 
 
-def test_a_jump_host_is_looked_up_too(home: Path) -> None:
+def test_jump_host_is_resolved_through_ssh_config(home: Path) -> None:
     config(home, "Host gate\n HostName 127.0.0.8\n User ops\n ProxyJump elsewhere\n")
     hop = resolve_jump_host(resolve_ssh_target("db-1", "127.0.0.5", Settings()), "gate", Settings())
     assert (hop.host_and_port, hop.user, hop.jumps) == ("127.0.0.8:22", "ops", ("elsewhere",))
 
 
-def test_the_first_jump_host_may_have_one_of_its_own(home: Path) -> None:
+def test_only_the_first_jump_host_can_have_its_own_jump_host(home: Path) -> None:
     config(home, "Host db-1\n ProxyJump one,two\nHost one\n ProxyJump zero\nHost two\n ProxyJump other\n")
     hops = resolve_jump_hosts(resolve_ssh_target("db-1", "127.0.0.5", Settings()), Settings())
     assert [hop.host for hop in hops] == ["zero", "one", "two"]
 
 
 @pytest.mark.parametrize("more", ["", " Port 2222\n"])
-def test_a_jump_host_of_all_hosts_is_itself_reached_directly(home: Path, more: str) -> None:
+def test_wildcard_jump_host_is_reached_directly(home: Path, more: str) -> None:
     config(home, f"Host *\n ProxyJump ops@gate\n{more}")
     hops = resolve_jump_hosts(resolve_ssh_target("db-1", "127.0.0.5", Settings()), Settings())
     assert [hop.host for hop in hops] == ["gate"]
 
 
-def test_jump_hosts_that_lead_through_each_other_are_refused(home: Path) -> None:
+def test_jump_host_loop_is_rejected(home: Path) -> None:
     config(home, "Host db-1 b\n ProxyJump a\nHost a\n ProxyJump b\n")
-    with pytest.raises(Unreachable, match="lead through each other"):
+    with pytest.raises(Unreachable, match="its jump hosts form a loop"):
         resolve_jump_hosts(resolve_ssh_target("db-1", "127.0.0.5", Settings()), Settings())
 
 
-def test_a_jump_host_of_the_inventory_is_logged_in_to_as_root(
-    home: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_inventory_jump_host_user_defaults_to_root(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     settings = Settings(jump="gate")
     assert (
         resolve_jump_host(resolve_ssh_target("db-1", "127.0.0.5", settings), "gate", settings).user == "root"

@@ -1,4 +1,4 @@
-"""known_hosts files: which lines speak of a host. What is done about it is tested with real servers."""
+"""Parsing and matching known_hosts files. Host key verification is tested against real servers in tests/contract."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_names_are_matched_as_ssh_does(tmp_path: Path, patterns: str, name: str,
     assert bool(known_keys([path], name)) == matches
 
 
-def test_lines_that_say_nothing_are_passed_over(tmp_path: Path) -> None:
+def test_comments_and_malformed_lines_are_skipped(tmp_path: Path) -> None:
     path = tmp_path / "known_hosts"
     path.write_bytes(
         b"# db-1 ssh-ed25519 AAAA\n\ndb-1\ndb-1 ssh-ed25519\n@cert-authority db-1 ssh-ed25519 AAAA\n@revoked\n\xff\n"
@@ -61,21 +61,21 @@ def test_lines_that_say_nothing_are_passed_over(tmp_path: Path) -> None:
     ]
 
 
-def test_a_directory_is_no_known_hosts_file(tmp_path: Path) -> None:
+def test_directory_as_known_hosts_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(HostKeyError) as caught:
         known_keys([tmp_path], "[127.0.0.5]:22", host="db-1")
-    assert caught.value.lines()[0] == f"db-1: its host key cannot be looked up in {tmp_path}: is a directory"
+    assert caught.value.lines()[0] == f"db-1: could not look up the host key in {tmp_path}: is a directory"
 
 
-def test_the_fingerprint_is_spelled_as_ssh_keygen_does() -> None:
+def test_fingerprint_format_matches_ssh_keygen() -> None:
     digest = base64.b64encode(hashlib.sha256(KEY.blob).digest()).decode().rstrip("=")
     assert KEY.fingerprint == f"SHA256:{digest}"
 
 
-def test_a_file_that_cannot_be_written_stops(tmp_path: Path) -> None:
+def test_unwritable_known_hosts_is_an_error(tmp_path: Path) -> None:
     blocked = tmp_path / "file"
     blocked.touch()
-    with pytest.raises(HostKeyError, match="db-1: its host key cannot be remembered in"):
+    with pytest.raises(HostKeyError, match="db-1: could not save the host key in"):
         verify_host_key(
             KEY,
             host="db-1",

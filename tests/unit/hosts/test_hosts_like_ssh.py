@@ -1,4 +1,4 @@
-"""kbpg connects to what `ssh` itself would connect to, whatever ~/.ssh/config says."""
+"""kbpg resolves the same target as `ssh` for any ~/.ssh/config."""
 
 from __future__ import annotations
 
@@ -112,16 +112,18 @@ def config(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.M
     return path
 
 
-def test_the_same_as_ssh(config: Path) -> None:
+def test_target_matches_openssh(config: Path) -> None:
     expected = of_ssh(config)
     if expected is None:
-        with pytest.raises(Unreachable, match="the configuration of ssh cannot be used: "):
+        with pytest.raises(Unreachable, match="could not use the SSH client configuration: "):
             of_kbpg()
     else:
         assert of_kbpg() == expected
 
 
-def test_without_openssh_the_same_or_a_reason(config: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_builtin_parser_matches_openssh_or_reports_the_unsupported_option(
+    config: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     expected = of_ssh(config)
     monkeypatch.setattr(ssh_config, "find_ssh_executable", lambda: None)
     try:
@@ -131,4 +133,4 @@ def test_without_openssh_the_same_or_a_reason(config: Path, monkeypatch: pytest.
     else:
         assert found == expected
         return
-    assert re.search("line [0-9]: kbpg does not know (the option )?[`A-Z]", reason)
+    assert re.search("line [0-9]: kbpg does not support (the option )?[`A-Z]", reason)

@@ -1,4 +1,4 @@
-"""Composing many questions into one script, and reading the answers however they arrive."""
+"""Combining queries into one shell script, and parsing its output as it arrives."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def executed(*scripts: str, shell: str = "sh") -> tuple[ScriptOutput, bytes, byt
 
 @pytest.mark.parametrize("shell", ["sh", "bash"])
 @pytest.mark.parametrize("size", [1, 7, 1000])
-def test_answers_are_read_however_they_are_cut(shell: str, size: int) -> None:
+def test_output_is_parsed_at_any_chunk_size(shell: str, size: int) -> None:
     reading, stdout, stderr = executed("echo a; echo b >&2", "printf c; exit 9", "echo 'broken", shell=shell)
     done = False
     for start in range(0, len(stderr), size):
@@ -52,7 +52,7 @@ def test_answers_are_read_however_they_are_cut(shell: str, size: int) -> None:
     assert answers["q0"].seconds == 1.5
 
 
-def test_what_is_being_answered_is_known_meanwhile() -> None:
+def test_current_query_is_tracked_while_output_arrives() -> None:
     reading, stdout, stderr = executed("echo a", "echo b", "echo c")
     assert (reading.current_query_key(), reading.is_complete) == ("q0", False)
     reading.add_output(True, stdout[: stdout.index(b"b\n")])
@@ -62,13 +62,13 @@ def test_what_is_being_answered_is_known_meanwhile() -> None:
     assert reading.add_output(False, stderr)
 
 
-def test_two_questions_with_one_key_are_refused() -> None:
-    with pytest.raises(ValueError, match="one key for several questions: a"):
+def test_duplicate_keys_are_rejected() -> None:
+    with pytest.raises(ValueError, match="duplicate query keys: a"):
         compose_script([Ask("a", "true"), Ask("b", "true"), Ask("a", "false")], "boundary")
 
 
 @given(st.lists(st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"])), max_size=5))
-def test_any_text_comes_back_as_it_was(texts: list[str]) -> None:
+def test_any_text_round_trips(texts: list[str]) -> None:
     def quoted(text: str) -> str:
         return "'" + text.replace("'", "'\\''") + "'"
 
@@ -119,7 +119,7 @@ class Word:
 @pytest.mark.parametrize(
     ("prepared", "said", "status"), [("all=joint", "joint", 4), ("all=joint; false", "alone", 3)]
 )
-def test_questions_of_one_kind_are_asked_at_once(shell: str, prepared: str, said: str, status: int) -> None:
+def test_queries_of_one_kind_are_batched(shell: str, prepared: str, said: str, status: int) -> None:
     asks = [Word("a", prepared), Ask("x", "echo $all"), Word("b", prepared)]
     answers = answers_of(asks, shell=shell)
     assert list(answers) == ["a", "b", "x"]
@@ -130,7 +130,7 @@ def test_questions_of_one_kind_are_asked_at_once(shell: str, prepared: str, said
     assert answers["x"].stdout == "\n"  # what one fragment sets is not there for another
 
 
-def test_one_question_of_its_kind_is_asked_by_itself() -> None:
+def test_single_query_of_a_kind_is_not_batched() -> None:
     composed = compose_script([Word("a", "exit 1"), Ask("b", "true")], "boundary")
     assert b"echo alone a" in composed.text
     assert b"$all" not in composed.text

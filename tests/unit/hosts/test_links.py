@@ -1,4 +1,4 @@
-"""Lost hosts are connected again: at once for who needs one, in the background for who watches them all."""
+"""Reconnecting lost hosts: immediately when a host is needed, in the background when all hosts are polled."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def off(name: str) -> dict[str, HostError]:
     return {name: Unreachable(name, "off")}
 
 
-def test_connected_hosts_are_left_alone() -> None:
+def test_connected_hosts_are_not_reconnected() -> None:
     hosts = {"a": Host("a"), "b": Host("b")}
     with ReconnectingHosts(never, hosts) as links:
         for _ in range(3):
@@ -44,7 +44,7 @@ def test_connected_hosts_are_left_alone() -> None:
     assert hosts["a"].alive, "whoever opened it closes it"
 
 
-def test_a_lost_host_comes_back() -> None:
+def test_lost_host_is_reconnected() -> None:
     first, second = Host("a"), Host("a")
     again: Any = {"a": second}.__getitem__
     with ReconnectingHosts(again, {"a": first}) as links:
@@ -56,7 +56,7 @@ def test_a_lost_host_comes_back() -> None:
     assert not second.alive
 
 
-def test_a_host_that_stays_away_is_tried_again_and_again_and_says_why() -> None:
+def test_unreachable_host_is_retried_and_reports_the_latest_error() -> None:
     tried: list[str] = []
 
     def connect(name: str) -> Any:
@@ -68,7 +68,7 @@ def test_a_host_that_stays_away_is_tried_again_and_again_and_says_why() -> None:
     assert set(tried) == {"a"}
 
 
-def test_one_attempt_at_a_time_and_nobody_waits_for_it() -> None:
+def test_background_reconnect_runs_one_attempt_at_a_time_without_blocking() -> None:
     release, tried = threading.Event(), threading.Semaphore(0)
     finished = threading.Event()
 
@@ -88,7 +88,7 @@ def test_one_attempt_at_a_time_and_nobody_waits_for_it() -> None:
         until(lambda: set(links.connected_and_lost_hosts()[0]) == {"a"})
 
 
-def test_a_host_that_is_connected_too_late_is_closed() -> None:
+def test_connection_established_after_exit_is_closed() -> None:
     release, late = threading.Event(), Host("a")
 
     def connect(name: str) -> Any:
@@ -101,7 +101,7 @@ def test_a_host_that_is_connected_too_late_is_closed() -> None:
     until(lambda: not late.alive)
 
 
-def test_who_needs_a_host_asks_until_it_is_back(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_call_with_retries_waits_for_the_host(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "RECONNECT_INTERVAL", 0.001)
     attempts: list[Any] = [Unreachable("a", "off"), Unreachable("a", "off"), Host("a")]
 
@@ -116,7 +116,7 @@ def test_who_needs_a_host_asks_until_it_is_back(monkeypatch: pytest.MonkeyPatch)
         assert not attempts
 
 
-def test_a_host_on_which_something_failed_is_connected_anew() -> None:
+def test_host_is_reconnected_after_a_failed_call() -> None:
     connected: list[str] = []
 
     def connect(name: str) -> Any:

@@ -49,7 +49,7 @@ class Recorded:
         return text.replace("secret", "***")
 
 
-def test_questions_are_answered_in_one_execution() -> None:
+def test_queries_run_in_one_execution() -> None:
     journal = Recorded()
     answers = LocalHost(journal).read(
         [Asked("a", "echo one; echo two >&2; exit 3"), Asked("b", 'printf %s "$0\'x"'), Asked("c", "exit")]
@@ -60,32 +60,32 @@ def test_questions_are_answered_in_one_execution() -> None:
     assert journal.lines == [(("read", "a", "b", "c"), 0)]
 
 
-def test_no_question_needs_no_execution() -> None:
+def test_read_without_queries_executes_nothing() -> None:
     journal = Recorded()
     assert LocalHost(journal).read([]) == {}
     assert journal.lines == []
 
 
-def test_run_gives_status_and_both_streams() -> None:
+def test_run_returns_status_stdout_and_stderr() -> None:
     journal = Recorded()
     output = LocalHost(journal).run(["sh", "-c", "cat; echo e >&2; exit 4"], stdin=b"in", check=False)
     assert (output.status, output.stdout, output.stderr) == (4, "in", "e\n")
     assert journal.lines[0][1] == 4
 
 
-def test_a_failed_command_is_an_error_without_secrets() -> None:
+def test_command_failure_masks_secrets() -> None:
     with pytest.raises(CommandFailed) as caught:
         LocalHost(Recorded()).run(["sh", "-c", "echo the secret >&2; exit 1"])
     assert caught.value.status == 1
     assert "secret" not in "\n".join(caught.value.lines())
 
 
-def test_a_signal_is_a_status_as_shells_have_it() -> None:
+def test_killed_command_has_the_shell_exit_status() -> None:
     assert LocalHost().run(["sh", "-c", "kill -9 $$"], check=False).status == 137
 
 
-def test_a_command_that_does_not_exist() -> None:
-    with pytest.raises(HostError, match="cannot run no-such-command: no such file"):
+def test_missing_command_is_an_error() -> None:
+    with pytest.raises(HostError, match="could not run no-such-command: no such file"):
         LocalHost().run(["no-such-command"])
 
 
@@ -99,7 +99,7 @@ def deadline_after_output(monkeypatch: pytest.MonkeyPatch) -> None:
         assert select.select([process.stdout], [], [], HANG_TIMEOUT)[0]
         return process
 
-    monkeypatch.setattr(LocalHost, "_start", started)
+    monkeypatch.setattr(LocalHost, "_start_process", started)
 
 
 def has_exited(pid: int) -> bool:
@@ -110,9 +110,9 @@ def has_exited(pid: int) -> bool:
 
 
 @pytest.mark.usefixtures("deadline_after_output")
-def test_a_deadline_ends_the_whole_process_group(tmp_path: Path) -> None:
+def test_timeout_kills_the_whole_process_group(tmp_path: Path) -> None:
     journal = Recorded()
-    with pytest.raises(CommandTimeout, match=r"did not end within 0\.3 s"):
+    with pytest.raises(CommandTimeout, match=r"timed out after 0\.3 s"):
         LocalHost(journal).run(
             ["sh", "-c", f"cd {tmp_path}; sleep 300 & echo $! > pid; echo; wait; touch finished"], timeout=0.3
         )
@@ -122,7 +122,7 @@ def test_a_deadline_ends_the_whole_process_group(tmp_path: Path) -> None:
     until(lambda: has_exited(pid), "the command's child to exit")
 
 
-def test_input_comes_piece_by_piece() -> None:
+def test_input_is_accepted_in_chunks() -> None:
     def chunks() -> Iterator[bytes]:
         for _ in range(64):
             yield b"x" * 65536
@@ -130,11 +130,11 @@ def test_input_comes_piece_by_piece() -> None:
     assert LocalHost().run(["wc", "-c"], stdin=chunks()).stdout.strip() == str(64 * 65536)
 
 
-def test_input_that_nobody_reads_is_no_error() -> None:
+def test_unread_input_is_not_an_error() -> None:
     assert LocalHost().run(["true"], stdin=iter([b"x" * (1 << 20)] * 4)).ok
 
 
-def test_an_input_that_breaks_off_is_an_error() -> None:
+def test_failing_input_source_raises() -> None:
     def chunks() -> Iterator[bytes]:
         yield b"x"
         raise ValueError("the source broke")
@@ -143,7 +143,7 @@ def test_an_input_that_breaks_off_is_an_error() -> None:
         LocalHost().run(["cat"], stdin=chunks())
 
 
-def test_stream_yields_and_raises_at_its_end() -> None:
+def test_stream_yields_output_and_raises_on_failure_or_timeout() -> None:
     host = LocalHost(Recorded())
     assert b"".join(host.stream(["printf", "abc"])) == b"abc"
     with pytest.raises(CommandFailed, match="exit code 2"):
@@ -153,24 +153,24 @@ def test_stream_yields_and_raises_at_its_end() -> None:
 
 
 @pytest.mark.usefixtures("deadline_after_output")
-def test_a_streams_deadline_passes_while_its_reader_is_busy() -> None:
+def test_stream_times_out_while_its_reader_is_busy() -> None:
     journal = Recorded()
     stream = LocalHost(journal).stream(["sh", "-c", "echo $$; sleep 300"], timeout=0.5)
     pid = int(next(stream))
     until(lambda: has_exited(pid), "the command to exit")
-    with pytest.raises(CommandTimeout, match=r"did not end within 0\.5 s"):
+    with pytest.raises(CommandTimeout, match=r"timed out after 0\.5 s"):
         next(stream)
     assert journal.lines[0][1] == 137
 
 
 @pytest.mark.usefixtures("deadline_after_output")
-def test_a_stream_whose_child_keeps_the_output_open_ends_at_its_deadline(tmp_path: Path) -> None:
+def test_stream_times_out_if_a_child_keeps_stdout_open(tmp_path: Path) -> None:
     with pytest.raises(CommandTimeout):
         list(LocalHost().stream(["sh", "-c", f"(sleep 300; touch {tmp_path}/finished) & echo"], timeout=0.3))
     assert not (tmp_path / "finished").exists()
 
 
-def test_a_stream_that_is_left_ends_its_command() -> None:
+def test_closing_a_stream_kills_its_command() -> None:
     journal = Recorded()
     stream = LocalHost(journal).stream(["yes"])
     assert next(stream).startswith(b"y\n")
@@ -178,7 +178,7 @@ def test_a_stream_that_is_left_ends_its_command() -> None:
     assert journal.lines == [(("yes",), 137)]
 
 
-def test_write_is_atomic_and_narrow(tmp_path: Path) -> None:
+def test_write_is_atomic_and_sets_the_mode(tmp_path: Path) -> None:
     path = tmp_path / "file"
     journal = Recorded()
     LocalHost(journal).write(str(path), b"content", owner=f"{os.getuid()}:{os.getgid()}", mode=0o640)
@@ -190,12 +190,12 @@ def test_write_is_atomic_and_narrow(tmp_path: Path) -> None:
         LocalHost().write(str(tmp_path / "none" / "file"), b"", owner="0:0", mode=0o600)
 
 
-def test_only_this_machine_is_dialled() -> None:
+def test_open_tcp_accepts_only_loopback_addresses() -> None:
     host = LocalHost()
     with socket.create_server(("127.0.0.1", 0)) as server:
         accepted = threading.Thread(target=lambda: server.accept()[0].close())
         accepted.start()
         host.open_tcp(server.getsockname()[1]).close()
         accepted.join(HANG_TIMEOUT)
-    with pytest.raises(HostError, match="dials no address but this machine's own"):
+    with pytest.raises(HostError, match="only loopback addresses are supported here"):
         host.open_tcp(80, address="192.0.2.1")

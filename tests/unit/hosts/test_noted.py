@@ -1,4 +1,4 @@
-"""Changes that go to services through streams: they are in the journal, without secrets."""
+"""Changes made through REST, SQL, Raft and the PgBouncer console are journaled without secrets, and need the lock."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def server() -> Iterator[int]:
     server.server_close()
 
 
-def test_requests_that_change_something_are_noted(journal: Kept, server: int) -> None:
+def test_modifying_rest_requests_are_journaled(journal: Kept, server: int) -> None:
     host = RecordingWriter(LocalHost(journal, name="db-1"))
     login = ("kbpg", Secret("hush-hush"))
     rest.request(host, "GET", server, "/cluster")
@@ -77,14 +77,14 @@ def test_requests_that_change_something_are_noted(journal: Kept, server: int) ->
     ]
 
 
-def test_a_setting_that_may_be_a_secret_is_sent_and_not_noted(journal: Kept, server: int) -> None:
+def test_sensitive_setting_is_masked_in_the_journal(journal: Kept, server: int) -> None:
     body = {"postgresql": {"parameters": {"archive_command": "push --token=hush", "work_mem": "4MB"}}}
     rest.request(LocalHost(journal, name="db-1"), "PATCH", server, "/config", body)
     told = '{"postgresql": {"parameters": {"archive_command": "***", "work_mem": "4MB"}}}'
     assert journal.kept == [("db-1", ("PATCH", "/config", told), 0)]
 
 
-def test_what_could_not_be_asked_is_noted_as_failed(journal: Kept) -> None:
+def test_failed_change_is_journaled_as_failed(journal: Kept) -> None:
     host = LocalHost(journal, name="db-1")
     with pytest.raises(ZeroDivisionError), journaled_change(host, ("Raft", "remove", "a:1")):
         raise ZeroDivisionError
@@ -100,7 +100,7 @@ class Connection:
         self.taken = text
 
 
-def test_the_console_of_pgbouncer_is_noted(journal: Kept) -> None:
+def test_pgbouncer_console_commands_are_journaled(journal: Kept) -> None:
     connection = Connection()
     pgbouncer.execute_on_console(
         LocalHost(journal, name="proxy-1"), cast("psycopg.Connection[Any]", connection), "PAUSE"
@@ -120,20 +120,18 @@ def unlocked(journal: Kept) -> Writer:
     return RecordingWriter(Unlocked(journal, name="db-1"))
 
 
-def test_without_the_lock_patroni_is_asked_and_not_changed(journal: Kept, server: int) -> None:
+def test_lost_lock_allows_patroni_reads_but_not_changes(journal: Kept, server: int) -> None:
     host, login = unlocked(journal), ("kbpg", Secret("hush-hush"))
     assert rest.request(host, "GET", server, "/cluster").status == 200
     with pytest.raises(LockLost) as caught:
         rest.request(host, "POST", server, "/switchover", {"leader": "db-1"}, login=login)
     assert caught.value.message == (
-        """db-1: the lock was lost, so `POST /switchover {"leader": "db-1"}` was not run"""
+        """db-1: kbpg lost its lock on this host, so `POST /switchover {"leader": "db-1"}` was not run"""
     )
     assert journal.kept == []
 
 
-def test_without_the_lock_raft_and_postgresql_are_not_changed(
-    journal: Kept, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_lost_lock_blocks_raft_and_sql_changes(journal: Kept, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(LockLost, match="`Raft remove a:1` was not run"):
         raft.run_raft_command(unlocked(journal), 1, Secret("word"), ["remove", "a:1"])
     connection = Connection()
@@ -154,20 +152,22 @@ def test_without_the_lock_raft_and_postgresql_are_not_changed(
     ("text", "given"),
     [("PAUSE", False), ("RECONNECT", False), ("RESUME", True), ("RESUME app", True), ("ENABLE app", True)],
 )
-def test_without_the_lock_clients_still_go_on(journal: Kept, text: str, given: bool) -> None:
+def test_lost_lock_allows_only_pgbouncer_commands_that_resume_clients(
+    journal: Kept, text: str, given: bool
+) -> None:
     connection = Connection()
     with nullcontext() if given else pytest.raises(LockLost):
         pgbouncer.execute_on_console(unlocked(journal), cast("psycopg.Connection[Any]", connection), text)
     assert connection.taken == (text.encode() if given else b"")
 
 
-def test_without_the_lock_a_patroni_that_clients_wait_for_is_woken(journal: Kept, server: int) -> None:
+def test_lost_lock_still_allows_waking_patroni(journal: Kept, server: int) -> None:
     inventory = context(f"ports: {{patroni: {server}}}\n")
     wake_patroni(inventory, unlocked(journal))
     assert [command[:2] for _, command, _ in journal.kept] == [("PATCH", "/config")]
 
 
-def test_sql_is_noted_without_verifiers() -> None:
+def test_sql_is_journaled_without_verifiers() -> None:
     verifier = scram.make_verifier(Secret("wonderful"))
     statement = SQL("ALTER ROLE {} PASSWORD {}").format(Identifier("it's"), Literal(verifier))
     shown = sql._redact_statement(statement, cast("psycopg.Connection[Any]", None))

@@ -1,4 +1,4 @@
-"""A reload of Patroni is over when its REST API shows the certificate that is in its files."""
+"""A Patroni reload is complete when its REST API presents the configured certificate."""
 
 from __future__ import annotations
 
@@ -45,21 +45,21 @@ def host(store: Store, pki: Pki) -> LocalHost:
     return made
 
 
-def test_who_speaks_tls_shows_its_certificate(store: Store, pki: Pki, host: LocalHost) -> None:
+def test_certificate_is_fetched_from_a_tls_server(store: Store, pki: Pki, host: LocalHost) -> None:
     serving = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     serving.load_cert_chain(store.directory / "db-1.crt", store.directory / "db-1.key")
     with Listener().listening(serving) as listener:
         assert rest.fetch_server_certificate(host, listener.port) == pki.hosts["db-1"].certificate.decode()
 
 
-def test_kbpg_shows_its_new_certificate_once_step_00_has_written_it(store, host):
-    old = host.trust.client
-    assert host.trust.client is old
+def test_client_certificate_is_reloaded_after_renewal(store, host):
+    old = host.trust.ssl_context_with_client_cert
+    assert host.trust.ssl_context_with_client_cert is old
     store.run(datetime.now(UTC) + timedelta(days=400))
-    assert host.trust.client is not old
+    assert host.trust.ssl_context_with_client_cert is not old
 
 
-def test_who_does_not_shows_none(host: LocalHost) -> None:
+def test_server_without_tls_has_no_certificate(host: LocalHost) -> None:
     with Listener().listening() as listener:
         assert rest.fetch_server_certificate(host, listener.port) is None
         port = listener.port
@@ -71,13 +71,13 @@ def test_who_does_not_shows_none(host: LocalHost) -> None:
     ("transport", "shown", "behind"),
     [
         ("require", "own", ""),
-        ("require", "other", "it still shows its former certificate"),
-        ("require", "", "it does not speak TLS"),
+        ("require", "other", "it still presents its previous certificate"),
+        ("require", "", "it does not use TLS"),
         ("off", "", ""),
-        ("off", "own", "it still speaks TLS"),
+        ("off", "own", "it still uses TLS"),
     ],
 )
-def test_what_is_waited_for(transport: str, shown: str, behind: str, pki: Pki) -> None:
+def test_stale_tls_state_is_described(transport: str, shown: str, behind: str, pki: Pki) -> None:
     mode = TlsState("require" if transport == "require" else "off")
     world: Context = replace(context(f"tls: {transport}\n"), pki=pki)
     assert world.tls == mode
@@ -85,7 +85,7 @@ def test_what_is_waited_for(transport: str, shown: str, behind: str, pki: Pki) -
     assert node._describe_stale_tls(world, "db-1", seen.certificate.decode() if seen else None) == behind
 
 
-def test_a_users_own_certificate_may_stand_among_other_lines(pki: Pki) -> None:
+def test_user_certificate_may_contain_other_text(pki: Pki) -> None:
     own = pki.hosts["db-1"].certificate
     given = b"Bag Attributes\r\n" + own.replace(b"\n", b"\r\n") + pki.ca
     hosts = {**pki.hosts, "db-1": LeafCertificate(given, pki.hosts["db-1"].key)}
@@ -106,7 +106,7 @@ class Served(FakeHost):
 
 
 @pytest.mark.parametrize("takes", [1, 2])
-def test_a_certificate_that_came_with_other_settings_takes_a_second_reload(
+def test_certificate_changed_with_other_settings_needs_a_second_reload(
     takes: int, pki: Pki, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     host = Served("db-1")
@@ -123,7 +123,7 @@ def test_a_certificate_that_came_with_other_settings_takes_a_second_reload(
 
 
 @pytest.mark.usefixtures("clock")
-def test_a_certificate_that_is_never_taken_is_an_error(pki: Pki, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_certificate_that_is_never_applied_is_an_error(pki: Pki, monkeypatch: pytest.MonkeyPatch) -> None:
     host = Served("db-1")
     world = replace(context("tls: require\n"), pki=pki)
     monkeypatch.setattr(
@@ -131,7 +131,7 @@ def test_a_certificate_that_is_never_taken_is_an_error(pki: Pki, monkeypatch: py
     )
     monkeypatch.setattr(node, "HA_LOOP_MARGIN", -world.inventory.timers.loop_wait)
     monkeypatch.setattr(node, "TLS_MARGIN", 0.5)
-    with pytest.raises(HostError, match="did not take its new settings: it still shows its former"):
+    with pytest.raises(HostError, match="did not apply its new settings: it still presents its previous"):
         node._wait_for_rest_tls(world, site_at(world, host))
     assert host.reloads > 1
 

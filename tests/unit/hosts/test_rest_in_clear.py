@@ -1,4 +1,4 @@
-"""A password for Patroni's REST API goes to nobody who does not prove to be Patroni, but while `tls` is changed."""
+"""The REST API password is sent only to a verified Patroni, except while `tls` is being changed."""
 
 from __future__ import annotations
 
@@ -117,12 +117,13 @@ def world(tmp_path: Path, store: Store, somebody: Listener) -> World:
 
 
 REFUSED = (
-    r"did not answer PATCH /config: it does not speak TLS, as it should by now, and a password is not sent"
+    r"could not send PATCH /config to Patroni: the server does not use TLS although TLS is required, "
+    r"so the password was not sent"
 )
 
 
 @pytest.mark.parametrize("heard_before", [False, True])
-def test_who_takes_the_port_of_a_patroni_gets_no_password(
+def test_password_is_not_sent_to_a_plaintext_server(
     heard_before: bool, world: World, somebody: Listener
 ) -> None:
     world.written_for("require")
@@ -135,29 +136,33 @@ def test_who_takes_the_port_of_a_patroni_gets_no_password(
     assert [login for login in somebody.logins if login] == []
 
 
-def test_nor_by_the_proof_of_a_rotation(world: World, somebody: Listener) -> None:
+def test_rotation_check_sends_no_password_in_plaintext(world: World, somebody: Listener) -> None:
     world.written_for("require")
-    with pytest.raises(password_rotation.LoginInconclusive, match="a password is not sent in clear"):
+    with pytest.raises(
+        password_rotation.LoginInconclusive, match="TLS is required, so the password was not sent"
+    ):
         password_rotation._rest_api_accepts_password(world.context, world.host, CREDENTIALS.rest_password)
     assert somebody.logins == []
 
 
-def test_nor_where_there_is_no_configuration_of_kbpg_s(world: World, somebody: Listener) -> None:
+def test_password_is_not_sent_without_a_patroni_config(world: World, somebody: Listener) -> None:
     with pytest.raises(HostError, match=REFUSED):
         world.change()
     assert somebody.logins == []
 
 
-def test_nor_without_an_authority_to_prove_it_by(world: World, store: Store, somebody: Listener) -> None:
+def test_password_is_not_sent_without_the_ca_certificate(
+    world: World, store: Store, somebody: Listener
+) -> None:
     world.written_for("require")
     (store.directory / certificate_file_name("ca")).unlink()
-    with pytest.raises(HostError, match=r"in clear \(.*ca\.crt is missing"):
+    with pytest.raises(HostError, match=r"the password was not sent \(.*ca\.crt is missing"):
         world.change()
     assert somebody.logins == []
 
 
 @pytest.mark.parametrize("tag", [None, "off", "from off to require"])
-def test_a_patroni_that_was_not_told_yet_is_asked_in_clear(
+def test_plaintext_is_used_until_patroni_is_configured_for_tls(
     tag: str | None, world: World, somebody: Listener
 ) -> None:
     """Before `apply-all` changes `tls`, and after one that was killed."""
@@ -167,20 +172,20 @@ def test_a_patroni_that_was_not_told_yet_is_asked_in_clear(
     assert str(somebody.logins[0]).startswith("Basic ")
 
 
-def test_while_a_run_changes_tls_files_may_be_ahead_of_patroni(world: World, somebody: Listener) -> None:
+def test_plaintext_is_allowed_during_a_tls_change(world: World, somebody: Listener) -> None:
     world.written_for("require")
     world.trust.changing = True
     world.change()
     assert len(somebody.logins) == 1
 
 
-def test_with_tls_off_nothing_is_asked(tmp_path: Path, store: Store, somebody: Listener) -> None:
+def test_plaintext_is_used_with_tls_off(tmp_path: Path, store: Store, somebody: Listener) -> None:
     world = World(tmp_path, store, somebody.port, "off")
     world.change()
     assert len(somebody.logins) == 1
 
 
-def test_what_was_heard_is_no_reason_not_to_ask_for_proof(tmp_path: Path, store: Store) -> None:
+def test_tls_is_tried_despite_an_earlier_plaintext_response(tmp_path: Path, store: Store) -> None:
     serving = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     serving.load_cert_chain(
         store.directory / certificate_file_name("db-1"), store.directory / key_file_name("db-1")
@@ -203,7 +208,7 @@ def test_what_was_heard_is_no_reason_not_to_ask_for_proof(tmp_path: Path, store:
         (["", "", ""], False, False),
     ],
 )
-def test_a_change_of_tls_is_known_by_the_hosts_own_files(
+def test_tls_change_is_detected_from_host_files(
     says: list[str], first_pass: bool, changing: bool, world: World
 ) -> None:
     hosts = {name: FakeHost(name) for name in DATABASES}
@@ -214,7 +219,7 @@ def test_a_change_of_tls_is_known_by_the_hosts_own_files(
     assert world.trust.changing is changing
 
 
-def test_who_answers_in_clear_that_it_speaks_tls_is_asked_with_tls(tmp_path: Path, store: Store) -> None:
+def test_plaintext_error_from_an_https_server_is_retried_with_tls(tmp_path: Path, store: Store) -> None:
     """An exporter that was just starting when it was asked first: its connection was reset, as by one without TLS."""
     serving = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     serving.load_cert_chain(

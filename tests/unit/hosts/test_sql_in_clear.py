@@ -1,4 +1,4 @@
-"""A password goes in clear to no PostgreSQL that has not proved who it is, whatever it asks for."""
+"""A password is never sent in cleartext to an unverified PostgreSQL server, whatever method it requests."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ WAYS_IN = {"cleartext": 3, "anybody": 0}
 class Host:
     name, address, trust = "db-1", "192.0.2.1", None
 
-    def forward(self, port: int) -> AbstractContextManager[int]:
+    def forward_port(self, port: int) -> AbstractContextManager[int]:
         return nullcontext(port)
 
 
@@ -70,7 +70,7 @@ def connect(listener: Listener) -> psycopg.Connection[object]:
 
 
 @pytest.mark.parametrize("listener", ["cleartext"], indirect=True)
-def test_who_asks_for_it_in_clear_does_not_get_it(listener: Listener) -> None:
+def test_cleartext_password_request_is_rejected(listener: Listener) -> None:
     with pytest.raises(psycopg.OperationalError, match="requested a cleartext password"):
         connect(listener)
     listener.thread.join(HANG_TIMEOUT)
@@ -78,7 +78,7 @@ def test_who_asks_for_it_in_clear_does_not_get_it(listener: Listener) -> None:
 
 
 @pytest.mark.parametrize("listener", ["anybody"], indirect=True)
-def test_a_server_that_asks_for_nothing_will_do(listener: Listener) -> None:
+def test_trust_authentication_is_accepted(listener: Listener) -> None:
     """PgBouncer's console, to which kbpg's login is trusted, is one."""
     connect(listener).close()
     listener.thread.join(HANG_TIMEOUT)

@@ -1,4 +1,4 @@
-"""No password and no verifier that kbpg sets gets into PostgreSQL's log, nor is one shown from there."""
+"""Passwords and verifiers stay out of the PostgreSQL log, and are masked when log text is shown."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ VERIFIER = scram.make_verifier(Secret("wonderful"))
 class Host:
     name, address, trust = "db-1", "192.0.2.1", None
 
-    def forward(self, port: int) -> AbstractContextManager[int]:
+    def forward_port(self, port: int) -> AbstractContextManager[int]:
         return nullcontext(port)
 
 
@@ -44,7 +44,7 @@ def opened(monkeypatch: pytest.MonkeyPatch) -> list[dict[str, str]]:
     return seen
 
 
-def test_what_changes_something_is_not_logged_also_with_the_password_of_before(
+def test_modifying_sql_disables_logging_with_current_and_previous_password(
     opened: list[dict[str, str]],
 ) -> None:
     with pytest.raises(HostError):
@@ -55,7 +55,7 @@ def test_what_changes_something_is_not_logged_also_with_the_password_of_before(
     assert wanted["log_min_error_statement"] == "panic"
 
 
-def test_what_changes_something_is_recorded_by_no_extension_and_shown_in_no_view(
+def test_modifying_sql_is_hidden_from_extensions_and_pg_stat_activity(
     opened: list[dict[str, str]],
 ) -> None:
     """Members of pg_monitor read both; where it is real: tests/lab/test_secrets.py."""
@@ -68,7 +68,7 @@ def test_what_changes_something_is_recorded_by_no_extension_and_shown_in_no_view
 @pytest.mark.parametrize(
     ("pooled", "wanted"), [(False, {"statement_timeout": "30000", "role": "none"}), (True, {})]
 )
-def test_who_reads_may_be_anybody_and_asks_for_nothing_that_needs_a_superuser(
+def test_read_connections_set_no_superuser_parameters(
     opened: list[dict[str, str]], pooled: bool, wanted: dict[str, str]
 ) -> None:
     with pytest.raises(psycopg.OperationalError), sql.connect(cast(Reader, Host()), LOGIN, pooled=pooled):
@@ -98,7 +98,7 @@ def test_who_reads_may_be_anybody_and_asks_for_nothing_that_needs_a_superuser(
         ("'md5" + "0a" * 16 + "'", "'md5***'"),
     ],
 )
-def test_a_password_in_a_statement_is_hidden_whoever_set_it(text: str, shown: str) -> None:
+def test_password_in_any_statement_is_masked(text: str, shown: str) -> None:
     assert mask_sql_passwords(text) == shown
     assert Redactor().mask(text) == shown
 
@@ -114,5 +114,5 @@ def test_a_password_in_a_statement_is_hidden_whoever_set_it(text: str, shown: st
         "select 'x' as no_password, 'y'",
     ],
 )
-def test_what_holds_no_password_stays(text: str) -> None:
+def test_text_without_a_password_is_unchanged(text: str) -> None:
     assert Redactor().mask(text) == text

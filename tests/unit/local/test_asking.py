@@ -1,4 +1,4 @@
-"""The password for sudo that the environment holds: taken out of it, masked, one line."""
+"""The sudo password from the environment: removed from it, masked, and limited to one line."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from kbpg.prompts import SUDO_PASSWORD_VARIABLE, SudoPasswords
 from kbpg.secret import Secret
 
 
-def test_programs_that_kbpg_starts_do_not_inherit_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_child_processes_do_not_inherit_the_sudo_password(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(SUDO_PASSWORD_VARIABLE, "a word")
     assert run_command_line(["--version"]) == 0
     assert SUDO_PASSWORD_VARIABLE not in os.environ
 
 
-def test_one_that_no_line_can_hold_is_an_error(
+def test_multiline_sudo_password_is_an_error(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv(SUDO_PASSWORD_VARIABLE, "two\nlines")
@@ -28,7 +28,7 @@ def test_one_that_no_line_can_hold_is_an_error(
     assert "two" not in said
 
 
-def test_who_masks_learns_what_is_known_and_what_comes() -> None:
+def test_mask_callback_receives_existing_and_new_passwords() -> None:
     learnt: list[Secret] = []
     passwords = SudoPasswords(Secret("given"))
     passwords.remember_accepted("ops", Secret("taken"))

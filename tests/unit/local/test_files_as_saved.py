@@ -1,4 +1,4 @@
-"""Inventories and credentials as editors, Windows and spreadsheets save them: the same result as a clean file."""
+"""Inventories, credentials and keys are read identically in any common encoding, line ending or value notation."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ saved = pytest.mark.parametrize("save", SAVED.values(), ids=SAVED)
 
 
 @saved
-def test_an_inventory_is_read_as_the_clean_file(save: Callable[[str], bytes], tmp_path: Path) -> None:
+def test_inventory_is_read_in_any_encoding(save: Callable[[str], bytes], tmp_path: Path) -> None:
     file = tmp_path / "inventory.yaml"
     file.write_text(INVENTORY, encoding="utf-8")
     clean = load(file)
@@ -83,7 +83,7 @@ def test_an_inventory_is_read_as_the_clean_file(save: Callable[[str], bytes], tm
 
 
 @saved
-def test_an_edited_inventory_is_clean_and_whole(save: Callable[[str], bytes], tmp_path: Path) -> None:
+def test_edited_inventory_is_normalized_and_restorable(save: Callable[[str], bytes], tmp_path: Path) -> None:
     file = tmp_path / "inventory.yaml"
     file.write_bytes(save(INVENTORY))
     change = prepare_settings_edit(file, parse_assignments(["ttl=40"]))
@@ -95,7 +95,7 @@ def test_an_edited_inventory_is_clean_and_whole(save: Callable[[str], bytes], tm
 
 
 @saved
-def test_credentials_are_read_as_the_clean_file_and_written_clean(
+def test_credentials_are_read_in_any_encoding_and_written_normalized(
     save: Callable[[str], bytes], tmp_path: Path
 ) -> None:
     file = tmp_path / "postgres.env"
@@ -119,7 +119,7 @@ def test_credentials_are_read_as_the_clean_file_and_written_clean(
     assert b"\r" not in file.read_bytes()
 
 
-def test_a_file_that_kbpg_wrote_is_for_shells(tmp_path: Path) -> None:
+def test_credentials_written_by_kbpg_can_be_sourced(tmp_path: Path) -> None:
     file = tmp_path / "postgres.env"
     credentials.write(file, credentials.render(generate("kb_admin", "kb_app")))
     found = credentials.load(file)
@@ -130,11 +130,15 @@ def test_a_file_that_kbpg_wrote_is_for_shells(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("data", "line", "text"),
     [
-        (b"a: 1\nb: caf\xe9\n", 2, "not UTF-8: byte 0xe9, save the file as UTF-8"),
-        (codecs.BOM_UTF16_LE + "a: 1\nb: 2\n".encode("utf-16-le") + b"c", 3, "begins as UTF-16 and goes on"),
+        (b"a: 1\nb: caf\xe9\n", 2, "invalid UTF-8 byte 0xe9: save the file as UTF-8"),
+        (
+            codecs.BOM_UTF16_LE + "a: 1\nb: 2\n".encode("utf-16-le") + b"c",
+            3,
+            "starts as UTF-16 but is not valid UTF-16",
+        ),
     ],
 )
-def test_what_is_in_no_known_encoding_is_refused_with_its_line(data: bytes, line: int, text: str) -> None:
+def test_invalid_encoding_is_rejected_with_its_line_number(data: bytes, line: int, text: str) -> None:
     with pytest.raises(EncodingError, match=text) as caught:
         decode_text(data)
     assert caught.value.line == line
@@ -152,28 +156,28 @@ def inventory(**sections: str) -> Inventory:
 @pytest.mark.parametrize(
     "text", ["1.5GB", '"1.5 GB"', "1.5 GiB", "1.5gb", "1536MB", "1536 M", "1_610_612_736"]
 )
-def test_a_size_has_one_meaning_however_it_is_spelled(text: str) -> None:
+def test_size_notations_are_equivalent(text: str) -> None:
     assert inventory(postgresql=f"memory: {text}").postgresql.memory == 1610612736
 
 
 @pytest.mark.parametrize(
     "text", ["90m", "1h30m", "1.5h", '"5400"', "1 h 30 min", "5400 s", "90 minutes", "5_400"]
 )
-def test_a_duration_has_one_meaning_however_it_is_spelled(text: str) -> None:
+def test_duration_notations_are_equivalent(text: str) -> None:
     assert inventory(haproxy=f"client_timeout: {text}").haproxy.client_timeout == 5400
 
 
 @pytest.mark.parametrize("text", ["500", '"500"', "500ms", "500 ms", "0.5s"])
-def test_milliseconds_too(text: str) -> None:
+def test_millisecond_notations_are_equivalent(text: str) -> None:
     assert inventory(haproxy=f"check_interval: {text}").haproxy.check_interval == 500
 
 
 @pytest.mark.parametrize(("text", "meant"), [("yes", True), ('"true"', True), ("No", False), ("off", False)])
-def test_a_word_where_only_true_or_false_can_be_meant(text: str, meant: bool) -> None:
+def test_boolean_words_are_accepted(text: str, meant: bool) -> None:
     assert inventory(pgbouncer=f"superuser_access: {text}").pgbouncer.superuser_access is meant
 
 
-def test_numbers_that_a_spreadsheet_has_as_text() -> None:
+def test_quoted_numbers_are_accepted() -> None:
     found = inventory(
         ports='raft: "7001"', ssh='connect_timeout: "2.5"', postgresql='max_connections: " 200"'
     )
@@ -196,7 +200,9 @@ def test_numbers_that_a_spreadsheet_has_as_text() -> None:
         ("5 apples", "5 apples"),
     ],
 )
-def test_a_parameter_reaches_postgresql_in_its_own_spelling(written: str, meant: str, tmp_path: Path) -> None:
+def test_parameter_values_are_converted_to_postgresql_notation(
+    written: str, meant: str, tmp_path: Path
+) -> None:
     file = tmp_path / "inventory.yaml"
     file.write_text(INVENTORY, encoding="utf-8")
     (wanted,) = parse_assignments([f"some.setting={written}"])
@@ -208,7 +214,7 @@ def test_a_parameter_reaches_postgresql_in_its_own_spelling(written: str, meant:
         assert parameters != parse(text, file).postgresql.parameters == {"some.setting": meant}
 
 
-def test_a_number_on_the_command_line(tmp_path: Path) -> None:
+def test_command_line_numbers_are_normalized(tmp_path: Path) -> None:
     file = tmp_path / "inventory.yaml"
     file.write_text(INVENTORY, encoding="utf-8")
     change = prepare_settings_edit(file, parse_assignments(["max_connections=1_000", "ttl=1m"]))
@@ -216,13 +222,13 @@ def test_a_number_on_the_command_line(tmp_path: Path) -> None:
     assert b"max_connections: 1000\n" in change.after
 
 
-def test_a_file_without_end_is_refused_at_once() -> None:
+def test_endless_file_is_rejected() -> None:
     for read in (load, lambda path: prepare_settings_edit(path, parse_assignments(["ttl=40"]))):
         with pytest.raises(InventoryError, match="/dev/zero:1: too large for an inventory"):
             read(Path("/dev/zero"))
 
 
-def test_a_unit_that_could_be_two_is_refused() -> None:
+def test_ambiguous_unit_is_rejected() -> None:
     with pytest.raises(UsageError, match="could be minutes or megabytes: write 5min or 5MB"):
         parse_assignments(["some.setting=5m"])
 
@@ -236,22 +242,25 @@ def refusal(**sections: Any) -> str:
 @pytest.mark.parametrize(
     ("sections", "text"),
     [
-        ({"postgresql": "memory: 1,5GB"}, 'got "1,5GB": write a point before decimals'),
-        ({"postgresql": "max_connections: 1,000"}, 'got "1,000": write a point before decimals, and nothing'),
-        ({"postgresql": "max_connections: 0200"}, "got 0200: write 200, some readers take"),
+        ({"postgresql": "memory: 1,5GB"}, 'got "1,5GB": use a decimal point'),
+        (
+            {"postgresql": "max_connections: 1,000"},
+            'got "1,000": use a decimal point, and no thousands separator',
+        ),
+        ({"postgresql": "max_connections: 0200"}, "got 0200: write 200, because some YAML parsers read"),
         (
             {"haproxy": "client_timeout: 1:30"},
-            'wanted seconds or a duration such as 90s, 30m or 1h, got "1:30"',
+            'expected seconds or a duration such as 90s, 30m or 1h, got "1:30"',
         ),
-        ({"haproxy": "client_timeout: 30m1h"}, "wanted seconds or a duration"),
-        ({"haproxy": "client_timeout: 1.5s"}, "wanted whole seconds"),
-        ({"ssh": "user: “admin”"}, "“ is no quote to YAML: write \" or '"),
-        ({"ssh": "user:\u00a0admin"}, "has U+00A0, a special space, as in text copied from a web page"),
-        ({"ssh": "user: a\n\tport: 22"}, "begins with a tab: indent with spaces"),
-        ({"ssh": "user: a\n```"}, "``` is the frame of text copied from a chat"),
+        ({"haproxy": "client_timeout: 30m1h"}, "expected seconds or a duration"),
+        ({"haproxy": "client_timeout: 1.5s"}, "expected whole seconds"),
+        ({"ssh": "user: “admin”"}, "“ is not a valid quote in YAML: use \" or '"),
+        ({"ssh": "user:\u00a0admin"}, "contains the special space U+00A0, perhaps pasted from a web page"),
+        ({"ssh": "user: a\n\tport: 22"}, "line is indented with a tab: use spaces"),
+        ({"ssh": "user: a\n```"}, "``` is a Markdown code fence, probably copied from a chat"),
     ],
 )
-def test_what_is_ambiguous_is_refused_with_line_and_remedy(sections: dict[str, str], text: str) -> None:
+def test_ambiguous_input_is_rejected_with_line_and_hint(sections: dict[str, str], text: str) -> None:
     found = refusal(**sections)
     assert text in found
     assert found.split(":")[1].isdigit()
@@ -268,7 +277,7 @@ def made(request: pytest.FixtureRequest) -> Any:
 
 
 @saved
-def test_ssh_keys_are_read_too(save: Callable[[str], bytes], made: Any, tmp_path: Path) -> None:
+def test_ssh_keys_are_read_in_any_encoding(save: Callable[[str], bytes], made: Any, tmp_path: Path) -> None:
     text = made.private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, NoEncryption()).decode()
     file = tmp_path / "id"
     file.write_bytes(save(text))
@@ -278,14 +287,14 @@ def test_ssh_keys_are_read_too(save: Callable[[str], bytes], made: Any, tmp_path
     assert key.get_base64() == public
 
 
-def test_the_certificates_that_builds_trust(tmp_path: Path) -> None:
+def test_build_ca_bundle_is_read_in_any_encoding(tmp_path: Path) -> None:
     file = tmp_path / "ca.pem"
     clean = "-----BEGIN CERTIFICATE-----\nMII=\n-----END CERTIFICATE-----\n"
     for save in SAVED.values():
         file.write_bytes(save(clean))
         assert read_build_ca_bundle(file) == clean.encode()
     file.write_text("nothing")
-    with pytest.raises(CredentialsError, match=r"ca\.pem: no certificate in it"):
+    with pytest.raises(CredentialsError, match=r"ca\.pem: no PEM certificate found"):
         read_build_ca_bundle(file)
     file.unlink()
     with pytest.raises(CredentialsError, match=r"ca\.pem: no such file") as caught:

@@ -1,4 +1,4 @@
-"""A uid without name and home, as containers give it."""
+"""Running under a uid without a user name or home directory, as in containers."""
 
 from __future__ import annotations
 
@@ -26,7 +26,9 @@ def nobody(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pwd, "getpwuid", unknown)
 
 
-def test_somebody_has_a_home_and_a_name(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_home_and_user_name_come_from_the_environment(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv("LOGNAME", "somebody")
     assert (home_directory(), expand_tilde("~/key"), current_username()) == (
@@ -37,7 +39,7 @@ def test_somebody_has_a_home_and_a_name(monkeypatch: pytest.MonkeyPatch, tmp_pat
 
 
 @pytest.mark.usefixtures("nobody")
-def test_nobody_has_neither() -> None:
+def test_unknown_uid_has_no_home_and_a_numeric_name() -> None:
     assert (home_directory(), expand_tilde("~/key"), current_username()) == (
         None,
         Path("~/key"),
@@ -46,14 +48,16 @@ def test_nobody_has_neither() -> None:
 
 
 @pytest.mark.usefixtures("nobody")
-def test_without_a_home_the_files_in_it_are_left_out() -> None:
+def test_ssh_files_in_the_home_directory_are_skipped_without_one() -> None:
     target = resolve_ssh_target("db-1", "127.0.0.5", SILENT)
     assert (target.host_and_port, target.user, target.more_keys) == ("127.0.0.5:22", "root", ())
     assert target.known_hosts == (Path("/etc/ssh/ssh_known_hosts"),)
 
 
 @pytest.mark.usefixtures("nobody")
-def test_a_home_without_a_name(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_ssh_config_is_used_with_a_home_but_no_user_name(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     (tmp_path / ".ssh").mkdir()
     (tmp_path / ".ssh/config").write_text("Host db-1\n HostName 127.0.0.9\n IdentityFile ~/.ssh/%u\n")

@@ -1,4 +1,4 @@
-"""What many modules share is spelled in one of them: two spellings would part one day."""
+"""Values that many modules share are defined in only one of them."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def constants(tree: ast.Module) -> set[str]:
         (r"^authentication failed$|^password authentication failed$", "hosts/sql.py"),
     ],
 )
-def test_a_path_a_user_or_a_message_has_one_home(text: str, home: str) -> None:
+def test_shared_paths_uid_and_messages_are_defined_once(text: str, home: str) -> None:
     homes = [name for name, tree in trees().items() if any(re.search(text, c) for c in constants(tree))]
     assert homes == [home]
 
@@ -52,7 +52,7 @@ def test_only_the_backup_agent_repeats_the_data_path() -> None:
     assert str(DATA.parent) == CONTAINER_DATA_PATH
 
 
-def test_patroni_has_one_time_to_stop_in() -> None:
+def test_patroni_stop_timeout_is_defined_once() -> None:
     """Docker's `--time` of whoever stops it, and the container's own."""
     homes = [
         f"{name}: {target.id}"
@@ -62,4 +62,4 @@ def test_patroni_has_one_time_to_stop_in() -> None:
         for target in node.targets
         if isinstance(target, ast.Name) and "STOP" in target.id and node.value.value == PATRONI_STOP_TIMEOUT
     ]
-    assert homes == ["services/layout.py: PATRONI_STOP"]
+    assert homes == ["services/layout.py: PATRONI_STOP_TIMEOUT"]

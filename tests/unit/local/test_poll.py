@@ -1,4 +1,4 @@
-"""Waits that look every so often until a deadline."""
+"""Polling at an interval until a deadline."""
 
 from __future__ import annotations
 
@@ -21,24 +21,24 @@ class Clock:
         self.now += seconds
 
 
-def test_the_last_look_is_after_the_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_last_poll_is_after_the_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Clock(monkeypatch)
     assert [clock.now for _ in poll(1.0, 0.4)] == pytest.approx([100.0, 100.4, 100.8, 101.2])
 
 
 @pytest.mark.parametrize("seconds", [0.0, -1.0])
-def test_there_is_one_look_without_any_time(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
+def test_zero_or_negative_timeout_polls_once(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
     clock = Clock(monkeypatch)
     assert [clock.now for _ in poll(seconds, 0.4)] == [100.0]
 
 
-def test_the_end_may_be_decided_on_the_way(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_callback_can_decide_when_polling_stops(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Clock(monkeypatch)
     looks = [clock.now for _ in poll(0.0, 1.0, over=lambda: clock.now >= 102.0)]
     assert looks == [100.0, 101.0, 102.0]
 
 
-def test_ctrl_c_in_a_pause_ends_the_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ctrl_c_during_a_sleep_stops_polling(monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupted(_: float) -> None:
         raise KeyboardInterrupt
 

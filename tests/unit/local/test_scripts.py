@@ -1,4 +1,4 @@
-"""What script/demo and script/test do to a machine, with programs that only write down how they were called."""
+"""What script/demo and script/test do to a machine, checked with stubs that log their arguments."""
 
 from __future__ import annotations
 
@@ -85,32 +85,32 @@ def apt(ran: Ran) -> list[str]:
     return [line for line in ran.called if line.startswith("apt-get")]
 
 
-def test_the_lists_of_apt_are_read_once_before_the_first_package(machine: Machine) -> None:
+def test_apt_lists_are_updated_once_before_the_first_install(machine: Machine) -> None:
     ran = machine.run("apt_install one; apt_install two three")
     assert ran.code == 0
     assert apt(ran) == ["apt-get update -q", f"{INSTALL} one", f"{INSTALL} two three"]
     assert [line for line in ran.called if line.startswith("sudo")] != []
 
 
-def test_lists_that_cannot_be_read_are_told_and_no_end(machine: Machine) -> None:
+def test_failed_apt_update_is_reported_but_not_fatal(machine: Machine) -> None:
     machine.has("apt-get", '[ "$1" != update ]')
     ran = machine.run("apt_install one")
     assert (ran.code, ran.said) == (0, ["apt-get update failed"])
 
 
-def test_a_user_whom_docker_refuses_is_told_at_once(machine: Machine) -> None:
+def test_docker_permission_error_is_reported_immediately(machine: Machine) -> None:
     machine.has("docker", f'echo "{REFUSED}" >&2; exit 1')
     machine.has("dockerd")
     ran = machine.run("need_docker")
     assert ran.code == 1
     assert ran.said == [
-        "error: Docker refuses user ann, who is neither root nor in group docker",
-        "hint: run this as root, or: sudo usermod -aG docker ann, and log in again",
+        "error: permission denied for Docker: user ann is neither root nor in the docker group",
+        "hint: run this as root, or run sudo usermod -aG docker ann and log in again",
     ]
     assert ran.called.count("docker version") == 1
 
 
-def test_a_member_of_docker_s_group_is_waited_for_while_the_daemon_starts(machine: Machine) -> None:
+def test_docker_group_member_waits_for_the_daemon_to_start(machine: Machine) -> None:
     machine.has("id", 'case $1 in -u) echo 1000 ;; -un) echo ann ;; -nG) echo "ann docker" ;; esac')
     machine.has("docker", f'[ -e {machine.directory}/up ] || {{ echo "{REFUSED}" >&2; exit 1; }}')
     machine.has("dockerd")
@@ -121,12 +121,12 @@ def test_a_member_of_docker_s_group_is_waited_for_while_the_daemon_starts(machin
     assert "systemctl start docker" in ran.called
 
 
-def test_docker_is_installed_after_the_lists_were_read(machine: Machine) -> None:
+def test_docker_is_installed_after_apt_update(machine: Machine) -> None:
     machine.has("docker", "exit 1")
     machine.has("apt-get", '[ "$1" = update ]')
     ran = machine.run("need_docker")
     assert ran.code == 1
-    assert ran.said[1:] == ["error: Docker could not be installed", "hint: apt-get install docker.io"]
+    assert ran.said[1:] == ["error: could not install Docker", "hint: apt-get install docker.io"]
     assert apt(ran) == ["apt-get update -q", f"{INSTALL} docker.io iptables"]
 
 
@@ -134,7 +134,7 @@ def root(machine: Machine) -> None:
     machine.has("id", "case $1 in -u) echo 0 ;; esac")
 
 
-def test_programs_that_tests_want_are_installed_and_no_sshd_is_started(machine: Machine) -> None:
+def test_dependencies_are_installed_without_starting_sshd(machine: Machine) -> None:
     root(machine)
     policy, called = machine.directory / "policy-rc.d", machine.directory / "called"
     machine.has("apt-get", f'[ "$5" != openssh-server ] || {policy} || echo "policy $?" >> {called}')
@@ -149,7 +149,7 @@ def test_programs_that_tests_want_are_installed_and_no_sshd_is_started(machine: 
     assert not [line for line in ran.called if line.startswith("sudo")]
 
 
-def test_a_policy_of_the_machine_s_own_stays(machine: Machine) -> None:
+def test_existing_policy_rc_d_is_kept(machine: Machine) -> None:
     root(machine)
     policy = machine.directory / "policy-rc.d"
     policy.write_text("own")
@@ -157,30 +157,33 @@ def test_a_policy_of_the_machine_s_own_stays(machine: Machine) -> None:
     assert policy.read_text() == "own"
 
 
-def test_what_cannot_be_installed_is_told_and_no_end(machine: Machine) -> None:
+def test_failed_installs_are_reported_but_not_fatal(machine: Machine) -> None:
     root(machine)
     machine.has("apt-get", "exit 100")
     ran = machine.run("need_test_programs", before=BARE)
     assert ran.code == 0
     assert [line for line in ran.said if "skipped" in line] == [
-        "no openssh-server: tests/contract will be skipped",
-        "no tcsh: some of tests/contract will be skipped",
-        "no openssh-client: the tests that ask ssh will be skipped",
-        "no chromium: the tests of the reports' pages will be skipped",
+        "could not install openssh-server: tests/contract will be skipped",
+        "could not install tcsh: some of tests/contract will be skipped",
+        "could not install openssh-client: tests that run ssh will be skipped",
+        "could not install chromium: the HTML report tests will be skipped",
     ]
     assert not (machine.directory / "policy-rc.d").exists()
 
 
-def test_with_systemd_no_ssh_server_is_installed_unasked(machine: Machine) -> None:
+def test_ssh_server_is_not_installed_under_systemd(machine: Machine) -> None:
     root(machine)
     machine.has("ssh")
     ran = machine.run("need_test_programs", before="has_sshd() { false; }; has_systemd() { true; }")
     assert ran.code == 0
     assert apt(ran) == ["apt-get update -q", f"{INSTALL} chromium"]
-    assert ran.said[0] == "no SSH server here, and none is installed unasked: tests/contract will be skipped"
+    assert (
+        ran.said[0]
+        == "no SSH server is installed, and systemd would keep a new one running: tests/contract will be skipped"
+    )
 
 
-def test_what_is_there_is_not_installed(machine: Machine) -> None:
+def test_installed_programs_are_not_reinstalled(machine: Machine) -> None:
     root(machine)
     machine.has("chromium")
     machine.has("tcsh")

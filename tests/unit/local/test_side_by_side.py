@@ -1,4 +1,4 @@
-"""Work side by side: results in order, questions in the caller's thread, and nobody waits after Ctrl-C."""
+"""Parallel jobs: result order, prompts in the caller's thread, and Ctrl-C handling."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_results_come_in_the_order_of_the_jobs() -> None:
     assert list(results.items()) == [("a", True), ("b", False)]
 
 
-def test_questions_are_asked_in_the_callers_thread() -> None:
+def test_prompts_run_in_the_calling_thread() -> None:
     asked: list[tuple[str, threading.Thread]] = []
 
     def ask(question: str) -> bool:
@@ -45,7 +45,7 @@ def test_questions_are_asked_in_the_callers_thread() -> None:
     assert {thread for _, thread in asked} == {threading.current_thread()}
 
 
-def test_who_can_be_asked_for_secrets_is_asked_in_the_callers_thread_too() -> None:
+def test_secret_prompts_run_in_the_calling_thread() -> None:
     asked: list[tuple[str, threading.Thread]] = []
 
     def secret(question: str) -> Secret | None:
@@ -65,7 +65,7 @@ def test_who_can_be_asked_for_secrets_is_asked_in_the_callers_thread_too() -> No
     assert {thread for _, thread in asked} == {threading.current_thread()}
 
 
-def test_what_a_job_raises_is_raised() -> None:
+def test_job_exception_is_propagated() -> None:
     def broken(ask: YesNoPrompt | None) -> None:
         raise LookupError("no such thing")
 
@@ -73,7 +73,7 @@ def test_what_a_job_raises_is_raised() -> None:
         run_parallel_jobs({"a": broken}, undo=unexpected)
 
 
-def test_an_interrupted_question_waits_for_nobody() -> None:
+def test_interrupted_prompt_does_not_wait_for_running_jobs() -> None:
     """One job is done, two ask, one still works when Ctrl-C comes: all results are undone in the end."""
     go_on, all_undone = threading.Event(), threading.Semaphore(0)
     undone: list[object] = []
@@ -102,7 +102,7 @@ def test_an_interrupted_question_waits_for_nobody() -> None:
     assert sorted(map(str, undone)) == ["at once", "no", "no", "slow"]
 
 
-def test_ctrl_c_that_wakes_nobody_is_seen_all_the_same() -> None:
+def test_ctrl_c_is_noticed_even_if_it_does_not_interrupt_the_wait() -> None:
     """As a signal is that comes just before the caller's thread waits: noted, and its wait is not interrupted."""
     go_on, ended = threading.Event(), threading.Event()
 
