@@ -1,4 +1,4 @@
-"""Certificates for inventories of tests that only hand them on: no real ones, the same in every run."""
+"""Constant placeholder certificates for tests that only pass them on."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Documents of fault drills as `kbpg drill` makes them, with series that look like measured ones."""
+"""Drill results in the format of `kbpg drill`, with realistic time series."""
 
 from __future__ import annotations
 
@@ -117,14 +117,14 @@ def poweroff(run: int = 1, of: int = 1) -> Document:
     end = 25.4 + 0.9 * run
     return drill(
         "leader-poweroff",
-        "the leader's host loses power",
+        "the primary's host loses power",
         [
             (5.0, "fault", "docker kill kbpg-db-master-01"),
             (end - 2.4, "detected", "the replicas see no leader"),
-            (end - 1.3, "promoted", "db-slave-01 leads, timeline 7"),
+            (end - 1.3, "promoted", "db-slave-01 is the primary, on timeline 7"),
             (end, "recovered", "first acknowledged write"),
             (35.0, "mended", "docker start kbpg-db-master-01"),
-            (51.0, "redundant", "one leader, two streaming replicas"),
+            (51.0, "redundant", "one primary, two streaming replicas"),
         ],
         summary="the host of the leader is switched off without a word to anybody, and on again after 30 s",
         run=run,
@@ -134,7 +134,8 @@ def poweroff(run: int = 1, of: int = 1) -> Document:
             "fault": "leader-power-cut",
             "low": 18.3,
             "high": 26.5,
-            "formula": "the lock expires 18–20 s + election, one member silent 0.1–2.5 s + promotion 0.2–1 s",
+            "formula": "leader lock expiry 18–20 s + election with one member unreachable 0.1–2.5 s "
+            "+ promotion 0.2–1 s",
         },
         goal={"rto": 23.0, "met": True},
         series=series(62.1, pooled=(5.0, end), direct=(5.0, end + 0.7), reads=(5.25, 5.75)),
@@ -146,21 +147,26 @@ def crash(run: int = 1, of: int = 1) -> Document:
     end = 6.9 + 0.3 * run
     return drill(
         "postmaster-crash",
-        "PostgreSQL crashes on the leader",
+        "PostgreSQL crashes on the primary",
         [
             (5.0, "fault", "kill -9 of the postmaster"),
             (5.8, "detected", "Patroni gives the lock away"),
-            (6.2, "promoted", "db-slave-02 leads, timeline 8"),
+            (6.2, "promoted", "db-slave-02 is the primary, on timeline 8"),
             (end, "recovered", "first acknowledged write"),
             (9.0, "mended", "Patroni starts PostgreSQL as a replica"),
-            (14.0, "redundant", "one leader, two streaming replicas"),
+            (14.0, "redundant", "one primary, two streaming replicas"),
         ],
         summary="the postmaster of the leader is killed with signal 9",
         run=run,
         of=of,
         seconds=24.0,
         figures=figures(round(end - 5, 1), round(end - 4.8, 1), timelines=[7, 8], redundant_after=9.0),
-        predicted={"fault": "postgresql-crash", "low": 0.3, "high": 5.5, "formula": "Patroni sees it 0–2 s"},
+        predicted={
+            "fault": "postgresql-crash",
+            "low": 0.3,
+            "high": 5.5,
+            "formula": "detection by Patroni 0–2 s",
+        },
         goal={"rto": 3.0, "met": True},
         series=series(24.0, pooled=(5.0, end), direct=(5.0, end + 0.2)),
     )
@@ -175,14 +181,14 @@ def switchover() -> Document:
         "planned switchover",
         [
             (5.0, "fault", "switchover to db-slave-01"),
-            (6.9, "promoted", "db-slave-01 leads, timeline 9"),
+            (6.9, "promoted", "db-slave-01 is the primary, on timeline 9"),
             (7.6, "recovered", "first acknowledged write"),
-            (9.1, "redundant", "one leader, two streaming replicas"),
+            (9.1, "redundant", "one primary, two streaming replicas"),
         ],
         summary="the leader hands over to a replica that is not behind",
         seconds=20.0,
         figures=found,
-        predicted={"fault": "switchover", "low": 1.3, "high": 10.6, "formula": "Patroni sees it 0–2 s"},
+        predicted={"fault": "switchover", "low": 1.3, "high": 10.6, "formula": "detection by Patroni 0–2 s"},
         series=series(20.0, pooled=(5.0, 7.6), direct=(5.0, 7.9)),
     )
 
@@ -215,7 +221,7 @@ def broken() -> Document:
     """Return a partition that went wrong: writes stay away, two rows are lost, the goal is missed."""
     return drill(
         "leader-partition",
-        "the leader's host is cut off the network",
+        "a network partition isolates the primary",
         [
             (5.0, "fault", "packets to and from db-master-01 are dropped"),
             (24.1, "detected", "the replicas see no leader"),
@@ -231,7 +237,7 @@ def broken() -> Document:
         figures=figures(
             55.0, None, lost=2, duplicated=1, timelines=[9], redundant_after=None, unknown_gone=None
         ),
-        predicted={"fault": "leader-network-cut", "low": 18.3, "high": 26.5, "formula": "the lock expires"},
+        predicted={"fault": "leader-network-cut", "low": 18.3, "high": 26.5, "formula": "leader lock expiry"},
         difference="nobody was promoted: two of five Raft members were away as well",
         goal={"rto": 23.0, "met": False},
         series=series(60.0, pooled=(5.0, 60.25), direct=(5.0, 60.25), reads=(6.0, 9.0)),
@@ -247,7 +253,7 @@ def sequence(faults: int = 12) -> Document:
             (at, "fault", f"fault of kind {index}"),
             (at + 1.4, "recovered", "first acknowledged write"),
         ]
-        events.append((at + 9, "redundant", "one leader, two streaming replicas"))
+        events.append((at + 9, "redundant", "one primary, two streaming replicas"))
     return drill(
         "random",
         "a random sequence of faults",

@@ -1,4 +1,4 @@
-"""Docker on a fake host: what `docker run` asks for becomes what `docker inspect` shows.
+"""Docker on a fake host: the options of `docker run` become the output of `docker inspect`.
 
 Its own reading of a command line, so that what kbpg starts and what kbpg recognises meet in the middle.
 """

@@ -106,7 +106,7 @@ class FakeHost(Writer):
         answered: dict[str, Output] = {}
         for question in questions:
             if question.key in answered:
-                raise ValueError(f"one key for several questions: {question.key}")
+                raise ValueError(f"duplicate query keys: {question.key}")
             answer = next((self.answers[kind] for kind in type(question).mro() if kind in self.answers), None)
             if answer is None:
                 raise UnknownToFake(f"{self.name} cannot answer a {type(question).__name__}: {question.key}")

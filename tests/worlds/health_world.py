@@ -1,4 +1,4 @@
-"""A healthy cluster as facts, built from what the steps want, and ways to break it; shapes as a lab shows them."""
+"""A healthy cluster as facts, built from the steps' desired state, and ways to break it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A Patroni of a few lines: it serves its status, takes changes from who knows the password, and remembers them."""
+"""A minimal Patroni REST API: it serves its status, and accepts and records authenticated changes."""
 
 from __future__ import annotations
 

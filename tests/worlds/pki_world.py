@@ -1,4 +1,4 @@
-"""A directory of real certificates, and ways to look into them and to break them."""
+"""A directory of real certificates, and helpers to inspect and break them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A cluster of roles, files and passwords in memory, real steps and engine on it; who logs in is let in or not.
+"""An in-memory cluster of roles, files and passwords that runs the real steps and accepts or rejects logins.
 
 Every act that changes something is counted, so that a test can kill kbpg before or after any of them.
 """

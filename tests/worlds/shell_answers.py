@@ -1,4 +1,4 @@
-"""Questions to a host, asked of a real shell on this machine in one script."""
+"""Run host queries as one script in a real local shell."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A healthy cluster's snapshot as something to validate, and reports of it; nothing here opens a connection."""
+"""A healthy cluster's snapshot to validate, and reports of it; nothing here opens a connection."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who waits for whom on the leader."""
+"""Blocking sessions on the primary, as `kbpg activity` shows them."""
 
 from __future__ import annotations
 
@@ -16,30 +16,30 @@ def working(pid: int, *blocked_by: int, state: str = "active", client: str = "19
     )
 
 
-def test_the_one_who_holds_up_the_others_is_named_once_with_all_of_them() -> None:
+def test_blocking_session_is_listed_once_with_all_sessions_it_blocks() -> None:
     holder, alone = working(1, state="idle in transaction"), working(9)
     first, second = working(2, 1), working(3, 2)
     assert list(find_blocking_sessions([first, second, holder, alone])) == [(holder, [first, second])]
 
 
-def test_nobody_is_named_where_nobody_waits() -> None:
+def test_no_session_is_listed_if_none_is_blocked() -> None:
     assert list(find_blocking_sessions([working(1), working(2)])) == []
 
 
-def test_what_to_do_is_said() -> None:
+def test_output_shows_the_blocking_session_and_how_to_terminate_it() -> None:
     shown = [
         line.text
         for line in _format_sessions([working(1, state="idle in transaction"), working(2, 1)], whole=False)
     ]
     assert (
-        "1 session waits for pid 1: kb_app from 192.0.2.9 (web), which has left its transaction open for 75.0 s"
+        "1 session is blocked by pid 1: kb_app from 192.0.2.9 (web), idle in transaction, transaction age 75.0 s"
         in shown
     )
-    assert "to end it: kbpg psql -- -c 'select pg_terminate_backend(1)'" in shown
-    assert any("update t set a = 1" in line for line in shown), "in one line"
+    assert "to terminate it: kbpg psql -- -c 'select pg_terminate_backend(1)'" in shown
+    assert any("update t set a = 1" in line for line in shown), "on one line"
 
 
-def test_the_address_is_that_of_pgbouncers_client(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_address_is_resolved_through_pgbouncer(monkeypatch: pytest.MonkeyPatch) -> None:
     from types import SimpleNamespace
 
     from kbpg.health import activity
@@ -50,7 +50,7 @@ def test_the_address_is_that_of_pgbouncers_client(monkeypatch: pytest.MonkeyPatc
         "SERVERS": [{"link": "0x1", "remote_pid": 7}, {"link": "", "remote_pid": 8}],
     }
     monkeypatch.setattr(activity, "_query_primary", lambda site, query: [row])
-    monkeypatch.setattr(activity.pgbouncer, "shown", lambda context, host, what: answers[what])
+    monkeypatch.setattr(activity.pgbouncer, "run_show_command", lambda context, host, what: answers[what])
     site: Any = SimpleNamespace(context=SimpleNamespace(proxy_names=["proxy-1"]), hosts={"proxy-1": None})
     (found,) = activity.list_active_sessions(site)
-    assert found.client == "192.0.2.77 by way of proxy-1"
+    assert found.client == "192.0.2.77 via proxy-1"

@@ -108,7 +108,7 @@ def test_absent_and_malformed_state(agent, tmp_path):
 @pytest.mark.parametrize("text", [None, "", "{", "[]", '{"at": 1}'])
 def test_optional_files_may_be_absent_or_malformed(agent, text):
     state = agent(archive=text, test=text)
-    assert (state.archive, state.failed_test, len(state.own.backups)) == (ArchiveState(), None, 1)
+    assert (state.archive, state.failed_test, len(state.own_stanza.backups)) == (ArchiveState(), None, 1)
 
 
 @pytest.mark.parametrize(("age", "discarded"), [(600, 4), (90000, 0)])
@@ -196,7 +196,10 @@ def test_status_and_diagnose_agree_on_a_stuck_archive(agent, archiver, archive, 
     world.say("db-1", world.ask.views.archiver, archiver)
     assert [each.id for each in findings(state, world=world)] == expected
     found = status(state, archiver)
-    assert (status_to_json(found)["status"], found.serves) == ("degraded" if expected else "healthy", True)
+    assert (status_to_json(found)["status"], found.accepts_writes) == (
+        "degraded" if expected else "healthy",
+        True,
+    )
     assert ("WAL archiving is stuck" in render_html(found, [])) == bool(expected)
     assert ("any point since" in screen(found)) == (not expected)
 
@@ -223,7 +226,9 @@ def test_the_window_starts_after_the_last_gap_in_a_repository(agent, repository,
     state = agent(gaps=gap(True), backups=[backup(2, repository), backup(6), backup(9), backup(12)])
     found = status(state)
     assert found.verdict == "healthy"
-    assert found.backups.earliest == (state.own.backups[start].ended + timedelta(seconds=1)).isoformat()
+    assert (
+        found.backups.earliest == (state.own_stanza.backups[start].ended + timedelta(seconds=1)).isoformat()
+    )
 
 
 def test_a_new_primary_promises_no_window_before_it_has_checked(agent):

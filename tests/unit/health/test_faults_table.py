@@ -1,4 +1,4 @@
-"""tests/lab/faults.md is what the lab tests recorded, and they recorded every fault that there is."""
+"""tests/lab/faults.md matches what the lab tests recorded, and they recorded every fault."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def test_the_document_is_current() -> None:
     assert DOCUMENT.read_text() == wanted, "python -m tests.lab.faults_table > tests/lab/faults.md"
 
 
-def test_every_fault_that_there_is_was_recorded() -> None:
+def test_every_fault_was_recorded() -> None:
     known = json.loads(faults_table.RECORD.read_text())
     assert {how: each["id"] for how, each in known.items()} == {f.how: f.id for f in FAULTS}
 
@@ -32,13 +32,13 @@ def test_every_finding_is_in_the_table_or_named_above_it() -> None:
 
 
 @pytest.mark.parametrize("id_", faults_table.ELSEWHERE)
-def test_the_lab_test_that_is_named_for_a_finding_looks_at_it(id_: str) -> None:
-    shown = {"pause-unfinished": "the guard let the clients of pgbouncer go on"}
+def test_lab_test_listed_for_a_finding_checks_for_it(id_: str) -> None:
+    shown = {"pause-unfinished": "the guard let the clients of pgbouncer resume"}
     text = (LAB / faults_table.ELSEWHERE[id_]).read_text()
     assert shown.get(id_, f'"{id_}"') in text or f": {id_}" in text
 
 
-def test_nothing_of_the_machine_is_in_it() -> None:
+def test_record_contains_no_local_paths() -> None:
     text = faults_table.RECORD.read_text()
     assert "/home/" not in text
     assert "inventory.yaml" not in text

@@ -1,4 +1,4 @@
-"""A host got another name, and its Patroni has the one of before until it is restarted: it is the same replica."""
+"""A renamed host is still the same node while Patroni uses its former name, which it does until a restart."""
 
 from __future__ import annotations
 
@@ -6,6 +6,11 @@ import dataclasses
 from typing import Any
 
 from tests.worlds.health_world import World
+from tests.worlds.validation_world import subject
+
+from kbpg.health.acceptance.check import CheckOutcome
+from kbpg.health.acceptance.cluster import check_single_primary
+from kbpg.report.acceptance import build_topology
 
 FORMER = {"db-1": "old-1", "db-2": "old-2"}
 
@@ -26,14 +31,45 @@ def renamed() -> World:
     return world
 
 
-def test_a_replica_under_its_former_name_streams() -> None:
+def test_replica_with_a_former_name_counts_as_streaming() -> None:
     world = renamed()
     assert world.snapshot().streaming_replicas == {"db-2", "db-3"}
     assert world.diagnose().healthy, [found.id for found in world.diagnose().findings]
 
 
-def test_a_replica_under_its_former_name_lags() -> None:
+def test_lag_is_reported_for_a_replica_with_a_former_name() -> None:
     world = renamed()
     rows = (("old-2", "streaming", "quorum", 1 << 30), ("db-3", "streaming", "quorum", 0))
     world.say("db-1", world.ask.views.streaming, rows)
     assert ("replica-lag", "db-2") in {(found.id, found.host) for found in world.diagnose().findings}
+
+
+def test_primary_check_passes_while_the_primary_has_a_former_name() -> None:
+    verdict = check_single_primary(subject(renamed()))
+    assert (verdict.outcome, verdict.summary) == (
+        CheckOutcome.PASSED,
+        "db-1 is the primary and accepts writes, 3 nodes agree",
+    )
+
+
+def test_primary_check_reports_a_disagreement_by_host_name() -> None:
+    world = renamed()
+    members = tuple(
+        dataclasses.replace(member, role="leader" if member.name == "old-2" else "replica")
+        for member in world.get("db-3", world.ask.cluster)
+    )
+    world.say("db-3", world.ask.cluster, members)
+    verdict = check_single_primary(subject(world))
+    assert (verdict.outcome, verdict.summary) == (CheckOutcome.FAILED, "db-3 reports db-2 as the primary")
+
+
+def test_report_topology_shows_the_lag_of_a_replica_with_a_former_name() -> None:
+    world = renamed()
+    rows = (("old-2", "streaming", "quorum", 4096), ("db-3", "streaming", "async", 0))
+    world.say("db-1", world.ask.views.streaming, rows)
+    topology = build_topology(subject(world))
+    assert topology["leader"] == "db-1"
+    assert [
+        (node["name"], node["state"], node["synchronous"], node["lag_bytes"], node["problem"])
+        for node in topology["nodes"][1:]
+    ] == [("db-2", "streaming", "quorum", 4096, None), ("db-3", "streaming", "async", 0, None)]

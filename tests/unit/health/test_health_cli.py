@@ -1,4 +1,4 @@
-"""`kbpg diagnose`, whole outputs and exit codes, over clusters made of facts."""
+"""Output and exit codes of `kbpg diagnose`, on clusters simulated as facts."""
 
 from __future__ import annotations
 
@@ -87,10 +87,10 @@ def test_three_faults(cluster: Show, capsys: Capture, snapshot: SnapshotAssertio
     assert [host["host"] for host in document["unreachable"]] == ["proxy-2"]
 
 
-def test_whoever_waits_for_a_diagnosis_waits_less_for_logs(
+def test_diagnose_uses_the_shorter_log_timeout(
     cluster: Show, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A repair, which the log may decide, has all the time of a pass: `examine` by itself."""
+    """A repair may depend on the logs, so it uses the longer default timeout of `diagnose_cluster`."""
     given: list[float] = []
 
     def examined(*args: Any) -> Diagnosis:
@@ -103,7 +103,7 @@ def test_whoever_waits_for_a_diagnosis_waits_less_for_logs(
     assert given == [LOG_READ_TIMEOUT]
 
 
-def test_warnings_only(cluster: Show, capsys: Capture) -> None:
+def test_warnings_alone_exit_with_differs(cluster: Show, capsys: Capture) -> None:
     world = World()
     edited(world)
     cluster(world)
@@ -111,7 +111,7 @@ def test_warnings_only(cluster: Show, capsys: Capture) -> None:
     assert "kbpg step 03 --limit proxy-2" in said(capsys)
 
 
-def test_one_host(cluster: Show, capsys: Capture) -> None:
+def test_findings_can_be_limited_to_one_host(cluster: Show, capsys: Capture) -> None:
     world = World()
     wrong_mode(world)
     edited(world)

@@ -1,4 +1,4 @@
-"""Each finding, from a healthy cluster with one thing (or two) broken: exactly what is shown, nothing besides."""
+"""Each finding, produced by breaking one or two things in a healthy cluster; nothing else may be reported."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def test_a_healthy_cluster_has_two_notices() -> None:
 
 
 @pytest.mark.parametrize("host", ["db-1", "db-2", "proxy-1"])
-def test_a_host_that_is_off_explains_all_its_parts(host: str) -> None:
+def test_powered_off_host_explains_the_findings_about_its_services(host: str) -> None:
     world = World()
     world.off(host)
     ids = [i for _, i in shown(world)]
@@ -112,7 +112,7 @@ def test_docker_down() -> None:
     world = World()
     world.deaf("db-2", "patroni")
     for fact in (world.containers("db-2"), LogsFact(("patroni",)), NeighboursFact(("patroni",))):
-        world.silence("db-2", fact, "Docker does not answer")
+        world.silence("db-2", fact, "Docker is not responding")
     world.change("db-2", SystemFact(), docker="silent", docker_error="Cannot connect to the Docker daemon")
     finding = only(world)
     assert (finding.host, finding.id, finding.evidence) == (
@@ -125,10 +125,10 @@ def test_docker_down() -> None:
     assert finding.remedy == "ssh root@192.0.2.2 'systemctl restart docker'"
 
 
-def test_a_host_that_stops_answering_is_unreachable() -> None:
+def test_host_that_stops_responding_is_unreachable() -> None:
     world = World()
     for key in world.answers["proxy-2"]:
-        world.silence("proxy-2", world.named["proxy-2"][key], "no answer within 5 s")
+        world.silence("proxy-2", world.named["proxy-2"][key], "no response within 5 s")
     assert only(world).id == "host-unreachable"
 
 
@@ -168,7 +168,7 @@ def swapped(world: World) -> None:
     world.say("db-2", SwappedFact(), GB)
 
 
-def test_swap_that_postgresql_hardly_uses_or_nobody_counts_is_no_finding() -> None:
+def test_low_or_unknown_swap_usage_is_not_reported() -> None:
     world = World()
     world.say("db-2", SwappedFact(), GB // 8)
     world.say("db-3", SwappedFact(), None)
@@ -258,20 +258,20 @@ def damaged_control_still_streaming(world: World) -> None:
     unreadable_control(world, "db-2")
 
 
-def test_damaged_data_of_a_replica_says_whose_it_is_and_where_a_copy_is() -> None:
+def test_corrupt_replica_data_is_reported_with_its_owner_and_clone_source() -> None:
     world = World()
     damaged_control(world)
     finding = only(world)
-    assert finding.seen == f"{PGDATA}/global/pg_control is damaged: PostgreSQL cannot start on this data"
+    assert finding.seen == f"{PGDATA}/global/pg_control is corrupt: PostgreSQL cannot start"
     assert finding.remedy == "kbpg reinit db-2"
     assert finding.evidence[1:] == (
-        f"{BASE}/kbpg/cluster.json says that it is this cluster's, system identifier {SYSTEM_ID}",
-        f"db-1 leads {SYSTEM_ID}, takes writes and has a quorum",
+        f"{BASE}/kbpg/cluster.json shows that the data belongs to this cluster, system identifier {SYSTEM_ID}",
+        f"the primary db-1 has system identifier {SYSTEM_ID}, accepts writes and has a quorum",
         "data dir for the cluster is not empty, but system ID is invalid",
     )
     assert finding.repair is not None
     assert (finding.repair.host, finding.repair.parameters) == ("db-2", {"leader": "db-1"})
-    assert "db-2: PostgreSQL does not run" in finding.explains
+    assert "db-2: PostgreSQL is not running" in finding.explains
 
 
 def record(**values: object) -> Break:
@@ -352,7 +352,7 @@ def being_cloned(world: World) -> None:
         being_cloned,
     ],
 )
-def test_damaged_data_is_left_to_a_person_where_anything_is_in_doubt(doubt: Break) -> None:
+def test_corrupt_data_is_not_reinitialized_if_anything_is_in_doubt(doubt: Break) -> None:
     world = World()
     damaged_control(world)
     doubt(world)
@@ -360,33 +360,33 @@ def test_damaged_data_is_left_to_a_person_where_anything_is_in_doubt(doubt: Brea
     assert [f for f in found if f.repair and f.repair.action is Action.REINITIALIZE] == []
     assert "data-unreadable" not in {f.id for f in found}
     told = [f for f in found if f.host == "db-2" and f.id == "data-foreign"]
-    explained = [f for f in found if "db-2: data of another cluster" in f.explains]
+    explained = [f for f in found if "db-2: the data directory belongs to another cluster" in f.explains]
     assert told or explained
 
 
-def test_the_damaged_data_of_a_leader_is_left_to_a_person() -> None:
+def test_corrupt_data_on_the_primary_has_no_automatic_repair() -> None:
     world = World()
     unreadable_control(world, "db-1")
     finding = only(world)
     assert (finding.host, finding.id, finding.repair) == ("db-1", "data-foreign", None)
 
 
-def test_damaged_data_that_another_container_has_too_is_not_cloned_over() -> None:
+def test_corrupt_data_shared_with_another_container_is_not_reinitialized() -> None:
     world = World()
     damaged_control(world)
     stranger(world)
     finding = only(world)
     assert (finding.id, finding.repair) == ("data-shared", None)
-    assert "db-2: the data of this replica is damaged" in finding.explains
+    assert "db-2: the replica's data directory is corrupt" in finding.explains
 
 
-def test_a_patroni_that_ends_on_damaged_data_is_explained_by_it() -> None:
+def test_corrupt_data_explains_a_patroni_restart_loop() -> None:
     world = World()
     world.stop("db-2", "patroni", "restarting")
     unreadable_control(world, "db-2")
     finding = only(world)
     assert finding.id == "data-unreadable"
-    assert "db-2: container restarts again and again" in finding.explains
+    assert "db-2: container is in a restart loop" in finding.explains
 
 
 # --- Patroni and replication ---------------------------------------------------------------------------
@@ -520,24 +520,26 @@ def raft_log(*lines: str, host: str = "db-2", status: str = "restarting") -> Bre
     return apply
 
 
-def test_a_damaged_raft_log_is_mended_where_the_others_have_a_quorum() -> None:
+def test_corrupt_raft_log_is_repaired_if_the_others_have_a_quorum() -> None:
     world = World()
     raft_log(*EMPTY_LOG)(world)
     finding = only(world)
-    assert finding.seen.endswith("cannot be read (ValueError: cannot mmap an empty file)")
+    assert finding.seen.endswith(
+        f"could not read the Raft log in {BASE}/postgres/raft (ValueError: cannot mmap an empty file)"
+    )
     assert finding.evidence == EMPTY_LOG
     assert finding.remedy == "kbpg diagnose --repair --host db-2"
     assert finding.repair is not None
-    assert finding.repair.will.endswith("the data stays as it is")
-    assert "db-2: container restarts again and again" in finding.explains
+    assert finding.repair.will.endswith("the PostgreSQL data is not changed")
+    assert "db-2: container is in a restart loop" in finding.explains
 
 
-def test_a_damaged_raft_log_is_seen_between_two_starts_too() -> None:
+def test_corrupt_raft_log_is_detected_between_restarts() -> None:
     world = World()
     raft_log(*ZEROS_IN_LOG, status="running")(world)
     finding = only(world)
     assert finding.id == "raft-log-damaged"
-    assert "db-2: Patroni does not answer" in finding.explains
+    assert "db-2: Patroni is not responding" in finding.explains
 
 
 @pytest.mark.parametrize(
@@ -549,20 +551,20 @@ def test_a_damaged_raft_log_is_seen_between_two_starts_too() -> None:
     ],
     ids=["it went well since", "another file", "another error"],
 )
-def test_another_end_of_patroni_is_no_damaged_raft_log(lines: tuple[str, ...]) -> None:
+def test_other_patroni_crashes_are_not_reported_as_a_corrupt_raft_log(lines: tuple[str, ...]) -> None:
     world = World()
     raft_log(*lines)(world)
     assert only(world).id == "container-restarting"
 
 
-def test_a_member_that_answers_has_a_log_that_can_be_read() -> None:
+def test_responsive_raft_member_is_not_reported_as_having_a_corrupt_log() -> None:
     world = World()
     world.log("db-2", "patroni", *EMPTY_LOG)
     world.lost("db-2")
     assert not world.diagnose().findings_with_ids("raft-log-damaged")
 
 
-def test_two_damaged_raft_logs_are_left_to_the_rebuild() -> None:
+def test_two_corrupt_raft_logs_need_a_rebuild() -> None:
     world = World()
     for host in ("db-2", "db-3"):
         raft_log(*EMPTY_LOG, host=host)(world)
@@ -573,7 +575,7 @@ def test_two_damaged_raft_logs_are_left_to_the_rebuild() -> None:
     ]
 
 
-def test_a_damaged_raft_log_beside_a_host_that_is_away_is_no_reason_to_rebuild() -> None:
+def test_corrupt_raft_log_does_not_suggest_a_rebuild_while_a_host_is_down() -> None:
     world = World()
     world.off("db-3")
     raft_log(*EMPTY_LOG)(world)
@@ -595,8 +597,8 @@ def backups(**values: Any) -> Break:
     def change(world: World) -> None:
         fact = BackupStateFact("/opt/keybuzz")
         seen = world.get("db-1", fact)
-        made = dataclasses.replace(seen.own.backups[0], **values.pop("made", {}))
-        stanza = dataclasses.replace(seen.own, backups=(made,))
+        made = dataclasses.replace(seen.own_stanza.backups[0], **values.pop("made", {}))
+        stanza = dataclasses.replace(seen.own_stanza, backups=(made,))
         world.say("db-1", fact, dataclasses.replace(seen, stanzas=(stanza,), **values))
 
     return change
@@ -606,27 +608,27 @@ def backups(**values: Any) -> Break:
     ("later", "shown_still"),
     [({}, False), ({"kind": "incr"}, True), ({"repository": 2}, True), ({"damaged": "a page"}, True)],
 )
-def test_a_damaged_backup_is_told_of_until_a_later_one_needs_it_no_more(
+def test_damaged_backup_is_reported_until_an_independent_one_replaces_it(
     later: dict[str, Any], shown_still: bool
 ) -> None:
     world, fact = World(), BackupStateFact("/opt/keybuzz")
     seen = world.get("db-1", fact)
-    good = seen.own.backups[0]
+    good = seen.own_stanza.backups[0]
     before = good.ended - timedelta(hours=1)
     damaged = dataclasses.replace(good, label="old", started=before, ended=before, damaged="a page")
-    stanza = dataclasses.replace(seen.own, backups=(damaged, dataclasses.replace(good, **later)))
+    stanza = dataclasses.replace(seen.own_stanza, backups=(damaged, dataclasses.replace(good, **later)))
     world.say("db-1", fact, dataclasses.replace(seen, stanzas=(stanza,)))
     assert ("cluster", "backup-damaged") in shown(world) if shown_still else not shown(world)
 
 
-def test_a_cluster_without_backups_is_told_of_and_healthy() -> None:
+def test_cluster_without_backups_is_reported_but_healthy() -> None:
     world = World("\n".join(line for line in INVENTORY.splitlines() if "backup:" not in line))
     diagnosis = world.diagnose()
     assert "backup-none" in [each.id for each in diagnosis.findings]
     assert diagnosis.healthy
 
 
-def test_a_first_backup_that_is_not_made_yet_is_told_of_and_no_fault() -> None:
+def test_missing_first_backup_is_a_notice() -> None:
     world = World()
     backups(made={"error": True})(world)
     (finding,) = [each for each in world.diagnose().findings if each.id.startswith("backup-")]
@@ -646,17 +648,17 @@ def test_a_first_backup_that_is_not_made_yet_is_told_of_and_no_fault() -> None:
         (None, (2,), []),  # it does not answer, which is another finding
     ],
 )
-def test_each_repository_is_judged_by_itself(
+def test_each_repository_is_checked_separately(
     second: timedelta | None, unread: tuple[int, ...], wanted: list[tuple[str, str]]
 ) -> None:
     directory = "{type: directory, path: /srv/backup}"
     world, fact = World(INVENTORY.replace(directory, f"{directory}, {{type: host}}")), BackupStateFact(BASE)
     seen = world.get("db-1", fact)
-    good = seen.own.backups[0]
+    good = seen.own_stanza.backups[0]
     made = [good]
     if second is not None:
         made.insert(0, dataclasses.replace(good, repository=2, ended=datetime.now(UTC) - second))
-    stanza = dataclasses.replace(seen.own, backups=tuple(made), unread=unread)
+    stanza = dataclasses.replace(seen.own_stanza, backups=tuple(made), unread=unread)
     world.say("db-1", fact, dataclasses.replace(seen, stanzas=(stanza,)))
     found = [each for each in world.diagnose().findings if each.id in ("backup-first", "backup-late")]
     assert [(each.id, each.subject) for each in found] == wanted
@@ -670,18 +672,18 @@ STREAMED = INVENTORY.replace("{type: directory, path: /srv/backup}]", "{type: ho
     ("streamed", "seen"),
     [
         (0.4, []),
-        (None, ["db-1 streams no WAL to it"]),
-        (42.3, ["it lacks the last 42 s of changes"]),
+        (None, ["db-1 is not streaming WAL to this host"]),
+        (42.3, ["the WAL stream is 42 s behind"]),
     ],
 )
-def test_a_proxy_that_does_not_receive_wal_is_told_of(streamed: float | None, seen: list[str]) -> None:
+def test_missing_or_lagging_wal_stream_is_reported(streamed: float | None, seen: list[str]) -> None:
     world = World(STREAMED)
     world.say("db-1", SafeFact(world.context.superuser_login()), DataLossWindow(50.0, streamed))
     found = [each for each in world.diagnose().findings if each.id == "backup-stream"]
     assert [(each.host, each.seen) for each in found] == [("proxy-2", text) for text in seen]
 
 
-def test_a_receiver_that_does_not_run_is_started_by_its_step() -> None:
+def test_missing_wal_receiver_is_repaired_by_step_07() -> None:
     world = World(STREAMED)
     world.say("proxy-2", STREAM_CONTAINER, {})
     (finding,) = [each for each in world.diagnose().findings if each.id == "backup-stream"]
@@ -694,7 +696,7 @@ def no_backup_program(world: World) -> None:
     world.say("db-2", BACKUP_CONTAINER, {})
 
 
-def test_an_exporter_that_does_not_run_is_told_of_by_its_name() -> None:
+def test_missing_exporter_is_reported_by_name() -> None:
     world = World(INVENTORY + "monitoring: {}\n")
 
     def told() -> list[tuple[str, str, str]]:
@@ -707,7 +709,10 @@ def test_an_exporter_that_does_not_run_is_told_of_by_its_name() -> None:
     del there["kbpg-postgresql-metrics"]
     world.say("db-2", DB_EXPORTERS, there)
     ((host, seen, remedy),) = told()
-    assert (host, seen) == ("db-2", "the container kbpg-postgresql-metrics is not as wanted: create")
+    assert (host, seen) == (
+        "db-2",
+        "the container kbpg-postgresql-metrics is not in the expected state: create",
+    )
     assert remedy.endswith("step 08 --limit db-2")
 
 
@@ -715,7 +720,7 @@ OLD = datetime.now(UTC) - timedelta(days=2)
 
 
 def raft_password(world: World) -> None:
-    world.silence("db-2", world.ask.raft, "Raft on port 7000 speaks with another password")
+    world.silence("db-2", world.ask.raft, "Raft on port 7000 uses another password")
     world.lonely("db-2")
 
 
@@ -868,13 +873,14 @@ def forgotten_pause(world: World) -> None:
     pools = tuple({**row, "cl_waiting": 7, "maxwait": 30} for row in pooler.pools)
     world.change("proxy-1", world.ask.pooler, databases=databases, pools=pools)
     for each in (world.ask.views.pooled, world.ask.views.vector):
-        world.silence("proxy-1", each, "no answer within 5 s")
+        world.silence("proxy-1", each, "no response within 5 s")
 
 
 def unfinished_pause(world: World) -> None:
     text = (
-        "2026-11-23T16:00:00Z switchover from db-1 to db-2: clients of pgbouncer are made to wait\n"
-        "2026-11-23T16:00:01Z kbpg was heard no more: the guard let the clients of pgbouncer go on\n"
+        "2026-11-23T16:00:00Z switchover from db-1 to db-2: pausing the clients of pgbouncer\n"
+        "2026-11-23T16:00:01Z kbpg was killed or lost its connection: "
+        "the guard let the clients of pgbouncer resume\n"
     )
     world.say("proxy-1", PAUSE_STATE.fact(world.context), FileState("0:0", 0o600, "", text))
 
@@ -993,7 +999,7 @@ def expired(world: World) -> None:
     shows(world, "proxy-1", NOW)
 
 
-def test_a_certificate_says_when_it_ends() -> None:
+def test_certificate_finding_shows_the_expiry_date() -> None:
     world = World()
     expiring(world)
     finding = only(world)
@@ -1005,7 +1011,7 @@ def test_a_certificate_says_when_it_ends() -> None:
 
 
 @pytest.mark.parametrize("ends", [NOW, NOW + DAY])
-def test_an_expired_certificate_is_the_cause_of_what_does_not_respond(ends):
+def test_expired_certificate_explains_an_unresponsive_patroni(ends):
     world = World()
     shows(world, "db-2", ends)
     world.say("db-2", world.ask.node, NotKnown("certificate verify failed"))
@@ -1014,12 +1020,12 @@ def test_an_expired_certificate_is_the_cause_of_what_does_not_respond(ends):
     assert ("patroni-silent" in ids) == (ends > NOW)
 
 
-def test_a_certificate_of_the_users_own_authority_is_replaced_by_the_user() -> None:
+def test_host_certificate_from_the_users_ca_must_be_replaced_by_the_user() -> None:
     world = World(INVENTORY + "tls: {certificates: own}\n")
     expiring(world)
     finding = only(world)
     assert finding.remedy == "kbpg apply-all"
-    assert "own first" in finding.evidence[0]
+    assert "first put a new certificate into own" in finding.evidence[0]
 
 
 def on_controller(world: World, *, ca: datetime | None = None, client: datetime | None = None) -> None:
@@ -1058,7 +1064,7 @@ def authority_expired(world: World) -> None:
     on_controller(world, ca=NOW - DAY)
 
 
-def test_kbpgs_own_certificate_is_renewed_with_the_others() -> None:
+def test_client_certificate_is_renewed_by_renew_tls() -> None:
     world = World()
     own_expires(world)
     finding = only(world)
@@ -1068,28 +1074,26 @@ def test_kbpgs_own_certificate_is_renewed_with_the_others() -> None:
     assert "no switchover" in finding.why
 
 
-def test_an_authority_that_ends_is_told_once_and_not_renewed() -> None:
+def test_expiring_ca_is_reported_once_and_not_renewed() -> None:
     """kbpg.crt, which it issued, ends with it."""
     world = World()
     authority_expires(world)
     finding = only(world)
     path = world.context.inventory.pki_path / "ca.crt"
-    assert finding.seen == f"{path}, the authority's certificate, expires on 2026-06-11, in 10 days"
-    assert finding.remedy.startswith("set tls: off in the inventory, then kbpg apply-all; docs/tls.md")
+    assert finding.seen == f"the CA certificate {path} expires on 2026-06-11, in 10 days"
+    assert finding.remedy.startswith("set tls: off in the inventory, then kbpg apply-all; see docs/tls.md")
 
 
-def test_the_users_own_are_replaced_by_the_user() -> None:
+def test_user_supplied_client_and_ca_certificates_must_be_replaced_by_the_user() -> None:
     world = World(INVENTORY + "tls: {certificates: own}\n")
     own_expires(world)
     directory = world.context.inventory.user_certificates_path
     assert only(world).remedy == f"put a new kbpg.crt and its key into {directory}"
     authority_expires(world)
-    assert only(world).remedy.startswith(
-        "put a ca.crt with the new authority and certificates that it issued"
-    )
+    assert only(world).remedy.startswith("put the new CA's ca.crt and the certificates that it issued")
 
 
-def test_an_authority_of_the_users_that_issued_nothing_in_use_may_end() -> None:
+def test_expiry_of_an_unused_user_ca_is_not_reported() -> None:
     """The old one stays beside its successor, for clients that know no other."""
     world = World(INVENTORY + "tls: {certificates: own}\n")
     on_controller(world)
@@ -1102,7 +1106,7 @@ def test_an_authority_of_the_users_that_issued_nothing_in_use_may_end() -> None:
     assert shown(world) == []
 
 
-def test_what_was_made_in_memory_does_not_expire() -> None:
+def test_certificates_generated_in_memory_are_not_checked_for_expiry() -> None:
     world = World()
     on_controller(world, ca=NOW + 10 * DAY)
     pki = dataclasses.replace(world.context.pki, fresh=frozenset({"ca.crt", "kbpg.crt"}))
@@ -1110,14 +1114,14 @@ def test_what_was_made_in_memory_does_not_expire() -> None:
     assert "certificate-expires" not in {id_ for _, id_ in shown(world)}
 
 
-def test_nothing_stops_without_tls() -> None:
+def test_expired_ca_is_only_a_warning_with_tls_off() -> None:
     world = World(INVENTORY + "tls: off\n")
     authority_expired(world)
     assert only(world).severity is WARNING
 
 
 @pytest.mark.parametrize("text", ["", "no certificate\n", None])
-def test_no_certificate_expires_where_there_is_none(text: str | None) -> None:
+def test_missing_or_invalid_certificate_is_not_reported_as_expiring(text: str | None) -> None:
     world = World()
     expiring(world)
     state = None if text is None else FileState("999:999", 0o600, "", text)
@@ -1140,13 +1144,13 @@ def open_keys(world: World) -> None:
     )
 
 
-def test_keys_on_the_controller_that_others_may_read_are_told_with_the_command() -> None:
+def test_readable_keys_on_the_controller_are_reported_with_a_chmod_command() -> None:
     world = World()
     open_keys(world)
     finding = only(world)
-    assert finding.seen == "credentials/pki: mode 0755: wanted 0700, and 1 more"
-    assert finding.evidence[0] == "credentials/pki/ca.key: mode 0640: wanted 0600"
-    assert "--repair too, is refused" in finding.evidence[1]
+    assert finding.seen == "credentials/pki: has mode 0755, expected 0700, and 1 more"
+    assert finding.evidence[0] == "credentials/pki/ca.key: has mode 0640, expected 0600"
+    assert "including --repair, refuse to run" in finding.evidence[1]
     assert finding.remedy == "chmod go= credentials/pki credentials/pki/ca.key"
 
 
@@ -1218,7 +1222,7 @@ def strange_plugin(world: World) -> None:
         ((), 100, False),
     ],
 )
-def test_an_index_is_built_anew_once_after_the_update(
+def test_index_needs_a_rebuild_only_if_built_before_the_update(
     noted: tuple[str, ...], built: int, found: bool
 ) -> None:
     """By the transaction that has built it, and those from which on each version ran."""
@@ -1232,7 +1236,7 @@ def test_an_index_is_built_anew_once_after_the_update(
         assert rest[0].remedy == 'kbpg psql -c "reindex index concurrently public.items_idx" -- -d keybuzz'
 
 
-def test_what_another_cluster_has_noted_is_not_counted() -> None:
+def test_version_history_of_another_cluster_is_ignored() -> None:
     """A dump of all databases brings the note along; its transactions are not this cluster's."""
     world = World()
     row = ("16.16", "0.8.7", "900", SYSTEM_ID, "123 16.11/0.8.1@600 16.16/0.8.7@800")
@@ -1241,7 +1245,7 @@ def test_what_another_cluster_has_noted_is_not_counted() -> None:
     assert not world.diagnose().findings_with_ids("index-rebuild")
 
 
-def test_an_update_that_is_still_to_come_is_told_before() -> None:
+def test_work_required_by_a_future_update_is_reported_in_advance() -> None:
     world = World()
     has_index(world, "float", 750)
     has_index(world, "bpchar", 750, "codes_idx")
@@ -1249,10 +1253,10 @@ def test_an_update_that_is_still_to_come_is_told_before() -> None:
     assert shown(world) == []
     found = world.diagnose().findings_with_ids("index-rebuild")
     assert [finding.severity for finding in found] == [Severity.NOTICE] * 2
-    assert "after an update to 16.16 or newer they want to be built anew" in found[0].seen
+    assert "rebuild them after updating to 16.16 or newer" in found[0].seen
     assert "NaN" in found[1].why
     (plugin,) = world.diagnose().findings_with_ids("plugin-refused")
-    assert "which PostgreSQL 16.15 and newer want" in plugin.seen
+    assert "as PostgreSQL 16.15 and newer require" in plugin.seen
     assert "output_plugin_libraries: 'pgoutput, test_decoding, wal2json'" in plugin.remedy
 
 
@@ -1400,7 +1404,7 @@ def test_one_fault_is_one_finding(
     assert "{" not in finding.remedy
 
 
-def test_a_copy_that_a_restore_makes_or_left_is_no_fault_and_told_of() -> None:
+def test_restore_copy_is_only_a_notice() -> None:
     world = World()
     restore_left(world, COPYING)
     assert shown(world) == []
@@ -1408,7 +1412,7 @@ def test_a_copy_that_a_restore_makes_or_left_is_no_fault_and_told_of() -> None:
     assert (found.host, found.severity) == ("db-2", Severity.NOTICE)
 
 
-def test_a_limit_of_memory_is_mended_without_a_risk() -> None:
+def test_memory_limit_is_repaired_without_risk() -> None:
     world = World()
     limited_patroni(world)
     finding = only(world)
@@ -1417,7 +1421,7 @@ def test_a_limit_of_memory_is_mended_without_a_risk() -> None:
     assert finding.repair.risk == "none"
 
 
-def test_every_kind_of_finding_is_tried() -> None:
+def test_every_finding_is_covered_by_a_test() -> None:
     tried = {id_ for _, expected, _, _ in CASES for _, id_ in expected}
     here = {
         "host-unreachable",
@@ -1447,7 +1451,7 @@ def test_every_kind_of_finding_is_tried() -> None:
     assert {check.id for check in diagnose.ALL_CHECKS} == tried | here | left
 
 
-def test_a_postgresql_that_tells_kbpg_nothing_says_why_and_passes_no_check() -> None:
+def test_unresponsive_postgresql_is_reported_and_its_checks_count_as_unknown() -> None:
     """What only it could answer is not in order: it is not known."""
     world = World()
     for host in world.context.db_names:
@@ -1480,7 +1484,7 @@ def starting_node(world: World) -> None:
     world.change("db-2", world.ask.node, state="starting")
 
 
-def test_a_host_that_has_room_for_the_data_of_before_a_restore_only() -> None:
+def test_host_without_disk_space_for_restored_data_suggests_restore_discard() -> None:
     world = World()
     world.mute("db-2", "port 5432: connection refused")
     world.change("db-2", world.ask.node, state="stopped", role="uninitialized")
@@ -1500,7 +1504,7 @@ def test_a_host_that_has_room_for_the_data_of_before_a_restore_only() -> None:
         (lambda world: world.off("db-2"), [("db-2", "host-unreachable")]),
     ],
 )
-def test_a_postgresql_whose_silence_has_a_name_is_not_called_silent(
+def test_postgresql_is_not_reported_as_unresponsive_if_the_cause_is_known(
     apply: Break, expected: list[tuple[str, str]]
 ) -> None:
     world = World()
@@ -1509,7 +1513,7 @@ def test_a_postgresql_whose_silence_has_a_name_is_not_called_silent(
     assert not world.diagnose().findings_with_ids("postgres-silent")
 
 
-def test_a_password_that_another_role_has_changed_does_not_explain_the_silence_of_a_node() -> None:
+def test_changed_password_of_another_role_does_not_explain_an_unresponsive_node() -> None:
     world = World()
     rejected(world)
     world.role("kb_app", verifier=world.get("db-1", world.ask.roles)[REPLICATION_USER]["verifier"])
@@ -1532,7 +1536,7 @@ def test_a_password_stored_as_md5_differs_and_is_not_scram() -> None:
     assert {id_ for _, id_ in shown(world)} == {"role-password", "scram-missing"}
 
 
-def test_who_has_no_password_of_kbpg_s_gets_a_new_one_from_the_superuser() -> None:
+def test_md5_password_of_an_unmanaged_role_must_be_reset_by_the_superuser() -> None:
     """An application may not change another role's; where the credentials file has it, a step sets its verifier."""
     world = World()
     md5(world)
@@ -1547,7 +1551,7 @@ def test_who_has_no_password_of_kbpg_s_gets_a_new_one_from_the_superuser() -> No
     )
 
 
-def test_each_full_disk_is_named_and_only_the_data_s_explains_more() -> None:
+def test_each_full_disk_is_reported_and_only_the_data_disk_explains_other_findings() -> None:
     world = World(INVENTORY + "postgresql: {mounts: [/srv/backup]}\n")
     broken("FATAL:  the database system is starting up")(world)
     before = shown(world)
@@ -1555,7 +1559,7 @@ def test_each_full_disk_is_named_and_only_the_data_s_explains_more() -> None:
     seen = {f.seen.rpartition(" at ")[2]: f for f in world.diagnose().findings_with_ids("disk-full")}
     assert list(seen) == ["/var/lib/docker", "/srv/backup"]
     assert all(path in f.remedy and f.subject == path for path, f in seen.items())
-    assert "no container can be replaced" in seen["/var/lib/docker"].why
+    assert "containers cannot be replaced" in seen["/var/lib/docker"].why
     assert "archived" in seen["/srv/backup"].why
     assert set(before) <= set(shown(world))
 
@@ -1584,7 +1588,9 @@ def test_a_stopped_container_does_not_hide_its_neighbour() -> None:
         ("off", True, "--cacert /srv/kb/haproxy/tls/ca.crt https"),
     ],
 )
-def test_a_proxy_asks_patroni_in_the_way_that_patroni_speaks(tls: str, between: bool, asked: str) -> None:
+def test_suggested_curl_command_uses_the_protocol_that_patroni_serves(
+    tls: str, between: bool, asked: str
+) -> None:
     text = INVENTORY.replace(
         "cluster: {name: test}", f"cluster: {{name: test, base_dir: /srv/kb}}\ntls: {tls}"
     )
@@ -1603,7 +1609,7 @@ def test_a_proxy_asks_patroni_in_the_way_that_patroni_speaks(tls: str, between: 
     assert replica.remedy.endswith(f" 'curl -sSI -m 3 {asked}://192.0.2.2:8008/replica'")
 
 
-def test_a_db_host_shows_any_proxy_a_certificate_for_its_address() -> None:
+def test_db_host_certificate_includes_its_address() -> None:
     inventory = World().context.inventory
     names = required_alt_names(inventory)
     assert all(host.address in names[host.name].as_strings() for host in inventory.db)
@@ -1613,10 +1619,10 @@ def test_a_db_host_shows_any_proxy_a_certificate_for_its_address() -> None:
     ("database", "size", "remedy"),
     [
         ("keybuzz", 50, "raise pgbouncer.pool_size in the inventory"),
-        ("byhand", UNLISTED_CONNECTIONS, "list the database in the inventory (databases) with a pool_size"),
+        ("byhand", UNLISTED_CONNECTIONS, "add the database to databases: in the inventory with a pool_size"),
     ],
 )
-def test_clients_of_a_database_that_the_inventory_does_not_name_wait_for_a_pool_of_its_own(
+def test_remedy_for_waiting_clients_depends_on_whether_the_database_is_in_the_inventory(
     database: str, size: int, remedy: str
 ) -> None:
     world = World()
@@ -1630,14 +1636,14 @@ def test_clients_of_a_database_that_the_inventory_does_not_name_wait_for_a_pool_
     assert finding.remedy == f"{remedy}, then kbpg apply-all"
 
 
-def test_data_is_not_removed_without_a_leader_of_the_same_cluster() -> None:
+def test_data_is_not_removed_without_a_primary_of_the_same_cluster() -> None:
     world = World()
     broken("PANIC:  could not locate a valid checkpoint record")(world)
     world.change("db-2", world.ask.node, system_identifier="1")
     assert only(world).repair is None
 
 
-def test_a_leader_that_kbpg_cannot_reach_still_leads() -> None:
+def test_primary_that_only_kbpg_cannot_reach_is_still_the_primary() -> None:
     world = World()
     world.off("db-1")
     for name in ("db-2", "db-3"):
@@ -1667,7 +1673,7 @@ def test_no_secret_is_in_a_finding() -> None:
     assert "ALTER ROLE kb_app PASSWORD '***'" in text
 
 
-def test_in_an_unfinished_rotation_the_password_of_before_is_in_no_finding_either() -> None:
+def test_previous_password_is_masked_during_an_unfinished_rotation() -> None:
     """It may be the one in force."""
     world, former = World(), generate("kb_admin", "kb_app")
     world.context = dataclasses.replace(world.context, former=former)
@@ -1678,7 +1684,7 @@ def test_in_an_unfinished_rotation_the_password_of_before_is_in_no_finding_eithe
     assert "ALTER ROLE kb_app PASSWORD '***'" in text
 
 
-def test_the_remedy_names_the_inventory_where_it_is_another() -> None:
+def test_remedy_for_a_stopped_container_is_its_step_on_that_host() -> None:
     world = World()
     stopped(world)
     (finding,) = world.diagnose().findings_with_ids("container-stopped")
@@ -1692,13 +1698,13 @@ def test_patroni_3_calls_its_leader_master() -> None:
     assert shown(world) == []
 
 
-def test_strict_says_that_writes_wait() -> None:
+def test_strict_synchronous_mode_reports_blocked_writes() -> None:
     world = World(INVENTORY.replace("{name: test}", "{name: test, synchronous: strict}"))
     asynchronous(world)
-    assert "writes wait" in world.diagnose().findings_with_ids("synchronous-missing")[0].seen
+    assert "writes are blocked" in world.diagnose().findings_with_ids("synchronous-missing")[0].seen
 
 
-def test_causes_that_go_round_are_all_shown() -> None:
+def test_findings_that_explain_each_other_are_all_shown() -> None:
     def seen(host: str) -> Callable[[object], list[Observation]]:
         return lambda _: [Observation(host, "it")]
 
@@ -1722,7 +1728,9 @@ STARTED = datetime(2026, 11, 23, 13, 33, 55, tzinfo=UTC).timestamp()
 
 
 @pytest.mark.parametrize(("seconds", "severity"), [(5, WARNING), (60, CRITICAL)])
-def test_a_node_that_just_starts_is_no_emergency(seconds: float, severity: Severity) -> None:
+def test_unresponsive_patroni_is_only_a_warning_just_after_startup(
+    seconds: float, severity: Severity
+) -> None:
     world = World()
     mute_patroni(world)
     world.taken = STARTED + seconds
@@ -1730,17 +1738,19 @@ def test_a_node_that_just_starts_is_no_emergency(seconds: float, severity: Sever
 
 
 @pytest.mark.parametrize(("seconds", "id_"), [(5, "raft-silent"), (60, "raft-password")])
-def test_a_member_that_closes_connections_has_another_password_unless_it_just_starts(
+def test_closed_raft_connection_means_a_wrong_password_except_just_after_startup(
     seconds: float, id_: str
 ) -> None:
     world = World()
-    world.silence("db-2", world.ask.raft, "Raft on port 7000: closed the connection: another password?")
+    world.silence(
+        "db-2", world.ask.raft, "Raft on port 7000 closed the connection; it may use another password"
+    )
     world.lonely("db-2")
     world.taken = STARTED + seconds
     assert id_ in {finding.id for finding in world.diagnose().findings}
 
 
-def test_a_broken_configuration_is_named_by_its_line_not_by_the_sum() -> None:
+def test_invalid_configuration_is_reported_with_the_specific_log_line() -> None:
     """The last line is what a lab host's HAProxy 3.0 said; it names nothing."""
     world = World()
     world.stop("proxy-2", "haproxy", "restarting")
@@ -1755,7 +1765,7 @@ def test_a_broken_configuration_is_named_by_its_line_not_by_the_sum() -> None:
     assert world.diagnose().findings[0].seen.endswith(line)
 
 
-def test_a_pause_does_not_hide_that_nobody_leads() -> None:
+def test_maintenance_mode_does_not_hide_a_missing_primary() -> None:
     world = World()
     paused(world)
     world.change("db-1", world.ask.node, role="replica", replicas=())
@@ -1765,7 +1775,7 @@ def test_a_pause_does_not_hide_that_nobody_leads() -> None:
     assert found.exit_code == 1
 
 
-def test_a_server_that_somebody_took_out_of_service_is_given_back_by_a_command() -> None:
+def test_manually_disabled_haproxy_server_is_reported_with_the_command_to_enable_it() -> None:
     world = World()
     servers = world.get("proxy-1", world.ask.haproxy)
     world.say("proxy-1", world.ask.haproxy, tuple(dataclasses.replace(s, status="MAINT") for s in servers))
@@ -1775,42 +1785,42 @@ def test_a_server_that_somebody_took_out_of_service_is_given_back_by_a_command()
         (diagnosis.findings_with_ids("haproxy-replica-down")[0], "replicas/db-2"),
     ):
         assert f"set server {server} state ready" in finding.remedy
-        assert "took the server out of service" in finding.why
+        assert "the server was taken out of service" in finding.why
 
 
 # --- slots that Patroni makes again --------------------------------------------------------------------
 
 
-def test_the_slot_of_a_member_that_has_left_goes_by_itself() -> None:
+def test_slot_of_a_former_member_is_left_for_patroni_to_drop() -> None:
     """Dropped by hand it would be there again within two of Patroni's rounds."""
     world = World()
     strange_slot(world)
     configured(world, ignore_slots=[{"name": "another"}, {"name": "other", "type": "logical"}])
     (found,) = (each for each in world.diagnose().findings if each.id == "slot-unused")
     assert found.severity is Severity.NOTICE
-    assert found.seen == 'slot "other" is that of a member that has left, and keeps 5GB of log (extended)'
+    assert found.seen == 'slot "other" belongs to a member that has left, and retains 5GB of WAL (extended)'
     assert found.remedy.startswith("wait: Patroni drops it 86400 s after the member was last seen")
 
 
 @pytest.mark.parametrize("slots", [{"other": {"type": "physical"}}, {"other": None}])
-def test_a_permanent_slot_is_somebodys(slots: object) -> None:
+def test_permanent_slot_is_not_reported_as_unused(slots: object) -> None:
     world = World()
     strange_slot(world)
     configured(world, slots=slots, ignore_slots=None)
     assert "slot-unused" not in {each.id for each in world.diagnose().findings}
 
 
-def test_a_pause_that_its_command_has_not_confirmed_is_told() -> None:
+def test_unconfirmed_pause_is_reported() -> None:
     world = World()
     paused(world)
     configured(world, kbpg_unconfirmed_pause="2026-12-18T23:50:00Z")
     found = only(world)
     assert (found.id, found.remedy.split()[-1]) == ("patroni-paused", "resume")
-    assert any("`kbpg pause` of 2026-12-18T23:50:00Z that failed" in line for line in found.evidence)
+    assert any("at 2026-12-18T23:50:00Z by a `kbpg pause` that failed" in line for line in found.evidence)
 
 
 @pytest.mark.parametrize("host", ["db-1", "db-2", "proxy-1"])
-def test_a_host_that_came_back_bare_is_one_finding(host: str) -> None:
+def test_reinstalled_host_is_one_finding(host: str) -> None:
     world = World()
     world.bare(host)
     about = [f for f in world.diagnose().findings if f.host == host]
@@ -1819,7 +1829,7 @@ def test_a_host_that_came_back_bare_is_one_finding(host: str) -> None:
     assert (about[0].repair is None) is (host == "db-1")
 
 
-def test_empty_hosts_are_not_built_where_the_data_is_elsewhere() -> None:
+def test_empty_hosts_are_not_rebuilt_while_the_only_copy_of_the_data_may_be_offline() -> None:
     world = World()
     world.off("db-1")
     world.bare("db-2")
@@ -1827,7 +1837,9 @@ def test_empty_hosts_are_not_built_where_the_data_is_elsewhere() -> None:
     found = world.diagnose().findings_with_ids("host-empty")
     assert [f.host for f in found] == ["db-2", "db-3"]
     assert {f.repair for f in found} == {None}
-    assert {f.remedy for f in found} == {"bring db-1 back first: the cluster's data may be there alone"}
+    assert {f.remedy for f in found} == {
+        "bring db-1 back online first: the only copy of the data may be there"
+    }
 
 
 def test_empty_hosts_that_are_a_majority_are_not_built() -> None:
@@ -1847,10 +1859,14 @@ def test_empty_hosts_that_are_a_majority_are_not_built() -> None:
     [
         (False, None, "live-restore is off"),
         (False, b'{"live-restore": false}', "live-restore is off"),
-        (True, b"{}", "live-restore is on, but not in daemon.json: after its next restart Docker has it off"),
+        (
+            True,
+            b"{}",
+            "live-restore is on, but not set in daemon.json: it will be off after Docker's next restart",
+        ),
     ],
 )
-def test_a_docker_whose_restart_stops_the_containers(daemon: bool, content: bytes | None, seen: str) -> None:
+def test_missing_docker_live_restore_is_reported(daemon: bool, content: bytes | None, seen: str) -> None:
     world = World()
     world.change("db-2", SystemFact(), daemon=DockerDaemon(live_restore=daemon))
     world.change("db-2", DaemonFileFact(), content=content)
@@ -1868,7 +1884,7 @@ def test_a_docker_whose_restart_stops_the_containers(daemon: bool, content: byte
         ("live_restore: off, ", b"{\n  // ours\n}", DockerDaemon(), ["docker-settings"]),
     ],
 )
-def test_where_docker_cannot_have_the_setting_it_is_not_asked_for(
+def test_live_restore_is_not_required_where_it_is_disabled_or_cannot_be_set(
     text: str, content: bytes, daemon: DockerDaemon, ids: list[str]
 ) -> None:
     world = World(INVENTORY.replace("prepare: {", f"prepare: {{{text}"))
@@ -1877,24 +1893,25 @@ def test_where_docker_cannot_have_the_setting_it_is_not_asked_for(
         world.change("db-2", DaemonFileFact(), content=content)
     found = [f for f in world.diagnose().findings if f.host == "db-2"]
     assert [f.id for f in found] == ids
-    assert all("daemon.json, line 2: a comment" in f.seen for f in found)
+    assert all("daemon.json, line 2: JSON does not allow comments" in f.seen for f in found)
 
 
-def test_a_left_over_names_who_left_what() -> None:
+def test_leftover_session_state_is_reported_with_its_owner() -> None:
     world = World()
     left_over(world)
     assert only(world).evidence == ("kb_app in keybuzz (migrate): an advisory lock",)
 
 
-def test_a_driver_is_named_by_role_application_and_database() -> None:
+def test_prepared_statement_errors_name_the_role_application_and_database() -> None:
     world = World()
     php(world)
     finding = only(world)
     assert (
         finding.seen
-        == "kb_app (my shop) in keybuzz ends prepared statements that its session does not have: 1 in the log"
+        == "kb_app (my shop) in keybuzz deallocates prepared statements that do not exist in its session "
+        "(errors in the log: 1)"
     )
     assert "kbpg uri --format php" in finding.remedy
     name = 'kb_app@keybuzz  ERROR:  prepared statement "_pg3_0" does not exist'
     world.say("db-1", UnknownStatementsFact(), (f"2026-01-02 03:04:05.678 UTC [71] {name}",))
-    assert only(world).remedy.startswith("switch prepared statements off")
+    assert only(world).remedy.startswith("disable prepared statements")

@@ -1,4 +1,4 @@
-"""Whatever hosts answer, a diagnosis ends with findings and not with a traceback."""
+"""A diagnosis produces findings, not a traceback, whatever the hosts return."""
 
 from __future__ import annotations
 
@@ -49,11 +49,11 @@ def healthy() -> World:
     return World()
 
 
-def test_nobody_answers(healthy: World) -> None:
+def test_unresponsive_hosts_are_reported_as_unreachable(healthy: World) -> None:
     world = World()
     for host, facts in world.named.items():
         for fact in facts.values():
-            world.silence(host, fact, "no answer within 5 s")
+            world.silence(host, fact, "no response within 5 s")
     ids = {finding.id for finding in world.diagnose().findings}
     assert "host-unreachable" in ids
     assert "check-failed" not in ids
@@ -74,7 +74,8 @@ def test_every_answer_is_garbage(healthy: World, garbage: Any) -> None:
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 @given(seed=st.integers(0, 1 << 32), share=st.floats(0.01, 0.6))
-@example(seed=210459, share=0.5)  # a Raft member's partners are no texts
+@example(seed=210459, share=0.5)  # a Raft member's partners are not strings
+@example(seed=5677, share=0.34375)  # the last backup's error is not a string
 def test_some_answers_are_garbage(healthy: World, seed: int, share: float) -> None:
     """Each answer is kept, lost, replaced by garbage, or has one field replaced by it."""
     chance = random.Random(seed)  # noqa: S311 (reproducible, no secret)
@@ -101,7 +102,7 @@ def _spoilt(answer: Any, chance: random.Random) -> Any:
     return garbage
 
 
-def test_a_check_that_fails_is_a_finding(healthy: World) -> None:
+def test_exception_in_a_check_becomes_a_finding(healthy: World) -> None:
     def examine(snapshot: Any) -> list[Observation]:
         raise KeyError("Status")
 
@@ -127,7 +128,7 @@ CSV = (
 )
 
 
-def test_haproxys_statistics() -> None:
+def test_haproxy_statistics_are_parsed() -> None:
     servers = HaproxyFact(8404).parse(200, CSV)
     assert [(s.proxy, s.name, s.is_up, s.is_coming_up) for s in servers] == [
         ("primary", "db-1", True, False),
@@ -156,7 +157,7 @@ def test_haproxys_statistics() -> None:
     ],
 )
 @pytest.mark.parametrize("check", ["L7OK", "* L7OK"])
-def test_every_status_of_a_server_while_it_is_checked_or_not(
+def test_every_haproxy_server_status_is_parsed_during_and_between_checks(
     status: str, up: bool, rising: bool, held: bool, check: str
 ) -> None:
     (server,) = HaproxyFact(8404).parse(200, f"{CSV.splitlines()[0]}\nprimary,db-1,0,3,{status},{check},,\n")
@@ -169,12 +170,12 @@ def test_every_status_of_a_server_while_it_is_checked_or_not(
 
 
 @pytest.mark.parametrize(("status", "body"), [(404, CSV), (200, {"a": 1}), (200, "<html>"), (200, "")])
-def test_what_is_no_statistics_is_not_known(status: int, body: Any) -> None:
+def test_invalid_haproxy_statistics_are_unknown(status: int, body: Any) -> None:
     with pytest.raises(NotKnown):
         HaproxyFact(8404).parse(status, body)
 
 
-def test_logs_are_told_apart() -> None:
+def test_logs_are_split_by_container() -> None:
     fact = LogsFact(("haproxy", "pgbouncer"))
     said = "kbpg-log-of haproxy\none\ntwo\nkbpg-log-of pgbouncer\nError: No such container: pgbouncer\n"
     assert fact.parse(Output(0, said)) == {
@@ -185,19 +186,19 @@ def test_logs_are_told_apart() -> None:
         fact.parse(Output(45, ""))
 
 
-def test_neighbours_and_usage() -> None:
+def test_other_containers_are_parsed_with_their_mounts() -> None:
     text = "patroni\tp:latest\t/opt/a\npostgres\tpostgres:16\t/opt/keybuzz/postgres/data,/x\n"
     (found,) = NeighboursFact(("patroni",)).parse(Output(0, text))
     assert (found.name, found.mounts) == ("postgres", ("/opt/keybuzz/postgres/data", "/x"))
 
 
-def test_swap_is_that_of_the_postgresql_that_has_most_there() -> None:
+def test_swap_usage_is_the_highest_of_any_postgresql() -> None:
     assert SwappedFact().parse(Output(0, "4096\n1073741824\n")) == 1 << 30
     assert SwappedFact().parse(Output(0, "0\n")) == 0
     assert SwappedFact().parse(Output(0, "")) is None
 
 
-def test_statements_that_no_session_has_are_the_lines_of_the_log() -> None:
+def test_unknown_prepared_statements_are_read_from_log_lines() -> None:
     lines = (
         'x ERROR:  prepared statement "a" does not exist',
         'y ERROR:  prepared statement "b" does not exist',
@@ -206,7 +207,7 @@ def test_statements_that_no_session_has_are_the_lines_of_the_log() -> None:
     assert UnknownStatementsFact().parse(Output(0, "")) == ()
 
 
-def test_each_file_system_is_told_once_by_the_first_path_on_it() -> None:
+def test_each_file_system_is_listed_once_under_its_first_path() -> None:
     """What is not there is left out; without an answer at all nothing is known."""
     said = "8f01 100 25 4096 /opt/kb\n77 50 40 4096 /srv/b b\n8f01 100 24 4096 /var/lib/docker\n"
     fact = UsageFact(("/opt/kb", "/srv/b b"))

@@ -1,4 +1,4 @@
-"""Logs are read where something is wrong and nowhere else; a host's Docker is asked once."""
+"""Container logs are read only on hosts with a problem, and Docker is queried once per host."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_nothing_is_read_on_a_healthy_cluster() -> None:
     assert snapshot.unread == set()
 
 
-def test_the_log_of_what_is_wrong_is_read_and_names_the_cause() -> None:
+def test_log_of_the_faulty_host_is_read_and_identifies_the_cause() -> None:
     world = World()
     world.lost("db-2")
     snapshot = without_logs(world)
@@ -71,11 +71,11 @@ def test_the_log_of_what_is_wrong_is_read_and_names_the_cause() -> None:
     assert run_checks(found.snapshot).findings == found.findings
 
 
-def test_a_docker_that_does_not_answer_is_not_asked_for_logs() -> None:
+def test_logs_are_not_requested_from_an_unresponsive_docker() -> None:
     """It would cost the deadline once more."""
     world = World()
     world.lost("db-2")
-    world.silence("db-2", world.containers("db-2"), "no answer within 5 s")
+    world.silence("db-2", world.containers("db-2"), "no response within 5 s")
     snapshot = without_logs(world)
     run_checks(snapshot)
     assert "db-2" in snapshot.unread
@@ -84,7 +84,7 @@ def test_a_docker_that_does_not_answer_is_not_asked_for_logs() -> None:
     assert host.asked == []
 
 
-def test_a_docker_that_hangs_when_logs_are_wanted_costs_the_deadline_and_the_logs(clock: Clock) -> None:
+def test_hanging_log_read_times_out_and_keeps_the_findings(clock: Clock) -> None:
     class Hanging(Docker):
         def read(self, questions: Iterable[ShellQuery], *, timeout: float = 60.0) -> Mapping[str, Output]:
             clock.block()
@@ -108,7 +108,7 @@ def test_a_docker_that_hangs_when_logs_are_wanted_costs_the_deadline_and_the_log
         (QUERY_TIMEOUT, QUERY_TIMEOUT, QUERY_TIMEOUT),
     ],
 )
-def test_logs_have_what_the_pass_left_of_its_time_and_some_of_their_own(
+def test_log_timeout_includes_the_time_left_over_from_the_queries(
     monkeypatch: pytest.MonkeyPatch, given: float, took: float, left: float
 ) -> None:
     world, now, deadlines = World(), [100.0], list[float]()
@@ -128,16 +128,16 @@ def test_logs_have_what_the_pass_left_of_its_time_and_some_of_their_own(
     assert deadlines == [left]
 
 
-def test_a_log_that_cannot_be_read_is_no_log_and_is_not_asked_again() -> None:
+def test_unreadable_log_is_empty_and_not_requested_again() -> None:
     world = World()
-    world.silence("db-2", LogsFact(("patroni",)), "Docker does not answer")
+    world.silence("db-2", LogsFact(("patroni",)), "Docker is not responding")
     snapshot = world.snapshot()
     assert snapshot.container_log("db-2", "patroni") == ()
     assert snapshot.unread == set()
     assert isinstance(world.get("db-2", LogsFact(("patroni",))), NotKnown)
 
 
-def test_what_is_asked_early_is_what_a_pass_asks() -> None:
+def test_early_docker_queries_are_a_subset_of_the_diagnosis_queries() -> None:
     """Else a host would be asked twice."""
     world = World()
     questions = build_diagnosis_queries(world.context, list_step_resources(world.context))

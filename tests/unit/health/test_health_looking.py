@@ -1,4 +1,4 @@
-"""One pass is bounded: what hangs is left behind, and everything else is answered."""
+"""A batch of health queries has a deadline: queries that hang are abandoned, and all others return results."""
 
 from __future__ import annotations
 
@@ -65,24 +65,24 @@ def hanging(clock: Clock) -> Host:
 USAGE, CONTAINERS, RAFT = UsageFact(("/",)), ContainersFact(("patroni",)), RaftFact(7000, Secret("word"))
 
 
-def test_a_docker_and_a_port_that_hang_cost_the_deadline_and_nothing_else(
+def test_hanging_docker_and_port_time_out_without_affecting_other_queries(
     clock: Clock, hanging: Host
 ) -> None:
     facts = query_hosts({"db-1": hanging}, {"db-1": [USAGE, CONTAINERS, RAFT]}, deadline=DEADLINE)
     assert clock.now == pytest.approx(DEADLINE)
     assert facts.get(USAGE, "db-1") == (DiskUsage("/", 409600, 102400),)
     for fact in (CONTAINERS, RAFT):
-        with pytest.raises(NotKnown, match=r"no answer within 0\.4 s"):
+        with pytest.raises(NotKnown, match=r"no response within 0\.4 s"):
             facts.get(fact, "db-1")
 
 
-def test_what_is_answered_in_time_is_not_waited_for(clock: Clock) -> None:
+def test_batch_returns_as_soon_as_all_queries_finish(clock: Clock) -> None:
     facts = query_hosts({"db-1": Host()}, {"db-1": [USAGE, CONTAINERS]}, deadline=30)
     assert clock.now == 0
     assert facts.get(CONTAINERS, "db-1") == {}
 
 
-def test_a_lost_host_says_why() -> None:
+def test_lost_connection_is_given_as_the_reason() -> None:
     facts = query_hosts({"db-1": Host(lost=True)}, {"db-1": [USAGE], "db-2": [USAGE]}, deadline=5)
     with pytest.raises(NotKnown, match="the connection is lost"):
         facts.get(USAGE, "db-1")
@@ -97,7 +97,7 @@ class Unwritable(Host):
         raise KbpgError("the journal .kbpg/journal/x.jsonl cannot be written: No space left on device")
 
 
-def test_a_journal_that_cannot_be_written_is_no_silence_of_the_host(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_journal_write_error_is_raised_and_not_blamed_on_the_host(monkeypatch: pytest.MonkeyPatch) -> None:
     """It is raised where the answers are wanted: nobody reads what a thread prints, nor is the host to blame."""
     printed: list[object] = []
     monkeypatch.setattr(threading, "excepthook", printed.append)
@@ -128,7 +128,7 @@ class Members:
                 raise NotKnown("says nothing")
             return status(said if isinstance(said, str) else None)
 
-        monkeypatch.setattr(RaftFact, "ask", ask)
+        monkeypatch.setattr(RaftFact, "fetch", ask)
         monkeypatch.setattr("kbpg.health.batch.ELECTION_POLL_INTERVAL", 0.01)
 
     def look(self, deadline: float, *more: Fact[object]) -> dict[str, str | None]:
@@ -139,7 +139,7 @@ class Members:
         return {name: each.leader if each else "?" for name, each in found.items()}
 
 
-def test_members_amid_an_election_are_asked_until_they_agree(
+def test_raft_members_are_polled_during_an_election_until_they_agree(
     clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """That nobody leads is no end of it."""
@@ -149,7 +149,7 @@ def test_members_amid_an_election_are_asked_until_they_agree(
 
 
 @pytest.mark.parametrize("leader", ["a", None])
-def test_members_that_agree_at_once_are_asked_once(
+def test_raft_members_that_agree_are_queried_once(
     clock: Clock, monkeypatch: pytest.MonkeyPatch, leader: str | None
 ) -> None:
     """Without a quorum none of them names a leader, and will not in a moment."""
@@ -158,7 +158,7 @@ def test_members_that_agree_at_once_are_asked_once(
     assert members.asked == {"a": 1, "b": 1}
 
 
-def test_members_that_do_not_agree_are_not_waited_for_much_longer(
+def test_disagreeing_raft_members_are_polled_until_the_election_timeout(
     clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What they say in the end counts."""
@@ -169,7 +169,7 @@ def test_members_that_do_not_agree_are_not_waited_for_much_longer(
     assert min(members.asked.values()) > 1
 
 
-def test_an_election_takes_no_more_than_the_pass(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_election_polling_stops_at_the_batch_deadline(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
     """Who hangs when asked again has said something, and that is not forgotten."""
     members = Members(clock, monkeypatch, a=["a", ...], b=[None, "a"])
     assert members.look(4 * DEADLINE) == {"a": "a", "b": "a"}
@@ -177,7 +177,7 @@ def test_an_election_takes_no_more_than_the_pass(clock: Clock, monkeypatch: pyte
     assert members.asked == {"a": 2, "b": 2}
 
 
-def test_a_member_that_hangs_does_not_keep_the_others_from_being_asked_again(
+def test_hanging_raft_member_does_not_block_polling_of_the_others(
     clock: Clock,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -188,14 +188,16 @@ def test_a_member_that_hangs_does_not_keep_the_others_from_being_asked_again(
     assert members.asked == {"a": 2, "b": 2, "c": 1}
 
 
-def test_a_member_that_says_nothing_when_asked_again_keeps_its_word(
+def test_failed_poll_of_a_raft_member_keeps_its_previous_status(
     clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     members = Members(clock, monkeypatch, a=["a", NotKnown("refused"), "b"], b=[None, "b"])
     assert members.look(30) == {"a": "b", "b": "b"}
 
 
-def test_the_rest_of_a_pass_goes_on_during_an_election(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_other_queries_run_concurrently_with_election_polling(
+    clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """What hangs, and the election, take one deadline together."""
     members = Members(clock, monkeypatch, a=["a"], b=["b"])
     members.hosts["a"].hangs = clock
@@ -203,7 +205,7 @@ def test_the_rest_of_a_pass_goes_on_during_an_election(clock: Clock, monkeypatch
     assert clock.now == pytest.approx(DEADLINE)
 
 
-def test_what_diagnose_waits_for_with_a_host_off_is_10_s() -> None:
+def test_diagnose_timeouts_add_up_to_at_most_10_s_with_a_host_down() -> None:
     """The sum of ADR 0024: to be sure that the host does not answer, all questions to the others, logs of theirs."""
     assert CONNECT_DEADLINE + batch.QUERY_TIMEOUT + batch.LOG_READ_TIMEOUT <= 10
     # An election is part of a pass, and so are the seconds in which members find out that the host is away, before it
@@ -240,7 +242,7 @@ def said(node: object, *rows: object) -> dict[str, object]:
     return {NODE.key: node, **{fact.key: row for fact, row in zip(ROWS, rows, strict=True)}}
 
 
-SILENCE = NotKnown("no answer within 5 s")
+SILENCE = NotKnown("no response within 5 s")
 
 
 @pytest.mark.parametrize(
@@ -256,7 +258,7 @@ SILENCE = NotKnown("no answer within 5 s")
     ],
     ids=["slow", "starting", "silent", "one query", "ended", "stopped", "no Patroni"],
 )
-def test_a_postgresql_that_runs_and_answers_nothing_is_asked_once_more(
+def test_running_but_unresponsive_postgresql_is_queried_once_more(
     monkeypatch: pytest.MonkeyPatch, first: dict[str, object], later: dict[str, object], times: int
 ) -> None:
     """A slow one, or one that has just begun to start, is no silent one: what is said then counts."""
@@ -272,7 +274,7 @@ def test_a_postgresql_that_runs_and_answers_nothing_is_asked_once_more(
         assert facts.get_or_none(fact, "db-1") == (() if counts[fact.key] == () else None)
 
 
-def test_a_patroni_that_says_nothing_at_the_second_look_has_said_what_it_said(
+def test_patroni_status_is_kept_if_the_retry_fails(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     answers = Answering(said(running(), SILENCE, SILENCE), said(SILENCE, (), ()))
@@ -282,7 +284,9 @@ def test_a_patroni_that_says_nothing_at_the_second_look_has_said_what_it_said(
     assert facts.get(ROWS[0], "db-1") == ()
 
 
-def test_the_second_look_waits_longer_than_the_first(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_retry_has_a_longer_timeout_than_the_first_attempt(
+    clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """PostgreSQL that takes longer than a whole look may, on a machine that has other things to do, is not silent."""
     first = said(running(), SILENCE, SILENCE)
     answers = Answering(first, said(running(), (), ()))
@@ -297,7 +301,7 @@ def test_the_second_look_waits_longer_than_the_first(clock: Clock, monkeypatch: 
     assert facts.get(ROWS[0], "db-1") == ()
 
 
-def test_what_was_begun_is_not_asked_again() -> None:
+def test_queries_started_early_are_not_repeated() -> None:
     """Docker is asked as soon as a host is connected; the rest of the pass takes its answers."""
     asked: list[str] = []
 
@@ -316,7 +320,7 @@ def test_what_was_begun_is_not_asked_again() -> None:
     assert facts.get(USAGE, "db-1") == (DiskUsage("/", 409600, 102400),)
 
 
-def test_what_was_begun_and_hangs_costs_the_deadline_too(clock: Clock, hanging: Host) -> None:
+def test_queries_started_early_time_out_at_the_same_deadline(clock: Clock, hanging: Host) -> None:
     begun = QueryBatch()
     begun.start_queries({"db-1": hanging}, {"db-1": [CONTAINERS]})
     facts = query_hosts({"db-1": hanging}, {"db-1": [USAGE]}, deadline=DEADLINE, begun=begun)
@@ -325,7 +329,7 @@ def test_what_was_begun_and_hangs_costs_the_deadline_too(clock: Clock, hanging: 
     assert facts.get(USAGE, "db-1") == (DiskUsage("/", 409600, 102400),)
 
 
-def test_what_was_begun_long_ago_is_asked_again(clock: Clock) -> None:
+def test_stale_results_of_early_queries_are_queried_again(clock: Clock) -> None:
     """While somebody thought about another host's key, say, a container may have been started."""
     asked: list[str] = []
 
@@ -343,7 +347,7 @@ def test_what_was_begun_long_ago_is_asked_again(clock: Clock) -> None:
     assert facts.get(USAGE, "db-1") == (DiskUsage("/", 409600, 102400),)
 
 
-def test_hosts_begin_to_be_asked_from_threads_of_their_own() -> None:
+def test_queries_can_be_started_from_concurrent_threads() -> None:
     """As they are connected, side by side."""
     hosts = {}
     for number in range(20):

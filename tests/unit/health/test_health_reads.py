@@ -1,4 +1,4 @@
-"""What a diagnosis finds of the read side, and of databases and roles besides the application's."""
+"""Findings about read-only routing, and about databases and roles that are not in the inventory."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def no_replica_for_readers(world: World) -> None:
         world.say(proxy, world.ask.haproxy, servers)
 
 
-def test_readers_that_the_leader_still_serves_are_a_notice() -> None:
+def test_read_only_connections_still_on_the_primary_are_a_notice() -> None:
     world = World()
     world.say("proxy-2", world.ask.views.reads, ((False, "192.0.2.1"),))
     found = world.diagnose()
@@ -32,9 +32,9 @@ def test_readers_that_the_leader_still_serves_are_a_notice() -> None:
 
 
 @pytest.mark.parametrize(
-    ("fallback", "instead"), [("primary", "the leader serves reads"), ("none", "nobody serves reads")]
+    ("fallback", "instead"), [("primary", "the primary serves reads"), ("none", "no node serves reads")]
 )
-def test_without_replicas_the_finding_says_who_serves_reads(fallback: str, instead: str) -> None:
+def test_finding_names_the_read_fallback_when_no_replica_is_available(fallback: str, instead: str) -> None:
     world = World(INVENTORY + f"haproxy: {{read_fallback: {fallback}}}\n")
     no_replica_for_readers(world)
     for proxy in world.context.proxy_names:
@@ -50,7 +50,7 @@ def test_without_replicas_the_finding_says_who_serves_reads(fallback: str, inste
     assert all(instead in finding.seen for finding in found.findings_with_ids("haproxy-replica-down"))
 
 
-def test_what_is_not_in_the_inventory_is_a_notice() -> None:
+def test_role_that_is_not_in_the_inventory_is_a_notice() -> None:
     world = World()
     more = {"gone": {"verifier": None, "login": True}}
     world.say("db-1", world.ask.roles, {**world.get("db-1", world.ask.roles), **more})

@@ -1,4 +1,4 @@
-"""docs/findings.md is what the code says."""
+"""docs/findings.md matches the checks in the code."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ def test_the_document_is_current() -> None:
     )
 
 
-def test_every_check_has_a_page_that_says_why_and_what_to_do() -> None:
+def test_every_check_has_a_section_with_its_title_and_fix() -> None:
     text = reference.render_markdown()
     for check in diagnose.ALL_CHECKS:
         page = text.split(f"\n## {check.id}\n", 1)[1].split("\n## ", 1)[0]
         assert check.title in page
-        assert "Mend: `" in page
+        assert "Fix: `" in page
         assert "{" not in page
 
 
-def test_no_finding_sends_its_reader_to_a_record_of_decisions() -> None:
+def test_no_finding_refers_to_a_decision_record() -> None:
     """Whoever installed the package does not have them."""
     assert "adr/" not in reference.render_markdown()

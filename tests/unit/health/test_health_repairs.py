@@ -1,4 +1,4 @@
-"""What diagnose says that a repair will do and what it risks, and the commands it prints instead."""
+"""The repairs that diagnose offers, their risks, and the equivalent manual commands."""
 
 from __future__ import annotations
 
@@ -35,21 +35,21 @@ def risk(finding: Finding) -> str:
     return finding.repair.risk
 
 
-def test_a_database_that_is_made_anew_is_empty() -> None:
+def test_recreating_a_database_warns_that_it_will_be_empty() -> None:
     world = World()
     no_database(world)
     finding = only(world)
-    assert "it is empty" in risk(finding)
-    assert finding.evidence == ("there is: postgres",)
+    assert "applications will write to the empty database" in risk(finding)
+    assert finding.evidence == ("existing database: postgres",)
 
 
-def test_a_password_that_is_set_keeps_out_who_uses_the_present_one() -> None:
+def test_resetting_a_password_warns_that_current_clients_are_locked_out() -> None:
     world = World()
     world.role("kb_app", verifier="SCRAM-SHA-256$4096:c2FsdA==$eA==:eA==")
-    assert "is refused from then on" in risk(only(world))
+    assert "can no longer log in" in risk(only(world))
 
 
-def test_a_step_is_applied_as_a_whole_with_all_its_risks() -> None:
+def test_repair_by_a_step_lists_the_risks_of_the_whole_step() -> None:
     """A role's password is set by step 02 too, which would also replace the old container."""
     world = World()
     world.role("kb_admin", verifier="SCRAM-SHA-256$4096:c2FsdA==$eA==:eA==")
@@ -61,33 +61,33 @@ def test_a_step_is_applied_as_a_whole_with_all_its_risks() -> None:
     assert risk(one(world, "container-old")) == RESTART_RISK
 
 
-def test_the_end_of_a_pause_is_not_without_risk() -> None:
+def test_leaving_maintenance_mode_has_a_risk() -> None:
     world = World()
     paused(world)
     finding = only(world)
-    assert "Patroni acts again" in risk(finding)
+    assert "Patroni takes control again" in risk(finding)
     assert finding.remedy == "kbpg resume"
 
 
-def test_a_pause_is_not_ended_while_two_nodes_take_writes() -> None:
+def test_maintenance_mode_is_not_ended_while_there_are_two_primaries() -> None:
     world = World()
     paused(world)
     two_leaders(world)
     assert one(world, "patroni-paused").repair is None
     assert "rewinds" in one(world, "patroni-paused").why
-    assert "save it first" in one(world, "two-leaders").evidence[-1]
+    assert "save them first" in one(world, "two-leaders").evidence[-1]
 
 
-def test_without_a_leader_in_a_pause_the_pause_is_the_remedy() -> None:
+def test_remedy_for_no_primary_in_maintenance_mode_is_resume() -> None:
     world = World()
     paused(world)
     world.change("db-1", world.ask.node, role="replica", replicas=())
     finding = one(world, "no-leader")
-    assert finding.seen.endswith("Patroni is paused, so that none takes over")
+    assert finding.seen.endswith("Patroni is in maintenance mode, so there is no automatic failover")
     assert finding.remedy == "kbpg resume"
 
 
-def test_postgresql_that_is_down_in_a_pause_comes_with_the_end_of_it() -> None:
+def test_remedy_for_stopped_postgresql_in_maintenance_mode_is_resume() -> None:
     world = World()
     world.lost("db-2")
     world.change("db-2", world.ask.node, state="stopped")
@@ -96,7 +96,7 @@ def test_postgresql_that_is_down_in_a_pause_comes_with_the_end_of_it() -> None:
     assert one(world, "postgres-down").remedy == "kbpg resume"
 
 
-def test_a_restart_does_not_put_in_force_what_somebody_changed() -> None:
+def test_restart_is_not_offered_while_the_configuration_has_drifted() -> None:
     world = World()
     pending(world)
     assert one(world, "pending-restart").repair is not None
@@ -106,7 +106,7 @@ def test_a_restart_does_not_put_in_force_what_somebody_changed() -> None:
     assert one(world, "drift").repair is not None
 
 
-def test_a_setting_by_alter_system_is_taken_back() -> None:
+def test_unsafe_alter_system_setting_is_reset() -> None:
     world = World()
     world.say("db-1", world.ask.views.settings, (("fsync", "off", None, False),))
     world.say("db-1", world.ask.views.overridden, (("fsync", "off", "sighup"),))
@@ -118,8 +118,10 @@ def test_a_setting_by_alter_system_is_taken_back() -> None:
     )
 
 
-@pytest.mark.parametrize(("host", "expected"), [("db-1", "a switchover"), ("db-2", "this replica is away")])
-def test_a_parameter_that_needs_a_restart_says_so(host: str, expected: str) -> None:
+@pytest.mark.parametrize(
+    ("host", "expected"), [("db-1", "causes a switchover"), ("db-2", "this replica is unavailable")]
+)
+def test_resetting_a_parameter_that_needs_a_restart_mentions_the_restart(host: str, expected: str) -> None:
     world = World()
     world.say(host, world.ask.views.overridden, (("shared_buffers", "6GB", "postmaster"),))
     finding = only(world)
@@ -134,7 +136,9 @@ def test_a_parameter_that_needs_a_restart_says_so(host: str, expected: str) -> N
     [("work_mem_of_mine", "1", "user"), ("max_connections", "999", "postmaster")],
     ids=lambda row: row[0],
 )
-def test_what_kbpg_does_not_set_or_patroni_enforces_is_no_finding(row: tuple[str, str, str]) -> None:
+def test_override_of_an_unmanaged_or_patroni_enforced_parameter_is_not_reported(
+    row: tuple[str, str, str],
+) -> None:
     world = World()
     world.say("db-2", world.ask.views.overridden, (row,))
     assert world.diagnose().healthy
@@ -149,7 +153,7 @@ def test_parallel_builds_by_alter_system_are_reset_where_they_are_set() -> None:
     assert {f.repair.action for f in ids.values() if f.repair} == {Action.RESET_PARAMETER}
 
 
-def test_a_cause_of_before_the_last_good_stream_is_over() -> None:
+def test_errors_logged_before_the_last_successful_streaming_are_ignored() -> None:
     world = World()
     broken("FATAL:  no route to host")(world)
     good = "LOG:  started streaming WAL from primary at 0/5000000 on timeline 1"
@@ -173,13 +177,13 @@ def test_a_changed_container_is_replaced_by_the_step_which_keeps_its_log(host: s
     assert on_host == f"ssh root@192.0.2.{host[-1]} 'docker update --restart=no patroni'"
 
 
-def test_a_slot_is_made_at_the_price_of_log_on_the_leader() -> None:
+def test_creating_a_slot_warns_about_wal_retention() -> None:
     world = World()
     broken('FATAL:  replication slot "db_2" does not exist')(world)
-    assert "keeps its log" in risk(only(world))
+    assert "retains WAL" in risk(only(world))
 
 
-def test_where_all_slots_are_taken_none_can_be_made() -> None:
+def test_slot_is_not_created_if_all_slots_are_in_use() -> None:
     world = World()
     broken('FATAL:  replication slot "db_2" does not exist')(world)
     slots = (("db_3", "physical", True, "reserved", 0), ("other", "physical", False, None, None))
@@ -187,11 +191,11 @@ def test_where_all_slots_are_taken_none_can_be_made() -> None:
     world.say("db-1", world.ask.views.settings, (("max_replication_slots", "2", None, False),))
     finding = one(world, "replica-slot-missing")
     assert finding.repair is None
-    assert finding.evidence[-1] == "all 2 replication slots of db-1 are in use: db_3, other"
+    assert finding.evidence[-1] == "all 2 replication slots on db-1 are in use: db_3, other"
     assert "pg_drop_replication_slot('" in finding.remedy.replace("""'"'"'""", "'")
 
 
-def test_without_a_synchronous_replica_by_somebodys_hand_the_step_is_the_remedy() -> None:
+def test_remedy_for_manually_disabled_synchronous_mode_is_step_02() -> None:
     world = World()
     asynchronous(world)
     assert one(world, "synchronous-missing").remedy == "kbpg status"
@@ -200,10 +204,10 @@ def test_without_a_synchronous_replica_by_somebodys_hand_the_step_is_the_remedy(
     assert one(world, "synchronous-missing").remedy == "kbpg step 02"
 
 
-def test_of_a_node_that_waits_for_a_restart_the_leader_is_handed_over() -> None:
+def test_pending_restart_on_the_primary_warns_of_a_switchover() -> None:
     world = World()
     world.change("db-1", world.ask.node, pending_restart=True)
-    assert risk(only(world)).startswith("a switchover")
+    assert risk(only(world)).startswith("causes a switchover")
     world.say(
         "db-1", world.ask.node, dataclasses.replace(world.get("db-1", world.ask.node), pending_restart=False)
     )

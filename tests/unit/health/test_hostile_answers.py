@@ -1,4 +1,4 @@
-"""Whatever a host answers: it stays text in every report, and no password of it makes a file that cannot be read."""
+"""Hostile responses from hosts stay plain text in every report and never produce an unreadable credentials file."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def filled(value: Any, text: str) -> Any:
 
 @settings(max_examples=100)
 @given(hostile.anything)
-def test_a_page_has_the_same_tags_whatever_is_in_it(text: str) -> None:
+def test_html_tags_do_not_depend_on_the_text(text: str) -> None:
     page = Page(render_html(filled(broken(), text)))
     assert [tag for tag, _ in page.tags] == shape()
     for tag, attributes in page.tags:
@@ -100,7 +100,7 @@ def test_junit_is_xml_with_the_text_in_it(text: str) -> None:
 
 @settings(max_examples=100)
 @given(hostile.anything)
-def test_markdown_has_the_same_lines_whatever_is_in_it(text: str) -> None:
+def test_markdown_table_structure_does_not_depend_on_the_text(text: str) -> None:
     def rows(value: str) -> list[int]:
         page = render_markdown(filled(broken(), value))
         lines = re.sub(r"^(`{3,})\n.*?\n\1$", "", page, flags=re.MULTILINE | re.DOTALL).split("\n")
@@ -111,7 +111,7 @@ def test_markdown_has_the_same_lines_whatever_is_in_it(text: str) -> None:
 
 @settings(max_examples=200)
 @given(hostile.anything)
-def test_code_in_markdown_ends_where_it_should(text: str) -> None:
+def test_text_cannot_break_out_of_markdown_code(text: str) -> None:
     written = code(text)
     opening = re.match("`+", written)
     assert opening is not None
@@ -139,7 +139,7 @@ class Host:
 
 @settings(max_examples=200)
 @given(st.fixed_dictionaries(dict.fromkeys(("raft", "repl", "rewind", "rest", "pooler"), hostile.anything)))
-def test_a_password_of_a_host_is_kept_as_it_is_or_refused(said: dict[str, str]) -> None:
+def test_adopted_password_is_stored_unchanged_or_rejected(said: dict[str, str]) -> None:
     roles = {
         "superuser": ["kb_admin", "super-secret"],
         "replication": ["replicator", said["repl"]],
@@ -171,7 +171,7 @@ def test_a_password_of_a_host_is_kept_as_it_is_or_refused(said: dict[str, str]) 
     ("password", "why"),
     [("two\nlines-of-it", "control character"), ("short", "5 characters long"), ("é" * 600, "1200 bytes")],
 )
-def test_what_the_file_cannot_hold_is_said_before_anything_is_written(password: str, why: str) -> None:
+def test_password_that_cannot_be_stored_is_rejected_before_writing(password: str, why: str) -> None:
     told = {"RAFT_PASS": Secret(password)}
     taken = HostPasswords(unfit=find_invalid_passwords(told))
     with pytest.raises(CredentialsError, match=rf"RAFT_PASS: missing, and the one in use .*{why}"):
@@ -196,7 +196,7 @@ def test_what_the_file_cannot_hold_is_said_before_anything_is_written(password: 
 
 @settings(max_examples=100)
 @given(hostile.anything)
-def test_the_password_of_pgbouncer_is_read_as_it_is(password: str) -> None:
+def test_pgbouncer_password_is_read_unchanged(password: str) -> None:
     fact = PoolerInUseFact("/x")
     text = '"other" "x"\n"pgbouncer_auth" "' + password.replace('"', '""') + '"\n'
     found = fact.parse(Output(0, text))

@@ -1,4 +1,4 @@
-"""What a repair says to the services it mends."""
+"""The commands that repairs send to services."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ PAUSED = database("keybuzz", paused=1)
         ("no", [database("keybuzz")], []),
     ],
 )
-def test_every_database_that_pgbouncer_holds_is_let_go(
+def test_every_paused_or_disabled_pgbouncer_database_is_resumed(
     monkeypatch: pytest.MonkeyPatch, state: str, databases: list[dict[str, Any]], said: list[str]
 ) -> None:
     """A word of PgBouncer's console is of letters, digits and underscores, or stands in double quotes (admin.c)."""
@@ -60,4 +60,4 @@ def test_every_database_that_pgbouncer_holds_is_let_go(
         repair.RepairContext(site, None, ()), Repair(Action.RESUME_POOLER, "proxy-1", "resume")
     )
     assert given == said
-    assert what == f"{', '.join(said) or 'nothing was held any more'} on proxy-1"
+    assert what == f"{', '.join(said) or 'nothing left to resume'} on proxy-1"

@@ -1,4 +1,4 @@
-"""One finding at a time, each repair at most once, a fresh look after each."""
+"""The repair loop: one finding at a time, each repair at most once, and a new diagnosis after each."""
 
 from __future__ import annotations
 
@@ -67,32 +67,32 @@ def names(*findings: Finding) -> list[Finding]:
     return list(findings)
 
 
-def test_each_is_mended_in_the_order_of_the_diagnosis() -> None:
+def test_findings_are_repaired_in_the_order_of_the_diagnosis() -> None:
     world = World(names(finding("a"), finding("b", "db-3")))
     assert world.run() == [("a", RepairVerdict.MENDED), ("b", RepairVerdict.MENDED)]
     assert world.done == ["a", "b"]
 
 
-def test_what_kbpg_cannot_mend_is_left_alone() -> None:
+def test_finding_without_a_repair_is_left_alone() -> None:
     world = World(names(finding("a", can=False)))
     assert world.run() == []
     assert world.done == []
 
 
-def test_a_repair_that_does_not_help_is_said_and_not_tried_again() -> None:
+def test_ineffective_repair_is_reported_and_not_retried() -> None:
     world = World(names(finding("a"), finding("b", "db-3")), stubborn={"a"})
     assert world.run() == [("a", RepairVerdict.USELESS), ("b", RepairVerdict.MENDED)]
     assert world.done == ["a", "b"]
     assert world.now > FINDING_CLEAR_TIMEOUT
 
 
-def test_one_kind_of_repair_is_done_once_a_host() -> None:
+def test_same_repair_runs_only_once_per_host() -> None:
     """A second finding with the same repair shows that the repair does not help."""
     world = World(names(finding("a")), comes={"a": [finding("b"), finding("c", step="01")]})
     assert world.run() == [("a", RepairVerdict.MENDED), ("c", RepairVerdict.MENDED)]
 
 
-def test_what_shows_after_a_repair_is_mended_too() -> None:
+def test_finding_that_appears_after_a_repair_is_repaired_too() -> None:
     world = World(names(finding("a")), comes={"a": [finding("b", "db-3")]})
     assert world.run() == [("a", RepairVerdict.MENDED), ("b", RepairVerdict.MENDED)]
 
@@ -108,13 +108,13 @@ def test_a_refusal_and_a_failure_do_not_stop_the_others() -> None:
     assert [attempt.error for attempt in world.attempts[:2]] == list(errors.values())
 
 
-def test_declined_is_declined() -> None:
+def test_declined_repair_is_not_run() -> None:
     world = World(names(finding("a")), declined={"a"})
     assert world.run() == [("a", RepairVerdict.DECLINED)]
     assert world.done == []
 
 
-def test_a_finding_that_went_away_in_spite_of_an_error_counts_as_mended() -> None:
+def test_finding_that_clears_despite_an_error_counts_as_repaired() -> None:
     world = World(names(finding("a")))
     real = world.act
 
@@ -135,7 +135,7 @@ def test_a_finding_that_went_away_in_spite_of_an_error_counts_as_mended() -> Non
     ],
 )
 @pytest.mark.parametrize("fault", HOST_FAULT)
-def test_a_finding_that_the_loss_of_its_host_hides_was_not_mended(
+def test_finding_hidden_by_the_loss_of_its_host_does_not_count_as_repaired(
     of: str, lost: str, verdict: RepairVerdict, fault: str
 ) -> None:
     """The repair itself failed with the connection: nobody has seen that it did anything."""
@@ -149,12 +149,12 @@ def test_a_finding_that_the_loss_of_its_host_hides_was_not_mended(
     assert world.run() == [("a", verdict)]
 
 
-def test_what_was_done_without_an_error_is_mended_though_a_host_is_away() -> None:
+def test_successful_repair_counts_even_if_a_host_is_unreachable() -> None:
     away = finding("host-unreachable", can=False)
     assert World(names(finding("a"), away)).run() == [("a", RepairVerdict.MENDED)]
 
 
-def test_a_healthy_cluster_is_looked_at_once() -> None:
+def test_healthy_cluster_is_diagnosed_once() -> None:
     world = World([])
     assert world.run() == []
     assert world.looks == 1
@@ -170,7 +170,7 @@ def test_an_attempt_as_json() -> None:
     assert document["seconds"] == 1.235
 
 
-def test_a_finding_that_is_left_as_a_notice_is_mended() -> None:
+def test_finding_downgraded_to_a_notice_counts_as_repaired() -> None:
     """pgvector with its hole is a warning while parallel index builds are on, and a notice afterwards."""
     world = World(
         names(finding("a")), comes={"a": [replace(finding("a", can=False), severity=Severity.NOTICE)]}

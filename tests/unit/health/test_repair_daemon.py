@@ -40,20 +40,20 @@ def host(*, systemd: bool = True, active: bool = False, starts: bool = True) -> 
 
 
 def test_a_daemon_that_is_down_is_started() -> None:
-    assert start_docker(host()) == "Docker on db-2 was started"
+    assert start_docker(host()) == "started Docker on db-2"
 
 
 @pytest.mark.parametrize(
     ("fake", "reason"),
-    [(host(systemd=False), "not run by systemd"), (host(active=True), "runs and does not answer")],
+    [(host(systemd=False), "does not use systemd"), (host(active=True), "is running but not responding")],
 )
-def test_what_kbpg_cannot_judge_is_left_alone(fake: FakeHost, reason: str) -> None:
+def test_docker_is_not_started_without_systemd_or_if_already_running(fake: FakeHost, reason: str) -> None:
     with pytest.raises(Refused, match=reason):
         start_docker(fake)
     assert ["systemctl", "start", "docker"] not in [list(words) for words in fake.journal]
 
 
-def test_one_that_does_not_come_is_not_waited_for_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waiting_for_docker_to_start_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(repair, "DOCKER_START_TIMEOUT", -1.0)
-    with pytest.raises(NotConverged, match="does not answer"):
+    with pytest.raises(NotConverged, match=r"timed out .* waiting for Docker on db-2 to start"):
         start_docker(host(starts=False))

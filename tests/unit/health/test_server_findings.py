@@ -42,7 +42,7 @@ def test_a_port_is_blocked_if_it_responds_differently_to_its_own_host(local, rem
     assert found == [("db-2", ("proxy-1 cannot reach port 5432, 8008",))] * blocked
 
 
-def test_a_host_whose_every_attempt_times_out_has_slow_ssh_and_accuses_nobody():
+def test_no_port_is_reported_as_blocked_if_all_probes_from_a_host_time_out():
     world = World()
     for host in world.context.inventory.hosts:
         reaches(world, "proxy-1", host.name, "timeout")

@@ -1,4 +1,4 @@
-"""How the answers of one pass become a status: who is believed about what."""
+"""How query results are combined into the cluster status, and which source is trusted for what."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ from kbpg.services.patroni import Member, NodeStatus, StreamingReplica
 from kbpg.services.pgbouncer import PgBouncerStatus
 from kbpg.services.raft import POLL_INTERVAL, RaftStatus
 
-SILENT = FactTimeout("no answer within 2 s")
-REFUSED = NotKnown("no answer from port 8008 (connection refused)")
+SILENT = FactTimeout("no response within 2 s")
+REFUSED = NotKnown("no response from port 8008 (connection refused)")
 UNASKED = NotKnown("was not asked")
 RAFT = [f"192.0.2.{number}:7000" for number in (1, 2, 3)]
 
@@ -118,7 +118,7 @@ class QueryBatch:
 
 def test_a_healthy_cluster() -> None:
     status = QueryBatch().status()
-    assert status.summary == "db-1 leads, 2 of 2 replicas stream, RPO 0"
+    assert status.summary == "db-1 is the primary, 2 of 2 replicas streaming, RPO 0"
     lags = [(member.lag_bytes, member.lag_seconds, member.sync) for member in status.members]
     assert lags == [(None, None, None), (0, 0.0, True), (4096, 0.25, True)]
     assert [member.postgresql for member in status.members] == ["16.11"] * 3
@@ -130,19 +130,19 @@ def test_a_healthy_cluster() -> None:
     assert (status.raft.leader, status.raft.connected, status.raft.missing) == ("db-1", 3, ())
     # Clients wait for longer than they should
     assert [problem.title for problem in status.problems] == [
-        "clients of PgBouncer on px-1 wait",
-        "clients of PgBouncer on px-2 wait",
+        "PgBouncer clients are waiting on px-1",
+        "PgBouncer clients are waiting on px-2",
     ]
 
 
-def test_only_the_leaders_word_counts_for_lag() -> None:
+def test_lag_is_taken_only_from_the_primary() -> None:
     answers = QueryBatch()
     stale = PostgresStatus(False, "16.11", True, False, followers((10**9, 99.0), (10**9, 99.0)))
     answers.put("db-3", postgres=stale)
     assert [member.lag_bytes for member in answers.status().members] == [None, 0, 4096]
 
 
-def test_without_postgresql_the_leaders_patroni_is_asked_for_lag_and_sync() -> None:
+def test_lag_and_sync_state_come_from_patroni_without_a_postgresql_login() -> None:
     answers = QueryBatch(missing=("POSTGRES_SUPERPASS",))
     replicas = (
         StreamingReplica("db-2", "streaming", "quorum"),
@@ -157,7 +157,7 @@ def test_without_postgresql_the_leaders_patroni_is_asked_for_lag_and_sync() -> N
     assert status.notes
 
 
-def test_a_replica_streams_where_the_leader_says_so() -> None:
+def test_replica_is_streaming_only_if_the_primary_reports_it() -> None:
     answers = QueryBatch()
     answers.put("db-1", node=node("primary", replicas=(StreamingReplica("db-2", "streaming", "quorum"),)))
     assert [member.state for member in answers.status().members] == ["running", "streaming", "running"]
@@ -176,7 +176,7 @@ def test_a_renamed_host_has_the_lag_of_its_former_name() -> None:
     assert (renamed.name, renamed.state, renamed.lag_bytes, renamed.sync) == ("db-2", "streaming", 77, True)
 
 
-def test_a_lag_in_seconds_is_not_known_while_bytes_are_behind_and_none_was_measured() -> None:
+def test_lag_in_seconds_is_unknown_if_behind_but_not_measured() -> None:
     answers = QueryBatch()
     answers.put(
         "db-1", postgres=PostgresStatus(False, "16.11", True, False, followers((8192, None), (0, None)))
@@ -188,29 +188,29 @@ def test_a_lag_in_seconds_is_not_known_while_bytes_are_behind_and_none_was_measu
     ("leading", "title"),
     [
         (PostgresStatus(False, "16.11", False, False, followers((0, 0.0), (0, 0.0))), "RPO is not 0"),
-        (PostgresStatus(False, "16.11", True, False, ()), "commits wait"),
+        (PostgresStatus(False, "16.11", True, False, ()), "commits are blocked"),
     ],
 )
-def test_what_commits_wait_for(leading: PostgresStatus, title: str) -> None:
+def test_missing_synchronous_standby_is_reported(leading: PostgresStatus, title: str) -> None:
     answers = QueryBatch()
     answers.put("db-1", postgres=leading, node=node("primary"))
     assert title in [problem.title for problem in answers.status().problems]
 
 
-def test_nobody_leads_and_two_lead() -> None:
+def test_no_primary_and_two_primaries_are_reported() -> None:
     answers = QueryBatch()
     answers.put("db-1", node=REFUSED)
     gone = answers.status()
-    assert (gone.leader, gone.problem) == (None, "no node says that it leads")
+    assert (gone.leader, gone.problem) == (None, "no node claims to be the primary")
     assert gone.members[0].problem == REFUSED.reason
     answers.says("node", node("primary"), node("master"), node("replica"))
     two = answers.status()
-    assert (two.leader, two.problem) == (None, "db-1 and db-2 say that they lead")
+    assert (two.leader, two.problem) == (None, "db-1 and db-2 each claim to be the primary")
     answers.says("node", REFUSED, REFUSED, REFUSED)
-    assert answers.status().problem == "Patroni answered on no host"
+    assert answers.status().problem == "Patroni is not responding on any host"
 
 
-def test_a_leader_whose_postgresql_does_not_run_leads_no_more() -> None:
+def test_leader_with_crashed_postgresql_is_not_the_primary() -> None:
     answers = QueryBatch()
     answers.put("db-1", node=node("primary", state="crashed"))
     status = answers.status()
@@ -226,18 +226,20 @@ def test_a_leader_whose_postgresql_does_not_run_leads_no_more() -> None:
         (PostgresStatus(refused="role does not exist"), True),
     ],
 )
-def test_whether_the_leader_serves(postgres: object, serves: bool) -> None:
+def test_whether_the_primary_accepts_writes(postgres: object, serves: bool) -> None:
     answers = QueryBatch()
     answers.put("db-1", postgres=postgres)
     assert answers.status().accepts_writes is serves
 
 
-def test_a_postgresql_that_is_late_is_told_as_that() -> None:
+def test_postgresql_timeout_is_reported_as_not_responding() -> None:
     answers = QueryBatch()
     answers.put("db-1", postgres=SILENT)
     status = answers.status()
     assert status.members[0].answers is None
-    assert status.problems[0] == StatusProblem("PostgreSQL on db-1 did not answer", "no answer within 2 s")
+    assert status.problems[0] == StatusProblem(
+        "PostgreSQL on db-1 is not responding", "no response within 2 s"
+    )
 
 
 NOWHERE = tuple(dataclasses.replace(server, status="DOWN") for server in SERVERS)
@@ -258,7 +260,7 @@ VIEW = (
         (UNASKED, SILENT, ("db-1",), None, "unknown"),
     ],
 )
-def test_others_say_who_leads_where_the_leader_is_late(
+def test_other_nodes_identify_the_primary_when_it_times_out(
     said: object, haproxy: object, lost: tuple[str, ...], leader: str | None, verdict: str
 ) -> None:
     answers = QueryBatch()
@@ -269,7 +271,7 @@ def test_others_say_who_leads_where_the_leader_is_late(
     status = answers.status(*lost)
     assert (status.leader, status.verdict, status.accepts_writes) == (leader, verdict, leader is not None)
     if leader:
-        assert status.summary == "others say that db-1 leads, 2 of 2 replicas stream"
+        assert status.summary == "db-1 is reported as the primary, 2 of 2 replicas streaming"
 
 
 class Dialled:
@@ -278,21 +280,21 @@ class Dialled:
     def __init__(self, error: OSError) -> None:
         self._error = error
 
-    def dial(self, port: int, *, timeout: float) -> None:
+    def open_tcp(self, port: int, *, timeout: float) -> None:
         raise self._error
 
 
-def test_a_port_that_is_slow_is_not_closed() -> None:
+def test_port_timeout_is_not_treated_as_a_closed_port() -> None:
     assert PortFact(5432).fetch(cast("Reader", Dialled(ConnectionRefusedError()))) is False
-    with pytest.raises(FactTimeout, match=r"no answer within 1\.5 s"):
+    with pytest.raises(FactTimeout, match=r"no response within 1\.5 s"):
         PortFact(5432).fetch(cast("Reader", Dialled(TimeoutError())))
     answers = QueryBatch()
     answers.put("px-1", primary=SILENT)
     problem = answers.status().problems[0]
-    assert (problem.title, "1.5 s" in problem.detail) == ("HAProxy on px-1 did not answer", True)
+    assert (problem.title, "1.5 s" in problem.detail) == ("HAProxy on px-1 is not responding", True)
 
 
-def test_a_lost_host_is_told_once() -> None:
+def test_unreachable_host_is_reported_once() -> None:
     answers = QueryBatch()
     answers.says("raft", raft(third=False), raft())
     status = answers.status("db-3", "px-2")
@@ -303,7 +305,7 @@ def test_a_lost_host_is_told_once() -> None:
     assert status.raft.missing == ("db-3",)
 
 
-def test_rafts_leader_is_believed_and_else_the_newest_with_a_quorum() -> None:
+def test_raft_status_comes_from_the_leader_or_the_newest_member_with_a_quorum() -> None:
     answers = QueryBatch()
     isolated = raft(term=9, leader=None, quorum=False, second=False, third=False)
     answers.says("raft", isolated, raft(term=8, leader=RAFT[1]), raft(term=8, leader=RAFT[1], third=False))
@@ -329,11 +331,11 @@ def test_a_paused_pgbouncer(state: dict[str, str], paused: int) -> None:
     assert status.problems[0].title == "PgBouncer on px-1 is paused"
 
 
-def test_a_port_that_is_open_with_nobody_behind_it() -> None:
+def test_open_port_with_an_unresponsive_service_is_reported() -> None:
     answers = QueryBatch()
     answers.put("px-1", haproxy=SILENT, pooler=SILENT)
     titles = [problem.title for problem in answers.status().problems]
-    assert titles[:2] == ["HAProxy on px-1 did not answer", "PgBouncer on px-1 did not answer"]
+    assert titles[:2] == ["HAProxy on px-1 is not responding", "PgBouncer on px-1 is not responding"]
 
 
 def test_the_load_balancer_is_the_endpoint_where_there_is_one() -> None:
@@ -352,13 +354,13 @@ def test_the_load_balancer_is_the_endpoint_where_there_is_one() -> None:
     assert endpoints.addresses == ("pg.example.org",)
 
 
-def test_no_password_is_in_a_standing() -> None:
+def test_status_contains_no_password() -> None:
     answers = QueryBatch()
     text = repr(answers.status())
     assert not [p for p in ("one-superuser", "five-pgbouncer", "six-raft") if p in text]
 
 
-def test_of_raft_something_is_known_before_the_pass_is_over() -> None:
+def test_raft_query_settles_well_within_the_status_deadline() -> None:
     """A partner that is off is asked about again for as long as `settling` says, and status has two seconds."""
     raft = QueryBatch().ask.raft
     assert raft is not None

@@ -1,4 +1,4 @@
-"""Attempts side by side: results, reasons, and the one that hangs is left behind."""
+"""Concurrent attempts: their results, their errors, and the timeout for one that hangs."""
 
 from __future__ import annotations
 
@@ -31,22 +31,22 @@ def test_results_and_reasons_by_key() -> None:
     }
 
 
-def test_all_at_the_same_time() -> None:
+def test_attempts_run_concurrently() -> None:
     together = threading.Barrier(3, timeout=HANG_TIMEOUT)
     found, reasons = run_concurrently(range(3), lambda _: together.wait())
     assert reasons == {}
     assert sorted(found.values()) == [0, 1, 2]
 
 
-def test_one_that_hangs_is_left_behind(clock: Clock) -> None:
+def test_hanging_attempt_times_out(clock: Clock) -> None:
     found, reasons = run_concurrently(
         ("quick", "hangs"), lambda k: k == "quick" or clock.block(), deadline=0.3
     )
     assert clock.now == 0.3
     assert found == {"quick": True}
-    assert reasons == {"hangs": "no answer within 0.3 s"}
+    assert reasons == {"hangs": "no response within 0.3 s"}
 
 
-def test_a_mistake_of_ones_own_is_not_a_reason() -> None:
+def test_programming_error_is_raised() -> None:
     with pytest.raises(ZeroDivisionError):
         run_concurrently((0,), lambda key: 1 // key)

@@ -1,4 +1,4 @@
-"""The acceptance list: every check that the one pass answers, on a healthy cluster and on broken ones."""
+"""The acceptance checks that need only a snapshot, on healthy and broken clusters."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ from kbpg.health.queries import build_sql_queries
 
 CHECKLIST = (
     "3 PostgreSQL nodes configured",
-    "leader elected and active",
+    "primary elected and active",
     "replicas streaming, lag 0",
-    "Patroni REST reachable on 8008 on each",
+    "Patroni REST API reachable on port 8008",
     "Raft quorum 3/3",
     "database keybuzz",
     "extension vector 0.8.1 on primary and replicas",
@@ -45,13 +45,13 @@ CHECKLIST = (
     "credentials file complete, 0600",
     "write through 6432",
     "write through 5432",
-    "what is written is read on every replica",
+    "writes visible on every replica",
     "vector query with an HNSW index",
     "wrong password refused",
     "MD5 and plaintext authentication refused",
-    "cancel works through either PgBouncer",
-    "read-only endpoint 5433 is really read-only",
-    "read-only database keybuzz_ro on 6432 is really read-only",
+    "query cancellation through either PgBouncer",
+    "read-only endpoint 5433 refuses writes",
+    "read-only database keybuzz_ro on 6432 refuses writes",
 )
 
 
@@ -62,7 +62,7 @@ def test_the_list_has_every_line_of_the_checklist() -> None:
     assert len({check.id for check in ALL_CHECKS}) == len(ALL_CHECKS)
 
 
-def test_what_a_check_needs_comes_before_it() -> None:
+def test_checks_come_after_their_prerequisites() -> None:
     seen: set[str] = set()
     for check in ALL_CHECKS:
         assert set(check.needs) <= seen, check.id
@@ -135,23 +135,23 @@ def _session_pool(world: World) -> None:
 @pytest.mark.parametrize(
     ("fault", "failed", "words"),
     [
-        (_second_leader, "leader", "db-1 and db-2 say that they lead"),
-        (_stale, "leader", "db-3 thinks that db-2 leads"),
-        (_no_replica, "synchronous", "RPO of 0 does not hold"),
+        (_second_leader, "leader", "db-1 and db-2 each claim to be the primary"),
+        (_stale, "leader", "db-3 reports db-2 as the primary"),
+        (_no_replica, "synchronous", "RPO is currently not 0"),
         (_other_system, "nodes", "2 different system identifiers"),
-        (_older, "extension", "db-2: vector 0.7.4, wanted 0.8.1"),
-        (_away, "raft", "db-1 sees no quorum"),
-        (_misrouted, "haproxy-route", "proxy-1: leads to db-2, which is a replica"),
-        (_unchecked, "haproxy-checks", "db-3 of primary is not checked"),
+        (_older, "extension", "db-2: vector 0.7.4, expected 0.8.1"),
+        (_away, "raft", "db-1 has no quorum"),
+        (_misrouted, "haproxy-route", "proxy-1: routes to db-2, which is a replica"),
+        (_unchecked, "haproxy-checks", "server db-3 in backend primary has no health check"),
         (_session_pool, "pgbouncer-mode", "keybuzz/reports is in session mode"),
         (_config(auth_type="md5"), "pgbouncer-scram", "proxy-2: auth_type is md5"),
         (_config(pool_mode="session"), "pgbouncer-mode", "proxy-2: pool_mode is session"),
-        (_config(default_pool_size="20"), "pgbouncer-pool", "default_pool_size is 20, wanted 50"),
+        (_config(default_pool_size="20"), "pgbouncer-pool", "default_pool_size is 20, expected 50"),
         (lambda w: w.stop("proxy-1", "haproxy"), "haproxy", "proxy-1: container haproxy is exited"),
         (lambda w: w.stop("proxy-1", "haproxy"), "haproxy-port", "proxy-1: nothing answers there"),
         (lambda w: w.stop("proxy-2", "pgbouncer"), "pgbouncer", "proxy-2: container pgbouncer is exited"),
         (lambda w: w.stop("db-3", "patroni"), "rest", "db-3: nothing answers there"),
-        (lambda w: w.change("db-2", w.ask.node, version="3.3.6"), "rest", "Patroni 3.3.6, wanted 4.1.5"),
+        (lambda w: w.change("db-2", w.ask.node, version="3.3.6"), "rest", "Patroni 3.3.6, expected 4.1.5"),
         (lambda w: w.change("db-1", w.ask.node, paused=True), "rest", "db-1: Patroni is paused"),
         (lambda w: w.off("proxy-1"), "haproxy", "no answer from proxy-1:22"),
     ],
@@ -164,7 +164,7 @@ def test_a_fault_fails_its_check(fault: Break, failed: str, words: str) -> None:
     assert words in "\n".join((result.summary, *result.evidence))
 
 
-def test_a_replica_that_is_down_is_no_disagreement_about_the_leader() -> None:
+def test_replica_that_is_down_does_not_fail_the_primary_check() -> None:
     broken = world()
     broken.stop("db-3", "patroni")
     found = results(broken)
@@ -172,19 +172,19 @@ def test_a_replica_that_is_down_is_no_disagreement_about_the_leader() -> None:
     assert found["nodes"].outcome is CheckOutcome.FAILED
 
 
-def test_without_a_leader_what_needs_one_is_skipped() -> None:
+def test_checks_that_need_a_primary_are_skipped_without_one() -> None:
     broken = world()
     for name in broken.context.db_names:
         broken.change(name, broken.ask.node, role="replica")
     found = results(broken)
-    assert found["leader"].summary == "no node says that it leads"
+    assert found["leader"].summary == "there is no primary"
     assert found["haproxy-route"].outcome is CheckOutcome.SKIPPED
-    assert found["haproxy-route"].summary == "needs: leader elected and active"
+    assert found["haproxy-route"].summary == "requires: primary elected and active"
 
 
 @pytest.mark.parametrize(
     ("values", "words"),
-    [({"mode": 0o644}, "mode is 0644, wanted 0600"), ({"values": {}}, "RAFT_PASS")],
+    [({"mode": 0o644}, "mode is 0644, expected 0600"), ({"values": {}}, "RAFT_PASS")],
 )
 def test_a_credentials_file_must_be_complete_and_private(values: dict[str, Any], words: str) -> None:
     result = results(file=found(**values))["credentials"]
@@ -192,14 +192,14 @@ def test_a_credentials_file_must_be_complete_and_private(values: dict[str, Any],
     assert words in result.summary
 
 
-def test_keys_that_others_may_read_are_told_beside_the_credentials_file() -> None:
+def test_readable_private_key_fails_the_credentials_check() -> None:
     broken = world()
     exposed = {Path("credentials/pki/ca.key"): 0o640}
     pki = dataclasses.replace(broken.context.pki, exposed=exposed)
     broken.context = dataclasses.replace(broken.context, pki=pki)
     result = results(broken)["credentials"]
     assert result.outcome is CheckOutcome.FAILED
-    assert "credentials/pki/ca.key: mode 0640: wanted 0600" in result.summary
+    assert "credentials/pki/ca.key: has mode 0640, expected 0600" in result.summary
 
 
 @pytest.mark.parametrize("method", ["md5", "password", "trust"])
@@ -211,7 +211,7 @@ def test_a_weak_rule_is_named(method: str) -> None:
     broken.say("db-2", rules, (("host", "all", "kb_app", "192.0.2.11", method, ""),))
     verdict = check_scram_only(subject(broken))
     lines = (verdict.summary, *verdict.evidence)
-    assert f"db-2: pg_hba.conf lets kb_app in by {method} from 192.0.2.11" in lines
+    assert f"db-2: pg_hba.conf allows {method} authentication for kb_app from 192.0.2.11" in lines
     assert "db-1: pg_hba_file_rules: 1 scram-sha-256" in lines
 
 
@@ -243,15 +243,15 @@ def _raising(error: Exception) -> Callable[[Any], CheckVerdict]:
 @pytest.mark.parametrize(
     ("error", "words"),
     [
-        (NotKnown("Docker does not answer"), "Docker does not answer"),
+        (NotKnown("Docker is not responding"), "Docker is not responding"),
         (AttemptFailed("not there after 5 s"), "not there after 5 s"),
         (HostError("db-1", "connection lost"), "db-1: connection lost"),
         (psycopg.OperationalError("connection failed: FATAL:  no more"), "no more"),
         (ConnectionRefusedError("nothing answers"), "nothing answers"),
-        (KeyError("State"), "an answer it was not written for: KeyError: 'State'"),
+        (KeyError("State"), "unexpected response: KeyError: 'State'"),
     ],
 )
-def test_an_error_is_a_failure_of_its_check_alone(error: Exception, words: str) -> None:
+def test_error_fails_only_its_own_check(error: Exception, words: str) -> None:
     passing = _check(lambda _: verdict_from_problems([], "fine", ["line"]), "two")
     first, second = run_checks(subject(), [_check(_raising(error)), passing])
     assert (first.outcome, first.summary) == (CheckOutcome.FAILED, words)
@@ -263,10 +263,10 @@ def test_a_check_that_needs_a_failed_or_skipped_one_is_skipped() -> None:
     third = _check(_raising(AssertionError("was made")), "three", ("two",))
     found = run_checks(subject(), [_check(_raising(AttemptFailed("no"))), never, third])
     assert [r.outcome for r in found] == [CheckOutcome.FAILED, CheckOutcome.SKIPPED, CheckOutcome.SKIPPED]
-    assert found[2].summary == "needs: title of two"
+    assert found[2].summary == "requires: title of two"
 
 
-def test_a_secret_in_what_a_check_says_is_masked() -> None:
+def test_secrets_in_check_results_are_masked() -> None:
     whole = subject()
     password = whole.context.credentials.app_password.reveal()
     leaking = _check(lambda _: verdict_from_problems([f"password={password}"], "", [f"as '{password}'"]))
@@ -275,7 +275,7 @@ def test_a_secret_in_what_a_check_says_is_masked() -> None:
     assert "***" in result.summary
 
 
-def test_in_an_unfinished_rotation_the_password_of_before_is_masked_too() -> None:
+def test_previous_password_is_masked_during_an_unfinished_rotation() -> None:
     former = generate("kb_admin", "kb_app")
     whole = subject()
     whole = dataclasses.replace(whole, context=dataclasses.replace(whole.context, former=former))
@@ -285,7 +285,7 @@ def test_in_an_unfinished_rotation_the_password_of_before_is_masked_too() -> Non
     assert ValidationResult(whole, (), datetime.now(UTC), 0.0, 0.0).secret_masker(password) == "***"
 
 
-def test_one_problem_is_said_once_and_several_are_counted() -> None:
+def test_single_problem_is_the_summary_and_several_are_counted() -> None:
     one = verdict_from_problems(["a is wrong"], "fine", ["line"])
     assert (one.summary, one.evidence) == ("a is wrong", ("line",))
     two = verdict_from_problems(["a is wrong", "b is wrong"], "fine", ["line"])
@@ -295,7 +295,7 @@ def test_one_problem_is_said_once_and_several_are_counted() -> None:
     )
 
 
-def test_with_every_host_away_it_ends_and_says_so() -> None:
+def test_validation_finishes_and_fails_with_all_hosts_unreachable() -> None:
     context = world().context
     lost = {h.name: Unreachable(h.name, "no answer") for h in context.inventory.hosts}
     said: list[str] = []
@@ -304,11 +304,11 @@ def test_with_every_host_away_it_ends_and_says_so() -> None:
     outcomes = {result.id: result.outcome for result in found_.results}
     assert [ident for ident, outcome in outcomes.items() if outcome is CheckOutcome.PASSED] == ["credentials"]
     assert outcomes["write-pooled"] is CheckOutcome.SKIPPED
-    assert said[0] == "reading the hosts"
+    assert said[0] == "querying the hosts"
     assert len(said) == 1 + len(ALL_CHECKS)
 
 
-def test_what_is_skipped_is_not_passed() -> None:
+def test_skipped_check_does_not_count_as_passed() -> None:
     whole = pretended()
     assert whole.all_passed
     assert whole.exit_code is Exit.OK

@@ -1,4 +1,4 @@
-"""What a server asks for at the beginning of a connection, against servers that answer real bytes."""
+"""Probing a server's authentication method, against fake servers that speak the wire protocol."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def test_scram_alone_is_offered_and_plaintext_refused() -> None:
 @pytest.mark.parametrize(
     ("code", "kind"), [(0, "trust"), (3, "password"), (5, "md5"), (7, "gss"), (99, "kind 99")]
 )
-def test_anything_else_is_named(code: int, kind: str) -> None:
+def test_other_authentication_methods_are_identified(code: int, kind: str) -> None:
     with server(authentication(code, b"salt" if code == 5 else b"")) as host:
         offer = probe_auth_method(host, 5432, "kb_app", "keybuzz")
     assert offer.kind == kind
@@ -92,7 +92,7 @@ def test_another_mechanism_than_scram_is_not_accepted() -> None:
         assert not probe_auth_method(host, 5432, "kb_app", "keybuzz").is_scram_only
 
 
-def test_a_server_that_goes_along_with_plaintext_is_not_accepted() -> None:
+def test_server_that_accepts_a_plaintext_password_is_not_scram_only() -> None:
     with server(SASL, authentication(0)) as host:
         assert not probe_auth_method(host, 5432, "kb_app", "keybuzz").is_scram_only
 
@@ -104,18 +104,18 @@ def test_a_server_that_hangs_up_on_plaintext_refuses_it() -> None:
     assert offer.refusal == "the connection was closed"
 
 
-def test_a_refusal_before_any_question_is_told() -> None:
+def test_error_before_the_authentication_request_is_reported() -> None:
     refusal = message(b"E", b"SFATAL\0C28000\0Mno pg_hba.conf entry for host\0\0")
     with server(refusal) as host, pytest.raises(AttemptFailed, match=r"28000: no pg_hba\.conf entry"):
         probe_auth_method(host, 5432, "kb_app", "keybuzz")
 
 
 @pytest.mark.parametrize("answer", [b"HTTP/1.0 400 Bad Request\r\n\r\n", b"R\xff\xff\xff\xff", b"R\0\0\0\3"])
-def test_what_is_no_postgresql_is_told(answer: bytes) -> None:
-    with server(answer) as host, pytest.raises(AttemptFailed, match="does not speak PostgreSQL"):
+def test_non_postgresql_response_is_reported(answer: bytes) -> None:
+    with server(answer) as host, pytest.raises(AttemptFailed, match="does not use the PostgreSQL protocol"):
         probe_auth_method(host, 5432, "kb_app", "keybuzz")
 
 
-def test_a_server_that_says_nothing_is_told() -> None:
+def test_connection_closed_without_a_response_raises() -> None:
     with server() as host, pytest.raises(ConnectionError):
         probe_auth_method(host, 5432, "kb_app", "keybuzz")

@@ -1,4 +1,4 @@
-"""Metrics as text, and what a diagnosis becomes."""
+"""The Prometheus text format, and the metrics derived from a diagnosis."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def page(world: World) -> dict[tuple[str, str], float]:
     )
 
 
-def test_labels_hold_any_text_and_equal_ones_come_once() -> None:
+def test_labels_are_escaped_and_duplicate_samples_are_merged() -> None:
     labels = {"x": 'a "b" \\ c\nd'}
     metrics = [
         Metric("m", "About it.", ((labels, 1), (labels, 2), ({}, 1797636138.25))),
@@ -59,7 +59,7 @@ def test_secrets_are_masked() -> None:
     )
 
 
-def test_all_that_is_known_of_a_healthy_cluster() -> None:
+def test_metrics_of_a_healthy_cluster() -> None:
     world = World()
     drilled = DrillMeasurement("leader-power-cut", 21.5, 0, "2026-12-01T00:00:00Z", 1)
     snapshot = world.snapshot()
@@ -83,23 +83,23 @@ def test_all_that_is_known_of_a_healthy_cluster() -> None:
 def test_the_newest_backup_is_that_of_the_repository_that_is_behind() -> None:
     world, fact = World(), BackupStateFact("/opt/keybuzz")
     seen = world.get("db-1", fact)
-    (good,) = seen.own.backups
+    (good,) = seen.own_stanza.backups
     older, oldest = (
         dataclasses.replace(good, repository=2, ended=good.ended - timedelta(days=n)) for n in (3, 4)
     )
-    stanza = dataclasses.replace(seen.own, backups=(oldest, older, good))
+    stanza = dataclasses.replace(seen.own_stanza, backups=(oldest, older, good))
     world.say("db-1", fact, dataclasses.replace(seen, stanzas=(stanza,)))
     assert abs(page(world)["kbpg_backup_newest_seconds", ""] - older.ended.timestamp()) < 1
 
 
-def test_until_when_certificates_are_valid() -> None:
+def test_certificate_expiry_is_exported() -> None:
     world = World()
     shows(world, "db-1", NOW + 10 * DAY)
     assert page(world)["kbpg_certificate_expires_seconds", 'name="db-1"'] == (NOW + 10 * DAY).timestamp()
 
 
-def test_labels_are_the_same_while_what_was_seen_changes() -> None:
-    """An alarm waits until its labels have lasted for some time."""
+def test_finding_labels_stay_stable_while_details_change() -> None:
+    """An alert fires only after its labels have been stable for some time."""
     world = World()
     waiting(world)
     first, before = page(world), world.diagnose().findings

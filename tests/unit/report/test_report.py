@@ -1,4 +1,4 @@
-"""The report's forms: what is in them, that hostile texts stay texts, and that no secret is in any."""
+"""The validation report in every format: its contents, escaping of hostile text, and masking of secrets."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ class Page(HTMLParser):
 # --- what is in it --------------------------------------------------------------------------------------
 
 
-def test_every_form_has_every_check(healthy: Document) -> None:
+def test_every_format_lists_every_check(healthy: Document) -> None:
     titles = [check["title"] for check in healthy["checks"]]
     assert len(titles) == len(ALL_CHECKS)
     page = Page(render_html(healthy)).text
@@ -90,18 +90,18 @@ def test_the_topology_has_roles_addresses_and_lag(healthy: Document, broken: Doc
     assert healthy["topology"]["nodes"][1]["lag_bytes"] == 0
     page = Page(render_html(healthy))
     assert sum(tag == "svg" for tag, _ in page.tags) == 2  # one for wide screens, one for narrow ones
-    for words in ("db-2", "192.0.2.2", "replica", "lag 0 B", "quorum", "timeline 1", "leader", "HAProxy ✓"):
+    for words in ("db-2", "192.0.2.2", "replica", "lag 0 B", "quorum", "timeline 1", "primary", "HAProxy ✓"):
         assert words in page.text
     third = broken["topology"]["nodes"][2]
     assert (third["role"], third["problem"]) == ("unknown", "nothing answers there")
     assert broken["topology"]["proxies"][1]["problem"] == "no answer from proxy-2:22 within 5 s"
 
 
-def test_predicted_figures_stand_next_to_what_is_not_measured(healthy: Document) -> None:
+def test_predicted_downtime_is_shown_next_to_not_measured(healthy: Document) -> None:
     for text in (Page(render_html(healthy)).text, render_markdown(healthy)):
         assert "21.9 s (19–25)" in text
         assert text.count("not measured yet") == 4
-        assert "no acknowledged commit, as long as one replica streams" in text
+        assert "no acknowledged commits, as long as one replica is streaming" in text
 
 
 def test_a_drill_that_was_measured_is_shown_with_its_date() -> None:
@@ -127,12 +127,12 @@ def test_a_drill_that_was_measured_is_shown_with_its_date() -> None:
     assert faults["postgresql-crash"]["measured"] is None
 
 
-def test_a_broken_cluster_is_said_first_and_its_causes_next(broken: Document) -> None:
+def test_failure_summary_comes_first_and_fixes_second(broken: Document) -> None:
     page = render_html(broken)
     counts = broken["counts"]
     assert counts["failed"] > 3
     assert summarize_results(broken).startswith(f"{counts['failed']} failed")
-    assert page.index("failed") < page.index("What is wrong, and what mends it") < page.index('id="checks"')
+    assert page.index("failed") < page.index("Problems and fixes") < page.index('id="checks"')
     mended = next(f["remedy"] for f in broken["findings"] if f["id"] == "container-stopped")
     assert mended in Page(page).text
     assert '<details class="failed" open>' in page
@@ -188,7 +188,7 @@ def hostile(value: Any) -> Any:
     return [hostile(each) for each in value] if isinstance(value, list) else value
 
 
-def test_hostile_texts_stay_texts(broken: Document) -> None:
+def test_hostile_text_is_escaped(broken: Document) -> None:
     changed = hostile(broken)
     page = Page(render_html(changed))
     assert page.open == []
@@ -201,7 +201,7 @@ def test_hostile_texts_stay_texts(broken: Document) -> None:
     assert all(len(re.findall(r"(?<!\\)\|", row)) == 5 for row in rows)
 
 
-def test_the_page_needs_nothing_else(healthy: Document) -> None:
+def test_page_is_self_contained(healthy: Document) -> None:
     page = render_html(healthy)
     assert not any(tag in ("script", "iframe", "img", "object") for tag, _ in Page(page).tags)
     for _, attributes in Page(page).tags:
@@ -229,7 +229,7 @@ def test_no_secret_is_in_any_file(tmp_path: Path) -> None:
         assert "SCRAM-SHA-256$" not in text
 
 
-def test_files_are_whole_and_for_everybody(healthy: Document, tmp_path: Path) -> None:
+def test_files_are_complete_and_world_readable(healthy: Document, tmp_path: Path) -> None:
     prepare_report_directory(tmp_path / "a" / "b")
     for _ in range(2):
         paths = write_report_files(tmp_path / "a" / "b", healthy)
@@ -240,7 +240,7 @@ def test_files_are_whole_and_for_everybody(healthy: Document, tmp_path: Path) ->
     )  # nothing half-written
 
 
-def test_a_path_that_is_no_directory_is_refused(tmp_path: Path) -> None:
+def test_path_that_is_not_a_directory_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(UsageError, match="file exists"):
         prepare_report_directory(tmp_path / "file")
@@ -265,6 +265,6 @@ def test_sizes(value: int | None, text: str) -> None:
     assert size(value) == text
 
 
-def test_versions_are_said_in_few_words() -> None:
+def test_versions_are_formatted_compactly() -> None:
     assert format_versions({"a": "16.11", "b": "16.11"}) == "16.11"
-    assert format_versions({"a": "16.11", "b": "16.10", "c": None}) == "16.11 (a); 16.10 (b); not known (c)"
+    assert format_versions({"a": "16.11", "b": "16.10", "c": None}) == "16.11 (a); 16.10 (b); unknown (c)"

@@ -103,7 +103,7 @@ def contrast(one: str, other: str) -> float:
 
 @pytest.mark.parametrize("which", ["healthy", "broken"])
 @pytest.mark.parametrize("width", [PHONE, SCREEN])
-def test_nothing_sticks_out(pages: dict[str, str], tmp_path: Path, which: str, width: int) -> None:
+def test_nothing_overflows(pages: dict[str, str], tmp_path: Path, which: str, width: int) -> None:
     found = measure(tmp_path, pages[which], width)
     assert found["viewport"] == width
     assert found["width"] == width
@@ -145,7 +145,7 @@ def pixels(path: Path) -> tuple[int, int, tuple[int, int, int], int]:
     return width, height, (raw[1], raw[2], raw[3]), len(rows)
 
 
-def test_it_is_drawn(pages: dict[str, str], tmp_path: Path) -> None:
+def test_screenshots_show_the_page_in_light_and_dark(pages: dict[str, str], tmp_path: Path) -> None:
     corners = {}
     for name, more in (("light", ()), ("dark", DARK)):
         page, picture = tmp_path / "report.html", tmp_path / f"{name}.png"
@@ -159,7 +159,7 @@ def test_it_is_drawn(pages: dict[str, str], tmp_path: Path) -> None:
     assert sum(corners["dark"]) < 120
 
 
-def test_it_prints(pages: dict[str, str], tmp_path: Path) -> None:
+def test_page_prints_to_pdf(pages: dict[str, str], tmp_path: Path) -> None:
     page, paper = tmp_path / "report.html", tmp_path / "report.pdf"
     page.write_text(pages["healthy"])
     browse(tmp_path / "profile", "--no-pdf-header-footer", f"--print-to-pdf={paper}", page.as_uri())

@@ -1,4 +1,4 @@
-"""The drills' forms: what is in them, that hostile texts stay texts, and that what was not seen is a dash."""
+"""The drill report in every format: its contents, escaping of hostile text, and missing measurements."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ Document = dict[str, Any]
         ((poweroff(), crash()), "2 drills, no acknowledged row lost, longest wait 22.0 s"),
         (
             (poweroff(), broken()),
-            "1 of 2 drills failed, 2 acknowledged rows lost, 1 row written twice, longest wait 55.0 s",
+            "1 of 2 drills failed, 2 acknowledged rows lost, 1 row duplicated, longest wait 55.0 s",
         ),
         ((nothing(),), "1 of 1 drill failed, lost rows not counted, longest wait not measured"),
         (
@@ -82,7 +82,7 @@ def test_a_goal_that_one_run_misses_is_missed() -> None:
     assert group_runs_by_drill(document(crash(1, 2), bad))[0].rto_goal_label == ("≤ 3 s ✗ 1 of 2", "bad")
 
 
-def test_every_form_has_every_drill_with_its_problems_and_events() -> None:
+def test_every_format_lists_every_drill_with_its_problems_and_events() -> None:
     found = several()
     page = Page(render_html(found))
     assert page.open == []
@@ -98,7 +98,7 @@ def test_every_form_has_every_drill_with_its_problems_and_events() -> None:
         assert "6432" in text
 
 
-def test_ports_are_the_clusters_own_where_they_are_known() -> None:
+def test_configured_ports_replace_the_defaults() -> None:
     own = document(crash(), ports={"pooled": 7432})
     for text in (render_html(own), render_markdown(own)):
         assert "7432" in text
@@ -106,20 +106,20 @@ def test_ports_are_the_clusters_own_where_they_are_known() -> None:
         assert "6432" not in text
 
 
-def test_every_drawing_is_named_and_described_once() -> None:
+def test_every_chart_has_a_unique_title_and_description() -> None:
     tree = render_html(several())
     ids = re.findall(r' id="([^"]+)"', tree)
     assert len(ids) == len(set(ids))
     for labels in re.findall(r'<svg[^>]* aria-labelledby="([^"]+)"', tree):
         assert set(labels.split()) <= set(ids)
     assert (
-        "the leader&#39;s host loses power, run 1 of 2 on db-master-01: longest wait for a write 21.3 s"
+        "the primary&#39;s host loses power, run 1 of 2 on db-master-01: longest wait for a write 21.3 s"
         in tree
     )
     assert set(re.findall(r'href="#([^"]+)"', tree)) <= set(ids)
 
 
-def test_junit_has_a_case_a_run_and_its_problems() -> None:
+def test_junit_has_one_case_per_run_with_its_problems() -> None:
     suites = Tree.fromstring(render_drill_junit(several()))  # noqa: S314 - it was just written
     cases = suites.findall("./testsuite/testcase")
     assert (suites.get("tests"), suites.get("failures"), len(cases)) == ("8", "1", 8)
@@ -151,7 +151,7 @@ def hostile(value: Any) -> Any:
     return HOSTILE if isinstance(value, str) else value
 
 
-def test_hostile_texts_stay_texts() -> None:
+def test_hostile_text_is_escaped() -> None:
     for changed in (hostile(document(broken(), poweroff(1, 2))), hostile(document(sequence(), idle()))):
         page = Page(render_html(changed))
         assert page.open == []
@@ -194,7 +194,7 @@ def absent(value: Any, key: str) -> Any:
         *("bin", "begin", "workload", "row_pause_ms", "pooled", "reads", "figures"),
     ],
 )
-def test_what_was_not_seen_may_be_absent(key: str) -> None:
+def test_any_measurement_may_be_missing(key: str) -> None:
     changed = absent(document(poweroff(), crash(1, 2), crash(2, 2), broken()), key)
     page = render_html(changed)
     assert Page(page).open == []
@@ -206,11 +206,11 @@ def test_what_was_not_seen_may_be_absent(key: str) -> None:
 @pytest.mark.parametrize(
     "found", [document(), document(nothing()), document(idle()), document(nothing(), idle())]
 )
-def test_nothing_measured_is_said(found: Document) -> None:
+def test_drill_without_measurements_is_labelled(found: Document) -> None:
     page = Page(render_html(found))
     assert page.open == []
     assert "None" not in page.text + render_markdown(found)
-    assert ("Nothing was measured over time." in page.text) == (nothing() in found["drills"])
+    assert ("No time series was recorded." in page.text) == (nothing() in found["drills"])
     assert ("none acknowledged" in page.text) == (idle() in found["drills"])
     Tree.fromstring(render_drill_junit(found))  # noqa: S314 - it was just written
 
@@ -221,7 +221,7 @@ def test_an_empty_list_of_drills_did_not_pass() -> None:
     assert "<table" not in page
 
 
-def test_the_page_needs_nothing_else() -> None:
+def test_page_is_self_contained() -> None:
     page = render_html(several())
     assert not any(tag in ("script", "iframe", "img", "object") for tag, _ in Page(page).tags)
     assert "@import" not in page
@@ -240,13 +240,13 @@ def test_waits_are_in_seconds(value: float | None, text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("value", "text"), [(None, "errors –"), (0, "no error"), (1, "1 error"), (1200, "1,200 errors")]
+    ("value", "text"), [(None, "errors –"), (0, "no errors"), (1, "1 error"), (1200, "1,200 errors")]
 )
 def test_errors_are_counted_in_words(value: int | None, text: str) -> None:
     assert errors(value) == text
 
 
-def test_moments_count_from_the_fault() -> None:
+def test_event_times_are_relative_to_the_fault() -> None:
     assert [event["when"] for event in label_events(switchover())] == ["+0.0 s", "+1.9 s", "+2.6 s", "+4.1 s"]
     assert [event["when"] for event in label_events(switchover() | {"fault_at": None})][:2] == [
         "5.0 s",
@@ -275,12 +275,12 @@ def test_several_faults_are_numbered_and_unknown_events_keep_their_name() -> Non
     )
 
 
-def test_the_clients_are_said() -> None:
+def test_clients_are_described() -> None:
     assert describe_clients(document()) == (
-        "Clients: 16 write through PgBouncer, 4 write without it, 4 read, each pausing 5 ms between rows."
+        "Clients: 16 writing through PgBouncer, 4 writing directly, 4 reading, each pausing 5 ms between rows."
     )
     assert (
         describe_clients(document(workload={"pooled": 1, "direct": 0}))
-        == "Clients: 1 write through PgBouncer."
+        == "Clients: 1 writing through PgBouncer."
     )
     assert describe_clients(document(workload=None)) == "Clients: none."

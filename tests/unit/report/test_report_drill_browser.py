@@ -1,4 +1,4 @@
-"""The drills' page in a real browser: light, dark, on a phone and on paper; no text lies on another."""
+"""The drill report in a real browser: light, dark, on a phone and in print, without overlapping text."""
 
 from __future__ import annotations
 
@@ -67,9 +67,7 @@ def pages() -> dict[str, str]:
 
 @pytest.mark.parametrize("which", ["several", "unusual"])
 @pytest.mark.parametrize("width", [PHONE, SCREEN])
-def test_nothing_sticks_out_or_overlaps(
-    pages: dict[str, str], tmp_path: Path, which: str, width: int
-) -> None:
+def test_nothing_overflows_or_overlaps(pages: dict[str, str], tmp_path: Path, which: str, width: int) -> None:
     found = measure(tmp_path, pages[which], width, script=MEASURE)
     assert (found["viewport"], found["width"], found["wide"]) == (width, width, [])
     assert found["clipped"] == 0
@@ -78,7 +76,7 @@ def test_nothing_sticks_out_or_overlaps(
     assert found["overlapping"] == []
 
 
-def test_the_table_is_whole_on_paper(pages: dict[str, str], tmp_path: Path) -> None:
+def test_table_is_not_clipped_in_print(pages: dict[str, str], tmp_path: Path) -> None:
     paper = pages["several"].replace("@media print", "@media all")
     found = measure(tmp_path, paper, PAPER, script=MEASURE)
     assert (found["wide"], found["clipped"], found["drawn"]) == ([], 0, ["wide"])
@@ -96,7 +94,7 @@ def test_both_schemes_are_readable(pages: dict[str, str], tmp_path: Path) -> Non
         assert contrast(found["colours"]["outage"], found["shade"]) >= 4.5
 
 
-def test_it_is_drawn(pages: dict[str, str], tmp_path: Path) -> None:
+def test_screenshots_show_the_page_in_light_and_dark(pages: dict[str, str], tmp_path: Path) -> None:
     corners = {}
     for name, more in (("light", ()), ("dark", DARK)):
         page, picture = tmp_path / "drill.html", tmp_path / f"{name}.png"
@@ -115,7 +113,7 @@ def test_it_is_drawn(pages: dict[str, str], tmp_path: Path) -> None:
     assert sum(corners["dark"]) < 120
 
 
-def test_it_prints(pages: dict[str, str], tmp_path: Path) -> None:
+def test_page_prints_to_pdf(pages: dict[str, str], tmp_path: Path) -> None:
     page, paper = tmp_path / "drill.html", tmp_path / "drill.pdf"
     page.write_text(pages["several"])
     browse(tmp_path / "profile", "--no-pdf-header-footer", f"--print-to-pdf={paper}", page.as_uri())

@@ -1,4 +1,4 @@
-"""The timeline of a drill: its labels lie apart, the outage is where it was, everything is inside."""
+"""A drill's timeline chart: label placement, the position of the outage, and bounds."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def shape(drawn: Chart, kind: str) -> str:
 
 @pytest.mark.parametrize("frame", [WIDE_LAYOUT, NARROW_LAYOUT], ids=lambda frame: frame.name)
 @pytest.mark.parametrize("found", ALL, ids=lambda found: found["name"])
-def test_everything_lies_inside(found: dict[str, Any], frame: ChartLayout) -> None:
+def test_chart_stays_within_its_bounds(found: dict[str, Any], frame: ChartLayout) -> None:
     drawn = build_chart(found, frame)
     assert drawn.height <= (300 if frame is WIDE_LAYOUT else 420)
     for each in drawn.shapes:
@@ -71,17 +71,17 @@ def test_everything_lies_inside(found: dict[str, Any], frame: ChartLayout) -> No
         assert 0 < text.y <= drawn.height
 
 
-def test_the_parts_of_a_power_cut() -> None:
+def test_power_cut_chart_has_all_its_labels() -> None:
     drawn = build_chart(poweroff(), WIDE_LAYOUT)
-    assert texts(drawn, "outage") == ["21.3 s without a write"]
+    assert texts(drawn, "outage") == ["21.3 s without writes"]
     assert texts(drawn, "label") == [
-        *("fault", "noticed +18.9 s", "new leader +20.0 s", "writes again +21.3 s", "mended +30.0 s"),
+        *("fault", "detected +18.9 s", "new primary +20.0 s", "writes resume +21.3 s", "repaired +30.0 s"),
         "redundant +46.0 s",
     ]
     assert texts(drawn, "name") == [
         "Writes, pooled",
-        "Writes were due",
-        "Time per write",
+        "Expected recovery",
+        "Write latency",
         "Writes, direct",
         "Reads",
     ]
@@ -89,7 +89,7 @@ def test_the_parts_of_a_power_cut() -> None:
     assert texts(drawn, "tick")[-6:] == ["0 s", "+10 s", "+20 s", "+30 s", "+40 s", "+50 s"]
     assert [each.kind for each in drawn.shapes].count("failed") == 3
     assert drawn.description.startswith("Writes, pooled: longest wait 21.3 s, 3 errors. Writes, direct:")
-    assert "+21.3 s writes again: first acknowledged write." in drawn.description
+    assert "+21.3 s writes resume: first acknowledged write." in drawn.description
 
 
 def test_the_outage_begins_at_the_fault_and_ends_with_the_first_write() -> None:
@@ -102,16 +102,16 @@ def test_the_outage_begins_at_the_fault_and_ends_with_the_first_write() -> None:
 
 def test_writes_that_never_come_back_are_shaded_to_the_end() -> None:
     drawn = build_chart(broken(), WIDE_LAYOUT)
-    assert texts(drawn, "outage") == ["55.0 s without a write until the end"]
+    assert texts(drawn, "outage") == ["55.0 s without writes until the end"]
 
 
-def test_what_only_some_clients_wait_for_is_no_outage() -> None:
+def test_wait_that_affects_only_some_clients_is_not_an_outage() -> None:
     drawn = build_chart(proxy(), WIDE_LAYOUT)
     assert texts(drawn, "outage") == ["longest wait 0.90 s"]
     assert not [each for each in drawn.shapes if each.kind == "away"]
 
 
-def test_a_wait_that_is_known_to_begin_somewhere_is_shaded_there() -> None:
+def test_wait_with_a_known_start_is_shaded() -> None:
     found = proxy()
     found["figures"]["pooled"]["rto_at"] = 5.1
     drawn = build_chart(found, WIDE_LAYOUT)
@@ -119,12 +119,12 @@ def test_a_wait_that_is_known_to_begin_somewhere_is_shaded_there() -> None:
     assert shape(drawn, "away")
 
 
-def test_of_many_faults_only_the_numbers_are_written() -> None:
+def test_many_faults_are_labelled_with_numbers_only() -> None:
     for frame in (WIDE_LAYOUT, NARROW_LAYOUT):
         assert texts(build_chart(sequence(), frame), "label") == [str(number) for number in range(1, 13)]
 
 
-def test_nothing_is_drawn_of_nothing() -> None:
+def test_no_chart_is_drawn_without_events_or_series() -> None:
     assert build_charts(nothing()) == ()
     assert len(build_charts(drill("x", "x", [(1.0, "fault", "x")]))) == 2
 
@@ -145,14 +145,14 @@ def apart(labels: tuple[Label, ...]) -> None:
 @pytest.mark.parametrize(
     "xs", [(0, 1, 2, 3), (0, 60, 61, 300), (300, 320, 330, 335), (50,) * 4, (0, 300, 310)]
 )
-def test_labels_lie_apart(xs: tuple[float, ...]) -> None:
+def test_labels_do_not_overlap(xs: tuple[float, ...]) -> None:
     labels = place_labels([EventMark(x, "ten chars.", "fault", rank) for rank, x in enumerate(xs)], 0, 336)
     assert len(labels) == len(xs)
     assert all(label.x_extent[0] >= 0 and label.x_extent[1] <= 336 for label in labels)
     apart(labels)
 
 
-def test_labels_that_find_no_place_are_those_of_the_lowest_rank() -> None:
+def test_lowest_ranked_labels_are_dropped_when_space_runs_out() -> None:
     marks = [EventMark(x, "a label of some length", "fault", 40 - x) for x in range(40)]
     labels = place_labels(marks, 0, 336)
     assert 0 < len(labels) <= MAX_LABELS
@@ -181,7 +181,7 @@ def test_coarser_bins_keep_sums_and_extremes() -> None:
     assert (coarse[0].begin, coarse[-1].end) == (0.0, 60.0)
 
 
-def test_lists_of_different_lengths_are_no_reason_to_fail() -> None:
+def test_series_of_different_lengths_are_tolerated() -> None:
     found = parse_time_bins(
         {"bin": 0.5, "begin": 1.0, "pooled": {"acknowledged": [4, 2], "failed": [], "latency_ms": [3.0]}},
         "pooled",
@@ -214,7 +214,7 @@ def test_the_longest_gap_is_found_after_the_fault() -> None:
         ((5, 5), 0.1, None),
     ],
 )
-def test_when_nobody_could_write(counts: tuple[int, ...], waited: float | None, expected: Any) -> None:
+def test_outage_span(counts: tuple[int, ...], waited: float | None, expected: Any) -> None:
     assert find_outage_span(steady(*counts), 0.25, waited) == (
         None if expected is None else pytest.approx(expected)
     )

@@ -1,4 +1,4 @@
-"""`kbpg status --serve`: who gets the page."""
+"""`kbpg status --serve`: which requests get the page."""
 
 from __future__ import annotations
 
@@ -43,33 +43,33 @@ def ask() -> Ask:
     return asked
 
 
-def test_each_look_makes_a_page(ask: Ask) -> None:
+def test_each_request_renders_a_new_page(ask: Ask) -> None:
     assert [ask(), ask()] == [(200, "<p>1"), (200, "<p>2")]
     assert ask() == (503, "db-1: no answer\nhint: is it up?\n")
     assert ask()[0] == 200
 
 
 @pytest.mark.parametrize("name", ["127.0.0.1", "localhost", "LOCALHOST:9000", "localhost:1"])
-def test_a_browser_may_come_through_a_tunnel(ask: Ask, name: str) -> None:
+def test_localhost_is_accepted_on_any_port(ask: Ask, name: str) -> None:
     assert ask(Host=name)[0] == 200
 
 
 @pytest.mark.parametrize(
     "name", ["evil.example", "evil.example:8480", "localhost.evil.example", "", "[::1]:80"]
 )
-def test_a_site_that_points_here_reads_nothing(ask: Ask, name: str) -> None:
+def test_foreign_host_header_is_rejected(ask: Ask, name: str) -> None:
     assert ask(Host=name)[0] == 421
 
 
-def test_there_is_nothing_else(ask: Ask) -> None:
+def test_other_paths_and_methods_are_rejected(ask: Ask) -> None:
     assert ask("/status")[0] == ask("/?x")[0] == 404
     assert ask(method="POST")[0] == ask(method="HEAD")[0] == 501
 
 
-def test_a_port_that_is_taken() -> None:
+def test_port_in_use_is_reported() -> None:
     def again(address: str) -> None:
         port = int(address.removesuffix("/").rpartition(":")[2])
-        with pytest.raises(UsageError, match=f"port {port} of this machine: address already in use"):
+        with pytest.raises(UsageError, match=f"could not listen on port {port}: address already in use"):
             serve_page(str, port, lambda _: None)
         signal.raise_signal(signal.SIGINT)
 

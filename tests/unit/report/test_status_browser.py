@@ -1,4 +1,4 @@
-"""The status page in a real browser: it says when it is old, from disk and from `kbpg status --serve`."""
+"""The status page in a real browser: it warns when it is stale, whether opened from disk or served."""
 
 from __future__ import annotations
 
@@ -52,19 +52,17 @@ def page(age: timedelta, every: float | None = 60.0) -> str:
 
 @pytest.mark.parametrize("width", [PHONE, SCREEN])
 @pytest.mark.parametrize("scheme", [(), DARK])
-def test_an_old_page_says_so(tmp_path: Path, width: int, scheme: tuple[str, ...]) -> None:
+def test_stale_page_shows_a_warning(tmp_path: Path, width: int, scheme: tuple[str, ...]) -> None:
     found = measure(tmp_path, page(timedelta(minutes=12)), width, *scheme, script=MEASURE)
     assert (found["width"], found["banner"], found["ago"]) == (width, "flex", "12 min")
-    assert found["title"] == "old: keybuzz: down"
+    assert found["title"] == "stale: keybuzz: down"
     assert found["then"] == found["quiet"]  # what was bad then is not shown as bad now
     assert found["outlook"] == "none"
     assert contrast(found["warning"], found["card"]) >= 4.5
 
 
 @pytest.mark.parametrize(("age", "every"), [(timedelta(), 60.0), (timedelta(days=3), None)])
-def test_a_page_that_is_new_or_was_written_once_does_not(
-    tmp_path: Path, age: timedelta, every: float | None
-) -> None:
+def test_fresh_or_one_off_page_shows_no_warning(tmp_path: Path, age: timedelta, every: float | None) -> None:
     found = measure(tmp_path, page(age, every), SCREEN, script=MEASURE)
     assert (found["banner"], found["title"]) == (None if every is None else "none", "keybuzz: down")
     assert found["then"] != found["quiet"]
@@ -87,7 +85,7 @@ def address() -> str:
     return found[0]
 
 
-def test_the_program_may_run_where_the_page_is_served_or_on_disk(tmp_path: Path, address: str) -> None:
+def test_staleness_script_runs_when_served_and_from_disk(tmp_path: Path, address: str) -> None:
     (tmp_path / "status.html").write_text(page(timedelta(hours=5)))
     for where in (address, (tmp_path / "status.html").as_uri()):
         shown = browse(tmp_path / "profile", "--dump-dom", where).stdout
