@@ -118,7 +118,7 @@ def assert_errors_only_at_own_restart(load):
 def test_offline_installation_from_a_saved_file(bare, tmp_path):
     lab, file = bare, tmp_path / "images.tar"
     Cluster(lab, lab.inventory).ok("images", "save", str(file))
-    lab.everywhere("docker images -q | sort -u | xargs -r docker rmi -f")
+    lab.everywhere("docker image prune --all --force")
     # Lab hosts reach no registry, and without a controller's Docker a build would fail
     offline = lab.edited(lab.directory / "offline.yaml", lambda s: s["build"].update({"on": "first_db"}))
     cluster = Cluster(lab, offline)

@@ -44,7 +44,7 @@ def test_healthy_status_fits_on_one_screen(cluster: Lab) -> None:
     for ran in runs:
         assert ran.code == 0, ran.everything
         lines = ran.out.splitlines()
-        assert lines[0] == f"healthy: {leader} is the primary, 2 of 2 replicas streaming, RPO 0"
+        assert lines[0] == f"healthy: primary {leader}, 2/2 replicas streaming, RPO 0"
         assert len(lines) <= 30
         assert max(map(len, lines)) <= 100
 

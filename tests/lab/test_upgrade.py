@@ -64,7 +64,7 @@ create index items_v on items using hnsw (v vector_l2_ops);
     psql(bare, leader, make, "keybuzz")
     (before,) = found(bare, old, "pgvector-vulnerable")
     assert before["severity"] == "warning"
-    assert f"vacuum in pgvector {PG16_11.pgvector} may corrupt 1 HNSW indexes in keybuzz" in before["seen"]
+    assert f"vacuum in pgvector {PG16_11.pgvector} may corrupt 1 HNSW index in keybuzz" in before["seen"]
 
     new = versioned(bare, PG16_14, "new.yaml", output_plugin_libraries=PLUGINS, wal_keep_size=0)
     try:

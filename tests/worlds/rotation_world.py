@@ -357,7 +357,7 @@ def build(directory: Path, monkeypatch: pytest.MonkeyPatch) -> World:
     certificate_store.write(pki_for_inventory(inventory), certificate_store.load(inventory.pki_path))
     _instead(world, monkeypatch)
     # Its own tests are in test_canary.py; here each command counts
-    monkeypatch.setattr("kbpg.engine.canary.WriteCanary.begin", lambda canary: None)
+    monkeypatch.setattr("kbpg.engine.canary.WriteCanary.start", lambda canary: None)
     context, _ = read_context(world.options)
     paths = host_paths(context)
     specs = (patroni_image(context), *proxy_images(context))
@@ -454,8 +454,8 @@ def _instead(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(raft, "RECONNECT_GRACE", 0.0)
     monkeypatch.setattr(raft, "_send_command", _member(world))
     monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0.01)
-    for deadline in ("INTERVAL", "ANSWER_DEADLINE", "READY_DEADLINE", "RETURN_DEADLINE"):
-        monkeypatch.setattr(password_rotation, deadline, 0.01 if deadline == "INTERVAL" else 0.1)
+    for deadline in ("POLL_INTERVAL", "RESPONSE_TIMEOUT", "READY_TIMEOUT", "REJOIN_TIMEOUT"):
+        monkeypatch.setattr(password_rotation, deadline, 0.01 if deadline == "POLL_INTERVAL" else 0.1)
     monkeypatch.setattr(pooler_pause, "await_no_long_transactions", lambda *_: None)
     monkeypatch.setattr(rolling, "LISTEN_DEADLINE", 0.0)
     monkeypatch.setattr(password_rotation, "RELOAD_MARGIN", -100.0)  # what is not so at once stays so here

@@ -169,7 +169,7 @@ def _format_exit_status(record: RunRecord, *, briefly: bool = False) -> str:
 
 def _format_run_header(record: RunRecord) -> list[Line]:
     version = f" (kbpg {record.kbpg})" if record.kbpg else ""
-    ended = f"{_format_exit_status(record)}, after {record.duration_seconds:.1f} s"
+    ended = f"{_format_exit_status(record)} (ran for {record.duration_seconds:.1f} s)"
     values = {
         "run": record.id,
         "started": f"{record.started:%Y-%m-%d %H:%M:%S} UTC",

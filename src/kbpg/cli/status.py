@@ -174,7 +174,8 @@ def _format_headline(status: ClusterStatus) -> str:
         whole = f"{text}; {'; '.join(titles[:count])}{more}"
         if len(whole) <= WIDTH:
             return whole
-    return truncate(f"{text}; {len(titles)} problem{'s' * (len(titles) > 1)}" if titles else text)
+    counted = f"{text}; {len(titles)} problem{'s' * (len(titles) > 1)}"
+    return counted if titles and len(counted) <= WIDTH else truncate(text)
 
 
 def _format_time_and_versions(status: ClusterStatus) -> list[str]:

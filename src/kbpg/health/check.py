@@ -123,7 +123,7 @@ class Check:
             severity=self.severity if seen.severity is None else seen.severity,
             host=seen.host,
             title=self.title,
-            seen=seen.seen,
+            seen=str(seen.seen),
             why=seen.why or self.why,
             remedy=remedy.replace("{kbpg}", snapshot.kbpg_command),
             # Hosts can return anything; converting it here makes an error count as this check's failure

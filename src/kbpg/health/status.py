@@ -584,10 +584,8 @@ class ClusterStatus:
         if not self.accepts_writes:
             return f"{leader.name} is the primary but does not accept writes, {_describe_why_not_writable(leader)}"
         streaming = sum(member.state == "streaming" for member in replicas)
-        leads = (
-            f"{leader.name} is reported as the primary" if leader.problem else f"{leader.name} is the primary"
-        )
-        parts = [leads, f"{streaming} of {len(replicas)} replicas streaming"]
+        primary = f"{'reported ' if leader.problem else ''}primary {leader.name}"
+        parts = [primary, f"{streaming}/{len(replicas)} replicas streaming"]
         parts += {True: ["RPO 0"], False: ["RPO not 0"], None: []}[self.rpo_zero]
         return ", ".join(parts)
 

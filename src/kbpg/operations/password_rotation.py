@@ -184,7 +184,7 @@ def why_not_restart_primary(seen: RaftPasswordState) -> str | None:
         return None
     return (
         f"only {len(seen.new)} of {seen.member_count} members have the new password, "
-        "too few for a majority with it"
+        "too few for a majority with the primary"
     )
 
 

@@ -225,9 +225,7 @@ def test_slow_primary_is_not_reported_as_down(
         monkeypatch.setattr(hosts["db-1"], "open_tcp", slow)
         assert run_command_line(["status"]) == 0
     first = capsys.readouterr().out.splitlines()[0]
-    assert first.startswith(
-        "degraded: db-1 is reported as the primary, 2 of 2 replicas streaming; db-1 is not responding"
-    )
+    assert first.startswith("degraded: reported primary db-1, 2/2 replicas streaming; db-1 is not responding")
 
 
 def interrupt_after(count: int, monkeypatch: pytest.MonkeyPatch) -> list[float]:
@@ -260,7 +258,7 @@ def test_watch_prints_each_refresh_until_interrupted(
     with cluster(monkeypatch, WHOLE):
         assert run_command_line(["status", *words]) == 0
     out = capsys.readouterr()
-    assert out.out.count("healthy: db-1 is the primary") == 2
+    assert out.out.count("healthy: primary db-1") == 2
     assert (len(pauses), out.err) == (2, "")
     assert all(0 <= pause <= seconds for pause in pauses)
 
@@ -330,7 +328,7 @@ def test_served_page_is_cached_for_the_refresh_interval(
     with cluster(monkeypatch, WHOLE):
         assert run_command_line(["status", "--serve", "--watch", "60"]) == 0
     assert "http://127.0.0.1:8480/" in capsys.readouterr().out
-    assert "Healthy: db-1 is the primary" in pages[0]
+    assert "Healthy: primary db-1" in pages[0]
     assert '<meta http-equiv="refresh" content="60">' in pages[0]
     assert pages[1] is pages[0]  # nobody is asked more often than that
 

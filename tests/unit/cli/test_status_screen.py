@@ -191,7 +191,7 @@ def test_long_names_and_addresses_fit_too() -> None:
 
 def test_headline_summarizes_the_cluster_state() -> None:
     first = {name: format_status_screen(status)[0].text for name, (status, _) in ALL.items()}
-    assert first["healthy"] == "healthy: db-master-01 is the primary, 2 of 2 replicas streaming, RPO 0"
+    assert first["healthy"] == "healthy: primary db-master-01, 2/2 replicas streaming, RPO 0"
     assert first["leader-gone"] == "down: there is no primary; db-master-01 unreachable"
     assert first["two-leaders"].startswith("down: two primaries, db-master-01 and db-slave-01 each claim")
     assert first["pgbouncer-paused"].endswith("; PgBouncer on haproxy-01 is paused")
@@ -246,7 +246,7 @@ def test_replication_lag_format(lag_bytes: int | None, lag_seconds: float | None
 def test_asynchronous_cluster_is_healthy_and_reports_nonzero_rpo() -> None:
     status = replace(HEALTHY, synchronous=False, rpo_zero=False)
     assert status.verdict is ClusterVerdict.HEALTHY
-    assert status.summary == "db-master-01 is the primary, 2 of 2 replicas streaming, RPO not 0"
+    assert status.summary == "primary db-master-01, 2/2 replicas streaming, RPO not 0"
 
 
 def test_missing_synchronous_standby_blocks_commits_or_raises_rpo() -> None:

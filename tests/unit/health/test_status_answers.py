@@ -118,7 +118,7 @@ class QueryBatch:
 
 def test_a_healthy_cluster() -> None:
     status = QueryBatch().status()
-    assert status.summary == "db-1 is the primary, 2 of 2 replicas streaming, RPO 0"
+    assert status.summary == "primary db-1, 2/2 replicas streaming, RPO 0"
     lags = [(member.lag_bytes, member.lag_seconds, member.sync) for member in status.members]
     assert lags == [(None, None, None), (0, 0.0, True), (4096, 0.25, True)]
     assert [member.postgresql for member in status.members] == ["16.11"] * 3
@@ -271,7 +271,7 @@ def test_other_nodes_identify_the_primary_when_it_times_out(
     status = answers.status(*lost)
     assert (status.leader, status.verdict, status.accepts_writes) == (leader, verdict, leader is not None)
     if leader:
-        assert status.summary == "db-1 is reported as the primary, 2 of 2 replicas streaming"
+        assert status.summary == "reported primary db-1, 2/2 replicas streaming"
 
 
 class Dialled:

@@ -142,7 +142,10 @@ def test_dependencies_are_installed_without_starting_sshd(machine: Machine) -> N
     assert ran.code == 0
     assert apt(ran) == [
         "apt-get update -q",
-        *(f"{INSTALL} {name}" for name in ("openssh-server", "tcsh", "openssh-client", "chromium")),
+        *(
+            f"{INSTALL} {name}"
+            for name in ("openssh-server", "tcsh", "openssh-client", "shellcheck", "chromium")
+        ),
     ]
     assert "policy 101" in ran.called
     assert not policy.exists()
@@ -176,7 +179,7 @@ def test_ssh_server_is_not_installed_under_systemd(machine: Machine) -> None:
     machine.has("ssh")
     ran = machine.run("need_test_programs", before="has_sshd() { false; }; has_systemd() { true; }")
     assert ran.code == 0
-    assert apt(ran) == ["apt-get update -q", f"{INSTALL} chromium"]
+    assert apt(ran) == ["apt-get update -q", f"{INSTALL} shellcheck", f"{INSTALL} chromium"]
     assert (
         ran.said[0]
         == "no SSH server is installed, and systemd would keep a new one running: tests/contract will be skipped"
@@ -187,6 +190,7 @@ def test_installed_programs_are_not_reinstalled(machine: Machine) -> None:
     root(machine)
     machine.has("chromium")
     machine.has("tcsh")
+    machine.has("shellcheck")
     machine.has("ssh")
     ran = machine.run("need_test_programs", before="has_sshd() { true; }; has_systemd() { false; }")
     assert (ran.code, ran.said, apt(ran)) == (0, [], [])

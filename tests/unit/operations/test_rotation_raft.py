@@ -76,7 +76,7 @@ def test_remaining_node_is_next_if_there_is_no_primary() -> None:
 def test_primary_is_not_restarted_into_a_minority() -> None:
     assert password_rotation.why_not_restart_primary(sides(["n1"], ["n2", "n3"])) is None
     assert password_rotation.why_not_restart_primary(sides([], ["n2"], ["n1", "n3"])) == (
-        "only 0 of 3 members have the new password, too few for a majority with it"
+        "only 0 of 3 members have the new password, too few for a majority with the primary"
     )
 
 

@@ -14,7 +14,7 @@ from kbpg.report.status import describe_outage_advice, render_html
 
 def test_page_is_self_contained() -> None:
     page = render_html(HEALTHY, [("raft", "3 of 3 members")])
-    assert "Healthy: db-master-01 is the primary" in page
+    assert "Healthy: primary db-master-01" in page
     assert "3 of 3 members" in page
     assert re.findall(r'(?:src|href)="(?!data:|#)', page) == []
     assert "<script" not in page

@@ -62,12 +62,11 @@ def check_single_primary(subject: AcceptanceSubject) -> CheckVerdict:
         )
     problems: list[str] = []
     agreed = 0
-    hosts = hosts_by_member(snapshot.facts, snapshot.ask.node, subject.context.db_names)
     for other in subject.context.db_names:
         members = snapshot.patroni_members(other)
         if members is None:
             continue  # other checks report an unresponsive node
-        seen = next((hosts.get(m.name, m.name) for m in members if m.role in LEADER_ROLES), "no node")
+        seen = next((m.name for m in members if m.role in LEADER_ROLES), "no node")
         if seen != name:
             problems.append(f"{other} reports {seen} as the primary")
         agreed += 1
