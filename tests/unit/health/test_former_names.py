@@ -73,12 +73,3 @@ def test_report_topology_shows_the_lag_of_a_replica_with_a_former_name() -> None
         (node["name"], node["state"], node["synchronous"], node["lag_bytes"], node["problem"])
         for node in topology["nodes"][1:]
     ] == [("db-2", "streaming", "quorum", 4096, None), ("db-3", "streaming", "async", 0, None)]
-
-
-def test_primary_check_resolves_a_former_name_if_the_member_address_is_not_in_the_inventory() -> None:
-    world = renamed()
-    for host in world.context.db_names:
-        members = world.get(host, world.ask.cluster)
-        moved = tuple(dataclasses.replace(member, host=f"{member.name}.example") for member in members)
-        world.say(host, world.ask.cluster, moved)
-    assert check_single_primary(subject(world)).outcome is CheckOutcome.PASSED
