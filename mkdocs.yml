@@ -6,6 +6,7 @@ theme:
   highlightjs: false  # would load from a third party
   navigation_depth: 2
 extra_css: [images/site.css]
+markdown_extensions: [pymdownx.superfences]  # code blocks inside lists
 validation:
   omitted_files: warn
   unrecognized_links: warn
