@@ -99,16 +99,20 @@ def test_tls_is_turned_on_and_off_under_load(lab: Lab, modes: dict[str, Path]) -
         assert load.stop().lost == 0
 
 
-@pytest.mark.parametrize("moment", [2.0, 5.0, 9.0, 14.0])
+@pytest.mark.parametrize("moment", [2.0, 5.0, 9.0, 14.0, "before the PgBouncer reload"])
 def test_killed_tls_change_is_finished_by_the_next_run(
-    lab: Lab, modes: dict[str, Path], moment: float
+    lab: Lab, modes: dict[str, Path], moment: float | str
 ) -> None:
     lab.apply(modes["off"])
     with writing(lab) as load:
         load.go_on_for(1)
         load.reset()
         with killed_at_end(lab.start("apply-all", inventory=modes["require"])) as process:
-            time.sleep(moment)  # the moment itself is what is tested
+            if isinstance(moment, float):
+                time.sleep(moment)  # the moment itself is what is tested
+            else:
+                written = "grep -q 'tls: from off to require' /opt/keybuzz/pgbouncer/pgbouncer.ini"
+                lab.sh(PROXIES[0], f'timeout 60 sh -c "until {written}; do sleep 0.02; done"')
             assert process.poll() is None, "it had ended"
             os.kill(process.pid, signal.SIGKILL)
         load.go_on_for(3)

@@ -79,8 +79,8 @@ def reconnect_servers(context: Context, host: Reader, through: str | None = None
                 return
             quiet, ends = 0, time.monotonic() + LOGIN_DEADLINE
             while quiet < IDLE_POLLS_REQUIRED and time.monotonic() < ends:
+                time.sleep(0.02)  # before the poll, so that RECONNECT follows the last one at once
                 quiet = quiet + 1 if _has_no_pending_logins(connection) else 0
-                time.sleep(0.02)
             execute_on_console(host, connection, "RECONNECT")
     except (OSError, psycopg.Error) as error:
         raise HostError(

@@ -15,7 +15,7 @@ from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown, ShellFact
 from kbpg.engine.gather import gather
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Output, Reader
-from kbpg.hosts.trust import opposite_tls_mode
+from kbpg.hosts.trust import TlsState, opposite_tls_mode
 from kbpg.services.layout import host_paths
 
 LEGACY_MODE = "off"
@@ -74,7 +74,7 @@ def _read_tls_modes(fact: TlsFact, host: Reader) -> frozenset[str]:
 
 
 def is_tls_mode_changing(context: Context, hosts: Mapping[str, Reader], known: FactStore) -> bool:
-    """Return whether any host is still configured for the other mode. Raises `HostError`.
+    """Return whether any service may still accept only the other mode. Raises `HostError`.
 
     Facts that are already in `known` are not read again. While any host is not yet fully configured for the new
     mode, this sets `trust.changing` on every host.
@@ -90,7 +90,10 @@ def is_tls_mode_changing(context: Context, hosts: Mapping[str, Reader], known: F
     foreign = context.adopting and not all(found) and mode != LEGACY_MODE
     for trust in [host.trust for host in hosts.values() if host.trust]:
         trust.changing = foreign or any(each - {mode} for each in found)
-    return foreign or any(opposite_tls_mode(mode) in each for each in found)
+    modes = set().union(*found)
+    # A transitional file may not have been loaded yet; only a file for the final mode shows that all of them were
+    unconfirmed = TlsState(mode, between=True).config_comment in modes and mode not in modes
+    return foreign or opposite_tls_mode(mode) in modes or unconfirmed
 
 
 def is_plaintext_allowed(context: Context, host: Reader) -> bool:

@@ -205,6 +205,7 @@ def test_tls_is_tried_despite_an_earlier_plaintext_response(tmp_path: Path, stor
         (["is off", "is require", "is require"], True, True),
         (["is", "is", "is"], True, True),
         (["is from off to require", "is require", "is require"], False, True),
+        (["is from off to require"] * 3, True, True),
         (["", "", ""], False, False),
     ],
 )
