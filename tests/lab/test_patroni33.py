@@ -10,7 +10,7 @@ pytestmark = [pytest.mark.lab, pytest.mark.faults]
 
 def test_patroni_3_3_11_installs_and_switches_over(bare: Lab) -> None:
     inventory = bare.edited(
-        bare.directory / "patroni33.yaml", lambda s: s.update(versions={"patroni": "3.3.11"})
+        bare.directory / "patroni33.yaml", lambda s: s.setdefault("versions", {}).update(patroni="3.3.11")
     )
     bare.apply(inventory, timeout=900)
     for host in DB:
