@@ -1,8 +1,9 @@
 """Resumable workflows: operations that must not stay half-done if kbpg is killed.
 
-A workflow writes a state file before its first change and removes it after its last. Every session looks for these
-files. If one exists, the function `unfinished` of the workflow's module says what is left, and the session warns
-about it, refuses to run, or finishes it. To add a workflow, write that function and add a row to `WORKFLOWS`.
+A workflow writes a state file before its first change and removes it after its last. Every session checks for those
+on the controller; only one that takes the lock checks the hosts. If a file exists, the function `unfinished` of the
+workflow's module returns what is left, and the session warns about it, refuses to run, or finishes it. To add a
+workflow, write that function and add a row to `WORKFLOWS`.
 """
 
 from __future__ import annotations

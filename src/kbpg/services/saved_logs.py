@@ -22,7 +22,7 @@ MIN_FREE_BYTES = 1_000_000_000
 """Bytes that must be free for a log to be saved: PostgreSQL's data is on the same disk."""
 MAX_LINES = 2_000_000
 """Lines saved per log. kbpg's own containers keep fewer, but an adopted one may have more."""
-RETIRED_PREFIX = "kbpg-former-"
+RETIRED_PREFIX = "kbpg-former-"  # also in templates/host/save-logs.sh and saved-logs.sh
 """A container whose log is waiting to be saved is named with this prefix, its old name and the time."""
 
 # --- Saving logs ---
