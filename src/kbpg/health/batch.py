@@ -117,10 +117,11 @@ def _wait_for_raft_election(
     ends: float,
     deadline: float,
 ) -> Mapping[str, RaftStatus]:
-    """If Raft members report different leaders, poll until they agree and return their status; otherwise return {}.
+    """If Raft members are holding an election, poll until they agree and return their status; otherwise return {}.
 
-    Polling lasts at most `ELECTION_TIMEOUT` seconds, and not beyond `ends`, while the other queries continue. A hung
-    member does not use up the others' time, and a member that stops responding keeps its previous status.
+    Polling lasts at most `ELECTION_TIMEOUT` seconds while the other queries continue. It goes beyond `ends` only if
+    the election was reported by a slow member. A hung member does not use up the others' time, and a member that
+    stops responding keeps its previous status.
     """
 
     def collect_raft_status(asked: QueryBatch, until: float) -> dict[str, RaftStatus]:
@@ -128,17 +129,24 @@ def _wait_for_raft_election(
         return {name: status for name, fact in raft.items() if (status := facts.get_or_none(fact, name))}
 
     found = collect_raft_status(going, ends - min(ELECTION_TIMEOUT, deadline / 2))
-    leaders = {status.leader for status in found.values()}
-    if len(leaders) < 2:
-        return {}
+    if not _is_electing(found):
+        found = collect_raft_status(going, ends)
+        if not _is_electing(found):
+            return {}
+        ends = max(ends, time.monotonic() + ELECTION_TIMEOUT)
     until = min(ends - ELECTION_POLL_INTERVAL, time.monotonic() + ELECTION_TIMEOUT)
-    while (len(leaders) > 1 or None in leaders) and time.monotonic() < until:
+    while _is_electing(found) and time.monotonic() < until:
         time.sleep(ELECTION_POLL_INTERVAL)
         again = QueryBatch()
         again.start_queries(readers, {name: [raft[name]] for name in found})
         found |= collect_raft_status(again, ends)
-        leaders = {status.leader for status in found.values()}
     return found
+
+
+def _is_electing(members: Mapping[str, RaftStatus]) -> bool:
+    """Return whether the members report different leaders, or have a quorum but no leader."""
+    leaders = {status.leader for status in members.values()}
+    return len(leaders) > 1 or (None in leaders and any(status.has_quorum for status in members.values()))
 
 
 def _sql_queries_to_retry(seen: Facts, host: str, facts: Sequence[Fact[object]]) -> list[Fact[object]]:

@@ -126,6 +126,8 @@ class Members:
                 clock.block()
             if said is ... or isinstance(said, NotKnown):
                 raise NotKnown("says nothing")
+            if isinstance(said, RaftStatus):
+                return said
             return status(said if isinstance(said, str) else None)
 
         monkeypatch.setattr(RaftFact, "fetch", ask)
@@ -148,14 +150,32 @@ def test_raft_members_are_polled_during_an_election_until_they_agree(
     assert members.asked == {"a": 3, "b": 3}
 
 
-@pytest.mark.parametrize("leader", ["a", None])
+@pytest.mark.parametrize("answer", [status("a"), RaftStatus(None, False, 1, 1, 1, {})])
 def test_raft_members_that_agree_are_queried_once(
-    clock: Clock, monkeypatch: pytest.MonkeyPatch, leader: str | None
+    clock: Clock, monkeypatch: pytest.MonkeyPatch, answer: RaftStatus
 ) -> None:
-    """Without a quorum none of them names a leader, and will not in a moment."""
-    members = Members(clock, monkeypatch, a=[leader], b=[leader])
-    assert members.look(30) == {"a": leader, "b": leader}
+    """Without a quorum there is no leader, and no election to wait for."""
+    members = Members(clock, monkeypatch, a=[answer], b=[answer])
+    assert members.look(30) == {"a": answer.leader, "b": answer.leader}
     assert members.asked == {"a": 1, "b": 1}
+
+
+def test_raft_members_with_a_quorum_and_no_leader_are_polled(clock, monkeypatch):
+    members = Members(clock, monkeypatch, a=[None, "b"], b=[None, "b"])
+    assert members.look(30) == {"a": "b", "b": "b"}
+
+
+def test_an_election_reported_by_a_slow_member_is_waited_for(clock, monkeypatch):
+    members = Members(clock, monkeypatch, a=["a", "b"], b=[None, "b"])
+    fetch = RaftFact.fetch
+
+    def slow_at_first(fact, reader):
+        if reader.name == "b" and not members.asked["b"]:
+            clock.block(batch.QUERY_TIMEOUT - 0.1)
+        return fetch(fact, reader)
+
+    monkeypatch.setattr(RaftFact, "fetch", slow_at_first)
+    assert members.look(batch.QUERY_TIMEOUT) == {"a": "b", "b": "b"}
 
 
 def test_disagreeing_raft_members_are_polled_until_the_election_timeout(
