@@ -9,6 +9,8 @@ from typing import Any
 import psycopg
 import pytest
 from tests.lab.conftest import PROXIES, Lab
+from tests.lab.faults import pooler
+from tests.lab.load import writing
 from tests.lab.test_findings import power
 
 pytestmark = pytest.mark.lab
@@ -102,6 +104,29 @@ def test_leftover_advisory_lock_is_reported_and_released_by_reconnect(converged:
     assert converged.kbpg("reconnect").code == 0
     held = "select count(*) from pg_locks where locktype = 'advisory' and objid = 4711"
     converged.until(lambda: converged.one(PROXIES[0], 5432, held) == 0, CLEANED, "the lock is gone")
+
+
+def test_reconnect_causes_no_errors_during_logins_and_waits_for_no_transaction(converged: Lab) -> None:
+    """With this lifetime, PgBouncer is nearly always opening a server connection."""
+    try:
+        for proxy in PROXIES:
+            pooler(converged, proxy, "SET server_lifetime = 0.02")
+        with (
+            writing(converged, 8) as load,
+            converged.connect(PROXIES[0], 6432) as client,
+            client.transaction(),
+        ):
+            backend = ask(client, "select pg_backend_pid()")
+            for _ in range(3):
+                assert converged.kbpg("reconnect").code == 0
+                load.go_on_for(0.5)
+            seen = load.stop()
+            assert ask(client, "select pg_backend_pid()") == backend
+    finally:
+        for proxy in PROXIES:
+            pooler(converged, proxy, "SET server_lifetime = 3600")
+    print(seen)
+    assert (seen.errors, seen.lost) == ((), 0)
 
 
 def test_driver_that_deallocates_statements_with_sql_is_reported(converged: Lab) -> None:

@@ -448,7 +448,9 @@ def _instead(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         rest, "fetch_server_certificate", lambda host, port: _certificate(world.hosts[host.name])
     )
-    monkeypatch.setattr(pgbouncer, "reconnect_servers", lambda context, host, through=None: None)
+    monkeypatch.setattr(
+        "kbpg.cluster.pooler_reconnect.reconnect_servers", lambda context, host, through=None: None
+    )
     monkeypatch.setattr(sql, "disconnect_after", uncut)
     monkeypatch.setattr(rest, "request", _rest(world))
     monkeypatch.setattr(raft, "RECONNECT_GRACE", 0.0)

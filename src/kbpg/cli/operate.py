@@ -13,6 +13,7 @@ import typer
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.options import command_group
 from kbpg.cli.session_setup import CONNECT_DEADLINE, open_session_with_spinner, site_for_session
+from kbpg.cluster import pooler_reconnect
 from kbpg.cluster.pooler_pause import PauseOptions
 from kbpg.cluster.replicas import find_primary, list_switchover_candidates
 from kbpg.cluster.switchover import SwitchoverResult
@@ -35,7 +36,6 @@ from kbpg.operations.failover import (
 from kbpg.operations.position import most_advanced_host
 from kbpg.operations.reinit import reinitialize
 from kbpg.operations.restart import RestartResult, restart_nodes
-from kbpg.services import pgbouncer
 from kbpg.services.patroni import NodeStatus
 from kbpg.session import (
     CHANGE_REACHABLE_HOSTS,
@@ -197,7 +197,7 @@ def reconnect_pgbouncers(options: Options) -> int:
             problems = {name: error.reason for name, error in session.unreachable.items()}
             for name in (name for name in context.proxy_names if name in session.hosts):
                 try:
-                    pgbouncer.reconnect_servers(session.context, session.hosts[name])
+                    pooler_reconnect.reconnect_servers(session.context, session.hosts[name])
                 except HostError as error:
                     problems[name] = error.reason
         done = [name for name in context.proxy_names if name not in problems]

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Any, Protocol
 
+from kbpg.cluster import pooler_reconnect
 from kbpg.cluster.patroni_change import request_patroni_change
 from kbpg.cluster.raft_members import remove_member
 from kbpg.credentials.certificate_store import require_saved_to_disk
@@ -238,7 +239,7 @@ def _resume_pooler(bench: RepairContext, repair: Repair) -> str:
 
 
 def _reconnect_pooler(bench: RepairContext, repair: Repair) -> str:
-    pgbouncer.reconnect_servers(bench.site.context, bench.site.hosts[repair.host])
+    pooler_reconnect.reconnect_servers(bench.site.context, bench.site.hosts[repair.host])
     return f"RECONNECT on {repair.host}"
 
 

@@ -6,6 +6,7 @@ import time
 from collections.abc import Sequence
 from functools import partial
 
+from kbpg.cluster import pooler_reconnect
 from kbpg.cluster.pooler_pause import PoolerPause
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
@@ -256,7 +257,7 @@ def _reconnect_pgbouncer(context: Context, site: Site, name: str) -> None:
     """Reconnect the PgBouncer on `name` if it uses this site's HAProxy. For errors, see `reload_haproxy_config`."""
     mine = name == site.place
     try:
-        pgbouncer.reconnect_servers(
+        pooler_reconnect.reconnect_servers(
             context, site.hosts[name], through=LOOPBACK if mine else site.host.address
         )
     except HostError as error:

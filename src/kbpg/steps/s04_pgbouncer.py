@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
+from kbpg.cluster import pooler_reconnect
 from kbpg.cluster.pooler_pause import PoolerPause
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
@@ -166,7 +167,7 @@ def _reload_pgbouncer(context: Context, site: Site) -> None:
         return
     if encryption == context.tls.pgbouncer_server_sslmode:
         site.host.run(signal_container_command(PGBOUNCER, "HUP"))
-        pgbouncer.reconnect_servers(context, site.host)
+        pooler_reconnect.reconnect_servers(context, site.host)
         return
     for _ in range(PAUSE_ATTEMPTS):
         with PoolerPause(site, [site.place], "a change of tls", lenient=True) as clients:
@@ -183,7 +184,7 @@ def _reload_and_wait_for_sslmode(context: Context, site: Site) -> None:
     for _ in poll(RELOAD_DEADLINE, 0.05):
         try:
             if _current_server_sslmode(context, site) == context.tls.pgbouncer_server_sslmode:
-                pgbouncer.reconnect_servers(context, site.host)
+                pooler_reconnect.reconnect_servers(context, site.host)
                 return
         except HostError as error:
             if not pgbouncer.has_invalid_certificate(error):

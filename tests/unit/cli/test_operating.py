@@ -277,7 +277,7 @@ def test_reconnect_runs_on_every_pgbouncer_and_reports_failures(
         if host.name in away:
             raise HostError(host.name, "could not run RECONNECT on PgBouncer")
 
-    monkeypatch.setattr("kbpg.services.pgbouncer.reconnect_servers", reconnect)
+    monkeypatch.setattr("kbpg.cluster.pooler_reconnect.reconnect_servers", reconnect)
     assert run_command_line(["reconnect"]) == (1 if away else 0)
     assert asked == ["proxy-1", "proxy-2"]
     told = capsys.readouterr().out.splitlines()

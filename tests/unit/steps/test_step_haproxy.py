@@ -75,7 +75,7 @@ def world(monkeypatch: pytest.MonkeyPatch) -> World:
     def reconnect(context: Context, host: Reader, through: str) -> None:
         world.pgbouncer.append(f"RECONNECT {through}")
 
-    monkeypatch.setattr("kbpg.services.pgbouncer.reconnect_servers", reconnect)
+    monkeypatch.setattr("kbpg.cluster.pooler_reconnect.reconnect_servers", reconnect)
     assert world.apply() == [*[Status.CHANGED] * 8, Status.OK, Status.OK]
     assert world.apply() == [Status.OK] * 10
     world.checked.clear()
@@ -225,7 +225,7 @@ def refusing(monkeypatch: pytest.MonkeyPatch, error: HostError) -> None:
         if host.name == error.host:
             raise error
 
-    monkeypatch.setattr("kbpg.services.pgbouncer.reconnect_servers", reconnect)
+    monkeypatch.setattr("kbpg.cluster.pooler_reconnect.reconnect_servers", reconnect)
 
 
 def test_failed_reconnect_on_another_proxy_is_a_note(world: World, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,114 @@
+"""RECONNECT closes connections that are logging in, so it is sent during a pause, after the logins have finished."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, nullcontext
+
+import psycopg
+import pytest
+from tests.worlds.fake_host import FakeHost
+from tests.worlds.small_cluster import context
+from tests.worlds.waiting import HANG_TIMEOUT
+
+from kbpg.cluster import pooler_pause, pooler_reconnect
+from kbpg.errors import HostError
+from kbpg.hosts import sql
+from kbpg.services import pgbouncer
+
+
+class BusyPgBouncer:
+    """Always has a login in progress unless paused, and an open transaction that keeps PAUSE from returning."""
+
+    def __init__(self):
+        self.commands, self.rejected = [], set()
+        self.paused = False
+        self.polls_until_logged_in = self.closed_logins = 0
+        self.resumed = threading.Event()
+
+    @contextmanager
+    def connect(self, *_, **__):
+        yield self
+
+    def show(self, _, what):
+        if what == "STATE":
+            return [{"key": "paused", "value": "yes" if self.paused else "no"}]
+        if what == "SERVERS":
+            return [{"addr": "127.0.0.1"}]
+        self.polls_until_logged_in -= 1
+        return [{"sv_login": int(self.logging_in)}]
+
+    @property
+    def logging_in(self):
+        return not self.paused or self.polls_until_logged_in > 0
+
+    def execute(self, command):
+        text = command.decode()
+        self.commands.append(text)
+        if text in self.rejected:
+            raise psycopg.OperationalError("connection lost")
+        if text == "PAUSE":
+            self.polls_until_logged_in, self.resumed = 3, threading.Event()
+            self.paused = True
+            self.resumed.wait(HANG_TIMEOUT)
+        elif text == "RESUME":
+            self.paused = False
+            self.resumed.set()
+        else:
+            self.closed_logins += self.logging_in
+
+
+@pytest.fixture
+def pooler(monkeypatch):
+    pooler = BusyPgBouncer()
+    monkeypatch.setattr(sql, "connect", pooler.connect)
+    monkeypatch.setattr(sql, "disconnect_after", lambda *_: nullcontext())
+    monkeypatch.setattr(pgbouncer, "fetch_show_rows", pooler.show)
+    monkeypatch.setattr(pooler_reconnect, "LOGIN_TIMEOUT", HANG_TIMEOUT)
+    monkeypatch.setattr(pooler_reconnect, "TRANSACTION_TIMEOUT", HANG_TIMEOUT)
+    return pooler
+
+
+def reconnect(through=None):
+    pooler_reconnect.reconnect_servers(context(""), FakeHost("px-1"), through)
+
+
+def test_concurrent_reconnects_close_no_login_and_wait_for_no_transaction(pooler):
+    with ThreadPoolExecutor(2) as pool:
+        for job in [pool.submit(reconnect) for _ in range(2)]:
+            job.result(HANG_TIMEOUT)
+    assert pooler.commands == ["PAUSE", "RECONNECT", "RESUME"] * 2
+    assert pooler.closed_logins == 0
+
+
+def test_an_existing_pause_is_left_in_place(pooler):
+    pooler.paused = True
+    reconnect()
+    assert pooler.commands == ["RECONNECT"]
+
+
+def test_nothing_is_sent_if_no_connection_uses_the_reloaded_haproxy(pooler):
+    reconnect(through="192.0.2.7")
+    assert pooler.commands == []
+
+
+def test_clients_are_resumed_if_reconnect_fails(pooler):
+    pooler.rejected = {"RECONNECT"}
+    with pytest.raises(HostError, match="could not run RECONNECT"):
+        reconnect()
+    assert not pooler.paused
+
+
+def test_pgbouncer_is_not_paused_without_a_guard(pooler, monkeypatch):
+    def disk_full(*_):
+        raise HostError("px-1", "No space left on device")
+
+    monkeypatch.setattr(pooler_pause, "start_pause_guard", disk_full)
+    monkeypatch.setattr(pooler_reconnect, "LOGIN_TIMEOUT", 0)
+    reconnect()
+    assert pooler.commands == ["RECONNECT"]
+
+
+def test_one_pgbouncer_does_not_wait_for_another(pooler):
+    with pooler_reconnect._host_lock("px-2"), ThreadPoolExecutor(1) as pool:
+        pool.submit(reconnect).result(HANG_TIMEOUT)
+    assert "RECONNECT" in pooler.commands
