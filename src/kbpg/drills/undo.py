@@ -232,7 +232,7 @@ def delete_state_file(state: Path) -> None:
 
 
 def read_state_file(state: Path) -> UndoPlan | None:
-    """Return the state file's content; None if it is missing, or unreadable and therefore not kbpg's."""
+    """Return the state file's content; None if it is missing or unreadable."""
     try:
         document = json.loads((state / DRILL_STATE_FILE).read_text())
         acts = tuple(UndoStep(UndoKind(act["kind"]), str(act["host"])) for act in document["undo"])
@@ -257,12 +257,19 @@ def hold_drill_lock(state: Path) -> Iterator[None]:
 
 
 def read_interrupted_drill(state: Path) -> UndoPlan | None:
-    """Return the undo steps of an interrupted drill; None if there is no state file or the drill is still running."""
-    if not (state / DRILL_STATE_FILE).exists():
+    """Return the undo steps of an interrupted drill; None if there is no state file or the drill is still running.
+
+    Raises `KbpgError` if the file is unreadable.
+    """
+    path = state / DRILL_STATE_FILE
+    if not path.exists():
         return None
     try:
         with hold_drill_lock(state):
-            return read_state_file(state)
+            plan = read_state_file(state)
+            if plan is None and path.exists():
+                raise KbpgError(f"could not read {path}, which lists the faults of an interrupted drill")
+            return plan
     except LockHeld:
         return None
 
@@ -296,8 +303,15 @@ def _run_undo_steps(plan: UndoPlan, opening: OpeningSession) -> None:
 
 
 def unfinished(context: Context, options: Options) -> UnfinishedWork | None:
-    """Return the interrupted drill; None if it is still running or its state file is unreadable."""
-    note = read_interrupted_drill(options.state_directory)
+    """Return the interrupted drill; None if it is still running.
+
+    An unreadable state file blocks nothing, because the command may be what repairs the drill's fault.
+    """
+    try:
+        note = read_interrupted_drill(options.state_directory)
+    except KbpgError as error:
+        warning = f"{error.message}; check the cluster with kbpg diagnose, then delete the file"
+        return UnfinishedWork(warning, before_connecting=lambda opening: opening.say(warning))
     if note is None:
         return None
     text = f"{note.interruption_message}; kbpg apply-all will run its undo steps: {note.steps_description}"

@@ -7,6 +7,7 @@ import os
 import subprocess
 from itertools import islice
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from tests.worlds.small_cluster import context
@@ -177,9 +178,12 @@ def test_drill_lock_is_released_when_its_process_exits(tmp_path: Path) -> None:
     "text",
     ["", "{}", "[]", '{"drill": 1}', json.dumps({"drill": "a", "target": "b", "undo": [{"kind": "x"}]})],
 )
-def test_invalid_state_file_is_ignored(tmp_path: Path, text: str) -> None:
+def test_invalid_state_file_is_reported_and_blocks_nothing(tmp_path: Path, text: str) -> None:
     (tmp_path / DRILL_STATE_FILE).write_text(text)
-    assert undo.read_interrupted_drill(tmp_path) is None
+    work, said = undo.unfinished(None, SimpleNamespace(state_directory=tmp_path)), []
+    work.before_connecting(SimpleNamespace(say=said.append))
+    assert work.text.startswith(f"could not read {tmp_path / DRILL_STATE_FILE}")
+    assert (said, work.refusal) == ([work.text], None)
 
 
 @pytest.mark.parametrize(
