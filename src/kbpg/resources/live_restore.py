@@ -14,7 +14,7 @@ from pathlib import PurePosixPath
 
 from kbpg.engine.facts import Facts, NotKnown, ShellFact
 from kbpg.engine.model import Change, Resource, Site, State, Want
-from kbpg.errors import NotConverged
+from kbpg.errors import HostError, NotConverged
 from kbpg.hosts.host import Output
 from kbpg.services.daemon_json import UnreadableDaemonJson, parse_settings, update_setting
 from kbpg.services.files import FileFact
@@ -203,7 +203,7 @@ def revert_live_restore(site: Site, note: str) -> bool:
     """Restore the setting that the state file `note` records, and return whether there was one. Idempotent.
 
     The daemon is first reloaded with `false`: it would keep a setting that is merely removed from the file, and the
-    host's containers would stay stopped after its next restart.
+    host's containers would stay stopped after its next restart. Raises `HostError` if that reload fails.
     """
     facts = site.refresh_facts({site.place: (FileFact(note), DaemonFileFact(), SystemFact())})
     noted, found = facts.get_or_none(FileFact(note)), facts.get_or_none(DaemonFileFact())
@@ -217,7 +217,13 @@ def revert_live_restore(site: Site, note: str) -> bool:
         return False  # An invalid file is left for the administrator to fix
     if before[SETTING_NAME] is not True:
         _write_daemon_json(site, found, off)
-        _reload_daemon(site, found, False)
+        if not _reload_daemon(site, found, False):
+            _write_daemon_json(site, found, found.content)
+            raise HostError(
+                site.place,
+                f"Docker did not turn off {SETTING_NAME} after a reload; {found.path} was left unchanged",
+                hint="see `journalctl -u docker -n 20` on the host, then run the command again",
+            )
     _write_daemon_json(site, found, restored if before["file"] or parse_settings(restored) else None)
     site.host.run(["rm", "-f", note])
     return True

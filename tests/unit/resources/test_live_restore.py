@@ -18,7 +18,7 @@ from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.engine.model import Impact, Site, Status
 from kbpg.engine.run import Run
-from kbpg.errors import NotConverged
+from kbpg.errors import HostError, NotConverged
 from kbpg.hosts.host import Output
 from kbpg.resources.live_restore import DaemonFile, DaemonFileFact, LiveRestore, revert_live_restore
 from kbpg.services.layout import SHUTDOWN_UNIT, host_paths
@@ -110,6 +110,18 @@ def test_revert_keeps_settings_added_by_others() -> None:
     world.host.files[PATH].content = b'{"live-restore": true, "mtu": 1400}'
     assert revert_live_restore(world.site, NOTE)
     assert world.host.files[PATH].content == b'{"mtu": 1400}'
+
+
+def test_revert_fails_and_can_be_repeated_if_docker_does_not_reload():
+    world = World(None)
+    world.run()
+    world.obeys = False
+    with pytest.raises(HostError, match="did not turn off live-restore"):
+        revert_live_restore(world.site, NOTE)
+    assert json.loads(world.host.files[PATH].content) == {"live-restore": True}
+    world.obeys = True
+    assert revert_live_restore(world.site, NOTE)
+    assert not world.live
 
 
 def test_revert_keeps_a_preexisting_setting() -> None:
