@@ -63,7 +63,8 @@ EXCLUDED_MOUNT_POINTS = "^/(dev|proc|run|sys|var/lib/docker/.+)($|/)"
 class Exporter:
     """One exporter on one host: its container, port, options, files and mounts.
 
-    A line of its output starts with `metric` once it has reached the service that it monitors.
+    A line of its output starts with `metric` once it has reached the service that it monitors. kbpg checks
+    that at `probe_path`, which may skip collectors to save time.
     """
 
     container: str
@@ -75,6 +76,7 @@ class Exporter:
     files: Mapping[str, bytes] = field(default_factory=dict)
     mounts: tuple[str, ...] = ()
     tmpfs: tuple[str, ...] = ()
+    probe_path: str = "/metrics"
 
 
 def host_exporters(context: Context, host: Host) -> tuple[Exporter, Exporter]:
@@ -96,6 +98,7 @@ def host_exporters(context: Context, host: Host) -> tuple[Exporter, Exporter]:
         HOST_USER,
         mounts=(f"/:/host:ro{RSLAVE_SUFFIX}", f"{host_paths(context).textfile_metrics_dir}:/metrics:ro"),
         tmpfs=("/host/run:mode=0755,size=1m",),  # hides the sockets of Docker and others
+        probe_path="/metrics?collect%5B%5D=loadavg",
     )
     if host.role == "db":
         # pg_stat_statements is installed in this database, and covers all databases
@@ -230,7 +233,10 @@ class MetricsFact(RestFact[bool]):
 
 def metrics_probe(host: Host, exporter: Exporter) -> Probe:
     """Return the probe that an exporter serves the metrics of its service."""
-    fact, title = MetricsFact(exporter.port, exporter.metric), f"port {exporter.port} has metrics"
+    fact, title = (
+        MetricsFact(exporter.port, exporter.metric, exporter.probe_path),
+        f"port {exporter.port} has metrics",
+    )
     return prometheus.container_probe(
         host, exporter.container, title, exporter.metric.strip(), fact, METRICS_DEADLINE
     )
