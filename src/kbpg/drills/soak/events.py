@@ -97,6 +97,13 @@ def _reboot(soak: Soak, random: Random) -> str:
     return host
 
 
+def _update_images(soak: Soak, random: Random) -> str:
+    soak.kbpg("images", "update", "--no-pull")
+    cluster.await_healthy(soak.ground)
+    soak.kbpg("images", "rollback")
+    return "and rolled back"
+
+
 def _rotate_passwords(soak: Soak, random: Random) -> str:
     kinds = ["app", *(kind for kind in SERVICE_PASSWORDS if random.random() < 0.5)]
     revoked = soak.server_time_after_commits(), soak.ground.context.credentials
@@ -160,6 +167,10 @@ def _skip_reason_without_repository_server(inventory: Inventory, lab: bool) -> s
     return "" if repository_ports(inventory) else "the repository is a directory, which has no server to stop"
 
 
+def _skip_reason_outside_a_lab(inventory: Inventory, lab: bool) -> str:
+    return "" if lab else "it would replace the images that kbpg images rollback returns to"
+
+
 def _skip_reason_with_external_certificates(inventory: Inventory, lab: bool) -> str:
     return "kbpg does not issue this cluster's certificates" if inventory.user_certificates_path else ""
 
@@ -182,6 +193,13 @@ EVENTS = (
     ),
     Event("reinit", _reinit_replica),
     Event("reboot", _reboot, needs_healthy=True, needs_repository=True),
+    Event(
+        "image-update",
+        _update_images,
+        needs_healthy=True,
+        needs_repository=True,
+        unavailable=_skip_reason_outside_a_lab,
+    ),
     Event("restore", _restore, needs_healthy=True, needs_repository=True),
     Event("undo", _undo_restore, needs_healthy=True, needs_repository=True),
 )
