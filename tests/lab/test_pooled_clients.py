@@ -110,7 +110,7 @@ def test_reconnect_causes_no_errors_during_logins_and_waits_for_no_transaction(c
     """With this lifetime, PgBouncer is nearly always opening a server connection."""
     try:
         for proxy in PROXIES:
-            pooler(converged, proxy, "SET server_lifetime = 0.02")
+            pooler(converged, proxy, "SET server_lifetime = '0.02'")
         with (
             writing(converged, 8) as load,
             converged.connect(PROXIES[0], 6432) as client,
@@ -132,7 +132,10 @@ def test_reconnect_causes_no_errors_during_logins_and_waits_for_no_transaction(c
 def test_driver_that_deallocates_statements_with_sql_is_reported(converged: Lab) -> None:
     with converged.connect(PROXIES[0], 6432, application_name="shop") as client:
         assert ask(client, "deallocate pdo_stmt_00000001") == "26000"
-    assert "statement-unknown" in findings(converged)
+    found = findings(converged)
+    # The finding would last as long as the log line, and later tests expect a healthy cluster
+    converged.sh(converged.leader(), ": > $(docker inspect --format '{{.LogPath}}' patroni)")
+    assert "statement-unknown" in found
 
 
 def test_a_database_that_the_inventory_does_not_list_can_be_dropped(converged: Lab) -> None:

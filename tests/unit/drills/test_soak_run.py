@@ -18,6 +18,7 @@ from kbpg.__main__ import run_command_line
 from kbpg.credentials.model import generate_password
 from kbpg.drills import undo
 from kbpg.drills.soak.checks import recovery_window_problems
+from kbpg.drills.soak.events import EVENTS
 from kbpg.drills.soak.ledger import format_timestamp
 from kbpg.errors import NotConverged, Refused
 from kbpg.hosts.reconnecting import ReconnectingHosts
@@ -163,7 +164,7 @@ def test_a_correct_cluster_passes_and_is_cleaned_up(cluster, capsys, tmp_path):
 )
 def test_a_defect_fails_the_test_and_keeps_the_data(cluster, capsys, tmp_path, defect, message):
     cluster.defect = defect
-    assert soak("--events", "20") == 1
+    assert soak("--events", str(sum(event.count for event in EVENTS))) == 1
     output = capsys.readouterr()
     assert output.out.startswith("seed 1 failed")
     assert message in output.err
@@ -172,7 +173,7 @@ def test_a_defect_fails_the_test_and_keeps_the_data(cluster, capsys, tmp_path, d
 
 def test_ctrl_c_ends_all_faults(cluster, tmp_path):
     cluster.defect = "interrupt"
-    assert soak("--events", "20") == 130
+    assert soak("--events", str(sum(event.count for event in EVENTS))) == 130
     assert (cluster.off, cluster.outage) == (set(), False)
     assert undo.read_state_file(tmp_path / ".kbpg").undo == (undo.UndoStep(undo.UndoKind.DATABASE),)
 
