@@ -20,7 +20,7 @@ def standby():
     """Yield a connection to a standby with an old waiting segment, and its data directory."""
     initdb = shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default="")
     if not initdb:
-        pytest.skip("PostgreSQL is not installed")
+        pytest.skip("needs PostgreSQL (postgresql)")
     with tempfile.TemporaryDirectory(prefix="kbpg-") as base:
         data, user = Path(base) / "data", 65534 if os.geteuid() == 0 else None
         os.chown(base, user or -1, -1)

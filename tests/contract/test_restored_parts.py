@@ -94,7 +94,7 @@ def servers() -> Iterator[Servers]:
         map(str, Path("/usr/lib/postgresql").glob("*/bin/initdb")), default=""
     )
     if not found:
-        pytest.skip("no PostgreSQL: install it to bring parts of a copy back")
+        pytest.skip("needs PostgreSQL (postgresql)")
     with tempfile.TemporaryDirectory(prefix="kbpg-") as base:
         running = Servers(Path(base), Path(found).resolve().parent)
         try:

@@ -26,7 +26,7 @@ __all__ = ["home"]
         ({"key": Path("/a/key")}, "Host *\n IdentityFile /k\n", "ssh -i /a/key root@127.0.0.5 true"),
         ({}, "Host db-1\n IdentityFile /k\n", "ssh -i /k root@127.0.0.5 true"),
         ({}, "Host db-1\n ProxyJump ops@gate:23,inner\n", "ssh -J ops@gate:23,inner root@127.0.0.5 true"),
-        ({"jump": "gate"}, "", "ssh -J gate root@127.0.0.5 true"),
+        ({"jump": "ops@gate"}, "", "ssh -J ops@gate root@127.0.0.5 true"),
         ({"known_hosts": Path("/a/k")}, "", "ssh -o UserKnownHostsFile=/a/k root@127.0.0.5 true"),
         ({}, "Host db-1\n HostKeyAlias one\n", "ssh -o HostKeyAlias=one root@127.0.0.5 true"),
         ({}, "Host db-1\n ProxyCommand nc gate 22\n", "ssh db-1 true"),
