@@ -145,7 +145,8 @@ class SameRaftPassword(Resource):
     """The credentials file has the Raft password that the members are running with.
 
     With a different one, from an old copy of the file or a manual edit, every restarted Patroni would be cut off from
-    Raft, and this run would overwrite the password in use.
+    Raft, and this run would overwrite the password in use. If a majority of the members has the file's password, a
+    member with a different one is the faulty one, and may be repaired.
     """
 
     id = "raft:password"
@@ -154,7 +155,10 @@ class SameRaftPassword(Resource):
         self._path = context.inventory.credentials_path
         self._known = [each.raft_password for each in (context.credentials, context.former) if each]
         self._written = WrittenSecretsFact(f"{host_paths(context).patroni_dir}/secrets.yml")
-        self.facts = (self._written, DB_CONTAINERS)
+        self._members = context.db_names
+
+    def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
+        return [(place, DB_CONTAINERS), *((name, self._written) for name in self._members)]
 
     def want(self, facts: Facts) -> Want:
         return {"Raft password": "matches"}
@@ -163,8 +167,12 @@ class SameRaftPassword(Resource):
         """No password is in use on a host where Patroni has never been started."""
         used = facts.get(self._written)
         started = PATRONI in (facts.get_or_none(DB_CONTAINERS) or {})
-        same = used is None or not started or used.raft in self._known
+        same = used is None or not started or used.raft in self._known or self._majority_matches(facts)
         return {"Raft password": "matches" if same else "differs"}
+
+    def _majority_matches(self, facts: Facts) -> bool:
+        written = [facts.get_or_none(self._written, name) for name in self._members]
+        return sum(each is not None and each.raft in self._known for each in written) > len(written) / 2
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
         return [

@@ -293,3 +293,12 @@ def test_outdated_file_does_not_overwrite_the_raft_password(world: World) -> Non
     context, _ = read_context(world.options, credentials_exist=True)
     assert not world.run(context).unmet_requirements([ALL[2]])
     assert world.rafts == used
+
+
+@pytest.mark.parametrize(("odd", "refused"), [(DATABASES[:1], ()), (DATABASES[:2], DATABASES[:2])])
+def test_a_minority_with_another_raft_password_may_be_repaired(world, odd, refused):
+    context, _ = read_context(world.options, credentials_exist=True)
+    for name in odd:
+        file = world.hosts[name].files["/opt/keybuzz/patroni/secrets.yml"]
+        file.content = file.content.replace(context.credentials.raft_password.reveal().encode(), b"another")
+    assert [each.place for each in world.run(context).unmet_requirements([ALL[2]])] == list(refused)
