@@ -231,7 +231,8 @@ def test_table_restore_is_refused_if_a_publication_covers_all_tables(
 
 
 LIKE = """
-select encoding, datcollate, datctype, datlocprovider, daticulocale, datconnlimit, datdba::regrole, datacl,
+select encoding, datcollate, datctype, datlocprovider, datconnlimit, datdba::regrole, datacl,
+  to_jsonb(pg_database) ->> 'daticulocale', to_jsonb(pg_database) ->> 'datlocale',
   shobj_description(oid, 'pg_database'),
   (select array_agg((setrole::regrole, setconfig)::text order by 1) from pg_db_role_setting where setdatabase = oid)
 from pg_database where datname = '%s'

@@ -318,7 +318,10 @@ FAULTS = (
         "scram-missing",
         "critical",
         "a role made with password_encryption = md5",
-        on_leader("set password_encryption = 'md5'; create role old_app login password 'of old'"),
+        on_leader(
+            "set password_encryption = 'md5'; set pg_stat_statements.track_utility = off;"
+            " create role old_app login password 'of old'"
+        ),
         f.back_on_leader("drop role old_app"),
     ),
     Fault(

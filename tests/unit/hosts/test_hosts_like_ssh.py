@@ -68,7 +68,7 @@ def of_ssh(config: Path) -> dict[str, object] | None:
         # The inventory's address is for where the configuration has none
         "host": "127.0.0.5" if host == "db-1" else host,
         "port": int(port),
-        "user": login,
+        "user": "root" if login == pwd.getpwuid(os.getuid()).pw_name else login,  # the inventory's default
         "keys": [key.replace("~", home, 1).replace("${HOME}", home) for key in keys],
         "identities only": said["identitiesonly"] == ["yes"],
         "agent": said.get("identityagent", [None])[0],
