@@ -486,6 +486,6 @@ def no_way_from_the_proxy(lab: Lab) -> str:
 
 
 def no_way_to_a_replica(lab: Lab) -> str:
-    address = lab.addresses[replica(lab)]
-    lab.sh("haproxy-01", cut(f"OUTPUT -p tcp -d {address} --dport 8008"))
-    return "haproxy-01"
+    host = replica(lab)
+    lab.sh("haproxy-01", cut(f"OUTPUT -p tcp -d {lab.addresses[host]} --dport 8008"))
+    return host

@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 from tests.lab import faults as f
 from tests.lab import faults_patroni as p
-from tests.lab import faults_table as table
 from tests.lab.conftest import DB, Lab, Ran
 from tests.lab.faults import Fault, back, on, on_leader
 from tests.plugins.benchmarks import SpeedLimit
@@ -385,11 +384,11 @@ FAULTS = (
         back(f.MENDED_CABLE),
     ),
     Fault(
-        "haproxy-replica-down",
+        "port-blocked",
         "warning",
         "packets from a proxy to a replica's port 8008 dropped",
         p.no_way_to_a_replica,
-        back(f.MENDED_CABLE),
+        back(f.MENDED_CABLE, "haproxy-01"),
     ),
     # --- PgBouncer
     Fault(
@@ -538,19 +537,19 @@ def test_fault_is_reported_first_and_undone(healthy: Lab, row: str, fault: Fault
     host = ""
     try:
         host = fault.make(lab)
-        first, seconds = assert_named(lab, fault, host)
-        mended = "by hand" if fault.undo else repaired(lab, fault)
+        assert_named(lab, fault, host)
+        if not fault.undo:
+            repaired(lab, fault)
     finally:
         for undo in (fault.undo, fault.after):
             if undo and host:
                 undo(lab, host)
     await_healthy(lab)
     assert_kept(lab, row)
-    table.record(lab, fault, first, seconds, mended)
 
 
-def repaired(lab: Lab, fault: Fault) -> str:
-    """Let one command mend it; return in words what it did."""
+def repaired(lab: Lab, fault: Fault) -> None:
+    """Assert that one `diagnose --repair` fixes the fault."""
     ran = lab.kbpg("diagnose", "--repair", "--yes", "--json")
     assert_no_secret(lab, ran)
     assert ran.out, ran.err
@@ -561,7 +560,6 @@ def repaired(lab: Lab, fault: Fault) -> str:
     assert ran.code == 0, ran.everything
     assert document["repairs"], ran.everything
     assert {each["verdict"] for each in document["repairs"]} == {"mended"}, ran.everything
-    return f"`--repair`, {ran.seconds:.0f} s"
 
 
 def assert_named(lab: Lab, fault: Fault, host: str) -> tuple[dict[str, Any], float]:

@@ -1,0 +1,80 @@
+"""Every finding is caused by a real fault in a lab test, or is listed here as unit-tested only."""
+
+from pathlib import Path
+
+import pytest
+from tests.lab import test_findings
+
+from kbpg.health import diagnose
+
+ELSEWHERE = {
+    "archive-failing": "test_archive.py",
+    "backup-stream": "test_backup.py",
+    "cluster-unmanaged": "test_adoption.py",
+    "data-unreadable": "test_repair.py",
+    "docker-restart": "test_docker_settings.py",
+    "docker-settings": "test_docker_settings.py",
+    "haproxy-replica-down": "test_read_side.py",
+    "host-empty": "test_docker_settings.py",
+    "index-rebuild": "test_upgrade.py",
+    "memory-promised": "test_findings.py",
+    "nofile-low": "test_findings.py",
+    "password-recorded": "test_secrets.py",
+    "pause-unfinished": "test_switchover.py",
+    "pgvector-vulnerable": "test_upgrade.py",
+    "pgbouncer-vulnerable": "test_images.py",
+    "prometheus-container": "test_alarms.py",
+    "raft-deprecated": "test_findings.py",
+    "raft-log-damaged": "test_findings.py",
+    "raft-rebuild-unfinished": "test_raft.py",
+    "replica-no-checkpoint": "test_repair.py",
+    "restore-copy": "test_backup.py",
+    "restore-unfinished": "test_backup.py",
+    "session-left-over": "test_pooled_clients.py",
+    "statement-unknown": "test_pooled_clients.py",
+    "unmanaged": "test_roles.py",
+    "volume-unmounted": "test_servers.py",
+}
+"""Findings that are not in `FAULTS`, and the lab test that causes each."""
+UNITS = (
+    "address-missing",
+    "archive-conflict",
+    "archive-discarded",
+    "backup-container",
+    "backup-damaged",
+    "backup-failed",
+    "backup-first",
+    "backup-gap",
+    "backup-late",
+    "backup-none",
+    "backup-page-errors",
+    "backup-repository",
+    "backup-repository-space",
+    "backup-test-failed",
+    "connections-full",
+    "exporter-container",
+    "identity-differs",
+    "leader-disagreement",
+    "memory-swapped",
+    "plugin-refused",
+    "raft-member-missing",
+    "reads-on-leader",
+    "reads-unusable",
+    "replica-foreign",
+    "replica-replay-paused",
+    "vector-unusable",
+    "versions-differ",
+)
+"""Findings that only unit tests cover."""
+
+
+def test_every_finding_is_listed_once():
+    listed = [*{fault.id for fault in test_findings.FAULTS}, *ELSEWHERE, *UNITS]
+    assert sorted(listed) == sorted(check.id for check in diagnose.ALL_CHECKS)
+
+
+@pytest.mark.parametrize("id_", ELSEWHERE)
+def test_lab_test_listed_for_a_finding_checks_for_it(id_):
+    shown = {"pause-unfinished": "the guard let the clients of pgbouncer resume"}
+    text = Path(test_findings.__file__).with_name(ELSEWHERE[id_]).read_text()
+    assert shown.get(id_, f'"{id_}"') in text or f": {id_}" in text
