@@ -8,11 +8,9 @@ from typing import Any
 from tests.lab.conftest import DB, PROXIES, REST, Lab
 from tests.lab.faults import (
     CLUSTER,
-    HAPROXY_CFG,
     MENDED_CABLE,
     PGDATA,
     RAFT,
-    WRITERS_TO_REPLICAS,
     Make,
     cut,
     past_read_only,
@@ -455,15 +453,16 @@ def docker_ended(lab: Lab) -> str:
 
 
 def stale_connections(lab: Lab) -> str:
-    """HAProxy sent writers to a replica and was mended by hand; PgBouncer keeps the connections of before."""
-    reload = "docker exec haproxy sh -c 'kill -USR2 1'"
-    lab.sh(
-        "haproxy-01",
-        f"cp -p {HAPROXY_CFG} /root/kept.cfg; sed -i '{WRITERS_TO_REPLICAS}' {HAPROXY_CFG}; {reload}",
-    )
+    """HAProxy's address for the primary is briefly a replica's; PgBouncer keeps the connections it opened then."""
+    leader = lab.leader()
+    server = f"primary/{leader}"
+
+    def haproxy(commands: str) -> None:
+        lab.sh("haproxy-01", f"echo '{commands}' | docker exec -i haproxy socat - /run/haproxy/admin.sock")
+
+    haproxy(f"disable health {server}; set server {server} addr {lab.addresses[replica(lab)]}")
 
     def astray() -> bool:
-        # Each time: right after the reload HAProxy goes by who was up before
         pooler(lab, "haproxy-01", "RECONNECT")
         try:
             with lab.connect("haproxy-01", 6432) as client:
@@ -475,7 +474,7 @@ def stale_connections(lab: Lab) -> str:
     # RECONNECT alone may leave it with the other proxy's HAProxy, where an earlier fault has sent it
     lab.sh("haproxy-01", "docker restart pgbouncer")
     lab.until(astray, 20, "PgBouncer on a replica")
-    lab.sh("haproxy-01", f"cp -p /root/kept.cfg {HAPROXY_CFG} && rm /root/kept.cfg; {reload}")
+    haproxy(f"set server {server} addr {lab.addresses[leader]}; enable health {server}")
     return "haproxy-01"
 
 

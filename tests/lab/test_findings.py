@@ -419,7 +419,7 @@ FAULTS = (
     Fault(
         "pgbouncer-unusable",
         "critical",
-        "HAProxy led writers to a replica and was mended by hand; PgBouncer keeps its connections",
+        "HAProxy briefly routed writes to a replica, and PgBouncer keeps those connections",
         p.stale_connections,
     ),
     Fault(
