@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.lab, pytest.mark.faults]
 NOTICED, HEALTHY = 45, 60
 """Seconds: a fault is seen (two followers of Raft that say nothing to each other notice a dead connection by TCP's
 keepalive, after 16 + 5 × 3 s: pysyncobj/config.py); a cluster is whole again."""
-NOTICES = {"raft-deprecated", "pgvector-vulnerable"}
+NOTICES = {"backup-none", "raft-deprecated", "pgvector-vulnerable"}
 
 FAULTS = (
     # --- hosts
