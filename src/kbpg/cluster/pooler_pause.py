@@ -360,6 +360,12 @@ class PgBouncerControl:
 
     def close(self) -> None:
         """Close the console connections. Never raises."""
+        from kbpg.hosts import sql
+
+        # PgBouncer never answers a PAUSE that RESUME has overtaken, and closing would wait for that answer
+        if self._paused is not None and not self._paused.done():
+            with suppress(Exception):
+                sql.disconnect(self._for_pause)
         with suppress(Exception):
             self._stack.close()
 

@@ -224,6 +224,12 @@ def disconnect_after(connection: psycopg.Connection[Any], seconds: float) -> Ite
         stream.close()
 
 
+def disconnect(connection: psycopg.Connection[Any]) -> None:
+    """Shut down the connection's socket now, so that a thread that is waiting for a result releases the connection."""
+    with socket.socket(fileno=os.dup(connection.fileno())) as stream:
+        _shut_down_socket(stream)
+
+
 def _shut_down_socket(stream: socket.socket) -> None:
     with suppress(OSError):
         stream.shutdown(socket.SHUT_RDWR)

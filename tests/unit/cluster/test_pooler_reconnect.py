@@ -17,13 +17,13 @@ from kbpg.services import pgbouncer
 
 
 class BusyPgBouncer:
-    """Always has a login in progress unless paused, and an open transaction that keeps PAUSE from returning."""
+    """Always has a login in progress unless paused, and an open transaction that keeps PAUSE from ever returning."""
 
     def __init__(self):
         self.commands, self.rejected = [], set()
         self.paused = False
         self.polls_until_logged_in = self.closed_logins = 0
-        self.resumed = threading.Event()
+        self.disconnected = threading.Event()
 
     @contextmanager
     def connect(self, *_, **__):
@@ -47,12 +47,11 @@ class BusyPgBouncer:
         if text in self.rejected:
             raise psycopg.OperationalError("connection lost")
         if text == "PAUSE":
-            self.polls_until_logged_in, self.resumed = 3, threading.Event()
+            self.polls_until_logged_in, self.disconnected = 3, threading.Event()
             self.paused = True
-            self.resumed.wait(HANG_TIMEOUT)
+            self.disconnected.wait(HANG_TIMEOUT)
         elif text == "RESUME":
             self.paused = False
-            self.resumed.set()
         else:
             self.closed_logins += self.logging_in
 
@@ -62,6 +61,7 @@ def pooler(monkeypatch):
     pooler = BusyPgBouncer()
     monkeypatch.setattr(sql, "connect", pooler.connect)
     monkeypatch.setattr(sql, "disconnect_after", lambda *_: nullcontext())
+    monkeypatch.setattr(sql, "disconnect", lambda _: pooler.disconnected.set())
     monkeypatch.setattr(pgbouncer, "fetch_show_rows", pooler.show)
     monkeypatch.setattr(pooler_reconnect, "LOGIN_TIMEOUT", HANG_TIMEOUT)
     monkeypatch.setattr(pooler_reconnect, "TRANSACTION_TIMEOUT", HANG_TIMEOUT)
@@ -78,6 +78,7 @@ def test_concurrent_reconnects_close_no_login_and_wait_for_no_transaction(pooler
             job.result(HANG_TIMEOUT)
     assert pooler.commands == ["PAUSE", "RECONNECT", "RESUME"] * 2
     assert pooler.closed_logins == 0
+    assert pooler.disconnected.is_set()
 
 
 def test_an_existing_pause_is_left_in_place(pooler):
