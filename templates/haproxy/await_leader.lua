@@ -40,9 +40,9 @@ core.register_action("await_leader", { "tcp-req" }, function(txn, patience)
     end
 end, 1)
 
--- Who is logging in to a leader that is marked down before it has answered waits too, and is disconnected once another
--- one leads: the next attempt succeeds. Without a filter HAProxy 3.0 forgets such a client, who stays connected for ever:
--- process_stream in its stream.c notes what to compare after it has closed the server's side.
+-- If the primary is marked down before it has answered a login, the client waits too. It is disconnected once there
+-- is a new primary, so that its next attempt succeeds. Without a filter, HAProxy 3.0 leaves such a client connected
+-- forever: process_stream in stream.c records the channel flags only after closing the server side.
 local Login = { id = "login" }
 Login.__index = Login
 

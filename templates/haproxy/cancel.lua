@@ -1,5 +1,5 @@
--- A request to cancel a query on a replica. It does not say which one runs the query, so all that serve reads get it:
--- a server ignores what is not about its own processes.
+-- Forward a cancel request to every server that serves reads, because the request does not identify its server.
+-- PostgreSQL ignores requests for backends that it does not have.
 
 local function serving(backend)
     local found = {}
@@ -27,7 +27,7 @@ core.register_service("cancel", "tcp", function(applet)
         end
     end
     for _, socket in ipairs(open) do
-        socket:receive("*a") -- the server hangs up once it has told the process
+        socket:receive("*a") -- the server closes the connection once it has signalled the backend
         socket:close()
     end
 end)

@@ -1,5 +1,5 @@
-# Written by kbpg on the first db host only: Patroni initialises a cluster nowhere else, so the first leader is known.
-# It is read once, when the cluster is born; afterwards Patroni's dynamic configuration is in Raft.
+# Written by kbpg on the first db host only, so that this host initializes the cluster and is its first primary. It is
+# read once; afterwards Patroni's dynamic configuration is stored in Raft.
 bootstrap:
   dcs:
     ttl: 30

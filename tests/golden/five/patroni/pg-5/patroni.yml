@@ -1,5 +1,5 @@
 # Written by kbpg for pg-5; changes made here are undone by its next run.
-# Patroni reads all *.yml of this directory in order of their names: the passwords are in secrets.yml.
+# Patroni merges all *.yml files in this directory in name order. The passwords are in secrets.yml.
 # tls: require
 scope: "five-nodes"
 name: "pg-5"
@@ -7,7 +7,7 @@ name: "pg-5"
 log:
   level: INFO
   format: '%(asctime)s %(levelname)s: %(message)s'
-  # every loop_wait the same line, unless something changed
+  # Do not repeat the same status line every loop_wait.
   deduplicate_heartbeat_logs: true
 
 restapi:
@@ -16,13 +16,13 @@ restapi:
   certfile: /etc/patroni/tls/server.crt
   keyfile: /etc/patroni/tls/server.key
   cafile: /etc/patroni/tls/ca.crt
-  # whoever wants to change something needs a certificate of this cluster, besides the password
+  # Requests that change something need a client certificate from this cluster's CA, and the password.
   verify_client: optional
-  # A connection that says nothing holds a thread until it is ended, after 5 s (Dockerfile). Half a thousand of them
-  # must leave threads for HAProxy's checks, and room in the queue of those that are to be accepted.
+  # An idle connection holds a thread until it times out after 5 s. Even with 500 of them, threads and listen backlog
+  # must remain for HAProxy's health checks.
   thread_pool_size: 640
   request_queue_size: 512
-  # who may change something, besides knowing the password: the db hosts, where kbpg's own requests come from too
+  # Only the db hosts may change something. kbpg sends its own requests from there.
   allowlist:
     - "192.168.40.1/32"
     - "192.168.40.2/32"
@@ -30,15 +30,15 @@ restapi:
     - "192.168.40.4/32"
     - "192.168.40.5/32"
 
-# How patronictl and the other members ask it for a change.
+# The client certificate for patronictl and for requests to other members.
 ctl:
   certfile: /etc/patroni/tls/server.crt
   keyfile: /etc/patroni/tls/server.key
   cacert: /etc/patroni/tls/ca.crt
 
 raft:
-  # Raft tells nodes apart by these strings: they are spelled the same on all nodes. Its messages are pickles, so
-  # it has a password and listens on the cluster address only.
+  # Raft identifies members by these strings, so they must be identical on all nodes. Its messages are Python pickles,
+  # so it requires a password and listens only on the cluster address.
   self_addr: "192.168.40.5:17000"
   bind_addr: "192.168.40.5:17000"
   partner_addrs:
@@ -55,15 +55,15 @@ postgresql:
   bin_dir: "/usr/lib/postgresql/16/bin"
   pgpass: /run/postgresql/pgpass
   use_unix_socket: true
-  # a new replica does not wait for a checkpoint that takes its time
+  # A new replica does not wait for a spread checkpoint.
   basebackup:
     - checkpoint: fast
-  # Patroni never deletes data by itself: a replica that cannot be rewound is for a human, or for `kbpg diagnose`.
+  # Patroni never deletes data. `kbpg diagnose` reports a replica that cannot be rewound.
   remove_data_directory_on_rewind_failure: false
   remove_data_directory_on_diverged_timelines: false
   parameters:
     unix_socket_directories: /var/run/postgresql
-    # offered always; who must use it is decided in pg_hba
+    # TLS is always offered; pg_hba decides whether it is required.
     ssl: 'on'
     ssl_cert_file: /etc/patroni/tls/server.crt
     ssl_key_file: /etc/patroni/tls/server.key
@@ -72,9 +72,9 @@ postgresql:
     - "kbpg postgres dba"
     - "kbpg_wal_stream \"lb-2\" kbpg_wal_stream"
   pg_hba:
-    # the container's user over the socket is the superuser: Patroni itself, and the way in when all else fails
+    # The container's user is the superuser on the Unix socket: for Patroni, and for emergency access.
     - "local all dba peer map=kbpg"
-    # Patroni and kbpg from the node itself, the other nodes for replication, pg_rewind and administration
+    # Patroni and kbpg on this node; replication, pg_rewind and administration from the other nodes.
     - "hostssl replication replicator 127.0.0.1/32 scram-sha-256"
     - "hostssl postgres rewind_user 127.0.0.1/32 scram-sha-256"
     - "hostssl all dba 127.0.0.1/32 scram-sha-256"
@@ -93,21 +93,21 @@ postgresql:
     - "hostssl replication replicator 192.168.40.5/32 scram-sha-256"
     - "hostssl postgres rewind_user 192.168.40.5/32 scram-sha-256"
     - "hostssl all dba 192.168.40.5/32 scram-sha-256"
-    # the proxy with the repository receives WAL: its certificate is the login
+    # The repository host streams WAL, and authenticates with its certificate.
     - "hostssl replication kbpg_wal_stream 192.168.41.2/32 cert map=kbpg_wal_stream"
-    # applications come from the proxies, and from nowhere else
+    # Applications connect only through the proxies.
     - "hostssl all replicator,rewind_user 192.168.41.1/32 reject"
     - "hostssl all all 192.168.41.1/32 scram-sha-256"
     - "hostssl all replicator,rewind_user 192.168.41.2/32 reject"
     - "hostssl all all 192.168.41.2/32 scram-sha-256"
     - "hostssl all replicator,rewind_user 192.168.41.3/32 reject"
     - "hostssl all all 192.168.41.3/32 scram-sha-256"
-    # but for this role, whose entry in the inventory says from where
+    # Exception: a role with direct_from in the inventory.
     - "hostssl all auditor 10.20.3.7/32 scram-sha-256"
     - "hostssl all auditor 10.21.0.0/16 scram-sha-256"
 
-# Patroni writes here whenever it has renewed the leader's lock, and watchdog.py ends it when that stops. The driver that
-# takes a file is Patroni's own, made for its tests.
+# Patroni writes to this file each time it renews the leader lock, and watchdog.py kills it if the writes stop.
+# `testing` is Patroni's only watchdog driver that accepts a regular file.
 watchdog:
   mode: automatic
   driver: testing
