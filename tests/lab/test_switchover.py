@@ -7,6 +7,8 @@ import os
 import re
 import signal
 import statistics
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import psycopg
 import pytest
@@ -142,6 +144,31 @@ def test_a_long_transaction_is_waited_for_and_named(converged: Lab, speed_limit:
         assert not seen.errors, seen
         client.execute("rollback")
     assert lab.leader() == leader
+
+
+@pytest.mark.faults
+def test_switchover_gives_up_if_transactions_outlast_every_pause(converged: Lab) -> None:
+    """Each transaction is too young to count as long when kbpg checks, and still open when PAUSE times out."""
+    lab, done = converged, threading.Event()
+    lab.await_whole(60)
+    leader = lab.leader()
+
+    def slow_client():
+        with lab.connect("haproxy-01", 6432) as client:
+            while not done.is_set():
+                client.execute("select pg_sleep(6)")
+
+    with writing(lab, 4) as load, ThreadPoolExecutor(1) as pool:
+        slow = pool.submit(slow_client)
+        try:
+            with killed_at_end(lab.start("switchover")) as process:
+                _, err = process.communicate(timeout=60)
+        finally:
+            done.set()
+        slow.result()
+        seen = load.stop()
+    assert "transactions did not finish within 2.5 s in 3 attempts" in err
+    assert (process.returncode, lab.leader(), seen.errors, seen.lost) == (1, leader, (), 0)
 
 
 def test_restart_is_refused_while_another_node_is_down(converged: Lab) -> None:

@@ -225,7 +225,7 @@ def disconnect_after(connection: psycopg.Connection[Any], seconds: float) -> Ite
 
 
 def disconnect(connection: psycopg.Connection[Any]) -> None:
-    """Shut down the connection's socket now, so that a thread that is waiting for a result releases the connection."""
+    """Shut down the connection's socket now, which wakes a thread that is waiting for a result."""
     with socket.socket(fileno=os.dup(connection.fileno())) as stream:
         _shut_down_socket(stream)
 
