@@ -562,8 +562,8 @@ def repaired(lab: Lab, fault: Fault) -> None:
     assert {each["verdict"] for each in document["repairs"]} == {"mended"}, ran.everything
 
 
-def assert_named(lab: Lab, fault: Fault, host: str) -> tuple[dict[str, Any], float]:
-    """Wait until diagnose says this first; return the finding, and after how many seconds it was there."""
+def assert_named(lab: Lab, fault: Fault, host: str) -> dict[str, Any]:
+    """Wait until diagnose reports this fault first, and return the finding."""
     last: list[Any] = []
 
     def named() -> bool:
@@ -586,7 +586,7 @@ def assert_named(lab: Lab, fault: Fault, host: str) -> tuple[dict[str, Any], flo
     assert first["remedy"]
     assert first["why"]
     assert not fault.explains or f"{host}: {fault.explains}" in first["explains"], first["explains"]
-    return first, seconds
+    return first
 
 
 @pytest.mark.parametrize("damage", [f.EMPTY, f.ZEROS], ids=["empty", "zeros"])
@@ -598,7 +598,7 @@ def test_damaged_raft_log_is_replaced_from_the_other_members(healthy: Lab, row: 
     before = lab.sh(host, data)
     raft = f.RAFT_LOG.rpartition("/")[0]
     try:
-        first, _ = assert_named(lab, fault, host)
+        first = assert_named(lab, fault, host)
         assert first["remedy"].endswith(f"diagnose --repair --host {host}")
         assert first["repair"]["action"] == "renew-raft-log"
         repaired(lab, fault)

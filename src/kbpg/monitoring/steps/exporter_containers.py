@@ -233,10 +233,8 @@ class MetricsFact(RestFact[bool]):
 
 def metrics_probe(host: Host, exporter: Exporter) -> Probe:
     """Return the probe that an exporter serves the metrics of its service."""
-    fact, title = (
-        MetricsFact(exporter.port, exporter.metric, exporter.probe_path),
-        f"port {exporter.port} has metrics",
-    )
+    fact = MetricsFact(exporter.port, exporter.metric, exporter.probe_path)
+    title = f"port {exporter.port} has metrics"
     return prometheus.container_probe(
         host, exporter.container, title, exporter.metric.strip(), fact, METRICS_DEADLINE
     )
