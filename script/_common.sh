@@ -71,6 +71,17 @@ docker_answers() {
     return 1
 }
 
+# A killed daemon leaves its PID file behind. If another process has that PID by now, Docker refuses to start
+# (docker.pid) or waits for a containerd that does not exist (containerd.pid).
+DOCKER_RUN=/var/run
+remove_stale_pid_file() {
+    pid=$(as_root cat "$1" 2> /dev/null) || return 0
+    case $(cat "/proc/$pid/stat" 2> /dev/null) in
+        *"($2) "[!Z]*) ;;
+        *) as_root rm -f "$1" ;;
+    esac
+}
+
 # Install Docker if it is missing, and start it if it is not responding. A daemon started here keeps running.
 need_docker() {
     docker_answers && return
@@ -86,14 +97,19 @@ need_docker() {
     if has_systemd; then
         as_root systemctl start docker
     else
+        remove_stale_pid_file "$DOCKER_RUN/docker.pid" dockerd
+        remove_stale_pid_file "$DOCKER_RUN/docker/containerd/containerd.pid" containerd
         log=${TMPDIR:-/tmp}/kbpg-dockerd.log
         as_root sh -c 'exec setsid nohup dockerd > "$0" 2>&1 < /dev/null &' "$log"
     fi
     tries=0
     until docker_answers; do
         tries=$((tries + 1))
-        [ "$tries" -le 150 ] || die "timed out after 30 s waiting for Docker" "see ${log:-journalctl -u docker}"
-        sleep 0.2
+        if [ "$tries" -gt 120 ]; then
+            [ -z "${log:-}" ] || tail -n 20 "$log" >&2
+            die "timed out after 120 s waiting for Docker" "see ${log:-journalctl -u docker}"
+        fi
+        sleep 1
     done
 }
 

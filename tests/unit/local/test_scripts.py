@@ -121,6 +121,42 @@ def test_docker_group_member_waits_for_the_daemon_to_start(machine: Machine) -> 
     assert "systemctl start docker" in ran.called
 
 
+def stopped_docker(machine: Machine) -> str:
+    """Set up a machine without systemd whose Docker is not running. Return the shell code that selects it."""
+    machine.has("docker", "exit 1")
+    machine.has("dockerd")
+    (machine.directory / "docker/containerd").mkdir(parents=True)
+    return f"{BARE}; DOCKER_RUN={machine.directory}; TMPDIR={machine.directory}"
+
+
+@pytest.mark.parametrize(
+    ("file", "daemon"), [("docker.pid", "dockerd"), ("docker/containerd/containerd.pid", "containerd")]
+)
+@pytest.mark.parametrize("owner", ["the daemon", "a killed daemon", "another process"])
+def test_only_stale_docker_pid_files_are_removed(machine: Machine, file, daemon, owner) -> None:
+    before = stopped_docker(machine)
+    machine.has("sleep", "exit 1")  # ends the script at its first wait
+    program = machine.directory / ("other" if owner == "another process" else daemon)
+    program.symlink_to("/bin/sh")
+    with subprocess.Popen([program, "-c", "read line"], stdin=subprocess.PIPE) as process:
+        if owner == "a killed daemon":
+            process.kill()
+            os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
+        (machine.directory / file).write_text(str(process.pid))
+        machine.run("need_docker", before=before)
+    assert (machine.directory / file).exists() == (owner == "the daemon")
+
+
+def test_docker_start_timeout_shows_the_end_of_its_log(machine: Machine) -> None:
+    before = stopped_docker(machine)
+    machine.has("sleep")
+    machine.has("tail", "echo failed to start daemon")
+    ran = machine.run("need_docker", before=before)
+    assert ran.code == 1
+    assert ran.said[1:3] == ["failed to start daemon", "error: timed out after 120 s waiting for Docker"]
+    assert f"tail -n 20 {machine.directory}/kbpg-dockerd.log" in ran.called
+
+
 def test_docker_is_installed_after_apt_update(machine: Machine) -> None:
     machine.has("docker", "exit 1")
     machine.has("apt-get", '[ "$1" = update ]')
