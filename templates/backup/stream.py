@@ -1,11 +1,10 @@
-"""Receive the cluster's WAL as it is written, on the proxy whose disk holds a repository.
+"""Stream WAL from the primary to the proxy that has a backup repository (container `kbpg-wal-stream`).
 
-This is what the container `kbpg-wal-stream` runs. The leader archives WAL only when a segment is full or
-`archive_timeout` has passed; this has the rest within moments, for the case that all db hosts are lost at once. What
-the archive has is removed here.
+The primary archives a segment only when it is full or after `archive_timeout`. Streaming saves the remainder at once,
+in case all db hosts are lost together. Streamed segments are removed once they are in the archive.
 
-It asks through the proxy's own HAProxy, which leads to the leader. There is no replication slot: the leader keeps
-nothing for a receiver that is away, whose disk would be full some day. What it has removed by then, the archive has.
+The receiver connects through this proxy's HAProxy. It uses no replication slot, so it cannot fill the primary's disk
+while it is down. WAL that the primary removes in the meantime is in the archive.
 """
 
 from __future__ import annotations
@@ -24,37 +23,36 @@ from pathlib import Path
 from typing import NoReturn
 
 REPOSITORY = Path("/repository")
-"""pgBackRest's, to read: the names of what is archived are never encrypted."""
+"""pgBackRest's repository, read-only. File names are not encrypted."""
 STREAM = Path("/stream")
-"""A directory for each cluster, by its system identifier."""
+"""Has one directory per cluster, named after its system identifier."""
 TLS = "/etc/wal-stream/tls"
 ASIDE = "aside"
-"""The directory of what an earlier attempt received, where the next one could not go on from it."""
-MOST = 2 << 30
-"""Bytes that may wait here for the archive: 128 segments. A disk with little room gets less (`room`)."""
-TICK = 2.0
-"""Seconds between two looks at what is archived."""
-AGAIN = 0.5
-"""Seconds until the next attempt to reach a leader."""
-OLD = 2 * 86400.0
-"""Seconds after which a segment goes that was never archived: a timeline that was left has such ones, and by then
-there is a backup that needs none."""
-LOST = re.compile(
+"""The subdirectory for received WAL from which streaming could not resume."""
+MAX_BYTES = 2 << 30
+"""The limit for WAL that is not archived yet: 128 segments. It is lower on a nearly full disk."""
+POLL_INTERVAL = 2.0
+"""Seconds between checks of the archive."""
+RETRY_INTERVAL = 0.5
+"""Seconds between attempts to connect to the primary."""
+MAX_AGE = 2 * 86400.0
+"""Seconds to keep a segment that is never archived, such as one of an abandoned timeline. By then there is a
+backup that does not need it."""
+CANNOT_RESUME = re.compile(
     "has already been removed|is not in this server's history|is ahead of the WAL flush position"
     "|is not present in the server"
 )
-"""What PostgreSQL says where it cannot go on from what is here."""
+"""PostgreSQL's errors when streaming cannot resume from the WAL received so far."""
 
 
-def say(text: str) -> None:
-    """Write a line into the container's log."""
+def log(text: str) -> None:
     print(f"{datetime.now(UTC):%Y-%m-%d %H:%M:%S} {text}", file=sys.stderr, flush=True)
 
 
-def connection(port: str, role: str) -> str:
-    """Return how the leader is reached. The proxy's certificate is the login: there is no password.
+def conninfo(port: str, role: str) -> str:
+    """Return the connection string for the primary. The proxy's certificate authenticates the receiver.
 
-    A leader that stops waits for its receivers: for one that hangs no longer than its `wal_sender_timeout`.
+    A primary that shuts down waits for its WAL receivers; `wal_sender_timeout` limits the wait for a hung one.
     """
     return (
         f"host=127.0.0.1 port={port} user={role} application_name={role} connect_timeout=3 "
@@ -64,61 +62,63 @@ def connection(port: str, role: str) -> str:
     )
 
 
-def identifier(target: str) -> str:
-    """Return the system identifier of the cluster that answers, "" where none does."""
-    words = ["psql", "-XAtq", "-d", f"{target} replication=true", "-c", "IDENTIFY_SYSTEM"]
-    done = subprocess.run(words, capture_output=True, text=True, check=False)
-    if done.returncode:
-        tell_once(done.stderr.strip().replace("\n", " "))
+def system_identifier(target: str) -> str:
+    """Return the cluster's system identifier, or "" if the primary is unreachable."""
+    argv = ["psql", "-XAtq", "-d", f"{target} replication=true", "-c", "IDENTIFY_SYSTEM"]
+    result = subprocess.run(argv, capture_output=True, text=True, check=False)
+    if result.returncode:
+        log_once(result.stderr.strip().replace("\n", " "))
         return ""
-    return done.stdout.partition("|")[0]
+    return result.stdout.partition("|")[0]
 
 
-_told = ""
+_last_message = ""
 
 
-def tell_once(text: str) -> None:
-    """Write a line into the log unless it was the last one."""
-    global _told
-    if text != _told:
-        say(text)
-    _told = text
+def log_once(text: str) -> None:
+    """Log a message unless it repeats the previous one."""
+    global _last_message
+    if text != _last_message:
+        log(text)
+    _last_message = text
 
 
 def segments(directory: Path) -> Iterator[Path]:
-    """Yield what was received, the newest last: segments, unfinished ones (.partial), histories of timelines."""
+    """Yield the received segments, partial segments and timeline history files, newest last."""
     yield from sorted(directory.glob("[0-9A-F]*"))
 
 
-def archived(name: str, cluster: str) -> bool:
-    """Return whether the repository has this segment or history, whole or up to where its timeline was left."""
-    whole = name.removesuffix(".partial")
-    places = REPOSITORY.glob(f"archive/*-{cluster}/*")
-    if whole.endswith(".history"):
-        return any((place / whole).exists() for place in places)
+def is_archived(name: str, cluster: str) -> bool:
+    """Return whether the archive has this file, complete or as the partial last segment of a timeline."""
+    base_name = name.removesuffix(".partial")
+    archives = REPOSITORY.glob(f"archive/*-{cluster}/*")
+    if base_name.endswith(".history"):
+        return any((archive / base_name).exists() for archive in archives)
     return any(
-        any((place / whole[:16]).glob(f"{whole}{kind}-*")) for place in places for kind in ("", ".partial")
+        any((archive / base_name[:16]).glob(f"{base_name}{kind}-*"))
+        for archive in archives
+        for kind in ("", ".partial")
     )
 
 
-def clean(directory: Path) -> None:
-    """Remove what the archive has. The newest stays: the receiver goes on from there."""
-    long_ago, received = time.time() - OLD, list(segments(directory))
+def prune(directory: Path) -> None:
+    """Remove archived and expired files, except the newest, from which pg_receivewal resumes."""
+    cutoff, received = time.time() - MAX_AGE, list(segments(directory))
     timeline = received[-1].name[:8] if received else ""
     for each in (*received[:-1], *segments(directory / ASIDE)):
-        left = each.parent.name == ASIDE or each.name[:8] != timeline
-        if archived(each.name, directory.name) or (left and each.stat().st_mtime < long_ago):
+        abandoned = each.parent.name == ASIDE or each.name[:8] != timeline
+        if is_archived(each.name, directory.name) or (abandoned and each.stat().st_mtime < cutoff):
             each.unlink()
 
 
-def room(directory: Path) -> int:
-    """Return how many bytes more may wait here: of a full disk, the archive needs the rest."""
+def available_space(directory: Path) -> int:
+    """Return how many more bytes may be received. Three quarters of the space are left for the archive."""
     used = sum(each.stat().st_size for each in (*segments(directory), *segments(directory / ASIDE)))
-    return min(MOST, (used + shutil.disk_usage(directory).free) // 4) - used
+    return min(MAX_BYTES, (used + shutil.disk_usage(directory).free) // 4) - used
 
 
 def set_aside(directory: Path) -> None:
-    """Let the receiver begin anew, where the leader is now. What is here may still be needed."""
+    """Move the received WAL aside, so that streaming restarts at the primary's current position."""
     aside = directory / ASIDE
     aside.mkdir(mode=0o700, exist_ok=True)
     for each in segments(directory):
@@ -126,51 +126,49 @@ def set_aside(directory: Path) -> None:
 
 
 def receive(directory: Path, target: str) -> None:
-    """Receive WAL until the connection ends, or there is no more room."""
-    log = Path("/tmp/receiver.log")  # noqa: S108 - a file system of this container's own
-    words = ["pg_receivewal", "--no-loop", "--no-password", "--status-interval=1", f"--directory={directory}"]
-    with log.open("wb") as output:
-        process = subprocess.Popen([*words, f"--dbname={target}"], stdout=output, stderr=output)
-    began, full = time.monotonic(), False
+    """Run pg_receivewal until it exits or the space limit is reached."""
+    output_path = Path("/tmp/receiver.log")  # noqa: S108 - the container's own tmpfs
+    argv = ["pg_receivewal", "--no-loop", "--no-password", "--status-interval=1", f"--directory={directory}"]
+    with output_path.open("wb") as output:
+        process = subprocess.Popen([*argv, f"--dbname={target}"], stdout=output, stderr=output)
+    started, full = time.monotonic(), False
     try:
         while process.poll() is None:
             with contextlib.suppress(subprocess.TimeoutExpired):
-                process.wait(TICK)
-            if time.monotonic() - began > TICK:
-                tell_once("receiving")
-            clean(directory)
-            if room(directory) < 0:
+                process.wait(POLL_INTERVAL)
+            if time.monotonic() - started > POLL_INTERVAL:
+                log_once("streaming")
+            prune(directory)
+            if available_space(directory) < 0:
                 full = True
                 process.terminate()
                 process.wait()
     finally:
         process.kill()
         process.wait()
-    last = " ".join(log.read_text(errors="replace").split())
+    last = " ".join(output_path.read_text(errors="replace").split())
     if full:
-        tell_once("no more room: the archive has to catch up first")
+        log_once("space limit reached: waiting for WAL archiving to catch up")
     else:
-        tell_once(last or "the connection has ended")
-    if LOST.search(last):
-        say(
-            "beginning anew from where the leader is; what lies between is in the archive, or on its way there"
-        )
+        log_once(last or "connection closed")
+    if CANNOT_RESUME.search(last):
+        log("restarting at the primary's current position; the gap is covered by WAL archiving")
         set_aside(directory)
 
 
 def main(port: str, role: str) -> NoReturn:
-    """Receive for ever, from whoever leads."""
+    """Stream from the current primary, reconnecting indefinitely."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     os.umask(0o077)
-    target = connection(port, role)
+    target = conninfo(port, role)
     while True:
-        if cluster := identifier(target):
+        if cluster := system_identifier(target):
             directory = STREAM / cluster
             directory.mkdir(exist_ok=True)
-            clean(directory)
-            if room(directory) > 0:
+            prune(directory)
+            if available_space(directory) > 0:
                 receive(directory, target)
-        time.sleep(AGAIN)
+        time.sleep(RETRY_INTERVAL)
 
 
 if __name__ == "__main__":

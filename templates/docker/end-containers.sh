@@ -1,13 +1,13 @@
-# Written by kbpg. Ends the cluster's containers when their host shuts down, while it still has its network.
+# Written by kbpg. Stops the cluster's containers at shutdown, while the network is still up.
 #
-# With live-restore Docker leaves them running when it ends itself, and a host that goes down would cut them off. A
-# leader that ends in order hands over at once; one that is cut off is waited for. $1 is the directory with a file for
-# each container, which has the beginning of its id.
+# With live-restore, containers outlive the Docker daemon and would be killed late in the shutdown. A primary that
+# stops cleanly fails over at once; a killed one only when its lock expires. $1 is a directory with one file per
+# container, which holds the container's short ID.
 set -u
 export LC_ALL=C
 alive() { [ -d "/proc/$1" ] && ! grep -qs '^State:[[:space:]]*Z' "/proc/$1/status"; }
 
-# While Docker runs this is no shutdown, and it would start again what ends
+# If Docker is running, this is not a shutdown, and Docker would restart the containers
 for process in /proc/[0-9]*; do
     { read -r name < "$process/comm"; } 2> /dev/null && [ "$name" = dockerd ] && exit 0
 done
@@ -15,10 +15,10 @@ ended=
 for marker in "$1"/*; do
     id=$(sed -n 's/.*container=\([0-9a-f]\{12\}\).*/\1/p' "$marker" 2> /dev/null)
     [ "$id" ] || continue
-    # PgBouncer takes SIGTERM for "when the last client has gone"
+    # On SIGTERM, PgBouncer would wait for all clients to leave
     case ${marker##*/} in pgbouncer) signal=INT ;; *) signal=TERM ;; esac
     for process in /proc/[0-9]*; do
-        # Its first process: in its group, and number 1 in a namespace of its own
+        # The container's init process: in its cgroup, with PID 1 in its namespace
         grep -qs "$id" "$process/cgroup" || continue
         grep -qs '^NSpid:.*[[:space:]]1$' "$process/status" || continue
         kill -s "$signal" "${process#/proc/}" && ended="$ended ${process#/proc/}"

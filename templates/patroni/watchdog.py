@@ -1,18 +1,16 @@
-"""Start Patroni, and beside it a watchdog that ends a leader whose Patroni stands still, and wakes one that is slow.
+"""Run Patroni with a watchdog that fences a primary whose Patroni hangs.
 
-A Patroni that hangs, or that does not get to renew its lock, loses it after `ttl` seconds, and a replica is promoted;
-its own PostgreSQL would go on taking writes, and the other replica acknowledges them until it follows the new leader.
-Patroni knows a hardware watchdog for that, which hosts rarely have. It gets a file instead (`watchdog` in
-patroni.yml): while it leads and is not paused it has the file open, and writes to it when it has renewed its lock.
-Where no byte comes in time, Patroni is killed, and PostgreSQL ended: the container ends, and Docker starts it again.
-Whether the REST API answers does not matter.
+If Patroni fails to renew the leader lock, the lock expires after `ttl` seconds and a replica is promoted. The old
+primary would keep accepting writes, and the other replica would acknowledge them until it follows the new primary.
+Patroni supports a hardware watchdog for this, but few hosts have one, so it is given a regular file (`watchdog` in
+patroni.yml). Patroni keeps the file open while it is the leader and not paused, and writes to it after each renewal.
+If no write arrives in time, the watchdog kills Patroni and stops PostgreSQL; Docker then restarts the container.
+The state of the REST API plays no part in this.
 
-A PostgreSQL that crashes is noticed by Patroni in its next round, up to `loop_wait` seconds later. Here its first
-process is looked at ten times a second, and Patroni is woken once it is gone.
+The watchdog also polls the postmaster and wakes Patroni if it exits. Patroni alone would take up to `loop_wait`
+seconds to notice a crash.
 
-Where Patroni has ended, the container ends as well: PostgreSQL's first process before all others.
-
-See docs/adr/0016-watchdog.md. Runs in the container, with its Python and nothing else.
+This script runs in the Patroni container and cannot import kbpg. See docs/adr/0016-watchdog.md.
 """
 
 from __future__ import annotations
@@ -32,25 +30,30 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 DEVICE = Path("/run/postgresql/watchdog")
-"""What Patroni takes for a watchdog: `watchdog.device` in patroni.yml."""
-GLANCE = 0.1
-"""Seconds between two looks at the file and at PostgreSQL's first process."""
-SEARCH = 1.0
-"""Seconds between two searches for the file among those that Patroni has open."""
-END = 1.0
-"""Seconds for a killed Patroni's PostgreSQL to end."""
-STOP = 1.0
-"""Seconds for a Patroni that has given up its lock to stop PostgreSQL."""
-STANDSTILL = 1.0
-"""Seconds without a glance after which it was the host that stood still, or this process, and not Patroni alone."""
-TIMEOUT = 2.0
-"""Seconds for an answer of the REST API."""
-PASSED_ON = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
-"""The signals that Patroni gets, as the container's first process passes them on."""
+"""The file that Patroni uses as its watchdog device: `watchdog.device` in patroni.yml."""
+POLL_INTERVAL = 0.1
+"""Seconds between checks of the device and the postmaster."""
+SEARCH_INTERVAL = 1.0
+"""Seconds between searches for the device among Patroni's open files."""
+EXIT_TIMEOUT = 1.0
+"""Seconds for PostgreSQL to exit after Patroni was killed."""
+STOP_TIMEOUT = 1.0
+"""Seconds for Patroni to stop PostgreSQL after giving up the leader lock."""
+FREEZE_THRESHOLD = 1.0
+"""A longer gap between checks, in seconds, means that the host or this process was frozen, not only Patroni."""
+REST_TIMEOUT = 2.0
+FORWARDED_SIGNALS = (
+    signal.SIGHUP,
+    signal.SIGINT,
+    signal.SIGQUIT,
+    signal.SIGTERM,
+    signal.SIGUSR1,
+    signal.SIGUSR2,
+)
 
 
 class Timers(NamedTuple):
-    """Patroni's, in seconds; as they are where nobody sets them."""
+    """Patroni's timers in seconds, with Patroni's defaults."""
 
     ttl: float = 30.0
     loop_wait: float = 10.0
@@ -58,23 +61,23 @@ class Timers(NamedTuple):
 
     @property
     def limit(self) -> float:
-        """Return how long a leader may go without renewing its lock.
+        """Return how long the leader may go without renewing its lock.
 
-        The lock expires `ttl` after a renewal began, which may take `retry_timeout`. A Patroni that cannot renew it
-        stops PostgreSQL by itself, and is not to be killed before it has.
+        The lock expires `ttl` after the start of a renewal, which may take `retry_timeout`. A Patroni that cannot
+        renew the lock stops PostgreSQL by itself, and must be given time to do so.
         """
-        gives_up = self.loop_wait + self.retry_timeout + STOP
-        return min(max(self.ttl - self.retry_timeout - END, gives_up), self.ttl - END)
+        self_demotion = self.loop_wait + self.retry_timeout + STOP_TIMEOUT
+        return min(max(self.ttl - self.retry_timeout - EXIT_TIMEOUT, self_demotion), self.ttl - EXIT_TIMEOUT)
 
 
-class Cache:
-    """The timers in force: Patroni keeps a copy of what the consensus holds beside PostgreSQL's data."""
+class TimerCache:
+    """Reads the current timers from Patroni's copy of the dynamic configuration in the data directory."""
 
     def __init__(self, data: Path) -> None:
         self._file, self._timers = data / "patroni.dynamic.json", Timers()
 
     def timers(self) -> Timers:
-        """Return them, or those of before where they cannot be read."""
+        """Return the current timers, or the last known ones if the file is unreadable."""
         with contextlib.suppress(OSError, ValueError, TypeError, AttributeError):
             found = json.loads(self._file.read_text(encoding="utf-8"))
             self._timers = Timers(
@@ -84,99 +87,101 @@ class Cache:
 
 
 class Device:
-    """The file that Patroni, the process, takes for a watchdog."""
+    """The watchdog device, as opened by the Patroni process."""
 
     def __init__(self, process: int, file: Path) -> None:
         self._process, self._file = Path(f"/proc/{process}"), file
-        self._descriptor, self._searched = Path(), -SEARCH
+        self._descriptor, self._last_search = Path(), -SEARCH_INTERVAL
 
     def written(self) -> int | None:
-        """Return how many bytes Patroni has written since it opened the file; None where it has not."""
-        if not self._is_it(self._descriptor) and not self._find():
+        """Return how many bytes Patroni has written since opening the device, or None if it is not open."""
+        if not self._is_device(self._descriptor) and not self._find():
             return None
         try:
             return int((self._process / "fdinfo" / self._descriptor.name).read_text().split()[1])
         except (OSError, ValueError, IndexError):
             return None
 
-    def empty(self) -> None:
-        """Keep it small: what is written does not matter, and the place of the next byte stays as it is."""
+    def truncate(self) -> None:
+        """Truncate the file to keep it small. This does not change Patroni's file offset."""
         with contextlib.suppress(OSError):
             os.truncate(self._file, 0)
 
     def _find(self) -> bool:
-        if time.monotonic() - self._searched < SEARCH:
+        if time.monotonic() - self._last_search < SEARCH_INTERVAL:
             return False
-        self._searched = time.monotonic()
+        self._last_search = time.monotonic()
         with contextlib.suppress(OSError):
             for descriptor in (self._process / "fd").iterdir():
-                if self._is_it(descriptor):
+                if self._is_device(descriptor):
                     self._descriptor = descriptor
                     return True
         return False
 
-    def _is_it(self, descriptor: Path) -> bool:
+    def _is_device(self, descriptor: Path) -> bool:
         try:
             return descriptor.readlink() == self._file
         except OSError:
             return False
 
 
-class Silence:
-    """How long a leader's Patroni has not renewed its lock, and how long it may go without."""
+class RenewalMonitor:
+    """Tracks the time since Patroni last renewed the leader lock."""
 
-    def __init__(self, device: Device, cache: Cache) -> None:
+    def __init__(self, device: Device, cache: TimerCache) -> None:
         self._device, self._cache = device, cache
         self._written: int | None = None
-        self._since = self._ends = 0.0
-        self._excused = False
+        self._renewed = self._deadline = 0.0
+        self._extended = False
 
-    def look(self, pause: float) -> float:
-        """Return for how long, where that is too long; 0 where all is well. The last look was `pause` seconds ago.
+    def overdue(self, pause: float) -> float:
+        """Return the seconds since the last renewal if the next one is overdue, otherwise 0.
 
-        Time in which the host stood still is no silence of Patroni's: it gets as long as it needs to renew its lock
-        or to give it up. Once, or a host that stutters would keep a dead leader.
+        `pause` is the time since the previous check. After the whole host was frozen, Patroni gets time to renew or
+        release the lock. That happens once per renewal, so that repeated freezes cannot keep a hung primary alive.
         """
         written, now = self._device.written(), time.monotonic()
         if written is None:
             self._written = None
             return 0.0
         if written != self._written:
-            self._written, self._excused = written, False
-            self._since, self._ends = now, now + self._cache.timers().limit
-            self._device.empty()
-        elif pause > STANDSTILL and not self._excused:
-            self._excused = True
-            self._ends = max(self._ends, now + self._cache.timers().retry_timeout + STOP + END)
-        return now - self._since if now > self._ends else 0.0
+            self._written, self._extended = written, False
+            self._renewed, self._deadline = now, now + self._cache.timers().limit
+            self._device.truncate()
+        elif pause > FREEZE_THRESHOLD and not self._extended:
+            self._extended = True
+            self._deadline = max(
+                self._deadline, now + self._cache.timers().retry_timeout + STOP_TIMEOUT + EXIT_TIMEOUT
+            )
+        return now - self._renewed if now > self._deadline else 0.0
 
 
 class Postmaster:
-    """PostgreSQL's first process."""
+    """PostgreSQL's postmaster, as named in postmaster.pid."""
 
     def __init__(self, data: Path) -> None:
         self._file, self._standby = data / "postmaster.pid", data / "standby.signal"
         self._pid = 0
 
     @property
-    def leads(self) -> bool:
-        """Return whether the data directory is not a replica's (PostgreSQL's manual, 27.2.2)."""
+    def is_primary(self) -> bool:
+        """Return whether there is no standby.signal (PostgreSQL's manual, 27.2.2)."""
         return not self._standby.exists()
 
-    def end(self) -> None:
-        """End PostgreSQL at once: the container waits for Patroni, and one that waits for a disk does not die."""
+    def stop_immediately(self) -> None:
+        """Request an immediate shutdown. A killed Patroni that is blocked on I/O keeps the container running."""
         self._signal(signal.SIGQUIT)
 
     def kill(self) -> None:
-        """Kill it, and wait until it is gone, for `END` seconds at most."""
+        """Kill the postmaster and wait up to `EXIT_TIMEOUT` seconds for it to exit."""
         self._find()
         self._signal(signal.SIGKILL)
-        ends = time.monotonic() + END
-        while self._exists() and time.monotonic() < ends:
+        deadline = time.monotonic() + EXIT_TIMEOUT
+        while self._exists() and time.monotonic() < deadline:
             time.sleep(0.001)
 
-    def has_gone(self) -> bool:
-        """Return, once, that the process that was there is there no more."""
+    def has_exited(self) -> bool:
+        """Return true once for each postmaster that has exited."""
         if self._pid and not self._exists():
             self._pid = 0
             return True
@@ -192,57 +197,56 @@ class Postmaster:
     def _find(self) -> None:
         with contextlib.suppress(OSError, ValueError, IndexError):
             pid = int(self._file.read_text().split()[0])
-            # After a power cut the file is still there, and the number may be somebody else's
+            # After a power loss the file is stale, and another process may have this PID
             if Path(f"/proc/{pid}/comm").read_text() == "postgres\n":
                 self._pid = pid
 
     def _exists(self) -> bool:
-        return Path(f"/proc/{self._pid}").exists()  # 0 is nobody's number
+        return Path(f"/proc/{self._pid}").exists()  # no process has PID 0
 
 
 def watch(process: int, directory: str) -> None:
-    """Watch until Patroni, this process, is gone; kill it where it leads and stands still."""
+    """Monitor the Patroni process until it exits, and kill it if it hangs on the primary."""
     data = Path(os.environ["PGDATA"])
-    silence, postmaster = Silence(Device(process, DEVICE), Cache(data)), Postmaster(data)
-    looked = time.monotonic()
+    monitor, postmaster = RenewalMonitor(Device(process, DEVICE), TimerCache(data)), Postmaster(data)
+    checked = time.monotonic()
     while Path(f"/proc/{process}").exists():
-        time.sleep(GLANCE)
-        silent, looked = silence.look(time.monotonic() - looked), time.monotonic()
-        if silent and postmaster.leads:
-            say(
-                f"Patroni leads and has not renewed its lock for {silent:.1f} s: killed before somebody else leads"
+        time.sleep(POLL_INTERVAL)
+        overdue, checked = monitor.overdue(time.monotonic() - checked), time.monotonic()
+        if overdue and postmaster.is_primary:
+            log(
+                f"Patroni has not renewed the leader lock for {overdue:.1f} s: killing it to prevent split brain"
             )
             os.kill(process, signal.SIGKILL)
-            postmaster.end()
+            postmaster.stop_immediately()
             return
-        if postmaster.has_gone() and postmaster.leads:
+        if postmaster.has_exited() and postmaster.is_primary:
             wake(directory)
-            looked = time.monotonic()
+            checked = time.monotonic()
 
 
-class Garbled(OSError):
-    """It speaks, but with TLS where none was expected, or without it."""
+class TlsMismatch(OSError):
+    """The REST API uses TLS where none was expected, or the reverse."""
 
 
 def wake(directory: str) -> None:
-    """Tell Patroni to look at PostgreSQL now; it does so by itself a little later.
+    """Make Patroni run its HA loop now, by sending it an empty configuration change (patroni/api.py).
 
-    By a change of its settings that changes nothing (patroni/api.py). Its files may say otherwise than it speaks now:
-    until they are loaded.
+    Until Patroni has reloaded its files, their TLS setting may differ from the one in use, so both are tried.
     """
     try:
-        settings = _settings(directory)
+        settings = _rest_settings(directory)
         secure = "certfile" in settings
         try:
             _patch(directory, settings, secure=secure)
-        except Garbled:
+        except TlsMismatch:
             _patch(directory, settings, secure=not secure)
     except (OSError, ValueError, KeyError, http.client.HTTPException) as error:
-        say(f"Patroni was not woken: {type(error).__name__}")
+        log(f"could not wake Patroni: {type(error).__name__}")
 
 
-def _settings(directory: str) -> dict[str, Any]:
-    """Return those of Patroni's REST API on this node."""
+def _rest_settings(directory: str) -> dict[str, Any]:
+    """Return the `restapi` section of this node's Patroni configuration."""
     import yaml
 
     settings: dict[str, Any] = {}
@@ -263,58 +267,57 @@ def _patch(directory: str, settings: dict[str, Any], *, secure: bool) -> None:
         tls = ssl.create_default_context(cafile=str(certificates / "ca.crt"))
         tls.load_cert_chain(certificates / "server.crt", certificates / "server.key")
     try:
-        with urllib.request.urlopen(request, timeout=TIMEOUT, context=tls) as answer:
-            answer.read()
+        with urllib.request.urlopen(request, timeout=REST_TIMEOUT, context=tls) as response:
+            response.read()
     except (http.client.BadStatusLine, ConnectionResetError) as error:
-        raise Garbled from error
+        raise TlsMismatch from error
     except urllib.error.URLError as error:
-        other_way = isinstance(error.reason, (ssl.SSLError, ConnectionResetError))
-        if other_way and not isinstance(error.reason, ssl.SSLCertVerificationError):
-            raise Garbled from error
+        mismatch = isinstance(error.reason, (ssl.SSLError, ConnectionResetError))
+        if mismatch and not isinstance(error.reason, ssl.SSLCertVerificationError):
+            raise TlsMismatch from error
         raise
 
 
-def say(text: str) -> None:
-    """Write into the container's log."""
+def log(text: str) -> None:
     print(f"kbpg watchdog: {text}", file=sys.stderr, flush=True)
 
 
-def attend(patroni: int) -> int:
-    """Pass signals on to Patroni, this child, until it has ended; then kill PostgreSQL. Return Patroni's exit code.
+def supervise(patroni: int) -> int:
+    """Forward signals to Patroni until it exits, then kill the postmaster. Return Patroni's exit code.
 
-    The container ends with this process, and everything in it is killed at once. PostgreSQL's first process has the
-    most memory to give back and is gone last. Until then it accepts connections that nobody answers: PgBouncer takes
-    them for logins that failed, and refuses each query until another node leads. So it is killed before the others.
+    When this process exits, everything in the container is killed at once. The postmaster has the most memory to
+    release and would exit last, meanwhile accepting connections that it never serves. PgBouncer counts those as
+    failed logins and rejects every query until there is a new primary. So the postmaster is killed first.
     """
 
-    def pass_on(number: int, _: object) -> None:
+    def forward(number: int, _: object) -> None:
         with contextlib.suppress(ProcessLookupError):
             os.kill(patroni, number)
 
-    for number in PASSED_ON:
-        signal.signal(number, pass_on)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, PASSED_ON)
+    for number in FORWARDED_SIGNALS:
+        signal.signal(number, forward)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED_SIGNALS)
     code = os.waitstatus_to_exitcode(os.waitpid(patroni, 0)[1])
     Postmaster(Path(os.environ["PGDATA"])).kill()
     return code if code >= 0 else 128 - code
 
 
 def main() -> None:
-    """Run the command given, Patroni with its directory, and the watchdog: both are children of this process."""
+    """Run Patroni's command line from the arguments, and the watchdog, as children of this process."""
     command = sys.argv[1:]
     try:
         DEVICE.touch(0o600)
     except OSError as error:
-        say(f"a Patroni that stands still will not be noticed: {error}")
-    signal.pthread_sigmask(signal.SIG_BLOCK, PASSED_ON)  # until it is known whom they are for
+        log(f"could not create the device, so a hung Patroni will not be detected: {error}")
+    signal.pthread_sigmask(signal.SIG_BLOCK, FORWARDED_SIGNALS)  # until Patroni's PID is known
     patroni = os.fork()
     if patroni == 0:
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, PASSED_ON)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED_SIGNALS)
         os.execvp(command[0], command)  # noqa: S606
     if os.fork() == 0:
         watch(patroni, command[-1])
         os._exit(0)
-    sys.exit(attend(patroni))
+    sys.exit(supervise(patroni))
 
 
 if __name__ == "__main__":

@@ -95,7 +95,7 @@ def test_patroni_with_a_hung_main_loop_is_killed_although_rest_responds(
     print(f"the container was started again {took:.1f} s after the loop stood still")
     speed_limit(took, ttl)
     log = lab.sh(leader, "docker logs --since 60s patroni 2>&1")
-    told = re.search(r"kbpg watchdog: Patroni leads and has not renewed its lock for ([\d.]+) s: killed", log)
+    told = re.search(r"kbpg watchdog: Patroni has not renewed the leader lock for ([\d.]+) s: killing", log)
     assert told
     assert ttl / 2 <= float(told[1]) < ttl
     assert seen.lost == 0

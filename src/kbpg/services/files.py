@@ -103,9 +103,12 @@ class FileFact(ShellFact[FileState | None]):
         return FileState(owner, int(mode, 8), content_digest(rest.encode()), rest)
 
 
-def combined_digest(contents: Iterable[bytes]) -> str:
-    """Return one digest of several files. It is stored on the same host as they are, so it reveals nothing new."""
-    total = hashlib.sha256()
+def combined_digest(contents: Iterable[bytes], *, revision: str = "") -> str:
+    """Return one digest of several files, and of a `StartupScript`'s revision.
+
+    It is stored on the same host as the files, so it reveals nothing new.
+    """
+    total = hashlib.sha256(bytes.fromhex(revision))
     for content in contents:
         total.update(hashlib.sha256(content).digest())
     return total.hexdigest()[:16]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import hashlib
 import json
 import shlex
@@ -44,7 +43,8 @@ from kbpg.services.files import combined_digest
 from kbpg.services.layout import CONTAINER_DATA_PATH, OWNER, PATRONI, PATRONI_STOP_TIMEOUT, host_paths
 from kbpg.services.patroni import REST_USER, NodeFact
 from kbpg.services.postgres import container_shm_size, max_connections
-from kbpg.services.templates import render, templates_directory
+from kbpg.services.scripts import WATCHDOG
+from kbpg.services.templates import render
 from kbpg.steps.images import patroni_image
 
 # --- Certificates ---
@@ -161,8 +161,6 @@ def is_or_are(names: list[str]) -> str:
 
 SECRETS_FILE = "secrets.yml"
 """The only file with passwords. Patroni merges all files in its configuration directory."""
-WATCHDOG = "watchdog.py"
-"""Starts Patroni, and kills a primary whose Patroni hangs: docs/adr/0016-watchdog.md."""
 RELOAD_POSTGRESQL = '[ ! -e "$PGDATA/postmaster.pid" ] || kill -HUP "$(head -n 1 "$PGDATA/postmaster.pid")"'
 HA_LOOP_MARGIN = 1.0
 """Seconds by which Patroni's HA loop may be late before a requested reload counts as done."""
@@ -232,7 +230,7 @@ def _config_file_contents(context: Context, host: Host) -> dict[str, bytes]:
     return {
         "patroni.yml": render_patroni_config(context, host).encode(),
         SECRETS_FILE: render_patroni_secrets(context, host).encode(),
-        WATCHDOG: _watchdog_source(),
+        WATCHDOG.name: WATCHDOG.content,
     }
 
 
@@ -259,11 +257,6 @@ def render_patroni_secrets(context: Context, host: Host) -> str:
     )
 
 
-@functools.cache
-def _watchdog_source() -> bytes:
-    return (templates_directory() / "patroni" / WATCHDOG).read_bytes()
-
-
 def _config_file_resource(context: Context, name: str, content: bytes, marker: str) -> File:
     return File(
         f"{host_paths(context).patroni_dir}/{name}",
@@ -282,7 +275,7 @@ def _container_spec(context: Context, host: Host) -> ContainerSpec:
         name=PATRONI,
         image=image.name,
         inputs=image.inputs,
-        command=("python3", f"/etc/patroni/{WATCHDOG}", "patroni", "/etc/patroni"),
+        command=("python3", f"/etc/patroni/{WATCHDOG.name}", "patroni", "/etc/patroni"),
         mounts=(
             f"{paths.data_mount}:{CONTAINER_DATA_PATH}:rw",
             f"{paths.raft_dir}:/var/lib/raft:rw",
@@ -323,7 +316,7 @@ def _startup_settings_digest(context: Context, host: Host) -> str:
     ports = context.inventory.ports
     members = sorted(f"{each.address}:{ports.raft}" for each in context.inventory.db)
     parts = [context.inventory.cluster.name, host.name, host.address, ports.patroni, *members]
-    parts.append(hashlib.sha256(_watchdog_source()).hexdigest())
+    parts.append(WATCHDOG.revision)
     return hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:12]
 
 

@@ -1,12 +1,12 @@
-# A lab host: sshd and a Docker daemon of its own, as a server has them, without systemd.
+# A lab host: sshd and its own Docker daemon, without systemd.
 FROM debian:trixie-slim
 ENV PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 RUN apt-get update \
  && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends \
       ca-certificates curl docker.io docker-cli iproute2 iptables nftables openssh-server procps rust-coreutils sudo tini zstd \
  && rm -rf /var/lib/apt/lists/* /etc/ssh/ssh_host_* /var/lib/docker/*
-# Two more logins for tests: one with password-less sudo, one with none. `*` is a password that nothing
-# matches; `!`, the default, would lock the account for keys too.
+# Two more users for tests, with and without passwordless sudo. No password matches `*`; the default, `!`, would
+# also lock out SSH keys.
 RUN useradd --create-home --shell /bin/bash --password '*' kbpg \
  && useradd --create-home --shell /bin/bash --password '*' nosudo \
  && usermod --password '*' root \

@@ -1,5 +1,4 @@
-# What the public image has besides packages: apt leaves no caches behind, dpkg does not sync every file,
-# no service starts while packages are installed.
+# As in the public image: apt keeps no caches, dpkg does not sync every file, and packages start no services.
 ARG IMPORTED
 FROM ${IMPORTED}
 RUN printf '%s\n' \
@@ -14,8 +13,7 @@ RUN printf '%s\n' \
  && echo force-unsafe-io > /etc/dpkg/dpkg.cfg.d/docker-apt-speedup \
  && printf '#!/bin/sh\nexit 101\n' > /usr/sbin/policy-rc.d \
  && chmod 0755 /usr/sbin/policy-rc.d
-# The CA certificates of the machine that builds, where it trusts more than Debian's own: builds on this
-# image reach the package archives through whatever the machine reaches them through.
+# The build machine's additional CA certificates, so that builds on this image can use the same proxy or mirror.
 COPY certificates/ /usr/local/share/ca-certificates/kbpg/
 RUN update-ca-certificates
 CMD ["bash"]

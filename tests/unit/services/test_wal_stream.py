@@ -71,7 +71,7 @@ def test_archived_segments_are_removed_except_the_newest(
     archive(tmp_path, *(f"{segment(number)}-5f2a.zst" for number in (1, 3)))
     archive(tmp_path, f"{segment(2)}-5f2a.zst", cluster="99")
     archive(tmp_path, f"{segment(2)}.00000028.backup")
-    stream.clean(received)
+    stream.prune(received)
     assert left(received) == [segment(2), segment(3)]
 
 
@@ -86,18 +86,18 @@ def test_failover_leftovers_are_removed_when_archived_or_old(
     long_ago = time.time() - 3 * 86400
     os.utime(received / "aside" / segment(5), (long_ago, long_ago))
     archive(tmp_path, f"{segment(4)}.partial-77aa.zst", "00000002.history")
-    stream.clean(received)
+    stream.prune(received)
     assert left(received) == [f"{segment(6)}.partial", f"{segment(4, 2)}.partial"]
 
 
 def test_unarchived_wal_counts_against_the_space_limit(
     stream: ModuleType, received: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(stream, "MOST", 1000)
+    monkeypatch.setattr(stream, "MAX_BYTES", 1000)
     (received / segment(1)).write_bytes(bytes(600))
-    assert stream.room(received) == 400
+    assert stream.available_space(received) == 400
     (received / "aside" / segment(2)).write_bytes(bytes(600))
-    assert stream.room(received) < 0
+    assert stream.available_space(received) < 0
 
 
 @pytest.mark.parametrize(
@@ -111,7 +111,7 @@ def test_unarchived_wal_counts_against_the_space_limit(
     ],
 )
 def test_the_receiver_starts_over_only_if_it_cannot_resume(stream: ModuleType, said: str, anew: bool) -> None:
-    assert bool(stream.LOST.search(said)) is anew
+    assert bool(stream.CANNOT_RESUME.search(said)) is anew
 
 
 def test_the_latest_recoverable_time() -> None:

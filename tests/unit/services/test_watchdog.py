@@ -117,7 +117,7 @@ def patroni(tmp_path: Path) -> Iterator[Writer]:
 
 @pytest.fixture
 def device(tmp_path: Path, patroni: Writer, monkeypatch: pytest.MonkeyPatch) -> Any:
-    monkeypatch.setattr(watchdog, "SEARCH", 0.0)
+    monkeypatch.setattr(watchdog, "SEARCH_INTERVAL", 0.0)
     return watchdog.Device(patroni.process.pid, tmp_path / "device")
 
 
@@ -137,7 +137,7 @@ def test_every_renewal_is_seen_and_the_file_stays_small(device: Any, patroni: Wr
     for count in range(1, 50):
         patroni("1")
         assert device.written() == count
-        device.empty()
+        device.truncate()
         assert (tmp_path / "device").stat().st_size == 0
 
 
@@ -170,13 +170,13 @@ class Leader:
         self.timers_now = watchdog.Timers(ttl, loop_wait, retry)
         self.killed_after = 0.0
         monkeypatch.setattr(watchdog, "time", SimpleNamespace(monotonic=lambda: self.now))
-        self.silence = watchdog.Silence(self, self)
+        self.monitor = watchdog.RenewalMonitor(self, self)
         self.renew()
 
     def written(self) -> int | None:
         return self.renewed if self.open else None
 
-    def empty(self) -> None:
+    def truncate(self) -> None:
         """Nothing is kept."""
 
     def timers(self) -> Any:
@@ -185,22 +185,22 @@ class Leader:
     def renew(self) -> None:
         """Renew the lock, which is seen at the next glance."""
         self.renewed += 1
-        self.wait(watchdog.GLANCE)
+        self.wait(watchdog.POLL_INTERVAL)
 
     def wait(self, seconds: float) -> bool:
         """Let so much time pass without a renewal; return whether Patroni is killed in it."""
         ends = self.now + seconds
         while self.now < ends - 1e-9:
-            self.now += watchdog.GLANCE
-            if silent := self.silence.look(watchdog.GLANCE):
-                self.killed_after = silent
+            self.now += watchdog.POLL_INTERVAL
+            if overdue := self.monitor.overdue(watchdog.POLL_INTERVAL):
+                self.killed_after = overdue
                 return True
         return False
 
     def freeze(self, seconds: float) -> bool:
         """Let the whole host stand still; return whether Patroni is killed right after."""
         self.now += seconds
-        return bool(self.silence.look(seconds))
+        return bool(self.monitor.overdue(seconds))
 
 
 def accepted() -> Iterator[tuple[int, int, int]]:
@@ -222,11 +222,11 @@ def test_a_healthy_primary_is_never_killed_and_a_hung_one_is_before_its_lock_exp
 ) -> None:
     ttl, loop_wait, retry = timers
     leader = Leader(monkeypatch, ttl, loop_wait, retry)
-    for late in (0, retry, 0, min(retry + LATE, ttl - loop_wait - watchdog.END) - 0.2):
+    for late in (0, retry, 0, min(retry + LATE, ttl - loop_wait - watchdog.EXIT_TIMEOUT) - 0.2):
         assert not leader.wait(loop_wait + late)
         leader.renew()
     assert leader.wait(ttl)
-    assert leader.killed_after <= ttl - watchdog.END + 2 * watchdog.GLANCE
+    assert leader.killed_after <= ttl - watchdog.EXIT_TIMEOUT + 2 * watchdog.POLL_INTERVAL
 
 
 @pytest.mark.parametrize("preset", PRESETS)
@@ -235,7 +235,7 @@ def test_the_timeout_allows_for_a_slow_renewal(preset: str, monkeypatch: pytest.
     timers = PRESETS[preset]["timers"]
     leader = Leader(monkeypatch, timers["ttl"], timers["loop_wait"], timers["retry_timeout"])
     assert leader.wait(timers["ttl"])
-    assert leader.killed_after + timers["retry_timeout"] <= timers["ttl"] + 2 * watchdog.GLANCE
+    assert leader.killed_after + timers["retry_timeout"] <= timers["ttl"] + 2 * watchdog.POLL_INTERVAL
 
 
 @pytest.mark.parametrize("seconds", [2, 4, 6, 8, 45])
@@ -286,7 +286,7 @@ def test_changed_timers_apply_from_the_next_renewal(monkeypatch: pytest.MonkeyPa
 
 
 def test_timers_are_read_from_patronis_cached_configuration(tmp_path: Path) -> None:
-    cache, file = watchdog.Cache(tmp_path), tmp_path / "patroni.dynamic.json"
+    cache, file = watchdog.TimerCache(tmp_path), tmp_path / "patroni.dynamic.json"
     assert cache.timers() == watchdog.Timers(30, 10, 10)
     file.write_text('{"ttl": 20, "retry_timeout": 5, "loop_wait": 2, "postgresql": {}}')
     assert cache.timers() == watchdog.Timers(20, 2, 5)
@@ -300,8 +300,8 @@ def test_timers_are_read_from_patronis_cached_configuration(tmp_path: Path) -> N
 def test_the_process_is_killed(tmp_path: Path, patroni: Writer, monkeypatch: pytest.MonkeyPatch) -> None:
     """The whole loop, with a process of its own that leads and stops writing."""
     monkeypatch.setattr(watchdog, "DEVICE", tmp_path / "device")
-    monkeypatch.setattr(watchdog, "SEARCH", 0.0)
-    monkeypatch.setattr(watchdog, "GLANCE", 0.125)
+    monkeypatch.setattr(watchdog, "SEARCH_INTERVAL", 0.0)
+    monkeypatch.setattr(watchdog, "POLL_INTERVAL", 0.125)
     monkeypatch.setattr(watchdog.Timers, "limit", 0.5)
     monkeypatch.setenv("PGDATA", str(tmp_path))
     patroni("open", "1")
@@ -316,7 +316,7 @@ def test_the_process_is_killed(tmp_path: Path, patroni: Writer, monkeypatch: pyt
 
     monkeypatch.setattr(watchdog, "time", SimpleNamespace(monotonic=lambda: now, sleep=sleep))
     watchdog.watch(patroni.process.pid, str(tmp_path))
-    assert now == pytest.approx(1.5, abs=watchdog.GLANCE)
+    assert now == pytest.approx(1.5, abs=watchdog.POLL_INTERVAL)
     assert patroni.process.wait(HANG_TIMEOUT) == -9
 
 
@@ -364,13 +364,13 @@ def test_a_stale_pid_after_a_power_loss_is_not_taken_for_postgresql(tmp_path: Pa
     _, patroni, postmaster = attended
     found = watchdog.Postmaster(tmp_path)
     (tmp_path / "postmaster.pid").write_text(f"{patroni}\n")
-    assert not found.has_gone()
+    assert not found.has_exited()
     (tmp_path / "postmaster.pid").write_text(f"{postmaster.pid}\n")
-    assert not found.has_gone()
+    assert not found.has_exited()
     postmaster.kill()
     while Path(f"/proc/{postmaster.pid}").exists():
         time.sleep(0.01)
-    assert found.has_gone()
+    assert found.has_exited()
 
 
 # --- waking it ---------------------------------------------------------------------------------------------
@@ -451,4 +451,4 @@ def test_patroni_is_woken_with_or_without_tls(speaks: bool, says: bool, tmp_path
 
 def test_a_failure_to_wake_patroni_is_logged(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     watchdog.wake(str(tmp_path))
-    assert capsys.readouterr().err == "kbpg watchdog: Patroni was not woken: KeyError\n"
+    assert capsys.readouterr().err == "kbpg watchdog: could not wake Patroni: KeyError\n"

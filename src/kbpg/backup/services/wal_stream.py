@@ -20,8 +20,6 @@ if TYPE_CHECKING:
 
 DIRECTORY = "stream"
 """Inside the repository, so that the repository server can serve it to a db host during a restore."""
-RECEIVER_SCRIPT = "stream.py"
-"""The WAL receiver, in templates/backup/."""
 MAX_STREAM_LOSS = 5.0
 """The most seconds of changes that are lost with all db hosts while WAL is streamed."""
 

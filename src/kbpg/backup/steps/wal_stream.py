@@ -31,7 +31,7 @@ from kbpg.services.docker import STREAM_CONTAINER
 from kbpg.services.files import combined_digest
 from kbpg.services.layout import OWNER, WAL_STREAM, host_paths
 from kbpg.services.patroni import NodeFact, primary_from_facts
-from kbpg.services.templates import templates_directory
+from kbpg.services.scripts import WAL_RECEIVER
 from kbpg.steps.images import patroni_image
 from kbpg.steps.node import tls_file_contents, tls_file_resources
 
@@ -79,27 +79,20 @@ def _receiver_resources(context: Context, keeper: Host) -> list[Resource]:
         host_paths(context).loaded_config_marker(WAL_STREAM),
     )
     received = wal_stream.received_wal_path(context)
-    program = (templates_directory() / "backup" / wal_stream.RECEIVER_SCRIPT).read_bytes()
-    files = [
-        *tls_file_resources(context, keeper, paths.wal_receiver_dir, marker),
-        File(
-            f"{paths.wal_receiver_dir}/{wal_stream.RECEIVER_SCRIPT}",
-            program,
-            owner=OWNER,
-            mode=0o600,
-            marker=marker,
-        ),
-    ]
-    config = ContainerConfiguration(
-        WAL_STREAM, marker, combined_digest([program, *tls_file_contents(context, keeper).values()])
+    files = tls_file_resources(context, keeper, paths.wal_receiver_dir, marker)
+    digest = combined_digest(tls_file_contents(context, keeper).values(), revision=WAL_RECEIVER.revision)
+    config = ContainerConfiguration(WAL_STREAM, marker, digest)
+    script = File(
+        f"{paths.wal_receiver_dir}/{WAL_RECEIVER.name}", WAL_RECEIVER.content, owner=OWNER, mode=0o600
     )
+    files.append(script)
     spec = ContainerSpec(
         name=WAL_STREAM,
         image=image.name,
         inputs=image.inputs,
         command=(
             "python3",
-            f"{CONTAINER_CONFIG_DIR}/{wal_stream.RECEIVER_SCRIPT}",
+            f"{CONTAINER_CONFIG_DIR}/{WAL_RECEIVER.name}",
             str(context.inventory.ports.primary),
             STREAM_ROLE,
         ),

@@ -1,8 +1,8 @@
 # HAProxy. The first part is the same in the PgBouncer image.
 FROM debian:trixie-slim
 LABEL kbpg.revision=""
-# HAProxy and PgBouncer run side by side on the same hosts, so they share one layer: built, sent and loaded once.
-# PgBouncer's package wants Perl for scripts that nobody runs here (70 MB): only its program is taken.
+# HAProxy and PgBouncer run on the same hosts, so they share one layer, which is built and transferred once.
+# PgBouncer's package depends on Perl (70 MB) for unused scripts, so only its binary is extracted.
 # Its package record goes to status.d, where vulnerability scanners and `kbpg diagnose` read it.
 RUN set -e; \
     options=""; \
@@ -22,6 +22,6 @@ RUN set -e; \
     haproxy -v; pgbouncer --version
 USER 999:999
 WORKDIR /
-# SIGUSR1 lets connections finish, SIGTERM ends them: a stopped container should stop. SIGUSR2 is the reload.
+# SIGTERM stops HAProxy at once; SIGUSR1 would wait for connections to close. SIGUSR2 reloads.
 STOPSIGNAL SIGTERM
 CMD ["haproxy", "-W", "-db", "-S", "/run/haproxy/master.sock,mode,600", "-f", "/etc/haproxy/haproxy.cfg"]

@@ -1,14 +1,14 @@
-# PostgreSQL and pgvector from the pgvector image, Python from the Python image, Patroni from its package.
-# For the classic builder: no mounts, no here-documents, no --chmod.
+# PostgreSQL and pgvector come from the pgvector image, Python from the Python image, Patroni from its package.
+# Written for the classic builder: no mounts, here-documents or --chmod.
 
 FROM python:3.12-slim-trixie AS python
 LABEL kbpg.revision=""
-# Old names of time zones, such as Asia/Calcutta, are in a package of their own from Debian 13 on.
+# Since Debian 13, legacy time zone names such as Asia/Calcutta are in a separate package.
 RUN apt-get update \
  && apt-get install -y --no-install-recommends patch tini tzdata $(apt-cache search --names-only "^tzdata-legacy$" | cut -d " " -f 1) \
  && mkdir /records && for name in tini tzdata; do dpkg-query --status $name > /records/$name; done \
  && rm -rf /var/lib/apt/lists/* /usr/share/zoneinfo/right
-# Every package by its exact version, so that two builds of one Dockerfile give one result.
+# Versions are pinned, so that builds are repeatable.
 RUN PIP_CERT=/etc/ssl/certs/ca-certificates.crt PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_ROOT_USER_ACTION=ignore \
     pip install --no-compile \
       patroni==4.1.5 \
@@ -20,7 +20,7 @@ RUN PIP_CERT=/etc/ssl/certs/ca-certificates.crt PIP_NO_CACHE_DIR=1 PIP_DISABLE_P
       py-consul==1.8.0 requests==2.34.2 charset-normalizer==3.5.2 idna==3.20 certifi==2026.10.18 \
  && pip check \
  && pip uninstall -y pip
-# Each patch states its reason. One that does not fit this release is skipped, unless the inventory relies on it.
+# Each patch states its reason. A patch that does not apply is skipped, unless the inventory relies on it.
 COPY patches/ /tmp/patches/
 RUN set -e; cd /usr/local/lib/python3.12/site-packages; \
     options="--strip=1 --fuzz=0 --forward --batch --silent --no-backup-if-mismatch"; \
@@ -32,8 +32,8 @@ RUN set -e; cd /usr/local/lib/python3.12/site-packages; \
     done; \
     test -e /usr/local/share/kbpg/short-ttl.patch \
       || { echo "this Patroni release cannot be patched: set build.patch_patroni: false" >&2; exit 1; }
-# What only developers need goes, and libffi, which the PostgreSQL image need not have, comes along. Importing
-# what Patroni imports leaves its byte code behind: the image's user could not write it, and each start would pay.
+# Remove development files, and copy libffi, which the PostgreSQL image may lack. Importing Patroni caches the
+# bytecode, which the image's user could not write at run time.
 RUN cd /usr/local/lib/python3.12 \
  && rm -rf ensurepip idlelib lib2to3 pydoc_data test tkinter turtledemo config-* ../libpython*.a \
       /usr/local/include /usr/local/share/man /usr/local/bin/idle* /usr/local/bin/pydoc* \
@@ -53,10 +53,9 @@ COPY --from=python /usr/share/zoneinfo/ /usr/share/zoneinfo/
 RUN apt-get update \
  && apt-get install -y --no-install-recommends pgbackrest=2.55.1-* ca-certificates zstd \
  && rm -rf /var/lib/apt/lists/*
-# psql and Patroni's own connection find the socket by these; patronictl its configuration. No secret is here.
-# When memory runs out the kernel takes from what serves a client before it takes the postmaster or Patroni
-# (PostgreSQL's manual, 18.4.4). The score is raised for the former: to lower it for the latter takes a right
-# that a host which is a container itself may not have, and then nothing would start.
+# These variables locate the socket for psql and Patroni, and the configuration for patronictl. None is secret.
+# The OOM killer must prefer backends to the postmaster and Patroni (PostgreSQL's manual, 18.4.4). The backends'
+# score is raised, because lowering the postmaster's needs a capability that a containerized host may lack.
 ENV LANG=C.UTF-8 LC_ALL=C.UTF-8 \
     PATH=/usr/local/bin:/usr/lib/postgresql/16/bin:/usr/local/sbin:/usr/sbin:/usr/bin:/sbin:/bin \
     PGDATA=/var/lib/postgresql/data/pgdata \
@@ -69,14 +68,14 @@ RUN ldconfig \
  && install -d -o 999 -g 999 -m 0700 /etc/patroni /var/lib/raft /var/lib/postgresql/data \
  && test "$(id -u postgres):$(id -g postgres)" = 999:999
 USER 999:999
-# An image whose parts do not fit each other fails here and not in a cluster.
+# Check that the components work together, so that a mismatch fails the build and not a cluster.
 RUN patroni --version && postgres --version && psql --version && pg_rewind --version \
  && python -c "import cryptography.fernet, ctypes, psycopg, ssl" \
  && grep -q "BEGIN CERTIFICATE" /etc/ssl/certs/ca-certificates.crt \
  && test -f "$(pg_config --sharedir)/extension/vector--0.8.7.sql"
 WORKDIR /
-# Patroni stops PostgreSQL cleanly on SIGTERM; the base image asks for SIGINT, which Patroni does not handle so.
+# Patroni stops PostgreSQL cleanly on SIGTERM, but not on the base image's SIGINT.
 STOPSIGNAL SIGTERM
-# tini reaps orphans and hands signals to Patroni alone: to the whole group, a reload would kill a running basebackup.
+# tini reaps orphans and signals only its child: a reload sent to the process group would kill pg_basebackup.
 ENTRYPOINT ["tini", "--"]
 CMD ["patroni", "/etc/patroni"]

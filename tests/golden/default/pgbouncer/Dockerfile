@@ -1,8 +1,8 @@
 # PgBouncer. The first part is the same in the HAProxy image.
 FROM debian:trixie-slim
 LABEL kbpg.revision=""
-# HAProxy and PgBouncer run side by side on the same hosts, so they share one layer: built, sent and loaded once.
-# PgBouncer's package wants Perl for scripts that nobody runs here (70 MB): only its program is taken.
+# HAProxy and PgBouncer run on the same hosts, so they share one layer, which is built and transferred once.
+# PgBouncer's package depends on Perl (70 MB) for unused scripts, so only its binary is extracted.
 # Its package record goes to status.d, where vulnerability scanners and `kbpg diagnose` read it.
 RUN set -e; \
     options=""; \
@@ -22,6 +22,6 @@ RUN set -e; \
     haproxy -v; pgbouncer --version
 USER 999:999
 WORKDIR /
-# SIGTERM would wait for all clients to leave (since 1.23), SIGINT for their transactions only. SIGHUP is the reload.
+# SIGINT waits only for running transactions; since 1.23, SIGTERM waits for all clients to leave. SIGHUP reloads.
 STOPSIGNAL SIGINT
 CMD ["pgbouncer", "/etc/pgbouncer/pgbouncer.ini"]

@@ -1,11 +1,11 @@
--- What PgBouncer's auth query needs, in the database postgres, run by the superuser in one transaction. Safe to repeat.
--- The role pgbouncer_auth is there already. What drifts shows in pg_proc: prosrc is exactly the rendered
--- pgbouncer_user_lookup.body.sql; then prosecdef, proconfig, proowner, proacl, and the schema's nspowner and nspacl.
+-- Creates the function for PgBouncer's auth_query. Run as superuser in the database postgres, in one transaction; it
+-- is idempotent. The role pgbouncer_auth must exist. Drift is detected in pg_proc (prosrc, which equals the rendered
+-- pgbouncer_user_lookup.body.sql, prosecdef, proconfig, proowner, proacl) and the schema's nspowner and nspacl.
 CREATE SCHEMA IF NOT EXISTS pgbouncer;
 ALTER SCHEMA pgbouncer OWNER TO "root";
 REVOKE ALL ON SCHEMA pgbouncer FROM PUBLIC;
 GRANT USAGE ON SCHEMA pgbouncer TO pgbouncer_auth;
--- dropped first: CREATE OR REPLACE would refuse another result type and keep rights that do not belong there
+-- CREATE OR REPLACE would reject a different result type, and would keep unwanted privileges
 DROP FUNCTION IF EXISTS pgbouncer.user_lookup(pg_catalog.text);
 CREATE FUNCTION pgbouncer.user_lookup(i_username pg_catalog.text, OUT uname pg_catalog.text, OUT phash pg_catalog.text)
   RETURNS SETOF record
