@@ -11,8 +11,8 @@ import hypothesis
 import pytest
 from pytest_socket import socket_allow_hosts
 
-# How long one example takes says how busy the machine is, not whether the code is right. Every run tries the same
-# examples, so that a change fails by its own fault; `--hypothesis-profile explore` looks for new ones
+# An example's duration depends on the machine's load, so there is no deadline. Every run tries the same
+# examples, so that failures are reproducible; `--hypothesis-profile explore` searches for new ones
 hypothesis.settings.register_profile(
     "kbpg", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow], derandomize=True
 )
@@ -28,24 +28,24 @@ LAB = Path(os.environ.get("KBPG_LAB") or Path(__file__).parents[1] / ".lab")
 
 @functools.cache
 def lab_addresses() -> tuple[str, ...]:
-    """Return the addresses of the running lab hosts; a host that does not run is never dialled."""
+    """Return the addresses of the running lab hosts. A stopped host must never be dialled."""
     from kbpg.lab.lab import running_addresses
 
     return tuple(running_addresses(LAB))
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Let the test connect where it may. This holds for Python's sockets; libpq is only ever given 127.0.0.1."""
+    """Restrict the test's Python sockets to the allowed addresses. libpq is only ever given 127.0.0.1."""
     more = lab_addresses() if item.get_closest_marker("lab") else ()
     socket_allow_hosts([*LOOPBACK, *more], allow_unix_socket=True)
 
 
 @pytest.fixture(autouse=True)
 def own_surroundings(monkeypatch: pytest.MonkeyPatch, surroundings: Path) -> None:
-    """Give every test the same surroundings: no settings of whoever runs it, a terminal 80 columns wide, signals.
+    """Give every test the same environment: no user settings, an 80-column terminal, and default signal handlers.
 
-    What a shell without job control runs in the background ignores SIGINT, and what nohup runs SIGHUP; so do their
-    children: a watch that a test interrupts would go on for ever.
+    Background jobs of a shell without job control ignore SIGINT, nohup ignores SIGHUP, and child processes inherit
+    both. A test could then not interrupt a watch command.
     """
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
@@ -58,7 +58,7 @@ def own_surroundings(monkeypatch: pytest.MonkeyPatch, surroundings: Path) -> Non
 
 @pytest.fixture(scope="session")
 def surroundings(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A directory for caches, which is this run's alone."""
+    """A cache directory that is private to this run."""
     directory = tmp_path_factory.mktemp("cache")
     directory.chmod(0o700)
     return directory

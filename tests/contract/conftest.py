@@ -23,7 +23,7 @@ SSHD = shutil.which("sshd", path=f"{os.environ['PATH']}:/usr/sbin:/usr/local/sbi
 
 @dataclass(frozen=True)
 class Settings:
-    """What `kbpg.hosts.ssh.connect` is told."""
+    """The settings passed to `kbpg.hosts.ssh.connect`."""
 
     port: int | None
     key: Path | None
@@ -43,7 +43,7 @@ class Settings:
 
 @dataclass
 class Sshd:
-    """A running sshd; `settings` reach it."""
+    """A running sshd. `settings` connect to it."""
 
     directory: Path
     port: int
@@ -52,7 +52,7 @@ class Sshd:
 
     @property
     def host_key(self) -> str:
-        """Return its public host key as a line of known_hosts has it."""
+        """Return its public host key as a known_hosts line."""
         return " ".join((self.directory / "host_key.pub").read_text().split()[:2])
 
     def children(self) -> list[int]:
@@ -60,7 +60,7 @@ class Sshd:
         return [int(pid) for pid in run("ps", "-o", "pid=", "--ppid", str(self.process.pid)).split()]
 
     def session(self) -> int:
-        """Return the process of its only session, once that of whoever looked whether sshd runs has ended."""
+        """Return the process of its only session, after the process of the readiness probe has exited."""
         for _ in poll(HANG_TIMEOUT, 0.05):
             if len(found := self.children()) == 1:
                 return found[0]
@@ -68,12 +68,12 @@ class Sshd:
 
 
 def run(*argv: str) -> str:
-    """Return what a command prints, whatever its exit status."""
+    """Return a command's output, whatever its exit status."""
     return subprocess.run(argv, capture_output=True, text=True, check=False).stdout
 
 
 def make_key(path: Path, *options: str) -> Path:
-    """Make an ed25519 key without a passphrase, unless `options` say otherwise."""
+    """Create an ed25519 key without a passphrase, unless `options` override that."""
     require_sshd()
     command = ["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(path), *options]
     subprocess.run(command, check=True, capture_output=True)
@@ -100,7 +100,7 @@ def start_sshd(directory: Path, *lines: str, port: int | None = None) -> Sshd:
         "PasswordAuthentication": "no",
         "KbdInteractiveAuthentication": "no",
         "PermitRootLogin": "prohibit-password",
-        # Debian's bash reads root's ~/.bashrc when sshd starts it, but not one shell deeper: ours may be slow.
+        # Debian's bash reads root's ~/.bashrc, which may be slow, when sshd starts it, but not in a nested shell.
         "SetEnv": "SHLVL=2",
     }
     config.write_text("".join(f"{line}\n" for line in (*lines, *(f"{k} {v}" for k, v in options.items()))))
@@ -114,7 +114,7 @@ def start_sshd(directory: Path, *lines: str, port: int | None = None) -> Sshd:
 
 
 def wait_for(process: subprocess.Popen[bytes], port: int, directory: Path) -> None:
-    """Wait until the port is listened on; fail the test with the log in `directory` where that does not come."""
+    """Wait until the port accepts connections. On a timeout, fail with the log in `directory`."""
     deadline = time.monotonic() + HANG_TIMEOUT
     while time.monotonic() < deadline and process.poll() is None:
         with socket.socket() as probe:
@@ -127,14 +127,14 @@ def wait_for(process: subprocess.Popen[bytes], port: int, directory: Path) -> No
 
 
 def stop(process: subprocess.Popen[bytes]) -> None:
-    """End an sshd."""
+    """Stop an sshd."""
     process.terminate()
     process.wait(HANG_TIMEOUT)
 
 
 @pytest.fixture(autouse=True)
 def own_home(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
-    """No configuration, keys or agent of whoever runs the tests; a short HOME for sockets."""
+    """Hide the user's SSH configuration, keys and agent. HOME is short, because socket paths are limited."""
     home = tmp_path / "home"
     (home / ".ssh").mkdir(parents=True)
     monkeypatch.setenv("HOME", str(home))
@@ -143,7 +143,7 @@ def own_home(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
 
 
 def require_sshd() -> str:
-    """Return the path of sshd; skip the test where none can be started that logs root in."""
+    """Return the path of sshd. Skip the test if no sshd that accepts root logins can be started."""
     if os.geteuid() != 0 or not SSHD or not shutil.which("ssh-keygen"):
         pytest.skip("needs root and an SSH server (openssh-server)")
     return SSHD
@@ -151,7 +151,7 @@ def require_sshd() -> str:
 
 @pytest.fixture(scope="session")
 def shared_sshd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sshd]:
-    """One sshd for all tests that leave it as it is."""
+    """One sshd for all tests that do not modify it."""
     sshd = start_sshd(tmp_path_factory.mktemp("sshd"))
     yield sshd
     stop(sshd.process)
@@ -167,7 +167,7 @@ def sshd(shared_sshd: Sshd) -> Sshd:
 
 @pytest.fixture
 def new_sshd(tmp_path: Path) -> Iterator[Sshd]:
-    """An sshd of the test's own, whose key nobody knows."""
+    """A private sshd, whose host key is unknown."""
     directory = tmp_path / "sshd"
     directory.mkdir()
     sshd = start_sshd(directory)

@@ -22,7 +22,7 @@ from kbpg.hosts.ssh import SshHost, connect
 
 @dataclass(frozen=True)
 class Look:
-    """Owner, mode and kind of a path, and what is in a file."""
+    """A path's owner, mode and type, and a file's content."""
 
     path: str
 
@@ -38,7 +38,7 @@ class Look:
 
 @dataclass(frozen=True)
 class Echo:
-    """Prints a text as it is, and ends with a status."""
+    """Prints a text unchanged, and exits with a given status."""
 
     key: str
     text: str = ""
@@ -83,7 +83,7 @@ def kind(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 def hosts(kind: str, request: pytest.FixtureRequest) -> Iterator[tuple[Any, Any]]:
-    """The same host, connected to twice."""
+    """Two connections to the same host."""
     if kind == "fake":
         host = fake_host()
         yield host, host
@@ -108,7 +108,7 @@ def host(hosts: tuple[Any, Any]) -> Writer:
 
 @pytest.fixture
 def place(host: Any, kind: str, tmp_path: Path) -> Iterator[str]:
-    """A directory of the test's own on the host."""
+    """A private directory on the host."""
     path = str(tmp_path) if kind == "sshd" else f"/run/kbpg-contract-{tmp_path.name}"
     host.run(["install", "-d", "-o", "0", "-g", "0", "-m", "0755", path])
     yield path
@@ -233,7 +233,7 @@ def test_stream_raises_when_the_command_fails(host: Writer) -> None:
 
 @pytest.fixture
 def service(host: Any, kind: str) -> Iterator[int]:
-    """A port of the host where something says back what it hears, in capitals."""
+    """A port on the host with an echo server that replies in upper case."""
     if kind == "lab":
         pytest.skip("nothing of ours listens on a lab host")
     with socket.create_server(("127.0.0.1", 0)) as server:

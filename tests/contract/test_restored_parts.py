@@ -23,7 +23,7 @@ TARGET = "restored_20261224t083000"
 
 
 class Servers:
-    """The living cluster and a copy of it, each at a socket in its directory below `base`."""
+    """The live cluster and a copy of it, each with a socket in its directory below `base`."""
 
     def __init__(self, base: Path, programs: Path) -> None:
         self.base, self.programs = base, programs
@@ -65,7 +65,7 @@ class Servers:
                 self.run("pg_ctl", "-D", each, "-w", "-m", "immediate", "stop")
 
     def ask(self, where: Path, statements: str, database: str = "app") -> str:
-        """Return what psql prints; each of the `statements` is a transaction."""
+        """Return psql's output. Each of the `statements` runs in its own transaction."""
         argv = [self.programs / "psql", "-XAtq", "-v", "ON_ERROR_STOP=1"]
         argv += ["-h", where, "-U", "admin", "-d", database]
         done = subprocess.run(argv, input=statements, capture_output=True, text=True, check=False)
@@ -73,11 +73,11 @@ class Servers:
         return done.stdout.strip()
 
     def rows(self, table: str) -> int:
-        """Return how many rows a table of the living cluster has, with those of its children."""
+        """Return the row count of a table in the live cluster, including its child tables."""
         return int(self.ask(self.living, f"select count(*) from {table}"))  # noqa: S608
 
     def living_data(self) -> list[str]:
-        """Return all that the living database `app` has, but for what came back."""
+        """Return the contents of the live database `app`, except the restored objects."""
         argv = [self.programs / "pg_dump", "-h", self.living, "-U", "admin", "-N", "restored_*", "app"]
         lines = subprocess.run(argv, capture_output=True, text=True, check=True).stdout.splitlines()
         return [line for line in lines if not re.match(r"\\(un)?restrict ", line)]  # a random word
@@ -89,7 +89,7 @@ class Servers:
 
 @pytest.fixture(scope="module")
 def servers() -> Iterator[Servers]:
-    """Return both, running."""
+    """Both servers, running."""
     found = shutil.which("initdb") or max(
         map(str, Path("/usr/lib/postgresql").glob("*/bin/initdb")), default=""
     )
@@ -106,7 +106,7 @@ def servers() -> Iterator[Servers]:
 
 @pytest.fixture
 def app(servers: Servers) -> Iterator[Servers]:
-    """Return both, with an empty database `app`."""
+    """Both servers, with an empty database `app`."""
     servers.both("create database app", "postgres")
     yield servers
     for each in (servers.copy, servers.living):
@@ -204,7 +204,7 @@ def test_partitioned_table_is_restored_with_all_partitions(
 def test_schema_is_restored_without_its_extensions(
     app: Servers, bring: Callable[..., dict[str, Any]]
 ) -> None:
-    """kbpg puts pgvector into `public`; xml2 says of itself that it cannot move."""
+    """kbpg installs pgvector into `public`; xml2 is not relocatable."""
     app.both("""
 create extension hstore; create extension xml2;
 create table items (tags hstore, text text, title text generated always as (xpath_string(text, '/a')) stored);
@@ -276,7 +276,7 @@ grant select on "données" to reader;
 
 
 def test_database_restore_reports_missing_roles(app: Servers, bring: Callable[..., dict[str, Any]]) -> None:
-    """Not after hours, when the last of its rights are to be granted."""
+    """They are reported at the start, not hours later when the privileges are granted."""
     app.ask(app.copy, "create role gone; create table orders (n int); grant select on orders to gone")
     with pytest.raises(Exception, match='role "gone" does not exist'):
         bring("")

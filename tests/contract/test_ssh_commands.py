@@ -76,7 +76,7 @@ def blocker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Blocker]:
 
 
 def runs(marker: str) -> bool:
-    """Return whether a process of this machine has the word in its command line."""
+    """Return whether a local process has the word in its command line."""
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         try:
             if marker.encode() in path.read_bytes().split(b"\0"):
@@ -240,7 +240,7 @@ def test_more_concurrent_commands_than_sshd_allows_sessions(host: SshHost) -> No
 
 
 def test_channel_refusal_without_a_reason_is_retried(host: SshHost, monkeypatch: pytest.MonkeyPatch) -> None:
-    """paramiko keeps one exception per connection, whichever thread it is for."""
+    """paramiko stores one exception per connection, whichever thread it belongs to."""
     transport: Any = host._link.transport
     opened, refusals = transport.open_session, [paramiko.SSHException("Unable to open channel.")]
 
@@ -369,11 +369,11 @@ def test_disabled_tcp_forwarding_is_reported(tmp_path: Path, sshd: Sshd) -> None
         stop(strict.process)
 
 
-# --- what comes too late
+# --- messages that arrive late ---
 
 
 class Gate:
-    """paramiko's `clear_to_send`, at which the threads called `late` wait: their message is made, but not sent."""
+    """Replaces paramiko's `clear_to_send`. Threads named `late` block there with their message built but not sent."""
 
     def __init__(self, real: threading.Event) -> None:
         self._real = real
@@ -406,7 +406,7 @@ def test_no_message_is_sent_on_a_closed_channel(host: SshHost, late: str, *, nex
         assert gate.reached.wait(HANG_TIMEOUT)
         stream.close()
         peer.close()
-        host.run(["true"])  # sshd has let go of the stream's number
+        host.run(["true"])  # sshd has released the channel number
 
         def halves() -> Iterator[bytes]:
             yield b"one half, "
@@ -474,7 +474,9 @@ def test_connection_loss_names_the_running_command(
 def test_stream_eof_from_a_lost_connection_is_reported_as_connection_loss(
     new_sshd: Sshd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Who reads the end asks at once whether the connection is gone, and paramiko's thread may still be slow."""
+    """At EOF the reader checks at once whether the connection is lost, possibly before paramiko's thread has
+    noticed.
+    """
     asked = threading.Event()
     unlink: Any = paramiko.Channel._unlink  # type: ignore[attr-defined]  # private
 

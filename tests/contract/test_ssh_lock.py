@@ -35,7 +35,7 @@ with HostLocks.acquire([host], who="root@first", doing="apply-all", directory=sy
         host.run(sys.argv[3:])
     sys.stdin.read()
 """
-"""A controller of its own: takes the lock, runs a command if it is given one, and waits."""
+"""A separate controller process: it takes the lock, runs an optional command, and waits."""
 
 
 @pytest.fixture
@@ -48,7 +48,7 @@ def hosts(sshd: Sshd) -> Iterator[tuple[SshHost, SshHost]]:
 
 
 def controller(sshd: Sshd, directory: Path, *command: str) -> subprocess.Popen[str]:
-    """Start another kbpg that has the lock when this returns."""
+    """Start another kbpg, and return once it holds the lock."""
     settings = {
         "host": "127.0.0.1",
         "port": sshd.port,
@@ -78,7 +78,7 @@ def end(process: subprocess.Popen[str]) -> None:
 
 
 def refusal(host: SshHost, directory: Path) -> LockHeld | None:
-    """Return why the lock cannot be had, or None when it can."""
+    """Return why the lock cannot be acquired, or None if it can."""
     try:
         with HostLocks.acquire([host], who="root@second", doing="plan", directory=str(directory), patience=0):
             return None
@@ -118,7 +118,7 @@ def test_one_locked_host_releases_the_other_locks(
 ) -> None:
     first, second = hosts
     with connect("db-2", "127.0.0.1", new_sshd.settings, accept_new=True) as other:
-        # All are this machine, so the second to come finds the lock taken by the first.
+        # Every host is this machine, so the second connection finds the lock taken by the first.
         with (
             pytest.raises(LockHeld),
             HostLocks.acquire([first, other], who="a", doing="b", directory=str(tmp_path)),

@@ -168,7 +168,7 @@ def test_parallel_connections_prompt_one_at_a_time(new_sshd: Sshd, tmp_path: Pat
     def ask(question: str) -> bool:
         assert asking.acquire(blocking=False), "two questions at once"
         asked.append(question)
-        time.sleep(0.1)  # a person takes a moment, in which the others would interrupt
+        time.sleep(0.1)  # a user needs a moment, during which other prompts could interrupt
         asking.release()
         return True
 
@@ -191,7 +191,7 @@ def never(question: str) -> bool:
 
 
 OTHER = f"SHA256:{'A' * 43}"
-"""The fingerprint of no key here."""
+"""A fingerprint that matches none of the test's keys."""
 
 
 def test_pinned_host_key_needs_no_prompt_or_known_hosts_entry(new_sshd: Sshd) -> None:
@@ -257,7 +257,7 @@ def test_a_jump_host_has_fingerprints_of_its_own(sshd: Sshd, new_sshd: Sshd) -> 
 
 @pytest.fixture
 def signed_sshd(tmp_path: Path) -> Iterator[tuple[Sshd, Path]]:
-    """An sshd whose host key has a certificate for 127.0.0.1, and the authority that signed it."""
+    """An sshd whose host key has a certificate for 127.0.0.1, and the CA that signed it."""
     authority, key = make_key(tmp_path / "authority"), make_key(tmp_path / "host_key")
     sign(authority, key, "-h", "-n", "127.0.0.1")
     sshd = start_sshd(tmp_path, f"HostCertificate {key}-cert.pub")
@@ -402,7 +402,7 @@ def test_missing_key_hint_explains_how_to_set_one(sshd: Sshd) -> None:
 
 
 def sign(authority: Path, key: Path, *options: str) -> Path:
-    """Let `authority` sign the public key of `key` for root; return the certificate, beside it."""
+    """Sign the public key of `key` for root with `authority`, and return the path of the certificate."""
     words = ["ssh-keygen", "-q", "-s", str(authority), "-I", "a test", "-n", "root", *options]
     subprocess.run([*words, str(key.with_suffix(".pub"))], check=True, capture_output=True)
     return key.with_name(f"{key.name}-cert.pub")
@@ -410,7 +410,7 @@ def sign(authority: Path, key: Path, *options: str) -> Path:
 
 @pytest.fixture
 def certified(tmp_path: Path) -> Iterator[tuple[Sshd, Path]]:
-    """An sshd that knows no key of a user, only an authority; and that authority."""
+    """An sshd that trusts a CA instead of user keys, and that CA."""
     authority = make_key(tmp_path / "authority")
     directory = tmp_path / "certified"
     directory.mkdir()
@@ -509,7 +509,7 @@ def test_the_agent_is_used_when_the_key_is_encrypted(sshd: Sshd, tmp_path: Path)
 
 @pytest.mark.usefixtures("agent")
 def test_configured_agent_keys_are_tried_first(sshd: Sshd, tmp_path: Path, own_home: Path) -> None:
-    """A host takes few attempts, and the agent may hold many keys."""
+    """A host allows few attempts, and the agent may hold many keys."""
     subprocess.run(["ssh-add", "-q", "-D"], check=True, capture_output=True)
     for number in range(6):
         subprocess.run(["ssh-add", "-q", str(make_key(tmp_path / f"key-{number}"))], check=True)
@@ -542,13 +542,13 @@ def test_identity_agent_option_selects_or_disables_the_agent(
 
 
 Answer = Callable[[int, bytes], bytes | None]
-"""What an agent answers to a request of this type, with this body; None for nothing, ever."""
+"""An agent's response to a request with this type and body. None means that it never responds."""
 REQUEST_IDENTITIES, IDENTITIES_ANSWER, SIGN_REQUEST, FAILURE = 11, 12, 13, 5
 
 
 @contextmanager
 def bad_agent(path: Path, answer: Answer | None) -> Iterator[None]:
-    """Listen as an agent that answers so; without an answer it hangs up at once."""
+    """Run a fake agent with these responses. Without any, it closes the connection at once."""
 
     def read(stream: socket.socket, length: int) -> bytes:
         data = b""
@@ -578,7 +578,7 @@ def bad_agent(path: Path, answer: Answer | None) -> Iterator[None]:
 
 
 def with_one_key(sshd: Sshd, then: bytes | None) -> Answer:
-    """Answer as an agent that has the sshd's key, and says `then` where it is to sign."""
+    """Respond as an agent that has the sshd's key, and reply to signing requests with `then`."""
     blob = b64decode((sshd.directory / "id.pub").read_text().split()[1])
 
     def text(data: bytes) -> bytes:
@@ -697,7 +697,7 @@ def test_refused_connection_is_reported(sshd: Sshd) -> None:
 
 
 def test_connection_timeout_is_reported(sshd: Sshd) -> None:
-    # A listener whose queue is full drops what else comes, like a host that is off.
+    # A listener with a full backlog drops further connections, like a host that is powered off.
     with socket.create_server(("127.0.0.1", 0), backlog=0) as server:
         port = server.getsockname()[1]
         with socket.create_connection(("127.0.0.1", port)), pytest.raises(Unreachable) as caught:

@@ -26,7 +26,7 @@ class Ask:
 
 @pytest.fixture(scope="module", params=SHELLS)
 def shell(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SshHost]:
-    """A host whose login shell is of this kind, greets on both streams, and says farewell."""
+    """A host with this login shell, which prints to both streams at login and at logout."""
     name = request.param
     require_sshd()
     if not shutil.which(name):

@@ -19,7 +19,7 @@ from kbpg.hosts.ssh import SshHost, connect
 pytestmark = pytest.mark.docker
 
 IMAGE = "kbpg-lab-host:latest"
-"""The lab's image of a host: it has sshd and sudo."""
+"""The lab's host image, which has sshd and sudo."""
 
 START = """\
 set -eu
@@ -37,7 +37,7 @@ exec /usr/sbin/sshd -D -e -p "$1" -h /keys/host -o ListenAddress=127.0.0.1 -o St
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Settings]:
-    """An sshd with a user `ops` who may sudo and a user `plain` who may not."""
+    """An sshd with a user `ops` who may use sudo and a user `plain` who may not."""
     docker = shutil.which("docker")
     if docker is None:
         pytest.skip("no docker")

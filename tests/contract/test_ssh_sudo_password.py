@@ -84,9 +84,10 @@ exec /usr/bin/sudo -n "$@"
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Settings]:
-    """An sshd with users `ops` and `twin`, who may sudo with their passwords, and `plain`, who may not.
+    """An sshd with the users `ops` and `twin`, who may use sudo with a password, and `plain`, who may not.
 
-    They are greeted by their shell, on both streams. `rust` has a sudo that takes more input than its password.
+    Their shells print a greeting on both streams. The user `rust` has a sudo that reads more input than the
+    password.
     """
     program = require_sshd()
     unshare = ["unshare", "--mount"]
@@ -120,7 +121,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Settings]:
 
 @dataclass
 class Person:
-    """Who is asked, and types one password after the other."""
+    """A user who answers each prompt with the next password."""
 
     types: list[str]
     asked: list[str] = field(default_factory=list)
@@ -234,7 +235,7 @@ def test_attached_command_runs_as_root(ops: SshHost) -> None:
 
 
 class Screen(Terminal):
-    """A terminal whose person types a line, and which keeps what is shown."""
+    """A terminal that types one line and records its output."""
 
     def __init__(self) -> None:
         self.shown = b""
@@ -251,7 +252,7 @@ class Screen(Terminal):
 
 @pytest.mark.parametrize("user", ["ops", "twin"])
 def test_terminal_echoes_input_but_not_the_password(server: Settings, user: str) -> None:
-    """`twin` has the defaults of newer versions of sudo: a terminal behind the terminal."""
+    """`twin` has the default of newer sudo versions, which run the command in a second terminal."""
     screen = Screen()
     script = 'echo ready; read -r line; echo "<$line>"; stty -a | grep -ow echo; tty; exit 3'
     with reach(server, Person([PASSWORD if user == "ops" else OTHER]), user=user) as host:
@@ -284,7 +285,7 @@ def test_sudo_that_discards_input_after_the_password_works(server: Settings) -> 
         assert host.read([Ask()])["who"].stdout == "0\n"
 
 
-# --- who is asked, and how often
+# --- password prompts ---
 
 
 def test_password_is_prompted_once_for_all_hosts(server: Settings) -> None:
@@ -412,7 +413,7 @@ def test_password_changed_during_a_session_is_an_error(server: Settings, ops: Ss
                 again.run(["chpasswd"], stdin=f"ops:{PASSWORD}\n".encode())
 
 
-# --- the whole program, with somebody at a terminal
+# --- the CLI in a terminal ---
 
 
 def test_cli_prompts_once_for_all_hosts(server: Settings, tmp_path: Path) -> None:

@@ -78,7 +78,9 @@ class Case:
 
 
 def other_files(inventory: Inventory, host: Host, program: str) -> dict[str, str]:
-    """Return what `program` reads besides its configuration, by the path in its container; certificates are new."""
+    """Return the files that `program` reads besides its configuration, by container path. Certificates are
+    generated.
+    """
     context = Context(inventory, credentials(PLAIN), pki=pki_for_inventory(inventory))
     found = tls_file_contents(context, host, bundle=program == "haproxy")
     names = SCRIPTS if program == "haproxy" else ()
@@ -87,7 +89,7 @@ def other_files(inventory: Inventory, host: Host, program: str) -> dict[str, str
 
 
 def credentials(password: str) -> Credentials:
-    """Return credentials with one password for all; the REST API's is ASCII, Patroni cannot send another."""
+    """Return credentials with one password for every role. The REST API's is ASCII, as Patroni requires."""
     secret = Secret(password)
     return Credentials(
         superuser="kb_admin",

@@ -1,4 +1,4 @@
-"""Throw-away containers without any network, for asking the real programs what they think of a file."""
+"""Disposable containers without a network, in which the real services check a file."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kbpg.lab.images import configured_ca_bundle
 from kbpg.steps.images import PROMETHEUS_IMAGE, prometheus_image
 
 OWNER = 999
-"""The user and group of all three images; files are given to it with mode 0600, as on the hosts."""
+"""The user and group of all three images. It owns the files with mode 0600, as on the hosts."""
 
 
 def docker(
@@ -35,9 +35,9 @@ def container(
     *options: str,
     network: str = "none",
 ) -> Iterator[str]:
-    """Yield the id of a created, not yet started container that holds `files` (by their absolute paths).
+    """Yield the ID of a created but not started container that holds `files`, by absolute path.
 
-    `network`: `container:ID` for that of another one, whose own is none, so that the two reach each other alone.
+    With `network` set to `container:ID`, it shares that container's loopback interface.
     """
     if docker("image", "inspect", image).returncode:
         raise AssertionError(f"no image {image}: `script/test` builds it, or `kbpg apply-all` on a lab does")
@@ -54,7 +54,7 @@ def container(
 
 @functools.cache
 def server_image() -> str:
-    """Return Prometheus's image; it is built where there is none, as not every lab has a server."""
+    """Return the Prometheus image, building it if this lab has not needed it yet."""
     if docker("image", "inspect", PROMETHEUS_IMAGE).returncode:
         bundle = configured_ca_bundle()
         settings = f"build: {{network: host{f', ca_bundle: {bundle}' if bundle else ''}}}"
@@ -83,7 +83,7 @@ def log(name: str) -> str:
 
 
 def wait_for(text: str, name: str, deadline: float = 30) -> str:
-    """Return the log of the container once it holds `text`; fails after `deadline` seconds."""
+    """Return the container's log once it contains `text`. Fails after `deadline` seconds."""
     end = time.monotonic() + deadline
     while text not in (found := log(name)):
         assert time.monotonic() < end, f"no {text!r} after {deadline} s:\n{found}"

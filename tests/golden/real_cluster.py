@@ -39,7 +39,7 @@ START = (
 
 
 class RealCluster:
-    """PostgreSQL behind a socket in `directory`; every role gets in without a password."""
+    """PostgreSQL with a socket in `directory`. Every role can log in without a password."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -51,14 +51,14 @@ class RealCluster:
         return psycopg.connect(host=str(self.directory), user=user, dbname=database, autocommit=True, **more)
 
     def execute(self, text: str, user: str = "kb_admin", database: str = "postgres") -> list[tuple[Any, ...]]:
-        """Run statements, one a line, in one session, and return the rows of the last one, if it has some."""
+        """Run statements, one per line, in one session, and return the rows of the last one, if any."""
         with self.connect(user, database) as connection:
             for line in filter(str.strip, text.splitlines()):
                 cursor = connection.execute(line.encode())
             return cursor.fetchall() if cursor.description else []
 
     def refusal(self, text: str, user: str, database: str) -> str:
-        """Return the server's message for a statement that it refuses, "" where it does not."""
+        """Return the server's error message for a statement, or an empty string if it succeeds."""
         try:
             self.execute(text, user, database)
         except psycopg.Error as error:
@@ -67,7 +67,7 @@ class RealCluster:
 
     @contextlib.contextmanager
     def login(self, reader: Reader, login: Login, **more: Any) -> Iterator[psycopg.Connection[Any]]:
-        """Stand for `sql.connect`, with the options that it would give."""
+        """Replaces `sql.connect`, with the same connection options."""
         assert reader.name == LEADER
         more.pop("seconds", None)
         with self.connect(
@@ -76,9 +76,9 @@ class RealCluster:
             yield made
 
     def apply(self, settings: str = "") -> dict[str, tuple[str, ...]]:
-        """Make so what step 05 makes in PostgreSQL; return the lines of every difference by the resource's id.
+        """Apply step 05's PostgreSQL resources, and return each difference's lines by resource ID.
 
-        Fails where a difference stays.
+        Fails if a difference remains.
         """
         ((version,),) = self.execute(
             "select default_version from pg_available_extensions where name = 'vector'"
@@ -129,7 +129,7 @@ class RealCluster:
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[Path]:
-    """The directory of the socket of a new PostgreSQL."""
+    """The socket directory of a new PostgreSQL."""
     with tempfile.TemporaryDirectory(prefix="kbpg-") as name:
         directory = Path(name)
         directory.chmod(0o777)
@@ -141,7 +141,7 @@ def server() -> Iterator[Path]:
 
 @pytest.fixture
 def cluster(server: Path, monkeypatch: pytest.MonkeyPatch) -> RealCluster:
-    """The same, without the databases and roles of the test before."""
+    """The same, without the previous test's databases and roles."""
     found = RealCluster(server)
     monkeypatch.setattr(sql, "connect", found.login)
     databases = found.execute("select datname from pg_database where datname !~ '^(template|postgres)'")

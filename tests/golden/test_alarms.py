@@ -16,23 +16,23 @@ from kbpg.monitoring.services.scrape_targets import list_scrape_targets
 
 CONTEXT = context("backup: {repositories: [{type: host}]}\nmonitoring: {}\n")
 LOOK, LOOKS = 30, 150
-"""Seconds between two scrapes, and how many there are."""
+"""Seconds between scrapes, and the number of scrapes."""
 DAY = 86400
 Series = Mapping[str, str]
 """Samples by series, as promtool writes them: `1x4` is a 1 and four more."""
 
 
 def series(metric: str, host: str, value: str | float, **labels: str) -> Series:
-    """Return one series; a number is the value at all times."""
+    """Return one series. A number stands for a constant value."""
     pairs = {"cluster": "kb", "host": host, **labels}
     written = ", ".join(f"{name}={json.dumps(text)}" for name, text in pairs.items())
     return {f"{metric}{{{written}}}": value if isinstance(value, str) else f"{value}x{LOOKS}"}
 
 
 def member(host: str, roles: str) -> Series:
-    """Return what a node's Patroni says; `roles` has a letter for each scrape.
+    """Return the metrics of a node's Patroni. `roles` has one letter per scrape.
 
-    L leads, R follows the leader, r follows nobody, s is stopped.
+    L is the primary, R a streaming replica, r a replica that is not streaming, and s is stopped.
     """
 
     def over(metric: str, **values: float) -> Series:
@@ -62,7 +62,7 @@ def finding(host: str = "px-1", **labels: str) -> Series:
 
 
 def healthy() -> dict[str, str]:
-    """Return a cluster in which all is well, and at which kbpg looks all the time."""
+    """Return the metrics of a healthy cluster that kbpg monitors continuously."""
     found: dict[str, str] = {}
     for target in list_scrape_targets(CONTEXT.inventory):
         found |= series("up", target.host.name, 1, job=target.job)
@@ -103,21 +103,21 @@ def disk(host: str, free: str | float, *, device: str = "/dev/sda1", mountpoint:
 
 
 def off(*names: str) -> Series:
-    """Return hosts that are switched off after the first scrape: what their programs said is no longer there."""
+    """Return the metrics of hosts that are powered off after the first scrape, so that their series go stale."""
     mine = {key for key in healthy() for name in names if f'host="{name}"' in key}
     return {key: f"1 0x{LOOKS}" if key.startswith("up{") else "1 stale" for key in mine}
 
 
-# --- What happens, and which alarms fire at the end: by name, with the host if it is about one ---
+# --- Each fault and the alerts that it fires, by name and, where relevant, host ------------------
 
 
 NO_LEADER = proxies("haproxy_backend_active_servers", 0, proxy="primary")
 STANDS = series("pg_stat_archiver_last_archive_age", "db-1", f"0+{LOOK}x{LOOKS}")
-"""Nothing is archived any more."""
+"""WAL archiving has stalled."""
 NEVER = " ".join(["NaN"] * (LOOKS + 1))
 """The archive age of a node that has never archived."""
 SOME = f"0+6e6x20 {20 * 6e6}x{LOOKS}"
-"""Positions while something is written for ten minutes, and then no more."""
+"""WAL positions for ten minutes of writes, followed by none."""
 
 FAULTS: Mapping[str, tuple[Series, tuple[str, ...]]] = {
     "no quorum": (
@@ -212,17 +212,17 @@ FAULTS: Mapping[str, tuple[Series, tuple[str, ...]]] = {
     "a finding": (finding(), ("KbpgFinding db-2",)),
     "the same finding from both proxies": (finding() | finding("px-2"), ("KbpgFinding db-2",)),
 }
-"""Title → what differs from a healthy cluster, and what fires."""
+"""By title: the differences from a healthy cluster, and the alerts that must fire."""
 
 PEACE: Mapping[str, Series] = {
     "all is well": {},
     "a switchover": {
-        # One scrape finds no leader, and a client of PgBouncer that waits
+        # One scrape finds no primary, and a waiting PgBouncer client
         **member("db-1", "L" * 100 + "s" + "R" * 50),
         **member("db-2", "R" * 101 + "L" * 50),
         **proxies("haproxy_backend_active_servers", "1x99 0 1x50", proxy="primary"),
         **proxies("pgbouncer_pools_client_maxwait_seconds", "0x99 9 0x50", database="kb"),
-        # kbpg has looked just then, and again after five minutes
+        # kbpg checked at that moment, and again after five minutes
         **proxies("kbpg_finding", "_x98 1x9 stale", id="no-leader", severity="critical", on="cluster"),
         # A replica's archive age does not count
         **series("pg_stat_archiver_last_archive_age", "db-2", f"0+{LOOK}x100 1x50"),
@@ -255,11 +255,11 @@ PEACE: Mapping[str, Series] = {
         **finding(id="backup-late"),
     },
 }
-"""Title → what differs from a healthy cluster, and must wake nobody."""
+"""By title: differences from a healthy cluster that must not fire any alert."""
 
 
 def case(title: str, differs: Series, fires: Sequence[str] = ()) -> dict[str, object]:
-    """Return it as promtool reads it: the alarms that have fired at any time are these."""
+    """Return a promtool test case in which exactly these alerts fire at some time."""
     expected = []
     for name, _, host in (each.partition(" ") for each in fires):
         labels = {"alertname": name} | ({"host": host} if host else {})
@@ -275,7 +275,7 @@ def case(title: str, differs: Series, fires: Sequence[str] = ()) -> dict[str, ob
 
 
 def wrong_with(cases: Iterable[Mapping[str, object]]) -> str:
-    """Return what promtool finds wrong with these cases, "" for nothing. It wants a directory to write in."""
+    """Return promtool's failures for these cases, or an empty string. It needs a writable directory."""
     wanted = {"rule_files": [RULES], "evaluation_interval": f"{LOOK}s", "tests": list(cases)}
     given = {
         f"/alarms/{RULES}": render_prometheus_files(CONTEXT)[RULES].decode(),

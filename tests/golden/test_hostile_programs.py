@@ -1,6 +1,6 @@
 """The real services parse files rendered from generated hostile values, and report what they parsed.
 
-One container per program, without a network, gets all examples at once. `--hypothesis-seed` makes the same again.
+One container per service, without a network, gets all examples at once. `--hypothesis-seed` reproduces them.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ pytestmark = pytest.mark.docker
 
 INSIDE = Path(__file__).parent / "inside"
 FILES = 20
-"""Examples of each file: one costs a program's start."""
+"""Examples per file. Each one costs a service start."""
 VALUES = 100
-"""Examples of a value alone."""
+"""Examples per single value."""
 FIRST_PORT = 20000
 T = TypeVar("T")
 
@@ -60,7 +60,7 @@ def drawn(strategy: st.SearchStrategy[T], count: int) -> list[T]:
 
 @dataclass(frozen=True)
 class Example:
-    """An inventory, its credentials, a state of TLS, and the files of the first db host and the first proxy."""
+    """An inventory, its credentials, a TLS state, and the files of the first db host and the first proxy."""
 
     inventory: Inventory
     credentials: Credentials
@@ -82,7 +82,7 @@ def examples() -> list[Example]:
 
 
 def printed(image: str, script: str, files: Mapping[str, str], *options: str) -> str:
-    """Return what a shell script prints in a container; it must succeed, and nobody may warn of anything."""
+    """Return a shell script's output in a container. It must succeed without any warning."""
     with container(image, ("sh", "-c", script), files, *options) as name:
         done = docker("start", "-a", name, deadline=300)
         said = done.stderr.decode()
@@ -92,7 +92,7 @@ def printed(image: str, script: str, files: Mapping[str, str], *options: str) ->
 
 
 def short(text: str, size: int) -> str:
-    """Return what fits into so many bytes."""
+    """Truncate the text to this many bytes."""
     return text.encode()[:size].decode(errors="ignore")
 
 
@@ -110,10 +110,10 @@ for each in /cases/*; do
   echo ----
   kill $(cat /run/haproxy/pid)
 done"""
-"""Prints, for each file: its words, then what the running program says of its servers, and of all that it has.
+"""For each file, prints its tokens, then the running HAProxy's server states and statistics.
 
-`-dC` ends with 2: having printed, it finds no listener. The running program is asked as soon as its first process has
-ended: the second listens by then.
+`-dC` exits with 2, because it finds no listener after printing. HAProxy is queried as soon as its first process has
+exited; the second one is listening by then.
 """
 ANY_ADDRESS = ("--sysctl", "net.ipv4.ip_nonlocal_bind=1")
 
@@ -137,7 +137,7 @@ def test_haproxy_has_the_servers_of_the_inventory(examples: list[Example]) -> No
             for each in example.inventory.db
             for words in checked(each, ports.postgresql, example.tls)
         ]
-        # What passes through is as the client made it, whatever the check speaks
+        # Client traffic is passed through unchanged, whether or not the check uses TLS
         keys = ("be_name", "srv_name", "srv_addr", "srv_port", "srv_check_port", "srv_use_ssl")
         assert [tuple(row[key] for key in keys) for row in rows] == wanted
         table = csv.DictReader(statistics.splitlines())
@@ -168,7 +168,7 @@ for each in /cases/*; do
   kill -QUIT $!
   wait $!
 done"""
-"""Runs one PgBouncer after another; inside/pgbouncer.py says when to go on."""
+"""Runs one PgBouncer after another. inside/pgbouncer.py signals when to start the next."""
 FREE_INI = """[databases]
 {databases}
 [pgbouncer]
@@ -180,13 +180,13 @@ admin_users = pgbouncer_auth
 stats_users = {users}
 """
 REFUSED = "authentication failed"
-"""What PgBouncer logs, twice, of a client with another password."""
+"""What PgBouncer logs, twice, for a client with a wrong password."""
 Question = tuple[int, str, list[tuple[str, str]]]
 """A port, the password of pgbouncer_auth, and other users and passwords to try."""
 
 
 def console(cases: list[dict[str, str]], questions: list[Question], more: Mapping[str, str]) -> list[Any]:
-    """Return what the console says with each pgbouncer.ini and userlist.txt; the client is libpq itself."""
+    """Return the console's output for each pgbouncer.ini and userlist.txt. The client is libpq."""
     files = {
         f"/cases/{at:03}/{name}": text for at, each in enumerate(cases) for name, text in each.items()
     } | dict(more)
@@ -213,7 +213,7 @@ def test_pgbouncer_configuration_matches_the_inventory(examples: list[Example]) 
         text = each.files["pgbouncer/pgbouncer.ini"]
         old = f"listen_port = {each.inventory.ports.pgbouncer}\n"
         assert old in text
-        # Each has its own port, so that no client meets the one before
+        # Each has its own port, so that no client reaches the previous one
         ini = text.replace(old, f"listen_port = {port}\n")
         cases.append({"pgbouncer.ini": ini, "userlist.txt": each.files["pgbouncer/userlist.txt"]})
         password = each.credentials.pgbouncer_password.reveal()
@@ -271,13 +271,13 @@ def test_pgbouncer_reads_quoted_values_as_they_are() -> None:
 
 
 class Postgresql:
-    """Questions to one PostgreSQL, and its answers."""
+    """Queries for one PostgreSQL, and their results."""
 
     def __init__(self, examples: list[Example]) -> None:
         self.values = [each[:2000] for each in drawn(hostile.anything, VALUES)]
         self.names = [f"{short(each, 56)}.{at}" for at, each in enumerate(drawn(hostile.anything, VALUES))]
         self.passwords = drawn(hostile_world.accepted_credentials.map(lambda made: made.app_password), VALUES)
-        # What would end the function's body; no name of an inventory has it
+        # This would end the function's body; inventory names cannot contain it
         self.superusers = [
             short(each, 60) for each in drawn(hostile.anything, VALUES) if "$kbpg$" not in each
         ]
@@ -314,7 +314,7 @@ class Postgresql:
         files = {
             "/tmp/ask.py": (INSIDE / "postgresql.py").read_text(),
             "/tmp/questions.json": json.dumps(questions),
-            # Lines of the type hostssl are wrong without
+            # hostssl lines are invalid without it
             **other_files(examples[0].inventory, examples[0].inventory.db[0], "patroni"),
         }
         self.answers = json.loads(printed(PATRONI_IMAGE, "exec python /tmp/ask.py", files))
@@ -356,7 +356,7 @@ def test_libpq_authenticates_against_verifiers_made_by_kbpg(postgresql: Postgres
 def test_the_auth_query_finds_its_superuser_whatever_the_name(postgresql: Postgresql) -> None:
     for name, answer in zip(postgresql.superusers, postgresql.answers["lookup"], strict=True):
         body = _lookup(name, "pgbouncer_user_lookup.body.sql")
-        # Another superuser is not told
+        # The function hides other superusers
         assert answer == [body, name, [name], []]
 
 

@@ -28,7 +28,7 @@ USERS = '"pgbouncer_auth" "lookup"\n"kb_app" "app"\n'
 
 
 class Proxy:
-    """A proxy and its nodes, all on one loopback interface; `haproxy` is the container of its HAProxy."""
+    """A proxy and its nodes, all on one loopback interface. `haproxy` is the HAProxy container."""
 
     def __init__(self, nodes: str, haproxy: str) -> None:
         self.nodes, self.haproxy = nodes, haproxy
@@ -40,7 +40,7 @@ class Proxy:
         return json.loads(done.stdout)
 
     def command(self, text: str, stream: str = "/run/haproxy/admin.sock") -> str:
-        """Return what HAProxy answers."""
+        """Return HAProxy's response to a runtime command."""
         return docker(
             "exec", self.haproxy, "sh", "-c", f"echo '{text}' | socat -t 5 - {stream}"
         ).stdout.decode()
@@ -74,7 +74,7 @@ def proxy() -> Iterator[Proxy]:
 
 @pytest.mark.parametrize("how", ["refused", "crashed"])
 def test_pgbouncer_clients_see_one_error_at_most_and_then_wait(proxy: Proxy, how: str) -> None:
-    """They wait for PostgreSQL to take writes, which it does some time after its Patroni has got the lock."""
+    """They wait until PostgreSQL accepts writes, which is some time after its Patroni has taken the lock."""
     seen = proxy.ask(how)
     assert [errors for errors in seen["errors"] if len(errors) > 1] == []
     assert 0 < seen["first"] < 2
@@ -96,13 +96,13 @@ def test_proxy_that_reaches_no_node_rejects_clients_quickly(proxy: Proxy) -> Non
 
 
 def test_login_stuck_on_a_dying_primary_is_closed_after_failover(proxy: Proxy) -> None:
-    """HAProxy forgets no client that it was connecting, nor one that has left since."""
+    """HAProxy must not leak a client that it was connecting, nor one that has disconnected since."""
     assert proxy.ask("dying") < 2
     assert "src=127.0.0.1" not in proxy.command("show sess")
 
 
 def test_reload_closes_a_waiting_login(proxy: Proxy) -> None:
-    """The old worker does not learn who leads; whoever waits comes again, to the new one."""
+    """The old worker never learns of the new primary, so a waiting client must reconnect to the new worker."""
     with ThreadPoolExecutor() as pool:
         seconds = pool.submit(proxy.ask, "held")
         for _ in poll(10, 0.05):

@@ -58,7 +58,7 @@ revoke connect, temporary on database keybuzz from public
 grant connect, temporary on database keybuzz to kb_app
 grant connect on database keybuzz to reporting
 """
-"""What the version before made, and a grant by hand."""
+"""The objects that the previous version created, and a manual grant."""
 
 
 def test_older_cluster_keeps_its_schema_and_grants(cluster: RealCluster) -> None:
@@ -108,7 +108,7 @@ alter database keybuzz set role = kb_app
 
 
 def test_kbpg_ignores_the_owners_functions_and_database_settings(cluster: RealCluster) -> None:
-    """Else its functions would run as the superuser, and kbpg would be somebody else."""
+    """Otherwise the owner's functions would run as the superuser, and its settings could change kbpg's role."""
     listed = "databases: [{name: keybuzz, schemas: [billing]}]\n"
     cluster.apply(listed)
     cluster.execute(OVERRIDES, "kb_app", "keybuzz")
@@ -222,7 +222,7 @@ def test_databases_have_the_libc_locale_of_the_inventory(cluster: RealCluster) -
 
 
 def test_databases_have_the_icu_locale_of_the_inventory(cluster: RealCluster) -> None:
-    """Where Swedish sorts ö last, German sorts it by o."""
+    """Swedish sorts ö last; German sorts it with o."""
     if not cluster.execute("select 1 from pg_collation where collname = 'und-x-icu'"):
         pytest.skip("needs a PostgreSQL with ICU, which the stand-in image lacks")
     text = "databases: [{name: keybuzz, locale: icu:de}, {name: shop, locale: icu:sv-SE}, {name: plain}]\n"
@@ -253,7 +253,7 @@ print(*(name for name in names if not os.path.isfile(f"/usr/share/zoneinfo/{name
 
 
 def test_every_time_zone_has_its_old_names_too(cluster: RealCluster) -> None:
-    """PostgreSQL reads Debian's files, or has its own: Python's package lists all names that are valid."""
+    """PostgreSQL uses Debian's time zone files or its own. Python's tzdata package lists all valid names."""
     assert run(PATRONI_IMAGE, ("python", "-c", ZONES), {}) == (0, "\n")
     old = ("Asia/Calcutta", "Europe/Kiev", "US/Pacific", "EST5EDT", "Asia/Saigon")
     for name in old:
@@ -265,7 +265,7 @@ IN_USE = "is being accessed by other users"
 
 
 def test_an_owner_drops_a_database_that_a_pool_still_holds_by_force(cluster: RealCluster) -> None:
-    """PgBouncer keeps connections for the next client; none may be the superuser's, whom no owner disconnects."""
+    """PgBouncer keeps idle connections. None may be the superuser's, because an owner cannot terminate those."""
     cluster.apply(TESTING)
     cluster.execute("create database test_one\ncreate database test_two", "kb_app")
     with cluster.connect("kb_app", "test_one"), cluster.connect("kb_admin", "test_two"):
@@ -276,7 +276,7 @@ def test_an_owner_drops_a_database_that_a_pool_still_holds_by_force(cluster: Rea
 
 
 def test_a_database_is_dropped_once_a_connection_to_it_ends_within_seconds(cluster: RealCluster) -> None:
-    """PostgreSQL waits 5 s for others to go: a pool whose connections live for less needs no force."""
+    """PostgreSQL waits 5 s for other sessions to end, so a pool with a shorter lifetime needs no FORCE."""
     cluster.apply(TESTING)
     cluster.execute("create database test_one", "kb_app")
     waiting = (

@@ -26,7 +26,7 @@ LEADER, REPLICA = 5432, 5434
 """As in inside/pooled.py."""
 POOLER = """socat TCP-LISTEN:5433,bind=127.0.0.1,reuseaddr,fork TCP:127.0.0.1:{reads} &
 exec pgbouncer /etc/pgbouncer/pgbouncer.ini"""
-"""PgBouncer, and in place of HAProxy what leads to who serves reads."""
+"""PgBouncer, and a forwarder in place of HAProxy's read port."""
 
 
 OWN = '"pgbouncer_auth" "lookup"'
@@ -35,7 +35,7 @@ RELOADED = "got SIGHUP"
 
 @dataclass(frozen=True)
 class Cluster:
-    """A leader and a replica in one container, with the network that PgBouncers join; `joined` is one that did."""
+    """A primary and a replica in one container, whose network the PgBouncers share. `joined` is one of them."""
 
     name: str
     joined: str = ""
@@ -51,7 +51,7 @@ class Cluster:
         return [line for line in log(self.joined).splitlines() if " ERROR " in line]
 
     def know(self, verifiers: dict[str, str]) -> dict[str, str | int]:
-        """Let PgBouncer have these verifiers in its file, and return what two roles meet once it has read it."""
+        """Put these verifiers into PgBouncer's userlist, reload it, and return the login results of two roles."""
         lines = [f'"{name}" "{verifier}"' for name, verifier in verifiers.items()]
         script = "cd /etc/pgbouncer && cat >next && mv next userlist.txt && kill -HUP 1"
         before = log(self.joined).count(RELOADED)
@@ -63,7 +63,7 @@ class Cluster:
 
     @contextmanager
     def pooler(self, isolation: str, reads: int = LEADER) -> Iterator[Cluster]:
-        """Yield the cluster once a PgBouncer with this isolation serves it; reads go to the server on that port."""
+        """Yield the cluster once a PgBouncer with this isolation serves it. Reads go to the server on that port."""
         settings = f"tls: off\npgbouncer: {{isolation: {isolation}}}\n"
         inventory = context(settings).inventory
         host = inventory.proxies[0]
@@ -86,7 +86,7 @@ def cluster() -> Iterator[Cluster]:
         "/tmp/pooled.py": (INSIDE / "pooled.py").read_text(),
         "/tmp/pgbouncer_auth.sql": render("sql/pgbouncer_auth.sql.j2", inventory=inventory),
     }
-    # PgBouncer listens at its host's address too, which is nobody's here
+    # PgBouncer also listens on its host's address, which does not exist here
     options = ("--sysctl", "net.ipv4.ip_nonlocal_bind=1", "--init")
     with container(PATRONI_IMAGE, ("sleep", "infinity"), files, *options) as name:
         docker("start", name)
@@ -111,7 +111,7 @@ def test_session_state_is_reset_for_the_next_client(cluster: Cluster, isolation:
 def test_read_only_client_cannot_enable_writes_for_other_clients(
     cluster: Cluster, isolation: str, reads: int
 ) -> None:
-    """With `idle`, PgBouncer keeps for each client what it has set: who takes its own guard away may write."""
+    """With `idle`, PgBouncer tracks the setting per client: only the client that turned it off can write."""
     with cluster.pooler(isolation, reads) as pooled:
         seen = pooled.ask("guarded")
         refused, written = "ReadOnlySqlTransaction", "INSERT 0 1"
@@ -160,7 +160,7 @@ def test_role_in_the_userlist_needs_no_auth_query(cluster: Cluster) -> None:
 
 
 def test_role_removed_from_the_userlist_cannot_log_in(cluster: Cluster) -> None:
-    """Why `resources/userlist.py` takes nobody out, and what it writes instead."""
+    """This is why `resources/userlist.py` never removes a role, and what it writes instead."""
     with cluster.pooler("idle") as pooled:
         verifiers = pooled.ask("verifiers")
         assert pooled.know(verifiers) == {"kb_app": 1, "kb_reader": 1}

@@ -63,7 +63,7 @@ def test_pgbouncer_starts_with_its_configuration_and_stops_when_asked(case: Case
         "/etc/pgbouncer/userlist.txt": files["pgbouncer/userlist.txt"],
         **other_files(case.inventory, host, "pgbouncer"),
     }
-    # the address is another host's: it may be listened on all the same
+    # the address is not local, but must be bindable anyway
     with container(PGBOUNCER_IMAGE, (), found, "--sysctl", "net.ipv4.ip_nonlocal_bind=1") as name:
         docker("start", name)
         output = wait_for("process up", name)

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.docker
 
 HAPROXY = ("haproxy", "-db", "-f", "/etc/haproxy/haproxy.cfg")
 SAYS = {"db-1": (200, "replica"), "db-2": (200, "primary"), "db-3": (503, "primary")}
-"""What Patroni answers to /primary: the first holds the lock, and its PostgreSQL is a standby still."""
+"""Patroni's responses to /primary. The first node holds the lock, but its PostgreSQL is still a standby."""
 PATRONIS = f"""
 import http.server, json, threading
 class Patroni(http.server.BaseHTTPRequestHandler):

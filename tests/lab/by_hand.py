@@ -46,7 +46,7 @@ server_login_retry = 1
 
 
 def patroni_yml(lab: Lab, host: str) -> dict[str, object]:
-    """Return a configuration in one file: other timers, other REST user, wide pg_hba, passwords inside."""
+    """Return a single-file configuration with other timers, another REST user, a wide pg_hba and inline passwords."""
     at = lab.addresses
     return {
         "scope": "keybuzz",
@@ -98,13 +98,13 @@ def _put(lab: Lab, host: str, path: str, text: str, owner: str = "999:999") -> N
 
 
 def start_node(lab: Lab, host: str) -> None:
-    """Start Patroni by `docker run`, with one configuration file, on the data directories."""
+    """Start Patroni with `docker run` and one configuration file, on the existing data directories."""
     _put(lab, host, "/opt/keybuzz/patroni/patroni.yml", yaml.safe_dump(patroni_yml(lab, host)))
     lab.sh(
         host,
         "cd /opt/keybuzz && mkdir -p postgres/data postgres/raft && chown 999:999 postgres/data postgres/raft"
         " && chmod 0700 postgres/data && docker run -d --name patroni --network host --restart always"
-        # the image's own label would tell of kbpg
+        # the image's own label would identify kbpg
         " --label kbpg.inputs= --shm-size 256m"
         " -v /opt/keybuzz/postgres/data:/var/lib/postgresql/data -v /opt/keybuzz/postgres/raft:/var/lib/raft"
         " -v /opt/keybuzz/patroni/patroni.yml:/etc/patroni.yml:ro"
@@ -113,7 +113,7 @@ def start_node(lab: Lab, host: str) -> None:
 
 
 def start_proxy(lab: Lab, host: str) -> None:
-    """Start HAProxy and PgBouncer by `docker run`."""
+    """Start HAProxy and PgBouncer with `docker run`."""
     servers = "".join(f"    server {name} {lab.addresses[name]}:5432\n" for name in DB)
     _put(lab, host, "/opt/keybuzz/haproxy/haproxy.cfg", HAPROXY + servers)
     _put(lab, host, "/opt/keybuzz/pgbouncer/pgbouncer.ini", PGBOUNCER)
@@ -129,13 +129,13 @@ def start_proxy(lab: Lab, host: str) -> None:
 
 
 def sql(lab: Lab, statement: str, database: str = "postgres") -> str:
-    """Run a statement on the leader, over its socket."""
+    """Run a statement on the primary, over its Unix socket."""
     command = "docker exec -i -u 999 patroni psql -v ON_ERROR_STOP=1 -h /tmp -U kb_admin"
     return lab.sh(lab.leader(), f"{command} -d {database} -Atq <<'SQL'\n{statement}\nSQL").strip()
 
 
 def build(lab: Lab) -> None:
-    """Build the cluster on bare hosts (with images), and leave a credentials file of four names."""
+    """Build the cluster on empty hosts that have the images, and write a credentials file with four variables."""
     start_node(lab, DB[0])
 
     def leads() -> bool:
@@ -158,7 +158,7 @@ def build(lab: Lab) -> None:
 
 
 def rest_states(lab: Lab) -> dict[str, bool]:
-    """Return whether each node's Patroni answers."""
+    """Return whether each node's Patroni responds."""
     found = {}
     for host in DB:
         try:
@@ -170,7 +170,7 @@ def rest_states(lab: Lab) -> dict[str, bool]:
 
 @dataclass
 class Writer:
-    """One client that writes rows through a proxy one after another; after an error it connects again."""
+    """One client that writes rows through a proxy, and reconnects after an error."""
 
     lab: Lab
     proxy: str = "haproxy-01"
@@ -186,13 +186,13 @@ class Writer:
         return max((b - a for a, b in itertools.pairwise(times)), default=0.0)
 
     def gaps(self, over: float) -> list[tuple[float, float]]:
-        """Return when gaps longer than `over` seconds began, since the first write, and how long they were."""
+        """Return the start (seconds since the first write) and length of each gap longer than `over` seconds."""
         times = [at for at, _ in self.acknowledged]
         return [(a - times[0], b - a) for a, b in itertools.pairwise(times) if b - a > over]
 
     @contextmanager
     def writing(self) -> Iterator[Writer]:
-        """Write, and watch which Patronis answer, while the block runs."""
+        """Write rows and poll each Patroni while the block runs."""
         threads = [threading.Thread(target=work, daemon=True) for work in (self._write, self._watch)]
         for thread in threads:
             thread.start()
@@ -239,17 +239,17 @@ class Writer:
             self._stop.wait(0.2)
 
     def lost(self) -> set[int]:
-        """Return the acknowledged rows that are not there."""
+        """Return the acknowledged rows that are missing."""
         with self._connection() as connection:
             rows = {int(row[0]) for row in connection.execute("select n from written").fetchall()}  # type: ignore[index]
         return {number for _, number in self.acknowledged} - rows
 
     def together_away(self) -> list[list[str]]:
-        """Return the looks that found more than one Patroni away."""
+        """Return the polls in which more than one Patroni was down."""
         return [hosts for _, hosts in self.away if len(hosts) > 1]
 
     def summary(self) -> str:
-        """Return what was measured, for the test's output."""
+        """Return the measurements, for the test's output."""
         gaps = "; ".join(f"{length:.2f} s at {at:.0f} s" for at, length in self.gaps(0.8))
         return json.dumps(
             {"rows": len(self.acknowledged), "longest": round(self.longest_gap, 2), "gaps": gaps}

@@ -34,13 +34,13 @@ PROXIES = ("haproxy-01", "haproxy-02")
 HOSTS = (*DB, *PROXIES)
 REST = 8008
 STATISTICS = 8404
-# Tests measure kbpg as a user has it, with its bytecode: without this it may compile all that it imports
+# Let kbpg cache its bytecode, as it does for users; otherwise every run would compile all its imports
 ENVIRONMENT = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
 
 
 @dataclass(frozen=True)
 class Ran:
-    """A finished kbpg: exit code and what it printed."""
+    """The exit code and output of a finished kbpg command."""
 
     code: int
     out: str
@@ -53,7 +53,7 @@ class Ran:
 
 
 class Lab:
-    """The running lab, and the files that kbpg is given for it."""
+    """The running lab and its inventory."""
 
     def __init__(self, directory: Path, inventory: Path) -> None:
         self.directory = directory
@@ -64,7 +64,7 @@ class Lab:
 
     @property
     def pgvector(self) -> str:
-        """Return the version that the lab's inventory wants; one that was made before it named any has 0.8.1."""
+        """Return the pgvector version in the lab's inventory, which defaults to 0.8.1."""
         return str((self.settings.get("versions") or {}).get("pgvector", "0.8.1"))
 
     # --- kbpg ---------------------------------------------------------------------------------------
@@ -87,13 +87,13 @@ class Lab:
         return ran
 
     def changed(self, ran: Ran) -> set[tuple[str, str]]:
-        """Return (place, resource) of what a `--json` run of plan or apply-all would change or did."""
+        """Return the (place, resource) pairs in the `--json` output of plan or apply-all."""
         document = json.loads(ran.out)
         found = document["changes"] if "changes" in document else document["outcomes"]
         return {(r["place"], r["resource"]) for r in found if r["status"] != "not attempted"}
 
     def edited(self, path: Path, change: Callable[[dict[str, Any]], None]) -> Path:
-        """Write a changed copy of the inventory beside the original, so that its relative paths still hold."""
+        """Write a modified copy of the inventory. Put it next to the original, so that relative paths still work."""
         settings = yaml.safe_load(self.inventory.read_text())
         change(settings)
         path.write_text(yaml.safe_dump(settings, sort_keys=False))
@@ -102,7 +102,7 @@ class Lab:
     # --- hosts --------------------------------------------------------------------------------------
 
     def sh(self, host: str, script: str, *, check: bool = True, timeout: float = 60) -> str:
-        """Run a script as root on a lab host, by way of the outer Docker."""
+        """Run a script as root on a lab host, with `docker exec`."""
         argv = ["docker", "exec", "-i", f"kbpg-{host}", "sh", "-c", script]
         done = subprocess.run(argv, capture_output=True, text=True, timeout=timeout, check=False)
         assert not check or done.returncode == 0, f"{host}: {script}: {done.stdout}{done.stderr}"
@@ -113,23 +113,23 @@ class Lab:
             return dict(zip(hosts, pool.map(lambda h: self.sh(h, script), hosts), strict=True))
 
     def wipe(self) -> None:
-        """Make the hosts bare again: no container, no file of the cluster, no credentials. Images stay."""
+        """Remove all containers, cluster files and credentials. Images are kept."""
         self.everywhere("docker ps -aq | xargs -r docker rm -f >/dev/null; rm -rf /opt/keybuzz")
         shutil.rmtree(self.directory / "credentials", ignore_errors=True)
 
     def started(self) -> dict[tuple[str, str], str]:
-        """Return when each container was started, by host and name: nothing restarted if it stays equal."""
+        """Return each container's ID and start time, by host and name. Compare two results to detect restarts."""
         form = "docker ps -aq | xargs -r docker inspect --format '{{.Name}} {{.Id}} {{.State.StartedAt}}'"
         found = self.everywhere(form)
         return {
             (host, line.split()[0].lstrip("/")): line.split(" ", 1)[1]
             for host, text in found.items()
             for line in text.splitlines()
-            if RETIRED_PREFIX not in line  # gone as soon as its log is packed
+            if RETIRED_PREFIX not in line  # removed as soon as its log is saved
         }
 
     def rest(self, host: str, path: str = "/patroni") -> dict[str, Any]:
-        """Ask Patroni's REST API, with TLS if that is what it speaks; an error status has a body too."""
+        """Query Patroni's REST API, with or without TLS. The body is returned for error statuses too."""
         try:
             return self._rest(f"https://{self.addresses[host]}:{REST}{path}")
         except (urllib.error.URLError, FileNotFoundError) as error:
@@ -139,7 +139,7 @@ class Lab:
             return self._rest(f"http://{self.addresses[host]}:{REST}{path}")
 
     def curl(self, host: str, port: int, path: str) -> str:
-        """Return what curl on that host is given to speak to its own Patroni or HAProxy, as `tls` wants it."""
+        """Return the curl arguments with which a host reaches its own Patroni or HAProxy, in the current TLS mode."""
         program = "patroni" if port == REST else "haproxy"
         tls = f"/opt/keybuzz/{program}/tls"
         url = f"{self.addresses[host]}:{port}{path}"
@@ -150,7 +150,7 @@ class Lab:
 
     @property
     def encrypted(self) -> bool:
-        """Whether the shipped lab inventory wants TLS."""
+        """Whether the lab's inventory requires TLS."""
         return bool(self.settings.get("tls", DEFAULT_MODE) == "require")
 
     def _rest(self, url: str) -> dict[str, Any]:
@@ -163,7 +163,7 @@ class Lab:
 
     @property
     def ca(self) -> Path:
-        """Return the certificate of the cluster's authority."""
+        """Return the path of the cluster's CA certificate."""
         return self.directory / "credentials" / "pki" / "ca.crt"
 
     def leader(self) -> str:
@@ -173,7 +173,7 @@ class Lab:
         return leaders[0]
 
     def await_whole(self, deadline: float, *, synchronous: bool = True) -> None:
-        """Wait until one node leads, both others stream from it, and one is `synchronous`; `deadline` in seconds."""
+        """Wait up to `deadline` seconds for a primary with two streaming replicas, one of them `synchronous`."""
 
         def whole() -> bool:
             try:
@@ -189,7 +189,7 @@ class Lab:
 
     @staticmethod
     def until(condition: Callable[[], bool], deadline: float, what: str) -> float:
-        """Wait for `condition`, `deadline` seconds at most; return how long it took."""
+        """Wait up to `deadline` seconds for `condition`, and return how long it took."""
         started = time.monotonic()
         while not condition():
             waited = time.monotonic() - started
@@ -209,8 +209,10 @@ class Lab:
         return dict(zip(names.split(), out.decode().split("\0"), strict=False))
 
     def psql(self, uri: str, query: str) -> subprocess.CompletedProcess[str]:
-        """Give psql a URI as `kbpg uri` prints it. It is the Patroni image's, which every machine with a lab has, on
-        this machine's network, with the credentials where the URI says that they are.
+        """Run psql with a URI from `kbpg uri`.
+
+        It runs in the Patroni image, on this machine's network, with the credentials directory mounted at its usual
+        path.
         """
         where = self.directory / "credentials"
         run = ["docker", "run", "--rm", "--network", "host", "--user", "0", "--volume", f"{where}:{where}:ro"]
@@ -245,21 +247,21 @@ def lab(lab_inventory: Path) -> Lab:
 
 @pytest.fixture
 def bare(lab: Lab) -> Lab:
-    """Bare hosts before the test; whatever it leaves is for the next `bare` or `cluster` to deal with."""
+    """Empty hosts. The next `bare` or `cluster` fixture cleans up whatever the test leaves."""
     lab.wipe()
     return lab
 
 
 @pytest.fixture
 def cluster(lab: Lab) -> Lab:
-    """A cluster as the shipped lab inventory wants it."""
+    """A cluster that matches the lab's inventory."""
     lab.apply()
     return lab
 
 
 @pytest.fixture(scope="module")
 def converged(lab: Lab) -> Iterator[Lab]:
-    """A cluster as the inventory wants it, before and after."""
+    """A healthy cluster that matches the lab's inventory, before and after the module's tests."""
     lab.apply()
     lab.await_whole(60)
     yield lab
@@ -272,7 +274,7 @@ def backing_up(settings: dict[str, Any]) -> None:
 
 
 def listed(lab: Lab, path: Path) -> dict[str, Any]:
-    """Return what `kbpg backup list` says of the backups."""
+    """Return the JSON output of `kbpg backup list`."""
     ran = lab.kbpg("backup", "list", "--json", inventory=path)
     assert ran.code == 0, ran.everything
     return dict(json.loads(ran.out))
@@ -304,7 +306,7 @@ def instant(converged: Lab) -> Iterator[Path]:
 
 @pytest.fixture
 def load(converged: Lab) -> Iterator[Load]:
-    """Twenty clients that write through both PgBouncers, under way."""
+    """Twenty clients that are already writing through both PgBouncers."""
     from tests.lab.load import writing
 
     with writing(converged) as found:
@@ -314,7 +316,7 @@ def load(converged: Lab) -> Iterator[Load]:
 
 @contextmanager
 def killed_at_end(process: subprocess.Popen[str]) -> Iterator[subprocess.Popen[str]]:
-    """End a process that the test started, whatever happens."""
+    """Kill the process when the block exits, if it is still running."""
     try:
         yield process
     finally:

@@ -32,10 +32,10 @@ Undo = Callable[[Lab, str], object]
 
 @dataclass(frozen=True)
 class Fault:
-    """`make` causes it (`how`, in words) and returns the host of the finding `id`.
+    """`make` injects the fault that `how` describes, and returns the host that finding `id` should name.
 
-    `undo` is None where kbpg mends it itself; `after` puts away what a repair leaves. `explains` is a finding that
-    must be named as what follows.
+    `undo` is None if kbpg repairs the fault; `after` cleans up after a repair. `explains` is a finding that must be
+    listed as a consequence.
     """
 
     id: str
@@ -54,7 +54,7 @@ class Fault:
         return f"{self.id} {self.make.__name__}".removesuffix(" <lambda>").strip()
 
 
-# --- the lab, asked and told -------------------------------------------------------------------------------
+# --- helpers for the lab hosts -----------------------------------------------------------------------------
 
 
 def replica(lab: Lab) -> str:
@@ -62,7 +62,7 @@ def replica(lab: Lab) -> str:
 
 
 def on(host: str, script: str) -> Make:
-    """Return a fault that is a script on one host."""
+    """Return a fault that runs a script on one host."""
 
     def make(lab: Lab) -> str:
         lab.sh(host, script)
@@ -73,18 +73,18 @@ def on(host: str, script: str) -> Make:
 
 
 def back(script: str, where: str = "") -> Undo:
-    """Return what undoes a fault by a script on the finding's host, or on `where`."""
+    """Return an undo function that runs a script on the finding's host, or on `where`."""
     return lambda lab, host: lab.sh(where or host, script)
 
 
 def psql(lab: Lab, host: str, query: str, database: str = "postgres") -> str:
-    """Ask a node's own PostgreSQL over its socket, as the container's user."""
+    """Query a node's PostgreSQL over its Unix socket, as the container's user."""
     command = "docker exec -i -u 999 patroni psql -v ON_ERROR_STOP=1 -h /var/run/postgresql -U kb_admin"
     return lab.sh(host, f"{command} -d {database} -Atq <<'SQL'\n{query}\nSQL").strip()
 
 
 def on_leader(query: str, database: str = "postgres") -> Make:
-    """Return a fault of the whole cluster that is a query on the leader."""
+    """Return a cluster-wide fault that runs a query on the primary."""
 
     def make(lab: Lab) -> str:
         psql(lab, lab.leader(), query, database)
@@ -99,7 +99,7 @@ def back_on_leader(query: str, database: str = "postgres") -> Undo:
 
 
 def pooler(lab: Lab, proxy: str, command: str) -> None:
-    """Say something on PgBouncer's console."""
+    """Run a command on PgBouncer's admin console."""
     script = 'sed -n \'s/^"pgbouncer_auth" "\\(.*\\)"$/\\1/p\' /opt/keybuzz/pgbouncer/userlist.txt'
     with psycopg.connect(
         host=lab.addresses[proxy],
@@ -115,7 +115,7 @@ def pooler(lab: Lab, proxy: str, command: str) -> None:
 
 
 def cut(*rules: str) -> str:
-    """Return the script that drops packets: a cut cable is silence, not a refusal."""
+    """Return a script that drops packets. Like a cut cable, it causes timeouts rather than refused connections."""
     return "; ".join(f"iptables -I {rule} -j DROP" for rule in rules)
 
 
@@ -144,7 +144,7 @@ TAKEN_PORT = (
 
 @contextmanager
 def undone(lab: Lab, host: str, script: str, back: str) -> Iterator[None]:
-    """Run `script` on a host, and `back` at the end, whatever happens."""
+    """Run `script` on a host, and `back` when the block exits."""
     lab.sh(host, script)
     try:
         yield
@@ -153,7 +153,7 @@ def undone(lab: Lab, host: str, script: str, back: str) -> Iterator[None]:
 
 
 def by_hand(lab: Lab) -> str:
-    """HAProxy as somebody starts it by hand: the same image and directory, without kbpg."""
+    """Start HAProxy manually, with the same image and directory."""
     lab.sh(
         "haproxy-02",
         "i=$(docker inspect -f '{{.Image}}' haproxy) && docker rm -f haproxy && docker run -d --name haproxy"
@@ -180,11 +180,11 @@ def isolated(lab: Lab) -> str:
 RAFT_LOG = "/opt/keybuzz/postgres/raft/*.journal"
 EMPTY = f"truncate -s 0 {RAFT_LOG}"
 ZEROS = f"for each in {RAFT_LOG}; do dd if=/dev/zero of=$each bs=1 seek=40 count=4056 conv=notrunc; done"
-"""A page of zeros from the first record on: the header of 40 bytes is whole (pysyncobj/journal.py)."""
+"""Zeroes one page from the first record on. The 40-byte header stays intact (pysyncobj/journal.py)."""
 
 
 def raft_log(damage: str, host: str = "") -> Make:
-    """Return the fault that a host's Raft log is damaged while Patroni is down, a replica's where none is named."""
+    """Return a fault that corrupts a host's Raft log while Patroni is down. The default host is a replica."""
 
     def make(lab: Lab) -> str:
         where = host or replica(lab)
@@ -214,15 +214,15 @@ def syncobj(lab: Lab, host: str, command: str) -> str:
 
 
 def ghost(lab: Lab) -> str:
-    """A member that does not exist: an address where nobody listens."""
+    """Add a Raft member at an address where nothing listens."""
     syncobj(lab, lab.leader(), f"-add {lab.addresses['haproxy-01']}:7000")
     return CLUSTER
 
 
 def two_cut_apart(lab: Lab) -> str:
-    """The two followers do not reach each other; both reach Raft's leader.
+    """Partition the two Raft followers from each other; both still reach the Raft leader.
 
-    The one with the higher address dials, and so is the one that notices: the finding names the other.
+    The one with the higher address opens the connection and so notices the fault. The finding names the other.
     """
     said = syncobj(lab, DB[0], "-status")
     leader = next(line.split()[-1] for line in said.splitlines() if line.startswith("leader:"))
@@ -232,11 +232,11 @@ def two_cut_apart(lab: Lab) -> str:
     return first
 
 
-# --- what is in PostgreSQL ---------------------------------------------------------------------------------
+# --- PostgreSQL objects ------------------------------------------------------------------------------------
 
 
 def older_on_disk(lab: Lab) -> str:
-    """A replica whose image lacks the wanted version's script."""
+    """Remove the desired pgvector version's script from a replica's container."""
     host = replica(lab)
     lab.sh(
         host,
@@ -250,9 +250,9 @@ def older_on_disk(lab: Lab) -> str:
 
 
 def past_read_only(script: str) -> str:
-    """Return the command with which the host's root changes files of Patroni's container, past its read-only root.
+    """Return a command that lets the host's root change files in Patroni's read-only container.
 
-    From the host's own namespaces: in the container nobody has the capability to mount anything.
+    It runs in the host's namespaces, because no process in the container may mount anything.
     """
     change = f"mount -o remount,bind,rw / && {{ {script}; }} && mount -o remount,bind,ro /"
     pid = "$(docker inspect -f '{{.State.Pid}}' patroni)"
@@ -270,8 +270,8 @@ def edited(path: str, change: str, reload: str) -> str:
 
 
 WRITERS_TO_REPLICAS = "s,GET /primary,GET /replica,;s,(primary|master),replica,"
-"""What makes haproxy.cfg so, by sed."""
-RELOAD_HAPROXY = "docker exec haproxy sh -c 'kill -USR2 1'"  # `docker kill` would be a stop by hand
+"""A sed script that makes haproxy.cfg route writes to replicas."""
+RELOAD_HAPROXY = "docker exec haproxy sh -c 'kill -USR2 1'"  # `docker kill` would count as a manual stop
 RELOAD_PGBOUNCER = "docker exec pgbouncer sh -c 'kill -HUP 1'"
 
 
@@ -281,13 +281,13 @@ def paused(lab: Lab) -> str:
 
 
 def past_haproxy(lab: Lab) -> str:
-    """PgBouncer sent straight to a node, which leads or does not."""
+    """Point PgBouncer directly at a node, which may or may not be the primary."""
     change = f"s/host=.127.0.0.1,[0-9.]*./host={lab.addresses['db-slave-01']}/"
     return on("haproxy-01", edited(PGBOUNCER_INI, change, RELOAD_PGBOUNCER))(lab)
 
 
 class Crowd:
-    """More clients than the pool of the superuser (10) has servers, each with a long query."""
+    """More clients than the superuser's pool has connections (10), each running a long query."""
 
     def __init__(self) -> None:
         self.clients: list[psycopg.Connection[Any]] = []
@@ -318,7 +318,7 @@ def credentials_open(lab: Lab) -> str:
 
 
 def soon_expired(lab: Lab) -> str:
-    """Replace a proxy's certificate with one that nobody else would issue, and that ends in ten days."""
+    """Replace a proxy's certificate with one that expires in ten days."""
     host, now = "haproxy-02", datetime.now(UTC)
     key = certificates.new_key()
     made = certificates.issue_leaf_certificate(

@@ -24,11 +24,11 @@ _SECRETS = "/opt/keybuzz/patroni/secrets.yml"
 REST_PASSWORD = f"p=$(sed -n '/^restapi:/,/^raft:/s/^ *password: \"\\(.*\\)\"$/\\1/p' {_SECRETS})"
 
 
-# --- Patroni's REST API, spoken to as an operator does ------------------------------------------------------
+# --- Patroni's REST API, used as an operator would ----------------------------------------------------------
 
 
 def ask(lab: Lab, host: str, method: str, path: str, body: dict[str, Any]) -> str:
-    """Ask the host's Patroni for a change with curl; the password stays on the host."""
+    """Send a request to the host's Patroni with curl. The password stays on the host."""
     return lab.sh(
         host,
         f"{REST_PASSWORD}; curl -sf --max-time 30 -K - -X {method} -d '{json.dumps(body)}'"
@@ -37,7 +37,7 @@ def ask(lab: Lab, host: str, method: str, path: str, body: dict[str, Any]) -> st
 
 
 def configured(change: dict[str, Any]) -> Make:
-    """Return a fault that is a PATCH of Patroni's dynamic configuration."""
+    """Return a fault that patches Patroni's dynamic configuration."""
 
     def make(lab: Lab) -> str:
         ask(lab, lab.leader(), "PATCH", "/config", change)
@@ -62,7 +62,7 @@ def resumed(lab: Lab, _: str = "") -> None:
 
 
 def switched_over(lab: Lab) -> str:
-    """Another node leads; return which."""
+    """Switch over, and return the new primary."""
     old = lab.leader()
     new = next(host for host in DB if host not in (old, replica(lab)))
     ask(lab, old, "POST", "/switchover", {"leader": old, "candidate": new})
@@ -81,7 +81,7 @@ def _leads(lab: Lab, host: str) -> bool:
 
 
 def second_primary(lab: Lab) -> str:
-    """A replica promoted by hand while Patroni is paused; it takes a write of its own."""
+    """Promote a replica manually while Patroni is paused, and write a row on it."""
     host = replica(lab)
     paused(lab)
     psql(lab, host, "select pg_promote()")
@@ -90,7 +90,7 @@ def second_primary(lab: Lab) -> str:
 
 
 def no_leader(lab: Lab) -> str:
-    """PostgreSQL ended by hand on the leader while Patroni is paused: nobody takes over."""
+    """Stop PostgreSQL on the primary while Patroni is paused, so that there is no failover."""
     leader = lab.leader()
     paused(lab)
     lab.sh(leader, "docker exec -u 999 patroni pg_ctl -D /var/lib/postgresql/data/pgdata -m fast stop")
@@ -121,7 +121,7 @@ def deaf_raft(lab: Lab) -> str:
 
 
 def stale_view(lab: Lab) -> str:
-    """A replica whose member of Raft is cut off while another node becomes the leader."""
+    """Cut off a replica's Raft member while another node becomes the primary."""
     host = replica(lab)
     lab.sh(host, cut(*RAFT))
     switched_over(lab)
@@ -135,7 +135,7 @@ def raft_password(lab: Lab) -> str:
 
 
 def _other_password(first: str, last: str) -> str:
-    """Return the script that puts another password into a section of Patroni's file of secrets."""
+    """Return a script that changes the password in one section of Patroni's secrets file."""
     return (
         f'sed -i \'/{first}/,/{last}/s/^\\( *password: \\)".*"/\\1"another"/\' {_SECRETS}'
         " && docker restart -t 30 patroni"
@@ -143,7 +143,7 @@ def _other_password(first: str, last: str) -> str:
 
 
 def pending_restart(lab: Lab) -> str:
-    """A parameter that was changed, put in force by a restart, and changed back: nothing differs, but it waits."""
+    """Change a parameter, restart, and change it back. There is no drift, but a restart is pending."""
     leader, host = lab.leader(), replica(lab)
     known = json.loads(lab.sh(leader, f"curl -s {lab.curl(leader, REST, '/config')}"))
     before = known["postgresql"]["parameters"]["shared_buffers"]
@@ -166,7 +166,7 @@ def replication_password(lab: Lab) -> str:
 
 
 def no_way_to_the_leader(lab: Lab) -> str:
-    """Packets between a replica and the leader's PostgreSQL are lost; both give up the old connection."""
+    """Drop packets between a replica and the primary's PostgreSQL, and close their connection on both sides."""
     host, leader = replica(lab), lab.leader()
     address = lab.addresses[leader]
     lab.sh(host, cut(f"OUTPUT -p tcp -d {address} --dport 5432", f"INPUT -p tcp -s {address} --sport 5432"))
@@ -177,13 +177,13 @@ def no_way_to_the_leader(lab: Lab) -> str:
 
 
 def wal_removed(lab: Lab) -> str:
-    """A replica that was away while the leader, told to keep nothing for it, wrote on."""
+    """Keep a replica down while the primary writes WAL and retains none for it."""
     host, leader = replica(lab), lab.leader()
     lab.sh(host, "docker stop -t 30 patroni")
     psql(lab, leader, "alter system set wal_keep_size = 0;\nselect pg_reload_conf()")
     on = "select pg_logical_emit_message(true, 'x', 'x') is null;\nselect pg_switch_wal() is null"
     slot = host.replace("-", "_")
-    # A slot that Patroni makes anew in between begins at the first checkpoint, which is late enough
+    # If Patroni recreates the slot meanwhile, it starts at the first checkpoint, which is late enough
     psql(
         lab,
         leader,
@@ -195,7 +195,7 @@ def wal_removed(lab: Lab) -> str:
 
 
 def diverged(lab: Lab) -> str:
-    """A replica that was promoted by hand, wrote on, and has lost the log that pg_rewind needs."""
+    """Promote a replica manually, write to it, and remove the WAL that pg_rewind needs."""
     host = replica(lab)
     paused(lab)
     psql(lab, host, "select pg_promote()")
@@ -212,7 +212,7 @@ def diverged(lab: Lab) -> str:
 
 
 def slots_taken(lab: Lab) -> str:
-    """The leader has no room for a replica's slot: those of somebody else, which Patroni ignores, have taken it."""
+    """Use up the primary's replication slots with slots that Patroni ignores, leaving none for a replica."""
     host, leader = replica(lab), lab.leader()
     paused(lab)
     lab.sh(host, "docker stop -t 30 patroni")
@@ -221,7 +221,7 @@ def slots_taken(lab: Lab) -> str:
     create = "select pg_create_physical_replication_slot('other_' || n) from generate_series({}) n;\n"
     drop = f"select pg_drop_replication_slot('{slot}');\n"
     psql(lab, leader, create.format(f"1, {room}") + drop + create.format("0, 0"))
-    # Paused, Patroni starts no PostgreSQL and drops no slot; resumed, it would drop those of nobody
+    # While paused, Patroni neither starts PostgreSQL nor drops slots; otherwise it would drop unknown ones
     others = [{"name": f"other_{n}", "type": "physical"} for n in range(20)]
     ask(lab, leader, "PATCH", "/config", {"ignore_slots": others, "pause": None})
     lab.sh(host, "docker start patroni")
@@ -237,7 +237,7 @@ def slots_freed(lab: Lab, _: str = "") -> None:
 
 
 def as_found(lab: Lab) -> None:
-    """Take back what a fault that failed half-way left, and what no run of kbpg takes back."""
+    """Clean up after a fault that failed halfway, and undo changes that kbpg never reverts."""
     woken = f"{patroni('CONT')} 2>/dev/null; {startup_process('CONT')} 2>/dev/null"
     lab.everywhere(f"{MENDED_CABLE}; {woken}; docker start patroni; true", DB)
     lab.everywhere(f"{MENDED_CABLE}; {WITHOUT_SYSTEMCTL}", PROXIES)
@@ -264,7 +264,7 @@ def slot_of_nobody(lab: Lab) -> str:
 
 
 def _kept(lab: Lab, leader: str) -> bool:
-    """Return whether the slot outlives two of Patroni's loops; it is made anew where Patroni still drops it."""
+    """Return whether the slot survives two HA loop cycles. It is recreated if Patroni still drops it."""
     known = "select count(*) from pg_replication_slots where slot_name = 'nobodys'"
     make = "select pg_create_physical_replication_slot('nobodys', true) where not exists"
     psql(lab, leader, f"{make} (select from pg_replication_slots where slot_name = 'nobodys')")
@@ -282,7 +282,7 @@ def startup_process(signal: str) -> str:
 
 
 def lagging(lab: Lab) -> str:
-    """Replay stands still while the leader writes more than the limit of 16 MB."""
+    """Pause replay while the primary writes more than the lag limit of 16 MB."""
     host = replica(lab)
     lab.sh(host, startup_process("STOP"))
     psql(
@@ -298,7 +298,7 @@ def lagging(lab: Lab) -> str:
 
 
 def altered(name: str, value: str) -> Make:
-    """Return a fault of the leader that is an ALTER SYSTEM."""
+    """Return a fault that runs ALTER SYSTEM on the primary."""
 
     def make(lab: Lab) -> str:
         leader = lab.leader()
@@ -310,7 +310,7 @@ def altered(name: str, value: str) -> Make:
 
 
 def too_much_memory(lab: Lab) -> str:
-    """shared_buffers of two thirds of the host's memory, by ALTER SYSTEM on a replica and a restart of it."""
+    """Set a replica's shared_buffers to two thirds of the host's memory with ALTER SYSTEM, and restart it."""
     host = replica(lab)
     kilobytes = int(lab.sh(host, "awk '/^MemTotal/ {print $2}' /proc/meminfo"))
     psql(lab, host, f"alter system set shared_buffers = '{kilobytes * 2 // 3 // 1024} MB'")
@@ -322,9 +322,9 @@ HBA = f"{PGDATA}/pg_hba.conf"
 
 
 def kept_out(lab: Lab) -> str:
-    """A replica whose PostgreSQL rejects the superuser from the host itself, from where kbpg asks, not on its socket.
+    """Make a replica reject kbpg's TCP connections as superuser, but not connections over its Unix socket.
 
-    Patroni asks over the socket, and writes this file anew only when it starts PostgreSQL, or when its lines change.
+    Patroni uses the socket, and rewrites this file only when it starts PostgreSQL or the rules change.
     """
     host = replica(lab)
     lab.sh(host, f"sed -i '1i host all kb_admin {lab.addresses[host]}/32 reject' {HBA}")
@@ -349,7 +349,7 @@ def database_away(lab: Lab) -> str:
 
 
 def database_back(lab: Lab, _: str) -> None:
-    """The empty one that a repair made gives way to the one that was away."""
+    """Replace the empty database that the repair created with the original one."""
     psql(
         lab,
         lab.leader(),
@@ -359,7 +359,7 @@ def database_back(lab: Lab, _: str) -> None:
 
 
 def newer_on_disk(lab: Lab) -> str:
-    """A replica whose container has a newer version's script than the others."""
+    """Give a replica's container a newer pgvector script than the others have."""
     host = replica(lab)
     lab.sh(
         host,
@@ -372,7 +372,7 @@ def newer_on_disk(lab: Lab) -> str:
 
 
 def older_again(lab: Lab, _: str) -> None:
-    """The replica's container is made anew from its image."""
+    """Recreate the replica's container from its image."""
     lab.sh(replica(lab), "docker rm -f patroni")
     lab.apply()
 
@@ -381,7 +381,7 @@ _RECORD = "/opt/keybuzz/kbpg/cluster.json"
 
 
 def another_identity(lab: Lab) -> str:
-    """A replica whose record names another system."""
+    """Record another system identifier on a replica."""
     host = replica(lab)
     change = 's/\\("system_identifier": *"\\)[0-9]*/\\17000000000000000001/'
     lab.sh(
@@ -420,13 +420,13 @@ esac
 
 
 def with_systemctl(lab: Lab, host: str) -> None:
-    """Give a host what stands in for systemd: lab hosts have their Docker daemon kept by a shell."""
+    """Install a fake systemctl. On lab hosts a shell loop supervises the Docker daemon."""
     lab.sh(
         host,
         "mkdir -p /run/systemd/system; ps -o ppid= -p $(pidof dockerd) > /run/keeper.pid;"
         f" cat > /usr/local/bin/systemctl <<'EOF'\n{_SYSTEMCTL}EOF\nchmod 755 /usr/local/bin/systemctl",
     )
-    # With systemd a host has a unit of kbpg's
+    # With systemd, kbpg installs a unit on the host
     assert lab.kbpg("step", "01", "--limit", host).code == 0
 
 
@@ -441,7 +441,7 @@ def without_systemctl(lab: Lab, host: str) -> None:
 
 
 def docker_ended(lab: Lab) -> str:
-    """The daemon is ended, and nobody starts it again. It is a zombie until its keeper goes on."""
+    """Stop the Docker daemon and keep it from restarting. It stays a zombie until its supervisor resumes."""
     host = "haproxy-02"
     with_systemctl(lab, host)
     gone = "timeout 40 sh -c 'while docker version >/dev/null 2>&1; do sleep 0.5; done'"

@@ -20,14 +20,14 @@ from tests.lab.conftest import PROXIES, Lab
 CLIENTS = 20
 TABLE = "numbered_rows"
 BREAK = 0.005
-"""Seconds between two rows of a client: twenty that write as fast as they can would measure the two cores."""
+"""Seconds between a client's rows. Without a pause, twenty clients would only measure the machine's CPU."""
 RECONNECT = 0.1
-"""Seconds between two attempts to connect."""
+"""Seconds between connection attempts."""
 
 
 @dataclass
 class Client:
-    """What one client did: rows acknowledged, errors as (monotonic, text), and the longest wait in seconds."""
+    """One client's acknowledged rows, its errors as (monotonic time, text), and its longest wait in seconds."""
 
     number: int
     proxy: str
@@ -47,7 +47,7 @@ class Client:
 
 @dataclass(frozen=True)
 class Seen:
-    """What all clients saw; `lost` are rows that were acknowledged and are not there. Seconds."""
+    """The results of all clients, with times in seconds. `lost` are acknowledged rows that are missing."""
 
     rows: int
     errors: tuple[str, ...]
@@ -78,7 +78,7 @@ class Load:
         self.go_on_for(0)
 
     def go_on_for(self, seconds: float, *, deadline: float = 60.0) -> None:
-        """Return when every client has had a row acknowledged after so many seconds from now."""
+        """Wait for this many seconds, and then until every client has had another row acknowledged."""
         since = time.monotonic() + seconds
         while not all(client.last > since for client in self.clients):
             assert time.monotonic() < since + deadline, "clients do not go on"
@@ -90,7 +90,7 @@ class Load:
             client.longest, client.errors = 0.0, []
 
     def seen(self) -> Seen:
-        """Return what was seen until now; nothing is compared with the table."""
+        """Return the results so far, without comparing them with the table."""
         return self._seen(lost=0)
 
     def stop(self) -> Seen:
@@ -132,7 +132,7 @@ class Load:
 
 @contextmanager
 def writing(lab: Lab, clients: int = CLIENTS) -> Iterator[Load]:
-    """Twenty clients that write meanwhile; they end with the context."""
+    """Run twenty writing clients during the block."""
     load = Load(lab, clients)
     try:
         yield load
@@ -141,7 +141,7 @@ def writing(lab: Lab, clients: int = CLIENTS) -> Iterator[Load]:
 
 
 def main() -> None:
-    """Write through both proxies of a lab for some seconds, and print what was seen."""
+    """Write through both proxies of a lab for some seconds, and print the results."""
     parser = argparse.ArgumentParser(description=main.__doc__)
     parser.add_argument("lab", type=Path, help="the lab's directory")
     parser.add_argument("--seconds", type=float, default=10.0)

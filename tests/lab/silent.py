@@ -21,14 +21,14 @@ from pathlib import Path
 KINDS = ("nothing", "half-request", "half-hello", "half-handshake", "half-request-in-tls")
 HALF_REQUEST = b"GET /primary HTTP/1.1\r\nHost: "
 AGAIN = 1.0
-"""Seconds until a connection that the other side ended is opened again."""
+"""Seconds before reopening a connection that the server closed."""
 TIMEOUT = 5.0
-"""Seconds to connect, and to shake hands where the other side is to do so."""
+"""Seconds for connecting and for the TLS handshake."""
 
 
 @functools.cache
 def trusting() -> ssl.SSLContext:
-    """Return what speaks TLS with anybody."""
+    """Return a TLS context that accepts any certificate."""
     context = ssl.create_default_context()
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     return context
@@ -36,7 +36,7 @@ def trusting() -> ssl.SSLContext:
 
 @functools.cache
 def client_hello() -> bytes:
-    """Return the first words of a TLS handshake."""
+    """Return a TLS ClientHello message."""
     sent = ssl.MemoryBIO()
     client = trusting().wrap_bio(ssl.MemoryBIO(), sent, server_hostname="patroni")
     try:
@@ -47,7 +47,7 @@ def client_hello() -> bytes:
 
 
 def opened(address: tuple[str, int], kind: str) -> socket.socket:
-    """Return a connection that has said what its kind says."""
+    """Return a connection that has sent the partial request for its kind."""
     connection = socket.create_connection(address, TIMEOUT)
     if kind == "half-request-in-tls":
         connection = trusting().wrap_socket(connection)
@@ -60,7 +60,7 @@ def opened(address: tuple[str, int], kind: str) -> socket.socket:
 
 
 def is_over(connection: socket.socket) -> bool:
-    """Return whether the other side has ended it; what else it says is not listened to."""
+    """Return whether the server has closed the connection. Any data is discarded."""
     try:
         return not connection.recv(65536)
     except (BlockingIOError, ssl.SSLWantReadError):
@@ -70,7 +70,7 @@ def is_over(connection: socket.socket) -> bool:
 
 
 def hold(addresses: Sequence[tuple[str, int]], kind: str, count: int, seconds: float) -> dict[str, int]:
-    """Hold so many to each address for so long; return how many were opened, ended by the other side, refused."""
+    """Hold idle connections to each address. Return how many were opened, closed by the server, and refused."""
     told = {"opened": 0, "ended": 0, "failed": 0}
     ends = time.monotonic() + seconds
     due = [(0.0, address) for address in addresses for _ in range(count)]
@@ -99,7 +99,7 @@ def hold(addresses: Sequence[tuple[str, int]], kind: str, count: int, seconds: f
 
 @contextmanager
 def silent(addresses: Sequence[tuple[str, int]], kind: str, count: int, seconds: float) -> Iterator[None]:
-    """Hold them meanwhile, in a process of its own; the other side must have ended all of them at least once."""
+    """Hold idle connections from a subprocess during the block. The server must close each of them at least once."""
     where = [f"{host}:{port}" for host, port in addresses]
     argv = [sys.executable, str(Path(__file__)), kind, str(count), str(seconds), *where]
     with subprocess.Popen(argv, stdout=subprocess.PIPE, text=True) as process:
@@ -114,7 +114,7 @@ def silent(addresses: Sequence[tuple[str, int]], kind: str, count: int, seconds:
 
 
 def main() -> None:
-    """Hold silent connections, and print what became of them."""
+    """Hold idle connections, and print the counts."""
     parser = argparse.ArgumentParser(description=main.__doc__)
     parser.add_argument("kind", choices=KINDS)
     parser.add_argument("count", type=int)

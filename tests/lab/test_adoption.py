@@ -36,7 +36,7 @@ def assert_managed(lab: Lab) -> None:
     assert all("no value" not in text for text in lab.everywhere(label).values())
 
 
-# --- the four names ----------------------------------------------------------------------------------------
+# --- the four variables ------------------------------------------------------------------------------------
 
 
 def test_missing_credentials_are_recovered_from_the_hosts(cluster: Lab) -> None:
@@ -64,7 +64,7 @@ def test_missing_credentials_are_recovered_from_the_hosts(cluster: Lab) -> None:
 
 @pytest.fixture
 def hand_made(lab: Lab) -> Iterator[Lab]:
-    """A cluster made by hand on bare hosts that have the images; what is left is for `cluster` to deal with."""
+    """A manually built cluster on empty hosts that have the images. The next `cluster` fixture cleans up."""
     lab.apply()  # the images
     lab.wipe()
     by_hand.build(lab)
@@ -74,7 +74,7 @@ def hand_made(lab: Lab) -> Iterator[Lab]:
 
 
 def switchover_by_hand(lab: Lab) -> None:
-    """Let Patroni's own tool hand over."""
+    """Switch over with patronictl."""
     leader = lab.leader()
     to = next(host for host in DB if host != leader)
     command = f"patronictl -c /etc/patroni.yml switchover --leader {leader} --candidate {to} --force keybuzz"
@@ -165,7 +165,7 @@ def test_killed_adoption_is_finished_by_the_next_run(hand_made: Lab) -> None:
 def test_foreign_system_identifier_stops_adoption(hand_made: Lab) -> None:
     lab = hand_made
     odd = next(host for host in DB if host != lab.leader())
-    # the replica's container runs elsewhere, and in the place of its data lies a cluster of its own
+    # the replica's container uses another directory, and the expected one holds an unrelated cluster
     lab.sh(
         odd,
         "docker rm -f patroni && mv /opt/keybuzz/postgres/data/pgdata /opt/keybuzz/postgres/data/kept && docker run"

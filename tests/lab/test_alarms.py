@@ -33,7 +33,7 @@ TARGETS = 2 * len(DB) + 2 * 2 + len(DB) + 2
 
 @dataclass
 class Receiver:
-    """What Alertmanager has sent: for each message its status, and the alarms' names with their hosts."""
+    """Collects Alertmanager's notifications: the status of each, and its alerts with their hosts."""
 
     url: str
     messages: list[tuple[str, frozenset[str]]] = field(default_factory=list)
@@ -44,14 +44,14 @@ class Receiver:
 
 @dataclass(frozen=True)
 class Watched:
-    """A cluster with a Prometheus, its inventory, and who gets the alarms."""
+    """A cluster with Prometheus, its inventory, and the alert receiver."""
 
     lab: Lab
     inventory: Path
     receiver: Receiver
 
     def ask(self, query: str) -> list[dict[str, Any]]:
-        """Return what Prometheus answers on its own host, where alone it can be asked."""
+        """Query Prometheus on its own host, the only place where it is reachable."""
         url = f"http://127.0.0.1:9090/api/v1/query?query={quote(query)}"
         return list(json.loads(self.lab.sh(SERVER, f"curl -sf '{url}'"))["data"]["result"])
 
@@ -59,7 +59,7 @@ class Watched:
         return len(self.ask("up == 1"))
 
     def fired(self, since: float) -> set[str]:
-        """Return the alarms that have fired since this moment of the monotonic clock."""
+        """Return the alerts that have fired since this monotonic time."""
         found = self.ask(f'max_over_time(ALERTS{{alertstate="firing"}}[{time.monotonic() - since:.0f}s])')
         return {each["metric"]["alertname"] for each in found}
 
@@ -80,7 +80,7 @@ def receiver(lab: Lab) -> Iterator[Receiver]:
             self.end_headers()
 
         def log_message(self, *_: object) -> None:
-            """Say nothing."""
+            """Suppress request logging."""
 
     with ThreadingHTTPServer((here, 0), Handler) as server:
         found.url = f"http://{here}:{server.server_port}/"
@@ -143,7 +143,7 @@ def test_stopped_replica_sends_firing_and_resolved_notifications(watched: Watche
 
 @contextmanager
 def behind(lab: Lab) -> Iterator[str]:
-    """A replica that receives and does not replay."""
+    """A replica that receives WAL but does not replay it."""
     replica = lagging(lab)
     try:
         yield replica
@@ -153,7 +153,7 @@ def behind(lab: Lab) -> Iterator[str]:
 
 @contextmanager
 def crowded(lab: Lab, share: float) -> Iterator[None]:
-    """Clients that connect past PgBouncer and keep their connections; one has left a transaction open."""
+    """Clients that bypass PgBouncer and keep their connections. One is idle in a transaction."""
     with ExitStack() as stack:
 
         def connected() -> psycopg.Connection[Any]:
@@ -170,7 +170,7 @@ def crowded(lab: Lab, share: float) -> Iterator[None]:
 
 @contextmanager
 def queue(lab: Lab, size: int) -> Iterator[None]:
-    """Twice as many clients of a PgBouncer as its pool has connections, each with slow queries."""
+    """Twice as many PgBouncer clients as the pool has connections, each running slow queries."""
     gone = Event()
 
     def work() -> None:
@@ -188,7 +188,7 @@ def queue(lab: Lab, size: int) -> Iterator[None]:
         for _ in range(2 * size):
             pool.submit(work)
         try:
-            lab.until(lambda: served() > size, 60, "a full pool")  # the question is one of them
+            lab.until(lambda: served() > size, 60, "a full pool")  # this query is one of them
             yield
         finally:
             gone.set()
@@ -211,7 +211,7 @@ def firing(watched: Watched) -> set[str]:
 
 
 def test_each_fault_fires_its_own_alert_until_it_is_fixed(watched: Watched) -> None:
-    """All at once, as they wait for minutes: what fires is what was broken, and nothing else."""
+    """All faults are injected at once, because alerts take minutes to fire. No other alert may fire."""
     lab = watched.lab
     lab.await_whole(120)
     leader, other = lab.leader(), next(host for host in PROXIES if host != SERVER)
@@ -256,7 +256,7 @@ def test_switchover_fires_no_alert(watched: Watched) -> None:
     before, told = time.monotonic(), len(watched.receiver.messages)
     ran = lab.kbpg("--yes", "switchover", inventory=watched.inventory)
     assert ran.code == 0, ran.everything
-    # As long as it takes the alarm on a stopped replica to come, and a scrape
+    # The delay of the alert for a stopped replica, plus one scrape
     lab.until(lambda: time.monotonic() - before > 150, 200, "the time that alarms take")
     assert watched.fired(before) == set()
     assert [message for message in watched.receiver.messages[told:] if message[0] == "firing"] == []

@@ -49,7 +49,7 @@ def psql(lab: Lab, host: str, query: str) -> str:
 
 @pytest.fixture(scope="module")
 def archived(converged: Lab) -> Iterator[Path]:
-    """An inventory that archives by itself, applied, and a first backup on the leader."""
+    """An applied inventory with its own archive_command, and a first backup on the primary."""
     lab = converged
     path = lab.edited(lab.directory / "archive.yaml", archiving)
     try:
@@ -74,10 +74,10 @@ def archived(converged: Lab) -> Iterator[Path]:
 
 
 def last_moment(lab: Lab, leader: str, table: str) -> str:
-    """Return the last moment at which there was a `table`; all WAL up to its end is archived."""
+    """Return the last point in time at which `table` existed. All WAL up to its removal is archived."""
     (stanza,) = json.loads(lab.sh(leader, f"{IN_PATRONI} {PGBACKREST} info --output=json"))
     assert stanza["status"]["message"] == "ok"
-    # pgBackRest knows the end of a backup by the second, and restores one that ended in a second before the moment's
+    # pgBackRest records whole seconds, and restores only a backup that ended in an earlier second than the target
     past = f"select now() >= to_timestamp({stanza['backup'][0]['timestamp']['stop']} + 1)"
     lab.until(lambda: psql(lab, leader, past) == "t", 10, "a second after the backup")
     psql(lab, leader, f"create table public.{table} as select 7 as seven")
@@ -91,7 +91,7 @@ def last_moment(lab: Lab, leader: str, table: str) -> str:
 
 @contextmanager
 def restored(lab: Lab, host: str, moment: str) -> Iterator[Callable[[str], str]]:
-    """Restore the data of that moment beside the cluster, as docs/backup.md says, and return who asks the copy."""
+    """Restore a copy to that point in time, following docs/backup.md, and return a function that queries it."""
     data = f"--volume /srv/restored:/var/lib/postgresql/data --volume {DIRECTORY}:{DIRECTORY}:ro --tmpfs /tmp"
     alone = f"--network none --user 999:999 --tmpfs /run/postgresql:uid=999,gid=999 {data} {IMAGE}"
     lab.sh(host, "rm -rf /srv/restored; install -d -o 999 -g 999 -m 0700 /srv/restored /srv/restored/pgdata")
@@ -123,7 +123,7 @@ def test_point_in_time_recovery(converged: Lab, archived: Path) -> None:
 
 
 def test_diagnose_reports_a_failing_archive_command(converged: Lab, archived: Path) -> None:
-    """What waits is archived once it takes WAL again."""
+    """The pending WAL is archived once the command works again."""
     lab, leader = converged, converged.leader()
     lab.sh(leader, f"chmod 0000 {DIRECTORY}/repo")
     psql(lab, leader, "select pg_switch_wal() from pg_logical_emit_message(true, 'x', 'x')")

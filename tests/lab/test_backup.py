@@ -23,7 +23,7 @@ from tests.lab.load import writing
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(900)]
 
 LONGEST = 5.0
-"""Seconds that a client of PgBouncer may wait while clients change over, on machines that are busy with tests."""
+"""Seconds that a PgBouncer client may wait during the cutover, on a machine that is busy with tests."""
 LOST = 5.0
 """Seconds of changes that may be lost with all db hosts, while WAL is streamed to a proxy."""
 
@@ -44,8 +44,8 @@ def tell(lab: Lab, statements: str) -> None:
 
 
 def moment(lab: Lab) -> str:
-    """Return the time, once a second has passed since the last backup and before the next write."""
-    time.sleep(1.1)  # pgBackRest and people know moments by the second
+    """Return the current time, one second after the last backup and before the next write."""
+    time.sleep(1.1)  # pgBackRest and users specify times in whole seconds
     found = str(ask(lab, "select date_trunc('second', clock_timestamp())::text"))
     time.sleep(1.1)
     return found
@@ -78,10 +78,10 @@ def key_in(path: Path) -> str:
 
 
 def test_backups_encrypted_with_another_key_are_reported_before_any_change(lab: Lab, backed: Path) -> None:
-    """Those of a cluster of this name that was built before; its number is in the name."""
+    """The backups belong to an earlier cluster of the same name; the stanza name has its system identifier."""
     former = "/opt/keybuzz/backup/repository/backup/keybuzz-7722589778547270376"
     begins = (
-        "U2FsdGVkX19Vn8vl8aPkoxol0kiAT5WbiIEPaXtxbEs="  # a list of backups by pgBackRest, with another key
+        "U2FsdGVkX19Vn8vl8aPkoxol0kiAT5WbiIEPaXtxbEs="  # a pgBackRest backup.info, encrypted with another key
     )
     lab.sh("haproxy-02", f"mkdir {former} && echo {begins} | base64 -d > {former}/backup.info")
     try:
@@ -96,7 +96,7 @@ def test_backups_encrypted_with_another_key_are_reported_before_any_change(lab: 
 
 
 def test_dropped_table_is_restored_into_a_new_schema(lab: Lab, backed: Path) -> None:
-    """The application, whose table it was, can read it there and put it back."""
+    """The application that owned the table can read it there and copy it back."""
     with lab.connect("haproxy-01", 6432) as application:
         application.execute("create table public.lost as select generate_series(1, 1000) as id")
         before = moment(lab)
@@ -130,7 +130,7 @@ def test_database_is_restored_under_another_name_with_its_owner(lab: Lab, backed
 
 
 def test_restore_and_undo_while_clients_write(lab: Lab, backed: Path, speed_limit) -> None:
-    """To a moment, then to one before it, then back to what the second restore took away."""
+    """Restore to a point in time, then to an earlier one, then undo the second restore."""
     tell(lab, "create table steps (name text); insert into steps values ('first')")
     first = moment(lab)
     tell(lab, "insert into steps values ('second')")
@@ -160,7 +160,7 @@ def test_restore_and_undo_while_clients_write(lab: Lab, backed: Path, speed_limi
 
 @pytest.mark.faults
 def test_a_replica_without_the_wal_to_rewind_is_cloned(lab: Lab, backed: Path) -> None:
-    """It was cloned after the moment that the cluster goes back to."""
+    """The replica was cloned after the recovery target."""
     tell(lab, "drop table if exists steps; create table steps (name text); insert into steps values ('old')")
     before = moment(lab)
     for _ in range(2):
@@ -183,9 +183,9 @@ def names(lab: Lab) -> set[str]:
 def changing_over(
     lab: Lab, backed: Path, *words: str, said: str = "replacing its data directory"
 ) -> Iterator[subprocess.Popen[str]]:
-    """Restore to when the table `steps` had the row `old` and not yet `new`, until the copy takes its place.
+    """Start a restore to when the table `steps` had the row `old` but not `new`, and wait for the cutover.
 
-    Or until something else is `said`.
+    `said` selects another line of output to wait for.
     """
     tell(lab, "drop table if exists steps; create table steps (name text); insert into steps values ('old')")
     before = moment(lab)
@@ -198,13 +198,15 @@ def changing_over(
 
 
 def guarded(lab: Lab) -> bool:
-    """Whether hosts still do what kbpg told them: the old leader may take a write, and give way then."""
+    """Whether the cutover guards are still running. Until they exit, the old primary may accept a write and step
+    down.
+    """
     found = lab.everywhere("grep -alsE '[k]bpg-guard|[s]et-aside' /proc/[0-9]*/cmdline || true", DB)
     return any(found.values())
 
 
 def take_over(lab: Lab) -> None:
-    """Let another node lead, then the former leader follow it."""
+    """Promote another node, and let the former primary follow it."""
     former = lab.leader()
     lab.sh(former, "docker stop -t 30 patroni")
     try:
@@ -215,7 +217,7 @@ def take_over(lab: Lab) -> None:
 
 @pytest.mark.faults
 def test_failover_while_the_copy_is_queried_aborts_the_restore(lab: Lab, backed: Path) -> None:
-    """The copy and the new leader have begun the same timeline."""
+    """The copy and the new primary have started timelines with the same number."""
     asking = ("--show", "select pg_sleep(60)")
     with changing_over(lab, backed, *asking, said="is ready on") as process:
         take_over(lab)
@@ -266,7 +268,7 @@ def test_copy_of_an_interrupted_restore_stays_until_discarded(lab: Lab, backed: 
 def test_killed_cutover_serves_either_the_original_or_the_restored_data(
     lab: Lab, backed: Path, tenths: int
 ) -> None:
-    """At any moment from when the copy takes its place: writes go on by themselves, and the next kbpg says where."""
+    """Whenever kbpg is killed, writes resume by themselves, and the next command reports which data is served."""
     with changing_over(lab, backed) as process:
         time.sleep(tenths / 10)
         os.kill(process.pid, signal.SIGKILL)
@@ -289,7 +291,7 @@ def test_killed_cutover_serves_either_the_original_or_the_restored_data(
 @pytest.mark.faults
 @pytest.mark.parametrize("tenths", range(0, 50, 5))
 def test_primary_loses_power_during_the_cutover(lab: Lab, backed: Path, tenths: int) -> None:
-    """Whichever data serves then, the other is there once the host is back."""
+    """Whichever data is served afterwards, the other still exists once the host is back."""
     leader = lab.leader()
     with changing_over(lab, backed) as process:
         time.sleep(tenths / 10)
@@ -313,11 +315,11 @@ def test_primary_loses_power_during_the_cutover(lab: Lab, backed: Path, tenths: 
     assert {text.strip() for text in left.values()} == {"pgdata"}
 
 
-# --- Disks with no room for the data twice ---
+# --- Disks too small for two copies of the data
 
 
 ROOM = 240
-"""MiB that are free beside the data: less than a restore wants for the smallest copy."""
+"""MiB of free disk space: less than a restore requires for the smallest copy."""
 DATA = "/opt/keybuzz/postgres/data"
 _SMALL = f"""
 set -e
@@ -342,7 +344,7 @@ docker start patroni pgbackrest"""
 
 
 def little_wal(settings: dict[str, Any]) -> None:
-    """Let PostgreSQL keep no more WAL than fits into `ROOM`, as kbpg does where it knows how small a disk is."""
+    """Limit PostgreSQL's WAL to what fits into `ROOM`, as kbpg does for a disk that it knows to be small."""
     backing_up(settings)
     sizes = {"max_wal_size": "64MB", "min_wal_size": "32MB", "wal_keep_size": "130MB"}
     settings["postgresql"]["parameters"] = sizes
@@ -350,10 +352,10 @@ def little_wal(settings: dict[str, Any]) -> None:
 
 @pytest.fixture
 def small_disks(lab: Lab, backed: Path) -> Iterator[Path]:
-    """The cluster of `backed`, its data on small file systems in memory."""
+    """The cluster of `backed`, with its data on small in-memory file systems."""
     path = lab.edited(lab.directory / "small.yaml", little_wal)
     lab.apply(path)
-    done(lab, path, "backup")  # a copy replays what is younger
+    done(lab, path, "backup")  # a copy must replay all newer WAL
     by_node(lab, _SMALL)
     yield path
     lab.kbpg("restore", "--discard", "--yes", inventory=path)
@@ -363,19 +365,19 @@ def small_disks(lab: Lab, backed: Path) -> Iterator[Path]:
 
 
 def by_node(lab: Lab, script: str) -> None:
-    """Run it on one db host after the other, the leader last."""
+    """Run it on one db host at a time, the primary last."""
     for host in sorted(DB, key=[lab.leader()].count):
         lab.sh(host, script, timeout=120)
         lab.await_whole(60)
 
 
 def streaming(lab: Lab) -> list[str]:
-    """Return the states of the leader's replicas."""
+    """Return the states of the primary's replicas."""
     return [each["state"] for each in lab.rest(lab.leader()).get("replication", ())]
 
 
 def roles(lab: Lab) -> set[str]:
-    """Return the roles that Patroni gives to the cluster's members."""
+    """Return the members' roles according to Patroni."""
     return {each["role"] for each in lab.rest(lab.leader(), "/cluster")["members"]}
 
 
@@ -415,7 +417,7 @@ def test_there_and_back_where_no_disk_has_room_for_the_data_twice(
     "said", ["removing the replica's data", "is ready on", "replacing its data directory"]
 )
 def test_killed_restore_with_make_room_gets_its_replica_back(lab: Lab, small_disks: Path, said: str) -> None:
-    """--discard makes a replica again of the host whose data was removed."""
+    """--discard turns the host whose data was removed back into a replica."""
     tell(lab, "drop table if exists steps; create table steps (name text); insert into steps values ('old')")
     before = moment(lab)
     tell(lab, "insert into steps values ('new')")
@@ -446,7 +448,7 @@ def writes(lab: Lab) -> bool:
 
 @pytest.mark.faults
 def test_disaster_recovery_from_the_repository_alone(lab: Lab, backed: Path) -> None:
-    """The newest backup is of a past that a restore has left."""
+    """The newest backup is on a timeline that a restore has abandoned."""
     tell(lab, "create table kept as select generate_series(1, 100) as id")
     before = moment(lab)
     tell(lab, "insert into kept values (-1)")
@@ -473,7 +475,7 @@ def with_stream(settings: dict[str, Any]) -> None:
 
 @pytest.fixture
 def streamed(lab: Lab, backed: Path) -> Iterator[Path]:
-    """The cluster with backups, whose WAL is streamed to the proxy that keeps them."""
+    """The cluster with backups, streaming its WAL to the proxy that has the repository."""
     path = lab.edited(lab.directory / "streamed.yaml", with_stream)
     lab.apply(path)
     yield path
@@ -484,7 +486,7 @@ def streamed(lab: Lab, backed: Path) -> Iterator[Path]:
 
 @pytest.mark.faults
 def test_streamed_wal_survives_the_simultaneous_loss_of_all_db_hosts(lab: Lab, streamed: Path) -> None:
-    """Their disks too. What was acknowledged comes back, but for the last moments."""
+    """Their disks are lost too. All acknowledged rows are restored, except those of the last few seconds."""
     tell(lab, "drop table if exists moments; create table moments (n int)")
     acknowledged: list[float] = []
     with lab.connect("haproxy-01", 5432, admin=True) as connection:
@@ -506,7 +508,7 @@ def test_streamed_wal_survives_the_simultaneous_loss_of_all_db_hosts(lab: Lab, s
 
 
 def write_moments(connection: psycopg.Connection[Any], acknowledged: list[float]) -> None:
-    """Write a row a transaction until the connection ends, and note when each was acknowledged."""
+    """Write one row per transaction until the connection is lost, and record when each was acknowledged."""
     with suppress(psycopg.Error):
         while True:
             connection.execute("insert into moments values (%s)", (len(acknowledged),))
@@ -514,21 +516,21 @@ def write_moments(connection: psycopg.Connection[Any], acknowledged: list[float]
 
 
 def outer(command: str, host: str) -> None:
-    """Cut a lab host's power, or give it back."""
+    """Power a lab host off or on."""
     subprocess.run(["docker", command, f"kbpg-{host}"], check=True, capture_output=True)
 
 
 def come_back_empty(lab: Lab, host: str) -> None:
-    """Start a host whose data goes before its Docker starts what was there."""
+    """Start a host, and remove its data before Docker restarts the containers."""
     outer("start", host)
-    lab.sh(host, "rm -rf /opt/keybuzz || true")  # what was there may be started meanwhile, and write
+    lab.sh(host, "rm -rf /opt/keybuzz || true")  # the old containers may have started and be writing
     lab.until(lambda: lab.sh(host, "docker info >/dev/null 2>&1 && echo up", check=False) != "", 60, "Docker")
     lab.sh(host, "docker ps -aq | xargs -r docker rm -f >/dev/null; rm -rf /opt/keybuzz")
 
 
 @pytest.mark.faults
 def test_stopped_wal_receiver_is_reported_and_resumes(lab: Lab, streamed: Path) -> None:
-    """And the next one begins where it can, whatever the leader has removed."""
+    """The restarted receiver streams again, even if the primary has removed WAL in the meantime."""
     lab.sh("haproxy-02", "docker stop kbpg-wal-stream")
     try:
         lab.until(lambda: "backup-stream" in findings(lab, streamed), 30, "backup-stream")
@@ -574,7 +576,7 @@ def test_damaged_backup_is_reported_and_not_used(lab: Lab, backed: Path) -> None
 def test_two_minute_repository_outage_is_reported_and_loses_no_wal(
     lab: Lab, backed: Path, speed_limit
 ) -> None:
-    """Clients notice nothing, kbpg says it, and all WAL is archived afterwards."""
+    """Clients are unaffected, kbpg reports the outage, and all WAL is archived afterwards."""
     with writing(lab) as load:
         load.go_on_for(1)
         load.reset()

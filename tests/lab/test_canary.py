@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.lab, pytest.mark.faults]
 
 
 def misspell(settings: dict[str, Any]) -> None:
-    """Name a library that the image does not have: no new session gets in, and Patroni's own goes on."""
+    """Preload a library that the image lacks. New sessions fail, while Patroni's existing one keeps working."""
     settings["postgresql"]["parameters"] = {"session_preload_libraries": "auto_explian"}
 
 

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.lab
 
 @pytest.fixture
 def inventory(converged: Lab) -> Iterator[Path]:
-    """A copy of the lab's inventory, comments and all, that a test may let kbpg change."""
+    """A copy of the lab's inventory, with its comments, that kbpg may edit."""
     path = converged.directory / "config-test.yaml"
     path.write_bytes(converged.inventory.read_bytes())
     yield path
@@ -26,7 +26,7 @@ def inventory(converged: Lab) -> Iterator[Path]:
 
 
 def lines_changed(lab: Lab, path: Path) -> list[str]:
-    """Return the lines by which the copy differs from the lab's inventory."""
+    """Return the lines in which the copy differs from the lab's inventory."""
     before, after = lab.inventory.read_text().splitlines(), path.read_text().splitlines()
     return [line for line in difflib.ndiff(before, after) if line[0] in "+-"]
 
@@ -40,7 +40,7 @@ def configuration(lab: Lab) -> dict[str, Any]:
 
 
 def settled(lab: Lab, inventory: Path) -> None:
-    """Inventory and cluster agree: nothing waits for a restart, and nothing is left for apply-all."""
+    """Assert that no restart is pending and that apply-all has nothing to change."""
     lab.await_whole(30)
     assert {host: lab.rest(host).get("pending_restart", False) for host in DB} == dict.fromkeys(DB, False)
     shown = lab.kbpg("config", "show", inventory=inventory)
@@ -164,10 +164,10 @@ def test_alter_system_override_is_reported(converged: Lab, inventory: Path) -> N
 
 @pytest.mark.faults
 def test_setting_that_prevents_startup_is_rolled_back(converged: Lab, inventory: Path) -> None:
-    """No huge pages are set aside here, so PostgreSQL refuses to start; no reading of pg_settings could tell.
+    """The lab has no huge pages, so PostgreSQL fails to start. pg_settings could not have predicted that.
 
-    The leader may change on the way back: PostgreSQL goes on saying that a restart is pending after a parameter that
-    was never in force has left the file again (guc-file.l clears the mark for parameters in the file only).
+    The rollback may cause a switchover: PostgreSQL keeps reporting a pending restart after a parameter that never
+    took effect is removed from the file (guc-file.l clears the flag only for parameters that are in the file).
     """
     lab = converged
     lab.await_whole(30)
@@ -210,7 +210,7 @@ def test_a_command_that_is_killed_is_finished_by_apply_all(converged: Lab, inven
 def test_lowering_max_connections_on_a_replica_alone_fails_with_a_hint(
     converged: Lab, inventory: Path
 ) -> None:
-    """Comes after the test above, whose larger max_connections is still in force."""
+    """Depends on the previous test, whose larger max_connections is still in effect."""
     lab = converged
     assert everywhere(lab, "max_connections") == {"400"}
     replica = next(host for host in DB if host != lab.leader())

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.lab, pytest.mark.faults]
 
 @pytest.fixture(scope="module")
 def inventory(converged: Lab) -> Iterator[Path]:
-    """A copy of the lab's inventory that kbpg may change."""
+    """A copy of the lab's inventory that kbpg may edit."""
     path = converged.directory / "config-load.yaml"
     path.write_bytes(converged.inventory.read_bytes())
     yield path

@@ -24,12 +24,12 @@ WRITABLE = {
 }
 PROGRAMS = [(host, name) for host, name in EACH if name != "patroni"]
 LIMIT = 1 << 30
-"""Bytes: the default of both programs' `memory_limit`."""
+"""The default `memory_limit` of HAProxy and PgBouncer, in bytes."""
 KEPT = "cat /sys/fs/cgroup/memory.max /sys/fs/cgroup/memory/memory.limit_in_bytes 2>/dev/null"
-"""What the kernel keeps, by cgroups v2 or v1, as a container sees its own."""
+"""Prints a container's own memory limit, for cgroup v2 or v1."""
 SWAP = "cat /sys/fs/cgroup/memory.swap.max 2>/dev/null || echo 0"
 HEALTHY = 120.0
-"""Seconds for three rounds of Docker's questions, and a beginning."""
+"""Seconds for the start period and three Docker health checks."""
 
 
 @pytest.mark.parametrize(("host", "name"), EACH)
@@ -42,7 +42,7 @@ def test_containers_have_the_expected_restrictions(host: str, name: str, converg
     assert options["SecurityOpt"] == ["no-new-privileges"]
     assert options["PidsLimit"] == (4096 if name == "patroni" else 1024)
     if name == "patroni":
-        assert not 0 < options["Memory"] < 1 << 60  # taken back once, it is a limit that no host reaches
+        assert not 0 < options["Memory"] < 1 << 60  # a removed limit is one that no host can reach
     else:
         assert options["Memory"] == LIMIT
         assert options["MemorySwap"] in (LIMIT, -1)  # where the kernel does not count swap
@@ -59,10 +59,10 @@ def test_no_process_has_a_capability_or_can_get_one(host: str, name: str, conver
             dict(line.split(":\t", 1) for line in part.splitlines())
             for part in re.split("(?m)^(?=Name:)", text)[1:]
         ]
-        # Docker's question after its health enters a container as runc, which gives its rights away before it
-        # becomes what it was asked to run.
+        # Docker's health check enters a container as runc, which drops its privileges before it
+        # executes the check's command.
         own = [process for process in processes if not process["Name"].startswith("runc")]
-        assert len(own) > 1  # the program, and the one that reads
+        assert len(own) > 1  # the service, and the process that reads this
         for process in own:
             assert process.pop("NoNewPrivs") == "1", process
             held = {key: value for key, value in process.items() if key != "Name"}
@@ -72,7 +72,7 @@ def test_no_process_has_a_capability_or_can_get_one(host: str, name: str, conver
 
 @pytest.mark.parametrize("host", DB)
 def test_oom_killer_prefers_sessions_to_patroni_and_the_postmaster(host: str, converged: Lab) -> None:
-    """By the kernel's measure Patroni, its watchdog and the postmaster come last, what serves a client does not."""
+    """Patroni, its watchdog and the postmaster have lower OOM scores than client backends."""
     assert int(psql(converged, host, "select pg_read_file('/proc/self/oom_score_adj')")) == 500
     script = 'for each in 1 "$(head -n 1 $PGDATA/postmaster.pid)"; do cat /proc/$each/oom_score_adj; done'
     assert converged.sh(host, f"docker exec -u 999 patroni sh -c {shlex.quote(script)}").split() == [
@@ -82,7 +82,7 @@ def test_oom_killer_prefers_sessions_to_patroni_and_the_postmaster(host: str, co
 
 
 def kept(lab: Lab, host: str, name: str) -> int:
-    """Return how many bytes the kernel lets a container use."""
+    """Return the container's memory limit in bytes, as the kernel enforces it."""
     text = lab.sh(host, f"docker exec {name} sh -c {shlex.quote(KEPT)}; true").strip()
     return 1 << 62 if text == "max" else int(text)
 
@@ -94,7 +94,7 @@ def test_kernel_enforces_the_memory_limit_without_swap(host: str, name: str, con
         return
     assert kept(converged, host, name) == LIMIT
     (shown,) = json.loads(converged.sh(host, f"docker inspect {name}"))
-    if shown["HostConfig"]["MemorySwap"] == LIMIT:  # else Docker sees no limit of swap in this kernel
+    if shown["HostConfig"]["MemorySwap"] == LIMIT:  # otherwise Docker sees no swap limit in this kernel
         assert converged.sh(host, f"docker exec {name} sh -c {shlex.quote(SWAP)}").strip() == "0"
 
 
@@ -102,7 +102,7 @@ def test_kernel_enforces_the_memory_limit_without_swap(host: str, name: str, con
 def test_process_over_the_memory_limit_is_killed_and_the_service_survives(
     host: str, name: str, converged: Lab
 ) -> None:
-    """`tail` keeps a line without an end: 1.5 GB, of which the kernel gives it less than 1."""
+    """`tail` buffers an unterminated line of 1.5 GB, which exceeds the limit of 1 GB."""
     before = converged.started()
     script = "head -c 1500M /dev/zero | tail | wc -c"
     assert converged.sh(host, f"docker exec {name} sh -c {shlex.quote(script)}").strip() == "0"
@@ -160,7 +160,7 @@ def test_health_checks_log_no_errors(converged: Lab) -> None:
 
 
 def limits(lab: Lab, memory: int | str, path: str, **haproxy: int) -> Path:
-    """Return an inventory in which both programs have this limit."""
+    """Return an inventory that gives HAProxy and PgBouncer this memory limit."""
 
     def change(settings: dict[str, Any]) -> None:
         settings.setdefault("haproxy", {}).update(memory_limit=memory, **haproxy)
@@ -171,7 +171,7 @@ def limits(lab: Lab, memory: int | str, path: str, **haproxy: int) -> Path:
 
 @pytest.mark.faults
 def test_a_changed_limit_reaches_the_running_containers(cluster: Lab) -> None:
-    """More, together with the connections that it is for, then none, then as it was: nobody is cut off."""
+    """Raise the limit along with the connections, remove it, then restore it. No client is disconnected."""
     all_limits = {(host, f"memory:{name}") for host, name in PROGRAMS}
     more = limits(cluster, "2GB", "more-memory.yaml", max_connections=8000)
     before = cluster.started()
@@ -205,14 +205,14 @@ def test_a_changed_limit_reaches_the_running_containers(cluster: Lab) -> None:
         assert direct.execute("select pg_backend_pid()").fetchone() == backend
         assert pooled.execute("select 1").fetchone() == (1,)
     assert cluster.started() == before
-    for host, name in PROGRAMS:  # and the other limit is what it was
+    for host, name in PROGRAMS:  # and the other limit is unchanged
         pids = "cat /sys/fs/cgroup/pids.max /sys/fs/cgroup/pids/pids.max 2>/dev/null; true"
         assert cluster.sh(host, f"docker exec {name} sh -c {shlex.quote(pids)}").strip() == "1024"
 
 
 @pytest.mark.faults
 def test_a_container_that_was_started_without_a_limit_gets_one(cluster: Lab) -> None:
-    """As those of an earlier kbpg were."""
+    """Earlier versions of kbpg started containers without a limit."""
     host = PROXIES[1]
     none = limits(cluster, 0, "no-limit.yaml")
     cluster.sh(host, "docker rm -f pgbouncer")

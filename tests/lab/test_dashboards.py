@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.lab, pytest.mark.faults, pytest.mark.timeout(900)]
 
 SERVER = "haproxy-01"
 FILLED = {"$cluster": "keybuzz", "$host": ".*", "$__rate_interval": "1m"}
-"""What Grafana puts in place of a panel's variables."""
+"""The values that Grafana substitutes for a panel's variables."""
 
 Ask = Callable[[str], list[Any]]
 
@@ -29,7 +29,7 @@ def watched(settings: dict[str, Any]) -> None:
 
 @pytest.fixture(scope="module")
 def inventory(lab: Lab) -> Iterator[Path]:
-    """A cluster with exporters, a backup that was proven, a drill, and kbpg's findings."""
+    """A cluster with exporters, a verified backup, a drill result, and kbpg's findings."""
     path = lab.edited(lab.directory / "dashboards.yaml", watched)
     lab.apply(path, timeout=600)
     lab.await_whole(60)
@@ -49,7 +49,7 @@ def inventory(lab: Lab) -> Iterator[Path]:
 
 @pytest.fixture(scope="module")
 def ask(lab: Lab, inventory: Path) -> Iterator[Ask]:
-    """Return what asks Prometheus, which has scraped everything for a minute, while clients write."""
+    """Return a function that queries Prometheus, after a minute of scraping while clients write."""
 
     def asked(expression: str) -> list[Any]:
         url = f"http://127.0.0.1:9090/api/v1/query?query={quote(expression)}"

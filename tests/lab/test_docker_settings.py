@@ -35,34 +35,34 @@ SETTINGS = {
     "labels": ["site=köln"],
     "max-concurrent-downloads": 3,
 }
-"""Too few open files for HAProxy, a first process of Docker's own, and what people set besides."""
+"""Too few open files for HAProxy, Docker's own init process, and other common settings."""
 RESTART = (
     "old=$(cat /run/docker.pid); kill -TERM $old; while kill -0 $old 2>/dev/null; do sleep 0.05; done; "
     "until docker version >/dev/null 2>&1; do sleep 0.1; done"
 )
-"""The lab's host starts its daemon again, as systemd would."""
+"""The lab host restarts its Docker daemon, as systemd would."""
 LIVE = "docker info --format '{{.LiveRestoreEnabled}}'"
 
 
 def read(lab: Lab, host: str) -> str:
-    """Return a host's daemon.json, with the ends of its lines as they are; "" where there is none."""
+    """Return a host's daemon.json with its line endings unchanged, or an empty string if there is none."""
     return base64.b64decode(lab.sh(host, f"base64 {PATH} 2>/dev/null || true")).decode()
 
 
 def write(lab: Lab, host: str, text: str) -> None:
-    """Put a text into a host's daemon.json, byte for byte; an empty one removes the file."""
+    """Write a host's daemon.json byte for byte. An empty text removes the file."""
     octal = "".join(f"\\{byte:03o}" for byte in text.encode())
     lab.sh(host, f"mkdir -p /etc/docker; printf '{octal}' >{PATH}; [ -s {PATH} ] || rm {PATH}")
 
 
 @pytest.fixture
 def settled(converged: Lab) -> Iterator[Lab]:
-    """What the test does to a daemon.json is undone, with a restart of that Docker."""
+    """Restores each changed daemon.json afterwards, and restarts that Docker."""
     before = {host: read(converged, host) for host in HOSTS}
     yield converged
     for host, text in before.items():
         if read(converged, host) != text:
-            # First: they would go on, unknown to a daemon that keeps its files elsewhere (userns-remap)
+            # Remove them first: a daemon with another data root (userns-remap) would not know of them
             converged.sh(host, "docker ps -aq | xargs -r docker rm -f >/dev/null")
             write(converged, host, text)
             converged.sh(host, RESTART)
@@ -88,7 +88,7 @@ def test_installation_keeps_custom_docker_settings(settled: Lab) -> None:
     assert lab.kbpg("plan").code == 0
     assert lab.started() == started
     assert {host: read(lab, host) for host in texts} == texts
-    # More than the host's default, and the program itself is the first process
+    # More than the host's default, and the service itself is PID 1
     for name in ("haproxy", "pgbouncer"):
         assert int(lab.sh(PROXIES[1], f"docker exec {name} sh -c 'ulimit -Hn'")) > 4096
         assert name in lab.sh(PROXIES[1], f"docker exec {name} cat /proc/1/comm")
@@ -143,7 +143,7 @@ def test_existing_cluster_gets_live_restore_without_a_restart(settled: Lab) -> N
 
 
 def test_a_healthy_cluster_is_healthy_every_time(converged: Lab) -> None:
-    """While HAProxy asks every node all the time: a check is under way at almost every look."""
+    """HAProxy checks every node continuously, so nearly every diagnosis overlaps with a health check."""
     seen = [converged.kbpg("diagnose") for _ in range(20)]
     assert [ran.everything for ran in seen if ran.code != 0] == []
 

@@ -84,7 +84,7 @@ def test_drift_is_reported_and_fixed(
     assert named == set(resources.split(", "))
     done = cluster.kbpg("apply-all", "--json")
     assert done.code == 0, done.everything
-    # what a rewritten file needs besides is its reload
+    # a rewritten file also needs a reload
     assert {r for _, r in cluster.changed(done)} - {"loaded:haproxy"} == set(resources.split(", "))
     after = cluster.started()
     assert len({key for key in before if before[key] != after.get(key)}) == restarts
@@ -140,7 +140,7 @@ def test_expired_superuser_password_is_made_valid_again(cluster: Lab) -> None:
 
 
 def test_configuration_that_haproxy_refuses_never_reaches_it(cluster: Lab) -> None:
-    """A file that would not load stays out; the running HAProxy goes on."""
+    """An invalid file is not installed, and the running HAProxy is unaffected."""
     before = cluster.sh("haproxy-01", f"curl -sf {cluster.curl('haproxy-01', STATISTICS, '/;csv')}")
     assert "primary" in before
     cluster.sh("haproxy-01", "echo 'no such keyword' >> /opt/keybuzz/haproxy/haproxy.cfg")

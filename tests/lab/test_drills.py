@@ -24,9 +24,9 @@ LONG = (
     "disk-full", "all-hosts-reboot",
 )  # fmt: skip
 LEADERLESS = ("postmaster-crash", "leader-poweroff", "leader-partition", "patroni-crash", "patroni-frozen")
-"""In which nobody leads for a while: clients of PgBouncer see one error at most, and wait."""
+"""The drills with a period without a primary. PgBouncer clients see at most one error, and then wait."""
 APART = 2.0
-"""Seconds by which the longest waits of two sets of clients may differ: each has its own moments to try again."""
+"""Seconds by which the longest waits of two sets of clients may differ, because they retry at different times."""
 
 
 def drilled(lab: Lab, *args: str, timeout: float = 400, inventory: Path | None = None) -> dict[str, Any]:
@@ -36,7 +36,7 @@ def drilled(lab: Lab, *args: str, timeout: float = 400, inventory: Path | None =
 
 
 def in_order(lab: Lab, inventory: Path | None = None) -> None:
-    """Nothing of a drill is left, and the cluster is as the inventory wants it."""
+    """Assert that the drill left nothing behind and that the cluster matches the inventory."""
     databases = "select count(*) from pg_database where datname = 'kbpg_drill'"
     assert lab.one("haproxy-01", 6432, databases, admin=True, dbname="postgres") == 0
     assert not (lab.directory / ".kbpg" / "drill.json").exists()
@@ -69,7 +69,7 @@ def test_no_acknowledged_row_is_lost(converged: Lab, name: str, speed_limit: Spe
         assert figures["pooled"]["errors"] <= document["workload"]["pooled"], drill["errors"]["pooled"]
     kept = json.loads((lab.directory / ".kbpg" / "measured.json").read_text())[lab.inventory.name]
     assert kept["system_identifier"] == lab.rest(lab.leader())["database_system_identifier"]
-    # The test's clients give up no address for another, so only a cluster's outage is the same for both
+    # The test's clients never switch to another address, so only cluster-wide outages are comparable
     # In a bulk load commits wait before the fault
     if name not in ("proxy-poweroff", "pgbouncer-crash", "load-poweroff"):
         speed_limit(abs(figures["pooled"]["rto"] - seen.worst), APART)
@@ -91,7 +91,7 @@ def test_killed_drill_is_undone_by_the_next_locking_command(converged: Lab) -> N
     told = lab.kbpg("status")
     assert "drill leader-partition was interrupted" in told.err
     assert "KBPG-DRILL" in lab.sh(leader, "iptables -S")
-    # What ran then ends by itself, and holds the lock until it does
+    # The command that was running exits by itself, and holds the lock until then
     lab.until(
         lambda: "drill leader-partition was interrupted" in lab.kbpg("step", "06").err,
         60,
@@ -119,7 +119,7 @@ def test_host_powered_off_by_a_killed_drill_is_powered_on(converged: Lab) -> Non
 
 
 def whole_again(lab: Lab) -> None:
-    """Wait for it; then the drill's database can be dropped, if there was no leader to do it on before."""
+    """Wait until the cluster is healthy, then drop the drill's database if that was impossible without a primary."""
     lab.await_whole(90)
     if (lab.directory / ".kbpg" / "drill.json").exists():
         lab.apply()
@@ -131,7 +131,7 @@ def running(host: str) -> bool:
 
 
 def test_drill_refuses_a_cluster_that_is_not_a_lab(lab: Lab, tmp_path: Path) -> None:
-    """The same hosts, by an inventory elsewhere: nobody says that this is a lab, and no host is asked."""
+    """An inventory outside the lab's directory is not recognized as a lab, and no host is contacted."""
     inventory = tmp_path / "inventory.yaml"
     inventory.write_bytes(lab.inventory.read_bytes())
     journals = lambda: sorted((lab.directory / ".kbpg" / "journal").glob("*"))  # noqa: E731
@@ -164,7 +164,7 @@ def test_drills_in_random_order_lose_no_rows(converged: Lab, seed: int) -> None:
 
 
 def happened(drill: dict[str, Any]) -> dict[str, str]:
-    """Return the drill's events by kind, and print them: they have what it measured."""
+    """Return the drill's events by kind, and print them for their measurements."""
     print(f"{drill['name']}: {json.dumps([drill['figures'], drill['events']])}")
     assert drill["problems"] == []
     assert (drill["figures"]["lost"], drill["figures"]["duplicated"]) == (0, 0)
@@ -172,7 +172,7 @@ def happened(drill: dict[str, Any]) -> dict[str, str]:
 
 
 def data(lab: Lab) -> set[str]:
-    """Return what is beside the data of the db hosts."""
+    """Return the entries next to each db host's data directory."""
     return {
         name for text in lab.everywhere("ls /opt/keybuzz/postgres/data", DB).values() for name in text.split()
     }
@@ -180,7 +180,7 @@ def data(lab: Lab) -> set[str]:
 
 @pytest.mark.drills
 def test_repository_outage_drill(lab: Lab, backed: Path) -> None:
-    """For as long as a diagnosis may take to name it."""
+    """The outage lasts as long as diagnose may take to report it."""
     document = drilled(lab, "repository-away", "--minutes", "2", inventory=backed)
     (drill,) = document["drills"]
     events = happened(drill)
@@ -201,7 +201,7 @@ def test_restore_drill_restores_and_undoes(lab: Lab, backed: Path) -> None:
 
 @pytest.mark.drills
 def test_restore_drill_killed_after_the_cutover_is_undone(lab: Lab, backed: Path) -> None:
-    """The next command lets the data of before serve again: it has what was written after the moment."""
+    """The next command switches back to the original data, which has the rows written after the recovery target."""
     with lab.connect("haproxy-01", 5432, admin=True) as connection:
         connection.execute("drop table if exists kept; create table kept (n int)")
     with killed_at_end(lab.start("drill", "restore", inventory=backed)) as process:

@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.lab, pytest.mark.faults, pytest.mark.timeout(1800)]
 PROGRAMS = Path(__file__).parent / "drivers"
 NAME = "lab_app"
 PASSWORD = "p@s:s/w%o#r d'q\"b\\cé$HOME`x"
-"""Every character that some notation has a meaning for."""
+"""Contains every character that is special in one of the output formats."""
 WAYS = {
     "pooled": (),
     "direct": ("--direct",),
@@ -34,16 +34,16 @@ WAYS = {
     "read-only-pooled": ("--read-only", "--pooled"),
 }
 SECONDS = 60
-"""How long rows are written: a switchover takes a few seconds, and so does the start of the slowest program."""
+"""Seconds of writing. A switchover takes a few seconds, and so does starting the slowest program."""
 LONGEST = 20.0
-"""Seconds that a row may take on the ports whose clients have to connect again."""
+"""Seconds that a row may take on the ports whose clients must reconnect."""
 GO = {"GO111MODULE": "off", "GOPATH": "/usr/share/gocode"}
 JAR = "/usr/share/java/postgresql.jar"
 
 
 @dataclass(frozen=True)
 class Driver:
-    """A program of `drivers`, what `kbpg uri` prints for it, and the packages it needs."""
+    """A program in `drivers`, its `kbpg uri` format, and the packages that it needs."""
 
     form: str
     program: str
@@ -66,7 +66,7 @@ DRIVERS = {
     "pq": Driver("pq", "pq.go", ("golang-go", "golang-github-lib-pq-dev")),
     "pgx": Driver("go", "pgx.go", ("golang-go", "golang-github-jackc-pgx-v4-dev")),
 }
-"""By the name that the program's table ends with."""
+"""The key is the suffix of the program's table name."""
 
 
 @dataclass(frozen=True)
@@ -78,14 +78,14 @@ class Ready:
 
 
 def done(*argv: str | Path, **environment: str) -> None:
-    """Run what installs or builds something. Raises `CalledProcessError`."""
+    """Run an installation or build command. Raises `CalledProcessError`."""
     more = {**os.environ, "DEBIAN_FRONTEND": "noninteractive", **environment}
     subprocess.run(argv, env=more, check=True, capture_output=True, text=True, timeout=600)
 
 
 @functools.cache
 def apt(*packages: str) -> None:
-    """Install packages that are not there yet."""
+    """Install the packages that are missing."""
     known = subprocess.run(["dpkg", "--status", *packages], capture_output=True, check=False)
     if known.returncode:
         root = [] if os.geteuid() == 0 else ["sudo", "-n"]
@@ -138,7 +138,7 @@ def run_together(
     directory: Path,
     meanwhile: Callable[[], object],
 ) -> dict[str, dict[str, Any]]:
-    """Start all programs, do something once each is about to write, and return what they printed at their end."""
+    """Start all programs, run an action once all are ready to write, and return their final output."""
     running = {name: start(name, each, texts, options, directory) for name, each in programs.items()}
     try:
         for name, process in running.items():
@@ -158,7 +158,7 @@ def run_together(
 def start(
     name: str, ready: Ready, texts: Mapping[str, str], options: Sequence[str], directory: Path
 ) -> subprocess.Popen[bytes]:
-    """Start a program, its text on standard input; what it prints goes into files."""
+    """Start a program with its connection settings on standard input, and its output redirected to files."""
     given = directory / f"{name}.in"
     given.touch(mode=0o600)
     given.write_text(texts[DRIVERS[name].form], encoding="utf-8")
@@ -171,7 +171,7 @@ def start(
 
 
 def ended(process: subprocess.Popen[bytes], files: Path) -> dict[str, Any]:
-    """Return what a program printed at its end, and the first errors that it saw."""
+    """Return a program's final output and its first errors."""
     code = process.wait(timeout=SECONDS + 120)
     lines, said = (files.with_suffix(end).read_text().splitlines() for end in (".out", ".err"))
     if code or len(lines) != 2:
@@ -189,14 +189,14 @@ def programs(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, Ready]
 
 @pytest.fixture(scope="module")
 def application(lab: Lab) -> Iterator[Path]:
-    """An inventory to which `kbpg app` has added one, its password full of odd characters."""
+    """An inventory to which `kbpg app` has added an application, whose password has special characters."""
     lab.apply()
     lab.await_whole(60)
     credentials, inventory = lab.directory / "credentials" / "postgres.env", lab.directory / "drivers.yaml"
     kept = credentials.read_text()
     try:
         credentials.write_text(f"{kept}POSTGRES_ROLE_{NAME.upper()}_PASS={shlex.quote(PASSWORD)}\n")
-        # Some drivers encrypt the request to cancel a query, and only this leads it to the right replica
+        # Some drivers encrypt cancel requests; only this setting routes them to the right replica
         lab.edited(inventory, lambda settings: settings.setdefault("haproxy", {}).update(balance="source"))
         lab.apply(inventory)
         ran = lab.kbpg("app", NAME, "--yes", "--format", "docker", inventory=inventory)
@@ -216,7 +216,7 @@ def application(lab: Lab) -> Iterator[Path]:
 
 
 def written(lab: Lab, name: str) -> int:
-    """Return how many different rows a driver's table has."""
+    """Return the number of distinct rows in a driver's table."""
     query = f"select count(distinct n) from rows_{name}"  # noqa: S608
     return int(lab.one("haproxy-01", 5432, query, admin=True, dbname=NAME))
 
@@ -229,7 +229,7 @@ def seen(
     programs: tuple[dict[str, Ready], dict[str, str]],
     tmp_path_factory: pytest.TempPathFactory,
 ) -> tuple[str, dict[str, dict[str, Any]]]:
-    """What each driver saw of a switchover, through one of the ways in."""
+    """Each driver's results across a switchover, through one of the ports."""
     way, ready = str(request.param), programs[0]
     given = ("uri", *WAYS[way], "--database", NAME, "--role", NAME, "--show-password", "--format")
     forms = dict.fromkeys(DRIVERS[name].form for name in ready)
@@ -266,6 +266,6 @@ def test_driver_survives_a_switchover(
     assert result["written"] > SECONDS, result
     speed_limit(result["longest"], LONGEST)
     if way == "pooled":
-        assert result["errors"] == 0, result  # PgBouncer lets its clients wait
+        assert result["errors"] == 0, result  # PgBouncer makes its clients wait
     if not way.startswith("read"):
         assert written(lab, name) == result["written"]

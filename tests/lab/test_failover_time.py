@@ -14,9 +14,9 @@ pytestmark = [pytest.mark.lab, pytest.mark.figures, pytest.mark.timeout(1200)]
 
 RUNS = 5
 GOAL = 12.5
-"""Seconds without an acknowledged write, in the median."""
+"""The median time without an acknowledged write, in seconds."""
 NEAR = 1.0
-"""Seconds by which that may differ from what is predicted."""
+"""Seconds by which that may differ from the prediction."""
 
 
 @pytest.mark.parametrize("name", ["leader-poweroff", "leader-partition"])
@@ -44,7 +44,7 @@ def test_primary_lost_during_a_bulk_load_is_replaced_in_the_predicted_time(
 
 
 def drilled(lab: Lab, inventory: Path, name: str) -> list[dict[str, Any]]:
-    """Run a drill `RUNS` times; no acknowledged row is lost."""
+    """Run a drill `RUNS` times, and assert that no acknowledged row is lost."""
     lab.await_whole(60)
     ran = lab.kbpg("drill", name, "--times", str(RUNS), "--json", inventory=inventory, timeout=1100)
     assert ran.code == 0, ran.everything

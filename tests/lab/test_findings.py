@@ -19,8 +19,9 @@ from tests.plugins.benchmarks import SpeedLimit
 pytestmark = [pytest.mark.lab, pytest.mark.faults]
 
 NOTICED, HEALTHY = 45, 60
-"""Seconds: a fault is seen (two followers of Raft that say nothing to each other notice a dead connection by TCP's
-keepalive, after 16 + 5 × 3 s: pysyncobj/config.py); a cluster is whole again."""
+"""Seconds until a fault is reported, and until the cluster is healthy again. Two idle Raft followers detect a dead
+connection only by TCP keepalive, after 16 + 5 × 3 s (pysyncobj/config.py).
+"""
 NOTICES = {"backup-none", "raft-deprecated", "pgvector-vulnerable"}
 
 FAULTS = (
@@ -278,7 +279,7 @@ FAULTS = (
         p.lagging,
         back(p.startup_process("CONT")),
     ),
-    # No pg_wal_replay_pause(): Patroni ends it within one of its loops
+    # Not pg_wal_replay_pause(): Patroni would resume replay within one HA cycle
     Fault(
         "slot-unused",
         "warning",
@@ -292,7 +293,7 @@ FAULTS = (
         "PATCH /config: synchronous_mode off",
         p.configured({"synchronous_mode": False}),
     ),
-    # --- what is in PostgreSQL
+    # --- PostgreSQL objects ---
     Fault(
         "database-missing",
         "critical",
@@ -466,7 +467,7 @@ def diagnose(lab: Lab, *args: str) -> tuple[Ran, dict[str, Any]]:
 
 
 def assert_no_secret(lab: Lab, ran: Ran) -> None:
-    """Search what kbpg printed for every password of the credentials file, and for verifiers."""
+    """Search kbpg's output for every password in the credentials file, and for SCRAM verifiers."""
     text = (lab.directory / "credentials" / "postgres.env").read_text()
     values = re.findall(r"^\w*PASS\w*='?([^'\n]+)'?$", text, re.MULTILINE)
     assert len(values) >= 2, "no password in the credentials file"
@@ -511,7 +512,7 @@ def healthy(lab: Lab) -> Lab:
 
 @pytest.fixture
 def row(healthy: Lab) -> str:
-    """A row that is written before, and must be there after."""
+    """A row that is written before the test and must still exist afterwards."""
     written = uuid.uuid4().hex
     f.psql(
         healthy,
@@ -603,7 +604,7 @@ def test_damaged_raft_log_is_replaced_from_the_other_members(healthy: Lab, row: 
         assert first["repair"]["action"] == "renew-raft-log"
         repaired(lab, fault)
     finally:
-        # What a repair that failed has left; one that went well leaves this too
+        # Leftovers of a failed repair; a successful one leaves these too
         kept = lab.sh(host, f"ls -d {raft}.before-*; true").split()
         if not kept:
             lab.sh(host, f"docker stop -t 30 patroni; rm -f {raft}/*; docker start patroni")
@@ -618,7 +619,7 @@ def test_damaged_raft_log_is_replaced_from_the_other_members(healthy: Lab, row: 
 
 
 def test_two_damaged_raft_logs_require_raft_rebuild(healthy: Lab, row: str) -> None:
-    """Who had the quorum's log is not for a repair to guess; the leader's data is what the rebuild goes by."""
+    """A repair cannot know which log the quorum had. The rebuild starts from the primary's data."""
     lab, leader = healthy, healthy.leader()
     both = [host for host in DB if host != leader]
     for host in both:
@@ -643,7 +644,7 @@ def test_two_damaged_raft_logs_require_raft_rebuild(healthy: Lab, row: str) -> N
 
 
 def test_inventory_that_exceeds_host_resources_is_reported(healthy: Lab) -> None:
-    """Too few open files for the wanted connections, less memory than promised: seen before it is applied."""
+    """Too few open files for the configured connections, and too little memory, are reported before apply-all."""
 
     def more(settings: dict[str, Any]) -> None:
         settings["haproxy"] = {"max_connections": 20000}
@@ -661,7 +662,7 @@ def test_inventory_that_exceeds_host_resources_is_reported(healthy: Lab) -> None
 
 
 def test_repair_refuses_to_restart_a_hung_docker(healthy: Lab) -> None:
-    """A restart would end its containers; where there is no systemd, kbpg does not know how to start it either."""
+    """Restarting Docker would stop its containers. Without systemd, kbpg cannot start it either."""
     host = "haproxy-02"
     for systemd, reason in ((False, "does not use systemd"), (True, "is running but not responding")):
         if systemd:
@@ -681,7 +682,7 @@ def test_repair_refuses_to_restart_a_hung_docker(healthy: Lab) -> None:
 
 
 def test_repair_does_not_act_on_two_primaries(healthy: Lab, row: str) -> None:
-    """The end of the pause would let Patroni rewind one of them, and what only that has written would be lost."""
+    """Resuming Patroni would rewind one of the primaries, and lose the rows that only it has."""
     second = f.replica(healthy)
     p.second_primary(healthy)
     try:
@@ -717,7 +718,7 @@ def test_two_faults_at_once(healthy: Lab, row: str) -> None:
 
 
 def power(host: str, what: str) -> None:
-    """Cut a host's power (`kill`), or give it back (`start`)."""
+    """Power a host off (`kill`) or on (`start`)."""
     subprocess.run(["docker", what, f"kbpg-{host}"], check=True, capture_output=True, timeout=60)
 
 

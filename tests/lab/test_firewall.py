@@ -27,12 +27,12 @@ PROXY_PORTS = (5432, 5433, 6432, 8404)
 PORTS = {**dict.fromkeys(DB, DB_PORTS), **dict.fromkeys(PROXIES, PROXY_PORTS)}
 SSH = 22
 PATIENCE = 2
-"""Seconds until a connection counts as dropped; one that is let in takes a millisecond."""
+"""Seconds until a connection counts as dropped. An allowed one takes a millisecond."""
 TABLE = "nft list table inet kbpg"
 
 Reached = dict[tuple[str, int], str]
 
-# One line a port, all at once: `open`, `refused` or `dropped`. bash speaks TCP itself.
+# Tries all ports at once with bash's /dev/tcp, and prints one line each: `open`, `refused` or `dropped`
 _TRY = r"""
 one() {
   said=$(timeout "$3" bash -c "exec 3<>/dev/tcp/$1/$2" 2>&1); status=$?
@@ -46,13 +46,13 @@ wait
 
 
 class Stranger:
-    """A container on the lab's network that the inventory does not know."""
+    """A container on the lab's network that is not in the inventory."""
 
     def __init__(self, lab: Lab, name: str, address: str) -> None:
         self._lab, self._name, self.address = lab, name, address
 
     def reaches(self, *more: tuple[str, int]) -> Reached:
-        """Try SSH's port and all of kbpg's on every host, and more."""
+        """Try the SSH port, all of kbpg's ports and any additional ones on every host."""
         return attempt(self._lab, self._name, *more)
 
 
@@ -103,7 +103,7 @@ def cluster(converged: Lab) -> Iterator[Lab]:
 
 
 def expected(*, proxies: str) -> Reached:
-    """Return the table of docs/firewall.md as a stranger sees it: db hosts closed, proxies as given, SSH open."""
+    """Return the table in docs/firewall.md for an outside client: db hosts closed, proxies as given, SSH open."""
     found: Reached = {(host, SSH): "open" for host in HOSTS}
     found |= {(host, port): "dropped" for host in DB for port in DB_PORTS}
     return found | {(host, port): proxies for host in PROXIES for port in PROXY_PORTS}
@@ -117,7 +117,7 @@ def test_reachable_ports_match_the_documentation(cluster: Lab, stranger: Strange
     cluster.apply(nobody)
     assert cluster.kbpg("plan", inventory=nobody).code == 0
     assert stranger.reaches() == expected(proxies="dropped")
-    # Nothing was restarted for it, the cluster is whole, and the hosts themselves reach what they need
+    # Nothing was restarted, the cluster is healthy, and the hosts reach each other
     assert cluster.started() == before
     validated = cluster.kbpg("validate", inventory=nobody, timeout=400)
     assert validated.code == 0, validated.everything
@@ -180,7 +180,7 @@ def test_manually_changed_rules_are_reported_and_fixed(cluster: Lab, stranger: S
 
 def test_rules_survive_a_reboot(cluster: Lab, stranger: Stranger) -> None:
     inventory, leader = managed(cluster, []), cluster.leader()
-    cluster.apply(inventory)  # from here on Patroni does not answer this machine any more
+    cluster.apply(inventory)  # from here on, Patroni is unreachable from this machine
     host = next(host for host in DB if host != leader)
     subprocess.run(["docker", "restart", f"kbpg-{host}"], capture_output=True, timeout=120, check=True)
     cluster.until(lambda: cluster.kbpg("diagnose", inventory=inventory).code == 0, 120, "healthy again")
@@ -202,7 +202,7 @@ def test_other_tables_are_left_alone(cluster: Lab) -> None:
 
 
 def test_guard_removes_unconfirmed_rules(cluster: Lab) -> None:
-    """The guard alone, as kbpg arms it, with nobody to confirm."""
+    """Start only the guard, as kbpg does, and never confirm the rules."""
     from kbpg.resources.firewall import _LOAD_SCRIPT, GUARD_FILE_PREFIX
 
     inventory = managed(cluster, [])
@@ -224,7 +224,7 @@ def test_guard_removes_unconfirmed_rules(cluster: Lab) -> None:
     rules = cluster.sh(host, "cat /opt/keybuzz/kbpg/firewall.nft")
     subprocess.run(argv, input=rules.encode(), capture_output=True, timeout=60, check=True)
     assert "dport 7000" in cluster.sh(host, TABLE)
-    # Whether it comes before or after the guard: these rules are not to be relied on
+    # Whether or not the guard has already run, these rules must not count as confirmed
     assert cluster.kbpg("plan", inventory=inventory).code == 3
     cluster.until(
         lambda: not cluster.sh(host, f"{TABLE} 2>/dev/null", check=False), 15, "the guard removed the table"

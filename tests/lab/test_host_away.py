@@ -19,7 +19,7 @@ STARTED = "docker inspect --format '{{.Name}} {{.State.StartedAt}}' $(docker ps 
 
 @dataclass(frozen=True)
 class Away:
-    """A lab whose db host `host` has no power."""
+    """A lab whose db host `host` is powered off."""
 
     lab: Lab
     host: str
@@ -29,7 +29,7 @@ class Away:
         return tuple(name for name in HOSTS if name != self.host)
 
     def kbpg(self, *args: str, **settings: dict[str, Any]) -> Ran:
-        """Run a command for all other hosts, with these settings in the inventory."""
+        """Run a command on all other hosts, with these inventory settings."""
         return self.lab.kbpg(*args, "--limit", ",".join(self.others), inventory=self.edited(**settings))
 
     def edited(self, **settings: dict[str, Any]) -> Any:
@@ -49,13 +49,13 @@ class Away:
 
 @pytest.fixture
 def away(converged: Lab) -> Iterator[Away]:
-    """A replica without power; afterwards it is back, and all is as the inventory wants it."""
+    """A powered-off replica. Afterwards it is running again, and the cluster matches the inventory."""
     lab = converged
     lab.await_whole(60)
     host, leader = replica(lab), lab.leader()
     power(host, "kill")
     try:
-        # the leader gives it up after wal_sender_timeout, 20 s
+        # the primary disconnects it after wal_sender_timeout, 20 s
         lab.until(lambda: len(lab.rest(leader).get("replication", ())) == 1, 60, "the leader misses it")
         yield Away(lab, host)
     finally:
@@ -93,7 +93,7 @@ def test_certificates_are_renewed_while_a_db_host_is_down(away: Away) -> None:
 
 
 def test_node_is_not_restarted_while_another_is_down(away: Away) -> None:
-    """With two of three gone nothing could be written: the gate stays as it is."""
+    """With two of three nodes down, writes would stop."""
     started = away.started()
     ran = away.kbpg("apply-all", postgresql={"parameters": {"max_files_per_process": 1500}})
     assert ran.code == 1, ran.everything

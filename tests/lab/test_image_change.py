@@ -47,24 +47,24 @@ def inventory(converged: Lab) -> Iterator[Path]:
 
 
 def patronis(lab: Lab) -> dict[str, tuple[str, datetime]]:
-    """Return each node's container, and when it was started."""
+    """Return each node's container and its start time."""
     found = {host: text.split() for (host, name), text in lab.started().items() if name == "patroni"}
     return {host: (words[0], datetime.fromisoformat(words[1])) for host, words in found.items()}
 
 
 def images(lab: Lab) -> set[str]:
-    """Return what the containers' images are made of, by the label that they have of it."""
+    """Return the input digest from the label of each container's image."""
     label = "docker inspect --format '{{index .Config.Labels \"kbpg.inputs\"}}' patroni"
     return {text.strip() for text in lab.everywhere(label, DB).values()}
 
 
 def others(lab: Lab) -> dict[tuple[str, str], str]:
-    """Return the containers beside Patroni's, and when they were started."""
+    """Return the containers other than Patroni's, and their start times."""
     return {key: text for key, text in lab.started().items() if key[1] != "patroni"}
 
 
 def assert_planned(lab: Lab, inventory: Path, leader: str) -> None:
-    """`plan` says what it means for clients: a switchover of the leader, a restart of each of the others."""
+    """`plan` announces the impact on clients: a switchover for the primary, and a restart for each replica."""
     ran = lab.kbpg("plan", "--json", inventory=inventory)
     assert ran.code == 3, ran.everything
     changes = {(each["place"], each["resource"]): each["impact"] for each in json.loads(ran.out)["changes"]}

@@ -20,11 +20,11 @@ from tests.lab.test_repair import write_row
 pytestmark = pytest.mark.lab
 
 CUT_SSH = "pkill -KILL -f '^sshd-session' || pkill -KILL -f '^sshd: root' || true"
-"""Ends the SSH sessions of a host, and nothing else of it."""
+"""Kills a host's SSH sessions and nothing else."""
 
 
 SESSIONS = "pgrep -f '^sshd-session: root@'"
-"""Processes of SSH sessions that have been let in."""
+"""Lists the processes of authenticated SSH sessions."""
 
 MORE = [
     pytest.param(moment, marks=pytest.mark.faults) for moment in (0.6, 1.2, 1.9, 2.6, 3.5, 4.2, 5.0, 7.2, 8.0)
@@ -34,7 +34,7 @@ MORE = [
 @pytest.mark.parametrize("moment", [6.5, *MORE])
 def test_next_run_converges_after_a_kill_at_any_point(bare: Lab, moment: float) -> None:
     with killed_at_end(bare.start("apply-all")) as process:
-        time.sleep(moment)  # the moment itself is what is tested
+        time.sleep(moment)  # the timing is the test's parameter
         assert process.poll() is None, "it had ended"
         os.kill(process.pid, signal.SIGKILL)
     path = bare.directory / "credentials" / "postgres.env"
@@ -70,10 +70,10 @@ def test_ssh_cut_in_the_middle_of_a_step(bare: Lab, step: str, host: str, contai
 @pytest.mark.faults
 @pytest.mark.parametrize("moment", ["connected", "restarting"])
 def test_ssh_cut_while_a_cluster_with_data_is_changed(cluster: Lab, moment: str) -> None:
-    """PostgreSQL restarts node by node, and the connection to one ends: nothing is lost, and the next run goes on."""
+    """An SSH connection is lost during a rolling restart. No data is lost, and the next run resumes."""
     write_row(cluster)
     path = cluster.directory / "interrupted.yaml"
-    # Where the inventory says none, a larger one of an earlier test stays
+    # If the inventory sets none, a larger value from an earlier test is kept
     wanted = int(psql(cluster, cluster.leader(), "show max_connections")) + 50
     inventory = cluster.edited(path, lambda s: s.setdefault("postgresql", {}).update(max_connections=wanted))
     cut = replica(cluster)
@@ -102,15 +102,15 @@ def test_ssh_cut_while_a_cluster_with_data_is_changed(cluster: Lab, moment: str)
 
 
 def _restarted(lab: Lab, host: str, before: str) -> bool:
-    """Return whether PostgreSQL there is down, or was started after `before`, as its Patroni says."""
+    """Return whether that node's PostgreSQL is down or was started after `before`, according to Patroni."""
     try:
         return bool(lab.rest(host).get("postmaster_start_time") != before)
-    except OSError:  # Patroni itself is away: that is a reload's moment, not a restart of PostgreSQL
+    except OSError:  # Patroni itself is briefly unreachable during a reload; that is not a PostgreSQL restart
         return False
 
 
 def restart(lab: Lab, *hosts: str) -> None:
-    """Restart lab hosts, all at the same moment: `docker restart` with several names takes one after the other."""
+    """Restart lab hosts simultaneously. `docker restart` with several names would restart them in sequence."""
     with ThreadPoolExecutor(len(hosts)) as pool:
         restarts = [pool.submit(_docker, "restart", f"kbpg-{host}") for host in hosts]
     for each in restarts:
@@ -128,16 +128,16 @@ def test_reboots_one_by_one_and_all_at_once(cluster: Lab) -> None:
         restart(cluster, *hosts)
         cluster.await_whole(deadline=120)
         _await_row(cluster, f"the row after a reboot of {', '.join(hosts)}")
-    # the replicas' views settle within a few of Patroni's loops
+    # the replicas' views converge within a few HA cycles
     cluster.until(lambda: cluster.kbpg("diagnose").code == 0, 30, "diagnose healthy")
     assert cluster.kbpg("plan").code == 0
 
 
 @pytest.mark.faults
 def test_replica_on_a_diverged_timeline_with_the_same_number_is_reported_and_recloned(cluster: Lab) -> None:
-    """What hosts that restart one right after the other can leave behind, made on purpose.
+    """Reproduces a state that hosts can be left in when they restart in quick succession.
 
-    A replica is promoted; nobody follows it, and another node takes over on a timeline of the same number.
+    A replica is promoted but no node follows it, and another node takes over on a timeline with the same number.
     """
     write_row(cluster)
     host, leader = replica(cluster), cluster.leader()
@@ -166,7 +166,7 @@ def test_replica_on_a_diverged_timeline_with_the_same_number_is_reported_and_rec
 
 
 def _await_row(lab: Lab, what: str) -> None:
-    """Wait for the row through the pooler; when it does not come, say what was met and what runs there."""
+    """Wait for the row through PgBouncer. On a timeout, report the last error and the running containers."""
     met: list[str] = []
 
     def there() -> bool:

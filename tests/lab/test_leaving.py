@@ -19,11 +19,11 @@ ls -d /opt/keybuzz /etc/sysctl.d/60-kbpg.conf /etc/systemd/system/kbpg-* 2>/dev/
 nft list tables | grep kbpg
 true
 """
-"""Prints whatever of kbpg's is on a host."""
+"""Lists everything that kbpg has put on a host."""
 
 
 def commands(title: str) -> list[str]:
-    """Return the lines of the first block of commands below a title of the runbook."""
+    """Return the lines of the first code block under a heading of the runbook."""
     section = RUNBOOK.read_text().split(f"\n## {title}\n")[1].split("\n## ")[0]
     (block, *_) = re.findall(r"```\n(.*?)```", section, re.DOTALL)
     return str(block).splitlines()

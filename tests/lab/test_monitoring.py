@@ -26,13 +26,13 @@ TELLS = {
     "pgbouncer": "pgbouncer_up 1",
     "host": "node_load1 ",
 }
-"""How a line begins that says that a program has metrics of what it is about."""
+"""The prefix of a metric that shows that each exporter reaches its service."""
 EXPORTERS = "kbpg-host-metrics", "kbpg-postgresql-metrics", "kbpg-pgbouncer-metrics"
 
 
 @pytest.fixture(scope="module")
 def watched(converged: Lab) -> Iterator[Path]:
-    """The inventory of a cluster that has monitoring, whose programs went on when it came."""
+    """The inventory of a cluster with monitoring. Adding it must not have restarted any service."""
     path = converged.edited(
         converged.directory / "watched.yaml", lambda settings: settings.update(monitoring={})
     )
@@ -45,13 +45,13 @@ def watched(converged: Lab) -> Iterator[Path]:
 
 
 def serving(lab: Lab) -> dict[tuple[str, str], str]:
-    """Return when the programs that clients need were started."""
+    """Return the start times of the services that clients need."""
     names = ("patroni", "haproxy", "pgbouncer")
     return {each: when for each, when in lab.started().items() if each[1] in names}
 
 
 def page(lab: Lab, target: Target) -> str:
-    """Return the metrics, from who proves to be this host."""
+    """Return the metrics, verifying the host's certificate."""
     trust = ssl.create_default_context(cafile=str(lab.ca))
     url = f"https://{target.host.address}:{target.port}/metrics"
     with urllib.request.urlopen(url, timeout=10, context=trust) as answer:
@@ -59,7 +59,7 @@ def page(lab: Lab, target: Target) -> str:
 
 
 def passwords(lab: Lab) -> dict[str, str]:
-    """Return all that the credentials file has, by name."""
+    """Return all variables of the credentials file."""
     lines = (lab.directory / "credentials" / "postgres.env").read_text().splitlines()
     found = dict(line.split("=", 1) for line in lines if "=" in line and not line.startswith("#"))
     return {name: shlex.split(value)[0] for name, value in found.items() if name.endswith("_PASS")}

@@ -1,8 +1,7 @@
 """Move a db host to a new address and back, following docs/growing.md.
 
-The lab's host keeps the address that Docker gave it for SSH alone (`ssh.host`): everything else that comes to it
-there, or from it, is dropped. The new one is in the lab's network, on the same interface, and what the host sends
-comes from it.
+The lab host keeps its Docker address only for SSH (`ssh.host`); all other traffic to or from that address is
+dropped. The new address is on the same network and interface, and is the source address of outgoing traffic.
 """
 
 from __future__ import annotations
@@ -23,12 +22,12 @@ from tests.lab.watching import watching
 pytestmark = [pytest.mark.lab, pytest.mark.faults]
 
 NUMBER = 140
-"""The new address's last number: no host of a lab has it, and no ghost of another test."""
+"""The last octet of the new address. No lab host or stale Raft member in another test uses it."""
 
 
 @dataclass(frozen=True)
 class Move:
-    """A host that gets another address: `before` and `after` are the lab by either of its inventories."""
+    """A host that changes its address. `before` and `after` are the lab with each inventory."""
 
     host: str
     old: str
@@ -43,7 +42,7 @@ class Move:
 
 @pytest.fixture
 def move(converged: Lab) -> Iterator[Move]:
-    """A replica that may move; whatever a failed test leaves, the lab is as it was afterwards."""
+    """A replica that can be moved. The lab is restored afterwards, even if the test fails."""
     lab = converged
     lab.await_whole(60)
     host = replica(lab)
@@ -67,9 +66,9 @@ def moved(settings: dict[str, Any], host: str, new: str) -> None:
 
 
 def away(move: Move) -> None:
-    """Give the host its new address, and leave the old one to SSH.
+    """Give the host its new address, and keep the old one for SSH.
 
-    To its second address on a network a host speaks from its first one (`ip route show table local`), unless told.
+    By default a host connects to its second address from its first one (`ip route show table local`).
     """
     rest = "! --dport 22"
     move.before.sh(
@@ -83,7 +82,7 @@ def away(move: Move) -> None:
 
 
 def home(move: Move) -> None:
-    """Give the host its old address back. The route first: it would go with the address that it names."""
+    """Restore the host's old address. The route comes first, because removing the address would delete it."""
     move.before.sh(
         move.host,
         "iptables -F INPUT; iptables -F OUTPUT;"
@@ -101,7 +100,7 @@ def kept(lab: Lab, host: str) -> bool:
 
 
 def follow_the_procedure(move: Move, source: Lab, target: Lab) -> None:
-    """What docs/growing.md says: stop Patroni, remove the member, and apply the inventory with the new address."""
+    """Follow docs/growing.md: stop Patroni, remove the member, and apply the inventory with the new address."""
     gone, come = source.addresses[move.host], target.addresses[move.host]
     source.sh(move.host, "docker stop patroni", timeout=150)
     removed = source.kbpg("raft", "remove-member", f"{gone}:7000", "--yes")
@@ -115,7 +114,7 @@ def follow_the_procedure(move: Move, source: Lab, target: Lab) -> None:
 
 
 def assert_well(move: Move, lab: Lab) -> None:
-    """The host is a whole member under its address, nobody remembers the other one, and the row is there."""
+    """Assert that the host is a healthy member at its address, the other address is unused, and the row exists."""
     lab.await_whole(60)
     assert lab.leader() != move.host
     lab.until(lambda: kept(lab, move.host), 10, f"the row on {move.host}")
@@ -142,5 +141,5 @@ def test_a_db_host_moves_to_a_new_address_and_back(move: Move) -> None:
         assert watch.absences[0].host == move.host
         assert_well(move, target)
         assert target.rest(move.host)["database_system_identifier"] == system
-    # cloned it was not
+    # it was not cloned again
     assert move.before.sh(move.host, "stat -c %i /opt/keybuzz/postgres/data/pgdata") == data

@@ -40,7 +40,7 @@ drop extension if exists "uuid-ossp";
 
 @pytest.fixture
 def moved_in(cluster: Lab) -> Iterator[Path]:
-    """The lab with an inventory that says more about the application's role, and has two others."""
+    """The lab with an inventory that customizes the application's role and adds two others."""
     kept = (cluster.directory / "credentials" / "postgres.env").read_text()
     path = cluster.edited(cluster.directory / "moving.yaml", lambda s: s.update(roles=ROLES))
     try:
@@ -99,12 +99,12 @@ def test_role_settings_apply_to_pooled_connections(cluster: Lab, moved_in: Path)
 
 
 OLDER = "76ffc42"
-"""The commit that makes such a cluster."""
+"""The commit that installs the older cluster."""
 
 
 @pytest.fixture
 def older(bare: Lab, tmp_path: Path) -> Iterator[Lab]:
-    """A cluster made by that commit; the way back is a new one."""
+    """A cluster installed by that commit. It is reinstalled afterwards."""
     packed = tmp_path / "older.tar"
     made = subprocess.run(
         ["git", "archive", "--output", str(packed), OLDER], cwd=Path(__file__).parents[2], check=False

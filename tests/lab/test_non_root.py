@@ -39,7 +39,7 @@ def docker(*argv: str) -> str:
 
 @pytest.fixture
 def jump(lab: Lab) -> Iterator[str]:
-    """The address of a host that is not in the inventory, and from which the others are reached."""
+    """The address of a jump host that is not in the inventory."""
     name = f"kbpg-jump-{uuid.uuid4().hex[:8]}"
     key = (lab.directory / "id_ed25519.pub").read_text()
     argv = ("run", "--detach", "--rm", "--name", name, "--network", NETWORK, "--entrypoint", "sh", HOST_IMAGE)
@@ -95,7 +95,7 @@ def test_everything_works_with_sudo_through_a_jump_host(bare: Lab, inventory: Pa
         print(f"{drill['name']}: RTO {figures['pooled']['rto']}, lost {figures['lost']}")
         assert (drill["problems"], figures["lost"]) == ([], 0)
     lab.await_whole(60)
-    # Nobody came in by another way
+    # No login bypassed the jump host
     for host in HOSTS:
         logins = [line for line in lab.sh(host, f"cat {LOG}").splitlines() if line.startswith("Accepted")]
         assert logins, host

@@ -34,7 +34,7 @@ def piped(lab: Lab, text: str, *args: str) -> subprocess.CompletedProcess[str]:
 
 
 class Person:
-    """Somebody at a terminal, who waits for what is shown before typing on."""
+    """A user at a terminal, who waits for each prompt before typing."""
 
     def __init__(self, lab: Lab, *args: str) -> None:
         self.shown = b""
@@ -55,7 +55,7 @@ class Person:
         os.write(self.terminal, text.encode())
 
     def leaves(self, deadline: float = 20) -> int:
-        """Return the exit code of a program that ends by itself."""
+        """Wait for the program to exit, and return its exit code."""
         ends = time.monotonic() + deadline
         while True:
             pid, status = os.waitpid(self.pid, os.WNOHANG)
@@ -65,7 +65,7 @@ class Person:
             if select.select([self.terminal], [], [], 0.1)[0]:
                 try:
                     self.shown += os.read(self.terminal, 65536)
-                except OSError:  # the other end is closed: it is about to end
+                except OSError:  # the other end is closed: the program is exiting
                     time.sleep(0.05)
 
 
@@ -128,7 +128,7 @@ def test_psql_does_not_expose_the_password(cluster: Lab) -> None:
 
 
 def test_logs_mask_passwords(cluster: Lab, other_credentials: tuple[Path, str]) -> None:
-    """PostgreSQL logs a statement that failed. The password in it is one that nobody uses, so the log may keep it."""
+    """PostgreSQL logs a failed statement. Its password is not in use, so it can stay in the log."""
     inventory, password = other_credentials
     leader = cluster.leader()
     assert piped(cluster, f"table nowhere_{password};", "psql").returncode == 0
@@ -141,7 +141,7 @@ def test_logs_mask_passwords(cluster: Lab, other_credentials: tuple[Path, str]) 
 
 @pytest.fixture
 def other_credentials(cluster: Lab) -> Iterator[tuple[Path, str]]:
-    """An inventory whose credentials file has another password for the application, and that password."""
+    """An inventory whose credentials file has another application password, and that password."""
     password = f"never{secrets.token_hex(8)}"
     path = cluster.directory / "credentials-of-a-test.env"
     kept = (cluster.directory / "credentials" / "postgres.env").read_text()
@@ -184,7 +184,7 @@ def test_logs_include_replaced_containers(cluster: Lab) -> None:
 
     before = shown("--since", since)
     assert before
-    cluster.sh(host, "docker update --restart=no pgbouncer")  # a difference, for which it is replaced
+    cluster.sh(host, "docker update --restart=no pgbouncer")  # drift that causes its replacement
     cluster.apply()
     assert shown("--since", since)[: len(before)] == before
     waits = "docker ps --all --quiet --filter name=kbpg-former-"
@@ -206,7 +206,7 @@ def test_logs_of_a_service_that_the_host_lacks_is_a_usage_error(cluster: Lab) ->
 
 @pytest.fixture
 def paused(cluster: Lab) -> Iterator[Lab]:
-    """A paused cluster, which is whole and not paused afterwards."""
+    """A paused cluster. Afterwards it is resumed and healthy."""
     try:
         ran = cluster.kbpg("pause")
         assert ran.code == 0, ran.everything
@@ -274,9 +274,9 @@ def _written(lab: Lab) -> bool:
 def test_failover_to_a_lagging_node_is_refused_without_accept_loss(paused: Lab) -> None:
     old, behind = paused.leader(), replica(paused)
     (ahead,) = {*DB} - {old, behind}
-    # Replication alone: Raft goes on. It stays cut, or what the leader's host still has to send would arrive
+    # Block only replication, not Raft. It stays blocked, or the primary's host would deliver its queued data
     paused.sh(behind, cut("INPUT -i eth0 -p tcp --sport 5432"))
-    # By hand: pg_terminate_backend ends backends alone, and says so in a warning
+    # pg_terminate_backend only terminates backends, and warns about other processes
     receiver = psql(paused, behind, "select pid from pg_stat_wal_receiver")
     paused.sh(behind, f"docker exec patroni sh -c 'kill {receiver}'")
     paused.until(lambda: "replication_state" not in paused.rest(behind), 20, "it does not stream")
@@ -311,7 +311,7 @@ def test_failover_without_a_quorum_suggests_raft_rebuild(paused: Lab) -> None:
 
 @pytest.fixture
 def lost(cluster: Lab) -> Iterator[Path]:
-    """The place of a credentials file that is lost; it is put back afterwards."""
+    """The path of a credentials file that has been moved away. It is restored afterwards."""
     path = cluster.directory / "credentials" / "postgres.env"
     kept = path.with_name("kept-by-the-test.env")
     shutil.copy2(path, kept)
@@ -339,7 +339,7 @@ def test_lost_credentials_file_is_recovered(cluster: Lab, lost: Path) -> None:
     assert not lost.exists()
     ran = piped(cluster, f"{password}\n", "credentials", "recover", "--ask-app-password")
     assert ran.returncode == 0, ran.stderr
-    # What left the inventory stays in the old file: passwords of former roles, a key of backups that are not made
+    # The old file keeps what the inventory no longer uses: passwords of former roles, and an unused backup key
     assert values(lost) == {line for line in values(kept) if line.partition("=")[0] in NAMES}
     assert lost.stat().st_mode & 0o777 == 0o600
     assert not any(value.partition("=")[2].strip("'") in ran.stdout + ran.stderr for value in _secret(kept))
@@ -417,7 +417,7 @@ def test_killed_destroy_is_finished_by_the_next_run(cluster: Lab) -> None:
     with killed_at_end(cluster.start(*argv)) as process:
         cluster.until(half_way, 60, "the proxies are gone")
         os.kill(process.pid, signal.SIGKILL)
-    # What ran then ends by itself, and holds the lock until it does
+    # The command that was running exits by itself, and holds the lock until then
     cluster.until(lambda: cluster.kbpg(*argv).code == 0, 60, "destroyed")
     assert set(left_on(cluster).values()) == {""}
     assert len(left_on(cluster)) == len(HOSTS)

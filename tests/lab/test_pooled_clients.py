@@ -16,15 +16,15 @@ from tests.lab.test_findings import power
 pytestmark = pytest.mark.lab
 
 CLEANED = 10.0
-"""Seconds until a session is clean: PgBouncer looks for idle ones three times a second."""
+"""Seconds until a session is reset. PgBouncer checks for idle connections three times a second."""
 DROPPED = 20.0
-"""Seconds until the connections to a database that nobody uses are closed: they live for 2."""
+"""Seconds until the connections to an unused database are closed. Their lifetime is 2 s."""
 LEADERLESS = 8.0
-"""Seconds after a power cut in which nobody leads for sure: the leader's lock lasts longer."""
+"""Seconds after a power loss during which there is certainly no primary, because the leader lock lasts longer."""
 
 
 def ask(connection: psycopg.Connection[Any], statement: str) -> Any:
-    """Return the one value that a statement gives, None where it gives none, or the code of its error."""
+    """Return the statement's single value, None if it has none, or its SQLSTATE on an error."""
     try:
         found = connection.execute(statement.encode())
     except psycopg.Error as error:

@@ -31,7 +31,7 @@ ADMIN = (
     "    print('no answer:', error)\n"
     "END"
 )
-"""pysyncobj's own tool, inside the container, so that the password is in no argument."""
+"""pysyncobj's admin tool. It runs inside the container, so that the password is not in any argument."""
 
 
 def tell(lab: Lab, host: str, *command: str) -> str:
@@ -109,7 +109,10 @@ def wipe(lab: Lab, *hosts: str) -> None:
 
 
 def lose_quorum(lab: Lab) -> None:
-    """Let three ghosts outvote the members, then wipe Raft on two of three: no restart brings a quorum back."""
+    """Let three stale members outvote the real ones, and wipe Raft on two of three.
+
+    No restart restores the quorum.
+    """
     for number in (197, 198, 199):
         tell(lab, DB[1], "add", ghost(lab, number))
     wipe(lab, DB[0], DB[2])
@@ -128,7 +131,7 @@ def test_rebuild_restores_a_permanently_lost_quorum(cluster: Lab) -> None:
     diagnosed = cluster.kbpg("diagnose")
     assert diagnosed.code == 0, diagnosed.everything
     assert cluster.kbpg("plan").code == 0
-    # All at once, from what is on disk: the members remember each other
+    # Restart all at once, so that the members load each other from disk
     cluster.everywhere("docker restart -t 30 patroni", DB)
     cluster.await_whole(deadline=90)
     cluster.until(lambda: cluster.kbpg("raft", "status").code == 0, 30, "a whole consensus")
@@ -157,10 +160,10 @@ def test_killed_rebuild_is_finished_by_the_next_run(cluster: Lab, there: str) ->
     found = [each for each in json.loads(diagnosed.out)["findings"] if each["severity"] == "critical"]
     remedies = {each["id"]: each["remedy"] for each in found}
     assert remedies["raft-rebuild-unfinished"].endswith("raft rebuild"), diagnosed.out
-    # Patroni, while it still runs, is what says this; everything else follows from the rebuild
+    # Patroni reports this while it is still running; everything else follows from the rebuild
     assert set(remedies) <= {"raft-rebuild-unfinished", "postgres-down"}, diagnosed.out
     assert cluster.kbpg("apply-all").code == 1
-    # A command that was running then ends by itself, and holds the lock until it does
+    # The command that was running exits by itself, and holds the lock until then
     cluster.until(lambda: _rebuilt(cluster), 200, "rebuilt")
     assert_kept(cluster)
     # followers that were started at the same time reach each other at their next attempt, after 5 s
@@ -194,7 +197,9 @@ def test_a_host_that_cannot_be_reached_stops_a_rebuild(cluster: Lab, tmp_path: P
 
 
 def test_rebuild_is_refused_while_excluded_hosts_appear_to_be_running(cluster: Lab) -> None:
-    """This machine and one replica on one side of a cut; the others lead on, as a proxy or that replica shows."""
+    """The controller and one replica are partitioned off. A proxy or that replica shows that the primary still
+    runs.
+    """
     write_row(cluster)
     alone = replica(cluster)
     others = tuple(host for host in DB if host != alone)
@@ -221,11 +226,13 @@ def test_rebuild_is_refused_while_excluded_hosts_appear_to_be_running(cluster: L
 
 
 def test_rebuild_proceeds_without_a_lost_host(cluster: Lab) -> None:
-    """The lost host remembers the ghosts: when it is back, its Raft directory goes first, as kbpg says."""
+    """The lost host still has the stale members, so its Raft directory is removed before it returns, as kbpg
+    advises.
+    """
     write_row(cluster)
     lose_quorum(cluster)
     lost = DB[1]
-    # as if it booted without its network: its member must not speak before its directory is removed
+    # as if it booted without a network: its member must not connect before its directory is removed
     cluster.sh(lost, "docker update --restart no patroni")
     subprocess.run(["docker", "stop", "-t", "2", f"kbpg-{lost}"], check=True, capture_output=True, timeout=60)
     try:
@@ -234,7 +241,7 @@ def test_rebuild_proceeds_without_a_lost_host(cluster: Lab) -> None:
         def rebuilt() -> bool:
             ran = cluster.kbpg("raft", "rebuild", "--yes", "--without", lost, timeout=400)
             said.append(ran.err)
-            # It led, and is a replica now whom others follow: for a minute they take it for one that is there
+            # The former primary is a replica now, and for a minute the others still report it as present
             assert ran.code == 0 or "is streaming from a primary that kbpg cannot reach" in ran.err, (
                 ran.everything
             )

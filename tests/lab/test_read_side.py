@@ -17,10 +17,11 @@ from tests.lab.faults_patroni import startup_process
 pytestmark = pytest.mark.lab
 
 LAG = 64 * 1024
-"""Bytes that a replica may be behind in these tests: a small table's worth of log."""
+"""The replication lag limit for these tests, in bytes: about a small table's WAL."""
 NOTICED = 20.0
-"""Seconds until HAProxy has seen a lag: Patroni publishes the leader's position every loop_wait (2 s), then two
-failed checks; and until it has seen that there is none again."""
+"""Seconds until HAProxy detects that lag has started or ended. Patroni publishes the primary's position every
+loop_wait (2 s), and then two checks must fail.
+"""
 
 
 @pytest.fixture(scope="module")
@@ -43,7 +44,7 @@ def replicas(lab: Lab) -> list[str]:
 
 
 def serve(lab: Lab, proxy: str) -> set[str]:
-    """Return which nodes serve port 5433; nobody where a session was cut: a server was marked down just then."""
+    """Return the nodes that serve port 5433, or none if a session was closed because its server was marked down."""
     try:
         return set(served(lab, proxy))
     except psycopg.OperationalError:
@@ -51,7 +52,7 @@ def serve(lab: Lab, proxy: str) -> set[str]:
 
 
 def served(lab: Lab, proxy: str, count: int = 8) -> list[str]:
-    """Return which nodes serve so many sessions to port 5433, open at the same time."""
+    """Return the nodes that serve this many concurrent sessions on port 5433."""
     names = {address: name for name, address in lab.addresses.items()}
     with contextlib.ExitStack() as stack:
         sessions = [stack.enter_context(lab.connect(proxy, 5433)) for _ in range(count)]
@@ -59,7 +60,7 @@ def served(lab: Lab, proxy: str, count: int = 8) -> list[str]:
 
 
 def pooled(lab: Lab, proxy: str, count: int = 8) -> list[str]:
-    """Return which nodes serve so many transactions on keybuzz_ro, open at the same time."""
+    """Return the nodes that serve this many concurrent transactions on keybuzz_ro."""
     names = {address: name for name, address in lab.addresses.items()}
     with contextlib.ExitStack() as stack:
         sessions = [stack.enter_context(lab.connect(proxy, 6432, dbname="keybuzz_ro")) for _ in range(count)]
@@ -83,10 +84,10 @@ def refuses_a_write(connection: psycopg.Connection[Any]) -> str | None:
 
 @contextlib.contextmanager
 def behind(lab: Lab, *hosts: str) -> Iterator[None]:
-    """Let these replicas stop replaying, and the leader write more than `LAG`."""
+    """Pause replay on these replicas, and write more than `LAG` on the primary."""
     with contextlib.ExitStack() as stack:
         for host in hosts:
-            # Patroni ends a pause of the replay by itself, but not a process that is stopped
+            # Patroni resumes a paused replay by itself, but not a stopped process
             lab.sh(host, startup_process("STOP"))
             stack.callback(lab.sh, host, startup_process("CONT"))
         with lab.connect("haproxy-01", 5432) as connection:
@@ -105,7 +106,7 @@ def test_reads_are_spread_over_both_replicas_and_never_write(reading: Lab) -> No
     for proxy in PROXIES:
         reading.until(lambda p=proxy: serve(reading, p) == set(replicas(reading)), 10, "both replicas")  # type: ignore[misc]
         for who in (served(reading, proxy), pooled(reading, proxy)):
-            # Others may be connected: what counts is that neither replica has all the work
+            # Other clients may be connected: what matters is that neither replica gets all sessions
             assert all(who.count(name) >= 2 for name in replicas(reading)), who
         with (
             reading.connect(proxy, 5433) as direct,
@@ -146,7 +147,7 @@ def test_reads_fall_back_to_the_primary_and_stay_read_only(reading: Lab) -> None
             assert refuses_a_write(direct) == "25006"
         found = reading.kbpg("diagnose", "--json", inventory=_path(reading))
         seen = [f["seen"] for f in json.loads(found.out)["findings"] if f["id"] == "haproxy-replica-down"]
-        assert found.code == 3 or seen == []  # what makes them lag may be what is told
+        assert found.code == 3 or seen == []  # the cause of the lag may be reported instead
         assert "the primary (no replica available)" in reading.kbpg("status", inventory=_path(reading)).out
     back = reading.until(
         lambda: serve(reading, "haproxy-02") == set(replicas(reading)), NOTICED, "the replicas again"
@@ -188,7 +189,7 @@ def _path(lab: Lab) -> Path:
 
 @pytest.mark.faults
 def test_plain_and_encrypted_cancel_requests_reach_the_replica(reading: Lab) -> None:
-    """By a request in clear text, and by an encrypted one, which HAProxy cannot tell from other connections."""
+    """HAProxy cannot tell an encrypted cancel request from other connections."""
     path = reading.directory / "read-side-source.yaml"
     reading.edited(path, lambda s: s.setdefault("haproxy", {}).update(balance="source"))
     try:

@@ -29,7 +29,7 @@ def renamed(converged: Lab) -> Iterator[Path]:
 
 
 def members(lab: Lab) -> set[str]:
-    """What the leader calls itself and those that stream from it."""
+    """The names that the primary reports for itself and its streaming replicas."""
     status = lab.rest(lab.leader())
     return {status["patroni"]["name"], *(each["application_name"] for each in status["replication"])}
 

@@ -21,7 +21,9 @@ ZERO_WAL = (
 
 @pytest.fixture
 def cluster(lab: Lab) -> Lab:
-    """A whole cluster; a replica that an earlier test left broken is cloned anew by hand, or apply-all would wait."""
+    """A healthy cluster. A replica that an earlier test left broken is recloned first, or apply-all would wait for
+    it.
+    """
     sick = lab.kbpg("diagnose").code != 0
     for host in DB if sick else ():
         if _fails(lab, host) and _leads(lab, host):
@@ -41,7 +43,7 @@ def write_row(lab: Lab) -> None:
 
 
 def repaired(lab: Lab, *args: str) -> dict[str, Any]:
-    """Run one repair and return its JSON; the cluster is healthy afterwards and the row is there, on every node."""
+    """Run one repair and return its JSON. Assert that the cluster is healthy and that every node has the row."""
     ran = lab.kbpg("diagnose", "--repair", "--yes", "--json", *args, timeout=400)
     assert ran.code == 0, ran.everything
     document: dict[str, Any] = json.loads(ran.out)
@@ -52,7 +54,7 @@ def repaired(lab: Lab, *args: str) -> dict[str, Any]:
 
 
 def psql(lab: Lab, host: str, query: str, database: str = "keybuzz") -> str:
-    """Ask a node's own PostgreSQL over its socket; nobody but the nodes may connect to it from outside."""
+    """Query a node's PostgreSQL over its Unix socket. Only other nodes may connect to it over the network."""
     how = f"docker exec -u 999 patroni psql -U kb_admin -d {database} -Atc"
     return lab.sh(host, f'{how} "{query}"', check=False).strip()
 
@@ -104,7 +106,7 @@ def _fails(lab: Lab, host: str) -> bool:
 
 
 def _has_found_out(lab: Lab, host: str) -> bool:
-    """Whether Patroni, started just now, answers or has ended; until then a diagnosis says that it is on its way."""
+    """Whether the newly started Patroni responds or has exited. Until then, diagnose reports it as starting."""
     try:
         return lab.rest(host) is not None
     except OSError:
@@ -113,7 +115,7 @@ def _has_found_out(lab: Lab, host: str) -> bool:
 
 
 def crash_without_wal(lab: Lab) -> str:
-    """Kill the leader's container and lose its WAL; another node leads, and it comes back as a broken replica."""
+    """Kill the primary's container and destroy its WAL. After the failover it returns as a broken replica."""
     host = lab.leader()
     lab.sh(host, "docker kill patroni")
     lab.until(lambda: _leads(lab, host), 60, "another leader")
@@ -126,7 +128,7 @@ def crash_without_wal(lab: Lab) -> str:
 
 
 def _leads(lab: Lab, but: str) -> bool:
-    """Return whether another node than `but` leads."""
+    """Return whether a node other than `but` is the primary."""
     return any(role(lab, host) in ("primary", "master") for host in DB if host != but)
 
 
@@ -144,7 +146,10 @@ def test_no_valid_checkpoint_record(cluster: Lab) -> None:
 
 
 def test_damaged_pg_control(cluster: Lab) -> None:
-    """Not even the identifier is left: the host's own record says whose data it is, and one command clones it."""
+    """The system identifier is lost too.
+
+    The host's own record identifies the cluster, and one command reclones it.
+    """
     write_row(cluster)
     host = replica(cluster)
     control = f"{PGDATA}/global/pg_control"
@@ -165,7 +170,7 @@ def test_damaged_pg_control(cluster: Lab) -> None:
 
 
 def test_dropped_database_is_recreated(cluster: Lab) -> None:
-    """The application's database is made anew, empty; what is in other databases is not touched."""
+    """The application's database is recreated empty. Other databases are not touched."""
     leader = cluster.leader()
     psql(cluster, leader, "create table if not exists elsewhere (n int primary key)", "postgres")
     psql(cluster, leader, "insert into elsewhere values (7) on conflict do nothing", "postgres")
@@ -179,7 +184,7 @@ def test_dropped_database_is_recreated(cluster: Lab) -> None:
     psql(cluster, leader, "drop table elsewhere", "postgres")
 
 
-# --- more that is safe -----------------------------------------------------------------------------------
+# --- other safe repairs ----------------------------------------------------------------------------------
 
 
 def stopped(lab: Lab) -> str:
@@ -223,11 +228,11 @@ def test_faults_are_repaired_by_one_command(cluster: Lab, damage: Callable[[Lab]
     assert verdicts(repaired(cluster))[finding] == "mended"
 
 
-# --- what is refused -------------------------------------------------------------------------------------
+# --- refused repairs -------------------------------------------------------------------------------------
 
 
 def in_session(lab: Lab, script: str) -> Ran:
-    """Run a few lines against kbpg's own operations, as a defect of its own would."""
+    """Call kbpg's operations directly, as a bug in kbpg might."""
     import subprocess
     import sys
     import time
@@ -267,7 +272,7 @@ def test_replica_repairs_refuse_the_primary(cluster: Lab, operation: str) -> Non
 
 
 def test_reinit_returns_only_after_the_data_is_replaced(cluster: Lab) -> None:
-    """Patroni answers before it begins: what streams at the first look is the old data."""
+    """Patroni responds before it starts, so at first the replica still streams with its old data."""
     write_row(cluster)
     host = replica(cluster)
     cluster.sh(host, f"touch {PGDATA}/of_the_old_copy")
@@ -278,7 +283,7 @@ def test_reinit_returns_only_after_the_data_is_replaced(cluster: Lab) -> None:
 
 
 def test_broken_replica_is_not_reinitialized_without_a_primary(cluster: Lab) -> None:
-    """Its data may be the best there is: nothing is removed, and the reason is said."""
+    """Its data may be the most recent copy, so nothing is removed, and kbpg reports why."""
     write_row(cluster)
     broken = crash_without_wal(cluster)
     others = [host for host in DB if host != broken]
@@ -290,7 +295,7 @@ def test_broken_replica_is_not_reinitialized_without_a_primary(cluster: Lab) -> 
         assert "there is no healthy primary" in ran.out
     assert "PG_VERSION" in cluster.sh(broken, f"ls {PGDATA}")
     assert "broken-" not in cluster.sh(broken, "ls /opt/keybuzz/postgres/data")
-    # With the others back there is a leader, and one command mends all of it
+    # With the other nodes back there is a primary, and one command repairs everything
     document = repaired(cluster)
     assert verdicts(document)[f"{broken}: replica-no-checkpoint"] == "mended"
 

@@ -12,12 +12,12 @@ pytestmark = [pytest.mark.lab, pytest.mark.faults]
 
 SHOW = "docker exec -u 999 patroni psql -h /var/run/postgresql -U kb_admin -d postgres -Atc 'show max_connections'"
 LARGER, SMALLER = 800, 790
-"""The lab's inventory comes to 570, and keeps what more databases needed before."""
+"""The lab's inventory needs 570, but keeps a higher value from earlier tests with more databases."""
 
 
 @pytest.fixture(scope="module")
 def converged(lab: Lab) -> Iterator[Lab]:
-    """A cluster as the inventory wants it, before and after."""
+    """A cluster that matches the inventory, before and after."""
     lab.apply()
     yield lab
     lab.apply()
@@ -25,7 +25,7 @@ def converged(lab: Lab) -> Iterator[Lab]:
 
 
 def settled(lab: Lab, connections: int | None) -> None:
-    """All nodes run with the same max_connections (this one), none waits for a restart, both replicas stream."""
+    """Whether all nodes run with this max_connections, no restart is pending, and both replicas stream."""
     lab.await_whole(30)
     assert {host: lab.rest(host).get("pending_restart", False) for host in DB} == dict.fromkeys(DB, False)
     found = {host: int(value) for host, value in lab.everywhere(SHOW, DB).items()}

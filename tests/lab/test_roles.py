@@ -27,7 +27,7 @@ DATABASES: list[dict[str, Any]] = [
     }
 ]
 READ_POOL = 20
-"""Connections for reads of keybuzz: with a database more it is as much smaller, so that max_connections stays."""
+"""The read pool of keybuzz. It is reduced to make up for an additional database, so max_connections is unchanged."""
 ROLES: list[dict[str, Any]] = [
     {"name": "lab_owner", "connection_limit": 6},
     {"name": "lab_readers", "login": False, "grants": [{"on": "lab_shop.sales", "access": "read"}]},
@@ -41,11 +41,11 @@ drop role if exists lab_owner, lab_readers, lab_reporting, lab_writer, lab_byhan
 REPLAYED = 5.0
 """Seconds until a replica shows what was just written; it takes milliseconds."""
 LOGGED = 10.0
-"""Seconds until Docker has written down what PostgreSQL just said; it takes milliseconds."""
+"""Seconds until a PostgreSQL message appears in Docker's log; it takes milliseconds."""
 
 
 class Shop:
-    """The lab with an inventory of its own; credentials are in the lab's file."""
+    """The lab with its own inventory. Credentials are in the lab's file."""
 
     def __init__(self, lab: Lab, path: Path) -> None:
         self.lab, self.path = lab, path
@@ -167,7 +167,7 @@ def test_drift_is_detected_and_fixed(shop: Shop) -> None:
         "database:lab_shop",
     }
     assert shop.lab.kbpg("diagnose", inventory=shop.path).code == 3
-    with shop.connect("lab_reporting") as before:  # whoever is logged in stays so
+    with shop.connect("lab_reporting") as before:  # existing sessions stay connected
         shop.apply()
         assert before.execute("select count(*) from sales.byhand").fetchone() == (0,)
     assert shop.apply()["outcomes"] == []
@@ -216,7 +216,7 @@ def test_duplicate_grants_are_not_drift_and_extra_grants_are_revoked(shop: Shop)
 
 @pytest.mark.faults
 def test_regranted_privilege_is_revoked_only_with_cascade(shop: Shop) -> None:
-    """PostgreSQL takes none that others have through it, without CASCADE."""
+    """Without CASCADE, PostgreSQL does not revoke a privilege that the role has granted to others."""
     with shop.lab.connect("haproxy-01", 5432, admin=True, dbname="lab_shop") as admin:
         try:
             for statement in (
@@ -271,7 +271,7 @@ def test_password_missing_from_the_credentials_file_is_not_regenerated(shop: Sho
 
 
 def test_a_connection_limit_is_shared_by_the_proxies(shop: Shop) -> None:
-    """Six connections, so three of each PgBouncer's: the fourth transaction waits, and none is refused."""
+    """Six connections are three per PgBouncer: the fourth transaction waits, and none is refused."""
     text = re.sub(r"@[^/]*/", f"@{shop.lab.addresses['haproxy-01']}:6432/", shop.uri("lab_owner"))
     sessions = [psycopg.connect(text, prepare_threshold=None) for _ in range(4)]
     try:
@@ -297,7 +297,7 @@ def _answered(connection: psycopg.pq.abc.PGconn, *, seconds: float) -> bool:
 
 @pytest.mark.faults
 def test_direct_from_allows_one_role_to_connect_to_every_node(shop: Shop) -> None:
-    """It alone, from there alone, and with a reload, not a restart; nobody any more once the inventory is silent."""
+    """Only that role from that address is admitted, with a reload. Removing the key revokes the access."""
     lab, started = shop.lab, shop.lab.started()
     with socket.create_connection((lab.addresses[DB[0]], 5432), timeout=5) as here:
         mine = here.getsockname()[0]
@@ -338,7 +338,7 @@ def test_direct_from_allows_one_role_to_connect_to_every_node(shop: Shop) -> Non
 
 @pytest.mark.faults
 def test_a_role_has_the_timeouts_of_the_inventory(shop: Shop) -> None:
-    """Through HAProxy and in a pool of PgBouncer; what somebody set on a role without the key stays."""
+    """They apply through HAProxy and PgBouncer. A manual setting on a role without the key is kept."""
     timed = {
         "name": "lab_timed",
         "grants": [{"on": "lab_shop", "access": "connect"}],
@@ -382,7 +382,7 @@ def test_log_has_connections_and_ddl_but_no_password_set_by_kbpg(shop: Shop) -> 
         return lab.everywhere(script)
 
     def logged_until_now() -> dict[str, str]:
-        """Return the logs once the leader's has what is done now, and so all that was done before."""
+        """Write a marker to the primary's log, and return the logs once it appears."""
         mark = f"seen_{secrets.token_hex(4)}"
         with lab.connect("haproxy-01", 5432) as application:
             application.execute(f"create table {mark} (n int)".encode())

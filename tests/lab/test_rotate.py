@@ -29,11 +29,13 @@ NAMES = {
     "raft": "RAFT_PASS",
 }
 USERS = {"app": "kb_app", "superuser": "kb_admin", "pgbouncer": "pgbouncer_auth"}
-"""Those that somebody outside of the db hosts can log in as."""
+"""The roles that can log in from outside the db hosts."""
 MOMENTS = (0.3, 1.0, 1.5, 2.0, 2.5, 3.0, 3.5, 4.0, 5.0, 6.0, 8.0, 10.0)
-"""Seconds after which kbpg is killed: before, in and after each part of a rotation of everything but Raft's."""
+"""Seconds after which kbpg is killed: before, during and after each phase of rotating all passwords but Raft's."""
 RAFT_MOMENTS = (1.0, 3.0, 6.0, 9.0, 12.0, 13.0, 14.0, 15.0, 16.0, 17.0, 18.0, 20.0, 24.0, 28.0, 35.0)
-"""The same of Raft's: while a replica, the leader (with clients that wait), and the other replica restart."""
+"""The same for Raft's password: during the restart of a replica, the primary (with clients paused), and the other
+replica.
+"""
 TOGETHER = tuple(word for word in NAMES if word != "raft")
 
 
@@ -69,7 +71,7 @@ def lets_in(lab: Lab, host: str, user: str, password: str, port: int = 6432) -> 
 
 
 def assert_rotated(lab: Lab, before: dict[str, str], words: tuple[str, ...]) -> None:
-    """Those of `words` are new and in force, the old ones refused, and nothing is left to do."""
+    """Assert that the passwords for `words` are new and work, the old ones are rejected, and nothing is pending."""
     after = passwords(lab)
     assert {name for name in after if after[name] != before[name]} == {NAMES[word] for word in words}
     assert not path(lab).with_name("postgres.env.new").exists()
@@ -82,13 +84,13 @@ def assert_rotated(lab: Lab, before: dict[str, str], words: tuple[str, ...]) -> 
 
 
 def streams_anew(lab: Lab) -> None:
-    """End the connections of the replicas: they connect with the password that their Patroni wrote down."""
+    """Terminate the replicas' connections, so that they reconnect with the password that Patroni wrote."""
     psql(lab, lab.leader(), "select pg_terminate_backend(pid) from pg_stat_replication")
     lab.await_whole(20)
 
 
 def resume(lab: Lab) -> None:
-    """Go on with a rotation, once the command ends that the killed one had begun on a host, as kbpg says to."""
+    """Resume a rotation as kbpg advises, once the killed run's remote command has exited."""
 
     def done() -> bool:
         ran = lab.kbpg("credentials", "rotate", "--resume")
@@ -115,7 +117,7 @@ def test_each_password_is_rotated_under_load_without_errors(converged: Lab, load
 
 
 def test_raft_password_rotation_pauses_clients_once_and_loses_nothing(converged: Lab, load: Load) -> None:
-    """As `kbpg credentials rotate` says itself: how long clients waited, and nobody would have taken over."""
+    """`kbpg credentials rotate` itself reports how long clients waited and how long failover was suspended."""
     before, timeline = passwords(converged), converged.rest(converged.leader())["timeline"]
     load.go_on_for(3)
     load.reset()
@@ -138,7 +140,7 @@ def test_raft_password_rotation_pauses_clients_once_and_loses_nothing(converged:
 
 
 def test_new_logins_succeed_while_the_pgbouncer_password_is_rotated(converged: Lab) -> None:
-    """Clients that connect for each query, which PgBouncer looks up each time."""
+    """The clients connect for each query, so PgBouncer runs its auth_query each time."""
     with killed_at_end(converged.start("credentials", "rotate", "pgbouncer")) as process:
         logins = 0
         while process.poll() is None:
@@ -151,7 +153,7 @@ def test_new_logins_succeed_while_the_pgbouncer_password_is_rotated(converged: L
 
 
 def test_existing_sessions_get_new_server_connections_after_a_rotation(converged: Lab) -> None:
-    """PgBouncer opens them with the keys of the last login: the proof was one."""
+    """PgBouncer opens them with the SCRAM keys of the latest login, and kbpg's verification counts as one."""
     with converged.connect("haproxy-01", 6432) as session:
         assert converged.kbpg("credentials", "rotate", "app").code == 0
         psql(
@@ -180,7 +182,7 @@ def test_rotation_killed_at_any_point_can_be_resumed(
 ) -> None:
     before, old = passwords(converged), path(converged).read_bytes()
     with killed_at_end(converged.start("credentials", "rotate", *words)) as process:
-        time.sleep(moment)  # the moment itself is what is tested
+        time.sleep(moment)  # the timing is the test's parameter
         ended = process.poll() is not None
         if not ended:
             os.kill(process.pid, signal.SIGKILL)
@@ -193,7 +195,7 @@ def test_rotation_killed_at_any_point_can_be_resumed(
         looked = converged.kbpg("status")
         assert looked.code == 0 or words == ("raft",), (
             looked.everything
-        )  # members with two passwords: no whole Raft
+        )  # members with different passwords: Raft is split
         assert "a password rotation was interrupted" in looked.err
         resume(converged)
     rotated = path(converged).read_bytes() != old
@@ -205,12 +207,12 @@ def test_rotation_killed_at_any_point_can_be_resumed(
 
 
 def test_apply_all_restores_the_old_passwords_after_an_abandoned_rotation(converged: Lab) -> None:
-    """Without the new file apply-all brings the old passwords back, REST's too."""
+    """Without the new credentials file, apply-all restores the old passwords, including the REST API's."""
     before = passwords(converged)
     with killed_at_end(converged.start("credentials", "rotate", *TOGETHER)) as process:
         new = path(converged).with_name("postgres.env.new")
         converged.until(new.exists, 30, "the new file")
-        time.sleep(1.5)  # some are in force by then
+        time.sleep(1.5)  # some are already in effect
         assert process.poll() is None
         os.kill(process.pid, signal.SIGKILL)
     new.unlink()

@@ -21,7 +21,7 @@ ODD = "a'b\"c$d\\e%f@g:h/i ü"
 
 @pytest.fixture
 def bare_again(bare: Lab) -> Iterator[Lab]:
-    """Bare hosts before and after: the passwords that a test chooses are not for the next."""
+    """Empty hosts before and after, so that one test's passwords do not reach the next."""
     try:
         yield bare
     finally:
@@ -50,7 +50,7 @@ def test_passwords_with_special_characters_work_everywhere(bare_again: Lab) -> N
 
 
 def test_no_password_is_exposed_during_installation(bare: Lab) -> None:
-    """Look at every process and container, here and on the hosts, all the time that apply-all runs."""
+    """Inspect every process and container, on the controller and the hosts, throughout apply-all."""
     seen: list[str] = []
     over = threading.Event()
     everything = (
@@ -120,7 +120,7 @@ ASKED = (
 
 
 def test_no_secret_appears_in_output_reports_or_the_journal(cluster: Lab, tmp_path: Path) -> None:
-    """Of a cluster that is well, of one whose passwords, keys and files are not as wanted, and while it is mended."""
+    """Covers a healthy cluster, one with wrong passwords, keys and files, and its repair."""
     said = [cluster.kbpg(*words).everything for words in ASKED]
     said += [cluster.kbpg("validate", "-v", "--report", str(tmp_path / "well")).everything]
     psql(
@@ -168,7 +168,9 @@ select count(*) from pg_stat_statements where query ~ 'SCRAM-SHA-256|wonderful' 
 
 
 def test_pg_stat_statements_shows_no_password_to_pg_monitor(cluster: Lab) -> None:
-    """What kbpg sets is not recorded; what somebody else has set is forgotten on every node, and nothing besides."""
+    """kbpg's own statements are not recorded. Other statements with passwords are reset on every node, and no
+    others.
+    """
     leader = cluster.leader()
     psql(cluster, leader, "create extension if not exists pg_stat_statements", "keybuzz")
     try:
@@ -199,7 +201,7 @@ def test_pg_stat_statements_shows_no_password_to_pg_monitor(cluster: Lab) -> Non
 
 
 def private_keys(lab: Lab) -> dict[str, str]:
-    """Return of each private key of the cluster the line of its file that the key itself is in."""
+    """Return, for each of the cluster's private keys, the line of its file that has the key material."""
     keys = sorted((lab.directory / "credentials" / "pki").rglob("*.key"))
     assert len(keys) > len(HOSTS)
     return {path.name: path.read_text().splitlines()[1] for path in keys}

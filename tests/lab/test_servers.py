@@ -88,7 +88,7 @@ def test_services_come_up_when_the_address_appears_after_docker(lab, plain):
 
 @contextmanager
 def slow_ssh(address, delay):
-    """Yield a local port that leads to a host's sshd, which takes `delay` seconds to greet."""
+    """Yield a local port that forwards to a host's sshd, delaying its banner by `delay` seconds."""
 
     def copy(source, target):
         with suppress(OSError):

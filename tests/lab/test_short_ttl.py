@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.lab, pytest.mark.faults]
 
 KEPT = "kbpg-lab-patroni:kept"
 IMAGE = "patroni-pg16-raft:latest"
-# Under the same name, and with the same label of what it is made of: kbpg takes it for the right one
+# With the same name and input label, so that kbpg takes it for the right image
 BEFORE = f"""
 docker tag {IMAGE} {KEPT}
 DOCKER_BUILDKIT=0 docker build --quiet --network none --tag {IMAGE} - <<'FILE'
@@ -32,7 +32,7 @@ AFTER = f"docker tag {KEPT} {IMAGE} && docker rmi {KEPT} && docker rm -f patroni
 
 @pytest.fixture
 def older(converged: Lab, instant: Path) -> Iterator[str]:
-    """A node whose Patroni takes no `ttl` below 20 s, and that leads."""
+    """A primary whose Patroni rejects a `ttl` below 20 s."""
     lab, host = converged, DB[-1]
     lab.sh(host, BEFORE, timeout=120)
     try:
@@ -66,6 +66,6 @@ def test_power_loss_of_a_primary_with_an_older_image_loses_nothing(
     (drill,) = json.loads(ran.out)["drills"]
     assert drill["target"] == older
     assert drill["figures"]["lost"] == 0
-    # Its lock lives for 20 s, and the others wait for that
+    # Its lock lasts 20 s, and the others wait for it to expire
     assert drill["figures"]["pooled"]["rto"] > 18
     speed_limit(drill["figures"]["pooled"]["rto"], 26)

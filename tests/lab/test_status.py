@@ -21,7 +21,7 @@ pytestmark = pytest.mark.lab
 QUICK = 2.0
 """Seconds for a healthy cluster."""
 BOUNDED = 8.0
-"""Seconds for one with hosts or ports that hang: 2.5 for logins, 2 for answers, the rest for a busy machine."""
+"""Seconds for a cluster with hanging hosts or ports: 2.5 for logins, 2 for queries, the rest for a busy machine."""
 
 
 def status(lab: Lab) -> dict[str, Any]:
@@ -172,7 +172,7 @@ def test_cluster_without_a_primary_is_reported_as_down(cluster: Lab, speed_limit
 
 
 class Watch:
-    """A running `status --watch --json`, whose documents are read as they come."""
+    """A running `status --watch --json`, whose documents are read as they arrive."""
 
     def __init__(self, process: subprocess.Popen[str]) -> None:
         self.process = process

@@ -29,7 +29,7 @@ NOTE = "/opt/keybuzz/kbpg/pause"
 
 
 def moved(lab: Lab, load: Load, *args: str, code: int = 0) -> tuple[Ran, Seen]:
-    """Run a command under load; return it and what clients saw from before it until a moment after it."""
+    """Run a command under load. Return it, and the clients' results from before it until shortly after."""
     lab.await_whole(60)
     load.reset()
     ran = lab.kbpg(*args)
@@ -39,7 +39,7 @@ def moved(lab: Lab, load: Load, *args: str, code: int = 0) -> tuple[Ran, Seen]:
 
 
 def paused(lab: Lab) -> dict[str, str]:
-    """Return what PgBouncer's own log said last of a pause, by proxy."""
+    """Return PgBouncer's last log message about a pause, by proxy."""
     script = "docker logs pgbouncer 2>&1 | grep -E 'PAUSE|RESUME|SIGUSR' | tail -1"
     return lab.everywhere(script, PROXIES)
 
@@ -59,7 +59,9 @@ def test_a_switchover_there_and_back(converged: Lab, load: Load) -> None:
 
 @pytest.mark.faults
 def test_immediate_switchover_back_to_the_former_primary(converged: Lab, load: Load) -> None:
-    """It comes back, streams, and is synchronous some rounds later: kbpg waits for that, and clients do not."""
+    """The former primary needs a few HA cycles to stream and become synchronous. kbpg waits for that; clients do
+    not.
+    """
     converged.await_whole(60)
     first = converged.leader()
     load.reset()
@@ -128,7 +130,7 @@ def test_a_lagging_replica_is_refused(converged: Lab) -> None:
 
 @pytest.mark.faults
 def test_a_long_transaction_is_waited_for_and_named(converged: Lab, speed_limit: SpeedLimit) -> None:
-    """Clients go on meanwhile: nobody is paused for a transaction that does not end."""
+    """Clients are not paused while kbpg waits for the transaction."""
     lab = converged
     lab.await_whole(60)
     leader = lab.leader()
@@ -188,18 +190,19 @@ def test_restart_is_refused_while_another_node_is_down(converged: Lab) -> None:
     assert lab.leader() == leader
 
 
-# --- what must not leave anybody paused ----------------------------------------------------------------
+# --- failures that must not leave clients paused -------------------------------------------------------
 
 
 AT_MOST = LONGEST_PAUSE + 2
-"""Seconds that clients wait where kbpg ends before it has asked Patroni: nobody takes over, and the guard's time runs
-out. It counts whole seconds, and PgBouncer goes on a moment later."""
+"""Seconds that clients wait if kbpg dies before requesting the switchover, until the guard resumes PgBouncer. The
+guard counts whole seconds, and PgBouncer resumes a little later.
+"""
 
 
 def await_handover(lab: Lab) -> None:
-    """Return when clients of both proxies are made to wait and the handover was asked for.
+    """Wait until both PgBouncers are paused and the switchover has been requested.
 
-    That lasts for a second: the host itself looks, so that it is not missed.
+    That state lasts about a second, so the polling runs on the host.
     """
     look = f"until grep -qs 'the switchover was requested' {NOTE}; do sleep 0.02; done"
     lab.sh(PROXIES[0], f'timeout 30 sh -c "{look}"', timeout=60)
@@ -251,7 +254,7 @@ def test_a_proxy_is_cut_off_between_pause_and_resume(
     assert seen.longest[PROXIES[1]] < seen.longest[cut]
     assert load.stop().lost == 0
     lab.await_whole(60)
-    # What the message says: sshd on the host that was cut off has not noticed, and holds the lock with its session
+    # As the message explains, sshd on the partitioned host has not noticed, and its session holds the lock
     held = lab.kbpg("apply-all").err
     (pid,) = re.findall(r"kill (\d+)", held) or [""]
     lab.sh(cut, f"kill {pid}")
@@ -261,7 +264,7 @@ def test_a_proxy_is_cut_off_between_pause_and_resume(
 
 @pytest.mark.faults
 def test_the_candidate_dies_between_pause_and_resume(converged: Lab, load: Load) -> None:
-    """Whoever leads in the end, everybody goes on by themselves, and every acknowledged row is there."""
+    """Whichever node becomes the primary, clients resume by themselves, and no acknowledged row is lost."""
     lab = converged
     lab.await_whole(60)
     to = next(host for host in DB if host != lab.leader())
@@ -294,7 +297,7 @@ def test_leftover_pgbouncer_pause_is_reported_and_repaired(converged: Lab) -> No
 
 @pytest.mark.faults
 def test_leftover_pgbouncer_pause_blocks_a_switchover_but_not_a_restart(converged: Lab) -> None:
-    """Who restarts may be about to mend it; neither ends what somebody else began."""
+    """A restart may be part of the fix. Neither command resumes a pause that it did not start."""
     lab, held = converged, PROXIES[0]
     lab.await_whole(60)
     leader = lab.leader()
@@ -336,7 +339,7 @@ def test_a_rolling_restart(converged: Lab, load: Load) -> None:
 
 
 def started(lab: Lab) -> dict[str, str]:
-    """Return when PostgreSQL was started, by node."""
+    """Return PostgreSQL's start time, by node."""
     return {host: str(lab.rest(host)["postmaster_start_time"]) for host in DB}
 
 
@@ -353,7 +356,7 @@ def test_the_restart_of_one_node(converged: Lab, load: Load) -> None:
 
 @pytest.mark.faults
 def test_restart_pending_applies_a_changed_parameter(converged: Lab, load: Load) -> None:
-    """A parameter that somebody changed past kbpg, on all nodes."""
+    """The parameter was changed on all nodes without kbpg."""
     lab = converged
     lab.await_whole(60)
     before = started(lab)
@@ -374,7 +377,7 @@ def test_restart_pending_applies_a_changed_parameter(converged: Lab, load: Load)
     try:
         lab.until(lambda: len(waiting()) == len(DB), 30, "all nodes wait for a restart")
         ran, seen = moved(lab, load, "restart", "--pending", "--json")
-        # The leader is not among them where its switchover was its restart
+        # The primary is not listed if its switchover also restarted it
         assert set(json.loads(ran.out)["restarted"]) <= set(DB)
         assert all(when != before[host] for host, when in started(lab).items())
         lab.until(lambda: not waiting(), 10, "no node waits for a restart")
@@ -399,7 +402,7 @@ def test_reinit_of_a_streaming_replica_under_load(converged: Lab, load: Load) ->
     before, inode = started(lab), lab.sh(one, made)
     ran, seen = moved(lab, load, "reinit", one, "--yes")
     assert f"{one} " in ran.out
-    # Both at once: kbpg says so when it is done, not when it has begun
+    # Check both at once: kbpg reports completion, not the start
     after = started(lab)
     assert {host for host, when in after.items() if when != before[host]} == {one}
     assert lab.sh(one, made) != inode
@@ -429,7 +432,7 @@ def report(what: str, runs: list[Seen]) -> None:
 
 
 def course(ran: Ran) -> str:
-    """Return whom Patroni was asked for, and when each phase ended."""
+    """Return the candidate that was requested from Patroni, and when each phase finished."""
     return "; ".join(
         line for line in ran.err.splitlines() if "switchover from" in line or "seconds after PAUSE" in line
     )
@@ -483,21 +486,21 @@ def test_client_wait_during_max_connections_changes(converged: Lab, load: Load) 
 
 
 def workers(lab: Lab, proxy: str) -> list[str]:
-    """Return the process ids of HAProxy's workers that are there, old ones too."""
+    """Return the process IDs of all HAProxy workers, including old ones."""
     script = "docker exec haproxy sh -c 'echo show proc | socat - /run/haproxy/master.sock'"
     lines = lab.sh(proxy, script).splitlines()
     return [line.split()[0] for line in lines if line[:1].isdigit() and "worker" in line]
 
 
 def sessions(lab: Lab, proxy: str) -> str:
-    """Return the connections that each worker of HAProxy has."""
+    """Return the connections of each HAProxy worker."""
     script = "docker exec haproxy sh -c 'echo \"@!{} show sess all\" | socat - /run/haproxy/master.sock'"
     return "\n\n".join(f"worker {pid}:\n{lab.sh(proxy, script.format(pid))}" for pid in workers(lab, proxy))
 
 
 @pytest.mark.faults
 def test_haproxy_is_reloaded_under_load(converged: Lab, load: Load) -> None:
-    """Long transactions stay on the old worker until they end; no connection is left there afterwards."""
+    """Long transactions stay on the old worker until they finish. No connection remains on it afterwards."""
     lab = converged
     path = lab.directory / "switchover-reload.yaml"
     inventory = lab.edited(path, lambda s: s.setdefault("haproxy", {}).update(check_rise=3))

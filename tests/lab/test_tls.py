@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.lab, pytest.mark.faults]
 
 RENEWED = ("credentials", "renew-tls")
 MOMENTS = (1.0, 2.0, 3.5)
-"""Seconds after which a renewal is killed; a whole one takes about five."""
+"""Seconds after which a renewal is killed. A complete one takes about five."""
 FOREIGN = """
 d=$(mktemp -d); cd "$d"
 openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout k -out c -days 5 -subj /CN={name} \
@@ -36,7 +36,7 @@ BACK = "mv {path}/server.crt.kept {path}/server.crt; mv {path}/server.key.kept {
 
 @pytest.fixture(scope="module")
 def modes(lab: Lab) -> Iterator[dict[str, Path]]:
-    """The lab's inventory in both modes; at the end the cluster is as the shipped one wants it."""
+    """The lab's inventory in both TLS modes. Afterwards the cluster matches the original inventory."""
     paths = {
         mode: lab.edited(lab.directory / f"tls-{mode}.yaml", lambda s, mode=mode: s.update(tls=mode))
         for mode in ("off", "require")
@@ -109,7 +109,7 @@ def test_killed_tls_change_is_finished_by_the_next_run(
         load.reset()
         with killed_at_end(lab.start("apply-all", inventory=modes["require"])) as process:
             if isinstance(moment, float):
-                time.sleep(moment)  # the moment itself is what is tested
+                time.sleep(moment)  # the timing is the test's parameter
             else:
                 written = "grep -q 'tls: from off to require' /opt/keybuzz/pgbouncer/pgbouncer.ini"
                 lab.sh(PROXIES[0], f'timeout 60 sh -c "until {written}; do sleep 0.02; done"')
@@ -147,7 +147,7 @@ def test_certificates_are_renewed_under_load(secure: Lab, modes: dict[str, Path]
 
 
 def assert_served(lab: Lab, wanted: dict[str, str]) -> None:
-    """What the servers show is what lies on the hosts."""
+    """Assert that the servers present the certificates that are on disk."""
     ways = [(h, f"-connect {lab.addresses[h]}:5432 -starttls postgres") for h in DB]
     ways += [(h, f"-connect {lab.addresses[h]}:8008") for h in DB]
     ways += [(p, f"-connect {lab.addresses[p]}:6432 -starttls postgres") for p in PROXIES]
@@ -165,7 +165,7 @@ def test_a_renewal_that_was_killed_is_finished_by_the_next_run(
         load.go_on_for(1)
         load.reset()
         with killed_at_end(secure.start(*RENEWED, inventory=modes["require"])) as process:
-            time.sleep(moment)  # the moment itself is what is tested
+            time.sleep(moment)  # the timing is the test's parameter
             assert process.poll() is None, "it had ended"
             os.kill(process.pid, signal.SIGKILL)
         load.go_on_for(1)
@@ -211,7 +211,7 @@ def test_ca_is_replaced_under_load(secure: Lab, modes: dict[str, Path]) -> None:
 
 @contextmanager
 def foreign(lab: Lab, host: str, directory: str, reload: str) -> Iterator[None]:
-    """A host with a certificate that the cluster's authority did not sign."""
+    """A host with a certificate that the cluster's CA did not sign."""
     path = f"/opt/keybuzz/{directory}/tls"
     names = ",".join(
         (
@@ -243,7 +243,7 @@ def test_node_certificate_from_another_ca_is_rejected(secure: Lab, modes: dict[s
         )
         with pytest.raises(psycopg.OperationalError, match="certificate verify failed"):
             secure.connect(replica, 5432, admin=True, sslmode="verify-full", sslrootcert=str(secure.ca))
-        # HAProxy takes it out as soon as Patroni shows it
+        # HAProxy marks it down as soon as Patroni presents it
         secure.until(_serves(secure, replica, "8008", verified=False), 20, "Patroni has it")
         secure.until(lambda: _state(secure, replica) != "2", 20, "HAProxy takes it out")
     secure.await_whole(60)
@@ -251,7 +251,7 @@ def test_node_certificate_from_another_ca_is_rejected(secure: Lab, modes: dict[s
 
 
 def test_patroni_api_rejects_changes_without_a_cluster_certificate(secure: Lab) -> None:
-    """With the right password, from a host that may ask: only a member's certificate, or kbpg's, will do."""
+    """The right password from an allowed host is not enough: a member's or kbpg's certificate is required."""
     host, there = secure.leader(), "/opt/keybuzz/patroni/tls"
     make = (
         "cd /root && openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout foreign.key"
@@ -278,7 +278,7 @@ def test_patroni_api_rejects_changes_without_a_cluster_certificate(secure: Lab) 
 
 
 def test_proxy_certificate_from_another_ca_is_rejected(secure: Lab, modes: dict[str, Path]) -> None:
-    """By clients that verify, on PgBouncer's port and on HAProxy's statistics; kbpg says so and mends it."""
+    """Verifying clients reject it on PgBouncer's port and HAProxy's statistics port. kbpg reports and repairs it."""
     proxy = PROXIES[0]
     with foreign(secure, proxy, "pgbouncer", "docker exec pgbouncer sh -c 'kill -HUP 1'"):
         secure.until(

@@ -23,7 +23,7 @@ PLUGINS = "pgoutput, test_decoding, wal2json"
 
 
 def versioned(lab: Lab, recipe: ImageVersions, name: str, **parameters: Any) -> Path:
-    """Return the lab's inventory with another pgvector, whose image is there or is built."""
+    """Return the lab's inventory with another pgvector version, building its image if needed."""
     image = f"pgvector/pgvector:{recipe.pgvector}-pg16-trixie"
     if not inspect("image", image):
         build_pgvector_image(image, recipe)
@@ -37,7 +37,7 @@ def versioned(lab: Lab, recipe: ImageVersions, name: str, **parameters: Any) -> 
 
 @pytest.fixture
 def old(bare: Lab) -> Iterator[Path]:
-    """A cluster with pgvector 0.8.2. The way back is a new one: no extension is taken back to an older version."""
+    """A cluster with pgvector 0.8.2. It is reinstalled afterwards, because an extension cannot be downgraded."""
     path = versioned(bare, PG16_11, "old.yaml")
     bare.apply(path, timeout=500)
     try:
@@ -73,7 +73,7 @@ create index items_v on items using hnsw (v vector_l2_ops);
         shown = "select extversion || ' ' || split_part(version(), ' ', 2) from pg_extension where extname = 'vector'"
         versions = {host: psql(bare, host, shown, "keybuzz") for host in DB}
         assert versions == dict.fromkeys(DB, f"{PG16_14.pgvector} {PG16_14.minor}")
-        # a setting that this PostgreSQL does not know yet keeps no node from starting
+        # a setting that this PostgreSQL does not know yet must not keep a node from starting
         assert {host: psql(bare, host, "show wal_keep_size") for host in DB} == dict.fromkeys(DB, "16MB")
         plan = bare.kbpg("plan", inventory=new)
         assert plan.code == 0, plan.everything

@@ -22,7 +22,7 @@ def outcomes(ran: Ran) -> dict[str, dict[str, Any]]:
 
 
 def tables(lab: Lab) -> int:
-    """Return how many tables of validate's there are."""
+    """Return the number of test tables that validate has left."""
     query = "select count(*) from pg_class where relname like 'kbpg_validate%'"
     return int(lab.one("haproxy-01", 5432, query, admin=True))
 
@@ -101,7 +101,7 @@ def test_a_replica_and_a_proxy_that_are_down_are_named(cluster: Lab, tmp_path: P
     assert checks["haproxy"]["summary"] == "haproxy-02: container haproxy is exited"
     for ident in ("nodes", "streaming", "raft", "haproxy-port", "replicated"):
         assert checks[ident]["outcome"] == "failed", checks[ident]
-    # What still works is said to work: the other HAProxy stands in for PgBouncer's own
+    # What still works passes: PgBouncer falls back to the other proxy's HAProxy
     for ident in ("connect-app-pooled", "write-pooled", "vector", "cancel", "removed"):
         assert checks[ident]["outcome"] == "passed", checks[ident]
     assert tables(cluster) == 0
@@ -112,7 +112,7 @@ def test_a_replica_and_a_proxy_that_are_down_are_named(cluster: Lab, tmp_path: P
 
 @pytest.mark.faults
 def test_md5_authentication_is_reported(cluster: Lab) -> None:
-    """A rule for MD5 that somebody adds on a replica, and a role with an MD5 password."""
+    """An MD5 rule added manually on a replica, and a role with an MD5 password."""
     replica = next(name for name in DB if name != cluster.leader())
     hba = "/var/lib/postgresql/data/pgdata/pg_hba.conf"
     rule = "host all somebody 192.0.2.9/32 md5"
@@ -157,7 +157,7 @@ def test_an_interrupted_run_leaves_no_table(cluster: Lab, moment: float) -> None
     import time
 
     process = cluster.start("validate")
-    time.sleep(moment)  # no condition: whatever it is doing then
+    time.sleep(moment)  # deliberately at an arbitrary point
     process.send_signal(signal.SIGINT)
     process.communicate(timeout=60)
     assert process.returncode != 0

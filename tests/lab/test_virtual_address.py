@@ -16,20 +16,20 @@ from tests.lab.conftest import PROXIES, STATISTICS, Lab
 pytestmark = [pytest.mark.lab, pytest.mark.faults]
 
 NUMBER = 141
-"""The virtual address's last number: no host of a lab has it."""
+"""The last octet of the virtual address. No lab host uses it."""
 PORTS = (5432, 5433, 6432)
 
 
 @dataclass(frozen=True)
 class Virtual:
-    """An address that a proxy may have besides its own; `lab` is the lab by an inventory that says so."""
+    """An additional address that a proxy can hold. `lab` uses an inventory that declares it."""
 
     address: str
     before: Lab
     lab: Lab
 
     def given_to(self, proxy: str) -> None:
-        """Let this proxy have it, and no other."""
+        """Assign the address to this proxy only."""
         for each in PROXIES:
             self.taken_from(each)
         self.lab.sh(proxy, f"ip addr add {self.address}/24 dev eth0")
@@ -38,7 +38,7 @@ class Virtual:
         self.lab.sh(proxy, f"ip addr del {self.address}/24 dev eth0", check=False)
 
     def asked(self, port: int) -> Any:
-        """Return what a client gets through the address, that trusts nobody but the cluster's authority."""
+        """Return the result of a query through the address, from a client that trusts only the cluster's CA."""
         credentials = self.lab.credentials
         with psycopg.connect(
             host=self.address,
@@ -71,7 +71,7 @@ class Virtual:
 
 @pytest.fixture
 def virtual(converged: Lab) -> Iterator[Virtual]:
-    """An address that the first proxy has; nobody has it afterwards, and the lab is as it was."""
+    """An address held by the first proxy. Afterwards it is removed, and the lab is restored."""
     lab = converged
     address = f"{lab.addresses[PROXIES[0]].rpartition('.')[0]}.{NUMBER}"
 
@@ -108,7 +108,7 @@ def test_clients_connect_through_the_virtual_address_on_either_proxy(virtual: Vi
     validated = lab.kbpg("validate", timeout=600)
     assert validated.code == 0, validated.everything
     virtual.given_to(PROXIES[1])
-    # Neighbours remember for a while where it was: nobody announces it here, as keepalived would
+    # Neighbours cache the old MAC address: nothing announces the move here, as keepalived would
     lab.until(lambda: all(virtual.answers(port) for port in PORTS), 90, "the other proxy takes clients there")
 
 

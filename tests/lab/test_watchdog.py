@@ -14,13 +14,13 @@ from tests.plugins.benchmarks import SpeedLimit
 pytestmark = [pytest.mark.lab, pytest.mark.faults]
 
 A_WHILE = 25
-"""Seconds, longer than the lock of a silent leader lives (`ttl` of the presets `instant` and `fast`)."""
+"""Seconds; longer than the leader lock lasts without renewal (`ttl` of the presets `instant` and `fast`)."""
 FIVE_MINUTES = 300
 START = "docker inspect -f '{{.State.StartedAt}}' patroni | xargs -I{} date -d {} +%s.%N"
-"""Prints when Patroni's container was started last, in seconds since 1970."""
+"""Prints the last start time of Patroni's container, in seconds since 1970."""
 
-# One thread of Patroni, the first, which renews the lock; those that answer the REST API go on. PTRACE_SEIZE and
-# PTRACE_INTERRUPT: it stands still until it is killed.
+# Stops only Patroni's main thread, which renews the lock; the REST API's threads keep running. After PTRACE_SEIZE
+# and PTRACE_INTERRUPT it stays stopped until it is killed.
 STOP_THE_LOOP = r"""
 rm -f /run/stopped
 docker exec -i --privileged -u 0 patroni python3 - >/run/stopped 2>&1 <<'END' &
@@ -43,7 +43,7 @@ grep -qx stopped /run/stopped
 
 
 def nobody_is_harmed(lab: Lab, kinds: tuple[str, ...], counts: tuple[int, ...], seconds: float) -> None:
-    """Hold silent connections to every Patroni while clients write: no error, and nothing was restarted or moved."""
+    """Hold idle connections to every Patroni while clients write. Assert no error, restart or failover."""
     lab.await_whole(60)
     leader, started = lab.leader(), lab.started()
     timeline = lab.rest(leader)["timeline"]
@@ -77,7 +77,7 @@ def test_idle_rest_connections_cause_no_failover_in_five_minutes(converged: Lab,
 def test_patroni_with_a_hung_main_loop_is_killed_although_rest_responds(
     converged: Lab, speed_limit: SpeedLimit
 ) -> None:
-    """With `kbpg status --watch`, which asks every Patroni for the cluster, and so has it look into the consensus."""
+    """`kbpg status --watch` runs meanwhile. Its requests make every Patroni read the Raft store."""
     lab = converged
     lab.await_whole(60)
     leader = lab.leader()

@@ -15,12 +15,12 @@ from tests.lab.faults import MENDED_CABLE, RAFT, cut
 pytestmark = pytest.mark.lab
 
 LATER = 8.0
-"""Seconds for Raft to make a change that it kept: it does so with the first answers of the others."""
+"""Seconds for Raft to commit a pending change, which happens as soon as the other members respond."""
 
 
 @pytest.fixture
 def raft_leader(converged: Lab) -> Iterator[str]:
-    """Return the host that leads both Raft and PostgreSQL: what it is told stays in its log."""
+    """Return the host that is both the Raft leader and the primary. A change sent to it stays in its log."""
     lab = converged
     lab.await_whole(60)
     members = json.loads(lab.kbpg("raft", "status", "--json").out)["members"]
@@ -44,9 +44,9 @@ def inventory(converged: Lab) -> Iterator[Path]:
 
 
 def settled(lab: Lab) -> dict[str, object]:
-    """Return the configuration once Raft has made what it was told."""
+    """Return the configuration once Raft has committed its pending changes."""
     lab.await_whole(90, synchronous=False)
-    time.sleep(LATER)  # for what must not come
+    time.sleep(LATER)  # time for an event that must not happen
     return configured(lab)
 
 
@@ -78,7 +78,7 @@ def test_nothing_is_sent_without_a_quorum(converged: Lab, raft_leader: str, inve
 def test_exit_code_matches_the_configuration_once_the_quorum_is_back(
     converged: Lab, raft_leader: str, inventory: Path, words: tuple[str, ...]
 ) -> None:
-    """The members do not know yet that they are cut off from each other when the change is sent."""
+    """When the change is sent, the members have not yet noticed the partition."""
     lab = converged
     before = configured(lab)
     wanted = {**before, "paused": True} if words == ("pause",) else {**before, "work_mem": "18MB"}
@@ -100,6 +100,6 @@ def test_exit_code_matches_the_configuration_once_the_quorum_is_back(
 
 
 def _connected(journals: Path, pid: int) -> bool:
-    """Return whether the journal of this process has an entry of a host."""
+    """Return whether this process's journal has an entry for a host."""
     found = max(journals.glob(f"*-{pid}.jsonl"), default=None)
     return found is not None and len(found.read_text().splitlines()) > 1

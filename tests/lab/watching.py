@@ -12,14 +12,14 @@ from dataclasses import dataclass
 
 PATRONI = 8008
 INTERVAL = 0.2
-"""Seconds between two looks at one host."""
+"""Seconds between polls of one host."""
 TIMEOUT = 2.0
-"""Seconds for one look: a host that takes longer is busy, and nothing is known of it then."""
+"""Seconds for one poll. A host that takes longer is busy, and its state is unknown."""
 
 
 @dataclass(frozen=True)
 class Absence:
-    """A time during which a host did not serve: from before the first bad look to after the next good one."""
+    """A period in which a host was down: from before the first failed poll to after the next successful one."""
 
     host: str
     began: float
@@ -33,9 +33,9 @@ class Absence:
 
 
 def serves(address: str) -> bool | None:
-    """Return whether PostgreSQL runs under Patroni at this address; None where nobody answers, in time or at all."""
+    """Return whether PostgreSQL runs under Patroni at this address, or None if there is no response in time."""
     anybody = ssl.create_default_context()
-    anybody.check_hostname, anybody.verify_mode = False, ssl.CERT_NONE  # who it is does not matter here
+    anybody.check_hostname, anybody.verify_mode = False, ssl.CERT_NONE  # its identity does not matter here
     try:
         return _healthy(http.client.HTTPSConnection(address, PATRONI, timeout=TIMEOUT, context=anybody))
     except ssl.SSLError:
@@ -47,7 +47,7 @@ def _healthy(connection: http.client.HTTPConnection) -> bool | None:
         connection.request("GET", "/health")
         return connection.getresponse().status == 200
     except ssl.SSLError:
-        raise  # it does not speak TLS
+        raise  # it does not use TLS
     except (ConnectionError, http.client.HTTPException):
         return False
     except OSError:
@@ -57,9 +57,9 @@ def _healthy(connection: http.client.HTTPConnection) -> bool | None:
 
 
 class Watch:
-    """Looks at all hosts at once until it is told to end.
+    """Polls all hosts concurrently until it is stopped.
 
-    A host may be at one of several addresses: it is looked for where it was last, and then at the others.
+    A host may have one of several addresses. The last working one is tried first.
     """
 
     def __init__(self, hosts: Mapping[str, Sequence[str]]) -> None:
@@ -92,7 +92,7 @@ class Watch:
 
     @property
     def absences(self) -> list[Absence]:
-        """Return them in the order in which they began."""
+        """Return the outages, ordered by their start."""
         found = []
         for host, looks in self.looks.items():
             began: float | None = None
@@ -107,7 +107,7 @@ class Watch:
         return sorted(found, key=lambda each: each.began)
 
     def assert_one_at_a_time(self) -> None:
-        """Never more than one host was away, and every host was looked at."""
+        """Assert that every host was polled, and that no two were down at once."""
         assert all(len(looks) > 5 for looks in self.looks.values()), self.looks
         away = self.absences
         both = [f"{a} and {b}" for n, a in enumerate(away) for b in away[n + 1 :] if a.overlaps(b)]
@@ -116,7 +116,7 @@ class Watch:
 
 @contextmanager
 def watching(hosts: Mapping[str, Sequence[str]]) -> Iterator[Watch]:
-    """Look meanwhile; what was seen is there afterwards."""
+    """Poll the hosts during the block. The results are available afterwards."""
     watch = Watch(hosts)
     try:
         yield watch

@@ -52,7 +52,7 @@ class Clock:
         woken.wait()
 
     def settle(self, thread: threading.Thread) -> None:
-        """Wait until a thread has finished, or it or a worker that it started is in `block`."""
+        """Wait until a thread has finished, or until it or one of its workers is in `block`."""
         while thread.is_alive() and not self._is_blocked(thread):
             thread.join(0.001)
 

@@ -9,7 +9,7 @@ from typing import Any
 Document = dict[str, Any]
 BIN = 0.25
 RATES = {"pooled": 1450.0, "direct": 420.0, "reads": 380.0}
-"""Acknowledged per second while all is well."""
+"""Acknowledged operations per second in a healthy cluster."""
 
 
 def document(*drills: Document, **more: Any) -> Document:
@@ -29,7 +29,7 @@ def document(*drills: Document, **more: Any) -> Document:
 
 
 def several() -> Document:
-    """Return drills of five kinds, some of them several times, of which one did not pass."""
+    """Return drills of five kinds, some of them repeated. One of them failed."""
     return document(
         *(crash(run, 3) for run in (1, 2, 3)),
         *(poweroff(run, 2) for run in (1, 2)),
@@ -40,7 +40,7 @@ def several() -> Document:
 
 
 def drill(name: str, title: str, events: Iterable[tuple[float, str, str]], **more: Any) -> Document:
-    """Return one drill that passed, with nothing in its series yet."""
+    """Return a passed drill with empty time series."""
     return {
         "name": name,
         "title": title,
@@ -64,7 +64,7 @@ def drill(name: str, title: str, events: Iterable[tuple[float, str, str]], **mor
 
 
 def figures(pooled: float | None = None, direct: float | None = None, **more: Any) -> Document:
-    """Return the figures of a drill in which nothing was lost."""
+    """Return the measurements of a drill that lost nothing."""
     return {
         "pooled": {"rto": pooled, "errors": 3, "acknowledged": 4210, "refused": 0, "unknown": 3},
         "direct": {"rto": direct, "errors": 8, "acknowledged": 900, "refused": 2, "unknown": 2},
@@ -80,7 +80,7 @@ def figures(pooled: float | None = None, direct: float | None = None, **more: An
 
 
 def series(seconds: float, **gaps: tuple[float, float] | None) -> Document:
-    """Return series of that length; `gaps` are the times between which a path acknowledges nothing."""
+    """Return time series of that length. `gaps` are the intervals in which a path acknowledges nothing."""
     found: Document = {"bin": BIN, "begin": 0.0}
     for name, rate in RATES.items():
         found[name] = path(seconds, rate, gaps.get(name), random.Random(name))  # noqa: S311
@@ -88,7 +88,7 @@ def series(seconds: float, **gaps: tuple[float, float] | None) -> Document:
 
 
 def path(seconds: float, rate: float, gap: tuple[float, float] | None, chance: random.Random) -> Document:
-    """Return the bins of one path: steady, nothing in the gap, slower for a while after it."""
+    """Return the bins of one path: steady, empty during the gap, and slower for a while afterwards."""
     bins: Document = {"acknowledged": [], "failed": [], "latency_ms": [], "worst_ms": []}
     for index in range(int(seconds / BIN)):
         at = index * BIN
@@ -108,12 +108,12 @@ def path(seconds: float, rate: float, gap: tuple[float, float] | None, chance: r
 
 
 def _pace(at: float, gap: tuple[float, float] | None) -> float:
-    """Return how fast things are: slow at first after a gap."""
+    """Return the relative throughput, which is low right after a gap."""
     return 1.0 if gap is None or at < gap[0] else min(1.0, max(0.2, 0.3 + (at - gap[1]) / 4))
 
 
 def poweroff(run: int = 1, of: int = 1) -> Document:
-    """Return a power cut of the leader: the long outage, as predicted."""
+    """Return a power loss of the primary, with a long outage as predicted."""
     end = 25.4 + 0.9 * run
     return drill(
         "leader-poweroff",
@@ -143,7 +143,7 @@ def poweroff(run: int = 1, of: int = 1) -> Document:
 
 
 def crash(run: int = 1, of: int = 1) -> Document:
-    """Return a crash of PostgreSQL: a short outage, and events close to each other."""
+    """Return a PostgreSQL crash: a short outage, with events close together."""
     end = 6.9 + 0.3 * run
     return drill(
         "postmaster-crash",
@@ -173,7 +173,7 @@ def crash(run: int = 1, of: int = 1) -> Document:
 
 
 def switchover() -> Document:
-    """Return a planned switchover, which no client of PgBouncer sees an error of."""
+    """Return a planned switchover, in which no PgBouncer client sees an error."""
     found = figures(2.6, 2.9, redundant_after=4.1)
     found["pooled"] |= {"errors": 0, "unknown": 0}
     return drill(
@@ -194,7 +194,7 @@ def switchover() -> Document:
 
 
 def proxy() -> Document:
-    """Return the loss of a proxy: no moment without writes, half of the clients wait for a little."""
+    """Return the loss of a proxy: writes never stop, and half of the clients wait briefly."""
     changed = series(30.0)
     for index in range(20, 26):
         changed["pooled"]["acknowledged"][index] //= 2
@@ -218,7 +218,7 @@ def proxy() -> Document:
 
 
 def broken() -> Document:
-    """Return a partition that went wrong: writes stay away, two rows are lost, the goal is missed."""
+    """Return a failed partition drill: writes do not resume, two rows are lost, and the target is missed."""
     return drill(
         "leader-partition",
         "a network partition isolates the primary",
@@ -245,7 +245,7 @@ def broken() -> Document:
 
 
 def sequence(faults: int = 12) -> Document:
-    """Return one long run with many faults, which has no single moment of the fault."""
+    """Return one long run with many faults, and so without a single fault time."""
     events = []
     for index in range(faults):
         at = 20.0 + index * 48
@@ -268,7 +268,7 @@ def sequence(faults: int = 12) -> Document:
 
 
 def nothing() -> Document:
-    """Return a drill of which nothing could be measured: None wherever it may stand."""
+    """Return a drill without any measurement: every optional value is None."""
     empty = dict.fromkeys(("rto", "errors", "acknowledged", "refused", "unknown"))
     return drill(
         "patroni-frozen",
@@ -292,7 +292,7 @@ def nothing() -> Document:
 
 
 def idle() -> Document:
-    """Return a drill whose clients wrote no row at all: bins without anything in them."""
+    """Return a drill whose clients wrote nothing, so that all bins are empty."""
     bins: Document = {"acknowledged": [0] * 40, "failed": [0] * 40}
     bins |= {"latency_ms": [None] * 40, "worst_ms": [None] * 40}
     return drill(

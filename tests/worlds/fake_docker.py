@@ -1,6 +1,6 @@
 """Docker on a fake host: the options of `docker run` become the output of `docker inspect`.
 
-Its own reading of a command line, so that what kbpg starts and what kbpg recognises meet in the middle.
+It has its own command line parser, so that tests check that kbpg recognizes the containers that it starts.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from kbpg.services.machine import SystemFact
 
 REPEATED = ("label", "security-opt", "log-opt", "tmpfs", "volume", "ulimit", "cap-drop", "cap-add")
 STARTED = itertools.count()
-"""Every container has an id of its own."""
+"""Gives every container a unique ID."""
 FLAGS = ("detach", "rm", "interactive", "privileged", "read-only")
 
 
@@ -53,7 +53,7 @@ def docker(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
 
 
 def shell(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
-    """Do what kbpg's scripts do that take a container away and pack its log."""
+    """Emulate kbpg's scripts that remove a container and save its log."""
     _, _, script, *words = argv
     if script == "kbpg-take-away":
         host.containers.pop(words[0], None)
@@ -125,7 +125,7 @@ def _run(host: FakeHost, argv: Sequence[str]) -> Output:
 
 
 def _update(host: FakeHost, argv: Sequence[str]) -> Output:
-    """Change memory as UpdateContainer in container/container_unix.go does: 0 leaves it as it is."""
+    """Change the memory limit as UpdateContainer in container/container_unix.go does: 0 leaves it unchanged."""
     options, name, _ = _options(argv)
     now = host.containers[name]["HostConfig"]
     memory, swap = (int(options.get(key, ["0"])[0]) for key in ("memory", "memory-swap"))
@@ -205,7 +205,7 @@ def _secrets_of_backups(host: FakeHost, question: SecretsFact) -> Output:
 
 @functools.lru_cache
 def listed(content: bytes) -> Userlist:
-    """Return what a host tells of a userlist.txt: the same script in a real shell."""
+    """Return a host's listing of a userlist.txt, by running the real script in a shell."""
     with tempfile.NamedTemporaryFile() as file:
         file.write(content)
         file.flush()
@@ -230,7 +230,7 @@ def _directory(host: FakeHost, question: DirectoryFact) -> Output:
 
 
 SYSTEM = "id=debian\nmachine=x86_64\napt=yes\nhard=1048576\nnr_open=1048576\ncapabilities=1ffffffffff\n"
-"""What a server with Debian says of itself."""
+"""The system facts of a Debian server."""
 
 
 ANSWERS: dict[type, Answer] = {
@@ -244,11 +244,11 @@ ANSWERS: dict[type, Answer] = {
     MemoryCgroupFact: lambda host, question: Output(0, "yes\n"),
     SystemFact: lambda host, question: Output(0, SYSTEM),
 }
-"""Answers to what kbpg asks about files, directories, containers and images, from what a fake host holds."""
+"""Responses to kbpg's queries about files, directories, containers and images, from a fake host's state."""
 
 
 def with_docker(host: FakeHost, *directories: str) -> FakeHost:
-    """Give a fake host Docker, the answers above, and directories."""
+    """Give a fake host Docker, the responses above, and directories."""
     host.programs["docker"] = docker
     host.programs.setdefault("sh", shell)
     host.answers |= ANSWERS

@@ -1,7 +1,6 @@
-"""A host for tests: what it holds is in dictionaries, and what it does not know raises.
+"""A fake host for tests. Its state is in dictionaries, and anything unsupported raises an exception.
 
-It ships with kbpg so that it stays what the port asks for; the contract tests run against it and against a
-real host alike.
+The contract tests run against both it and a real host, which keeps the two consistent.
 """
 
 from __future__ import annotations
@@ -20,10 +19,10 @@ from kbpg.hosts.settings import HeldLock
 from kbpg.hosts.tunnel import PortForward
 
 Program = Callable[["FakeHost", Sequence[str], bytes], Output]
-"""What stands for a program: gets the host, its arguments without its name, and its whole standard input."""
+"""A fake program. It receives the host, its arguments without its name, and all of its standard input."""
 
 Answer = Callable[["FakeHost", Any], Output]
-"""Answers the questions of one type from what the host holds."""
+"""Answers the queries of one type from the host's state."""
 
 
 @dataclass
@@ -45,27 +44,26 @@ class FakeDirectory:
 
 @dataclass
 class FakeHolding:
-    """What `FakeHost.hold` returns."""
+    """What `FakeHost.start_background` returns."""
 
     answer: str
     alive: bool = True
     sent: bytes = b""
     last: str = ""
-    """What it prints before it ends."""
+    """Its last output before it exits."""
 
     def send(self, data: bytes) -> bool:
-        """Remember what was written."""
+        """Record the input."""
         self.sent += data
         return self.alive
 
     def release(self, seconds: float = RELEASE_TIMEOUT) -> str:
-        """Let go."""
         alive, self.alive = self.alive, False
         return self.last if alive else ""
 
 
 class UnknownToFake(LookupError):
-    """The fake was asked something nobody taught it: teach it, or the test does not test what it says."""
+    """The fake host does not support this request. Add support for it, or the test would check nothing."""
 
 
 def _programs() -> dict[str, Program]:
@@ -75,11 +73,11 @@ def _programs() -> dict[str, Program]:
 
 @dataclass
 class FakeHost(Writer):
-    """A host made of dictionaries.
+    """A host whose state is in dictionaries.
 
-    `programs` are the commands it can run, by name, `answers` the questions it can answer, by their type.
-    `services` says where in this machine the host's ports are: (address, port) as dialled, to (address, port) of
-    a real listener. `journal` has every command that was run, as lists of words.
+    `programs` are the commands that it can run, by name, and `answers` the queries that it can answer, by type.
+    `services` maps each dialled (address, port) to that of a real local listener. `journal` has the argv of every
+    command that was run.
     """
 
     name: str = "fake"
@@ -102,7 +100,7 @@ class FakeHost(Writer):
     def read(
         self, questions: Iterable[ShellQuery], *, timeout: float = DEFAULT_TIMEOUT
     ) -> Mapping[str, Output]:
-        """Answer each question by its type. Raises `UnknownToFake`, and `ValueError` for one key twice."""
+        """Answer each query by its type. Raises `UnknownToFake`, or `ValueError` for a duplicate key."""
         answered: dict[str, Output] = {}
         for question in questions:
             if question.key in answered:
@@ -114,14 +112,14 @@ class FakeHost(Writer):
         return answered
 
     def open_tcp(self, port: int, *, address: str | None = None, timeout: float = 5.0) -> socket.socket:
-        """Connect to the listener that stands for the port. Raises `ConnectionRefusedError` without one."""
+        """Connect to the listener that the port is mapped to. Raises `ConnectionRefusedError` if there is none."""
         place = self.services.get((address or self.address, port))
         if place is None:
             raise ConnectionRefusedError(f"{self.name}: nothing answers on {address or self.address}:{port}")
         return socket.create_connection(place, timeout=timeout)
 
     def forward_port(self, port: int, *, address: str | None = None) -> AbstractContextManager[int]:
-        """Listen on a free port of 127.0.0.1 and pass connections on, as `dial` would."""
+        """Listen on a free port of 127.0.0.1, and forward its connections as `open_tcp` would."""
 
         def dial() -> socket.socket:
             stream = self.open_tcp(port, address=address)
@@ -131,7 +129,7 @@ class FakeHost(Writer):
         return PortForward(dial)
 
     def has_lost_lock(self) -> bool:
-        """Return whether the guard is gone."""
+        """Return whether the lock's process has exited."""
         guard = self.guard
         return guard is not None and not guard.alive
 
@@ -147,7 +145,7 @@ class FakeHost(Writer):
         timeout: float = DEFAULT_TIMEOUT,
         check: bool = True,
     ) -> Output:
-        """Run a program it knows. Raises `UnknownToFake`, and `CommandFailed` when `check`."""
+        """Run a known program. Raises `UnknownToFake`, or `CommandFailed` if `check` is set."""
         output = self._execute(argv, stdin)
         if check and not output.ok:
             said = output.stderr or output.stdout
@@ -155,7 +153,7 @@ class FakeHost(Writer):
         return output
 
     def stream(self, argv: Sequence[str], *, timeout: float = DEFAULT_TIMEOUT) -> Iterator[bytes]:
-        """Run a program it knows and yield its output; raises as `run` does, at the end."""
+        """Run a known program and yield its output. Raises as `run` does, after the output."""
         output = self._execute(argv, b"")
         if output.stdout:
             yield output.stdout.encode()
@@ -163,7 +161,7 @@ class FakeHost(Writer):
             raise CommandFailed(self.name, shlex.join(argv), output.status, output.stderr)
 
     def write(self, path: str, content: bytes, *, owner: str, mode: int) -> None:
-        """Put `content` at `path`. Raises `CommandFailed` where there is no directory for it."""
+        """Write `content` to `path`. Raises `CommandFailed` if its directory does not exist."""
         shown = ["write", path, owner, f"{mode:04o}"]
         self.journal.append(shown)
         if parent(path) not in self.directories or path in self.directories:
@@ -173,9 +171,9 @@ class FakeHost(Writer):
     def start_background(
         self, argv: Sequence[str], *, shown: str, marker: str, timeout: float, guarded: bool = False
     ) -> FakeHolding:
-        """Hold the one lock the host has; the answer is "ok", or "held" while another holding lives.
+        """Take the host's only lock. The response is "ok", or "held" while another process has it.
 
-        What is `guarded` is no lock: it is kept in `watches`.
+        A `guarded` process is not a lock, and is recorded in `watches`.
         """
         if guarded:
             self.watches.append(FakeHolding(""))
@@ -198,7 +196,7 @@ def parent(path: str) -> str:
     return str(PurePosixPath(path).parent)
 
 
-# --- The programs that every fake host knows: those that make, own, move and remove files and directories ---
+# --- The programs of every fake host: they create, chown, move and remove files and directories -------------
 
 
 def _install(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
@@ -253,7 +251,7 @@ def _rm(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
 
 
 def _mv(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
-    """`mv [-f] [-T] OLD NEW`, of a file, or of a directory with all that is in it."""
+    """`mv [-f] [-T] OLD NEW`, for a file, or a directory with its contents."""
     _, (old, new) = _options(argv, flags="fT")
     if old in host.files:
         if new in host.directories:

@@ -124,7 +124,7 @@ DEBIAN = System(
 
 
 def context(text: str = INVENTORY) -> Context:
-    """Return inventory and credentials of a cluster that is nowhere."""
+    """Return the inventory and credentials of a simulated cluster."""
     parsed = load.parse(text, Path("inventory.yaml"))
     own = {name: generate_password() for name in parsed.login_roles}
     return Context(parsed, dataclasses.replace(CREDENTIALS, roles=own), pki=placeholders(parsed))
@@ -145,7 +145,10 @@ _VERIFIERS = {
 
 
 class AskedKnowledge(FactStore):
-    """Answers to what a diagnosis asks. To read anything else is a mistake: on real hosts it is never known."""
+    """Holds only the facts that a diagnosis queries.
+
+    Reading any other is a bug: on real hosts it would be unknown.
+    """
 
     def get(self, host: str, key: str) -> object:
         """Return the answer. Raises `NotKnown`."""
@@ -157,7 +160,7 @@ class AskedKnowledge(FactStore):
 
 
 class World:
-    """A healthy cluster: db-1 leads. `answers` is what each host says, by the fact's key; change it to break it."""
+    """A healthy cluster whose primary is db-1. `answers` has each host's facts by key; change them to break it."""
 
     def __init__(self, text: str = INVENTORY) -> None:
         vars(self).update(vars(_healthy(text, Path.cwd())))
@@ -180,7 +183,7 @@ class World:
         self.settle(self.context)
 
     def settle(self, wanted: Context) -> None:
-        """Let every host have what the steps want by this context."""
+        """Give every host the state that the steps desire for this context."""
         self.context = wanted
         for fact in self.named[CONTROLLER].values():
             if isinstance(fact, StoredFact):
@@ -191,39 +194,39 @@ class World:
     # --- breaking it ---------------------------------------------------------------------------------
 
     def get(self, host: str, fact: Any) -> Any:
-        """Return what a host says."""
+        """Return one of a host's facts."""
         return self.answers[host][fact.key]
 
     def say(self, host: str, fact: Any, answer: Any) -> None:
-        """Let a host say something else."""
+        """Replace one of a host's facts."""
         assert fact.key in self.answers[host], f"{host} is never asked {fact.key}"
         self.answers[host][fact.key] = answer
 
     def change(self, host: str, fact: Any, **values: Any) -> None:
-        """Let a host say something else in some fields of an answer."""
+        """Replace some fields of one of a host's facts."""
         self.say(host, fact, dataclasses.replace(self.get(host, fact), **values))
 
     def silence(self, host: str, fact: Any, why: str = "no answer") -> None:
-        """Let a host not answer."""
+        """Make a query to a host fail."""
         self.say(host, fact, NotKnown(why))
 
     def containers(self, host: str) -> ContainersFact:
-        """Return the question for the host's own containers."""
+        """Return the query for the host's containers."""
         return self.snapshot().containers_fact(host)
 
     def container(self, host: str, name: str) -> dict[str, Any]:
-        """Return one container, to be changed."""
+        """Return one container, for the test to modify."""
         found = copy.deepcopy(dict(self.get(host, self.containers(host))))
         self.say(host, self.containers(host), found)
         return dict.__getitem__(found, name)
 
     def stop(self, host: str, name: str, status: str = "exited") -> None:
-        """Stop a container; what it serves no longer answers."""
+        """Stop a container, so that its service no longer responds."""
         self.container(host, name)["State"].update(Status=status, ExitCode=137)
         self.deaf(host, name)
 
     def deaf(self, host: str, name: str) -> None:
-        """Let nothing of a container answer, and all who depend on it see that."""
+        """Make a container's services unresponsive, also as seen by those that depend on them."""
         for key, fact in self.named[host].items():
             if _serves(fact, name, self.context):
                 self.answers[host][key] = NotKnown("nothing answers there")
@@ -231,13 +234,13 @@ class World:
             self.lonely(host)
 
     def mute(self, host: str, why: str = "port 5432: connection refused") -> None:
-        """Let PostgreSQL on a db host answer none of kbpg's queries; what others see of it is as it was."""
+        """Make PostgreSQL on a db host fail all of kbpg's queries, while the other nodes still see it as healthy."""
         for fact in self.named[host].values():
             if isinstance(fact, SqlFact):
                 self.silence(host, fact, why)
 
     def lonely(self, host: str) -> None:
-        """Let the others see that this node of the cluster is away."""
+        """Make the other nodes report this node as down."""
         address = self.context.inventory.host(host).address
         for other in self.context.db_names:
             status = self.get(other, self.ask.raft)
@@ -268,7 +271,7 @@ class World:
                 self.change(name, self.ask.node, receiving=False)
 
     def bare(self, host: str) -> None:
-        """Let a host come back reinstalled, without Docker."""
+        """Bring a host back reinstalled, without Docker."""
         for name in tuple(self.get(host, self.containers(host))):
             self.deaf(host, name)
         for key, fact in self.named[host].items():
@@ -285,19 +288,19 @@ class World:
         self.change(host, SystemFact(), docker="missing", daemon=DockerDaemon())
 
     def lost(self, host: str) -> None:
-        """Let a replica run, and no longer stream."""
+        """Make a running replica stop streaming."""
         self.change(host, self.ask.node, receiving=False)
         leader = self.get("db-1", self.ask.node)
         rest = tuple(each for each in leader.replicas if each.name != host)
         self.change("db-1", self.ask.node, replicas=rest)
 
     def log(self, host: str, name: str, *lines: str) -> None:
-        """Let a container's log end so."""
+        """Set the last lines of a container's log."""
         fact = LogsFact(self.containers(host).names)
         self.say(host, fact, {**self.get(host, fact), name: lines})
 
     def role(self, name: str, **values: Any) -> None:
-        """Let a role be otherwise, or be missing."""
+        """Change a role, or remove it."""
         roles = copy.deepcopy(self.get("db-1", self.ask.roles))
         if values:
             roles[name].update(values)
@@ -306,7 +309,7 @@ class World:
         self.say("db-1", self.ask.roles, roles)
 
     def nobodys(self) -> None:
-        """Let it be a cluster that kbpg did not start: no record, no label on a db host's container."""
+        """Make it a cluster that kbpg did not start: no cluster record, and no label on the db hosts' containers."""
         for host in self.context.inventory.db:
             self.say(
                 host.name, FileFact(ownership_record_path(self.context.inventory.cluster.base_dir)), None
@@ -316,11 +319,11 @@ class World:
     # --- looking -------------------------------------------------------------------------------------
 
     def snapshot(self) -> Snapshot:
-        """Return it as a diagnosis sees it."""
+        """Return the snapshot that a diagnosis would take."""
         return Snapshot(self.context, self._facts(), self._items, self.unreachable, self.taken)
 
     def diagnose(self) -> Diagnosis:
-        """Return what is found."""
+        """Return the findings."""
         return run_checks(self.snapshot())
 
     def _facts(self, place: str = CLUSTER) -> Facts:
@@ -331,7 +334,9 @@ class World:
 
     @property
     def _items(self) -> StepResources:
-        """Return what the steps want by the context of now: rendered once for each, it is most of a test's time."""
+        """Return the steps' resources for the current context. They are cached, because rendering dominates test
+        time.
+        """
         if self._placed is None or self._placed[0] is not self.context:
             self._placed = (self.context, list_step_resources(self.context))
         return self._placed[1]
@@ -507,7 +512,7 @@ class World:
         return (body, True, "search_path=pg_catalog, pg_temp", owner, POOLER_USER, POOLER_USER)
 
     def _as_wanted(self, place: str, resource: Resource) -> None:
-        """Let a place have what a resource wants there."""
+        """Give a place the state that a resource desires."""
         seen = self._facts(place)
         if isinstance(resource, File) and resource.want(seen) is ABSENT:
             self.say(place, FileFact(resource.path, resource.secret), None)
@@ -539,7 +544,7 @@ class World:
             self.say(place, FileFact(path), FileState("0:0", 0o600, "", record))
 
     def _backed_up(self, name: str, *, leads: bool) -> BackupState:
-        """Return what a db host has seen of the backups: one, an hour ago."""
+        """Return a db host's backup state: one backup, an hour old."""
         ended = datetime.now(UTC) - timedelta(hours=1)
         made = SeenBackup("20261224-020000F", "full", ended, ended, 1, 2, GB, GB // 5)
         stanza = f"test-{SYSTEM_ID}"
@@ -552,9 +557,9 @@ class World:
 
 @functools.lru_cache(maxsize=8)
 def _healthy(text: str, _here: Path) -> World:
-    """Return a cluster that nobody may change: each test has its own `World` with these answers.
+    """Return a shared cluster that must not be modified. Each test gets its own `World` with these facts.
 
-    The controller's files are named by where the test runs.
+    The paths of the controller's files depend on where the test runs.
     """
     world = World.__new__(World)
     world._build(text)

@@ -1,6 +1,6 @@
-"""Values that mean something to some language, and readers of the languages that have no library here.
+"""Values with special meaning in some language, and parsers for the languages that have no library here.
 
-Each reader follows the documented rules of the program that reads the file, and refuses what that would refuse.
+Each parser follows the documented rules of the service that reads the file, and rejects what it would reject.
 """
 
 from __future__ import annotations
@@ -46,11 +46,11 @@ PIECES = (
         "a",
         "ü",
     ),
-    # Some are other characters once Unicode has normalised them, as SCRAM does
+    # Some change under Unicode normalization, which SCRAM applies
     *("€", "😀", "\u0301", "e", "ﬁ", "0", "x" * 300),
 )
 LINES = ("\n", "\r\n", "\n- ", "\n[x]\n", "\n}", "\x85", "\u2028", "\ufeff", "\x1b[31m", "\x07")
-"""More, where a value may have line ends and control characters."""
+"""Additional pieces for values that may contain line breaks and control characters."""
 
 
 def _joined(pieces: tuple[str, ...]) -> st.SearchStrategy[str]:
@@ -66,7 +66,7 @@ one_line = _joined(PIECES) | st.text(
 anything = _joined(PIECES + LINES) | st.text(
     st.characters(codec="utf-8", exclude_characters="\0"), min_size=1, max_size=40
 )
-"""Text with line ends and control characters, but for NUL."""
+"""Text with line breaks and control characters, except NUL."""
 
 
 # --- PgBouncer -------------------------------------------------------------------------------------------
@@ -176,7 +176,9 @@ _SQL = re.compile(
 
 
 def sql(text: str) -> list[tuple[str, str]]:
-    """Read SQL as PostgreSQL's lexer does (manual, 4.1): kinds (literal, name, body, word, sign) and values."""
+    """Tokenize SQL as PostgreSQL's lexer does (manual, 4.1), into kinds (literal, name, body, word, sign) and
+    values.
+    """
     found = []
     at = 0
     while at < len(text):
@@ -201,7 +203,7 @@ def sql(text: str) -> list[tuple[str, str]]:
 
 
 def instructions(text: str) -> list[tuple[str, str]]:
-    r"""Read a Dockerfile: instructions and their arguments; a line that ends with \ goes on, comments go."""
+    """Parse a Dockerfile into instructions and arguments, joining continued lines and dropping comments."""
     lines = [line for line in text.split("\n") if line.strip() and not line.lstrip().startswith("#")]
     joined = re.sub(r"\\\s*\n", "", "\n".join(lines))
     return [(word, rest.strip()) for word, _, rest in (line.partition(" ") for line in joined.split("\n"))]

@@ -1,4 +1,4 @@
-"""An inventory in which each value can be a hostile one, its files in every state of TLS, and strategies for both."""
+"""An inventory in which any value can be hostile, its files in every TLS state, and strategies for both."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ transports = st.sampled_from(TRANSPORTS)
 
 
 def paths(value: Any, so_far: tuple[str | int, ...] = ()) -> list[tuple[str | int, ...]]:
-    """Return where all values of `BASE` stand."""
+    """Return the paths of all values in `BASE`."""
     if isinstance(value, dict):
         return [path for key, each in value.items() for path in paths(each, (*so_far, key))]
     if isinstance(value, list):
@@ -81,12 +81,15 @@ def paths(value: Any, so_far: tuple[str | int, ...] = ()) -> list[tuple[str | in
 
 
 def document(data: Any) -> str:
-    """Return an inventory as YAML; JSON would write characters beyond U+FFFF as two halves, which is no YAML."""
+    """Return an inventory as YAML.
+
+    JSON would write characters above U+FFFF as surrogate pairs, which YAML rejects.
+    """
     return re.sub(r"[^ -~]", lambda found: f"\\U{ord(found[0]):08x}", json.dumps(data, ensure_ascii=False))
 
 
 def changed(path: tuple[str | int, ...], value: object) -> Any:
-    """Return a copy of `BASE` with another value at one place."""
+    """Return a copy of `BASE` with one value replaced."""
     copy = json.loads(json.dumps(BASE))
     inner = functools.reduce(lambda each, step: each[step], path[:-1], copy)
     inner[path[-1]] = value
@@ -133,7 +136,7 @@ FREE = [
     ("postgresql", "parameters", "log_line_prefix"),
     ("postgresql", "parameters", "my.setting"),
 ]
-"""What may be any line of text."""
+"""The values that may be any line of text."""
 
 identifiers = st.from_regex(r"[a-z_][a-z0-9_]{0,20}", fullmatch=True) | st.sampled_from(
     ["null", "true", "yes", "off", "y", "select", "user", "all", "sameuser", "replication", "_", "e1", "nan"]
@@ -144,7 +147,7 @@ hosts = st.from_regex(r"[a-z0-9]([a-z0-9-]{0,10}[a-z0-9])?", fullmatch=True) | s
 
 
 def credentials(values: dict[str, str]) -> Credentials | None:
-    """Return credentials that went through a file, None for those that it refuses."""
+    """Return credentials after a round trip through a file, or None if the file format rejects them."""
     made = Credentials("boss", "app", **{field: Secret(values[name]) for name, field in PASSWORDS.items()})
     try:
         found = parse_credentials(render_credentials(made).reveal(), path="c.env")
@@ -179,7 +182,7 @@ free_identifiers = identifiers.filter(
 
 @st.composite
 def inventories(draw: st.DrawFn) -> Inventory:
-    """Draw an inventory whose names mean something elsewhere, and whose free texts are any line."""
+    """Draw an inventory whose names have a special meaning in some language, and whose free texts are any line."""
     names = draw(st.lists(free_identifiers, min_size=5, max_size=5, unique=True))
     data = named(names, draw(five_hosts))
     for path in FREE:
@@ -194,7 +197,7 @@ def inventories(draw: st.DrawFn) -> Inventory:
 
 
 def _made(values: dict[str, str]) -> Credentials | None:
-    # Patroni's client sends no other
+    # Patroni's client can send only these
     ascii_only = values["PATRONI_REST_PASS"].encode("ascii", "ignore").decode() + "12345678"
     return credentials(values | {"PATRONI_REST_PASS": ascii_only})
 
@@ -204,4 +207,4 @@ accepted_credentials = (
     .map(_made)
     .filter(lambda made: made is not None)
 )
-"""Credentials with hostile passwords, as the file takes them."""
+"""Credentials with hostile passwords that the file format accepts."""

@@ -20,7 +20,7 @@ LOGIN = "Basic " + base64.b64encode(f"kbpg:{CREDENTIALS.rest_password.reveal()}"
 
 @dataclass
 class Served:
-    """The nodes' statuses as JSON, by host; `asked` are the changes that were asked for, `act` what they do."""
+    """The nodes' statuses as JSON, by host. `asked` are the requested changes, and `act` applies them."""
 
     nodes: dict[str, dict[str, Any]]
     act: Callable[[str, str, str, Any], int] = lambda host, method, path, body: 200
@@ -33,7 +33,7 @@ def replica(**more: Any) -> dict[str, Any]:
 
 @contextmanager
 def served(world: Served) -> Iterator[dict[str, FakeHost]]:
-    """Serve a REST API for each db host, on a port of this machine, and yield the hosts that lead there."""
+    """Serve a REST API for each db host on a local port, and yield hosts that connect to them."""
     servers = {name: ThreadingHTTPServer(("127.0.0.1", 0), _responder(world, name)) for name in DATABASES}
     threads = [threading.Thread(target=server.serve_forever, args=(0.01,)) for server in servers.values()]
     for thread in threads:

@@ -28,7 +28,7 @@ def inventory(settings: str = "", hosts: str = HOSTS, path: str = "i.yaml") -> I
 
 @dataclass
 class Store:
-    """What `complete` and `write` do with a directory."""
+    """Runs `complete` and `write` on a directory."""
 
     directory: Path
 
@@ -64,9 +64,9 @@ def parsed(pem: bytes) -> x509.Certificate:
 def handshake(
     server: LeafCertificate, trusted: bytes, name: str, directory: Path, client: LeafCertificate | None = None
 ) -> str | None:
-    """Shake hands over a pair of sockets as a client that knows `trusted` and wants `name`; None: it went well.
+    """Run a TLS handshake over a socket pair, as a client that trusts `trusted` and expects `name`.
 
-    With `client`, the server wants a certificate of the same authority. Returns why either side refused.
+    With `client`, the server requires a certificate from the same CA. Returns either side's error, or None.
     """
     serving = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     _use(serving, server, directory / "server.pem")

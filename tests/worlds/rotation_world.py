@@ -1,6 +1,6 @@
 """An in-memory cluster of roles, files and passwords that runs the real steps and accepts or rejects logins.
 
-Every act that changes something is counted, so that a test can kill kbpg before or after any of them.
+Every change is counted, so that a test can kill kbpg before or after any of them.
 """
 
 from __future__ import annotations
@@ -61,16 +61,16 @@ def _parsed(content: bytes) -> Any:
 
 
 class Killed(BaseException):
-    """SIGKILL, as far as one process can have it."""
+    """Simulates SIGKILL within one process."""
 
 
 @dataclass
 class World:
-    """`roles` are the verifiers; `poolers`, `patronis` and `rafts` the passwords that those programs have loaded,
-    `logins` the verifiers that PgBouncers have.
+    """`roles` are PostgreSQL's verifiers, and `logins` are PgBouncer's. `poolers`, `patronis` and `rafts` are the
+    passwords that those services have loaded.
 
-    `restarts` are the db hosts whose container was restarted, each with those that had a Raft quorum with the leader
-    afterwards.
+    `restarts` are the db hosts whose container was restarted, each with the members that then formed a Raft quorum
+    with the leader.
     """
 
     directory: Path
@@ -99,7 +99,7 @@ class World:
 
     @contextlib.contextmanager
     def act(self, text: str) -> Iterator[None]:
-        """Do something that a kill may come before or after."""
+        """Make a change, before or after which kbpg can be killed."""
         if not self.counting:
             yield
             return
@@ -118,20 +118,20 @@ class World:
     # --- Raft ---------------------------------------------------------------------------------------
 
     def side(self, name: str) -> frozenset[str]:
-        """Return the members that this one hears, itself included."""
+        """Return the members that this one can communicate with, including itself."""
         return frozenset(each for each in self.rafts if self.rafts[each] == self.rafts[name])
 
     def restarted(self, name: str) -> None:
-        """Patroni reads its files anew, and whoever has a majority goes on."""
+        """Patroni rereads its files, and the side with a majority keeps running."""
         secrets = _parsed(self.hosts[name].files["/opt/keybuzz/patroni/secrets.yml"].content)
         self.rafts[name] = secrets["raft"]["password"]
         load(self, name)
         self.restarts.append((name, self.side(self.leader)))
 
-    # --- who is let in ------------------------------------------------------------------------------
+    # --- logins -------------------------------------------------------------------------------------
 
     def lets_in(self, host: str, login: Login, password: Secret) -> str:
-        """Return why a login is refused, "" where it is not."""
+        """Return why a login is rejected, or an empty string if it succeeds."""
         if host in DATABASES or login.port == PRIMARY:
             return self._by_server(login.user, password)
         if login.user == POOLER_USER:
@@ -149,12 +149,12 @@ class World:
         return "" if scram.verifier_matches(self.roles.get(user), password) else f"{text} for user {user}"
 
     def _pooler_itself(self, host: str) -> str:
-        """Return what a client meets whose password PgBouncer has to look up with its own."""
+        """Return the error for a client whose password PgBouncer must look up with its auth_query."""
         fits = scram.verifier_matches(self.roles.get(POOLER_USER), Secret(self.poolers[host]))
         return "" if fits else "server login failed"
 
     def login_of_a_client(self, host: str) -> str:
-        """Return what somebody who logs in through this PgBouncer now meets, "" where he is let in or waits."""
+        """Return the error for a new login through this PgBouncer, or an empty string if it succeeds or waits."""
         return "" if host in self.paused else self._pooler_itself(host)
 
 
@@ -174,7 +174,7 @@ class Host(FakeHost):
 
 @dataclass
 class Connection:
-    """A connection that PostgreSQL or PgBouncer let in."""
+    """A connection that PostgreSQL or PgBouncer has accepted."""
 
     world: World
     host: str
@@ -241,7 +241,7 @@ def _programs(host: Host) -> None:
         return Output(0, "")
 
     def over(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
-        """The script that takes the leader over: clients of PgBouncer wait, or nobody does."""
+        """Emulates the script that restarts the primary, with or without pausing PgBouncer clients."""
         assert world.paused == set(PROXIES)
         with world.act(f"{host.name}: restart as leader"):
             world.restarted(host.name)
@@ -252,7 +252,7 @@ def _programs(host: Host) -> None:
 
 
 def load(world: World, name: str) -> None:
-    """Let the program on this host read its files."""
+    """Make the service on this host reread its files."""
     base = "/opt/keybuzz"
     files = world.hosts[name].files
     if name in PROXIES:
@@ -266,32 +266,32 @@ def load(world: World, name: str) -> None:
 
 
 def _encryption(host: FakeHost) -> dict[str, str]:
-    """Return the row of SHOW CONFIG for what PgBouncer asks of PostgreSQL: as its file says."""
+    """Return the SHOW CONFIG row for PgBouncer's server TLS mode, according to its file."""
     name = "server_tls_sslmode"
     lines = host.files["/opt/keybuzz/pgbouncer/pgbouncer.ini"].content.decode().splitlines()
     return {"key": name, "value": dict(line.split(" = ", 1) for line in lines if " = " in line)[name]}
 
 
 def _certificate(host: FakeHost) -> str | None:
-    """Return the certificate that the REST API shows: as its files say."""
+    """Return the certificate that the REST API presents, according to its files."""
     if "certfile" not in _parsed(host.files["/opt/keybuzz/patroni/patroni.yml"].content)["restapi"]:
         return None
     return host.files["/opt/keybuzz/patroni/tls/server.crt"].content.decode()
 
 
 def written(host: FakeHost) -> Output:
-    """Return the file with the passwords of a Patroni."""
+    """Return a Patroni's secrets file."""
     file = host.files.get("/opt/keybuzz/patroni/secrets.yml")
     return Output(0, file.content.decode()) if file else Output(44, "")
 
 
 def in_use(host: FakeHost) -> Output:
-    """Return what the file of a Patroni says that it runs with."""
+    """Return the passwords in a Patroni's secrets file."""
     return Output(0, f"file\n{written(host).stdout}")
 
 
 def _member(world: World) -> Any:
-    """Return Raft as one that asks a member sees it (`raft._send_command`)."""
+    """Return a Raft member's response (`raft._send_command`)."""
 
     def answer(reader: Any, port: int, password: Secret, words: list[str], timeout: float) -> Any:
         name = reader.name
@@ -348,7 +348,7 @@ def _rest(world: World) -> Any:
 
 
 def build(directory: Path, monkeypatch: pytest.MonkeyPatch) -> World:
-    """Return a cluster as its inventory and its credentials file want it."""
+    """Return a cluster that matches its inventory and credentials file."""
     world = World(directory)
     (directory / "inventory.yaml").write_text(INVENTORY)
     made = generate("kb_admin", "kb_app", ExtraSecrets(("reporting",)))
@@ -414,7 +414,7 @@ _DOCKERFILES: dict[tuple[str, str], str] = {}
 
 
 def _dockerfile(template: str, inventory: Any) -> str:
-    """Render each Dockerfile once: every stage of a rotation asks for them again."""
+    """Render each Dockerfile only once; every stage of a rotation needs them."""
     key = (template, inventory.model_dump_json(warnings=False))
     if key not in _DOCKERFILES:
         _DOCKERFILES[key] = templates.render(template, inventory=inventory)

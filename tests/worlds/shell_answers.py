@@ -15,7 +15,7 @@ from kbpg.hosts.host import Output, ScriptOutput, ShellQuery, compose_script
 def answers_of(
     questions: Sequence[ShellQuery], *, shell: str = "sh", programs: Path | None = None
 ) -> Mapping[str, Output]:
-    """Return the answers by key; what is in the directory `programs` goes before programs of this machine."""
+    """Return the results by key. The directory `programs` comes first on the PATH."""
     composed = compose_script(questions, "boundary")
     path = os.environ["PATH"] if programs is None else f"{programs}:{os.environ['PATH']}"
     done = subprocess.run(

@@ -1,4 +1,4 @@
-"""Three db hosts and two proxies made of dictionaries, an inventory of them, and a resource to put on them."""
+"""Three fake db hosts and two fake proxies, their inventory, and a simple resource to put on them."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def context(settings: str = "") -> Context:
 
 @dataclass
 class CountingHost(FakeHost):
-    """A fake host that remembers the keys of every execution of questions."""
+    """A fake host that records the keys of each batch of queries."""
 
     reads: list[tuple[str, ...]] = field(default_factory=list)
 
@@ -60,7 +60,7 @@ class CountingHost(FakeHost):
         return super().read(asked, timeout=timeout)
 
     def asked(self, key: str) -> int:
-        """Return how often this question was asked."""
+        """Return how often this query was run."""
         return sum(keys.count(key) for keys in self.reads)
 
 
@@ -109,7 +109,7 @@ def hosts(names: Sequence[str] = (*DATABASES, *PROXIES)) -> dict[str, CountingHo
 
 
 def put(host: FakeHost, **values: str) -> None:
-    """Let small files be there."""
+    """Create small files."""
     host.files |= {path(name): FakeFile(value.encode()) for name, value in values.items()}
 
 
@@ -117,7 +117,7 @@ Fix = Callable[[Site, Change], None]
 
 
 class Value(Resource):
-    """A small file with this content. `fix` replaces what its fix does; `places` counts where it was fixed."""
+    """A small file with this content. `fix` overrides its fix, and `places` counts where it was fixed."""
 
     def __init__(
         self,
@@ -180,14 +180,14 @@ def site(
     controller: Writer | None = None,
     said: list[str] | None = None,
 ) -> Site:
-    """Return what a fix gets at `place`, knowing `answers` (by host and key)."""
+    """Return the `Site` that a fix gets at `place`, with the facts in `answers` (by host and key)."""
     facts = knowing(answers or {}, place)
     notes = said if said is not None else []
     return Site(place, on, controller or FakeHost("controller"), context(settings), facts, look, notes.append)
 
 
 def looking(on: Mapping[str, Writer], given: Context, seen: Callable[[str], Mapping[str, object]]) -> Site:
-    """Return the cluster's place on these hosts; each look is answered by `seen`, by host, whatever is asked."""
+    """Return the cluster's `Site` on these hosts. Every query to a host is answered from `seen`."""
     knowledge = FactStore()
 
     def look(wanted: Mapping[str, Sequence[Fact[object]]]) -> None:

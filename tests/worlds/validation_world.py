@@ -22,7 +22,7 @@ READ = {
     *(check.id for check in cluster.PROXY_CHECKS),
     "credentials",
 }
-"""Ids of the checks that are answered by the one pass alone."""
+"""The IDs of the checks that need only the snapshot."""
 CHECKS = [c for c in (*cluster.NODE_CHECKS, *cluster.PROXY_CHECKS, *access.ACCESS_CHECKS) if c.id in READ]
 CONFIG = {
     "auth_type": "scram-sha-256",
@@ -36,13 +36,13 @@ POOL = {"database": "keybuzz", "user": "kb_app", "pool_mode": "transaction"}
 
 
 def found(**values: Any) -> ParsedCredentialsFile:
-    """Return a credentials file that is as it must be, but for `values`."""
+    """Return a valid credentials file, modified by `values`."""
     whole = ParsedCredentialsFile(Path("/c/postgres.env"), Secret(""), CREDENTIALS.values(), {}, {}, 0o600)
     return dataclasses.replace(whole, **values)
 
 
 def world() -> World:
-    """Return a healthy cluster that also answers what only validate asks."""
+    """Return a healthy cluster that also has the facts that only validate queries."""
     world = World()
     for name in world.context.proxy_names:
         world.answers[name][make_pgbouncer_config_fact(world.context).key] = dict(CONFIG)
@@ -52,18 +52,18 @@ def world() -> World:
 
 
 def subject(broken: World | None = None, file: ParsedCredentialsFile | None = None) -> AcceptanceSubject:
-    """Return a cluster to examine; no host of it is connected, so what has to be tried cannot be."""
+    """Return a cluster to validate. No host is connected, so active checks cannot run."""
     chosen = broken or world()
     return AcceptanceSubject(chosen.context, file or found(), {}, chosen.snapshot())
 
 
 def results(broken: World | None = None, file: ParsedCredentialsFile | None = None) -> dict[str, CheckResult]:
-    """Return what the checks say that are answered by the one pass."""
+    """Return the results of the checks that need only the snapshot."""
     return {result.id: result for result in run_checks(subject(broken, file), CHECKS)}
 
 
 def pretended(broken: World | None = None) -> ValidationResult:
-    """Return a whole validation in which everything that has to be tried passes: to look at a report."""
+    """Return a complete validation in which all active checks pass, for testing reports."""
     chosen = subject(broken)
 
     def made_up(check: AcceptanceCheck) -> AcceptanceCheck:

@@ -1,7 +1,7 @@
-"""Runs in a container of Patroni's image that shares its network with a HAProxy and a PgBouncer: nobody leads.
+"""Scenarios without a primary. Runs in a Patroni image that shares its network with HAProxy and PgBouncer.
 
-`python leaderless.py NAME` prints what the function NAME returns, as JSON. The tests are in test_leaderless.py. There
-is one PostgreSQL, on the first of three nodes; what their Patronis say is made up here.
+`python leaderless.py NAME` prints the result of the function NAME as JSON. The tests are in test_leaderless.py.
+Only the first of three nodes has a PostgreSQL, and all Patroni responses are faked here.
 """
 
 import contextlib
@@ -24,7 +24,7 @@ NODES = ("127.0.2.1", "127.0.2.2", "127.0.2.3")
 PROXY = "127.0.2.11"
 CLIENTS = 8
 AWAY = 4
-"""Seconds without a leader: PgBouncer tries a failed login three times a second."""
+"""Seconds without a primary. PgBouncer retries a failed login three times a second."""
 DEADLINE = 20
 SSL_REQUEST = b"\0\0\0\x08\x04\xd2\x16\x2f"
 LOOKUP = """
@@ -37,7 +37,7 @@ create function pgbouncer.user_lookup(text, out uname name, out phash text) lang
 QUIET = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL, "check": True}
 
 says = dict.fromkeys(NODES, (503, "replica"))
-"""What Patroni answers to /primary on each node: the status, and the role that PostgreSQL has."""
+"""Each node's response to /primary: the HTTP status, and PostgreSQL's role."""
 
 
 class Patroni(http.server.BaseHTTPRequestHandler):
@@ -69,7 +69,7 @@ def postgresql(*what):
 
 
 def start():
-    """Make the PostgreSQL."""
+    """Initialize and start PostgreSQL."""
     pathlib.Path("/tmp/password").write_text("admin")
     options = ["-U", "kb_admin", "--pwfile", "/tmp/password", "-A", "scram-sha-256", "-N"]
     subprocess.run(["initdb", "-D", "/tmp/data", *options], **QUIET)
@@ -89,7 +89,7 @@ def connect(host="127.0.0.1", port=6432, user="kb_app", password="app", database
 
 
 class Client(threading.Thread):
-    """Writes until `leave`, and connects again after an error."""
+    """Writes until `leave` is set, and reconnects after an error."""
 
     def __init__(self, user):
         super().__init__(daemon=True)
@@ -102,7 +102,7 @@ class Client(threading.Thread):
                 with connect(user=self.user) as connection:
                     if (
                         not self.written
-                    ):  # all at once, so that each has a server: none is logging in later on
+                    ):  # concurrently, so that each has a server connection and none logs in later
                         connection.execute("select pg_sleep(1)")
                     while not self.leaves.wait(0.01):
                         connection.execute("select pg_logical_emit_message(true, 'test', '')")
@@ -113,7 +113,7 @@ class Client(threading.Thread):
 
 
 def until(look):
-    """Wait until `look` gives something true, and return it."""
+    """Wait until `look` returns a true value, and return it."""
     ends = time.monotonic() + DEADLINE
     while not (found := look()):
         assert time.monotonic() < ends, "in vain"
@@ -148,9 +148,9 @@ def shutting_down():
 
 
 def away(fault, user="kb_app"):
-    """Take the leader away and give it back, while clients write: its first answers are those of a standby.
+    """Take the primary down and bring it back while clients write. At first it responds as a standby.
 
-    Return each client's errors, and the seconds from when PostgreSQL is no standby any more to the first write.
+    Return each client's errors, and the seconds from the promotion to the first write.
     """
     patronis()
     says[NODES[0]] = (200, "primary")
@@ -160,7 +160,7 @@ def away(fault, user="kb_app"):
     until(lambda: all(client.written for client in clients))
     for client in clients:
         client.errors.clear()
-    time.sleep(4)  # HAProxy counts sessions as lasting after that
+    time.sleep(4)  # after that, HAProxy counts the sessions as long-lived
     with fault():
         says[NODES[0]] = (503, "primary")
         time.sleep(AWAY)
@@ -188,7 +188,7 @@ def stopped():
 
 
 def direct():
-    """Return the seconds from when a node leads until a client of HAProxy, who came before, is logged in."""
+    """Return the seconds from a promotion until a waiting HAProxy client is logged in."""
     patronis()
     time.sleep(1)
     with ThreadPoolExecutor() as pool:
@@ -202,7 +202,7 @@ def direct():
 
 
 def answered():
-    """Return what a login is answered, b"" where HAProxy ends it."""
+    """Return the response to a login, or empty bytes if HAProxy closes the connection."""
     with socket.create_connection((PROXY, 5432), DEADLINE) as stream:
         stream.sendall(SSL_REQUEST)
         with contextlib.suppress(ConnectionError):
@@ -211,32 +211,32 @@ def answered():
 
 
 def ended():
-    """Return the seconds until a login is ended by HAProxy, which has no leader for it."""
+    """Return the seconds until HAProxy closes a login for which it has no primary."""
     began = time.monotonic()
     assert answered() == b""
     return time.monotonic() - began
 
 
 def cut_off():
-    """The same, once HAProxy knows that no node answers it."""
+    """The same, once HAProxy has found every node unreachable."""
     until(lambda: answered() == b"")
     return ended()
 
 
 def held():
-    """The same, while all nodes answer that they do not lead."""
+    """The same, while every node reports that it is not the primary."""
     patronis()
     time.sleep(1)
     return ended()
 
 
 def dying():
-    """Return the seconds from when another node leads until a login ends that the former leader never answered."""
+    """Return the seconds from a promotion until a login is closed that the former primary never answered."""
     patronis()
     old, new = NODES[1:]
     with contextlib.ExitStack() as stack:
         silent = stack.enter_context(socket.create_server((old, 5432), backlog=0))
-        for _ in range(8):  # nobody accepts them: the kernel answers no more
+        for _ in range(8):  # never accepted: the kernel then drops new connections
             waiting = stack.enter_context(socket.socket())
             waiting.setblocking(False)
             waiting.connect_ex(silent.getsockname())

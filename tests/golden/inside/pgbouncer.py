@@ -1,7 +1,7 @@
-"""Runs in a container of Patroni's image that shares a PgBouncer's socket: what its console says of each file.
+"""Reports what PgBouncer's console shows for each file. Runs in a Patroni image that shares PgBouncer's socket.
 
-Reads /tmp/questions.json, prints the answers as JSON. `PGBOUNCER`, in test_hostile_programs.py, is the other side: it
-goes on to the next file when a line comes through the pipe.
+Reads /tmp/questions.json and prints the results as JSON. `PGBOUNCER` in test_hostile_programs.py is the other side:
+it starts PgBouncer with the next file when a line arrives on the pipe.
 """
 
 import json
@@ -14,7 +14,7 @@ import psycopg
 SOCKETS = pathlib.Path("/run/pgbouncer")
 SHOWN = ("config", "databases", "users", "peers")
 DEADLINE = 30
-"""Seconds until a PgBouncer listens; one that takes its file does so in milliseconds."""
+"""Seconds until PgBouncer listens. With a valid file it takes milliseconds."""
 
 
 def connect(port, user, password):
@@ -24,7 +24,7 @@ def connect(port, user, password):
 
 
 def refused(port, user, password):
-    """Return why PgBouncer does not let a user in, None if it does."""
+    """Return why PgBouncer rejects a user, or None if it accepts the login."""
     try:
         connect(port, user, password).close()
     except psycopg.OperationalError as error:
@@ -46,7 +46,7 @@ def first(port, password):
 
 
 def ask(port, password, others):
-    """Return all tables of the console, and for each of the others why it is not let in."""
+    """Return all tables of the console, and the login error of each other user."""
     with first(port, password) as connection:
         found = {}
         for what in SHOWN:

@@ -1,6 +1,6 @@
-"""Runs in a container of Patroni's image that shares its network with a PgBouncer: its clients meet each other.
+"""Scenarios in which clients share server connections. Runs in a Patroni image on PgBouncer's network.
 
-`python pooled.py NAME` prints what the function NAME returns, as JSON. The tests are in test_pooled_sessions.py.
+`python pooled.py NAME` prints the result of the function NAME as JSON. The tests are in test_pooled_sessions.py.
 """
 
 import json
@@ -13,7 +13,7 @@ import psycopg
 
 LEADER, REPLICA, POOLER = 5432, 5434, 6432
 DEADLINE = 20
-"""Seconds until a server listens, or a session is clean: PgBouncer looks for idle ones three times a second."""
+"""Seconds until a server listens or a session is reset. PgBouncer checks for idle ones three times a second."""
 QUIET = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL, "check": True}
 
 
@@ -25,7 +25,7 @@ def connect(database, user="kb_app", password="app", port=POOLER, **more):  # no
 
 
 def ask(connection, statement):
-    """Return the one value that a statement gives, its status where it gives none, or the name of its error."""
+    """Return the statement's single value, its status if it has none, or the name of its error."""
     try:
         found = connection.execute(statement.encode())
     except psycopg.Error as error:
@@ -34,7 +34,7 @@ def ask(connection, statement):
 
 
 def until(look, wanted):
-    """Look until `wanted` is seen, with pauses in which nobody works, and return what was seen last."""
+    """Poll for `wanted`, leaving the connections idle in between, and return the last value."""
     ends = time.monotonic() + DEADLINE
     while (found := look()) != wanted and time.monotonic() < ends:
         time.sleep(0.05)
@@ -42,7 +42,7 @@ def until(look, wanted):
 
 
 def start():
-    """Make a leader with the roles of a cluster, and a replica of it."""
+    """Create a primary with a cluster's roles, and a replica of it."""
     data = pathlib.Path("/tmp/leader")
     pathlib.Path("/tmp/password").write_text("admin")
     initdb = [
@@ -82,7 +82,7 @@ def run(data, port):
 
 
 def answers():
-    """Wait until PgBouncer lets the application in."""
+    """Wait until the application can log in through PgBouncer."""
     ends = time.monotonic() + DEADLINE
     while True:
         try:
@@ -119,11 +119,11 @@ LEFT = {
         0,
     ),
 }
-"""What a client leaves in its session: how, how another one sees it, and what that one must see."""
+"""Session state: the statement that creates it, the query that shows it, and what another client must see."""
 
 
 def left():
-    """Return what a second client sees at once of what the first has left, and what it sees in the end."""
+    """Return what a second client sees of the first one's session state, immediately and eventually."""
     found = {}
     for what, (leave, look, clean) in LEFT.items():
         first, second = connect("keybuzz"), connect("keybuzz")
@@ -136,7 +136,7 @@ def left():
 
 
 def prepared():
-    """Return whether statements that a driver prepares go on after each cleaning."""
+    """Return whether a driver's prepared statements keep working after each session reset."""
     client, other = connect("keybuzz"), connect("keybuzz")
     for number in range(5):
         if client.execute("select %s::int + 1", (number,), prepare=True).fetchone() != (number + 1,):
@@ -147,7 +147,7 @@ def prepared():
 
 
 def names():
-    """Return the names under which clients work on the read side: their own, and that of one without any."""
+    """Return the application names of clients on the read-only database, including one that sets none."""
     found = []
     for more in ({"application_name": "shop"}, {"application_name": "bill"}, {"application_name": ""}):
         with connect("keybuzz_ro", **more) as client:
@@ -161,14 +161,14 @@ OFF = (
     "set default_transaction_read_only = off",
     "set session characteristics as transaction read write",
 )
-"""What takes the guard of the read side away; drivers' pools send the first two by themselves."""
+"""Statements that turn off the read-only default. Drivers' pools send the first two automatically."""
 WRITE = "insert into public.writes values (1)"
 
 
 def guarded():
-    """Return what becomes of writes through the read side, before and after each of `OFF`: another's and its own.
+    """Return the results of writes through the read-only database before and after each of `OFF`, for both clients.
 
-    There is one server connection, so the other client gets the very one whose guard was taken away.
+    There is only one server connection, so the other client gets the one that was made writable.
     """
     found = {"before": ask(connect("keybuzz_ro"), WRITE)}
     for statement in OFF:
@@ -179,21 +179,23 @@ def guarded():
 
 
 def own_settings():
-    """Return a role's own read-only setting after another client changed it, and whether the leader takes writes."""
+    """Return a role's own read-only setting after another client changed it, and whether the primary accepts
+    writes.
+    """
     first, second = connect("keybuzz", "kb_reader", "reader"), connect("keybuzz", "kb_reader", "reader")
     ask(first, "set default_transaction_read_only = off")
     return [ask(second, "show default_transaction_read_only"), ask(connect("keybuzz"), WRITE)]
 
 
 def reads_alone():
-    """Return what becomes of writes when a client wants to read alone: another's and its own."""
+    """Return the results of writes after one client made its session read-only, for both clients."""
     with connect("keybuzz") as first, connect("keybuzz") as second:
         ask(first, "set session characteristics as transaction read only")
         return [ask(each, WRITE) for each in (second, first)]
 
 
 def dropped():
-    """Return what becomes of a database that was used through PgBouncer, and that the inventory does not list."""
+    """Return the result of dropping an unlisted database that was used through PgBouncer."""
     with connect("postgres", "kb_admin", "admin", LEADER) as server:
         ask(server, "create database unlisted owner kb_app")
         with connect("unlisted") as client:
@@ -202,7 +204,7 @@ def dropped():
 
 
 def startup():
-    """Return what is said of settings that clients send when they connect, by themselves or in `options`."""
+    """Return the responses to startup parameters, sent directly or in `options`."""
     found = {}
     for words in (
         "jit=off",
@@ -224,14 +226,14 @@ PASSWORDS = {"kb_app": "app", "kb_reader": "reader"}
 
 
 def verifiers():
-    """Return the verifiers of two roles, as PostgreSQL keeps them."""
+    """Return the SCRAM verifiers of two roles, as PostgreSQL stores them."""
     with connect("postgres", "kb_admin", "admin", LEADER) as connection:
         found = connection.execute("select rolname, rolpassword from pg_authid where rolpassword is not null")
         return {name: verifier for name, verifier in found if name in PASSWORDS}
 
 
 def let_in():
-    """Return what the two roles meet who log in through PgBouncer now."""
+    """Return the results of logging in through PgBouncer as each of the two roles."""
     found = {}
     for user, password in PASSWORDS.items():
         try:
@@ -248,7 +250,7 @@ def lookup(schema, gone):
 
 
 def without_lookup():
-    """Return what they meet while PgBouncer can look nobody up."""
+    """Return the same while PgBouncer's auth_query fails."""
     lookup("pgbouncer", "elsewhere")
     try:
         return let_in()

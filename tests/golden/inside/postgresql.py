@@ -1,6 +1,6 @@
-"""Runs in a container of Patroni's image: what PostgreSQL and Patroni make of the texts in /tmp/questions.json.
+"""Reports how PostgreSQL and Patroni parse the texts in /tmp/questions.json. Runs in a Patroni image.
 
-Prints the answers as JSON, in the order of the questions. The tests are in test_hostile_programs.py.
+Prints the results as JSON, in the order of the inputs. The tests are in test_hostile_programs.py.
 """
 
 import json
@@ -22,7 +22,7 @@ FILE = "SELECT name, setting, sourcefile FROM pg_file_settings"
 
 
 def start():
-    """Make a database and start it; only its own superuser, `first`, gets in without a password."""
+    """Initialize and start PostgreSQL. Only its superuser, `first`, can log in without a password."""
     quiet = {"stdout": subprocess.DEVNULL, "check": True}
     subprocess.run(
         ["initdb", "-D", DATA, "-U", "first", "-E", "UTF8", "--locale", "C.UTF-8", "-N", "-A", "trust"],
@@ -39,7 +39,7 @@ def start():
 
 
 def connect(**more):
-    """Connect over the socket, as `first` unless `more` says otherwise."""
+    """Connect over the Unix socket, as `first` unless `more` overrides it."""
     words = {"host": "/tmp", "user": "first", "dbname": "postgres", "client_encoding": "utf8", **more}
     return psycopg.connect(autocommit=True, **words)
 
@@ -52,7 +52,7 @@ def constant(connection, conforming, literal, name):
 
 
 def refusal(connection, statement):
-    """Return what the server says of a statement that it cannot obey."""
+    """Return the server's error for a statement."""
     try:
         connection.execute(statement.encode())
     except psycopg.Error as error:
@@ -61,7 +61,7 @@ def refusal(connection, statement):
 
 
 def role(connection, name, statement, passwords):
-    """Return how a new role is called, and which of the passwords it can log in with, over the network's protocol."""
+    """Return a new role's name, and the passwords with which it can log in using SCRAM."""
     connection.execute(statement.encode())
     (found,) = connection.execute("SELECT rolname FROM pg_roles ORDER BY oid DESC LIMIT 1").fetchone()
     return [found, [logs_in(name, password) for password in passwords]]
@@ -78,7 +78,7 @@ def logs_in(name, password):
 
 
 def lookup(connection, superuser, script):
-    """Return the function's body and owner, and what it says of the superuser that the script was rendered for."""
+    """Return the function's body and owner, and its result for the superuser that the script was rendered for."""
     name = Identifier(superuser)
     try:
         connection.execute("BEGIN")
@@ -98,7 +98,7 @@ def lookup(connection, superuser, script):
 
 
 def node(connection, files):
-    """Return what Patroni reads in its files and finds wrong, and what PostgreSQL does in those that it writes."""
+    """Return how Patroni parses and validates its files, and how PostgreSQL parses those that Patroni writes."""
     PATRONI.mkdir(exist_ok=True)
     for name, text in files.items():
         (PATRONI / name).write_text(text)

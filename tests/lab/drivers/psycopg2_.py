@@ -1,4 +1,4 @@
-"""psycopg2: `kbpg uri --show-password | python psycopg2_.py`. It has no prepared statements but those of SQL."""
+"""psycopg2: `kbpg uri --show-password | python psycopg2_.py`. It has only SQL-level prepared statements."""
 
 import sys
 import threading

@@ -1,11 +1,10 @@
-"""What the programs for Python's drivers have in common: rows written one after another, and what became of them.
+"""The test sequence that the Python driver programs share.
 
-Each program of this directory reads from standard input what `kbpg uri --format …` prints for its driver. It writes
-and reads a row, runs a prepared statement twice and cancels a query. With `--seconds N` it then writes a row every
-50 ms, and tries a row again, on a new connection where the old one is lost, until it is written. With `--read`, the
-last word, it only reads, from a database that takes no writes. It prints `ready` before the first row, and a line of
-JSON at its end: how many rows were written (or read), errors on the way, the longest wait for a row in seconds, and
-whether the query was cancelled.
+Each program in this directory reads the output of `kbpg uri --format …` from standard input. It writes and reads a
+row, runs a prepared statement twice and cancels a query. With `--seconds N` it then writes a row every 50 ms,
+reconnecting and retrying until each row is written. With `--read` as the last argument it only reads, from a
+read-only database. It prints `ready` before the first row, and finally one line of JSON: the number of rows, the
+errors, the longest wait for a row in seconds, and whether the query was cancelled.
 """
 
 from __future__ import annotations
@@ -20,14 +19,14 @@ READ = sys.argv[-1] == "--read"
 SECONDS = float(sys.argv[2]) if sys.argv[1:2] == ["--seconds"] else 0
 PAUSE = 0.05
 SLEEP = "select pg_sleep(20)"
-"""What is cancelled."""
+"""The query to cancel."""
 
 Ask = Callable[..., Sequence[Any]]
-"""Runs a statement with its values in a transaction of its own, and returns the first row, where there is one."""
+"""Runs a statement with its parameters in its own transaction, and returns the first row, if any."""
 
 
 def run(table: str, ask: Ask, cancel: Callable[[], bool]) -> None:
-    """Do all of it; `ask` takes a new connection where the old one is lost."""
+    """Run the whole sequence. `ask` must reconnect if its connection was lost."""
     write = "select %s::int" if READ else f"insert into {table} values (%s) returning n"  # noqa: S608
     if not READ:
         ask(f"create table if not exists {table} (n int)")

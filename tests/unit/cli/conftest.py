@@ -1,4 +1,4 @@
-"""A cluster in memory behind the real command line: real parsing, engine and output, no hosts."""
+"""An in-memory cluster behind the real command line: real parsing, engine and output, but no hosts."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ Fix = Callable[[Site, Change], None]
 
 @dataclass
 class World:
-    """What is, by place and resource; a missing state is absent, a NotKnown one cannot be read."""
+    """The current state, by place and resource. A missing entry is absent, and a NotKnown one is unreadable."""
 
     states: dict[tuple[str, str], State | NotKnown] = field(default_factory=dict)
     broken: dict[tuple[str, str], Fix] = field(default_factory=dict)
@@ -76,12 +76,12 @@ class World:
     opened: list[tuple[str, SessionRequirements]] = field(default_factory=list)
 
     def fails(self, place: str, resource: str) -> None:
-        """Let the fix of a resource fail, with a real command that fails."""
+        """Make a resource's fix fail, by running a real command that fails."""
         script = "echo 'no space left on device' >&2; exit 3"
         self.broken[place, resource] = lambda site, change: _run(site, "sh", "-c", script)
 
     def does_nothing(self, place: str, resource: str) -> None:
-        """Let the fix of a resource have no effect."""
+        """Make a resource's fix have no effect."""
         self.broken[place, resource] = lambda site, change: _run(site, "true")
 
 
@@ -206,7 +206,7 @@ def world(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> World:
 
 @pytest.fixture
 def whole(world: World) -> World:
-    """A world in which nothing differs."""
+    """A world without any difference."""
     assert run_command_line(["apply-all", "--json"]) == 0
     world.opened.clear()
     return world

@@ -64,7 +64,7 @@ def test_app_creates_database_and_role_and_prints_connection_settings(
     assert order == sorted(order)
 
     text = INVENTORY.read_text()
-    assert run_command_line(["app", "shop"]) == 0  # nobody has to be asked: nothing changes
+    assert run_command_line(["app", "shop"]) == 0  # no confirmation, because nothing changes
     again, err = capsys.readouterr()
     assert (again, INVENTORY.read_text()) == (out, text)
     assert "changed" not in err
@@ -106,7 +106,7 @@ def test_other_pending_changes_are_reported(cluster: World, capsys: pytest.Captu
 def test_pending_restart_is_not_applied_as_a_side_effect(
     cluster: World, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """As where kbpg is newer than the cluster: PgBouncer's image would change, and cut everybody's connections."""
+    """With a kbpg newer than the cluster, PgBouncer's image would change, which disconnects all clients."""
     pooler = Thing(cluster, "proxy-1", "container:pgbouncer", {"image": "new"}, Impact.RESTART)
     stage = Stage("containers", (Placed("proxy-1", pooler),))
     newer = Step(4, "pgbouncer", "", lambda _: [stage])

@@ -26,7 +26,7 @@ Capture = pytest.CaptureFixture[str]
 
 
 def said(capsys: Capture) -> str:
-    """Return both streams, with every duration as N.N and the test's own directory, in a URI, as HERE."""
+    """Return both output streams, with durations replaced by N.N and the test's directory in URIs by HERE."""
     captured = capsys.readouterr()
     text = f"{captured.err}--- standard output\n{captured.out}"
     text = text.replace(quote(str(Path.cwd()), safe=""), "HERE")

@@ -27,7 +27,7 @@ ESCAPES = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]|\r")
 
 
 class Terminal(io.StringIO):
-    """A stream that says it is a terminal."""
+    """A stream that claims to be a terminal."""
 
     def isatty(self) -> bool:
         return True
@@ -58,7 +58,7 @@ def test_a_pipe_gets_plain_text() -> None:
 
 @pytest.mark.parametrize("terminal", [False, True])
 def test_all_output_is_masked(terminal: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A log that is quoted in a failure may say a password."""
+    """A log that is quoted in an error may contain a password."""
     monkeypatch.setattr("sys.stdin", io.StringIO("y"))
     console, out, err = consoles(terminal=terminal)
     with console:

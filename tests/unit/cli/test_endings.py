@@ -21,7 +21,7 @@ SECRET = "wonderful-secret-0123456789"
 
 
 def raising(monkeypatch: pytest.MonkeyPatch, error: BaseException) -> None:
-    """Let `plan` raise `error`."""
+    """Make `plan` raise `error`."""
 
     def plan(options: Any, steps: Any) -> int:
         options.mask = lambda text: text.replace(SECRET, "***")

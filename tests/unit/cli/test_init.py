@@ -27,7 +27,7 @@ HOSTS = [*DB, "--proxy", "px1=192.0.2.21", "--proxy", "px2=192.0.2.22"]
 
 @pytest.fixture(autouse=True)
 def empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Be in an empty directory, with no terminal."""
+    """Run in an empty directory, without a terminal."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("sys.stdin", io.StringIO())
 
@@ -37,9 +37,9 @@ def addresses(path: str = "inventory.yaml") -> dict[str, str]:
 
 
 def at_a_terminal(answers: Sequence[str], *words: str, end: bytes = b"") -> tuple[int, str]:
-    """Run `kbpg init` at a pseudo-terminal, answer each prompt in turn, return the exit code and what was seen."""
+    """Run `kbpg init` in a pseudo-terminal, answer each prompt, and return the exit code and the output."""
     ours, theirs = pty.openpty()
-    # Ctrl-C is a signal at a controlling terminal alone
+    # Ctrl-C sends a signal only on a controlling terminal
     program = ["setsid", "--ctty", "--wait", sys.executable, "-m", "kbpg", "--no-color", "init", *words]
     process = subprocess.Popen(program, stdin=theirs, stdout=theirs, stderr=theirs)
     os.close(theirs)
@@ -52,7 +52,7 @@ def at_a_terminal(answers: Sequence[str], *words: str, end: bytes = b"") -> tupl
                 while not _sleeps(process.pid):
                     time.sleep(0.001)
                 os.write(ours, left.pop(0))
-    except OSError:  # how Linux says that nobody has the terminal open any more
+    except OSError:  # Linux reports this once no process has the terminal open
         pass
     os.close(ours)
     code = process.wait(timeout=60)
@@ -61,7 +61,7 @@ def at_a_terminal(answers: Sequence[str], *words: str, end: bytes = b"") -> tupl
 
 
 def _sleeps(pid: int) -> bool:
-    """Whether it waits for the answer by now. Python loses a Ctrl-C that comes in the moment before it does."""
+    """Whether it is blocked on input yet. Python loses a Ctrl-C that arrives just before that."""
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "S"
 
 

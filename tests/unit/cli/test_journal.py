@@ -46,13 +46,13 @@ def end(code: int, ending: str = "", seconds: float = 61.5) -> str:
 
 @pytest.fixture(autouse=True)
 def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An inventory that cannot be used, no credentials, and journals of all kinds beside it."""
+    """An invalid inventory without credentials, and journals of all kinds next to it."""
     monkeypatch.chdir(tmp_path)
     Path("inventory.yaml").write_text("neither: read\n")
     DIRECTORY.mkdir(parents=True)
     lock = ran("06:10:03.1", "db-1", "take the lock")
     files = {
-        # as kbpg wrote them before it said who it was
+        # the format from before journals recorded the user
         "20261127T235959Z-apply-all-77": lock.replace("28T06:10", "27T23:59"),
         "20261128T061003Z-apply-all-12345": begin(
             "06:10:03", "apply-all", "--limit", "db-1,db-2", sudo_user="alice"
@@ -100,7 +100,7 @@ LISTS: dict[str, list[str]] = {
 
 @pytest.mark.parametrize("case", LISTS)
 def test_output(case: str, capsys: Capture, snapshot: SnapshotAssertion) -> None:
-    # The newest cannot be read, and is no run
+    # The newest file is unreadable, and does not count as a run
     words = LISTS[case]
     if "last" in words:
         (DIRECTORY / "20261128T090000Z-plan-9.jsonl").rmdir()

@@ -30,7 +30,7 @@ from kbpg.services.raft import Consensus, RaftStatus
 
 DOCUMENT = Path(__file__).parents[3] / "docs" / "json.md"
 WITHOUT = {"psql", "logs", "lab up", "lab down", "lab ssh", "inventory schema"}
-"""The commands that --json changes nothing of; docs/json.md says so."""
+"""The commands that ignore --json, as docs/json.md states."""
 REPAIR = Repair(Action.REINITIALIZE, "db-2", "clone db-2 anew from db-1")
 FINDING = Finding("replica-lag", Severity.WARNING, "db-2", "title", "seen", "why", "remedy", repair=REPAIR)
 STATUS = RaftStatus("192.0.2.1:7000", True, 3, 100, 10, {"192.0.2.1:7000": True}, state="follower")
@@ -47,7 +47,7 @@ def sections() -> dict[str, str]:
 
 
 def tables(title: str) -> list[set[str]]:
-    """Return the keys of each table of the section whose heading begins so."""
+    """Return the keys of each table in the section whose heading starts with this text."""
     (text,) = [text for heading, text in sections().items() if heading.split(",")[0] == title]
     found = re.findall(r"^\| key \| value \|\n\|---\|---\|\n((?:\|.*\n)+)", text, re.MULTILINE)
     return [
@@ -61,7 +61,7 @@ def names(of: type) -> set[str]:
 
 
 def leaves(group: Any, path: tuple[str, ...] = ()) -> Iterator[str]:
-    """Return every command that is no group, as it is typed; a group that works alone is one too."""
+    """Return every runnable command as it is typed, including groups that work without a subcommand."""
     for name, below in getattr(group, "commands", {}).items():
         if not hasattr(below, "commands"):
             yield " ".join((*path, name))

@@ -41,7 +41,7 @@ def documented_keys(title: str) -> set[str]:
 
 
 class Cluster:
-    """Two proxies that take files, and a world that is looked at."""
+    """Two proxies that accept files, and a simulated cluster to check."""
 
     def __init__(self) -> None:
         self.world = World()
@@ -56,7 +56,7 @@ class Cluster:
 
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Cluster:
-    """Let kbpg look at a cluster whose inventory has `monitoring:`."""
+    """A simulated cluster whose inventory has `monitoring:`."""
     monkeypatch.chdir(tmp_path)
     Path("inventory.yaml").write_text(WATCHED)
     Path("credentials").mkdir()
@@ -70,9 +70,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Cluster:
     def opened(
         options: Options, doing: str, needs: SessionRequirements, talk: object, **more: object
     ) -> Iterator[Session]:
-        assert (
-            needs == READ_FOR_DIAGNOSIS
-        )  # which takes no lock: one that another kbpg holds is nothing to wait for
+        assert needs == READ_FOR_DIAGNOSIS  # it takes no lock, so it does not wait for another kbpg
         context, file = read_context(options, credentials_exist=True)
         away = found.world.unreachable
         hosts = {name: host for name, host in found.hosts.items() if name not in away}
@@ -123,7 +121,7 @@ def test_disabled_monitoring_explains_how_to_enable_it(
 
 @pytest.fixture
 def looks(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Let each look of a watch be a Python program of this list, in place of another kbpg."""
+    """Make each iteration of a watch run the next Python program in this list, instead of kbpg."""
     programs, real = list[str](), monitoring._watch_once_command_line
 
     def once(options: Options) -> list[str]:
@@ -135,7 +133,7 @@ def looks(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 def pauses(monkeypatch: pytest.MonkeyPatch, *each: Callable[[], object]) -> list[float]:
-    """Do something in each pause between two looks; return how long they would have been."""
+    """Run an action in each pause between iterations, and return the requested pause lengths."""
     waiting, seconds = list(each), list[float]()
 
     def pause(length: float) -> None:
@@ -192,7 +190,7 @@ def test_terminating_the_watch_kills_its_running_check(cluster: Cluster, looks: 
 
 @pytest.fixture
 def built(cluster: Cluster) -> None:
-    """Let the cluster have certificates."""
+    """Give the cluster certificates."""
     inventory = load("inventory.yaml")
     write(pki_for_inventory(inventory), StoredCertificates(inventory.pki_path))
 

@@ -17,7 +17,7 @@ Capture = pytest.CaptureFixture[str]
 
 @pytest.fixture(autouse=True)
 def unconnected(world: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Give every test an inventory and credentials, and let none of them open a connection."""
+    """Give every test an inventory and credentials, and forbid connections."""
 
     def connect(*args: object, **more: object) -> None:
         raise AssertionError("a connection was opened")

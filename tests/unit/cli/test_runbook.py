@@ -16,7 +16,7 @@ APPLICATIONS = DOCUMENT.with_name("applications.md")
 
 
 def commands(document: Path = DOCUMENT) -> list[str]:
-    """Return the lines of code blocks that call kbpg, and what is said in backquotes."""
+    """Return the kbpg commands in code blocks and in backquotes."""
     text = document.read_text()
     blocks = re.findall(r"^ *```\n(.*?)^ *```", text, re.MULTILINE | re.DOTALL)
     lines = [line.strip().removeprefix("$ ") for block in blocks for line in block.splitlines()]

@@ -24,7 +24,7 @@ def test_help_works_as_a_module() -> None:
 
 
 def test_libpq_environment_variables_are_ignored() -> None:
-    """libpq itself is asked for its defaults, which the variables are, before and after the start."""
+    """libpq takes its defaults from these variables, so it is queried before and after kbpg starts."""
     script = (
         "from psycopg.pq import Conninfo; from kbpg.__main__ import run_command_line\n"
         "def changed(): return sorted(o.envvar.decode() for o in Conninfo.get_defaults()\n"

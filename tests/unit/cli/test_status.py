@@ -36,7 +36,7 @@ WEB = (8008, 8404)
 
 
 class Near(LocalHost):
-    """A host whose REST API, or statistics, is a server on this machine; its other ports are open or closed."""
+    """A host whose REST API or statistics port is a local server. Its other ports are open or closed."""
 
     alive = True
 
@@ -45,7 +45,7 @@ class Near(LocalHost):
         self._web, self._opened = web, opened
 
     def close(self) -> None:
-        """Be lost."""
+        """Simulate a lost connection."""
         self.alive = False
 
     def connection_error(self) -> HostError | None:
@@ -63,7 +63,7 @@ class Near(LocalHost):
 
 @contextlib.contextmanager
 def web(answers: dict[str, Any]) -> Iterator[int]:
-    """Answer GETs of `answers`' paths with their text, or JSON; yield the port."""
+    """Serve the paths in `answers` with their text or JSON, and yield the port."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -75,7 +75,7 @@ def web(answers: dict[str, Any]) -> Iterator[int]:
             self.wfile.write(body)
 
         def log_message(self, *args: object) -> None:
-            """Say nothing."""
+            """Suppress request logging."""
 
     server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
     thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
@@ -131,7 +131,7 @@ def cluster(
     closed: tuple[str, ...] = (),
     exposed: Mapping[Path, int] | None = None,
 ) -> Iterator[dict[str, Near]]:
-    """Let `kbpg status` find these servers; hosts that are `lost` cannot be reached at all."""
+    """Point `kbpg status` at these servers. The hosts in `lost` are unreachable."""
     Path("credentials/postgres.env").unlink()
     with contextlib.ExitStack() as stack:
         ports = {name: stack.enter_context(web(paths)) for name, paths in answers.items()}
@@ -193,7 +193,7 @@ def test_degraded_cluster(
 ) -> None:
     answers = {"db-1": WHOLE["db-1"], "proxy-1": routes("db-2")}
     with cluster(monkeypatch, answers, lost=("db-3",), closed=("proxy-2",)):
-        assert run_command_line(["status"]) == 0  # a leader serves
+        assert run_command_line(["status"]) == 0  # there is a primary
     assert timeless(capsys.readouterr().out) == snapshot
 
 
@@ -229,7 +229,7 @@ def test_slow_primary_is_not_reported_as_down(
 
 
 def interrupt_after(count: int, monkeypatch: pytest.MonkeyPatch) -> list[float]:
-    """Let somebody press Ctrl-C in the pause after `count` refreshes; return the pauses."""
+    """Simulate Ctrl-C in the pause after `count` refreshes, and return the pauses."""
     pauses: list[float] = []
 
     def pause(seconds: float) -> None:
@@ -330,7 +330,7 @@ def test_served_page_is_cached_for_the_refresh_interval(
     assert "http://127.0.0.1:8480/" in capsys.readouterr().out
     assert "Healthy: primary db-1" in pages[0]
     assert '<meta http-equiv="refresh" content="60">' in pages[0]
-    assert pages[1] is pages[0]  # nobody is asked more often than that
+    assert pages[1] is pages[0]  # no host is polled more often than that
 
 
 @pytest.mark.parametrize("more", [["--json"], ["--html", "x.html"]])

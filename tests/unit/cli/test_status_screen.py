@@ -208,7 +208,7 @@ def test_problems_that_do_not_fit_on_the_screen_are_counted() -> None:
     members = tuple(unreachable(replace(replica(1), name=f"db-{n:02d}")) for n in range(40))
     shown = [line.text for line in format_status_screen(replace(HEALTHY, members=(leader(), *members)))]
     assert sum("unreachable: connection to" in text for text in shown) == 1
-    assert "and 40 more" in shown  # commits wait, too: nobody streams
+    assert "and 40 more" in shown  # commits wait too, because no replica streams
     assert shown[-1].startswith("hint: kbpg diagnose")
 
 

@@ -21,7 +21,7 @@ PASSWORD = "wonderful-secret-0123456789"
 
 @pytest.fixture
 def kbpg(world: Any) -> Kbpg:
-    """Run the program by a line of the shell; `{}` in it is the program's command. No host is dialled by any."""
+    """Run a shell command line in which `{}` stands for kbpg. None of them connects to a host."""
 
     def shell(line: str, **environment: str) -> subprocess.CompletedProcess[bytes]:
         return subprocess.run(

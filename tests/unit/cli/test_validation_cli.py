@@ -35,7 +35,7 @@ NAMES = (
 
 @pytest.fixture
 def away(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[Any]:
-    """An inventory and credentials in the current directory; no host can be reached. How sessions are opened."""
+    """An inventory and credentials in the current directory, with every host unreachable. Records session options."""
     monkeypatch.chdir(tmp_path)
     Path("inventory.yaml").write_text(INVENTORY)
     Path("credentials").mkdir()
@@ -87,7 +87,7 @@ SWITCHED = DrillMeasurement("switchover", 2.4, 0, "2026-11-20T10:00:00Z", 1)
 
 
 def reported(monkeypatch: pytest.MonkeyPatch, seen: World) -> dict[str, float]:
-    """Return the measured seconds, by fault, in the report of a cluster on which all that is tried passes."""
+    """Return the measured seconds, by fault, from the report of a cluster that passes all active checks."""
     monkeypatch.setattr("kbpg.health.acceptance.run.validate", lambda *_: pretended(seen))
     run_command_line(["validate", "--report", "out"])
     faults = json.loads(Path("out/report.json").read_text())["recovery"]["faults"]

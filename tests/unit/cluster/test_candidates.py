@@ -41,7 +41,7 @@ def there(
     servers: Mapping[str, object] | None = None,
     replay: tuple[str, str, int, int] | None = None,
 ) -> Site:
-    """Return a cluster whose leader, db-1, sees these replicas."""
+    """Return a cluster whose primary, db-1, reports these replicas."""
     answers: dict[str, Mapping[str, object]] = {
         name: {NODE.key: NotKnown("no answer") if name == silent else REPLICA} for name in DATABASES
     }
@@ -119,7 +119,7 @@ IDLE, MB = ("Activity", "RecoveryWalStream"), 1 << 20
     ],
 )
 def test_replica_with_delayed_replay_is_ineligible(replay: tuple[str, str, int, int], why: str) -> None:
-    """Patroni would let it lead: clients wait until it has replayed."""
+    """Patroni would promote it, and clients would wait until it has finished replaying."""
     world = there(well("db-2"), well("db-3"), replay=replay)
     if not why:
         assert choose_switchover_candidate(world, "db-1", "db-2").name == "db-2"
@@ -171,7 +171,7 @@ def test_invalid_switchover_target_is_a_usage_error(to: str, why: str) -> None:
     "course",
     [
         [well("db-2", LIMIT * 9), well("db-2", LIMIT * 2)],
-        # a leader that gave way a moment ago, and comes back
+        # a former primary that is rejoining
         [
             None,
             well("db-2", state="startup", sync="async"),
@@ -204,7 +204,7 @@ def test_wait_for_a_candidate_is_logged_once(monkeypatch: pytest.MonkeyPatch) ->
 def test_permanently_ineligible_candidate_is_refused_at_once(
     lasting: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nobody answers for it, or another is the one by name that is synchronous, as with Patroni before 4.0."""
+    """It does not respond, or another node is the named synchronous standby, as with Patroni before 4.0."""
     world, looked = looks(monkeypatch, (well("db-2", sync="async"), well("db-3", sync="sync")))
     if lasting == "silent":
         world.facts._knowledge.put("db-2", {NODE.key: NotKnown("no answer")})
@@ -220,7 +220,7 @@ def test_candidate_timeout_depends_on_loop_wait() -> None:
     assert candidate_timeout(context("failover: tolerant\n")) > 30
 
 
-# --- what the proxies have ------------------------------------------------------------------------------
+# --- the proxies' server lists --------------------------------------------------------------------------
 
 ALL = frozenset(f"192.0.2.{number}" for number in (1, 2, 3))
 
@@ -234,7 +234,7 @@ ALL = frozenset(f"192.0.2.{number}" for number in (1, 2, 3))
     ],
 )
 def test_replica_unknown_to_a_proxy_is_ineligible(px_1: object, px_2: object, who: str) -> None:
-    """It was just added, or has moved to another address: HAProxy gets to know it in step 03."""
+    """It was just added or has a new address. HAProxy learns of it in step 03."""
     world = there(well("db-2"), well("db-3", 900), servers={"px-1": px_1, "px-2": px_2})
     assert choose_switchover_candidate(world, "db-1").name == "db-3"
     assert not can_leave_choice_to_patroni(world, "db-1")
@@ -273,11 +273,11 @@ def test_invalid_haproxy_output_raises_not_known(output: Output) -> None:
         SERVERS.parse(output)
 
 
-# --- who is fit in a moment ------------------------------------------------------------------------------
+# --- candidates that become eligible soon ----------------------------------------------------------------
 
 
 def looks(monkeypatch: pytest.MonkeyPatch, *views: tuple[Row, ...]) -> tuple[Site, list[int]]:
-    """Return a cluster that shows one view after the other, the last for ever, and how often it was looked at."""
+    """Return a cluster that shows each view in turn, repeating the last, and the number of polls."""
     monkeypatch.setattr(module, "candidate_timeout", lambda _: 30.0)
     world, looked = there(*views[0]), list[int]()
 

@@ -1,6 +1,6 @@
 """Switchover outcomes: success, a rejected request, a timeout, and an unexpected new primary.
 
-Patroni and the proxies are stand-ins here; tests/lab/test_switchover.py does it for real.
+Patroni and the proxies are faked here; tests/lab/test_switchover.py uses real ones.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ Ask = Callable[..., None]
 
 
 class Waiting:
-    """Clients of both proxies, who wait until they are let go on."""
+    """The clients of both proxies, paused until they are resumed."""
 
     def __init__(self) -> None:
         self.each = dict.fromkeys(PROXIES)
@@ -49,14 +49,14 @@ def world(monkeypatch: pytest.MonkeyPatch) -> World:
 
 
 class World:
-    """A cluster of which everything but the order of things is made up."""
+    """A simulated cluster that records the order of events."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.clients = Waiting()
         self.asked: list[object] = []
         self.answer: Exception | None = None
         self.ends = True
-        """Whether `answer` is one that ends the wait."""
+        """Whether `answer` finishes the wait."""
         self.leader: str | None = "db-2"
         self.reach: Sequence[str] = PROXIES
         self.said: list[str] = []
@@ -99,7 +99,7 @@ class World:
         if self.answer and self.ends:
             assert stop.wait(HANG_TIMEOUT)  # type: ignore[attr-defined]
         if not self.ends:
-            time.sleep(0.05)  # for what must not come
+            time.sleep(0.05)  # time for an event that must not happen
             assert not stop.is_set()  # type: ignore[attr-defined]
         return self.leader
 
@@ -134,7 +134,7 @@ def test_candidate_is_named_if_requested_or_the_only_eligible_one(to: str, fit: 
 
 
 def test_clients_are_not_paused_without_a_quorum(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Raft would keep the request, and the leader would give way later, unannounced."""
+    """Raft would keep the request, and the primary would step down later without warning."""
     monkeypatch.setattr("kbpg.cluster.patroni_change.ELECTION_TIMEOUT", 0.0, raising=False)
     alone = {raft_status_fact(context()).key: RaftStatus(None, False, 1, 9, 9, {})}
     hosts = {name: FakeHost(name) for name in (*DATABASES, *PROXIES)}
@@ -158,7 +158,7 @@ def test_rejected_switchover_is_reported_and_clients_resume(world: World) -> Non
 
 
 def no_answer(cause: Exception) -> HostError:
-    """Return what `request_patroni_change` makes of a request that was sent and not answered."""
+    """Return the result of `request_patroni_change` for a request that was sent but got no response."""
     error = HostError("db-1", f"Patroni did not respond to POST /switchover: {cause}")
     error.__cause__ = cause
     return error

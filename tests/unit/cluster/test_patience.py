@@ -18,11 +18,11 @@ NODE = NodeFact(8008)
 ROOM = RoomFact("/opt/keybuzz/postgres/data", "/opt/keybuzz/postgres/data/pgdata")
 DEADLINE = 180.0
 SIZE = 60 * 60 * MIN_CLONE_RATE
-"""Bytes that a clone takes an hour for at most."""
+"""The size in bytes whose clone may take up to an hour."""
 
 
 class World:
-    """Three nodes and a clock: db-1 leads, db-3 is in the state that a test gives it."""
+    """Three nodes and a clock. db-1 is the primary, and the test sets the state of db-3."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, size: int = SIZE) -> None:
         self.now, self.said, self.looks = 1000.0, list[str](), list[str]()
@@ -46,7 +46,7 @@ class World:
         self.answers[name][NODE.key] = NodeStatus(state, role, 1, "4.1.5", "77", False, False, True, ())
 
     def over_at(self, seconds: float, state: str) -> bool:
-        """Return whether the wait is over so many seconds after it began, where db-3 is in that state."""
+        """Return whether the wait has timed out after this many seconds, with db-3 in that state."""
         self.become("db-3", state)
         self.wait._site = self.site
         self.now = 1000.0 + seconds

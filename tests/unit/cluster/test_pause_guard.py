@@ -37,7 +37,7 @@ case "$1 $2" in
   *) cat "$STATS" ;;
 esac
 """
-# The guard's clock is a file. It stands still unless a test sets it, or lets each sleep add TICK seconds
+# The guard's clock is a file. It advances only when a test sets it, or by TICK seconds per sleep if enabled
 DATE = """#!/bin/sh
 [ "$1" != +%s ] || exec tail -n 1 "$CLOCK"
 exec /bin/date "$@"
@@ -50,7 +50,7 @@ STATS = "primary,{name},0,0,0,1,,9,9,9,,0,,0,0,0,0,{status},1,1,0\n"
 
 
 class Shell:
-    """One guard: what it was told by `docker`, and the note."""
+    """One guard, with its fake `docker` and its state file."""
 
     def __init__(self, directory: Path) -> None:
         self.note, self.log, self.stats = (directory / name for name in ("pause", "log", "stats"))
@@ -126,7 +126,7 @@ class Shell:
         return self.process.wait(HANG_TIMEOUT)
 
     def printed(self) -> str:
-        """Return what it printed since it was armed; it has ended then."""
+        """Wait for the guard to exit, and return what it printed after it was armed."""
         assert self.process.stdout is not None
         return self.process.stdout.read().decode()
 
@@ -276,7 +276,9 @@ def test_time_limit_applies_while_kbpg_is_still_connected(shell: Shell) -> None:
 
 
 def test_guard_survives_sighup(shell: Shell) -> None:
-    """Neither where its session's leader goes, nor where it is told itself; nor does it end the pause for that."""
+    """It survives both the exit of its session leader and a direct SIGHUP, and does not resume PgBouncer for
+    either.
+    """
     shell.start()
     leader = shell.process.pid
     (guard,) = Path(f"/proc/{leader}/task/{leader}/children").read_text().split()

@@ -1,6 +1,6 @@
 """In-place restart of the primary: checking writes through each proxy, and reporting failures.
 
-Patroni and the proxies are stand-ins here.
+Patroni and the proxies are faked here.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ LATE = {"px-2": "could not write to db-1 through this proxy: no route to host"}
 
 
 class Waiting:
-    """Clients of both proxies, who wait until they are let go on."""
+    """The clients of both proxies, paused until they are resumed."""
 
     def __init__(self) -> None:
         self.each = dict.fromkeys(PROXIES)
@@ -38,7 +38,7 @@ class Waiting:
         self.problems: dict[str, str] = {}
 
     def resume_clients(self, name: str) -> None:
-        """Let the clients of a proxy go on."""
+        """Resume the clients of a proxy."""
 
 
 def node(*, leads: bool) -> NodeStatus:
@@ -54,7 +54,7 @@ def cluster(said: list[str]) -> Site:
 
 @pytest.fixture
 def clients(monkeypatch: pytest.MonkeyPatch) -> Waiting:
-    """Both proxies have clients; through px-2 no write comes."""
+    """Both proxies have clients. Writes through px-2 fail."""
     found = Waiting()
 
     @contextmanager

@@ -112,7 +112,7 @@ def test_two_of_five_members_may_be_down() -> None:
         ((), {"db-1": raft("db-1", n2=True, n3=True)}, "there is no primary"),
         (("db-1",), {}, "Raft on db-1 is not responding"),
         (("db-1",), {"db-1": raft("db-1", n2=True, n3=False)}, "would lose its quorum"),
-        # Five members, two of them ghosts: three are needed, so nobody may go
+        # Five members, two of them stale: the quorum is three, so no node may stop
         (("db-1",), {"db-1": raft("db-1", n2=True, n3=True, n8=False, n9=False)}, "would lose its quorum"),
     ],
 )

@@ -1,6 +1,6 @@
 """PgBouncer clients are resumed however a pause ends: the commands sent to consoles and guards, in order.
 
-The consoles are stand-ins here; tests/lab/test_switchover.py pauses real ones.
+The consoles are faked here; tests/lab/test_switchover.py pauses real ones.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ STOPPED = {"pgbouncer": {"State": {"Status": "exited"}}}
 
 @dataclass
 class Consoles:
-    """What was said on the consoles, by proxy; `busy` proxies never end PAUSE, `broken` say no to a command."""
+    """The console commands, by proxy. On `busy` proxies PAUSE never returns; `broken` ones reject a command."""
 
     said: dict[str, list[str]] = field(default_factory=lambda: {name: [] for name in PROXIES})
     busy: set[str] = field(default_factory=set)
@@ -89,7 +89,7 @@ def consoles(monkeypatch: pytest.MonkeyPatch) -> Iterator[Consoles]:
 
 @pytest.fixture
 def impatient(consoles: Consoles, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let PAUSE wait a moment only: for tests in which it does not end."""
+    """Shorten the PAUSE timeout, for tests in which it never returns."""
     pause = pooler_pause.PgBouncerControl.pause
 
     def delivered(clients: Any) -> None:
@@ -109,7 +109,7 @@ def there(said: list[str] | None = None, **containers: object) -> Site:
 
 
 def told(world: Site, proxy: str) -> bytes:
-    """Return what the guard on a proxy was told, without signs of life."""
+    """Return the messages sent to a proxy's guard, without heartbeats."""
     host = world.hosts[proxy]
     assert isinstance(host, FakeHost)
     assert all(not watch.alive for watch in host.watches)
@@ -117,7 +117,7 @@ def told(world: Site, proxy: str) -> bytes:
 
 
 def ends_with(world: Site, proxy: str, word: str) -> None:
-    """Let the guard on a proxy print this before it ends."""
+    """Make a proxy's guard print this before it exits."""
     host = world.hosts[proxy]
     assert isinstance(host, FakeHost)
     host.watches[-1].last = f"{word}\n"
@@ -257,7 +257,10 @@ def test_rejected_pause_is_an_error_of_the_proxy(consoles: Consoles) -> None:
         PoolerPause(world, PROXIES, "x") as clients,
     ):
         clients.pause()
-    assert consoles.said == {"px-1": ["PAUSE", "RESUME"], "px-2": ["PAUSE"]}  # somebody else's stays
+    assert consoles.said == {
+        "px-1": ["PAUSE", "RESUME"],
+        "px-2": ["PAUSE"],
+    }  # another process's pause is kept
     assert told(world, "px-2") == b"d"
 
 

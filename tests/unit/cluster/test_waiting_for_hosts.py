@@ -19,7 +19,7 @@ from kbpg.services.patroni import NodeFact, NodeStatus, StreamingReplica
 
 NODE = NodeFact(8008)
 LONG = 5.0
-"""Seconds that nobody waits here: without the end of a connection a test fails after them."""
+"""The timeout in seconds. It is reached only if a lost connection goes unnoticed."""
 
 
 @pytest.fixture(autouse=True)
@@ -30,7 +30,7 @@ def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def lost(*names: str) -> dict[str, FakeHost]:
-    """Return db hosts, the connections to some of which have ended."""
+    """Return db hosts, some of which have lost their connection."""
     ended = {name: ConnectionLost(name, "the connection has ended") for name in names}
     return {name: FakeHost(name, ended=ended.get(name)) for name in DATABASES}
 
@@ -42,12 +42,12 @@ def status(name: str, leader: str, *streams: str) -> NodeStatus:
 
 
 def there(leader: str, *gone: str, look: Callable[[], object] = lambda: None) -> Site:
-    """Return a cluster that `leader` leads ("": nobody does); whose connection has ended says nothing."""
+    """Return a cluster whose primary is `leader` (none if empty). Disconnected hosts report nothing."""
     known = {name: {NODE.key: status(name, leader)} for name in DATABASES if name not in gone}
     return site("db-1", lost(*gone), known, look=lambda wanted: look())
 
 
-# --- what they share ---------------------------------------------------------------------------------
+# --- common behaviour --------------------------------------------------------------------------------
 
 
 def looked(there: Site, seconds: float, each: Collection[str] = (), some: Collection[str] = ()) -> int:
@@ -88,7 +88,7 @@ def test_poll_yields_once_before_reporting_a_lost_host() -> None:
         break
 
 
-# --- each of them ------------------------------------------------------------------------------------
+# --- individual waits --------------------------------------------------------------------------------
 
 
 def clone(where: Site) -> object:
@@ -130,7 +130,7 @@ def test_wait_fails_when_the_connection_is_lost(wait: str) -> None:
 
 
 def test_clone_wait_fails_when_the_primary_is_unreachable() -> None:
-    """It may well go on: but nobody who is asked would tell."""
+    """The clone may still be running, but no reachable host can report on it."""
     waits = there("db-1")
 
     def look(wanted: object) -> None:
@@ -169,7 +169,7 @@ def test_switchover_wait_continues_while_the_old_primary_is_down() -> None:
 def test_wait_before_a_rollback_tolerates_lost_hosts(
     gone: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whoever is left may lead; where nobody is, the way back itself says so, and at once."""
+    """Any remaining host may become the primary. If none is left, the rollback itself fails at once."""
     monkeypatch.setattr(config, "PRIMARY_TIMEOUT", LONG if gone == DATABASES else 0.05)
     looks: list[None] = []
     config._await_primary(there("", *gone, look=lambda: looks.append(None)))

@@ -52,7 +52,7 @@ def test_a_missing_backup_key_is_generated_once_and_masked() -> None:
 
 
 def test_without_backups_no_backup_secret_is_required_read_or_written() -> None:
-    """The file may have such names for another program."""
+    """The file may define these variables for another program."""
     theirs = f"{PLAIN}BACKUP_KEY=\nBACKUP_KEY=x\nBACKUP_S3_KEY=y\nBACKUP_DIR=/srv\n"
     found = parse(theirs, path="f")
     assert not found.missing_names

@@ -21,7 +21,7 @@ BROKEN = sorted((Path(__file__).parent / "broken").glob("*.env"))
 SHELLS = [path for path in map(shutil.which, ("sh", "dash", "bash")) if path]
 TRICKY = "a'b\"c$d\\e%f@g:h/i ü"
 OTHERS = "POSTGRES_SUPERUSER=kb_admin\nPOSTGRES_SUPERPASS=superpass\nPOSTGRES_APP_USER=kb_app\n"
-"""What a credentials file must have besides the application's password."""
+"""The variables that a credentials file needs besides the application's password."""
 
 
 def app_password(line_value: str, key: str = "POSTGRES_APP_PASS") -> str:
@@ -115,7 +115,7 @@ def test_patterns_after_export_are_refused(written: str) -> None:
 
 
 def sourced(text: str, directory: Path) -> set[str]:
-    """Return what the shells make of POSTGRES_APP_PASS, in an empty directory and with no command to find."""
+    """Return the value of POSTGRES_APP_PASS in each shell, run in an empty directory with no commands on the PATH."""
     file = directory / "postgres.env"
     file.write_text(text, "utf-8")
     values = set()

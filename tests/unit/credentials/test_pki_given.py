@@ -34,7 +34,7 @@ SIGNS = create_ca_certificate(new_key(), "any", NOW).extensions.get_extension_fo
 
 
 class Own:
-    """A directory as a user would fill it: an authority that is not kbpg's, with an intermediate one."""
+    """A directory as a user would fill it: their own root CA, and an intermediate CA."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -48,7 +48,9 @@ class Own:
             self.leaf(name, names)
 
     def authority(self, name: str, length: int | None, *, formal: bool = True) -> x509.Certificate:
-        """Return the root, or with a `length` the one between; not `formal`: as `openssl req -x509` makes it."""
+        """Return the root CA, or the intermediate one if `length` is given. Not `formal`: as from `openssl req
+        -x509`.
+        """
         key = self.root_key if length is None else self.key
         subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
         builder = (

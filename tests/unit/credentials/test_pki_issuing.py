@@ -124,7 +124,7 @@ def test_keys_are_pkcs8_and_all_different(pki: Pki) -> None:
 
 
 def fresh(directory: Path) -> Pki:
-    """Return certificates that are valid now, as OpenSSL looks at its own clock."""
+    """Return certificates that are valid now, because OpenSSL uses the real clock."""
     return Store(directory / "pki").complete(datetime.now(UTC))
 
 

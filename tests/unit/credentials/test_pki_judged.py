@@ -48,7 +48,7 @@ def own(tmp_path: Path) -> Own:
 
 @pytest.fixture
 def informal(own: Own) -> Own:
-    """A root as `openssl req -x509` makes it."""
+    """A root CA as `openssl req -x509` creates it."""
     own.root = own.authority("root", None, formal=False)
     own.put("ca.crt", certificate_pem(own.root))
     return own
@@ -128,7 +128,7 @@ def test_an_intermediate_ca_without_its_root_is_refused(own: Own) -> None:
 
 
 def signed(own: Own, key: rsa.RSAPrivateKey, issuer_key: ed25519.Ed25519PrivateKey | None = None) -> None:
-    """Give db-1 a certificate for `key`, signed by `issuer_key` or else by the one between."""
+    """Give db-1 a certificate for `key`, signed by `issuer_key` or else by the intermediate CA."""
     made = issue_leaf_certificate(
         key, "db-1", CertificateRequirements(NAMES["db-1"], HOST_USAGES), own.issuer, own.key, NOW
     )
@@ -206,7 +206,7 @@ def test_encoding_and_surrounding_text_do_not_change_what_is_read(
 
 
 def usable(own: Own) -> Path:
-    """Return the authority's file that programs are given; it must be one that OpenSSL reads."""
+    """Return the CA file that the services get, and check that OpenSSL can read it."""
     found = ca_certificate_file(
         inventory("tls: {certificates: own}", path=str(own.directory.parent / "i.yaml"))
     )

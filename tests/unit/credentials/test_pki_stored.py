@@ -24,7 +24,7 @@ ALL = {"ca.crt", "ca.key"} | LEAVES | KEYS
 
 @pytest.fixture
 def kept(tmp_path: Path) -> Store:
-    """Return a directory that is complete."""
+    """Return a complete certificate directory."""
     found = Store(tmp_path / "credentials" / "pki")
     found.run()
     return found
@@ -250,7 +250,7 @@ def test_the_next_run_completes_after_a_kill_at_any_write(
     left = 0
 
     class Killed(BaseException):
-        """SIGKILL."""
+        """Simulates SIGKILL."""
 
     def counted(file: Path, content: bytes, *, mode: int) -> None:
         nonlocal left

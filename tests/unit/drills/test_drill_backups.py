@@ -30,7 +30,7 @@ def row(n: int, begun: float, ended: float, *, timeline: int = 5) -> Attempt:
 
 
 WRITTEN = [row(1, 9.0, 9.1), row(2, 9.95, 10.05), row(3, 11.0, 11.1), row(4, 30.0, 30.1, timeline=6)]
-"""Before the moment, during it, after it, and to the restored data."""
+"""Rows written before, during and after the recovery target, and to the restored data."""
 
 
 @pytest.mark.parametrize(
@@ -110,7 +110,7 @@ def test_repository_outage_detection_is_reported(
 
 @pytest.fixture
 def order(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """What is done to the cluster, in order; db-2 leads."""
+    """The operations on the cluster, in order. db-2 is the primary."""
     found: list[str] = []
     monkeypatch.setattr(backups, "find_primary", lambda site: "db-2")
     monkeypatch.setattr(
@@ -132,10 +132,10 @@ def site(*names: str) -> Site:
 @pytest.mark.parametrize(
     ("target", "kept", "done"),
     [
-        # Killed before clients changed over, or after they had changed back
+        # Killed before the cutover, or after it was undone
         ("db-1", {}, []),
         ("db-1", {"db-3": ["20261224T000000Z"]}, []),
-        # Killed while the restored data served
+        # Killed while the restored data was being served
         ("db-1", {"db-1": ["20261224T000000Z"]}, ["go back"]),
         ("db-2", {"db-2": ["20261224T000000Z"]}, ["db-2 hands over", "go back"]),
     ],

@@ -18,7 +18,7 @@ Answer = Callable[["Server", str], None]
 
 
 class Server:
-    """A connection whose statements are answered by a function; as much of psycopg's as a client uses."""
+    """A fake psycopg connection whose statements are answered by a function."""
 
     def __init__(self, answer: Answer) -> None:
         self.answer, self.said = answer, list[str]()
@@ -39,7 +39,7 @@ class Server:
 
 
 def tried(answer: Answer, *, pairs: bool = False, access: AccessPath = AccessPath.POOLED) -> Any:
-    """Return the first attempt of a client whose server answers so, and the statements."""
+    """Return a client's first attempt against a server with these responses, and its statements."""
     server = Server(answer)
 
     @contextmanager
@@ -72,7 +72,7 @@ def at(word: str, then: Callable[[Server], None]) -> Answer:
 
 
 def cancelled(server: Server) -> None:
-    """The commit comes back, with the warning that no replica has it."""
+    """The commit returns, with a warning that no replica has confirmed it."""
     for handler in server.notices:
         handler(SimpleNamespace(message_primary=f"{SYNC_WAIT_CANCELLED_WARNING} due to user request"))
 
@@ -87,9 +87,9 @@ def test_acknowledged_write_has_the_server_time_and_timeline() -> None:
     ("answer", "pairs", "outcome"),
     [
         (refuse, False, AttemptOutcome.REFUSED),
-        # The connection ended while the only statement was under way: it may have been committed
+        # The connection was lost during the only statement, which may have committed
         (at("insert", Server.breaks), False, AttemptOutcome.UNKNOWN),
-        # Before the commit nothing can have been
+        # Nothing can have been committed before the COMMIT
         (at("insert", Server.breaks), True, AttemptOutcome.REFUSED),
         (at("commit", Server.breaks), True, AttemptOutcome.UNKNOWN),
         (at("commit", lambda server: refuse(server, "")), True, AttemptOutcome.REFUSED),

@@ -36,7 +36,7 @@ def inventory(name: str = "kb", path: str = "i.yaml") -> Inventory:
 
 
 def look(at: float, role: str, identifier: str | None) -> NodeSample:
-    """What one node said of itself."""
+    """One node's report of its own state."""
     body = {"state": "running", "role": role, "database_system_identifier": identifier}
     return NodeSample(at, "db-1", NodeFact(8008).parse(200, body))
 
@@ -54,7 +54,7 @@ def drilled(
     counted: bool = True,
     looks: Sequence[NodeSample] = LED,
 ) -> DrillResult:
-    """A drill whose only client of 6432 waited so long, and whose last rows are not there."""
+    """A drill whose only PgBouncer client waited this long, and whose last rows are missing."""
     ends = [9.0, 9.9, 9.9 + gap, 10.0 + gap]
     attempts = [
         Attempt(
@@ -125,7 +125,7 @@ def test_measurements_are_kept_per_cluster(tmp_path: Path) -> None:
     assert load_measurements_by_fault(tmp_path, inventory(path="second.yaml"), MINE) == {}
     save_measurements(tmp_path, inventory("second", "second.yaml"), OTHER, [POWER])
     assert load_measurements_by_fault(tmp_path, inventory(), MINE) == {"switchover": SWITCHED}
-    # the inventory's file is another cluster's now
+    # the inventory file now describes another cluster
     save_measurements(tmp_path, inventory("other"), OTHER, [POWER])
     assert load_measurements_by_fault(tmp_path, inventory("other"), OTHER) == {"leader-power-cut": POWER}
 

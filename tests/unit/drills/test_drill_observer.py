@@ -19,7 +19,7 @@ def node(role: str, name: str, *replicas: str) -> NodeStatus:
 
 
 class Links:
-    """Connections over which every node says what it says here."""
+    """Fake connections over which each node reports the given state."""
 
     def __init__(self, *nodes: NodeStatus | None) -> None:
         self._nodes = dict(zip(("db-1", "db-2", "db-3"), nodes, strict=True))

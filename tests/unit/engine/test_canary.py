@@ -27,7 +27,7 @@ LONGEST_GAP = 0.3
 
 
 class Kept(Value):
-    """A small file that can be put back; with a `marker`, a program loads it when `loads` is fixed."""
+    """A small file that can be rolled back. With a `marker`, a service loads it when `loads` is fixed."""
 
     def __init__(self, name: str, *, marker: str | None = None, loads: bool = False, **more: object) -> None:
         super().__init__(name, **more)  # type: ignore[arg-type]
@@ -40,7 +40,7 @@ class Kept(Value):
 
 @dataclass
 class Cluster:
-    """Five hosts. Writes come through while no host has a small file called `broken_by` with new content."""
+    """Five hosts. Writes succeed unless a host has new content in the small file named `broken_by`."""
 
     hosts: dict[str, CountingHost] = field(default_factory=hosts)
     broken_by: str = "bad"
@@ -111,7 +111,7 @@ def only_failure(report: Report) -> WriteOutage:
 
 
 def waits(site: Site) -> None:
-    """Look for ten seconds, as a fix that waits for something."""
+    """Poll for ten seconds, like a fix that waits for something."""
     for _ in site.poll(10):
         site.refresh_facts({})
 
@@ -149,7 +149,7 @@ def test_later_quick_changes_do_not_hide_an_outage(clock: Clock, cluster: Cluste
 
 
 def test_writes_are_verified_after_the_last_change(cluster: Cluster) -> None:
-    """Nothing comes after it that would take the time in which it is noticed."""
+    """No later change leaves time for the failure to be noticed."""
     error = only_failure(cluster.apply(stage(("db-1", Kept("bad")))))
     assert "rolled back: db-1 · value:bad" in error.detail
     assert cluster.has("db-1", "bad") is None
@@ -169,7 +169,7 @@ def test_earlier_harmless_changes_are_kept(clock: Clock, cluster: Cluster) -> No
 
 
 def test_reloaded_files_are_restored_and_reloaded_again(clock: Clock, cluster: Cluster) -> None:
-    """They were written long before: what breaks is the reload."""
+    """The files were written much earlier; it is the reload that breaks writes."""
     put(cluster.hosts["db-1"], file="old", marker="was loaded")
     file = Kept("file", marker="marker")
     pause = Value(
@@ -183,7 +183,7 @@ def test_reloaded_files_are_restored_and_reloaded_again(clock: Clock, cluster: C
 
 
 class Started(Value):
-    """A program that is started anew, and so has read its files; nothing takes that back."""
+    """A service that is restarted and so has read its files. This cannot be rolled back."""
 
     marker, loads = path("marker"), True
 
@@ -221,7 +221,7 @@ def test_no_test_writes_without_host_changes(cluster: Cluster) -> None:
 
 
 class Waits(ParallelRollout):
-    """A rollout that keeps writes away for as long as a switchover may."""
+    """A rollout that interrupts writes for as long as a switchover may."""
 
     def __init__(self, cluster: Cluster, clock: Clock) -> None:
         self._cluster, self._clock = cluster, clock
@@ -250,7 +250,7 @@ def test_restart_waits_until_writes_are_verified(cluster: Cluster) -> None:
 
 
 def test_proxy_with_a_closed_port_is_not_monitored(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As while the primary port becomes another one: nothing listens there yet."""
+    """This happens while the primary port is being changed: nothing listens on the new one yet."""
     write = Route.try_test_write
     monkeypatch.setattr(Route, "try_test_write", lambda way: way.name != "px-1:5432" and write(way))
     found = WriteCanary(context(), cluster.hosts)

@@ -31,7 +31,7 @@ APPLICATION = Login("kb_app", PASSWORD, "keybuzz", 6432)
 
 
 def reason(knowledge: FactStore, host: str, fact: Fact[Any]) -> str:
-    """Return why there is no answer."""
+    """Return why the fact is unknown."""
     with pytest.raises(NotKnown) as silence:
         knowledge.get(host, fact.key)
     return silence.value.reason
@@ -67,7 +67,7 @@ def test_cached_facts_are_not_queried_again() -> None:
 
 
 class Odd(ValueFact):
-    """A question whose parser raises."""
+    """A query whose parser raises an exception."""
 
     error: Exception = KeyError("missing")
 
@@ -114,7 +114,7 @@ def test_lost_host_makes_only_its_own_facts_unknown() -> None:
 
 
 Places = Callable[[dict[str, CountingHost]], Site]
-"""Makes a place to work on outside of a run, or in one."""
+"""Creates a `Site`, outside a run or inside one."""
 
 
 def _of_run(on: dict[str, CountingHost]) -> Site:
@@ -127,7 +127,7 @@ def _of_operation(on: dict[str, CountingHost]) -> Site:
 
 @pytest.mark.parametrize("place", [_of_run, _of_operation])
 def test_previous_result_stays_available_during_a_refresh(place: Places) -> None:
-    """Fixes of other hosts look at the same time: to them it was asked."""
+    """Fixes on other hosts read it concurrently, and must not find it missing."""
     world, a, b = hosts(["db-1"]), ValueFact("a"), ValueFact("b")
     site = place(world)
     meanwhile: list[str | None] = []
@@ -263,7 +263,7 @@ def test_non_http_response_is_unknown(raw: tuple[str, int]) -> None:
 
 @pytest.fixture
 def raw() -> Iterator[tuple[str, int]]:
-    """A server that greets like SSH."""
+    """A server that sends an SSH banner."""
     import socketserver
 
     class Greeting(socketserver.BaseRequestHandler):
@@ -301,7 +301,7 @@ class Rows(SqlFact[int]):
 
 
 class Database:
-    """Stands for `sql.connect`: answers queries from a table, and counts connections."""
+    """Replaces `sql.connect`: answers queries from a table, and counts connections."""
 
     def __init__(self) -> None:
         self.connections: list[tuple[str, str, bool]] = []
@@ -368,7 +368,7 @@ def test_each_login_uses_one_connection(database: Database) -> None:
     ids=lambda error: type(error).__name__,
 )
 def test_failed_query_does_not_affect_the_others(database: Database, error: psycopg.Error) -> None:
-    """The last three are psycopg's OperationalError, as the loss of a connection is, which goes on here."""
+    """The last three are psycopg's OperationalError, like a lost connection, but here the connection survives."""
     database.rows = {"bad": error, "none": [], "good": [(1,)]}
     facts = {name: Rows(SUPERUSER, name) for name in database.rows}
     knowledge = gathered(hosts(["db-1"]), {"db-1": list(facts.values())})
@@ -467,7 +467,7 @@ def test_other_sql_errors_are_not_retried(
 
 
 def test_lost_ssh_connection_is_reported_instead_of_the_service_error() -> None:
-    """Its answer only seems to break off."""
+    """The service's response only appears to be truncated."""
     world = hosts(["db-1"])
     world["db-1"].ended = ConnectionLost("db-1", "the SSH connection was lost")
     facts: list[Fact[Any]] = [

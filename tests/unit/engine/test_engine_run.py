@@ -45,7 +45,7 @@ from kbpg.hosts.host import Output
 
 
 def statuses(report: Report) -> dict[tuple[str, str], Status]:
-    """Return how each resource ended, and make sure that each is told of once."""
+    """Return each resource's outcome, and check that each is reported once."""
     found = {(o.place, o.resource.removeprefix("value:")): o.status for o in report.outcomes}
     assert len(found) == len(report.outcomes)
     return found
@@ -129,7 +129,7 @@ def test_unconverged_resource_reports_its_commands_and_details() -> None:
 
 
 def test_difference_caused_by_a_fix_is_fixed_in_the_same_stage() -> None:
-    """Without handlers: the file changes, and its marker is found to be old."""
+    """There are no handlers: the file changes, and its marker is then found to be stale."""
     world = hosts(["db-1"])
     put(world["db-1"], file="old", marker="loaded")
     file = Value("file", fix=doing(write("file", "new"), write("marker", "void")))
@@ -231,7 +231,7 @@ def test_resource_that_depends_on_a_failed_fix_is_not_attempted() -> None:
 
 
 def test_difference_caused_by_a_fix_is_reported_when_another_host_fails() -> None:
-    """The file of db-2 is new, and its reload was never attempted: it is not said to be fine."""
+    """The file on db-2 is new and its reload was never attempted, so it must not be reported as ok."""
     world = hosts(["db-1", "db-2"])
     put(world["db-2"], file="old", marker="loaded")
     bad = Value("file", fix=doing(raising(KbpgError("broke"))))
@@ -248,7 +248,7 @@ def test_difference_caused_by_a_fix_is_reported_when_another_host_fails() -> Non
 
 
 def test_unattempted_resources_are_not_reported_as_unconverged() -> None:
-    """One stays different after its fix; what differs or is unknown only since then had no chance."""
+    """One resource still differs after its fix. Differences that appeared only afterwards were never attempted."""
     world = hosts(["db-1"])
     put(world["db-1"], late=UNREADABLE.decode(), marker="loaded")
     bad = Value("bad", fix=doing(write("marker", "void")))
@@ -274,7 +274,7 @@ def test_failure_details_are_collected_unless_the_host_is_lost() -> None:
 
 @pytest.mark.parametrize("place", ["db-1", "db-2"])
 def test_lost_connection_is_reported_as_the_cause_of_a_failure(place: str) -> None:
-    """A service that is asked through the connection seems to close in the middle of its answer."""
+    """A service that is queried over that connection appears to close in the middle of its response."""
     world = hosts(["db-1", "db-2"])
     world["db-1"].ended = ConnectionLost("db-1", "the SSH connection was lost")
     bad = Value("bad", fix=doing(raising(HostError("db-1", "Patroni did not answer"))))
@@ -284,7 +284,7 @@ def test_lost_connection_is_reported_as_the_cause_of_a_failure(place: str) -> No
 
 
 class Mute(Value):
-    """A resource whose evidence cannot be had."""
+    """A resource whose evidence cannot be collected."""
 
     def failure_details(self, site: Site) -> list[str]:
         raise Unreachable("db-1", "the connection is lost")
@@ -472,7 +472,7 @@ def test_limit_does_not_limit_an_unlimited_stage() -> None:
 
 @dataclass(frozen=True)
 class HereFact(LocalFact[int]):
-    """A counter of the controller's."""
+    """A counter on the controller."""
 
     counter: list[int]
 
@@ -485,7 +485,7 @@ class HereFact(LocalFact[int]):
 
 
 class Here(Resource):
-    """Something on the controller: done once."""
+    """A resource on the controller, which is fixed once."""
 
     id = "here"
 
@@ -514,7 +514,7 @@ def test_the_controller_is_read_again_after_a_fix_there() -> None:
 
 
 class OnFirst(Value):
-    """Something of the cluster's that shows on the first db host."""
+    """A cluster-wide resource whose state is on the first db host."""
 
     def have(self, facts: Facts) -> Want:
         return {"value": facts.get(self.fact, "db-1") or "none"}
@@ -537,7 +537,7 @@ def test_cluster_facts_are_queried_on_db_hosts_only() -> None:
     }
 
 
-# --- what is asked again -----------------------------------------------------------------------------
+# --- facts that are queried again --------------------------------------------------------------------
 
 
 def test_converged_cluster_is_queried_once_for_all_steps() -> None:
@@ -584,7 +584,7 @@ def test_stale_facts_of_unchanged_stages_are_queried_in_one_pass() -> None:
         ("value:a", "value:b", "value:c", "value:d", "value:e"),
         ("value:a",),  # fixed, and compared again
         ("value:b", "value:c"),
-        ("value:d",),  # differs: nothing is asked beyond it
+        ("value:d",),  # it differs, so later stages are not queried
         ("value:d",),
         ("value:e",),
     ]
@@ -654,7 +654,7 @@ def test_plan_reports_every_difference_and_changes_nothing() -> None:
 
 @dataclass
 class Ordered:
-    """A rollout in waves, which writes down what it was asked."""
+    """A rollout in waves that records its calls."""
 
     order: Sequence[Sequence[str]]
     facts: tuple[Fact[object], ...] = ()
@@ -750,7 +750,7 @@ def test_parallel_rollout_is_one_batch() -> None:
 
 
 class Watching(NullListener):
-    """A listener that writes down what it is told."""
+    """A listener that records its events."""
 
     def __init__(self) -> None:
         self.seen: list[str] = []
@@ -798,7 +798,7 @@ def test_listener_is_notified_in_order() -> None:
 
 
 def test_recording_writer_delegates_to_the_host_and_records_only_changes() -> None:
-    """What a fix gets reads, writes and streams as the host does, and remembers only what changes something."""
+    """A fix can read, write and stream as with the real host. Only changes are recorded."""
     world = hosts(["db-1"])
     world["db-1"].programs["cat"] = lambda host, argv, stdin: Output(0, "text")
     seen: list[object] = []

@@ -10,8 +10,6 @@ from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.engine.journal import QUEUE_DEPTH, tee
 
-"""Seconds for a test's whole stream; it takes milliseconds."""
-
 Consumer = Callable[[Iterator[bytes]], object]
 
 
@@ -20,7 +18,7 @@ def keeping(into: list[bytes]) -> Consumer:
 
 
 def within_deadline(work: Callable[[], None]) -> BaseException | None:
-    """Run `work` in a thread and return what it raised; it must end before the deadline."""
+    """Run `work` in a thread and return its exception. It must finish before the deadline."""
     raised: list[BaseException] = []
 
     def guarded() -> None:
@@ -47,7 +45,7 @@ def test_every_consumer_gets_every_byte_in_order() -> None:
 
 
 def test_slowest_consumer_sets_the_pace() -> None:
-    """The source is never more than a queue ahead of a consumer that has not begun."""
+    """The source is never more than one queue ahead of a consumer that has not started."""
     begin, ahead = threading.Event(), []  # type: tuple[threading.Event, list[int]]
     fast: list[bytes] = []
     slow: list[bytes] = []

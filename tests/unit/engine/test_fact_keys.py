@@ -41,7 +41,7 @@ VALUES: dict[str, tuple[Any, ...]] = {
         for user, database, port in itertools.product(("u", "v"), ("d", "e"), (1, 2))
     ),
 }
-"""What the fields of a fact may hold, by their type: different values that must not look alike."""
+"""Sample values for a fact's fields, by type. They must lead to different keys."""
 LEFT_OUT = {
     "ClockFact": {"limit"},
     "ConnectivityFact": {"endpoints"},
@@ -57,12 +57,13 @@ LEFT_OUT = {
     "RowsFact": {"sql", "pooled", "live"},
     "TrialFact": {"major"},
 }
-"""The fields that are not in a fact's name, because they follow from the others or from the inventory, or say only
-how to ask."""
+"""The fields that are left out of a fact's name, because they follow from other fields or the inventory, or only
+control how it is queried.
+"""
 
 
 def classes(base: type[Any] = Fact) -> Iterator[type[Any]]:
-    """Yield the classes of the program's questions."""
+    """Yield all of kbpg's fact classes."""
     for each in base.__subclasses__():
         if each.__module__.startswith("kbpg.") and not inspect.isabstract(each):
             yield each
@@ -70,7 +71,7 @@ def classes(base: type[Any] = Fact) -> Iterator[type[Any]]:
 
 
 def questions(fact: type[Any]) -> Iterator[Any]:
-    """Yield questions of this class that differ in what their names tell."""
+    """Yield facts of this class that differ in the fields that their names include."""
     fields = dataclasses.fields(fact)
     left_out = LEFT_OUT.get(fact.__name__, set())
     values = [
@@ -100,7 +101,7 @@ def test_fact_keys_are_unique(asked: list[Any]) -> None:
 
 
 def test_rows_fact_names_are_unique() -> None:
-    """`RowsFact` takes its name from the caller: each stands for one query, in one module."""
+    """`RowsFact` takes its name from the caller. Each name must belong to one query in one module."""
     queries: dict[str, set[tuple[str, str]]] = {}
     for module in Path(kbpg.__path__[0]).rglob("*.py"):
         for node in ast.walk(ast.parse(module.read_text(encoding="utf-8"))):

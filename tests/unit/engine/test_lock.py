@@ -22,7 +22,7 @@ from kbpg.hosts.ssh import SshHost
 
 
 class Busy(FakeHost):
-    """A host whose lock somebody else has; `told` is what the host says of that."""
+    """A host that is locked by another process. `told` is the host's response."""
 
     told = "held"
 
@@ -127,7 +127,7 @@ def test_unidentified_holder_is_reported_as_another_user() -> None:
 
 @pytest.mark.parametrize(("patience", "told"), [(0, "running"), (HANG_TIMEOUT, "ok")])
 def test_the_last_command_of_a_killed_kbpg_is_waited_for(patience: int, told: str, tmp_path: Path) -> None:
-    """By the script of the lock itself, with a command that holds its file as kbpg's commands do."""
+    """Uses the real lock script, with a command that holds its file as kbpg's commands do."""
     script = lock._LOCK_SCRIPT.replace("exec cat >/dev/null", "")
     argv = ["flock", "--shared", str(tmp_path / "kbpg.commands.lock"), "sh", "-c", "echo began; read line"]
     with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as command:
@@ -145,7 +145,7 @@ FORMER = "who root@former\nsince then\ndoing step 03\npid 111\n"
 
 
 def test_process_waiting_for_a_previous_command_is_reported_as_the_holder(tmp_path: Path) -> None:
-    """A third is told whom to end: not the one before, whose pid may be anybody's by now."""
+    """A third process must be told the waiting one's PID. The earlier holder's PID may have been reused."""
     holder = tmp_path / "kbpg.holder"
     holder.write_text(FORMER)
     words = [str(tmp_path), "root@second", "now", "apply-all"]

@@ -16,7 +16,7 @@ FORMER = {"db-1": "old-1", "db-2": "old-2"}
 
 
 def renamed() -> World:
-    """Return a healthy cluster in which Patroni still has the former names of the leader and of a replica."""
+    """Return a healthy cluster in which Patroni still uses the former names of the primary and one replica."""
     world = World()
 
     def former(each: Any) -> Any:

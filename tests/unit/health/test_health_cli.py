@@ -30,7 +30,7 @@ Show = Callable[[World], None]
 
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Show:
-    """Let `kbpg diagnose` look at a world."""
+    """Point `kbpg diagnose` at a simulated cluster."""
     monkeypatch.chdir(tmp_path)
     Path("inventory.yaml").write_text(INVENTORY)
     Path("credentials").mkdir()

@@ -57,7 +57,7 @@ CRITICAL, WARNING = Severity.CRITICAL, Severity.WARNING
 
 
 def shown(world: World) -> list[tuple[str, str]]:
-    """Return host and id of what is found above a notice."""
+    """Return the host and ID of each finding above a notice."""
     return [(f.host, f.id) for f in world.diagnose().findings if f.severity > Severity.NOTICE]
 
 
@@ -137,7 +137,7 @@ def skewed(world: World) -> None:
 
 
 def disks(world: World, host: str, **free: int) -> None:
-    """Let `host` have disks of 100 GB: of the data, of Docker, of a directory to mount."""
+    """Give `host` 100 GB file systems for the data, for Docker, and for a mounted directory."""
     paths = {"data": BASE, "docker": "/var/lib/docker", "mount": "/srv/backup"}
     usage = tuple(DiskUsage(paths[name], 100 * GB, gigabytes * GB) for name, gigabytes in free.items())
     world.say(host, world.ask.disk_usage_query(world.context, host), usage)
@@ -243,7 +243,7 @@ def wrong_mode_still_running(world: World) -> None:
 
 
 def damaged_control(world: World) -> None:
-    """What dd of zeros over pg_control leaves, after a restart."""
+    """The state after pg_control was overwritten with zeros and the node restarted."""
     world.lost("db-2")
     world.change("db-2", world.ask.node, state="stopped")
     world.log("db-2", "patroni", "data dir for the cluster is not empty, but system ID is invalid")
@@ -442,7 +442,7 @@ def wal_lost(world: World) -> None:
 
 
 def replication_password(world: World) -> None:
-    """Somebody changed the role: the replicas' logs say so, and the role explains them."""
+    """The role's password was changed. The replicas' logs show it, and the role's finding explains them."""
     world.role(REPLICATION_USER, verifier="SCRAM-SHA-256$4096:c2FsdA==$eA==:eA==")
     for host in ("db-2", "db-3"):
         world.lost(host)
@@ -489,7 +489,7 @@ def no_quorum(world: World) -> None:
 
 
 def quorum_of_followers(world: World) -> None:
-    """Two that lost their log take for a quorum what their leader, which counts ghosts, knows is none."""
+    """Two members that lost their log report a quorum, while their leader, which counts stale members, has none."""
     no_quorum(world)
     for name in ("db-2", "db-3"):
         world.change(name, world.ask.raft, has_quorum=True, leader="192.0.2.1:7000")
@@ -510,7 +510,7 @@ ZEROS_IN_LOG = (
 
 
 def raft_log(*lines: str, host: str = "db-2", status: str = "restarting") -> Break:
-    """Return the fault that Patroni ends at its start with these lines."""
+    """Return a fault in which Patroni exits at startup with these log lines."""
 
     def apply(world: World) -> None:
         world.stop(host, "patroni", status)
@@ -592,7 +592,7 @@ def archive_fails(world: World) -> None:
 
 
 def backups(**values: Any) -> Break:
-    """Return what lets the leader see its backups otherwise; `made` is about the one there is."""
+    """Return a fault that changes the primary's backup state. `made` changes its only backup."""
 
     def change(world: World) -> None:
         fact = BackupStateFact("/opt/keybuzz")
@@ -645,7 +645,7 @@ def test_missing_first_backup_is_a_notice() -> None:
         (timedelta(hours=1), (), []),
         (timedelta(days=3), (), [("backup-late", "repository 2 (host)")]),
         (None, (), [("backup-first", "repository 2 (host)")]),
-        (None, (2,), []),  # it does not answer, which is another finding
+        (None, (2,), []),  # it is unresponsive, which is another finding
     ],
 )
 def test_each_repository_is_checked_separately(
@@ -829,7 +829,7 @@ def unreached(world: World) -> None:
 
 
 def cut_apart(world: World) -> None:
-    """Both followers miss each other; both reach the leader."""
+    """The two followers cannot reach each other; both reach the leader."""
     unreached(world)
     status = world.get("db-3", world.ask.raft)
     world.change("db-3", world.ask.raft, partners={**status.partners, "192.0.2.2:7000": False})
@@ -892,7 +892,7 @@ def waiting(world: World) -> None:
 
 
 def left_over(world: World) -> None:
-    """Of three sessions with a lock, one is of a PgBouncer and no client's."""
+    """Of three sessions with a lock, one is a PgBouncer server connection without a client."""
     held = next(fact for fact in world.ask.views.held if fact.login.database == "keybuzz")
     rows = tuple((pid, "kb_app", "migrate", "an advisory lock") for pid in (71, 72, 73))
     world.say("db-1", held, rows)
@@ -948,13 +948,13 @@ def rebuild_left(world: World) -> None:
 
 
 def damaged_amid_rebuild(world: World) -> None:
-    """To give the data back to its owner would start Patroni, with the consensus that it remembers."""
+    """Restoring the data's ownership would start Patroni with its old Raft state."""
     wrong_mode(world)
     rebuild_left(world)
 
 
 def hand_made(world: World) -> None:
-    """Its own containers and configuration; the data is the same, and no record tells of kbpg."""
+    """The same data with other containers and configuration, and without kbpg's cluster record."""
     world.nobodys()
     edited(world)
     patched(world)
@@ -977,7 +977,7 @@ def open_file(world: World) -> None:
 
 
 def shows(world: World, host: str, ends: datetime) -> None:
-    """Let a host show a certificate that is valid until then, at noon of the first of June 2026."""
+    """Make a host present a certificate with this expiry. The current time is noon on 1 June 2026."""
     world.taken = NOW.timestamp()
     key = certificates.new_key()
     issuer = certificates.create_ca_certificate(key, "test", NOW)
@@ -1029,7 +1029,7 @@ def test_host_certificate_from_the_users_ca_must_be_replaced_by_the_user() -> No
 
 
 def on_controller(world: World, *, ca: datetime | None = None, client: datetime | None = None) -> None:
-    """Let the files on the controller be valid until then, at noon of the first of June 2026."""
+    """Give the controller's certificates this expiry. The current time is noon on 1 June 2026."""
     world.taken = NOW.timestamp()
     far = NOW + 1000 * DAY
     key, authority = certificates.new_key(), (ca or far) + certificates.BACKDATED - certificates.CA_LIFETIME
@@ -1075,7 +1075,7 @@ def test_client_certificate_is_renewed_by_renew_tls() -> None:
 
 
 def test_expiring_ca_is_reported_once_and_not_renewed() -> None:
-    """kbpg.crt, which it issued, ends with it."""
+    """kbpg.crt, which it issued, expires with it."""
     world = World()
     authority_expires(world)
     finding = only(world)
@@ -1094,7 +1094,7 @@ def test_user_supplied_client_and_ca_certificates_must_be_replaced_by_the_user()
 
 
 def test_expiry_of_an_unused_user_ca_is_not_reported() -> None:
-    """The old one stays beside its successor, for clients that know no other."""
+    """The old CA is kept next to its successor, for clients that trust only the old one."""
     world = World(INVENTORY + "tls: {certificates: own}\n")
     on_controller(world)
     old = certificates.create_ca_certificate(
@@ -1175,17 +1175,17 @@ def limited_patroni(world: World) -> None:
     world.container("db-3", "patroni")["HostConfig"].update(Memory=GB, MemorySwap=GB)
 
 
-# --- what updates leave to do ----------------------------------------------------------------------------
+# --- follow-up work after updates ------------------------------------------------------------------------
 
 
 def runs(world: World, postgresql: str, pgvector: str, *noted: str) -> None:
-    """Let the leader run these versions, at transaction 900, and have noted others."""
+    """Make the primary run these versions at transaction 900, with other versions recorded."""
     row = (postgresql, pgvector, "900", SYSTEM_ID, " ".join([SYSTEM_ID, *noted]))
     world.say("db-1", world.ask.views.versions, (row,))
 
 
 def has_index(world: World, kind: str, built: int, name: str = "items_idx") -> None:
-    """Let the application's database have an index that this transaction has built."""
+    """Give the application's database an index that this transaction built."""
     fact = next(f for f in world.ask.views.indexes if f.login.database == "keybuzz")
     world.say("db-1", fact, (*world.get("db-1", fact), ("public", name, kind, built)))
 
@@ -1196,7 +1196,7 @@ def updated_with_old_indexes(world: World) -> None:
 
 
 def updated_past_kbpg(world: World) -> None:
-    """The versions of now are not noted yet."""
+    """The current versions have not been recorded yet."""
     runs(world, "16.16", "0.8.7", "16.11/0.8.1@600")
     has_index(world, "bpchar", 899)
 
@@ -1225,7 +1225,7 @@ def strange_plugin(world: World) -> None:
 def test_index_needs_a_rebuild_only_if_built_before_the_update(
     noted: tuple[str, ...], built: int, found: bool
 ) -> None:
-    """By the transaction that has built it, and those from which on each version ran."""
+    """The index's transaction ID is compared with the one at which each version started."""
     world = World()
     runs(world, "16.16", "0.8.7", *noted)
     has_index(world, "hnsw", built)
@@ -1237,7 +1237,7 @@ def test_index_needs_a_rebuild_only_if_built_before_the_update(
 
 
 def test_version_history_of_another_cluster_is_ignored() -> None:
-    """A dump of all databases brings the note along; its transactions are not this cluster's."""
+    """A dump of all databases includes the version history, whose transaction IDs belong to the other cluster."""
     world = World()
     row = ("16.16", "0.8.7", "900", SYSTEM_ID, "123 16.11/0.8.1@600 16.16/0.8.7@800")
     world.say("db-1", world.ask.views.versions, (row,))
@@ -1443,7 +1443,7 @@ def test_every_finding_is_covered_by_a_test() -> None:
         "address-missing", "memory-promised", "data-foreign", "identity-differs",  # the preflight's, tested there
         "postgres-down", "raft-deprecated", "haproxy-silent", "haproxy-unusable", "haproxy-replica-down",
         "reads-on-leader", "unmanaged",
-        "exporter-container", "prometheus-container",  # with `monitoring:`, tried on lab hosts
+        "exporter-container", "prometheus-container",  # with `monitoring:`; tested on lab hosts
         "archive-conflict", "archive-discarded", "backup-failed", "backup-gap", "backup-page-errors",
         "backup-repository-space", "backup-test-failed",  # in test_backup_health.py
         "pgbouncer-vulnerable", "port-blocked", "volume-unmounted",  # in test_server_findings.py
@@ -1452,7 +1452,7 @@ def test_every_finding_is_covered_by_a_test() -> None:
 
 
 def test_unresponsive_postgresql_is_reported_and_its_checks_count_as_unknown() -> None:
-    """What only it could answer is not in order: it is not known."""
+    """Checks that depend on it must be unknown, not passed."""
     world = World()
     for host in world.context.db_names:
         world.mute(host, REJECTED)
@@ -1537,7 +1537,7 @@ def test_a_password_stored_as_md5_differs_and_is_not_scram() -> None:
 
 
 def test_md5_password_of_an_unmanaged_role_must_be_reset_by_the_superuser() -> None:
-    """An application may not change another role's; where the credentials file has it, a step sets its verifier."""
+    """An application cannot change another role's password. If it is in the credentials file, a step sets it."""
     world = World()
     md5(world)
     roles = world.get("db-1", world.ask.roles)
@@ -1583,7 +1583,7 @@ def test_a_stopped_container_does_not_hide_its_neighbour() -> None:
     [
         ("require", False, "--cacert /srv/kb/haproxy/tls/ca.crt https"),
         ("off", False, "http"),
-        # until every HAProxy checks both ways, Patroni speaks what it spoke before
+        # Patroni keeps its old TLS mode until every HAProxy checks both
         ("require", True, "http"),
         ("off", True, "--cacert /srv/kb/haproxy/tls/ca.crt https"),
     ],
@@ -1674,7 +1674,7 @@ def test_no_secret_is_in_a_finding() -> None:
 
 
 def test_previous_password_is_masked_during_an_unfinished_rotation() -> None:
-    """It may be the one in force."""
+    """It may still be the one in use."""
     world, former = World(), generate("kb_admin", "kb_app")
     world.context = dataclasses.replace(world.context, former=former)
     world.stop("db-2", "patroni", "restarting")
@@ -1751,7 +1751,7 @@ def test_closed_raft_connection_means_a_wrong_password_except_just_after_startup
 
 
 def test_invalid_configuration_is_reported_with_the_specific_log_line() -> None:
-    """The last line is what a lab host's HAProxy 3.0 said; it names nothing."""
+    """The last line is from a lab host's HAProxy 3.0, and does not name the cause."""
     world = World()
     world.stop("proxy-2", "haproxy", "restarting")
     line = "[ALERT]    (1) : config : parsing [/etc/haproxy/haproxy.cfg:68]: unknown keyword 'nonsense'"
@@ -1788,11 +1788,11 @@ def test_manually_disabled_haproxy_server_is_reported_with_the_command_to_enable
         assert "the server was taken out of service" in finding.why
 
 
-# --- slots that Patroni makes again --------------------------------------------------------------------
+# --- slots that Patroni recreates ----------------------------------------------------------------------
 
 
 def test_slot_of_a_former_member_is_left_for_patroni_to_drop() -> None:
-    """Dropped by hand it would be there again within two of Patroni's rounds."""
+    """If it were dropped manually, Patroni would recreate it within two HA cycles."""
     world = World()
     strange_slot(world)
     configured(world, ignore_slots=[{"name": "another"}, {"name": "other", "type": "logical"}])
@@ -1825,7 +1825,7 @@ def test_reinstalled_host_is_one_finding(host: str) -> None:
     world.bare(host)
     about = [f for f in world.diagnose().findings if f.host == host]
     assert [(f.id, f.remedy) for f in about] == [("host-empty", "kbpg apply-all")]
-    # A leader's place is taken before anything is built there
+    # A host is claimed before anything is installed there
     assert (about[0].repair is None) is (host == "db-1")
 
 

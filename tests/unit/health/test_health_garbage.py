@@ -77,7 +77,7 @@ def test_every_answer_is_garbage(healthy: World, garbage: Any) -> None:
 @example(seed=210459, share=0.5)  # a Raft member's partners are not strings
 @example(seed=5677, share=0.34375)  # the last backup's error is not a string
 def test_some_answers_are_garbage(healthy: World, seed: int, share: float) -> None:
-    """Each answer is kept, lost, replaced by garbage, or has one field replaced by it."""
+    """Each fact is kept, lost, replaced by garbage, or has one field replaced by garbage."""
     chance = random.Random(seed)  # noqa: S311 (reproducible, no secret)
     before = {host: dict(answers) for host, answers in healthy.answers.items()}
     try:
@@ -208,7 +208,7 @@ def test_unknown_prepared_statements_are_read_from_log_lines() -> None:
 
 
 def test_each_file_system_is_listed_once_under_its_first_path() -> None:
-    """What is not there is left out; without an answer at all nothing is known."""
+    """Missing paths are left out. Without any response, the fact is unknown."""
     said = "8f01 100 25 4096 /opt/kb\n77 50 40 4096 /srv/b b\n8f01 100 24 4096 /var/lib/docker\n"
     fact = UsageFact(("/opt/kb", "/srv/b b"))
     found = fact.parse(Output(1, said, "stat: cannot read file system information for '/var/lib/containerd'"))

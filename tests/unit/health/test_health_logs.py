@@ -22,7 +22,7 @@ CHECKPOINT = "PANIC:  could not locate a valid checkpoint record"
 
 
 class Docker(Reader):
-    """A host whose Docker shows one log, and that counts who asks."""
+    """A host whose Docker returns one log, and that counts the requests."""
 
     def __init__(self, name: str) -> None:
         self.name, self.address = name, "192.0.2.2"
@@ -66,13 +66,13 @@ def test_log_of_the_faulty_host_is_read_and_identifies_the_cause() -> None:
     assert finding.id == "replica-no-checkpoint"
     assert CHECKPOINT in "\n".join(finding.evidence)
     assert (host.asked, other.asked) == ([LogsFact(("patroni",)).key], [])
-    # What is judged from its snapshot later, as a report does, sees the same
+    # Later checks on the same snapshot, such as a report's, see the same logs
     assert found.snapshot is not None
     assert run_checks(found.snapshot).findings == found.findings
 
 
 def test_logs_are_not_requested_from_an_unresponsive_docker() -> None:
-    """It would cost the deadline once more."""
+    """That would cost another timeout."""
     world = World()
     world.lost("db-2")
     world.silence("db-2", world.containers("db-2"), "no response within 5 s")
@@ -138,7 +138,7 @@ def test_unreadable_log_is_empty_and_not_requested_again() -> None:
 
 
 def test_early_docker_queries_are_a_subset_of_the_diagnosis_queries() -> None:
-    """Else a host would be asked twice."""
+    """Otherwise a host would be queried twice."""
     world = World()
     questions = build_diagnosis_queries(world.context, list_step_resources(world.context))
     for host in world.context.inventory.hosts:

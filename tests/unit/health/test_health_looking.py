@@ -31,7 +31,7 @@ DEADLINE = 0.4
 
 
 class Host(Reader):
-    """Answers its shell; given a clock to hang on, `docker` hangs, and so does every port."""
+    """A host whose shell responds. Given a clock to block on, `docker` and every port hang."""
 
     def __init__(self, *, hangs: Clock | None = None, lost: bool = False) -> None:
         self.name, self.address = "db-1", "192.0.2.1"
@@ -91,14 +91,14 @@ def test_lost_connection_is_given_as_the_reason() -> None:
 
 
 class Unwritable(Host):
-    """A host whose commands cannot be written down."""
+    """A host whose commands cannot be journaled."""
 
     def read(self, questions: Iterable[ShellQuery], *, timeout: float = 60.0) -> Mapping[str, Output]:
         raise KbpgError("the journal .kbpg/journal/x.jsonl cannot be written: No space left on device")
 
 
 def test_journal_write_error_is_raised_and_not_blamed_on_the_host(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is raised where the answers are wanted: nobody reads what a thread prints, nor is the host to blame."""
+    """It is raised in the caller, because a thread's output would go unnoticed."""
     printed: list[object] = []
     monkeypatch.setattr(threading, "excepthook", printed.append)
     with pytest.raises(KbpgError, match="cannot be written: No space left on device"):
@@ -111,7 +111,7 @@ def status(leader: str | None) -> RaftStatus:
 
 
 class Members:
-    """Members of Raft, each with what it says in turn, the last again and again; one that says `...` hangs."""
+    """Raft members, each with a sequence of responses of which the last repeats. `...` makes one hang."""
 
     def __init__(self, clock: Clock, monkeypatch: pytest.MonkeyPatch, **words: list[object]) -> None:
         self.asked = dict.fromkeys(words, 0)
@@ -134,7 +134,7 @@ class Members:
         monkeypatch.setattr("kbpg.health.batch.ELECTION_POLL_INTERVAL", 0.01)
 
     def look(self, deadline: float, *more: Fact[object]) -> dict[str, str | None]:
-        """Return whom each member names after a pass, "?" where it says nothing."""
+        """Return the leader that each member reports after a batch, or "?" if it does not respond."""
         wanted: dict[str, list[Fact[object]]] = {name: [RAFT, *more] for name in self.hosts}
         facts = query_hosts(self.hosts, wanted, deadline=deadline)
         found = {name: facts.get_or_none(RAFT, name) for name in self.hosts}
@@ -144,7 +144,7 @@ class Members:
 def test_raft_members_are_polled_during_an_election_until_they_agree(
     clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """That nobody leads is no end of it."""
+    """A response without a leader does not stop the polling."""
     members = Members(clock, monkeypatch, a=["a", None, "b"], b=[None, None, "b"])
     assert members.look(30) == {"a": "b", "b": "b"}
     assert members.asked == {"a": 3, "b": 3}
@@ -181,7 +181,7 @@ def test_an_election_reported_by_a_slow_member_is_waited_for(clock, monkeypatch)
 def test_disagreeing_raft_members_are_polled_until_the_election_timeout(
     clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What they say in the end counts."""
+    """Their last responses count."""
     monkeypatch.setattr("kbpg.health.batch.ELECTION_TIMEOUT", 0.2)
     members = Members(clock, monkeypatch, a=["a"], b=["c", None])
     assert members.look(30) == {"a": "a", "b": None}
@@ -190,7 +190,7 @@ def test_disagreeing_raft_members_are_polled_until_the_election_timeout(
 
 
 def test_election_polling_stops_at_the_batch_deadline(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who hangs when asked again has said something, and that is not forgotten."""
+    """A member that hangs when polled again keeps its earlier response."""
     members = Members(clock, monkeypatch, a=["a", ...], b=[None, "a"])
     assert members.look(4 * DEADLINE) == {"a": "a", "b": "a"}
     assert clock.now == pytest.approx(4 * DEADLINE)
@@ -201,7 +201,7 @@ def test_hanging_raft_member_does_not_block_polling_of_the_others(
     clock: Clock,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """As on a host whose power fails during the pass: its successor is being elected then."""
+    """This happens when a host loses power during the batch and its successor is being elected."""
     members = Members(clock, monkeypatch, a=["c", "b"], b=[None, "b"], c=[...])
     assert members.look(4 * DEADLINE) == {"a": "b", "b": "b", "c": "?"}
     assert clock.now == pytest.approx(4 * DEADLINE)
@@ -218,7 +218,7 @@ def test_failed_poll_of_a_raft_member_keeps_its_previous_status(
 def test_other_queries_run_concurrently_with_election_polling(
     clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What hangs, and the election, take one deadline together."""
+    """Hanging queries and the election share one deadline."""
     members = Members(clock, monkeypatch, a=["a"], b=["b"])
     members.hosts["a"].hangs = clock
     assert members.look(DEADLINE, USAGE, CONTAINERS) == {"a": "a", "b": "b"}
@@ -226,9 +226,9 @@ def test_other_queries_run_concurrently_with_election_polling(
 
 
 def test_diagnose_timeouts_add_up_to_at_most_10_s_with_a_host_down() -> None:
-    """The sum of ADR 0024: to be sure that the host does not answer, all questions to the others, logs of theirs."""
+    """The sum in ADR 0024: the timeout for the dead host, the queries to the others, and their logs."""
     assert CONNECT_DEADLINE + batch.QUERY_TIMEOUT + batch.LOG_READ_TIMEOUT <= 10
-    # An election is part of a pass, and so are the seconds in which members find out that the host is away, before it
+    # A batch includes an election, and before that the seconds until the members notice that the host is down
     assert RECONNECT_GRACE + batch.ELECTION_TIMEOUT < batch.QUERY_TIMEOUT
 
 
@@ -241,7 +241,7 @@ def running(state: str = "running") -> NodeStatus:
 
 
 class Answering:
-    """What stands in for `gather`: the answers of each look, the last of them for all that follow."""
+    """Replaces `gather`: returns the results for each batch in turn, repeating the last."""
 
     def __init__(self, *looks: Mapping[str, object]) -> None:
         self.looks, self.asked = list(looks), dict[str, int]()
@@ -281,7 +281,7 @@ SILENCE = NotKnown("no response within 5 s")
 def test_running_but_unresponsive_postgresql_is_queried_once_more(
     monkeypatch: pytest.MonkeyPatch, first: dict[str, object], later: dict[str, object], times: int
 ) -> None:
-    """A slow one, or one that has just begun to start, is no silent one: what is said then counts."""
+    """A slow or starting server is not unresponsive: its second response counts."""
     answers = Answering(first, later)
     monkeypatch.setattr("kbpg.health.batch.gather", answers)
     facts = query_hosts({"db-1": Host()}, {"db-1": [NODE, *ROWS]})
@@ -307,7 +307,7 @@ def test_patroni_status_is_kept_if_the_retry_fails(
 def test_retry_has_a_longer_timeout_than_the_first_attempt(
     clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """PostgreSQL that takes longer than a whole look may, on a machine that has other things to do, is not silent."""
+    """On a busy machine, PostgreSQL may need longer than a whole batch without being unresponsive."""
     first = said(running(), SILENCE, SILENCE)
     answers = Answering(first, said(running(), (), ()))
 
@@ -322,7 +322,7 @@ def test_retry_has_a_longer_timeout_than_the_first_attempt(
 
 
 def test_queries_started_early_are_not_repeated() -> None:
-    """Docker is asked as soon as a host is connected; the rest of the pass takes its answers."""
+    """Docker is queried as soon as a host is connected, and the batch reuses those results."""
     asked: list[str] = []
 
     class Counting(Host):
@@ -350,7 +350,7 @@ def test_queries_started_early_time_out_at_the_same_deadline(clock: Clock, hangi
 
 
 def test_stale_results_of_early_queries_are_queried_again(clock: Clock) -> None:
-    """While somebody thought about another host's key, say, a container may have been started."""
+    """A container may have started while the user was confirming another host's key, for example."""
     asked: list[str] = []
 
     class Changing(Host):
@@ -368,7 +368,7 @@ def test_stale_results_of_early_queries_are_queried_again(clock: Clock) -> None:
 
 
 def test_queries_can_be_started_from_concurrent_threads() -> None:
-    """As they are connected, side by side."""
+    """Hosts are connected in parallel."""
     hosts = {}
     for number in range(20):
         hosts[f"h-{number}"] = host = Host()

@@ -11,7 +11,7 @@ from kbpg.health.finding import Action, Severity
 
 
 def no_replica_for_readers(world: World) -> None:
-    """Let HAProxy have no replica for readers on either proxy, as when all lag."""
+    """Leave HAProxy on both proxies without a replica for reads, as when all of them lag."""
     for proxy in world.context.proxy_names:
         servers = tuple(
             dataclasses.replace(s, status="DOWN", check="L7STS") if s.proxy == "replicas" else s

@@ -25,5 +25,5 @@ def test_every_check_has_a_section_with_its_title_and_fix() -> None:
 
 
 def test_no_finding_refers_to_a_decision_record() -> None:
-    """Whoever installed the package does not have them."""
+    """The installed package does not include them."""
     assert "adr/" not in reference.render_markdown()

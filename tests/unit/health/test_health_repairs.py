@@ -50,7 +50,7 @@ def test_resetting_a_password_warns_that_current_clients_are_locked_out() -> Non
 
 
 def test_repair_by_a_step_lists_the_risks_of_the_whole_step() -> None:
-    """A role's password is set by step 02 too, which would also replace the old container."""
+    """Step 02 sets a role's password, but would also replace the outdated container."""
     world = World()
     world.role("kb_admin", verifier="SCRAM-SHA-256$4096:c2FsdA==$eA==:eA==")
     assert RESTART_RISK not in risk(one(world, "role-password"))
@@ -169,7 +169,7 @@ def test_errors_logged_before_the_last_successful_streaming_are_ignored() -> Non
 
 @pytest.mark.parametrize("host", ["db-1", "db-2"])
 def test_a_changed_container_is_replaced_by_the_step_which_keeps_its_log(host: str) -> None:
-    """What the step does with it: `DRIFTS["restart"]` in tests/unit/resources/test_resource_container.py."""
+    """For what the step does, see `DRIFTS["restart"]` in tests/unit/resources/test_resource_container.py."""
     world = World()
     world.say(host, world.ask.views.available, (("vector", "0.8.0", False),))
     on_host, step = only(world).remedy.split(" && ")

@@ -46,7 +46,7 @@ FREE = (
     "host",
     "user",
 )
-"""What stands in a report as a host, or whoever wrote the inventory, had it."""
+"""The report fields that hold free text from a host or the inventory."""
 
 
 @functools.cache
@@ -59,12 +59,12 @@ def broken() -> Any:
 
 @functools.cache
 def shape() -> list[str]:
-    """Return the tags of the page of an ordinary report."""
+    """Return the HTML tags of an ordinary report."""
     return [tag for tag, _ in Page(render_html(filled(broken(), "x"))).tags]
 
 
 def filled(value: Any, text: str) -> Any:
-    """Return a document with `text` in each free place."""
+    """Return a document with `text` in each free-text field."""
     if isinstance(value, dict):
         return {
             key: ([text] if isinstance(each, list) else text)
@@ -94,7 +94,7 @@ def test_junit_is_xml_with_the_text_in_it(text: str) -> None:
     shown = "".join(c if c in "\t\n\r" or (c >= " " and c not in "\ufffe\uffff") else "\ufffd" for c in text)
     message = suites.find(".//failure").get("message")  # type: ignore[union-attr]
     assert message is not None
-    # XML makes one line end of each kind
+    # XML normalizes line endings
     assert message.split() == shown.split()
 
 
@@ -127,7 +127,7 @@ def test_text_cannot_break_out_of_markdown_code(text: str) -> None:
 
 
 class Host:
-    """A host that answers both questions."""
+    """A host that answers both queries."""
 
     def __init__(self, name: str, answer: str) -> None:
         self.name = self.address = name

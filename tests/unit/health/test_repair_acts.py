@@ -18,7 +18,7 @@ from kbpg.services.pgbouncer import PgBouncerStatus, PoolerFact
 
 
 def database(name: str, *, paused: int = 0, disabled: int = 0) -> dict[str, Any]:
-    """Return a line of SHOW DATABASES, as far as it is looked at."""
+    """Return a row of SHOW DATABASES, with the columns that kbpg reads."""
     return {"name": name, "paused": paused, "disabled": disabled}
 
 
@@ -44,7 +44,7 @@ PAUSED = database("keybuzz", paused=1)
 def test_every_paused_or_disabled_pgbouncer_database_is_resumed(
     monkeypatch: pytest.MonkeyPatch, state: str, databases: list[dict[str, Any]], said: list[str]
 ) -> None:
-    """A word of PgBouncer's console is of letters, digits and underscores, or stands in double quotes (admin.c)."""
+    """A name on PgBouncer's console consists of letters, digits and underscores, or is double-quoted (admin.c)."""
     given: list[str] = []
     monkeypatch.setattr(pgbouncer, "run_console_command", lambda context, host, text: given.append(text))
     knowledge, here = FactStore(), context()

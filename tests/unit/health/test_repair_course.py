@@ -21,7 +21,7 @@ def finding(id_: str, host: str = "db-2", *, can: bool = True, step: str = "02")
 
 @dataclass
 class World:
-    """Findings that are there until their repair is done; `stubborn` stay, `errors` are what a repair raises."""
+    """Findings that persist until their repair has run. `stubborn` ones remain, and repairs raise `errors`."""
 
     findings: list[Finding]
     stubborn: set[str] = field(default_factory=set)
@@ -138,7 +138,7 @@ def test_finding_that_clears_despite_an_error_counts_as_repaired() -> None:
 def test_finding_hidden_by_the_loss_of_its_host_does_not_count_as_repaired(
     of: str, lost: str, verdict: RepairVerdict, fault: str
 ) -> None:
-    """The repair itself failed with the connection: nobody has seen that it did anything."""
+    """The repair failed together with the connection, so its effect is unverified."""
     world = World(names(finding("a", of)))
 
     def act(repair: Repair) -> str:
@@ -171,7 +171,7 @@ def test_an_attempt_as_json() -> None:
 
 
 def test_finding_downgraded_to_a_notice_counts_as_repaired() -> None:
-    """pgvector with its hole is a warning while parallel index builds are on, and a notice afterwards."""
+    """The vulnerable pgvector is a warning while parallel index builds are on, and a notice afterwards."""
     world = World(
         names(finding("a")), comes={"a": [replace(finding("a", can=False), severity=Severity.NOTICE)]}
     )

@@ -16,7 +16,7 @@ NO, YES = Output(1, "", ""), Output(0, "", "")
 
 
 def host(*, systemd: bool = True, active: bool = False, starts: bool = True) -> FakeHost:
-    """Return a host whose Docker does not answer until systemctl has started it, if it `starts`."""
+    """Return a host whose Docker is down until systemctl starts it, which works if `starts` is true."""
     state = {"up": False}
 
     def sh(_: FakeHost, words: Sequence[str], __: bytes) -> Output:

@@ -221,7 +221,7 @@ def test_leader_with_crashed_postgresql_is_not_the_primary() -> None:
     ("postgres", "serves"),
     [
         (NotKnown("port 5432: connection refused"), False),
-        (SILENT, True),  # Patroni there has just asked it
+        (SILENT, True),  # that node's Patroni has just queried it
         (PostgresStatus(True, "16.11", True), False),
         (PostgresStatus(refused="role does not exist"), True),
     ],
@@ -253,8 +253,8 @@ VIEW = (
     ("said", "haproxy", "lost", "leader", "verdict"),
     [
         (SILENT, SERVERS, (), "db-1", "degraded"),
-        (SILENT, SILENT, (), "db-1", "degraded"),  # by the word of the other members
-        (SILENT, NOWHERE, (), None, "down"),  # they remember it, and HAProxy knows better
+        (SILENT, SILENT, (), "db-1", "degraded"),  # according to the other members
+        (SILENT, NOWHERE, (), None, "down"),  # their view is stale, and HAProxy's is current
         (REFUSED, SERVERS, (), None, "down"),
         (UNASKED, SERVERS, ("db-1",), "db-1", "degraded"),
         (UNASKED, SILENT, ("db-1",), None, "unknown"),
@@ -275,7 +275,7 @@ def test_other_nodes_identify_the_primary_when_it_times_out(
 
 
 class Dialled:
-    """A host whose ports answer with an error."""
+    """A host whose ports respond with an error."""
 
     def __init__(self, error: OSError) -> None:
         self._error = error
@@ -361,7 +361,7 @@ def test_status_contains_no_password() -> None:
 
 
 def test_raft_query_settles_well_within_the_status_deadline() -> None:
-    """A partner that is off is asked about again for as long as `settling` says, and status has two seconds."""
+    """A member that is down is polled for as long as `settling` allows, and status has two seconds in total."""
     raft = QueryBatch().ask.raft
     assert raft is not None
     assert raft.settling is not None

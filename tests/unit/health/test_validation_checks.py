@@ -224,7 +224,7 @@ def test_a_role_with_another_password_is_named() -> None:
     assert "role kb_app has no SCRAM password" in (verdict.summary, *verdict.evidence)
 
 
-# --- going through it -----------------------------------------------------------------------------------
+# --- running the checks ---------------------------------------------------------------------------------
 
 
 def _check(

@@ -29,7 +29,7 @@ class Near(LocalHost):
 
 @contextlib.contextmanager
 def server(*answers: bytes, heard: list[bytes] | None = None) -> Iterator[Near]:
-    """Serve one connection: an answer after each message that comes, then hang up."""
+    """Serve one connection: send a response after each message, then close it."""
     listener = socket.create_server(("127.0.0.1", 0))
     listener.settimeout(HANG_TIMEOUT)
 

@@ -23,7 +23,7 @@ NAMES = ("db-1", "db-2", "db-3", "proxy-1")
 
 @pytest.fixture
 def options(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Options:
-    """An inventory that says nothing of SSH but an alias of each host, and an empty home directory."""
+    """An inventory whose only SSH settings are host aliases, and an empty home directory."""
     lines = ["cluster: {name: test}", "ssh: {connect_timeout: 20}"]
     for index, name in enumerate(NAMES):
         if name in ("db-1", "proxy-1"):

@@ -52,12 +52,12 @@ INVENTORY = SimpleNamespace(cluster=SimpleNamespace(superuser="boss", name="kb")
 names = hostile.anything.filter(
     lambda name: "/" not in name and name not in (".", "..") and len(name.encode()) < 200
 )
-"""Names of files: anything but a slash."""
+"""File names: anything without a slash."""
 
 
 @pytest.fixture(scope="module")
 def place() -> Iterator[Path]:
-    """A directory with the stand-ins in it, first on the path; nothing else may come to be there."""
+    """A directory with the stubs, first on the PATH. No other file may appear in it."""
     with tempfile.TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as patch:
         for name in PROGRAMS:
             program = Path(directory, name)
@@ -73,10 +73,10 @@ def listed(directory: str) -> list[str]:
 
 
 def sh(line: str, where: Path, name: str = "sh") -> bytes:
-    """Return what a shell prints for a line, run in an empty directory that stays empty."""
+    """Return a shell command's output, run in an empty directory that must stay empty."""
     with tempfile.TemporaryDirectory(dir=where) as directory:
         argv = [*([name, "sh"] if name == "busybox" else [name]), "-c", line]
-        # Standard input stays open: its end would mean to let go
+        # Standard input stays open, because closing it releases the lock
         reading, writing = os.pipe()
         with open(reading, "rb") as stdin, open(writing, "wb"):  # noqa: PTH123 (descriptors)
             ended = subprocess.run(
@@ -87,7 +87,7 @@ def sh(line: str, where: Path, name: str = "sh") -> bytes:
 
 
 def calls(line: str, where: Path) -> list[list[str]]:
-    """Run a line as `sh` does, and return the command lines that the stand-ins saw."""
+    """Run a command as `sh` does, and return the arguments that the stubs received."""
     log = where / "calls"
     log.unlink(missing_ok=True)
     sh(line, where)
@@ -143,7 +143,7 @@ def test_file_with_any_name_is_written_and_read(place: Path, name: str, content:
 
 
 def facts(path: str) -> list[ShellFact[Any]]:
-    """Return every question that has a path in it."""
+    """Return every query that contains a path."""
     return [
         DirectoryFact(path),
         ListingFact(path),
@@ -202,7 +202,7 @@ def test_docker_facts_quote_their_arguments(
 @settings(max_examples=60)
 @given(st.lists(hostile.one_line, min_size=1, max_size=3))
 def test_missing_library_is_reported_by_name(place: Path, words: list[str]) -> None:
-    """The stand-in fails here, as `test -e` would."""
+    """The stub fails here, as `test -e` would."""
     wanted = " ".join(words).translate({ord(quote): None for quote in "'\""}).replace(",", " ").split()
     fact = LibrariesFact(",".join(words), "/lib")
     script = fact.script.replace("docker exec -u 999:999 patroni true || exit 1", "docker() { false; }")
@@ -255,7 +255,7 @@ def test_sysctl_names_are_converted_to_paths(settings_: list[str]) -> None:
 
 
 def snapshot(known: Mapping[int, object] | None = None) -> Snapshot:
-    """Return as much of a snapshot as the remedies need: hosts are reached as root."""
+    """Return the parts of a snapshot that the remedies need. Hosts are reached as root."""
 
     def ssh(name: str, command: str, *words: str) -> str:
         whole = f"{command} {shlex.join(words)}" if words else command
@@ -275,7 +275,7 @@ def snapshot(known: Mapping[int, object] | None = None) -> Snapshot:
 
 
 def pasted(line: str, place: Path) -> list[str]:
-    """Run a pasted command line, then what its ssh would run; return the words of the last."""
+    """Run a pasted command, then the remote command that its ssh would run. Return the latter's arguments."""
     (call,) = calls(line, place)
     assert call[:2] == ["ssh", "root@db-1"]
     (inner,) = calls(call[2], place)
@@ -325,7 +325,7 @@ def test_password_remedy_quotes_the_role_name(place: Path, name: str) -> None:
     assert call[:3] == ["kbpg", "psql", "-c"]
     command, _, argument = call[3].partition(" ")
     assert command == r"\password"
-    # psql runs what stands in backquotes and replaces :names, but between double quotes
+    # psql runs backquoted commands and substitutes :names, except inside double quotes
     assert (
         argument == name
         if name.isidentifier() and name.isascii()
@@ -364,7 +364,7 @@ def test_a_container_with_any_name_is_stopped_by_that_name(place: Path, name: st
     st.lists(st.sampled_from([*" \"'\\#%,=", "%h", "%%", "a", "b", "ü"]), min_size=1, max_size=6).map("".join)
 )
 def test_ssh_option_path_is_parsed_as_one_file(name: str) -> None:
-    """`ssh -G` prints what it has understood, without connecting; 33 files would be too many for it."""
+    """`ssh -G` prints its configuration without connecting. It would reject a list of 33 files."""
     path = f"/k/{name}"
     argv = [
         "/usr/bin/ssh",
@@ -377,7 +377,7 @@ def test_ssh_option_path_is_parsed_as_one_file(name: str) -> None:
     ]
     ended = subprocess.run(argv, capture_output=True, text=True, timeout=HANG_TIMEOUT)
     (shown,) = (line for line in ended.stdout.splitlines() if line.startswith("userknownhostsfile "))
-    # Tokens are replaced here or, by older ones, when it connects
+    # Tokens are expanded here or, by older versions, when connecting
     assert shown.removeprefix("userknownhostsfile ") in (path, path.replace("%", "%%"))
     many = quote_ssh_option_path(Path("/k/" + " ".join("ab" for _ in range(40))))
     argv[5] = f"UserKnownHostsFile={many}"

@@ -30,7 +30,7 @@ class Settings:
 
 @pytest.fixture(params=["ssh -G", "own reader"])
 def home(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A home directory whose configuration is read by OpenSSH, or by kbpg as if there were no OpenSSH."""
+    """A home directory whose SSH configuration is parsed by OpenSSH, or by kbpg's fallback parser."""
     if request.param == "own reader":
         monkeypatch.setattr(ssh_config, "find_ssh_executable", lambda: None)
     elif not ssh_config.find_ssh_executable():

@@ -16,7 +16,7 @@ from kbpg.hosts import ssh_config
 from kbpg.hosts.settings import resolve_ssh_target
 
 OTHER = " HostName 127.0.0.99\n User other\n Port 99\n IdentityFile /other\n"
-"""What leads to another machine."""
+"""Settings that point at another machine."""
 
 CONFIGURATIONS = {
     "Match Host": f"Match Host other\n{OTHER}Match Host db-*\n User ops\n",
@@ -49,7 +49,7 @@ CONFIGURATIONS = {
 
 
 def of_ssh(config: Path) -> dict[str, object] | None:
-    """Return what `ssh -G` says for this configuration alone; None where it refuses it."""
+    """Return the output of `ssh -G` for only this configuration, or None if ssh rejects it."""
     done = subprocess.run(
         ["ssh", "-G", "-F", str(config), "db-1"], capture_output=True, text=True, check=False
     )
@@ -65,7 +65,7 @@ def of_ssh(config: Path) -> dict[str, object] | None:
         keys = [key.replace(token, value) for key in keys]
     home = os.environ["HOME"]
     return {
-        # The inventory's address is for where the configuration has none
+        # The inventory's address is the fallback if the configuration has none
         "host": "127.0.0.5" if host == "db-1" else host,
         "port": int(port),
         "user": "root" if login == pwd.getpwuid(os.getuid()).pw_name else login,  # the inventory's default

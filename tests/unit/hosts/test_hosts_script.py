@@ -80,7 +80,7 @@ def test_any_text_round_trips(texts: list[str]) -> None:
 
 @given(st.lists(st.text(st.sampled_from("'\"\\`$(){};&|<>#\n =a"), max_size=12), min_size=1, max_size=4))
 def test_no_fragment_breaks_another(scripts: list[str]) -> None:
-    # In a directory that is not ours to write to: a fragment may well be a redirection.
+    # In a read-only directory, because a hostile fragment may be a redirection.
     asks = [Ask(f"x{number}", f"set -f; cd /proc/self; {text}") for number, text in enumerate(scripts)]
     composed = compose_script([*asks, Ask("last", "echo here")], "boundary")
     done = subprocess.run(
@@ -93,12 +93,12 @@ def test_no_fragment_breaks_another(scripts: list[str]) -> None:
     assert reading.outputs_by_key(0)["last"].stdout == "here\n"
 
 
-# --- questions that share their processes ------------------------------------------------------------
+# --- queries that share processes --------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
 class Word:
-    """A question that can be asked with others; `prepared` is what that takes."""
+    """A query that can be batched with others. `prepared` is the setup that it needs."""
 
     key: str
     prepared: str
@@ -127,7 +127,7 @@ def test_queries_of_one_kind_are_batched(shell: str, prepared: str, said: str, s
         (f"{said} a\n", status),
         (f"{said} b\n", status),
     ]
-    assert answers["x"].stdout == "\n"  # what one fragment sets is not there for another
+    assert answers["x"].stdout == "\n"  # variables set by one fragment are not visible to another
 
 
 def test_single_query_of_a_kind_is_not_batched() -> None:

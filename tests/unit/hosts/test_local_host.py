@@ -21,7 +21,7 @@ from kbpg.hosts.controller import LocalHost
 
 @dataclass(frozen=True)
 class Asked:
-    """A question."""
+    """A query."""
 
     key: str
     script: str

@@ -54,7 +54,7 @@ def server() -> Iterator[int]:
         do_PATCH = do_POST = do_GET  # noqa: N815
 
         def log_message(self, *args: object) -> None:
-            """Say nothing."""
+            """Suppress request logging."""
 
     server = HTTPServer(("127.0.0.1", 0), Handler)
     thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
@@ -92,7 +92,7 @@ def test_failed_change_is_journaled_as_failed(journal: Kept) -> None:
 
 
 class Connection:
-    """A connection that takes anything."""
+    """A connection that accepts any statement."""
 
     taken: bytes = b""
 
@@ -110,7 +110,7 @@ def test_pgbouncer_console_commands_are_journaled(journal: Kept) -> None:
 
 
 class Unlocked(LocalHost):
-    """A host whose lock somebody has ended."""
+    """A host whose lock process has been killed."""
 
     def has_lost_lock(self) -> bool:
         return True

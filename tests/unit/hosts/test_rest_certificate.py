@@ -94,7 +94,7 @@ def test_user_certificate_may_contain_other_text(pki: Pki) -> None:
 
 
 class Served(FakeHost):
-    """A host whose Patroni takes a new certificate with the reload whose number is `takes`."""
+    """A host whose Patroni loads a new certificate at reload number `takes`."""
 
     takes = 1
     reloads = 1

@@ -32,7 +32,7 @@ from kbpg.services.tls_change import TlsFact, is_tls_mode_changing
 
 
 class Listener:
-    """Whoever has the port: what it was sent as a login, None for a request without one."""
+    """A server on the port. It records each request's credentials, or None if there were none."""
 
     def __init__(self) -> None:
         self.logins: list[str | None] = []
@@ -52,11 +52,11 @@ class Listener:
             do_PATCH = do_POST = do_GET  # noqa: N815
 
             def log_message(self, *args: object) -> None:
-                """Say nothing."""
+                """Suppress request logging."""
 
         class Server(HTTPServer):
             def handle_error(self, *args: object) -> None:
-                """Nor of a client that hangs up."""
+                """Ignore clients that disconnect."""
 
         server = Server(("127.0.0.1", 0), Handler)
         if tls:
@@ -74,7 +74,7 @@ class Listener:
 
 @pytest.fixture
 def somebody() -> Iterator[Listener]:
-    """A program without TLS on Patroni's port."""
+    """A server without TLS on Patroni's port."""
     with Listener().listening() as listener:
         yield listener
 
@@ -94,7 +94,7 @@ class World:
         inventory = parse(
             f"cluster: {{name: kb}}\ntls: {mode}\nports: {{patroni: {port}}}\n{HOSTS}", "i.yaml"
         )
-        # No inventory may say so: a directory of a test's own is below /tmp
+        # An inventory may not set this, because the test's directory is below /tmp
         cluster = inventory.cluster.model_copy(update={"base_dir": str(self.base)})
         inventory = inventory.model_copy(update={"cluster": cluster})
         self.context = Context(inventory, CREDENTIALS, pki=placeholders(inventory))
@@ -102,7 +102,7 @@ class World:
         self.host.trust = self.trust = Trust(store.directory, mode)
 
     def written_for(self, tag: str | None) -> None:
-        """Have Patroni's configuration, as kbpg wrote it for this mode; None: before it knew of any."""
+        """Write Patroni's configuration as kbpg does for this TLS mode. None is a version of kbpg without TLS."""
         file = self.base / "patroni" / "patroni.yml"
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text("# Written by kbpg\n#\n" + (f"# tls: {tag}\n" if tag else "") + "scope: kb\n")
@@ -127,7 +127,7 @@ def test_password_is_not_sent_to_a_plaintext_server(
     heard_before: bool, world: World, somebody: Listener
 ) -> None:
     world.written_for("require")
-    if heard_before:  # a request without a login goes to whoever is there, and what it speaks is remembered
+    if heard_before:  # a request without credentials goes to any server, and its protocol is remembered
         assert rest.request(world.host, "GET", somebody.port, "/patroni").status == 200
         assert not world.trust.expects_tls("db-1", somebody.port)
     with pytest.raises(HostError, match=REFUSED) as caught:
@@ -165,7 +165,7 @@ def test_password_is_not_sent_without_the_ca_certificate(
 def test_plaintext_is_used_until_patroni_is_configured_for_tls(
     tag: str | None, world: World, somebody: Listener
 ) -> None:
-    """Before `apply-all` changes `tls`, and after one that was killed."""
+    """This is the state before `apply-all` changes `tls`, and after a run that was killed."""
     world.written_for(tag)
     world.change()
     assert len(somebody.logins) == 1
@@ -221,7 +221,7 @@ def test_tls_change_is_detected_from_host_files(
 
 
 def test_plaintext_error_from_an_https_server_is_retried_with_tls(tmp_path: Path, store: Store) -> None:
-    """An exporter that was just starting when it was asked first: its connection was reset, as by one without TLS."""
+    """An exporter that was still starting reset the first connection, as a server without TLS would."""
     serving = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     serving.load_cert_chain(
         store.directory / certificate_file_name("db-1"), store.directory / key_file_name("db-1")

@@ -20,7 +20,7 @@ from kbpg.secret import Secret
 
 PASSWORD = "not-for-everybody"
 WAYS_IN = {"cleartext": 3, "anybody": 0}
-"""What AuthenticationCleartextPassword and AuthenticationOk say (PostgreSQL's manual, 55.7)."""
+"""The codes of AuthenticationCleartextPassword and AuthenticationOk (PostgreSQL's manual, 55.7)."""
 
 
 class Host:
@@ -31,7 +31,7 @@ class Host:
 
 
 class Listener:
-    """A program that has taken the port: it knows no TLS, asks for `kind`, and keeps all that it is sent."""
+    """Another server on the port. It has no TLS, requests authentication `kind`, and records all input."""
 
     def __init__(self, kind: str) -> None:
         self.kind, self.sent = kind, b""
@@ -79,7 +79,7 @@ def test_cleartext_password_request_is_rejected(listener: Listener) -> None:
 
 @pytest.mark.parametrize("listener", ["anybody"], indirect=True)
 def test_trust_authentication_is_accepted(listener: Listener) -> None:
-    """PgBouncer's console, to which kbpg's login is trusted, is one."""
+    """PgBouncer's console uses it for kbpg's login."""
     connect(listener).close()
     listener.thread.join(HANG_TIMEOUT)
     assert PASSWORD.encode() not in listener.sent

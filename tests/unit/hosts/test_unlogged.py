@@ -31,7 +31,7 @@ class Host:
 
 @pytest.fixture
 def opened(monkeypatch: pytest.MonkeyPatch) -> list[dict[str, str]]:
-    """Return what settings each connection began with; none comes about, the password is refused."""
+    """Return each connection's startup settings. Every login fails with a wrong password."""
     seen: list[dict[str, str]] = []
 
     def connect(*, options: str | None, **_: Any) -> None:
@@ -58,7 +58,7 @@ def test_modifying_sql_disables_logging_with_current_and_previous_password(
 def test_modifying_sql_is_hidden_from_extensions_and_pg_stat_activity(
     opened: list[dict[str, str]],
 ) -> None:
-    """Members of pg_monitor read both; where it is real: tests/lab/test_secrets.py."""
+    """Members of pg_monitor can read both. tests/lab/test_secrets.py checks this on a real cluster."""
     with pytest.raises(HostError):
         sql.execute(cast(Reader, Host()), LOGIN, SQL("select 1"))
     unseen = {"pg_stat_statements.track_utility": "off", "pgaudit.log": "none", "track_activities": "off"}

@@ -244,7 +244,7 @@ def test_an_unreadable_file(tmp_path: Path) -> None:
         "if os.geteuid() == 0: os.setgroups([]); os.setgid(65534); os.setuid(65534)\n"
         "sys.stdout.write(chr(10).join(problems(sys.argv[1])))\n"
     )
-    # The packages are loaded while they can be read; only the file is opened as somebody else.
+    # Import the packages while they are readable; only the file is opened as another user.
     prelude = (
         "from kbpg.errors import InventoryError\nfrom kbpg.inventory.load import load\n"
         "def problems(p):\n    try: load(p)\n    except InventoryError as e: return e.problems\n    return ['read']\n"
@@ -332,7 +332,7 @@ def test_valid_settings_are_accepted(text: str) -> None:
     ("value", "why"),
     [
         ("minimal", 'got "minimal": replication would not work'),
-        ("hot_standby", 'got "hot_standby"'),  # an old word for replica, which PostgreSQL shows as replica
+        ("hot_standby", 'got "hot_standby"'),  # an old name for replica, which PostgreSQL shows as replica
         ("LOGICAL", 'got "LOGICAL"'),  # so that it is written as PostgreSQL shows it
         ("2", "got 2"),
     ],
@@ -362,7 +362,7 @@ def test_wal_level_must_be_replica_or_logical(value: str, why: str) -> None:
     ],
 )
 def test_a_memory_limit_must_cover_all_connections(text: str, found: str) -> None:
-    """64 MB for the program and 52 kB a connection, both twice, of HAProxy; 64 MB and 64 kB of PgBouncer."""
+    """HAProxy needs 64 MB plus 52 kB per connection, doubled. PgBouncer needs 64 MB plus 64 kB per connection."""
     where = f"inventory.yaml:2: {text.split(':')[0]}.memory_limit"
     hint = "raise the limit, allow fewer connections, or omit the key to have it computed; 0 means no limit"
     assert problems(text) == [f"{where}: {found}: {hint}"]

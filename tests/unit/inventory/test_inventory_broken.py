@@ -18,7 +18,7 @@ BROKEN = sorted(path.stem for path in FOLDER.glob("*.yaml"))
 
 
 def outcome(name: str) -> str:
-    """Return what is shown for `NAME.yaml`, which must be broken; the current directory is its folder."""
+    """Return the error text for `NAME.yaml`, which must be invalid and in the current directory."""
     with pytest.raises(InventoryError) as caught:
         load(f"{name}.yaml")
     assert caught.value.exit_code is Exit.INPUT

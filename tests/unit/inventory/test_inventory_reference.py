@@ -66,7 +66,7 @@ def test_the_shipped_inventory_is_the_topology_of_the_design() -> None:
 
 
 def test_a_new_inventory_has_a_pgvector_without_known_bugs_and_an_old_one_keeps_its_version() -> None:
-    """An inventory that names no version belongs to a cluster that was made with 0.8.1."""
+    """An inventory without a version belongs to a cluster that was installed with 0.8.1."""
     shipped = load(SHIPPED).versions.pgvector
     assert not [what for _, fixed, what in PGVECTOR_BUGS if version_tuple(shipped) < version_tuple(fixed)]
     text = re.sub(r"(?m)^  pgvector: .*\n", "", SHIPPED.read_text(encoding="utf-8"))
@@ -118,12 +118,12 @@ def test_the_schema_shows_bounds_units_and_empty_sections() -> None:
     assert schema["required"] == ["cluster", "db", "proxies"]
     optional = schema["$defs"]["HostSsh"]["properties"]["connect_timeout"]["anyOf"][0]
     assert optional == {"minimum": 1, "maximum": 600, "type": "number"}
-    # Words of pydantic's own, which no editor knows
+    # pydantic's own keywords, which editors do not know
     assert not re.findall(r'"(?:[gl][et]|min_length|max_length)": ', json.dumps(schema))
 
 
 class Options:
-    """What the global options leave in the context: here the inventory alone."""
+    """The context that the global options create; here only the inventory."""
 
     inventory_path = SHIPPED
     json = False

@@ -145,7 +145,7 @@ def test_words_that_yaml_reads_as_something_else_stay_names() -> None:
     ],
 )
 def test_an_edited_template_still_works(hosts: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """In a checkout the template is the inventory that people are used to edit in place."""
+    """In a checkout, the template is also the inventory that users edit in place."""
     file = tmp_path / "inventory.yaml"
     file.write_text(
         f"cluster: {{name: old, load_balancer: 10.0.0.10}}\nssh: {{user: old, port: 2200}}\n{hosts}"

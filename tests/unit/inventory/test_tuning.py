@@ -218,7 +218,7 @@ def test_max_db_connections_lets_every_pool_of_a_database_fill(superuser_access:
 
 
 def test_the_clients_of_a_drill_have_a_server_connection_each() -> None:
-    """Its database is one that the inventory does not name, and a single proxy may serve them all."""
+    """Its database is not in the inventory, and a single proxy may serve all of them."""
     (limits, _) = ((each["*"]["pool_size"], each["*"]["max_db_connections"]) for each in promised(DEFAULT))
     assert min(map(int, limits)) >= ClientMix().pooled
 
@@ -275,7 +275,7 @@ def test_an_infeasible_value_is_adjusted_to_the_nearest_feasible_one(
     ],
 )
 def test_shared_memory_size_covers_the_memory_settings(own: dict[str, Any], size: int) -> None:
-    """As much as before with the settings that kbpg computes: a change of it replaces the containers."""
+    """It is unchanged for the settings that kbpg computes, because a change would replace the containers."""
     assert postgres.container_shm_size(changed(postgresql={"parameters": own})) == size * GB
 
 
@@ -335,7 +335,7 @@ def test_the_dynamic_configuration_survives_a_json_round_trip() -> None:
 
 
 def test_hardware_parameters_lists_all_that_depend_on_the_hardware() -> None:
-    """While a host cannot be asked these stay as they are (`desired_configuration`)."""
+    """These are left unchanged while a host is unreachable (`desired_configuration`)."""
     safe = changed(versions={"pgvector": "0.8.2"})
     small = postgres.compute_parameters(GB, 1, safe, 5 * GB)
     large = postgres.compute_parameters(256 * GB, 64, safe, 5000 * GB)

@@ -1,4 +1,4 @@
-"""Links between the documents lead somewhere, and files of the source that they name exist."""
+"""Links between the documents resolve, and the source files that they name exist."""
 
 from __future__ import annotations
 
@@ -35,7 +35,10 @@ def test_every_link_leads_somewhere(document: Path) -> None:
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
 def test_every_module_that_is_named_exists(document: Path) -> None:
-    """Modules are named from `src/kbpg` on, other files from the repository's top; Patroni's own are not ours."""
+    """Modules are named relative to `src/kbpg`, other files relative to the repository.
+
+    Patroni's files are exempt.
+    """
     named = set(re.findall(r"`((?!patroni/|pysyncobj/)(?:\w+/)+\w+\.py)`", document.read_text()))
     places = (ROOT, ROOT / "src/kbpg")
     assert sorted(name for name in named if not any((place / name).exists() for place in places)) == []

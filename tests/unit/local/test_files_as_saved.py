@@ -145,7 +145,7 @@ def test_invalid_encoding_is_rejected_with_its_line_number(data: bytes, line: in
 
 
 def inventory(**sections: str) -> Inventory:
-    """Return the inventory with these lines besides."""
+    """Return the inventory with these additional lines."""
     lines = INVENTORY.replace("  memory: 8GB\n", "").replace("timers:\n  ttl: 30  # für Übung\n", "")
     for name, value in sections.items():
         head = f"{name}:\n"

@@ -24,7 +24,7 @@ def trees() -> dict[str, ast.Module]:
 
 @cache
 def constants(tree: ast.Module) -> set[str]:
-    """Return the constants of a module's code as text, f-strings' parts too, docstrings not."""
+    """Return a module's constants as text, including parts of f-strings but not docstrings."""
     nodes = list(ast.walk(tree))
     documentation = {id(node.value) for node in nodes if isinstance(node, ast.Expr)}
     return {
@@ -53,7 +53,7 @@ def test_only_the_backup_agent_repeats_the_data_path() -> None:
 
 
 def test_patroni_stop_timeout_is_defined_once() -> None:
-    """Docker's `--time` of whoever stops it, and the container's own."""
+    """It is used both for `docker stop --time` and for the container's own stop timeout."""
     homes = [
         f"{name}: {target.id}"
         for name, tree in trees().items()

@@ -21,7 +21,7 @@ REFUSED = (
 
 @dataclass(frozen=True)
 class Ran:
-    """How a function of script/_common.sh ended, what it said, and which programs it called."""
+    """A shell function's exit code, its messages, and the programs that it called."""
 
     code: int
     said: list[str]
@@ -30,19 +30,19 @@ class Ran:
 
 @dataclass(frozen=True)
 class Machine:
-    """A directory of programs, which is all that PATH has."""
+    """A directory of stub programs, which is the only entry on the PATH."""
 
     directory: Path
 
     def has(self, name: str, does: str = "") -> None:
-        """Have a program that notes its arguments, and then `does`."""
+        """Add a stub that logs its arguments and then runs `does`."""
         path = self.directory / "bin" / name
         path.parent.mkdir(exist_ok=True)
         path.write_text(f'#!/bin/sh\necho "{name} $*" >> {self.directory}/called\n{does}\n')
         path.chmod(0o755)
 
     def run(self, function: str, *, before: str = "") -> Ran:
-        """Run one function, as the scripts do, with the policy of services in this directory."""
+        """Run one function as the scripts do, with policy-rc.d in this directory."""
         script = f'set -eu; . "{COMMON}"; POLICY={self.directory}/policy-rc.d; {before}\n{function}'
         for name in ("sh", "cat", "rm", "chmod", "sleep", "env"):
             link = self.directory / "bin" / name
@@ -73,7 +73,7 @@ BARE = "has_systemd() { false; }; has_sshd() { false; }"
 
 @pytest.fixture
 def machine(tmp_path: Path) -> Machine:
-    """A machine of somebody who is not root, without Docker's group."""
+    """A machine whose user is neither root nor in the docker group."""
     made = Machine(tmp_path)
     made.has("id", 'case $1 in -u) echo 1000 ;; -un) echo ann ;; -nG) echo "ann sudo" ;; esac')
     made.has("sudo", 'shift; exec "$@"')

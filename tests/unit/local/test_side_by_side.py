@@ -74,7 +74,7 @@ def test_job_exception_is_propagated() -> None:
 
 
 def test_interrupted_prompt_does_not_wait_for_running_jobs() -> None:
-    """One job is done, two ask, one still works when Ctrl-C comes: all results are undone in the end."""
+    """At Ctrl-C one job is done, two are prompting and one is running. All results are eventually undone."""
     go_on, all_undone = threading.Event(), threading.Semaphore(0)
     undone: list[object] = []
 
@@ -103,11 +103,11 @@ def test_interrupted_prompt_does_not_wait_for_running_jobs() -> None:
 
 
 def test_ctrl_c_is_noticed_even_if_it_does_not_interrupt_the_wait() -> None:
-    """As a signal is that comes just before the caller's thread waits: noted, and its wait is not interrupted."""
+    """A signal that arrives just before the caller starts to wait is recorded, but does not interrupt the wait."""
     go_on, ended = threading.Event(), threading.Event()
 
     def slow(ask: YesNoPrompt | None) -> None:
-        time.sleep(0.3)  # by then the caller waits
+        time.sleep(0.3)  # by then the caller is waiting
         signal.pthread_kill(threading.get_ident(), signal.SIGINT)
         go_on.wait(HANG_TIMEOUT)
         ended.set()

@@ -195,7 +195,7 @@ def test_existing_inventory_error_is_reported_with_its_line(file: Path) -> None:
         prepare_settings_edit(file, parse_assignments(["ttl=25"]))
 
 
-# --- what PostgreSQL says ------------------------------------------------------------------------------
+# --- PostgreSQL's validation ---------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -232,7 +232,7 @@ def test_value_is_shell_quoted() -> None:
 
 
 def test_fact_key_depends_on_the_value_without_revealing_it() -> None:
-    """The journal has the names of all questions."""
+    """The journal records the names of all queries."""
     first, second = (TrialFact("archive_command", f"push --token={each}", 16).key for each in "ab")
     assert first != second
     assert "token" not in first
@@ -345,7 +345,7 @@ def test_validation_fails_without_a_primary() -> None:
         asked(["work_mem=8MB"], {}, leader=None)
 
 
-# --- before, and the way back --------------------------------------------------------------------------
+# --- preconditions and rollback ------------------------------------------------------------------------
 
 
 def outcome(resource: str, status: Status) -> ResourceOutcome:
@@ -372,7 +372,7 @@ def test_settings_apply_a_subset_of_stages_and_presets_also_the_proxy_steps() ->
     stages = [each.title for each in settings.SETTINGS_STEP.stages(CONTEXT)]
     assert stages == ["not paused", "configuration", "cluster", "restarts"]
     assert [each.number for each in config.steps_for_settings(parse_assignments(["ttl=25"]))] == [2]
-    # A ttl that an older image does not take: all nodes must have the new one
+    # An older image rejects this ttl, so all nodes must have the new one
     first = settings.SETTINGS_STEP.stages(context("failover: instant\n"))[0]
     assert first.requirement
     assert [(each.place, each.resource.id) for each in first.items] == [(n, "patroni:ttl") for n in DATABASES]
@@ -386,7 +386,7 @@ def test_settings_apply_a_subset_of_stages_and_presets_also_the_proxy_steps() ->
 def applied(
     file: Path, spoil: Callable[[Edit], None] = lambda edited: None, *, breaks: int = 1
 ) -> config.ApplyResult:
-    """Apply an edit on a cluster whose first `breaks` fixes fail; `spoil` happens while they do."""
+    """Apply an edit on a cluster whose first `breaks` fixes fail. `spoil` runs during those fixes."""
     there = hosts(DATABASES)
     for host in there.values():
         put(host, x="old")

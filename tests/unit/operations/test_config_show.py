@@ -29,7 +29,7 @@ GB = 1 << 30
 
 
 def answers(changed: dict[str, Any] | None = None, leader: str = "db-2") -> dict[str, dict[str, object]]:
-    """Return what a cluster says that is as the inventory wants it, but for the top-level keys `changed`."""
+    """Return the facts of a cluster that matches the inventory, except for the top-level keys in `changed`."""
     machine: dict[str, object] = {
         HardwareFact().key: Hardware(2 * GB, 2),
         DiskSizeFact("/opt/keybuzz").key: 100 * GB,
@@ -90,7 +90,7 @@ def test_pending_restarts_and_unresponsive_nodes_are_shown() -> None:
 
 
 def test_pending_restart_reported_only_by_patroni_is_shown() -> None:
-    """A replica that keeps its leader's larger value: PostgreSQL has nothing pending there, Patroni has."""
+    """A replica that keeps the primary's larger value has nothing pending in PostgreSQL, but does in Patroni."""
     world = answers()
     body = {"state": "running", "role": "replica", "pending_restart": True}
     world["db-1"][NODE.key] = NODE.parse(200, body)

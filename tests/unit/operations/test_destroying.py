@@ -37,7 +37,7 @@ LABELED = {"kbpg-haproxy:latest": Image("1"), "somebody-s:latest": Image("")}
 
 @dataclass
 class World:
-    """Five hosts whose files are real, each below a directory of its own; Docker's commands are only noted."""
+    """Five hosts with real files, each under its own directory. Docker commands are only recorded."""
 
     root: Path
     did: list[tuple[str, str]] = field(default_factory=list)
@@ -82,7 +82,7 @@ class World:
                 return Output(1, "", "no space left on device")
             if "kbpg-containers" in argv:
                 return Output(0, "")
-            if "kbpg-firewall" in argv:  # the kernel and systemd of this machine are not to be asked
+            if "kbpg-firewall" in argv:  # do not query this machine's kernel and systemd
                 return Output(0, "table\n" if host.name in self.firewalled else "")
             below = [word.replace("/opt/", f"{self.root}/{host.name}/opt/") for word in argv]
             done = subprocess.run(
@@ -261,7 +261,7 @@ def test_several_host_failures_are_one_error(world: World, monkeypatch: pytest.M
 
 
 def ordered(world: World, monkeypatch: pytest.MonkeyPatch, *seen: BeforeRemoval) -> None:
-    """Give the command; each look finds the next of `seen`."""
+    """Run the command. Each poll returns the next entry of `seen`."""
     looks = iter(seen)
     monkeypatch.setattr(removal, "read_state_before_removal", lambda site: next(looks))
     monkeypatch.setattr(command, "site_for_session", lambda session, console: world.site())

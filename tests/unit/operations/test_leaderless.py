@@ -36,7 +36,7 @@ SEEN = FailoverState(
     (),
     {"db-1": WalPosition(4, 500, "7"), "db-2": WalPosition(4, 500, "7"), "db-3": WalPosition(4, 400, "7")},
 )
-"""db-1, which led, is gone; its data can be read."""
+"""The former primary db-1 is down, but its data directory is readable."""
 
 
 def refused(seen: FailoverState) -> tuple[str, str]:

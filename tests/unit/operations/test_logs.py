@@ -118,7 +118,7 @@ def test_a_password_after_a_line_that_is_too_long_is_masked() -> None:
 
 
 def program(tmp_path: Path, body: str) -> dict[str, str]:
-    """Put a `docker` on the path that does this."""
+    """Put a `docker` that runs this script on the PATH."""
     file = tmp_path / "docker"
     file.write_text(f"#!/bin/sh\n{body}\n")
     file.chmod(0o755)

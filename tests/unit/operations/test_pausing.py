@@ -22,7 +22,7 @@ from kbpg.services.raft import RaftFact, RaftStatus
 
 
 def obeying(world: Served, deaf: str = "") -> None:
-    """Let a change of the configuration reach every node but one."""
+    """Apply a configuration change on every node but one."""
 
     def act(host: str, method: str, path: str, body: Any) -> int:
         for name, node in world.nodes.items():
@@ -34,7 +34,7 @@ def obeying(world: Served, deaf: str = "") -> None:
 
 
 def patched(node: dict[str, Any], body: dict[str, Any]) -> None:
-    """Change a node as PATCH /config does: its status and its configuration are one here."""
+    """Change a node as PATCH /config does. Here its status and its configuration are one object."""
     for key, value in body.items():
         node.pop(key, None) if value is None else node.update({key: value})
 
@@ -87,7 +87,7 @@ def test_pause_is_rolled_back_if_a_node_does_not_apply_it(monkeypatch: pytest.Mo
 def test_node_that_stops_responding_is_unconfirmed(
     monkeypatch: pytest.MonkeyPatch, set_: Callable[[Any], patroni_pause.PauseObservation]
 ) -> None:
-    """It answered before the change: whether it will follow is not known."""
+    """It responded before the change, so whether it has applied the change is unknown."""
     monkeypatch.setattr(patroni_pause, "RELOAD_MARGIN", -3.5)
     paused = {} if set_ is patroni_pause.pause else {"pause": True}
     world = Served({name: replica(**paused) for name in DATABASES})
@@ -140,7 +140,7 @@ def test_pause_is_rolled_back_if_no_node_confirms(monkeypatch: pytest.MonkeyPatc
 
 
 def test_rotation_requires_a_node_to_confirm_that_patroni_is_not_paused() -> None:
-    """A node that is away does not keep it from going on; a paused one does, and silence everywhere."""
+    """A node that is down does not block the rotation. A paused node does, and so does no response at all."""
     world = Served({"db-2": replica()})
     with served(world) as hosts:
         password_rotation._require_unpaused(site(hosts))
@@ -177,10 +177,13 @@ def test_rejected_pause_suggests_raft_status() -> None:
 
 
 class Consensus:
-    """Raft under three Patronis: what it is told without a quorum stays in its log, and is done when that is back."""
+    """Raft under three Patronis.
+
+    A change sent without a quorum stays in its log, and is applied when that returns.
+    """
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, *, quorum: bool, seen: bool) -> None:
-        """`quorum`: whether there is one; `seen`: whether the members say so."""
+        """`quorum` is whether there is one, and `seen` whether the members report one."""
         self.world = Served({name: replica() for name in DATABASES}, act=self.take)
         self.quorum, self.seen, self.log = quorum, seen, list[dict[str, Any]]()
         monkeypatch.setattr(patroni_change, "ELECTION_TIMEOUT", 0.0, raising=False)
@@ -213,7 +216,7 @@ class Consensus:
 def test_no_request_is_sent_without_a_quorum(
     monkeypatch: pytest.MonkeyPatch, set_: Callable[[Any], patroni_pause.PauseObservation]
 ) -> None:
-    """Raft would do it when the hosts come back, long after the command has failed."""
+    """Raft would apply it when the hosts return, long after the command has failed."""
     raft = Consensus(monkeypatch, quorum=False, seen=False)
     if set_ is patroni_pause.resume:
         raft.world.nodes = {name: replica(pause=True) for name in DATABASES}
@@ -239,7 +242,7 @@ def test_an_election_is_waited_for(clock: Clock, monkeypatch: pytest.MonkeyPatch
 def test_pause_that_raft_did_not_confirm_is_rolled_back(
     clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The leader has stepped down meanwhile, and in a paused cluster nobody would take over."""
+    """The primary has stepped down meanwhile, and a paused cluster would not fail over."""
     raft = Consensus(monkeypatch, quorum=False, seen=True)
     with served(raft.world) as hosts:
         clock.after(0.5, raft.comes_back)
@@ -274,7 +277,7 @@ def test_pause_applied_after_its_command_failed_is_marked_unconfirmed(
         assert caught.value.hint == "once Raft has a quorum again, run kbpg resume"
         raft.comes_back()
         assert UNCONFIRMED_PAUSE_KEY in raft.world.nodes["db-3"]
-        # Somebody who wants it now confirms it
+        # An explicit pause request now confirms it
         assert patroni_pause.pause(site(hosts)).confirmed == DATABASES
     assert raft.paused
     assert UNCONFIRMED_PAUSE_KEY not in raft.world.nodes["db-3"]

@@ -28,7 +28,7 @@ def test_superuser_connects_over_the_socket_without_a_password() -> None:
 
 
 def test_utility_tracking_is_off_unless_psql_may_connect_elsewhere() -> None:
-    """PgBouncer refuses an option that it does not know, and PostgreSQL one that is the superuser's alone."""
+    """PgBouncer rejects an unknown option, and PostgreSQL rejects this one for anyone but a superuser."""
     options = f"PGOPTIONS={attach.NO_UTILITY_TRACKING}"
     assert options in attach.superuser_psql_command(CONTEXT, [], terminal="xterm")
     assert options in attach.superuser_psql_command(
@@ -72,7 +72,7 @@ def test_password_is_passed_only_on_standard_input() -> None:
 
 
 def test_password_file_is_private_and_removed(tmp_path: Path) -> None:
-    """The two scripts as a shell runs them, with a psql that shows what it was given."""
+    """Runs both scripts in a shell, with a psql that prints its arguments and environment."""
     leave = attach._WRITE_PASSWORD_FILE_SCRIPT.replace("/run/postgresql", str(tmp_path))
     made = subprocess.run(
         ["sh", "-c", leave], input=b"*:*:*:*:x\n", capture_output=True, check=True, timeout=HANG_TIMEOUT

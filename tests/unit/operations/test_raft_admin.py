@@ -95,18 +95,18 @@ def test_stale_members_count_toward_the_quorum() -> None:
 
 
 def test_no_quorum_if_the_raft_leader_has_none() -> None:
-    """What members that lost their log make of the three they know, while their leader counts ghosts."""
+    """Members that lost their log count only the three that they know, while the leader counts stale members too."""
     others = {name: member(name) for name in ("db-2", "db-3")}
     leader = replace(member("db-1", quorum=False, ghosts=(GHOST,)), leader=MEMBERS["db-1"], state="leader")
     found = Consensus(MEMBERS, {"db-1": leader, **others})
     assert found.hosts_with_quorum_and_leader == []
     assert not found.to_json()["quorum"]
-    # A leader that is silent is believed to be one: others hear it
+    # An unresponsive leader still counts if other members report it
     assert Consensus(MEMBERS, {"db-1": "no answer", **others}).hosts_with_quorum_and_leader == [
         "db-2",
         "db-3",
     ]
-    # One that is cut off takes nothing from those who follow another
+    # A partitioned member does not override those that follow another leader
     elsewhere = {name: replace(status, leader=MEMBERS["db-2"]) for name, status in others.items()}
     assert Consensus(MEMBERS, {"db-1": leader, **elsewhere}).hosts_with_quorum_and_leader == ["db-2", "db-3"]
 
@@ -157,7 +157,7 @@ GONE = replace(
     states={"db-3": "running"},
     positions={"db-3": WalPosition(2, 100, "7")},
 )
-"""db-3 alone is on this side; the others may lead on the other."""
+"""Only db-3 is on this side of a partition. The others may have a primary on theirs."""
 
 
 def test_excluded_host_that_haproxy_reports_up_blocks_the_rebuild() -> None:
@@ -178,7 +178,7 @@ def test_streaming_from_an_unreachable_primary_blocks_the_rebuild(sender: str) -
 
 
 def test_primary_that_can_be_stopped_does_not_block_the_rebuild() -> None:
-    """Its Patroni is silent, so nobody says that it leads; it is stopped like all others."""
+    """Its Patroni is unresponsive, so no node reports it as the primary. It is stopped like the others."""
     two = replace(LOST, lost=("db-1",), without=("db-1",), states={"db-2": "running", "db-3": "running"})
     assert why_not_rebuild(replace(two, streams_from={"db-3": "db-2"})) is None
     assert why_not_rebuild(replace(LOST, streams_from={"db-3": ""})) is None
@@ -246,7 +246,7 @@ def test_two_primaries_do_not_count_as_a_nearly_finished_rebuild() -> None:
 
 
 def test_interrupted_rebuild_can_resume() -> None:
-    """Its containers are stopped, or its first node leads already: neither is a reason to refuse then."""
+    """Its containers are stopped, or its first node is already the primary. Neither may block the resumed rebuild."""
     left = replace(LOST, started="20261123T135809Z", states=dict.fromkeys(DATABASES, "exited"))
     assert why_not_rebuild(left) is None
     assert not left.only_joins_remain

@@ -56,7 +56,7 @@ def _server(name: str, *, up: bool) -> Server:
 
 @dataclass
 class Cluster:
-    """Three nodes without a quorum. A node that starts without partners leads; one that starts later joins it."""
+    """Three nodes without a quorum. A node that starts without partners becomes the primary; later ones join it."""
 
     hosts: dict[str, FakeHost] = field(default_factory=dict)
     journal: list[tuple[str, str]] = field(default_factory=list)
@@ -65,11 +65,11 @@ class Cluster:
     dies_after: tuple[str, str] | None = None
     data: dict[str, DataState] = field(default_factory=dict)
     mute: str = ""
-    """Where Docker does not answer."""
+    """The host whose Docker is unresponsive."""
     gone: tuple[str, ...] = ()
     """The hosts that are not connected."""
     proxies: Mapping[str, frozenset[str] | None] = field(default_factory=dict)
-    """The proxies that are connected, with the db hosts that HAProxy has up; None where it does not answer."""
+    """The connected proxies, each with the db hosts that its HAProxy has up, or None if it is unresponsive."""
     senders: Mapping[str, str] = field(default_factory=dict)
     """The addresses from which nodes stream, by node."""
 
@@ -294,7 +294,7 @@ def test_docker_failure_during_the_rebuild_is_a_host_error(cluster: Cluster) -> 
 
 
 def ordered(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, meanwhile: Callable[[], None]) -> None:
-    """Give the command, and let `meanwhile` happen until the word is typed."""
+    """Run the command, and call `meanwhile` during the confirmation prompt."""
 
     @contextmanager
     def working(*_: object, **__: object) -> Iterator[Session]:
@@ -338,7 +338,7 @@ def test_primary_lost_before_confirmation_refuses_the_rebuild(
 
 
 def cut_off(cluster: Cluster, **seen: Any) -> BeforeRebuild:
-    """Return what is seen from the side of db-3, where the others are given up."""
+    """Return the cluster as seen from db-3's side of a partition, with the other hosts excluded."""
     cluster.gone = ("db-1", "db-2")
     for name, value in seen.items():
         setattr(cluster, name, value)

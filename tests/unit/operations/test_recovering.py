@@ -65,7 +65,7 @@ def remains(
     server: str | None = None,
     backups: str | None = None,
 ) -> RecoveredSecrets:
-    """Return what is read where Patroni runs with `in_use`, on db-3 with `odd`, and the server prints `server`.
+    """Return the facts when Patroni runs with `in_use` (db-3 with `odd`), and the server prints `server`.
 
     `backups` is pgBackRest's configuration on the db hosts.
     """

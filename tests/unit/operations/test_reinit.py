@@ -45,7 +45,7 @@ RECORD = '{"cluster": "kb", "system_identifier": "7"}'
 
 @dataclass
 class Cluster:
-    """db-1 leads, db-3 streams, db-2 has broken data; it streams once its container was started anew."""
+    """db-1 is the primary and db-3 streams. db-2 has broken data, and streams once its container is restarted."""
 
     leader: str | None = "db-1"
     free: int = 10 * GB
@@ -53,11 +53,11 @@ class Cluster:
     recovers: bool = True
     silent: bool = False
     rebuilding: str = ""
-    """The host that has the note of a rebuild that was left half-way."""
+    """The host that has the state file of an unfinished Raft rebuild."""
     data: DataState = WHOLE
     record: str = RECORD
     started: list[str] = field(default_factory=lambda: [""])
-    """When db-2's postmaster was started, look by look; the last one stays."""
+    """The start time of db-2's postmaster at each poll. The last one repeats."""
     hosts: dict[str, FakeHost] = field(default_factory=dict)
 
     def site(self) -> Site:
@@ -96,7 +96,7 @@ class Cluster:
         return ["docker", "start", "patroni"] in self.hosts["db-2"].journal
 
     def did(self) -> list[str]:
-        """Return what was done on db-2, in words."""
+        """Return a description of the operations on db-2."""
         return [" ".join(words[:2]) for words in self.hosts["db-2"].journal]
 
 
@@ -154,7 +154,7 @@ OLD, NEW = "2026-11-29 10:00:00.1+00:00", "2026-11-29 10:00:09.1+00:00"
 
 @pytest.fixture
 def asked(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> list[object]:
-    """What Patroni on db-2, which streams before and after, was asked for."""
+    """The requests sent to Patroni on db-2, which streams before and after."""
     cluster.answers = True
     cluster.hosts["db-2"].journal.append(["docker", "start", "patroni"])
     words: list[object] = []
@@ -165,7 +165,7 @@ def asked(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> list[object]:
 @pytest.mark.parametrize(
     ("before", "after"),
     [
-        ([OLD, OLD], [OLD, OLD, "", "", NEW]),  # it streams on for two looks, then is cloned
+        ([OLD, OLD], [OLD, OLD, "", "", NEW]),  # it streams for two more polls, then is cloned
         ([OLD, OLD], [NEW]),
         (["", ""], ["", "", NEW]),  # it had not started, or did not answer
     ],
@@ -222,7 +222,7 @@ def test_primary_lost_meanwhile_keeps_the_data_and_restarts_the_node(cluster: Cl
 
 
 def failing(cluster: Cluster, *broken: str) -> None:
-    """Let these verbs of Docker on db-2 not end in time."""
+    """Make these Docker commands time out on db-2."""
     docker = cluster.hosts["db-2"].programs["docker"]
 
     def run(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Any:
@@ -287,7 +287,7 @@ def by_repair(site: Site, host: str) -> str:
 def test_patroni_is_not_started_during_an_unfinished_raft_rebuild(
     cluster: Cluster, act: Callable[[Site, str], str], noted: str
 ) -> None:
-    """It may remember the old consensus, and make a second cluster with others that do."""
+    """It may still have the old Raft state, and form a second cluster with other nodes that do."""
     cluster.rebuilding = noted
     cluster.hosts["db-2"].containers["patroni"] = {"State": {"Status": "exited"}}
     with pytest.raises(Refused, match=f"a Raft rebuild is unfinished .state file on {noted}") as refused:

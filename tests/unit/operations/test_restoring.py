@@ -29,7 +29,7 @@ CHANGE = Cutover("db-1", "db-2", restore.COPY, "20261224T000000Z", timeline=1)
 
 
 def test_copy_is_removed_once_there_is_a_primary_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Left beside the data it takes room, and this host would prove no backup any more."""
+    """Otherwise it would use disk space, and this host would never run a restore test again."""
     asked: list[str] = []
 
     def ask(host: Any, *words: str, timeout: float = 0) -> bool:
@@ -43,7 +43,7 @@ def test_copy_is_removed_once_there_is_a_primary_again(monkeypatch: pytest.Monke
     host = FakeHost("db-2")
     host.programs["docker"] = lambda host, words, stdin: Output(0, "", "")
     host.programs["rm"] = host.programs["sh"] = host.programs["docker"]
-    # The replica's data did not give way
+    # The replica's data was not removed
     host.answers[DataFact] = lambda host, question: Output(0, "/data/pgdata\n16\n77\n0\n")
     site = make_cluster_site(context(), {"db-2": host}, FakeHost("here"))
     assert restore._roll_back_cutover(site, Cutover("db-1", "db-2", restore.COPY, "20261224T000000Z"))
@@ -83,7 +83,7 @@ def test_data_of_a_running_server_is_not_moved_aside(
     docker.write_text(f"#!/bin/sh\n{container}\n")
     docker.chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
-    for _ in range(2):  # a run that was killed is done again
+    for _ in range(2):  # a killed run is repeated
         done = subprocess.run(
             restore.move_data_aside_command(str(data), stamp), capture_output=True, text=True, check=False
         )
@@ -93,7 +93,7 @@ def test_data_of_a_running_server_is_not_moved_aside(
 
 
 def test_only_a_postgresql_process_is_stopped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """After a power cut the number in postmaster.pid may be somebody else's, whom a signal would end."""
+    """After a power loss, the PID in postmaster.pid may belong to another process, which a signal would kill."""
     (tmp_path / "postgres").symlink_to(shutil.which("sleep") or "")
     (tmp_path / "pg_ctl").write_text("#!/bin/sh\necho stops\n")
     (tmp_path / "pg_ctl").chmod(0o755)
@@ -109,7 +109,7 @@ def test_only_a_postgresql_process_is_stopped(tmp_path: Path, monkeypatch: pytes
 
 
 def noting(*names: str) -> dict[str, FakeHost]:
-    """Return db hosts that keep notes."""
+    """Return db hosts that store state files."""
     hosts = {name: FakeHost(name) for name in names}
     for host in hosts.values():
         host.run(["mkdir", "-p", "/opt/keybuzz/kbpg"])
@@ -117,7 +117,7 @@ def noting(*names: str) -> dict[str, FakeHost]:
 
 
 def stages(hosts: dict[str, FakeHost]) -> dict[str, str]:
-    """Return how far the restore is by the note of each host that has one."""
+    """Return the restore's stage according to each host's state file."""
     path = RESTORE_STATE.path(context())
     return {
         name: Cutover(**json.loads(host.files[path].content)).stage
@@ -126,15 +126,15 @@ def stages(hosts: dict[str, FakeHost]) -> dict[str, str]:
     }
 
 
-# --- Somebody took over since the copy was made ---
+# --- There was a failover after the copy was made -
 
 
 @pytest.mark.parametrize(
     "seen",
     [
-        [("db-2", 2)],  # the host of the copy leads by now
+        [("db-2", 2)],  # the copy's host is the primary now
         [("db-3", 2)],
-        [("db-1", 3)],  # it led again after another one
+        [("db-1", 3)],  # it became the primary again after another node
         [("db-1", 1), ("db-3", 2)],  # just before Patroni was paused
     ],
 )
@@ -142,7 +142,7 @@ def stages(hosts: dict[str, FakeHost]) -> dict[str, str]:
 def test_cutover_is_refused_if_the_primary_changed_since_the_copy(
     monkeypatch: pytest.MonkeyPatch, seen: list[tuple[str, int]], name: str
 ) -> None:
-    """Copy and cluster may both be on timeline 2 then."""
+    """The copy and the cluster may then both be on timeline 2."""
     done: list[str] = []
     answers = iter(seen)
     monkeypatch.setattr(restore, "_prepare_copy_for_cutover", lambda site, change: change)
@@ -176,14 +176,14 @@ def test_undo_records_the_primary_from_before_its_preparation(monkeypatch: pytes
     assert (change.to, change.name) == ("db-2", "before-20261223T000000Z")
 
 
-# --- The copy has led ---
+# --- The copy has been primary
 
 
 @pytest.mark.parametrize(
     ("there", "said"),
     [
         (["pgdata/PG_VERSION", "copy-restored"], "beside"),
-        (["pgdata.replica-S", "copy-restored"], ""),  # it was on its way
+        (["pgdata.replica-S", "copy-restored"], ""),  # the cutover was in progress
         (["pgdata.replica-S", "pgdata/PG_VERSION", "pgdata/archive.hold"], "instead"),
         (["pgdata.replica-S", "pgdata/PG_VERSION"], "led"),
         (["pgdata/PG_VERSION"], ""),
@@ -203,7 +203,7 @@ def test_copy_location_shows_whether_it_has_been_primary(tmp_path: Path, there: 
 def test_guard_does_not_roll_back_a_copy_that_has_been_primary(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str, acts: bool
 ) -> None:
-    """Nobody may have the lock at that moment, and the copy has commits all the same."""
+    """The lock may be free at that moment, but the copy has commits all the same."""
     (tmp_path / "docker").write_text(f'#!/bin/sh\necho "$@" >>{tmp_path}/asked\n')
     (tmp_path / "docker").chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
@@ -215,7 +215,7 @@ def test_guard_does_not_roll_back_a_copy_that_has_been_primary(
 
 @pytest.mark.parametrize(("stage", "place"), [(SERVING, ""), (CUTTING_OVER, "led")])
 def test_data_that_has_been_primary_is_not_rolled_back(stage: str, place: str) -> None:
-    """Though it has not the lock now: another host took over, or nobody did."""
+    """This holds even if it no longer has the lock, whether or not another host has taken over."""
     host = FakeHost("db-2")
     host.programs["sh"] = lambda host, words, stdin: Output(0, f"{place}\n")
     site = make_cluster_site(context(), {"db-2": host}, FakeHost("here"), lambda place, text: None)
@@ -249,7 +249,7 @@ def test_cutover_is_not_rolled_back_after_clients_resume(
     [
         ("instead", True, False, True),
         ("instead", True, True, False),
-        ("instead", False, False, False),  # the old leader can have its data again
+        ("instead", False, False, False),  # the old primary can get its data back
         ("beside", True, False, False),
     ],
 )
@@ -272,7 +272,7 @@ def test_a_copy_whose_host_failed_as_it_took_the_lock_may_have_commits(
 def test_restored_data_is_started_before_patroni_is_resumed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A paused Patroni starts nothing after a power cut, and resumed it might choose the data of before."""
+    """A paused Patroni starts nothing after a power loss, and once resumed it might choose the original data."""
     asked: list[str] = []
     status = NodeStatus("stopped", "replica", 2, "4", "7", False, True, False, ())
     key = NodeFact(context().inventory.ports.patroni).key
@@ -289,7 +289,9 @@ def test_restored_data_is_started_before_patroni_is_resumed(
 def test_every_host_records_the_serving_stage_before_patroni_is_resumed(
     monkeypatch: pytest.MonkeyPatch, cloned: bool
 ) -> None:
-    """Patroni is resumed later. A host that follows the restored data by then, or leads, is not stopped."""
+    """Patroni is resumed later. A host that is the primary or a replica of the restored data by then is not
+    stopped.
+    """
     hosts = noting("db-1", "db-2", "db-3")
     known: list[dict[str, str]] = []
     hosts["db-1"].programs["sh"] = lambda host, words, stdin: Output(

@@ -41,7 +41,7 @@ def rotate(world: World, *words: str, resume: bool = False) -> int:
 
 
 def killed_at(world: World, moment: tuple[int, str], *words: str) -> str:
-    """Rotate and be killed at `moment`, the old file untouched, and return it; the guard ends the pause."""
+    """Rotate and get killed at `moment`, and return the unchanged old file. The guard resumes PgBouncer."""
     before, world.kill = world.path.read_text(), moment
     try:
         code = rotate(world, *words)
@@ -55,7 +55,7 @@ def killed_at(world: World, moment: tuple[int, str], *words: str) -> str:
 
 
 def assert_in_force(world: World, before: str, *names: str) -> None:
-    """The file has new passwords for `names` and no others, they are in force, and everything agrees."""
+    """Assert that exactly the passwords in `names` are new, that they work, and that nothing differs."""
     found, new = _found(world), world.path.read_text()
     assert not rotation.pending_file_path(world.path).exists()
     changed = {
@@ -82,12 +82,12 @@ def assert_in_force(world: World, before: str, *names: str) -> None:
 
 TOGETHER = (*(word for word in rotation.ROTATABLE_PASSWORDS if word != "raft"), "role", "reporting")
 ACTS = 34
-"""Acts of a rotation of these in this world that change something; one test counts them. Raft's is by itself."""
+"""The number of changes in a rotation of these passwords, which one test verifies. Raft's is tested separately."""
 EVERY = (*TOGETHER[:-2], "POSTGRES_ROLE_REPORTING_PASS")
 
 
 def test_rotation_selects_existing_stages_by_title() -> None:
-    """The gates are requirements; only the inventory's own roles may be missing, where it has none."""
+    """The gates are requirements. Only the stage for the inventory's own roles may be missing, if it has none."""
     (plain, own) = context(), context("roles: [{name: reporting}]\n")
     gates = [stage.title for stage in DB_HOST_PASSWORDS_STEP.stages(plain) if stage.requirement]
     assert gates == [stage.title for stage in s02_patroni.stages(plain) if stage.requirement] != []
@@ -150,7 +150,7 @@ def test_client_logins_never_fail_during_a_pgbouncer_password_rotation(
 def test_pgbouncer_always_has_the_old_or_new_password_of_each_role(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It lets the old one in until it has read the new one; who is not in its file would be refused with both."""
+    """It accepts the old password until it has read the new one. A role missing from its file would be rejected."""
     users, met = ("kb_admin", "kb_app", "reporting"), list[str]()
     old, plain = complete_credentials(_found(world)), World.act
 
@@ -250,7 +250,7 @@ def test_a_file_edited_meanwhile_is_not_replaced(world: World, monkeypatch: pyte
 
 
 def test_patroni_is_reloaded_by_signal_if_its_rest_password_is_unknown(world: World) -> None:
-    """Somebody edited PATRONI_REST_PASS: no password that kbpg knows is the one in force."""
+    """PATRONI_REST_PASS was edited, so kbpg does not know the password in use."""
     world.patronis = dict.fromkeys(DATABASES, "of long ago")
     text = world.path.read_text().splitlines()
     world.path.write_text(

@@ -167,7 +167,7 @@ def test_second_rotation_fails_without_waiting_for_the_lock(
 ) -> None:
     new = rotation.start_rotation(found, ["PATRONI_REST_PASS"])
     held = rotation.acquire_rotation_lock(new)
-    # One that waited would wait for this, and get it
+    # A blocking attempt would wait for this and then succeed
     clock.after(5.0, lambda: os.close(held))
     with pytest.raises(LockHeld, match="another kbpg process is rotating passwords") as caught:
         rotation.acquire_rotation_lock(new)
@@ -248,7 +248,7 @@ def test_read_only_command_uses_both_passwords_and_warns(tmp_path: Path) -> None
             "a password rotation was interrupted: each password in effect is in either postgres.env or "
             "postgres.env.new; finish it with kbpg credentials rotate --resume"
         ]
-        with (  # hosts are dialled: what mends a cluster is not held up
+        with (  # hosts are contacted: repair commands are not blocked
             pytest.raises(KbpgError, match="could not connect to 4 hosts"),
             open_session(options, "failover", replace(REPAIR, partial=False)),
         ):

@@ -27,9 +27,9 @@ from kbpg.services.raft import RaftStatus, raft_status_fact
 from kbpg.session import read_context
 
 ACTS = 19
-"""Acts of a rotation in this world that change something; one test counts them."""
+"""The number of changes in a rotation, which one test verifies."""
 IN_THREADS = (6, 7)
-"""Those that let clients go on, in threads that a kill here would end alone."""
+"""The changes that resume clients. They run in threads, where a simulated kill would stop only the thread."""
 FIVE = {f"n{number}": f"192.0.2.{number}:7000" for number in range(1, 6)}
 STATUS = RaftStatus(leader=None, has_quorum=True, term=1, commit_index=1, log_length=1, partners={})
 
@@ -56,7 +56,7 @@ def sides(new: Sequence[str] = (), old: Sequence[str] = (), silent: Sequence[str
     ],
 )
 def test_majority_switches_together_with_the_primary(count: int, leader: str, order: list[str]) -> None:
-    """Before and after each there is a majority, and the leader is in it."""
+    """Before and after each change there is a majority that includes the primary."""
     names, done = list(FIVE)[:count], list[str]()
     while old := [name for name in names if name not in done]:
         seen = sides(done, old)
@@ -153,7 +153,7 @@ def test_resume_follows_a_changed_primary(world: World) -> None:
 
 
 def test_split_without_a_majority_is_repaired_by_the_next_restart(world: World) -> None:
-    """The leader's host is lost for a while, and with it the old majority."""
+    """The primary's host is down for a while, and the old majority with it."""
     before = world.path.read_text()
     world.kill = (2, "after")
     with pytest.raises(Killed):

@@ -23,7 +23,7 @@ def same(value: str) -> str:
 
 
 def samples(page: str) -> dict[tuple[str, str], float]:
-    """Return the samples of a page by name and labels. Every line has to be one, or a comment."""
+    """Return a page's samples by name and labels. Every line must be a sample or a comment."""
     found = dict[tuple[str, str], float]()
     for line in page.splitlines():
         if line.startswith("# "):

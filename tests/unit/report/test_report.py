@@ -45,7 +45,7 @@ def broken() -> Document:
 
 
 class Page(HTMLParser):
-    """Reads the page: its tags with their attributes, and its text."""
+    """Parses the page into its tags with their attributes, and its text."""
 
     def __init__(self, text: str) -> None:
         super().__init__()
@@ -70,7 +70,7 @@ class Page(HTMLParser):
         self.text += data
 
 
-# --- what is in it --------------------------------------------------------------------------------------
+# --- contents -------------------------------------------------------------------------------------------
 
 
 def test_every_format_lists_every_check(healthy: Document) -> None:
@@ -170,13 +170,13 @@ def test_junit_counts_and_names(broken: Document) -> None:
     assert "db-1: Patroni 4.1.5" in str(failure.text)
 
 
-# --- what must not happen -------------------------------------------------------------------------------
+# --- escaping and masking -------------------------------------------------------------------------------
 
 HOSTILE = "<script>alert(1)</script> | `x` \x1b[31m \x00 ]]> & \"'"
 
 
 def hostile(value: Any) -> Any:
-    """Return the same document with a hostile text in place of each free one."""
+    """Return the document with a hostile text in every free-text field."""
     free = ("summary", "evidence", "problem", "seen", "why", "remedy", "text", "state")
     if isinstance(value, dict):
         return {
@@ -215,7 +215,7 @@ def test_page_is_self_contained(healthy: Document) -> None:
 def test_no_secret_is_in_any_file(tmp_path: Path) -> None:
     cluster = world()
     secrets = [secret.reveal() for secret in all_secrets(cluster.context.credentials)]
-    # Where a secret could come from: a log line, an answer, a reason
+    # Possible sources of a secret: a log line, a response, an error reason
     cluster.stop("db-3", "patroni", "restarting")
     cluster.log("db-3", "patroni", f"FATAL: password={secrets[0]} is wrong", f"PGPASSWORD='{secrets[2]}'")
     cluster.silence("proxy-2", cluster.ask.haproxy, f"answered {secrets[1]}")

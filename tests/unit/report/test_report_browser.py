@@ -25,7 +25,7 @@ pytestmark = [
 QUIET = (
     *("--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--hide-scrollbars"),
     *("--disable-background-networking", "--disable-component-update", "--disable-sync"),
-    # Nothing is to be fetched: whatever would be, fails
+    # The page must fetch nothing: any request fails
     "--proxy-server=127.0.0.1:9",
     "--enable-logging=stderr",
 )
@@ -57,7 +57,7 @@ addEventListener("load", () => {
 
 
 def browse(profile: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run the browser to its end, with a profile of its own."""
+    """Run the browser to completion, with a private profile."""
     argv = [str(BROWSER), *QUIET, f"--user-data-dir={profile}", *arguments]
     done = subprocess.run(argv, capture_output=True, text=True, timeout=90, check=False)
     assert done.returncode == 0, done.stderr[-2000:]
@@ -76,7 +76,7 @@ def pages(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
 
 
 def measure(directory: Path, page: str, width: int, *more: str, script: str = MEASURE) -> dict[str, Any]:
-    """Lay the page out `width` pixels wide and return what the browser made of it."""
+    """Render the page `width` pixels wide, and return the browser's measurements."""
     # In a frame, because a window cannot be as narrow as a phone
     frame = (
         f'<iframe style="border:0;width:{width}px;height:900px" srcdoc="{escaping.escape(page)}"></iframe>'

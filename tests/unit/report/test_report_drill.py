@@ -37,7 +37,7 @@ from kbpg.report.files import DRILL_FILES, write_report_files
 Document = dict[str, Any]
 
 
-# --- what is in it --------------------------------------------------------------------------------------
+# --- contents -------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -139,11 +139,11 @@ def test_files_of_drills_are_written_like_those_of_a_validation(tmp_path: Path) 
     assert json.loads((tmp_path / "drill.json").read_text()) == several()
 
 
-# --- what must not happen -------------------------------------------------------------------------------
+# --- escaping and masking -------------------------------------------------------------------------------
 
 
 def hostile(value: Any) -> Any:
-    """Return the same document with a hostile text in place of each text, wherever it stands."""
+    """Return the document with every text replaced by a hostile one."""
     if isinstance(value, dict):
         return {key: hostile(each) for key, each in value.items()}
     if isinstance(value, list):
@@ -169,7 +169,7 @@ def test_hostile_text_is_escaped() -> None:
 
 
 def absent(value: Any, key: str) -> Any:
-    """Return the same document with None under this key, wherever it stands."""
+    """Return the document with this key set to None wherever it occurs."""
     if isinstance(value, dict):
         return {name: None if name == key else absent(each, key) for name, each in value.items()}
     return [absent(each, key) for each in value] if isinstance(value, list) else value

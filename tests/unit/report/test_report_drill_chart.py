@@ -43,7 +43,7 @@ ALL = [poweroff(), crash(), switchover(), proxy(), broken(), idle(), sequence()]
 
 
 def texts(drawn: Chart, kind: str) -> list[str]:
-    """Return the texts of a kind as they are read."""
+    """Return the visible texts of one kind."""
     return ["".join(words for words, _ in text.parts) for text in drawn.texts if kind in text.kind.split()]
 
 
@@ -133,7 +133,7 @@ def test_no_chart_is_drawn_without_events_or_series() -> None:
 
 
 def apart(labels: tuple[Label, ...]) -> None:
-    """Check that no label lies over another and no line goes through one."""
+    """Check that no label overlaps another and that no line crosses one."""
     for one, other in combinations(labels, 2):
         upper, lower = sorted((one, other), key=lambda label: label.row)
         if one.row == other.row:
@@ -206,9 +206,9 @@ def test_the_longest_gap_is_found_after_the_fault() -> None:
     ("counts", "waited", "expected"),
     [
         ((5, 5, 0, 0, 0, 0, 5, 5), 1.1, (0.45, 1.55)),  # as long as it was, around the middle of the gap
-        ((5, 5, 0, 0, 0, 0, 5, 5), 9.0, None),  # one client waited longer than all together
+        ((5, 5, 0, 0, 0, 0, 5, 5), 9.0, None),  # one client waited longer than the outage lasted
         ((5, 5, 0, 0, 0, 0), 1.0, (0.5, 1.5)),
-        ((5, 5, 0, 0, 0, 0), None, (0.5, 1.5)),  # nobody saw its end
+        ((5, 5, 0, 0, 0, 0), None, (0.5, 1.5)),  # its end was not observed
         ((5, 5, 0, 0, 5, 5), None, None),
         ((0, 0, 0, 0), 1.0, None),  # there never were writes
         ((5, 5), 0.1, None),

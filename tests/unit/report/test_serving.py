@@ -18,7 +18,7 @@ Ask = Callable[..., tuple[int, str]]
 
 @pytest.fixture
 def ask() -> Ask:
-    """Serve pages that are numbered, the third of which cannot be made; return what asks for one."""
+    """Serve numbered pages, of which the third fails to render. Return a function that requests one."""
     ready, ports, made = threading.Event(), list[int](), list[int]()
 
     def page() -> str:

@@ -56,7 +56,7 @@ def test_stale_page_shows_a_warning(tmp_path: Path, width: int, scheme: tuple[st
     found = measure(tmp_path, page(timedelta(minutes=12)), width, *scheme, script=MEASURE)
     assert (found["width"], found["banner"], found["ago"]) == (width, "flex", "12 min")
     assert found["title"] == "stale: keybuzz: down"
-    assert found["then"] == found["quiet"]  # what was bad then is not shown as bad now
+    assert found["then"] == found["quiet"]  # stale problems are not shown as current
     assert found["outlook"] == "none"
     assert contrast(found["warning"], found["card"]) >= 4.5
 
@@ -71,7 +71,7 @@ def test_fresh_or_one_off_page_shows_no_warning(tmp_path: Path, age: timedelta, 
 
 @pytest.fixture
 def address() -> str:
-    """Serve a page that is old."""
+    """Serve a stale page."""
     ready, found = threading.Event(), list[str]()
 
     def began(at: str) -> None:

@@ -39,7 +39,7 @@ def doubts(world: World, host: str = "db-2", rules: Any = ()) -> list[str]:
 
 
 def where(world: World) -> RowsFact:
-    """Return the question for PostgreSQL's own directory."""
+    """Return the query for PostgreSQL's data directory."""
     facts = AdoptionCheck(world.context, world.snapshot().facts).required_facts()
     return next(f for f in facts if isinstance(f, RowsFact) and f.name == "data directory")
 
@@ -83,13 +83,13 @@ def other_mount(world: World) -> None:
 
 
 def old_copy(world: World) -> None:
-    """The same system runs from another directory of the mount."""
+    """The same cluster runs from another directory of the mount."""
     fact = where(world)
     world.say("db-2", fact, (("/var/lib/postgresql/data/main",),))
 
 
 def old_log(world: World) -> None:
-    """Raft runs elsewhere, and in the place of its directory lies something."""
+    """Raft uses another directory, and the expected one is not empty."""
     binds = world.container("db-2", "patroni")["HostConfig"]["Binds"]
     binds[:] = [bind for bind in binds if "raft" not in bind]
 

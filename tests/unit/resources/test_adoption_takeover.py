@@ -43,7 +43,7 @@ PGDATA = "/opt/keybuzz/postgres/data/pgdata"
 
 
 def answers(record: object = None, *, data: str = MINE) -> dict[str, dict[str, object]]:
-    """Return what is known: db-1 leads `MINE`, db-2 has this record and data of this system."""
+    """Return facts in which db-1 is the primary of `MINE`, and db-2 has this record and this system's data."""
     state = NodeStatus("running", "replica", 1, "4.1.5", MINE, False, False, True, ())
     found: dict[str, dict[str, object]] = {name: {NODE.key: state} for name in DATABASES}
     found["db-1"][NODE.key] = dataclasses.replace(state, role="primary")
@@ -129,7 +129,7 @@ def test_stage_order_is_roles_then_records_then_nodes() -> None:
         "MemoryLimit",
         "LoadedConfiguration",
     ]
-    # nothing initialises a cluster where one is taken over
+    # an adoption never initializes a cluster
     assert not any(
         isinstance(item.resource, File) and item.resource.path.endswith("bootstrap.yml")
         for stage in stages
@@ -156,7 +156,7 @@ def test_original_configuration_is_saved_until_the_copy_is_complete() -> None:
     assert kept({}, {"patroni.json"}, {"patroni.yml", "secrets.yml", "notes.txt"}) == []
     assert kept(own, set(), {"patroni.yml", "old.yml"}) == []
     assert len(kept({}, set(), {"patroni.yml"})) == 1
-    assert len(kept({}, {"patroni"}, {"patroni.yml"})) == 1  # the copy was cut off
+    assert len(kept({}, {"patroni"}, {"patroni.yml"})) == 1  # the copy was interrupted
     (line,) = kept({}, {"patroni.json"}, {"patroni.yml", "db1.yaml", "old.yml"})
     assert "db1.yaml, old.yml" in line
 

@@ -33,7 +33,7 @@ OTHERS = (
 
 
 def noisy() -> list[str]:
-    """Return a log that ends with far more connections than a tail has lines."""
+    """Return a log that ends with far more connection messages than a tail has lines."""
     return [line for other in OTHERS for line in (*CONNECTIONS, other, *CONNECTIONS)] + [*CONNECTIONS] * 50
 
 
@@ -51,7 +51,7 @@ def test_each_connection_message_is_omitted(line: str) -> None:
 
 @pytest.mark.parametrize("end", ["", "\n"])
 def test_shell_filter_matches_python_filter(tmp_path: Path, end: str) -> None:
-    """With the real grep and tail; the log comes from both streams, in Latin-1."""
+    """Uses the real grep and tail. The log comes from both streams, in Latin-1."""
     (tmp_path / "said").write_bytes(("\n".join(noisy()) + end).encode("latin-1"))
     docker = tmp_path / "docker"
     docker.write_text(f'#!/bin/sh\necho "$@" >"{tmp_path}/asked"\ncat "{tmp_path}/said" >&2\n')

@@ -1,7 +1,6 @@
 """Verifies the CIS Docker Benchmark table in docs/containers.md.
 
-On what kbpg makes: the command lines of the three containers, as a fake Docker would show them, the Dockerfiles, and
-its own source.
+It checks the three containers' command lines as a fake Docker reports them, the Dockerfiles, and kbpg's source.
 """
 
 from __future__ import annotations
@@ -73,7 +72,7 @@ def made(name: str) -> Made:
 
 
 def listens() -> str:
-    """Return all that says what the programs listen on."""
+    """Return every setting that controls what the services listen on."""
     inventory = CONTEXT.inventory
     files = [
         render("patroni/patroni.yml.j2", inventory=inventory, host=DB, tls=CONTEXT.tls, receiver=""),
@@ -166,19 +165,19 @@ def test_item_documented_as_met_is_met(item: str, name: str) -> None:
 @pytest.mark.parametrize("name", SPECS)
 @pytest.mark.parametrize("item", NOT_MET)
 def test_item_documented_as_not_met_is_not_met(item: str, name: str) -> None:
-    """The document is right in both directions: what becomes better is to be said there."""
+    """The document must be right in both directions: an improvement has to be documented too."""
     assert not NOT_MET[item](made(name))
 
 
 @pytest.mark.parametrize("name", SPECS)
 def test_main_containers_mount_no_system_directories(name: str) -> None:
-    """Item 5.6 is not met for an exporter alone, and says so."""
+    """Only an exporter fails item 5.6, as the document states."""
     assert all(bind.startswith("/opt/keybuzz/") for bind in made(name).host["Binds"])
     assert table()["5.6"] == "not met"
 
 
 def test_only_proxy_containers_have_memory_limits() -> None:
-    """Item 5.11 is met by the proxies' containers alone, and says so."""
+    """Only the proxies' containers meet item 5.11, as the document states."""
     limits = {name: (made(name).host["Memory"], made(name).host["MemorySwap"]) for name in SPECS}
     assert limits == {"patroni": (0, 0), "haproxy": (1 << 30, 1 << 30), "pgbouncer": (1 << 30, 1 << 30)}
     assert table()["5.11"] == "not met"
@@ -241,7 +240,7 @@ def test_changed_connection_limit_does_not_recreate_the_container() -> None:
     assert spec("pgbouncer: {pool_size: 200}\n").expected_state() == SPECS["patroni"].expected_state()
 
 
-# --- what the health checks say, by a real shell -------------------------------------------------------
+# --- the health checks' results, in a real shell -------------------------------------------------------
 
 STUB = """#!/bin/sh
 printf '%s ' "$(basename "$0")" "$@" >>"$SEEN/arguments"
@@ -252,7 +251,7 @@ exit "$STATUS"
 
 
 def asked(name: str, directory: Path, answer: str, status: int = 0) -> tuple[int, str, bytes]:
-    """Run a health check with stand-ins for the programs; return its exit status, the arguments, what was sent."""
+    """Run a health check with stub programs. Return its exit status, their arguments, and their input."""
     for program in ("socat", "pg_isready"):
         (directory / program).write_text(STUB, encoding="utf-8")
         (directory / program).chmod(0o755)

@@ -29,7 +29,7 @@ GUARDED = (
 Rule = dict[str, Any]
 
 IN_0_9_8: Any = {"|": [{"|": [{"|": ["fin", "syn"]}, "rst"]}, "ack"]}
-"""Masks of flags as versions print them: nested, a list, flat, a number."""
+"""Flag masks as different versions print them: nested, as a list, flat, and as a number."""
 IN_1_0_6: Any = ["fin", "syn", "rst", "ack"]
 IN_1_1_3: Any = {"|": ["fin", "syn", "rst", "ack"]}
 NUMERIC: Any = 23
@@ -273,7 +273,7 @@ def test_malformed_listing_is_rejected_or_yields_printable_lines(value: Any, ind
     assert all(line.isascii() and line.isprintable() for line in found)
 
 
-# --- what the host answers ---------------------------------------------------------------------------
+# --- the host's responses ----------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(

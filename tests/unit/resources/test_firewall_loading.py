@@ -1,6 +1,6 @@
 """Loading, confirming, rolling back and removing rules, with real shells and fake `nft` and `systemctl`.
 
-The stand-in of nft keeps what was loaded in a file, which is the table; its listing is a file as well.
+The fake nft stores the loaded table in one file, and reads its listing from another.
 """
 
 from __future__ import annotations
@@ -181,7 +181,7 @@ def test_undo_restores_the_previous_rules(world: World, before: str | None) -> N
     assert world.table == (anew if before else None)
 
 
-# --- what is asked -----------------------------------------------------------------------------------
+# --- queries -----------------------------------------------------------------------------------------
 
 
 def test_rules_fact_reports_each_host_state(world: World) -> None:

@@ -75,7 +75,7 @@ def test_proxies_allow_hosts_clients_and_load_balancer() -> None:
 
 
 def test_scrapers_reach_only_metrics_ports() -> None:
-    """Of Patroni's port too, where changes want more than the way there."""
+    """That includes Patroni's port, where changes additionally require authentication."""
     watched = "monitoring: {scrape_from: [10.20.0.5]}\n"
     inv = inventory("firewall: managed, allowed_clients: [10.9.0.0/16]", hosts=watched + HOSTS)
     scrapers, clients = f"{EVERYWHERE} 10.20.0.5", f"{EVERYWHERE} 10.9.0.0/16"
@@ -153,7 +153,7 @@ def test_rules_file_replaces_only_kbpgs_table() -> None:
             'iifname "lo" accept comment "from the host itself"',
         ]
         assert not re.search(r"flush|policy drop|reject|dport (22|ssh)\b", "\n".join(found))
-        # Whatever is dropped was let in before for those who may, and names one port
+        # Every drop rule names one port, and follows the rules that accept its allowed sources
         assert all(re.fullmatch(r"tcp dport \d+ counter drop", line) for line in found if "drop" in line)
 
 
@@ -216,7 +216,7 @@ def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
     assert "/opt/keybuzz/kbpg/firewall.nft" in text
 
 
-# --- what an inventory may say -----------------------------------------------------------------------
+# --- inventory validation ----------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(

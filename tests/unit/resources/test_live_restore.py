@@ -30,7 +30,7 @@ OURS = b'{\r\n  "log-driver": "journald",\r\n  "default-ulimits": {"nofile": {"N
 
 
 class World:
-    """A host whose daemon has its settings in memory, and reads its file when it is told to."""
+    """A host whose Docker daemon keeps its settings in memory, and rereads its file on a reload."""
 
     def __init__(
         self, content: bytes | None, *options: str, swarm: bool = False, version: str = "26.1.5"

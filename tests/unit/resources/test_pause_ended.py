@@ -34,7 +34,7 @@ def remove(host: FakeHost, words: Sequence[str], _: bytes) -> Output:
 
 
 def proxies(**notes: str) -> dict[str, FakeHost]:
-    """Return proxies, with the notes of some."""
+    """Return proxies, some of them with a pause state file."""
     found = {name: FakeHost(name, programs={"docker": docker, "rm": remove}) for name in PROXIES}
     for name, text in notes.items():
         found[name.replace("_", "-")].files[PAUSE_STATE.path(CONTEXT)] = FakeFile(text.encode())

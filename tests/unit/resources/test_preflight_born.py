@@ -31,7 +31,7 @@ def all_at(host: str, settings: str = "", **changed: dict[str, Any]) -> list[str
         {"db_1": BORN, "db_2": BORN | {DATA: replace(MINE, system_identifier="")}, "db_3": BORN},
         {"db_1": BORN | {NODE: LEADER}},  # the others clone from it
         {"db_1": BORN, "db_3": {DATA: SILENT, RECORD: SILENT}},  # left out
-        {"db_1": {RECORD: record(identifier="")}},  # claimed, not born
+        {"db_1": {RECORD: record(identifier="")}},  # claimed, not initialized
     ],
     ids=["whole", "one-empty", "one-clone", "led", "left-out", "claimed"],
 )
@@ -66,7 +66,7 @@ def test_proxies_skip_the_data_majority_check() -> None:
     assert lines("px-1", db_3=BORN) == []
 
 
-# --- what is fixed -----------------------------------------------------------------------------------
+# --- immutable settings ------------------------------------------------------------------------------
 
 
 def container(source: str = f"{BASE}/postgres/data") -> dict[str, Any]:
@@ -121,6 +121,6 @@ def test_changed_immutable_setting_is_refused(changed: dict[str, Any], said: str
 
 
 def test_changed_base_dir_is_detected_from_the_container() -> None:
-    """As on a live cluster: at the new place there is neither record nor data."""
+    """As on a live cluster, the new directory has neither a cluster record nor data."""
     moved = container("/srv/old/postgres/data")
     assert one("db-1", db_1={"containers:patroni": moved}).startswith("fixed settings: cluster.base_dir")

@@ -85,7 +85,7 @@ def healthy(host: Host) -> dict[str, Any]:
 
 
 def lines(host: str, settings: str = "", **changed: dict[str, Any]) -> list[str]:
-    """Return what the preflight of `host` says; `changed` are answers by host (`db_1`) and key."""
+    """Return the preflight messages for `host`. `changed` overrides facts by host (`db_1`) and key."""
     ctx = context(settings)
     knowledge = FactStore()
     for each in ctx.inventory.hosts:
@@ -129,7 +129,7 @@ def test_unsupported_docker_variant_is_reported(kind: str, what: str) -> None:
 
 
 def test_user_namespace_remapping_is_accepted() -> None:
-    """Every container is started with the host's (`--userns=host`)."""
+    """Every container uses the host's user namespace (`--userns=host`)."""
     assert (
         lines("px-1", px_1={"system": replace(DEBIAN, daemon=DockerDaemon(security=frozenset({"userns"})))})
         == []
@@ -257,7 +257,7 @@ def test_disk(disk: Disk, said: str) -> None:
 
 
 def test_mounted_directories_must_exist() -> None:
-    """Docker would make them: root's, on the host's own disk, where a file server's was meant."""
+    """Docker would create them, owned by root and on the local disk, where a network mount was intended."""
     settings = "postgresql: {mounts: [/srv/wal, /srv/backup]}\n"
     wal, backup = "directory:/srv/wal", "directory:/srv/backup"
     there = ("999:999", 0o700)
@@ -278,7 +278,7 @@ def test_minimum_disk_from_the_inventory_applies() -> None:
         ("db-1", DISK, 300 << 20, ("db_1", "db_2"), ""),
         ("db-1", DISK, 255 << 20, ("db_1", "db_2"), "disk: 255MB free at /opt, 256MB required"),
         ("px-1", f"disk:{BASE}", 300 << 20, ("db_2", "db_3"), ""),
-        # new in a cluster that is born
+        # new in an initialized cluster
         ("db-1", DISK, 300 << 20, ("db_2", "db_3"), "disk: 300MB free at /opt, 5GB required"),
     ],
 )
@@ -393,7 +393,7 @@ def test_several_ports_are_all_listed() -> None:
         ([0.0, 0.0, 2.0], 0.5, {2: 2.0}),
         ([0.0, 0.0, -3.0, 0.1, 2.0], 0.5, {2: -3.0, 4: 2.0}),
         ([-0.4, 0.0, 0.4], 0.5, {0: -0.4, 2: 0.4}),
-        ([0.0, 0.51], 0.5, {}),  # within what the readings may be wrong
+        ([0.0, 0.51], 0.5, {}),  # within the measurement error
         ([0.0, 0.6], 0.5, {0: -0.3, 1: 0.3}),
         ([0.0], 0.5, {}),
     ],
@@ -428,7 +428,7 @@ KB = Ownership("kb", "111")
         (DataState(PGDATA, False), Ownership(), None),
         (DataState(PGDATA, False), KB, None),
         (MINE, KB, None),
-        (MINE, Ownership("kb", ""), None),  # claimed, then born
+        (MINE, Ownership("kb", ""), None),  # claimed, then initialized
         (replace(MINE, system_identifier=""), KB, None),  # a clone in progress
         (MINE, Ownership(), "kbpg has no record of it"),
         (MINE, Ownership("kb", "222"), "this host's ownership record has system identifier 222"),
@@ -456,7 +456,7 @@ BROKEN = replace(MINE, system_identifier="", readable=False)
         (MINE, KB, False),
         (replace(MINE, system_identifier=""), KB, False),  # a clone in progress
         (BROKEN, Ownership(), False),
-        (BROKEN, Ownership("kb", ""), False),  # claimed: nobody knows whose data appeared
+        (BROKEN, Ownership("kb", ""), False),  # claimed, but the origin of the data is unknown
         (BROKEN, Ownership("shop", "111"), False),
         (replace(BROKEN, present=False), KB, False),
         (replace(BROKEN, version="15"), KB, False),
@@ -500,7 +500,7 @@ def ids(*each: str) -> dict[str, frozenset[str]]:
         (ids("1", "2", ""), ["db-1", "db-2"]),
         (ids("1", "2", "3"), ["db-1", "db-2", "db-3"]),
         (ids("1", "1", "1 2"), ["db-3"]),
-        (ids("1 2", "", ""), []),  # `data` tells: the record and the data of one host
+        (ids("1 2", "", ""), []),  # `data` reports the record and the data of one host
     ],
 )
 def test_all_db_hosts_hold_one_cluster(identifiers: dict[str, frozenset[str]], odd: list[str]) -> None:

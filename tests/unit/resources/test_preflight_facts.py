@@ -45,7 +45,7 @@ NO_SYS_RESOURCE = "00000004fcfeffff"
 
 
 def ask(fact: ShellFact[T], shell: str = "sh", path: str | None = None) -> T:
-    """Ask this machine, by the fragment that a host would get."""
+    """Run the fact's script on this machine."""
     env = {**os.environ, **({"PATH": path} if path else {})}
     done = subprocess.run(
         [str(shutil.which(shell)), "-c", fact.script],
@@ -268,7 +268,7 @@ while True:
 
 @pytest.mark.parametrize("shell", SHELLS)
 def test_capabilities_of_a_busy_process_are_read_reliably(shell: str) -> None:
-    """Its state is told in a word that changes its length, and stands before."""
+    """The process state comes earlier in the file, and its length varies."""
     with subprocess.Popen([sys.executable, "-c", BUSY], stdout=subprocess.PIPE) as busy:
         try:
             assert busy.stdout is not None
@@ -382,7 +382,7 @@ def test_each_time_service_is_detected_by_its_process(tmp_path: Path, shell: str
     [
         (ALL_CAPABILITIES, "", ""),
         (ALL_CAPABILITIES, "time_service=ntp-daemon\n", "ntp-daemon"),
-        # A container of LXC: it has its machine's clock, and chrony would not start
+        # An LXC container shares its host's clock, and chrony would not start
         (NO_SYS_TIME, "", CONTAINER_HOST_CLOCK),
     ],
 )
@@ -447,7 +447,7 @@ class Shell(LocalHost):
 
 
 class Distant(LocalHost):
-    """A host whose clock is `ahead`; its answers take `delays` simulated seconds, one after another."""
+    """A host whose clock is `ahead`. Its responses take the simulated seconds in `delays`, in turn."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, delays: list[float], ahead: float = 0) -> None:
         super().__init__()

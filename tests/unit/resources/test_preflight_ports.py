@@ -16,7 +16,7 @@ from kbpg.steps.s01_prepare import host_requirements
 
 
 def test_exited_child_does_not_hide_the_owner_of_a_port() -> None:
-    """PostgreSQL forks: a backend holds the listening socket for a moment, and ends before its groups are read."""
+    """A forked backend briefly holds the listening socket, and exits before its cgroups are read."""
     ours = "a" * 64
     line = 'LISTEN 0 200 10.1.0.1:5432 0.0.0.0:* users:(("postgres",pid=77,fd=6),("postgres",pid=42,fd=6))'
     text = f"{line}\ncgroup 42 5:devices:/docker/{ours}\ncgroup 0 5:devices:/\n"
@@ -31,14 +31,14 @@ def test_socket_whose_processes_have_exited_has_no_owner() -> None:
 
 
 def listening(where: str) -> Context:
-    """Return the small cluster whose proxies listen there."""
+    """Return the small cluster, with its proxies listening on these addresses."""
     plain = context()
     cluster = plain.inventory.cluster.model_copy(update={"proxy_listen": where})
     return replace(plain, inventory=plain.inventory.model_copy(update={"cluster": cluster}))
 
 
 def test_proxy_ports_are_required_on_the_listen_addresses() -> None:
-    """The statistics stay where they were."""
+    """The statistics port keeps its address."""
     for listen, at in (("host", ("192.0.2.11", "127.0.0.1")), ("any", ("0.0.0.0",))):
         given = listening(listen)
         found = {
@@ -66,7 +66,7 @@ def test_wildcard_address_conflicts_with_any_ipv4_listener(address: str, host: b
 
 
 def test_changed_listen_address_recreates_pgbouncer_but_not_haproxy() -> None:
-    """PgBouncer opens its port when it starts; HAProxy's new worker opens its own."""
+    """PgBouncer binds its port at startup; HAProxy's new worker binds its own."""
     wanted = {}
     for listen in ("host", "any"):
         given = listening(listen)

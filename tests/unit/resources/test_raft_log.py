@@ -34,16 +34,16 @@ START, STOP = ["docker", "start", "patroni"], ["docker", "stop", "--time", "120"
 
 @dataclass
 class Cluster:
-    """db-1 leads; Patroni on db-2 ends at each start, until its Raft directory was moved aside."""
+    """db-1 is the primary. Patroni on db-2 exits at every start until its Raft directory is moved aside."""
 
     leader: str = "db-1"
     away: str = ""
-    """A member that the others do not reach."""
+    """A member that the others cannot reach."""
     answers: bool = False
-    """Whether the member on db-2 answers all the time."""
+    """Whether the member on db-2 always responds."""
     joins: bool = True
     lost_at_stop: bool = False
-    """Whether the leader is gone once Patroni on db-2 was stopped."""
+    """Whether the primary is lost once Patroni on db-2 has been stopped."""
     hosts: dict[str, FakeHost] = field(default_factory=dict)
 
     def __post_init__(self) -> None:

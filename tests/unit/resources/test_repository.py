@@ -135,7 +135,7 @@ def test_added_proxy_does_not_take_over_the_repository(first: object, last: obje
         ("keyB", "", True),
         ("keyA", "", False),
         ("keyA", "no response within 30 s", False),
-        # It opens nothing that is there, so no backup is lost with it
+        # It decrypts no existing backup, so none is lost with it
         ("keyA", f"the backups of {FORMER} in this repository {OTHER_KEY}: give their BACKUP_KEY", True),
     ],
 )

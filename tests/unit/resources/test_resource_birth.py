@@ -29,7 +29,7 @@ def record(identifier: str) -> FileState:
 
 
 def known(**changed: dict[str, Any]) -> Facts:
-    """Return what bare hosts tell; `changed` are answers by host (`db_1`) and key."""
+    """Return the facts of empty hosts. `changed` overrides them by host (`db_1`) and key."""
     knowledge = FactStore()
     for name in DATABASES:
         knowledge.put(name, {RECORD: None, DATA: EMPTY} | changed.get(name.replace("-", "_"), {}))
@@ -49,7 +49,7 @@ def test_record_and_data_are_read_on_all_db_hosts() -> None:
     [
         ({}, False),
         ({RECORD: record("")}, False),  # claimed only
-        ({DATA: DataState(EMPTY.path, True, "16")}, False),  # an initdb that was cut off
+        ({DATA: DataState(EMPTY.path, True, "16")}, False),  # an interrupted initdb
         ({RECORD: record("111")}, True),
         ({DATA: DataState(EMPTY.path, True, "16", "111")}, True),
         ({DATA: DataState(EMPTY.path, True, "16", readable=False)}, True),

@@ -63,7 +63,7 @@ CONTENT = b"new\n"
 SERVER = SystemFact().parse(Output(0, SYSTEM))
 CONFIG = ContainerConfiguration("app", MARKER, combined_digest([CONTENT]))
 TAKE_AWAY, PACK_LOG = ["kbpg-take-away", "app", "30"], ["kbpg-pack-logs"]
-"""Scripts of services/saved_logs.py, the first with its words."""
+"""The scripts of services/saved_logs.py, the first with its arguments."""
 WRITE_MARKER = ["write", MARKER, "0:0", "0600"]
 
 
@@ -75,7 +75,7 @@ def host() -> FakeHost:
 
 
 class World:
-    """A host, the resources of one program on it, and how often it was reloaded."""
+    """A host, the resources of one service on it, and how often that was reloaded."""
 
     def __init__(self, spec: ContainerSpec = SPEC) -> None:
         self.host = host()
@@ -91,7 +91,9 @@ class World:
             raise self.refuses
 
     def apply(self) -> list[Status]:
-        """Make it so; return how file, container and loaded ended, and leave what ran in the journal."""
+        """Apply the resources, and return the outcomes of file, container and reload. The commands are in the
+        journal.
+        """
         self.host.journal.clear()
         self.reloads.clear()
         run = Run(context(), {"px-1": self.host}, FakeHost("controller"))
@@ -107,7 +109,7 @@ class World:
 
     @property
     def did(self) -> list[list[str]]:
-        """What ran, with scripts by their names."""
+        """The commands that ran, with scripts shown by name."""
         scripts = {"kbpg-take-away": 6, "kbpg-pack-logs": 4}
         return [argv[3 : scripts[argv[3]]] if argv[0] == "sh" else argv for argv in self.host.journal]
 
@@ -119,7 +121,7 @@ class World:
 
 @pytest.fixture
 def world() -> World:
-    """A program that runs as it should."""
+    """A service in its desired state."""
     world = World()
     assert Status.FAILED not in world.apply()
     assert world.apply() == [Status.OK] * 3
@@ -227,7 +229,7 @@ def test_low_default_open_files_limit_is_overridden(world: World) -> None:
         for word in dataclasses.replace(SPEC, open_files=0).docker_run_command(SERVER)
         if "nofile" in word
     ]
-    # A container of before, which has no limit of its own, and a `default-ulimits` that came later
+    # An older container without its own limit, and a `default-ulimits` that was added later
     world.inspected["HostConfig"]["Ulimits"] = [{"Name": "nofile", "Soft": 1024, "Hard": 4096}]
     assert world.plan()["container:app"] == (Impact.RESTART, ("ulimits: nofile=4096 → ",))
     assert world.apply() == [Status.OK, Status.CHANGED, Status.OK]
@@ -269,7 +271,7 @@ def test_container_without_an_open_files_limit_inherits_one(
 def test_each_field_of_a_spec_is_in_its_digest_or_its_state(name: str, value: Any) -> None:
     other = dataclasses.replace(SPEC, **{name: value})
     if name in ("image", "memory"):
-        # The name of an image is no matter, what is in it is; memory is changed in place (test_memory_limit.py)
+        # An image's contents matter, not its name; memory is changed in place (test_memory_limit.py)
         assert other.digest() == SPEC.digest()
         assert other.expected_state() == SPEC.expected_state()
     else:
@@ -281,7 +283,7 @@ PLAIN = ContainerSpec("app", IMAGE, INPUTS, ("app",), (), 30)
 
 
 def test_spec_without_newer_options_keeps_its_command_line_and_digest() -> None:
-    """So its digest is the one it had: a kbpg that knows more options restarts nothing that does not use them."""
+    """Its digest is unchanged, so a kbpg with more options restarts no container that does not use them."""
     assert PLAIN._docker_run_options() == [
         *("--restart", "unless-stopped", "--network", "host", "--security-opt", "no-new-privileges"),
         *("--stop-timeout", "30", "--shm-size", "67108864", "--log-driver=json-file"),
@@ -308,7 +310,7 @@ def test_options_missing_from_inspect_output_get_defaults() -> None:
 
 @pytest.mark.parametrize("shown", [None, 0, -1])
 def test_unsupported_pids_limit_restarts_nothing(shown: int | None, world: World) -> None:
-    """Docker drops it with a warning, and would again."""
+    """Docker ignores it with a warning, and would do so again."""
     world.inspected["HostConfig"]["PidsLimit"] = shown
     assert world.apply() == [Status.OK] * 3
     assert world.host.journal == []
@@ -465,7 +467,7 @@ def test_manually_recreated_container_is_reloaded(world: World) -> None:
 
 @pytest.mark.parametrize("drift", ["user", "status"])
 def test_started_container_is_not_also_reloaded(drift: str, world: World) -> None:
-    """A run died between "file written" and "reloaded", and the container is down or has to be recreated, too."""
+    """A run died between writing the file and reloading, and the container is also down or must be recreated."""
     world.host.files.pop(MARKER)
     if drift == "status":
         world.inspected["State"]["Status"] = "exited"
@@ -477,11 +479,11 @@ def test_started_container_is_not_also_reloaded(drift: str, world: World) -> Non
     assert world.apply() == [Status.OK] * 3
 
 
-# --- what docker says --------------------------------------------------------------------------------
+# --- Docker's output ---------------------------------------------------------------------------------
 
 
 def asked(fact: ShellFact[Any], directory: Path, script: str | None) -> Any:
-    """Ask with a `docker` that is this script, or none."""
+    """Run the query with this script as `docker`, or without any."""
     directory.mkdir()
     if script is not None:
         program = directory / "docker"
@@ -529,7 +531,7 @@ shift
 echo '[{"Name": "/app", "State": {}}, {"RepoTags": ["app:latest"], "Config": {"Labels": {"kbpg.inputs": "abc"}}},'
 echo ' {"Name": "other", "Driver": "bridge"}, {"RepoTags": null, "Config": {}}]'
 """
-"""Prints what it has, of every sort."""
+"""Prints the objects that exist, of every type."""
 FOUND_APART = """
 case "$1" in
     container) echo '[{"Name": "/app", "State": {}}]' ;;
@@ -538,7 +540,7 @@ case "$1" in
     *) exit 1 ;;
 esac
 """
-"""Fails when asked for all at once, and not for the containers alone."""
+"""Fails for a combined inspect, but not for containers alone."""
 
 
 @pytest.mark.parametrize(
@@ -583,7 +585,7 @@ def test_images_by_their_label(labels: dict[str, str] | None) -> None:
 # --- ahead of a replacement --------------------------------------------------------------------------
 
 ANSWERS = ContainersFact(("other",))
-"""Any fact will do for whether the program answers."""
+"""Any fact can show whether the service responds."""
 
 
 def ahead(world: World, spec: ContainerSpec) -> LoadedBeforeReplacement:

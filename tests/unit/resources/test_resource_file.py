@@ -77,7 +77,7 @@ def test_only_what_differs_is_changed(
 
 
 def test_the_marker_is_removed_before_the_content_is_written() -> None:
-    """A run that dies in between leaves a reload to be done, not an old configuration that counts as loaded."""
+    """A run that dies in between leaves a pending reload, not an old configuration that counts as loaded."""
     on = host(app_conf=FakeFile(b"old\n"), loaded=FakeFile(b"config=old"))
     apply(on, File(PATH, b"new\n", marker=MARKER))
     assert on.journal == [["rm", "-f", MARKER], ["write", PATH, "0:0", "0644"]]
@@ -163,7 +163,7 @@ def test_impact_applies_to_a_changed_file_but_not_a_new_one() -> None:
         assert run.plan([step(stage(("db-1", file)))]).outcomes[0].impact is impact
 
 
-# --- what a shell says -------------------------------------------------------------------------------
+# --- in a real shell ---------------------------------------------------------------------------------
 
 
 def asked(fact: ShellFact[object]) -> Output:
@@ -251,7 +251,7 @@ def test_batched_read_of_missing_files(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "fault",
     [
-        'case "$*" in *broken*) exit 1;; esac',  # as for what disappears meanwhile, or cannot be read
+        'case "$*" in *broken*) exit 1;; esac',  # the same as for files that vanish meanwhile or are unreadable
         '[ $# -lt 5 ] || { echo 0:0 644; exit 0; }; case "$*" in *broken*) exit 1;; esac',  # a line too few
     ],
 )

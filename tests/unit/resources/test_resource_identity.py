@@ -84,7 +84,7 @@ def test_invalid_record_is_empty(text: str | None) -> None:
 def identified(
     record: object, *, leader: str | None = "db-1", identifier: str = MINE
 ) -> tuple[Facts, FakeHost]:
-    """Return what is known on db-2 with this record, and who leads a cluster with this identifier."""
+    """Return the facts of db-2 with this record, in a cluster whose primary has this system identifier."""
     on = host(record)
     nodes: dict[str, dict[str, object]] = {}
     for name in CONTEXT.db_names:

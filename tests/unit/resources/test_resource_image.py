@@ -32,7 +32,7 @@ LOAD_ZSTD, LOAD_GZIP = ["sh", "-c", "nice zstd -dc | docker load"], ["docker", "
 
 
 class Builder(FakeHost):
-    """A host whose Docker builds, saves and loads; what is saved is its images' labels as JSON."""
+    """A host whose Docker builds, saves and loads. A saved archive is its images' labels as JSON."""
 
     zstd = True
     usable = True

@@ -68,7 +68,7 @@ trees = st.recursive(
 
 
 def patched(config: dict[str, Any], data: Mapping[str, Any]) -> dict[str, Any]:
-    """Return what PATCH /config makes of `config`, by the rules of `patch_config` in patroni/utils.py."""
+    """Return `config` after PATCH /config, by the rules of `patch_config` in patroni/utils.py."""
     for name, value in data.items():
         if value is None:
             config.pop(name, None)
@@ -114,7 +114,7 @@ def test_patch_format() -> None:
 
 
 def test_values_are_compared_as_text() -> None:
-    """Patroni would leave it alone, so that it can neither be patched nor must be."""
+    """Patroni would ignore such a patch, so it must not count as a difference."""
     assert flatten_config({"a": {"b": "200", "c": "True"}}) == flatten_config({"a": {"b": 200, "c": True}})
     assert build_config_patch({"a": {"b": "200"}}, {"a": {"b": 200}}) == {}
 
@@ -138,7 +138,7 @@ def test_settings_are_sized_for_the_smallest_host() -> None:
 def test_the_smallest_disk_limits_wal() -> None:
     found = hardware(64 * GB, 64 * GB, 64 * GB)
     fact = DiskSizeFact(CONTEXT.inventory.cluster.base_dir)
-    for name, disk in zip(DATABASES, (1000 * GB, 20 * GB), strict=False):  # db-3 does not tell
+    for name, disk in zip(DATABASES, (1000 * GB, 20 * GB), strict=False):  # db-3 does not respond
         found[name][fact.key] = disk
     parameters = desired_configuration(CONTEXT, knowing(found, CLUSTER))["postgresql"]["parameters"]
     assert (parameters["max_wal_size"], parameters["max_slot_wal_keep_size"]) == ("2GB", "5GB")
@@ -183,7 +183,7 @@ def right() -> dict[str, Any]:
 
 
 def test_sufficient_max_connections_is_unchanged() -> None:
-    """The cluster is from before there was room for more databases: a restart would be for nothing."""
+    """The cluster predates the reserve for additional databases. A restart would gain nothing."""
     name, enough = "postgresql.parameters.max_connections", postgres.connections_needed(CONTEXT.inventory)
     config = right()
     roomy = config["postgresql"]["parameters"]["max_connections"]
@@ -199,7 +199,7 @@ LIMITED = replace(CONTEXT, limit=frozenset({"db-2", "db-3"}))
 
 
 def without_db_1(config: dict[str, Any], limited: Context = LIMITED) -> Comparison:
-    """Compare the configuration while db-1, the smallest host, is away."""
+    """Compare the configuration while db-1, the smallest host, is down."""
     found = answers(config)
     found["db-2"][HardwareFact().key] = found["db-3"][HardwareFact().key] = Hardware(64 * GB, 16)
     del found["db-1"]
@@ -250,7 +250,7 @@ def test_adjusted_parameter_is_reported_with_the_reason() -> None:
 
 
 def test_unknown_parameter_is_reported() -> None:
-    """Patroni takes it out of its configuration with a line in its log."""
+    """Patroni only logs a message and drops it from its configuration."""
     wishes = DynamicConfig(context("postgresql: {parameters: {work_memm: 8MB, jit: off, my.own: 1}}\n"))
     found = answers(right())
     found["db-2"][wishes.present.key] = (("jit",),)
@@ -262,7 +262,7 @@ def test_unknown_parameter_is_reported() -> None:
 
 @pytest.mark.parametrize(("before", "changes"), [(20, False), (30, False), (10, False), (15, True)])
 def test_short_ttl_waits_for_a_run_without_limit(before: int, changes: bool) -> None:
-    """db-1 may have such an image: nothing says that it was replaced."""
+    """db-1 may still run an image that rejects it, because nothing shows that it was replaced."""
     instant = context("failover: instant\n")
     config = right() | {"ttl": before, "loop_wait": 1, "retry_timeout": 4}
     limited = without_db_1(config, replace(instant, limit=LIMITED.limit))
@@ -293,13 +293,13 @@ def test_image_label_and_patch_match_the_minimum_ttl() -> None:
     assert [line for line in added if f"min={smallest}," in line]
 
 
-# --- how far behind a replica may be ---------------------------------------------------------------------
+# --- replication lag limit -------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("mode", ["quorum", "strict"])
 @pytest.mark.parametrize("given", ["", "timers: {maximum_lag_on_failover: 5MB}\n"])
 def test_lagging_replica_may_be_promoted_in_synchronous_modes(mode: str, given: str) -> None:
-    """Patroni compares the lag in every mode: after a bulk load no replica would take over."""
+    """Patroni applies the lag limit in every mode, so after a bulk load no replica would be promoted."""
     assert lag_of(mode, given) > 1 << 45
 
 
@@ -341,7 +341,7 @@ def test_drift_of_each_setting_is_detected(change: Callable[[dict[str, Any]], ob
 
 
 def test_undo_waits_for_a_primary(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its undo sends what was there before, also where Raft has not made the change yet."""
+    """The rollback sends the previous values, even if Raft has not committed the change yet."""
     config = right() | {"ttl": 60}
     known = knowing(answers(config), CLUSTER)
     change = compare(Placed(CLUSTER, DynamicConfig(CONTEXT)), known).change
@@ -361,7 +361,7 @@ def test_undo_waits_for_a_primary(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_pause_and_permanent_slots_are_not_drift() -> None:
-    """A pause, and permanent slots, which a consumer's position hangs on, are neither wanted nor removed."""
+    """kbpg neither sets nor removes a pause, or permanent slots, which hold a consumer's position."""
     assert drift(lambda c: c.update(pause=True, slots={"cdc": {"type": "logical"}})).change is None
 
 
@@ -373,7 +373,10 @@ def test_pause_and_permanent_slots_are_not_drift() -> None:
         ({"max_connections": 10}, Impact.SWITCHOVER),
         ({"max_connections": 9999}, Impact.RESTART),
         ({"max_connections": 9999, "work_mem": "1GB", "shared_buffers": "1GB"}, Impact.RESTART),
-        ({"max_locks_per_transaction": 9999}, Impact.RESTART),  # not ours: Patroni's default comes back
+        (
+            {"max_locks_per_transaction": 9999},
+            Impact.RESTART,
+        ),  # not set by kbpg: Patroni's default applies again
     ],
 )
 def test_impact_of_a_parameter_change(parameters: dict[str, Any], impact: Impact) -> None:
@@ -389,7 +392,7 @@ def test_impact_of_a_parameter_change(parameters: dict[str, Any], impact: Impact
 
 
 def test_changed_wal_level_restarts_every_node() -> None:
-    """All that decides is that pg_settings calls it a parameter of the postmaster, as PostgreSQL 16 does."""
+    """This depends only on pg_settings reporting the context `postmaster`, as PostgreSQL 16 does."""
     wanted = context("postgresql: {parameters: {wal_level: logical}}\n")
     found = answers(right())
     found["db-2"][PrimarySettings(wanted).settings.key] = (("wal_level", "replica"),)
@@ -409,7 +412,7 @@ def test_matching_configuration_is_unchanged() -> None:
 
 
 class Patroni:
-    """A REST API on 127.0.0.1 that keeps what it was asked, and answers with a status and a text."""
+    """A REST API on 127.0.0.1 that records requests, and responds with a given status and text."""
 
     def __init__(self) -> None:
         self.asked: list[tuple[str, str, object, str]] = []
@@ -465,7 +468,7 @@ def test_change_request_is_authenticated(patroni: Patroni) -> None:
 
 PAGE = """<!DOCTYPE HTML>
 <html lang="en"><head><title>Error response</title></head><body><p>Error code: 409</p></body></html>"""
-"""What http.server makes of `send_error`, which Patroni calls."""
+"""The page that http.server produces for `send_error`, which Patroni calls."""
 
 
 @pytest.mark.parametrize(
@@ -505,7 +508,7 @@ def test_unreachable_patroni_raises_host_error() -> None:
 
 
 class Looking:
-    """What the nodes tell, look by look: whether PostgreSQL has read its configuration again."""
+    """The nodes' responses at each poll: whether PostgreSQL has reloaded its configuration."""
 
     def __init__(
         self, knowledge: Mapping[str, Mapping[str, object]], looks: Sequence[Mapping[str, object]]
@@ -518,7 +521,7 @@ class Looking:
 
     def look(self, wanted: Mapping[str, Sequence[Fact[object]]]) -> None:
         if any(isinstance(fact, RaftFact) for facts in wanted.values() for fact in facts):
-            return  # nobody tells whether there is a quorum
+            return  # no node reports whether there is a quorum
         self.looked += 1
         loaded = next(self._looks)
         for name, facts in wanted.items():
@@ -561,7 +564,7 @@ def test_patroni_setting_is_sent_without_waiting(patroni: Patroni) -> None:
 def test_a_setting_that_raft_did_not_confirm_is_sent_again(
     patroni: Patroni, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It may come into force later: whoever is told of a failure would believe that it does not."""
+    """It may still take effect later, so reporting a failure would mislead the user."""
     monkeypatch.setattr("kbpg.cluster.patroni_change.POLL_INTERVAL", 0.0, raising=False)
     patroni.answers = iter([(409, PAGE), (503, PAGE), (200, "")])
     fixed(patroni, {**right(), "ttl": 60}, [everywhere("12:00")])
@@ -576,7 +579,7 @@ def test_a_parameter_is_waited_for_until_every_node_has_read_it(
     config["postgresql"]["parameters"]["work_mem"] = "1GB"
     one_late = {**everywhere("12:01"), "db-3": (("12:00", False),)}
     silent = {**everywhere("12:01"), "db-3": ()}
-    # Patroni does not say yet that a restart is pending there
+    # Patroni does not report the pending restart there yet
     undecided = {**everywhere("12:01"), "db-3": (("12:01", True),)}
     looks = [everywhere("12:00"), everywhere("12:00"), one_late, silent, undecided, everywhere("12:01")]
     looking = fixed(patroni, config, looks)
@@ -589,7 +592,7 @@ def test_a_parameter_is_waited_for_until_every_node_has_read_it(
 
 
 def test_reload_timeout_is_not_an_error(patroni: Patroni, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A value that only reads differently causes no reload: the comparison that follows decides."""
+    """A value that is only written differently causes no reload. The comparison afterwards decides."""
     monkeypatch.setattr("kbpg.cluster.restart.POLL_INTERVAL", 0.0)
     monkeypatch.setattr(
         "kbpg.resources.patroni.RELOAD_MARGIN", -2.0 * CONTEXT.inventory.timers.loop_wait + 0.05
@@ -624,7 +627,7 @@ def test_restart_is_requested_on_the_node_itself(patroni: Patroni) -> None:
 
 
 def leading(setting: str, pending: bool = True) -> dict[str, dict[str, object]]:
-    """Return a cluster whose leader, db-2, runs with this max_connections where 200 is configured."""
+    """Return a cluster whose primary, db-2, runs with this max_connections while 200 is configured."""
     found = answers({"postgresql": {"parameters": {"max_connections": 200}}})
     found["db-2"][NODE.key] = status("primary", pending)
     found["db-2"][PrimarySettings(CONTEXT).settings.key] = (("max_connections", setting),)
@@ -690,9 +693,9 @@ def test_rejected_restart_is_reported(patroni: Patroni, monkeypatch: pytest.Monk
 
 
 def restarting(patroni: Patroni, *states: str) -> Site:
-    """Return a replica, db-3, that was started at noon, and that is in one of these states after the other.
+    """Return a replica, db-3, that was started at noon and goes through these states.
 
-    Patroni says that its restart has failed: it has not waited for the end.
+    Patroni reports that the restart failed, because it did not wait for it to finish.
     """
     patroni.answers = iter([(503, "restart failed")])
     before = replace(NODE.parse(200, {"state": "running", "role": "replica"}), started="12:00")

@@ -51,7 +51,7 @@ def test_satisfied_condition_is_not_polled() -> None:
 
 @pytest.mark.parametrize("first", [None, "?", "0"], ids=["absent", "unknown", "different"])
 def test_condition_is_polled_until_satisfied(first: str | None) -> None:
-    """Also where it cannot be seen at all in the beginning."""
+    """This holds even if the condition is unreadable at first."""
     world = hosts()
     put(world["db-2"], b="2")
     if first is not None:

@@ -60,9 +60,9 @@ ROLES = {role.name: role for role in CONTEXT.inventory.roles}
 
 
 def known(resource: Resource, answers: Mapping[str, object]) -> dict[str, dict[str, object]]:
-    """Return what the hosts say: `answers` by the name of the question on the leader, nonsense elsewhere.
+    """Return facts: `answers` by query name on the primary, and garbage on the other hosts.
 
-    What only a fix asks is answered by no rows, where `answers` has nothing.
+    Queries that only a fix runs return no rows unless they are in `answers`.
     """
     found: dict[str, dict[str, object]] = {}
     for name in DATABASES:
@@ -157,7 +157,9 @@ def test_a_role_is_created_with_a_verifier(statements: list[str]) -> None:
 
 
 def test_a_changed_limit_does_not_touch_the_password(statements: list[str]) -> None:
-    """A new verifier of the same password would still shut out whoever PgBouncer has logged in before."""
+    """A new verifier for the same password would still lock out the clients that PgBouncer has already
+    authenticated.
+    """
     role = ManagedRole(CONTEXT, ROLES["shop_owner"])
     fix(role, roles=has("shop_owner"), role_attributes=rows("shop_owner", 7))
     (statement,) = statements
@@ -322,7 +324,7 @@ def test_reduced_access_revokes_only_excess_privileges(statements: list[str]) ->
 
 
 def test_privilege_is_revoked_for_every_grantor(statements: list[str]) -> None:
-    """The owner's REVOKE leaves what others granted, so they revoke it, object by object."""
+    """The owner's REVOKE leaves other grantors' grants, so each grantor revokes its own, object by object."""
     more = (*READ, ("tables", "sales", "readers", "INSERT", 1), ("tables", "sales", "readers", "DELETE", 1))
     given = (
         ("tables", "sales", "orders", "readers", "DELETE", "kb_app"),
@@ -370,7 +372,7 @@ TOO_MUCH = (*READ, ("tables", "sales", "readers", "INSERT", 2), ("schema", "sale
 
 
 def test_regranted_privilege_is_kept_and_the_rest_is_revoked(statements: list[str]) -> None:
-    """PostgreSQL refuses to take it without CASCADE, and others would lose theirs."""
+    """PostgreSQL would revoke it only with CASCADE, and other roles would then lose theirs."""
     only = tuple(row if row[3:] != ("INSERT", 2) else (*row[:4], 1) for row in TOO_MUCH)
     found = compared(grant("read"), grants_in_schemas=only, grants_in_schemas_by_others=GIVEN_ON)
     assert found.change is None
@@ -436,7 +438,7 @@ def test_regranted_membership_needs_cascade(statements: list[str]) -> None:
 
 
 def test_a_grantee_of_two_grantors_is_counted_once() -> None:
-    """Where it is real: tests/lab/test_roles.py."""
+    """tests/lab/test_roles.py checks this on a real cluster."""
     fact = grant("read").facts[0]
     assert isinstance(fact, SqlFact)
     assert "count(distinct o.oid)" in fact.query
@@ -566,7 +568,7 @@ def test_stages_are_in_dependency_order() -> None:
 
 
 def resources(text: str) -> list[str]:
-    """Return the ids of what step 05 makes of an inventory with this text."""
+    """Return the IDs of step 05's resources for an inventory with this text."""
     wanted = context(f"cluster: {{name: kb}}\n{text}")
     return [item.resource.id for stage in s05_pgvector.stages(wanted) for item in stage.items]
 

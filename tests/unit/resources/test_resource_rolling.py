@@ -34,7 +34,7 @@ MEMBERS = {f"db-{number}": f"192.0.2.{number}:7000" for number in (1, 2, 3)}
 
 @dataclass
 class Cluster:
-    """A cluster that is well, until a test says otherwise."""
+    """A cluster that is healthy until a test changes it."""
 
     leader: str | None = "db-1"
     silent: set[str] = field(default_factory=set)
@@ -114,7 +114,7 @@ def test_first_start_is_ordered_by_address_as_text() -> None:
 
 @dataclass
 class Watched:
-    """A rollout on a cluster that may change with every look."""
+    """A rollout on a cluster that may change at every poll."""
 
     looks: Iterator[Cluster]
     switched: list[str] = field(default_factory=list)
@@ -138,7 +138,7 @@ class Watched:
             self.knowledge.put(name, {fact.key: _answer(found, name, fact) for fact in (NODE, RAFT)})
 
     def mended(self, host: str) -> None:
-        """Tell whether Patroni mends the data of a replica that is to go."""
+        """Set whether Patroni is rewinding or cloning the replica that is to be restarted."""
         node = NodeStatus("running", "replica", 1, "4.1.5", "7", False, False, self.streams, ())
         self.knowledge.put(host, {NODE.key: node, MENDING.key: next(self.mending, False)})
 
@@ -157,7 +157,7 @@ def _answer(found: FactStore, host: str, fact: Fact[object]) -> object:
 
 @pytest.fixture
 def switched(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """The hosts that a switchover was asked to leave."""
+    """The hosts from which a switchover was requested."""
     left: list[str] = []
 
     def leave(site: Site, *, leaving: str, pause_options: PauseOptions) -> SwitchoverResult:
@@ -233,7 +233,7 @@ def test_new_nodes_must_stream_before_a_running_node_restarts(switched: list[str
     watched = Watched(iter([new, Cluster(lagging={"db-3"}), Cluster()]))
     rollout.before_change(watched.site("db-2"), Impact.RESTART)
     assert watched.looked == 3
-    # The next one is not waited for again: whatever ails it now is no clone
+    # The second wait is not extended, because the node is no longer cloning
     with pytest.raises(NotConverged, match="db-3 is not streaming"):
         rollout.before_change(Watched(iter([new])).site("db-1"), Impact.RESTART)
 
@@ -251,7 +251,7 @@ def test_wait_for_new_nodes_times_out(switched: list[str], monkeypatch: pytest.M
 
 
 def test_replica_that_is_not_streaming_restarts_first() -> None:
-    """Its address has changed, say: until it is back, nobody else could be restarted."""
+    """For example, its address has changed. No other node can be restarted until it is back."""
     moved = Cluster(silent={"db-3"})
     assert waves(dict.fromkeys(DATABASES, Impact.RESTART), moved) == ["db-3", "db-2", "db-1"]
 
@@ -277,7 +277,7 @@ def test_unhealthy_node_itself_may_restart(switched: list[str], monkeypatch: pyt
 
 
 def test_restart_waits_for_pg_rewind(switched: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    """A pg_rewind that is broken off leaves data on which PostgreSQL does not start again."""
+    """An interrupted pg_rewind leaves a data directory from which PostgreSQL cannot start."""
     monkeypatch.setattr("kbpg.cluster.restart.REWIND_IDLE_SECONDS", 0.0)
     watched = Watched(iter([SICK]), mending=iter([True, True, False]))
     OneNodeAtATime(CONTEXT).before_change(watched.site("db-2"), Impact.RESTART)
@@ -357,7 +357,7 @@ def test_after_a_start_the_raft_port_is_waited_for(monkeypatch: pytest.MonkeyPat
         dialled: list[int] = []
 
         class Late(dict[tuple[str, int], tuple[str, int]]):
-            """The port opens at the third knock."""
+            """The port opens at the third attempt."""
 
             def get(self, key: object, default: object = None) -> object:  # type: ignore[override]
                 dialled.append(1)
@@ -383,7 +383,7 @@ def test_a_node_that_does_not_listen_is_left_to_the_probe_that_follows(
 CONFIG = ConfigFact(8008)
 SETTINGS = PrimarySettings(CONTEXT).settings
 SHRINKS, GROWS = ("max_connections", "250"), ("max_wal_senders", "5")
-"""What the leader runs with, where 200 and 10 are configured."""
+"""The primary's running values, while 200 and 10 are configured."""
 
 
 def bounded(cluster: Cluster, *settings: tuple[str, str]) -> FactStore:
@@ -419,7 +419,7 @@ def test_primary_without_a_pending_restart_is_not_restarted() -> None:
 
 @dataclass
 class Restarting(Watched):
-    """The same, with what the leader runs with."""
+    """The same, with the primary's running values."""
 
     settings: tuple[tuple[str, str], ...] = ()
 
@@ -469,7 +469,7 @@ def test_a_host_that_is_lost_is_not_waited_for() -> None:
 
 
 def test_lost_connection_is_reported_instead_of_its_symptom(switched: list[str]) -> None:
-    """The run goes on with another host: a node that cannot be asked any more seems not to stream."""
+    """The run continues with another host, where a node that is unreachable would appear not to be streaming."""
     watched = Watched(iter([Cluster(silent={"db-3"})]))
     watched.hosts["db-3"].ended = ConnectionLost("db-3", "the SSH connection was lost")
     with pytest.raises(ConnectionLost):

@@ -45,7 +45,7 @@ def nodes(leader: str | None = LEADER) -> dict[str, dict[str, object]]:
 
 
 def known(resource: Resource, answer: object, leader: str | None = LEADER) -> dict[str, dict[str, object]]:
-    """Return what is known when the leader answers so; what the replicas answer is nonsense."""
+    """Return facts with these results from the primary, and garbage from the replicas."""
     answers = nodes(leader)
     for name in DATABASES:
         answers[name][resource.facts[0].key] = answer if name == leader else ()
@@ -57,7 +57,7 @@ def compared(resource: Resource, answer: object, leader: str | None = LEADER) ->
 
 
 class Statements:
-    """Stands for `sql.execute`: keeps where, as whom, and what."""
+    """Replaces `sql.execute`, and records the host, the user and the statements."""
 
     def __init__(self) -> None:
         self.seen: list[str] = []
@@ -82,7 +82,7 @@ def fix(resource: Resource, answer: object) -> None:
     resource.fix(site(CLUSTER, world, known(resource, answer)), change)
 
 
-# --- on the leader -----------------------------------------------------------------------------------
+# --- on the primary ----------------------------------------------------------------------------------
 
 
 RESOURCES: list[PrimaryResource] = [
@@ -173,7 +173,7 @@ def test_role_is_created_or_altered_with_a_verifier_and_no_password(
 
 
 def test_a_password_that_matches_keeps_its_verifier(statements: Statements) -> None:
-    """PgBouncer logs in with keys that it took from the old one."""
+    """PgBouncer logs in with SCRAM keys derived from the old one."""
     fix(Role(CONTEXT, "kb_app", PASSWORD, replication=True), role())
     assert statements.seen == ['ALTER ROLE "kb_app" WITH LOGIN NOSUPERUSER REPLICATION']
 
@@ -257,7 +257,7 @@ def test_database_grants_to_other_roles_are_kept(statements: Statements) -> None
 
 
 def test_application_role_becomes_the_owner_of_its_database(statements: Statements) -> None:
-    """It was the superuser's in older clusters; another role that has it keeps what it does there."""
+    """In older clusters the superuser owned it. Another previous owner keeps its privileges there."""
     fix(Database(CONTEXT, KEYBUZZ), database(owner="kb_admin"))
     assert statements.seen == ['ALTER DATABASE "keybuzz" OWNER TO "kb_app"']
     statements.seen.clear()
@@ -323,7 +323,7 @@ def test_an_extension(
 
 
 def auth_query(statements: Statements) -> list[object]:
-    """Return the row of a function that is right."""
+    """Return the catalog row of a correct function."""
     body = render("sql/pgbouncer_user_lookup.body.sql.j2", inventory=CONTEXT.inventory)
     return [body, True, "search_path=pg_catalog, pg_temp", "kb_admin", "pgbouncer_auth", "pgbouncer_auth"]
 
@@ -382,7 +382,7 @@ def test_versions_are_recorded_with_their_first_transaction_id(statements: State
 def test_failure_to_record_previous_versions_does_not_block_the_update(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """With an update at once, the versions of before are known only before the nodes are replaced."""
+    """With an immediate update, the previous versions are known only until the nodes are replaced."""
     titles = [stage.title for stage in s02_patroni.stages(CONTEXT)]
     assert titles.index("previous versions") < titles.index(s02_patroni.NODES) < titles.index("versions")
     assert compared(VersionsRecordedBeforeUpdate(CONTEXT), (), leader=None).change is None
@@ -400,7 +400,7 @@ def test_failure_to_record_previous_versions_does_not_block_the_update(
 
 
 def test_statements_with_a_password_are_reset_in_pg_stat_statements(statements: Statements) -> None:
-    """Each node has statistics of its own: a replica that has led shows what was set there."""
+    """Each node has its own statistics, so a former primary still shows what was run on it."""
     resource = NoPasswordsInStatStatements(CONTEXT)
     in_postgres, in_keybuzz = resource.facts
 

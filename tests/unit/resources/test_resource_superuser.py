@@ -57,9 +57,7 @@ def test_verifier_is_passed_on_stdin_and_matches() -> None:
     *before, statement = stdin.decode().splitlines()
     assert before == [f"SET {name} = '{value}';" for name, value in NO_LOGGING_SETTINGS.items()]
     assert statement.startswith('ALTER ROLE "kb_admin" WITH LOGIN PASSWORD ')
-    assert statement.endswith(
-        " VALID UNTIL 'infinity';"
-    )  # one that has expired is refused with the same words
+    assert statement.endswith(" VALID UNTIL 'infinity';")  # an expired role is rejected with the same message
     verifier = statement.rpartition("PASSWORD '")[2].partition("'")[0]
     assert scram.verifier_matches(verifier, CREDENTIALS.superuser_password)
     assert not [word for word in argv if "SCRAM" in word or CREDENTIALS.superuser_password.reveal() in word]

@@ -45,7 +45,7 @@ ROLES = {
 
 
 def known(wanted: Context, roles: dict[str, Any] | None = None, content: bytes | None = None) -> Facts:
-    """Return what is known where db-1 leads and has `roles` (None: nobody leads), and the proxy has the file."""
+    """Return facts in which the primary db-1 has `roles` (None: there is no primary), and the proxy has the file."""
     knowledge = FactStore()
     for host in DATABASES:
         status = NodeStatus("running", "replica", 1, "4.1.5", "7", False, False, True, (), "kb", host)
@@ -64,7 +64,7 @@ def known(wanted: Context, roles: dict[str, Any] | None = None, content: bytes |
 
 
 def written(wanted: Context, roles: dict[str, Any], before: bytes | None = None) -> dict[str, str]:
-    """Return what is written into the file, by role, without PgBouncer's own."""
+    """Return the file's entries by role, without PgBouncer's own."""
     content = UserlistVerifiers(wanted).desired_content(known(wanted, roles, before))
     assert content.startswith(OWN)
     lines = content.removeprefix(OWN).decode().splitlines()
@@ -107,7 +107,7 @@ def test_ineligible_role_is_omitted_or_gets_an_unmatchable_verifier(change: dict
 
 
 def test_role_removed_from_the_inventory_keeps_postgresqls_verifier() -> None:
-    """PgBouncer would refuse it until it restarts."""
+    """PgBouncer would otherwise reject it until it restarts."""
     before = OWN + b'"gone" "SCRAM-SHA-256$1"\n"shop" "SCRAM-SHA-256$2"\n'
     found = written(context(), ROLES, before)
     assert (found["shop"], found["gone"]) == (ROLES["shop"]["verifier"], UNMATCHABLE_VERIFIER)

@@ -32,7 +32,7 @@ time_intervals:
 
 
 def made(tmp_path: Path, text: str | bytes | None) -> str:
-    """Return alertmanager.yml with this file of receivers, None for no such key."""
+    """Return alertmanager.yml for this receivers file, or for none."""
     file = tmp_path / "receivers.yaml"
     named = "" if text is None else f", receivers: {file}"
     if text is not None:
@@ -41,7 +41,7 @@ def made(tmp_path: Path, text: str | bytes | None) -> str:
 
 
 def words(text: str) -> Any:
-    """Return the words as they are written: what stands for a number or a time is Alertmanager's business."""
+    """Return the scalars as written. Interpreting numbers and times is left to Alertmanager."""
     return yaml.load(text, Loader=yaml.BaseLoader)  # noqa: S506 (makes nothing but text)
 
 

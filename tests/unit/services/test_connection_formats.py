@@ -121,7 +121,7 @@ def test_rails_is_yaml_without_templates() -> None:
 
 
 def without_semicolon(name: str) -> tuple[str, list[str]]:
-    """Return a program that prints what its driver would be given, and how to run it."""
+    """Return a program that prints its driver's arguments, and the command that runs it."""
     if name == "perl":
         return f"package DBI; sub connect {{ shift; print join qq(\\0), @_[0..2] }} {written(name)};", [
             "perl"
@@ -169,7 +169,7 @@ def test_shells_read_the_env_file(shell: str, password: str) -> None:
     assert url(found["DATABASE_URL"])[1] == password
     assert found["PGHOST"] == "192.0.2.11,192.0.2.12"
     assert found["PGSSLROOTCERT"] == CA
-    # Left out where the notations of shells and dotenv libraries have nothing in common
+    # Omitted where shells and dotenv libraries have no common syntax
     assert found.get("PGPASSWORD", password) == password
     assert ("PGPASSWORD" in found) == (password not in (AWKWARD, "a\\b", "${HOME}"))
 

@@ -97,7 +97,7 @@ class World:
         (self.containers / name / "log").write_text(log)
 
     def replace(self, name: str, *lines: str) -> None:
-        """Replace it, and wait until its log is packed."""
+        """Replace it, and wait until its log is saved."""
         with remove_container_keeping_log(self.site, name, 10):
             self.start(name, *lines)
         until(lambda: not self.waiting() and self.logs.exists(), "the former containers to be removed")
@@ -125,7 +125,7 @@ def world(tmp_path: Path) -> World:
 
 @pytest.fixture
 def thrice(world: World) -> World:
-    """Return a host whose second container has just been taken away: its log is not packed yet."""
+    """Return a host whose second container has just been removed, with its log not yet saved."""
     world.replace("patroni", "12:00 three", "13:00 four")
     world.start("patroni-exporter", "12:00 somebody else's")
     world.host.run(["sh", "-c", saved_logs._STOP_AND_RENAME, "kbpg-take-away", "patroni", "10"])
@@ -161,7 +161,7 @@ def test_since_a_duration(thrice: World) -> None:
 
 
 def test_a_long_line_is_reassembled(world: World) -> None:
-    """Docker cuts it, and puts the time before each piece: a password would stand in two of them."""
+    """Docker splits it and timestamps each piece, so a password could span two of them."""
     stamp = "2020-11-23T12:00:00.000000000Z "
     line = "x" * 16380 + "password" + "y" * 20000
     pieces = "".join(stamp + line[at : at + 16384] for at in range(0, len(line), 16384))

@@ -1,7 +1,7 @@
-"""Every file that kbpg renders, with hostile values, read back by the rules of the program that reads it.
+"""Every file that kbpg renders, with hostile values, read back by the rules of the service that reads it.
 
-Values get into an inventory through its real reader, which may refuse them; what it accepts must come out of each
-file as it is, and change nothing around it.
+The values pass through the real inventory loader, which may reject them. Each accepted value must come out of every
+file unchanged, and affect nothing around it.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ from kbpg.services.templates import render
 
 @dataclass(frozen=True)
 class Spoken:
-    """What the files say in one state of TLS, as docs/tls.md and ADR 0020 have it."""
+    """The files' settings in one TLS state, according to docs/tls.md and ADR 0020."""
 
     hba: str
     rest: bool
@@ -59,9 +59,9 @@ class Spoken:
     pooler: str
     server: str
     ready: str
-    """How HAProxy checks a server in the mode that is on its way in, or is there."""
+    """How HAProxy checks a server in the current or new mode."""
     old: str | None
-    """And in the one that is on its way out."""
+    """The same for the old mode, during a change."""
 
 
 SPOKEN = {
@@ -131,7 +131,7 @@ def read_haproxy(inventory: Inventory, lines: list[list[str]], tls: TlsState) ->
 
 
 def checked(host: Host, port: int, tls: TlsState) -> list[list[str]]:
-    """Return the words of a db host's lines in HAProxy's file: one, or with two modes at once one for each."""
+    """Return the tokens of a db host's server lines in HAProxy's file. During a TLS change there is one per mode."""
     spoken = SPOKEN[tls]
     by_name = [
         "check-ssl",
@@ -345,7 +345,7 @@ def test_a_name_in_sql_is_read_back_without_prior_validation(name: str) -> None:
     inventory = SimpleNamespace(cluster=cluster, pgbouncer=pooler)
     text = render("sql/pgbouncer_auth.sql.j2", inventory=inventory)
     if "$kbpg$" in name:
-        # The one thing that would end the body; no identifier has it, and PostgreSQL would refuse what is left
+        # The only sequence that would end the body; no identifier has it, and PostgreSQL would reject the rest
         return
     read_sql(name, hostile.sql(text))
 

@@ -47,7 +47,7 @@ def update(memory: int, swap: int | None = None) -> list[str]:
 
 
 class World:
-    """A host, a container on it that was started by `started`, and how much memory Docker says that it uses."""
+    """A host, a container on it that was started with `started`, and the memory use that Docker reports."""
 
     def __init__(self, started: ContainerSpec) -> None:
         self.host = with_docker(FakeHost("px-1"), "/opt/kbpg")
@@ -70,13 +70,13 @@ class World:
         return run, [step(stage(*(("px-1", each) for each in resources)))]
 
     def apply(self, spec: ContainerSpec) -> list[Status]:
-        """Make it so; return how container and limit ended, and leave what ran in the journal."""
+        """Apply the resources, and return the outcomes of container and limit. The commands are in the journal."""
         run, steps = self._run(spec)
         self.report = run.apply(steps)
         return [outcome.status for outcome in self.report.outcomes]
 
     def plan(self, spec: ContainerSpec) -> Mapping[str, tuple[Impact, tuple[str, ...]]]:
-        """Return what differs, or is worth a remark."""
+        """Return the differences and remarks."""
         run, steps = self._run(spec)
         return {o.resource: (o.impact, o.lines) for o in run.plan(steps).outcomes if o.lines}
 
@@ -124,7 +124,7 @@ def test_a_container_without_a_limit_gets_one_while_running() -> None:
     ("memory", "asked"), [(2 * GB, []), (512 * MB, [STATS])], ids=["more", "less, for which it has to fit"]
 )
 def test_a_changed_limit_replaces_nothing(memory: int, asked: list[list[str]], world: World) -> None:
-    """Memory and swap change at once: Docker refuses either alone that does not fit the other."""
+    """Memory and swap change together, because Docker rejects a value that does not fit the other."""
     before = world.found["Id"]
     assert world.apply(dataclasses.replace(SPEC, memory=memory)) == [Status.OK, Status.CHANGED]
     assert world.host.journal == [*asked, update(memory)]
@@ -132,7 +132,7 @@ def test_a_changed_limit_replaces_nothing(memory: int, asked: list[list[str]], w
 
 
 def test_a_limit_is_removed_while_running(world: World) -> None:
-    """Docker has no word for that: a limit that no host reaches is shown as none."""
+    """Docker cannot remove a limit, so one that no host can reach stands for none."""
     assert world.plan(PLAIN) == {"memory:app": (Impact.NONE, ("limit: 1GB → none",))}
     assert world.apply(PLAIN) == [Status.OK, Status.CHANGED]
     assert world.host.journal == [update(1 << 60, 1 << 61)]
@@ -165,7 +165,7 @@ def test_a_kernel_without_swap_accounting_causes_no_change(world: World) -> None
 
 @pytest.mark.parametrize("memory", [0, 2 * GB])
 def test_a_kernel_without_memory_cgroup_gives_a_note_and_no_change(memory: int, world: World) -> None:
-    """Docker drops the limit with a warning, and would again."""
+    """Docker ignores the limit with a warning, and would do so again."""
     world.host.answers[MemoryCgroupFact] = lambda host, question: Output(0, "")
     world.found["HostConfig"].update(Memory=memory, MemorySwap=memory)
     remark = "`memory_limit` has no effect: this host's kernel has no memory cgroup"
@@ -203,7 +203,7 @@ def test_nothing_is_changed_if_usage_is_unknown(said: str) -> None:
 
 
 def test_the_limit_of_an_exited_container_is_changed_without_a_usage_check() -> None:
-    """And it may be the limit that it does not stay up with."""
+    """The limit may be the reason why it exited."""
     world = World(PLAIN)
     world.found["State"]["Status"] = "exited"
     world.falls_over = True

@@ -22,13 +22,13 @@ WORDS = {"and", "or", "unless", "bool", "offset", "e", "s", "m", "h", "d"}
 
 
 def names(expression: str) -> set[str]:
-    """Return the metrics of an expression in PromQL: what is no text, label, function or word of the language."""
+    """Return the metric names in a PromQL expression: whatever is not a string, label, function or keyword."""
     bare = re.sub(r"\{[^}]*\}", "", NO_METRICS.sub("", expression))
     return set(re.findall(r"\b[A-Za-z_]\w*\b(?!\s*\()", bare)) - WORDS
 
 
 def expressions() -> Iterator[tuple[str, str]]:
-    """Yield every expression with where it is."""
+    """Yield every expression with its location."""
     for file, text in render_dashboards().items():
         for panel in json.loads(text)["panels"]:
             for target in panel["targets"]:

@@ -67,7 +67,7 @@ def running(**changed: Any) -> RunningPatroniConfig:
 
 
 class Host:
-    """Answers all questions; the scripts themselves are tried in the lab."""
+    """Answers all queries. The scripts themselves are tested in the lab."""
 
     def __init__(self, name: str, address: str, output: Output) -> None:
         self.name, self.address, self._output = name, address, output
@@ -185,7 +185,7 @@ def test_a_password_in_use_is_never_regenerated() -> None:
         "could not read the running Patroni's configuration: its container is exited",
         "hint: add the passwords that are in use to the file manually",
     ]
-    # One that is told by the others is enough
+    # It is enough that the other hosts have it
     assert (
         "RAFT_PASS"
         not in with_adopted_passwords(
@@ -195,7 +195,7 @@ def test_a_password_in_use_is_never_regenerated() -> None:
 
 
 def test_the_backup_key_is_adopted_from_the_hosts() -> None:
-    """One that was made up would make all backups unreadable."""
+    """A generated key would make all backups unreadable."""
     program = Output(0, json.dumps(PROGRAM))
     found = hosts(program, program, program, Output(0, ""))
     found["db-2"].backups = Output(0, "repo1-cipher-type=aes-256-cbc\nrepo1-cipher-pass=the-key\n")

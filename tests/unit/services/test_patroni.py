@@ -78,7 +78,7 @@ def test_the_configuration_of_both_versions(version: str, mode: object) -> None:
 
 
 def test_a_starting_node_returns_503_with_a_status() -> None:
-    """`get_postgresql_status` of patroni/api.py while PostgreSQL does not answer."""
+    """See `get_postgresql_status` in patroni/api.py, for when PostgreSQL does not respond."""
     body = {"state": "starting", "role": "replica", "patroni": {"version": "4.1.5", "scope": "kb"}}
     assert NODE.parse(503, body) == NodeStatus(
         "starting", "replica", 0, "4.1.5", "", False, False, False, (), "kb"
@@ -138,7 +138,7 @@ def test_any_response_is_parsed_or_raises_an_expected_exception(body: dict[str, 
 
 
 def seen(**roles: tuple[str, str]) -> Facts:
-    """Return what each host says of itself: role and state."""
+    """Return the role and state that each host reports for itself."""
     knowledge = FactStore()
     for host, (role, state) in roles.items():
         knowledge.put(host, {NODE.key: NODE.parse(200, {"role": role, "state": state})})

@@ -44,7 +44,7 @@ def test_an_external_prometheus_keeps_its_own_alertmanager() -> None:
 
 
 def kept(job: str, metric: str) -> bool:
-    """Do what Prometheus does with `metric_relabel_configs`, as far as they are used."""
+    """Apply `metric_relabel_configs` as Prometheus does, for the features that kbpg uses."""
     (found,) = [each for each in configuration()["scrape_configs"] if each["job_name"] == job]
     labels = {"__name__": metric}
     for rule in found["metric_relabel_configs"]:

@@ -46,11 +46,10 @@ STATUS: dict[str, Any] = {
     "partner_node_status_server_192.0.2.2:7000": 2,
     "partner_node_status_server_192.0.2.3:7000": 0,
 }
-"""Seconds for a conversation; it takes milliseconds."""
 
 
 def fernet(password: str) -> Fernet:
-    """Return the cipher of pysyncobj/encryptor.py, computed by other means than kbpg's."""
+    """Return the cipher of pysyncobj/encryptor.py, computed independently of kbpg's code."""
     salt = bytes.fromhex("15257 1e6bb02a6f8137190cf362b1eeb".replace(" ", ""))
     key = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, 100_000, 32)
     return Fernet(base64.urlsafe_b64encode(key))
@@ -80,7 +79,7 @@ class Line:
         self.stream.sendall(struct.pack("i", len(data)) + data)
 
     def greet(self) -> None:
-        """Take the other side's key and send our own."""
+        """Receive the client's key and send the member's."""
         self.theirs = self.receive()
         self.send((self.theirs, self.key))
 
@@ -96,13 +95,13 @@ Behaviour = Callable[[Line], object]
 
 @pytest.fixture(autouse=True)
 def _one_look(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Believe the first answer, whoever is away in it."""
+    """Accept the first response, even if it shows a member as down."""
     monkeypatch.setattr(raft, "RECONNECT_GRACE", 0.0)
 
 
 @contextlib.contextmanager
 def member(*behaviours: Behaviour) -> Iterator[FakeHost]:
-    """Run a member that behaves like this, a connection each; what it raises fails the test."""
+    """Run a member with one of these behaviours per connection. Its exceptions fail the test."""
     raised: list[Exception] = []
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
@@ -130,7 +129,7 @@ def ask(*behaviours: Behaviour, password: str = PASSWORD, settling: float | None
 
 
 def refusal(behaviour: Behaviour, password: str = PASSWORD) -> str:
-    """Return the reason for which there is no status; nothing but `NotKnown` may be raised on the way."""
+    """Return why there is no status. Only `NotKnown` may be raised."""
     fact = RaftFact(PORT, Secret(password))
     knowledge = FactStore()
     with member(behaviour) as host:
@@ -153,7 +152,7 @@ def figures(status: RaftStatus) -> tuple[object, ...]:
     return (status.leader, status.has_quorum, status.term, status.commit_index, status.log_length)
 
 
-# --- what a member says ------------------------------------------------------------------------------
+# --- a member's responses ----------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("who", ["leader", "follower"])
@@ -238,7 +237,7 @@ def test_every_connection_has_its_own_key() -> None:
 
 
 def test_a_member_with_another_password_closes_the_connection() -> None:
-    """What pysyncobj 0.3.17 does with a message it cannot read (seen with a real member)."""
+    """pysyncobj 0.3.17 does that for a message that it cannot decrypt, as observed with a real member."""
 
     def closing(line: Line) -> None:
         line.stream.recv(65536)
@@ -265,7 +264,7 @@ def test_a_port_where_nothing_listens() -> None:
 
 
 class Impatient(socket.socket):
-    """A stream that waits a thirtieth of what it is told."""
+    """A stream that shortens every timeout to a thirtieth."""
 
     def settimeout(self, value: float | None) -> None:
         assert value is not None
@@ -311,13 +310,13 @@ def test_an_invalid_message_length_is_refused_immediately(length: int) -> None:
     def oversized(line: Line) -> None:
         line.receive()
         line.stream.sendall(struct.pack("i", length))
-        assert line.stream.recv(1) == b""  # the asker has hung up
+        assert line.stream.recv(1) == b""  # the client has disconnected
 
     assert refusal(oversized) == "Raft on port 7000 uses another password"
 
 
 class Running:
-    """A value whose pickle is a command."""
+    """A value that runs a command when it is unpickled."""
 
     def __init__(self, function: Callable[..., object], *arguments: object) -> None:
         self._call = function, arguments
@@ -340,7 +339,7 @@ def test_a_pickle_that_would_run_a_command_does_not(where: str, tmp_path: Path) 
 
     assert refusal(hostile) == "Raft on port 7000 uses another password"
     assert not proof.exists()
-    # The same bytes do run for a reader that is less careful: the test would notice
+    # An unrestricted unpickler does run these bytes, so the test can fail
     pickle.loads(pickle.dumps(evil))  # noqa: S301
     assert proof.exists()
 
@@ -400,7 +399,7 @@ def test_a_response_that_is_not_a_status_is_unknown(answer: object, why: str) ->
     [{}, {**STATUS, "raft_term": "x"}, {**STATUS, "raft_term": None}, dict([(1, 2), *STATUS.items()])],
 )
 def test_a_direct_query_also_reports_an_unexpected_response(answer: object) -> None:
-    """Not all who ask do so through `gather`, which takes whatever an answer raises for an unknown one."""
+    """Some callers bypass `gather`, which turns any parser exception into an unknown fact."""
     with member(answering(answer)) as host, pytest.raises(NotKnown, match="unexpected response"):
         raft.fetch_raft_status(host, PORT, Secret(PASSWORD))
 

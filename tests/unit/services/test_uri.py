@@ -35,9 +35,9 @@ proxies:
 
 
 VERIFIED = "sslmode=verify-full&sslrootcert=%2Fhere%2Fcredentials%2Fpki%2Fca.crt"
-"""What every connection string has unless the inventory says `tls: off`."""
+"""The options of every connection string, unless the inventory has `tls: off`."""
 PATIENT = "connect_timeout=3&tcp_user_timeout=1000&keepalives_idle=1&keepalives_interval=1"
-"""What every connection string has, however many addresses it names."""
+"""The timeouts of every connection string, however many addresses it has."""
 
 
 def uri(*arguments: Any, **more: Any) -> str:

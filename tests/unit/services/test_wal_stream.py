@@ -38,7 +38,7 @@ def segment(number: int, timeline: int = 1) -> str:
 
 @pytest.fixture
 def stream(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ModuleType:
-    """Return the receiver, with a repository and a directory of its own."""
+    """Return the receiver, with a private repository and directory."""
     module = program("stream")
     monkeypatch.setattr(module, "REPOSITORY", tmp_path / "repository")
     return module
@@ -78,7 +78,7 @@ def test_archived_segments_are_removed_except_the_newest(
 def test_failover_leftovers_are_removed_when_archived_or_old(
     stream: ModuleType, received: Path, tmp_path: Path
 ) -> None:
-    """The new leader archives the segment in which the timeline ended as .partial; what came after it, nobody."""
+    """The new primary archives the old timeline's last segment as .partial. Later segments are never archived."""
     for name in (f"{segment(4)}.partial", "00000002.history", f"{segment(4, 2)}.partial"):
         (received / name).touch()
     for name in (f"{segment(6)}.partial", segment(5)):

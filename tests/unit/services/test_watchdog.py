@@ -44,7 +44,7 @@ from kbpg.inventory.services import Timers
 
 TEMPLATES = Path(__file__).parents[3] / "templates"
 LATE = 1.0
-"""Seconds by which a round of a leader may be late on a busy host, besides `retry_timeout` for renewing the lock."""
+"""Seconds by which the primary's HA cycle may be late on a busy host, on top of `retry_timeout`."""
 EMPTY = parse(
     """
 cluster: {name: test}
@@ -56,7 +56,7 @@ proxies: [{name: p, address: 192.0.2.11}]
 
 
 def module() -> Any:
-    """Return the watchdog as a module; it is no part of the package, it runs in the container."""
+    """Load the watchdog as a module. It is not part of the package, because it runs in the container."""
     spec = importlib.util.spec_from_file_location("kbpg_watchdog", TEMPLATES / "patroni" / "watchdog.py")
     assert spec is not None
     assert spec.loader is not None
@@ -84,11 +84,11 @@ for line in sys.stdin:
         os.write(device, line.strip().encode())
     print("done", flush=True)
 """
-"""Does to the device what patroni/watchdog/linux.py does, as it is told."""
+"""Uses the device as patroni/watchdog/linux.py does, on command."""
 
 
 class Writer:
-    """A process that treats a file as Patroni treats its watchdog."""
+    """A process that uses a file as Patroni uses its watchdog device."""
 
     def __init__(self, file: Path) -> None:
         file.touch()
@@ -148,7 +148,7 @@ def test_writes_by_other_processes_are_ignored(device: Any, tmp_path: Path) -> N
 
 
 def test_patroni_is_configured_with_the_watched_device() -> None:
-    """And its driver must exist: the image's build imports it (templates/patroni/Dockerfile.j2)."""
+    """Its driver must exist too; the image build imports it (templates/patroni/Dockerfile.j2)."""
     text = (Path(__file__).parents[2] / "golden/default/patroni/db-master-01/patroni.yml").read_text()
     settings = yaml.safe_load(text)["watchdog"]
     assert settings == {
@@ -159,11 +159,11 @@ def test_patroni_is_configured_with_the_watched_device() -> None:
     }
 
 
-# --- how long a leader may be silent -----------------------------------------------------------------------
+# --- how long the primary may go without renewing its lock -------------------------------------------------
 
 
 class Leader:
-    """A leader's Patroni with its timers, its own clock, and the watch over it: one look every glance."""
+    """The primary's Patroni with its timers, a simulated clock, and the watchdog that polls it."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, ttl: float, loop_wait: float, retry: float) -> None:
         self.now, self.renewed, self.open = 1000.0, 0, True
@@ -183,12 +183,12 @@ class Leader:
         return self.timers_now
 
     def renew(self) -> None:
-        """Renew the lock, which is seen at the next glance."""
+        """Renew the lock. The next poll sees it."""
         self.renewed += 1
         self.wait(watchdog.POLL_INTERVAL)
 
     def wait(self, seconds: float) -> bool:
-        """Let so much time pass without a renewal; return whether Patroni is killed in it."""
+        """Let this much time pass without a renewal, and return whether Patroni was killed."""
         ends = self.now + seconds
         while self.now < ends - 1e-9:
             self.now += watchdog.POLL_INTERVAL
@@ -198,13 +198,13 @@ class Leader:
         return False
 
     def freeze(self, seconds: float) -> bool:
-        """Let the whole host stand still; return whether Patroni is killed right after."""
+        """Freeze the whole host, and return whether Patroni is killed right afterwards."""
         self.now += seconds
         return bool(self.monitor.overdue(seconds))
 
 
 def accepted() -> Iterator[tuple[int, int, int]]:
-    """Yield timers that the inventory takes: each preset's, and the shortest `ttl` for many others."""
+    """Yield timers that the inventory accepts: each preset's, and the shortest `ttl` for many others."""
     for preset in PRESETS.values():
         timers = preset["timers"]
         yield timers["ttl"], timers["loop_wait"], timers["retry_timeout"]
@@ -243,7 +243,7 @@ def test_the_timeout_allows_for_a_slow_renewal(preset: str, monkeypatch: pytest.
 def test_a_frozen_host_does_not_count_as_a_hung_patroni(
     timers: tuple[int, int, int], seconds: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It has until Patroni would have given up by itself; then a Patroni that really hangs is killed."""
+    """Patroni gets as long as it needs to step down by itself. If it really hangs, it is then killed."""
     leader = Leader(monkeypatch, *timers)
     assert not leader.wait(timers[1] - 0.2)
     assert not leader.freeze(seconds)
@@ -298,7 +298,7 @@ def test_timers_are_read_from_patronis_cached_configuration(tmp_path: Path) -> N
 
 
 def test_the_process_is_killed(tmp_path: Path, patroni: Writer, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The whole loop, with a process of its own that leads and stops writing."""
+    """Runs the whole loop against a real process that stops renewing the lock."""
     monkeypatch.setattr(watchdog, "DEVICE", tmp_path / "device")
     monkeypatch.setattr(watchdog, "SEARCH_INTERVAL", 0.0)
     monkeypatch.setattr(watchdog, "POLL_INTERVAL", 0.125)
@@ -320,12 +320,12 @@ def test_the_process_is_killed(tmp_path: Path, patroni: Writer, monkeypatch: pyt
     assert patroni.process.wait(HANG_TIMEOUT) == -9
 
 
-# --- the end of the container ------------------------------------------------------------------------------
+# --- container exit ----------------------------------------------------------------------------------------
 
 
 @pytest.fixture
 def attended(tmp_path: Path) -> Iterator[tuple[subprocess.Popen[bytes], int, subprocess.Popen[bytes]]]:
-    """The watchdog as it starts its command, the command's process, and one that PostgreSQL's file names."""
+    """The watchdog's process, the command that it started, and the process named in postmaster.pid."""
     (tmp_path / "postgres").symlink_to(shutil.which("sleep") or "")
     starts = [sys.executable, str(TEMPLATES / "patroni/watchdog.py"), "sh", "-c"]
     script = 'trap "exit 5" TERM; echo $$; while :; do sleep 0.05; done'
@@ -342,7 +342,7 @@ def attended(tmp_path: Path) -> Iterator[tuple[subprocess.Popen[bytes], int, sub
         reaping = threading.Thread(target=postmaster.wait, daemon=True)
         reaping.start()
         yield process, patroni, postmaster
-        process.terminate()  # it tells its children, who would outlive it if it were killed
+        process.terminate()  # it forwards SIGTERM to its children, which would survive a SIGKILL
         postmaster.kill()
         reaping.join()
 
@@ -380,11 +380,11 @@ class Server(http.server.ThreadingHTTPServer):
     daemon_threads = True
 
     def handle_error(self, *_: object) -> None:
-        """Say nothing: a handshake that fails is what some tests want."""
+        """Ignore errors: some tests expect a failed handshake."""
 
 
 class Node:
-    """Patroni's REST API, which notes who woke it, and the directory that its watchdog reads."""
+    """A fake Patroni REST API that records wake-up requests, and the directory that the watchdog reads."""
 
     def __init__(self, directory: Path, *, secure: bool) -> None:
         self.directory, self.tls = directory, directory / "tls"
@@ -405,7 +405,7 @@ class Node:
         (self.tls / "server.crt").write_bytes(certificate_pem(own))
         (self.tls / "server.key").write_text(key_pem(key).reveal())
         self.server = Server(("127.0.0.1", 0), self.handler())
-        if secure:  # as Patroni with `verify_client: optional`, which wants a certificate for a change
+        if secure:  # like Patroni with `verify_client: optional`, which requires a certificate for changes
             context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=str(self.tls / "ca.crt"))
             context.verify_mode = ssl.CERT_REQUIRED
             context.load_cert_chain(self.tls / "server.crt", self.tls / "server.key")
@@ -413,7 +413,7 @@ class Node:
         threading.Thread(target=self.server.serve_forever, args=(0.02,), daemon=True).start()
 
     def configure(self, *, secure: bool) -> None:
-        """Write what its files say."""
+        """Write its configuration files."""
         restapi: dict[str, Any] = {"connect_address": f"127.0.0.1:{self.server.server_port}"}
         if secure:
             restapi["certfile"] = "/etc/patroni/tls/server.crt"
@@ -440,7 +440,7 @@ class Node:
 @pytest.mark.parametrize("speaks", [True, False])
 @pytest.mark.parametrize("says", [True, False])
 def test_patroni_is_woken_with_or_without_tls(speaks: bool, says: bool, tmp_path: Path) -> None:
-    """Its files may be of the other mode of `tls` already, or still."""
+    """Its files may specify the other TLS mode, before or after a change."""
     node = Node(tmp_path, secure=speaks)
     node.configure(secure=says)
     watchdog.wake(str(tmp_path))

@@ -72,7 +72,7 @@ def write_inventory(directory: Path, ports: dict[str, int]) -> Options:
 
 @contextmanager
 def closed_ports() -> Iterator[dict[str, int]]:
-    """Yield ports of 127.0.0.1 that refuse connections: bound, and not listened on."""
+    """Yield ports of 127.0.0.1 that refuse connections: bound, but not listening."""
     with ExitStack() as stack:
         ports = {}
         for name in NAMES:
@@ -213,7 +213,7 @@ def test_error_caused_by_a_lost_connection_is_reported_as_connection_lost(
 
 
 def test_ctrl_c_does_not_wait_for_a_host() -> None:
-    """A thread waits for a host's command; Ctrl-C closes the connection, which ends the wait."""
+    """A thread waits for a host's command. Ctrl-C closes the connection, which interrupts the wait."""
 
     class Slow:
         closed = threading.Event()
@@ -239,7 +239,7 @@ def test_ctrl_c_does_not_wait_for_a_host() -> None:
 
 
 class Connected:
-    """A host that is connected, as far as opening a session and closing it goes."""
+    """A connected host, with just enough behaviour to open and close a session."""
 
     trust: object = None
 
@@ -247,14 +247,13 @@ class Connected:
         self.closed = threading.Event()
 
     def close(self) -> None:
-        """Close it."""
         self.closed.set()
 
 
 def test_reachable_hosts_are_still_checked_when_another_host_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They are connected then, and not locked: `Connected` has nothing to lock."""
+    """They are connected but not locked; `Connected` does not support locking."""
     hosts = {name: Connected() for name in NAMES}
 
     def connect(name: str, *args: object, **more: object) -> Connected:
@@ -290,7 +289,7 @@ def test_reachable_hosts_are_still_checked_when_another_host_fails(
 
 
 def with_certificates(directory: Path, *, days_ago: int = 0) -> Options:
-    """Return options of an inventory whose certificates were made some days ago."""
+    """Return the options for an inventory whose certificates were issued some days ago."""
     options = write_inventory(directory, UNUSED)
     read = load(options.inventory_path)
     made = datetime.now(UTC) - timedelta(days=days_ago)
@@ -368,7 +367,7 @@ def test_private_keys_are_masked(tmp_path: Path) -> None:
 
 
 def without_key_usage(certificate: bytes, key: bytes) -> bytes:
-    """Return an authority's certificate as `openssl req -x509` would have made it."""
+    """Return a CA certificate as `openssl req -x509` would create it."""
     found, private = x509.load_pem_x509_certificate(certificate), load_pem_private_key(key, None)
     assert isinstance(private, EllipticCurvePrivateKey)
     extensions = [each for each in found.extensions if not isinstance(each.value, x509.KeyUsage)]

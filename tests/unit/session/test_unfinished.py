@@ -44,7 +44,7 @@ BEGAN = "2026-11-23T16:00:00Z switchover from db-1 to db-2: pausing the clients 
 
 @dataclass
 class Cluster:
-    """Five hosts that can be connected; `order` is what happened to them, `said` what a person was told."""
+    """Five reachable hosts. `order` records their events, and `said` the messages to the user."""
 
     options: Options
     hosts: dict[str, FakeHost]
@@ -147,9 +147,9 @@ RESTORE = Cutover("db-1", "db-2", "restored", "20261224T083000Z")
 
 
 def note_restore(cluster: Cluster, *names: str, stage: str = "") -> Callable[[], list[str]]:
-    """Let these db hosts have the note of a restore, and return who tells which still have it.
+    """Give these db hosts a restore's state file, and return a function that lists those that still have it.
 
-    Without a `stage` it is one that an earlier release wrote.
+    Without a `stage`, the file has the format of an earlier release.
     """
     old = {
         key: value
@@ -215,7 +215,7 @@ def test_unreachable_copy_host_blocks_only_if_all_other_hosts_have_the_state_fil
 def test_interrupted_restore_is_finished_after_a_failover(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is enough that one host knows that the restored data has led."""
+    """It is enough that one host knows that the restored data has been primary."""
     ended = []
     monkeypatch.setattr(restore, "call_agent", lambda host, *words, timeout: False)
     monkeypatch.setattr(restore, "find_primary", lambda site: "db-3")

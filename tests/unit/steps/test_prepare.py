@@ -295,7 +295,7 @@ def test_service_is_started_with_or_without_systemd(systemd: bool, started: list
 
 
 def test_service_is_polled_until_it_responds(tmp_path: Path) -> None:
-    """By a real shell, which asks every half second."""
+    """Uses a real shell, which polls every half second."""
     there = tmp_path / "there"
     threading.Timer(0.3, there.touch).start()
     start_service(site(), "kbpg-no-such-service", f"test -e {there}", deadline=10)

@@ -34,7 +34,7 @@ FORMER = {"db-1": "old-1", "db-2": "old-2", "db-3": "old-3"}
 
 
 def before(monkeypatch: pytest.MonkeyPatch) -> Context:
-    """The same five hosts, when the db hosts had other names."""
+    """The same five hosts, with the db hosts' former names."""
     hosts = HOSTS
     for name, old in FORMER.items():
         hosts = hosts.replace(f"name: {name}", f"name: {old}")
@@ -79,7 +79,7 @@ def test_old_names_are_read_from_the_haproxy_configuration(monkeypatch: pytest.M
 
 
 def test_without_tls_the_servers_are_renamed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Their names tell the guard of a pause who leaves."""
+    """The pause guard identifies the old primary by its server name."""
     wanted = context("tls: off\n")
     old = configuration(wanted)
     for name, former in FORMER.items():
@@ -98,7 +98,7 @@ def test_unchanged_name_is_still_verified(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 class World:
-    """A proxy that checks the db hosts by their former names; `reloads` counts, and may fail."""
+    """A proxy that checks the db hosts by their former names. `reloads` counts reloads, which may fail."""
 
     def __init__(self, text: str) -> None:
         self.context = context()

@@ -25,7 +25,7 @@ TRUSTED = {"db-2": "/opt/keybuzz/patroni/tls/ca.crt", "px-1": "/opt/keybuzz/pgbo
 
 
 class World:
-    """A controller and five hosts that hold nothing."""
+    """A controller and five empty hosts."""
 
     def __init__(self, directory: Path, settings: str = "") -> None:
         path = directory / "inventory.yaml"
@@ -36,7 +36,7 @@ class World:
         self.pki = pki_for_inventory(self.inventory, now=NOW)
 
     def apply(self, pki: Pki | None = None, limit: str = "", *, plan: bool = False) -> dict[str, Status]:
-        """Run step 00 and return how each resource of certificates ended, by place and kind."""
+        """Run step 00, and return the outcome of each certificate resource, by place and kind."""
         limited = frozenset({limit} if limit else ())
         context = Context(self.inventory, CREDENTIALS, limit=limited, pki=pki or self.pki)
         run = Run(context, self.hosts, FakeHost(CONTROLLER))

@@ -128,7 +128,7 @@ def container(host: FakeHost, name: str = "patroni", **labels: str) -> None:
 def test_no_passwords_are_generated_for_an_existing_cluster(
     trace: object, said: str, limit: str | None, world: World
 ) -> None:
-    """Also when the run is limited to another host."""
+    """This holds even if the run is limited to another host."""
     trace(world.hosts["db-3"])  # type: ignore[operator]
     found = world.apply(limit)
     assert found == {
@@ -226,7 +226,7 @@ def test_added_role_gets_a_password(world: World) -> None:
 
 
 def with_backups(world: World) -> None:
-    """Let the inventory have backups, and read the file as a session does."""
+    """Enable backups in the inventory, and read the credentials file as a session does."""
     path = world.context.inventory.path
     path.write_text(f"cluster: {{name: kb}}\nbackup: {{repositories: [{{type: host}}]}}\n{HOSTS}")
     inventory = load(path)

@@ -65,7 +65,7 @@ def members() -> tuple[Member, ...]:
 
 
 def well() -> Answers:
-    """Return what is known of a cluster that is well."""
+    """Return the facts of a healthy cluster."""
     verifier = scram.make_verifier(Secret("x"))
     role = {"login": True, "superuser": False, "replication": False, "verifier": verifier, "valid": True}
     names = ("kb_admin", "kb_app", "replicator", "rewind_user", "pgbouncer_auth", "somebody")
@@ -266,7 +266,10 @@ LIMITED = replace(CONTEXT, limit=OTHERS)
 
 
 def away() -> Answers:
-    """Return what is known of a cluster whose db-3 has no power: its partners say so, nobody says anything of it."""
+    """Return the facts of a cluster whose db-3 is powered off.
+
+    Its partners report that; its own facts are unknown.
+    """
     answers = well()
     del answers["db-3"]
     become("db-1", replicas=(StreamingReplica("db-2", "streaming", "quorum"),))(answers)
@@ -278,7 +281,7 @@ def away() -> Answers:
 
 
 def limited(answers: Answers, given: Context = LIMITED) -> dict[tuple[int, str, str], Comparison]:
-    """Return how each probe stands that a run with this limit compares."""
+    """Return the result of each probe that a run with this limit compares."""
     chosen = {*given.limit, "cluster"}
     return {which: check(probe, answers) for which, probe in probes(given).items() if which[1] in chosen}
 
@@ -306,7 +309,7 @@ def test_hosts_in_the_limit_must_be_healthy() -> None:
 
 
 def test_replication_is_checked_on_a_primary_excluded_by_limit() -> None:
-    """It need not be asked about itself, but who streams streams from it."""
+    """The primary's own state is not checked, but the replicas stream from it."""
     given = replace(CONTEXT, limit=frozenset({"db-2", "db-3", "px-1", "px-2"}))
     assert not any(seen.change for seen in limited(well(), given).values())
     answers = well()

@@ -25,7 +25,10 @@ CONFIG, MARKER = "/opt/keybuzz/haproxy/haproxy.cfg", "/opt/keybuzz/kbpg/loaded/h
 
 
 class World:
-    """A proxy with both images; `refuses` is what HAProxy says of a configuration, `answers` of reloads."""
+    """A proxy with both images.
+
+    `refuses` is HAProxy's configuration error, and `answers` are its reload responses.
+    """
 
     def __init__(self, settings: str = "") -> None:
         self.host = with_docker(
@@ -69,7 +72,7 @@ class World:
 
 @pytest.fixture
 def world(monkeypatch: pytest.MonkeyPatch) -> World:
-    """A HAProxy that runs as it should, and a console of PgBouncer that keeps what it was told."""
+    """A HAProxy in its desired state, and a PgBouncer console that records its commands."""
     world = World()
 
     def reconnect(context: Context, host: Reader, through: str) -> None:
@@ -130,7 +133,7 @@ def test_higher_connection_and_memory_limits_need_only_a_reload(world: World) ->
         "docker exec --interactive",  # beside the running one, although its limit is another
         f"rm -f {MARKER}",
         f"write {CONFIG} 999:999",
-        "docker update --memory=2281701376",  # 2176 MB, the room that so many may need
+        "docker update --memory=2281701376",  # 2176 MB, enough for that many connections
         "docker exec haproxy",
         f"write {MARKER} 0:0",
     ]
@@ -163,7 +166,7 @@ def reload(world: World, at: Site | None = None) -> None:
 
 
 def there(world: World, said: list[str] | None = None, **others: dict[str, Any]) -> Site:
-    """Return the site at px-1; `others` are the containers of other proxies, "_" for "-" in their names."""
+    """Return the site at px-1. `others` are the other proxies' containers, with "_" for "-" in their names."""
     containers = {"px-1": dict(world.host.containers)}
     containers |= {name.replace("_", "-"): found for name, found in others.items()}
     hosts = {name: FakeHost(name) for name in containers} | {"px-1": world.host}
@@ -187,7 +190,7 @@ READS = "5 replicas 1 db-1 192.0.2.1 2 0 1 1 20\n"
     ids=["up the old way alone", "up both ways", "one way, and down", "nothing is known"],
 )
 def test_reload_waits_until_the_new_check_reports_a_primary(tmp_path: Path, known: str, early: bool) -> None:
-    """Run by a real shell and awk. Lines as in management.txt, "show servers state"."""
+    """Runs a real shell and awk. The lines follow "show servers state" in management.txt."""
     (tmp_path / "servers.state").write_text(
         "1\n# be_id be_name srv_id srv_name srv_addr srv_op_state\n" + known
     )
@@ -204,7 +207,7 @@ def test_reload_is_retried_until_haproxy_is_ready(world: World) -> None:
 
 
 def test_after_a_reload_pgbouncer_opens_new_connections(world: World) -> None:
-    """The old worker keeps its connections, but checks no server any more."""
+    """The old worker keeps its connections, but no longer checks any server."""
     world.answers = ["Success=1\n"]
     world.host.containers["pgbouncer"] = PGBOUNCER
     reload(world)
@@ -219,7 +222,7 @@ def test_a_pgbouncer_that_is_stopped_is_left_for_step_04_to_start(world: World) 
 
 
 def refusing(monkeypatch: pytest.MonkeyPatch, error: HostError) -> None:
-    """Let the PgBouncer of the host that the error names refuse."""
+    """Make the PgBouncer on the error's host reject the command."""
 
     def reconnect(context: Context, host: Reader, through: str) -> None:
         if host.name == error.host:
@@ -243,7 +246,7 @@ def test_failed_reconnect_on_another_proxy_is_a_note(world: World, monkeypatch: 
 def test_failed_local_reconnect_or_lost_lock_is_an_error(
     world: World, monkeypatch: pytest.MonkeyPatch, error: HostError
 ) -> None:
-    """Its own, or nothing would move its connections later; and a kbpg that lost a lock goes no further."""
+    """Nothing would move the local PgBouncer's connections later, and a kbpg that has lost a lock must stop."""
     world.answers = ["Success=1\n"]
     world.host.containers["pgbouncer"] = PGBOUNCER
     refusing(monkeypatch, error)

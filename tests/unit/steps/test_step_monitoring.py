@@ -42,7 +42,7 @@ def context(settings: str = "", password: str = PASSWORD) -> Context:
 
 
 class World:
-    """One host with Docker and the exporters' image; the stages that look at it alone."""
+    """One host with Docker and the exporters' image, and the stages that concern only that host."""
 
     def __init__(self, name: str) -> None:
         directories = "/opt/keybuzz", "/opt/keybuzz/kbpg", "/opt/keybuzz/kbpg/loaded"
@@ -215,7 +215,7 @@ def test_metrics_role_has_pg_monitor_and_connects_only_from_db_hosts() -> None:
 
 
 def test_monitoring_needs_no_postgresql_restart() -> None:
-    """max_connections has room for it, and what a node's container is started with stays."""
+    """max_connections already allows for it, and the nodes' container options do not change."""
     before, after = plain(), context()
     assert max_connections(before.inventory) == max_connections(after.inventory)
 
@@ -233,7 +233,7 @@ def test_rotation_includes_exporters_only_with_monitoring() -> None:
     assert [*OTHER_SERVICES_STEP.stages(plain())] == []
 
 
-# --- what else knows of them -------------------------------------------------------------------------
+# --- other users of the exporters --------------------------------------------------------------------
 
 
 def test_preflight_checks_the_exporter_ports() -> None:

@@ -31,7 +31,7 @@ TOKEN = "T0KEN-of-the-webhook"
 
 @pytest.fixture
 def ready() -> Iterator[tuple[str, int]]:
-    """A program that answers as both do."""
+    """A server that responds to both services' readiness checks."""
 
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -39,7 +39,7 @@ def ready() -> Iterator[tuple[str, int]]:
             self.end_headers()
 
         def log_message(self, *_: object) -> None:
-            """Say nothing."""
+            """Suppress request logging."""
 
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
@@ -48,7 +48,9 @@ def ready() -> Iterator[tuple[str, int]]:
 
 
 class World:
-    """Both proxies, of which the first has the image. `refuses`: what promtool and amtool say, by the file's text."""
+    """Both proxies, of which the first has the image. `refuses` maps file contents to promtool's and amtool's
+    errors.
+    """
 
     def __init__(self, ready: tuple[str, int], receivers: Path) -> None:
         self.receivers = receivers
@@ -109,7 +111,7 @@ class World:
 
 @pytest.fixture
 def world(ready: tuple[str, int], tmp_path: Path) -> World:
-    """A server that runs as it should."""
+    """A server in its desired state."""
     found = World(ready, tmp_path / "receivers.yaml")
     assert Status.CHANGED in found.apply()
     assert set(found.apply()) == {Status.OK}
@@ -190,7 +192,7 @@ def test_containers_are_removed_without_a_server(world: World) -> None:
 
 
 def test_reload_signals_the_containers_process() -> None:
-    """The image has no shell, so the signal comes from outside: this is the command, with a docker that names us."""
+    """The image has no shell, so the signal is sent from the host. The fake docker reports this process's PID."""
     script = f'docker() {{ [ "$4" = kbpg-prometheus ] && echo $$; }}; trap "echo heard; exit" HUP; {prometheus.HUP}'
     done = subprocess.run(
         ["sh", "-c", script, "sh", "kbpg-prometheus"],

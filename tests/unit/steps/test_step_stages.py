@@ -63,7 +63,7 @@ EXPORTERS = {
     "kbpg-pgbouncer-metrics": "monitoring/pgbouncer-metrics",
 }
 DIRECTORIES = {"pgbackrest": "backup", "kbpg-wal-stream": "wal-stream", **EXPORTERS}
-"""Where what a container reads is, if not in a directory of its own name."""
+"""The directory that a container reads, where it differs from the container's name."""
 
 
 def context(name: str) -> Context:
@@ -118,7 +118,7 @@ def items(cluster: Context) -> list[Placed]:
 
 
 def on_all_hosts(cluster: Context) -> Facts:
-    """Return facts of hosts of 8 GB, with the kernel settings that any file is made of."""
+    """Return the facts of 8 GB hosts, with the kernel settings that any file depends on."""
     knowledge = FactStore()
     for item in items(cluster):
         for host, fact in item.resource.required_facts(item.place, cluster):
@@ -204,7 +204,7 @@ def test_every_fact_is_read_from_a_known_host(cluster: Context) -> None:
 
 
 def test_facts_with_the_same_key_are_identical(cluster: Context) -> None:
-    """A fact is asked once for all who name it, so what shares a key on a host must be the same question."""
+    """A fact is queried once for all resources that use it, so facts with the same key on a host must be equal."""
     seen: dict[tuple[str, str], tuple[type, dict[str, object]]] = {}
     for item in items(cluster):
         for place, fact in item.resource.required_facts(item.place, cluster):
@@ -214,10 +214,10 @@ def test_facts_with_the_same_key_are_identical(cluster: Context) -> None:
 
 def test_requirement_stages_of_each_step(cluster: Context) -> None:
     required = [(step.number, stage.unlimited) for step, stage in stages(cluster) if stage.requirement]
-    # The second one is about the key of backups, the third about passwords of the inventory's own roles
+    # The second is for the backup key, the third for the passwords of the inventory's own roles
     key = [(0, True)] if cluster.inventory.backup else []
     own = [(0, False)] if cluster.inventory.login_roles else []
-    # The last one is about what a repository on a proxy holds already
+    # The last one checks the existing contents of a proxy's repository
     former = [(7, False)] if cluster.inventory.repository_host else []
     assert required == [
         (0, True),
@@ -363,7 +363,7 @@ def test_the_inventorys_packages_are_in_patronis_image_alone() -> None:
 
 
 def test_files_are_written_before_their_container_starts(cluster: Context) -> None:
-    """File, then container, then loaded: a new container has read the new files."""
+    """The order is file, container, reload, so that a new container has read the new files."""
     placed = items(cluster)
     order = {(item.place, item.resource.id): number for number, item in enumerate(placed)}
     for item in placed:
@@ -380,7 +380,7 @@ def test_files_are_written_before_their_container_starts(cluster: Context) -> No
 
 
 def test_patroni_reloads_before_any_node_is_replaced(cluster: Context) -> None:
-    """Its pg_hba must know new hosts before they want to clone it, which is before it is itself replaced."""
+    """Its pg_hba must admit new hosts before they clone it, which is before its own container is replaced."""
     titles = [each.title for step, each in stages(cluster) if step.number == 2]
     assert titles.index("files") < titles.index("reload before restart") < titles.index("nodes")
     ahead = [item.place for item in items(cluster) if isinstance(item.resource, LoadedBeforeReplacement)]
@@ -432,7 +432,7 @@ def test_bootstrap_file_is_removed_after_the_cluster_is_recorded(cluster: Contex
 
 
 def test_raft_addresses_are_part_of_each_container_spec(cluster: Context) -> None:
-    """Patroni reads them once: each node's container is told apart, and knows all members."""
+    """Patroni reads them only at startup. Each node's spec is different, and depends on all members."""
     specs = {
         item.place: item.resource.spec
         for item in items(cluster)
@@ -453,7 +453,7 @@ def test_every_wait_has_a_deadline(cluster: Context) -> None:
 
 
 def bare(host: FakeHost, question: ShellFact[object]) -> Output:
-    """Return what a host with nothing on it answers: no file, no directory, no Docker."""
+    """Return the facts of an empty host: no files, no directories and no Docker."""
     if isinstance(question, ContainersFact | ImagesFact):
         return Output(45, "")
     if isinstance(question, HardwareFact):
@@ -514,7 +514,7 @@ def test_a_bare_hosts_files_are_created_without_any_impact(cluster: Context) -> 
 def test_plan_of_unreachable_hosts_is_all_unknown(cluster: Context) -> None:
     run = Run(cluster, {}, FakeHost(CONTROLLER))
     report = run.plan(ALL)
-    # a node that is silent does not say that it is paused
+    # an unresponsive node does not report that it is paused
     quiet = (CLUSTER, CONTROLLER), "patroni:pause"
     hosts = [o for o in report.outcomes if o.place not in quiet[0] and o.resource != quiet[1]]
     assert {o.status for o in hosts} <= {Status.UNKNOWN, Status.FAILED}
@@ -529,7 +529,7 @@ texts = st.text(max_size=20) | st.sampled_from(
 @settings(max_examples=25, deadline=None)
 @given(st.sampled_from([0, 1, 44, 45, 46, 127]), texts, st.sampled_from(["five", "old"]))
 def test_no_host_output_crashes_a_plan(status: int, text: str, name: str) -> None:
-    """Every parser gets everything: what it cannot read is unknown, with a reason."""
+    """Every parser gets every output. Whatever it cannot parse is unknown, with a reason."""
     run = plan(CONTEXTS[name], lambda host, question: Output(status, text, "trouble"))
     outcomes = run.report.outcomes
     assert len(outcomes) == len(items(CONTEXTS[name]))
